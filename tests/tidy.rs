@@ -45,7 +45,7 @@ const NOT_IN_CORE: [&str; 9] = [
 
 /// Restricted names, each with the paths of the files that may use it. A path is a prefix, or a suffix if it
 /// starts with `*`.
-const DOORS: [(&str, &[&str]); 8] = [
+const RESTRICTED_NAMES: [(&str, &[&str]); 8] = [
     ("bollard::", &["agent/src/engine/docker"]),
     ("hickory_proto::", &["agent/src/network/dns/message"]),
     ("openraft::", &["manager/src/raft"]),
@@ -92,14 +92,14 @@ impl Source {
     fn code(&self) -> impl Iterator<Item = (usize, &str)> {
         let test_module = |line: &&str| !line.starts_with("#[cfg(test)]");
         let lines = self.text.lines().take_while(test_module).enumerate();
-        lines.map(|(at, line)| (at + 1, line.split("//").next().unwrap_or_default()))
+        lines.map(|(index, line)| (index + 1, line.split("//").next().unwrap_or_default()))
     }
 }
 
-/// Returns all workspace files that end in one of `endings`, sorted by path.
-fn sources(endings: &[&str]) -> Vec<Source> {
+/// Returns all workspace files that end in one of `suffixes`, sorted by path.
+fn sources(suffixes: &[&str]) -> Vec<Source> {
     let root = root();
-    let mut found = Vec::new();
+    let mut files = Vec::new();
     let mut folders: Vec<PathBuf> = ["proto", "manager", "agent", "ctl", "tests", "deploy"]
         .iter()
         .map(|name| root.join(name))
@@ -109,9 +109,9 @@ fn sources(endings: &[&str]) -> Vec<Source> {
             let path = entry.path();
             if path.is_dir() {
                 folders.push(path);
-            } else if endings
+            } else if suffixes
                 .iter()
-                .any(|ending| path.to_string_lossy().ends_with(ending))
+                .any(|suffix| path.to_string_lossy().ends_with(suffix))
             {
                 let text = fs::read_to_string(&path).expect("sources are UTF-8");
                 let path = path
@@ -119,18 +119,18 @@ fn sources(endings: &[&str]) -> Vec<Source> {
                     .expect("below the root")
                     .to_string_lossy()
                     .into_owned();
-                found.push(Source { path, text });
+                files.push(Source { path, text });
             }
         }
     }
-    found.sort_by(|a, b| a.path.cmp(&b.path));
-    assert!(!found.is_empty(), "no file with an ending of {endings:?}");
-    found
+    files.sort_by(|a, b| a.path.cmp(&b.path));
+    assert!(!files.is_empty(), "no file with an ending of {suffixes:?}");
+    files
 }
 
 #[track_caller]
-fn none(rule: &str, broken: &[String]) {
-    assert!(broken.is_empty(), "{rule}:\n  {}", broken.join("\n  "));
+fn assert_no_violations(rule: &str, violations: &[String]) {
+    assert!(violations.is_empty(), "{rule}:\n  {}", violations.join("\n  "));
 }
 
 #[test]
@@ -139,30 +139,30 @@ fn files_stay_short() {
         let lines = source.code().count();
         (!source.is_test() && lines > MAX_LINES).then(|| format!("{}: {lines} lines", source.path))
     };
-    let broken: Vec<_> = sources(&[".rs", ".proto"]).iter().filter_map(long).collect();
-    none(
+    let violations: Vec<_> = sources(&[".rs", ".proto"]).iter().filter_map(long).collect();
+    assert_no_violations(
         &format!("a file has at most {MAX_LINES} lines: give its second idea a file of its own"),
-        &broken,
+        &violations,
     );
 }
 
 #[test]
-fn a_file_says_what_it_is_for() {
-    let mut broken = Vec::new();
+fn every_file_has_a_module_header() {
+    let mut violations = Vec::new();
     for source in sources(&[".rs"]) {
         let is_crate = source
             .text
             .starts_with("#![doc = include_str!(\"../README.md\")]");
         if !is_crate && !source.path.ends_with("_test.rs") && !source.text.starts_with("//!") {
-            broken.push(source.path);
+            violations.push(source.path);
         }
     }
-    none("a file opens with a //! header that explains its job", &broken);
+    assert_no_violations("a file opens with a //! header that explains its job", &violations);
 }
 
 #[test]
 fn dependencies_point_one_way() {
-    let mut broken = Vec::new();
+    let mut violations = Vec::new();
     for (folder, allowed) in DEPENDENCIES {
         let manifest =
             fs::read_to_string(root().join(folder).join("Cargo.toml")).expect("a crate's manifest");
@@ -173,18 +173,18 @@ fn dependencies_point_one_way() {
             }
             let name = line.split(['.', ' ', '=']).next().unwrap_or_default();
             if section == "[dependencies]" && name.starts_with("shoal-") && !allowed.contains(&name) {
-                broken.push(format!("{folder}/Cargo.toml: {name}"));
+                violations.push(format!("{folder}/Cargo.toml: {name}"));
             }
         }
     }
-    none(
+    assert_no_violations(
         "proto ← core ← manager, proto ← daemon ← manager and agent, proto ← ctl, and nothing else",
-        &broken,
+        &violations,
     );
 }
 
 #[test]
-fn core_depends_on_nothing_that_acts() {
+fn core_has_no_io_dependencies() {
     let out = Command::new(env!("CARGO"))
         .args([
             "tree",
@@ -207,46 +207,46 @@ fn core_depends_on_nothing_that_acts() {
         String::from_utf8_lossy(&out.stderr)
     );
     let names: BTreeSet<&str> = tree.lines().filter_map(|line| line.split(' ').next()).collect();
-    let broken: Vec<_> = NOT_IN_CORE
+    let violations: Vec<_> = NOT_IN_CORE
         .iter()
         .filter(|name| names.contains(*name))
         .map(|n| (*n).to_owned())
         .collect();
-    none("shoal-core decides and must not depend on", &broken);
+    assert_no_violations("shoal-core decides and must not depend on", &violations);
 }
 
 #[test]
-fn libraries_are_named_only_at_their_doors() {
-    let mut broken = Vec::new();
+fn restricted_names_stay_in_their_modules() {
+    let mut violations = Vec::new();
     for source in sources(&[".rs"]).iter().filter(|source| !source.is_test()) {
-        for (name, places) in DOORS {
-            let open = places.iter().any(|place| match place.strip_prefix('*') {
-                Some(ending) => source.path.ends_with(ending),
-                None => source.path.starts_with(place),
+        for (name, allowed_paths) in RESTRICTED_NAMES {
+            let is_allowed = allowed_paths.iter().any(|pattern| match pattern.strip_prefix('*') {
+                Some(suffix) => source.path.ends_with(suffix),
+                None => source.path.starts_with(pattern),
             });
-            let says = |(_, line): &(usize, &str)| says_name(line, name);
-            broken.extend(
+            let mentions = |(_, line): &(usize, &str)| contains_name(line, name);
+            violations.extend(
                 source
                     .code()
-                    .filter(says)
-                    .filter(|_| !open)
-                    .map(|(at, _)| format!("{}:{at}: {name}", source.path)),
+                    .filter(mentions)
+                    .filter(|_| !is_allowed)
+                    .map(|(index, _)| format!("{}:{index}: {name}", source.path)),
             );
         }
     }
-    none("a library is named only where its door is", &broken);
+    assert_no_violations("a library is named only where its door is", &violations);
 }
 
 /// Returns whether `line` contains `name`, other than as the suffix of a longer identifier.
-fn says_name(line: &str, name: &str) -> bool {
-    line.match_indices(name).any(|(at, _)| {
-        let before = line[..at].chars().next_back();
+fn contains_name(line: &str, name: &str) -> bool {
+    line.match_indices(name).any(|(index, _)| {
+        let before = line[..index].chars().next_back();
         !before.is_some_and(|c| c.is_alphanumeric() || c == '_')
     })
 }
 
 #[test]
-fn the_top_level_is_what_the_design_says() {
+fn top_level_has_only_the_expected_entries() {
     let names: BTreeSet<String> = fs::read_dir(root())
         .expect("the root is there")
         .flatten()
@@ -257,43 +257,43 @@ fn the_top_level_is_what_the_design_says() {
 }
 
 #[test]
-fn nothing_is_left_for_later() {
+fn no_unfinished_work_markers() {
     let marks = [
         concat!("TO", "DO"),
         concat!("FIX", "ME"),
         concat!("#[ign", "ore"),
         concat!("to", "do!("),
     ];
-    let mut broken = Vec::new();
+    let mut violations = Vec::new();
     for source in sources(&[".rs", ".proto", ".sh", ".toml", ".service"]) {
-        for (at, line) in source.text.lines().enumerate() {
-            if marks.iter().any(|mark| says_name(line, mark)) {
-                broken.push(format!("{}:{}: {}", source.path, at + 1, line.trim()));
+        for (index, line) in source.text.lines().enumerate() {
+            if marks.iter().any(|mark| contains_name(line, mark)) {
+                violations.push(format!("{}:{}: {}", source.path, index + 1, line.trim()));
             }
         }
     }
-    none("do it now or open an issue", &broken);
+    assert_no_violations("do it now or open an issue", &violations);
 }
 
 #[test]
 fn cluster_tests_wait_for_conditions() {
     let sleeps = |source: &Source| source.text.contains("thread::sleep").then(|| source.path.clone());
     let files = sources(&[".rs"]);
-    let broken: Vec<_> = files
+    let violations: Vec<_> = files
         .iter()
         .filter(|s| s.path.starts_with("tests/cluster/"))
         .filter_map(sleeps)
         .collect();
-    none(
+    assert_no_violations(
         "a test waits for a condition with a deadline (`wait_for`), never for time to pass",
-        &broken,
+        &violations,
     );
 }
 
 #[test]
-fn every_call_says_who_may_make_it() {
+fn every_rpc_has_an_authorization_rule() {
     let table = fs::read_to_string(root().join("proto/src/identity/call_table.rs")).expect("the call table");
-    let mut broken = Vec::new();
+    let mut violations = Vec::new();
     let mut calls = 0;
     for source in sources(&[".proto"]) {
         let mut service = String::new();
@@ -313,14 +313,14 @@ fn every_call_says_who_may_make_it() {
             );
             calls += 1;
             if !table.contains(&format!("\"{call}\"")) {
-                broken.push(call);
+                violations.push(call);
             }
         }
     }
     assert!(calls > 0, "no call found in the schema");
-    none(
+    assert_no_violations(
         "a call without a row in proto/src/identity/call_table.rs",
-        &broken,
+        &violations,
     );
 }
 
@@ -336,11 +336,11 @@ const FOLDERS: [&str; 7] = [
 ];
 
 #[test]
-fn readmes_name_what_is_there() {
-    let mut broken = Vec::new();
+fn readme_paths_exist() {
+    let mut violations = Vec::new();
     for folder in FOLDERS.into_iter().chain([""]) {
         let text = fs::read_to_string(root().join(folder).join("README.md")).unwrap_or_default();
-        for (at, line) in text
+        for (index, line) in text
             .lines()
             .enumerate()
             .filter(|(_, line)| line.starts_with("| `"))
@@ -348,15 +348,15 @@ fn readmes_name_what_is_there() {
             let name = line.split('`').nth(1).unwrap_or_default();
             let is_path = name.contains('/') || name.ends_with(".rs");
             if is_path && !name.contains([' ', '*', '{', '$']) && !root().join(folder).join(name).exists() {
-                broken.push(format!("{folder}/README.md:{}: {name}", at + 1));
+                violations.push(format!("{folder}/README.md:{}: {name}", index + 1));
             }
         }
     }
-    none("a code map names a file or folder that is not there", &broken);
+    assert_no_violations("a code map names a file or folder that is not there", &violations);
 }
 
 #[test]
-fn every_property_has_a_file_and_a_test_that_breaks_it() {
+fn every_invariant_has_a_violation_test() {
     const NUMBERS: [&str; 32] = [
         "5", "9", "10", "11", "12", "13", "16", "16", "17", "17", "17", "18", "19", "20", "20", "20", "21",
         "22", "23", "25", "25", "26", "26", "27", "28", "29", "30", "30", "31", "33", "34", "34",
@@ -366,16 +366,16 @@ fn every_property_has_a_file_and_a_test_that_breaks_it() {
     let is_row = |line: &&str| !line.starts_with("| `") && line.contains("| `src/invariants/");
     let rows = readme.lines().filter(is_row);
     let mut numbers = Vec::new();
-    let mut broken = Vec::new();
+    let mut violations = Vec::new();
     for row in rows {
         let cells: Vec<&str> = row.split('|').map(|cell| cell.trim().trim_matches('`')).collect();
-        let apart = cells[2].replace(".rs", "_test.rs");
-        let text: String = [cells[2], &apart]
+        let test_file = cells[2].replace(".rs", "_test.rs");
+        let text: String = [cells[2], &test_file]
             .iter()
             .filter_map(|file| fs::read_to_string(core.join(file)).ok())
             .collect();
         if !text.contains(&format!("fn {}()", cells[3])) {
-            broken.push(format!(
+            violations.push(format!(
                 "property {}: {} has no test {}",
                 cells[1], cells[2], cells[3]
             ));
@@ -383,5 +383,5 @@ fn every_property_has_a_file_and_a_test_that_breaks_it() {
         numbers.push(cells[1]);
     }
     assert_eq!(numbers, NUMBERS, "properties in the README of manager/core");
-    none("each property has a test that breaks it", &broken);
+    assert_no_violations("each property has a test that breaks it", &violations);
 }

@@ -6,8 +6,8 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use shoal_tests::bed::{Bed, Engine, Host, Options, Result, image, must, package, wait_for};
-use shoal_tests::cluster::{Cluster, Running};
+use shoal_tests::bed::{Bed, Engine, Host, Options, Result, image, run_checked, package, wait_for};
+use shoal_tests::cluster::{Cluster, RunningContainer};
 use shoal_tests::guide::run_section;
 
 const RELEASE: &str = "8c84eed";
@@ -72,7 +72,7 @@ fn a_cluster_of_the_first_release_upgrades_without_downtime() -> Result<()> {
 }
 
 fn old_cluster() -> Result<Cluster> {
-    let old = must(
+    let old = run_checked(
         concat!(env!("CARGO_MANIFEST_DIR"), "/compat/build-release"),
         &[RELEASE],
     )?;
@@ -91,14 +91,14 @@ fn old_cluster() -> Result<Cluster> {
         host.put("/root/shop.yaml", SHOP)?;
         install(host, "old")
     })?;
-    let cluster = Cluster::of_installed(bed, 3, 4)?;
+    let cluster = Cluster::from_installed(bed, 3, 4)?;
     let token = cluster.ok("cluster join-token operator --quiet")?;
     let workstation = cluster.bed.host(4);
     workstation.sh(&format!(
         "shoal context create prod --manager {} --token {token}",
         cluster.bed.host(1).address()
     ))?;
-    workstation.exec_within(SOON, DEPLOY)?.ok()?;
+    workstation.exec_with_timeout(SOON, DEPLOY)?.ok()?;
     wait_for("every node to serve", SOON, || {
         send_requests(&cluster).map_err(|error| error.to_string())
     })?;
@@ -109,10 +109,10 @@ fn install(host: &Host, package: &str) -> Result<()> {
     let command = format!(
         "mkdir -p {package} && tar -C {package} --strip-components=1 -xzf {package}.tar.gz && {package}/install.sh"
     );
-    host.exec_within(SOON, &command)?.ok().map(drop)
+    host.exec_with_timeout(SOON, &command)?.ok().map(drop)
 }
 
-fn containers(cluster: &Cluster) -> Vec<Running> {
+fn containers(cluster: &Cluster) -> Vec<RunningContainer> {
     let running = ["shop_web", "shop_db"]
         .map(|service| cluster.running(service))
         .concat();
@@ -172,7 +172,7 @@ fn make_leader(cluster: &Cluster, wanted: usize) -> Result<()> {
 }
 
 fn assert_refused(host: &Host, command: &str, message: &str) -> Result<()> {
-    let output = host.refused(command)?;
+    let output = host.expect_failure(command)?;
     assert!(output.contains(message), "`{command}`: {output}");
     Ok(())
 }

@@ -66,10 +66,10 @@ fn container(service: &str) -> String {
 
 /// Waits until both tasks of `web` respond to every request: from each task, and from outside through each node.
 fn wait_for_traffic(Fixture { vm, cluster }: &Fixture) -> Result<()> {
-    let ask = |address: &str| format!("ask --tcp {address}:9000 --count 24 --fresh yes --wait 5000");
-    let inside = format!("docker exec {} traffic {}", container("web"), ask("web"));
+    let request_args = |address: &str| format!("ask --tcp {address}:9000 --count 24 --fresh yes --wait 5000");
+    let inside = format!("docker exec {} traffic {}", container("web"), request_args("web"));
     let outside = |node: &str| {
-        let command = format!("{} {}", image::traffic()?.display(), ask(node));
+        let command = format!("{} {}", image::traffic()?.display(), request_args(node));
         cluster.bed.at_switch(&command).and_then(Output::ok)
     };
     let host = cluster.bed.host(1);

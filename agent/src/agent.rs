@@ -23,21 +23,21 @@ use std::time::Duration;
 use shoal_proto::id::TaskId;
 use tokio::sync::{mpsc, watch};
 
-pub use self::handle::{AgentHandle, Outbox, Progress, Word};
-use crate::assignments::{Applied, Extent};
+pub use self::handle::{AgentHandle, Outbox, AgentProgress, ManagerCommand};
+use crate::assignments::{ApplyResult, UpdateKind};
 use crate::clock;
-use crate::engine::{Engine, Listed, NodeFacts};
-use crate::executor::{ContentSource, Executor, News};
-use crate::network::way_out::look_again;
+use crate::engine::{Engine, ListedContainer, NodeInfo};
+use crate::executor::{ContentSource, Executor, ExecutorEvent};
+use crate::network::way_out::refresh_default_routes;
 use crate::network::{Kernel, NodeNetwork, wireguard};
-use crate::reconcile::{Local, files_wanted, outcome, reconcile, takes_connections};
-use crate::reporter::EngineWord;
+use crate::reconcile::{LocalState, tasks_needing_files, apply_outcome, reconcile, accepts_connections};
+use crate::reporter::EngineStatus;
 use crate::secrets::SecretFiles;
 use crate::shutdown::ShutdownProgress;
-use crate::store::{Saved, Store};
+use crate::store::{PersistedState, StateStore};
 use crate::sweeper::Sweeper;
-use crate::task::World;
-use crate::watcher::{self, Sight};
+use crate::task::NodeEnv;
+use crate::watcher::{self, EngineObservation};
 
 /// Maximum interval between two reconcile passes.
 const TICK_MS: u64 = 2_000;
@@ -47,7 +47,7 @@ const LEAVING_TICK_MS: u64 = 100;
 const BATCH_MAX: usize = 256;
 
 /// The dependencies of the event loop.
-pub struct Parts {
+pub struct AgentDeps {
     /// The Docker Engine client.
     pub engine: Arc<dyn Engine>,
     /// Access to the kernel's network configuration.
@@ -57,95 +57,95 @@ pub struct Parts {
     /// The directories that hold secret and config files.
     pub files: SecretFiles,
     /// Persists the agent's state across restarts.
-    pub store: Store,
+    pub store: StateStore,
     /// The node's identity and host properties.
-    pub facts: NodeFacts,
+    pub node_info: NodeInfo,
 }
 
 /// The event loop and the state that it owns.
 pub struct Agent {
-    parts: Parts,
-    local: Local,
+    deps: AgentDeps,
+    local: LocalState,
     epoch: u64,
     leaving: bool,
     instance: Option<String>,
-    looked: Looked,
+    cache_sync: CacheSync,
     network: NodeNetwork,
     executor: Executor,
     sweeper: Sweeper,
     outbox: Arc<Outbox>,
-    progress: watch::Sender<Progress>,
-    words: mpsc::UnboundedReceiver<Word>,
-    news: mpsc::UnboundedReceiver<News>,
-    saver: watch::Sender<Arc<Saved>>,
+    progress: watch::Sender<AgentProgress>,
+    commands: mpsc::UnboundedReceiver<ManagerCommand>,
+    executor_events: mpsc::UnboundedReceiver<ExecutorEvent>,
+    saver: watch::Sender<Arc<PersistedState>>,
 }
 
 /// Whether the container cache is in sync with the Engine. The loop does not act on a partial cache.
 #[derive(Debug, PartialEq, Eq)]
-enum Looked {
+enum CacheSync {
     /// No container list has arrived since the agent started, or since the Engine restarted or was
     /// unreachable.
-    Not,
+    Stale,
     /// The list has arrived, and the containers with these ids are still being inspected.
-    Partly(BTreeSet<String>),
+    Inspecting(BTreeSet<String>),
     /// The cache is complete.
-    Yes,
+    Synced,
 }
 
 /// An event that wakes the loop.
-enum Input {
-    Word(Word),
-    News(News),
-    Sight(Sight),
-    Time,
+enum LoopInput {
+    Command(ManagerCommand),
+    Executor(ExecutorEvent),
+    Watcher(EngineObservation),
+    Tick,
 }
 
 impl Agent {
     /// Creates the loop and its handle from the persisted state.
     #[must_use]
-    pub fn new(parts: Parts, saved: Saved) -> (Self, AgentHandle) {
-        let (words_to, words) = mpsc::unbounded_channel();
-        let (news_to, news) = mpsc::unbounded_channel();
+    pub fn new(deps: AgentDeps, saved: PersistedState) -> (Self, AgentHandle) {
+        let (commands_tx, commands) = mpsc::unbounded_channel();
+        let (events_tx, executor_events) = mpsc::unbounded_channel();
         let network = NodeNetwork::start(
-            Arc::clone(&parts.kernel),
-            parts.store.beside(wireguard::KEYS),
-            parts.facts.ipv6,
+            Arc::clone(&deps.kernel),
+            deps.store.sibling_path(wireguard::KEY_FILE),
+            deps.node_info.ipv6,
         );
-        let (files, content) = (parts.files.clone(), Arc::clone(&parts.content));
-        let engine = Arc::clone(&parts.engine);
-        let executor = Executor::new(engine, network.keeper(), files, content, news_to);
+        let (files, content) = (deps.files.clone(), Arc::clone(&deps.content));
+        let engine = Arc::clone(&deps.engine);
+        let executor = Executor::new(engine, network.reconciler(), files, content, events_tx);
         let outbox = Arc::new(Outbox::default());
-        let (progress, progress_seen) = watch::channel(Progress::default());
+        let (progress, progress_rx) = watch::channel(AgentProgress::default());
         let handle = AgentHandle {
-            words: words_to,
+            commands: commands_tx,
             outbox: Arc::clone(&outbox),
-            progress: progress_seen,
+            progress: progress_rx,
             probes: network.probes(),
-            sealed: network.sealed(),
+            wireguard: network.wireguard_status(),
         };
-        let local = Local {
+        let local = LocalState {
             assignments: saved.assignments.clone(),
             records: saved.records.clone(),
-            ..Local::default()
+            ..LocalState::default()
         };
         let agent = Self {
             sweeper: Sweeper::new(
-                Arc::clone(&parts.engine),
-                parts.files.clone(),
-                parts.facts.cluster,
+                Arc::clone(&deps.engine),
+                deps.files.clone(),
+                deps.node_info.cluster,
             ),
-            parts,
+            deps,
             local,
             epoch: saved.epoch,
             leaving: false,
             instance: None,
-            looked: Looked::Not,
+            cache_sync: CacheSync::Stale,
             network,
             executor,
             outbox,
             progress,
-            words,
-            news,
+            commands,
+            executor_events,
             saver: watch::Sender::new(Arc::new(saved)),
         };
         (agent, handle)
@@ -153,36 +153,36 @@ impl Agent {
 
     /// Runs the loop until `stop` becomes true or its sender is dropped. Containers keep running afterwards.
     pub async fn run(mut self, mut stop: watch::Receiver<bool>) {
-        let (sight_to, mut sights) = mpsc::unbounded_channel();
+        let (watch_tx, mut watch_events) = mpsc::unbounded_channel();
         let watcher = tokio::spawn(watcher::watch(
-            Arc::clone(&self.parts.engine),
-            self.parts.facts.cluster,
-            sight_to,
+            Arc::clone(&self.deps.engine),
+            self.deps.node_info.cluster,
+            watch_tx,
         ));
-        let saver = tokio::spawn(save(self.parts.store.clone(), self.saver.subscribe()));
+        let saver = tokio::spawn(save(self.deps.store.clone(), self.saver.subscribe()));
         let mut wake = Duration::ZERO;
         loop {
             let input = tokio::select! {
                 _ = stop.wait_for(|stop| *stop) => break,
-                Some(word) = self.words.recv() => Input::Word(word),
-                Some(news) = self.news.recv() => Input::News(news),
-                Some(sight) = sights.recv() => Input::Sight(sight),
-                () = self.network.changed() => Input::Time,
-                () = tokio::time::sleep(wake) => Input::Time,
+                Some(command) = self.commands.recv() => LoopInput::Command(command),
+                Some(event) = self.executor_events.recv() => LoopInput::Executor(event),
+                Some(watch_event) = watch_events.recv() => LoopInput::Watcher(watch_event),
+                () = self.network.changed() => LoopInput::Tick,
+                () = tokio::time::sleep(wake) => LoopInput::Tick,
             };
-            self.take(input);
+            self.handle_input(input);
             // Tokio runs a woken task next. Yielding lets the other ready jobs report first, so that a burst of
             // events gets one pass over all tasks rather than one pass each.
             tokio::task::yield_now().await;
             for _ in 0..BATCH_MAX {
-                let more = self.words.try_recv().map(Input::Word);
-                let more = more.or_else(|_| self.news.try_recv().map(Input::News));
-                let Ok(more) = more.or_else(|_| sights.try_recv().map(Input::Sight)) else {
+                let more = self.commands.try_recv().map(LoopInput::Command);
+                let more = more.or_else(|_| self.executor_events.try_recv().map(LoopInput::Executor));
+                let Ok(more) = more.or_else(|_| watch_events.try_recv().map(LoopInput::Watcher)) else {
                     break;
                 };
-                self.take(more);
+                self.handle_input(more);
             }
-            wake = self.decide();
+            wake = self.run_pass();
         }
         watcher.abort();
         drop(self.saver);
@@ -190,170 +190,170 @@ impl Agent {
         saver.await.ok();
     }
 
-    fn take(&mut self, input: Input) {
+    fn handle_input(&mut self, input: LoopInput) {
         match input {
-            Input::Word(word) => self.take_word(word),
-            Input::News(news) => self.take_news(news),
-            Input::Sight(sight) => self.take_sight(sight),
-            Input::Time => {}
+            LoopInput::Command(command) => self.handle_command(command),
+            LoopInput::Executor(event) => self.handle_executor_event(event),
+            LoopInput::Watcher(watch_event) => self.handle_watcher_event(watch_event),
+            LoopInput::Tick => {}
         }
     }
 
-    fn take_word(&mut self, word: Word) {
+    fn handle_command(&mut self, command: ManagerCommand) {
         let assignments = &mut self.local.assignments;
-        match word {
-            Word::Update(update) => {
-                let (extent, index) = (update.extent, update.index);
+        match command {
+            ManagerCommand::Update(update) => {
+                let (extent, index) = (update.kind, update.index);
                 match assignments.apply(*update) {
-                    Applied::Yes => self.local.confirmed |= extent == Extent::Complete,
-                    refused => tracing::warn!(?refused, ?index, ours = ?assignments.index, "set not obeyed"),
+                    ApplyResult::Applied => self.local.has_complete_set |= extent == UpdateKind::Complete,
+                    rejection => tracing::warn!(?rejection, ?index, ours = ?assignments.index, "set not obeyed"),
                 }
             }
-            Word::Remove(task) => assignments.word_remove(task),
-            Word::Keep(task) => assignments.word_keep(task),
-            Word::Session(epoch) => {
+            ManagerCommand::Remove(task) => assignments.mark_removed(task),
+            ManagerCommand::Keep(task) => assignments.mark_kept(task),
+            ManagerCommand::Session(epoch) => {
                 self.epoch = epoch;
-                self.parts.facts.epoch = epoch;
+                self.deps.node_info.epoch = epoch;
             }
-            Word::RemoveAll => {
+            ManagerCommand::RemoveAll => {
                 let all = assignments.tasks.keys().copied().collect::<BTreeSet<_>>();
                 let seen = self.local.containers.values().map(|seen| seen.task);
                 for task in seen.chain(all).collect::<BTreeSet<_>>() {
-                    assignments.word_remove(task);
+                    assignments.mark_removed(task);
                 }
-                assignments.carried.clear();
+                assignments.networks.clear();
                 assignments.view = None;
                 self.leaving = true;
-                self.sweeper.hurry();
+                self.sweeper.skip_grace_period();
             }
-            Word::HostShutdown(phase) => {
+            ManagerCommand::HostShutdown(phase) => {
                 self.local.shutdown = Some(phase);
-                self.outbox.reporter().note_engine(EngineWord::HostShutdown);
+                self.outbox.reporter().record_engine(EngineStatus::HostShutdown);
             }
         }
     }
 
-    fn take_news(&mut self, news: News) {
-        match news {
-            News::Seen {
+    fn handle_executor_event(&mut self, event: ExecutorEvent) {
+        match event {
+            ExecutorEvent::Inspected {
                 container,
                 task,
-                seen,
+                observed: seen,
                 instance,
             } => {
                 self.local.unreadable.remove(&task);
                 if instance
-                    .is_some_and(|instance| self.instance.as_ref().is_some_and(|ours| *ours != instance))
+                    .is_some_and(|instance| self.instance.as_ref().is_some_and(|known| *known != instance))
                 {
                     // The Engine has restarted, so the other cached containers are stale. The end of the
                     // event stream triggers a new list.
                     self.instance = None;
-                    self.looked = Looked::Not;
+                    self.cache_sync = CacheSync::Stale;
                 }
                 match seen {
                     Some(seen) => drop(self.local.containers.insert(container.clone(), *seen)),
                     None => drop(self.local.containers.remove(&container)),
                 }
-                self.looked_at(&container);
+                self.mark_inspected(&container);
             }
-            News::Unreadable { container, task } => {
+            ExecutorEvent::InspectFailed { container, task } => {
                 self.local.unreadable.insert(task);
-                self.looked_at(&container);
+                self.mark_inspected(&container);
             }
-            News::Outcome(task, result) => outcome(&mut self.local, task, result, clock::now()),
-            News::Silent(words) => self.silent(words),
+            ExecutorEvent::Outcome(task, result) => apply_outcome(&mut self.local, task, result, clock::now()),
+            ExecutorEvent::EngineUnreachable(error) => self.mark_engine_unreachable(error),
         }
     }
 
-    fn looked_at(&mut self, container: &str) {
-        if let Looked::Partly(left) = &mut self.looked {
-            left.remove(container);
-            if left.is_empty() {
-                self.looked = Looked::Yes;
+    fn mark_inspected(&mut self, container: &str) {
+        if let CacheSync::Inspecting(pending) = &mut self.cache_sync {
+            pending.remove(container);
+            if pending.is_empty() {
+                self.cache_sync = CacheSync::Synced;
             }
         }
     }
 
-    fn take_sight(&mut self, sight: Sight) {
-        match sight {
-            Sight::Event(event) => {
+    fn handle_watcher_event(&mut self, watch_event: EngineObservation) {
+        match watch_event {
+            EngineObservation::Event(event) => {
                 let record = self.local.records.get(&event.task);
-                let ours = record.is_some_and(|record| record.job.is_some());
+                let has_job = record.is_some_and(|record| record.job.is_some());
                 // A job inspects its container when it finishes, so the events that it causes need no
                 // inspection.
-                if !(ours && matches!(event.what.as_str(), "create" | "start")) {
-                    self.executor.look(event.container, event.task);
+                if !(has_job && matches!(event.action.as_str(), "create" | "start")) {
+                    self.executor.inspect(event.container, event.task);
                 }
             }
-            Sight::Silent(words) => self.silent(words),
-            Sight::List(list, instance) => self.take_list(&list, instance),
+            EngineObservation::Unresponsive(error) => self.mark_engine_unreachable(error),
+            EngineObservation::List(list, instance) => self.handle_list(&list, instance),
         }
     }
 
     /// Compares a container list with the cache, and inspects each container that is new, changed or missing.
-    fn take_list(&mut self, list: &[Listed], instance: String) {
+    fn handle_list(&mut self, list: &[ListedContainer], instance: String) {
         if self.instance.as_ref() != Some(&instance) {
             tracing::info!(instance, "engine answers");
-            self.looked = Looked::Not;
+            self.cache_sync = CacheSync::Stale;
             self.instance = Some(instance);
         }
-        self.outbox.reporter().note_engine(EngineWord::Answers);
-        look_again(self.local.containers.values_mut());
+        self.outbox.reporter().record_engine(EngineStatus::Responsive);
+        refresh_default_routes(self.local.containers.values_mut());
         let listed: BTreeSet<&str> = list.iter().map(|one| one.id.as_str()).collect();
         let known = self
             .local
             .containers
             .values()
             .filter(|seen| !listed.contains(seen.id.as_str()));
-        let mut doubtful: BTreeMap<String, TaskId> = known.map(|seen| (seen.id.clone(), seen.task)).collect();
+        let mut to_inspect: BTreeMap<String, TaskId> = known.map(|seen| (seen.id.clone(), seen.task)).collect();
         let differs = list
             .iter()
             .filter(|one| one.differs(self.local.containers.get(&one.id)));
-        doubtful.extend(differs.map(|one| (one.id.clone(), one.task)));
-        for (container, task) in &doubtful {
-            self.executor.look(container.clone(), *task);
+        to_inspect.extend(differs.map(|one| (one.id.clone(), one.task)));
+        for (container, task) in &to_inspect {
+            self.executor.inspect(container.clone(), *task);
         }
-        if self.looked != Looked::Yes {
-            let left: BTreeSet<String> = doubtful.into_keys().collect();
-            self.looked = if left.is_empty() {
-                Looked::Yes
+        if self.cache_sync != CacheSync::Synced {
+            let pending: BTreeSet<String> = to_inspect.into_keys().collect();
+            self.cache_sync = if pending.is_empty() {
+                CacheSync::Synced
             } else {
-                Looked::Partly(left)
+                CacheSync::Inspecting(pending)
             };
         }
     }
 
-    fn silent(&mut self, words: String) {
+    fn mark_engine_unreachable(&mut self, error: String) {
         if self.instance.take().is_some() {
-            tracing::warn!(words, "engine is silent");
+            tracing::warn!(error, "engine is silent");
         }
-        self.looked = Looked::Not;
-        self.outbox.reporter().note_engine(EngineWord::Silent(words));
+        self.cache_sync = CacheSync::Stale;
+        self.outbox.reporter().record_engine(EngineStatus::Unresponsive(error));
     }
 
     /// Runs one reconcile pass and dispatches its results. Returns the time until the next pass is due.
-    fn decide(&mut self) -> Duration {
+    fn run_pass(&mut self) -> Duration {
         let now = clock::now();
-        let instance = self.instance.clone().filter(|_| self.looked == Looked::Yes);
-        let world = World {
+        let instance = self.instance.clone().filter(|_| self.cache_sync == CacheSync::Synced);
+        let world = NodeEnv {
             now,
-            boot: self.parts.facts.boot.clone(),
+            boot: self.deps.node_info.boot.clone(),
             instance,
         };
         self.network.warn(&mut self.local);
         let plan = reconcile(&mut self.local, &world);
         // Update the network first, so that traffic is diverted before a container is stopped.
-        self.network.show(&self.local);
+        self.network.update(&self.local);
         if self.leaving && self.local.containers.is_empty() {
             self.network.clear();
         }
         for action in plan.actions {
             let assigned = self.local.assignments.tasks.get(&action.task());
-            self.executor.carry_out(
+            self.executor.execute(
                 action,
                 assigned,
-                &self.local.assignments.carried,
-                &self.parts.facts,
+                &self.local.assignments.networks,
+                &self.deps.node_info,
             );
         }
         let unknown = plan
@@ -364,58 +364,58 @@ impl Agent {
         self.report(unknown, world.instance.is_some());
         if world.instance.is_some() {
             self.sweeper
-                .sweep(&files_wanted(&self.local), &self.local.assignments.carried, now);
+                .sweep(&tasks_needing_files(&self.local), &self.local.assignments.networks, now);
         }
-        self.account(world.instance.is_some());
+        self.publish_progress(world.instance.is_some());
         self.save();
         let tick = Duration::from_millis(if self.leaving { LEAVING_TICK_MS } else { TICK_MS });
         plan.wake_at
             .map_or(tick, |due| Duration::from_millis(due.ms_since(now)).min(tick))
     }
 
-    fn report(&self, unknown: BTreeMap<TaskId, String>, engine_answers: bool) {
+    fn report(&self, unknown: BTreeMap<TaskId, String>, engine_reachable: bool) {
         let mut reporter = self.outbox.reporter();
         for (task, record) in &self.local.records {
             if self.local.assignments.tasks.contains_key(task) {
-                reporter.note(*task, &record.status);
+                reporter.record_task(*task, &record.status);
             }
         }
         reporter.retain(|task| self.local.assignments.tasks.contains_key(task));
-        if engine_answers {
-            reporter.note_unknown(unknown);
+        if engine_reachable {
+            reporter.record_unknown(unknown);
         }
         drop(reporter);
-        self.outbox.bell.notify_one();
+        self.outbox.notify.notify_one();
     }
 
-    fn account(&self, engine_answers: bool) {
+    fn publish_progress(&self, engine_reachable: bool) {
         let running = self
             .local
             .records
             .values()
-            .filter(|record| takes_connections(record))
+            .filter(|record| accepts_connections(record))
             .count();
         metrics::gauge!("shoal_agent_tasks_running").set(running as f64);
-        metrics::gauge!("shoal_agent_engine_answers").set(if engine_answers { 1.0 } else { 0.0 });
+        metrics::gauge!("shoal_agent_engine_answers").set(if engine_reachable { 1.0 } else { 0.0 });
         let seen = self.local.assignments.index;
         self.progress.send_if_modified(|progress| {
             // An assignment set counts as applied once the kernel has its networks. Pulls and stops do not
             // delay the acknowledgement.
             let applied = self.network.applied(seen.index);
-            let network = self.network.told();
+            let network = self.network.status();
             let containers = self.local.containers.len();
             let cleared =
                 self.leaving && containers == 0 && self.local.records.is_empty() && self.sweeper.is_done();
             let cleared = cleared && self.network.is_cleared();
-            let next = Progress {
-                seen,
+            let next = AgentProgress {
+                accepted: seen,
                 applied,
                 containers,
                 running,
-                engine_answers,
+                engine_reachable,
                 cleared,
                 network,
-                shutdown: self.local.shutdown.map(|_| ShutdownProgress::of(&self.local)),
+                shutdown: self.local.shutdown.map(|_| ShutdownProgress::from_state(&self.local)),
             };
             let changed = *progress != next;
             *progress = next;
@@ -429,7 +429,7 @@ impl Agent {
                 && saved.records == self.local.records
                 && saved.assignments == self.local.assignments;
             if !same {
-                *saved = Arc::new(Saved {
+                *saved = Arc::new(PersistedState {
                     assignments: self.local.assignments.clone(),
                     records: self.local.records.clone(),
                     epoch: self.epoch,
@@ -442,7 +442,7 @@ impl Agent {
 
 /// Writes the state to disk on a blocking thread after each change. If changes outpace the disk, only the
 /// latest is written.
-async fn save(store: Store, mut states: watch::Receiver<Arc<Saved>>) {
+async fn save(store: StateStore, mut states: watch::Receiver<Arc<PersistedState>>) {
     loop {
         let ended = states.changed().await.is_err();
         let saved = states.borrow_and_update().clone();

@@ -10,20 +10,20 @@ use shoal_proto::task::{DesiredState, TaskState};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-use super::{Agent, AgentHandle, Parts, Word};
-use crate::assignments::{Assigned, Extent};
+use super::{Agent, AgentHandle, AgentDeps, ManagerCommand};
+use crate::assignments::{AssignedTask, UpdateKind};
 use crate::engine::fake::{FakeCore, FakeEngine};
 use crate::executor::ContentSource;
 use crate::network::kernel::fake::FakeKernel;
-use crate::reporter::{EngineWord, Report};
+use crate::reporter::{EngineStatus, Report};
 use crate::secrets::SecretFiles;
-use crate::store::Store;
+use crate::store::StateStore;
 use crate::testing::{IMAGE, assigned, at, facts, task_id, update};
 
-struct Contents(BTreeMap<VersionId, Vec<u8>>);
+struct FakeContentSource(BTreeMap<VersionId, Vec<u8>>);
 
 #[async_trait]
-impl ContentSource for Contents {
+impl ContentSource for FakeContentSource {
     async fn fetch(&self, version: VersionId) -> Result<Vec<u8>, String> {
         self.0
             .get(&version)
@@ -32,7 +32,7 @@ impl ContentSource for Contents {
     }
 }
 
-struct Node {
+struct TestNode {
     dir: tempfile::TempDir,
     engine: FakeEngine,
     handle: AgentHandle,
@@ -47,13 +47,13 @@ fn secret() -> (VersionId, Vec<u8>) {
 }
 
 fn start(dir: &tempfile::TempDir, engine: &FakeEngine) -> (AgentHandle, watch::Sender<bool>, JoinHandle<()>) {
-    let parts = Parts {
+    let parts = AgentDeps {
         engine: Arc::new(engine.clone()),
         kernel: Arc::new(FakeKernel::default()),
-        content: Arc::new(Contents(BTreeMap::from([secret()]))),
+        content: Arc::new(FakeContentSource(BTreeMap::from([secret()]))),
         files: SecretFiles::new(dir.path().join("secrets"), dir.path().join("configs")),
-        store: Store::new(dir.path()),
-        facts: facts(),
+        store: StateStore::new(dir.path()),
+        node_info: facts(),
     };
     let saved = parts.store.load().expect("state");
     let (agent, handle) = Agent::new(parts, saved);
@@ -61,7 +61,7 @@ fn start(dir: &tempfile::TempDir, engine: &FakeEngine) -> (AgentHandle, watch::S
     (handle, stop, tokio::spawn(agent.run(stopped)))
 }
 
-impl Node {
+impl TestNode {
     fn new() -> Self {
         let dir = tempfile::tempdir().expect("directory");
         let engine = FakeEngine::new(FakeCore::new(&[IMAGE]));
@@ -77,9 +77,9 @@ impl Node {
         }
     }
 
-    fn assign(&mut self, tasks: Vec<Assigned>) {
+    fn assign(&mut self, tasks: Vec<AssignedTask>) {
         self.index += 1;
-        self.handle.say(Word::Update(Box::new(update(self.index, tasks))));
+        self.handle.send(ManagerCommand::Update(Box::new(update(self.index, tasks))));
     }
 
     fn take_reports(&mut self) {
@@ -96,19 +96,19 @@ impl Node {
     }
 
     /// Collects reports until `holds` is true. Panics after ten seconds.
-    async fn until(&mut self, what: &str, holds: impl Fn(&Self) -> bool) {
+    async fn until(&mut self, description: &str, condition: impl Fn(&Self) -> bool) {
         let waited = tokio::time::timeout(Duration::from_secs(10), async {
             loop {
                 self.take_reports();
-                if holds(self) {
+                if condition(self) {
                     return;
                 }
-                tokio::time::timeout(Duration::from_millis(50), self.handle.outbox.bell.notified())
+                tokio::time::timeout(Duration::from_millis(50), self.handle.outbox.notify.notified())
                     .await
                     .ok();
             }
         });
-        assert!(waited.await.is_ok(), "never: {what}; {:?}", self.states);
+        assert!(waited.await.is_ok(), "never: {description}; {:?}", self.states);
     }
 
     async fn until_state(&mut self, n: u64, state: TaskState) {
@@ -128,13 +128,13 @@ impl Node {
 
     fn count(&self, call: &str) -> usize {
         self.engine
-            .with(|core| core.calls.iter().filter(|made| made.starts_with(call)).count())
+            .with(|core| core.calls.iter().filter(|recorded| recorded.starts_with(call)).count())
     }
 }
 
 #[tokio::test]
-async fn a_task_runs_is_adopted_by_the_next_agent_and_stops_on_a_word() {
-    let mut node = Node::new();
+async fn a_task_survives_an_agent_restart_and_stops_on_request() {
+    let mut node = TestNode::new();
     node.assign(vec![assigned(1, DesiredState::Running)]);
     node.until_state(1, TaskState::Running).await;
     node.restart().await;
@@ -150,7 +150,7 @@ async fn a_task_runs_is_adopted_by_the_next_agent_and_stops_on_a_word() {
 
 #[tokio::test]
 async fn an_exit_is_seen_through_the_event_stream() {
-    let mut node = Node::new();
+    let mut node = TestNode::new();
     node.assign(vec![assigned(1, DesiredState::Running)]);
     node.until_state(1, TaskState::Running).await;
     node.engine.with(|core| core.exit("c0001", 1));
@@ -158,11 +158,11 @@ async fn an_exit_is_seen_through_the_event_stream() {
 }
 
 #[tokio::test]
-async fn a_silent_engine_is_reported_and_ends_nothing() {
-    let mut node = Node::new();
+async fn an_unreachable_engine_is_reported_and_fails_no_task() {
+    let mut node = TestNode::new();
     node.assign(vec![assigned(1, DesiredState::Running)]);
     node.until_state(1, TaskState::Running).await;
-    node.engine.with(|core| core.set_silent(true));
+    node.engine.with(|core| core.set_unreachable(true));
     node.assign(vec![
         assigned(1, DesiredState::Running),
         assigned(2, DesiredState::Running),
@@ -170,13 +170,13 @@ async fn a_silent_engine_is_reported_and_ends_nothing() {
     node.until("task 2 heard of", |node| node.states.contains_key(&2))
         .await;
     assert!(node.states[&2] < TaskState::Ready);
-    node.engine.with(|core| core.set_silent(false));
+    node.engine.with(|core| core.set_unreachable(false));
     node.until_state(2, TaskState::Running).await;
     assert_eq!(node.states[&1], TaskState::Running);
-    assert_eq!(node.handle.outbox.reporter().open().len(), 2);
+    assert_eq!(node.handle.outbox.reporter().start_session().len(), 2);
     assert_eq!(
         node.handle.outbox.reporter().take_next(),
-        Some(Report::Engine(EngineWord::Answers))
+        Some(Report::Engine(EngineStatus::Responsive))
     );
 }
 
@@ -191,8 +191,8 @@ fn own_file() -> FileTarget {
 }
 
 #[tokio::test]
-async fn a_secret_is_there_while_its_task_is_and_gone_after() {
-    let mut node = Node::new();
+async fn a_secret_file_is_deleted_when_its_task_stops() {
+    let mut node = TestNode::new();
     let (version, bytes) = secret();
     let mut task = assigned(1, DesiredState::Running);
     let file = own_file();
@@ -217,8 +217,8 @@ async fn a_secret_is_there_while_its_task_is_and_gone_after() {
 }
 
 #[tokio::test]
-async fn a_secret_that_is_a_wrong_template_ends_the_task_with_the_place() {
-    let mut node = Node::new();
+async fn an_invalid_secret_template_rejects_the_task() {
+    let mut node = TestNode::new();
     let (version, bytes) = secret();
     let mut task = assigned(1, DesiredState::Running);
     let file = own_file();
@@ -237,8 +237,8 @@ async fn a_secret_that_is_a_wrong_template_ends_the_task_with_the_place() {
 }
 
 #[tokio::test]
-async fn content_that_cannot_be_had_is_waited_for() {
-    let mut node = Node::new();
+async fn a_task_waits_for_unavailable_content() {
+    let mut node = TestNode::new();
     let mut task = assigned(1, DesiredState::Running);
     let file = own_file();
     let version = VersionId::new(at(6), 6);
@@ -256,15 +256,15 @@ async fn content_that_cannot_be_had_is_waited_for() {
 }
 
 #[tokio::test]
-async fn everything_goes_when_the_node_is_removed() {
-    let mut node = Node::new();
+async fn remove_all_deletes_every_container() {
+    let mut node = TestNode::new();
     node.assign(vec![
         assigned(1, DesiredState::Running),
         assigned(2, DesiredState::Running),
     ]);
     node.until_state(1, TaskState::Running).await;
     node.until_state(2, TaskState::Running).await;
-    node.handle.say(Word::RemoveAll);
+    node.handle.send(ManagerCommand::RemoveAll);
     node.until("no container", |node| {
         node.engine.with(|core| core.containers().is_empty())
     })
@@ -273,7 +273,7 @@ async fn everything_goes_when_the_node_is_removed() {
 
 #[tokio::test]
 async fn a_host_shutdown_without_a_manager_stops_all_tasks_and_stores_their_status() {
-    let mut node = Node::new();
+    let mut node = TestNode::new();
     node.assign(vec![
         assigned(1, DesiredState::Running),
         assigned(2, DesiredState::Running),
@@ -284,14 +284,14 @@ async fn a_host_shutdown_without_a_manager_stops_all_tasks_and_stores_their_stat
     assert_eq!(node.count("stop"), 2);
     node.restart().await;
     node.until_state(1, TaskState::Failed).await;
-    let statuses = node.handle.outbox.reporter().open();
+    let statuses = node.handle.outbox.reporter().start_session();
     let faults: Vec<_> = statuses.iter().map(|(_, status)| status.fault).collect();
     assert_eq!(faults, [shoal_proto::task::Fault::None; 2]);
 }
 
 #[tokio::test]
-async fn an_increment_removes_by_name() {
-    let mut node = Node::new();
+async fn an_incremental_update_removes_the_listed_tasks() {
+    let mut node = TestNode::new();
     node.assign(vec![
         assigned(1, DesiredState::Running),
         assigned(2, DesiredState::Running),
@@ -299,9 +299,9 @@ async fn an_increment_removes_by_name() {
     node.until_state(1, TaskState::Running).await;
     node.until_state(2, TaskState::Running).await;
     let mut step = update(2, vec![]);
-    step.extent = Extent::Increment;
+    step.kind = UpdateKind::Incremental;
     step.removed = vec![task_id(1)];
-    node.handle.say(Word::Update(Box::new(step)));
+    node.handle.send(ManagerCommand::Update(Box::new(step)));
     node.until("one container", |node| {
         node.engine.with(|core| core.containers().len()) == 1
     })
@@ -309,7 +309,7 @@ async fn an_increment_removes_by_name() {
     assert_eq!(node.count("stop"), 1);
 }
 
-fn with_volume(number: u64) -> Assigned {
+fn with_volume(number: u64) -> AssignedTask {
     let mut task = assigned(number, DesiredState::Running);
     Arc::make_mut(&mut task.template).container.mounts.push(Mount {
         destination: "/data".to_owned(),
@@ -326,10 +326,10 @@ fn with_volume(number: u64) -> Assigned {
     task
 }
 
-impl Node {
+impl TestNode {
     async fn until_message(&mut self, number: u64, text: &str) {
         let has_message = |node: &Self| {
-            let statuses = node.handle.outbox.reporter().clone().open();
+            let statuses = node.handle.outbox.reporter().clone().start_session();
             statuses
                 .iter()
                 .any(|(task, status)| *task == task_id(number) && status.message.contains(text))
@@ -340,19 +340,19 @@ impl Node {
 
 #[tokio::test]
 async fn no_task_starts_on_a_volume_that_an_unassigned_container_holds() {
-    let mut node = Node::new();
+    let mut node = TestNode::new();
     node.assign(vec![with_volume(1)]);
     node.until_state(1, TaskState::Running).await;
     node.assign(vec![with_volume(2)]);
     node.until_message(2, "waits for volume data").await;
     assert_eq!(node.count("start"), 1);
-    node.handle.say(Word::Remove(task_id(1)));
+    node.handle.send(ManagerCommand::Remove(task_id(1)));
     node.until_state(2, TaskState::Running).await;
 }
 
 #[tokio::test]
 async fn a_required_volume_is_not_created_empty() {
-    let mut node = Node::new();
+    let mut node = TestNode::new();
     let mut task = with_volume(1);
     task.required_volumes = vec!["data".to_owned()];
     node.assign(vec![task]);
@@ -364,9 +364,9 @@ async fn a_required_volume_is_not_created_empty() {
 
 #[tokio::test]
 async fn an_undecodable_task_is_reported_as_rejected() {
-    let mut node = Node::new();
+    let mut node = TestNode::new();
     node.assign(vec![
-        Assigned::undecodable(task_id(1), "unknown mount"),
+        AssignedTask::undecodable(task_id(1), "unknown mount"),
         assigned(2, DesiredState::Running),
     ]);
     node.until_state(1, TaskState::Rejected).await;

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use shoal_proto::container::LogDriver;
 use shoal_proto::digest::Digest;
-use shoal_proto::generic::Things;
+use shoal_proto::generic::GenericResources;
 use shoal_proto::id::{ClusterId, NetworkId, RevisionId, ServiceId, TaskId, VersionId};
 use shoal_proto::level::VERSION;
 use shoal_proto::network::Network;
@@ -24,12 +24,13 @@ use shoal_proto::task::{DesiredState, TaskState, TaskStatus};
 use shoal_proto::time::Timestamp;
 use shoal_proto::view::{View, ViewChange};
 
-use crate::engine::Credentials;
+use crate::engine::RegistryCredentials;
 
 /// A task assigned to this node, with all data needed to run it except the contents of its secrets and
 /// configs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Assigned {
+#[serde(rename = "Assigned")]
+pub struct AssignedTask {
     /// The task's id.
     pub task: TaskId,
     /// The id of the task's service.
@@ -58,7 +59,7 @@ pub struct Assigned {
     pub contents: BTreeMap<VersionId, Digest>,
     /// Credentials for the image's registry. Never written to disk.
     #[serde(skip)]
-    pub credential: Option<Credentials>,
+    pub credential: Option<RegistryCredentials>,
     /// The log driver to use if the template names none.
     pub default_log: Option<Arc<LogDriver>>,
     /// Ids of successors with the same revision, to be started on this node in order while no manager is
@@ -71,7 +72,8 @@ pub struct Assigned {
     pub addresses: BTreeMap<NetworkId, Ipv4Addr>,
     /// The generic resources, such as GPUs, that are allocated to the task.
     #[serde(default)]
-    pub given: Things,
+    #[serde(rename = "given")]
+pub generic_resources: GenericResources,
     /// The secret and config versions that are rendered as templates.
     #[serde(default)]
     pub templates: BTreeSet<VersionId>,
@@ -82,7 +84,8 @@ pub struct Assigned {
 
 /// The version of an assignment set. Versions are ordered by incarnation first, then by index.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct SetIndex {
+#[serde(rename = "SetIndex")]
+pub struct AssignmentVersion {
     /// Increases when the cluster is restored or recovered.
     pub incarnation: u64,
     /// The Raft index from which the set was computed.
@@ -91,29 +94,29 @@ pub struct SetIndex {
 
 /// Whether an update is complete or incremental.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum Extent {
+pub enum UpdateKind {
     /// The update lists all assignments of this node.
     #[default]
     Complete,
     /// The update lists the changes since the previous message. The session preserves their order.
-    Increment,
+    Incremental,
 }
 
 /// An assignment update from the dispatcher.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Update {
+pub struct AssignmentUpdate {
     /// Whether the update is complete or incremental.
-    pub extent: Extent,
+    pub kind: UpdateKind,
     /// The cluster that sent the update.
     pub cluster: Option<ClusterId>,
     /// The version of the set after this update.
-    pub index: SetIndex,
+    pub index: AssignmentVersion,
     /// Tasks that are new or changed, or all tasks in a complete update.
-    pub tasks: Vec<Assigned>,
+    pub tasks: Vec<AssignedTask>,
     /// Tasks to remove.
     pub removed: Vec<TaskId>,
     /// Networks that are new or changed, or all networks in a complete update.
-    pub carried: Vec<Network>,
+    pub networks: Vec<Network>,
     /// Networks to remove.
     pub removed_networks: Vec<NetworkId>,
     /// Changes to the cluster's network view, or the whole view in a complete update.
@@ -122,13 +125,13 @@ pub struct Update {
 
 /// The result of applying an update.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Applied {
+pub enum ApplyResult {
     /// The update was applied.
-    Yes,
+    Applied,
     /// The update was ignored because it is older than the current set.
-    Older,
+    Stale,
     /// The update was ignored because it belongs to another cluster.
-    Foreign,
+    WrongCluster,
 }
 
 /// The node's current assignment set. It is persisted across restarts.
@@ -137,16 +140,17 @@ pub struct Assignments {
     /// The cluster that the set belongs to. `None` before the first update.
     pub cluster: Option<ClusterId>,
     /// The version of the newest accepted update.
-    pub index: SetIndex,
+    pub index: AssignmentVersion,
     /// The tasks assigned to this node.
-    pub tasks: BTreeMap<TaskId, Assigned>,
+    pub tasks: BTreeMap<TaskId, AssignedTask>,
     /// Tasks to remove. An entry stays until the task's container is gone.
     pub removed: BTreeSet<TaskId>,
     /// Unassigned tasks that a manager has decided to keep.
     pub kept: BTreeSet<TaskId>,
     /// The networks that the tasks use, each with this node's address block.
     #[serde(default)]
-    pub carried: BTreeMap<NetworkId, Network>,
+    #[serde(rename = "carried")]
+pub networks: BTreeMap<NetworkId, Network>,
     /// This node's view of the cluster's networks.
     #[serde(default)]
     pub view: Option<Arc<View>>,
@@ -154,70 +158,70 @@ pub struct Assignments {
 
 impl Assignments {
     /// Applies an update, unless it is stale or belongs to another cluster.
-    pub fn apply(&mut self, update: Update) -> Applied {
+    pub fn apply(&mut self, update: AssignmentUpdate) -> ApplyResult {
         if self.cluster.is_some() && update.cluster != self.cluster {
-            return Applied::Foreign;
+            return ApplyResult::WrongCluster;
         }
         if update.index < self.index {
-            return Applied::Older;
+            return ApplyResult::Stale;
         }
-        if update.extent == Extent::Complete {
+        if update.kind == UpdateKind::Complete {
             // A task that a complete set omits is not removed. It becomes unknown, and a manager decides on
             // it. Kept tasks become unknown again too, because an operator may have released them since.
             self.kept.clear();
             self.tasks.clear();
-            self.carried.clear();
+            self.networks.clear();
         }
         self.cluster = update.cluster.or(self.cluster);
         self.index = update.index;
         for task in update.removed {
-            self.word_remove(task);
+            self.mark_removed(task);
         }
         for task in update.tasks {
             self.removed.remove(&task.task);
             self.kept.remove(&task.task);
             self.tasks.insert(task.task, task);
         }
-        let carried = update.carried.into_iter();
-        self.carried.extend(carried.map(|network| (network.id, network)));
-        self.carried.retain(|id, _| !update.removed_networks.contains(id));
+        let networks = update.networks.into_iter();
+        self.networks.extend(networks.map(|network| (network.id, network)));
+        self.networks.retain(|id, _| !update.removed_networks.contains(id));
         if let Some(change) = update.view {
-            self.see(change, update.extent);
+            self.apply_view(change, update.kind);
         }
-        Applied::Yes
+        ApplyResult::Applied
     }
 
     /// Merges an incremental change into the network view, or replaces the view with a complete one. An
     /// update without a view never gets here and leaves the view unchanged.
-    fn see(&mut self, change: ViewChange, extent: Extent) {
-        match (extent, &mut self.view) {
-            (Extent::Increment, Some(view)) => Arc::make_mut(view).take(change),
+    fn apply_view(&mut self, change: ViewChange, kind: UpdateKind) {
+        match (kind, &mut self.view) {
+            (UpdateKind::Incremental, Some(view)) => Arc::make_mut(view).apply(change),
             _ => self.view = change.into_view().map(Arc::new),
         }
     }
 
     /// Marks a task for removal.
-    pub fn word_remove(&mut self, task: TaskId) {
+    pub fn mark_removed(&mut self, task: TaskId) {
         self.tasks.remove(&task);
         self.kept.remove(&task);
         self.removed.insert(task);
     }
 
     /// Records a manager's decision to keep an unassigned task.
-    pub fn word_keep(&mut self, task: TaskId) {
+    pub fn mark_kept(&mut self, task: TaskId) {
         if !self.tasks.contains_key(&task) {
             self.kept.insert(task);
         }
     }
 
     /// Drops the removal or keep mark of a task that has no container left on this node.
-    pub fn is_gone(&mut self, task: TaskId) {
+    pub fn clear_marks(&mut self, task: TaskId) {
         self.removed.remove(&task);
         self.kept.remove(&task);
     }
 }
 
-impl Assigned {
+impl AssignedTask {
     /// Returns a placeholder for an assignment that cannot be decoded. The agent reports the task as
     /// rejected, and stops its container if it has one.
     #[must_use]
@@ -247,7 +251,7 @@ impl Assigned {
                 ..TaskStatus::default()
             },
             addresses: BTreeMap::new(),
-            given: Things::new(),
+            generic_resources: GenericResources::new(),
             templates: BTreeSet::new(),
             required_volumes: Vec::new(),
         }

@@ -1,9 +1,9 @@
 use shoal_proto::id::{ClusterId, NodeId};
-use shoal_proto::overlay::{OVERLAY_IDENTIFIER, OVERLAY_PORT, OverlayNumber};
+use shoal_proto::overlay::{OVERLAY_VNI, OVERLAY_PORT, OverlayNumber};
 use shoal_proto::task::DesiredState;
 use shoal_proto::view::{Overlay, Peer, View, ViewChange};
 
-use super::{Applied, Assignments, Extent, SetIndex};
+use super::{ApplyResult, Assignments, UpdateKind, AssignmentVersion};
 use crate::testing::{assigned, at, task_id, update};
 
 fn with_two_tasks() -> Assignments {
@@ -12,7 +12,7 @@ fn with_two_tasks() -> Assignments {
         assigned(1, DesiredState::Running),
         assigned(2, DesiredState::Running),
     ];
-    assert_eq!(set.apply(update(10, tasks)), Applied::Yes);
+    assert_eq!(set.apply(update(10, tasks)), ApplyResult::Applied);
     set
 }
 
@@ -22,37 +22,37 @@ fn an_older_set_changes_nothing() {
     let before = set.clone();
     let mut older = update(9, vec![]);
     older.removed = vec![task_id(1)];
-    assert_eq!(set.apply(older), Applied::Older);
+    assert_eq!(set.apply(older), ApplyResult::Stale);
     assert_eq!(set, before);
 }
 
 #[test]
-fn a_later_incarnation_outranks_a_higher_index_and_removes_nothing_by_absence() {
+fn a_later_incarnation_wins_and_does_not_remove_omitted_tasks() {
     let mut set = with_two_tasks();
     let mut restored = update(0, vec![assigned(1, DesiredState::Running)]);
-    restored.index = SetIndex {
+    restored.index = AssignmentVersion {
         incarnation: 1,
         index: 3,
     };
-    assert_eq!(set.apply(restored), Applied::Yes);
+    assert_eq!(set.apply(restored), ApplyResult::Applied);
     assert!(set.removed.is_empty());
     let mut lower = update(50, vec![]);
     lower.removed = vec![task_id(1)];
-    assert_eq!(set.apply(lower), Applied::Older);
+    assert_eq!(set.apply(lower), ApplyResult::Stale);
     assert!(set.tasks.contains_key(&task_id(1)));
 }
 
 #[test]
-fn another_clusters_set_is_refused() {
+fn a_set_from_another_cluster_is_rejected() {
     let mut set = with_two_tasks();
     let mut foreign = update(11, vec![]);
     foreign.cluster = Some(ClusterId::new(at(9), 9));
-    assert_eq!(set.apply(foreign), Applied::Foreign);
+    assert_eq!(set.apply(foreign), ApplyResult::WrongCluster);
     assert_eq!(set.tasks.len(), 2);
 }
 
 #[test]
-fn an_increment_adds_changes_and_removes_by_name() {
+fn an_incremental_update_adds_changes_and_removes_tasks() {
     let mut set = with_two_tasks();
     let mut step = update(
         11,
@@ -61,9 +61,9 @@ fn an_increment_adds_changes_and_removes_by_name() {
             assigned(2, DesiredState::Shutdown),
         ],
     );
-    step.extent = Extent::Increment;
+    step.kind = UpdateKind::Incremental;
     step.removed = vec![task_id(1)];
-    assert_eq!(set.apply(step), Applied::Yes);
+    assert_eq!(set.apply(step), ApplyResult::Applied);
     let tasks: Vec<_> = set.tasks.iter().map(|(id, task)| (*id, task.desired)).collect();
     assert_eq!(
         tasks,
@@ -76,7 +76,7 @@ fn an_increment_adds_changes_and_removes_by_name() {
 }
 
 #[test]
-fn a_view_of_networks_comes_whole_and_changes_by_what_is_named() {
+fn the_network_view_accepts_complete_and_incremental_updates() {
     let node = |number: u16| NodeId::new(at(1), number.into());
     let peer = |number: u16| Peer {
         key: None,
@@ -87,7 +87,7 @@ fn a_view_of_networks_comes_whole_and_changes_by_what_is_named() {
     };
     let overlay = Overlay {
         subnet: "10.255.0.0/16".parse().unwrap(),
-        identifier: OVERLAY_IDENTIFIER,
+        vni: OVERLAY_VNI,
         port: OVERLAY_PORT,
         prefix: None,
     };
@@ -96,17 +96,17 @@ fn a_view_of_networks_comes_whole_and_changes_by_what_is_named() {
         .extend([1, 2].map(|number| (node(number), peer(number))));
     let mut set = with_two_tasks();
     let mut next = update(11, vec![]);
-    next.view = Some(ViewChange::whole(&view));
-    assert_eq!(set.apply(next), Applied::Yes);
+    next.view = Some(ViewChange::full(&view));
+    assert_eq!(set.apply(next), ApplyResult::Applied);
     assert_eq!(set.view.as_deref(), Some(&view));
     let mut later = view.clone();
     later.peers.remove(&node(2));
     later.peers.insert(node(3), peer(3));
-    for (index, change) in [(12, None), (13, Some(view.change_to(&later)))] {
+    for (index, change) in [(12, None), (13, Some(view.diff(&later)))] {
         let mut next = update(index, vec![]);
-        next.extent = Extent::Increment;
+        next.kind = UpdateKind::Incremental;
         next.view = change;
-        assert_eq!(set.apply(next), Applied::Yes);
+        assert_eq!(set.apply(next), ApplyResult::Applied);
     }
     assert_eq!(set.view, Some(later.into()));
 }

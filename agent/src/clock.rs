@@ -74,7 +74,7 @@ mod tests {
     use super::parse_rfc3339_ns;
 
     #[test]
-    fn times_of_the_engine_are_read() {
+    fn parses_engine_timestamps() {
         assert_eq!(parse_rfc3339_ns("1970-01-01T00:00:01.5Z"), Some(1_500_000_000));
         assert_eq!(
             parse_rfc3339_ns("2026-11-21T11:17:41.000000001Z"),

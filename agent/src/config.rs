@@ -7,7 +7,7 @@ use clap::{Args, Parser, Subcommand};
 use shoal_daemon::args::{HostArgs, TokenArgs, parse_label};
 
 use crate::secrets::SECRETS_DIR;
-use crate::things::FILE;
+use crate::things::RESOURCES_FILE;
 
 /// Run the tasks of a Shoal node on the local Docker Engine
 #[derive(Debug, Parser)]
@@ -89,7 +89,7 @@ pub struct RunArgs {
     pub secrets_dir: PathBuf,
     /// File that declares this host's generic resources, one per line: `gpu=GPU-1 /dev/nvidia0`, `licence=4`.
     /// Changes take effect within seconds
-    #[arg(long, env = "SHOAL_RESOURCES", default_value = FILE, value_name = "FILE")]
+    #[arg(long, env = "SHOAL_RESOURCES", default_value = RESOURCES_FILE, value_name = "FILE")]
     pub resources: PathBuf,
     /// The daemon's control socket
     #[command(flatten)]

@@ -21,34 +21,34 @@ use futures::FutureExt as _;
 use shoal_daemon::args::label_map;
 use shoal_daemon::data_dir::{DataDirError, lock, make_dir};
 use shoal_daemon::health::{self, HealthError};
-use shoal_daemon::home::{Home, HomeError, Member};
-use shoal_daemon::kind::Kind;
-use shoal_daemon::local::{LocalService, Orders};
+use shoal_daemon::home::{IdentityStore, IdentityStoreError, Member};
+use shoal_daemon::kind::DaemonKind;
+use shoal_daemon::local::{LocalService, CommandReceiver};
 use shoal_daemon::order::{
-    Answer, Before, DaemonState, JoinOrder, LeaveOrder, Order, Outcome, Phase, answer_with, refuse,
+    Responder, MembershipChange, DaemonState, JoinCommand, LeaveMode, DaemonCommand, MembershipOutcome, DaemonPhase, respond, reject,
 };
-use shoal_daemon::program::{Exit, Fatal, notify_ready};
-use shoal_daemon::socket::Socket;
-use shoal_proto::identity::{Joined, LiveCredentials, Membership};
+use shoal_daemon::program::{Exit, FatalError, notify_ready};
+use shoal_daemon::socket::LocalSocket;
+use shoal_proto::identity::{JoinOutcome, LiveCredentials, Membership};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use tonic::transport::Server;
 
-use crate::agent::{Agent, AgentHandle, Parts, Word};
+use crate::agent::{Agent, AgentHandle, AgentDeps, ManagerCommand};
 use crate::config::RunArgs;
 use crate::engine::docker::DockerEngine;
-use crate::engine::{Engine, EngineError, NodeFacts, support};
-use crate::identity::{self, IdentityError, Joining};
-use crate::leave::{self, Cleared, FORCED, ORDERLY, Patience};
-use crate::network::ipv6::Ipv6;
+use crate::engine::{Engine, EngineError, NodeInfo, support};
+use crate::identity::{self, IdentityError, JoinResult};
+use crate::leave::{self, CleanupResult, FORCED, GRACEFUL, LeaveTimeouts};
+use crate::network::ipv6::Ipv6State;
 use crate::network::kernel::KernelError;
-use crate::network::kernel::linux::Linux;
+use crate::network::kernel::linux::LinuxKernel;
 use crate::secrets::{SecretFiles, SecretsError};
-use crate::session::{self, Contents, Ended, Link, Shown};
+use crate::session::{self, ContentFetcher, SessionExit, SessionContext, SessionStatus};
 use crate::shutdown;
-use crate::store::{Store, StoreError};
+use crate::store::{StateStore, StoreError};
 
 /// Holds a random id that changes with every boot.
 const BOOT_ID_FILE: &str = "/proc/sys/kernel/random/boot_id";
@@ -58,7 +58,7 @@ const BOOT_ID_FILE: &str = "/proc/sys/kernel/random/boot_id";
 pub enum DaemonError {
     /// A file or directory cannot be created, read or locked.
     #[error(transparent)]
-    Folder(#[from] DataDirError),
+    DataDir(#[from] DataDirError),
     /// The stored identity is unusable.
     #[error(transparent)]
     Identity(#[from] IdentityError),
@@ -79,18 +79,18 @@ pub enum DaemonError {
     Health(#[from] HealthError),
 }
 
-impl From<HomeError> for DaemonError {
-    fn from(error: HomeError) -> Self {
+impl From<IdentityStoreError> for DaemonError {
+    fn from(error: IdentityStoreError) -> Self {
         Self::Identity(error.into())
     }
 }
 
-impl Fatal for DaemonError {
-    fn needs_a_person(&self) -> bool {
+impl FatalError for DaemonError {
+    fn needs_operator(&self) -> bool {
         matches!(
             self,
-            Self::Identity(IdentityError::Home(HomeError::Folder(_)))
-                | Self::Store(StoreError::Newer { .. })
+            Self::Identity(IdentityError::Store(IdentityStoreError::Dir(_)))
+                | Self::Store(StoreError::UnsupportedFormat { .. })
                 | Self::UnsupportedEngine(_)
         )
     }
@@ -98,33 +98,33 @@ impl Fatal for DaemonError {
 
 struct Daemon {
     args: RunArgs,
-    home: Home,
+    identity_store: IdentityStore,
     files: SecretFiles,
     state: watch::Sender<DaemonState>,
     stop: CancellationToken,
-    orders: Orders,
+    requests: CommandReceiver,
     // The lock on the data directory, held until the daemon exits.
     _lock: File,
 }
 
 /// The reason why the daemon stopped running as a member.
-enum End {
+enum MembershipEnd {
     Stopped,
     Removed(String),
-    Left(LeaveOrder, Answer<Vec<String>>),
+    LeaveRequested(LeaveMode, Responder<Vec<String>>),
     /// The node has left. The strings describe the resources that could not be removed.
-    Gone(Option<Answer<Vec<String>>>, Vec<String>),
-    Rejoin(JoinOrder, Answer<Outcome>),
+    LeaveCompleted(Option<Responder<Vec<String>>>, Vec<String>),
+    Rejoin(JoinCommand, Responder<MembershipOutcome>),
     /// The node continues with this certificate and these managers.
-    Reconnect(Box<Joined>, Answer<Outcome>),
+    Reconnect(Box<JoinOutcome>, Responder<MembershipOutcome>),
     /// The node stays a member, because a graceful leave could not remove the listed resources.
-    Stays(Option<Answer<Vec<String>>>, Vec<String>),
+    LeaveFailed(Option<Responder<Vec<String>>>, Vec<String>),
 }
 
-impl End {
-    fn into_answer(self) -> Option<Answer<Vec<String>>> {
+impl MembershipEnd {
+    fn into_responder(self) -> Option<Responder<Vec<String>>> {
         match self {
-            Self::Left(_, answer) => Some(answer),
+            Self::LeaveRequested(_, responder) => Some(responder),
             _ => None,
         }
     }
@@ -140,43 +140,43 @@ pub async fn run(args: RunArgs, stop: CancellationToken) -> Result<Exit, DaemonE
     make_dir(&args.host.data_dir)?;
     let data_dir = args.host.data_dir.join("agent");
     make_dir(&data_dir)?;
-    let lock = lock(&args.host.data_dir, Kind::Agent)?;
+    let lock = lock(&args.host.data_dir, DaemonKind::Agent)?;
     let files = SecretFiles::new(&args.secrets_dir, data_dir.join("configs"));
     files.prepare()?;
-    let (state, watched) = watch::channel(waiting());
+    let (state, state_rx) = watch::channel(unjoined_state());
     let path = &args.socket.socket;
-    let socket = Socket::bind(path).map_err(DataDirError::at(path))?;
-    let orders = take_orders(&socket, watched.clone());
+    let socket = LocalSocket::bind(path).map_err(DataDirError::at(path))?;
+    let requests = serve_control_socket(&socket, state_rx.clone());
     health::serve(
-        Kind::Agent,
+        DaemonKind::Agent,
         args.health,
         args.metrics_listen,
-        watched,
+        state_rx,
         stop.clone(),
     )
     .await?;
-    let mut home = Home::new(Kind::Agent, &args.host);
-    home.sibling_socket = Some(args.manager_socket.clone());
+    let mut identity_store = IdentityStore::new(DaemonKind::Agent, &args.host);
+    identity_store.sibling_socket = Some(args.manager_socket.clone());
     notify_ready();
     let mut daemon = Daemon {
         args,
-        home,
+        identity_store,
         files,
         state,
         stop,
-        orders,
+        requests,
         _lock: lock,
     };
     tokio::select! {
-        ended = daemon.live() => ended,
+        ended = daemon.run() => ended,
         error = support::until_unsupported(&engine) => Err(error.into()),
     }
 }
 
 /// Serves the control socket in the background until the process exits. Returns the queue of incoming
 /// requests.
-fn take_orders(socket: &Socket, state: watch::Receiver<DaemonState>) -> Orders {
-    let (service, orders) = LocalService::new(Kind::Agent, state);
+fn serve_control_socket(socket: &LocalSocket, state: watch::Receiver<DaemonState>) -> CommandReceiver {
+    let (service, requests) = LocalService::new(DaemonKind::Agent, state);
     let serving = Server::builder()
         .add_service(service.into_server())
         .serve_with_incoming(socket.incoming());
@@ -185,10 +185,10 @@ fn take_orders(socket: &Socket, state: watch::Receiver<DaemonState>) -> Orders {
             tracing::error!(%error, "local socket is not served any more");
         }
     });
-    orders
+    requests
 }
 
-fn waiting() -> DaemonState {
+fn unjoined_state() -> DaemonState {
     let message =
         "this host belongs to no cluster: `shoal-agent join ADDR --token T` makes it a node; on a manager, \
                    `shoal cluster join-token worker` prints the token"
@@ -200,68 +200,68 @@ fn waiting() -> DaemonState {
 }
 
 impl Daemon {
-    async fn live(&mut self) -> Result<Exit, DaemonError> {
-        let mut member = self.home.load()?;
+    async fn run(&mut self) -> Result<Exit, DaemonError> {
+        let mut member = self.identity_store.load()?;
         loop {
             let current = match member.take() {
                 Some(current) => current,
-                None => match self.wait().await {
+                None => match self.wait_for_join().await {
                     Some(current) => current,
                     None => return Ok(Exit::Stopped),
                 },
             };
-            match self.belong(current).await? {
-                End::Stopped => return Ok(Exit::Stopped),
-                End::Removed(words) => {
+            match self.run_membership(current).await? {
+                MembershipEnd::Stopped => return Ok(Exit::Stopped),
+                MembershipEnd::Removed(reason) => {
                     tracing::error!(
-                        words,
+                        reason,
                         "this node was removed from its cluster; what it ran is gone"
                     );
                     return Ok(Exit::Removed);
                 }
-                End::Gone(answer, left) => {
-                    if let Some(answer) = answer {
-                        answer_with(answer, Ok(left));
+                MembershipEnd::LeaveCompleted(responder, leftovers) => {
+                    if let Some(responder) = responder {
+                        respond(responder, Ok(leftovers));
                     }
                 }
-                End::Left(_, answer) => answer_with(answer, Ok(Vec::new())),
-                End::Rejoin(order, answer) => member = self.join(order, answer).await,
-                End::Reconnect(joined, answer) => member = self.reconnect(*joined, answer)?,
-                End::Stays(answer, left) => {
-                    let words = format!(
+                MembershipEnd::LeaveRequested(_, responder) => respond(responder, Ok(Vec::new())),
+                MembershipEnd::Rejoin(request, responder) => member = self.join(request, responder).await,
+                MembershipEnd::Reconnect(joined, responder) => member = self.reconnect(*joined, responder)?,
+                MembershipEnd::LeaveFailed(responder, leftovers) => {
+                    let reason = format!(
                         "this host stays a member, because not all of the cluster could be removed from it: {}; leave \
                          all the same with --force",
-                        left.join("; ")
+                        leftovers.join("; ")
                     );
-                    if let Some(answer) = answer {
-                        refuse(answer, &words);
+                    if let Some(responder) = responder {
+                        reject(responder, &reason);
                     }
-                    member = self.home.load()?;
+                    member = self.identity_store.load()?;
                 }
             }
         }
     }
 
     /// Handles local requests until a join succeeds. Returns `None` if the daemon is stopped first.
-    async fn wait(&mut self) -> Option<Member> {
-        self.state.send_replace(waiting());
-        tracing::info!("{}", waiting().message);
+    async fn wait_for_join(&mut self) -> Option<Member> {
+        self.state.send_replace(unjoined_state());
+        tracing::info!("{}", unjoined_state().message);
         loop {
-            let order = tokio::select! {
-                order = self.orders.recv() => order?,
+            let request = tokio::select! {
+                request = self.requests.recv() => request?,
                 () = self.stop.cancelled() => return None,
             };
-            match order {
-                Order::Init(..) | Order::Unlock(..) | Order::Recover(..) | Order::Restore(..) => {
-                    order.refuse(FOR_MANAGERS)
+            match request {
+                DaemonCommand::Init(..) | DaemonCommand::Unlock(..) | DaemonCommand::Recover(..) | DaemonCommand::Restore(..) => {
+                    request.reject(MANAGER_ONLY_MESSAGE)
                 }
-                Order::Leave(_, answer) => refuse(answer, "this host belongs to no cluster"),
-                Order::Reconnect(_, answer) => refuse(
-                    answer,
+                DaemonCommand::Leave(_, responder) => reject(responder, "this host belongs to no cluster"),
+                DaemonCommand::Reconnect(_, responder) => reject(
+                    responder,
                     "this host belongs to no cluster: run `shoal-agent join` instead",
                 ),
-                Order::Join(order, answer) => {
-                    if let Some(member) = self.join(order, answer).await {
+                DaemonCommand::Join(request, responder) => {
+                    if let Some(member) = self.join(request, responder).await {
                         return Some(member);
                     }
                 }
@@ -269,62 +269,62 @@ impl Daemon {
         }
     }
 
-    async fn join(&self, order: JoinOrder, answer: Answer<Outcome>) -> Option<Member> {
-        let mut order = order;
-        if order.labels.is_empty() {
-            order.labels = label_map(&self.args.labels);
+    async fn join(&self, request: JoinCommand, responder: Responder<MembershipOutcome>) -> Option<Member> {
+        let mut request = request;
+        if request.labels.is_empty() {
+            request.labels = label_map(&self.args.labels);
         }
-        if order.advertise.is_none() {
-            order.advertise = self.advertise();
+        if request.advertise.is_none() {
+            request.advertise = self.advertise();
         }
-        let joined = match identity::join(&self.home, &order).await {
-            Ok(Joining::GiveUpFirst) => match self.home.forget() {
+        let joined = match identity::join(&self.identity_store, &request).await {
+            Ok(JoinResult::ResetRequired) => match self.identity_store.remove() {
                 // The agent's own identity is deleted now. If the join still conflicts, the local manager
                 // belongs to another cluster, and the agent must not delete the manager's identity.
-                Ok(()) => identity::join(&self.home, &order).await,
+                Ok(()) => identity::join(&self.identity_store, &request).await,
                 Err(error) => Err(error.into()),
             },
             other => other,
         };
         match joined {
-            Ok(Joining::New(member, warnings)) => {
-                let outcome = Outcome {
+            Ok(JoinResult::Joined(member, warnings)) => {
+                let outcome = MembershipOutcome {
                     membership: member.membership.clone(),
-                    before: Before::New,
+                    change: MembershipChange::Created,
                     warnings,
                 };
-                answer_with(answer, Ok(outcome));
+                respond(responder, Ok(outcome));
                 Some(*member)
             }
-            Ok(Joining::Already | Joining::GiveUpFirst) => {
-                let words =
+            Ok(JoinResult::AlreadyMember | JoinResult::ResetRequired) => {
+                let reason =
                     "the manager on this host belongs to another cluster: `shoal-manager leave` first";
-                refuse(answer, words);
+                reject(responder, reason);
                 None
             }
             Err(error) => {
-                refuse(answer, &error.to_string());
+                reject(responder, &error.to_string());
                 None
             }
         }
     }
 
     /// Stores the new identity. The old session has stopped, so it cannot overwrite the list of managers.
-    fn reconnect(&self, joined: Joined, answer: Answer<Outcome>) -> Result<Option<Member>, DaemonError> {
-        self.state.send_modify(|state| state.phase = Phase::Joining);
+    fn reconnect(&self, joined: JoinOutcome, responder: Responder<MembershipOutcome>) -> Result<Option<Member>, DaemonError> {
+        self.state.send_modify(|state| state.phase = DaemonPhase::Joining);
         let stored = self
-            .home
-            .keep(&joined.credentials, &joined.managers)
-            .map(|()| Outcome {
-                membership: self.home.membership(&joined.credentials, joined.managers),
-                before: Before::Already,
+            .identity_store
+            .save(&joined.credentials, &joined.managers)
+            .map(|()| MembershipOutcome {
+                membership: self.identity_store.membership(&joined.credentials, joined.managers),
+                change: MembershipChange::Unchanged,
                 warnings: joined.warnings,
             });
-        answer_with(
-            answer,
+        respond(
+            responder,
             stored.map_err(|error| Status::internal(error.to_string())),
         );
-        Ok(self.home.load()?)
+        Ok(self.identity_store.load()?)
     }
 
     fn advertise(&self) -> Option<String> {
@@ -333,98 +333,98 @@ impl Daemon {
 
     /// Runs as a member until the membership ends or the daemon stops. Cleans up the host if the membership
     /// has ended for good.
-    async fn belong(&mut self, member: Member) -> Result<End, DaemonError> {
+    async fn run_membership(&mut self, member: Member) -> Result<MembershipEnd, DaemonError> {
         let running = self.start(member)?;
-        let end = self.follow(&running).await;
+        let end = self.supervise(&running).await;
         match &end {
-            End::Stopped => {
+            MembershipEnd::Stopped => {
                 running.stop_tasks_at_host_shutdown().await;
                 running.stop().await;
             }
-            End::Left(how, _) => {
-                let patience = if *how == LeaveOrder::Forced {
+            MembershipEnd::LeaveRequested(mode, _) => {
+                let timeouts = if *mode == LeaveMode::Forced {
                     FORCED
                 } else {
-                    ORDERLY
+                    GRACEFUL
                 };
-                let cleared = running.clean_up(patience).await;
-                let left = running.left(cleared);
-                if *how == LeaveOrder::Orderly && cleared == Cleared::No {
+                let cleared = running.clean_up(timeouts).await;
+                let leftovers = running.leftovers(cleared);
+                if *mode == LeaveMode::Graceful && cleared == CleanupResult::Incomplete {
                     running.stop().await;
-                    return Ok(End::Stays(end.into_answer(), left));
+                    return Ok(MembershipEnd::LeaveFailed(end.into_responder(), leftovers));
                 }
-                self.forget(running).await?;
-                return Ok(End::Gone(end.into_answer(), left));
+                self.delete_membership(running).await?;
+                return Ok(MembershipEnd::LeaveCompleted(end.into_responder(), leftovers));
             }
-            End::Removed(words) => {
-                let words = words.clone();
+            MembershipEnd::Removed(reason) => {
+                let reason = reason.clone();
                 self.state
-                    .send_modify(|state| (state.phase, state.message) = (Phase::Removed, words));
-                running.clean_up(ORDERLY).await;
-                self.forget(running).await?;
+                    .send_modify(|state| (state.phase, state.message) = (DaemonPhase::Removed, reason));
+                running.clean_up(GRACEFUL).await;
+                self.delete_membership(running).await?;
             }
-            End::Rejoin(..) => {
-                running.clean_up(ORDERLY).await;
-                self.forget(running).await?;
+            MembershipEnd::Rejoin(..) => {
+                running.clean_up(GRACEFUL).await;
+                self.delete_membership(running).await?;
             }
-            End::Reconnect(..) => running.stop().await,
-            End::Gone(..) | End::Stays(..) => {}
+            MembershipEnd::Reconnect(..) => running.stop().await,
+            MembershipEnd::LeaveCompleted(..) | MembershipEnd::LeaveFailed(..) => {}
         }
         Ok(end)
     }
 
-    async fn forget(&self, running: Running) -> Result<(), DaemonError> {
+    async fn delete_membership(&self, running: ActiveMembership) -> Result<(), DaemonError> {
         let store = running.store.clone();
         running.stop().await;
         // Delete the secret and config files even if a container remains, because it is no longer a task.
         if let Err(error) = self.files.sweep(&BTreeSet::new()) {
             tracing::error!(%error, "files of tasks could not be removed");
         }
-        store.forget()?;
-        self.home.forget()?;
+        store.delete()?;
+        self.identity_store.remove()?;
         Ok(())
     }
 
-    fn start(&self, member: Member) -> Result<Running, DaemonError> {
+    fn start(&self, member: Member) -> Result<ActiveMembership, DaemonError> {
         let membership = member.membership;
         let node = membership.node.ok_or(IdentityError::NoNode)?;
-        let store = Store::new(&self.args.host.data_dir.join("agent"));
+        let store = StateStore::new(&self.args.host.data_dir.join("agent"));
         let saved = store.load()?;
         let boot = fs::read_to_string(BOOT_ID_FILE).map(|text| text.trim().to_owned());
-        let facts = NodeFacts {
+        let node_info = NodeInfo {
             cluster: membership.cluster,
             node,
             epoch: saved.epoch,
             boot: boot.map_err(DataDirError::at(BOOT_ID_FILE.as_ref()))?,
-            hostname: self.home.hostname.clone(),
+            hostname: self.identity_store.hostname.clone(),
             os: std::env::consts::OS.to_owned(),
             arch: std::env::consts::ARCH.to_owned(),
-            ipv6: Ipv6::of_host(),
-            things: crate::things::Sources::of_host(self.args.resources.clone()),
+            ipv6: Ipv6State::detect(),
+            resource_sources: crate::things::ResourceSources::with_file(self.args.resources.clone()),
         };
         let engine: Arc<dyn Engine> = Arc::new(
             DockerEngine::new(&self.args.engine)
                 .with_pull_ledger(self.args.host.data_dir.join("agent/pulled-images.json")),
         );
-        let contents = Contents::default();
-        let parts = Parts {
+        let contents = ContentFetcher::default();
+        let deps = AgentDeps {
             engine: Arc::clone(&engine),
-            kernel: Arc::new(Linux::open()?),
+            kernel: Arc::new(LinuxKernel::open()?),
             content: Arc::new(contents.clone()),
             files: self.files.clone(),
             store: store.clone(),
-            facts: facts.clone(),
+            node_info: node_info.clone(),
         };
-        let (agent, handle) = Agent::new(parts, saved);
+        let (agent, handle) = Agent::new(deps, saved);
         let (stop, stopped) = watch::channel(false);
         let agent = tokio::spawn(agent.run(stopped.clone()));
-        let (shown, shown_seen) = watch::channel(Shown::default());
+        let (session_status, session_status_rx) = watch::channel(SessionStatus::default());
         let managers = Arc::new(Mutex::new(membership.managers.clone()));
-        let link = Link {
-            live: LiveCredentials::new(member.credentials),
-            folder: self.home.folder.clone(),
-            machine: self.home.machine,
-            facts,
+        let link = SessionContext {
+            credentials: LiveCredentials::new(member.credentials),
+            identity_dir: self.identity_store.dir.clone(),
+            machine: self.identity_store.machine,
+            facts: node_info,
             engine,
             agent: handle.clone(),
             advertise: self.advertise().unwrap_or_default(),
@@ -432,13 +432,13 @@ impl Daemon {
             contents,
             manager_socket: self.args.manager_socket.clone(),
             renew: Arc::default(),
-            shown,
+            session_status,
         };
         let ended = CancellationToken::new();
         let on_end = ended.clone().drop_guard();
         tokio::spawn(session::export_usage(&link, ended.clone()));
         let session = tokio::spawn(session::run(link, stopped).inspect(move |_| drop(on_end)));
-        Ok(Running {
+        Ok(ActiveMembership {
             membership,
             store,
             handle,
@@ -446,52 +446,52 @@ impl Daemon {
             agent,
             session,
             ended,
-            shown: shown_seen,
+            session_status: session_status_rx,
         })
     }
 
     /// Publishes the daemon's status and handles local requests until an event ends or interrupts the
     /// membership.
-    async fn follow(&mut self, running: &Running) -> End {
-        let (mut shown, mut progress) = (running.shown.clone(), running.handle.progress.clone());
+    async fn supervise(&mut self, running: &ActiveMembership) -> MembershipEnd {
+        let (mut session_status, mut progress) = (running.session_status.clone(), running.handle.progress.clone());
         loop {
-            self.show(running);
+            self.publish_status(running);
             tokio::select! {
-                () = self.stop.cancelled() => return End::Stopped,
+                () = self.stop.cancelled() => return MembershipEnd::Stopped,
                 Ok(()) = progress.changed() => {}
-                Ok(()) = shown.changed() => {}
+                Ok(()) = session_status.changed() => {}
                 // The session task exits by itself only when the node is removed.
-                () = running.ended.cancelled() => return End::Removed(running.last_words()),
-                Some(order) = self.orders.recv() => match order {
-                    Order::Init(..) | Order::Unlock(..) | Order::Recover(..) | Order::Restore(..) => order.refuse(FOR_MANAGERS),
-                    Order::Leave(how, answer) => return End::Left(how, answer),
-                    Order::Reconnect(order, answer) => match identity::reconnect(&self.home, &order).await {
-                        Ok(joined) => return End::Reconnect(Box::new(joined), answer),
-                        Err(error) => refuse(answer, &error.to_string()),
+                () = running.ended.cancelled() => return MembershipEnd::Removed(running.removal_message()),
+                Some(request) = self.requests.recv() => match request {
+                    DaemonCommand::Init(..) | DaemonCommand::Unlock(..) | DaemonCommand::Recover(..) | DaemonCommand::Restore(..) => request.reject(MANAGER_ONLY_MESSAGE),
+                    DaemonCommand::Leave(mode, responder) => return MembershipEnd::LeaveRequested(mode, responder),
+                    DaemonCommand::Reconnect(request, responder) => match identity::reconnect(&self.identity_store, &request).await {
+                        Ok(joined) => return MembershipEnd::Reconnect(Box::new(joined), responder),
+                        Err(error) => reject(responder, &error.to_string()),
                     },
-                    Order::Join(order, answer) => match identity::join(&self.home, &order).await {
-                        Ok(Joining::GiveUpFirst) => return End::Rejoin(order, answer),
-                        Ok(Joining::Already | Joining::New(..)) => {
-                            answer_with(answer, Ok(running.outcome()));
+                    DaemonCommand::Join(request, responder) => match identity::join(&self.identity_store, &request).await {
+                        Ok(JoinResult::ResetRequired) => return MembershipEnd::Rejoin(request, responder),
+                        Ok(JoinResult::AlreadyMember | JoinResult::Joined(..)) => {
+                            respond(responder, Ok(running.outcome()));
                         }
-                        Err(error) => refuse(answer, &error.to_string()),
+                        Err(error) => reject(responder, &error.to_string()),
                     },
                 },
             }
         }
     }
 
-    fn show(&self, running: &Running) {
-        let shown = running.shown.borrow().clone();
+    fn publish_status(&self, running: &ActiveMembership) {
+        let session_status = running.session_status.borrow().clone();
         self.state.send_replace(DaemonState {
-            phase: if shown.manager.is_empty() {
-                Phase::Joining
+            phase: if session_status.manager.is_empty() {
+                DaemonPhase::Joining
             } else {
-                Phase::Running
+                DaemonPhase::Running
             },
             membership: Some(running.membership.clone()),
-            message: Some(shown.message)
-                .filter(|said| !said.is_empty())
+            message: Some(session_status.message)
+                .filter(|text| !text.is_empty())
                 .unwrap_or_else(|| running.handle.progress.borrow().network.note().to_owned()),
             problems: running.problems(),
         });
@@ -499,62 +499,62 @@ impl Daemon {
 }
 
 /// The background tasks and handles of an active membership.
-struct Running {
+struct ActiveMembership {
     membership: Membership,
-    store: Store,
+    store: StateStore,
     handle: AgentHandle,
     stop: watch::Sender<bool>,
     agent: JoinHandle<()>,
-    session: JoinHandle<Ended>,
+    session: JoinHandle<SessionExit>,
     /// Cancelled when the session task ends.
     ended: CancellationToken,
-    shown: watch::Receiver<Shown>,
+    session_status: watch::Receiver<SessionStatus>,
 }
 
-impl Running {
+impl ActiveMembership {
     /// Returns the response to a join request for the cluster that the node is already in.
-    fn outcome(&self) -> Outcome {
-        Outcome {
+    fn outcome(&self) -> MembershipOutcome {
+        MembershipOutcome {
             membership: self.membership.clone(),
-            before: Before::Already,
+            change: MembershipChange::Unchanged,
             warnings: Vec::new(),
         }
     }
 
     fn problems(&self) -> Vec<String> {
         let progress = self.handle.progress.borrow();
-        let silent = (!progress.engine_answers).then(|| "the Docker Engine does not answer".to_owned());
-        silent
+        let unreachable = (!progress.engine_reachable).then(|| "the Docker Engine does not answer".to_owned());
+        unreachable
             .into_iter()
             .chain(progress.network.problems.iter().cloned())
             .collect()
     }
 
-    fn last_words(&self) -> String {
-        let words = self.shown.borrow().message.clone();
-        if words.is_empty() {
+    fn removal_message(&self) -> String {
+        let reason = self.session_status.borrow().message.clone();
+        if reason.is_empty() {
             "node was removed from the cluster".to_owned()
         } else {
-            words
+            reason
         }
     }
 
     /// Ends the session, then removes the cluster's containers, networks and files and waits until they are
     /// gone or a timeout expires.
-    async fn clean_up(&self, patience: Patience) -> Cleared {
+    async fn clean_up(&self, timeouts: LeaveTimeouts) -> CleanupResult {
         self.session.abort();
-        self.handle.say(Word::RemoveAll);
-        let cleared = patience.wait(self.handle.progress.clone()).await;
-        for left in self.left(cleared) {
-            tracing::error!("{left}");
+        self.handle.send(ManagerCommand::RemoveAll);
+        let cleared = timeouts.wait(self.handle.progress.clone()).await;
+        for leftovers in self.leftovers(cleared) {
+            tracing::error!("{leftovers}");
         }
         cleared
     }
 
-    fn left(&self, cleared: Cleared) -> Vec<String> {
+    fn leftovers(&self, cleared: CleanupResult) -> Vec<String> {
         match cleared {
-            Cleared::Yes => Vec::new(),
-            Cleared::No => vec![leave::left(
+            CleanupResult::Complete => Vec::new(),
+            CleanupResult::Incomplete => vec![leave::leftovers_message(
                 &self.handle.progress.borrow(),
                 self.membership.cluster,
             )],
@@ -564,7 +564,7 @@ impl Running {
     async fn stop_tasks_at_host_shutdown(&self) {
         if shutdown::host_is_stopping().await {
             tracing::info!("the host is shutting down; stopping all tasks");
-            let has_session = !self.shown.borrow().manager.is_empty();
+            let has_session = !self.session_status.borrow().manager.is_empty();
             shutdown::stop_tasks(&self.handle, has_session).await;
         } else {
             tracing::info!("stopping; containers keep running");
@@ -579,5 +579,5 @@ impl Running {
     }
 }
 
-const FOR_MANAGERS: &str =
+const MANAGER_ONLY_MESSAGE: &str =
     "this is the agent's socket: only `shoal-manager` founds, unlocks, recovers or restores a cluster";

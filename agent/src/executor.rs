@@ -24,26 +24,26 @@ use async_trait::async_trait;
 use shoal_proto::hook::Hook;
 use shoal_proto::id::{ClusterId, TaskId, VersionId};
 use shoal_proto::service::HostPort;
-use shoal_proto::view::Secrecy;
+use shoal_proto::view::TrafficEncryption;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinHandle;
 
-use crate::assignments::Assigned;
+use crate::assignments::AssignedTask;
 use crate::engine::{
-    ContainerPlan, ContainerState, Engine, EngineError, Networks, NodeFacts, Observed, plan,
+    ContainerPlan, ContainerState, Engine, EngineError, Networks, NodeInfo, ObservedContainer, plan,
 };
 use crate::hook;
-use crate::network::desired::sealed_mtu;
+use crate::network::desired::encrypted_mtu;
 use crate::network::dns::{RESOLV_CONF, container_resolvers};
-use crate::network::{Keeper, holder};
+use crate::network::{NetworkReconciler, port_owner};
 use crate::secrets::SecretFiles;
-use crate::task::{Action, Outcome};
+use crate::task::{TaskAction, JobOutcome};
 
 /// Maximum number of concurrent jobs that call the Engine. Stops are exempt, because their duration depends
 /// on the task's grace period.
 const JOBS_MAX: usize = 24;
 /// Docker's default stop grace period, used if the service sets none.
-pub(crate) const GRACE_DEFAULT_MS: u64 = 10_000;
+pub(crate) const DEFAULT_STOP_GRACE_MS: u64 = 10_000;
 
 /// A source for the contents of secrets and configs.
 #[async_trait]
@@ -55,169 +55,169 @@ pub trait ContentSource: Send + Sync + 'static {
 
 /// An event that the executor sends to the event loop.
 #[derive(Debug)]
-pub enum News {
+pub enum ExecutorEvent {
     /// The result of inspecting a container.
-    Seen {
+    Inspected {
         /// The container id.
         container: String,
         /// The task that the container belongs to.
         task: TaskId,
         /// The container's state, or `None` if it no longer exists.
-        seen: Option<Box<Observed>>,
+        observed: Option<Box<ObservedContainer>>,
         /// The Engine's instance id, fetched after the inspection. Set only if the container has exited or is
         /// gone.
         instance: Option<String>,
     },
     /// The outcome or progress of a job.
-    Outcome(TaskId, Outcome),
+    Outcome(TaskId, JobOutcome),
     /// The Engine responds but cannot inspect this container. The loop makes no decision on the task until an
     /// inspection succeeds.
-    Unreadable {
+    InspectFailed {
         /// The container id.
         container: String,
         /// The task that the container belongs to.
         task: TaskId,
     },
     /// The Engine did not respond.
-    Silent(String),
+    EngineUnreachable(String),
 }
 
 /// Runs actions as background jobs. Cheap to clone.
 #[derive(Clone)]
 pub struct Executor {
     engine: Arc<dyn Engine>,
-    keeper: Keeper,
+    network_reconciler: NetworkReconciler,
     files: SecretFiles,
     content: Arc<dyn ContentSource>,
-    news: mpsc::UnboundedSender<News>,
-    places: Arc<Semaphore>,
+    events: mpsc::UnboundedSender<ExecutorEvent>,
+    permits: Arc<Semaphore>,
     running: Arc<Mutex<BTreeMap<TaskId, JoinHandle<()>>>>,
 }
 
 /// The inputs of a prepare job, captured when the action was issued.
-struct Preparation {
-    assigned: Assigned,
+struct PrepareJob {
+    assigned: AssignedTask,
     plan: ContainerPlan,
     cluster: ClusterId,
 }
 
 impl Executor {
-    /// Creates an executor that sends its events to `news`.
+    /// Creates an executor that sends its events to `events`.
     #[must_use]
     pub fn new(
         engine: Arc<dyn Engine>,
-        keeper: Keeper,
+        network_reconciler: NetworkReconciler,
         files: SecretFiles,
         content: Arc<dyn ContentSource>,
-        news: mpsc::UnboundedSender<News>,
+        events: mpsc::UnboundedSender<ExecutorEvent>,
     ) -> Self {
-        let places = Arc::new(Semaphore::new(JOBS_MAX));
+        let permits = Arc::new(Semaphore::new(JOBS_MAX));
         Self {
             engine,
-            keeper,
+            network_reconciler,
             files,
             content,
-            news,
-            places,
+            events,
+            permits,
             running: Arc::default(),
         }
     }
 
     /// Starts a job for the action and returns without waiting for it.
-    pub fn carry_out(
+    pub fn execute(
         &self,
-        action: Action,
-        assigned: Option<&Assigned>,
+        action: TaskAction,
+        assigned: Option<&AssignedTask>,
         networks: &Networks,
-        facts: &NodeFacts,
+        node_info: &NodeInfo,
     ) {
         let task = action.task();
         let hooks = assigned.map(|assigned| assigned.template.container.hooks.clone());
         let hooks = hooks.unwrap_or_default();
         match action {
-            Action::Prepare(_) => {
+            TaskAction::Prepare(_) => {
                 let Some(assigned) = assigned else {
-                    return self.tell(News::Outcome(task, Outcome::Done));
+                    return self.send(ExecutorEvent::Outcome(task, JobOutcome::Done));
                 };
-                let made = plan(assigned, networks, facts).map_err(|error| error.to_string());
-                let made = made.and_then(|plan| {
-                    let complete = facts.things.hand_over(assigned, plan);
+                let planned = plan(assigned, networks, node_info).map_err(|error| error.to_string());
+                let planned = planned.and_then(|plan| {
+                    let complete = node_info.resource_sources.attach(assigned, plan);
                     complete.map_err(|error| error.to_string())
                 });
-                match made {
-                    Ok(plan) => self.prepare(Preparation {
+                match planned {
+                    Ok(plan) => self.prepare(PrepareJob {
                         assigned: assigned.clone(),
                         plan,
-                        cluster: facts.cluster,
+                        cluster: node_info.cluster,
                     }),
                     Err(error) => {
-                        let error = EngineError::Refused(error);
-                        self.tell(News::Outcome(task, Outcome::Failed(error)));
+                        let error = EngineError::Rejected(error);
+                        self.send(ExecutorEvent::Outcome(task, JobOutcome::Failed(error)));
                     }
                 }
             }
-            Action::Cancel(_) => self.cancel(task),
-            Action::Start(_, container) => {
+            TaskAction::Cancel(_) => self.cancel(task),
+            TaskAction::Start(_, container) => {
                 let ports = assigned.map(|assigned| assigned.template.host_ports.clone());
                 let memory = assigned.map_or(0, |assigned| assigned.template.resources.limits.memory_bytes);
                 self.start(task, container, ports.unwrap_or_default(), memory);
             }
-            Action::PostStart(_, container) => self.post_start(task, container, hooks.post_start),
-            Action::Stop(_, container) => {
+            TaskAction::PostStart(_, container) => self.post_start(task, container, hooks.post_start),
+            TaskAction::Stop(_, container) => {
                 let grace_ms = assigned.and_then(|assigned| assigned.template.container.stop_grace_ms);
                 self.stop(
                     task,
                     container,
                     hooks.pre_stop,
-                    grace_ms.unwrap_or(GRACE_DEFAULT_MS),
+                    grace_ms.unwrap_or(DEFAULT_STOP_GRACE_MS),
                 );
             }
-            Action::Remove(_, container) => self.remove(task, container),
+            TaskAction::Remove(_, container) => self.remove(task, container),
         }
     }
 
     /// Inspects a container in the background and sends the result to the loop.
-    pub fn look(&self, container: String, task: TaskId) {
+    pub fn inspect(&self, container: String, task: TaskId) {
         let this = self.clone();
         tokio::spawn(async move {
-            let _place = this.places.acquire().await;
-            this.look_now(container, task).await;
+            let _permit = this.permits.acquire().await;
+            this.inspect_now(container, task).await;
         });
     }
 
-    async fn look_now(&self, container: String, task: TaskId) {
-        let looked = async {
-            let seen = self.engine.inspect(&container).await?;
-            let ended = seen
+    async fn inspect_now(&self, container: String, task: TaskId) {
+        let inspection = async {
+            let observed = self.engine.inspect(&container).await?;
+            let ended = observed
                 .as_ref()
-                .is_none_or(|seen| seen.state == ContainerState::Exited);
+                .is_none_or(|observed| observed.state == ContainerState::Exited);
             // Fetch the instance id after the inspection. An Engine that is shutting down stops its
             // containers and then fails this call, so their exits are not blamed on the tasks.
             let instance = if ended {
-                Some(self.engine.instance().await?)
+                Some(self.engine.instance_id().await?)
             } else {
                 None
             };
-            Ok::<_, EngineError>((seen, instance))
+            Ok::<_, EngineError>((observed, instance))
         };
-        match looked.await {
-            Ok((seen, instance)) => self.tell(News::Seen {
+        match inspection.await {
+            Ok((observed, instance)) => self.send(ExecutorEvent::Inspected {
                 container,
                 task,
-                seen: seen.map(Box::new),
+                observed: observed.map(Box::new),
                 instance,
             }),
-            Err(EngineError::Silent(words)) => self.tell(News::Silent(words)),
+            Err(EngineError::Unreachable(message)) => self.send(ExecutorEvent::EngineUnreachable(message)),
             Err(error) => {
                 tracing::error!(container, %task, %error, "container could not be inspected");
-                self.tell(News::Unreadable { container, task });
+                self.send(ExecutorEvent::InspectFailed { container, task });
             }
         }
     }
 
-    fn tell(&self, news: News) {
+    fn send(&self, event: ExecutorEvent) {
         // The receiver is dropped only when the agent stops.
-        self.news.send(news).ok();
+        self.events.send(event).ok();
     }
 
     fn spawn(&self, task: TaskId, job: impl Future<Output = ()> + Send + 'static) {
@@ -239,57 +239,57 @@ impl Executor {
             tokio::spawn(async move {
                 // Wait until the job is no longer running, whether it was aborted or finished first.
                 job.await.ok();
-                this.tell(News::Outcome(task, Outcome::Cancelled));
+                this.send(ExecutorEvent::Outcome(task, JobOutcome::Cancelled));
             });
         }
     }
 
-    fn prepare(&self, preparation: Preparation) {
+    fn prepare(&self, job: PrepareJob) {
         let this = self.clone();
-        let task = preparation.assigned.task;
+        let task = job.assigned.task;
         self.spawn(task, async move {
-            let outcome = match this.prepared(&preparation).await {
+            let outcome = match this.run_prepare(&job).await {
                 Ok(container) => {
-                    this.look_now(container.clone(), task).await;
-                    Outcome::Prepared(container)
+                    this.inspect_now(container.clone(), task).await;
+                    JobOutcome::Prepared(container)
                 }
                 Err(outcome) => outcome,
             };
-            this.tell(News::Outcome(task, outcome));
+            this.send(ExecutorEvent::Outcome(task, outcome));
         });
     }
 
-    async fn prepared(&self, preparation: &Preparation) -> Result<String, Outcome> {
-        let Preparation {
+    async fn run_prepare(&self, job: &PrepareJob) -> Result<String, JobOutcome> {
+        let PrepareJob {
             assigned,
             plan,
             cluster,
-        } = preparation;
+        } = job;
         self.check_required_volumes(*cluster, &assigned.required_volumes)
             .await?;
-        if let Some(words) = self.keeper.port_problem(assigned.service).await
-            && !self.task_holds_port(*cluster, &words).await
+        if let Some(message) = self.network_reconciler.port_problem(assigned.service).await
+            && !self.task_holds_port(*cluster, &message).await
         {
-            return Err(Outcome::Failed(EngineError::Refused(words)));
+            return Err(JobOutcome::Failed(EngineError::Rejected(message)));
         }
-        self.images(assigned, plan).await.map_err(Outcome::Failed)?;
+        self.pull_images(assigned, plan).await.map_err(JobOutcome::Failed)?;
         let mut networks = plan.networks.iter();
-        if networks.any(|network| network.secrecy == Secrecy::Encrypted) && !self.keeper.seals().await {
-            return Err(Outcome::Later(
+        if networks.any(|network| network.encryption == TrafficEncryption::Encrypted) && !self.network_reconciler.wait_for_encryption().await {
+            return Err(JobOutcome::Deferred(
                 "waits until this node seals encrypted networks".to_owned(),
             ));
         }
-        let _place = self.places.acquire().await;
+        let _permit = self.permits.acquire().await;
         let mut plan = plan.clone();
-        self.networks(&mut plan).await.map_err(Outcome::Failed)?;
+        self.ensure_networks(&mut plan).await.map_err(JobOutcome::Failed)?;
         for volume in &plan.volumes {
-            self.engine.ensure_volume(volume).await.map_err(Outcome::Failed)?;
+            self.engine.ensure_volume(volume).await.map_err(JobOutcome::Failed)?;
         }
         self.write_files(assigned, &mut plan).await?;
-        let container = self.engine.create(&plan).await.map_err(Outcome::Failed)?;
-        self.own_by_name(assigned, &plan, &container)
+        let container = self.engine.create(&plan).await.map_err(JobOutcome::Failed)?;
+        self.chown_named_owners(assigned, &plan, &container)
             .await
-            .map_err(Outcome::Failed)?;
+            .map_err(JobOutcome::Failed)?;
         Ok(container)
     }
 
@@ -306,17 +306,17 @@ impl Executor {
         false
     }
 
-    async fn check_required_volumes(&self, cluster: ClusterId, required: &[String]) -> Result<(), Outcome> {
+    async fn check_required_volumes(&self, cluster: ClusterId, required: &[String]) -> Result<(), JobOutcome> {
         if required.is_empty() {
             return Ok(());
         }
-        let present = self.engine.volumes(cluster).await.map_err(Outcome::Failed)?;
+        let present = self.engine.volumes(cluster).await.map_err(JobOutcome::Failed)?;
         match required
             .iter()
             .find(|name| !present.iter().any(|volume| volume.plan.name == **name))
         {
             None => Ok(()),
-            Some(name) => Err(Outcome::Later(format!(
+            Some(name) => Err(JobOutcome::Deferred(format!(
                 "volume {name} is gone from this node: run `shoal volume restore {name} FILE`, or start empty with \
                  `docker volume create {name}` on the node"
             ))),
@@ -324,32 +324,32 @@ impl Executor {
     }
 
     /// Sets the MTU of the task's networks, creates them, and points the container's DNS at the agent.
-    async fn networks(&self, plan: &mut ContainerPlan) -> Result<(), EngineError> {
+    async fn ensure_networks(&self, plan: &mut ContainerPlan) -> Result<(), EngineError> {
         if plan.networks.is_empty() {
             return Ok(());
         }
-        let most = self.keeper.mtu().await;
+        let max_mtu = self.network_reconciler.mtu().await;
         for network in &mut plan.networks {
-            let most = match network.secrecy {
-                Secrecy::Open => most,
-                Secrecy::Encrypted => most.map(sealed_mtu),
+            let max_mtu = match network.encryption {
+                TrafficEncryption::Plaintext => max_mtu,
+                TrafficEncryption::Encrypted => max_mtu.map(encrypted_mtu),
             };
-            if let (Some(wanted), Some(most)) = (network.mtu, most)
-                && wanted > most
+            if let (Some(requested), Some(max_mtu)) = (network.mtu, max_mtu)
+                && requested > max_mtu
             {
-                return Err(EngineError::Refused(format!(
-                    "network {} has an MTU of {wanted}: at most {most} fit through the tunnel between nodes",
+                return Err(EngineError::Rejected(format!(
+                    "network {} has an MTU of {requested}: at most {max_mtu} fit through the tunnel between nodes",
                     network.name
                 )));
             }
-            network.mtu = network.mtu.or(most);
+            network.mtu = network.mtu.or(max_mtu);
         }
-        plan.leave_small_networks_without_ipv6();
+        plan.disable_ipv6_below_min_mtu();
         for network in &plan.networks {
             self.engine.ensure_network(network).await?;
         }
         let bridges = plan.networks.iter().map(|network| network.bridge.clone());
-        self.keeper.carries(&bridges.collect()).await;
+        self.network_reconciler.wait_for_bridges(&bridges.collect()).await;
         if let Some(gateway) = plan.gateway {
             let servers = &mut plan.spec.dns.nameservers;
             *servers = container_resolvers(gateway, servers, RESOLV_CONF.as_ref());
@@ -360,49 +360,49 @@ impl Executor {
     fn start(&self, task: TaskId, container: String, ports: Vec<HostPort>, memory_limit: u64) {
         let this = self.clone();
         self.spawn(task, async move {
-            let place = this.places.acquire().await;
+            let permit = this.permits.acquire().await;
             let started = this.engine.start(&container).await;
-            drop(place);
+            drop(permit);
             if let Err(error) = &started
                 && is_network_gone(error)
                 && this.engine.remove(&container).await.is_ok()
             {
                 // The container refers to the deleted network by its id, so the task must be prepared again.
-                this.look_now(container, task).await;
-                return this.tell(News::Outcome(task, Outcome::Later(error.to_string())));
+                this.inspect_now(container, task).await;
+                return this.send(ExecutorEvent::Outcome(task, JobOutcome::Deferred(error.to_string())));
             }
             let started = match started {
-                Err(EngineError::Refused(words)) => match memory::explain_start(&words, memory_limit) {
-                    Some(message) => Err(EngineError::Refused(message)),
-                    None => Err(this.explain_start(words, &ports).await),
+                Err(EngineError::Rejected(message)) => match memory::explain_start(&message, memory_limit) {
+                    Some(message) => Err(EngineError::Rejected(message)),
+                    None => Err(this.explain_start(message, &ports).await),
                 },
                 other => other,
             };
-            this.conclude(task, container, started).await;
+            this.finish_job(task, container, started).await;
         });
     }
 
     /// Rewrites a port conflict error to name the container or process that holds the port, which the
     /// Engine's message omits.
-    async fn explain_start(&self, words: String, ports: &[HostPort]) -> EngineError {
-        if !words.contains("already in use") && !words.contains("already allocated") {
-            return EngineError::Refused(words);
+    async fn explain_start(&self, message: String, ports: &[HostPort]) -> EngineError {
+        if !message.contains("already in use") && !message.contains("already allocated") {
+            return EngineError::Rejected(message);
         }
-        let numbers = words.split(|c: char| !c.is_ascii_digit());
+        let numbers = message.split(|c: char| !c.is_ascii_digit());
         let numbers: Vec<u16> = numbers.filter_map(|number| number.parse().ok()).collect();
-        let taken = ports.iter().filter(|port| port.published_port != 0);
-        let Some(port) = taken
+        let published = ports.iter().filter(|port| port.published_port != 0);
+        let Some(port) = published
             .into_iter()
             .find(|port| numbers.contains(&port.published_port))
         else {
-            return EngineError::Refused(words);
+            return EngineError::Rejected(message);
         };
         let (protocol, number) = (port.protocol, port.published_port);
-        let holder = match self.engine.publisher(protocol, number).await {
+        let holder = match self.engine.port_publisher(protocol, number).await {
             Ok(Some(name)) => format!("container {name}"),
-            _ => holder(protocol, number),
+            _ => port_owner(protocol, number),
         };
-        EngineError::Refused(format!(
+        EngineError::Rejected(format!(
             "port {number}/{protocol} of this node is taken by {holder}"
         ))
     }
@@ -411,36 +411,36 @@ impl Executor {
         let this = self.clone();
         self.spawn(task, async move {
             let done = hook::post_start(&this.engine, &container, &hooks).await;
-            this.conclude(task, container, done).await;
+            this.finish_job(task, container, done).await;
         });
     }
 
     fn stop(&self, task: TaskId, container: String, hooks: Vec<Hook>, grace_ms: u64) {
         let this = self.clone();
         self.spawn(task, async move {
-            this.keeper.is_aside(task).await;
+            this.network_reconciler.drain(task).await;
             let grace_ms = hook::pre_stop(&this.engine, &container, &hooks, grace_ms).await;
             let stopped = this.engine.stop(&container, grace_ms).await;
-            this.conclude(task, container, stopped).await;
+            this.finish_job(task, container, stopped).await;
         });
     }
 
     fn remove(&self, task: TaskId, container: String) {
         let this = self.clone();
         self.spawn(task, async move {
-            let place = this.places.acquire().await;
+            let permit = this.permits.acquire().await;
             let removed = this.engine.remove(&container).await;
-            drop(place);
-            this.conclude(task, container, removed).await;
+            drop(permit);
+            this.finish_job(task, container, removed).await;
         });
     }
 
     /// Inspects the container, then reports the job's outcome. In the other order, the loop could decide on a
     /// stale inspection.
-    async fn conclude(&self, task: TaskId, container: String, result: Result<(), EngineError>) {
-        self.look_now(container, task).await;
-        let outcome = result.map_or_else(Outcome::Failed, |()| Outcome::Done);
-        self.tell(News::Outcome(task, outcome));
+    async fn finish_job(&self, task: TaskId, container: String, result: Result<(), EngineError>) {
+        self.inspect_now(container, task).await;
+        let outcome = result.map_or_else(JobOutcome::Failed, |()| JobOutcome::Done);
+        self.send(ExecutorEvent::Outcome(task, outcome));
     }
 }
 

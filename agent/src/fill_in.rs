@@ -10,27 +10,27 @@ use std::sync::{Arc, Mutex, PoisonError};
 use gotmpl::{MissingKey, Template, TemplateError, Value};
 use shoal_proto::config::CONFIG_BYTES_MAX;
 
-use crate::engine::Values;
+use crate::engine::PlaceholderValues;
 use crate::secrets::FileKind;
 
 /// Maximum total number of `range` iterations in one template.
-const TURNS_MAX: u64 = 100_000;
+const RANGE_ITERATIONS_MAX: u64 = 100_000;
 
 /// An unrendered secret or config of a task.
 #[derive(Clone, PartialEq, Eq)]
-pub(crate) struct Raw {
+pub(crate) struct SourceFile {
     pub kind: FileKind,
     /// The name of the secret or config in the cluster.
     pub name: String,
     /// The names by which templates refer to the file: its target as written in the spec, and its absolute
     /// path in the container.
-    pub places: [String; 2],
+    pub paths: [String; 2],
     pub bytes: Vec<u8>,
 }
 
 /// A rendered template.
 #[derive(Clone, PartialEq, Eq)]
-pub(crate) struct Filled {
+pub(crate) struct RenderedFile {
     pub bytes: Vec<u8>,
     /// `Secret` for a config that includes a secret, so that it is stored like one.
     pub kind: FileKind,
@@ -38,65 +38,65 @@ pub(crate) struct Filled {
 
 /// State that the template functions record during rendering.
 #[derive(Default)]
-struct Notes {
-    shows_secret: bool,
+struct RenderState {
+    uses_secret: bool,
     /// The quoted argument of the function call that failed.
-    failed_at: Option<String>,
+    failed_argument: Option<String>,
 }
 
 /// Renders `file`. `all` holds all secrets and configs of the same task.
 ///
 /// # Errors
 /// Returns a message with the file's name and, if known, the line and column.
-pub(crate) fn fill_in(
-    file: &Raw,
-    all: &Arc<Vec<Raw>>,
-    values: &Values,
+pub(crate) fn render(
+    file: &SourceFile,
+    all: &Arc<Vec<SourceFile>>,
+    values: &PlaceholderValues,
     env: &[String],
-) -> Result<Filled, String> {
+) -> Result<RenderedFile, String> {
     let kind = match file.kind {
         FileKind::Secret => "secret",
         FileKind::Config => "config",
     };
-    let told = |words: String| format!("template of {kind} {}{words}", file.name);
+    let with_context = |detail: String| format!("template of {kind} {}{detail}", file.name);
     let text = std::str::from_utf8(&file.bytes)
-        .map_err(|error| told(format!(": byte {} is no text in UTF-8", error.valid_up_to())))?;
-    let notes = Arc::new(Mutex::new(Notes::default()));
-    let written = write_out(text, prepared(all, env, &notes), values);
-    let notes = notes.lock().unwrap_or_else(PoisonError::into_inner);
-    let bytes = written.map_err(|error| told(explain(text, &error, notes.failed_at.as_deref())))?;
-    let kind = if notes.shows_secret {
+        .map_err(|error| with_context(format!(": byte {} is no text in UTF-8", error.valid_up_to())))?;
+    let state = Arc::new(Mutex::new(RenderState::default()));
+    let rendered = execute(text, new_template(all, env, &state), values);
+    let state = state.lock().unwrap_or_else(PoisonError::into_inner);
+    let bytes = rendered.map_err(|error| with_context(format_error(text, &error, state.failed_argument.as_deref())))?;
+    let kind = if state.uses_secret {
         FileKind::Secret
     } else {
         file.kind
     };
-    Ok(Filled { bytes, kind })
+    Ok(RenderedFile { bytes, kind })
 }
 
-fn write_out(text: &str, template: Template, values: &Values) -> Result<Vec<u8>, TemplateError> {
-    let mut out = Bounded(String::new());
-    template.parse(text)?.execute_fmt(&mut out, &tree(values))?;
+fn execute(text: &str, template: Template, values: &PlaceholderValues) -> Result<Vec<u8>, TemplateError> {
+    let mut out = BoundedBuffer(String::new());
+    template.parse(text)?.execute_fmt(&mut out, &value_tree(values))?;
     Ok(out.0.into_bytes())
 }
 
 /// Returns an empty Go template with the functions that Swarm adds to the language.
-fn prepared(all: &Arc<Vec<Raw>>, env: &[String], notes: &Arc<Mutex<Notes>>) -> Template {
+fn new_template(all: &Arc<Vec<SourceFile>>, env: &[String], state: &Arc<Mutex<RenderState>>) -> Template {
     let pairs = env.iter().filter_map(|pair| pair.split_once('='));
     let env: BTreeMap<String, String> = pairs.map(|(k, v)| (k.to_owned(), v.to_owned())).collect();
-    let variable = looking_up(notes, "variable of the task", move |wanted| {
+    let variable = lookup_function(state, "variable of the task", move |name| {
         let known = env.keys().cloned().collect();
-        env.get(wanted).cloned().ok_or(known)
+        env.get(name).cloned().ok_or(known)
     });
-    let seen = notes.clone();
-    let secrets = files(all, FileKind::Secret);
-    let secret = looking_up(notes, "secret of the task", move |wanted| {
-        seen.lock().unwrap_or_else(PoisonError::into_inner).shows_secret = true;
-        secrets(wanted)
+    let secret_state = state.clone();
+    let secrets = file_lookup(all, FileKind::Secret);
+    let secret = lookup_function(state, "secret of the task", move |name| {
+        secret_state.lock().unwrap_or_else(PoisonError::into_inner).uses_secret = true;
+        secrets(name)
     });
-    let config = looking_up(notes, "config of the task", files(all, FileKind::Config));
+    let config = lookup_function(state, "config of the task", file_lookup(all, FileKind::Config));
     Template::new("")
         .missing_key(MissingKey::Error)
-        .max_range_iters(TURNS_MAX)
+        .max_range_iters(RANGE_ITERATIONS_MAX)
         .func("env", variable)
         .func("secret", secret)
         .func("config", config)
@@ -104,47 +104,47 @@ fn prepared(all: &Arc<Vec<Raw>>, env: &[String], notes: &Arc<Mutex<Notes>>) -> T
         .func("index", index)
 }
 
-type Found = Result<String, Vec<String>>;
+type LookupResult = Result<String, Vec<String>>;
 
 /// Builds a template function that looks up one name. If the name is unknown, the error lists the known
 /// names.
-fn looking_up(
-    notes: &Arc<Mutex<Notes>>,
-    what: &'static str,
-    find: impl Fn(&str) -> Found + Send + Sync + 'static,
+fn lookup_function(
+    state: &Arc<Mutex<RenderState>>,
+    description: &'static str,
+    find: impl Fn(&str) -> LookupResult + Send + Sync + 'static,
 ) -> impl Fn(&[Value]) -> Result<Value, TemplateError> + Send + Sync + 'static {
-    let notes = notes.clone();
+    let state = state.clone();
     move |arguments| {
-        let [Value::String(wanted)] = arguments else {
+        let [Value::String(name)] = arguments else {
             return Err(TemplateError::Exec(format!(
-                "one name in quotes is wanted, of a {what}"
+                "one name in quotes is wanted, of a {description}"
             )));
         };
-        find(wanted)
+        find(name)
             .map(|text| Value::String(text.into()))
             .map_err(|known| {
-                notes.lock().unwrap_or_else(PoisonError::into_inner).failed_at =
-                    Some(format!("\"{wanted}\""));
+                state.lock().unwrap_or_else(PoisonError::into_inner).failed_argument =
+                    Some(format!("\"{name}\""));
                 let known = if known.is_empty() {
                     "none".to_owned()
                 } else {
                     known.join(", ")
                 };
-                TemplateError::Exec(format!("no {what} is called {wanted:?}: there is {known}"))
+                TemplateError::Exec(format!("no {description} is called {name:?}: there is {known}"))
             })
     }
 }
 
 /// Returns a function that looks up the task's secrets or configs by target path.
-fn files(all: &Arc<Vec<Raw>>, kind: FileKind) -> impl Fn(&str) -> Found + Send + Sync + 'static {
+fn file_lookup(all: &Arc<Vec<SourceFile>>, kind: FileKind) -> impl Fn(&str) -> LookupResult + Send + Sync + 'static {
     let all = all.clone();
-    move |wanted| {
-        let mut these = all.iter().filter(|file| file.kind == kind);
-        let found = these
+    move |name| {
+        let mut candidates = all.iter().filter(|file| file.kind == kind);
+        let found = candidates
             .clone()
-            .find(|file| file.places.iter().any(|place| place == wanted));
+            .find(|file| file.paths.iter().any(|path| path == name));
         let text = found.map(|file| String::from_utf8_lossy(&file.bytes).into_owned());
-        text.ok_or_else(|| these.by_ref().map(|file| file.places[0].clone()).collect())
+        text.ok_or_else(|| candidates.by_ref().map(|file| file.paths[0].clone()).collect())
     }
 }
 
@@ -175,56 +175,56 @@ fn index(arguments: &[Value]) -> Result<Value, TemplateError> {
     })
 }
 
-/// Converts dotted placeholder names into nested maps, so that `.Service.Name` is the key `Name` in the map
+/// Converts dotted placeholder names into nested maps, so that `.Service.Name` is the key `NftTableName` in the map
 /// `Service`.
-fn tree(values: &Values) -> Value {
+fn value_tree(values: &PlaceholderValues) -> Value {
     let mut root = BTreeMap::new();
-    for (path, value) in values.plain() {
-        let steps: Vec<&str> = path.split('.').skip(1).collect();
-        put(&mut root, &steps, Value::String(value.as_str().into()));
+    for (path, value) in values.fields() {
+        let segments: Vec<&str> = path.split('.').skip(1).collect();
+        insert_path(&mut root, &segments, Value::String(value.as_str().into()));
     }
     let labels = values.labels().iter();
     let labels: BTreeMap<String, Value> = labels
         .map(|(key, value)| (key.clone(), Value::String(value.as_str().into())))
         .collect();
-    put(&mut root, &["Service", "Labels"], Value::from(labels));
+    insert_path(&mut root, &["Service", "Labels"], Value::from(labels));
     into_value(root)
 }
 
 /// A node in the tree of placeholder values.
-enum Branch {
+enum ValueNode {
     Leaf(Value),
-    More(BTreeMap<String, Branch>),
+    Map(BTreeMap<String, ValueNode>),
 }
 
-fn put(root: &mut BTreeMap<String, Branch>, steps: &[&str], value: Value) {
-    let Some((first, rest)) = steps.split_first() else {
+fn insert_path(root: &mut BTreeMap<String, ValueNode>, segments: &[&str], value: Value) {
+    let Some((first, rest)) = segments.split_first() else {
         return;
     };
     if rest.is_empty() {
-        root.insert((*first).to_owned(), Branch::Leaf(value));
+        root.insert((*first).to_owned(), ValueNode::Leaf(value));
         return;
     }
-    let below = root
+    let children = root
         .entry((*first).to_owned())
-        .or_insert_with(|| Branch::More(BTreeMap::new()));
-    if let Branch::More(below) = below {
-        put(below, rest, value);
+        .or_insert_with(|| ValueNode::Map(BTreeMap::new()));
+    if let ValueNode::Map(children) = children {
+        insert_path(children, rest, value);
     }
 }
 
-fn into_value(root: BTreeMap<String, Branch>) -> Value {
+fn into_value(root: BTreeMap<String, ValueNode>) -> Value {
     let one = |(key, branch)| match branch {
-        Branch::Leaf(value) => (key, value),
-        Branch::More(below) => (key, into_value(below)),
+        ValueNode::Leaf(value) => (key, value),
+        ValueNode::Map(children) => (key, into_value(children)),
     };
     Value::from(root.into_iter().map(one).collect::<BTreeMap<String, Value>>())
 }
 
 /// Formats an error as `, line 3, column 8: …`. Execution errors carry no position, so this searches the
 /// template for the failing name.
-fn explain(text: &str, error: &TemplateError, failed_at: Option<&str>) -> String {
-    let (place, words) = match error {
+fn format_error(text: &str, error: &TemplateError, failed_argument: Option<&str>) -> String {
+    let (position, detail) = match error {
         TemplateError::Parse {
             line, col, message, ..
         }
@@ -232,40 +232,40 @@ fn explain(text: &str, error: &TemplateError, failed_at: Option<&str>) -> String
             line, col, message, ..
         } => (Some((*line, *col)), message.clone()),
         TemplateError::MissingKey { key } => (
-            place_of(text, &format!(".{key}")),
+            position_of(text, &format!(".{key}")),
             format!("there is no .{key}: known are .Service, .Node and .Task"),
         ),
-        TemplateError::Exec(words) => (failed_at.and_then(|at| place_of(text, at)), words.clone()),
+        TemplateError::Exec(detail) => (failed_argument.and_then(|argument| position_of(text, argument)), detail.clone()),
         TemplateError::UndefinedFunction(name) => {
-            (place_of(text, name), format!("there is no function {name}"))
+            (position_of(text, name), format!("there is no function {name}"))
         }
         TemplateError::Write => (None, format!("it becomes larger than {CONFIG_BYTES_MAX} bytes")),
         other => (None, other.to_string()),
     };
-    match place {
-        Some((line, column)) => format!(", line {line}, column {column}: {words}"),
-        None => format!(": {words}"),
+    match position {
+        Some((line, column)) => format!(", line {line}, column {column}: {detail}"),
+        None => format!(": {detail}"),
     }
 }
 
-/// Returns the 1-based line and column of the first occurrence of `word` between `{{` and `}}`.
-fn place_of(text: &str, word: &str) -> Option<(usize, usize)> {
-    let inside = |at: &usize| text[..*at].rfind("{{") > text[..*at].rfind("}}");
-    let at = text.match_indices(word).map(|(at, _)| at).find(inside)?;
-    let line_start = text[..at].rfind('\n').map_or(0, |end| end + 1);
-    let line = text[..at].matches('\n').count() + 1;
-    Some((line, text[line_start..at].chars().count() + 1))
+/// Returns the 1-based line and column of the first occurrence of `needle` between `{{` and `}}`.
+fn position_of(text: &str, needle: &str) -> Option<(usize, usize)> {
+    let is_in_action = |offset: &usize| text[..*offset].rfind("{{") > text[..*offset].rfind("}}");
+    let offset = text.match_indices(needle).map(|(offset, _)| offset).find(is_in_action)?;
+    let line_start = text[..offset].rfind('\n').map_or(0, |end| end + 1);
+    let line = text[..offset].matches('\n').count() + 1;
+    Some((line, text[line_start..offset].chars().count() + 1))
 }
 
 /// An output buffer that fails when it would exceed `CONFIG_BYTES_MAX`.
-struct Bounded(String);
+struct BoundedBuffer(String);
 
-impl fmt::Write for Bounded {
-    fn write_str(&mut self, more: &str) -> fmt::Result {
-        if self.0.len() + more.len() > CONFIG_BYTES_MAX {
+impl fmt::Write for BoundedBuffer {
+    fn write_str(&mut self, text: &str) -> fmt::Result {
+        if self.0.len() + text.len() > CONFIG_BYTES_MAX {
             return Err(fmt::Error);
         }
-        self.0.push_str(more);
+        self.0.push_str(text);
         Ok(())
     }
 }

@@ -4,15 +4,15 @@ use std::sync::Arc;
 
 use shoal_proto::content::TEMPLATE_FUNCTIONS;
 
-use super::{Filled, Raw, fill_in};
-use crate::engine::Values;
+use super::{RenderedFile, SourceFile, render};
+use crate::engine::PlaceholderValues;
 use crate::secrets::FileKind;
 
-fn filled(kind: FileKind, text: &str) -> Result<Filled, String> {
-    let raw = |kind, name: &str, place: &str, full: &str, text: &str| Raw {
+fn render_file(kind: FileKind, text: &str) -> Result<RenderedFile, String> {
+    let raw = |kind, name: &str, target: &str, full: &str, text: &str| SourceFile {
         kind,
         name: name.to_owned(),
-        places: [place.to_owned(), full.to_owned()],
+        paths: [target.to_owned(), full.to_owned()],
         bytes: text.as_bytes().to_vec(),
     };
     let file = raw(kind, "shop_site", "/etc/site", "/etc/site", text);
@@ -34,8 +34,8 @@ fn filled(kind: FileKind, text: &str) -> Result<Filled, String> {
         (".Task.Slot", "3"),
     ];
     let labels = [("tier", "front"), ("com.example.team", "shop")];
-    let values = Values::new(plain.map(own).into(), labels.map(own).into());
-    fill_in(
+    let values = PlaceholderValues::new(plain.map(own).into(), labels.map(own).into());
+    render(
         &file,
         &all,
         &values,
@@ -44,24 +44,24 @@ fn filled(kind: FileKind, text: &str) -> Result<Filled, String> {
 }
 
 fn text(text: &str) -> String {
-    String::from_utf8(filled(FileKind::Config, text).unwrap().bytes).unwrap()
+    String::from_utf8(render_file(FileKind::Config, text).unwrap().bytes).unwrap()
 }
 
-fn refusal(text: &str) -> String {
-    filled(FileKind::Config, text).err().unwrap()
+fn render_error(text: &str) -> String {
+    render_file(FileKind::Config, text).err().unwrap()
 }
 
 #[test]
-fn every_function_that_is_promised_is_there() {
+fn all_documented_functions_exist() {
     for name in TEMPLATE_FUNCTIONS {
-        let words = refusal(&format!("{{{{{name}}}}}"));
-        assert!(!words.contains("no function"), "{words}");
+        let message = render_error(&format!("{{{{{name}}}}}"));
+        assert!(!message.contains("no function"), "{message}");
     }
-    assert!(refusal("{{other}}").contains("no function"));
+    assert!(render_error("{{other}}").contains("no function"));
 }
 
 #[test]
-fn a_template_sees_what_its_task_sees() {
+fn renders_env_placeholders_labels_and_configs() {
     let site = "{{env \"USER\"}}@{{.Node.Hostname}}.{{.Task.Slot}} {{.Service.Labels.tier}} \
                 {{index .Service.Labels \"com.example.team\"}} {{config \"/etc/part\"}}";
     assert_eq!(text(site), "anna@h1.3 front shop part {{raw}}");
@@ -76,35 +76,35 @@ fn a_template_sees_what_its_task_sees() {
 }
 
 #[test]
-fn a_config_that_holds_a_secret_is_kept_like_one() {
-    let with = filled(
+fn a_config_that_includes_a_secret_is_stored_as_a_secret() {
+    let with = render_file(
         FileKind::Config,
         "password={{secret \"key\"}} {{secret \"/run/secrets/key\"}}",
     )
     .unwrap();
     assert!(with.bytes == b"password=s3cret s3cret" && with.kind == FileKind::Secret);
-    assert!(filled(FileKind::Config, "none").unwrap().kind == FileKind::Config);
+    assert!(render_file(FileKind::Config, "none").unwrap().kind == FileKind::Config);
 }
 
 #[test]
-fn what_is_wrong_is_said_with_its_place_and_without_a_secret() {
-    let wanted = "template of config shop_site, line 2, column 12: no secret of the task is called \"kee\": there is key";
-    assert_eq!(refusal("\"kee\"\na={{secret \"kee\"}}"), wanted);
-    let wanted = "template of config shop_site, line 1, column 7: no variable of the task is called \"X\": \
+fn errors_give_the_position_and_leak_no_secret() {
+    let expected = "template of config shop_site, line 2, column 12: no secret of the task is called \"kee\": there is key";
+    assert_eq!(render_error("\"kee\"\na={{secret \"kee\"}}"), expected);
+    let expected = "template of config shop_site, line 1, column 7: no variable of the task is called \"X\": \
                   there is EMPTY, USER";
-    assert_eq!(refusal("{{env \"X\"}}"), wanted);
+    assert_eq!(render_error("{{env \"X\"}}"), expected);
     assert!(
-        refusal("\n\n{{.Node.Nmae}}")
+        render_error("\n\n{{.Node.Nmae}}")
             .starts_with("template of config shop_site, line 3, column 8: there is no .Nmae")
     );
-    let wanted = "template of config shop_site, line 2, column 3: there is no function evn";
-    assert_eq!(refusal("\n{{evn \"X\"}}"), wanted);
-    assert!(refusal("a\n{{env").starts_with("template of config shop_site, line 2, column "));
+    let expected = "template of config shop_site, line 2, column 3: there is no function evn";
+    assert_eq!(render_error("\n{{evn \"X\"}}"), expected);
+    assert!(render_error("a\n{{env").starts_with("template of config shop_site, line 2, column "));
 }
 
 #[test]
-fn a_template_that_would_never_end_is_stopped() {
+fn output_size_and_iterations_are_limited() {
     let large = "{{range 99999}}0123456789012345678901234567890{{end}}";
-    assert!(refusal(large).contains("larger than 1024000 bytes"));
-    assert!(filled(FileKind::Config, "{{range 9999999}}{{end}}").is_err());
+    assert!(render_error(large).contains("larger than 1024000 bytes"));
+    assert!(render_file(FileKind::Config, "{{range 9999999}}{{end}}").is_err());
 }

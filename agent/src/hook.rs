@@ -5,14 +5,14 @@ use std::time::{Duration, Instant};
 
 use shoal_proto::hook::Hook;
 
-use crate::engine::exec::{self, Ended};
+use crate::engine::exec::{self, ExecResult};
 use crate::engine::{ContainerState, Engine, EngineError, EngineResult};
 
 /// Delay before inspecting the container after a failed hook. The Engine notices a container's exit slightly
 /// later than the exit of the commands in it.
-const END_PAUSE: Duration = Duration::from_millis(300);
+const EXIT_DETECTION_DELAY: Duration = Duration::from_millis(300);
 /// Minimum grace period that remains for the container after its `pre_stop` hooks.
-const GRACE_LEFT_MIN_MS: u64 = 1_000;
+const MIN_REMAINING_GRACE_MS: u64 = 1_000;
 
 /// Runs the `post_start` hooks in order and stops at the first failure. A failure is ignored if the container
 /// itself has exited.
@@ -29,10 +29,10 @@ pub(crate) async fn post_start(
         let Err(error) = run(engine, container, hook).await else {
             continue;
         };
-        tokio::time::sleep(END_PAUSE).await;
-        let seen = engine.inspect(container).await?;
-        let runs = seen.is_some_and(|seen| seen.state == ContainerState::Running);
-        return if runs { Err(error) } else { Ok(()) };
+        tokio::time::sleep(EXIT_DETECTION_DELAY).await;
+        let observed = engine.inspect(container).await?;
+        let is_running = observed.is_some_and(|observed| observed.state == ContainerState::Running);
+        return if is_running { Err(error) } else { Ok(()) };
     }
     Ok(())
 }
@@ -48,7 +48,7 @@ pub(crate) async fn pre_stop(
     if hooks.is_empty() {
         return grace_ms;
     }
-    let begun = Instant::now();
+    let started = Instant::now();
     let all = async {
         for hook in hooks {
             if let Err(error) = run(engine, container, hook).await {
@@ -66,22 +66,22 @@ pub(crate) async fn pre_stop(
             "pre_stop hooks took all the time the container has to stop"
         );
     }
-    let used_ms = u64::try_from(begun.elapsed().as_millis()).unwrap_or(u64::MAX);
+    let used_ms = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
     grace_ms
         .saturating_sub(used_ms)
-        .max(GRACE_LEFT_MIN_MS.min(grace_ms))
+        .max(MIN_REMAINING_GRACE_MS.min(grace_ms))
 }
 
 async fn run(engine: &Arc<dyn Engine>, container: &str, hook: &Hook) -> EngineResult<()> {
-    let Ended { code, said } = exec::run(engine, container, &hook.command()).await?;
+    let ExecResult { code, output } = exec::run(engine, container, &hook.command()).await?;
     if code == 0 {
         return Ok(());
     }
     // Report only the program, because the arguments may contain a password.
-    let program = hook.words.first().map_or("", String::as_str);
-    let said = if said.is_empty() { "it said nothing" } else { &said };
-    Err(EngineError::Refused(format!(
-        "{program} ended with {code}: {said}"
+    let program = hook.argv.first().map_or("", String::as_str);
+    let output = if output.is_empty() { "it said nothing" } else { &output };
+    Err(EngineError::Rejected(format!(
+        "{program} ended with {code}: {output}"
     )))
 }
 

@@ -10,10 +10,10 @@ use shoal_agent::config::{
 use shoal_agent::daemon;
 use shoal_agent::network::wireguard::program;
 use shoal_daemon::args::label_map;
-use shoal_daemon::kind::Kind;
-use shoal_daemon::local_client::{CallError, DaemonClient, JoinWish};
-use shoal_daemon::order::LeaveOrder;
-use shoal_daemon::program::{exit_code, log_to_stderr, stopped_by_signal, warn};
+use shoal_daemon::kind::DaemonKind;
+use shoal_daemon::local_client::{DaemonCallError, DaemonClient, JoinOptions};
+use shoal_daemon::order::LeaveMode;
+use shoal_daemon::program::{exit_code, log_to_stderr, stopped_by_signal, print_warnings};
 
 /// Two threads are enough, because the Engine does the heavy work.
 const WORKER_THREADS: usize = 2;
@@ -27,7 +27,7 @@ fn main() -> ExitCode {
         .enable_all()
         .build();
     let runtime = runtime.expect("a runtime can be made");
-    match runtime.block_on(carry_out(cli)) {
+    match runtime.block_on(dispatch(cli)) {
         Ok(code) => code,
         Err(error) => {
             eprintln!("shoal-agent: {error:#}");
@@ -36,7 +36,7 @@ fn main() -> ExitCode {
     }
 }
 
-async fn carry_out(cli: Cli) -> anyhow::Result<ExitCode> {
+async fn dispatch(cli: Cli) -> anyhow::Result<ExitCode> {
     match cli.command {
         Command::Run(args) => Ok(run(*args).await),
         Command::Join(args) => join(args).await,
@@ -50,7 +50,7 @@ async fn carry_out(cli: Cli) -> anyhow::Result<ExitCode> {
 async fn run(args: RunArgs) -> ExitCode {
     log_to_stderr("info");
     let stop = stopped_by_signal("received a stop signal");
-    exit_code(Kind::Agent, daemon::run(args, stop).await)
+    exit_code(DaemonKind::Agent, daemon::run(args, stop).await)
 }
 
 async fn tunnel(args: &TunnelArgs) -> anyhow::Result<ExitCode> {
@@ -59,45 +59,45 @@ async fn tunnel(args: &TunnelArgs) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-async fn connect(socket: &SocketArgs) -> Result<DaemonClient, CallError> {
-    DaemonClient::connect(Kind::Agent, &socket.socket).await
+async fn connect(socket: &SocketArgs) -> Result<DaemonClient, DaemonCallError> {
+    DaemonClient::connect(DaemonKind::Agent, &socket.socket).await
 }
 
 async fn join(args: JoinArgs) -> anyhow::Result<ExitCode> {
     let advertise = args.advertise.map(|address| address.to_string());
-    let wish = JoinWish {
+    let options = JoinOptions {
         address: args.address,
-        token: args.token.read(Kind::Agent)?,
+        token: args.token.read(DaemonKind::Agent)?,
         labels: label_map(&args.labels),
         advertise: advertise.unwrap_or_default(),
         reset: args.reset,
     };
-    let done = connect(&args.socket).await?.join(wish).await?;
-    warn(&done.warnings);
-    let state = if done.already { "is already" } else { "is now" };
-    println!("this host {state} node {} of cluster {}", done.node, done.cluster);
+    let response = connect(&args.socket).await?.join(options).await?;
+    print_warnings(&response.warnings);
+    let state = if response.already_member { "is already" } else { "is now" };
+    println!("this host {state} node {} of cluster {}", response.node, response.cluster);
     Ok(ExitCode::SUCCESS)
 }
 
 async fn reconnect(args: ReconnectArgs) -> anyhow::Result<ExitCode> {
-    let token = args.token.read(Kind::Agent)?;
-    let done = connect(&args.socket)
+    let token = args.token.read(DaemonKind::Agent)?;
+    let response = connect(&args.socket)
         .await?
         .reconnect(args.address, token)
         .await?;
-    warn(&done.warnings);
-    DaemonClient::wait_until_running(Kind::Agent, &args.socket.socket).await?;
-    println!("node {} is connected to cluster {}", done.node, done.cluster);
+    print_warnings(&response.warnings);
+    DaemonClient::wait_until_running(DaemonKind::Agent, &args.socket.socket).await?;
+    println!("node {} is connected to cluster {}", response.node, response.cluster);
     Ok(ExitCode::SUCCESS)
 }
 
 async fn leave(args: LeaveArgs) -> anyhow::Result<ExitCode> {
-    let how = if args.force {
-        LeaveOrder::Forced
+    let mode = if args.force {
+        LeaveMode::Forced
     } else {
-        LeaveOrder::Orderly
+        LeaveMode::Graceful
     };
-    warn(&connect(&args.socket).await?.leave(how).await?);
+    print_warnings(&connect(&args.socket).await?.leave(mode).await?);
     println!(
         "this host belongs to no cluster any more; its volumes stay; `shoal node rm` takes it off the managers' list"
     );

@@ -19,25 +19,25 @@ use shoal_proto::id::TaskId;
 use shoal_proto::task::TaskState;
 use shoal_proto::time::Timestamp;
 
-use crate::assignments::{Assigned, Assignments};
-use crate::engine::{ContainerState, Observed};
-use crate::task::{Action, Job, Outcome, Predecessor, Record, ShutdownPhase, Wanted, World};
+use crate::assignments::{AssignedTask, Assignments};
+use crate::engine::{ContainerState, ObservedContainer};
+use crate::task::{TaskAction, TaskJob, JobOutcome, Predecessor, TaskRecord, ShutdownPhase, DesiredTask, NodeEnv};
 
 /// How long a stopped container without an assignment is kept before it is removed.
 pub const LEFTOVER_GRACE_MS: u64 = 60_000;
 
 /// The agent's complete task state, desired and observed.
 #[derive(Debug, Clone, Default)]
-pub struct Local {
+pub struct LocalState {
     /// The desired state, as received from the managers.
     pub assignments: Assignments,
     /// Whether a complete assignment set has arrived since the agent started. No leftover container is
     /// removed before then.
-    pub confirmed: bool,
+    pub has_complete_set: bool,
     /// The state machine of each task.
-    pub records: BTreeMap<TaskId, Record>,
+    pub records: BTreeMap<TaskId, TaskRecord>,
     /// The containers that the Engine reports, by container id.
-    pub containers: BTreeMap<String, Observed>,
+    pub containers: BTreeMap<String, ObservedContainer>,
     /// Tasks with a container that exists but could not be inspected. Their state machines are not stepped.
     pub unreadable: BTreeSet<TaskId>,
     /// When each stopped, unassigned container was first seen as a leftover, by container id.
@@ -48,18 +48,18 @@ pub struct Local {
 
 /// The result of one reconcile pass.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Plan {
+pub struct ReconcilePlan {
     /// Actions to execute, in order.
-    pub actions: Vec<Action>,
+    pub actions: Vec<TaskAction>,
     /// Containers to report to the managers for a keep-or-remove decision.
-    pub unknown: Vec<Unknown>,
+    pub unknown: Vec<UnknownContainer>,
     /// When to reconcile again even if no event arrives.
     pub wake_at: Option<Timestamp>,
 }
 
 /// A container that has the cluster's label but no assignment.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Unknown {
+pub struct UnknownContainer {
     /// The task that the container was created for.
     pub task: TaskId,
     /// The container id.
@@ -67,12 +67,12 @@ pub struct Unknown {
     /// The container name.
     pub name: String,
     /// Whether the container is running.
-    pub state: UnknownState,
+    pub state: UnknownContainerState,
 }
 
 /// The coarse state of an unknown container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum UnknownState {
+pub enum UnknownContainerState {
     /// The container is running or being removed.
     Running,
     /// The container has exited or never started.
@@ -80,36 +80,36 @@ pub enum UnknownState {
 }
 
 /// Runs one reconcile pass. Updates the task records and returns the actions to execute.
-pub fn reconcile(local: &mut Local, world: &World) -> Plan {
-    let mut plan = Plan::default();
-    note_assigned(local, world);
+pub fn reconcile(local: &mut LocalState, env: &NodeEnv) -> ReconcilePlan {
+    let mut plan = ReconcilePlan::default();
+    create_missing_records(local, env);
     // Move the containers out for the pass, so that `local` can be borrowed mutably. The pass does not modify
     // them, and they are too many to clone.
     let containers = std::mem::take(&mut local.containers);
-    let by_task = ByTask::of(&containers);
+    let by_task = ContainersByTask::new(&containers);
     for task in local.records.keys().copied().collect::<Vec<_>>() {
-        step_task(local, &by_task, task, world, &mut plan);
+        step_task(local, &by_task, task, env, &mut plan);
     }
-    if world.instance.is_some() {
-        strangers(local, &by_task, world, &mut plan);
-        sweep_leftovers(local, &containers, world, &mut plan);
-        forget(local, &by_task);
+    if env.instance.is_some() {
+        find_unknown_containers(local, &by_task, env, &mut plan);
+        remove_leftovers(local, &containers, env, &mut plan);
+        prune_records(local, &by_task);
     }
     local.containers = containers;
     plan
 }
 
 /// Applies the outcome of a job to its task's record, if the record still exists.
-pub fn outcome(local: &mut Local, task: TaskId, outcome: Outcome, now: Timestamp) {
+pub fn apply_outcome(local: &mut LocalState, task: TaskId, job_outcome: JobOutcome, now: Timestamp) {
     if let Some(record) = local.records.get_mut(&task) {
-        record.outcome(outcome, now);
+        record.apply_outcome(job_outcome, now);
     }
 }
 
 /// Returns the tasks that still need their secret and config files: those that are not terminal, have a job
 /// in progress, or have no record but a container that has not exited.
 #[must_use]
-pub fn files_wanted(local: &Local) -> BTreeSet<TaskId> {
+pub fn tasks_needing_files(local: &LocalState) -> BTreeSet<TaskId> {
     let live = local
         .records
         .values()
@@ -126,56 +126,56 @@ pub fn files_wanted(local: &Local) -> BTreeSet<TaskId> {
 
 /// Creates the missing records: for assigned tasks, and for containers that must stop because the managers
 /// removed their task or the host is shutting down.
-fn note_assigned(local: &mut Local, world: &World) {
+fn create_missing_records(local: &mut LocalState, env: &NodeEnv) {
     for (task, assigned) in &local.assignments.tasks {
         local
             .records
             .entry(*task)
-            .or_insert_with(|| Record::resume(*task, &assigned.status, world));
+            .or_insert_with(|| TaskRecord::resume(*task, &assigned.status, env));
     }
     let left = local.containers.values().map(|seen| seen.task);
     for task in left.filter(|task| local.shutdown.is_some() || local.assignments.removed.contains(task)) {
         local
             .records
             .entry(task)
-            .or_insert_with(|| Record::new(task, world.now));
+            .or_insert_with(|| TaskRecord::new(task, env.now));
     }
 }
 
 /// Containers sorted by task. Within a task, running containers come first, and ties are ordered by container
 /// id.
-struct ByTask<'c>(Vec<&'c Observed>);
+struct ContainersByTask<'c>(Vec<&'c ObservedContainer>);
 
-impl<'c> ByTask<'c> {
-    fn of(containers: &'c BTreeMap<String, Observed>) -> Self {
-        let mut all: Vec<&Observed> = containers.values().collect();
+impl<'c> ContainersByTask<'c> {
+    fn new(containers: &'c BTreeMap<String, ObservedContainer>) -> Self {
+        let mut all: Vec<&ObservedContainer> = containers.values().collect();
         all.sort_by_key(|seen| (seen.task, seen.state != ContainerState::Running));
         Self(all)
     }
 
     /// Returns the containers of `task`.
-    fn get(&self, task: TaskId) -> &[&'c Observed] {
+    fn get(&self, task: TaskId) -> &[&'c ObservedContainer] {
         let first = self.0.partition_point(|seen| seen.task < task);
         let end = self.0.partition_point(|seen| seen.task <= task);
         &self.0[first..end]
     }
 
-    fn has(&self, task: TaskId) -> bool {
+    fn contains(&self, task: TaskId) -> bool {
         self.0.binary_search_by_key(&task, |seen| seen.task).is_ok()
     }
 }
 
-fn step_task(local: &mut Local, by_task: &ByTask<'_>, task: TaskId, world: &World, plan: &mut Plan) {
+fn step_task(local: &mut LocalState, by_task: &ContainersByTask<'_>, task: TaskId, env: &NodeEnv, plan: &mut ReconcilePlan) {
     let assigned = local.assignments.tasks.get(&task);
-    let wanted = match assigned {
-        Some(assigned) => Some(Wanted::Assigned(
+    let desired = match assigned {
+        Some(assigned) => Some(DesiredTask::Assigned(
             assigned,
             volume_holder(local, by_task, assigned)
                 .unwrap_or_else(|| predecessor(local, by_task, assigned.inherits)),
         )),
-        None => local.assignments.removed.contains(&task).then_some(Wanted::Gone),
+        None => local.assignments.removed.contains(&task).then_some(DesiredTask::Removed),
     };
-    let is_stopped = assigned.map_or(wanted.is_some(), |assigned| !assigned.desired.wants_to_run());
+    let is_stopped = assigned.map_or(desired.is_some(), |assigned| !assigned.desired.wants_to_run());
     if local.unreadable.contains(&task) {
         return;
     }
@@ -183,14 +183,14 @@ fn step_task(local: &mut Local, by_task: &ByTask<'_>, task: TaskId, world: &Worl
     let Some(record) = local.records.get_mut(&task) else {
         return;
     };
-    let action = match (local.shutdown, wanted) {
-        (Some(phase), _) if !is_stopped => record.step_shutdown(phase, container, world),
-        (_, Some(wanted)) => record.step(wanted, container, world),
+    let action = match (local.shutdown, desired) {
+        (Some(phase), _) if !is_stopped => record.step_shutdown(phase, container, env),
+        (_, Some(desired)) => record.step(desired, container, env),
         // Leave an unassigned task unchanged until the managers decide to keep or remove it.
         (_, None) => return,
     };
-    if let Some(then) = record.not_before.filter(|then| *then > world.now) {
-        plan.wake_at = Some(plan.wake_at.map_or(then, |other| other.min(then)));
+    if let Some(retry_at) = record.not_before.filter(|retry_at| *retry_at > env.now) {
+        plan.wake_at = Some(plan.wake_at.map_or(retry_at, |other| other.min(retry_at)));
     }
     plan.actions.extend(action);
 }
@@ -198,7 +198,7 @@ fn step_task(local: &mut Local, by_task: &ByTask<'_>, task: TaskId, world: &Worl
 /// Finds a running container that mounts a volume of a task that is about to start, and is either unassigned
 /// or a stopping task of another service. This keeps a renamed service from writing to its volume while a
 /// task under the old name still does.
-fn volume_holder<'c>(local: &Local, by_task: &ByTask<'c>, assigned: &Assigned) -> Option<Predecessor<'c>> {
+fn volume_holder<'c>(local: &LocalState, by_task: &ContainersByTask<'c>, assigned: &AssignedTask) -> Option<Predecessor<'c>> {
     local
         .records
         .get(&assigned.task)
@@ -208,7 +208,7 @@ fn volume_holder<'c>(local: &Local, by_task: &ByTask<'c>, assigned: &Assigned) -
         .0
         .iter()
         .filter(|seen| seen.state == ContainerState::Running);
-    let is_leaving = |other: &Assigned| other.service != assigned.service && !other.desired.wants_to_run();
+    let is_leaving = |other: &AssignedTask| other.service != assigned.service && !other.desired.wants_to_run();
     let mut holders = running.filter(|seen| local.assignments.tasks.get(&seen.task).is_none_or(is_leaving));
     holders.find_map(|seen| {
         let volume = seen
@@ -228,22 +228,22 @@ fn volume_holder<'c>(local: &Local, by_task: &ByTask<'c>, assigned: &Assigned) -
     })
 }
 
-fn predecessor(local: &Local, by_task: &ByTask<'_>, inherits: Option<TaskId>) -> Predecessor<'static> {
+fn predecessor(local: &LocalState, by_task: &ContainersByTask<'_>, inherits: Option<TaskId>) -> Predecessor<'static> {
     let Some(task) = inherits else {
         return Predecessor::Gone;
     };
     let mut containers = by_task.get(task).iter();
-    let there =
+    let has_container =
         containers.any(|seen| matches!(seen.state, ContainerState::Running | ContainerState::Removing));
     let record = local.records.get(&task);
-    let busy = record.is_some_and(|record| matches!(record.job, Some(Job::Start | Job::Stop | Job::Prepare)));
+    let busy = record.is_some_and(|record| matches!(record.job, Some(TaskJob::Start | TaskJob::Stop | TaskJob::Prepare)));
     let may_run = local
         .assignments
         .tasks
         .get(&task)
         .is_some_and(|assigned| assigned.desired.wants_to_run())
         && !record.is_some_and(|record| record.status.state.is_terminal());
-    if there || busy || may_run {
+    if has_container || busy || may_run {
         Predecessor::Present(task)
     } else {
         Predecessor::Gone
@@ -252,7 +252,7 @@ fn predecessor(local: &Local, by_task: &ByTask<'_>, inherits: Option<TaskId>) ->
 
 /// Adds the unassigned containers to the plan's unknown list, and tracks the stopped ones as leftovers. Skips
 /// tasks that the managers have decided to keep or remove.
-fn strangers(local: &mut Local, by_task: &ByTask<'_>, world: &World, plan: &mut Plan) {
+fn find_unknown_containers(local: &mut LocalState, by_task: &ContainersByTask<'_>, env: &NodeEnv, plan: &mut ReconcilePlan) {
     let mut leftovers = BTreeMap::new();
     for list in by_task.0.chunk_by(|one, next| one.task == next.task) {
         let task = list[0].task;
@@ -264,20 +264,20 @@ fn strangers(local: &mut Local, by_task: &ByTask<'_>, world: &World, plan: &mut 
             let running = matches!(seen.state, ContainerState::Running | ContainerState::Removing);
             if !local.assignments.kept.contains(&task) {
                 let state = if running {
-                    UnknownState::Running
+                    UnknownContainerState::Running
                 } else {
-                    UnknownState::Ended
+                    UnknownContainerState::Ended
                 };
                 let (container, name) = (seen.id.clone(), seen.name.clone());
-                plan.unknown.push(Unknown {
+                plan.unknown.push(UnknownContainer {
                     task,
                     container,
                     name,
                     state,
                 });
             }
-            if !running && local.confirmed && !local.assignments.kept.contains(&task) {
-                let since = local.leftover_since.get(&seen.id).copied().unwrap_or(world.now);
+            if !running && local.has_complete_set && !local.assignments.kept.contains(&task) {
+                let since = local.leftover_since.get(&seen.id).copied().unwrap_or(env.now);
                 leftovers.insert(seen.id.clone(), since);
             }
         }
@@ -286,15 +286,15 @@ fn strangers(local: &mut Local, by_task: &ByTask<'_>, world: &World, plan: &mut 
 }
 
 /// Plans the removal of leftover containers once their grace period has expired.
-fn sweep_leftovers(
-    local: &mut Local,
-    containers: &BTreeMap<String, Observed>,
-    world: &World,
-    plan: &mut Plan,
+fn remove_leftovers(
+    local: &mut LocalState,
+    containers: &BTreeMap<String, ObservedContainer>,
+    env: &NodeEnv,
+    plan: &mut ReconcilePlan,
 ) {
     for (container, since) in &local.leftover_since {
         let due = *since + LEFTOVER_GRACE_MS;
-        if due > world.now {
+        if due > env.now {
             plan.wake_at = Some(plan.wake_at.map_or(due, |other| other.min(due)));
             continue;
         }
@@ -304,24 +304,24 @@ fn sweep_leftovers(
         let record = local
             .records
             .entry(seen.task)
-            .or_insert_with(|| Record::new(seen.task, world.now));
-        if record.job.is_none() && record.not_before.is_none_or(|then| then <= world.now) {
-            record.job = Some(Job::Remove);
-            plan.actions.push(Action::Remove(seen.task, container.clone()));
+            .or_insert_with(|| TaskRecord::new(seen.task, env.now));
+        if record.job.is_none() && record.not_before.is_none_or(|retry_at| retry_at <= env.now) {
+            record.job = Some(TaskJob::Remove);
+            plan.actions.push(TaskAction::Remove(seen.task, container.clone()));
         }
     }
 }
 
 /// Drops the records of tasks that have no assignment, job or container, along with the managers' keep and
 /// remove decisions for them.
-fn forget(local: &mut Local, by_task: &ByTask<'_>) {
-    let Local {
+fn prune_records(local: &mut LocalState, by_task: &ContainersByTask<'_>) {
+    let LocalState {
         assignments, records, ..
     } = local;
     records.retain(|task, record| {
-        assignments.tasks.contains_key(task) || record.job.is_some() || by_task.has(*task)
+        assignments.tasks.contains_key(task) || record.job.is_some() || by_task.contains(*task)
     });
-    let gone = |task: &&TaskId| !records.contains_key(task) && !by_task.has(**task);
+    let gone = |task: &&TaskId| !records.contains_key(task) && !by_task.contains(**task);
     let ended: Vec<TaskId> = assignments
         .removed
         .iter()
@@ -330,14 +330,14 @@ fn forget(local: &mut Local, by_task: &ByTask<'_>) {
         .copied()
         .collect();
     for task in ended {
-        assignments.is_gone(task);
+        assignments.clear_marks(task);
     }
 }
 
 /// Returns whether connections may be routed to the task's container.
 #[must_use]
-pub fn takes_connections(record: &Record) -> bool {
-    record.status.state == TaskState::Running && record.ending.is_none() && record.job != Some(Job::Stop)
+pub fn accepts_connections(record: &TaskRecord) -> bool {
+    record.status.state == TaskState::Running && record.stop_cause.is_none() && record.job != Some(TaskJob::Stop)
 }
 
 #[cfg(test)]

@@ -3,13 +3,13 @@ use std::collections::BTreeMap;
 use proptest::prelude::{Just, Strategy, any, prop_oneof, proptest};
 use shoal_proto::task::{DesiredState, TaskState};
 
-use super::{LEFTOVER_GRACE_MS, UnknownState, files_wanted};
+use super::{LEFTOVER_GRACE_MS, UnknownContainerState, tasks_needing_files};
 use crate::engine::ContainerState;
-use crate::testing::{Bench, assigned, task_id};
+use crate::testing::{SimulatedNode, assigned, task_id};
 
 #[test]
-fn an_absent_assignment_stops_nothing_and_is_reported() {
-    let mut bench = Bench::new();
+fn unassigned_container_keeps_running_and_is_reported() {
+    let mut bench = SimulatedNode::new();
     bench.assign(vec![assigned(1, DesiredState::Running)]);
     bench.settle();
     bench.assign(vec![]);
@@ -17,7 +17,7 @@ fn an_absent_assignment_stops_nothing_and_is_reported() {
     assert_eq!(plan.unknown.len(), 1);
     assert_eq!(
         (plan.unknown[0].task, plan.unknown[0].state),
-        (task_id(1), UnknownState::Running)
+        (task_id(1), UnknownContainerState::Running)
     );
     bench.now += 10 * LEFTOVER_GRACE_MS;
     bench.settle();
@@ -31,16 +31,16 @@ fn an_absent_assignment_stops_nothing_and_is_reported() {
 }
 
 #[test]
-fn the_managers_word_about_an_unknown_task_is_obeyed() {
-    let mut bench = Bench::new();
+fn applies_keep_and_remove_decisions_to_unknown_tasks() {
+    let mut bench = SimulatedNode::new();
     bench.assign(vec![
         assigned(1, DesiredState::Running),
         assigned(2, DesiredState::Running),
     ]);
     bench.settle();
     bench.assign(vec![]);
-    bench.local.assignments.word_keep(task_id(1));
-    bench.local.assignments.word_remove(task_id(2));
+    bench.local.assignments.mark_kept(task_id(1));
+    bench.local.assignments.mark_removed(task_id(2));
     let plan = bench.settle();
     assert!(plan.unknown.is_empty(), "{:?}", plan.unknown);
     let left: Vec<_> = bench.engine.containers().values().map(|seen| seen.task).collect();
@@ -52,20 +52,20 @@ fn the_managers_word_about_an_unknown_task_is_obeyed() {
 }
 
 #[test]
-fn an_ended_container_nobody_names_goes_after_a_grace_and_only_once_a_set_came() {
-    let mut bench = Bench::new();
+fn removes_a_leftover_after_a_complete_set_and_a_grace_period() {
+    let mut bench = SimulatedNode::new();
     bench.assign(vec![assigned(1, DesiredState::Running)]);
     bench.settle();
     let container = bench.container_of(1);
     bench.engine.exit(&container, 1);
     bench.settle();
-    bench.local.confirmed = false;
+    bench.local.has_complete_set = false;
     bench.assign(vec![]);
     bench.settle();
     bench.now += 2 * LEFTOVER_GRACE_MS;
     bench.settle();
     assert_eq!(bench.engine.containers().len(), 1, "no complete set came yet");
-    bench.local.confirmed = true;
+    bench.local.has_complete_set = true;
     assert!(bench.settle().wake_at.is_some());
     assert_eq!(bench.engine.containers().len(), 1, "the grace runs");
     bench.now += 2 * LEFTOVER_GRACE_MS;
@@ -75,25 +75,25 @@ fn an_ended_container_nobody_names_goes_after_a_grace_and_only_once_a_set_came()
 }
 
 #[test]
-fn files_go_with_their_task() {
-    let mut bench = Bench::new();
+fn stopped_task_needs_no_files() {
+    let mut bench = SimulatedNode::new();
     bench.assign(vec![assigned(1, DesiredState::Running)]);
     bench.settle();
-    assert!(files_wanted(&bench.local).contains(&task_id(1)));
+    assert!(tasks_needing_files(&bench.local).contains(&task_id(1)));
     bench.assign(vec![assigned(1, DesiredState::Shutdown)]);
     bench.settle();
-    assert!(files_wanted(&bench.local).is_empty());
+    assert!(tasks_needing_files(&bench.local).is_empty());
 }
 
 #[test]
 fn files_of_an_unknown_running_container_stay() {
-    let mut bench = Bench::new();
+    let mut bench = SimulatedNode::new();
     bench.assign(vec![assigned(1, DesiredState::Running)]);
     bench.settle();
     bench.assign(vec![]);
     bench.local.records.clear();
     bench.settle();
-    assert!(files_wanted(&bench.local).contains(&task_id(1)));
+    assert!(tasks_needing_files(&bench.local).contains(&task_id(1)));
 }
 
 /// An input or fault that the property test applies to a node.
@@ -101,9 +101,9 @@ fn files_of_an_unknown_running_container_stay() {
 enum Event {
     Assign(Vec<(u64, DesiredState)>),
     Exit(u64, i64),
-    RemoveByHand(u64),
+    RemoveManually(u64),
     EngineRestart(bool),
-    Silence(bool),
+    EngineUnresponsive(bool),
     AgentRestart,
     Reboot,
     Rounds(u8),
@@ -121,17 +121,17 @@ fn events() -> impl Strategy<Value = Event> {
     prop_oneof![
         4 => proptest::collection::vec((task.clone(), desired), 0..4).prop_map(Event::Assign),
         2 => (task.clone(), 0..3_i64).prop_map(|(task, code)| Event::Exit(task, code)),
-        1 => task.prop_map(Event::RemoveByHand),
+        1 => task.prop_map(Event::RemoveManually),
         1 => any::<bool>().prop_map(Event::EngineRestart),
-        1 => any::<bool>().prop_map(Event::Silence),
+        1 => any::<bool>().prop_map(Event::EngineUnresponsive),
         1 => Just(Event::AgentRestart),
         1 => Just(Event::Reboot),
         4 => (1..4_u8).prop_map(Event::Rounds),
     ]
 }
 
-fn happen(bench: &mut Bench, wanted: &mut BTreeMap<u64, DesiredState>, event: Event) {
-    let id = |bench: &Bench, n: u64| {
+fn apply_event(bench: &mut SimulatedNode, wanted: &mut BTreeMap<u64, DesiredState>, event: Event) {
+    let id = |bench: &SimulatedNode, n: u64| {
         let all = bench.engine.containers();
         all.values()
             .find(|seen| seen.task == task_id(n))
@@ -155,13 +155,13 @@ fn happen(bench: &mut Bench, wanted: &mut BTreeMap<u64, DesiredState>, event: Ev
                 bench.engine.exit(&container, code);
             }
         }
-        Event::RemoveByHand(task) => {
+        Event::RemoveManually(task) => {
             if let Some((container, _)) = id(bench, task) {
                 bench.engine.remove(&container).ok();
             }
         }
         Event::EngineRestart(live) => bench.engine.restart(live),
-        Event::Silence(silent) => bench.engine.set_silent(silent),
+        Event::EngineUnresponsive(unresponsive) => bench.engine.set_unreachable(unresponsive),
         Event::AgentRestart => {
             for record in bench.local.records.values_mut() {
                 (record.job, record.tries, record.not_before) = (None, 0, None);
@@ -171,13 +171,13 @@ fn happen(bench: &mut Bench, wanted: &mut BTreeMap<u64, DesiredState>, event: Ev
             bench.engine.reboot();
             bench.boot.push('x');
         }
-        Event::Rounds(rounds) => (0..rounds).for_each(|_| drop(bench.round())),
+        Event::Rounds(rounds) => (0..rounds).for_each(|_| drop(bench.reconcile_once())),
     }
 }
 
 /// Asserts the invariants: a task has at most one container, starts at most once, never moves to an earlier
 /// state and never leaves a terminal state.
-fn check(bench: &mut Bench, before: &BTreeMap<u64, TaskState>) {
+fn assert_invariants(bench: &mut SimulatedNode, before: &BTreeMap<u64, TaskState>) {
     let containers = bench.engine.containers();
     for n in 1..5 {
         assert!(containers.values().filter(|seen| seen.task == task_id(n)).count() <= 1);
@@ -187,25 +187,25 @@ fn check(bench: &mut Bench, before: &BTreeMap<u64, TaskState>) {
             "{:?}",
             bench.engine.calls
         );
-        if let (Some(record), Some(then)) = (bench.local.records.get(&task_id(n)), before.get(&n)) {
-            assert!(record.status.state >= *then);
-            assert!(!then.is_terminal() || record.status.state == *then);
+        if let (Some(record), Some(previous)) = (bench.local.records.get(&task_id(n)), before.get(&n)) {
+            assert!(record.status.state >= *previous);
+            assert!(!previous.is_terminal() || record.status.state == *previous);
         }
     }
 }
 
 proptest! {
     #[test]
-    fn whatever_happens_tasks_run_once_and_only_forward(story in proptest::collection::vec(events(), 1..40)) {
-        let mut bench = Bench::new();
+    fn tasks_start_at_most_once_and_never_move_backwards(scenario in proptest::collection::vec(events(), 1..40)) {
+        let mut bench = SimulatedNode::new();
         let mut wanted = BTreeMap::new();
-        for event in story {
+        for event in scenario {
             let states = (1..5).filter_map(|n| Some((n, bench.local.records.get(&task_id(n))?.status.state)));
             let before = states.collect();
-            happen(&mut bench, &mut wanted, event);
-            check(&mut bench, &before);
+            apply_event(&mut bench, &mut wanted, event);
+            assert_invariants(&mut bench, &before);
         }
-        bench.engine.set_silent(false);
+        bench.engine.set_unreachable(false);
         for _ in 0..3 {
             bench.now += 60_000;
             bench.settle();

@@ -35,7 +35,7 @@ pub enum SecretsError {
     },
     /// The secrets directory is not in memory, and mounting a tmpfs on it failed.
     #[error("{path} is not a tmpfs and one could not be mounted there: {source}")]
-    NotMemory {
+    TmpfsMount {
         /// The secrets directory.
         path: PathBuf,
         /// The mount error.
@@ -88,14 +88,14 @@ impl SecretFiles {
     pub fn prepare(&self) -> Result<(), SecretsError> {
         make_dir(&self.configs)?;
         make_dir(&self.secrets)?;
-        if in_memory(&self.secrets) {
+        if is_in_memory(&self.secrets) {
             return Ok(());
         }
         let mounted = mount_tmpfs(&self.secrets, c"mode=0700,noswap").or_else(|_| {
             // Kernels before 6.4 do not support `noswap`.
             mount_tmpfs(&self.secrets, c"mode=0700")
         });
-        mounted.map_err(|source| SecretsError::NotMemory {
+        mounted.map_err(|source| SecretsError::TmpfsMount {
             path: self.secrets.clone(),
             source,
         })
@@ -111,7 +111,7 @@ impl SecretFiles {
 
     /// Writes a task's files, replacing existing ones, and returns their paths in the same order.
     ///
-    /// Only numeric owners are applied here. An owner given by name is set with [`SecretFiles::own`] once the
+    /// Only numeric owners are applied here. An owner given by name is set with [`SecretFiles::set_owner`] once the
     /// container's `/etc/passwd` and `/etc/group` can be read.
     ///
     /// # Errors
@@ -135,7 +135,7 @@ impl SecretFiles {
     ///
     /// # Errors
     /// Fails if `chown` fails.
-    pub fn own(path: &Path, uid: u32, gid: u32) -> Result<(), SecretsError> {
+    pub fn set_owner(path: &Path, uid: u32, gid: u32) -> Result<(), SecretsError> {
         chown(path, Some(uid), Some(gid)).map_err(|source| SecretsError::Io {
             path: path.to_owned(),
             source,
@@ -148,7 +148,7 @@ impl SecretFiles {
     /// Fails on a file system error. A directory that cannot be removed does not prevent the removal of the
     /// others.
     pub fn sweep(&self, wanted: &BTreeSet<TaskId>) -> Result<BTreeSet<TaskId>, SecretsError> {
-        let mut gone = BTreeSet::new();
+        let mut removed = BTreeSet::new();
         let mut failed = None;
         for root in [&self.secrets, &self.configs] {
             for (task, path) in task_dirs(root)? {
@@ -156,25 +156,25 @@ impl SecretFiles {
                     continue;
                 }
                 match fs::remove_dir_all(&path) {
-                    Ok(()) => drop(gone.insert(task)),
+                    Ok(()) => drop(removed.insert(task)),
                     Err(source) => failed = Some(SecretsError::Io { path, source }),
                 }
             }
         }
-        failed.map_or(Ok(gone), Err)
+        failed.map_or(Ok(removed), Err)
     }
 }
 
 fn make_dir(path: &Path) -> Result<(), SecretsError> {
-    let made = DirBuilder::new().recursive(true).mode(0o700).create(path);
-    made.map_err(|source| SecretsError::Io {
+    let created = DirBuilder::new().recursive(true).mode(0o700).create(path);
+    created.map_err(|source| SecretsError::Io {
         path: path.to_owned(),
         source,
     })
 }
 
-fn in_memory(path: &Path) -> bool {
-    let kind = statfs(path).map(|found| found.f_type.cast_unsigned() & 0xffff_ffff);
+fn is_in_memory(path: &Path) -> bool {
+    let kind = statfs(path).map(|stats| stats.f_type.cast_unsigned() & 0xffff_ffff);
     kind.is_ok_and(|kind| kind == TMPFS_MAGIC || kind == RAMFS_MAGIC)
 }
 
@@ -227,8 +227,8 @@ fn task_dirs(root: &Path) -> Result<Vec<(TaskId, PathBuf)>, SecretsError> {
 
 /// Looks up a user or group name in the content of `/etc/passwd` or `/etc/group` and returns its numeric id.
 #[must_use]
-pub fn number_of(names: &str, wanted: &str) -> Option<u32> {
-    names.lines().find_map(|line| {
+pub fn lookup_id(database: &str, wanted: &str) -> Option<u32> {
+    database.lines().find_map(|line| {
         let mut parts = line.split(':');
         (parts.next()? == wanted).then(|| parts.nth(1)?.parse().ok())?
     })
@@ -241,11 +241,11 @@ mod tests {
 
     use shoal_proto::container::FileTarget;
 
-    use super::{FileKind, NewFile, SecretFiles, number_of};
+    use super::{FileKind, NewFile, SecretFiles, lookup_id};
     use crate::testing::task_id;
 
     #[test]
-    fn files_are_as_asked_and_go_with_their_task() {
+    fn writes_files_with_their_mode_and_removes_them_with_the_task() {
         let dir = tempfile::tempdir().unwrap();
         let files = SecretFiles::new(dir.path().join("secrets"), dir.path().join("configs"));
         let target = FileTarget {
@@ -280,9 +280,9 @@ mod tests {
     }
 
     #[test]
-    fn names_are_looked_up_in_the_containers_own_lists() {
+    fn looks_up_a_uid_by_name() {
         let passwd = "root:x:0:0:root:/root:/bin/sh\napp:x:1001:1002::/:/bin/sh\n";
-        assert_eq!(number_of(passwd, "app"), Some(1001));
-        assert_eq!(number_of(passwd, "nobody"), None);
+        assert_eq!(lookup_id(passwd, "app"), Some(1001));
+        assert_eq!(lookup_id(passwd, "nobody"), None);
     }
 }

@@ -35,17 +35,17 @@ use std::time::Duration;
 
 use rand::seq::SliceRandom as _;
 use shoal_proto::digest::Digest;
-use shoal_proto::identity::{Expect, Folder, LiveCredentials, MANAGERS_MAX, dial, is_expired, is_removed};
+use shoal_proto::identity::{ExpectedPeer, IdentityDir, LiveCredentials, MANAGERS_MAX, dial, is_expired, is_removed};
 use tokio::sync::watch;
 use tonic::Status;
 use tonic::transport::Channel;
 
 use crate::agent::AgentHandle;
 use crate::clock;
-use crate::engine::{Engine, NodeFacts};
+use crate::engine::{Engine, NodeInfo};
 
-use backoff::{Backoff, Said};
-pub use content::Contents;
+use backoff::{Backoff, FailureLogLimiter};
+pub use content::ContentFetcher;
 pub use usage::export as export_usage;
 
 /// Maximum number of consecutive redirects to follow before backing off.
@@ -55,15 +55,15 @@ const NO_LEADER_MS: u64 = 150;
 
 /// The dependencies and shared state of the session and its background tasks.
 #[derive(Clone)]
-pub struct Link {
+pub struct SessionContext {
     /// The node's current TLS credentials.
-    pub live: LiveCredentials,
+    pub credentials: LiveCredentials,
     /// The directory that stores the credentials and the membership.
-    pub folder: Folder,
+    pub identity_dir: IdentityDir,
     /// Digest of this host's machine-id.
     pub machine: Option<Digest>,
     /// The node's ids and host properties.
-    pub facts: NodeFacts,
+    pub facts: NodeInfo,
     /// The Engine client, used for the node description and for bulk requests such as logs and registry
     /// lookups.
     pub engine: Arc<dyn Engine>,
@@ -74,18 +74,18 @@ pub struct Link {
     /// The latest known manager addresses.
     pub managers: Arc<Mutex<Vec<String>>>,
     /// Fetches secrets and configs while a session is open.
-    pub contents: Contents,
+    pub contents: ContentFetcher,
     /// Control socket of this host's manager daemon, which may be waiting for a promotion.
     pub manager_socket: std::path::PathBuf,
     /// Triggers an immediate certificate renewal, for example at the leader's request.
     pub renew: Arc<tokio::sync::Notify>,
     /// Publishes the session's status.
-    pub shown: watch::Sender<Shown>,
+    pub session_status: watch::Sender<SessionStatus>,
 }
 
 /// The session's status, for display to operators.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Shown {
+pub struct SessionStatus {
     /// Address of the connected manager, or empty if there is no session.
     pub manager: String,
     /// The latest error, or the manager's warnings.
@@ -96,7 +96,7 @@ pub struct Shown {
 
 /// Why the session loop exited.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Ended {
+pub enum SessionExit {
     /// The node was removed from the cluster. Holds the manager's message.
     Removed(String),
     /// The agent is stopping.
@@ -105,18 +105,18 @@ pub enum Ended {
 
 /// Why one session ended.
 #[derive(Debug)]
-enum Over {
+enum DisconnectReason {
     /// The manager is not the leader. Holds the leader's address, which is empty if there is no leader.
     Redirect(String),
     /// The connection failed, timed out or closed. Holds the error message.
     Lost(String),
     /// The RPC returned an error status.
-    Refused(Box<Status>),
+    Rejected(Box<Status>),
     /// The node was removed from the cluster.
     Removed(String),
 }
 
-impl Link {
+impl SessionContext {
     /// Returns the known managers in random order.
     fn candidates(&self) -> Vec<String> {
         let mut list = self
@@ -128,7 +128,7 @@ impl Link {
         list
     }
 
-    fn keep_managers(&self, mut managers: Vec<String>) {
+    fn save_managers(&self, mut managers: Vec<String>) {
         managers.truncate(MANAGERS_MAX);
         if managers.is_empty() {
             return;
@@ -139,10 +139,10 @@ impl Link {
         }
         known.clone_from(&managers);
         drop(known);
-        let written = self.folder.membership(self.machine).and_then(|membership| {
+        let written = self.identity_dir.membership(self.machine).and_then(|membership| {
             membership.map_or(Ok(()), |mut membership| {
                 membership.managers = managers;
-                self.folder.write_membership(&membership)
+                self.identity_dir.write_membership(&membership)
             })
         });
         if let Err(error) = written {
@@ -150,70 +150,70 @@ impl Link {
         }
     }
 
-    fn expect(&self) -> Expect {
-        Expect::manager(self.facts.cluster)
+    fn expected_peer(&self) -> ExpectedPeer {
+        ExpectedPeer::manager(self.facts.cluster)
     }
 
     async fn dial(&self, address: &str) -> Result<Channel, String> {
-        dial(address, self.expect(), &self.live)
+        dial(address, self.expected_peer(), &self.credentials)
             .await
             .map_err(|error| error.to_string())
     }
 
-    fn show(&self, change: impl FnOnce(&mut Shown)) {
-        self.shown.send_modify(change);
+    fn update_status(&self, change: impl FnOnce(&mut SessionStatus)) {
+        self.session_status.send_modify(change);
     }
 }
 
 /// Maintains a session with the leader until the node is removed or `stop` becomes true.
-pub async fn run(link: Link, mut stop: watch::Receiver<bool>) -> Ended {
-    let renewal = tokio::spawn(renewal::run(link.clone()));
-    let (described_to, described) = watch::channel(None);
-    let describer = tokio::spawn(describe::run(link.clone(), described_to));
-    let (engine, cluster) = (Arc::clone(&link.engine), link.facts.cluster);
+pub async fn run(context: SessionContext, mut stop: watch::Receiver<bool>) -> SessionExit {
+    let renewal = tokio::spawn(renewal::run(context.clone()));
+    let (description_tx, description) = watch::channel(None);
+    let describer = tokio::spawn(describe::run(context.clone(), description_tx));
+    let (engine, cluster) = (Arc::clone(&context.engine), context.facts.cluster);
     let sweeper = tokio::spawn(async move { crate::volumes::sweep(&*engine, cluster).await });
-    let beats = heartbeat::start(link.live.clone(), link.expect(), link.agent.progress.clone());
+    let heartbeats = heartbeat::start(context.credentials.clone(), context.expected_peer(), context.agent.progress.clone());
     let ended = tokio::select! {
-        _ = stop.wait_for(|stop| *stop) => Ended::Stopped,
-        words = sessions(&link, &beats, &described) => Ended::Removed(words),
+        _ = stop.wait_for(|stop| *stop) => SessionExit::Stopped,
+        message = reconnect_loop(&context, &heartbeats, &description) => SessionExit::Removed(message),
     };
     renewal.abort();
     describer.abort();
     sweeper.abort();
-    if let Ended::Removed(words) = &ended {
-        link.show(|shown| shown.message.clone_from(words));
+    if let SessionExit::Removed(message) = &ended {
+        context.update_status(|session_status| session_status.message.clone_from(message));
     }
     ended
 }
 
 /// Runs sessions one after another until the node is removed. Returns the manager's removal message.
-async fn sessions(link: &Link, beats: &heartbeat::Beats, described: &describe::Described) -> String {
-    let (mut backoff, mut said) = (Backoff::new(), Said::default());
+async fn reconnect_loop(context: &SessionContext, heartbeats: &heartbeat::HeartbeatHandle, description: &describe::DescriptionReceiver) -> String {
+    let (mut backoff, mut log_limiter) = (Backoff::new(), FailureLogLimiter::default());
     let mut hint: Option<String> = None;
     let mut previous: Option<String> = None;
     let mut redirects = 0;
     loop {
         let mut tried = Vec::new();
-        for address in dial_order(hint.take(), link.candidates(), previous.as_ref()) {
+        for address in dial_order(hint.take(), context.candidates(), previous.as_ref()) {
             if tried.contains(&address) {
                 continue;
             }
-            let (over, welcomed) = session(link, beats, described, &address).await;
-            if welcomed {
+            let (reason, accepted) = run_session(context, heartbeats, description, &address).await;
+            if accepted {
                 (backoff, redirects) = (Backoff::new(), 0);
-                said.forget();
+                log_limiter.reset();
                 tried.clear();
                 previous = Some(address.clone());
             }
             tried.push(address.clone());
-            match after(link, &mut said, &address, over).await {
-                After::Removed(words) => return words,
-                After::Ask(leader) if redirects < REDIRECTS_MAX => {
+            match handle_disconnect(context, &mut log_limiter, &address, reason).await {
+                NextStep::Removed(message) => return message,
+                NextStep::FollowRedirect(leader) if redirects < REDIRECTS_MAX => {
                     redirects += 1;
                     hint = Some(leader);
                     break;
                 }
-                After::Ask(_) | After::Next => {}
+                NextStep::FollowRedirect(_) | NextStep::TryNextManager => {}
             }
         }
         if hint.is_none() {
@@ -232,59 +232,59 @@ fn dial_order(leader: Option<String>, mut managers: Vec<String>, previous: Optio
 }
 
 /// The next step after a session has ended.
-enum After {
+enum NextStep {
     Removed(String),
-    Ask(String),
-    Next,
+    FollowRedirect(String),
+    TryNextManager,
 }
 
-async fn after(link: &Link, said: &mut Said, address: &str, over: Over) -> After {
-    match over {
-        Over::Removed(words) => After::Removed(words),
-        Over::Redirect(leader) if leader.is_empty() => {
-            link.show(|shown| shown.message = "no manager leads at this moment".to_owned());
+async fn handle_disconnect(context: &SessionContext, log_limiter: &mut FailureLogLimiter, address: &str, reason: DisconnectReason) -> NextStep {
+    match reason {
+        DisconnectReason::Removed(error) => NextStep::Removed(error),
+        DisconnectReason::Redirect(leader) if leader.is_empty() => {
+            context.update_status(|session_status| session_status.message = "no manager leads at this moment".to_owned());
             tokio::time::sleep(Duration::from_millis(NO_LEADER_MS)).await;
-            After::Next
+            NextStep::TryNextManager
         }
-        Over::Redirect(leader) => After::Ask(leader),
-        Over::Lost(words) => {
-            if let Some(unsaid) = said.is_due(address, &words, clock::now()) {
-                tracing::warn!(address, words, unsaid, "no session");
+        DisconnectReason::Redirect(leader) => NextStep::FollowRedirect(leader),
+        DisconnectReason::Lost(error) => {
+            if let Some(suppressed) = log_limiter.should_log(address, &error, clock::now()) {
+                tracing::warn!(address, error, suppressed, "no session");
             }
-            link.show(|shown| shown.message = words);
-            After::Next
+            context.update_status(|session_status| session_status.message = error);
+            NextStep::TryNextManager
         }
-        Over::Refused(status) if is_removed(&status) => After::Removed(status.message().to_owned()),
-        Over::Refused(status) => {
-            if let Some(unsaid) = said.is_due(address, status.message(), clock::now()) {
-                tracing::warn!(address, code = ?status.code(), message = status.message(), unsaid, "session refused");
+        DisconnectReason::Rejected(status) if is_removed(&status) => NextStep::Removed(status.message().to_owned()),
+        DisconnectReason::Rejected(status) => {
+            if let Some(suppressed) = log_limiter.should_log(address, status.message(), clock::now()) {
+                tracing::warn!(address, code = ?status.code(), message = status.message(), suppressed, "session refused");
             }
-            link.show(|shown| shown.message = status.message().to_owned());
+            context.update_status(|session_status| session_status.message = status.message().to_owned());
             if is_expired(&status) {
-                renewal::now(link, address).await;
+                renewal::renew_with(context, address).await;
             }
-            After::Next
+            NextStep::TryNextManager
         }
     }
 }
 
 /// Runs one session. Returns why it ended and whether the manager had accepted it.
-async fn session(
-    link: &Link,
-    beats: &heartbeat::Beats,
-    described: &describe::Described,
+async fn run_session(
+    context: &SessionContext,
+    heartbeats: &heartbeat::HeartbeatHandle,
+    description: &describe::DescriptionReceiver,
     address: &str,
-) -> (Over, bool) {
-    let channel = match link.dial(address).await {
+) -> (DisconnectReason, bool) {
+    let channel = match context.dial(address).await {
         Ok(channel) => channel,
-        Err(words) => return (Over::Lost(words), false),
+        Err(error) => return (DisconnectReason::Lost(error), false),
     };
-    let mut pump = pump::Pump::new(link, beats, address, channel, described.clone());
-    let over = pump.run().await;
-    beats.rest();
-    link.contents.set(None);
-    link.show(|shown| shown.manager.clear());
-    (over, pump.welcomed())
+    let mut pump = pump::SessionStream::new(context, heartbeats, address, channel, description.clone());
+    let reason = pump.run().await;
+    heartbeats.pause();
+    context.contents.set_channel(None);
+    context.update_status(|session_status| session_status.manager.clear());
+    (reason, pump.accepted())
 }
 
 #[cfg(test)]
@@ -292,7 +292,7 @@ mod tests {
     use super::dial_order;
 
     #[test]
-    fn the_manager_of_the_lost_session_is_dialled_last_unless_it_still_leads() {
+    fn dials_the_previous_manager_last_unless_it_is_the_leader() {
         let managers = ["a", "b", "c"].map(str::to_owned).to_vec();
         let previous = Some(&managers[0]);
         assert_eq!(dial_order(None, managers.clone(), previous), ["b", "c", "a"]);

@@ -13,16 +13,16 @@
 use std::time::Duration;
 
 use sd_notify::NotifyState;
-use shoal_proto::service::DRAIN_MS;
+use shoal_proto::service::DEFAULT_DRAIN_MS;
 use shoal_proto::view::EndpointState;
 use tokio::process::Command;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use crate::agent::{AgentHandle, Progress, Word};
+use crate::agent::{AgentHandle, AgentProgress, ManagerCommand};
 use crate::engine::ContainerState;
-use crate::executor::GRACE_DEFAULT_MS;
-use crate::reconcile::Local;
+use crate::executor::DEFAULT_STOP_GRACE_MS;
+use crate::reconcile::LocalState;
 use crate::task::ShutdownPhase;
 
 /// Timeout of `systemctl is-system-running`.
@@ -51,7 +51,7 @@ pub struct ShutdownProgress {
 }
 
 impl ShutdownProgress {
-    pub(crate) fn of(local: &Local) -> Self {
+    pub(crate) fn from_state(local: &LocalState) -> Self {
         let routed = local.assignments.view.as_ref().is_some_and(|view| {
             let mut endpoints = view.endpoints.values();
             endpoints.any(|endpoint| endpoint.node == view.node && endpoint.state == EndpointState::Ready)
@@ -64,7 +64,7 @@ impl ShutdownProgress {
         Self {
             routed,
             busy,
-            grace_ms: graces.fold(GRACE_DEFAULT_MS, u64::max),
+            grace_ms: graces.fold(DEFAULT_STOP_GRACE_MS, u64::max),
         }
     }
 }
@@ -99,22 +99,22 @@ pub(crate) async fn stop_tasks(agent: &AgentHandle, has_session: bool) {
 
 async fn drain_and_stop(agent: &AgentHandle, has_session: bool) {
     let mut progress = agent.progress.clone();
-    agent.say(Word::HostShutdown(ShutdownPhase::Draining));
-    let started = progress.wait_for(|now| now.shutdown.is_some()).await;
-    let Some(start) = started.ok().and_then(|now| now.shutdown) else {
+    agent.send(ManagerCommand::HostShutdown(ShutdownPhase::Draining));
+    let started = progress.wait_for(|state| state.shutdown.is_some()).await;
+    let Some(start) = started.ok().and_then(|state| state.shutdown) else {
         return;
     };
     if has_session && start.routed {
-        let unrouted = progress.wait_for(|now| now.shutdown.is_some_and(|left| !left.routed));
+        let unrouted = progress.wait_for(|state| state.shutdown.is_some_and(|remaining| !remaining.routed));
         if timeout(LEADER_TIMEOUT, unrouted).await.is_ok() {
-            sleep(Duration::from_millis(DRAIN_MS)).await;
+            sleep(Duration::from_millis(DEFAULT_DRAIN_MS)).await;
         } else {
             tracing::warn!(
                 "the leader did not mark this node down; other nodes may still route to its tasks"
             );
         }
     }
-    agent.say(Word::HostShutdown(ShutdownPhase::Stopping));
+    agent.send(ManagerCommand::HostShutdown(ShutdownPhase::Stopping));
     let limit = Duration::from_millis(start.grace_ms) + STOP_SLACK;
     match timeout(limit, all_stopped(&mut progress)).await {
         Ok(true) => tracing::info!("all tasks have stopped"),
@@ -130,14 +130,14 @@ async fn drain_and_stop(agent: &AgentHandle, has_session: bool) {
 }
 
 /// Waits until no container runs. Returns false if the Engine stays unresponsive.
-async fn all_stopped(progress: &mut watch::Receiver<Progress>) -> bool {
-    let is_idle = |now: &Progress| now.shutdown.is_some_and(|left| !left.busy);
+async fn all_stopped(progress: &mut watch::Receiver<AgentProgress>) -> bool {
+    let is_idle = |state: &AgentProgress| state.shutdown.is_some_and(|remaining| !remaining.busy);
     loop {
-        let settled = progress.wait_for(|now| !now.engine_answers || is_idle(now)).await;
-        if settled.is_ok_and(|now| now.engine_answers) {
+        let settled = progress.wait_for(|state| !state.engine_reachable || is_idle(state)).await;
+        if settled.is_ok_and(|state| state.engine_reachable) {
             return true;
         }
-        let responds = timeout(ENGINE_TIMEOUT, progress.wait_for(|now| now.engine_answers)).await;
+        let responds = timeout(ENGINE_TIMEOUT, progress.wait_for(|state| state.engine_reachable)).await;
         if !responds.is_ok_and(|responds| responds.is_ok()) || progress.has_changed().is_err() {
             return false;
         }

@@ -12,7 +12,7 @@ use shoal_proto::level::{self, Layout};
 
 use crate::assignments::Assignments;
 use crate::atomic_file;
-use crate::task::Record;
+use crate::task::TaskRecord;
 
 /// The newest format that this version reads. A file is written with the lowest level that can represent its
 /// content, so an older agent accepts the file exactly when it understands all of it.
@@ -32,7 +32,7 @@ pub enum StoreError {
     },
     /// The file was written in a newer format than this version supports.
     #[error("{path} has format {found}, this program knows up to {FORMAT}: upgrade it")]
-    Newer {
+    UnsupportedFormat {
         /// The state file.
         path: PathBuf,
         /// The file's format version.
@@ -42,45 +42,49 @@ pub enum StoreError {
 
 /// The agent's persisted state.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Saved {
+#[serde(rename = "Saved")]
+pub struct PersistedState {
     /// The current assignment set.
     pub assignments: Assignments,
     /// The state machine of each task.
-    pub records: BTreeMap<TaskId, Record>,
+    pub records: BTreeMap<TaskId, TaskRecord>,
     /// The epoch of the last session.
     pub epoch: u64,
 }
 
 #[derive(Serialize, Deserialize)]
-struct Header {
+#[serde(rename = "Header")]
+struct StateHeader {
     format: u32,
 }
 
 #[derive(Serialize)]
-struct Outgoing<'a> {
+#[serde(rename = "Outgoing")]
+struct StateFileRef<'a> {
     format: u32,
-    saved: &'a Saved,
+    saved: &'a PersistedState,
 }
 
 #[derive(Deserialize)]
-struct Incoming {
-    saved: Saved,
+#[serde(rename = "Incoming")]
+struct StateFile {
+    saved: PersistedState,
 }
 
 /// Reads and writes the agent's state file.
 #[derive(Debug, Clone)]
-pub struct Store {
+pub struct StateStore {
     path: PathBuf,
-    is_written: bool,
+    writes_enabled: bool,
 }
 
-impl Store {
+impl StateStore {
     /// Creates a store for the state file in `data_dir`.
     #[must_use]
     pub fn new(data_dir: &Path) -> Self {
         Self {
             path: data_dir.join(FILE),
-            is_written: true,
+            writes_enabled: true,
         }
     }
 
@@ -88,14 +92,14 @@ impl Store {
     #[must_use]
     pub fn in_memory(data_dir: &Path) -> Self {
         Self {
-            is_written: false,
+            writes_enabled: false,
             ..Self::new(data_dir)
         }
     }
 
     /// Returns the path of another file in the state file's directory.
     #[must_use]
-    pub fn beside(&self, file: &str) -> PathBuf {
+    pub fn sibling_path(&self, file: &str) -> PathBuf {
         self.path.with_file_name(file)
     }
 
@@ -106,67 +110,67 @@ impl Store {
     ///
     /// # Errors
     /// Fails if the file cannot be read or has a newer format.
-    pub fn load(&self) -> Result<Saved, StoreError> {
+    pub fn load(&self) -> Result<PersistedState, StoreError> {
         let bytes = match fs::read(&self.path) {
             Ok(bytes) => bytes,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Saved::default()),
-            Err(error) => return Err(self.failed(error)),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(PersistedState::default()),
+            Err(error) => return Err(self.io_error(error)),
         };
-        match rmp_serde::from_slice::<Header>(&bytes) {
+        match rmp_serde::from_slice::<StateHeader>(&bytes) {
             Ok(header) if header.format > FORMAT => {
-                return Err(StoreError::Newer {
+                return Err(StoreError::UnsupportedFormat {
                     path: self.path.clone(),
                     found: header.format,
                 });
             }
             Ok(_) => {}
-            Err(error) => return self.put_aside(&error),
+            Err(error) => return self.quarantine(&error),
         }
-        match rmp_serde::from_slice::<Incoming>(&bytes) {
-            Ok(incoming) => Ok(incoming.saved),
-            Err(error) => self.put_aside(&error),
+        match rmp_serde::from_slice::<StateFile>(&bytes) {
+            Ok(file) => Ok(file.saved),
+            Err(error) => self.quarantine(&error),
         }
     }
 
-    fn put_aside(&self, error: &rmp_serde::decode::Error) -> Result<Saved, StoreError> {
-        let aside = self.path.with_added_extension("damaged");
-        tracing::error!(path = %self.path.display(), %error, aside = %aside.display(), "state is damaged and put aside");
-        fs::rename(&self.path, &aside).map_err(|error| self.failed(error))?;
-        Ok(Saved::default())
+    fn quarantine(&self, error: &rmp_serde::decode::Error) -> Result<PersistedState, StoreError> {
+        let moved_to = self.path.with_added_extension("damaged");
+        tracing::error!(path = %self.path.display(), %error, aside = %moved_to.display(), "state is damaged and put aside");
+        fs::rename(&self.path, &moved_to).map_err(|error| self.io_error(error))?;
+        Ok(PersistedState::default())
     }
 
     /// Replaces the state file atomically and durably.
     ///
     /// # Errors
     /// Fails on a file system error, which leaves the previous content in place.
-    pub fn save(&self, saved: &Saved) -> Result<(), StoreError> {
-        if !self.is_written {
+    pub fn save(&self, saved: &PersistedState) -> Result<(), StoreError> {
+        if !self.writes_enabled {
             return Ok(());
         }
         let encode = |format| {
             let mut bytes = Vec::new();
-            level::encode(&mut bytes, format, Layout::Named, &Outgoing { format, saved })
+            level::encode(&mut bytes, format, Layout::Named, &StateFileRef { format, saved })
                 .map(|()| bytes)
                 .ok()
         };
         let bytes = (level::FIRST..=FORMAT)
             .find_map(encode)
             .expect("the current level holds every record");
-        atomic_file::replace(&self.path, &bytes).map_err(|error| self.failed(error))
+        atomic_file::replace(&self.path, &bytes).map_err(|error| self.io_error(error))
     }
 
     /// Deletes the state file, if it exists, after the node has left or been removed.
     ///
     /// # Errors
     /// Fails on a file system error.
-    pub fn forget(&self) -> Result<(), StoreError> {
+    pub fn delete(&self) -> Result<(), StoreError> {
         match fs::remove_file(&self.path) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(self.failed(error)),
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(self.io_error(error)),
             _ => Ok(()),
         }
     }
 
-    fn failed(&self, source: io::Error) -> StoreError {
+    fn io_error(&self, source: io::Error) -> StoreError {
         StoreError::Io {
             path: self.path.clone(),
             source,
@@ -180,22 +184,22 @@ mod tests {
 
     use shoal_proto::task::DesiredState;
 
-    use super::{FILE, Saved, Store, StoreError};
-    use crate::engine::Credentials;
-    use crate::testing::{Bench, assigned, task_id};
+    use super::{FILE, PersistedState, StateStore, StoreError};
+    use crate::engine::RegistryCredentials;
+    use crate::testing::{SimulatedNode, assigned, task_id};
 
-    fn saved() -> Saved {
-        let mut bench = Bench::new();
+    fn saved() -> PersistedState {
+        let mut bench = SimulatedNode::new();
         let mut task = assigned(1, DesiredState::Running);
         let (host, username, password) = ("r".to_owned(), "u".to_owned(), "pa55word".to_owned());
-        task.credential = Some(Credentials {
+        task.credential = Some(RegistryCredentials {
             host,
             username,
             password,
         });
         bench.assign(vec![task]);
         bench.settle();
-        Saved {
+        PersistedState {
             assignments: bench.local.assignments,
             records: bench.local.records,
             epoch: 4,
@@ -203,10 +207,10 @@ mod tests {
     }
 
     #[test]
-    fn everything_but_credentials_comes_back() {
+    fn round_trips_everything_except_credentials() {
         let dir = tempfile::tempdir().unwrap();
-        let store = Store::new(dir.path());
-        assert_eq!(store.load().unwrap(), Saved::default());
+        let store = StateStore::new(dir.path());
+        assert_eq!(store.load().unwrap(), PersistedState::default());
         let mut saved = saved();
         store.save(&saved).unwrap();
         let path = dir.path().join(FILE);
@@ -221,16 +225,16 @@ mod tests {
     }
 
     #[test]
-    fn a_newer_format_is_refused_with_both_named() {
+    fn rejects_a_newer_format_and_names_both_versions() {
         let dir = tempfile::tempdir().unwrap();
-        let newer = rmp_serde::to_vec_named(&super::Outgoing {
+        let newer = rmp_serde::to_vec_named(&super::StateFileRef {
             format: 9,
-            saved: &Saved::default(),
+            saved: &PersistedState::default(),
         })
         .unwrap();
         std::fs::write(dir.path().join(FILE), newer).unwrap();
-        let error = Store::new(dir.path()).load().unwrap_err();
-        assert!(matches!(error, StoreError::Newer { found: 9, .. }));
+        let error = StateStore::new(dir.path()).load().unwrap_err();
+        assert!(matches!(error, StoreError::UnsupportedFormat { found: 9, .. }));
         assert!(
             error.to_string().contains("format 9") && error.to_string().contains("up to 2"),
             "{error}"
@@ -240,9 +244,9 @@ mod tests {
     #[test]
     fn the_format_rises_only_for_a_task_that_an_older_agent_would_misread() {
         let dir = tempfile::tempdir().unwrap();
-        let format_of = |saved: &Saved| {
-            Store::new(dir.path()).save(saved).unwrap();
-            rmp_serde::from_slice::<super::Header>(&std::fs::read(dir.path().join(FILE)).unwrap())
+        let format_of = |saved: &PersistedState| {
+            StateStore::new(dir.path()).save(saved).unwrap();
+            rmp_serde::from_slice::<super::StateHeader>(&std::fs::read(dir.path().join(FILE)).unwrap())
                 .unwrap()
                 .format
         };
@@ -257,10 +261,10 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_file_is_put_aside() {
+    fn quarantines_a_corrupt_file() {
         let dir = tempfile::tempdir().unwrap();
         std::fs::write(dir.path().join(FILE), b"\xc1nothing").unwrap();
-        assert_eq!(Store::new(dir.path()).load().unwrap(), Saved::default());
+        assert_eq!(StateStore::new(dir.path()).load().unwrap(), PersistedState::default());
         assert!(dir.path().join("agent.state.damaged").exists());
     }
 }

@@ -23,7 +23,7 @@ pub struct Sweeper {
     files: SecretFiles,
     cluster: ClusterId,
     wanted: Option<BTreeSet<TaskId>>,
-    networks_at: Timestamp,
+    last_network_scan: Timestamp,
     unused_since: Arc<Mutex<BTreeMap<String, Timestamp>>>,
     grace_ms: u64,
     /// Whether the last scan found no network of the cluster.
@@ -40,7 +40,7 @@ impl Sweeper {
             files,
             cluster,
             wanted: None,
-            networks_at: Timestamp::ZERO,
+            last_network_scan: Timestamp::ZERO,
             unused_since,
             grace_ms: NETWORK_GRACE_MS,
             no_networks: Arc::default(),
@@ -48,9 +48,9 @@ impl Sweeper {
     }
 
     /// Disables the grace period, for when the node leaves the cluster.
-    pub fn hurry(&mut self) {
+    pub fn skip_grace_period(&mut self) {
         self.grace_ms = 0;
-        self.networks_at = Timestamp::ZERO;
+        self.last_network_scan = Timestamp::ZERO;
     }
 
     /// Returns whether all files and networks have been removed.
@@ -74,8 +74,8 @@ impl Sweeper {
             }
         }
         let period_ms = NETWORK_PERIOD_MS.min(self.grace_ms.max(200));
-        if now.ms_since(self.networks_at) >= period_ms {
-            self.networks_at = now;
+        if now.ms_since(self.last_network_scan) >= period_ms {
+            self.last_network_scan = now;
             self.sweep_networks(networks.keys().map(ToString::to_string).collect(), now);
         }
     }
@@ -84,18 +84,18 @@ impl Sweeper {
         let (engine, cluster, grace_ms) = (Arc::clone(&self.engine), self.cluster, self.grace_ms);
         let (unused_since, no_networks) = (Arc::clone(&self.unused_since), Arc::clone(&self.no_networks));
         tokio::spawn(async move {
-            let Ok(there) = engine.networks(cluster).await else {
+            let Ok(existing) = engine.networks(cluster).await else {
                 return;
             };
-            no_networks.store(there.is_empty(), Ordering::Relaxed);
-            let unused = there.into_iter().filter(|seen| !wanted.contains(&seen.network));
+            no_networks.store(existing.is_empty(), Ordering::Relaxed);
+            let unused = existing.into_iter().filter(|seen| !wanted.contains(&seen.network));
             let unused: BTreeSet<String> = unused.map(|seen| seen.name).collect();
-            for name in due(&unused_since, &unused, now, grace_ms) {
+            for name in expired(&unused_since, &unused, now, grace_ms) {
                 match engine.remove_network(&name).await {
                     // Not worth a warning: a manually attached container still uses the network, or the
                     // Engine is unresponsive. The next scan retries.
-                    Ok(()) | Err(EngineError::Conflict(_) | EngineError::Silent(_)) => {}
-                    Err(EngineError::Refused(words)) if words.contains("active endpoints") => {}
+                    Ok(()) | Err(EngineError::Conflict(_) | EngineError::Unreachable(_)) => {}
+                    Err(EngineError::Rejected(message)) if message.contains("active endpoints") => {}
                     Err(error) => tracing::warn!(name, %error, "unused network could not be removed"),
                 }
             }
@@ -104,7 +104,7 @@ impl Sweeper {
 }
 
 /// Updates `unused_since` and returns the unused networks with an expired grace period.
-fn due(
+fn expired(
     unused_since: &Mutex<BTreeMap<String, Timestamp>>,
     unused: &BTreeSet<String>,
     now: Timestamp,
@@ -112,11 +112,11 @@ fn due(
 ) -> Vec<String> {
     let mut since = unused_since.lock().unwrap_or_else(PoisonError::into_inner);
     since.retain(|name, _| unused.contains(name));
-    let due = unused.iter().filter(|name| {
+    let expired = unused.iter().filter(|name| {
         let first = *since.entry((*name).clone()).or_insert(now);
         now.ms_since(first) >= grace_ms
     });
-    due.cloned().collect()
+    expired.cloned().collect()
 }
 
 #[cfg(test)]
@@ -124,19 +124,19 @@ mod tests {
     use std::collections::BTreeSet;
     use std::sync::Mutex;
 
-    use super::{NETWORK_GRACE_MS, due};
+    use super::{NETWORK_GRACE_MS, expired};
     use crate::testing::at;
 
     #[test]
-    fn a_network_goes_after_a_grace_that_begins_anew_with_every_use() {
+    fn network_grace_period_restarts_with_each_use() {
         let since = Mutex::default();
         let unused = BTreeSet::from(["front".to_owned()]);
-        let due = |unused: &BTreeSet<String>, s: u64| due(&since, unused, at(s * 1_000), NETWORK_GRACE_MS);
-        assert!(due(&unused, 0).is_empty());
-        assert!(due(&unused, 29).is_empty());
-        assert_eq!(due(&unused, 30), ["front"]);
-        assert!(due(&BTreeSet::new(), 31).is_empty(), "a task uses it");
-        assert!(due(&unused, 32).is_empty());
-        assert_eq!(due(&unused, 62), ["front"]);
+        let expired = |unused: &BTreeSet<String>, s: u64| expired(&since, unused, at(s * 1_000), NETWORK_GRACE_MS);
+        assert!(expired(&unused, 0).is_empty());
+        assert!(expired(&unused, 29).is_empty());
+        assert_eq!(expired(&unused, 30), ["front"]);
+        assert!(expired(&BTreeSet::new(), 31).is_empty(), "a task uses it");
+        assert!(expired(&unused, 32).is_empty());
+        assert_eq!(expired(&unused, 62), ["front"]);
     }
 }

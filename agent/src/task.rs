@@ -1,6 +1,6 @@
 //! The state machine of one task on this node.
 //!
-//! `Record::step` takes the desired state and the observed container, advances the task's status and returns
+//! `TaskRecord::step` takes the desired state and the observed container, advances the task's status and returns
 //! at most one action. The executor runs the action as a job, and its outcome is fed back into the record.
 //! The state machine is pure: it performs no I/O and reads no clock.
 //!
@@ -33,11 +33,11 @@ use shoal_proto::reason::Reason;
 use shoal_proto::task::{DesiredState, Fault, TaskState, TaskStatus};
 use shoal_proto::time::Timestamp;
 
-pub use self::action::{Action, Job, Outcome};
-use self::end::{End, cut};
+pub use self::action::{TaskAction, TaskJob, JobOutcome};
+use self::end::{Termination, truncate_message};
 pub use self::shutdown::ShutdownPhase;
-use crate::assignments::Assigned;
-use crate::engine::{ContainerState, EngineError, Observed};
+use crate::assignments::AssignedTask;
+use crate::engine::{ContainerState, EngineError, ObservedContainer};
 
 /// Base delay of the exponential backoff for retrying a job, for example while the Engine is unresponsive.
 pub const RETRY_FIRST_MS: u64 = 500;
@@ -49,21 +49,23 @@ const START_TRIES_MAX: u32 = 3;
 /// The agent's state for one task. It is persisted, except for the job in progress and other transient
 /// fields.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Record {
+#[serde(rename = "Record")]
+pub struct TaskRecord {
     /// The task id.
     pub task: TaskId,
     /// The latest status. Its version counts the changes made on this node.
     pub status: TaskStatus,
     /// The host boot and Engine instance under which the container was started or last seen running.
-    pub started: Option<Started>,
+    pub started: Option<RunEnvironment>,
     /// Why the container is being stopped, once a stop has begun.
-    pub ending: Option<Ending>,
+    #[serde(rename = "ending")]
+pub stop_cause: Option<StopCause>,
     /// Progress of the `post_start` hooks.
     #[serde(default)]
-    pub post_start: PostStart,
+    pub post_start: PostStartState,
     /// The job in progress.
     #[serde(skip)]
-    pub job: Option<Job>,
+    pub job: Option<TaskJob>,
     /// Number of consecutive failed or deferred attempts, which determines the backoff.
     #[serde(skip)]
     pub tries: u32,
@@ -80,7 +82,8 @@ pub struct Record {
 
 /// The environment that a container ran in, used to detect host reboots and Engine restarts.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Started {
+#[serde(rename = "Started")]
+pub struct RunEnvironment {
     /// The host's boot id.
     pub boot: String,
     /// The Engine instance id.
@@ -89,22 +92,27 @@ pub struct Started {
 
 /// Progress of a task's `post_start` hooks.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum PostStart {
+#[serde(rename = "PostStart")]
+pub enum PostStartState {
     /// No hook has started.
     #[default]
-    Waits,
+    #[serde(rename = "Waits")]
+Pending,
     /// The hooks are running, or were running when the agent stopped. In the latter case their result is
     /// unknown.
-    Begun,
+    #[serde(rename = "Begun")]
+InProgress,
     /// All hooks have finished, or the task has none.
     Done,
 }
 
 /// Why a container is being stopped.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Ending {
+#[serde(rename = "Ending")]
+pub enum StopCause {
     /// The managers requested the stop.
-    Word,
+    #[serde(rename = "Word")]
+Requested,
     /// The health check failed. Holds its last output.
     Unhealthy(String),
     /// A `post_start` hook failed. Holds the error message, which names the hook.
@@ -115,7 +123,7 @@ pub enum Ending {
 
 /// Node-wide inputs to a reconcile pass.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct World {
+pub struct NodeEnv {
     /// The agent's current time.
     pub now: Timestamp,
     /// The host's boot id.
@@ -127,11 +135,11 @@ pub struct World {
 
 /// The desired state of a task.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Wanted<'a> {
+pub enum DesiredTask<'a> {
     /// The task's assignment, and the state of the predecessor that must be gone before it starts.
-    Assigned(&'a Assigned, Predecessor<'a>),
+    Assigned(&'a AssignedTask, Predecessor<'a>),
     /// The managers have removed the task.
-    Gone,
+    Removed,
 }
 
 /// Whether another container blocks a task from starting.
@@ -151,7 +159,7 @@ pub enum Predecessor<'a> {
     },
 }
 
-impl Record {
+impl TaskRecord {
     /// Creates the record of a new task, in the `Accepted` state.
     #[must_use]
     pub fn new(task: TaskId, now: Timestamp) -> Self {
@@ -159,31 +167,31 @@ impl Record {
             task,
             status: TaskStatus::default(),
             started: None,
-            ending: None,
-            post_start: PostStart::Waits,
+            stop_cause: None,
+            post_start: PostStartState::Pending,
             job: None,
             tries: 0,
             not_before: None,
             warning: String::new(),
             killed_since: None,
         };
-        record.go(TaskState::Accepted, "", now);
+        record.advance(TaskState::Accepted, "", now);
         record
     }
 
     /// Creates a record from the status that the managers hold. A task that is past `Ready` keeps that status
     /// and counts as started, so it is never run again.
     #[must_use]
-    pub fn resume(task: TaskId, known: &TaskStatus, world: &World) -> Self {
-        let mut record = Self::new(task, world.now);
-        if known.state > TaskState::Ready {
-            record.status = known.clone();
-            if known.state >= TaskState::Running {
-                record.post_start = PostStart::Done;
+    pub fn resume(task: TaskId, reported: &TaskStatus, env: &NodeEnv) -> Self {
+        let mut record = Self::new(task, env.now);
+        if reported.state > TaskState::Ready {
+            record.status = reported.clone();
+            if reported.state >= TaskState::Running {
+                record.post_start = PostStartState::Done;
             }
-            let instance = world.instance.clone().unwrap_or_default();
-            record.started = Some(Started {
-                boot: world.boot.clone(),
+            let instance = env.instance.clone().unwrap_or_default();
+            record.started = Some(RunEnvironment {
+                boot: env.boot.clone(),
                 instance,
             });
         }
@@ -192,7 +200,7 @@ impl Record {
 
     /// Advances to `state`, or updates the message within the current state. Ignores a transition backwards
     /// or out of a terminal state.
-    fn go(&mut self, state: TaskState, message: &str, now: Timestamp) {
+    fn advance(&mut self, state: TaskState, message: &str, now: Timestamp) {
         let status = &mut self.status;
         if state < status.state || (status.state.is_terminal() && state != status.state) {
             return;
@@ -207,11 +215,11 @@ impl Record {
             status.running_since = Some(now);
         }
         status.state = state;
-        status.message = cut(message);
+        status.message = truncate_message(message);
         status.version += 1;
     }
 
-    fn end(&mut self, state: TaskState, end: End, now: Timestamp) {
+    fn end(&mut self, state: TaskState, end: Termination, now: Timestamp) {
         if self.status.state.is_terminal() {
             return;
         }
@@ -220,190 +228,190 @@ impl Record {
         self.status.healthy = None;
         let message = end.message.clone();
         self.status.reason = end.reason.map(Box::new);
-        self.go(state, &message, now);
+        self.advance(state, &message, now);
     }
 
     /// Applies a job's outcome. Every outcome except a progress update completes the job.
-    pub fn outcome(&mut self, outcome: Outcome, now: Timestamp) {
-        match outcome {
-            Outcome::Progress(words) => {
+    pub fn apply_outcome(&mut self, job_outcome: JobOutcome, now: Timestamp) {
+        match job_outcome {
+            JobOutcome::Progress(message) => {
                 let state = self.status.state;
-                return self.go(state, &words, now);
+                return self.advance(state, &message, now);
             }
-            Outcome::Prepared(container) => {
+            JobOutcome::Prepared(container) => {
                 self.status.container = Some(container.as_str().into());
                 self.tries = 0;
-                self.go(TaskState::Ready, "", now);
+                self.advance(TaskState::Ready, "", now);
             }
-            Outcome::Done => {
+            JobOutcome::Done => {
                 self.tries = 0;
-                if self.job == Some(Job::PostStart) {
-                    self.post_start = PostStart::Done;
+                if self.job == Some(TaskJob::PostStart) {
+                    self.post_start = PostStartState::Done;
                 }
             }
-            Outcome::Failed(error) => self.failed(&error, now),
-            Outcome::Later(words) => {
+            JobOutcome::Failed(error) => self.handle_failure(&error, now),
+            JobOutcome::Deferred(message) => {
                 // A deferred start never ran, so the container may be recreated.
-                if self.job == Some(Job::Start) {
+                if self.job == Some(TaskJob::Start) {
                     self.started = None;
                 }
-                self.later(&words, now);
+                self.defer(&message, now);
             }
-            Outcome::Cancelled => {}
+            JobOutcome::Cancelled => {}
         }
         self.job = None;
     }
 
-    fn failed(&mut self, error: &EngineError, now: Timestamp) {
-        let words = error.to_string();
-        if error.is_silence() {
-            if self.job == Some(Job::PostStart) {
-                self.post_start = PostStart::Waits;
+    fn handle_failure(&mut self, error: &EngineError, now: Timestamp) {
+        let message = error.to_string();
+        if error.is_unreachable() {
+            if self.job == Some(TaskJob::PostStart) {
+                self.post_start = PostStartState::Pending;
             }
             self.tries += 1;
             let wait_ms = RETRY_FIRST_MS
                 .saturating_mul(1 << self.tries.min(10))
                 .min(RETRY_MAX_MS);
             self.not_before = Some(now + wait_ms);
-            return self.go(self.status.state, &words, now);
+            return self.advance(self.status.state, &message, now);
         }
         match self.job {
             // The container or its network disappeared during the start. Retry a limited number of times; the
             // next observation shows which of them is missing.
-            Some(Job::Start) if matches!(error, EngineError::Missing(_)) && self.tries < START_TRIES_MAX => {
+            Some(TaskJob::Start) if matches!(error, EngineError::NotFound(_)) && self.tries < START_TRIES_MAX => {
                 self.tries += 1;
                 self.not_before = Some(now + RETRY_FIRST_MS);
-                self.go(self.status.state, &words, now);
+                self.advance(self.status.state, &message, now);
             }
-            Some(Job::Prepare) => self.end(TaskState::Rejected, End::own(words), now),
-            Some(Job::Start) => self.end(TaskState::Failed, End::own(words), now),
-            Some(Job::PostStart) => self.ending = Some(Ending::Hook(words)),
+            Some(TaskJob::Prepare) => self.end(TaskState::Rejected, Termination::task_error(message), now),
+            Some(TaskJob::Start) => self.end(TaskState::Failed, Termination::task_error(message), now),
+            Some(TaskJob::PostStart) => self.stop_cause = Some(StopCause::Hook(message)),
             _ => {
                 // Retry a rejected stop or removal, because the desired state has not changed.
                 self.tries += 1;
                 self.not_before = Some(now + RETRY_MAX_MS);
-                self.go(self.status.state, &words, now);
+                self.advance(self.status.state, &message, now);
             }
         }
     }
 
-    fn later(&mut self, words: &str, now: Timestamp) {
+    fn defer(&mut self, message: &str, now: Timestamp) {
         let wait_ms = RETRY_FIRST_MS
             .saturating_mul(1 << self.tries.min(10))
             .min(RETRY_MAX_MS);
         self.tries += 1;
         self.not_before = Some(now + wait_ms);
-        let why = Some(&self.warning).filter(|why| !why.is_empty());
-        let words = why.map_or_else(|| words.to_owned(), |why| format!("{words}: {why}"));
-        self.go(self.status.state, &words, now);
+        let warning = Some(&self.warning).filter(|warning| !warning.is_empty());
+        let message = warning.map_or_else(|| message.to_owned(), |warning| format!("{message}: {warning}"));
+        self.advance(self.status.state, &message, now);
     }
 
     /// Advances the state machine and returns the next action, if any. Makes no change while the Engine is
     /// unresponsive.
     pub fn step(
         &mut self,
-        wanted: Wanted<'_>,
-        container: Option<&Observed>,
-        world: &World,
-    ) -> Option<Action> {
-        let instance = world.instance.as_deref()?;
+        desired: DesiredTask<'_>,
+        container: Option<&ObservedContainer>,
+        env: &NodeEnv,
+    ) -> Option<TaskAction> {
+        let instance = env.instance.as_deref()?;
         if self.job.is_some() {
-            if let Some(seen) = container.filter(|_| self.job == Some(Job::PostStart)) {
+            if let Some(seen) = container.filter(|_| self.job == Some(TaskJob::PostStart)) {
                 // A container can become unhealthy while its hooks are running.
-                self.notice(wanted, seen, world, instance);
+                self.observe(desired, seen, env, instance);
             }
-            return self.while_busy(wanted);
+            return self.cancel_if_unneeded(desired);
         }
         if let Some(seen) = container {
-            self.notice(wanted, seen, world, instance);
+            self.observe(desired, seen, env, instance);
         }
-        if self.not_before.is_some_and(|then| then > world.now) {
+        if self.not_before.is_some_and(|retry_at| retry_at > env.now) {
             return None;
         }
-        let action = match wanted {
-            Wanted::Assigned(assigned, predecessor) if assigned.desired.wants_to_run() => {
-                self.toward_running(assigned, predecessor, container, world)
+        let action = match desired {
+            DesiredTask::Assigned(assigned, predecessor) if assigned.desired.wants_to_run() => {
+                self.step_running(assigned, predecessor, container, env)
             }
-            Wanted::Assigned(assigned, _) => self.toward_stopped(Some(assigned), container, world),
-            Wanted::Gone => self.toward_stopped(None, container, world),
+            DesiredTask::Assigned(assigned, _) => self.step_stopped(Some(assigned), container, env),
+            DesiredTask::Removed => self.step_stopped(None, container, env),
         };
-        self.job = action.as_ref().and_then(Action::job);
+        self.job = action.as_ref().and_then(TaskAction::job);
         action
     }
 
-    fn while_busy(&self, wanted: Wanted<'_>) -> Option<Action> {
-        let stays = matches!(wanted, Wanted::Assigned(assigned, _) if assigned.desired.wants_to_run());
-        let may_be_left = matches!(self.job, Some(Job::Prepare | Job::PostStart));
-        let stays = stays && self.ending.is_none();
-        (may_be_left && !stays).then_some(Action::Cancel(self.task))
+    fn cancel_if_unneeded(&self, desired: DesiredTask<'_>) -> Option<TaskAction> {
+        let should_run = matches!(desired, DesiredTask::Assigned(assigned, _) if assigned.desired.wants_to_run());
+        let is_cancellable = matches!(self.job, Some(TaskJob::Prepare | TaskJob::PostStart));
+        let should_run = should_run && self.stop_cause.is_none();
+        (is_cancellable && !should_run).then_some(TaskAction::Cancel(self.task))
     }
 
-    fn toward_running(
+    fn step_running(
         &mut self,
-        assigned: &Assigned,
+        assigned: &AssignedTask,
         predecessor: Predecessor<'_>,
-        container: Option<&Observed>,
-        world: &World,
-    ) -> Option<Action> {
+        container: Option<&ObservedContainer>,
+        env: &NodeEnv,
+    ) -> Option<TaskAction> {
         if self.status.state.is_terminal() {
             return None;
         }
         let Some(seen) = container else {
-            return self.without_container(world);
+            return self.step_without_container(env);
         };
-        match (seen.state, &self.ending) {
-            (ContainerState::Running, Some(_)) => Some(Action::Stop(self.task, seen.id.clone())),
-            (ContainerState::Running, None) if self.has_hooks_left(assigned) => {
+        match (seen.state, &self.stop_cause) {
+            (ContainerState::Running, Some(_)) => Some(TaskAction::Stop(self.task, seen.id.clone())),
+            (ContainerState::Running, None) if self.has_pending_hooks(assigned) => {
                 Some(self.run_hooks(&seen.id))
             }
-            (ContainerState::Created, _) => self.when_ready(assigned, predecessor, &seen.id, world),
+            (ContainerState::Created, _) => self.step_created(assigned, predecessor, &seen.id, env),
             _ => None,
         }
     }
 
     /// Starts the `post_start` hooks. If an agent restart interrupted them, their progress is unknown, so
     /// this stops the task instead and its replacement runs them from the beginning.
-    fn run_hooks(&mut self, container: &str) -> Action {
+    fn run_hooks(&mut self, container: &str) -> TaskAction {
         let container = container.to_owned();
-        if self.post_start == PostStart::Begun {
-            self.ending = Some(Ending::Interrupted);
-            return Action::Stop(self.task, container);
+        if self.post_start == PostStartState::InProgress {
+            self.stop_cause = Some(StopCause::Interrupted);
+            return TaskAction::Stop(self.task, container);
         }
-        self.post_start = PostStart::Begun;
-        Action::PostStart(self.task, container)
+        self.post_start = PostStartState::InProgress;
+        TaskAction::PostStart(self.task, container)
     }
 
-    fn without_container(&mut self, world: &World) -> Option<Action> {
+    fn step_without_container(&mut self, env: &NodeEnv) -> Option<TaskAction> {
         if let Some(started) = &self.started {
             // After a reboot, attribute the missing container to the reboot instead of a manual removal.
-            let rebooted = started.boot != world.boot;
+            let rebooted = started.boot != env.boot;
             let reason = if rebooted {
                 Reason::HostRebooted
             } else {
                 Reason::ContainerGone
             };
-            self.end(TaskState::Failed, End::of_others(None, reason), world.now);
+            self.end(TaskState::Failed, Termination::external(None, reason), env.now);
             return None;
         }
-        self.go(TaskState::Preparing, "", world.now);
-        Some(Action::Prepare(self.task))
+        self.advance(TaskState::Preparing, "", env.now);
+        Some(TaskAction::Prepare(self.task))
     }
 
-    fn when_ready(
+    fn step_created(
         &mut self,
-        assigned: &Assigned,
+        assigned: &AssignedTask,
         predecessor: Predecessor<'_>,
         container: &str,
-        world: &World,
-    ) -> Option<Action> {
+        env: &NodeEnv,
+    ) -> Option<TaskAction> {
         if self.status.state < TaskState::Ready {
             // The agent stopped after creating the container but before recording that. Repeat the
             // preparation to complete it.
-            self.go(TaskState::Preparing, "", world.now);
-            return Some(Action::Prepare(self.task));
+            self.advance(TaskState::Preparing, "", env.now);
+            return Some(TaskAction::Prepare(self.task));
         }
         if assigned.desired == DesiredState::Ready {
-            self.go(TaskState::Ready, "", world.now);
+            self.advance(TaskState::Ready, "", env.now);
             return None;
         }
         let waiting = match predecessor {
@@ -415,53 +423,53 @@ impl Record {
             )),
         };
         if let Some(message) = waiting {
-            self.go(TaskState::Ready, &message, world.now);
+            self.advance(TaskState::Ready, &message, env.now);
             return None;
         }
-        self.go(TaskState::Starting, "", world.now);
+        self.advance(TaskState::Starting, "", env.now);
         // Record the start before it happens. From here on, a missing container fails the task, so the task
         // never runs twice.
-        let instance = world.instance.clone().unwrap_or_default();
-        self.started = Some(Started {
-            boot: world.boot.clone(),
+        let instance = env.instance.clone().unwrap_or_default();
+        self.started = Some(RunEnvironment {
+            boot: env.boot.clone(),
             instance,
         });
-        Some(Action::Start(self.task, container.to_owned()))
+        Some(TaskAction::Start(self.task, container.to_owned()))
     }
 
-    fn toward_stopped(
+    fn step_stopped(
         &mut self,
-        assigned: Option<&Assigned>,
-        container: Option<&Observed>,
-        world: &World,
-    ) -> Option<Action> {
+        assigned: Option<&AssignedTask>,
+        container: Option<&ObservedContainer>,
+        env: &NodeEnv,
+    ) -> Option<TaskAction> {
         let running = container.filter(|seen| seen.state == ContainerState::Running);
         if let Some(seen) = running {
-            if self.ending.is_none() {
-                self.ending = Some(Ending::Word);
+            if self.stop_cause.is_none() {
+                self.stop_cause = Some(StopCause::Requested);
                 let state = self.status.state;
-                self.go(state, "stopping", world.now);
+                self.advance(state, "stopping", env.now);
             }
-            return Some(Action::Stop(self.task, seen.id.clone()));
+            return Some(TaskAction::Stop(self.task, seen.id.clone()));
         }
         if !self.status.state.is_terminal() {
-            self.shut_down(assigned, container, world.now);
+            self.shut_down(assigned, container, env.now);
         }
         let seen = container.filter(|seen| seen.state != ContainerState::Removing)?;
-        let history = assigned.is_some_and(|assigned| assigned.desired == DesiredState::Shutdown);
-        if history && seen.state == ContainerState::Exited {
+        let keep_for_logs = assigned.is_some_and(|assigned| assigned.desired == DesiredState::Shutdown);
+        if keep_for_logs && seen.state == ContainerState::Exited {
             // Keep the exited container for its logs until the managers remove the task.
             return None;
         }
-        Some(Action::Remove(self.task, seen.id.clone()))
+        Some(TaskAction::Remove(self.task, seen.id.clone()))
     }
 
-    fn shut_down(&mut self, assigned: Option<&Assigned>, container: Option<&Observed>, now: Timestamp) {
+    fn shut_down(&mut self, assigned: Option<&AssignedTask>, container: Option<&ObservedContainer>, now: Timestamp) {
         let reason = assigned.and_then(|assigned| assigned.stop_reason.clone());
         let message = reason
             .as_ref()
             .map_or_else(|| "shutdown".to_owned(), ToString::to_string);
-        let end = End {
+        let end = Termination {
             exit_code: container.and_then(|seen| seen.exit_code),
             fault: Fault::None,
             message,

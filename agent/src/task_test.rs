@@ -5,12 +5,12 @@ use shoal_proto::hook::Hook;
 use shoal_proto::reason::Reason;
 use shoal_proto::task::{DesiredState, Fault, TaskState};
 
-use crate::assignments::Assigned;
-use crate::engine::fake::Op;
+use crate::assignments::AssignedTask;
+use crate::engine::fake::FakeCall;
 use crate::engine::{EngineError, Health};
-use crate::testing::{Bench, IMAGE, assigned, task_id};
+use crate::testing::{SimulatedNode, IMAGE, assigned, task_id};
 
-fn running(bench: &mut Bench, n: u64) {
+fn run_task(bench: &mut SimulatedNode, n: u64) {
     bench.assign(vec![assigned(n, DesiredState::Running)]);
     bench.settle();
     assert_eq!(bench.status(n).state, TaskState::Running);
@@ -18,8 +18,8 @@ fn running(bench: &mut Bench, n: u64) {
 
 #[test]
 fn a_task_goes_from_accepted_to_running_and_is_not_touched_again() {
-    let mut bench = Bench::new();
-    running(&mut bench, 1);
+    let mut bench = SimulatedNode::new();
+    run_task(&mut bench, 1);
     let calls = bench.engine.calls.clone();
     assert_eq!(calls.len(), 2, "{calls:?}");
     bench.settle();
@@ -27,18 +27,18 @@ fn a_task_goes_from_accepted_to_running_and_is_not_touched_again() {
 }
 
 #[test]
-fn desired_ready_prepares_and_waits_for_the_word() {
-    let mut bench = Bench::new();
+fn desired_ready_prepares_but_does_not_start() {
+    let mut bench = SimulatedNode::new();
     bench.assign(vec![assigned(1, DesiredState::Ready)]);
     bench.settle();
     assert_eq!(bench.status(1).state, TaskState::Ready);
     assert!(!bench.engine.calls.iter().any(|call| call.starts_with("start")));
-    running(&mut bench, 1);
+    run_task(&mut bench, 1);
 }
 
 #[test]
 fn a_health_check_decides_when_a_task_runs_and_ends_it_when_it_fails() {
-    let mut bench = Bench::new();
+    let mut bench = SimulatedNode::new();
     let mut task = assigned(1, DesiredState::Running);
     let template = Arc::make_mut(&mut task.template);
     template.container.health = Some(HealthCheck {
@@ -61,10 +61,10 @@ fn a_health_check_decides_when_a_task_runs_and_ends_it_when_it_fails() {
     assert!(status.message.contains("no answer"), "{}", status.message);
 }
 
-fn with_hook(n: u64) -> Assigned {
+fn with_hook(n: u64) -> AssignedTask {
     let mut task = assigned(n, DesiredState::Running);
     let hook = Hook {
-        words: vec!["warm".to_owned()],
+        argv: vec!["warm".to_owned()],
         ..Hook::default()
     };
     Arc::make_mut(&mut task.template).container.hooks.post_start = vec![hook];
@@ -72,13 +72,13 @@ fn with_hook(n: u64) -> Assigned {
 }
 
 #[test]
-fn a_task_runs_when_the_hooks_after_its_start_have() {
-    let mut bench = Bench::new();
+fn task_is_running_only_after_its_post_start_hooks() {
+    let mut bench = SimulatedNode::new();
     bench.assign(vec![with_hook(1)]);
     while !bench.engine.calls.iter().any(|call| call.starts_with("start")) {
-        bench.round();
+        bench.reconcile_once();
     }
-    bench.round();
+    bench.reconcile_once();
     assert_eq!(bench.status(1).state, TaskState::Starting);
     bench.settle();
     assert_eq!(bench.status(1).state, TaskState::Running);
@@ -91,14 +91,14 @@ fn a_task_runs_when_the_hooks_after_its_start_have() {
 }
 
 #[test]
-fn a_hook_that_fails_ends_its_task_and_a_silent_engine_does_not() {
-    let mut bench = Bench::new();
+fn failed_hook_fails_the_task_but_an_unresponsive_engine_does_not() {
+    let mut bench = SimulatedNode::new();
     bench
         .engine
-        .fail(Op::Hook, EngineError::Silent("busy".to_owned()));
+        .fail(FakeCall::Hook, EngineError::Unreachable("busy".to_owned()));
     bench.engine.fail(
-        Op::Hook,
-        EngineError::Refused("\"warm\" ended with 3: no".to_owned()),
+        FakeCall::Hook,
+        EngineError::Rejected("\"warm\" ended with 3: no".to_owned()),
     );
     bench.assign(vec![with_hook(1)]);
     bench.settle();
@@ -117,8 +117,8 @@ fn a_hook_that_fails_ends_its_task_and_a_silent_engine_does_not() {
 }
 
 #[test]
-fn an_image_nobody_has_rejects_the_task_with_the_registrys_words() {
-    let mut bench = Bench::new();
+fn missing_image_rejects_the_task_with_the_registry_error() {
+    let mut bench = SimulatedNode::new();
     let mut task = assigned(1, DesiredState::Running);
     Arc::make_mut(&mut task.template).container.image = "absent:1".to_owned();
     bench.assign(vec![task]);
@@ -131,8 +131,8 @@ fn an_image_nobody_has_rejects_the_task_with_the_registrys_words() {
 #[test]
 fn an_exit_ends_the_task_with_its_code() {
     for (code, state) in [(0, TaskState::Complete), (3, TaskState::Failed)] {
-        let mut bench = Bench::new();
-        running(&mut bench, 1);
+        let mut bench = SimulatedNode::new();
+        run_task(&mut bench, 1);
         let container = bench.container_of(1);
         bench.engine.exit(&container, code);
         bench.settle();
@@ -145,9 +145,9 @@ fn an_exit_ends_the_task_with_its_code() {
 }
 
 #[test]
-fn a_stop_is_a_shutdown_whatever_the_exit_code() {
-    let mut bench = Bench::new();
-    running(&mut bench, 1);
+fn requested_stop_is_a_shutdown_for_any_exit_code() {
+    let mut bench = SimulatedNode::new();
+    run_task(&mut bench, 1);
     let mut task = assigned(1, DesiredState::Shutdown);
     task.stop_reason = Some(Reason::ScaledDown);
     bench.assign(vec![task]);
@@ -163,25 +163,25 @@ fn a_stop_is_a_shutdown_whatever_the_exit_code() {
 }
 
 #[test]
-fn ends_that_are_not_the_tasks_own_say_so() {
-    let by_hand: fn(&mut Bench) = |bench| {
+fn external_failures_are_not_the_tasks_fault() {
+    let removed_manually: fn(&mut SimulatedNode) = |bench| {
         let container = bench.container_of(1);
         bench.engine.remove(&container).expect("removed");
     };
-    let reboot: fn(&mut Bench) = |bench| {
+    let reboot: fn(&mut SimulatedNode) = |bench| {
         bench.engine.reboot();
         bench.boot = "boot-2".to_owned();
     };
-    let restart: fn(&mut Bench) = |bench| bench.engine.restart(false);
+    let restart: fn(&mut SimulatedNode) = |bench| bench.engine.restart(false);
     let table = [
-        (by_hand, Reason::ContainerGone),
+        (removed_manually, Reason::ContainerGone),
         (reboot, Reason::HostRebooted),
         (restart, Reason::EngineRestarted),
     ];
-    for (happens, reason) in table {
-        let mut bench = Bench::new();
-        running(&mut bench, 1);
-        happens(&mut bench);
+    for (inject, reason) in table {
+        let mut bench = SimulatedNode::new();
+        run_task(&mut bench, 1);
+        inject(&mut bench);
         bench.settle();
         let status = bench.status(1);
         assert_eq!(
@@ -203,19 +203,19 @@ fn ends_that_are_not_the_tasks_own_say_so() {
 }
 
 #[test]
-fn a_live_restore_touches_nothing() {
-    let mut bench = Bench::new();
-    running(&mut bench, 1);
+fn task_survives_an_engine_restart_with_live_restore() {
+    let mut bench = SimulatedNode::new();
+    run_task(&mut bench, 1);
     bench.engine.restart(true);
     bench.settle();
     assert_eq!(bench.status(1).state, TaskState::Running);
 }
 
 #[test]
-fn a_silent_engine_ends_no_task_and_failed_tries_are_repeated() {
-    let mut bench = Bench::new();
-    running(&mut bench, 1);
-    bench.engine.set_silent(true);
+fn unresponsive_engine_fails_no_task_and_calls_are_retried() {
+    let mut bench = SimulatedNode::new();
+    run_task(&mut bench, 1);
+    bench.engine.set_unreachable(true);
     bench.assign(vec![
         assigned(1, DesiredState::Running),
         assigned(2, DesiredState::Running),
@@ -223,8 +223,8 @@ fn a_silent_engine_ends_no_task_and_failed_tries_are_repeated() {
     bench.settle();
     assert_eq!(bench.status(1).state, TaskState::Running);
     assert_eq!(bench.status(2).state, TaskState::Accepted);
-    bench.engine.set_silent(false);
-    bench.engine.fail(Op::Create, EngineError::Silent("busy".into()));
+    bench.engine.set_unreachable(false);
+    bench.engine.fail(FakeCall::Create, EngineError::Unreachable("busy".into()));
     bench.settle();
     assert_eq!(bench.status(2).state, TaskState::Preparing);
     bench.now += 60_000;
@@ -234,10 +234,10 @@ fn a_silent_engine_ends_no_task_and_failed_tries_are_repeated() {
 
 #[test]
 fn a_lost_create_reply_makes_no_second_container() {
-    let mut bench = Bench::new();
+    let mut bench = SimulatedNode::new();
     bench
         .engine
-        .fail(Op::CreateAnswer, EngineError::Silent("reply lost".into()));
+        .fail(FakeCall::CreateResponse, EngineError::Unreachable("reply lost".into()));
     bench.assign(vec![assigned(1, DesiredState::Running)]);
     bench.settle();
     bench.now += 60_000;
@@ -247,9 +247,9 @@ fn a_lost_create_reply_makes_no_second_container() {
 }
 
 #[test]
-fn an_agent_that_lost_its_memory_adopts_and_never_restarts() {
-    let mut bench = Bench::new();
-    running(&mut bench, 1);
+fn adopts_a_running_container_after_losing_its_records() {
+    let mut bench = SimulatedNode::new();
+    run_task(&mut bench, 1);
     bench.local.records.clear();
     bench.settle();
     assert_eq!(bench.status(1).state, TaskState::Running);
@@ -257,12 +257,12 @@ fn an_agent_that_lost_its_memory_adopts_and_never_restarts() {
 }
 
 #[test]
-fn an_heir_starts_only_when_its_predecessor_is_gone() {
-    let mut bench = Bench::new();
-    running(&mut bench, 1);
-    let mut heir = assigned(2, DesiredState::Running);
-    heir.inherits = Some(task_id(1));
-    bench.assign(vec![assigned(1, DesiredState::Running), heir.clone()]);
+fn successor_starts_only_after_its_predecessor_is_gone() {
+    let mut bench = SimulatedNode::new();
+    run_task(&mut bench, 1);
+    let mut successor = assigned(2, DesiredState::Running);
+    successor.inherits = Some(task_id(1));
+    bench.assign(vec![assigned(1, DesiredState::Running), successor.clone()]);
     bench.settle();
     assert_eq!(bench.status(2).state, TaskState::Ready);
     assert!(
@@ -270,17 +270,17 @@ fn an_heir_starts_only_when_its_predecessor_is_gone() {
         "{}",
         bench.status(2).message
     );
-    bench.assign(vec![assigned(1, DesiredState::Shutdown), heir]);
+    bench.assign(vec![assigned(1, DesiredState::Shutdown), successor]);
     bench.settle();
     assert_eq!(bench.status(2).state, TaskState::Running);
     let calls = &bench.engine.calls;
-    let place = |what: &str| {
+    let position_of = |prefix: &str| {
         calls
             .iter()
-            .position(|call| call.starts_with(what))
+            .position(|call| call.starts_with(prefix))
             .expect("called")
     };
-    let stop = place("stop");
+    let stop = position_of("stop");
     let last_start = calls
         .iter()
         .rposition(|call| call.starts_with("start"))
@@ -289,11 +289,11 @@ fn an_heir_starts_only_when_its_predecessor_is_gone() {
 }
 
 #[test]
-fn a_start_the_engine_refuses_fails_the_task_with_its_words() {
-    let mut bench = Bench::new();
+fn rejected_start_fails_the_task_with_the_engine_error() {
+    let mut bench = SimulatedNode::new();
     bench.engine.fail(
-        Op::Start,
-        EngineError::Refused("port is already allocated".into()),
+        FakeCall::Start,
+        EngineError::Rejected("port is already allocated".into()),
     );
     bench.assign(vec![assigned(1, DesiredState::Running)]);
     bench.settle();
@@ -303,14 +303,14 @@ fn a_start_the_engine_refuses_fails_the_task_with_its_words() {
 }
 
 #[test]
-fn a_container_removed_by_hand_before_its_start_is_made_again() {
-    let mut bench = Bench::new();
+fn recreates_a_container_removed_before_its_start() {
+    let mut bench = SimulatedNode::new();
     bench.assign(vec![assigned(1, DesiredState::Ready)]);
     bench.settle();
     let container = bench.container_of(1);
     bench.engine.remove(&container).expect("removed");
     bench.settle();
-    running(&mut bench, 1);
+    run_task(&mut bench, 1);
     assert_eq!(
         bench.engine.plan_of(&bench.container_of(1)).expect("plan").image,
         IMAGE
@@ -318,26 +318,26 @@ fn a_container_removed_by_hand_before_its_start_is_made_again() {
 }
 
 #[test]
-fn a_task_the_managers_saw_end_or_run_is_not_run_again() {
-    for (known, then) in [
+fn does_not_rerun_a_task_that_the_managers_saw_start() {
+    for (reported, expected) in [
         (TaskState::Failed, TaskState::Failed),
         (TaskState::Running, TaskState::Failed),
     ] {
-        let mut bench = Bench::new();
+        let mut bench = SimulatedNode::new();
         let mut task = assigned(1, DesiredState::Running);
-        task.status.state = known;
+        task.status.state = reported;
         bench.assign(vec![task]);
         bench.settle();
-        assert_eq!(bench.status(1).state, then);
+        assert_eq!(bench.status(1).state, expected);
         assert!(bench.engine.calls.is_empty(), "{:?}", bench.engine.calls);
     }
 }
 
 #[test]
-fn a_kill_is_the_tasks_own_end_unless_a_removal_follows() {
+fn sigkill_is_the_tasks_fault_unless_a_removal_follows() {
     for removed in [false, true] {
-        let mut bench = Bench::new();
-        running(&mut bench, 1);
+        let mut bench = SimulatedNode::new();
+        run_task(&mut bench, 1);
         let container = bench.container_of(1);
         bench.engine.exit(&container, 137);
         assert!(bench.settle().wake_at.is_some());
@@ -349,7 +349,7 @@ fn a_kill_is_the_tasks_own_end_unless_a_removal_follows() {
         bench.settle();
         let status = bench.status(1);
         assert_eq!(status.fault, if removed { Fault::None } else { Fault::Own });
-        let by_hand = status.reason.as_deref() == Some(&Reason::ContainerGone);
-        assert_eq!(by_hand, removed);
+        let removed_manually = status.reason.as_deref() == Some(&Reason::ContainerGone);
+        assert_eq!(removed_manually, removed);
     }
 }

@@ -8,12 +8,12 @@ use shoal_proto::service::{SlotKey, TaskTemplate};
 use shoal_proto::task::{DesiredState, TaskStatus};
 use shoal_proto::time::Timestamp;
 
-use crate::assignments::{Assigned, Update};
-use crate::engine::NodeFacts;
+use crate::assignments::{AssignedTask, AssignmentUpdate};
+use crate::engine::NodeInfo;
 use crate::engine::fake::FakeCore;
-use crate::reconcile::{Local, Plan, outcome, reconcile};
-use crate::task::World;
-use crate::things::Sources;
+use crate::reconcile::{LocalState, ReconcilePlan, apply_outcome, reconcile};
+use crate::task::NodeEnv;
+use crate::things::ResourceSources;
 
 pub(crate) const IMAGE: &str = "web:1";
 
@@ -29,8 +29,8 @@ pub(crate) fn cluster() -> ClusterId {
     ClusterId::new(at(7), 7)
 }
 
-pub(crate) fn facts() -> NodeFacts {
-    NodeFacts {
+pub(crate) fn facts() -> NodeInfo {
+    NodeInfo {
         cluster: cluster(),
         node: NodeId::new(at(1), 1),
         epoch: 3,
@@ -38,15 +38,15 @@ pub(crate) fn facts() -> NodeFacts {
         hostname: "h1".to_owned(),
         os: "linux".to_owned(),
         arch: "x86_64".to_owned(),
-        ipv6: crate::network::ipv6::Ipv6::There,
-        things: Sources::of_host("/nowhere".into()),
+        ipv6: crate::network::ipv6::Ipv6State::Enabled,
+        resource_sources: ResourceSources::with_file("/nowhere".into()),
     }
 }
 
-pub(crate) fn assigned(n: u64, desired: DesiredState) -> Assigned {
+pub(crate) fn assigned(n: u64, desired: DesiredState) -> AssignedTask {
     let mut template = TaskTemplate::default();
     IMAGE.clone_into(&mut template.container.image);
-    Assigned {
+    AssignedTask {
         task: task_id(n),
         service: ServiceId::new(at(2), 2),
         service_name: "stack_web".to_owned(),
@@ -67,34 +67,34 @@ pub(crate) fn assigned(n: u64, desired: DesiredState) -> Assigned {
         spares: Vec::new(),
         status: TaskStatus::default(),
         addresses: BTreeMap::new(),
-        given: BTreeMap::new(),
+        generic_resources: BTreeMap::new(),
     }
 }
 
-pub(crate) fn update(index: u64, tasks: Vec<Assigned>) -> Update {
-    let mut update = Update {
+pub(crate) fn update(index: u64, tasks: Vec<AssignedTask>) -> AssignmentUpdate {
+    let mut update = AssignmentUpdate {
         cluster: Some(cluster()),
         tasks,
-        ..Update::default()
+        ..AssignmentUpdate::default()
     };
     update.index.index = index;
     update
 }
 
 /// A simulated node that runs the pure reconciler against the fake Engine, without an async runtime.
-pub(crate) struct Bench {
-    pub(crate) local: Local,
+pub(crate) struct SimulatedNode {
+    pub(crate) local: LocalState,
     pub(crate) engine: FakeCore,
     pub(crate) boot: String,
     pub(crate) now: u64,
 }
 
-impl Bench {
+impl SimulatedNode {
     pub(crate) fn new() -> Self {
         Self {
-            local: Local {
-                confirmed: true,
-                ..Local::default()
+            local: LocalState {
+                has_complete_set: true,
+                ..LocalState::default()
             },
             engine: FakeCore::new(&[IMAGE]),
             boot: "boot-1".to_owned(),
@@ -102,40 +102,40 @@ impl Bench {
         }
     }
 
-    pub(crate) fn assign(&mut self, tasks: Vec<Assigned>) {
+    pub(crate) fn assign(&mut self, tasks: Vec<AssignedTask>) {
         let index = self.local.assignments.index.index + 1;
         self.local.assignments.apply(update(index, tasks));
     }
 
     /// Runs one reconcile pass, executes its actions and advances the clock by 100 ms.
-    pub(crate) fn round(&mut self) -> Plan {
+    pub(crate) fn reconcile_once(&mut self) -> ReconcilePlan {
         if self.engine.instance().is_some() {
             self.local.containers = self.engine.containers();
         }
-        let world = World {
+        let env = NodeEnv {
             now: at(self.now),
             boot: self.boot.clone(),
             instance: self.engine.instance(),
         };
-        let plan = reconcile(&mut self.local, &world);
+        let plan = reconcile(&mut self.local, &env);
         for action in &plan.actions {
             let assigned = self.local.assignments.tasks.get(&action.task());
             let mut facts = facts();
             facts.boot.clone_from(&self.boot);
             let container = assigned.map(|assigned| {
-                crate::engine::plan(assigned, &self.local.assignments.carried, &facts).expect("plan")
+                crate::engine::plan(assigned, &self.local.assignments.networks, &facts).expect("plan")
             });
             let result = self.engine.perform(action, container);
-            outcome(&mut self.local, action.task(), result, at(self.now));
+            apply_outcome(&mut self.local, action.task(), result, at(self.now));
         }
         self.now += 100;
         plan
     }
 
     /// Reconciles until a pass returns no actions. Panics after 50 passes.
-    pub(crate) fn settle(&mut self) -> Plan {
+    pub(crate) fn settle(&mut self) -> ReconcilePlan {
         for _ in 0..50 {
-            let plan = self.round();
+            let plan = self.reconcile_once();
             if plan.actions.is_empty() {
                 return plan;
             }
@@ -148,8 +148,8 @@ impl Bench {
     }
 
     pub(crate) fn container_of(&self, n: u64) -> String {
-        let found = self.engine.containers();
-        found
+        let containers = self.engine.containers();
+        containers
             .values()
             .find(|seen| seen.task == task_id(n))
             .expect("container")

@@ -3,44 +3,44 @@
 use std::fs;
 use std::path::Path;
 
-use shoal_proto::generic::{self, Quantity, Wish};
+use shoal_proto::generic::{self, Quantity, ResourceRequest};
 use shoal_proto::task::DesiredState;
 
-use super::Sources;
-use crate::assignments::Assigned;
+use super::ResourceSources;
+use crate::assignments::AssignedTask;
 use crate::engine::{ContainerPlan, Networks, plan};
 use crate::testing::{assigned, facts};
 
-fn sources(folder: &Path, text: &str) -> Sources {
-    let file = folder.join("resources");
+fn sources(dir: &Path, text: &str) -> ResourceSources {
+    let file = dir.join("resources");
     fs::write(&file, text).unwrap();
-    Sources {
+    ResourceSources {
         file,
-        nvidia: folder.join("gpus"),
+        nvidia: dir.join("gpus"),
     }
 }
 
-fn with(given: &str) -> Assigned {
+fn task_with_resources(allocated: &str) -> AssignedTask {
     let mut task = assigned(1, DesiredState::Running);
-    task.given = generic::parse(given).unwrap();
+    task.generic_resources = generic::parse(allocated).unwrap();
     task
 }
 
-fn made(sources: &Sources, task: &Assigned) -> Result<ContainerPlan, String> {
+fn container_plan(sources: &ResourceSources, task: &AssignedTask) -> Result<ContainerPlan, String> {
     let plan = plan(task, &Networks::new(), &facts()).unwrap();
-    sources.hand_over(task, plan).map_err(|error| error.to_string())
+    sources.attach(task, plan).map_err(|error| error.to_string())
 }
 
 #[test]
-fn a_file_says_what_there_is_and_what_a_task_gets_with_it() {
-    let folder = tempfile::tempdir().unwrap();
+fn attaches_the_devices_declared_in_the_file() {
+    let dir = tempfile::tempdir().unwrap();
     let text =
         "# cards\ngpu=GPU-1 /dev/nvidia0 /dev/ctl\ngpu=GPU-2 /dev/nvidia1:/dev/x:rw /dev/ctl\n\nlicence=4\n";
-    let sources = sources(folder.path(), text);
-    let things = sources.read().unwrap().things;
-    assert_eq!(generic::words(&things), "gpu=GPU-1,GPU-2 licence=4");
+    let sources = sources(dir.path(), text);
+    let resources = sources.read().unwrap().resources;
+    assert_eq!(generic::format_resources(&resources), "gpu=GPU-1,GPU-2 licence=4");
 
-    let container = made(&sources, &with("gpu=GPU-1,GPU-2,licence=2")).unwrap();
+    let container = container_plan(&sources, &task_with_resources("gpu=GPU-1,GPU-2,licence=2")).unwrap();
     let devices: Vec<(&str, &str)> = container
         .spec
         .devices
@@ -58,25 +58,25 @@ fn a_file_says_what_there_is_and_what_a_task_gets_with_it() {
 }
 
 #[test]
-fn what_the_file_no_longer_has_is_not_handed_over() {
-    let folder = tempfile::tempdir().unwrap();
-    let sources = sources(folder.path(), "gpu=GPU-1");
-    let error = made(&sources, &with("gpu=GPU-2")).unwrap_err();
+fn fails_for_a_resource_that_is_no_longer_declared() {
+    let dir = tempfile::tempdir().unwrap();
+    let sources = sources(dir.path(), "gpu=GPU-1");
+    let error = container_plan(&sources, &task_with_resources("gpu=GPU-2")).unwrap_err();
     assert!(error.contains("no gpu GPU-2 any more"), "{error}");
     fs::remove_file(&sources.file).unwrap();
-    assert!(sources.read().unwrap().things.is_empty(), "no file is no error");
+    assert!(sources.read().unwrap().resources.is_empty(), "no file is no error");
 }
 
 #[test]
-fn a_driver_is_asked_once_for_all_cards_of_a_task() {
-    let folder = tempfile::tempdir().unwrap();
-    let sources = sources(folder.path(), "gpu=GPU-1,GPU-2,GPU-3 driver=nvidia");
-    let mut task = with("gpu=GPU-1,GPU-3");
-    let mut wish = Wish::of(Quantity::Count(2));
-    wish.capabilities = vec!["compute".to_owned()];
+fn sends_one_device_request_per_driver() {
+    let dir = tempfile::tempdir().unwrap();
+    let sources = sources(dir.path(), "gpu=GPU-1,GPU-2,GPU-3 driver=nvidia");
+    let mut task = task_with_resources("gpu=GPU-1,GPU-3");
+    let mut request = ResourceRequest::new(Quantity::Count(2));
+    request.capabilities = vec!["compute".to_owned()];
     let template = std::sync::Arc::make_mut(&mut task.template);
-    template.generic.insert("gpu".to_owned(), wish);
-    let requests = made(&sources, &task).unwrap().requests;
+    template.generic.insert("gpu".to_owned(), request);
+    let requests = container_plan(&sources, &task).unwrap().device_requests;
     assert_eq!(requests.len(), 1);
     assert_eq!(requests[0].driver, "nvidia");
     assert_eq!(requests[0].ids, ["GPU-1", "GPU-3"]);
@@ -84,37 +84,37 @@ fn a_driver_is_asked_once_for_all_cards_of_a_task() {
 }
 
 #[test]
-fn cards_of_the_host_are_found_by_their_own_names_unless_the_file_has_some() {
-    let folder = tempfile::tempdir().unwrap();
-    for (place, name) in [
+fn discovers_nvidia_gpus_unless_the_file_declares_gpus() {
+    let dir = tempfile::tempdir().unwrap();
+    for (bus_address, name) in [
         ("0000:02:00.0", "GPU-b"),
         ("0000:01:00.0", "GPU-a"),
         ("0000:03:00.0", "GPU-????"),
     ] {
-        let card = folder.path().join("gpus").join(place);
-        fs::create_dir_all(&card).unwrap();
+        let gpu_dir = dir.path().join("gpus").join(bus_address);
+        fs::create_dir_all(&gpu_dir).unwrap();
         let text = format!("Model: \t\t Big\nGPU UUID: \t {name}\nDevice Minor: \t 0\n");
-        fs::write(card.join("information"), text).unwrap();
+        fs::write(gpu_dir.join("information"), text).unwrap();
     }
-    let found = sources(folder.path(), "licence=1");
+    let discovered = sources(dir.path(), "licence=1");
     assert_eq!(
-        generic::words(&found.read().unwrap().things),
+        generic::format_resources(&discovered.read().unwrap().resources),
         "gpu=GPU-a,GPU-b licence=1"
     );
-    let requests = made(&found, &with("gpu=GPU-b")).unwrap().requests;
+    let requests = container_plan(&discovered, &task_with_resources("gpu=GPU-b")).unwrap().device_requests;
     assert_eq!(
         (requests[0].driver.as_str(), requests[0].ids.as_slice()),
         ("nvidia", &["GPU-b".to_owned()][..])
     );
-    let declared = sources(folder.path(), "gpu=mine /dev/null");
-    assert_eq!(generic::words(&declared.read().unwrap().things), "gpu=mine");
+    let declared = sources(dir.path(), "gpu=mine /dev/null");
+    assert_eq!(generic::format_resources(&declared.read().unwrap().resources), "gpu=mine");
 }
 
 #[test]
-fn a_line_that_cannot_be_read_is_named() {
-    let folder = tempfile::tempdir().unwrap();
+fn parse_errors_name_the_line() {
+    let dir = tempfile::tempdir().unwrap();
     let many: String = (0..=100).map(|number| format!("kind{number}=1\n")).collect();
-    for (text, why) in [
+    for (text, expected) in [
         (many.as_str(), "resources:101: more than 100 kinds"),
         ("licence=1\nbig", "resources:2: \"big\" names no kind"),
         ("gpu=a nvidia0", "expected /dev/PATH"),
@@ -124,7 +124,7 @@ fn a_line_that_cannot_be_read_is_named() {
         ("gpu=2 driver=nvidia", "gpu=GPU-1,GPU-2 driver=nvidia"),
         ("gpu=a\ngpu=4", "write one count, or names"),
     ] {
-        let error = sources(folder.path(), text).read().unwrap_err().to_string();
-        assert!(error.contains(why), "{text:?}: {error}");
+        let error = sources(dir.path(), text).read().unwrap_err().to_string();
+        assert!(error.contains(expected), "{text:?}: {error}");
     }
 }

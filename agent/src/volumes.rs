@@ -22,16 +22,16 @@ use shoal_proto::id::ClusterId;
 use tokio::sync::mpsc;
 
 use crate::engine::{
-    ContainerState, Engine, EngineError, LABEL_CLUSTER, LABEL_STAGED, Maker, VolumeSeen, VolumeUser,
+    ContainerState, Engine, EngineError, LABEL_CLUSTER, LABEL_STAGED, ContainerOwner, ObservedVolume, VolumeUser,
 };
 
-pub use hook::Hooks;
-pub use restore::{Incoming, Replace, restore};
+pub use hook::BackupHooks;
+pub use restore::{BackupChunks, ReplacePolicy, restore};
 
 /// Time limit for measuring the disk usage of all volumes.
-const SIZES_WITHIN: Duration = Duration::from_secs(3);
+const SIZE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Delay before the cleanup is retried while the Engine is unresponsive.
-const SWEEP_AGAIN: Duration = Duration::from_secs(10);
+const SWEEP_RETRY_DELAY: Duration = Duration::from_secs(10);
 
 /// A failed volume operation.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -57,28 +57,28 @@ pub enum VolumeError {
         "volume {0} is mounted from elsewhere by its driver or its options, where a backup cannot take the place of what \
          is there at one moment: unpack it by hand with tar -xzf"
     )]
-    Elsewhere(String),
+    NotLocalDirectory(String),
     /// No running task uses the volume, so the backup hooks have no container to run in.
     #[error(
         "no running task of the cluster uses volume {0} on this node, in which --before and --after could run"
     )]
     NoTask(String),
     /// A backup hook failed.
-    #[error("`{command}` ended with {code}: {said}")]
+    #[error("`{command}` ended with {code}: {output}")]
     Hook {
         /// The command as the operator gave it.
         command: String,
         /// The command's exit code.
         code: i64,
         /// The end of the command's output.
-        said: String,
+        output: String,
     },
     /// The backup is truncated or corrupt.
     #[error("what arrived is no backup: {0}")]
-    Broken(#[from] shoal_proto::backup::Broken),
+    Corrupt(#[from] shoal_proto::backup::TrailerError),
     /// The client stopped sending or receiving.
     #[error("the transfer was cut off")]
-    CutOff,
+    Interrupted,
     /// An Engine call failed.
     #[error(transparent)]
     Engine(#[from] EngineError),
@@ -86,62 +86,62 @@ pub enum VolumeError {
 
 /// Whether a listing measures the volumes' disk usage.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Sizes {
+pub enum SizeMode {
     /// Measure as many volumes as the time limit allows.
-    Count,
+    Measure,
     /// Do not measure.
-    Leave,
+    Skip,
 }
 
 /// Whether a volume may be backed up while a container can write to it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Live {
+pub enum LiveBackup {
     /// The operator accepts a possibly inconsistent backup.
     Allowed,
     /// The backup fails if a container can write to the volume.
-    Refused,
+    Forbidden,
 }
 
 /// Lists all volumes except staging volumes, each with its size in bytes if it was measured.
 ///
 /// # Errors
 /// Fails if the Engine cannot list its volumes.
-pub async fn look(
+pub async fn list(
     engine: &dyn Engine,
     cluster: ClusterId,
-    sizes: Sizes,
-) -> Result<Vec<(VolumeSeen, Option<u64>)>, VolumeError> {
-    let mut found = engine.volumes(cluster).await?;
-    found.retain(|volume| !is_staged(volume, cluster));
-    let folders = found.iter().map(|volume| match sizes {
-        Sizes::Count if volume.is_folder() => Some(volume.mountpoint.clone().into()),
-        Sizes::Count | Sizes::Leave => None,
+    sizes: SizeMode,
+) -> Result<Vec<(ObservedVolume, Option<u64>)>, VolumeError> {
+    let mut volumes = engine.volumes(cluster).await?;
+    volumes.retain(|volume| !is_staged(volume, cluster));
+    let dirs = volumes.iter().map(|volume| match sizes {
+        SizeMode::Measure if volume.is_host_dir() => Some(volume.mountpoint.clone().into()),
+        SizeMode::Measure | SizeMode::Skip => None,
     });
-    let counted = size::on_disk(folders.collect(), SIZES_WITHIN).await;
-    Ok(found.into_iter().zip(counted).collect())
+    let measured = size::disk_usage(dirs.collect(), SIZE_TIMEOUT).await;
+    Ok(volumes.into_iter().zip(measured).collect())
 }
 
 /// Returns whether this is a staging volume of a running or interrupted restore in this cluster.
-fn is_staged(volume: &VolumeSeen, cluster: ClusterId) -> bool {
+fn is_staged(volume: &ObservedVolume, cluster: ClusterId) -> bool {
     let labels = &volume.plan.labels;
-    labels.contains_key(LABEL_STAGED) && labels.get(LABEL_CLUSTER).is_some_and(|of| cluster.text() == **of)
+    labels.contains_key(LABEL_STAGED) && labels.get(LABEL_CLUSTER).is_some_and(|label| cluster.text() == **label)
 }
 
 async fn find(
     engine: &dyn Engine,
     cluster: ClusterId,
     name: &str,
-) -> Result<Option<VolumeSeen>, VolumeError> {
+) -> Result<Option<ObservedVolume>, VolumeError> {
     let all = engine.volumes(cluster).await?;
     Ok(all.into_iter().find(|volume| volume.plan.name == name))
 }
 
-fn in_use(volume: &VolumeSeen, user: &VolumeUser, way_out: &str) -> VolumeError {
-    let by = match user.maker {
-        Maker::Carrier => "a backup or a restore of it is under way".to_owned(),
-        Maker::Task(_) => format!("container {} of a task has it: {way_out}", user.name),
-        Maker::Stranger => format!(
-            "container {}, which is not the cluster's, has it: {way_out}",
+fn in_use_error(volume: &ObservedVolume, user: &VolumeUser, remedy: &str) -> VolumeError {
+    let by = match user.owner {
+        ContainerOwner::VolumeHelper => "a backup or a restore of it is under way".to_owned(),
+        ContainerOwner::Task(_) => format!("container {} of a task has it: {remedy}", user.name),
+        ContainerOwner::Foreign => format!(
+            "container {}, which is not the cluster's, has it: {remedy}",
             user.name
         ),
     };
@@ -160,9 +160,9 @@ pub async fn remove(engine: &dyn Engine, cluster: ClusterId, name: &str) -> Resu
     let Some(volume) = find(engine, cluster, name).await? else {
         return Ok(());
     };
-    let holds = |user: &&VolumeUser| user.state != ContainerState::Exited || user.maker == Maker::Stranger;
-    if let Some(user) = volume.users.iter().find(holds) {
-        return Err(in_use(&volume, user, "stop and remove that first"));
+    let blocks_removal = |user: &&VolumeUser| user.state != ContainerState::Exited || user.owner == ContainerOwner::Foreign;
+    if let Some(user) = volume.users.iter().find(blocks_removal) {
+        return Err(in_use_error(&volume, user, "stop and remove that first"));
     }
     for user in &volume.users {
         engine.remove(&user.container).await?;
@@ -175,72 +175,72 @@ pub async fn remove(engine: &dyn Engine, cluster: ClusterId, name: &str) -> Resu
 /// # Errors
 /// Fails if the volume does not exist, has a writer that `live` does not allow, or cannot be read completely.
 /// The data sent until then lacks the trailer that marks a valid backup.
-pub async fn save(
+pub async fn backup(
     engine: &dyn Engine,
     cluster: ClusterId,
-    (name, live): (&str, Live),
+    (name, live): (&str, LiveBackup),
     out: mpsc::Sender<Bytes>,
 ) -> Result<(), VolumeError> {
-    let volume = unchanged(engine, cluster, (name, live)).await?;
+    let volume = ensure_no_writer(engine, cluster, (name, live)).await?;
     let mut files = engine.read_volume(cluster, name).await?;
-    let mut pack = pack::Pack::new(&volume.plan.labels);
-    while let Some(piece) = files.next().await {
-        for packed in pack.add(&piece?) {
-            out.send(packed).await.map_err(|_| VolumeError::CutOff)?;
+    let mut pack = pack::BackupEncoder::new(&volume.plan.labels);
+    while let Some(chunk) = files.next().await {
+        for packed in pack.add(&chunk?) {
+            out.send(packed).await.map_err(|_| VolumeError::Interrupted)?;
         }
     }
     // Check again, because a task may have started during the backup.
-    unchanged(engine, cluster, (name, live)).await?;
-    for packed in pack.end() {
-        out.send(packed).await.map_err(|_| VolumeError::CutOff)?;
+    ensure_no_writer(engine, cluster, (name, live)).await?;
+    for packed in pack.finish() {
+        out.send(packed).await.map_err(|_| VolumeError::Interrupted)?;
     }
     Ok(())
 }
 
-/// Like [`save`], but runs the `before` and `after` hooks in the task that uses the volume.
+/// Like [`backup`], but runs the `before` and `after` hooks in the task that uses the volume.
 ///
 /// `after` undoes `before`, so it runs whether or not the backup succeeds. The caller must therefore poll
 /// this future to completion even if the receiver of `out` is dropped. In that case a running `before` hook
 /// is terminated immediately.
 ///
 /// # Errors
-/// Fails like [`save`], or if a hook fails.
-pub async fn save_between(
+/// Fails like [`backup`], or if a hook fails.
+pub async fn backup_with_hooks(
     engine: &Arc<dyn Engine>,
     cluster: ClusterId,
-    order: (&str, Live),
-    hooks: &Hooks,
+    target: (&str, LiveBackup),
+    hooks: &BackupHooks,
     out: mpsc::Sender<Bytes>,
 ) -> Result<(), VolumeError> {
-    if *hooks == Hooks::default() {
-        return save(&**engine, cluster, order, out).await;
+    if *hooks == BackupHooks::default() {
+        return backup(&**engine, cluster, target, out).await;
     }
-    let task = hook::container(&**engine, cluster, order.0).await?;
+    let task = hook::find_container(&**engine, cluster, target.0).await?;
     let saving = async {
         hook::run(engine, &task, &hooks.before).await?;
-        save(&**engine, cluster, order, out.clone()).await
+        backup(&**engine, cluster, target, out.clone()).await
     };
     let saved = tokio::select! {
         saved = saving => saved,
-        () = out.closed() => Err(VolumeError::CutOff),
+        () = out.closed() => Err(VolumeError::Interrupted),
     };
     let after = hook::run(engine, &task, &hooks.after).await;
     if let (Err(_), Err(error)) = (&saved, &after) {
-        tracing::warn!(volume = order.0, %error, "after a backup that failed, so did its last command");
+        tracing::warn!(volume = target.0, %error, "after a backup that failed, so did its last command");
     }
     saved.and(after)
 }
 
-async fn unchanged(
+async fn ensure_no_writer(
     engine: &dyn Engine,
     cluster: ClusterId,
-    (name, live): (&str, Live),
-) -> Result<VolumeSeen, VolumeError> {
-    let found = find(engine, cluster, name).await?;
-    let volume = found.ok_or_else(|| VolumeError::Missing(name.to_owned()))?;
-    let way_out = "stop it, or say --live where a copy of files that change meanwhile is good enough";
+    (name, live): (&str, LiveBackup),
+) -> Result<ObservedVolume, VolumeError> {
+    let existing = find(engine, cluster, name).await?;
+    let volume = existing.ok_or_else(|| VolumeError::Missing(name.to_owned()))?;
+    let remedy = "stop it, or say --live where a copy of files that change meanwhile is good enough";
     match volume.writer() {
-        Some(user) if live == Live::Refused => Err(in_use(&volume, user, way_out)),
+        Some(user) if live == LiveBackup::Forbidden => Err(in_use_error(&volume, user, remedy)),
         _ => Ok(volume),
     }
 }
@@ -250,7 +250,7 @@ async fn unchanged(
 pub async fn sweep(engine: &dyn Engine, cluster: ClusterId) {
     loop {
         match sweep_once(engine, cluster).await {
-            Err(VolumeError::Engine(error)) if error.is_silence() => tokio::time::sleep(SWEEP_AGAIN).await,
+            Err(VolumeError::Engine(error)) if error.is_unreachable() => tokio::time::sleep(SWEEP_RETRY_DELAY).await,
             Err(error) => {
                 return tracing::warn!(%error, "leftovers of a backup or restore could not be removed");
             }
@@ -261,7 +261,7 @@ pub async fn sweep(engine: &dyn Engine, cluster: ClusterId) {
 
 async fn sweep_once(engine: &dyn Engine, cluster: ClusterId) -> Result<(), VolumeError> {
     for volume in engine.volumes(cluster).await? {
-        for user in volume.users.iter().filter(|user| user.maker == Maker::Carrier) {
+        for user in volume.users.iter().filter(|user| user.owner == ContainerOwner::VolumeHelper) {
             engine.remove(&user.container).await?;
         }
         if is_staged(&volume, cluster) {

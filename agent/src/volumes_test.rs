@@ -3,20 +3,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use shoal_proto::backup::Broken;
+use shoal_proto::backup::TrailerError;
 use shoal_proto::container::{Mount, MountKind};
 use shoal_proto::task::DesiredState;
 use tokio::sync::mpsc;
 
-use super::{Hooks, Live, Replace, Sizes, VolumeError, look, remove, restore, save, save_between, sweep};
-use crate::engine::fake::{FakeCore, FakeEngine, Op};
+use super::{BackupHooks, LiveBackup, ReplacePolicy, SizeMode, VolumeError, list, remove, restore, backup, backup_with_hooks, sweep};
+use crate::engine::fake::{FakeCore, FakeEngine, FakeCall};
 use crate::engine::{
     ContainerPlan, Engine, EngineError, LABEL_CLUSTER, LABEL_STAGED, Networks, VolumePlan, plan,
 };
 use crate::testing::{IMAGE, assigned, cluster, facts};
 
 /// Returns the plan of a task container that mounts the volume `db`.
-fn user(n: u64) -> ContainerPlan {
+fn plan_with_volume(n: u64) -> ContainerPlan {
     let mut task = assigned(n, DesiredState::Running);
     let template = std::sync::Arc::make_mut(&mut task.template);
     template.container.mounts = vec![Mount {
@@ -41,34 +41,34 @@ fn engine(files: &[u8]) -> FakeEngine {
 }
 
 async fn run(engine: &FakeEngine, n: u64) -> String {
-    let container = engine.create(&user(n)).await.unwrap();
+    let container = engine.create(&plan_with_volume(n)).await.unwrap();
     engine.start(&container).await.unwrap();
     container
 }
 
-async fn backup(engine: &FakeEngine, live: Live) -> Result<Vec<u8>, VolumeError> {
-    let (to, mut from) = mpsc::channel(1);
-    let saving = save(engine, cluster(), ("db", live), to);
+async fn take_backup(engine: &FakeEngine, live: LiveBackup) -> Result<Vec<u8>, VolumeError> {
+    let (sender, mut receiver) = mpsc::channel(1);
+    let saving = backup(engine, cluster(), ("db", live), sender);
     let mut file = Vec::new();
-    let taking = async {
-        while let Some(piece) = from.recv().await {
-            file.extend(piece);
+    let receiving = async {
+        while let Some(chunk) = receiver.recv().await {
+            file.extend(chunk);
         }
     };
-    let (saved, ()) = tokio::join!(saving, taking);
+    let (saved, ()) = tokio::join!(saving, receiving);
     saved.map(|()| file)
 }
 
-async fn bring(engine: &FakeEngine, name: &str, replace: Replace, file: &[u8]) -> Result<(), VolumeError> {
-    let (to, from) = mpsc::channel(1);
+async fn restore_from(engine: &FakeEngine, name: &str, replace: ReplacePolicy, file: &[u8]) -> Result<(), VolumeError> {
+    let (sender, receiver) = mpsc::channel(1);
     let sending = async move {
-        for piece in file.chunks(777) {
-            if to.send(Bytes::copy_from_slice(piece)).await.is_err() {
+        for chunk in file.chunks(777) {
+            if sender.send(Bytes::copy_from_slice(chunk)).await.is_err() {
                 return;
             }
         }
     };
-    let restoring = restore(engine, cluster(), (name, replace), from);
+    let restoring = restore(engine, cluster(), (name, replace), receiver);
     tokio::join!(restoring, sending).0
 }
 
@@ -96,7 +96,7 @@ fn files() -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn what_was_saved_comes_back_equal_under_any_name() {
+async fn restores_a_backup_under_another_name() {
     let engine = FakeEngine::new(FakeCore::new(&[IMAGE]));
     let plan = VolumePlan {
         name: "db".to_owned(),
@@ -105,14 +105,14 @@ async fn what_was_saved_comes_back_equal_under_any_name() {
     };
     engine.ensure_volume(&plan).await.unwrap();
     engine.with(|core| core.put_files("db", &files()));
-    let file = backup(&engine, Live::Refused).await.unwrap();
+    let file = take_backup(&engine, LiveBackup::Forbidden).await.unwrap();
     assert_eq!(unpacked(&file), files(), "any tar reads it, the end included");
-    bring(&engine, "copy", Replace::Refused, &file).await.unwrap();
+    restore_from(&engine, "copy", ReplacePolicy::Forbidden, &file).await.unwrap();
     assert_eq!(
         unpacked(&engine.with(|core| core.files("copy").unwrap().to_vec())),
         files()
     );
-    let names: Vec<String> = look(&engine, cluster(), Sizes::Leave)
+    let names: Vec<String> = list(&engine, cluster(), SizeMode::Skip)
         .await
         .unwrap()
         .into_iter()
@@ -124,27 +124,27 @@ async fn what_was_saved_comes_back_equal_under_any_name() {
 }
 
 #[tokio::test]
-async fn commands_run_in_the_task_that_uses_the_volume_and_the_last_one_in_any_case() {
+async fn hooks_run_in_the_task_and_the_after_hook_always_runs() {
     let engine = engine(b"files");
-    let lent: Arc<dyn Engine> = Arc::new(engine.clone());
-    let hooks = |before: &str| Hooks {
+    let shared_engine: Arc<dyn Engine> = Arc::new(engine.clone());
+    let hooks = |before: &str| BackupHooks {
         before: before.to_owned(),
         after: "exit 0".to_owned(),
     };
-    let between = async |hooks: Hooks| {
-        let (to, mut from) = mpsc::channel(100);
-        let saved = save_between(&lent, cluster(), ("db", Live::Allowed), &hooks, to).await;
-        let mut pieces = 0;
-        while from.recv().await.is_some() {
-            pieces += 1;
+    let backup_with = async |hooks: BackupHooks| {
+        let (sender, mut receiver) = mpsc::channel(100);
+        let saved = backup_with_hooks(&shared_engine, cluster(), ("db", LiveBackup::Allowed), &hooks, sender).await;
+        let mut chunks = 0;
+        while receiver.recv().await.is_some() {
+            chunks += 1;
         }
-        saved.map(|()| pieces)
+        saved.map(|()| chunks)
     };
-    let nobody = between(hooks("exit 0")).await.unwrap_err();
-    assert_eq!(nobody, VolumeError::NoTask("db".to_owned()));
+    let no_task = backup_with(hooks("exit 0")).await.unwrap_err();
+    assert_eq!(no_task, VolumeError::NoTask("db".to_owned()));
     run(&engine, 1).await;
-    assert_eq!(between(hooks("exit 0")).await, Ok(2));
-    let error = between(hooks("exit 3")).await.unwrap_err();
+    assert_eq!(backup_with(hooks("exit 0")).await, Ok(2));
+    let error = backup_with(hooks("exit 3")).await.unwrap_err();
     assert_eq!(error.to_string(), "`exit 3` ended with 3: out\nerr");
     let calls = engine.with(|core| core.calls.clone());
     let ran = calls.iter().filter(|call| *call == "exec sh -c exit 0").count();
@@ -152,25 +152,25 @@ async fn commands_run_in_the_task_that_uses_the_volume_and_the_last_one_in_any_c
 }
 
 #[tokio::test]
-async fn a_command_before_a_backup_that_nobody_takes_any_more_is_ended_and_the_last_one_runs() {
+async fn disconnect_terminates_the_before_hook_and_runs_the_after_hook() {
     let engine = engine(b"files");
     run(&engine, 1).await;
-    let lent: Arc<dyn Engine> = Arc::new(engine.clone());
-    let hooks = Hooks {
+    let shared_engine: Arc<dyn Engine> = Arc::new(engine.clone());
+    let hooks = BackupHooks {
         before: "sleep 1000".to_owned(),
         after: "exit 0".to_owned(),
     };
-    let (to, from) = mpsc::channel(1);
-    let saving = save_between(&lent, cluster(), ("db", Live::Allowed), &hooks, to);
+    let (sender, receiver) = mpsc::channel(1);
+    let saving = backup_with_hooks(&shared_engine, cluster(), ("db", LiveBackup::Allowed), &hooks, sender);
     let saving = tokio::time::timeout(Duration::from_secs(30), saving);
-    let leaving = async {
+    let disconnecting = async {
         while engine.with(|core| core.calls.iter().all(|call| !call.contains("sleep"))) {
             tokio::task::yield_now().await;
         }
-        drop(from);
+        drop(receiver);
     };
-    let (saved, ()) = tokio::join!(saving, leaving);
-    assert_eq!(saved.expect("it ends"), Err(VolumeError::CutOff));
+    let (saved, ()) = tokio::join!(saving, disconnecting);
+    assert_eq!(saved.expect("it ends"), Err(VolumeError::Interrupted));
     // The hang-up is sent to the Engine from a background task.
     while engine.with(|core| !core.calls.contains(&"hang up x0".to_owned())) {
         tokio::task::yield_now().await;
@@ -180,27 +180,27 @@ async fn a_command_before_a_backup_that_nobody_takes_any_more_is_ended_and_the_l
 }
 
 #[tokio::test]
-async fn a_volume_that_is_not_there_is_refused_and_not_made() {
+async fn backup_of_a_missing_volume_fails_without_creating_it() {
     let engine = FakeEngine::new(FakeCore::new(&[]));
     let missing = VolumeError::Missing("db".to_owned());
-    assert_eq!(backup(&engine, Live::Allowed).await, Err(missing));
+    assert_eq!(take_backup(&engine, LiveBackup::Allowed).await, Err(missing));
     assert_eq!(engine.with(|core| core.files("db").map(<[u8]>::to_vec)), None);
 }
 
 #[tokio::test]
-async fn a_volume_in_use_is_saved_only_when_told_and_never_removed_or_filled() {
+async fn volume_in_use_allows_only_a_live_backup() {
     let engine = engine(b"old");
-    let file = backup(&engine, Live::Refused).await.unwrap();
+    let file = take_backup(&engine, LiveBackup::Forbidden).await.unwrap();
     let container = run(&engine, 1).await;
-    let error = backup(&engine, Live::Refused).await.unwrap_err().to_string();
+    let error = take_backup(&engine, LiveBackup::Forbidden).await.unwrap_err().to_string();
     assert!(
         error.contains("stack_web.1") && error.contains("--live"),
         "{error}"
     );
-    assert_eq!(unpacked(&backup(&engine, Live::Allowed).await.unwrap()), b"old");
+    assert_eq!(unpacked(&take_backup(&engine, LiveBackup::Allowed).await.unwrap()), b"old");
     for refused in [
         remove(&engine, cluster(), "db").await,
-        bring(&engine, "db", Replace::Allowed, &file).await,
+        restore_from(&engine, "db", ReplacePolicy::Allowed, &file).await,
     ] {
         let error = refused.unwrap_err();
         assert!(
@@ -217,31 +217,31 @@ async fn a_volume_in_use_is_saved_only_when_told_and_never_removed_or_filled() {
 }
 
 #[tokio::test]
-async fn data_goes_only_when_told_and_only_for_a_whole_backup() {
+async fn replacing_data_requires_the_flag_and_a_valid_backup() {
     let engine = engine(b"new");
-    let file = backup(&engine, Live::Refused).await.unwrap();
+    let file = take_backup(&engine, LiveBackup::Forbidden).await.unwrap();
     engine.with(|core| core.put_files("db", b"precious"));
-    let held = VolumeError::NotEmpty("db".to_owned());
-    assert_eq!(bring(&engine, "db", Replace::Refused, &file).await, Err(held));
+    let not_empty = VolumeError::NotEmpty("db".to_owned());
+    assert_eq!(restore_from(&engine, "db", ReplacePolicy::Forbidden, &file).await, Err(not_empty));
     let mut damaged = file.clone();
     damaged[12] ^= 1;
-    for (file, why) in [(&file[..file.len() - 1], Broken::NoEnd), (&damaged, Broken::Sum)] {
-        let error = bring(&engine, "db", Replace::Allowed, file).await.unwrap_err();
-        assert_eq!(error, VolumeError::Broken(why));
+    for (file, expected) in [(&file[..file.len() - 1], TrailerError::Missing), (&damaged, TrailerError::Checksum)] {
+        let error = restore_from(&engine, "db", ReplacePolicy::Allowed, file).await.unwrap_err();
+        assert_eq!(error, VolumeError::Corrupt(expected));
     }
     engine.with(|core| {
         core.fail(
-            Op::Other,
-            EngineError::Refused("no space left on device".to_owned()),
+            FakeCall::Other,
+            EngineError::Rejected("no space left on device".to_owned()),
         )
     });
-    assert!(bring(&engine, "db", Replace::Allowed, &file).await.is_err());
+    assert!(restore_from(&engine, "db", ReplacePolicy::Allowed, &file).await.is_err());
     assert_eq!(
         engine.with(|core| core.files("db").unwrap().to_vec()),
         b"precious"
     );
     assert_eq!(names(&engine).await, ["db"], "nothing is left beside it");
-    bring(&engine, "db", Replace::Allowed, &file).await.unwrap();
+    restore_from(&engine, "db", ReplacePolicy::Allowed, &file).await.unwrap();
     assert_eq!(
         unpacked(&engine.with(|core| core.files("db").unwrap().to_vec())),
         b"new"
@@ -249,7 +249,7 @@ async fn data_goes_only_when_told_and_only_for_a_whole_backup() {
 }
 
 #[tokio::test]
-async fn what_a_killed_agent_left_half_filled_goes_at_the_next_start() {
+async fn sweep_removes_a_leftover_staging_volume() {
     let engine = engine(b"old");
     let labels = [
         (LABEL_CLUSTER.to_owned(), cluster().to_string()),
@@ -266,25 +266,25 @@ async fn what_a_killed_agent_left_half_filled_goes_at_the_next_start() {
 }
 
 #[tokio::test]
-async fn a_volume_with_the_name_of_a_restore_is_left_alone() {
+async fn restore_ignores_a_volume_named_like_a_staging_volume() {
     let engine = engine(b"new");
-    let file = backup(&engine, Live::Refused).await.unwrap();
+    let file = take_backup(&engine, LiveBackup::Forbidden).await.unwrap();
     engine.with(|core| core.put_files("db.restore", b"somebody's"));
-    bring(&engine, "db", Replace::Allowed, &file).await.unwrap();
+    restore_from(&engine, "db", ReplacePolicy::Allowed, &file).await.unwrap();
     let kept = engine.with(|core| core.files("db.restore").map(<[u8]>::to_vec));
     assert_eq!(kept.as_deref(), Some(b"somebody's".as_slice()));
     assert_eq!(names(&engine).await, ["db", "db.restore"]);
 }
 
 #[tokio::test]
-async fn a_restore_whose_old_data_cannot_be_removed_has_succeeded_all_the_same() {
+async fn restore_succeeds_even_if_the_cleanup_fails() {
     let engine = engine(b"new");
-    let file = backup(&engine, Live::Refused).await.unwrap();
+    let file = take_backup(&engine, LiveBackup::Forbidden).await.unwrap();
     engine.with(|core| {
         core.put_files("db", b"old");
-        core.fail(Op::Remove, EngineError::Silent("too slow".to_owned()));
+        core.fail(FakeCall::Remove, EngineError::Unreachable("too slow".to_owned()));
     });
-    bring(&engine, "db", Replace::Allowed, &file).await.unwrap();
+    restore_from(&engine, "db", ReplacePolicy::Allowed, &file).await.unwrap();
     let restored = engine.with(|core| core.files("db").unwrap().to_vec());
     assert_eq!(unpacked(&restored), b"new");
     assert_eq!(names(&engine).await.len(), 2);

@@ -7,7 +7,7 @@ use crate::command::{
     cluster, completion, content, context, events, exec, network, node, rebalance, registry, run, service,
     simulate, stack, top, version, volume, why,
 };
-use crate::exit::{Ends, Exit};
+use crate::exit::{ExitError, Exit};
 use crate::session::Session;
 
 /// Shoal: a cluster scheduler for Docker Engines
@@ -31,24 +31,24 @@ pub struct Cli {
     pub stale: bool,
     #[command(subcommand)]
     /// The subcommand to run.
-    pub noun: Noun,
+    pub noun: TopLevelCommand,
 }
 
 /// The top-level subcommands.
 #[derive(Debug, Subcommand)]
-pub enum Noun {
+pub enum TopLevelCommand {
     /// Manage the cluster: status, join tokens, upgrades, backups
     #[command(subcommand)]
-    Cluster(cluster::Command),
+    Cluster(cluster::ClusterCommand),
     /// Manage nodes
     #[command(subcommand)]
-    Node(node::Command),
+    Node(node::NodeCommand),
     /// Manage services
     #[command(subcommand)]
-    Service(service::Command),
+    Service(service::ServiceCommand),
     /// Manage stacks of services from Compose files
     #[command(subcommand)]
-    Stack(stack::Command),
+    Stack(stack::StackCommand),
     /// Run a command in a task's container, on any node
     #[command(after_help = exec::HELP)]
     Exec(exec::ExecArgs),
@@ -72,22 +72,22 @@ pub enum Noun {
     Rebalance(rebalance::RebalanceArgs),
     /// Manage networks
     #[command(subcommand)]
-    Network(network::Command),
+    Network(network::NetworkCommand),
     /// Manage secrets
     #[command(subcommand)]
-    Secret(content::Command),
+    Secret(content::ContentCommand),
     /// Manage configs
     #[command(subcommand)]
-    Config(content::Command),
+    Config(content::ContentCommand),
     /// Manage the volumes on the nodes
     #[command(subcommand)]
-    Volume(volume::Command),
+    Volume(volume::VolumeCommand),
     /// Manage the registry credentials stored in the cluster
     #[command(subcommand)]
-    Registry(registry::Command),
+    Registry(registry::RegistryCommand),
     /// Manage this workstation's connections to clusters
     #[command(subcommand)]
-    Context(context::Command),
+    Context(context::ContextCommand),
     /// Show the client and manager versions
     Version(version::VersionArgs),
     /// Generate a shell script that completes commands, flags and object names
@@ -101,8 +101,8 @@ pub enum Noun {
 impl Cli {
     /// Returns whether the command handles interrupts itself, because it must clean up before it exits.
     #[must_use]
-    pub const fn minds_interruption(&self) -> bool {
-        matches!(self.noun, Noun::Run(_))
+    pub const fn handles_interrupts(&self) -> bool {
+        matches!(self.noun, TopLevelCommand::Run(_))
     }
 
     /// Runs the command.
@@ -110,14 +110,14 @@ impl Cli {
     /// # Errors
     /// Returns the command's error. [`crate::exit::of`] maps it to an exit code.
     pub async fn run(self) -> anyhow::Result<Exit> {
-        if self.stale && !self.noun.only_reads() {
+        if self.stale && !self.noun.is_read_only() {
             let message = "--stale is for commands that only read: status, ls, ps, inspect, services, history, why, version";
-            return Err(Ends::with(Exit::Usage, message));
+            return Err(ExitError::with(Exit::Usage, message));
         }
         let freshness = if self.stale {
             Freshness::Stale
         } else {
-            Freshness::Newest
+            Freshness::Linearizable
         };
         let session = Session {
             host: self.host,
@@ -125,68 +125,68 @@ impl Cli {
             freshness,
         };
         match self.noun {
-            Noun::Cluster(command) => command.run(&session).await,
-            Noun::Node(command) => command.run(&session).await,
-            Noun::Service(command) => command.run(&session).await,
-            Noun::Stack(command) => command.run(&session).await,
-            Noun::Exec(args) => exec::run(&session, args).await,
-            Noun::Top(args) => top::run(&session, args).await,
-            Noun::Run(args) => run::run(&session, *args).await,
-            Noun::Why(args) => why::run(&session, args).await,
-            Noun::Events(args) => events::run(&session, args).await,
-            Noun::Simulate(args) => simulate::run(&session, args).await,
-            Noun::Rebalance(args) => rebalance::run(&session, args).await,
-            Noun::Network(command) => command.run(&session).await,
-            Noun::Secret(command) => command.run(&session, ContentKind::Secret).await,
-            Noun::Config(command) => command.run(&session, ContentKind::Config).await,
-            Noun::Volume(command) => command.run(&session).await,
-            Noun::Registry(command) => command.run(&session).await,
-            Noun::Context(command) => command.run().await,
-            Noun::Version(args) => version::run(&session, &args).await,
-            Noun::Completion(args) => Ok(completion::script(&args)),
-            Noun::Complete(args) => Ok(completion::candidates(Self::command(), session.host, args).await),
+            TopLevelCommand::Cluster(command) => command.run(&session).await,
+            TopLevelCommand::Node(command) => command.run(&session).await,
+            TopLevelCommand::Service(command) => command.run(&session).await,
+            TopLevelCommand::Stack(command) => command.run(&session).await,
+            TopLevelCommand::Exec(args) => exec::run(&session, args).await,
+            TopLevelCommand::Top(args) => top::run(&session, args).await,
+            TopLevelCommand::Run(args) => run::run(&session, *args).await,
+            TopLevelCommand::Why(args) => why::run(&session, args).await,
+            TopLevelCommand::Events(args) => events::run(&session, args).await,
+            TopLevelCommand::Simulate(args) => simulate::run(&session, args).await,
+            TopLevelCommand::Rebalance(args) => rebalance::run(&session, args).await,
+            TopLevelCommand::Network(command) => command.run(&session).await,
+            TopLevelCommand::Secret(command) => command.run(&session, ContentKind::Secret).await,
+            TopLevelCommand::Config(command) => command.run(&session, ContentKind::Config).await,
+            TopLevelCommand::Volume(command) => command.run(&session).await,
+            TopLevelCommand::Registry(command) => command.run(&session).await,
+            TopLevelCommand::Context(command) => command.run().await,
+            TopLevelCommand::Version(args) => version::run(&session, &args).await,
+            TopLevelCommand::Completion(args) => Ok(completion::print_script(&args)),
+            TopLevelCommand::Complete(args) => Ok(completion::print_candidates(Self::command(), session.host, args).await),
         }
     }
 }
 
-impl Noun {
+impl TopLevelCommand {
     /// Returns whether the command only reads replicated state, so that any manager can serve it with
     /// `--stale`.
-    const fn only_reads(&self) -> bool {
+    const fn is_read_only(&self) -> bool {
         match self {
-            Self::Cluster(command) => matches!(command, cluster::Command::Status(_)),
+            Self::Cluster(command) => matches!(command, cluster::ClusterCommand::Status(_)),
             Self::Node(command) => matches!(
                 command,
-                node::Command::Ls(_) | node::Command::Inspect { .. } | node::Command::Ps(_)
+                node::NodeCommand::Ls(_) | node::NodeCommand::Inspect { .. } | node::NodeCommand::Ps(_)
             ),
             Self::Service(command) => matches!(
                 command,
-                service::Command::Ls(_)
-                    | service::Command::Ps(_)
-                    | service::Command::Inspect { .. }
-                    | service::Command::History { .. }
+                service::ServiceCommand::Ls(_)
+                    | service::ServiceCommand::Ps(_)
+                    | service::ServiceCommand::Inspect { .. }
+                    | service::ServiceCommand::History { .. }
             ),
             Self::Stack(command) => matches!(
                 command,
-                stack::Command::Ls(_)
-                    | stack::Command::Ps(_)
-                    | stack::Command::Services(_)
-                    | stack::Command::History(_)
-                    | stack::Command::Inspect(_)
+                stack::StackCommand::Ls(_)
+                    | stack::StackCommand::Ps(_)
+                    | stack::StackCommand::Services(_)
+                    | stack::StackCommand::History(_)
+                    | stack::StackCommand::Inspect(_)
             ),
             Self::Network(command) => {
                 matches!(
                     command,
-                    network::Command::Ls(_) | network::Command::Inspect { .. }
+                    network::NetworkCommand::Ls(_) | network::NetworkCommand::Inspect { .. }
                 )
             }
             Self::Secret(command) | Self::Config(command) => {
                 matches!(
                     command,
-                    content::Command::Ls(_) | content::Command::Inspect { .. }
+                    content::ContentCommand::Ls(_) | content::ContentCommand::Inspect { .. }
                 )
             }
-            Self::Volume(command) => matches!(command, volume::Command::Ls(_) | volume::Command::Inspect(_)),
+            Self::Volume(command) => matches!(command, volume::VolumeCommand::Ls(_) | volume::VolumeCommand::Inspect(_)),
             Self::Why(_) | Self::Version(_) => true,
             Self::Exec(_)
             | Self::Top(_)
@@ -209,21 +209,21 @@ mod tests {
     use super::Cli;
 
     /// Collects the commands that take positional arguments but have no example in their help.
-    fn without_example(command: &Command, path: &str, found: &mut Vec<String>) {
-        for verb in command.get_subcommands().filter(|verb| !verb.is_hide_set()) {
-            without_example(verb, &format!("{path} {}", verb.get_name()), found);
+    fn collect_without_example(command: &Command, path: &str, missing: &mut Vec<String>) {
+        for subcommand in command.get_subcommands().filter(|subcommand| !subcommand.is_hide_set()) {
+            collect_without_example(subcommand, &format!("{path} {}", subcommand.get_name()), missing);
         }
         let help = command.get_after_help().map(ToString::to_string);
         let has_example = help.is_some_and(|help| help.contains("shoal "));
         if command.get_positionals().next().is_some() && !has_example {
-            found.push(path.to_owned());
+            missing.push(path.to_owned());
         }
     }
 
     #[test]
     fn every_command_that_takes_names_shows_an_example() {
-        let mut found = Vec::new();
-        without_example(&Cli::command(), "shoal", &mut found);
-        assert_eq!(found, [""; 0]);
+        let mut missing = Vec::new();
+        collect_without_example(&Cli::command(), "shoal", &mut missing);
+        assert_eq!(missing, [""; 0]);
     }
 }

@@ -4,7 +4,7 @@ use std::io::{BufRead, BufReader, IsTerminal as _, Write as _};
 
 use clap::Args;
 
-use crate::exit::{Ends, Exit};
+use crate::exit::{ExitError, Exit};
 
 /// The option that skips the confirmation prompt.
 #[derive(Debug, Clone, Copy, Args)]
@@ -15,42 +15,42 @@ pub struct ConfirmArgs {
 }
 
 impl ConfirmArgs {
-    /// Prompts the user to confirm the action described by `will`, unless `--force` is set.
+    /// Prompts the user to confirm the action described by `description`, unless `--force` is set.
     ///
     /// # Errors
     /// If the user declines or presses Ctrl-C, or standard input is not a terminal.
-    pub async fn confirm(self, will: &str) -> anyhow::Result<()> {
+    pub async fn confirm(self, description: &str) -> anyhow::Result<()> {
         if self.force {
             return Ok(());
         }
         if !std::io::stdin().is_terminal() {
-            let message = format!("{will}: say --force where nobody can be asked");
-            return Err(Ends::with(Exit::Usage, message));
+            let message = format!("{description}: say --force where nobody can be asked");
+            return Err(ExitError::with(Exit::Usage, message));
         }
-        anstream::eprint!("{will}. Go on? [y/N] ");
+        anstream::eprint!("{description}. Go on? [y/N] ");
         std::io::stderr().flush()?;
-        answer(BufReader::new(std::io::stdin())).await
+        read_confirmation(BufReader::new(std::io::stdin())).await
     }
 }
 
 /// Reads one line and succeeds only if it is `y` or `yes`.
-async fn answer(mut from: impl BufRead + Send + 'static) -> anyhow::Result<()> {
+async fn read_confirmation(mut input: impl BufRead + Send + 'static) -> anyhow::Result<()> {
     // Read on a separate thread, because a blocking read would prevent handling Ctrl-C.
     let reading = tokio::task::spawn_blocking(move || {
         let mut line = String::new();
-        from.read_line(&mut line).map(|_| line)
+        input.read_line(&mut line).map(|_| line)
     });
     let line = tokio::select! {
         line = reading => line??,
         _ = tokio::signal::ctrl_c() => {
             anstream::eprintln!();
-            return Err(Ends::with(Exit::Interrupted, "interrupted, nothing was removed"));
+            return Err(ExitError::with(Exit::Interrupted, "interrupted, nothing was removed"));
         }
     };
     if ["y", "yes"].contains(&line.trim().to_lowercase().as_str()) {
         return Ok(());
     }
-    Err(Ends::with(Exit::Refused, "nothing was removed"))
+    Err(ExitError::with(Exit::Failure, "nothing was removed"))
 }
 
 #[cfg(unix)]
@@ -62,28 +62,28 @@ mod tests {
     use rustix::process::{Signal, getpid, kill_process};
     use tokio::signal::unix::{SignalKind, signal};
 
-    use super::answer;
+    use super::read_confirmation;
     use crate::exit::{self, Exit};
 
     #[tokio::test]
-    async fn only_yes_is_yes_and_an_interruption_is_heard_before_any_answer() {
-        answer("y\n".as_bytes()).await.unwrap();
-        let no = answer("\n".as_bytes()).await.unwrap_err();
-        assert_eq!(exit::of(&no), Exit::Refused);
+    async fn accepts_only_yes_and_handles_ctrl_c() {
+        read_confirmation("y\n".as_bytes()).await.unwrap();
+        let no = read_confirmation("\n".as_bytes()).await.unwrap_err();
+        assert_eq!(exit::from_error(&no), Exit::Failure);
 
         // Install a handler so that SIGINT does not kill the test process.
-        let _heard = signal(SignalKind::interrupt()).unwrap();
-        let (nobody_types, keys) = std::os::unix::net::UnixStream::pair().unwrap();
-        let mut asked = std::pin::pin!(answer(BufReader::new(keys)));
+        let _handler = signal(SignalKind::interrupt()).unwrap();
+        let (idle_writer, input) = std::os::unix::net::UnixStream::pair().unwrap();
+        let mut prompt = std::pin::pin!(read_confirmation(BufReader::new(input)));
         let stopped = loop {
             tokio::select! {
-                stopped = &mut asked => break stopped.unwrap_err(),
+                stopped = &mut prompt => break stopped.unwrap_err(),
                 () = tokio::time::sleep(Duration::from_millis(10)) => {
                     kill_process(getpid(), Signal::INT).unwrap();
                 }
             }
         };
-        assert_eq!(exit::of(&stopped), Exit::Interrupted);
-        drop(nobody_types);
+        assert_eq!(exit::from_error(&stopped), Exit::Interrupted);
+        drop(idle_writer);
     }
 }

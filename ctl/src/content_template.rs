@@ -5,22 +5,22 @@
 
 use gotmpl::{Template, TemplateError, Value};
 use shoal_proto::content::{ContentForm, TEMPLATE_FUNCTIONS};
-use shoal_proto::nearest::hint;
+use shoal_proto::nearest::did_you_mean;
 
 /// Docker's name for the only supported template driver.
-pub(crate) const DRIVER: &str = "golang";
+pub(crate) const TEMPLATE_DRIVER: &str = "golang";
 
 /// Returns whether the content is plain or a template, and validates it if a driver is given.
 ///
 /// # Errors
 /// If the driver is unknown or the template is invalid. Syntax errors include the line and column.
-pub(crate) fn form(driver: Option<&str>, bytes: &[u8]) -> anyhow::Result<ContentForm> {
+pub(crate) fn validate(driver: Option<&str>, bytes: &[u8]) -> anyhow::Result<ContentForm> {
     let Some(driver) = driver else {
         return Ok(ContentForm::Plain);
     };
     anyhow::ensure!(
-        driver == DRIVER,
-        "there is no template driver {driver:?}: {DRIVER} is the one there is"
+        driver == TEMPLATE_DRIVER,
+        "there is no template driver {driver:?}: {TEMPLATE_DRIVER} is the one there is"
     );
     let text = std::str::from_utf8(bytes).map_err(|error| {
         anyhow::anyhow!("a template is text in UTF-8, byte {} is not", error.valid_up_to())
@@ -31,13 +31,13 @@ pub(crate) fn form(driver: Option<&str>, bytes: &[u8]) -> anyhow::Result<Content
     }
     // Execute against nil to detect undefined functions. Other execution errors are expected without the real
     // data.
-    let tried = template
+    let result = template
         .parse(text)
         .map(|template| template.execute_to_string(&Value::Nil));
-    match tried {
+    match result {
         Ok(Err(TemplateError::UndefinedFunction(name))) => {
-            let near = hint(&name, TEMPLATE_FUNCTIONS.into_iter());
-            anyhow::bail!("the template asks for {name}, and there is no such function{near}")
+            let suggestion = did_you_mean(&name, TEMPLATE_FUNCTIONS.into_iter());
+            anyhow::bail!("the template asks for {name}, and there is no such function{suggestion}")
         }
         Ok(_) => Ok(ContentForm::Template),
         Err(
@@ -58,17 +58,17 @@ pub(crate) fn form(driver: Option<&str>, bytes: &[u8]) -> anyhow::Result<Content
 mod tests {
     use shoal_proto::content::ContentForm;
 
-    use super::form;
+    use super::validate;
 
     #[test]
-    fn a_template_is_checked_before_it_is_sent() {
+    fn validates_templates() {
         let text = b"user={{env \"USER\"}}\npassword={{secret \"password\"}} {{.Task.Slot}}\n";
-        assert_eq!(form(Some("golang"), text).unwrap(), ContentForm::Template);
-        assert_eq!(form(None, b"{{ no template").unwrap(), ContentForm::Plain);
-        let refused = |driver, text: &[u8]| form(Some(driver), text).unwrap_err().to_string();
-        assert!(refused("golang", b"a\nb={{env \"USER\"").starts_with("line 2, column "));
-        assert!(refused("golang", b"{{secert \"x\"}}").ends_with("did you mean secret?"));
-        assert!(refused("golang", b"ab\xff").contains("byte 2"));
-        assert!(refused("jinja", b"x").contains("\"jinja\": golang is the one"));
+        assert_eq!(validate(Some("golang"), text).unwrap(), ContentForm::Template);
+        assert_eq!(validate(None, b"{{ no template").unwrap(), ContentForm::Plain);
+        let error_for = |driver, text: &[u8]| validate(Some(driver), text).unwrap_err().to_string();
+        assert!(error_for("golang", b"a\nb={{env \"USER\"").starts_with("line 2, column "));
+        assert!(error_for("golang", b"{{secert \"x\"}}").ends_with("did you mean secret?"));
+        assert!(error_for("golang", b"ab\xff").contains("byte 2"));
+        assert!(error_for("jinja", b"x").contains("\"jinja\": golang is the one"));
     }
 }

@@ -9,27 +9,27 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, anyhow, bail};
-use shoal_proto::identity::Folder;
+use shoal_proto::identity::IdentityDir;
 
 const CURRENT_FILE: &str = "current";
 
 /// The on-disk store of contexts.
 #[derive(Debug, Clone)]
-pub struct Contexts {
+pub struct ContextStore {
     dir: PathBuf,
 }
 
-impl Contexts {
+impl ContextStore {
     /// Locates the current user's context store.
     ///
     /// # Errors
     /// If neither `SHOAL_CONFIG` nor a home directory is set.
-    pub fn of_user() -> anyhow::Result<Self> {
-        let set = |name: &str| env::var_os(name).filter(|v| !v.is_empty()).map(PathBuf::from);
-        let dir = set("SHOAL_CONFIG")
-            .or_else(|| set("XDG_CONFIG_HOME").map(|d| d.join("shoal")))
-            .or_else(|| set("HOME").map(|d| d.join(".config").join("shoal")))
-            .or_else(|| set("USERPROFILE").map(|d| d.join(".config").join("shoal")))
+    pub fn for_current_user() -> anyhow::Result<Self> {
+        let env_path = |name: &str| env::var_os(name).filter(|v| !v.is_empty()).map(PathBuf::from);
+        let dir = env_path("SHOAL_CONFIG")
+            .or_else(|| env_path("XDG_CONFIG_HOME").map(|d| d.join("shoal")))
+            .or_else(|| env_path("HOME").map(|d| d.join(".config").join("shoal")))
+            .or_else(|| env_path("USERPROFILE").map(|d| d.join(".config").join("shoal")))
             .ok_or_else(|| {
                 anyhow!("no home directory is set: set SHOAL_CONFIG to a directory for the contexts")
             })?;
@@ -46,14 +46,14 @@ impl Contexts {
     ///
     /// # Errors
     /// If the name is invalid. The check prevents path traversal.
-    pub fn folder(&self, name: &str) -> anyhow::Result<Folder> {
+    pub fn folder(&self, name: &str) -> anyhow::Result<IdentityDir> {
         let valid = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
         if name.is_empty() || name.len() > 64 || name.starts_with('.') || !name.chars().all(valid) {
             bail!(
                 "{name:?} is not a name for a context: use up to 64 letters, digits, dots, dashes and underscores"
             );
         }
-        Ok(Folder::new(self.dir.join("contexts").join(name)))
+        Ok(IdentityDir::new(self.dir.join("contexts").join(name)))
     }
 
     /// Returns the sorted names of all contexts.
@@ -76,8 +76,8 @@ impl Contexts {
     /// Returns the default context: `SHOAL_CONTEXT` if set, or else the one selected by `context use`.
     #[must_use]
     pub fn current(&self) -> Option<String> {
-        let named = env::var("SHOAL_CONTEXT").ok();
-        let chosen = named.or_else(|| fs::read_to_string(self.dir.join(CURRENT_FILE)).ok());
+        let from_env = env::var("SHOAL_CONTEXT").ok();
+        let chosen = from_env.or_else(|| fs::read_to_string(self.dir.join(CURRENT_FILE)).ok());
         chosen.map(|n| n.trim().to_owned()).filter(|n| !n.is_empty())
     }
 
@@ -85,7 +85,7 @@ impl Contexts {
     ///
     /// # Errors
     /// If the context does not exist or the selection cannot be saved.
-    pub fn choose(&self, name: &str) -> anyhow::Result<()> {
+    pub fn set_current(&self, name: &str) -> anyhow::Result<()> {
         if !self.folder(name)?.path().exists() {
             bail!("there is no context {name}: `shoal context ls` lists them");
         }
@@ -113,30 +113,30 @@ impl Contexts {
 
 #[cfg(test)]
 mod tests {
-    use super::Contexts;
+    use super::ContextStore;
 
     #[test]
-    fn a_name_that_leaves_the_directory_is_refused() {
-        let contexts = Contexts::in_dir(std::path::Path::new("/nowhere"));
+    fn rejects_path_traversal_in_names() {
+        let contexts = ContextStore::in_dir(std::path::Path::new("/nowhere"));
         for name in ["", "..", "a/b", ".hidden", "a b"] {
             assert!(contexts.folder(name).is_err(), "{name:?} was taken");
         }
     }
 
     #[test]
-    fn choosing_and_removing_a_context_that_is_not_there_names_it() {
+    fn errors_name_the_missing_context() {
         let dir = tempfile::tempdir().unwrap();
-        let contexts = Contexts::in_dir(dir.path());
-        assert!(contexts.choose("prod").unwrap_err().to_string().contains("prod"));
+        let contexts = ContextStore::in_dir(dir.path());
+        assert!(contexts.set_current("prod").unwrap_err().to_string().contains("prod"));
         assert!(contexts.remove("prod").unwrap_err().to_string().contains("prod"));
     }
 
     #[test]
     fn the_chosen_context_is_current_until_it_is_removed() {
         let dir = tempfile::tempdir().unwrap();
-        let contexts = Contexts::in_dir(dir.path());
+        let contexts = ContextStore::in_dir(dir.path());
         std::fs::create_dir_all(contexts.folder("prod").unwrap().path()).unwrap();
-        contexts.choose("prod").unwrap();
+        contexts.set_current("prod").unwrap();
         assert_eq!(contexts.names().unwrap(), ["prod"]);
         contexts.remove("prod").unwrap();
         assert!(contexts.names().unwrap().is_empty());

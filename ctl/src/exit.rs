@@ -7,9 +7,9 @@ use std::process::ExitCode;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Exit {
     /// The command succeeded.
-    Done,
+    Success,
     /// The request was rejected, or failed before making any change.
-    Refused,
+    Failure,
     /// Invalid arguments or an invalid file.
     Usage,
     /// The change failed and was rolled back.
@@ -17,14 +17,14 @@ pub enum Exit {
     /// The wait timed out. The operation continues in the cluster.
     TimedOut,
     /// The change was applied but failed, and was not rolled back. For example, the update is paused.
-    Failed,
+    RolloutFailed,
     /// No manager is reachable, or the managers have no quorum.
     NoManager,
     /// The stack changed after the plan was made, so the plan was not applied; or a later deployment
     /// superseded this one.
     StalePlan,
     /// A requested check found a difference or a health problem.
-    Differs,
+    CheckFailed,
     /// Interrupted by Ctrl-C. The operation continues in the cluster.
     Interrupted,
     /// Exit code of a command run in a task's container or as a one-off task. As in Docker, 125 means that it
@@ -37,15 +37,15 @@ impl Exit {
     #[must_use]
     pub const fn code(self) -> u8 {
         match self {
-            Self::Done => 0,
-            Self::Refused => 1,
+            Self::Success => 0,
+            Self::Failure => 1,
             Self::Usage => 2,
             Self::RolledBack => 3,
             Self::TimedOut => 4,
-            Self::Failed => 5,
+            Self::RolloutFailed => 5,
             Self::NoManager => 6,
             Self::StalePlan => 7,
-            Self::Differs => 8,
+            Self::CheckFailed => 8,
             Self::Interrupted => 130,
             Self::Command(code) => code,
         }
@@ -58,16 +58,16 @@ impl From<Exit> for ExitCode {
     }
 }
 
-/// An error with a specific exit code. All other errors exit with [`Exit::Refused`].
+/// An error with a specific exit code. All other errors exit with [`Exit::Failure`].
 #[derive(Debug)]
-pub struct Ends {
+pub struct ExitError {
     /// Status to exit with.
     pub exit: Exit,
     /// Message for the user.
     pub message: String,
 }
 
-impl Ends {
+impl ExitError {
     /// Creates an `anyhow` error that exits with `exit`.
     pub fn with(exit: Exit, message: impl Into<String>) -> anyhow::Error {
         Self {
@@ -78,36 +78,36 @@ impl Ends {
     }
 }
 
-impl fmt::Display for Ends {
+impl fmt::Display for ExitError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.message)
     }
 }
 
-impl std::error::Error for Ends {}
+impl std::error::Error for ExitError {}
 
 /// Returns the generic Ctrl-C error, for commands that have no more specific message.
 #[must_use]
 pub fn interrupted() -> anyhow::Error {
     let message = "interrupted; what was asked for before goes on in the cluster";
-    Ends::with(Exit::Interrupted, message)
+    ExitError::with(Exit::Interrupted, message)
 }
 
 /// Maps an error to exit code 125, as Docker does. Commands that forward a remote command's exit code use
 /// this to distinguish their own failures. Usage errors and interruptions keep their codes.
 #[must_use]
-pub fn not_run(error: anyhow::Error) -> anyhow::Error {
-    match of(&error) {
+pub fn into_exec_failure(error: anyhow::Error) -> anyhow::Error {
+    match from_error(&error) {
         Exit::Usage | Exit::Interrupted => error,
-        _ => Ends::with(Exit::Command(125), format!("{error:#}")),
+        _ => ExitError::with(Exit::Command(125), format!("{error:#}")),
     }
 }
 
 /// Returns the exit status found in an error's chain, or the general failure status if there is none.
 #[must_use]
-pub fn of(error: &anyhow::Error) -> Exit {
+pub fn from_error(error: &anyhow::Error) -> Exit {
     error
         .chain()
-        .find_map(|cause| cause.downcast_ref::<Ends>())
-        .map_or(Exit::Refused, |ends| ends.exit)
+        .find_map(|cause| cause.downcast_ref::<ExitError>())
+        .map_or(Exit::Failure, |exit_error| exit_error.exit)
 }

@@ -4,11 +4,11 @@
 const NAME_MAX: usize = 255;
 
 /// Validates the syntax of an image reference. Does not check that the image exists.
-pub(crate) fn check(text: &str) -> Result<(), String> {
+pub(crate) fn validate(text: &str) -> Result<(), String> {
     if text.is_empty() {
         return Err("the image is empty; is the variable in it set?".to_owned());
     }
-    let bad = |why: &str| Err(format!("{text:?} is not an image: {why}"));
+    let invalid = |reason: &str| Err(format!("{text:?} is not an image: {reason}"));
     let (rest, digest) = match text.split_once('@') {
         Some((rest, digest)) => (rest, Some(digest)),
         None => (text, None),
@@ -16,17 +16,17 @@ pub(crate) fn check(text: &str) -> Result<(), String> {
     if let Some(digest) = digest {
         let hex = digest.strip_prefix("sha256:").unwrap_or_default();
         if hex.len() != 64 || !hex.bytes().all(|b| b.is_ascii_hexdigit()) {
-            return bad("expected sha256: and 64 hexadecimal digits after @");
+            return invalid("expected sha256: and 64 hexadecimal digits after @");
         }
     }
-    let slash = rest.rfind('/').map_or(0, |at| at + 1);
+    let slash = rest.rfind('/').map_or(0, |index| index + 1);
     let (name, tag) = match rest[slash..].rfind(':') {
-        Some(at) => (&rest[..slash + at], Some(&rest[slash + at + 1..])),
+        Some(index) => (&rest[..slash + index], Some(&rest[slash + index + 1..])),
         None => (rest, None),
     };
-    let tag_signs = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | '.' | '-');
-    if tag.is_some_and(|tag| tag.is_empty() || tag.len() > 128 || !tag.chars().all(tag_signs)) {
-        return bad("the part after the last colon is not a tag");
+    let is_tag_char = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | '.' | '-');
+    if tag.is_some_and(|tag| tag.is_empty() || tag.len() > 128 || !tag.chars().all(is_tag_char)) {
+        return invalid("the part after the last colon is not a tag");
     }
     let path = match name.split_once('/') {
         Some((host, path)) if host.contains(['.', ':']) || host == "localhost" => path,
@@ -39,37 +39,37 @@ pub(crate) fn check(text: &str) -> Result<(), String> {
         ));
     }
     if path.chars().any(|c| c.is_ascii_uppercase()) {
-        return bad("names of images are lowercase");
+        return invalid("names of images are lowercase");
     }
     let part = |part: &str| {
-        let inner = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || matches!(c, '.' | '_' | '-');
-        let edge = |c: Option<char>| c.is_some_and(|c| c.is_ascii_lowercase() || c.is_ascii_digit());
-        edge(part.chars().next()) && edge(part.chars().last()) && part.chars().all(inner)
+        let is_inner_char = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || matches!(c, '.' | '_' | '-');
+        let is_edge_char = |c: Option<char>| c.is_some_and(|c| c.is_ascii_lowercase() || c.is_ascii_digit());
+        is_edge_char(part.chars().next()) && is_edge_char(part.chars().last()) && part.chars().all(is_inner_char)
     };
     if !path.split('/').all(part) {
-        return bad("expected [registry/]name[:tag][@digest]");
+        return invalid("expected [registry/]name[:tag][@digest]");
     }
     Ok(())
 }
 
 #[cfg(test)]
 mod tests {
-    use super::check;
+    use super::validate;
 
     #[test]
-    fn what_cannot_be_an_image_is_refused_with_the_reason() {
+    fn rejects_invalid_references_with_a_reason() {
         for image in ["nginx", "r.example:5000/team/app:1.2", "localhost/a_b.c-d"] {
-            assert_eq!(check(image), Ok(()), "{image}");
+            assert_eq!(validate(image), Ok(()), "{image}");
         }
-        for (image, why) in [
+        for (image, reason) in [
             ("", "is the variable in it set"),
             ("Shoal/Idle", "lowercase"),
             ("nginx:", "not a tag"),
             ("nginx@sha256:12", "64 hexadecimal digits"),
             ("a//b", "expected [registry/]name"),
         ] {
-            let error = check(image).unwrap_err();
-            assert!(error.contains(why), "{image}: {error}");
+            let error = validate(image).unwrap_err();
+            assert!(error.contains(reason), "{image}: {error}");
         }
     }
 }

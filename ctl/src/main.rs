@@ -13,32 +13,32 @@ fn main() -> ExitCode {
         Ok(runtime) => runtime,
         Err(error) => {
             anstream::eprintln!("error: cannot start: {error}");
-            return Exit::Refused.into();
+            return Exit::Failure.into();
         }
     };
     // Poll the command first, so that its own, more specific Ctrl-C message takes precedence. A command that
     // must clean up after Ctrl-C is never cancelled here.
-    let alone = !cli.minds_interruption();
-    let ended = runtime.block_on(async {
+    let cancel_on_ctrl_c = !cli.handles_interrupts();
+    let result = runtime.block_on(async {
         tokio::select! {
             biased;
-            ended = cli.run() => ended,
-            _ = tokio::signal::ctrl_c(), if alone => Err(exit::interrupted()),
+            result = cli.run() => result,
+            _ = tokio::signal::ctrl_c(), if cancel_on_ctrl_c => Err(exit::interrupted()),
         }
     });
     // Do not wait for abandoned background work, such as a pending DNS lookup.
     runtime.shutdown_background();
-    match ended {
-        Ok(exit) => match output::lost() {
-            Some(why) => {
-                anstream::eprintln!("error: standard output cannot be written: {why}");
-                Exit::Refused.into()
+    match result {
+        Ok(exit) => match output::stdout_error() {
+            Some(reason) => {
+                anstream::eprintln!("error: standard output cannot be written: {reason}");
+                Exit::Failure.into()
             }
             None => exit.into(),
         },
         Err(error) => {
             anstream::eprintln!("error: {}", escape::paragraph(&format!("{error:#}")));
-            exit::of(&error).into()
+            exit::from_error(&error).into()
         }
     }
 }

@@ -5,47 +5,47 @@
 
 use std::collections::HashSet;
 
-use crate::progress::{Progress, Verdict};
+use crate::progress::{Progress, ProgressState};
 
 /// Maximum number of recorded states. Beyond it no state counts as new, which guarantees that the wait ends.
-const STATES_MAX: usize = 20_000;
+const MAX_STATES: usize = 20_000;
 
 /// Prefix of the managers' crash loop message. Its counters keep changing, but that is not progress.
-const CRASH_LOOP: &str = "crash loop: ";
+const CRASH_LOOP_PREFIX: &str = "crash loop: ";
 
 /// The states seen since the wait began.
 #[derive(Debug, Default)]
-pub(crate) struct Novelty {
+pub(crate) struct StallDetector {
     seen: HashSet<String>,
 }
 
-impl Novelty {
+impl StallDetector {
     /// Records a state and returns true if it is new. Task ids and error messages are ignored. The agent's
     /// progress messages, such as a pull percentage, are part of the state.
-    pub(crate) fn is_new(&mut self, found: &[Progress]) -> bool {
-        self.seen.len() < STATES_MAX && self.seen.insert(state(found))
+    pub(crate) fn record(&mut self, services: &[Progress]) -> bool {
+        self.seen.len() < MAX_STATES && self.seen.insert(state(services))
     }
 }
 
-fn state(found: &[Progress]) -> String {
+fn state(services: &[Progress]) -> String {
     let mut out = String::new();
-    for progress in found {
-        let verdict = match progress.verdict {
-            Verdict::Going => "going",
-            Verdict::Converged => "converged",
-            Verdict::RolledBack(_) => "rolled back",
-            Verdict::Paused(_) => "paused",
-            Verdict::GivenUp(_) => "given up",
-            Verdict::Waits(_) => "waits",
+    for progress in services {
+        let phase = match progress.state {
+            ProgressState::InProgress => "going",
+            ProgressState::Converged => "converged",
+            ProgressState::RolledBack(_) => "rolled back",
+            ProgressState::Paused(_) => "paused",
+            ProgressState::Failed(_) => "given up",
+            ProgressState::Blocked(_) => "waits",
         };
         out.push_str(&format!(
-            "{} {}/{} {verdict} {:?};",
-            progress.service, progress.done, progress.total, progress.watched_ms
+            "{} {}/{} {phase} {:?};",
+            progress.service, progress.done, progress.total, progress.monitor_ms
         ));
         for slot in &progress.slots {
-            let is_work = slot.is_heard && !slot.note.starts_with(CRASH_LOOP);
-            let said = if is_work { slot.note.as_str() } else { "" };
-            out.push_str(&format!("{} {} {said};", slot.slot, slot.state));
+            let is_agent_progress = slot.is_live && !slot.note.starts_with(CRASH_LOOP_PREFIX);
+            let message = if is_agent_progress { slot.note.as_str() } else { "" };
+            out.push_str(&format!("{} {} {message};", slot.slot, slot.state));
         }
     }
     out
@@ -56,20 +56,20 @@ mod tests {
     use shoal_proto::task::TaskState;
 
     use super::*;
-    use crate::progress::SlotLine;
+    use crate::progress::SlotStatus;
 
-    fn at(done: u64, state: TaskState, note: &str, task: u32) -> Vec<Progress> {
-        let slot = SlotLine {
+    fn snapshot(done: u64, state: TaskState, note: &str, task: u32) -> Vec<Progress> {
+        let slot = SlotStatus {
             slot: "web.1".to_owned(),
             state,
-            stops: false,
+            is_stopping: false,
             note: note.to_owned(),
-            is_heard: state == TaskState::Assigned,
+            is_live: state == TaskState::Assigned,
             task: task.to_string(),
         };
         vec![Progress {
             id: "1".to_owned(),
-            watched_ms: None,
+            monitor_ms: None,
             down_nodes: Default::default(),
             failed: None,
             is_crashing: false,
@@ -78,46 +78,46 @@ mod tests {
             service: "web".to_owned(),
             done,
             total: 1,
-            word: "running",
-            verdict: Verdict::Going,
+            label: "running",
+            state: ProgressState::InProgress,
         }]
     }
 
     #[test]
-    fn a_task_that_fails_again_and_again_is_no_progress() {
-        let mut novelty = Novelty::default();
-        assert!(novelty.is_new(&at(0, TaskState::Assigned, "pulls", 1)));
-        assert!(novelty.is_new(&at(0, TaskState::Rejected, "no such image, task 1", 1)));
-        assert!(!novelty.is_new(&at(0, TaskState::Assigned, "pulls", 2)));
-        assert!(!novelty.is_new(&at(0, TaskState::Rejected, "no such image, task 2", 2)));
+    fn repeated_failures_are_not_progress() {
+        let mut detector = StallDetector::default();
+        assert!(detector.record(&snapshot(0, TaskState::Assigned, "pulls", 1)));
+        assert!(detector.record(&snapshot(0, TaskState::Rejected, "no such image, task 1", 1)));
+        assert!(!detector.record(&snapshot(0, TaskState::Assigned, "pulls", 2)));
+        assert!(!detector.record(&snapshot(0, TaskState::Rejected, "no such image, task 2", 2)));
     }
 
     #[test]
-    fn a_long_watch_is_progress_and_the_same_one_again_is_none() {
-        let mut novelty = Novelty::default();
+    fn monitor_countdown_is_progress_only_once() {
+        let mut detector = StallDetector::default();
         let mut watch = |left_ms: u64| {
-            let mut found = at(1, TaskState::Running, "", 1);
-            found[0].watched_ms = Some(left_ms);
-            novelty.is_new(&found)
+            let mut services = snapshot(1, TaskState::Running, "", 1);
+            services[0].monitor_ms = Some(left_ms);
+            detector.record(&services)
         };
         assert!(watch(900_000) && watch(899_000));
         assert!(!watch(900_000) && !watch(899_000));
     }
 
     #[test]
-    fn a_crash_loop_that_counts_on_is_no_progress() {
-        let mut novelty = Novelty::default();
-        let mut tell = |note: &str| novelty.is_new(&at(0, TaskState::Assigned, note, 1));
-        assert!(tell("crash loop: 3 ends in 20 s, next start in 10 s"));
-        assert!(!tell("crash loop: 3 ends in 20 s, next start in 8 s"));
-        assert!(!tell("crash loop: 4 ends in 40 s, next start in 20 s"));
+    fn crash_loop_counters_are_not_progress() {
+        let mut detector = StallDetector::default();
+        let mut record_note = |note: &str| detector.record(&snapshot(0, TaskState::Assigned, note, 1));
+        assert!(record_note("crash loop: 3 ends in 20 s, next start in 10 s"));
+        assert!(!record_note("crash loop: 3 ends in 20 s, next start in 8 s"));
+        assert!(!record_note("crash loop: 4 ends in 40 s, next start in 20 s"));
     }
 
     #[test]
-    fn a_pull_that_moves_and_a_slot_that_runs_are_progress() {
-        let mut novelty = Novelty::default();
-        assert!(novelty.is_new(&at(0, TaskState::Assigned, "pulls 10%", 1)));
-        assert!(novelty.is_new(&at(0, TaskState::Assigned, "pulls 20%", 1)));
-        assert!(novelty.is_new(&at(1, TaskState::Running, "", 1)));
+    fn pulls_and_started_slots_are_progress() {
+        let mut detector = StallDetector::default();
+        assert!(detector.record(&snapshot(0, TaskState::Assigned, "pulls 10%", 1)));
+        assert!(detector.record(&snapshot(0, TaskState::Assigned, "pulls 20%", 1)));
+        assert!(detector.record(&snapshot(1, TaskState::Running, "", 1)));
     }
 }

@@ -1,15 +1,15 @@
 //! Tests of plan computation and rendering.
 
 use shoal_proto::container::{FileTarget, Mount, MountKind, SecretUse};
-use shoal_proto::engine::{DeviceRate, Space};
+use shoal_proto::engine::{DeviceRate, NamespaceMode};
 use shoal_proto::id::{SecretId, StackId, VersionId};
 use shoal_proto::object::{Actor, Cause};
-use shoal_proto::service::{IngressPort, Mode, NetworkTarget, NetworkUse, Protocol, ServiceSpec};
+use shoal_proto::service::{IngressPort, SchedulingMode, NetworkTarget, TaskNetwork, Protocol, ServiceSpec};
 use shoal_proto::stack::StackRevision;
 use shoal_proto::time::Timestamp;
 
-use super::{Change, Effect, What, between_revisions, of};
-use crate::client::{SpecNames, StackChange, StackDeployed, StackRevisionDetail};
+use super::{PlannedChange, TaskImpact, ChangeKind, between_revisions, from_deployment};
+use crate::client::{SpecNames, StackChange, DeployResult, StackRevisionDetail};
 use crate::render;
 
 fn web() -> ServiceSpec {
@@ -24,8 +24,8 @@ fn web() -> ServiceSpec {
     spec
 }
 
-fn deployed(changes: Vec<StackChange>, names: SpecNames) -> StackDeployed {
-    StackDeployed {
+fn deployed(changes: Vec<StackChange>, names: SpecNames) -> DeployResult {
+    DeployResult {
         id: String::new(),
         revision: 2,
         index: 1,
@@ -43,16 +43,16 @@ fn change(what: &str, before: Option<ServiceSpec>, after: Option<ServiceSpec>) -
     StackChange {
         kind: "service".to_owned(),
         name: "shop_web".to_owned(),
-        what: what.to_owned(),
+        action: what.to_owned(),
         before,
         after,
-        rolls,
+        replaces_tasks: rolls,
         ..StackChange::default()
     }
 }
 
-fn updated(after: ServiceSpec) -> Vec<Change> {
-    of(&deployed(
+fn updated(after: ServiceSpec) -> Vec<PlannedChange> {
+    from_deployment(&deployed(
         vec![change("updated", Some(web()), Some(after))],
         SpecNames::default(),
     ))
@@ -83,7 +83,7 @@ fn detail(number: u64, services: Vec<ServiceSpec>) -> StackRevisionDetail {
         revision: StackRevision {
             number,
             created_at: Timestamp::from_ms(1),
-            by: "ann".to_owned(),
+            deployed_by: "ann".to_owned(),
             services: Default::default(),
             settings: Default::default(),
             names: Default::default(),
@@ -92,27 +92,27 @@ fn detail(number: u64, services: Vec<ServiceSpec>) -> StackRevisionDetail {
             outcome: None,
         },
         services,
-        lost: Vec::new(),
+        pruned_services: Vec::new(),
         names: SpecNames::default(),
-        newest: 2,
+        latest: 2,
     }
 }
 
 #[test]
-fn each_field_that_differs_is_told_with_what_it_does() {
+fn lists_each_changed_field_with_its_effect() {
     let mut after = web();
-    after.settings.mode = Mode::Replicated { replicas: 3 };
+    after.settings.mode = SchedulingMode::Replicated { replicas: 3 };
     after.template.container.image = "nginx:2".to_owned();
     after.template.container.image_digest = Some("sha256:ab".to_owned());
     after.template.container.env = vec!["LEVEL=debug".to_owned(), "NEW=1".to_owned()];
-    let wanted = "~ service shop_web: rolled\n    \
+    let expected = "~ service shop_web: rolled\n    \
                   deploy.replicas: 1 → 3\n    \
                   environment.LEVEL: info → debug (replaces tasks)\n    \
                   environment.NEW: added 1 (replaces tasks)\n    \
                   environment.OLD: removed 1 (replaces tasks)\n    \
                   image: nginx:1 → nginx:2@sha256:ab (replaces tasks)\n\
                   1 rolled\n";
-    assert_eq!(render::plan::text(&updated(after)), wanted);
+    assert_eq!(render::plan::text(&updated(after)), expected);
 }
 
 #[test]
@@ -127,18 +127,18 @@ fn settings_alone_change_in_place() {
         host_ip: None,
         prefer: None,
     }];
-    let wanted = "~ service shop_web: changed in place\n    \
+    let expected = "~ service shop_web: changed in place\n    \
                   deploy.labels.team: added a\n    \
                   ports: added 8000:80/tcp\n\
                   1 changed in place\n";
-    assert_eq!(render::plan::text(&updated(after)), wanted);
+    assert_eq!(render::plan::text(&updated(after)), expected);
 }
 
 #[test]
-fn entries_of_lists_are_compared_one_by_one_and_by_the_names_people_know() {
+fn compares_list_entries_and_shows_names() {
     let (mut before, mut after) = (web(), web());
     let id: shoal_proto::id::NetworkId = shoal_proto::id::NetworkId::new(Timestamp::from_ms(1), 7);
-    after.template.networks = vec![NetworkUse {
+    after.template.networks = vec![TaskNetwork {
         network: NetworkTarget::Cluster(id),
         aliases: vec!["web".to_owned()],
         driver_options: Default::default(),
@@ -163,116 +163,116 @@ fn entries_of_lists_are_compared_one_by_one_and_by_the_names_people_know() {
         networks: [(id.to_string(), "shop_back".to_owned())].into(),
         versions: [(version(1).to_string(), 1), (version(2).to_string(), 2)].into(),
     };
-    let changes = of(&deployed(
+    let changes = from_deployment(&deployed(
         vec![change("updated", Some(before), Some(after))],
         names,
     ));
-    let wanted = "~ service shop_web: rolled\n    \
+    let expected = "~ service shop_web: rolled\n    \
                   networks: added shop_back as web (replaces tasks)\n    \
                   secrets.shop_key: version 1 at key, mode 444 → version 2 at key, mode 444 (replaces tasks)\n    \
                   volumes: volume shop_data:/data → volume shop_data:/data, read-only (replaces tasks)\n\
                   1 rolled\n";
-    assert_eq!(render::plan::text(&changes), wanted);
+    assert_eq!(render::plan::text(&changes), expected);
 }
 
 #[test]
-fn another_placement_replaces_only_what_does_not_fit_any_more() {
+fn placement_change_replaces_only_misplaced_tasks() {
     let mut after = web();
     after.template.placement.constraints = vec!["node.labels.zone==a".to_owned()];
-    let wanted = "~ service shop_web: rolled\n    \
+    let expected = "~ service shop_web: rolled\n    \
                   deploy.placement.constraints: added node.labels.zone==a (replaces tasks that no longer fit)\n\
                   1 rolled\n";
-    assert_eq!(render::plan::text(&updated(after)), wanted);
+    assert_eq!(render::plan::text(&updated(after)), expected);
 }
 
 #[test]
-fn a_paused_update_that_goes_on_is_told_where_no_field_says_why_tasks_are_replaced() {
+fn notes_a_resumed_update_without_field_changes() {
     let mut same = change("updated", Some(web()), Some(web()));
-    same.rolls = true;
-    let wanted = "~ service shop_web: rolled\n    \
+    same.replaces_tasks = true;
+    let expected = "~ service shop_web: rolled\n    \
                   note: its paused update goes on\n\
                   1 rolled\n";
-    let told = of(&deployed(vec![same], SpecNames::default()));
-    assert_eq!(render::plan::text(&told), wanted);
+    let actual = from_deployment(&deployed(vec![same], SpecNames::default()));
+    assert_eq!(render::plan::text(&actual), expected);
 }
 
 #[test]
-fn other_labels_of_a_config_are_no_new_version() {
+fn relabelling_a_config_creates_no_version() {
     let config = |what: &str| StackChange {
         kind: "config".to_owned(),
         name: "shop_site".to_owned(),
         ..change(what, None, None)
     };
     let changes = vec![config("relabelled"), config("updated")];
-    let told = of(&deployed(changes, SpecNames::default()));
-    let wanted = "~ config shop_site: changed in place\n    \
+    let actual = from_deployment(&deployed(changes, SpecNames::default()));
+    let expected = "~ config shop_site: changed in place\n    \
                   labels\n\
                   ~ config shop_site: new version\n\
                   1 changed in place, 1 new version\n";
-    assert_eq!(render::plan::text(&told), wanted);
+    assert_eq!(render::plan::text(&actual), expected);
 }
 
 #[test]
-fn what_was_done_is_told_to_programs_change_by_change() {
+fn json_has_one_line_per_applied_change() {
     let mut done = deployed(vec![change("updated", None, None)], SpecNames::default());
     done.changes[0].scaled_by = Some("bob".to_owned());
-    let lines = render::plan::done("shop", &done, &of(&done));
+    let lines = render::plan::deployment_json("shop", &done, &from_deployment(&done));
     let (change, accepted) = (&lines[0], &lines[1]);
-    let words = |line: &serde_json::Value, key: &str| line[key].as_str().unwrap().to_owned();
-    let told = ["Type", "Kind", "Name", "Change"].map(|key| words(change, key));
-    assert_eq!(told, ["change", "service", "shop_web", "updated"]);
-    assert_eq!(words(change, "Message"), "updated service shop_web");
+    let string_at = |line: &serde_json::Value, key: &str| line[key].as_str().unwrap().to_owned();
+    let actual = ["Type", "Kind", "Name", "Change"].map(|key| string_at(change, key));
+    assert_eq!(actual, ["change", "service", "shop_web", "updated"]);
+    assert_eq!(string_at(change, "Message"), "updated service shop_web");
     assert_eq!(change["Notes"].as_array().unwrap().len(), 1);
-    assert_eq!(words(accepted, "Type"), "accepted");
+    assert_eq!(string_at(accepted, "Type"), "accepted");
     assert_eq!(accepted["Revision"], 2);
 }
 
 #[test]
-fn another_order_alone_is_told_when_it_replaces_tasks() {
+fn reports_a_reordering_that_replaces_tasks() {
     let mut after = web();
     after.template.container.env.reverse();
     let changes = updated(after);
     assert_eq!(changes[0].fields.len(), 1);
     assert_eq!(
         (changes[0].fields[0].field.as_str(), changes[0].fields[0].effect),
-        ("order", Effect::Rolls)
+        ("order", TaskImpact::ReplacesAll)
     );
 }
 
 #[test]
-fn a_new_service_is_told_by_what_is_not_the_default() {
-    let mut made = web();
-    made.settings.mode = Mode::Replicated { replicas: 2 };
-    let changes = of(&deployed(
+fn new_service_lists_non_default_fields() {
+    let mut created = web();
+    created.settings.mode = SchedulingMode::Replicated { replicas: 2 };
+    let changes = from_deployment(&deployed(
         vec![
-            change("created", None, Some(made)),
+            change("created", None, Some(created)),
             change("removed", Some(web()), None),
         ],
         SpecNames::default(),
     ));
-    let wanted = "+ service shop_web: created\n    \
+    let expected = "+ service shop_web: created\n    \
                   deploy.replicas: 2\n    \
                   environment.LEVEL: info\n    \
                   environment.OLD: 1\n    \
                   image: nginx:1\n\
                   - service shop_web: removed\n\
                   1 created, 1 removed\n";
-    assert_eq!(render::plan::text(&changes), wanted);
+    assert_eq!(render::plan::text(&changes), expected);
 }
 
 #[test]
-fn what_stays_and_what_is_set_back_is_told_with_who_did_it() {
+fn notes_kept_and_reverted_changes_with_their_author() {
     let mut after = web();
     after.template.container.image = "nginx:2".to_owned();
-    let mut told = change("updated", Some(web()), Some(after));
-    told.scaled_by = Some("bob".to_owned());
-    told.set_back = [("labels".to_owned(), ("eve".to_owned(), Timestamp::from_ms(1)))].into();
+    let mut drifted = change("updated", Some(web()), Some(after));
+    drifted.scaled_by = Some("bob".to_owned());
+    drifted.reset_settings = [("labels".to_owned(), ("eve".to_owned(), Timestamp::from_ms(1)))].into();
     let cause = Cause {
         actor: Actor::Operator("ann".to_owned()),
         action: "service update shop_web".to_owned(),
     };
-    told.drift = Some((cause, Timestamp::from_ms(1)));
-    let text = render::plan::text(&of(&deployed(vec![told], SpecNames::default())));
+    drifted.drift = Some((cause, Timestamp::from_ms(1)));
+    let text = render::plan::text(&from_deployment(&deployed(vec![drifted], SpecNames::default())));
     assert!(text.contains("note: ann changed its content "), "{text}");
     assert!(text.contains("note: eve changed labels "), "{text}");
     assert!(
@@ -290,28 +290,28 @@ fn what_stays_and_what_is_set_back_is_told_with_who_did_it() {
 }
 
 #[test]
-fn a_tag_that_stands_for_another_image_is_told_with_both_digests() {
+fn moved_tag_shows_both_digests() {
     let pinned = |digest: &str| {
         let mut spec = web();
         spec.template.container.image_digest = Some(digest.to_owned());
         spec
     };
     let moved = change("updated", Some(pinned("sha256:aa")), Some(pinned("sha256:bb")));
-    let wanted = "~ service shop_web: rolled\n    \
+    let expected = "~ service shop_web: rolled\n    \
                   image: nginx:1@sha256:aa → nginx:1@sha256:bb (replaces tasks)\n\
                   1 rolled\n";
-    let told = of(&deployed(vec![moved], SpecNames::default()));
-    assert_eq!(render::plan::text(&told), wanted);
+    let actual = from_deployment(&deployed(vec![moved], SpecNames::default()));
+    assert_eq!(render::plan::text(&actual), expected);
 }
 
 #[test]
-fn where_tasks_would_be_and_what_does_not_fit_is_told() {
+fn notes_predicted_placement_and_pending_tasks() {
     let mut after = web();
-    after.settings.mode = Mode::Replicated { replicas: 4 };
+    after.settings.mode = SchedulingMode::Replicated { replicas: 4 };
     let mut scaled = change("updated", Some(web()), Some(after));
-    scaled.places = [("h1".to_owned(), 2), ("h2".to_owned(), 1)].into();
-    scaled.waits = vec!["memory missing on 2 nodes".to_owned()];
-    let text = render::plan::text(&of(&deployed(vec![scaled], SpecNames::default())));
+    scaled.placements = [("h1".to_owned(), 2), ("h2".to_owned(), 1)].into();
+    scaled.pending_reasons = vec!["memory missing on 2 nodes".to_owned()];
+    let text = render::plan::text(&from_deployment(&deployed(vec![scaled], SpecNames::default())));
     for note in [
         "note: its tasks would be on h1 (2), h2\n",
         "note: DOES NOT FIT, tasks would wait: memory missing on 2 nodes\n",
@@ -323,7 +323,7 @@ fn where_tasks_would_be_and_what_does_not_fit_is_told() {
 #[test]
 fn nothing_to_do_is_one_line() {
     let same = change("unchanged", None, None);
-    let text = render::plan::text(&of(&deployed(vec![same], SpecNames::default())));
+    let text = render::plan::text(&from_deployment(&deployed(vec![same], SpecNames::default())));
     assert_eq!(text, "1 unchanged\n");
 }
 
@@ -337,28 +337,28 @@ fn revisions_are_compared_service_by_service() {
     newer.template.container.image = "nginx:2".to_owned();
     let from = detail(1, vec![named("shop_old"), named("shop_same"), named("shop_web")]);
     let mut to = detail(2, vec![named("shop_same"), named("shop_new"), newer]);
-    let told = |changes: Vec<Change>| -> Vec<(String, What)> {
+    let actual = |changes: Vec<PlannedChange>| -> Vec<(String, ChangeKind)> {
         changes
             .into_iter()
-            .map(|change| (change.name, change.what))
+            .map(|change| (change.name, change.change_kind))
             .collect()
     };
-    let wanted = [
-        ("shop_new".to_owned(), What::Created),
-        ("shop_old".to_owned(), What::Removed),
-        ("shop_same".to_owned(), What::Unchanged),
-        ("shop_web".to_owned(), What::Rolled),
+    let expected = [
+        ("shop_new".to_owned(), ChangeKind::Created),
+        ("shop_old".to_owned(), ChangeKind::Removed),
+        ("shop_same".to_owned(), ChangeKind::Unchanged),
+        ("shop_web".to_owned(), ChangeKind::Rolled),
     ];
-    assert_eq!(told(between_revisions(&from, &to)), wanted);
+    assert_eq!(actual(between_revisions(&from, &to)), expected);
     to.services.retain(|service| service.name != "shop_web");
-    to.lost.push("shop_web".to_owned());
+    to.pruned_services.push("shop_web".to_owned());
     let changes = between_revisions(&from, &to);
     let web = changes.iter().find(|change| change.name == "shop_web").unwrap();
-    assert_eq!((web.what, web.notes.len()), (What::Rolled, 1));
+    assert_eq!((web.change_kind, web.notes.len()), (ChangeKind::Rolled, 1));
 }
 
 #[test]
-fn a_plan_as_data_has_whole_values() {
+fn json_values_are_not_truncated() {
     let mut after = web();
     after.template.container.env = vec![format!("LEVEL={}", "x".repeat(500)), "OLD=1".to_owned()];
     let changes = updated(after);
@@ -371,19 +371,19 @@ fn a_plan_as_data_has_whole_values() {
 }
 
 #[test]
-fn what_is_for_the_engine_alone_is_told_in_the_words_of_the_file() {
+fn engine_options_use_compose_keys() {
     let mut after = web();
     let engine = &mut after.template.container.engine;
-    engine.pid = Space::Host;
+    engine.pid = NamespaceMode::Host;
     engine.memory_swap_bytes = Some(-1);
     engine.block_io.read_bps = vec![DeviceRate {
         path: "/dev/sda".to_owned(),
         rate: 1024,
     }];
-    let wanted = "~ service shop_web: rolled\n    \
+    let expected = "~ service shop_web: rolled\n    \
                   blkio_config.device_read_bps: added /dev/sda 1024 (replaces tasks)\n    \
                   memswap_limit: added -1 (replaces tasks)\n    \
                   pid: added host (replaces tasks)\n\
                   1 rolled\n";
-    assert_eq!(render::plan::text(&updated(after)), wanted);
+    assert_eq!(render::plan::text(&updated(after)), expected);
 }

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use shoal_proto::reason::Reason;
 use shoal_proto::service::SlotKey;
 use shoal_proto::task::{DesiredState, TaskState};
-use shoal_proto::update::{Direction, RolloutState};
+use shoal_proto::update::{RolloutDirection, RolloutState};
 
 use crate::client::{ServiceRow, TaskRow};
 use crate::progress_job;
@@ -24,16 +24,16 @@ pub struct Progress {
     /// Number of slots that must reach it.
     pub total: u64,
     /// Label for the `done` count, such as `running`, `updated`, `rolled back` or `stopped`.
-    pub word: &'static str,
+    pub label: &'static str,
     /// Status of each slot, in slot order.
-    pub slots: Vec<SlotLine>,
+    pub slots: Vec<SlotStatus>,
     /// Overall state.
-    pub verdict: Verdict,
+    pub state: ProgressState,
     /// Milliseconds left in the monitor period, during which all slots are up to date but may still fail.
     /// `None` outside that period.
-    pub watched_ms: Option<u64>,
+    pub monitor_ms: Option<u64>,
     /// The most recent failed task of the revision being rolled out. Its log may explain the failure.
-    pub failed: Option<Failure>,
+    pub failed: Option<TaskFailure>,
     /// Whether tasks are in a crash loop that no update policy will end.
     pub is_crashing: bool,
     /// The cluster's response to a failed update (rollback or pause), with the commands that the operator can
@@ -45,7 +45,7 @@ pub struct Progress {
 
 /// A task that failed or was rejected.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Failure {
+pub struct TaskFailure {
     /// The task's id.
     pub task: String,
     /// Task name, such as `web.1`.
@@ -55,32 +55,32 @@ pub struct Failure {
     /// Whether the task had a container, and so may have a log.
     pub has_log: bool,
     /// Whether a later task of the same revision is running or has completed in the slot.
-    pub is_overcome: bool,
+    pub is_recovered: bool,
 }
 
 /// The status of one slot.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct SlotLine {
+pub struct SlotStatus {
     /// `web.1`, or `web on h1` for a global service.
     pub slot: String,
     /// State of the slot's newest task.
     pub state: TaskState,
     /// Whether the task should stop but has not terminated yet.
-    pub stops: bool,
+    pub is_stopping: bool,
     /// The agent's progress message, the reason the task is pending, or its error. May be empty.
     pub note: String,
     /// Whether the note is a live progress message from the agent. Such a message starts with a state that is
     /// newer than the stored one.
-    pub is_heard: bool,
+    pub is_live: bool,
     /// Id of the newest task, used to fetch its log.
     pub task: String,
 }
 
 /// The overall state of a service during a wait.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Verdict {
+pub enum ProgressState {
     /// The service is still converging.
-    Going,
+    InProgress,
     /// All desired tasks are running, and no others.
     Converged,
     /// The update failed, and the previous revision is running again.
@@ -88,48 +88,48 @@ pub enum Verdict {
     /// The update is paused until the operator acts.
     Paused(String),
     /// Tasks failed and will not be retried.
-    GivenUp(String),
+    Failed(String),
     /// The service is waiting for a dependency.
-    Waits(String),
+    Blocked(String),
 }
 
-impl Verdict {
+impl ProgressState {
     /// Returns true if the service can still make progress without the operator.
     #[must_use]
-    pub const fn is_open(&self) -> bool {
-        matches!(self, Self::Going | Self::Waits(_))
+    pub const fn is_pending(&self) -> bool {
+        matches!(self, Self::InProgress | Self::Blocked(_))
     }
 }
 
 /// Computes the progress of a service from all of its tasks.
 #[must_use]
-pub fn look(row: &ServiceRow, tasks: &[TaskRow]) -> Progress {
+pub fn for_service(row: &ServiceRow, tasks: &[TaskRow]) -> Progress {
     if let Some(job) = &row.service.job {
-        return progress_job::look(row, job, tasks);
+        return progress_job::for_job(row, job, tasks);
     }
     let newest = newest_per_slot(tasks);
-    let fits = |t: &&TaskRow| t.up_to_date && (settled(t) || rests(t, tasks));
-    let fit: Vec<&TaskRow> = newest.values().copied().filter(fits).collect();
+    let is_ready = |t: &&TaskRow| t.up_to_date && (is_settled(t) || is_between_runs(t, tasks));
+    let ready: Vec<&TaskRow> = newest.values().copied().filter(is_ready).collect();
     // The managers decide which slots are healthy. The tasks are a separate read, so both must agree.
     let done = row
         .status
         .reported_updated()
         .unwrap_or(u64::MAX)
-        .min(fit.len() as u64);
-    let watched_ms = watched_ms(row, &fit);
-    let verdict = verdict(row, tasks, &newest, (done, watched_ms.is_some()));
+        .min(ready.len() as u64);
+    let monitor_ms = monitor_ms(row, &ready);
+    let state = state(row, tasks, &newest, (done, monitor_ms.is_some()));
     let mut shown = stopping(tasks);
     shown.extend(&newest);
-    let slots = shown.values().map(|t| slot_line(t)).collect();
+    let slots = shown.values().map(|t| slot_status(t)).collect();
     Progress {
         id: row.service.id.to_string(),
         service: row.service.name.clone(),
         done,
         total: row.desired,
-        word: word(row),
+        label: label(row),
         slots,
-        watched_ms: watched_ms.filter(|_| verdict == Verdict::Going),
-        verdict,
+        monitor_ms: monitor_ms.filter(|_| state == ProgressState::InProgress),
+        state,
         failed: failed(row, tasks),
         is_crashing: row.status.crashing > 0
             && row
@@ -156,8 +156,8 @@ fn decision(row: &ServiceRow) -> Option<String> {
         .as_ref()
         .filter(|reason| !matches!(reason, Reason::Operator(_)))?;
     let text = match (rollout.direction, rollout.state) {
-        (Direction::Rollback, RolloutState::Running) => format!("{name}: rolling back, because {reason}"),
-        (Direction::Update, RolloutState::Paused) if matches!(reason, Reason::TooManyFailures { .. }) => {
+        (RolloutDirection::Rollback, RolloutState::Running) => format!("{name}: rolling back, because {reason}"),
+        (RolloutDirection::Update, RolloutState::Paused) if matches!(reason, Reason::TooManyFailures { .. }) => {
             format!(
                 "{name}: the update is paused; `shoal service rollback {name}` undoes it, and `shoal service update --continue {name}` goes on"
             )
@@ -168,46 +168,46 @@ fn decision(row: &ServiceRow) -> Option<String> {
 }
 
 /// Returns the monitor period if all slots are up to date and still being monitored. That is the case at the
-/// end of a rollout, and for a service that has never had a good revision. `fit` holds the newest task of
+/// end of a rollout, and for a service that has never had a good revision. `ready` holds the newest task of
 /// each up-to-date slot.
-fn watched_ms(row: &ServiceRow, fit: &[&TaskRow]) -> Option<u64> {
+fn monitor_ms(row: &ServiceRow, ready: &[&TaskRow]) -> Option<u64> {
     let (service, settings) = (&row.service, &row.service.settings);
     let rollout = service.rollout.as_ref();
     let policy = match rollout.map(|rollout| rollout.direction) {
-        Some(Direction::Rollback) => &settings.rollback,
-        Some(Direction::Update) | None => &settings.update,
+        Some(RolloutDirection::Rollback) => &settings.rollback,
+        Some(RolloutDirection::Update) | None => &settings.update,
     };
-    let rolls = rollout.is_some_and(|rollout| rollout.state == RolloutState::Running);
+    let is_rolling = rollout.is_some_and(|rollout| rollout.state == RolloutState::Running);
     // Tasks that completed successfully need no monitoring.
     let runs = |task: &&TaskRow| task.task.status.state == TaskState::Running;
-    let is_new = service.good_revision.is_none() && !fit.is_empty() && fit.iter().all(runs);
-    let is_watched = (rolls || is_new) && fit.len() as u64 >= row.desired;
-    is_watched.then_some(policy.monitor_ms).filter(|ms| *ms > 0)
+    let is_new = service.good_revision.is_none() && !ready.is_empty() && ready.iter().all(runs);
+    let is_monitored = (is_rolling || is_new) && ready.len() as u64 >= row.desired;
+    is_monitored.then_some(policy.monitor_ms).filter(|ms| *ms > 0)
 }
 
 /// Returns the most recent failure of the desired revision or, during and after an automatic rollback, of the
 /// revision that caused the rollback.
-fn failed(row: &ServiceRow, tasks: &[TaskRow]) -> Option<Failure> {
+fn failed(row: &ServiceRow, tasks: &[TaskRow]) -> Option<TaskFailure> {
     let rollout = row.service.rollout.as_ref();
-    let began = rollout.map(|rollout| rollout.started_at).unwrap_or_default();
+    let started_at = rollout.map(|rollout| rollout.started_at).unwrap_or_default();
     let wanted = || {
         last_failed(
             tasks
                 .iter()
-                .filter(|t| t.up_to_date && t.task.status.since >= began),
+                .filter(|t| t.up_to_date && t.task.status.since >= started_at),
         )
     };
     // A paused rollback has itself failed, so its own tasks are the relevant ones.
     let rollback = rollout.filter(|rollout| {
         let is_automatic = !matches!(rollout.reason, None | Some(Reason::Operator(_)));
-        rollout.direction == Direction::Rollback && is_automatic && rollout.state != RolloutState::Paused
+        rollout.direction == RolloutDirection::Rollback && is_automatic && rollout.state != RolloutState::Paused
     });
     match rollback {
         Some(rollback) if rollback.state == RolloutState::Running || row.status.crashing == 0 => {
             let cause = last_failed(tasks.iter().filter(|t| t.task.plan.revision == rollback.from));
             cause
-                .map(|failure| Failure {
-                    is_overcome: rollback.state == RolloutState::Completed,
+                .map(|failure| TaskFailure {
+                    is_recovered: rollback.state == RolloutState::Completed,
                     ..failure
                 })
                 .or_else(wanted)
@@ -217,7 +217,7 @@ fn failed(row: &ServiceRow, tasks: &[TaskRow]) -> Option<Failure> {
 }
 
 /// Returns the most recent failed or rejected task among `tasks`.
-pub(crate) fn last_failed<'a>(tasks: impl Iterator<Item = &'a TaskRow>) -> Option<Failure> {
+pub(crate) fn last_failed<'a>(tasks: impl Iterator<Item = &'a TaskRow>) -> Option<TaskFailure> {
     let tasks: Vec<&TaskRow> = tasks.collect();
     let failed = tasks
         .iter()
@@ -232,40 +232,40 @@ pub(crate) fn last_failed<'a>(tasks: impl Iterator<Item = &'a TaskRow>) -> Optio
         .map(|code| format!(" with exit code {code}"))
         .unwrap_or_default();
     let message = format!("{name} {} on {}{code}: {note}", status.state, last.node);
-    let overcomes = |row: &&TaskRow| {
+    let recovers = |row: &&TaskRow| {
         let is_later = row.task.plan.slot == last.task.plan.slot && row.task.id > last.task.id;
         is_later && matches!(row.task.status.state, TaskState::Running | TaskState::Complete)
     };
-    Some(Failure {
+    Some(TaskFailure {
         task: last.task.id.to_string(),
         name,
         message: escape::line(message.trim_end_matches(": ")),
         has_log: status.container.is_some(),
-        is_overcome: tasks.iter().any(overcomes),
+        is_recovered: tasks.iter().any(recovers),
     })
 }
 
 /// Computes the progress of a service removal. Returns `None` once no task records remain.
 #[must_use]
-pub fn look_removed(id: &str, tasks: &[TaskRow]) -> Option<Progress> {
+pub fn for_removal(id: &str, tasks: &[TaskRow]) -> Option<Progress> {
     let last = per_slot(tasks.iter().filter(|row| is_known(row)), |row| {
-        (alive(row), row.task.id)
+        (is_alive(row), row.task.id)
     });
-    let left = last.values().filter(|row| alive(row)).count() as u64;
+    let remaining = last.values().filter(|row| is_alive(row)).count() as u64;
     let total = last.len() as u64;
     Some(Progress {
         id: id.to_owned(),
         service: tasks.first()?.service.clone(),
-        done: total - left,
+        done: total - remaining,
         total,
-        word: "stopped",
-        slots: last.values().map(|row| slot_line(row)).collect(),
-        verdict: if left == 0 {
-            Verdict::Converged
+        label: "stopped",
+        slots: last.values().map(|row| slot_status(row)).collect(),
+        state: if remaining == 0 {
+            ProgressState::Converged
         } else {
-            Verdict::Going
+            ProgressState::InProgress
         },
-        watched_ms: None,
+        monitor_ms: None,
         down_nodes: down_nodes(tasks.iter()),
         failed: None,
         is_crashing: false,
@@ -276,39 +276,39 @@ pub fn look_removed(id: &str, tasks: &[TaskRow]) -> Option<Progress> {
 /// Computes the progress of a node drain. `all` must contain every task of the affected services, because the
 /// status of a task's replacement explains why it is still on the node.
 #[must_use]
-pub fn look_drained(id: &str, node: &str, all: &[TaskRow]) -> Progress {
-    let here = |row: &&TaskRow| row.task.plan.node.is_some_and(|node| node.text() == *id);
-    let left: Vec<&TaskRow> = all
+pub fn for_drain(id: &str, node: &str, all: &[TaskRow]) -> Progress {
+    let is_on_node = |row: &&TaskRow| row.task.plan.node.is_some_and(|node| node.text() == *id);
+    let remaining: Vec<&TaskRow> = all
         .iter()
-        .filter(here)
-        .filter(|row| alive(row) && is_known(row))
+        .filter(is_on_node)
+        .filter(|row| is_alive(row) && is_known(row))
         .collect();
-    let slots = left.iter().map(|row| {
+    let slots = remaining.iter().map(|row| {
         let successor = all.iter().find(|other| {
             let same = (other.task.plan.service, other.task.plan.slot)
                 == (row.task.plan.service, row.task.plan.slot);
             same && other.task.id > row.task.id && other.task.plan.desired.wants_to_run()
         });
-        let mut line = slot_line(row);
-        if let Some(next) = successor.map(slot_line) {
-            (line.note, line.is_heard) = (format!("its successor is {}", next.what()), false);
+        let mut line = slot_status(row);
+        if let Some(next) = successor.map(slot_status) {
+            (line.note, line.is_live) = (format!("its successor is {}", next.describe()), false);
         }
         line
     });
     Progress {
         id: id.to_owned(),
-        service: format!("{NODE}{node}"),
+        service: format!("{NODE_PREFIX}{node}"),
         done: 0,
-        total: left.len() as u64,
-        word: MOVED,
+        total: remaining.len() as u64,
+        label: MOVED_LABEL,
         slots: slots.collect(),
-        verdict: if left.is_empty() {
-            Verdict::Converged
+        state: if remaining.is_empty() {
+            ProgressState::Converged
         } else {
-            Verdict::Going
+            ProgressState::InProgress
         },
-        watched_ms: None,
-        down_nodes: down_nodes(all.iter().filter(here)),
+        monitor_ms: None,
+        down_nodes: down_nodes(all.iter().filter(is_on_node)),
         failed: None,
         is_crashing: false,
         decision: None,
@@ -316,33 +316,33 @@ pub fn look_drained(id: &str, node: &str, all: &[TaskRow]) -> Progress {
 }
 
 /// Count label for the tasks of a draining node.
-const MOVED: &str = "moved away";
+const MOVED_LABEL: &str = "moved away";
 /// Prefix that marks `Progress::service` as a node name.
-const NODE: &str = "node ";
+const NODE_PREFIX: &str = "node ";
 /// Prefix of the monitor countdown in a summary line.
-pub(crate) const WATCHED: &str = "watched for ";
+pub(crate) const MONITOR_PREFIX: &str = "watched for ";
 
-fn word(row: &ServiceRow) -> &'static str {
+fn label(row: &ServiceRow) -> &'static str {
     match &row.service.rollout {
         Some(rollout) if rollout.state == RolloutState::Completed => "running",
-        Some(rollout) if rollout.direction == Direction::Rollback => "rolled back",
+        Some(rollout) if rollout.direction == RolloutDirection::Rollback => "rolled back",
         Some(_) => "updated",
         None => "running",
     }
 }
 
 /// Returns true if the task is running as desired, or has completed and will not be restarted.
-fn settled(row: &TaskRow) -> bool {
+fn is_settled(row: &TaskRow) -> bool {
     match row.task.status.state {
         TaskState::Running => row.task.plan.desired.wants_to_run() && is_known(row),
-        TaskState::Complete => gave_up(row).is_some(),
+        TaskState::Complete => final_stop_reason(row).is_some(),
         _ => false,
     }
 }
 
 /// Returns true if the task is only waiting out the restart delay after its predecessor completed
 /// successfully. A service that runs once a day then counts as converged.
-fn rests(row: &TaskRow, tasks: &[TaskRow]) -> bool {
+fn is_between_runs(row: &TaskRow, tasks: &[TaskRow]) -> bool {
     let plan = &row.task.plan;
     let is_held = plan.desired == DesiredState::Ready && plan.start_after.is_some() && plan.pending.is_none();
     let before = plan.replaces().map(|(id, _)| id);
@@ -363,8 +363,8 @@ fn newest_per_slot(tasks: &[TaskRow]) -> BTreeMap<SlotKey, &TaskRow> {
 
 /// Returns, for each slot, the newest task that is marked for removal but may still have a container.
 fn stopping(tasks: &[TaskRow]) -> BTreeMap<SlotKey, &TaskRow> {
-    let leaves = |t: &&TaskRow| t.task.plan.desired == DesiredState::Remove && alive(t) && is_known(t);
-    per_slot(tasks.iter().filter(leaves), |row| row.task.id)
+    let is_leaving = |t: &&TaskRow| t.task.plan.desired == DesiredState::Remove && is_alive(t) && is_known(t);
+    per_slot(tasks.iter().filter(is_leaving), |row| row.task.id)
 }
 
 /// Returns the highest-ranked task of each slot.
@@ -382,30 +382,30 @@ pub(crate) fn per_slot<'a, R: Ord>(
     first
 }
 
-fn verdict(
+fn state(
     row: &ServiceRow,
     tasks: &[TaskRow],
     newest: &BTreeMap<SlotKey, &TaskRow>,
-    (done, is_watched): (u64, bool),
-) -> Verdict {
+    (done, is_monitored): (u64, bool),
+) -> ProgressState {
     let service = &row.service;
     if !service.waits_for.is_empty() {
         let names: Vec<&str> = service.waits_for.iter().map(|on| on.service.as_str()).collect();
-        return Verdict::Waits(format!("waits for {}", names.join(", ")));
+        return ProgressState::Blocked(format!("waits for {}", names.join(", ")));
     }
     let mut rolled_back = None;
     if let Some(rollout) = &service.rollout {
-        let why = rollout
+        let reason_text = rollout
             .reason
             .as_ref()
             .map(ToString::to_string)
             .unwrap_or_default();
         match (rollout.state, rollout.direction) {
-            (RolloutState::Running, _) => return Verdict::Going,
-            (RolloutState::Paused, _) if row.desired > 0 => return Verdict::Paused(why),
-            (RolloutState::Completed, Direction::Rollback) => rolled_back = Some(why),
+            (RolloutState::Running, _) => return ProgressState::InProgress,
+            (RolloutState::Paused, _) if row.desired > 0 => return ProgressState::Paused(reason_text),
+            (RolloutState::Completed, RolloutDirection::Rollback) => rolled_back = Some(reason_text),
             // A service scaled to zero needs no updated tasks, so a paused update does not block it.
-            (RolloutState::Paused, _) | (RolloutState::Completed, Direction::Update) => {}
+            (RolloutState::Paused, _) | (RolloutState::Completed, RolloutDirection::Update) => {}
         }
     }
     if done >= row.desired {
@@ -414,29 +414,29 @@ fn verdict(
             .filter(|t| t.task.plan.desired.wants_to_run() && is_known(t));
         // After a scale-down, surplus tasks are marked to stop only on the leader's next reconcile pass.
         let too_many = wanted.count() as u64 > row.desired;
-        let leaves = |t: &TaskRow| !t.task.plan.desired.wants_to_run() || !t.up_to_date;
-        return if is_watched || too_many || tasks.iter().any(|t| leaves(t) && alive(t) && is_known(t)) {
-            Verdict::Going
+        let is_leaving = |t: &TaskRow| !t.task.plan.desired.wants_to_run() || !t.up_to_date;
+        return if is_monitored || too_many || tasks.iter().any(|t| is_leaving(t) && is_alive(t) && is_known(t)) {
+            ProgressState::InProgress
         } else {
-            rolled_back.map_or(Verdict::Converged, Verdict::RolledBack)
+            rolled_back.map_or(ProgressState::Converged, ProgressState::RolledBack)
         };
     }
     let ended: Vec<&&TaskRow> = newest
         .values()
-        .filter(|t| gave_up(t).is_some() && !settled(t))
+        .filter(|t| final_stop_reason(t).is_some() && !is_settled(t))
         .collect();
     match ended.first() {
         Some(first) if done + ended.len() as u64 >= row.desired => {
-            let why = gave_up(first).map(ToString::to_string).unwrap_or_default();
-            let line = slot_line(first);
-            Verdict::GivenUp(format!("{} {}; {why}", line.slot, line.what()))
+            let reason_text = final_stop_reason(first).map(ToString::to_string).unwrap_or_default();
+            let line = slot_status(first);
+            ProgressState::Failed(format!("{} {}; {reason_text}", line.slot, line.describe()))
         }
-        _ => Verdict::Going,
+        _ => ProgressState::InProgress,
     }
 }
 
 /// Returns true if the task's container may still exist.
-fn alive(row: &TaskRow) -> bool {
+fn is_alive(row: &TaskRow) -> bool {
     row.task.plan.node.is_some() && !row.task.status.state.is_terminal()
 }
 
@@ -446,29 +446,29 @@ const fn is_known(row: &TaskRow) -> bool {
 }
 
 /// Returns the reason that a terminated task will not be replaced, if there is one.
-fn gave_up(row: &TaskRow) -> Option<&Reason> {
+fn final_stop_reason(row: &TaskRow) -> Option<&Reason> {
     let reason = row
         .task
         .plan
         .stop_reason
         .as_deref()
         .or(row.task.plan.pending.as_deref())?;
-    let last = matches!(reason, Reason::AttemptsExhausted { .. } | Reason::ConditionMet);
+    let last = matches!(reason, Reason::AttemptsExhausted { .. } | Reason::RestartNotRequired);
     (row.task.status.state.is_terminal() && last).then_some(reason)
 }
 
-pub(crate) fn slot_line(row: &TaskRow) -> SlotLine {
+pub(crate) fn slot_status(row: &TaskRow) -> SlotStatus {
     let task = &row.task;
     let slot = match task.plan.slot {
         SlotKey::Number(number) => format!("{}.{number}", row.service),
         SlotKey::Node(_) => format!("{} on {}", row.service, row.node),
     };
     let note = note(row);
-    SlotLine {
+    SlotStatus {
         slot,
         state: task.status.state,
-        stops: !task.plan.desired.wants_to_run() && !task.status.state.is_terminal(),
-        is_heard: !note.is_empty() && note == row.progress,
+        is_stopping: !task.plan.desired.wants_to_run() && !task.status.state.is_terminal(),
+        is_live: !note.is_empty() && note == row.progress,
         note,
         task: task.id.to_string(),
     }
@@ -498,17 +498,17 @@ pub fn note(row: &TaskRow) -> String {
     }
 }
 
-impl SlotLine {
+impl SlotStatus {
     /// Formats the state and the note as one line.
     #[must_use]
-    pub fn what(&self) -> String {
+    pub fn describe(&self) -> String {
         let note = escape::line(&self.note);
-        let state = if self.stops {
+        let state = if self.is_stopping {
             "stopping".to_owned()
         } else {
             self.state.to_string()
         };
-        match (note.is_empty(), self.is_heard) {
+        match (note.is_empty(), self.is_live) {
             (true, _) => state,
             (false, true) => note,
             (false, false) => format!("{state}: {note}"),
@@ -519,8 +519,8 @@ impl SlotLine {
 impl Progress {
     /// Returns the subject for messages, such as `service web` or `node h3`.
     #[must_use]
-    pub fn what(&self) -> String {
-        if self.service.starts_with(NODE) {
+    pub fn subject(&self) -> String {
+        if self.service.starts_with(NODE_PREFIX) {
             self.service.clone()
         } else {
             format!("service {}", self.service)
@@ -529,8 +529,8 @@ impl Progress {
 
     /// Returns the `shoal` command that lists the tasks.
     #[must_use]
-    pub fn command(&self) -> String {
-        match self.service.strip_prefix(NODE) {
+    pub fn ps_command(&self) -> String {
+        match self.service.strip_prefix(NODE_PREFIX) {
             Some(node) => format!("shoal node ps {node}"),
             None => format!("shoal service ps {}", self.service),
         }
@@ -538,37 +538,37 @@ impl Progress {
 
     /// Formats the slot count, such as `2/3 running`.
     #[must_use]
-    pub fn count(&self) -> String {
-        format!("{}/{} {}", self.done, self.total, self.word)
+    pub fn count_text(&self) -> String {
+        format!("{}/{} {}", self.done, self.total, self.label)
     }
 
     /// Returns the slots that have not reached the desired state.
-    pub fn unsettled(&self) -> impl Iterator<Item = &SlotLine> {
-        let done = |slot: &SlotLine| match self.word {
+    pub fn unsettled(&self) -> impl Iterator<Item = &SlotStatus> {
+        let done = |slot: &SlotStatus| match self.label {
             "stopped" => slot.state.is_terminal(),
-            progress_job::COMPLETED => slot.state == TaskState::Complete,
-            MOVED => false,
-            _ => slot.state == TaskState::Running && !slot.stops,
+            progress_job::COMPLETED_LABEL => slot.state == TaskState::Complete,
+            MOVED_LABEL => false,
+            _ => slot.state == TaskState::Running && !slot.is_stopping,
         };
         self.slots.iter().filter(move |slot| !done(slot))
     }
 
     /// Formats the remaining monitor period, if any.
     #[must_use]
-    pub fn watched(&self) -> Option<String> {
-        let ms = self.watched_ms?;
-        Some(format!("{WATCHED}{} s more", ms.div_ceil(1_000)))
+    pub fn monitor_countdown(&self) -> Option<String> {
+        let ms = self.monitor_ms?;
+        Some(format!("{MONITOR_PREFIX}{} s more", ms.div_ceil(1_000)))
     }
 
     /// Formats one line with the slot count, the monitor countdown and up to three unsettled slots.
     #[must_use]
     pub fn summary(&self) -> String {
-        let mut line = format!("{}: {}", self.service, self.count());
-        if let Some(watched) = self.watched() {
-            line.push_str(&format!("; {watched}"));
+        let mut line = format!("{}: {}", self.service, self.count_text());
+        if let Some(countdown) = self.monitor_countdown() {
+            line.push_str(&format!("; {countdown}"));
         }
         for slot in self.unsettled().take(3) {
-            line.push_str(&format!("; {} {}", slot.slot, slot.what()));
+            line.push_str(&format!("; {} {}", slot.slot, slot.describe()));
         }
         line
     }

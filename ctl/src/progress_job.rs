@@ -2,32 +2,32 @@
 //! a job has finished.
 
 use shoal_proto::job::{JobState, JobStatus};
-use shoal_proto::service::Mode;
+use shoal_proto::service::SchedulingMode;
 
 use crate::client::{ServiceRow, TaskRow};
-use crate::progress::{Progress, SlotLine, Verdict, last_failed, per_slot, slot_line};
+use crate::progress::{Progress, SlotStatus, ProgressState, last_failed, per_slot, slot_status};
 
 /// Count label for a job's finished slots.
-pub(crate) const COMPLETED: &str = "completed";
+pub(crate) const COMPLETED_LABEL: &str = "completed";
 
 /// Computes the progress of a job's current iteration. `tasks` may include earlier iterations.
-pub(crate) fn look(row: &ServiceRow, job: &JobStatus, tasks: &[TaskRow]) -> Progress {
-    let now = tasks.iter().filter(|row| row.task.plan.revision == job.iteration);
-    let newest = per_slot(now.clone(), |row| {
+pub(crate) fn for_job(row: &ServiceRow, job: &JobStatus, tasks: &[TaskRow]) -> Progress {
+    let current = tasks.iter().filter(|row| row.task.plan.revision == job.iteration);
+    let newest = per_slot(current.clone(), |row| {
         (row.task.plan.desired.wants_to_run(), row.task.id)
     });
-    let slots: Vec<SlotLine> = newest.values().map(|row| slot_line(row)).collect();
+    let slots: Vec<SlotStatus> = newest.values().map(|row| slot_status(row)).collect();
     let total = match row.service.settings.mode {
-        Mode::ReplicatedJob {
+        SchedulingMode::ReplicatedJob {
             total_completions, ..
         } => total_completions,
         _ => row.desired,
     };
-    let verdict = match job.state {
-        JobState::Running => Verdict::Going,
-        JobState::Complete => Verdict::Converged,
+    let state = match job.state {
+        JobState::Running => ProgressState::InProgress,
+        JobState::Complete => ProgressState::Converged,
         JobState::Failed => {
-            Verdict::GivenUp(job.reason.as_ref().map(ToString::to_string).unwrap_or_default())
+            ProgressState::Failed(job.reason.as_ref().map(ToString::to_string).unwrap_or_default())
         }
     };
     Progress {
@@ -35,12 +35,12 @@ pub(crate) fn look(row: &ServiceRow, job: &JobStatus, tasks: &[TaskRow]) -> Prog
         service: row.service.name.clone(),
         done: row.completed,
         total,
-        word: COMPLETED,
+        label: COMPLETED_LABEL,
         slots,
-        verdict,
-        watched_ms: None,
+        state,
+        monitor_ms: None,
         down_nodes: Default::default(),
-        failed: last_failed(now),
+        failed: last_failed(current),
         is_crashing: row.status.crashing > 0,
         decision: None,
     }

@@ -5,22 +5,22 @@ use shoal_proto::id::{NodeId, RevisionId, ServiceId, TaskId};
 use shoal_proto::job::{JobState, JobStatus};
 use shoal_proto::object::Meta;
 use shoal_proto::reason::Reason;
-use shoal_proto::service::{Mode, Service, ServiceSettings, SlotKey};
+use shoal_proto::service::{SchedulingMode, Service, ServiceSettings, SlotKey};
 use shoal_proto::task::{DesiredState, Task, TaskPlan, TaskState, TaskStatus};
 use shoal_proto::time::Timestamp;
-use shoal_proto::update::{Direction, Rollout, RolloutState};
+use shoal_proto::update::{RolloutDirection, Rollout, RolloutState};
 
-use super::{Verdict, look};
+use super::{ProgressState, for_service};
 use crate::client::{ServiceRow, TaskRow};
 
 const OLD: u128 = 1;
 const NEW: u128 = 2;
 
-fn revision(which: u128) -> RevisionId {
-    RevisionId::new(Timestamp::ZERO, which)
+fn revision(revision_number: u128) -> RevisionId {
+    RevisionId::new(Timestamp::ZERO, revision_number)
 }
 
-fn service(replicas: u64, rollout: Option<(Direction, RolloutState)>) -> ServiceRow {
+fn service(replicas: u64, rollout: Option<(RolloutDirection, RolloutState)>) -> ServiceRow {
     let reason = Reason::Other("2 of 3 slots failed".to_owned());
     let rollout = rollout.map(|(direction, state)| Rollout {
         direction,
@@ -32,7 +32,7 @@ fn service(replicas: u64, rollout: Option<(Direction, RolloutState)>) -> Service
         id: ServiceId::new(Timestamp::ZERO, 1),
         name: "web".to_owned(),
         settings: ServiceSettings {
-            mode: Mode::Replicated { replicas },
+            mode: SchedulingMode::Replicated { replicas },
             ..ServiceSettings::default()
         },
         revision: revision(NEW),
@@ -88,11 +88,11 @@ fn running_rollout() -> Rollout {
     .unwrap()
 }
 
-fn task(id: u128, slot: u64, which: u128, desired: DesiredState, state: TaskState) -> TaskRow {
+fn task(id: u128, slot: u64, revision_number: u128, desired: DesiredState, state: TaskState) -> TaskRow {
     let plan: TaskPlan = serde_json::from_value(serde_json::json!({
         "service": ServiceId::new(Timestamp::ZERO, 1).to_string(),
         "slot": SlotKey::Number(slot),
-        "revision": revision(which).to_string(),
+        "revision": revision(revision_number).to_string(),
         "node": NodeId::new(Timestamp::ZERO, 1).to_string(),
         "desired": desired,
         "inherits": null,
@@ -118,8 +118,8 @@ fn task(id: u128, slot: u64, which: u128, desired: DesiredState, state: TaskStat
         node: "h1".to_owned(),
         image: String::new(),
         revision: 1,
-        up_to_date: which == NEW,
-        unheard: Vec::new(),
+        up_to_date: revision_number == NEW,
+        unacked_nodes: Vec::new(),
         unknown_since: None,
         progress: String::new(),
         host_ports: Vec::new(),
@@ -127,31 +127,31 @@ fn task(id: u128, slot: u64, which: u128, desired: DesiredState, state: TaskStat
 }
 
 #[test]
-fn a_service_has_converged_when_every_slot_runs_the_wanted_revision_and_nothing_else_is_left() {
+fn converges_when_only_desired_tasks_run() {
     let mut tasks = vec![
         task(1, 1, NEW, DesiredState::Running, TaskState::Running),
         task(2, 2, NEW, DesiredState::Running, TaskState::Running),
     ];
-    assert_eq!(look(&service(2, None), &tasks).verdict, Verdict::Converged);
+    assert_eq!(for_service(&service(2, None), &tasks).state, ProgressState::Converged);
     tasks.push(task(0, 3, OLD, DesiredState::Shutdown, TaskState::Running));
-    assert_eq!(look(&service(2, None), &tasks).verdict, Verdict::Going);
+    assert_eq!(for_service(&service(2, None), &tasks).state, ProgressState::InProgress);
 }
 
 #[test]
 fn a_running_task_counts_only_when_the_managers_report_its_slot_as_updated() {
     let tasks = [task(1, 1, NEW, DesiredState::Running, TaskState::Running)];
     let mut row = service(1, None);
-    row.status.health = shoal_proto::health::HealthState::Down.because("crashed 3 times", Timestamp::ZERO);
-    assert_eq!(look(&row, &tasks).verdict, Verdict::Going);
+    row.status.health = shoal_proto::health::HealthState::Down.with_reason("crashed 3 times", Timestamp::ZERO);
+    assert_eq!(for_service(&row, &tasks).state, ProgressState::InProgress);
     row.status.updated = 1;
-    assert_eq!(look(&row, &tasks).verdict, Verdict::Converged);
+    assert_eq!(for_service(&row, &tasks).state, ProgressState::Converged);
 }
 
 #[test]
 fn a_task_on_a_node_that_is_down_neither_counts_nor_delays_the_wait() {
-    let on_down_node = |which, desired| TaskRow {
+    let on_down_node = |revision_number, desired| TaskRow {
         unknown_since: Some(Timestamp::ZERO),
-        ..task(0, 2, which, desired, TaskState::Running)
+        ..task(0, 2, revision_number, desired, TaskState::Running)
     };
     let running = task(1, 1, NEW, DesiredState::Running, TaskState::Running);
     for desired in [
@@ -159,119 +159,119 @@ fn a_task_on_a_node_that_is_down_neither_counts_nor_delays_the_wait() {
         DesiredState::Shutdown,
         DesiredState::Remove,
     ] {
-        let progress = look(&service(1, None), &[running.clone(), on_down_node(OLD, desired)]);
-        assert_eq!((progress.done, progress.verdict), (1, Verdict::Converged));
+        let progress = for_service(&service(1, None), &[running.clone(), on_down_node(OLD, desired)]);
+        assert_eq!((progress.done, progress.state), (1, ProgressState::Converged));
         assert_eq!(progress.down_nodes, ["h1".to_owned()].into());
     }
-    let progress = look(&service(1, None), &[on_down_node(NEW, DesiredState::Running)]);
-    assert_eq!((progress.done, progress.verdict), (0, Verdict::Going));
+    let progress = for_service(&service(1, None), &[on_down_node(NEW, DesiredState::Running)]);
+    assert_eq!((progress.done, progress.state), (0, ProgressState::InProgress));
 }
 
 #[test]
-fn what_is_too_many_is_waited_for_before_the_leader_has_told_it_to_stop() {
+fn waits_for_surplus_tasks_not_yet_marked_to_stop() {
     let tasks = [
         task(1, 1, NEW, DesiredState::Running, TaskState::Running),
         task(2, 2, NEW, DesiredState::Running, TaskState::Running),
     ];
-    assert_eq!(look(&service(1, None), &tasks).verdict, Verdict::Going);
-    assert_eq!(look(&service(0, None), &tasks).verdict, Verdict::Going);
-    assert_eq!(look(&service(0, None), &[]).verdict, Verdict::Converged);
+    assert_eq!(for_service(&service(1, None), &tasks).state, ProgressState::InProgress);
+    assert_eq!(for_service(&service(0, None), &tasks).state, ProgressState::InProgress);
+    assert_eq!(for_service(&service(0, None), &[]).state, ProgressState::Converged);
 }
 
 #[test]
-fn a_scale_down_tells_which_tasks_are_stopping() {
+fn scale_down_lists_stopping_tasks() {
     let tasks = [
         task(1, 1, NEW, DesiredState::Running, TaskState::Running),
         task(2, 2, NEW, DesiredState::Remove, TaskState::Running),
         task(3, 3, NEW, DesiredState::Remove, TaskState::Shutdown),
     ];
-    let seen = look(&service(1, None), &tasks);
-    assert!(seen.verdict.is_open());
-    assert_eq!(seen.summary(), "web: 1/1 running; web.2 stopping");
+    let progress = for_service(&service(1, None), &tasks);
+    assert!(progress.state.is_pending());
+    assert_eq!(progress.summary(), "web: 1/1 running; web.2 stopping");
 }
 
 #[test]
-fn the_first_tasks_of_a_service_are_watched_as_those_of_an_update() {
+fn monitors_the_first_tasks_of_a_new_service() {
     let mut row = service(1, None);
     row.service.good_revision = None;
     let mut runs = task(1, 1, NEW, DesiredState::Running, TaskState::Running);
-    let seen = look(&row, std::slice::from_ref(&runs));
-    assert_eq!((seen.verdict, seen.watched_ms), (Verdict::Going, Some(5_000)));
+    let progress = for_service(&row, std::slice::from_ref(&runs));
+    assert_eq!((progress.state, progress.monitor_ms), (ProgressState::InProgress, Some(5_000)));
     // A one-shot task that has completed needs no monitoring.
     (runs.task.plan.desired, runs.task.status.state) = (DesiredState::Shutdown, TaskState::Complete);
-    runs.task.plan.stop_reason = Some(Box::new(Reason::ConditionMet));
+    runs.task.plan.stop_reason = Some(Box::new(Reason::RestartNotRequired));
     assert_eq!(
-        look(&row, std::slice::from_ref(&runs)).verdict,
-        Verdict::Converged
+        for_service(&row, std::slice::from_ref(&runs)).state,
+        ProgressState::Converged
     );
     let runs = task(1, 1, NEW, DesiredState::Running, TaskState::Running);
     row.service.settings.update.monitor_ms = 0;
-    assert_eq!(look(&row, &[runs]).verdict, Verdict::Converged);
+    assert_eq!(for_service(&row, &[runs]).state, ProgressState::Converged);
     row.service.settings = service(0, None).service.settings;
     row.desired = 0;
-    assert_eq!(look(&row, &[]).verdict, Verdict::Converged, "none is wanted");
+    assert_eq!(for_service(&row, &[]).state, ProgressState::Converged, "none is wanted");
 }
 
 #[test]
-fn the_task_that_failed_last_is_known_when_its_successor_is_there() {
+fn reports_the_last_failure_after_its_replacement_starts() {
     let mut failed = task(2, 1, NEW, DesiredState::Shutdown, TaskState::Failed);
     failed.task.status.since = Timestamp::from_ms(2);
     let earlier = task(1, 1, NEW, DesiredState::Shutdown, TaskState::Failed);
     let next = task(3, 1, NEW, DesiredState::Running, TaskState::Running);
-    let paused = service(1, Some((Direction::Update, RolloutState::Paused)));
-    let of = |row: &ServiceRow, tasks: &[TaskRow]| look(row, tasks).failed.map(|slot| slot.task);
+    let paused = service(1, Some((RolloutDirection::Update, RolloutState::Paused)));
+    let failed_task = |row: &ServiceRow, tasks: &[TaskRow]| for_service(row, tasks).failed.map(|slot| slot.task);
     let id = failed.task.id.to_string();
-    assert_eq!(of(&paused, &[failed.clone(), earlier, next]).as_ref(), Some(&id));
+    assert_eq!(failed_task(&paused, &[failed.clone(), earlier, next]).as_ref(), Some(&id));
     // After a rollback, the failed task belongs to the revision that was rolled back.
-    let back = service(1, Some((Direction::Rollback, RolloutState::Completed)));
+    let rolled_back = service(1, Some((RolloutDirection::Rollback, RolloutState::Completed)));
     let before = task(3, 1, NEW, DesiredState::Running, TaskState::Running);
     (failed.task.plan.revision, failed.up_to_date) = (revision(OLD), false);
-    assert_eq!(of(&back, &[failed, before]).as_ref(), Some(&id));
+    assert_eq!(failed_task(&rolled_back, &[failed, before]).as_ref(), Some(&id));
 }
 
 #[test]
-fn a_task_that_runs_on_beside_its_failed_successor_counts() {
+fn old_task_counts_when_its_replacement_failed() {
     let old = task(1, 1, NEW, DesiredState::Running, TaskState::Running);
     let failed = task(2, 1, OLD, DesiredState::Shutdown, TaskState::Failed);
-    let progress = look(&service(1, None), &[old, failed]);
-    assert_eq!(progress.verdict, Verdict::Converged);
+    let progress = for_service(&service(1, None), &[old, failed]);
+    assert_eq!(progress.state, ProgressState::Converged);
     assert_eq!(progress.done, 1);
 }
 
 #[test]
 fn a_task_of_an_older_revision_does_not_count() {
     let tasks = [task(1, 1, OLD, DesiredState::Running, TaskState::Running)];
-    let progress = look(&service(1, None), &tasks);
-    assert_eq!((progress.done, progress.verdict), (0, Verdict::Going));
+    let progress = for_service(&service(1, None), &tasks);
+    assert_eq!((progress.done, progress.state), (0, ProgressState::InProgress));
 }
 
 #[test]
 fn a_running_rollout_is_never_done_even_if_all_tasks_run() {
     let tasks = [task(1, 1, NEW, DesiredState::Running, TaskState::Running)];
-    let row = service(1, Some((Direction::Update, RolloutState::Running)));
-    assert_eq!(look(&row, &tasks).verdict, Verdict::Going);
+    let row = service(1, Some((RolloutDirection::Update, RolloutState::Running)));
+    assert_eq!(for_service(&row, &tasks).state, ProgressState::InProgress);
 }
 
 #[test]
-fn a_paused_update_and_a_completed_rollback_say_why() {
+fn pause_and_rollback_include_the_reason() {
     let tasks = [task(1, 1, NEW, DesiredState::Running, TaskState::Running)];
-    let why = "2 of 3 slots failed".to_owned();
-    let paused = service(1, Some((Direction::Update, RolloutState::Paused)));
-    assert_eq!(look(&paused, &tasks).verdict, Verdict::Paused(why.clone()));
-    let back = service(1, Some((Direction::Rollback, RolloutState::Completed)));
-    assert_eq!(look(&back, &tasks).verdict, Verdict::RolledBack(why));
+    let reason_text = "2 of 3 slots failed".to_owned();
+    let paused = service(1, Some((RolloutDirection::Update, RolloutState::Paused)));
+    assert_eq!(for_service(&paused, &tasks).state, ProgressState::Paused(reason_text.clone()));
+    let rolled_back = service(1, Some((RolloutDirection::Rollback, RolloutState::Completed)));
+    assert_eq!(for_service(&rolled_back, &tasks).state, ProgressState::RolledBack(reason_text));
 }
 
 #[test]
 fn a_service_with_a_paused_update_can_be_stopped() {
-    let paused = service(0, Some((Direction::Update, RolloutState::Paused)));
+    let paused = service(0, Some((RolloutDirection::Update, RolloutState::Paused)));
     let stops = task(1, 1, OLD, DesiredState::Shutdown, TaskState::Running);
-    assert_eq!(look(&paused, &[stops]).verdict, Verdict::Going);
-    assert_eq!(look(&paused, &[]).verdict, Verdict::Converged);
+    assert_eq!(for_service(&paused, &[stops]).state, ProgressState::InProgress);
+    assert_eq!(for_service(&paused, &[]).state, ProgressState::Converged);
 }
 
 #[test]
-fn what_runs_every_day_is_done_until_tomorrow() {
+fn periodic_task_converges_between_runs() {
     let mut ended = task(1, 1, NEW, DesiredState::Shutdown, TaskState::Complete);
     let mut next = task(2, 1, NEW, DesiredState::Ready, TaskState::Ready);
     let reason = Reason::TaskEnded {
@@ -279,38 +279,38 @@ fn what_runs_every_day_is_done_until_tomorrow() {
         message: String::new(),
     };
     next.task.plan.replaces = Some(Box::new((ended.task.id, reason)));
-    let seen = |ended: &TaskRow, next: &TaskRow| {
+    let progress = |ended: &TaskRow, next: &TaskRow| {
         let mut row = service(1, None);
         row.service.good_revision = None;
-        look(&row, &[ended.clone(), next.clone()]).verdict
+        for_service(&row, &[ended.clone(), next.clone()]).state
     };
-    assert_eq!(seen(&ended, &next), Verdict::Going, "nothing holds it back");
+    assert_eq!(progress(&ended, &next), ProgressState::InProgress, "nothing holds it back");
     next.task.plan.start_after = Some(Box::new((Timestamp::ZERO, 86_400_000)));
-    assert_eq!(seen(&ended, &next), Verdict::Converged);
+    assert_eq!(progress(&ended, &next), ProgressState::Converged);
     ended.task.status.state = TaskState::Failed;
-    assert_eq!(seen(&ended, &next), Verdict::Going);
+    assert_eq!(progress(&ended, &next), ProgressState::InProgress);
 }
 
 #[test]
-fn a_slot_without_attempts_left_ends_the_waiting() {
+fn fails_when_restart_attempts_are_exhausted() {
     let mut failed = task(1, 1, NEW, DesiredState::Shutdown, TaskState::Failed);
     failed.task.plan.stop_reason = Some(Box::new(Reason::AttemptsExhausted {
         attempts: 3,
         max_attempts: 3,
     }));
-    let verdict = look(&service(1, None), &[failed]).verdict;
+    let state = for_service(&service(1, None), &[failed]).state;
     assert!(
-        matches!(&verdict, Verdict::GivenUp(why) if why.contains("3 of 3")),
-        "{verdict:?}"
+        matches!(&state, ProgressState::Failed(reason_text) if reason_text.contains("3 of 3")),
+        "{state:?}"
     );
 }
 
 #[test]
-fn what_is_to_run_once_and_did_is_done() {
+fn completed_one_shot_task_converges() {
     let mut ended = task(1, 1, NEW, DesiredState::Shutdown, TaskState::Complete);
-    ended.task.plan.stop_reason = Some(Box::new(Reason::ConditionMet));
-    let seen = look(&service(1, None), &[ended]);
-    assert_eq!((seen.done, seen.verdict), (1, Verdict::Converged));
+    ended.task.plan.stop_reason = Some(Box::new(Reason::RestartNotRequired));
+    let progress = for_service(&service(1, None), &[ended]);
+    assert_eq!((progress.done, progress.state), (1, ProgressState::Converged));
 }
 
 #[test]
@@ -319,51 +319,51 @@ fn only_the_newest_task_of_a_slot_is_shown() {
         task(1, 1, NEW, DesiredState::Shutdown, TaskState::Failed),
         task(2, 1, NEW, DesiredState::Running, TaskState::Starting),
     ];
-    let progress = look(&service(1, None), &tasks);
+    let progress = for_service(&service(1, None), &tasks);
     assert_eq!(progress.slots.len(), 1);
     assert_eq!(progress.slots[0].state, TaskState::Starting);
 }
 
 #[test]
-fn a_job_counts_completions_and_ends_when_the_cluster_says_so() {
+fn job_counts_completions_and_follows_the_job_state() {
     let mut row = service(0, None);
-    row.service.settings.mode = Mode::ReplicatedJob {
+    row.service.settings.mode = SchedulingMode::ReplicatedJob {
         max_concurrent: 1,
         total_completions: 3,
     };
     (row.desired, row.completed) = (1, 1);
-    let mut job = JobStatus::begun(revision(NEW), Timestamp::ZERO);
+    let mut job = JobStatus::started(revision(NEW), Timestamp::ZERO);
     let tasks = [
         task(1, 1, NEW, DesiredState::Complete, TaskState::Complete),
         task(2, 2, NEW, DesiredState::Complete, TaskState::Running),
         // This task belongs to an earlier iteration and must not count.
         task(0, 3, OLD, DesiredState::Shutdown, TaskState::Complete),
     ];
-    let mut at = |state, reason| {
+    let mut progress_in = |state, reason| {
         (job.state, job.reason) = (state, reason);
         row.service.job = Some(job.clone());
-        look(&row, &tasks)
+        for_service(&row, &tasks)
     };
-    let going = at(JobState::Running, None);
+    let in_progress = progress_in(JobState::Running, None);
     assert_eq!(
-        (going.count(), going.slots.len()),
+        (in_progress.count_text(), in_progress.slots.len()),
         ("1/3 completed".to_owned(), 2)
     );
-    assert_eq!(going.unsettled().count(), 1, "what is complete is not waited for");
-    assert_eq!(going.verdict, Verdict::Going);
-    assert_eq!(at(JobState::Complete, None).verdict, Verdict::Converged);
-    let why = "1 of 3 slots failed".to_owned();
-    let failed = at(JobState::Failed, Some(Reason::Other(why.clone())));
-    assert_eq!(failed.verdict, Verdict::GivenUp(why));
+    assert_eq!(in_progress.unsettled().count(), 1, "what is complete is not waited for");
+    assert_eq!(in_progress.state, ProgressState::InProgress);
+    assert_eq!(progress_in(JobState::Complete, None).state, ProgressState::Converged);
+    let reason_text = "1 of 3 slots failed".to_owned();
+    let failed = progress_in(JobState::Failed, Some(Reason::Other(reason_text.clone())));
+    assert_eq!(failed.state, ProgressState::Failed(reason_text));
 }
 
 #[test]
-fn a_service_that_waits_for_another_one_is_not_on_its_way_by_itself() {
+fn reports_a_blocking_dependency() {
     let mut row = service(1, None);
     row.service.waits_for = vec![Dependency::on("db", Condition::Healthy)];
     let prepared = task(1, 1, NEW, DesiredState::Ready, TaskState::Ready);
     assert_eq!(
-        look(&row, &[prepared]).verdict,
-        Verdict::Waits("waits for db".to_owned())
+        for_service(&row, &[prepared]).state,
+        ProgressState::Blocked("waits for db".to_owned())
     );
 }

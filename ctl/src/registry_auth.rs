@@ -12,7 +12,7 @@ use anyhow::{Context as _, anyhow, bail};
 use serde::Deserialize;
 use shoal_proto::registry::{IDENTITY_TOKEN_USER, registry_of};
 
-use crate::client::Credential;
+use crate::client::RegistryCredential;
 
 /// The key of Docker Hub in the configuration and in credential helpers.
 const DOCKER_HUB_KEY: &str = "https://index.docker.io/v1/";
@@ -50,7 +50,7 @@ struct HelperResponse {
 ///
 /// # Errors
 /// When there are none, the configuration is invalid, or the credential helper fails.
-pub(crate) fn for_image(image: &str) -> anyhow::Result<Credential> {
+pub(crate) fn for_image(image: &str) -> anyhow::Result<RegistryCredential> {
     let host = registry_of(image);
     let from_env = std::env::var("DOCKER_AUTH_CONFIG").unwrap_or_default();
     let from_env = parse(&from_env).context("DOCKER_AUTH_CONFIG is invalid")?;
@@ -58,7 +58,7 @@ pub(crate) fn for_image(image: &str) -> anyhow::Result<Credential> {
         Some(login) => login,
         None => login_from_file(host)?,
     };
-    Ok(Credential {
+    Ok(RegistryCredential {
         host: host.to_owned(),
         username,
         password,
@@ -81,14 +81,14 @@ fn login_from_file(host: &str) -> anyhow::Result<Login> {
 }
 
 fn config_file() -> anyhow::Result<PathBuf> {
-    let set = |name: &str| {
+    let env_path = |name: &str| {
         std::env::var_os(name)
             .filter(|v| !v.is_empty())
             .map(PathBuf::from)
     };
-    let dir = set("DOCKER_CONFIG").or_else(|| {
-        set("HOME")
-            .or_else(|| set("USERPROFILE"))
+    let dir = env_path("DOCKER_CONFIG").or_else(|| {
+        env_path("HOME")
+            .or_else(|| env_path("USERPROFILE"))
             .map(|h| h.join(".docker"))
     });
     Ok(dir
@@ -111,18 +111,18 @@ impl DockerConfig {
         helper: impl Fn(&str, &str) -> anyhow::Result<Option<Login>>,
     ) -> anyhow::Result<Option<Login>> {
         let key = key_of(host);
-        let own = self.cred_helpers.as_ref().and_then(|helpers| helpers.get(key));
-        let Some(name) = non_empty(own.or(self.creds_store.as_ref())) else {
+        let registry_helper = self.cred_helpers.as_ref().and_then(|helpers| helpers.get(key));
+        let Some(name) = non_empty(registry_helper.or(self.creds_store.as_ref())) else {
             return self.stored_login(host);
         };
-        let mut found = helper(name, key);
+        let mut result = helper(name, key);
         // A login such as `docker login https://r.example` may be stored under that spelling.
-        if let (Ok(None), Some((spelling, _))) = (&found, self.entry(host))
+        if let (Ok(None), Some((spelling, _))) = (&result, self.entry(host))
             && spelling != key
         {
-            found = helper(name, spelling);
+            result = helper(name, spelling);
         }
-        match found {
+        match result {
             Ok(Some(login)) => Ok(Some(login)),
             missing => self.stored_login(host)?.map_or(missing, |login| Ok(Some(login))),
         }
@@ -145,13 +145,13 @@ impl DockerConfig {
             return Ok(None);
         };
         if let Some(token) = non_empty(entry.identitytoken.as_ref()) {
-            return Ok(complete(IDENTITY_TOKEN_USER, token));
+            return Ok(non_empty_login(IDENTITY_TOKEN_USER, token));
         }
         if let Some(auth) = non_empty(entry.auth.as_ref()) {
             return decode(auth).with_context(|| format!("the stored credentials for {host} are invalid"));
         }
         let fields = entry.username.as_ref().zip(entry.password.as_ref());
-        Ok(fields.and_then(|(username, password)| complete(username, password)))
+        Ok(fields.and_then(|(username, password)| non_empty_login(username, password)))
     }
 }
 
@@ -164,7 +164,7 @@ fn non_empty(text: Option<&String>) -> Option<&str> {
 }
 
 /// Drops a login with an empty part, which the managers would reject.
-fn complete(username: &str, password: &str) -> Option<Login> {
+fn non_empty_login(username: &str, password: &str) -> Option<Login> {
     (!username.is_empty() && !password.is_empty()).then(|| (username.to_owned(), password.to_owned()))
 }
 
@@ -176,7 +176,7 @@ fn decode(auth: &str) -> anyhow::Result<Option<Login>> {
         .context("not base64")?;
     let text = String::from_utf8(bytes).context("not UTF-8")?;
     let (username, password) = text.split_once(':').context("expected user:password")?;
-    Ok(complete(username, password.trim_end_matches('\0')))
+    Ok(non_empty_login(username, password.trim_end_matches('\0')))
 }
 
 /// Runs `docker-credential-NAME get`, which reads the key from standard input.
@@ -209,7 +209,7 @@ fn run_helper(name: &str, key: &str) -> anyhow::Result<Option<Login>> {
     }
     let response: HelperResponse =
         serde_json::from_slice(&output.stdout).with_context(|| format!("{program} returned invalid JSON"))?;
-    Ok(complete(&response.username, &response.secret))
+    Ok(non_empty_login(&response.username, &response.secret))
 }
 
 #[cfg(test)]
@@ -223,8 +223,8 @@ mod tests {
             "empty" => Ok(None),
             _ => Ok(Some((name.to_owned(), key.to_owned()))),
         };
-        let found = parse(config).unwrap().login(host, helper).unwrap();
-        found.map(|(username, password)| format!("{username}:{password}"))
+        let result = parse(config).unwrap().login(host, helper).unwrap();
+        result.map(|(username, password)| format!("{username}:{password}"))
     }
 
     #[test]
@@ -291,8 +291,8 @@ mod tests {
 
     #[test]
     fn a_store_needs_no_entry_in_auths() {
-        let found = login(r#"{"credsStore": "store"}"#, "docker.io");
-        assert_eq!(found.unwrap(), "store:https://index.docker.io/v1/");
+        let result = login(r#"{"credsStore": "store"}"#, "docker.io");
+        assert_eq!(result.unwrap(), "store:https://index.docker.io/v1/");
     }
 
     #[test]

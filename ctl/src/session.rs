@@ -1,6 +1,6 @@
 //! Connection settings shared by all commands of one invocation.
 
-use crate::client::{Cluster, Freshness, Target};
+use crate::client::{ClusterClient, Freshness, ConnectTarget};
 
 /// Selects the target cluster. The connection is opened on demand, so that file errors are reported without a
 /// cluster.
@@ -19,8 +19,8 @@ impl Session {
     ///
     /// # Errors
     /// If no cluster is configured or no manager responds.
-    pub async fn cluster(&self) -> anyhow::Result<Cluster> {
-        let target = Target::find(self.host.as_deref(), self.context.as_deref())?;
-        Cluster::connect(target, self.freshness).await
+    pub async fn cluster(&self) -> anyhow::Result<ClusterClient> {
+        let target = ConnectTarget::find(self.host.as_deref(), self.context.as_deref())?;
+        ClusterClient::connect(target, self.freshness).await
     }
 }

@@ -5,19 +5,19 @@
 use serde_json::{Value, json};
 use shoal_proto::node::{Availability, HOST_SHUTDOWN, Node, NodeState};
 use shoal_proto::object::{Actor, Meta};
-use shoal_proto::service::{Mode, Service};
+use shoal_proto::service::{SchedulingMode, Service};
 use shoal_proto::stack::Stack;
 use shoal_proto::task::TaskState;
 use shoal_proto::time::Timestamp;
-use shoal_proto::update::{Direction, RolloutState};
+use shoal_proto::update::{RolloutDirection, RolloutState};
 
-use crate::client::{ContentKind, ContentRow, TaskRow, Thing};
+use crate::client::{ContentKind, ContentRow, TaskRow, WatchedObject};
 use crate::progress::note;
 use crate::render::inspect;
 
 /// One line of event output.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Told {
+pub struct EventRow {
     /// Time of the event. `None` if the change leaves no timestamp, as with a deleted object.
     pub at: Option<Timestamp>,
     /// Object type, such as `node`, `service` or `task`.
@@ -31,13 +31,13 @@ pub struct Told {
     /// Event name for filters, such as `failed`, `down` or `updated`.
     pub event: String,
     /// Human-readable description, including the reason.
-    pub words: String,
+    pub message: String,
 }
 
-impl Told {
+impl EventRow {
     /// Converts the event to JSON.
     #[must_use]
-    pub fn as_data(&self, index: u64) -> Value {
+    pub fn to_json(&self, index: u64) -> Value {
         json!({
             "Index": index,
             "Time": self.at.map(inspect::time),
@@ -46,31 +46,31 @@ impl Told {
             "Service": self.service,
             "Node": self.node,
             "Event": self.event,
-            "Message": self.words,
+            "Message": self.message,
         })
     }
 }
 
 /// Returns the events for one object change. Irrelevant changes yield none.
 #[must_use]
-pub fn tell(before: Option<&Thing>, after: Option<&Thing>) -> Vec<Told> {
+pub fn events_for_change(before: Option<&WatchedObject>, after: Option<&WatchedObject>) -> Vec<EventRow> {
     match (before, after) {
-        (before, Some(Thing::Task(task))) => {
-            let before = before.and_then(|thing| match thing {
-                Thing::Task(task) => Some(&**task),
+        (before, Some(WatchedObject::Task(task))) => {
+            let before = before.and_then(|object| match object {
+                WatchedObject::Task(task) => Some(&**task),
                 _ => None,
             });
-            task_story(before, task)
+            task_events(before, task)
         }
-        (Some(Thing::Node(before)), Some(Thing::Node(after))) => node_story(before, after),
-        (Some(Thing::Service(before)), Some(Thing::Service(after))) => service_story(before, after),
-        (Some(Thing::Stack(before)), Some(Thing::Stack(after))) => stack_story(Some(before), after),
-        (None, Some(Thing::Stack(after))) => stack_story(None, after),
-        (Some(Thing::Content(_, before)), Some(Thing::Content(kind, after))) => {
-            content_story(*kind, before, after)
+        (Some(WatchedObject::Node(before)), Some(WatchedObject::Node(after))) => node_events(before, after),
+        (Some(WatchedObject::Service(before)), Some(WatchedObject::Service(after))) => service_events(before, after),
+        (Some(WatchedObject::Stack(before)), Some(WatchedObject::Stack(after))) => stack_events(Some(before), after),
+        (None, Some(WatchedObject::Stack(after))) => stack_events(None, after),
+        (Some(WatchedObject::Content(_, before)), Some(WatchedObject::Content(kind, after))) => {
+            content_events(*kind, before, after)
         }
-        (Some(Thing::Rules(before)), Some(Thing::Rules(after))) if before != after => {
-            vec![told(
+        (Some(WatchedObject::ClusterSpec(before)), Some(WatchedObject::ClusterSpec(after))) if before != after => {
+            vec![new_event(
                 ("cluster", "rules"),
                 None,
                 "updated",
@@ -79,40 +79,40 @@ pub fn tell(before: Option<&Thing>, after: Option<&Thing>) -> Vec<Told> {
         }
         // No event: a task's termination, or the removal of a service or stack, was reported before its
         // record is deleted.
-        (Some(Thing::Task(_) | Thing::Service(_) | Thing::Stack(_)), None) => Vec::new(),
-        (Some(thing), None) => plain(thing, "removed", None),
-        (None, Some(thing)) => plain(thing, "created", meta(thing)),
+        (Some(WatchedObject::Task(_) | WatchedObject::Service(_) | WatchedObject::Stack(_)), None) => Vec::new(),
+        (Some(object), None) => lifecycle_event(object, "removed", None),
+        (None, Some(object)) => lifecycle_event(object, "created", meta(object)),
         (Some(_), Some(_)) | (None, None) => Vec::new(),
     }
 }
 
-pub(crate) fn told(
+pub(crate) fn new_event(
     (kind, name): (&'static str, &str),
     at: Option<Timestamp>,
     event: &str,
-    words: String,
-) -> Told {
-    let own = |of: &str| {
-        if kind == of {
+    message: String,
+) -> EventRow {
+    let name_if = |expected_kind: &str| {
+        if kind == expected_kind {
             name.to_owned()
         } else {
             String::new()
         }
     };
-    Told {
+    EventRow {
         at,
         kind,
         name: name.to_owned(),
-        service: own("service"),
-        node: own("node"),
+        service: name_if("service"),
+        node: name_if("node"),
         event: event.to_owned(),
-        words,
+        message,
     }
 }
 
 /// Formats the author of a change, such as ` by ann (service update web)`. Empty for changes that the cluster
 /// makes itself.
-fn by(meta: &Meta) -> String {
+fn author_suffix(meta: &Meta) -> String {
     match (&meta.cause.actor, meta.cause.action.as_str()) {
         (Actor::Leader, _) => String::new(),
         (actor, "") => format!(" by {}", inspect::actor(actor)),
@@ -120,60 +120,60 @@ fn by(meta: &Meta) -> String {
     }
 }
 
-fn meta(thing: &Thing) -> Option<&Meta> {
-    match thing {
-        Thing::Node(node) => Some(&node.meta),
-        Thing::Service(service) => Some(&service.meta),
-        Thing::Task(row) => Some(&row.task.meta),
-        Thing::Network(network) => Some(&network.meta),
-        Thing::Content(_, row) => Some(&row.meta),
-        Thing::Volume(volume) => Some(&volume.meta),
-        Thing::Stack(stack) => Some(&stack.meta),
-        Thing::Rules(_) => None,
+fn meta(object: &WatchedObject) -> Option<&Meta> {
+    match object {
+        WatchedObject::Node(node) => Some(&node.meta),
+        WatchedObject::Service(service) => Some(&service.meta),
+        WatchedObject::Task(row) => Some(&row.task.meta),
+        WatchedObject::Network(network) => Some(&network.meta),
+        WatchedObject::Content(_, row) => Some(&row.meta),
+        WatchedObject::Volume(volume) => Some(&volume.meta),
+        WatchedObject::Stack(stack) => Some(&stack.meta),
+        WatchedObject::ClusterSpec(_) => None,
     }
 }
 
 /// Builds a plain creation or removal event.
-fn plain(thing: &Thing, event: &str, meta: Option<&Meta>) -> Vec<Told> {
-    let (kind, name) = match thing {
-        Thing::Node(node) => ("node", node.name()),
-        Thing::Service(service) => ("service", service.name.as_str().into()),
-        Thing::Network(network) => ("network", network.spec.name.as_str().into()),
-        Thing::Content(ContentKind::Secret, row) => ("secret", row.name.as_str().into()),
-        Thing::Content(ContentKind::Config, row) => ("config", row.name.as_str().into()),
-        Thing::Volume(volume) => ("volume", volume.name.as_str().into()),
-        Thing::Task(_) | Thing::Stack(_) | Thing::Rules(_) => return Vec::new(),
+fn lifecycle_event(object: &WatchedObject, event: &str, meta: Option<&Meta>) -> Vec<EventRow> {
+    let (kind, name) = match object {
+        WatchedObject::Node(node) => ("node", node.name()),
+        WatchedObject::Service(service) => ("service", service.name.as_str().into()),
+        WatchedObject::Network(network) => ("network", network.spec.name.as_str().into()),
+        WatchedObject::Content(ContentKind::Secret, row) => ("secret", row.name.as_str().into()),
+        WatchedObject::Content(ContentKind::Config, row) => ("config", row.name.as_str().into()),
+        WatchedObject::Volume(volume) => ("volume", volume.name.as_str().into()),
+        WatchedObject::Task(_) | WatchedObject::Stack(_) | WatchedObject::ClusterSpec(_) => return Vec::new(),
     };
-    let word = if kind == "node" && event == "created" {
+    let event_name = if kind == "node" && event == "created" {
         "joined"
     } else {
         event
     };
-    let words = format!("{word}{}", meta.map(by).unwrap_or_default());
-    vec![told((kind, &name), meta.map(|meta| meta.updated_at), word, words)]
+    let message = format!("{event_name}{}", meta.map(author_suffix).unwrap_or_default());
+    vec![new_event((kind, &name), meta.map(|meta| meta.updated_at), event_name, message)]
 }
 
-fn task_story(before: Option<&TaskRow>, row: &TaskRow) -> Vec<Told> {
+fn task_events(before: Option<&TaskRow>, row: &TaskRow) -> Vec<EventRow> {
     let task = &row.task;
     let (state, was) = (task.status.state, before.map(|row| row.task.status.state));
-    let on = if row.node.is_empty() {
+    let node_suffix = if row.node.is_empty() {
         String::new()
     } else {
         format!(" on {}", row.node)
     };
-    let mut story = Vec::new();
-    let mut add = |at, event: &str, words: String| {
-        let mut one = told(("task", &row.name()), Some(at), event, words);
-        (one.service, one.node) = (row.service.clone(), row.node.clone());
-        story.push(one);
+    let mut events = Vec::new();
+    let mut add = |at, event: &str, message: String| {
+        let mut event_row = new_event(("task", &row.name()), Some(at), event, message);
+        (event_row.service, event_row.node) = (row.service.clone(), row.node.clone());
+        events.push(event_row);
     };
     if before.is_none()
-        && let Some((_, why)) = task.plan.replaces()
+        && let Some((_, reason_text)) = task.plan.replaces()
     {
         add(
             task.meta.created_at,
             "replaced",
-            format!("gets a new task{on}: {why}"),
+            format!("gets a new task{node_suffix}: {reason_text}"),
         );
     }
     let pending = task.plan.pending.as_deref();
@@ -181,26 +181,26 @@ fn task_story(before: Option<&TaskRow>, row: &TaskRow) -> Vec<Told> {
         && pending != before.and_then(|row| row.task.plan.pending.as_deref())
         && !state.is_terminal()
     {
-        let why = pending.map(ToString::to_string).unwrap_or_default();
-        add(task.meta.updated_at, "waits", format!("waits: {why}"));
+        let reason_text = pending.map(ToString::to_string).unwrap_or_default();
+        add(task.meta.updated_at, "waits", format!("waits: {reason_text}"));
     }
-    let worth = state.is_terminal() || state == TaskState::Running;
-    if worth && was != Some(state) {
-        let why = note(row);
+    let is_notable = state.is_terminal() || state == TaskState::Running;
+    if is_notable && was != Some(state) {
+        let reason_text = note(row);
         let code = task
             .status
             .exit_code
             .filter(|code| *code != 0 && state == TaskState::Failed);
         let code = code.map_or_else(String::new, |code| format!(" with exit code {code}"));
-        let why = if why.is_empty() {
-            why
+        let reason_text = if reason_text.is_empty() {
+            reason_text
         } else {
-            format!(": {}", why.replace('\n', " "))
+            format!(": {}", reason_text.replace('\n', " "))
         };
         add(
             task.status.since,
             &state.to_string(),
-            format!("{state}{on}{code}{why}"),
+            format!("{state}{node_suffix}{code}{reason_text}"),
         );
     }
     let (healthy, was) = (
@@ -208,9 +208,9 @@ fn task_story(before: Option<&TaskRow>, row: &TaskRow) -> Vec<Told> {
         before.and_then(|row| row.task.status.healthy),
     );
     if healthy == Some(false) && was == Some(true) {
-        add(task.meta.updated_at, "unhealthy", format!("is unhealthy{on}"));
+        add(task.meta.updated_at, "unhealthy", format!("is unhealthy{node_suffix}"));
     }
-    story
+    events
 }
 
 fn is_shutting_down(node: &Node) -> bool {
@@ -218,23 +218,23 @@ fn is_shutting_down(node: &Node) -> bool {
     reason.is_some_and(|reason| reason.to_string() == HOST_SHUTDOWN)
 }
 
-fn node_story(before: &Node, after: &Node) -> Vec<Told> {
-    let mut story = Vec::new();
+fn node_events(before: &Node, after: &Node) -> Vec<EventRow> {
+    let mut events = Vec::new();
     let mut add =
-        |at, event: &str, words: String| story.push(told(("node", &after.name()), Some(at), event, words));
+        |at, event: &str, message: String| events.push(new_event(("node", &after.name()), Some(at), event, message));
     let changed = after.meta.updated_at;
     if before.status.state != after.status.state {
-        let words = match after.status.state {
+        let message = match after.status.state {
             NodeState::Ready => "is ready".to_owned(),
             NodeState::Down if is_shutting_down(after) => format!("is down: {HOST_SHUTDOWN}"),
             NodeState::Down => "is down: its agent has not been heard".to_owned(),
             NodeState::EngineDown => "is down: its Engine does not answer".to_owned(),
             NodeState::Unknown => "is not known yet".to_owned(),
         };
-        add(after.status.since, &after.status.state.to_string(), words);
+        add(after.status.since, &after.status.state.to_string(), message);
     }
     if before.plan.availability != after.plan.availability {
-        let words = match after.plan.availability {
+        let message = match after.plan.availability {
             Availability::Active => "takes tasks again",
             Availability::Pause => "takes no new tasks",
             Availability::Drain => "is drained",
@@ -242,7 +242,7 @@ fn node_story(before: &Node, after: &Node) -> Vec<Told> {
         add(
             changed,
             &after.plan.availability.to_string(),
-            format!("{words}{}", by(&after.meta)),
+            format!("{message}{}", author_suffix(&after.meta)),
         );
     }
     if before.plan.role != after.plan.role {
@@ -252,28 +252,28 @@ fn node_story(before: &Node, after: &Node) -> Vec<Told> {
             format!("is a {} now", after.plan.role),
         );
     }
-    story
+    events
 }
 
-fn service_story(before: &Service, after: &Service) -> Vec<Told> {
-    let mut story = Vec::new();
+fn service_events(before: &Service, after: &Service) -> Vec<EventRow> {
+    let mut events = Vec::new();
     let changed = after.meta.updated_at;
-    let mut add = |event: &str, words: String| {
-        story.push(told(("service", &after.name), Some(changed), event, words));
+    let mut add = |event: &str, message: String| {
+        events.push(new_event(("service", &after.name), Some(changed), event, message));
     };
     if after.removed_at.is_some() {
         if before.removed_at.is_none() {
-            add("removed", format!("removed{}", by(&after.meta)));
+            add("removed", format!("removed{}", author_suffix(&after.meta)));
         }
-        return story;
+        return events;
     }
-    if let (Mode::Replicated { replicas: was }, Mode::Replicated { replicas }) =
+    if let (SchedulingMode::Replicated { replicas: was }, SchedulingMode::Replicated { replicas }) =
         (&before.settings.mode, &after.settings.mode)
         && was != replicas
     {
         add(
             "scaled",
-            format!("scaled from {was} to {replicas}{}", by(&after.meta)),
+            format!("scaled from {was} to {replicas}{}", author_suffix(&after.meta)),
         );
     }
     if before.revision != after.revision {
@@ -282,11 +282,11 @@ fn service_story(before: &Service, after: &Service) -> Vec<Told> {
             format!(
                 "to run revision {}{}",
                 after.last_revision_number,
-                by(&after.meta)
+                author_suffix(&after.meta)
             ),
         );
     }
-    let standing = |service: &Service| {
+    let rollout_state = |service: &Service| {
         service
             .rollout
             .as_ref()
@@ -295,37 +295,37 @@ fn service_story(before: &Service, after: &Service) -> Vec<Told> {
     let Some(rollout) = after
         .rollout
         .as_ref()
-        .filter(|_| standing(before) != standing(after))
+        .filter(|_| rollout_state(before) != rollout_state(after))
     else {
-        return story;
+        return events;
     };
-    let what = match rollout.direction {
-        Direction::Update => "update",
-        Direction::Rollback => "rollback",
+    let operation = match rollout.direction {
+        RolloutDirection::Update => "update",
+        RolloutDirection::Rollback => "rollback",
     };
-    let why = rollout
+    let reason_text = rollout
         .reason
         .as_ref()
-        .map_or_else(String::new, |why| format!(": {why}"));
-    let end = match rollout.state {
+        .map_or_else(String::new, |reason_text| format!(": {reason_text}"));
+    let phase = match rollout.state {
         RolloutState::Running => "began",
         RolloutState::Paused => "paused",
         RolloutState::Completed => "completed",
     };
-    add(&format!("{what} {end}"), format!("{what} {end}{why}"));
-    story
+    add(&format!("{operation} {phase}"), format!("{operation} {phase}{reason_text}"));
+    events
 }
 
-fn stack_story(before: Option<&Stack>, after: &Stack) -> Vec<Told> {
+fn stack_events(before: Option<&Stack>, after: &Stack) -> Vec<EventRow> {
     let newest = |stack: &Stack| stack.revisions.last().map(|revision| revision.number);
     let changed = Some(after.meta.updated_at);
     if after.removed_at.is_some() {
         return match before.is_some_and(|stack| stack.removed_at.is_none()) {
-            true => vec![told(
+            true => vec![new_event(
                 ("stack", &after.name),
                 changed,
                 "removed",
-                format!("removed{}", by(&after.meta)),
+                format!("removed{}", author_suffix(&after.meta)),
             )],
             false => Vec::new(),
         };
@@ -333,25 +333,25 @@ fn stack_story(before: Option<&Stack>, after: &Stack) -> Vec<Told> {
     let Some(number) = newest(after).filter(|_| before.and_then(newest) != newest(after)) else {
         return Vec::new();
     };
-    let words = format!("is at revision {number}{}", by(&after.meta));
-    vec![told(("stack", &after.name), changed, "deployed", words)]
+    let message = format!("is at revision {number}{}", author_suffix(&after.meta));
+    vec![new_event(("stack", &after.name), changed, "deployed", message)]
 }
 
-fn content_story(kind: ContentKind, before: &ContentRow, after: &ContentRow) -> Vec<Told> {
+fn content_events(kind: ContentKind, before: &ContentRow, after: &ContentRow) -> Vec<EventRow> {
     let newest = |row: &ContentRow| row.versions.last().map(|version| version.number);
-    let word = match kind {
+    let kind_name = match kind {
         ContentKind::Secret => "secret",
         ContentKind::Config => "config",
     };
     let Some(number) = newest(after).filter(|_| newest(before) != newest(after)) else {
         return Vec::new();
     };
-    let words = format!("has version {number}{}", by(&after.meta));
-    vec![told(
-        (word, &after.name),
+    let message = format!("has version {number}{}", author_suffix(&after.meta));
+    vec![new_event(
+        (kind_name, &after.name),
         Some(after.meta.updated_at),
         "updated",
-        words,
+        message,
     )]
 }
 

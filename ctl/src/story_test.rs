@@ -7,12 +7,12 @@ use shoal_proto::id::{NodeId, RevisionId, ServiceId, TaskId};
 use shoal_proto::node::{Availability, Node, NodeState};
 use shoal_proto::object::{Actor, Cause, Meta};
 use shoal_proto::reason::Reason;
-use shoal_proto::service::{Mode, Service, SlotKey};
+use shoal_proto::service::{SchedulingMode, Service, SlotKey};
 use shoal_proto::task::{DesiredState, Task, TaskPlan, TaskState, TaskStatus};
 use shoal_proto::time::Timestamp;
 
-use super::tell;
-use crate::client::{TaskRow, Thing};
+use super::events_for_change;
+use crate::client::{TaskRow, WatchedObject};
 
 fn task(state: TaskState) -> TaskRow {
     let (service, revision) = (
@@ -35,14 +35,14 @@ fn task(state: TaskState) -> TaskRow {
         image: String::new(),
         revision: 1,
         up_to_date: true,
-        unheard: Vec::new(),
+        unacked_nodes: Vec::new(),
         unknown_since: None,
         progress: String::new(),
         host_ports: Vec::new(),
     }
 }
 
-fn node(state: NodeState, availability: Availability) -> Thing {
+fn node(state: NodeState, availability: Availability) -> WatchedObject {
     let mut node = Node {
         id: NodeId::new(Timestamp::ZERO, 1),
         meta: by_ann("node update h1"),
@@ -51,7 +51,7 @@ fn node(state: NodeState, availability: Availability) -> Thing {
     };
     node.status.state = state;
     node.plan.availability = availability;
-    Thing::Node(Box::new(node))
+    WatchedObject::Node(Box::new(node))
 }
 
 fn by_ann(action: &str) -> Meta {
@@ -81,78 +81,78 @@ fn service(replicas: u64) -> Service {
         "removed_at": null,
     });
     let mut service: Service = serde_json::from_value(read).unwrap();
-    service.settings.mode = Mode::Replicated { replicas };
+    service.settings.mode = SchedulingMode::Replicated { replicas };
     service
 }
 
-fn words(before: Option<&Thing>, after: Option<&Thing>) -> Vec<String> {
-    let told = tell(before, after).into_iter();
-    told.map(|told| format!("{} {}: {}", told.kind, told.name, told.words))
+fn event_lines(before: Option<&WatchedObject>, after: Option<&WatchedObject>) -> Vec<String> {
+    let event = events_for_change(before, after).into_iter();
+    event.map(|event| format!("{} {}: {}", event.kind, event.name, event.message))
         .collect()
 }
 
-fn thing(row: &TaskRow) -> Thing {
-    Thing::Task(Box::new(row.clone()))
+fn object(row: &TaskRow) -> WatchedObject {
+    WatchedObject::Task(Box::new(row.clone()))
 }
 
 #[test]
-fn a_task_is_told_when_it_runs_waits_or_ends_and_why() {
+fn reports_running_pending_and_terminated_tasks() {
     let mut failed = task(TaskState::Failed);
     failed.task.status.exit_code = Some(3);
     failed.task.status.message = "no database".to_owned();
-    let running = thing(&task(TaskState::Running));
-    assert_eq!(words(None, Some(&running)), ["task web.2: running on h1"]);
+    let running = object(&task(TaskState::Running));
+    assert_eq!(event_lines(None, Some(&running)), ["task web.2: running on h1"]);
     assert_eq!(
-        words(Some(&running), Some(&thing(&failed))),
+        event_lines(Some(&running), Some(&object(&failed))),
         ["task web.2: failed on h1 with exit code 3: no database"]
     );
     let mut waiting = task(TaskState::Pending);
     waiting.node = String::new();
-    let lacks = Reason::Other("no node has 4 GiB free".to_owned());
-    waiting.task.plan.pending = Some(Box::new(lacks));
+    let reason = Reason::Other("no node has 4 GiB free".to_owned());
+    waiting.task.plan.pending = Some(Box::new(reason));
     assert_eq!(
-        words(None, Some(&thing(&waiting))),
+        event_lines(None, Some(&object(&waiting))),
         ["task web.2: waits: no node has 4 GiB free"]
     );
-    let assigned = thing(&task(TaskState::Assigned));
+    let assigned = object(&task(TaskState::Assigned));
     assert!(
-        words(None, Some(&assigned)).is_empty(),
+        event_lines(None, Some(&assigned)).is_empty(),
         "what is on its way is no news"
     );
-    assert!(words(Some(&running), Some(&running)).is_empty());
-    assert!(words(Some(&running), None).is_empty(), "the history is cleaned");
+    assert!(event_lines(Some(&running), Some(&running)).is_empty());
+    assert!(event_lines(Some(&running), None).is_empty(), "the history is cleaned");
 }
 
 #[test]
-fn a_node_is_told_with_who_changed_it() {
+fn reports_node_changes_with_their_author() {
     let ready = node(NodeState::Ready, Availability::Active);
     let down = node(NodeState::Down, Availability::Active);
-    let told = words(Some(&ready), Some(&down));
+    let events = event_lines(Some(&ready), Some(&down));
     assert!(
-        told[0].ends_with("is down: its agent has not been heard"),
-        "{told:?}"
+        events[0].ends_with("is down: its agent has not been heard"),
+        "{events:?}"
     );
     let drained = node(NodeState::Ready, Availability::Drain);
-    let told = words(Some(&ready), Some(&drained));
+    let events = event_lines(Some(&ready), Some(&drained));
     assert!(
-        told[0].ends_with("is drained by ann (node update h1)"),
-        "{told:?}"
+        events[0].ends_with("is drained by ann (node update h1)"),
+        "{events:?}"
     );
 }
 
 #[test]
-fn a_service_is_told_when_it_is_scaled_updated_or_removed() {
-    let thing = |service: &Service| Thing::Service(Box::new(service.clone()));
+fn reports_service_scaling_and_removal() {
+    let object = |service: &Service| WatchedObject::Service(Box::new(service.clone()));
     let (two, mut five) = (service(2), service(5));
     assert_eq!(
-        words(Some(&thing(&two)), Some(&thing(&five))),
+        event_lines(Some(&object(&two)), Some(&object(&five))),
         ["service web: scaled from 2 to 5 by ann (service scale web=5)"]
     );
     five.removed_at = Some(Timestamp::ZERO);
-    let told = words(Some(&thing(&two)), Some(&thing(&five)));
-    assert!(told[0].starts_with("service web: removed by ann"), "{told:?}");
+    let events = event_lines(Some(&object(&two)), Some(&object(&five)));
+    assert!(events[0].starts_with("service web: removed by ann"), "{events:?}");
     assert!(
-        words(Some(&thing(&five)), None).is_empty(),
+        event_lines(Some(&object(&five)), None).is_empty(),
         "it was removed before it is gone"
     );
 }

@@ -3,7 +3,7 @@
 use shoal_proto::command::TerminalSize;
 
 /// Fallback when the terminal size is unavailable.
-const USUAL: TerminalSize = TerminalSize {
+const DEFAULT_SIZE: TerminalSize = TerminalSize {
     rows: 24,
     columns: 80,
 };
@@ -13,10 +13,10 @@ const USUAL: TerminalSize = TerminalSize {
 pub(crate) fn size() -> TerminalSize {
     let size = console::Term::stdout().size_checked();
     let size = size.filter(|(rows, columns)| *rows > 0 && *columns > 0);
-    size.map_or(USUAL, |(rows, columns)| TerminalSize { rows, columns })
+    size.map_or(DEFAULT_SIZE, |(rows, columns)| TerminalSize { rows, columns })
 }
 
-pub(crate) use system::{Changes, Raw};
+pub(crate) use system::{TerminalSignals, RawModeGuard};
 
 #[cfg(unix)]
 mod system {
@@ -27,11 +27,11 @@ mod system {
 
     /// Keeps the terminal in raw mode, so that every key is forwarded. Restores the previous settings on
     /// drop.
-    pub(crate) struct Raw(Termios);
+    pub(crate) struct RawModeGuard(Termios);
 
-    impl Raw {
+    impl RawModeGuard {
         /// Puts the terminal on standard input into raw mode.
-        pub(crate) fn begin() -> std::io::Result<Self> {
+        pub(crate) fn enable() -> std::io::Result<Self> {
             let before = tcgetattr(stdin())?;
             let mut raw = before.clone();
             raw.make_raw();
@@ -40,7 +40,7 @@ mod system {
         }
     }
 
-    impl Drop for Raw {
+    impl Drop for RawModeGuard {
         fn drop(&mut self) {
             // Ignore errors, since the terminal may already be closed.
             tcsetattr(stdin(), OptionalActions::Now, &self.0).ok();
@@ -48,16 +48,16 @@ mod system {
     }
 
     /// Listener for SIGWINCH, SIGHUP and SIGTERM.
-    pub(crate) struct Changes {
-        size: Signal,
+    pub(crate) struct TerminalSignals {
+        resize: Signal,
         hang_up: Signal,
         terminate: Signal,
     }
 
-    impl Changes {
+    impl TerminalSignals {
         pub(crate) fn listen() -> std::io::Result<Self> {
             Ok(Self {
-                size: signal(SignalKind::window_change())?,
+                resize: signal(SignalKind::window_change())?,
                 hang_up: signal(SignalKind::hangup())?,
                 terminate: signal(SignalKind::terminate())?,
             })
@@ -66,7 +66,7 @@ mod system {
         /// Waits for a window resize. Returns `None` on SIGHUP or SIGTERM.
         pub(crate) async fn next(&mut self) -> Option<()> {
             tokio::select! {
-                _ = self.size.recv() => Some(()),
+                _ = self.resize.recv() => Some(()),
                 _ = self.hang_up.recv() => None,
                 _ = self.terminate.recv() => None,
             }
@@ -76,18 +76,18 @@ mod system {
 
 #[cfg(not(unix))]
 mod system {
-    pub(crate) struct Raw;
+    pub(crate) struct RawModeGuard;
 
-    impl Raw {
+    impl RawModeGuard {
         pub(crate) fn begin() -> std::io::Result<Self> {
             let words = "this system's terminals are not known here: leave out -t";
             Err(std::io::Error::new(std::io::ErrorKind::Unsupported, words))
         }
     }
 
-    pub(crate) struct Changes;
+    pub(crate) struct TerminalSignals;
 
-    impl Changes {
+    impl TerminalSignals {
         pub(crate) fn listen() -> std::io::Result<Self> {
             Ok(Self)
         }

@@ -2,11 +2,11 @@
 
 use std::fmt::Write as _;
 
-use shoal_proto::container::Recursion;
+use shoal_proto::container::BindRecursion;
 
 /// An error from parsing a value. Each variant holds the input text.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Invalid {
+pub enum ParseValueError {
     /// Invalid duration.
     #[error("{0:?} is not a duration: write numbers with units, such as 90s, 1m30s or 500ms")]
     Duration(String),
@@ -22,8 +22,8 @@ pub enum Invalid {
 ///
 /// # Errors
 /// If the text is malformed or negative.
-pub fn duration_ms(text: &str) -> Result<u64, Invalid> {
-    let invalid = || Invalid::Duration(text.to_owned());
+pub fn parse_duration_ms(text: &str) -> Result<u64, ParseValueError> {
+    let invalid = || ParseValueError::Duration(text.to_owned());
     if text == "0" {
         return Ok(0);
     }
@@ -61,7 +61,7 @@ fn unit_ns(unit: &str) -> Option<f64> {
 
 /// Formats milliseconds as a compact Go-style duration: 90,000 becomes `1m30s`.
 #[must_use]
-pub fn show_duration(ms: u64) -> String {
+pub fn format_duration(ms: u64) -> String {
     let (hours, minutes, seconds, rest) = (ms / 3_600_000, ms / 60_000 % 60, ms / 1_000 % 60, ms % 1_000);
     let mut out = String::new();
     for (number, unit) in [(hours, "h"), (minutes, "m"), (seconds, "s"), (rest, "ms")] {
@@ -76,8 +76,8 @@ pub fn show_duration(ms: u64) -> String {
 ///
 /// # Errors
 /// If the text is malformed or negative.
-pub fn bytes(text: &str) -> Result<u64, Invalid> {
-    let invalid = || Invalid::Bytes(text.to_owned());
+pub fn parse_bytes(text: &str) -> Result<u64, ParseValueError> {
+    let invalid = || ParseValueError::Bytes(text.to_owned());
     let text = text.trim();
     let digits = text
         .find(|c: char| !c.is_ascii_digit() && c != '.')
@@ -103,7 +103,7 @@ pub fn bytes(text: &str) -> Result<u64, Invalid> {
 
 /// Formats a size with a binary unit: 1,536 becomes `1.5KiB`.
 #[must_use]
-pub fn show_bytes(size: u64) -> String {
+pub fn format_bytes(size: u64) -> String {
     let mut size = size as f64;
     for unit in ["B", "KiB", "MiB", "GiB", "TiB", "PiB"] {
         if size < 1_000.0 {
@@ -119,8 +119,8 @@ pub fn show_bytes(size: u64) -> String {
 ///
 /// # Errors
 /// If the text is malformed, negative or has more than nine decimals.
-pub fn nano_cpus(text: &str) -> Result<u64, Invalid> {
-    let invalid = || Invalid::Cpus(text.to_owned());
+pub fn parse_nano_cpus(text: &str) -> Result<u64, ParseValueError> {
+    let invalid = || ParseValueError::Cpus(text.to_owned());
     let (whole, decimals) = text.split_once('.').unwrap_or((text, ""));
     if decimals.len() > 9 || (whole.is_empty() && decimals.is_empty()) {
         return Err(invalid());
@@ -143,12 +143,12 @@ pub fn nano_cpus(text: &str) -> Result<u64, Invalid> {
 ///
 /// # Errors
 /// If the value is unknown.
-pub fn recursion(text: &str) -> Result<Recursion, String> {
+pub fn parse_bind_recursion(text: &str) -> Result<BindRecursion, String> {
     match text {
-        "enabled" => Ok(Recursion::Enabled),
-        "disabled" => Ok(Recursion::Disabled),
-        "writable" => Ok(Recursion::Writable),
-        "readonly" => Ok(Recursion::ReadOnly),
+        "enabled" => Ok(BindRecursion::Enabled),
+        "disabled" => Ok(BindRecursion::Disabled),
+        "writable" => Ok(BindRecursion::Writable),
+        "readonly" => Ok(BindRecursion::ReadOnly),
         _ => Err(format!(
             "{text:?} is not possible; expected enabled, disabled, writable or readonly"
         )),
@@ -157,10 +157,10 @@ pub fn recursion(text: &str) -> Result<Recursion, String> {
 
 #[cfg(test)]
 mod tests {
-    use super::{bytes, duration_ms, nano_cpus, show_bytes, show_duration};
+    use super::{parse_bytes, parse_duration_ms, parse_nano_cpus, format_bytes, format_duration};
 
     #[test]
-    fn durations_are_read_as_go_reads_them() {
+    fn parses_go_durations() {
         for (text, ms) in [
             ("0", 0),
             ("0s", 0),
@@ -169,17 +169,17 @@ mod tests {
             ("1.5h", 5_400_000),
             ("1us", 1),
         ] {
-            assert_eq!(duration_ms(text), Ok(ms), "{text}");
+            assert_eq!(parse_duration_ms(text), Ok(ms), "{text}");
         }
         for text in ["", "5", "5 s", "-1s", "1x", "s"] {
-            assert!(duration_ms(text).is_err(), "{text:?} was taken");
+            assert!(parse_duration_ms(text).is_err(), "{text:?} was taken");
         }
     }
 
     #[test]
-    fn durations_are_written_as_they_can_be_read() {
+    fn durations_round_trip() {
         for ms in [0, 1, 999, 5_000, 90_000, 3_600_000, 5_400_001] {
-            assert_eq!(duration_ms(&show_duration(ms)), Ok(ms));
+            assert_eq!(parse_duration_ms(&format_duration(ms)), Ok(ms));
         }
     }
 
@@ -193,15 +193,15 @@ mod tests {
             ("10MiB", 10 << 20),
             ("1kb", 1024),
         ] {
-            assert_eq!(bytes(text), Ok(size), "{text}");
+            assert_eq!(parse_bytes(text), Ok(size), "{text}");
         }
         for text in ["", "m", "-1", "10x", "1e3"] {
-            assert!(bytes(text).is_err(), "{text:?} was taken");
+            assert!(parse_bytes(text).is_err(), "{text:?} was taken");
         }
     }
 
     #[test]
-    fn sizes_are_written_short() {
+    fn formats_sizes_compactly() {
         for (size, text) in [
             (0, "0B"),
             (999, "999B"),
@@ -210,22 +210,22 @@ mod tests {
             (64 << 20, "64MiB"),
             (3 << 49, "1.5PiB"),
         ] {
-            assert_eq!(show_bytes(size), text);
+            assert_eq!(format_bytes(size), text);
         }
     }
 
     #[test]
-    fn processor_shares_are_exact() {
+    fn parses_cpus_exactly() {
         for (text, nano) in [
             ("0.5", 500_000_000),
             ("2", 2_000_000_000),
             (".25", 250_000_000),
             ("0.000000001", 1),
         ] {
-            assert_eq!(nano_cpus(text), Ok(nano), "{text}");
+            assert_eq!(parse_nano_cpus(text), Ok(nano), "{text}");
         }
         for text in ["", "-1", "1.0000000001", "a", "."] {
-            assert!(nano_cpus(text).is_err(), "{text:?} was taken");
+            assert!(parse_nano_cpus(text).is_err(), "{text:?} was taken");
         }
     }
 }

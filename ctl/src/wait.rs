@@ -23,15 +23,15 @@ pub use args::WaitArgs;
 pub use report::CrashLoop;
 use tokio::time::Instant;
 
-use crate::client::{Changes, Cluster};
-use crate::exit::{Ends, Exit};
-use crate::novelty::Novelty;
-use crate::progress::{Failure, Progress, Verdict};
+use crate::client::{ChangeWatcher, ClusterClient};
+use crate::exit::{ExitError, Exit};
+use crate::novelty::StallDetector;
+use crate::progress::{TaskFailure, Progress, ProgressState};
 use crate::render::output::Format;
-use crate::render::progress::{Display, Loudness};
+use crate::render::progress::{ProgressDisplay, ProgressMode};
 
 /// Time without progress after which a "still waiting" line is printed.
-const TELL_AFTER: Duration = Duration::from_secs(10);
+const STILL_WAITING_AFTER: Duration = Duration::from_secs(10);
 /// The condition to wait for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Goal {
@@ -41,7 +41,7 @@ pub enum Goal {
     Settled,
     /// Like `Settled`, for a service in which the request changed no tasks. Its existing problems are ignored
     /// once the managers report the request as complete.
-    Found,
+    Unchanged,
     /// No task of the service is still due to move to another node. The service's health is ignored.
     Moved,
     /// The service is removed and all of its containers have stopped.
@@ -55,16 +55,16 @@ pub enum Goal {
 /// # Errors
 /// Same as [`all`].
 pub async fn services(
-    cluster: &mut Cluster,
+    cluster: &mut ClusterClient,
     ids: Vec<String>,
     goal: Goal,
     args: WaitArgs,
 ) -> anyhow::Result<Exit> {
-    all(cluster, each(ids, goal), args).await
+    all(cluster, same_goal(ids, goal), args).await
 }
 
 /// Assigns the same goal to each id.
-pub fn each(ids: Vec<String>, goal: Goal) -> BTreeMap<String, Goal> {
+pub fn same_goal(ids: Vec<String>, goal: Goal) -> BTreeMap<String, Goal> {
     ids.into_iter().map(|id| (id, goal)).collect()
 }
 
@@ -73,20 +73,20 @@ pub fn each(ids: Vec<String>, goal: Goal) -> BTreeMap<String, Goal> {
 /// # Errors
 /// If a goal is not reached, or no manager responds for longer than an election takes.
 pub async fn all(
-    cluster: &mut Cluster,
+    cluster: &mut ClusterClient,
     goals: BTreeMap<String, Goal>,
     args: WaitArgs,
 ) -> anyhow::Result<Exit> {
-    let word = done_word(&goals);
-    let exit = until_carried_out(cluster, goals, args, async |_| false).await?;
-    args.print_done(word);
+    let label = success_label(&goals);
+    let exit = until_complete(cluster, goals, args, async |_| false).await?;
+    args.print_done(label);
     Ok(exit)
 }
 
 /// Returns the status to print once these goals are reached, or `None` if there are no goals.
 #[must_use]
-pub fn done_word(goals: &BTreeMap<String, Goal>) -> Option<&'static str> {
-    let all = |meant: Goal| goals.values().all(|goal| *goal == meant);
+pub fn success_label(goals: &BTreeMap<String, Goal>) -> Option<&'static str> {
+    let all = |expected: Goal| goals.values().all(|goal| *goal == expected);
     match () {
         () if goals.is_empty() => None,
         () if all(Goal::Removed) => Some("removed"),
@@ -95,70 +95,70 @@ pub fn done_word(goals: &BTreeMap<String, Goal>) -> Option<&'static str> {
     }
 }
 
-/// Like [`all`], but does not print the final status. `is_carried_out` queries the managers for whether the
-/// request is complete, which [`Goal::Found`] depends on.
+/// Like [`all`], but does not print the final status. `is_complete` queries the managers for whether the
+/// request is complete, which [`Goal::Unchanged`] depends on.
 ///
 /// # Errors
 /// Same as [`all`].
-pub async fn until_carried_out<F>(
-    cluster: &mut Cluster,
+pub async fn until_complete<F>(
+    cluster: &mut ClusterClient,
     goals: BTreeMap<String, Goal>,
     args: WaitArgs,
-    is_carried_out: F,
+    is_complete: F,
 ) -> anyhow::Result<Exit>
 where
-    F: AsyncFn(&mut Cluster) -> bool,
+    F: AsyncFn(&mut ClusterClient) -> bool,
 {
     if cluster.is_paused() && !goals.is_empty() {
         let message = "the change is saved, but scheduling is paused after a restore; it takes effect after `shoal cluster resume`";
         if !args.detach {
-            return Err(Ends::with(Exit::TimedOut, message));
+            return Err(ExitError::with(Exit::TimedOut, message));
         }
         anstream::eprintln!("warning: {message}");
     }
     if args.detach || goals.is_empty() {
-        return Ok(Exit::Done);
+        return Ok(Exit::Success);
     }
-    let loudness = match args.format {
-        _ if args.quiet => Loudness::Quiet,
-        Format::Json => Loudness::Data,
-        Format::Table => Loudness::of_terminal(),
+    let mode = match args.format {
+        _ if args.quiet => ProgressMode::Quiet,
+        Format::Json => ProgressMode::Json,
+        Format::Table => ProgressMode::detect(),
     };
     let drains = goals.values().any(|goal| *goal == Goal::Drained);
     // Watch all services, because those affected by a drain are not known in advance.
-    let watched = if drains {
+    let watched_ids = if drains {
         Vec::new()
     } else {
         goals.keys().cloned().collect()
     };
-    let mut changes = Changes::of(watched);
-    let mut waiting = Waiting::new(
+    let mut changes = ChangeWatcher::new(watched_ids);
+    let mut waiting = WaitState::new(
         goals,
-        loudness,
+        mode,
         Duration::from_millis(args.timeout_ms()),
         args.crash_timeout(),
     );
     if args.quiet {
-        cluster.be_quiet();
+        cluster.set_quiet();
     }
     let interrupted = tokio::signal::ctrl_c();
     tokio::pin!(interrupted);
     loop {
         let step = async {
-            let mut found = look::look(cluster, &waiting.goals).await?;
-            if found.iter().any(|progress| waiting.was_ill(progress)) && is_carried_out(cluster).await {
-                waiting.excuse(&mut found);
+            let mut snapshots = look::poll(cluster, &waiting.goals).await?;
+            if snapshots.iter().any(|progress| waiting.has_preexisting_problem(progress)) && is_complete(cluster).await {
+                waiting.skip_unhealthy(&mut snapshots);
             }
-            if let Some(end) = waiting.step(found) {
+            if let Some(end) = waiting.step(snapshots) {
                 return anyhow::Ok(Some(end));
             }
-            report::news(cluster, &mut waiting).await;
+            report::print_new_failures(cluster, &mut waiting).await;
             changes.next(cluster).await;
             Ok(None)
         };
         let ended = tokio::select! {
             ended = step => ended?,
-            _ = &mut interrupted => Some(End::Interrupted),
+            _ = &mut interrupted => Some(WaitOutcome::Interrupted),
         };
         if let Some(end) = ended {
             return report::finish(cluster, &mut waiting, end).await;
@@ -168,31 +168,31 @@ where
 
 /// The outcome of a wait.
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum End {
+enum WaitOutcome {
     Done,
     RolledBack(String),
     Failed(String),
     /// Tasks kept crashing for the whole crash timeout.
     Crashing(String),
     /// Another client removed the service or node.
-    Gone(String),
-    NoProgress,
+    Deleted(String),
+    TimedOut,
     Interrupted,
 }
 
 /// State of one wait, carried from poll to poll.
-struct Waiting {
-    display: Display,
+struct WaitState {
+    display: ProgressDisplay,
     goals: BTreeMap<String, Goal>,
     last: Vec<Progress>,
-    novelty: Novelty,
-    progressed: Instant,
-    give_up_after: Duration,
-    told: bool,
+    stall_detector: StallDetector,
+    last_progress_at: Instant,
+    timeout: Duration,
+    printed_still_waiting: bool,
     /// When each service was first seen in its monitor period.
-    watched: BTreeMap<String, Instant>,
+    monitored_since: BTreeMap<String, Instant>,
     /// Unhealthy services that are no longer waited for.
-    excused: BTreeSet<String>,
+    skipped: BTreeSet<String>,
     /// The nodes that were reported as down.
     down_nodes: BTreeSet<String>,
     crash_timeout: Duration,
@@ -204,23 +204,23 @@ struct Waiting {
     decisions: BTreeSet<String>,
 }
 
-impl Waiting {
+impl WaitState {
     fn new(
         goals: BTreeMap<String, Goal>,
-        loudness: Loudness,
-        give_up_after: Duration,
+        mode: ProgressMode,
+        timeout: Duration,
         crash_timeout: Duration,
     ) -> Self {
         Self {
-            display: Display::new(loudness),
+            display: ProgressDisplay::new(mode),
             goals,
             last: Vec::new(),
-            novelty: Novelty::default(),
-            progressed: Instant::now(),
-            give_up_after,
-            told: false,
-            watched: BTreeMap::new(),
-            excused: BTreeSet::new(),
+            stall_detector: StallDetector::default(),
+            last_progress_at: Instant::now(),
+            timeout,
+            printed_still_waiting: false,
+            monitored_since: BTreeMap::new(),
+            skipped: BTreeSet::new(),
             down_nodes: BTreeSet::new(),
             crash_timeout,
             crashing_since: None,
@@ -230,52 +230,52 @@ impl Waiting {
     }
 
     /// Returns true if the service is unhealthy but the request did not change its tasks.
-    fn was_ill(&self, progress: &Progress) -> bool {
-        let is_well = matches!(progress.verdict, Verdict::Converged | Verdict::RolledBack(_));
-        !is_well && self.goals.get(&progress.id) == Some(&Goal::Found)
+    fn has_preexisting_problem(&self, progress: &Progress) -> bool {
+        let is_healthy = matches!(progress.state, ProgressState::Converged | ProgressState::RolledBack(_));
+        !is_healthy && self.goals.get(&progress.id) == Some(&Goal::Unchanged)
     }
 
     /// Treats services with pre-existing problems as converged, and warns once about each.
-    fn excuse(&mut self, found: &mut [Progress]) {
-        for progress in found {
-            if !self.was_ill(progress) {
+    fn skip_unhealthy(&mut self, snapshots: &mut [Progress]) {
+        for progress in snapshots {
+            if !self.has_preexisting_problem(progress) {
                 continue;
             }
-            if self.excused.insert(progress.id.clone()) {
+            if self.skipped.insert(progress.id.clone()) {
                 let summary = progress.summary();
                 self.display.warn(&format!(
                     "not waited for, as nothing new was asked of it: {summary}"
                 ));
             }
-            progress.verdict = Verdict::Converged;
+            progress.state = ProgressState::Converged;
         }
     }
 
-    fn step(&mut self, mut found: Vec<Progress>) -> Option<End> {
-        if let Some(gone) = self.gone(&found) {
-            return Some(End::Gone(gone));
+    fn step(&mut self, mut snapshots: Vec<Progress>) -> Option<WaitOutcome> {
+        if let Some(gone) = self.gone(&snapshots) {
+            return Some(WaitOutcome::Deleted(gone));
         }
-        self.count_forgotten(&mut found);
-        self.count_down(&mut found);
-        self.warn_of_down_nodes(&found);
-        if found != self.last {
-            self.last = found;
-            if self.novelty.is_new(&self.last) {
-                self.progressed = Instant::now();
-                self.told = false;
+        self.count_pruned_tasks(&mut snapshots);
+        self.update_countdowns(&mut snapshots);
+        self.warn_of_down_nodes(&snapshots);
+        if snapshots != self.last {
+            self.last = snapshots;
+            if self.stall_detector.record(&self.last) {
+                self.last_progress_at = Instant::now();
+                self.printed_still_waiting = false;
             }
             self.display.show(&self.last);
         }
         let end = self.end().or_else(|| self.crash_loop());
-        if end.is_none() && self.progressed.elapsed() > TELL_AFTER && !self.told {
-            self.told = true;
-            self.display.tell_waiting(&self.last);
+        if end.is_none() && self.last_progress_at.elapsed() > STILL_WAITING_AFTER && !self.printed_still_waiting {
+            self.printed_still_waiting = true;
+            self.display.print_still_waiting(&self.last);
         }
         end
     }
 
-    fn warn_of_down_nodes(&mut self, found: &[Progress]) {
-        for node in found.iter().flat_map(|progress| &progress.down_nodes) {
+    fn warn_of_down_nodes(&mut self, snapshots: &[Progress]) {
+        for node in snapshots.iter().flat_map(|progress| &progress.down_nodes) {
             if self.down_nodes.insert(node.clone()) {
                 self.display.warn(&format!(
                     "node {node} is down; its tasks do not count as running, and are stopped or updated when it returns"
@@ -286,87 +286,87 @@ impl Waiting {
 
     /// Replaces each monitor period with its remaining time. Uses the local clock, because the cluster's
     /// clock may differ.
-    fn count_down(&mut self, found: &mut [Progress]) {
-        for progress in found {
-            let Some(whole_ms) = progress.watched_ms else {
-                self.watched.remove(&progress.id);
+    fn update_countdowns(&mut self, snapshots: &mut [Progress]) {
+        for progress in snapshots {
+            let Some(total_ms) = progress.monitor_ms else {
+                self.monitored_since.remove(&progress.id);
                 continue;
             };
             let since = self
-                .watched
+                .monitored_since
                 .entry(progress.id.clone())
                 .or_insert_with(Instant::now);
-            let passed_ms = u64::try_from(since.elapsed().as_millis()).unwrap_or(u64::MAX);
+            let elapsed_ms = u64::try_from(since.elapsed().as_millis()).unwrap_or(u64::MAX);
             // Round up to whole seconds, so that not every poll counts as a change.
-            let left_ms = whole_ms.saturating_sub(passed_ms).div_ceil(1_000) * 1_000;
-            progress.watched_ms = (left_ms > 0).then_some(left_ms);
+            let left_ms = total_ms.saturating_sub(elapsed_ms).div_ceil(1_000) * 1_000;
+            progress.monitor_ms = (left_ms > 0).then_some(left_ms);
         }
     }
 
     /// Counts tasks that have disappeared from the listing as done. A removed service's tasks are pruned soon
     /// after they stop, and a drain lists only the tasks still on the node.
-    fn count_forgotten(&self, found: &mut [Progress]) {
+    fn count_pruned_tasks(&self, snapshots: &mut [Progress]) {
         let removed = |id: &str| matches!(self.goals.get(id), Some(Goal::Removed | Goal::Drained));
-        for progress in found.iter_mut().filter(|progress| removed(&progress.id)) {
+        for progress in snapshots.iter_mut().filter(|progress| removed(&progress.id)) {
             let last = self.last.iter().find(|last| last.id == progress.id);
-            let forgotten = last.map_or(0, |last| last.total.saturating_sub(progress.total));
-            progress.total += forgotten;
-            progress.done += forgotten;
+            let pruned = last.map_or(0, |last| last.total.saturating_sub(progress.total));
+            progress.total += pruned;
+            progress.done += pruned;
         }
     }
 
     /// Returns a service or node that has disappeared although its goal is not removal. Uses its name if an
     /// earlier poll saw it, and its id otherwise.
-    fn gone(&self, found: &[Progress]) -> Option<String> {
-        let meant = self.goals.iter().filter(|(_, goal)| **goal != Goal::Removed);
-        let gone = meant
+    fn gone(&self, snapshots: &[Progress]) -> Option<String> {
+        let expected = self.goals.iter().filter(|(_, goal)| **goal != Goal::Removed);
+        let gone = expected
             .map(|(id, _)| id)
-            .find(|id| !found.iter().any(|progress| progress.id == **id))?;
+            .find(|id| !snapshots.iter().any(|progress| progress.id == **id))?;
         let named = self.last.iter().find(|progress| progress.id == *gone);
-        Some(named.map_or_else(|| gone.clone(), Progress::what))
+        Some(named.map_or_else(|| gone.clone(), Progress::subject))
     }
 
-    fn end(&self) -> Option<End> {
-        let too_long = || (self.progressed.elapsed() >= self.give_up_after).then_some(End::NoProgress);
-        if self.last.iter().any(|p| p.verdict == Verdict::Going) {
-            return too_long();
+    fn end(&self) -> Option<WaitOutcome> {
+        let timed_out = || (self.last_progress_at.elapsed() >= self.timeout).then_some(WaitOutcome::TimedOut);
+        if self.last.iter().any(|p| p.state == ProgressState::InProgress) {
+            return timed_out();
         }
         let (mut failed, mut rolled_back, mut waits) = (Vec::new(), Vec::new(), Vec::new());
         for progress in &self.last {
             let name = &progress.service;
-            match &progress.verdict {
-                Verdict::Paused(why) => failed.push(format!("{name} is paused: {why}")),
-                Verdict::GivenUp(why) => failed.push(format!("{name}: {why}")),
-                Verdict::RolledBack(why) if self.goals.get(&progress.id) == Some(&Goal::Converged) => {
-                    rolled_back.push(format!("{name} was rolled back: {why}"));
+            match &progress.state {
+                ProgressState::Paused(reason) => failed.push(format!("{name} is paused: {reason}")),
+                ProgressState::Failed(reason) => failed.push(format!("{name}: {reason}")),
+                ProgressState::RolledBack(reason) if self.goals.get(&progress.id) == Some(&Goal::Converged) => {
+                    rolled_back.push(format!("{name} was rolled back: {reason}"));
                 }
-                Verdict::Waits(what) => waits.push(format!("{name} {what}")),
-                Verdict::RolledBack(_) | Verdict::Converged | Verdict::Going => {}
+                ProgressState::Blocked(blocker) => waits.push(format!("{name} {blocker}")),
+                ProgressState::RolledBack(_) | ProgressState::Converged | ProgressState::InProgress => {}
             }
         }
         match (failed.is_empty(), rolled_back.is_empty(), waits.is_empty()) {
-            (true, true, true) => Some(End::Done),
-            (true, true, false) => too_long(),
-            (true, false, true) => Some(End::RolledBack(rolled_back.join("; "))),
+            (true, true, true) => Some(WaitOutcome::Done),
+            (true, true, false) => timed_out(),
+            (true, false, true) => Some(WaitOutcome::RolledBack(rolled_back.join("; "))),
             // Services that depend on a failed service stay blocked until an operator intervenes, so report
             // them too.
             _ => {
                 failed.append(&mut rolled_back);
                 failed.append(&mut waits);
-                Some(End::Failed(failed.join("; ")))
+                Some(WaitOutcome::Failed(failed.join("; ")))
             }
         }
     }
 
     /// Ends the wait once only crash loops have remained for the crash timeout. The delay allows for programs
     /// that crash until their database is up.
-    fn crash_loop(&mut self) -> Option<End> {
-        let going: Vec<&Progress> = self
+    fn crash_loop(&mut self) -> Option<WaitOutcome> {
+        let in_progress: Vec<&Progress> = self
             .last
             .iter()
-            .filter(|progress| progress.verdict == Verdict::Going)
+            .filter(|progress| progress.state == ProgressState::InProgress)
             .collect();
-        if going.is_empty() || !going.iter().all(|progress| progress.is_crashing) {
+        if in_progress.is_empty() || !in_progress.iter().all(|progress| progress.is_crashing) {
             self.crashing_since = None;
             return None;
         }
@@ -377,16 +377,16 @@ impl Waiting {
                 .map_or_else(|| progress.summary(), |failure| failure.message.clone())
         };
         let has_lasted = self.crashing_since.get_or_insert_with(Instant::now).elapsed() >= self.crash_timeout;
-        has_lasted.then(|| End::Crashing(going.iter().map(describe).collect::<Vec<_>>().join("; ")))
+        has_lasted.then(|| WaitOutcome::Crashing(in_progress.iter().map(describe).collect::<Vec<_>>().join("; ")))
     }
 
     /// Returns the failed services, each with its most recent failed task. That task may already have been
     /// replaced.
-    fn blamed(&self) -> impl Iterator<Item = (&Progress, &Failure)> {
-        let has_failed = |p: &&Progress| match p.verdict {
-            Verdict::Paused(_) | Verdict::GivenUp(_) | Verdict::RolledBack(_) => true,
-            Verdict::Going => p.is_crashing,
-            Verdict::Converged | Verdict::Waits(_) => false,
+    fn failed_services(&self) -> impl Iterator<Item = (&Progress, &TaskFailure)> {
+        let has_failed = |p: &&Progress| match p.state {
+            ProgressState::Paused(_) | ProgressState::Failed(_) | ProgressState::RolledBack(_) => true,
+            ProgressState::InProgress => p.is_crashing,
+            ProgressState::Converged | ProgressState::Blocked(_) => false,
         };
         self.last
             .iter()
@@ -395,9 +395,9 @@ impl Waiting {
     }
 
     /// Returns the command that lists the tasks of the first unfinished service or node.
-    fn unfinished(&self) -> Option<String> {
-        let going = self.last.iter().find(|p| p.verdict.is_open());
-        going.or(self.last.first()).map(Progress::command)
+    fn ps_command(&self) -> Option<String> {
+        let in_progress = self.last.iter().find(|p| p.state.is_pending());
+        in_progress.or(self.last.first()).map(Progress::ps_command)
     }
 }
 

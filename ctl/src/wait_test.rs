@@ -2,111 +2,111 @@
 
 use serde_json::json;
 
-use super::args::outcome;
+use super::args::outcome_json;
 use super::*;
 
-fn waiting(verdicts: &[Verdict]) -> Waiting {
-    let goals = (0..verdicts.len()).map(|at| (at.to_string(), Goal::Converged));
-    let mut waiting = Waiting::new(
+fn waiting(states: &[ProgressState]) -> WaitState {
+    let goals = (0..states.len()).map(|index| (index.to_string(), Goal::Converged));
+    let mut waiting = WaitState::new(
         goals.collect(),
-        Loudness::Quiet,
+        ProgressMode::Quiet,
         Duration::from_secs(60),
         Duration::ZERO,
     );
-    let progress = |(at, verdict): (usize, &Verdict)| Progress {
-        id: at.to_string(),
-        service: format!("s{at}"),
+    let progress = |(index, state): (usize, &ProgressState)| Progress {
+        id: index.to_string(),
+        service: format!("s{index}"),
         done: 0,
         total: 1,
-        word: "running",
+        label: "running",
         slots: Vec::new(),
-        verdict: verdict.clone(),
-        watched_ms: None,
+        state: state.clone(),
+        monitor_ms: None,
         down_nodes: Default::default(),
         failed: None,
         is_crashing: false,
         decision: None,
     };
-    waiting.last = verdicts.iter().enumerate().map(progress).collect();
+    waiting.last = states.iter().enumerate().map(progress).collect();
     waiting
 }
 
 #[test]
-fn the_output_shown_is_that_of_the_task_that_failed_and_not_of_its_successor() {
-    let why = || "1 of 1 slots failed".to_owned();
-    let mut waiting = waiting(&[Verdict::Paused(why()), Verdict::Converged]);
+fn reports_failed_tasks_only_for_failed_services() {
+    let reason = || "1 of 1 slots failed".to_owned();
+    let mut waiting = waiting(&[ProgressState::Paused(reason()), ProgressState::Converged]);
     for progress in &mut waiting.last {
-        progress.failed = Some(Failure {
+        progress.failed = Some(TaskFailure {
             name: format!("{}.1", progress.service),
-            ..Failure::default()
+            ..TaskFailure::default()
         });
     }
-    let blamed: Vec<&str> = waiting
-        .blamed()
+    let failed_tasks: Vec<&str> = waiting
+        .failed_services()
         .map(|(_, failure)| failure.name.as_str())
         .collect();
     assert_eq!(
-        blamed,
+        failed_tasks,
         ["s0.1"],
         "what failed before a service converged says nothing"
     );
 }
 
 #[test]
-fn what_the_order_found_ill_is_excused_once_it_is_carried_out() {
-    let mut waiting = waiting(&[Verdict::Going, Verdict::Going, Verdict::Converged]);
-    let found = [("0", Goal::Found), ("2", Goal::Found)];
+fn skips_unchanged_services_with_preexisting_problems() {
+    let mut waiting = waiting(&[ProgressState::InProgress, ProgressState::InProgress, ProgressState::Converged]);
+    let unchanged = [("0", Goal::Unchanged), ("2", Goal::Unchanged)];
     waiting
         .goals
-        .extend(found.map(|(id, goal)| (id.to_owned(), goal)));
-    let mut seen = waiting.last.clone();
-    let ill: Vec<bool> = seen.iter().map(|progress| waiting.was_ill(progress)).collect();
-    assert_eq!(ill, [true, false, false]);
-    waiting.excuse(&mut seen);
-    let verdicts = seen.iter().map(|progress| progress.verdict.clone());
+        .extend(unchanged.map(|(id, goal)| (id.to_owned(), goal)));
+    let mut snapshots = waiting.last.clone();
+    let preexisting: Vec<bool> = snapshots.iter().map(|progress| waiting.has_preexisting_problem(progress)).collect();
+    assert_eq!(preexisting, [true, false, false]);
+    waiting.skip_unhealthy(&mut snapshots);
+    let states = snapshots.iter().map(|progress| progress.state.clone());
     assert_eq!(
-        verdicts.collect::<Vec<_>>(),
-        [Verdict::Converged, Verdict::Going, Verdict::Converged]
+        states.collect::<Vec<_>>(),
+        [ProgressState::Converged, ProgressState::InProgress, ProgressState::Converged]
     );
 }
 
 #[test]
-fn a_program_is_told_an_end_in_any_case() {
-    let told = |ended, detached| {
-        let told = outcome(&ended, detached);
-        (told["ExitCode"].clone(), told["Message"].clone())
+fn json_outcome_covers_success_failure_and_detach() {
+    let result = |ended, detached| {
+        let result = outcome_json(&ended, detached);
+        (result["ExitCode"].clone(), result["Message"].clone())
     };
-    let refused = || Err(Ends::with(Exit::Refused, "no"));
-    assert_eq!(told(Ok(Exit::Done), false), (json!(0), json!("")));
-    assert_eq!(told(refused(), true), (json!(1), json!("no")));
+    let rejected = || Err(ExitError::with(Exit::Failure, "no"));
+    assert_eq!(result(Ok(Exit::Success), false), (json!(0), json!("")));
+    assert_eq!(result(rejected(), true), (json!(1), json!("no")));
     let accepted = json!("accepted, and not waited for");
-    assert_eq!(told(Ok(Exit::Done), true), (json!(0), accepted));
+    assert_eq!(result(Ok(Exit::Success), true), (json!(0), accepted));
 }
 
 #[test]
-fn who_waits_for_another_service_is_waited_for_until_something_failed() {
-    let waits = Verdict::Waits("waits for s0".to_owned());
-    let end = |first: Verdict| waiting(&[first, waits.clone()]).end();
-    assert_eq!(end(Verdict::Going), None);
-    assert_eq!(end(Verdict::Converged), None);
+fn waits_for_blocked_services_until_a_failure() {
+    let waits = ProgressState::Blocked("waits for s0".to_owned());
+    let end = |first: ProgressState| waiting(&[first, waits.clone()]).end();
+    assert_eq!(end(ProgressState::InProgress), None);
+    assert_eq!(end(ProgressState::Converged), None);
     let failed = "s0: exit code 1; s1 waits for s0".to_owned();
     assert_eq!(
-        end(Verdict::GivenUp("exit code 1".to_owned())),
-        Some(End::Failed(failed))
+        end(ProgressState::Failed("exit code 1".to_owned())),
+        Some(WaitOutcome::Failed(failed))
     );
 }
 
 #[test]
 fn a_crash_loop_ends_the_wait_only_when_the_other_services_have_settled() {
     let mut waiting = waiting(&[
-        Verdict::Going,
-        Verdict::Going,
-        Verdict::Waits("waits for s0".to_owned()),
+        ProgressState::InProgress,
+        ProgressState::InProgress,
+        ProgressState::Blocked("waits for s0".to_owned()),
     ]);
     waiting.last[0].is_crashing = true;
     assert_eq!(waiting.crash_loop(), None);
-    waiting.last[1].verdict = Verdict::Converged;
-    assert!(matches!(waiting.crash_loop(), Some(End::Crashing(_))));
+    waiting.last[1].state = ProgressState::Converged;
+    assert!(matches!(waiting.crash_loop(), Some(WaitOutcome::Crashing(_))));
     waiting.crash_timeout = Duration::from_secs(3_600);
     assert_eq!(waiting.crash_loop(), None);
 }

@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 use shoal_proto::id::{RevisionId, ServiceId, StackId, TaskId};
 use shoal_proto::object::Meta;
 use shoal_proto::service::{Service, ServiceSettings, SlotKey};
-use shoal_proto::stack::{Outcome, OutcomeState, Stack, StackRevision};
+use shoal_proto::stack::{DeployOutcome, DeployState, Stack, StackRevision};
 use shoal_proto::task::{DesiredState, Task, TaskPlan, TaskState, TaskStatus};
 use shoal_proto::time::Timestamp;
 use shoal_proto::wire;
@@ -30,17 +30,17 @@ use tonic::transport::Server;
 use tonic::{Request, Response, Status};
 
 /// Maps a gRPC method name to an encoded response. Empty bytes decode as the default message.
-type Answers = dyn Fn(&str) -> Result<Vec<u8>, Status> + Send + Sync;
+type Responder = dyn Fn(&str) -> Result<Vec<u8>, Status> + Send + Sync;
 
 /// A mock manager. Saves the last request of each method to a file named after the method.
 #[derive(Clone)]
-struct Manager(Arc<Answers>, PathBuf);
+struct MockManager(Arc<Responder>, PathBuf);
 
-impl NamedService for Manager {
+impl NamedService for MockManager {
     const NAME: &'static str = "shoal.v1.Control";
 }
 
-impl tower::Service<http::Request<Body>> for Manager {
+impl tower::Service<http::Request<Body>> for MockManager {
     type Response = http::Response<Body>;
     type Error = Infallible;
     type Future = BoxFuture<'static, Result<Self::Response, Self::Error>>;
@@ -51,25 +51,25 @@ impl tower::Service<http::Request<Body>> for Manager {
 
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
         let method = request.uri().path().rsplit('/').next().unwrap_or_default();
-        let answer = (self.0)(method);
-        let heard = self.1.join(method);
+        let response = (self.0)(method);
+        let recorded = self.1.join(method);
         Box::pin(async move {
-            let fixed = tower::service_fn(move |asked: Request<Vec<u8>>| {
+            let fixed = tower::service_fn(move |received: Request<Vec<u8>>| {
                 // The directory may already be deleted if the CLI exited without waiting for the response.
-                std::fs::write(&heard, asked.into_inner()).ok();
-                let answer = answer.clone();
-                async move { answer.map(Response::new) }
+                std::fs::write(&recorded, received.into_inner()).ok();
+                let response = response.clone();
+                async move { response.map(Response::new) }
             });
-            Ok(Grpc::new(Raw).unary(fixed, request).await)
+            Ok(Grpc::new(RawCodec).unary(fixed, request).await)
         })
     }
 }
 
 /// A gRPC codec that passes messages through as bytes.
 #[derive(Debug, Clone, Copy)]
-struct Raw;
+struct RawCodec;
 
-impl Codec for Raw {
+impl Codec for RawCodec {
     type Encode = Vec<u8>;
     type Decode = Vec<u8>;
     type Encoder = Self;
@@ -84,7 +84,7 @@ impl Codec for Raw {
     }
 }
 
-impl Encoder for Raw {
+impl Encoder for RawCodec {
     type Item = Vec<u8>;
     type Error = Status;
 
@@ -94,7 +94,7 @@ impl Encoder for Raw {
     }
 }
 
-impl Decoder for Raw {
+impl Decoder for RawCodec {
     type Item = Vec<u8>;
     type Error = Status;
 
@@ -106,21 +106,21 @@ impl Decoder for Raw {
 }
 
 /// Runs `shoal` to completion against a mock manager, in a directory with small Compose files.
-async fn run<A>(args: &str, answers: A) -> Output
+async fn run<A>(args: &str, responder: A) -> Output
 where
     A: Fn(&str) -> Result<Vec<u8>, Status> + Send + Sync + 'static,
 {
-    let (_folder, child) = start(args, answers);
-    end(child).await
+    let (_folder, child) = start(args, responder);
+    wait_for_exit(child).await
 }
 
-async fn end(child: Child) -> Output {
-    let ended = tokio::task::spawn_blocking(move || child.wait_with_output()).await;
-    ended.expect("it is waited for").expect("it has ended")
+async fn wait_for_exit(child: Child) -> Output {
+    let output = tokio::task::spawn_blocking(move || child.wait_with_output()).await;
+    output.expect("it is waited for").expect("it has ended")
 }
 
 /// Spawns `shoal`. The mock manager shares the test's thread, so it does not respond until the test awaits.
-fn start<A>(args: &str, answers: A) -> (tempfile::TempDir, Child)
+fn start<A>(args: &str, responder: A) -> (tempfile::TempDir, Child)
 where
     A: Fn(&str) -> Result<Vec<u8>, Status> + Send + Sync + 'static,
 {
@@ -132,7 +132,7 @@ where
     std::fs::write(folder.path().join("new.env"), "COMPOSE_PROJECT_NAME=new").expect("a file is written");
     let socket = folder.path().join("sock");
     let incoming = UnixListenerStream::new(UnixListener::bind(&socket).expect("the socket is free"));
-    let manager = Manager(Arc::new(answers), folder.path().to_owned());
+    let manager = MockManager(Arc::new(responder), folder.path().to_owned());
     tokio::spawn(
         Server::builder()
             .add_service(manager)
@@ -169,22 +169,22 @@ fn deployed() -> Vec<u8> {
         what: "created".to_owned(),
         ..wire::StackChange::default()
     };
-    let answer = wire::StackDeployed {
+    let response = wire::StackDeployed {
         id: stack_id().to_string(),
         revision: 2,
         changes: vec![network],
         ..wire::StackDeployed::default()
     };
-    answer.encode_to_vec()
+    response.encode_to_vec()
 }
 
-/// Returns a stack revision in which the service runs the service revision `runs`.
-fn revision(number: u64, runs: u128) -> StackRevision {
+/// Returns a stack revision in which the service runs the service revision `service_revision`.
+fn revision(number: u64, service_revision: u128) -> StackRevision {
     StackRevision {
         number,
         created_at: Timestamp::ZERO,
-        by: "bob".to_owned(),
-        services: [(service_id(), RevisionId::new(Timestamp::ZERO, runs))].into(),
+        deployed_by: "bob".to_owned(),
+        services: [(service_id(), RevisionId::new(Timestamp::ZERO, service_revision))].into(),
         settings: Default::default(),
         names: Default::default(),
         restores: None,
@@ -209,22 +209,22 @@ fn service_id() -> ServiceId {
     ServiceId::new(Timestamp::ZERO, 1)
 }
 
-/// Returns a deploy response for revision 2 that applies the change `what` to the service.
-fn deployed_service(what: &str) -> Vec<u8> {
+/// Returns a deploy response for revision 2 that applies the change `change` to the service.
+fn deployed_service(change: &str) -> Vec<u8> {
     let service = wire::StackChange {
         kind: "service".to_owned(),
         name: "shop_api".to_owned(),
         id: service_id().to_string(),
-        what: what.to_owned(),
+        what: change.to_owned(),
         ..wire::StackChange::default()
     };
-    let answer = wire::StackDeployed {
+    let response = wire::StackDeployed {
         id: stack_id().to_string(),
         revision: 2,
         changes: vec![service],
         ..wire::StackDeployed::default()
     };
-    answer.encode_to_vec()
+    response.encode_to_vec()
 }
 
 /// Returns a listing of the stack's only service, which already has a good revision.
@@ -286,154 +286,154 @@ fn tasks(state: TaskState) -> Vec<u8> {
 const DEPLOY: &str = "stack deploy --resolve-image never --format json --timeout 20s -c compose.yaml shop";
 
 #[tokio::test]
-async fn a_program_is_told_of_each_change_and_of_the_outcome() {
-    let ended = run(DEPLOY, |method| match method {
+async fn json_lists_each_change_and_the_outcome() {
+    let output = run(DEPLOY, |method| match method {
         "DeployStack" => Ok(deployed()),
         "GetStack" => Ok(stack(&[revision(2, 2)])),
         _ => Ok(Vec::new()),
     });
-    let ended = ended.await;
-    let lines = lines(&ended);
+    let output = output.await;
+    let lines = lines(&output);
     let types: Vec<&Value> = lines.iter().map(|line| &line["Type"]).collect();
     assert_eq!(types, ["change", "accepted", "outcome"]);
     assert_eq!(lines[0]["Name"], "shop_default");
     assert_eq!(lines[0]["Change"], "created");
     assert_eq!(lines[1]["Revision"], 2);
     assert_eq!(lines[2]["ExitCode"], 0);
-    assert_eq!(ended.status.code(), Some(0));
+    assert_eq!(output.status.code(), Some(0));
 }
 
 #[tokio::test]
-async fn a_program_is_told_the_outcome_of_what_was_refused() {
-    let refuse = |method: &str| match method {
+async fn json_reports_a_rejected_deploy() {
+    let reject = |method: &str| match method {
         "DeployStack" => Err(Status::failed_precondition("port 80 is taken")),
         _ => Ok(Vec::new()),
     };
-    let ended = run(DEPLOY, refuse).await;
-    let told = lines(&ended);
-    assert_eq!(told.len(), 1);
-    assert_eq!(told[0]["Type"], "outcome");
-    assert_eq!(told[0]["Message"], "port 80 is taken");
-    assert_eq!(ended.status.code(), Some(1));
+    let output = run(DEPLOY, reject).await;
+    let actual = lines(&output);
+    assert_eq!(actual.len(), 1);
+    assert_eq!(actual[0]["Type"], "outcome");
+    assert_eq!(actual[0]["Message"], "port 80 is taken");
+    assert_eq!(output.status.code(), Some(1));
 
     let missing = "stack deploy --format json -c missing.yaml shop";
-    let ended = run(missing, refuse).await;
-    assert_eq!(lines(&ended)[0]["ExitCode"], 2);
-    assert_eq!(ended.status.code(), Some(2));
+    let output = run(missing, reject).await;
+    assert_eq!(lines(&output)[0]["ExitCode"], 2);
+    assert_eq!(output.status.code(), Some(2));
 }
 
 #[tokio::test]
-async fn a_deployment_that_another_one_overtook_is_no_success() {
-    let followed_by = |runs: u128| {
+async fn superseded_deploy_fails() {
+    let followed_by = |service_revision: u128| {
         run(DEPLOY, move |method| match method {
             "DeployStack" => Ok(deployed_service("updated")),
-            "GetStack" => Ok(stack(&[revision(2, 2), revision(3, runs)])),
+            "GetStack" => Ok(stack(&[revision(2, 2), revision(3, service_revision)])),
             "ListServices" => Ok(services()),
             "ListTasks" => Ok(tasks(TaskState::Running)),
             _ => Ok(Vec::new()),
         })
     };
-    let ended = followed_by(3).await;
-    let words = String::from_utf8_lossy(&ended.stderr);
-    assert!(words.contains("overtaken by revision 3 (bob)"), "{words}");
-    assert_eq!(ended.status.code(), Some(7));
+    let output = followed_by(3).await;
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(stderr.contains("overtaken by revision 3 (bob)"), "{stderr}");
+    assert_eq!(output.status.code(), Some(7));
     // A later revision that leaves this service unchanged does not supersede the deployment.
-    let ended = followed_by(2).await;
-    let words = String::from_utf8_lossy(&ended.stderr);
-    assert_eq!(ended.status.code(), Some(0), "{words}");
+    let output = followed_by(2).await;
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert_eq!(output.status.code(), Some(0), "{stderr}");
 }
 
 #[tokio::test]
-async fn a_variable_that_makes_a_second_stack_of_the_same_files_is_told() {
-    let asked = AtomicUsize::new(0);
-    let ended = run(
+async fn warns_when_a_variable_renames_an_existing_stack() {
+    let calls = AtomicUsize::new(0);
+    let output = run(
         "stack diff --env-file new.env -c named.yaml --pull never",
         move |method| match method {
             // The stack named by the variable has no services, and the stack named in the file has one.
-            "ListServices" if asked.fetch_add(1, Ordering::Relaxed) == 1 => Ok(services()),
+            "ListServices" if calls.fetch_add(1, Ordering::Relaxed) == 1 => Ok(services()),
             _ => Ok(Vec::new()),
         },
     );
-    let ended = ended.await;
-    let words = String::from_utf8_lossy(&ended.stderr);
+    let output = output.await;
+    let stderr = String::from_utf8_lossy(&output.stderr);
     assert!(
-        words.contains("a new stack new, beside old, which is there"),
-        "{words}"
+        stderr.contains("a new stack new, beside old, which is there"),
+        "{stderr}"
     );
-    assert_eq!(ended.status.code(), Some(0), "{words}");
+    assert_eq!(output.status.code(), Some(0), "{stderr}");
 }
 
 #[tokio::test]
-async fn a_stack_that_went_back_is_told_so_whatever_was_ill_before() {
-    let ended = |number: u64, state: OutcomeState| StackRevision {
-        outcome: Some(Outcome {
+async fn reports_a_rollback_despite_unhealthy_services() {
+    let output = |number: u64, state: DeployState| StackRevision {
+        outcome: Some(DeployOutcome {
             state,
             since: Timestamp::ZERO,
             failure: None,
         }),
         ..revision(number, u128::from(number))
     };
-    let (failed, mut back) = (
-        ended(2, OutcomeState::RolledBack),
-        ended(3, OutcomeState::Converged),
+    let (failed, mut rollback) = (
+        output(2, DeployState::RolledBack),
+        output(3, DeployState::Converged),
     );
-    back.restores = Some(1);
-    let asked = AtomicUsize::new(0);
-    let ended = run(DEPLOY, move |method| match method {
+    rollback.restores = Some(1);
+    let calls = AtomicUsize::new(0);
+    let output = run(DEPLOY, move |method| match method {
         "DeployStack" => Ok(deployed_service("updated")),
-        "GetStack" => Ok(stack(&[failed.clone(), back.clone()])),
+        "GetStack" => Ok(stack(&[failed.clone(), rollback.clone()])),
         "ListServices" => Ok(services()),
-        "ListTasks" if asked.fetch_add(1, Ordering::Relaxed) == 0 => Ok(tasks(TaskState::Running)),
+        "ListTasks" if calls.fetch_add(1, Ordering::Relaxed) == 0 => Ok(tasks(TaskState::Running)),
         "ListTasks" => Ok(tasks(TaskState::Starting)),
         _ => Ok(Vec::new()),
     });
-    let ended = ended.await;
-    let words = String::from_utf8_lossy(&ended.stderr);
-    assert!(words.contains("stack shop went back to revision 1"), "{words}");
-    assert_eq!(ended.status.code(), Some(3), "{words}");
+    let output = output.await;
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(stderr.contains("stack shop went back to revision 1"), "{stderr}");
+    assert_eq!(output.status.code(), Some(3), "{stderr}");
 }
 
 #[tokio::test]
-async fn a_service_that_was_ill_before_fails_no_deployment_that_did_not_touch_it() {
+async fn unchanged_unhealthy_service_does_not_fail_a_deploy() {
     let mut converged = revision(2, 2);
-    converged.outcome = Some(Outcome {
-        state: OutcomeState::Converged,
+    converged.outcome = Some(DeployOutcome {
+        state: DeployState::Converged,
         since: Timestamp::ZERO,
         failure: None,
     });
-    let ended = run(DEPLOY, move |method| match method {
+    let output = run(DEPLOY, move |method| match method {
         "DeployStack" => Ok(deployed_service("unchanged")),
         "GetStack" => Ok(stack(std::slice::from_ref(&converged))),
         "ListServices" => Ok(services()),
         "ListTasks" => Ok(tasks(TaskState::Starting)),
         _ => Ok(Vec::new()),
     });
-    let ended = ended.await;
-    let words = String::from_utf8_lossy(&ended.stderr);
-    assert!(words.contains("warning: not waited for"), "{words}");
-    assert_eq!(ended.status.code(), Some(0), "{words}");
+    let output = output.await;
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(stderr.contains("warning: not waited for"), "{stderr}");
+    assert_eq!(output.status.code(), Some(0), "{stderr}");
 }
 
 #[tokio::test]
-async fn plans_are_data_where_that_is_asked_for() {
-    let answers = |method: &str| match method {
+async fn dry_runs_support_json() {
+    let responder = |method: &str| match method {
         "DeployStack" | "RollbackStack" => Ok(deployed()),
         _ => Ok(Vec::new()),
     };
     let types =
-        |ended: &Output| -> Vec<Value> { lines(ended).iter().map(|line| line["Type"].clone()).collect() };
-    let back = run("stack rollback --dry-run --format json shop", answers).await;
-    assert_eq!(types(&back), ["change", "outcome"]);
-    let plan = run(&DEPLOY.replace("deploy", "deploy --dry-run"), answers).await;
+        |output: &Output| -> Vec<Value> { lines(output).iter().map(|line| line["Type"].clone()).collect() };
+    let rollback = run("stack rollback --dry-run --format json shop", responder).await;
+    assert_eq!(types(&rollback), ["change", "outcome"]);
+    let plan = run(&DEPLOY.replace("deploy", "deploy --dry-run"), responder).await;
     assert_eq!(types(&plan), ["change", "plan", "outcome"]);
     assert_eq!(lines(&plan)[1]["Revision"], 0, "the stack is not there yet");
 }
 
 #[tokio::test]
-async fn a_plan_is_nothing_that_was_accepted() {
+async fn dry_runs_are_not_reported_as_accepted() {
     let outcome = async |args: &str| {
-        let ended = run(args, |_| Ok(Vec::new())).await;
-        let lines = lines(&ended);
+        let output = run(args, |_| Ok(Vec::new())).await;
+        let lines = lines(&output);
         let types: Vec<String> = lines.iter().map(|line| line["Type"].to_string()).collect();
         (types.join(" "), lines.last().map(|line| line["Message"].clone()))
     };
@@ -441,17 +441,17 @@ async fn a_plan_is_nothing_that_was_accepted() {
         ("rebalance", "moves"),
         ("node update --availability drain h1", "simulation"),
     ] {
-        let told = outcome(&format!("{args} --dry-run --detach --format json")).await;
-        assert_eq!(told, (format!("{first:?} \"outcome\""), Some(json!(""))));
+        let actual = outcome(&format!("{args} --dry-run --detach --format json")).await;
+        assert_eq!(actual, (format!("{first:?} \"outcome\""), Some(json!(""))));
     }
-    let refused = run("rebalance --format json", |_| {
+    let rejected = run("rebalance --format json", |_| {
         Err(Status::failed_precondition("no"))
     });
-    assert_eq!(lines(&refused.await)[0]["Message"], "no");
+    assert_eq!(lines(&rejected.await)[0]["Message"], "no");
 }
 
 #[tokio::test]
-async fn a_program_is_told_of_an_interruption_before_anything_is_waited_for() {
+async fn json_reports_ctrl_c_before_the_wait_starts() {
     let pid = Arc::new(OnceLock::new());
     let known = Arc::clone(&pid);
     let (_folder, child) = start(DEPLOY, move |method| match method {
@@ -463,14 +463,14 @@ async fn a_program_is_told_of_an_interruption_before_anything_is_waited_for() {
         _ => Ok(Vec::new()),
     });
     pid.set(Pid::from_child(&child)).expect("it is set once");
-    let ended = end(child).await;
-    let told = lines(&ended);
-    assert_eq!(told.last().expect("there is an outcome")["ExitCode"], 130);
-    assert_eq!(ended.status.code(), Some(130));
+    let output = wait_for_exit(child).await;
+    let actual = lines(&output);
+    assert_eq!(actual.last().expect("there is an outcome")["ExitCode"], 130);
+    assert_eq!(output.status.code(), Some(130));
 }
 
 #[tokio::test]
-async fn a_stack_that_is_going_away_is_waited_for_when_its_removal_is_asked_for_again() {
+async fn repeated_stack_rm_waits_for_remaining_tasks() {
     let service = ServiceId::new(Timestamp::ZERO, 1);
     let revision = RevisionId::new(Timestamp::ZERO, 1);
     let task = Task {
@@ -488,17 +488,17 @@ async fn a_stack_that_is_going_away_is_waited_for_when_its_removal_is_asked_for_
         tasks: vec![row],
         index: 1,
     };
-    let (tasks, asked) = (tasks.encode_to_vec(), AtomicUsize::new(0));
-    let ended = run("stack rm shop", move |method| match method {
+    let (tasks, calls) = (tasks.encode_to_vec(), AtomicUsize::new(0));
+    let output = run("stack rm shop", move |method| match method {
         "GetStack" => Err(Status::not_found("no stack \"shop\" is known")),
         // The task is gone from the third request on.
-        "ListTasks" if asked.fetch_add(1, Ordering::Relaxed) < 2 => Ok(tasks.clone()),
+        "ListTasks" if calls.fetch_add(1, Ordering::Relaxed) < 2 => Ok(tasks.clone()),
         _ => Ok(Vec::new()),
     });
-    let ended = ended.await;
-    let words = String::from_utf8_lossy(&ended.stderr);
-    assert!(words.contains("stack shop was removed before"), "{words}");
-    assert_eq!(ended.status.code(), Some(0), "{words}");
+    let output = output.await;
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(stderr.contains("stack shop was removed before"), "{stderr}");
+    assert_eq!(output.status.code(), Some(0), "{stderr}");
 
     let unknown = |method: &str| match method {
         "GetStack" => Err(Status::not_found("no stack \"shop\" is known")),
@@ -508,8 +508,8 @@ async fn a_stack_that_is_going_away_is_waited_for_when_its_removal_is_asked_for_
 }
 
 #[tokio::test]
-async fn what_is_said_of_a_file_is_refused_where_none_is_named() {
-    for (args, why) in [
+async fn file_options_require_a_compose_file() {
+    for (args, expected) in [
         ("stack pull --only web shop", "--only is about a file"),
         ("stack pull --strict shop", "--strict is about a file"),
         ("stack pull --pull always shop", "--compose-file"),
@@ -517,90 +517,90 @@ async fn what_is_said_of_a_file_is_refused_where_none_is_named() {
         ("stack diff --prune shop", "--compose-file"),
         ("stack diff --pull always shop", "--compose-file"),
     ] {
-        let ended = run(args, |_| Ok(Vec::new())).await;
-        let words = String::from_utf8_lossy(&ended.stderr);
-        assert!(words.contains(why), "{args}: {words}");
-        assert_eq!(ended.status.code(), Some(2), "{args}");
+        let output = run(args, |_| Ok(Vec::new())).await;
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        assert!(stderr.contains(expected), "{args}: {stderr}");
+        assert_eq!(output.status.code(), Some(2), "{args}");
     }
 }
 
 #[tokio::test]
-async fn a_deployment_that_gets_nowhere_is_waited_for_as_long_as_was_said_or_not_at_all() {
+async fn stalled_deploy_honours_timeout_and_detach() {
     let outcome = async |args: &str| {
-        let ended = run(args, |method| match method {
+        let output = run(args, |method| match method {
             "DeployStack" => Ok(deployed_service("updated")),
             "GetStack" => Ok(stack(&[revision(2, 2)])),
             "ListServices" => Ok(services()),
             "ListTasks" => Ok(tasks(TaskState::Starting)),
             _ => Ok(Vec::new()),
         });
-        let ended = ended.await;
-        let last = lines(&ended).pop().expect("there is an outcome");
-        (ended.status.code(), last["Message"].to_string())
+        let output = output.await;
+        let last = lines(&output).pop().expect("there is an outcome");
+        (output.status.code(), last["Message"].to_string())
     };
-    let (code, told) = outcome(&DEPLOY.replace("20s", "100ms")).await;
+    let (code, actual) = outcome(&DEPLOY.replace("20s", "100ms")).await;
     assert!(
-        told.contains("no progress for 100ms, it goes on in the cluster"),
-        "{told}"
+        actual.contains("no progress for 100ms, it goes on in the cluster"),
+        "{actual}"
     );
     assert_eq!(code, Some(4));
-    let (code, told) = outcome(&DEPLOY.replace("deploy", "deploy --detach")).await;
-    assert!(told.contains("accepted, and not waited for"), "{told}");
+    let (code, actual) = outcome(&DEPLOY.replace("deploy", "deploy --detach")).await;
+    assert!(actual.contains("accepted, and not waited for"), "{actual}");
     assert_eq!(code, Some(0));
 }
 
 #[tokio::test]
-async fn a_program_that_goes_on_after_an_event_is_told_when_others_were_missed() {
-    let event = |what| wire::WatchEvent {
+async fn resumed_event_stream_reports_missed_events() {
+    let event = |payload| wire::WatchEvent {
         index: 9,
-        what: Some(what),
+        what: Some(payload),
         ..Default::default()
     };
-    let asked = AtomicUsize::new(0);
-    let ended = run(
+    let calls = AtomicUsize::new(0);
+    let output = run(
         "events --after 5 --until 0s --format json",
         move |method| match method {
-            "Watch" if asked.fetch_add(1, Ordering::Relaxed) == 0 => {
+            "Watch" if calls.fetch_add(1, Ordering::Relaxed) == 0 => {
                 Ok(event(What::Resync(true)).encode_to_vec())
             }
             "Watch" => Ok(event(What::Current(true)).encode_to_vec()),
             _ => Ok(Vec::new()),
         },
     );
-    let ended = ended.await;
+    let output = output.await;
     assert_eq!(
-        lines(&ended),
+        lines(&output),
         [json!({"Index": 9, "Type": "missed", "Event": "missed"})]
     );
-    assert_eq!(ended.status.code(), Some(0));
+    assert_eq!(output.status.code(), Some(0));
 }
 
 #[tokio::test]
-async fn a_volume_is_shown_as_each_node_has_it() {
+async fn volume_inspect_prints_one_entry_per_node() {
     let row = |name: &str, node: &str| wire::VolumeRow {
         name: name.to_owned(),
         hostname: node.to_owned(),
         ..wire::VolumeRow::default()
     };
-    let found = wire::ListVolumesResponse {
+    let response = wire::ListVolumesResponse {
         volumes: vec![row("db", "h1"), row("db", "h2"), row("db2", "h2")],
         ..wire::ListVolumesResponse::default()
     };
-    let found = found.encode_to_vec();
+    let response = response.encode_to_vec();
     let inspect = async |name: &str| {
-        let found = found.clone();
+        let response = response.clone();
         run(
             &format!("volume inspect -f {{{{.Node}}}} {name}"),
             move |method| match method {
-                "ListVolumes" => Ok(found.clone()),
+                "ListVolumes" => Ok(response.clone()),
                 _ => Ok(Vec::new()),
             },
         )
         .await
     };
-    let ended = inspect("db").await;
-    assert_eq!(String::from_utf8_lossy(&ended.stdout), "h1\nh2\n");
-    assert_eq!(ended.status.code(), Some(0));
+    let output = inspect("db").await;
+    assert_eq!(String::from_utf8_lossy(&output.stdout), "h1\nh2\n");
+    assert_eq!(output.status.code(), Some(0));
     assert_eq!(
         inspect("d").await.status.code(),
         Some(1),
@@ -609,27 +609,27 @@ async fn a_volume_is_shown_as_each_node_has_it() {
 }
 
 #[tokio::test]
-async fn what_is_to_become_of_a_failed_stack_is_said_by_the_file_and_before_it_by_the_line() {
-    for (said, wanted) in [
+async fn on_failure_flag_overrides_the_file() {
+    for (flag, expected) in [
         ("", wire::OnFailure::Rollback),
         ("--on-failure pause ", wire::OnFailure::Pause),
     ] {
-        let args = format!("stack deploy {said}--detach --resolve-image never -c named.yaml shop");
+        let args = format!("stack deploy {flag}--detach --resolve-image never -c named.yaml shop");
         let (folder, child) = start(&args, |method| match method {
             "DeployStack" => Ok(deployed()),
             _ => Ok(Vec::new()),
         });
-        let ended = end(child).await;
-        assert_eq!(ended.status.code(), Some(0), "{ended:?}");
-        let heard = std::fs::read(folder.path().join("DeployStack")).expect("it is deployed");
-        let order = wire::DeployStackRequest::decode(heard.as_slice()).expect("it is a request");
-        let spec = order.spec.expect("it has a stack");
-        assert_eq!(spec.on_failure, Some(i32::from(wanted)), "{args}");
+        let output = wait_for_exit(child).await;
+        assert_eq!(output.status.code(), Some(0), "{output:?}");
+        let recorded = std::fs::read(folder.path().join("DeployStack")).expect("it is deployed");
+        let request = wire::DeployStackRequest::decode(recorded.as_slice()).expect("it is a request");
+        let spec = request.spec.expect("it has a stack");
+        assert_eq!(spec.on_failure, Some(i32::from(expected)), "{args}");
     }
 }
 
 #[tokio::test]
-async fn data_goes_with_its_stack_only_when_that_is_confirmed() {
+async fn stack_rm_volumes_requires_confirmation() {
     let volume = wire::VolumeRow {
         name: "shop_data".to_owned(),
         hostname: "h1".to_owned(),
@@ -651,11 +651,11 @@ async fn data_goes_with_its_stack_only_when_that_is_confirmed() {
             "ListVolumes" => Ok(volumes.clone()),
             _ => Ok(Vec::new()),
         });
-        let ended = end(child).await;
-        let words = String::from_utf8_lossy(&ended.stderr);
-        assert_eq!(ended.status.code(), Some(code), "{words}");
-        let is_told = words.contains("will be gone for good: volume shop_data on node h1: say --force");
-        assert_eq!(is_told, code != 0, "{words}");
+        let output = wait_for_exit(child).await;
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        assert_eq!(output.status.code(), Some(code), "{stderr}");
+        let is_reported = stderr.contains("will be gone for good: volume shop_data on node h1: say --force");
+        assert_eq!(is_reported, code != 0, "{stderr}");
         for removal in ["RemoveStack", "RemoveVolume"] {
             assert_eq!(
                 folder.path().join(removal).exists(),
@@ -667,22 +667,22 @@ async fn data_goes_with_its_stack_only_when_that_is_confirmed() {
 }
 
 #[tokio::test]
-async fn images_are_printed_with_the_digests_that_their_tags_have() {
+async fn stack_config_resolves_image_digests() {
     for (option, is_whole) in [("--lock-image-digests", false), ("--resolve-image-digests", true)] {
         let args = format!("stack config {option} -c named.yaml");
-        let ended = run(&args, |method| match method {
+        let output = run(&args, |method| match method {
             "ResolveImage" => {
-                let found = wire::ResolvedImage {
+                let response = wire::ResolvedImage {
                     digest: "sha256:ab".to_owned(),
                     ..wire::ResolvedImage::default()
                 };
-                Ok(found.encode_to_vec())
+                Ok(response.encode_to_vec())
             }
             _ => Ok(Vec::new()),
         });
-        let ended = ended.await;
-        let printed = String::from_utf8_lossy(&ended.stdout);
-        assert_eq!(ended.status.code(), Some(0), "{ended:?}");
+        let output = output.await;
+        let printed = String::from_utf8_lossy(&output.stdout);
+        assert_eq!(output.status.code(), Some(0), "{output:?}");
         assert!(printed.contains("image: \"nginx@sha256:ab\"\n"), "{printed}");
         assert_eq!(printed.contains("name: old"), is_whole, "{printed}");
     }
@@ -696,17 +696,17 @@ async fn events_warn_only_if_some_of_the_requested_time_was_discarded() {
             discarded_until_ms: 60_000,
             ..Default::default()
         };
-        let asked = AtomicUsize::new(0);
-        let ended = run(
+        let calls = AtomicUsize::new(0);
+        let output = run(
             &format!("events --since {since} --until 0s"),
             move |method| match method {
-                "Watch" if asked.fetch_add(1, Ordering::Relaxed) == 0 => Ok(first.encode_to_vec()),
+                "Watch" if calls.fetch_add(1, Ordering::Relaxed) == 0 => Ok(first.encode_to_vec()),
                 _ => Ok(Vec::new()),
             },
         )
         .await;
         assert_eq!(
-            String::from_utf8_lossy(&ended.stderr).contains("are no longer kept"),
+            String::from_utf8_lossy(&output.stderr).contains("are no longer kept"),
             warns,
             "{since}"
         );

@@ -11,15 +11,15 @@ use manager::Manager;
 use tokio::runtime::Runtime;
 
 /// How long to retry. On a busy machine, single attempts can exceed the CLI's short completion timeout.
-const WITHIN: Duration = Duration::from_secs(60);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A configuration directory without contexts, with a mock manager listening on a socket inside it.
-struct Home {
+struct Fixture {
     folder: tempfile::TempDir,
     _runtime: Runtime,
 }
 
-impl Home {
+impl Fixture {
     fn new(manager: Manager) -> Self {
         let folder = tempfile::tempdir().expect("there is room for a folder");
         let runtime = Runtime::new().expect("a runtime starts");
@@ -78,21 +78,21 @@ fn program_path() -> PathBuf {
     PathBuf::from(env!("CARGO_BIN_EXE_shoal"))
 }
 
-/// Retries until the completion equals `wanted`. A completion that times out is empty.
-fn until(wanted: &str, ask: impl Fn() -> String) {
-    let begin = Instant::now();
+/// Retries until the completion equals `expected`. A completion that times out is empty.
+fn retry_until(expected: &str, complete: impl Fn() -> String) {
+    let start = Instant::now();
     loop {
-        let found = ask();
-        if found == wanted {
+        let actual = complete();
+        if actual == expected {
             return;
         }
-        assert!(begin.elapsed() < WITHIN, "{found:?} is not {wanted:?}");
+        assert!(start.elapsed() < RETRY_TIMEOUT, "{actual:?} is not {expected:?}");
     }
 }
 
 #[test]
-fn bash_takes_the_script_and_completes_names_of_the_cluster() {
-    let home = Home::new(Manager::Full);
+fn bash_completes_cluster_object_names() {
+    let fixture = Fixture::new(Manager::Full);
     let cases: &[(&str, &[&str], &str)] = &[
         ("shoal serv", &["shoal", "serv"], "[service]"),
         (
@@ -133,30 +133,30 @@ fn bash_takes_the_script_and_completes_names_of_the_cluster() {
             " dirnames",
         ),
     ];
-    for (line, words, wanted) in cases {
-        until(wanted, || home.bash(line, words));
+    for (line, words, expected) in cases {
+        retry_until(expected, || fixture.bash(line, words));
     }
 }
 
 #[test]
-fn the_manager_that_the_line_names_is_asked() {
-    let home = Home::new(Manager::Full);
-    let other = Home::new(Manager::Holds("elsewhere"));
+fn queries_the_host_on_the_command_line() {
+    let fixture = Fixture::new(Manager::Full);
+    let other = Fixture::new(Manager::Holds("elsewhere"));
     let socket = other.folder.path().join("sock");
     let socket = socket.display();
     let line = format!("shoal --host unix://{socket} service ps ");
     let path = format!("//{socket}");
     let words = ["shoal", "--host", "unix", ":", &path, "service", "ps", ""];
-    until("[elsewhere]", || home.bash(&line, &words));
+    retry_until("[elsewhere]", || fixture.bash(&line, &words));
 }
 
 #[test]
 fn bash_completes_the_word_up_to_the_cursor() {
-    let home = Home::new(Manager::Full);
+    let fixture = Fixture::new(Manager::Full);
     let text = "source <(shoal completion bash)
          COMP_LINE='shoal nodes ls' COMP_POINT=8 COMP_WORDS=(shoal nodes ls) COMP_CWORD=1
          _shoal shoal; printf '%s' \"${COMPREPLY[*]}\"; complete -p shoal";
-    let out = home.run(Path::new("bash"), &["--norc", "--noprofile", "-c", text]);
+    let out = fixture.run(Path::new("bash"), &["--norc", "--noprofile", "-c", text]);
     assert_eq!(
         String::from_utf8_lossy(&out.stdout),
         "nodecomplete -F _shoal shoal\n"
@@ -164,38 +164,38 @@ fn bash_completes_the_word_up_to_the_cursor() {
 }
 
 #[test]
-fn a_manager_that_does_not_answer_costs_a_moment_and_no_word() {
-    let home = Home::new(Manager::Silent);
-    let gone = ["--host", "unix:///nowhere/sock"];
+fn unresponsive_manager_produces_no_output() {
+    let fixture = Fixture::new(Manager::Silent);
+    let missing_host = ["--host", "unix:///nowhere/sock"];
     let line = ["__complete", "--", "service", "inspect", ""];
-    let lines = [line.to_vec(), [&gone[..], &line[..]].concat()];
+    let lines = [line.to_vec(), [&missing_host[..], &line[..]].concat()];
     for line in lines {
-        let out = home.shoal(&line);
+        let out = fixture.shoal(&line);
         assert_eq!(out.status.code(), Some(0), "{line:?}");
         assert_eq!((out.stdout.len(), out.stderr.len()), (0, 0), "{line:?}: {out:?}");
     }
 }
 
 #[test]
-fn each_shell_has_a_script_and_the_help_says_where_it_goes() {
-    let home = Home::new(Manager::Silent);
-    for (shell, place) in [
+fn each_shell_has_a_script_and_install_help() {
+    let fixture = Fixture::new(Manager::Silent);
+    for (shell, install_path) in [
         ("bash", "/usr/local/share/bash-completion/completions/shoal"),
         ("zsh", "/usr/local/share/zsh/site-functions/_shoal"),
         ("fish", "/etc/fish/completions/shoal.fish"),
     ] {
-        let script = String::from_utf8(home.shoal(&["completion", shell]).stdout).expect("it is text");
+        let script = String::from_utf8(fixture.shoal(&["completion", shell]).stdout).expect("it is text");
         assert!(script.contains("shoal __complete -- "), "{script}");
-        let help = String::from_utf8(home.shoal(&["completion", "--help"]).stdout).expect("it is text");
-        assert!(help.contains(place), "{help}");
+        let help = String::from_utf8(fixture.shoal(&["completion", "--help"]).stdout).expect("it is text");
+        assert!(help.contains(install_path), "{help}");
     }
-    let file = home.folder.path().join("script");
-    std::fs::write(&file, home.shoal(&["completion", "bash"]).stdout).expect("there is room");
+    let file = fixture.folder.path().join("script");
+    std::fs::write(&file, fixture.shoal(&["completion", "bash"]).stdout).expect("there is room");
     let file = file.to_string_lossy().into_owned();
-    let out = home.run(Path::new("bash"), &["-n", &file]);
+    let out = fixture.run(Path::new("bash"), &["-n", &file]);
     assert!(out.status.success() && out.stderr.is_empty(), "{out:?}");
-    let out = home.shoal(&["completion", "tcsh"]);
+    let out = fixture.shoal(&["completion", "tcsh"]);
     assert_eq!(out.status.code(), Some(2));
-    let said = String::from_utf8_lossy(&out.stderr).into_owned();
-    assert!(said.contains("bash, zsh, fish"), "{said}");
+    let stderr = String::from_utf8_lossy(&out.stderr).into_owned();
+    assert!(stderr.contains("bash, zsh, fish"), "{stderr}");
 }

@@ -19,11 +19,11 @@ const INVALID: i32 = 2;
 
 /// Runs `shoal stack` on a file under the limits. No manager exists, so an attempt to connect shows up as a
 /// different exit code.
-fn run(verb: &str, folder: &Path, file: &str) -> Output {
+fn run(subcommand: &str, folder: &Path, file: &str) -> Output {
     let limits = format!("ulimit -v {MEMORY_KIB}; ulimit -t {CPU_SECONDS}; exec \"$0\" \"$@\"");
     Command::new("sh")
         .args(["-c", &limits, env!("CARGO_BIN_EXE_shoal")])
-        .args(["stack", verb, "-c", file, "st"])
+        .args(["stack", subcommand, "-c", file, "st"])
         .env_clear()
         .env("SHOAL_HOST", "unix:///nope")
         .current_dir(folder)
@@ -32,52 +32,52 @@ fn run(verb: &str, folder: &Path, file: &str) -> Output {
 }
 
 /// Describes the mismatch if the file was not rejected with the expected message.
-fn complaint(output: &Output, wanted: &str) -> Option<String> {
+fn mismatch(output: &Output, expected: &str) -> Option<String> {
     let all = String::from_utf8_lossy(&output.stderr);
     let start: String = all.chars().take(600).collect();
     // Search only the title lines. The others quote the file, which often contains the expected text.
     let is_title = |line: &&str| line.starts_with("error: ") || line.starts_with("warning: ");
-    let said: String = all.lines().filter(is_title).collect();
+    let titles: String = all.lines().filter(is_title).collect();
     if output.status.code() != Some(INVALID) {
         return Some(format!("ended with {}: {start}", output.status));
     }
-    (!said.contains(wanted)).then(|| format!("does not say {wanted:?}: {start}"))
+    (!titles.contains(expected)).then(|| format!("does not say {expected:?}: {start}"))
 }
 
 /// Runs a command on every corpus file and returns the mismatches.
-fn complaints(verb: &str) -> Vec<String> {
+fn mismatches(subcommand: &str) -> Vec<String> {
     let folder = tempfile::tempdir().expect("there is room for a folder");
-    let mut wrong = Vec::new();
-    for (number, (text, wanted)) in corpus::FILES.iter().enumerate() {
+    let mut failures = Vec::new();
+    for (number, (text, expected)) in corpus::FILES.iter().enumerate() {
         let file = format!("{number}.yaml");
         fs::write(folder.path().join(&file), text).expect("a file can be written");
-        let complaint = complaint(&run(verb, folder.path(), &file), wanted);
-        wrong.extend(complaint.map(|complaint| format!("{text:?}\n  {complaint}")));
+        let mismatch = mismatch(&run(subcommand, folder.path(), &file), expected);
+        failures.extend(mismatch.map(|mismatch| format!("{text:?}\n  {mismatch}")));
     }
-    wrong
+    failures
 }
 
 #[test]
-fn every_broken_file_is_refused_with_its_reason() {
-    let wrong = complaints("check");
+fn check_rejects_every_malformed_file() {
+    let failures = mismatches("check");
     assert!(corpus::FILES.len() >= 100, "the corpus shrank");
-    assert!(wrong.is_empty(), "{} files:\n{}", wrong.len(), wrong.join("\n"));
+    assert!(failures.is_empty(), "{} files:\n{}", failures.len(), failures.join("\n"));
 }
 
 #[test]
-fn a_broken_file_is_refused_before_any_manager_is_asked() {
-    let wrong = complaints("deploy");
-    assert!(wrong.is_empty(), "{} files:\n{}", wrong.len(), wrong.join("\n"));
+fn deploy_rejects_malformed_files_before_connecting() {
+    let failures = mismatches("deploy");
+    assert!(failures.is_empty(), "{} files:\n{}", failures.len(), failures.join("\n"));
 }
 
 #[test]
 fn large_deep_and_binary_files_are_refused_within_their_limits() {
     let folder = tempfile::tempdir().expect("there is room for a folder");
-    let mut wrong = Vec::new();
-    for (name, bytes, wanted) in large::files() {
+    let mut failures = Vec::new();
+    for (name, bytes, expected) in large::files() {
         fs::write(folder.path().join(name), bytes).expect("a file can be written");
-        let complaint = complaint(&run("check", folder.path(), name), wanted);
-        wrong.extend(complaint.map(|complaint| format!("{name}\n  {complaint}")));
+        let mismatch = mismatch(&run("check", folder.path(), name), expected);
+        failures.extend(mismatch.map(|mismatch| format!("{name}\n  {mismatch}")));
     }
-    assert!(wrong.is_empty(), "{} files:\n{}", wrong.len(), wrong.join("\n"));
+    assert!(failures.is_empty(), "{} files:\n{}", failures.len(), failures.join("\n"));
 }

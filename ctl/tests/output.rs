@@ -6,7 +6,7 @@ use std::fs::File;
 use std::process::{Command, Output, Stdio};
 
 /// Runs `shoal stack config` with standard output redirected to `output`.
-fn printed(output: impl Into<Stdio>) -> Output {
+fn run_stack_config(output: impl Into<Stdio>) -> Output {
     let folder = tempfile::tempdir().expect("there is room for a folder");
     std::fs::write(
         folder.path().join("compose.yaml"),
@@ -22,20 +22,20 @@ fn printed(output: impl Into<Stdio>) -> Output {
 }
 
 #[test]
-fn a_full_disk_is_an_error_and_a_reader_that_went_away_is_none() {
+fn full_disk_is_an_error_but_broken_pipe_is_not() {
     let full = File::options()
         .write(true)
         .open("/dev/full")
         .expect("Linux has it");
-    let ended = printed(full);
-    let words = String::from_utf8_lossy(&ended.stderr);
-    assert_eq!(ended.status.code(), Some(1), "{words}");
+    let result = run_stack_config(full);
+    let stderr = String::from_utf8_lossy(&result.stderr);
+    assert_eq!(result.status.code(), Some(1), "{stderr}");
     assert!(
-        words.contains("standard output cannot be written: No space left on device"),
-        "{words}"
+        stderr.contains("standard output cannot be written: No space left on device"),
+        "{stderr}"
     );
 
     let (reader, writer) = std::io::pipe().expect("a pipe is made");
     drop(reader);
-    assert_eq!(printed(writer).status.code(), Some(0));
+    assert_eq!(run_stack_config(writer).status.code(), Some(0));
 }

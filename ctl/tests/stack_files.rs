@@ -9,7 +9,7 @@ use std::process::{Command, Output};
 use serde_json::Value;
 
 /// A deployable file that produces one warning.
-const WARNED: &str = "services: {web: {image: nginx, command: 'echo ${WORD}'}}\n";
+const FILE_WITH_WARNING: &str = "services: {web: {image: nginx, command: 'echo ${WORD}'}}\n";
 
 fn shoal(folder: &Path, arguments: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_shoal"));
@@ -19,7 +19,7 @@ fn shoal(folder: &Path, arguments: &[&str]) -> Command {
 }
 
 /// Runs the command and returns its exit code, standard output and standard error.
-fn ended(mut command: Command) -> (Option<i32>, String, String) {
+fn run(mut command: Command) -> (Option<i32>, String, String) {
     let Output {
         status,
         stdout,
@@ -40,80 +40,80 @@ fn folder(files: &[(&str, &str)]) -> tempfile::TempDir {
 }
 
 #[test]
-fn warnings_end_with_zero_unless_they_are_to_be_errors() {
-    let folder = folder(&[("compose.yaml", WARNED), ("word.env", "WORD=hi\n")]);
-    let (code, out, said) = ended(shoal(folder.path(), &["check", "st"]));
+fn warnings_fail_only_with_strict() {
+    let folder = folder(&[("compose.yaml", FILE_WITH_WARNING), ("word.env", "WORD=hi\n")]);
+    let (code, out, stderr) = run(shoal(folder.path(), &["check", "st"]));
     assert_eq!((code, out.as_str()), (Some(0), "st can be deployed: 1 service\n"));
     assert!(
-        said.starts_with("warning: services.web.command: variable WORD is not set"),
-        "{said}"
+        stderr.starts_with("warning: services.web.command: variable WORD is not set"),
+        "{stderr}"
     );
-    let (code, out, said) = ended(shoal(folder.path(), &["check", "--strict", "st"]));
+    let (code, out, stderr) = run(shoal(folder.path(), &["check", "--strict", "st"]));
     assert_eq!((code, out.as_str()), (Some(2), ""));
     assert!(
-        said.starts_with("error: services.web.command: variable WORD is not set"),
-        "{said}"
+        stderr.starts_with("error: services.web.command: variable WORD is not set"),
+        "{stderr}"
     );
-    let told = ["check", "--strict", "--env-file", "word.env", "st"];
-    let (code, _, said) = ended(shoal(folder.path(), &told));
-    assert_eq!((code, said.as_str()), (Some(0), ""));
+    let args = ["check", "--strict", "--env-file", "word.env", "st"];
+    let (code, _, stderr) = run(shoal(folder.path(), &args));
+    assert_eq!((code, stderr.as_str()), (Some(0), ""));
 }
 
 #[test]
-fn machines_get_a_line_for_each_finding() {
+fn json_has_one_line_per_finding() {
     let text = "services:\n  web:\n    image: nginx\n    tty: maybe\n    command: echo ${WORD}\n";
     let folder = folder(&[("compose.yaml", text)]);
-    let (code, out, _) = ended(shoal(folder.path(), &["check", "--format", "json"]));
+    let (code, out, _) = run(shoal(folder.path(), &["check", "--format", "json"]));
     assert_eq!(code, Some(2));
     let findings: Vec<Value> = out
         .lines()
         .map(|line| serde_json::from_str(line).expect("each line is JSON"))
         .collect();
-    let places: Vec<String> = findings
+    let locations: Vec<String> = findings
         .iter()
-        .map(|found| {
+        .map(|finding| {
             format!(
                 "{} {} {} {}",
-                found["level"], found["key"], found["file"], found["line"]
+                finding["level"], finding["key"], finding["file"], finding["line"]
             )
         })
         .collect();
-    let wanted = [
+    let expected = [
         r#""error" "services.web.tty" "compose.yaml" 4"#,
         r#""warning" "services.web.command" "compose.yaml" 5"#,
     ];
-    assert_eq!(places, wanted);
+    assert_eq!(locations, expected);
 }
 
 #[test]
-fn what_is_printed_as_one_file_is_the_same_stack_where_it_is_read_again() {
+fn config_output_round_trips() {
     let text = "services: {web: {image: nginx, env_file: app.env, environment: [PRICE=$$5]}}\n";
     let folder = folder(&[("shop/compose.yaml", text), ("shop/app.env", "A=1\n")]);
-    let (code, printed, _) = ended(shoal(folder.path(), &["config", "-c", "shop/compose.yaml"]));
+    let (code, printed, _) = run(shoal(folder.path(), &["config", "-c", "shop/compose.yaml"]));
     assert_eq!(code, Some(0));
     assert!(printed.starts_with("name: shop\n"), "{printed}");
     let path = folder.path().join("printed");
     fs::write(&path, &printed).expect("a file is written");
     let mut again = shoal(folder.path(), &["config", "-c", "-"]);
     again.stdin(File::open(path).expect("it was just written"));
-    assert_eq!(ended(again), (Some(0), printed, String::new()));
+    assert_eq!(run(again), (Some(0), printed, String::new()));
 }
 
 #[test]
-fn files_that_a_variable_names_are_merged_in_their_order() {
+fn compose_file_entries_are_merged_in_order() {
     let first = "services: {web: {image: nginx:1}}\n";
     let second = "services: {web: {image: nginx:2}}\n";
     let folder = folder(&[("a.yaml", first), ("b.yaml", second), ("compose.yaml", first)]);
     let mut command = shoal(folder.path(), &["config"]);
     command.env("COMPOSE_FILE", "a.yaml,b.yaml");
     command.env("COMPOSE_PATH_SEPARATOR", ",");
-    let (code, printed, said) = ended(command);
-    assert_eq!(code, Some(0), "{said}");
+    let (code, printed, stderr) = run(command);
+    assert_eq!(code, Some(0), "{stderr}");
     assert!(printed.contains("nginx:2"), "{printed}");
 }
 
 #[test]
-fn variables_from_a_pipe_are_there_where_no_file_is_named() {
+fn piped_env_file_works_with_the_default_compose_file() {
     let text = "services: {web: {image: nginx, environment: ['PASSWORD=${PASSWORD}']}}\n";
     let folder = folder(&[("compose.yaml", text)]);
     let (reader, mut writer) = std::io::pipe().expect("a pipe is made");
@@ -123,35 +123,35 @@ fn variables_from_a_pipe_are_there_where_no_file_is_named() {
     drop(writer);
     let mut command = shoal(folder.path(), &["config", "--env-file", "/dev/stdin"]);
     command.stdin(reader);
-    let (code, printed, said) = ended(command);
-    assert_eq!((code, said.as_str()), (Some(0), ""));
+    let (code, printed, stderr) = run(command);
+    assert_eq!((code, stderr.as_str()), (Some(0), ""));
     assert!(printed.contains("hunter2"), "{printed}");
 }
 
 #[test]
-fn variables_beside_the_files_that_they_name_are_there_for_them() {
+fn loads_dotenv_next_to_the_file_named_by_compose_file() {
     let text = "services: {web: {image: 'nginx:${TAG}-${KIND}'}}\n";
     let folder = folder(&[
         (".env", "COMPOSE_FILE=shop/compose.yaml\nTAG=2\n"),
         ("shop/.env", "TAG=1\nKIND=alpine\n"),
         ("shop/compose.yaml", text),
     ]);
-    let (code, printed, said) = ended(shoal(folder.path(), &["config"]));
-    assert_eq!((code, said.as_str()), (Some(0), ""));
+    let (code, printed, stderr) = run(shoal(folder.path(), &["config"]));
+    assert_eq!((code, stderr.as_str()), (Some(0), ""));
     assert!(printed.contains("nginx:2-alpine"), "{printed}");
 }
 
 #[test]
-fn services_that_nobody_meant_to_remove_are_not_pruned() {
-    let folder = folder(&[("compose.yaml", WARNED), ("empty.yaml", "services: {}\n")]);
-    for (options, why) in [
+fn prune_rejects_an_empty_file_and_only() {
+    let folder = folder(&[("compose.yaml", FILE_WITH_WARNING), ("empty.yaml", "services: {}\n")]);
+    for (options, expected) in [
         (["-c", "empty.yaml"], "would remove the whole stack"),
         (["--only", "web"], "leaves the other services as they are"),
     ] {
         let mut command = shoal(folder.path(), &["deploy", "--prune", "st"]);
         command.args(options);
-        let (code, _, said) = ended(command);
-        assert_eq!(code, Some(2), "{said}");
-        assert!(said.contains(why), "{said}");
+        let (code, _, stderr) = run(command);
+        assert_eq!(code, Some(2), "{stderr}");
+        assert!(stderr.contains(expected), "{stderr}");
     }
 }

@@ -62,7 +62,7 @@ pub enum AddressError {
 ///
 /// # Errors
 /// Fails if the host's addresses cannot be read, or if not exactly one address qualifies.
-pub fn advertised(given: Option<&str>, listen: SocketAddr) -> Result<SocketAddr, AddressError> {
+pub fn advertise_address(given: Option<&str>, listen: SocketAddr) -> Result<SocketAddr, AddressError> {
     choose(given, listen, &host_addresses()?)
 }
 
@@ -73,7 +73,7 @@ fn choose(given: Option<&str>, listen: SocketAddr, all: &[HostAddress]) -> Resul
             return Ok(listen);
         }
         let usable: Vec<&HostAddress> = all.iter().filter(|address| is_usable(address)).collect();
-        return only(&usable).map(|ip| SocketAddr::new(ip, port));
+        return single_address(&usable).map(|ip| SocketAddr::new(ip, port));
     };
     if let Ok(address) = given.parse::<SocketAddr>() {
         return Ok(address);
@@ -85,42 +85,42 @@ fn choose(given: Option<&str>, listen: SocketAddr, all: &[HostAddress]) -> Resul
     if named.is_empty() {
         return Err(AddressError::Unknown {
             given: given.to_owned(),
-            found: list(&all.iter().collect::<Vec<_>>()),
+            found: format_addresses(&all.iter().collect::<Vec<_>>()),
         });
     }
-    only(&named).map(|ip| SocketAddr::new(ip, port))
+    single_address(&named).map(|ip| SocketAddr::new(ip, port))
 }
 
 /// Returns the only IPv4 address or, if there is no IPv4 address, the only IPv6 address.
-fn only(addresses: &[&HostAddress]) -> Result<IpAddr, AddressError> {
-    for wanted in [IpAddr::is_ipv4 as fn(&IpAddr) -> bool, IpAddr::is_ipv6] {
-        let found: Vec<&&HostAddress> = addresses.iter().filter(|address| wanted(&address.ip)).collect();
-        match found.as_slice() {
+fn single_address(addresses: &[&HostAddress]) -> Result<IpAddr, AddressError> {
+    for is_family in [IpAddr::is_ipv4 as fn(&IpAddr) -> bool, IpAddr::is_ipv6] {
+        let candidates: Vec<&&HostAddress> = addresses.iter().filter(|address| is_family(&address.ip)).collect();
+        match candidates.as_slice() {
             [] => {}
             [one] => return Ok(one.ip),
-            _ => return Err(AddressError::Ambiguous(list(addresses))),
+            _ => return Err(AddressError::Ambiguous(format_addresses(addresses))),
         }
     }
     Err(AddressError::None)
 }
 
-fn list(addresses: &[&HostAddress]) -> String {
-    let words: Vec<String> = addresses
+fn format_addresses(addresses: &[&HostAddress]) -> String {
+    let entries: Vec<String> = addresses
         .iter()
         .map(|address| format!("{} ({})", address.ip, address.interface))
         .collect();
-    words.join(", ")
+    entries.join(", ")
 }
 
 fn is_usable(address: &HostAddress) -> bool {
-    let containers = ["docker", "br-", "veth", DEVICE_PREFIX, "cni", "virbr"];
+    let container_prefixes = ["docker", "br-", "veth", DEVICE_PREFIX, "cni", "virbr"];
     let link_local = match address.ip {
         IpAddr::V4(ip) => ip.is_link_local(),
         IpAddr::V6(ip) => ip.is_unicast_link_local(),
     };
     !address.ip.is_loopback()
         && !link_local
-        && !containers.iter().any(|word| address.interface.starts_with(word))
+        && !container_prefixes.iter().any(|prefix| address.interface.starts_with(prefix))
 }
 
 /// Returns the addresses of all of this host's interfaces.
@@ -152,23 +152,23 @@ pub fn host_addresses() -> io::Result<Vec<HostAddress>> {
         SendFlags::empty(),
         &SocketAddrNetlink::new(0, 0),
     )?;
-    let mut found = Vec::new();
+    let mut addresses = Vec::new();
     let mut buffer = vec![0; BUFFER_LEN];
     loop {
         let (received, _) = recv(&socket, &mut *buffer, RecvFlags::empty())?;
-        if received == 0 || read_messages(&buffer[..received], &mut found)? == Reading::Done {
-            return Ok(found);
+        if received == 0 || parse_messages(&buffer[..received], &mut addresses)? == DumpProgress::Done {
+            return Ok(addresses);
         }
     }
 }
 
 #[derive(PartialEq, Eq)]
-enum Reading {
+enum DumpProgress {
     More,
     Done,
 }
 
-fn read_messages(mut bytes: &[u8], found: &mut Vec<HostAddress>) -> io::Result<Reading> {
+fn parse_messages(mut bytes: &[u8], addresses: &mut Vec<HostAddress>) -> io::Result<DumpProgress> {
     while bytes.len() >= HEADER_LEN {
         let length = u32::from_ne_bytes(array(bytes)) as usize;
         let kind = u16::from_ne_bytes(array(&bytes[4..]));
@@ -176,17 +176,17 @@ fn read_messages(mut bytes: &[u8], found: &mut Vec<HostAddress>) -> io::Result<R
             return Err(io::ErrorKind::InvalidData.into());
         }
         match kind {
-            NLMSG_DONE => return Ok(Reading::Done),
+            NLMSG_DONE => return Ok(DumpProgress::Done),
             NLMSG_ERROR => return Err(io::ErrorKind::Other.into()),
-            RTM_NEWADDR => found.extend(read_address(&bytes[HEADER_LEN..length])),
+            RTM_NEWADDR => addresses.extend(parse_address(&bytes[HEADER_LEN..length])),
             _ => {}
         }
         bytes = &bytes[length.next_multiple_of(4).min(bytes.len())..];
     }
-    Ok(Reading::More)
+    Ok(DumpProgress::More)
 }
 
-fn read_address(message: &[u8]) -> Option<HostAddress> {
+fn parse_address(message: &[u8]) -> Option<HostAddress> {
     let family = *message.first()?;
     let index = u32::from_ne_bytes(array(message.get(4..8)?));
     let (mut address, mut local, mut label) = (None, None, None);
@@ -196,8 +196,8 @@ fn read_address(message: &[u8]) -> Option<HostAddress> {
         let kind = u16::from_ne_bytes(array(&rest[2..]));
         let value = rest.get(4..length)?;
         match kind {
-            IFA_ADDRESS => address = read_ip(family, value),
-            IFA_LOCAL => local = read_ip(family, value),
+            IFA_ADDRESS => address = parse_ip(family, value),
+            IFA_LOCAL => local = parse_ip(family, value),
             IFA_LABEL => {
                 label = std::str::from_utf8(value)
                     .ok()
@@ -217,15 +217,15 @@ fn read_address(message: &[u8]) -> Option<HostAddress> {
 /// Looks up an interface name by index. Netlink sends no label with IPv6 addresses.
 fn interface_name(index: u32) -> Option<String> {
     for entry in std::fs::read_dir("/sys/class/net").ok()?.flatten() {
-        let found = std::fs::read_to_string(entry.path().join("ifindex")).ok()?;
-        if found.trim() == index.to_string() {
+        let ifindex = std::fs::read_to_string(entry.path().join("ifindex")).ok()?;
+        if ifindex.trim() == index.to_string() {
             return entry.file_name().into_string().ok();
         }
     }
     None
 }
 
-fn read_ip(family: u8, value: &[u8]) -> Option<IpAddr> {
+fn parse_ip(family: u8, value: &[u8]) -> Option<IpAddr> {
     if family == AF_INET {
         return <[u8; 4]>::try_from(value)
             .ok()
@@ -251,7 +251,7 @@ mod tests {
         }
     }
 
-    fn house() -> Vec<HostAddress> {
+    fn sample_addresses() -> Vec<HostAddress> {
         vec![
             address("lo", "127.0.0.1"),
             address("docker0", "172.17.0.1"),
@@ -263,14 +263,14 @@ mod tests {
     }
 
     #[test]
-    fn the_only_address_is_found_beside_loopback_and_bridges() {
+    fn skips_loopback_and_container_bridges() {
         let any = "0.0.0.0:4600".parse().unwrap();
-        assert_eq!(choose(None, any, &house()).unwrap().to_string(), "10.0.0.1:4600");
+        assert_eq!(choose(None, any, &sample_addresses()).unwrap().to_string(), "10.0.0.1:4600");
     }
 
     #[test]
-    fn two_candidates_are_refused_and_listed() {
-        let mut two = house();
+    fn rejects_and_lists_ambiguous_addresses() {
+        let mut two = sample_addresses();
         two.push(address("eth1", "192.168.0.5"));
         let error = choose(None, "0.0.0.0:4600".parse().unwrap(), &two).unwrap_err();
         let text = error.to_string();
@@ -283,13 +283,13 @@ mod tests {
     }
 
     #[test]
-    fn an_address_a_port_or_an_interface_may_be_given() {
+    fn accepts_an_ip_a_socket_address_or_an_interface() {
         let any = "0.0.0.0:4600".parse().unwrap();
-        let chosen = |given| choose(Some(given), any, &house()).unwrap().to_string();
+        let chosen = |given| choose(Some(given), any, &sample_addresses()).unwrap().to_string();
         assert_eq!(chosen("192.0.2.1"), "192.0.2.1:4600");
         assert_eq!(chosen("192.0.2.1:99"), "192.0.2.1:99");
         assert_eq!(chosen("docker0"), "172.17.0.1:4600");
-        let text = choose(Some("eth9"), any, &house()).unwrap_err().to_string();
+        let text = choose(Some("eth9"), any, &sample_addresses()).unwrap_err().to_string();
         assert!(
             text.contains("eth9") && text.contains("10.0.0.1 (eth0)"),
             "{text}"
@@ -297,13 +297,13 @@ mod tests {
     }
 
     #[test]
-    fn an_address_that_is_listened_on_is_the_one_to_advertise() {
+    fn advertises_a_specific_listen_address() {
         let chosen = choose(None, "10.9.9.9:4600".parse().unwrap(), &[]).unwrap();
         assert_eq!(chosen.to_string(), "10.9.9.9:4600");
     }
 
     #[test]
-    fn the_kernel_tells_at_least_of_the_loopback_address() {
+    fn host_addresses_include_loopback() {
         let found = host_addresses().unwrap();
         assert!(
             found

@@ -3,18 +3,18 @@
 
 use shoal_proto::cluster::Autolock;
 use shoal_proto::digest::Digest;
-use shoal_proto::identity::{Credentials, PrivateKey, Standing, renewal};
+use shoal_proto::identity::{Credentials, PrivateKey, MembershipState, renewal_request};
 use shoal_proto::node::NodeKeys;
 use shoal_proto::unlock_key::UnlockKey;
 
-use super::{deposit, keys_in, private_keys};
-use crate::ca::standing;
+use super::{encode_keys, decode_keys, private_keys};
+use crate::ca::membership_state;
 use crate::clock::system_now;
 use crate::identity::Renewer as _;
 use crate::place::is_superseded;
 use crate::raft::bed_test::eventually;
 use crate::recovery;
-use crate::testing::{House, copy};
+use crate::testing::{TestManager, clone_credentials};
 
 fn lock(generation: u8) -> Autolock {
     Autolock {
@@ -23,18 +23,18 @@ fn lock(generation: u8) -> Autolock {
     }
 }
 
-fn own(house: &House) -> Credentials {
-    copy(&house.manager.live.load())
+fn credentials_of(fixture: &TestManager) -> Credentials {
+    clone_credentials(&fixture.manager.live_credentials.load())
 }
 
-fn key(house: &House) -> Digest {
-    house.manager.live.load().certificate().key()
+fn key(fixture: &TestManager) -> Digest {
+    fixture.manager.live_credentials.load().certificate().key()
 }
 
-fn recorded(house: &House) -> NodeKeys {
+fn recorded_keys(fixture: &TestManager) -> NodeKeys {
     let (state, node) = (
-        house.manager.machine.state(),
-        house.manager.identity.node().unwrap(),
+        fixture.manager.machine.state(),
+        fixture.manager.identity.node().unwrap(),
     );
     state
         .node(node)
@@ -42,116 +42,116 @@ fn recorded(house: &House) -> NodeKeys {
         .unwrap_or_default()
 }
 
-async fn order(house: &House, lock: Autolock) {
-    while house.cluster().autolock != lock {
-        house
+async fn set_autolock(fixture: &TestManager, lock: Autolock) {
+    while fixture.cluster().autolock != lock {
+        fixture
             .change_cluster(|cluster| cluster.autolock = lock.clone())
             .await;
     }
 }
 
 /// Waits until the manager uses a different key than in `old`, and the state records it as the current key.
-async fn replaced(house: &House, old: &Credentials) {
+async fn wait_for_new_key(fixture: &TestManager, old: &Credentials) {
     eventually("another key", || {
-        key(house) != old.certificate().key() && recorded(house).manager == Some(key(house))
+        key(fixture) != old.certificate().key() && recorded_keys(fixture).manager == Some(key(fixture))
     })
     .await;
 }
 
 /// Restarts the manager with only its disk and the unlock key.
-async fn restarted(house: House, unlock: UnlockKey) -> House {
-    house.manager.stop().await;
-    let keys = private_keys(&house.place.path().join("manager"), &unlock).unwrap();
-    let credentials = house.home.load_with(keys).unwrap().unwrap().credentials;
-    House::unlocked(house.place, house.home, house.address, credentials, Some(unlock)).await
+async fn restart(fixture: TestManager, unlock: UnlockKey) -> TestManager {
+    fixture.manager.stop().await;
+    let keys = private_keys(&fixture.temp_dir.path().join("manager"), &unlock).unwrap();
+    let credentials = fixture.home.load_with_keys(keys).unwrap().unwrap().credentials;
+    TestManager::start_with_unlock_key(fixture.temp_dir, fixture.home, fixture.address, credentials, Some(unlock)).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn each_lock_brings_another_key_and_a_call_with_the_one_before_is_refused() {
-    let mut house = House::found().await;
+async fn each_lock_replaces_the_key_and_the_old_key_is_rejected() {
+    let mut fixture = TestManager::init().await;
     for generation in [1, 2] {
-        let stolen = own(&house);
-        order(&house, lock(generation)).await;
-        replaced(&house, &stolen).await;
-        let asked = renewal(&stolen, stolen.key()).unwrap();
-        let refused = house
-            .call(&stolen)
+        let stolen = credentials_of(&fixture);
+        set_autolock(&fixture, lock(generation)).await;
+        wait_for_new_key(&fixture, &stolen).await;
+        let request = renewal_request(&stolen, stolen.key()).unwrap();
+        let error = fixture
+            .ca_client(&stolen)
             .await
-            .renew_certificate(asked)
+            .renew_certificate(request)
             .await
             .unwrap_err();
-        assert!(is_superseded(&refused), "{refused}");
+        assert!(is_superseded(&error), "{error}");
     }
-    let newest = key(&house);
-    house = restarted(house, lock(2).key.unwrap()).await;
-    eventually("its standing", || house.manager.standing() == Standing::Current).await;
-    assert_eq!(key(&house), newest);
-    house.manager.stop().await;
+    let newest = key(&fixture);
+    fixture = restart(fixture, lock(2).key.unwrap()).await;
+    eventually("its standing", || fixture.manager.membership_state() == MembershipState::Current).await;
+    assert_eq!(key(&fixture), newest);
+    fixture.manager.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_manager_that_stops_before_the_answer_comes_goes_on_with_the_same_new_key() {
-    let house = House::found().await;
-    let (old, next) = (own(&house), PrivateKey::generate().unwrap());
-    house
+async fn restart_during_renewal_keeps_the_pending_key() {
+    let fixture = TestManager::init().await;
+    let (old, next) = (credentials_of(&fixture), PrivateKey::generate().unwrap());
+    fixture
         .manager
         .raft
-        .rekey(&lock(1), &deposit([old.key(), &next]))
+        .rekey(&lock(1), &encode_keys([old.key(), &next]))
         .await
         .unwrap();
-    let _lost = house.manager.ca.renew(&old, &next).await.unwrap();
-    assert_eq!(house.manager.standing(), Standing::Current);
-    let house = restarted(house, lock(1).key.unwrap()).await;
-    replaced(&house, &old).await;
+    let _lost = fixture.manager.ca.renew(&old, &next).await.unwrap();
+    assert_eq!(fixture.manager.membership_state(), MembershipState::Current);
+    let fixture = restart(fixture, lock(1).key.unwrap()).await;
+    wait_for_new_key(&fixture, &old).await;
     assert_eq!(
-        (key(&house), recorded(&house).manager_next),
+        (key(&fixture), recorded_keys(&fixture).manager_next),
         (next.public_digest(), None)
     );
-    house.manager.stop().await;
+    fixture.manager.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_manager_that_was_away_follows_a_leader_whose_key_it_never_heard_of() {
-    let first = House::found().await;
-    let (second, away) = (first.joined("second").await, first.joined("away").await);
-    let old = [&first, &second, &away].map(own);
+async fn lagging_manager_accepts_a_leader_with_a_new_key() {
+    let first = TestManager::init().await;
+    let (second, away) = (first.add_manager("second").await, first.add_manager("away").await);
+    let old = [&first, &second, &away].map(credentials_of);
     away.manager.stop().await;
-    order(&first, lock(1)).await;
-    replaced(&first, &old[0]).await;
-    replaced(&second, &old[1]).await;
-    let back = House::start(away.place, away.home, away.address, copy(&old[2])).await;
-    replaced(&back, &old[2]).await;
-    for house in [back, second, first] {
-        house.manager.stop().await;
+    set_autolock(&first, lock(1)).await;
+    wait_for_new_key(&first, &old[0]).await;
+    wait_for_new_key(&second, &old[1]).await;
+    let back = TestManager::start(away.temp_dir, away.home, away.address, clone_credentials(&old[2])).await;
+    wait_for_new_key(&back, &old[2]).await;
+    for fixture in [back, second, first] {
+        fixture.manager.stop().await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_survivor_keeps_a_key_that_only_the_lost_managers_had_written_down() {
-    let house = House::found().await;
-    let (me, unheard) = (house.manager.identity, Digest::of(b"next"));
-    let state = || house.manager.machine.state();
+async fn recovery_keeps_a_key_that_only_the_lost_managers_recorded() {
+    let fixture = TestManager::init().await;
+    let (me, unrecorded_key) = (fixture.manager.identity, Digest::of(b"next"));
+    let state = || fixture.manager.machine.state();
     eventually("its number, which changes its node", || {
         state().nodes().all(|node| node.plan.overlay.is_some())
     })
     .await;
-    house
-        .write(recovery::first_group(
+    fixture
+        .write(recovery::recovery_changes(
             &state(),
             me.node().unwrap(),
-            unheard,
+            unrecorded_key,
             system_now(),
         ))
         .await;
-    assert_eq!(standing(&state(), &me, &unheard), Standing::Current);
-    house.manager.stop().await;
+    assert_eq!(membership_state(&state(), &me, &unrecorded_key), MembershipState::Current);
+    fixture.manager.stop().await;
 }
 
 #[test]
-fn one_bare_key_of_an_older_build_is_read() {
+fn reads_the_legacy_single_key_format() {
     let key = PrivateKey::generate().unwrap();
     assert_eq!(
-        keys_in(&key.to_der()).unwrap()[0].public_digest(),
+        decode_keys(&key.to_der()).unwrap()[0].public_digest(),
         key.public_digest()
     );
 }

@@ -20,8 +20,8 @@ pub fn system_now() -> Timestamp {
 /// have no effect.
 #[derive(Debug, Clone, Copy)]
 pub struct ClusterClock {
-    begin: Timestamp,
-    since: Instant,
+    start_time: Timestamp,
+    started_at: Instant,
 }
 
 impl ClusterClock {
@@ -29,15 +29,15 @@ impl ClusterClock {
     #[must_use]
     pub fn start(newest_stored: Timestamp) -> Self {
         Self {
-            begin: system_now().max(newest_stored),
-            since: Instant::now(),
+            start_time: system_now().max(newest_stored),
+            started_at: Instant::now(),
         }
     }
 
     /// Returns the current cluster time.
     #[must_use]
     pub fn now(&self) -> Timestamp {
-        self.begin + u64::try_from(self.since.elapsed().as_millis()).unwrap_or(u64::MAX)
+        self.start_time + u64::try_from(self.started_at.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 }
 
@@ -48,7 +48,7 @@ mod tests {
     use super::{ClusterClock, system_now};
 
     #[test]
-    fn cluster_time_never_goes_back_behind_what_is_stored() {
+    fn cluster_time_is_never_before_the_stored_time() {
         let future = system_now() + 3_600_000;
         let clock = ClusterClock::start(future);
         assert!(clock.now() >= future);

@@ -120,12 +120,12 @@ pub struct InitArgs {
     pub reset: bool,
     /// Cluster network options
     #[command(flatten)]
-    pub rules: RuleArgs,
+    pub rules: ClusterSpecArgs,
 }
 
 /// Network settings to choose at `init`, because a later change does not affect existing networks.
 #[derive(Debug, Default, Args)]
-pub struct RuleArgs {
+pub struct ClusterSpecArgs {
     /// Address pool for networks that specify no subnet (repeatable) [default: 10.128.0.0/9]
     #[arg(long, value_name = "SUBNET")]
     pub address_pool: Vec<Subnet>,
@@ -137,10 +137,10 @@ pub struct RuleArgs {
     pub overlay_subnet: Option<Subnet>,
 }
 
-impl RuleArgs {
+impl ClusterSpecArgs {
     /// Returns the spec of a new cluster: the defaults, overridden by the given flags.
     #[must_use]
-    pub fn spec(self) -> ClusterSpec {
+    pub fn into_spec(self) -> ClusterSpec {
         let default = ClusterSpec::default();
         ClusterSpec {
             address_pools: if self.address_pool.is_empty() {

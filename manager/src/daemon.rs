@@ -19,17 +19,17 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use shoal_daemon::data_dir::{DataDirError, lock, make_dir, sync_dir, wipe_dir};
 use shoal_daemon::health::{self, HealthError};
-use shoal_daemon::home::{Home, HomeError, Member};
-use shoal_daemon::kind::Kind;
-use shoal_daemon::local::{LocalService, Orders};
+use shoal_daemon::home::{IdentityStore, IdentityStoreError, Member};
+use shoal_daemon::kind::DaemonKind;
+use shoal_daemon::local::{LocalService, CommandReceiver};
 use shoal_daemon::order::{
-    Answer, Before, DaemonState, FormerMembership, InitOrder, JoinOrder, LeaveOrder, Order, Outcome, Phase,
-    RestoreOrder, Restored, answer_with, refuse,
+    Responder, MembershipChange, DaemonState, ExistingMembership, InitCommand, JoinCommand, LeaveMode, DaemonCommand, MembershipOutcome, DaemonPhase,
+    RestoreCommand, RestoreOutcome, respond, reject,
 };
-use shoal_daemon::program::{Exit, Fatal, notify_ready};
-use shoal_daemon::socket::Socket;
+use shoal_daemon::program::{Exit, FatalError, notify_ready};
+use shoal_daemon::socket::LocalSocket;
 use shoal_proto::identity::{
-    AcceptLimits, CallTableLayer, Credentials, Identity, Members, Membership, SignedAt, Standing, with_port,
+    AcceptLimits, AuthorizationLayer, Credentials, Identity, MembershipLookup, Membership, SignedAt, MembershipState, with_default_port,
 };
 use shoal_proto::unlock_key::UnlockKey;
 use tokio::sync::watch;
@@ -37,26 +37,26 @@ use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use tonic::transport::Server;
 
-use crate::addresses::{AddressError, advertised};
+use crate::addresses::{AddressError, advertise_address};
 use crate::autolock;
 use crate::config::RunArgs;
-use crate::identity::{Founded, IdentityError};
+use crate::identity::{NewCluster, IdentityError};
 use crate::manager::{Manager, ManagerConfig, StartError};
-use crate::member::{self, Ended};
+use crate::member::{self, MembershipEnd};
 use crate::raft::{Keyring, SealError};
 use crate::restore;
 
-const LOCKED: &str = "this manager is locked: run `shoal-manager unlock`";
+const LOCKED_MESSAGE: &str = "this manager is locked: run `shoal-manager unlock`";
 
 /// An error that ends the daemon.
 #[derive(Debug, thiserror::Error)]
 pub enum DaemonError {
     /// The data directory or the control socket cannot be used.
     #[error(transparent)]
-    Folder(#[from] DataDirError),
+    DataDir(#[from] DataDirError),
     /// The identity on disk cannot be used.
     #[error(transparent)]
-    Identity(#[from] HomeError),
+    Identity(#[from] IdentityStoreError),
     /// The keyring cannot be unlocked.
     #[error(transparent)]
     Locked(#[from] SealError),
@@ -71,11 +71,11 @@ pub enum DaemonError {
     Failed(String),
 }
 
-impl Fatal for DaemonError {
-    fn needs_a_person(&self) -> bool {
+impl FatalError for DaemonError {
+    fn needs_operator(&self) -> bool {
         matches!(
             self,
-            Self::Identity(HomeError::Folder(_)) | Self::Start(StartError::Log(_))
+            Self::Identity(IdentityStoreError::Dir(_)) | Self::Start(StartError::Log(_))
         )
     }
 }
@@ -83,8 +83,8 @@ impl Fatal for DaemonError {
 /// The resources that live as long as the process, across cluster memberships.
 pub(crate) struct Daemon {
     pub(crate) args: RunArgs,
-    pub(crate) home: Home,
-    pub(crate) socket: Socket,
+    pub(crate) identity_store: IdentityStore,
+    pub(crate) socket: LocalSocket,
     pub(crate) state: watch::Sender<DaemonState>,
     pub(crate) stop: CancellationToken,
     pub(crate) service: LocalService,
@@ -93,31 +93,31 @@ pub(crate) struct Daemon {
 }
 
 /// How a membership starts. In every case the identity already exists.
-pub(crate) enum Begin {
+pub(crate) enum StartMode {
     /// Initialize a new cluster, which is not in any log yet.
-    Found {
-        founded: Box<Founded>,
+    Init {
+        new_cluster: Box<NewCluster>,
         advertise: SocketAddr,
-        answer: Answer<Outcome>,
+        responder: Responder<MembershipOutcome>,
     },
     /// Join the Raft group with a newly issued certificate.
     Join {
         member: Box<Member>,
         advertise: SocketAddr,
-        pending: Pending,
+        pending: PendingJoin,
     },
     /// Resume an existing membership.
     Resume {
         member: Box<Member>,
         unlock: Option<UnlockKey>,
         /// Notified once the log is open, if a client is waiting for that.
-        answer: Option<Answer<()>>,
+        responder: Option<Responder<()>>,
     },
 }
 
 /// A join request that has not received its response yet.
-pub(crate) struct Pending {
-    pub(crate) answer: Answer<Outcome>,
+pub(crate) struct PendingJoin {
+    pub(crate) responder: Responder<MembershipOutcome>,
     pub(crate) warnings: Vec<String>,
 }
 
@@ -129,23 +129,23 @@ pub async fn run(args: RunArgs, stop: CancellationToken) -> Result<Exit, DaemonE
     let state_dir = args.state_dir();
     make_dir(&args.host.data_dir)?;
     make_dir(&state_dir)?;
-    let lock = lock(&args.host.data_dir, Kind::Manager)?;
-    let home = Home::new(Kind::Manager, &args.host);
+    let lock = lock(&args.host.data_dir, DaemonKind::Manager)?;
+    let identity_store = IdentityStore::new(DaemonKind::Manager, &args.host);
     let path = &args.socket.socket;
-    let socket = Socket::bind(path).map_err(DataDirError::at(path))?;
-    let (state, watched) = watch::channel(waiting());
+    let socket = LocalSocket::bind(path).map_err(DataDirError::at(path))?;
+    let (state, state_receiver) = watch::channel(waiting_state());
     let health = health::serve(
-        Kind::Manager,
+        DaemonKind::Manager,
         args.health,
         args.metrics_listen,
-        watched.clone(),
+        state_receiver.clone(),
         stop.clone(),
     )
     .await?;
-    let (service, mut orders) = LocalService::new(Kind::Manager, watched);
+    let (service, mut commands) = LocalService::new(DaemonKind::Manager, state_receiver);
     let daemon = Daemon {
         args,
-        home,
+        identity_store,
         socket,
         state,
         stop,
@@ -153,7 +153,7 @@ pub async fn run(args: RunArgs, stop: CancellationToken) -> Result<Exit, DaemonE
         _lock: lock,
     };
     notify_ready();
-    let ended = daemon.live(&mut orders).await;
+    let ended = daemon.run_lifecycle(&mut commands).await;
     daemon.socket.remove();
     daemon.stop.cancel();
     if health.await.is_err() {
@@ -163,41 +163,41 @@ pub async fn run(args: RunArgs, stop: CancellationToken) -> Result<Exit, DaemonE
 }
 
 impl Daemon {
-    async fn live(&self, orders: &mut Orders) -> Result<Exit, DaemonError> {
+    async fn run_lifecycle(&self, commands: &mut CommandReceiver) -> Result<Exit, DaemonError> {
         let mut next = if self.is_locked() {
             None
         } else {
-            self.load(None)?.map(|member| Begin::Resume {
+            self.load(None)?.map(|member| StartMode::Resume {
                 member,
                 unlock: None,
-                answer: None,
+                responder: None,
             })
         };
         loop {
-            let begin = match next.take() {
-                Some(begin) => begin,
-                None => match self.wait(orders).await {
-                    Some(begin) => begin,
+            let start_mode = match next.take() {
+                Some(start_mode) => start_mode,
+                None => match self.wait_for_identity(commands).await {
+                    Some(start_mode) => start_mode,
                     None => return Ok(Exit::Stopped),
                 },
             };
-            match member::run(self, begin, orders).await? {
-                Ended::Stopped => return Ok(Exit::Stopped),
-                Ended::Removed => {
+            match member::run(self, start_mode, commands).await? {
+                MembershipEnd::Stopped => return Ok(Exit::Stopped),
+                MembershipEnd::Removed => {
                     self.wipe()?;
                     return Ok(Exit::Removed);
                 }
-                Ended::Left(answer) => {
+                MembershipEnd::Left(responder) => {
                     self.wipe()?;
-                    answer_with(answer, Ok(Vec::new()));
+                    respond(responder, Ok(Vec::new()));
                 }
-                Ended::Rejoin(order, answer) => {
+                MembershipEnd::Rejoin(command, responder) => {
                     self.wipe()?;
-                    next = self.joined(order, answer).await;
+                    next = self.handle_join(command, responder).await;
                 }
-                Ended::Recover(raft, answer) => next = self.resumed(raft.autolock().await.key, answer),
-                Ended::NotFounded => wipe_dir(&self.args.state_dir())?,
-                Ended::NotJoined => self.wipe()?,
+                MembershipEnd::Recover(raft, responder) => next = self.handle_resume(raft.autolock().await.key, responder),
+                MembershipEnd::InitFailed => wipe_dir(&self.args.state_dir())?,
+                MembershipEnd::JoinFailed => self.wipe()?,
             }
         }
     }
@@ -209,40 +209,40 @@ impl Daemon {
     fn load(&self, unlock: Option<&UnlockKey>) -> Result<Option<Box<Member>>, DaemonError> {
         let keys = unlock.map(|unlock| autolock::private_keys(&self.args.state_dir(), unlock));
         Ok(self
-            .home
-            .load_with(keys.transpose()?.unwrap_or_default())?
+            .identity_store
+            .load_with_keys(keys.transpose()?.unwrap_or_default())?
             .map(Box::new))
     }
 
-    fn resumed(&self, unlock: Option<UnlockKey>, answer: Answer<()>) -> Option<Begin> {
+    fn handle_resume(&self, unlock: Option<UnlockKey>, responder: Responder<()>) -> Option<StartMode> {
         match self.load(unlock.as_ref()) {
             Ok(Some(member)) => {
-                return Some(Begin::Resume {
+                return Some(StartMode::Resume {
                     member,
                     unlock,
-                    answer: Some(answer),
+                    responder: Some(responder),
                 });
             }
-            Ok(None) => refuse(
-                answer,
+            Ok(None) => reject(
+                responder,
                 "this host has no identity: `shoal-manager leave --force` clears away its log",
             ),
-            Err(error) => refuse(answer, &error.to_string()),
+            Err(error) => reject(responder, &error.to_string()),
         }
         None
     }
 
-    fn show_waiting(&self) {
+    fn publish_waiting(&self) {
         if self.is_locked() {
-            tracing::warn!("{LOCKED}");
+            tracing::warn!("{LOCKED_MESSAGE}");
             self.state.send_replace(DaemonState {
-                phase: Phase::Locked,
-                message: LOCKED.to_owned(),
-                ..waiting()
+                phase: DaemonPhase::Locked,
+                message: LOCKED_MESSAGE.to_owned(),
+                ..waiting_state()
             });
             return;
         }
-        self.state.send_replace(waiting());
+        self.state.send_replace(waiting_state());
         tracing::info!(
             "no identity here: waiting for `shoal-manager init` or `shoal-manager join ADDR --token T`"
         );
@@ -250,166 +250,166 @@ impl Daemon {
 
     /// Executes a command while the daemon is not a running member. A locked daemon accepts only `unlock` and
     /// `leave --force`, so its state is never deleted implicitly.
-    async fn carry_out(&self, order: Order) -> Option<Begin> {
-        match (order, self.is_locked()) {
-            (Order::Init(order, answer), false) => return self.founded(order, answer).await,
-            (Order::Join(order, answer), false) => return self.joined(order, answer).await,
-            (Order::Restore(order, answer), false) => return self.restored(order, answer).await,
-            (order, false) => order.refuse("this manager belongs to no cluster"),
-            (Order::Unlock(key, answer), true) => return self.resumed(Some(key), answer),
-            (Order::Leave(LeaveOrder::Forced, answer), true) => {
+    async fn execute(&self, command: DaemonCommand) -> Option<StartMode> {
+        match (command, self.is_locked()) {
+            (DaemonCommand::Init(command, responder), false) => return self.handle_init(command, responder).await,
+            (DaemonCommand::Join(command, responder), false) => return self.handle_join(command, responder).await,
+            (DaemonCommand::Restore(command, responder), false) => return self.handle_restore(command, responder).await,
+            (command, false) => command.reject("this manager belongs to no cluster"),
+            (DaemonCommand::Unlock(key, responder), true) => return self.handle_resume(Some(key), responder),
+            (DaemonCommand::Leave(LeaveMode::Forced, responder), true) => {
                 let wiped = self.wipe().map_err(|error| internal(&error));
-                self.show_waiting();
-                answer_with(answer, wiped.map(|()| Vec::new()));
+                self.publish_waiting();
+                respond(responder, wiped.map(|()| Vec::new()));
             }
-            (order, true) => order.refuse(LOCKED),
+            (command, true) => command.reject(LOCKED_MESSAGE),
         }
         None
     }
 
     /// Serves the control socket until a command yields an identity. Returns `None` on shutdown.
-    async fn wait(&self, orders: &mut Orders) -> Option<Begin> {
-        self.show_waiting();
+    async fn wait_for_identity(&self, commands: &mut CommandReceiver) -> Option<StartMode> {
+        self.publish_waiting();
         let closing = CancellationToken::new();
         let incoming = self
             .socket
             .incoming()
             .take_until(closing.clone().cancelled_owned());
-        let members: std::sync::Arc<dyn Members> = std::sync::Arc::new(Nobody);
+        let members: std::sync::Arc<dyn MembershipLookup> = std::sync::Arc::new(NoMembers);
         // The server runs until its last request completes, which may be long after it stops accepting new
         // ones.
         tokio::spawn(
             Server::builder()
-                .layer(CallTableLayer::new(members))
+                .layer(AuthorizationLayer::new(members))
                 .add_service(self.service.clone().into_server())
                 .serve_with_incoming_shutdown(incoming, closing.clone().cancelled_owned()),
         );
-        let begin = loop {
-            let order = tokio::select! {
-                order = orders.recv() => order.expect("the service that takes orders lives as long as the daemon"),
+        let start_mode = loop {
+            let command = tokio::select! {
+                command = commands.recv() => command.expect("the service that takes orders lives as long as the daemon"),
                 () = self.stop.cancelled() => break None,
             };
-            let begin = self.carry_out(order).await;
-            if begin.is_some() {
-                break begin;
+            let start_mode = self.execute(command).await;
+            if start_mode.is_some() {
+                break start_mode;
             }
         };
         closing.cancel();
-        begin
+        start_mode
     }
 
-    async fn founded(&self, order: InitOrder, answer: Answer<Outcome>) -> Option<Begin> {
-        match self.found(&order).await {
-            Ok((founded, advertise)) => Some(Begin::Found {
-                founded: Box::new(founded),
+    async fn handle_init(&self, command: InitCommand, responder: Responder<MembershipOutcome>) -> Option<StartMode> {
+        match self.prepare_init(&command).await {
+            Ok((handle_init, advertise)) => Some(StartMode::Init {
+                new_cluster: Box::new(handle_init),
                 advertise,
-                answer,
+                responder,
             }),
             Err(status) => {
-                answer_with(answer, Err(status));
+                respond(responder, Err(status));
                 None
             }
         }
     }
 
-    async fn found(&self, order: &InitOrder) -> Result<(Founded, SocketAddr), Status> {
-        self.check_never_belonged(order.former)?;
-        for peer in &order.peers {
-            check_silent(&with_port(peer)).await?;
+    async fn prepare_init(&self, command: &InitCommand) -> Result<(NewCluster, SocketAddr), Status> {
+        self.check_no_prior_membership(command.existing)?;
+        for peer in &command.peers {
+            check_no_listener(&with_default_port(peer)).await?;
         }
         let advertise = self
-            .advertise(order.advertise.as_deref())
-            .map_err(|error| invalid(&error))?;
+            .advertise(command.advertise.as_deref())
+            .map_err(|error| failed_precondition(&error))?;
         // State without an identity is left over from an interrupted `init`.
         wipe_dir(&self.args.state_dir()).map_err(|error| internal(&error))?;
-        let founded = Founded::new(&self.home, order).map_err(|error| match error {
-            IdentityError::Network(error) => invalid(&error),
+        let handle_init = NewCluster::new(&self.identity_store, command).map_err(|error| match error {
+            IdentityError::Network(error) => failed_precondition(&error),
             error => internal(&error),
         })?;
-        Ok((founded, advertise))
+        Ok((handle_init, advertise))
     }
 
-    fn check_never_belonged(&self, former: FormerMembership) -> Result<(), Status> {
-        if let Some(here) = self
-            .home
-            .folder
-            .membership(self.home.machine)
+    fn check_no_prior_membership(&self, former: ExistingMembership) -> Result<(), Status> {
+        if let Some(membership) = self
+            .identity_store
+            .dir
+            .membership(self.identity_store.machine)
             .map_err(|error| internal(&error))?
         {
             return Err(Status::failed_precondition(format!(
                 "this host is {} of cluster {} already: join that cluster with a manager token instead of founding one",
-                here.node
+                membership.node
                     .map_or_else(|| "a member".to_owned(), |node| format!("node {node}")),
-                here.cluster
+                membership.cluster
             )));
         }
-        let former_here = self.home.folder.former().map_err(|error| internal(&error))?;
-        match former_here {
-            Some(was) if former == FormerMembership::Keep => Err(Status::failed_precondition(format!(
+        let recorded_former = self.identity_store.dir.previous_membership().map_err(|error| internal(&error))?;
+        match recorded_former {
+            Some(previous) if former == ExistingMembership::Keep => Err(Status::failed_precondition(format!(
                 "this host belonged to cluster {} once; if that one is gone for good, found a new one with --reset",
-                was.cluster
+                previous.cluster
             ))),
             _ => Ok(()),
         }
     }
 
-    async fn restored(&self, order: RestoreOrder, answer: Answer<Restored>) -> Option<Begin> {
+    async fn handle_restore(&self, command: RestoreCommand, responder: Responder<RestoreOutcome>) -> Option<StartMode> {
         let restoring = async {
-            let address = self.advertise(order.advertise.as_deref())?.to_string();
-            restore::restore(&self.home, &self.args.state_dir(), address, order).await
+            let address = self.advertise(command.advertise.as_deref())?.to_string();
+            restore::restore(&self.identity_store, &self.args.state_dir(), address, command).await
         };
         match restoring.await {
-            Ok((restored, member)) => {
-                answer_with(answer, Ok(restored));
-                member.map(|member| Begin::Resume {
+            Ok((handle_restore, member)) => {
+                respond(responder, Ok(handle_restore));
+                member.map(|member| StartMode::Resume {
                     member: Box::new(member),
                     unlock: None,
-                    answer: None,
+                    responder: None,
                 })
             }
             Err(error) => {
-                refuse(answer, &format!("{error:#}"));
+                reject(responder, &format!("{error:#}"));
                 None
             }
         }
     }
 
-    async fn joined(&self, order: JoinOrder, answer: Answer<Outcome>) -> Option<Begin> {
-        match self.join(&order).await {
-            Ok((member, advertise, warnings)) => Some(Begin::Join {
+    async fn handle_join(&self, command: JoinCommand, responder: Responder<MembershipOutcome>) -> Option<StartMode> {
+        match self.join(&command).await {
+            Ok((member, advertise, warnings)) => Some(StartMode::Join {
                 member: Box::new(member),
                 advertise,
-                pending: Pending { answer, warnings },
+                pending: PendingJoin { responder, warnings },
             }),
             Err(status) => {
-                answer_with(answer, Err(status));
+                respond(responder, Err(status));
                 None
             }
         }
     }
 
-    async fn join(&self, order: &JoinOrder) -> Result<(Member, SocketAddr, Vec<String>), Status> {
+    async fn join(&self, command: &JoinCommand) -> Result<(Member, SocketAddr, Vec<String>), Status> {
         let advertise = self
-            .advertise(order.advertise.as_deref())
-            .map_err(|error| invalid(&error))?;
-        self.check_same_cluster(order)?;
+            .advertise(command.advertise.as_deref())
+            .map_err(|error| failed_precondition(&error))?;
+        self.check_same_cluster(command)?;
         wipe_dir(&self.args.state_dir()).map_err(|error| internal(&error))?;
-        let joined = self.home.join(order, advertise.to_string()).await;
-        let (member, warnings) = joined.map_err(|error| invalid(&error))?;
+        let handle_join = self.identity_store.join(command, advertise.to_string()).await;
+        let (member, warnings) = handle_join.map_err(|error| failed_precondition(&error))?;
         Ok((member, advertise, warnings))
     }
 
     /// Rejects the join if this host's agent is a member of a different cluster than the token's.
-    fn check_same_cluster(&self, order: &JoinOrder) -> Result<(), Status> {
-        let folder = &self.home.folder;
-        let Some(here) = folder
-            .membership(self.home.machine)
+    fn check_same_cluster(&self, command: &JoinCommand) -> Result<(), Status> {
+        let folder = &self.identity_store.dir;
+        let Some(membership) = folder
+            .membership(self.identity_store.machine)
             .map_err(|error| internal(&error))?
         else {
             return Ok(());
         };
         let roots = folder.roots().map_err(|error| internal(&error))?;
-        if roots.is_some_and(|roots| roots.contains(order.token.root())) {
+        if roots.is_some_and(|roots| roots.contains(command.token.root())) {
             return Ok(());
         }
         // `--reset` does not override this: the agent runs tasks of that cluster, and only the agent can stop
@@ -417,20 +417,20 @@ impl Daemon {
         Err(Status::failed_precondition(format!(
             "this host's agent is a member of cluster {}; the token is of the cluster with the authority {}: leave \
              the one first with `shoal-agent leave`",
-            here.cluster,
-            order.token.root()
+            membership.cluster,
+            command.token.root()
         )))
     }
 
     fn advertise(&self, given: Option<&str>) -> Result<SocketAddr, AddressError> {
-        advertised(given.or(self.args.advertise.as_deref()), self.args.listen)
+        advertise_address(given.or(self.args.advertise.as_deref()), self.args.listen)
     }
 
     /// Deletes the identity, then the Raft state. After a crash in between, the next `init` or `join` deletes the rest.
     fn wipe(&self) -> Result<(), DaemonError> {
-        self.home.forget()?;
+        self.identity_store.remove()?;
         // The two may be on different file systems. A power loss must not leave an identity with half a log.
-        sync_dir(self.home.folder.path())?;
+        sync_dir(self.identity_store.dir.path())?;
         Ok(wipe_dir(&self.args.state_dir())?)
     }
 
@@ -447,14 +447,14 @@ impl Daemon {
                 ..AcceptLimits::default()
             },
             state_dir: self.args.state_dir(),
-            home: self.home.clone(),
+            identity_store: self.identity_store.clone(),
             socket: self.socket.clone(),
             unlock,
         };
         Manager::start(config, credentials, self.service.clone()).await
     }
 
-    pub(crate) fn show(&self, phase: Phase, membership: Membership, message: &str) {
+    pub(crate) fn publish_state(&self, phase: DaemonPhase, membership: Membership, message: &str) {
         let message = message.to_owned();
         self.state.send_replace(DaemonState {
             phase,
@@ -465,17 +465,17 @@ impl Daemon {
     }
 }
 
-pub(crate) const fn outcome(membership: Membership, before: Before, warnings: Vec<String>) -> Outcome {
-    Outcome {
+pub(crate) const fn outcome(membership: Membership, before: MembershipChange, warnings: Vec<String>) -> MembershipOutcome {
+    MembershipOutcome {
         membership,
-        before,
+        change: before,
         warnings,
     }
 }
 
-fn waiting() -> DaemonState {
+fn waiting_state() -> DaemonState {
     DaemonState {
-        phase: Phase::Waiting,
+        phase: DaemonPhase::Waiting,
         membership: None,
         problems: Vec::new(),
         message: "run `shoal-manager init`, or `shoal-manager join ADDR --token T`".to_owned(),
@@ -483,23 +483,23 @@ fn waiting() -> DaemonState {
 }
 
 /// A membership lookup for the time before a state exists. Every identity is unknown.
-struct Nobody;
+struct NoMembers;
 
-impl Members for Nobody {
-    fn standing(
+impl MembershipLookup for NoMembers {
+    fn membership_status(
         &self,
         _identity: &Identity,
         _key: &shoal_proto::digest::Digest,
         _signed_at: SignedAt,
-    ) -> Standing {
-        Standing::Unknown
+    ) -> MembershipState {
+        MembershipState::Unknown
     }
 }
 
 /// Connect timeout for the `--peer` checks of `init`.
 const PEER_TIMEOUT: Duration = Duration::from_secs(3);
 
-async fn check_silent(peer: &str) -> Result<(), Status> {
+async fn check_no_listener(peer: &str) -> Result<(), Status> {
     match tokio::time::timeout(PEER_TIMEOUT, tokio::net::TcpStream::connect(peer)).await {
         Ok(Ok(_)) => Err(Status::failed_precondition(format!(
             "{peer} answers: there may be a cluster already, join it with `shoal-manager join {peer} --token T`"
@@ -508,7 +508,7 @@ async fn check_silent(peer: &str) -> Result<(), Status> {
     }
 }
 
-fn invalid(error: &dyn std::error::Error) -> Status {
+fn failed_precondition(error: &dyn std::error::Error) -> Status {
     Status::failed_precondition(error.to_string())
 }
 

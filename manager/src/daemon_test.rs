@@ -3,7 +3,7 @@ use std::time::Duration;
 
 use shoal_daemon::args::HostArgs;
 use shoal_daemon::data_dir::DataDirError;
-use shoal_daemon::program::{Exit, Fatal as _};
+use shoal_daemon::program::{Exit, FatalError as _};
 use shoal_proto::identity::{Role, dial_local};
 use shoal_proto::wire;
 use shoal_proto::wire::control_client::ControlClient;
@@ -15,40 +15,40 @@ use tonic::transport::Channel;
 use tonic::{Code, Status};
 
 use super::{DaemonError, run};
-use crate::config::{RuleArgs, RunArgs, SocketArgs};
-use crate::testing::{House, free_address};
+use crate::config::{ClusterSpecArgs, RunArgs, SocketArgs};
+use crate::testing::{TestManager, free_address};
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A complete daemon that runs inside the test process.
-struct Running {
+struct TestDaemon {
     args: RunArgs,
     stop: CancellationToken,
     ended: JoinHandle<Result<Exit, DaemonError>>,
 }
 
-fn args(place: &TempDir) -> RunArgs {
-    let machine_id_file = place.path().join("machine-id");
-    std::fs::write(&machine_id_file, place.path().display().to_string()).unwrap();
+fn args(temp_dir: &TempDir) -> RunArgs {
+    let machine_id_file = temp_dir.path().join("machine-id");
+    std::fs::write(&machine_id_file, temp_dir.path().display().to_string()).unwrap();
     RunArgs {
         connections_per_address: 512.try_into().unwrap(),
         join_rate: 10,
         listen: free_address(),
         advertise: None,
         host: HostArgs {
-            data_dir: place.path().join("data"),
+            data_dir: temp_dir.path().join("data"),
             machine_id_file,
             hostname: Some("host".to_owned()),
         },
         socket: SocketArgs {
-            socket: place.path().join("run/manager.sock"),
+            socket: temp_dir.path().join("run/manager.sock"),
         },
         health: free_address(),
         metrics_listen: None,
     }
 }
 
-impl Running {
+impl TestDaemon {
     fn start(args: &RunArgs) -> Self {
         let stop = CancellationToken::new();
         let ended = tokio::spawn(run(args.clone(), stop.clone()));
@@ -60,7 +60,7 @@ impl Running {
     }
 
     async fn client(&self) -> LocalClient<Channel> {
-        let deadline = tokio::time::Instant::now() + PATIENCE;
+        let deadline = tokio::time::Instant::now() + TIMEOUT;
         loop {
             match dial_local(&self.args.socket.socket).await {
                 Ok(channel) => return LocalClient::new(channel),
@@ -78,10 +78,10 @@ impl Running {
         Ok(self.client().await.init(request).await?.into_inner())
     }
 
-    async fn join(&self, house: &House, role: Role, reset: bool) -> Result<wire::JoinResponse, Status> {
+    async fn join(&self, fixture: &TestManager, role: Role, reset: bool) -> Result<wire::JoinResponse, Status> {
         let request = wire::JoinRequest {
-            address: house.address.to_string(),
-            token: house.token(role).reveal().to_string(),
+            address: fixture.address.to_string(),
+            token: fixture.token(role).reveal().to_string(),
             reset,
             ..Default::default()
         };
@@ -94,20 +94,20 @@ impl Running {
     }
 
     /// Waits until the daemon reports the given state.
-    async fn until(&self, state: &str) -> wire::LocalStatusResponse {
-        self.until_with(state, |_| true).await
+    async fn wait_for_state(&self, state: &str) -> wire::LocalStatusResponse {
+        self.wait_for_state_with(state, |_| true).await
     }
 
-    async fn until_with(
+    async fn wait_for_state_with(
         &self,
         state: &str,
-        holds: impl Fn(&wire::LocalStatusResponse) -> bool,
+        predicate: impl Fn(&wire::LocalStatusResponse) -> bool,
     ) -> wire::LocalStatusResponse {
-        let deadline = tokio::time::Instant::now() + PATIENCE;
+        let deadline = tokio::time::Instant::now() + TIMEOUT;
         loop {
             let now = self.client().await.status(wire::LocalStatusRequest {}).await;
             match now.map(tonic::Response::into_inner) {
-                Ok(now) if now.state == state && holds(&now) => return now,
+                Ok(now) if now.state == state && predicate(&now) => return now,
                 other => assert!(tokio::time::Instant::now() < deadline, "never {state}: {other:?}"),
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
@@ -116,7 +116,7 @@ impl Running {
 
     async fn stop(self) -> Exit {
         self.stop.cancel();
-        tokio::time::timeout(PATIENCE, self.ended)
+        tokio::time::timeout(TIMEOUT, self.ended)
             .await
             .unwrap()
             .unwrap()
@@ -125,13 +125,13 @@ impl Running {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_daemon_waits_founds_a_cluster_once_and_comes_back() {
-    let place = tempfile::tempdir().unwrap();
-    let args = args(&place);
-    let daemon = Running::start(&args);
+async fn init_is_idempotent_and_survives_a_restart() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let args = args(&temp_dir);
+    let daemon = TestDaemon::start(&args);
     assert!(
         daemon
-            .until("waiting")
+            .wait_for_state("waiting")
             .await
             .message
             .contains("shoal-manager init")
@@ -144,29 +144,29 @@ async fn a_daemon_waits_founds_a_cluster_once_and_comes_back() {
         (&again.cluster_id, &again.node_id)
     );
     assert_eq!(daemon.stop().await, Exit::Stopped);
-    let daemon = Running::start(&args);
-    let back = daemon.until("running").await;
+    let daemon = TestDaemon::start(&args);
+    let back = daemon.wait_for_state("running").await;
     assert_eq!(back.cluster_id, first.cluster_id);
     assert_eq!(daemon.stop().await, Exit::Stopped);
     assert!(!args.socket.socket.exists());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_host_that_ever_belonged_founds_nothing_without_reset() {
-    let place = tempfile::tempdir().unwrap();
-    let daemon = Running::start(&args(&place));
+async fn init_on_a_former_member_requires_reset() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let daemon = TestDaemon::start(&args(&temp_dir));
     let first = daemon.init().await.unwrap();
-    let refused = daemon.leave(false).await.unwrap_err();
+    let error = daemon.leave(false).await.unwrap_err();
     assert!(
-        refused.message().contains("only manager") && refused.message().contains("--force"),
-        "{refused}"
+        error.message().contains("only manager") && error.message().contains("--force"),
+        "{error}"
     );
     daemon.leave(true).await.unwrap();
-    daemon.until("waiting").await;
-    let refused = daemon.init().await.unwrap_err();
+    daemon.wait_for_state("waiting").await;
+    let error = daemon.init().await.unwrap_err();
     assert!(
-        refused.message().contains(&first.cluster_id) && refused.message().contains("--reset"),
-        "{refused}"
+        error.message().contains(&first.cluster_id) && error.message().contains("--reset"),
+        "{error}"
     );
     let reset = wire::InitRequest {
         reset: true,
@@ -180,9 +180,9 @@ async fn a_host_that_ever_belonged_founds_nothing_without_reset() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nothing_is_founded_where_a_given_peer_answers() {
-    let place = tempfile::tempdir().unwrap();
-    let daemon = Running::start(&args(&place));
+async fn init_fails_if_a_peer_responds() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let daemon = TestDaemon::start(&args(&temp_dir));
     let peer = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let peer = peer
         .local_addr()
@@ -192,33 +192,33 @@ async fn nothing_is_founded_where_a_given_peer_answers() {
         peers: vec![peer.0.clone()],
         ..Default::default()
     };
-    let refused = daemon.init_with(request).await.unwrap_err();
+    let error = daemon.init_with(request).await.unwrap_err();
     assert!(
-        refused.message().contains(&peer.0) && refused.message().contains("join"),
-        "{refused}"
+        error.message().contains(&peer.0) && error.message().contains("join"),
+        "{error}"
     );
-    daemon.until("waiting").await;
+    daemon.wait_for_state("waiting").await;
     daemon.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cluster_is_founded_with_its_own_address_pools_if_they_have_room() {
-    let place = tempfile::tempdir().unwrap();
-    let daemon = Running::start(&args(&place));
+async fn init_validates_custom_address_pools() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let daemon = TestDaemon::start(&args(&temp_dir));
     let with = |pool: &str| {
-        let spec = RuleArgs {
+        let spec = ClusterSpecArgs {
             address_pool: vec![pool.parse().unwrap()],
             overlay_subnet: Some("172.24.0.0/16".parse().unwrap()),
-            ..RuleArgs::default()
+            ..ClusterSpecArgs::default()
         };
         wire::InitRequest {
-            spec: Some((&spec.spec()).into()),
+            spec: Some((&spec.into_spec()).into()),
             ..Default::default()
         }
     };
-    let refused = daemon.init_with(with("172.24.128.0/17")).await.unwrap_err();
-    assert!(refused.message().contains("172.24.128.0/17"), "{refused}");
-    daemon.until("waiting").await;
+    let error = daemon.init_with(with("172.24.128.0/17")).await.unwrap_err();
+    assert!(error.message().contains("172.24.128.0/17"), "{error}");
+    daemon.wait_for_state("waiting").await;
     daemon.init_with(with("172.24.0.0/15")).await.unwrap();
     let channel = dial_local(&daemon.args.socket.socket).await.unwrap();
     let mut control = ControlClient::new(channel);
@@ -237,76 +237,76 @@ async fn a_cluster_is_founded_with_its_own_address_pools_if_they_have_room() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_daemon_joins_agrees_with_itself_and_leaves() {
-    let house = House::found().await;
-    let place = tempfile::tempdir().unwrap();
-    let daemon = Running::start(&args(&place));
-    let joined = daemon.join(&house, Role::Manager, false).await.unwrap();
-    assert_eq!(joined.cluster_id, house.cluster().id.to_string());
-    assert_eq!(house.manager.raft.members().voters.len(), 2);
-    assert!(daemon.join(&house, Role::Manager, false).await.unwrap().already);
-    daemon.until_with("running", |now| now.managers.len() == 2).await;
+async fn joins_idempotently_and_leaves() {
+    let fixture = TestManager::init().await;
+    let temp_dir = tempfile::tempdir().unwrap();
+    let daemon = TestDaemon::start(&args(&temp_dir));
+    let joined = daemon.join(&fixture, Role::Manager, false).await.unwrap();
+    assert_eq!(joined.cluster_id, fixture.cluster().id.to_string());
+    assert_eq!(fixture.manager.raft.members().voters.len(), 2);
+    assert!(daemon.join(&fixture, Role::Manager, false).await.unwrap().already);
+    daemon.wait_for_state_with("running", |now| now.managers.len() == 2).await;
     daemon.leave(false).await.unwrap();
-    daemon.until("waiting").await;
-    assert_eq!(house.manager.raft.members().voters.len(), 1);
-    assert!(!place.path().join("data/identity/manager.key").exists());
+    daemon.wait_for_state("waiting").await;
+    assert_eq!(fixture.manager.raft.members().voters.len(), 1);
+    assert!(!temp_dir.path().join("data/identity/manager.key").exists());
     daemon.stop().await;
-    house.manager.stop().await;
+    fixture.manager.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_manager_of_one_cluster_joins_another_only_with_reset_and_both_are_named() {
-    let house = House::found().await;
-    let place = tempfile::tempdir().unwrap();
-    let daemon = Running::start(&args(&place));
+async fn joining_another_cluster_requires_reset() {
+    let fixture = TestManager::init().await;
+    let temp_dir = tempfile::tempdir().unwrap();
+    let daemon = TestDaemon::start(&args(&temp_dir));
     let own = daemon.init().await.unwrap();
-    let refused = daemon.join(&house, Role::Manager, false).await.unwrap_err();
-    let other = house.cluster().id.to_string();
+    let error = daemon.join(&fixture, Role::Manager, false).await.unwrap_err();
+    let other = fixture.cluster().id.to_string();
     assert!(
-        refused.message().contains(&own.cluster_id) && refused.message().contains(&other),
-        "{refused}"
+        error.message().contains(&own.cluster_id) && error.message().contains(&other),
+        "{error}"
     );
-    let joined = daemon.join(&house, Role::Manager, true).await.unwrap();
+    let joined = daemon.join(&fixture, Role::Manager, true).await.unwrap();
     assert_eq!(joined.cluster_id, other);
-    assert_eq!(daemon.until("running").await.cluster_id, other);
+    assert_eq!(daemon.wait_for_state("running").await.cluster_id, other);
     daemon.stop().await;
-    house.manager.stop().await;
+    fixture.manager.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_join_that_is_refused_leaves_the_daemon_waiting() {
-    let house = House::found().await;
-    let place = tempfile::tempdir().unwrap();
-    let daemon = Running::start(&args(&place));
-    let worker = daemon.join(&house, Role::Worker, false).await.unwrap_err();
+async fn rejected_join_leaves_the_daemon_waiting() {
+    let fixture = TestManager::init().await;
+    let temp_dir = tempfile::tempdir().unwrap();
+    let daemon = TestDaemon::start(&args(&temp_dir));
+    let worker = daemon.join(&fixture, Role::Worker, false).await.unwrap_err();
     assert!(worker.message().contains("worker token"), "{worker}");
-    let nobody = wire::JoinRequest {
+    let dead_address = wire::JoinRequest {
         address: free_address().to_string(),
-        token: house.token(Role::Manager).reveal().to_string(),
+        token: fixture.token(Role::Manager).reveal().to_string(),
         ..Default::default()
     };
-    let unreachable = daemon.client().await.join(nobody).await.unwrap_err();
+    let unreachable = daemon.client().await.join(dead_address).await.unwrap_err();
     assert!(unreachable.message().contains("not reached"), "{unreachable}");
-    let torn = wire::JoinRequest {
+    let truncated = wire::JoinRequest {
         address: "x".to_owned(),
         token: "SHOAL-1-x".to_owned(),
         ..Default::default()
     };
-    let torn = daemon.client().await.join(torn).await.unwrap_err();
-    assert_eq!(torn.code(), Code::InvalidArgument);
-    daemon.until("waiting").await;
+    let truncated = daemon.client().await.join(truncated).await.unwrap_err();
+    assert_eq!(truncated.code(), Code::InvalidArgument);
+    daemon.wait_for_state("waiting").await;
     daemon.stop().await;
-    house.manager.stop().await;
+    fixture.manager.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_manager_that_was_removed_says_so_and_exits() {
-    let house = House::found().await;
-    let place = tempfile::tempdir().unwrap();
-    let daemon = Running::start(&args(&place));
-    let joined = daemon.join(&house, Role::Manager, false).await.unwrap();
+async fn removed_manager_exits() {
+    let fixture = TestManager::init().await;
+    let temp_dir = tempfile::tempdir().unwrap();
+    let daemon = TestDaemon::start(&args(&temp_dir));
+    let joined = daemon.join(&fixture, Role::Manager, false).await.unwrap();
     let node = joined.node_id.parse().unwrap();
-    let raft_id = house
+    let raft_id = fixture
         .manager
         .raft
         .members()
@@ -315,67 +315,67 @@ async fn a_manager_that_was_removed_says_so_and_exits() {
         .find(|m| m.node == joined.node_id)
         .unwrap()
         .raft_id;
-    house.manager.raft.remove_manager(raft_id).await.unwrap();
-    house.remove(node).await;
-    let ended = tokio::time::timeout(PATIENCE, daemon.ended)
+    fixture.manager.raft.remove_manager(raft_id).await.unwrap();
+    fixture.remove(node).await;
+    let ended = tokio::time::timeout(TIMEOUT, daemon.ended)
         .await
         .unwrap()
         .unwrap()
         .unwrap();
     assert_eq!(ended, Exit::Removed);
-    house.manager.stop().await;
+    fixture.manager.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_identity_copied_to_another_machine_needs_a_person() {
-    let place = tempfile::tempdir().unwrap();
-    let args = args(&place);
-    let daemon = Running::start(&args);
+async fn identity_copied_to_another_machine_is_fatal() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let args = args(&temp_dir);
+    let daemon = TestDaemon::start(&args);
     daemon.init().await.unwrap();
     daemon.stop().await;
     std::fs::write(&args.host.machine_id_file, "another machine").unwrap();
-    let refused = Running::start(&args).ended.await.unwrap().unwrap_err();
+    let error = TestDaemon::start(&args).ended.await.unwrap().unwrap_err();
     assert!(
-        refused.needs_a_person() && refused.to_string().contains("another machine"),
-        "{refused}"
+        error.needs_operator() && error.to_string().contains("another machine"),
+        "{error}"
     );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_second_daemon_on_the_same_folder_is_refused() {
-    let place = tempfile::tempdir().unwrap();
-    let args = args(&place);
-    let daemon = Running::start(&args);
-    daemon.until("waiting").await;
+async fn second_daemon_on_the_same_data_dir_fails() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let args = args(&temp_dir);
+    let daemon = TestDaemon::start(&args);
+    daemon.wait_for_state("waiting").await;
     let second = RunArgs {
         socket: SocketArgs {
-            socket: PathBuf::from(place.path()).join("other.sock"),
+            socket: PathBuf::from(temp_dir.path()).join("other.sock"),
         },
         health: free_address(),
         ..args
     };
-    let refused = run(second, CancellationToken::new()).await.unwrap_err();
+    let error = run(second, CancellationToken::new()).await.unwrap_err();
     assert!(
-        matches!(refused, DaemonError::Folder(DataDirError::InUse { .. })),
-        "{refused}"
+        matches!(error, DaemonError::DataDir(DataDirError::InUse { .. })),
+        "{error}"
     );
-    daemon.until("waiting").await;
+    daemon.wait_for_state("waiting").await;
     daemon.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_manager_demoted_a_moment_ago_joins_again_before_it_has_noticed() {
-    let house = House::found().await;
-    let place = tempfile::tempdir().unwrap();
-    let daemon = Running::start(&args(&place));
-    let joined = daemon.join(&house, Role::Manager, false).await.unwrap();
+async fn demoted_manager_can_rejoin_immediately() {
+    let fixture = TestManager::init().await;
+    let temp_dir = tempfile::tempdir().unwrap();
+    let daemon = TestDaemon::start(&args(&temp_dir));
+    let joined = daemon.join(&fixture, Role::Manager, false).await.unwrap();
     let node = joined.node_id.parse().unwrap();
-    house.demote(node).await;
-    let again = daemon.join(&house, Role::Manager, false).await.unwrap();
+    fixture.demote(node).await;
+    let again = daemon.join(&fixture, Role::Manager, false).await.unwrap();
     assert!(!again.already);
-    assert_eq!(house.manager.raft.members().voters.len(), 2);
+    assert_eq!(fixture.manager.raft.members().voters.len(), 2);
     daemon.stop().await;
-    house.manager.stop().await;
+    fixture.manager.stop().await;
 }
 
 #[tokio::test]
@@ -386,8 +386,8 @@ async fn a_request_with_an_unknown_field_is_refused() {
         #[prost(bool, tag = "99")]
         option: bool,
     }
-    let place = tempfile::tempdir().unwrap();
-    let daemon = Running::start(&args(&place));
+    let temp_dir = tempfile::tempdir().unwrap();
+    let daemon = TestDaemon::start(&args(&temp_dir));
     daemon.init().await.unwrap();
     let mut client = tonic::client::Grpc::new(dial_local(&daemon.args.socket.socket).await.unwrap());
     client.ready().await.unwrap();
@@ -396,42 +396,42 @@ async fn a_request_with_an_unknown_field_is_refused() {
         "/shoal.v1.Control/ListServices".parse().unwrap(),
     );
     let codec = tonic_prost::ProstCodec::<_, wire::ListServicesResponse>::default();
-    let refused = client
+    let error = client
         .unary(tonic::Request::new(request), path, codec)
         .await
         .unwrap_err();
-    assert_eq!(refused.code(), Code::InvalidArgument);
+    assert_eq!(error.code(), Code::InvalidArgument);
     assert!(
-        refused.message().contains("ListRequest has the field 99"),
-        "{refused}"
+        error.message().contains("ListRequest has the field 99"),
+        "{error}"
     );
     daemon.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_backup_restores_on_another_host_paused_and_survives_a_restart() {
-    let (lost, place) = (House::found().await, tempfile::tempdir().unwrap());
+    let (lost, temp_dir) = (TestManager::init().await, tempfile::tempdir().unwrap());
     let state = lost.manager.machine.state();
     let restore = |dry_run| wire::RestoreRequest {
         snapshot: state.to_snapshot().unwrap(),
         dry_run,
         ..Default::default()
     };
-    let daemon = Running::start(&args(&place));
+    let daemon = TestDaemon::start(&args(&temp_dir));
     daemon.client().await.restore(restore(true)).await.unwrap();
     assert_eq!(std::fs::read_dir(daemon.args.state_dir()).unwrap().count(), 0);
     daemon.client().await.restore(restore(false)).await.unwrap();
-    daemon.until("running").await;
-    let refused = daemon.client().await.restore(restore(false)).await.unwrap_err();
+    daemon.wait_for_state("running").await;
+    let error = daemon.client().await.restore(restore(false)).await.unwrap_err();
     assert!(
-        refused.message().contains("this host is a manager of cluster"),
-        "{refused}"
+        error.message().contains("this host is a manager of cluster"),
+        "{error}"
     );
 
     let arguments = daemon.args.clone();
     daemon.stop().await;
-    let daemon = Running::start(&arguments);
-    daemon.until("running").await;
+    let daemon = TestDaemon::start(&arguments);
+    daemon.wait_for_state("running").await;
     let mut control = ControlClient::new(dial_local(&arguments.socket.socket).await.unwrap());
     let status = control
         .get_cluster_status(wire::GetClusterStatusRequest::default())

@@ -8,7 +8,7 @@ use shoal_core::dispatcher::seen::Seen;
 use shoal_core::ids::IdSource;
 use shoal_core::leader::Leader;
 use shoal_core::state::State;
-use shoal_core::step::Step;
+use shoal_core::step::ReconcileStep;
 use shoal_proto::time::Timestamp;
 use tokio::sync::Mutex;
 use tokio::task::JoinError;
@@ -20,40 +20,40 @@ use crate::raft::RaftHandle;
 const STEP_DEADLINE: Duration = Duration::from_secs(30);
 
 /// A reconcile function, which keeps its caches from step to step.
-pub type Decide = Box<dyn FnMut(&State, &Seen, Timestamp) -> Step + Send>;
+pub type ReconcileFn = Box<dyn FnMut(&State, &Seen, Timestamp) -> ReconcileStep + Send>;
 
 /// Runs reconcile steps one at a time, across all leadership terms of this manager.
-pub struct Decider {
-    make: Box<dyn Fn() -> Decide + Send>,
+pub struct StepRunner {
+    factory: Box<dyn Fn() -> ReconcileFn + Send>,
     deadline: Duration,
-    decide: Option<Decide>,
+    reconcile: Option<ReconcileFn>,
     /// Held by the thread that runs a step. A stuck thread cannot be killed, so this lock keeps a second one
     /// from starting.
-    turn: Arc<Mutex<()>>,
+    step_lock: Arc<Mutex<()>>,
 }
 
-impl Decider {
+impl StepRunner {
     /// Creates a runner for the core's reconciler. Each new reconciler gets a new id source.
     #[must_use]
-    pub fn of_core() -> Self {
+    pub fn for_core() -> Self {
         Self::new(STEP_DEADLINE, || {
             let mut leader = Leader::new(IdSource::from_entropy(rand::random()));
             Box::new(move |state, seen, now| leader.step(state, seen, now))
         })
     }
 
-    pub(crate) fn new(deadline: Duration, make: impl Fn() -> Decide + Send + 'static) -> Self {
+    pub(crate) fn new(deadline: Duration, factory: impl Fn() -> ReconcileFn + Send + 'static) -> Self {
         Self {
-            make: Box::new(make),
+            factory: Box::new(factory),
             deadline,
-            decide: None,
-            turn: Arc::default(),
+            reconcile: None,
+            step_lock: Arc::default(),
         }
     }
 
     /// Drops the reconciler's caches, so that the next step does a full resync.
-    pub(crate) fn forget(&mut self) {
-        self.decide = None;
+    pub(crate) fn reset(&mut self) {
+        self.reconcile = None;
     }
 
     /// Runs one step. While the step is overdue, repeatedly tries to transfer leadership to another manager.
@@ -66,21 +66,21 @@ impl Decider {
         state: Arc<State>,
         seen: Seen,
         now: Timestamp,
-    ) -> Result<Step, JoinError> {
-        let mut decide = self.decide.take().unwrap_or_else(&self.make);
-        let turn = self.turn.clone();
-        let mut stepping = std::pin::pin!(async move {
-            let turn = turn.lock_owned().await;
-            tokio::task::spawn_blocking(move || (decide(&state, &seen, now), decide, turn)).await
+    ) -> Result<ReconcileStep, JoinError> {
+        let mut reconcile = self.reconcile.take().unwrap_or_else(&self.factory);
+        let step_lock = self.step_lock.clone();
+        let mut running = std::pin::pin!(async move {
+            let step_lock = step_lock.lock_owned().await;
+            tokio::task::spawn_blocking(move || (reconcile(&state, &seen, now), reconcile, step_lock)).await
         });
         loop {
-            if let Ok(ended) = tokio::time::timeout(self.deadline, &mut stepping).await {
-                let (step, decide, _) = ended?;
-                self.decide = Some(decide);
+            if let Ok(result) = tokio::time::timeout(self.deadline, &mut running).await {
+                let (step, reconcile, _) = result?;
+                self.reconcile = Some(reconcile);
                 return Ok(step);
             }
             tracing::error!(deadline = ?self.deadline, "a step does not end: another manager is asked to lead; restart this one");
-            raft.hand_over().await;
+            raft.step_down().await;
         }
     }
 }

@@ -6,15 +6,15 @@ use std::time::Duration;
 
 use shoal_core::state::{Group, Proposal};
 use shoal_daemon::args::HostArgs;
-use shoal_daemon::home::Home;
-use shoal_daemon::kind::Kind;
-use shoal_daemon::local::{LocalService, Orders};
-use shoal_daemon::order::{DaemonState, FormerMembership, InitOrder, JoinOrder, Phase};
-use shoal_daemon::socket::Socket;
+use shoal_daemon::home::IdentityStore;
+use shoal_daemon::kind::DaemonKind;
+use shoal_daemon::local::{LocalService, CommandReceiver};
+use shoal_daemon::order::{DaemonState, ExistingMembership, InitCommand, JoinCommand, DaemonPhase};
+use shoal_daemon::socket::LocalSocket;
 use shoal_proto::cluster::{Cluster, ClusterSpec};
 use shoal_proto::id::NodeId;
 use shoal_proto::identity::{
-    Applicant, Credentials, Expect, JoinError, JoinToken, LiveCredentials, PrivateKey, Role, dial, join,
+    Applicant, Credentials, ExpectedPeer, JoinError, JoinToken, LiveCredentials, PrivateKey, Role, dial, join,
 };
 use shoal_proto::node::Node;
 use shoal_proto::object::Cause;
@@ -27,17 +27,17 @@ use tonic::transport::Channel;
 
 use crate::ca::{Authority, reusable_token};
 use crate::clock::system_now;
-use crate::identity::Founded;
+use crate::identity::NewCluster;
 use crate::manager::{Manager, ManagerConfig};
 
-pub(crate) struct House {
-    pub(crate) place: TempDir,
+pub(crate) struct TestManager {
+    pub(crate) temp_dir: TempDir,
     pub(crate) address: SocketAddr,
-    pub(crate) home: Home,
+    pub(crate) home: IdentityStore,
     pub(crate) manager: Manager,
     // These channel ends must stay open while the manager runs.
     _state: watch::Sender<DaemonState>,
-    _orders: Orders,
+    _commands: CommandReceiver,
 }
 
 pub(crate) fn free_address() -> SocketAddr {
@@ -47,29 +47,29 @@ pub(crate) fn free_address() -> SocketAddr {
         .unwrap()
 }
 
-pub(crate) fn home(place: &TempDir, name: &str) -> Home {
+pub(crate) fn home(temp_dir: &TempDir, name: &str) -> IdentityStore {
     let host = HostArgs {
-        data_dir: place.path().to_owned(),
-        machine_id_file: place.path().join("machine-id"),
+        data_dir: temp_dir.path().to_owned(),
+        machine_id_file: temp_dir.path().join("machine-id"),
         hostname: Some(name.to_owned()),
     };
     std::fs::write(&host.machine_id_file, name).unwrap();
-    Home::new(Kind::Manager, &host)
+    IdentityStore::new(DaemonKind::Manager, &host)
 }
 
-impl House {
+impl TestManager {
     pub(crate) async fn start(
-        place: TempDir,
-        home: Home,
+        temp_dir: TempDir,
+        home: IdentityStore,
         address: SocketAddr,
         credentials: Credentials,
     ) -> Self {
-        Self::unlocked(place, home, address, credentials, None).await
+        Self::start_with_unlock_key(temp_dir, home, address, credentials, None).await
     }
 
-    pub(crate) async fn unlocked(
-        place: TempDir,
-        home: Home,
+    pub(crate) async fn start_with_unlock_key(
+        temp_dir: TempDir,
+        home: IdentityStore,
         address: SocketAddr,
         credentials: Credentials,
         unlock: Option<UnlockKey>,
@@ -78,71 +78,71 @@ impl House {
             listen: address,
             join_rate: 10,
             limits: Default::default(),
-            state_dir: place.path().join("manager"),
-            home: home.clone(),
-            socket: Socket::bind(&place.path().join("manager.sock")).unwrap(),
+            state_dir: temp_dir.path().join("manager"),
+            identity_store: home.clone(),
+            socket: LocalSocket::bind(&temp_dir.path().join("manager.sock")).unwrap(),
             unlock,
         };
         let (state, watched) = watch::channel(DaemonState {
-            phase: Phase::Running,
+            phase: DaemonPhase::Running,
             ..DaemonState::default()
         });
-        let (local, orders) = LocalService::new(Kind::Manager, watched);
+        let (local, commands) = LocalService::new(DaemonKind::Manager, watched);
         let manager = Manager::start(config, credentials, local).await.unwrap();
         Self {
-            place,
+            temp_dir,
             address,
             home,
             manager,
             _state: state,
-            _orders: orders,
+            _commands: commands,
         }
     }
 
     /// Initializes a new cluster and returns its manager.
-    pub(crate) async fn found() -> Self {
-        let place = tempfile::tempdir().unwrap();
-        let (home, address) = (home(&place, "first"), free_address());
-        let order = InitOrder {
+    pub(crate) async fn init() -> Self {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let (home, address) = (home(&temp_dir, "first"), free_address());
+        let command = InitCommand {
             peers: Vec::new(),
             labels: BTreeMap::new(),
             advertise: None,
-            former: FormerMembership::Keep,
+            existing: ExistingMembership::Keep,
             spec: ClusterSpec::default(),
         };
-        let founded = Founded::new(&home, &order).unwrap();
-        let house = Self::start(place, home, address, founded.copy_credentials().unwrap()).await;
-        house.manager.found(&founded, &address.to_string()).await.unwrap();
-        house
+        let new_cluster = NewCluster::new(&home, &command).unwrap();
+        let fixture = Self::start(temp_dir, home, address, new_cluster.copy_credentials().unwrap()).await;
+        fixture.manager.init_cluster(&new_cluster, &address.to_string()).await.unwrap();
+        fixture
             .home
-            .keep(&founded.credentials, &[address.to_string()])
+            .save(&new_cluster.credentials, &[address.to_string()])
             .unwrap();
         // Wait for the leader's first write. It updates the cluster object and would conflict with a test
         // that does the same.
-        crate::raft::bed_test::eventually("the first node is numbered", || house.cluster().last_overlay > 0)
+        crate::raft::bed_test::eventually("the first node is numbered", || fixture.cluster().last_overlay > 0)
             .await;
-        house
+        fixture
     }
 
     /// Starts another manager and adds it to this cluster's Raft group.
-    pub(crate) async fn joined(&self, name: &str) -> Self {
-        let place = tempfile::tempdir().unwrap();
-        let (home, address) = (home(&place, name), free_address());
-        let order = JoinOrder {
+    pub(crate) async fn add_manager(&self, name: &str) -> Self {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let (home, address) = (home(&temp_dir, name), free_address());
+        let command = JoinCommand {
             address: self.address.to_string(),
             token: self.token(Role::Manager),
             labels: BTreeMap::new(),
             advertise: None,
-            former: FormerMembership::Keep,
+            existing: ExistingMembership::Keep,
         };
-        let (member, _) = home.join(&order, address.to_string()).await.unwrap();
-        let house = Self::start(place, home, address, member.credentials).await;
-        house.enter(self).await;
-        house
+        let (member, _) = home.join(&command, address.to_string()).await.unwrap();
+        let fixture = Self::start(temp_dir, home, address, member.credentials).await;
+        fixture.join_raft(self).await;
+        fixture
     }
 
     /// Joins the Raft group by sending a request to `through`.
-    pub(crate) async fn enter(&self, through: &Self) {
+    pub(crate) async fn join_raft(&self, through: &Self) {
         let channel = self.dial(through).await;
         let request = wire::JoinRaftRequest {
             advertise: self.address.to_string(),
@@ -152,16 +152,16 @@ impl House {
     }
 
     /// Restarts the manager with its identity but without its log.
-    pub(crate) async fn anew(self) -> Self {
-        let credentials = copy(&self.manager.live.load());
+    pub(crate) async fn restart_without_log(self) -> Self {
+        let credentials = clone_credentials(&self.manager.live_credentials.load());
         self.manager.stop().await;
-        std::fs::remove_dir_all(self.place.path().join("manager")).unwrap();
-        Self::start(self.place, self.home, self.address, credentials).await
+        std::fs::remove_dir_all(self.temp_dir.path().join("manager")).unwrap();
+        Self::start(self.temp_dir, self.home, self.address, credentials).await
     }
 
     pub(crate) async fn dial(&self, to: &Self) -> Channel {
-        let expect = Expect::manager(to.manager.identity.cluster).node(to.manager.identity.node().unwrap());
-        dial(&to.address.to_string(), expect, &self.manager.live)
+        let expect = ExpectedPeer::manager(to.manager.identity.cluster).node(to.manager.identity.node().unwrap());
+        dial(&to.address.to_string(), expect, &self.manager.live_credentials)
             .await
             .unwrap()
     }
@@ -206,7 +206,7 @@ impl House {
     /// Requests a demotion as `node demote` does, and waits until the leader has completed it.
     pub(crate) async fn demote(&self, id: NodeId) {
         self.edit_node(id, |node| {
-            node.plan.desired_role = shoal_proto::node::Role::Worker
+            node.plan.desired_role = shoal_proto::node::NodeRole::Worker
         })
         .await;
         let machine = self.manager.machine.clone();
@@ -241,14 +241,14 @@ impl House {
             .credentials)
     }
 
-    pub(crate) async fn call(&self, credentials: &Credentials) -> CaClient<Channel> {
-        let live = LiveCredentials::new(copy(credentials));
-        let expect = Expect::manager(self.cluster().id);
+    pub(crate) async fn ca_client(&self, credentials: &Credentials) -> CaClient<Channel> {
+        let live = LiveCredentials::new(clone_credentials(credentials));
+        let expect = ExpectedPeer::manager(self.cluster().id);
         CaClient::new(dial(&self.address.to_string(), expect, &live).await.unwrap())
     }
 }
 
-pub(crate) fn copy(credentials: &Credentials) -> Credentials {
+pub(crate) fn clone_credentials(credentials: &Credentials) -> Credentials {
     let key = PrivateKey::from_der(&credentials.key().to_der()).unwrap();
     Credentials::new(
         credentials.roots().clone(),
@@ -258,6 +258,6 @@ pub(crate) fn copy(credentials: &Credentials) -> Credentials {
     .unwrap()
 }
 
-pub(crate) fn words(error: JoinError) -> String {
+pub(crate) fn error_message(error: JoinError) -> String {
     error.to_string()
 }

@@ -9,8 +9,8 @@ use std::time::Duration;
 use shoal_core::allocator::subnet::{self, SubnetError};
 use shoal_core::ids::IdSource;
 use shoal_core::state::{Group, LEVEL};
-use shoal_daemon::home::{Home, HomeError};
-use shoal_daemon::order::InitOrder;
+use shoal_daemon::home::{IdentityStore, IdentityStoreError};
+use shoal_daemon::order::InitCommand;
 use shoal_proto::cluster::Cluster;
 use shoal_proto::digest::Digest;
 use shoal_proto::id::NodeId;
@@ -18,7 +18,7 @@ use shoal_proto::identity::{
     Credentials, CredentialsError, Identity, JoinError, KeyError, LiveCredentials, PrivateKey, Subject,
 };
 use shoal_proto::network::Network;
-use shoal_proto::node::{ManagerMembership, Node, NodeDescription, NodePlan, NodeStatus, Role as NodeRole};
+use shoal_proto::node::{ManagerMembership, Node, NodeDescription, NodePlan, NodeStatus, NodeRole as NodeRole};
 use shoal_proto::object::Meta;
 use tokio_util::sync::CancellationToken;
 
@@ -36,7 +36,7 @@ pub enum IdentityError {
     Authority(#[from] AuthorityError),
     /// The manager's own CSR is invalid. Should never happen.
     #[error(transparent)]
-    Request(#[from] CsrError),
+    Csr(#[from] CsrError),
     /// The manager's own certificate and key do not form valid credentials. Should never happen.
     #[error(transparent)]
     Credentials(#[from] CredentialsError),
@@ -47,7 +47,7 @@ pub enum IdentityError {
 
 /// A new cluster that is not in the log yet: its initial objects and its first manager's credentials.
 #[derive(Debug)]
-pub struct Founded {
+pub struct NewCluster {
     /// The first manager's credentials.
     pub credentials: Credentials,
     /// The cluster object, which contains the root CA.
@@ -58,14 +58,14 @@ pub struct Founded {
     pub ingress: Network,
 }
 
-impl Founded {
+impl NewCluster {
     /// Creates a cluster with this host as its first node and manager.
     ///
     /// # Errors
     /// Fails if the random number generator fails, or if the requested address pools have no free subnet for
     /// the ingress network.
-    pub fn new(home: &Home, order: &InitOrder) -> Result<Self, IdentityError> {
-        let ingress = subnet::ingress(&order.spec)?;
+    pub fn new(identity_store: &IdentityStore, command: &InitCommand) -> Result<Self, IdentityError> {
+        let ingress = subnet::ingress(&command.spec)?;
         let now = system_now();
         let mut ids = IdSource::from_entropy(rand::random());
         let (cluster, node) = (ids.cluster(now), ids.node(now));
@@ -75,13 +75,13 @@ impl Founded {
             cluster,
             subject: Subject::Manager(node),
         };
-        let public = PublicKey::from_request(&key.request()?)?;
-        let mut record = Cluster::founded(cluster, LEVEL, authority.to_state());
-        record.spec = order.spec.clone();
+        let public = PublicKey::from_csr(&key.signing_request()?)?;
+        let mut record = Cluster::new(cluster, LEVEL, authority.to_state());
+        record.spec = command.spec.clone();
         let lifetime_ms = record.spec.certificate_lifetime_ms;
         let certificate = authority.sign(&public, &identity, now, lifetime_ms)?;
-        let mut node = first_node(home, node);
-        node.plan.labels = order.labels.clone();
+        let mut node = first_node(identity_store, node);
+        node.plan.labels = command.labels.clone();
         node.plan.keys.manager = Some(public.digest());
         let credentials = Credentials::new(authority.root().clone(), certificate, key)?;
         Ok(Self {
@@ -122,10 +122,10 @@ impl Founded {
 }
 
 /// Returns the node object for a cluster's first manager on this host, without its key.
-pub(crate) fn first_node(home: &Home, id: NodeId) -> Node {
+pub(crate) fn first_node(identity_store: &IdentityStore, id: NodeId) -> Node {
     let description = NodeDescription {
-        hostname: home.hostname.clone(),
-        machine: home.machine.unwrap_or_default(),
+        hostname: identity_store.hostname.clone(),
+        machine: identity_store.machine.unwrap_or_default(),
         ..NodeDescription::default()
     };
     Node {
@@ -152,52 +152,52 @@ pub trait Renewer: Send + Sync + 'static {
 
     /// Returns whether the cluster is waiting for a renewal that confirms this manager's roots, or its switch
     /// to `key`.
-    fn is_awaited(&self, key: Digest) -> bool;
+    fn is_renewal_needed(&self, key: Digest) -> bool;
 }
 
 /// A private key that is durably stored and will replace the current one. Hold the lock while changing the
 /// keys or the certificate on disk, so that the stored certificate always matches a stored key.
 pub type NextKey = Arc<tokio::sync::Mutex<Option<PrivateKey>>>;
 
-/// The first retry delay after a failed renewal. It doubles up to `RETRY_LONGEST`.
-const RETRY_FIRST: Duration = Duration::from_secs(5);
-const RETRY_LONGEST: Duration = Duration::from_secs(3_600);
+/// The first retry delay after a failed renewal. It doubles up to `RETRY_DELAY_MAX`.
+const RETRY_DELAY_MIN: Duration = Duration::from_secs(5);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(3_600);
 /// Interval between checks of whether a renewal is due.
-const LOOK_AGAIN: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Renews the certificate at half its lifetime, and when the roots or the key change, until `stop` is
 /// cancelled.
 ///
 /// After a failure the old certificate stays in use. Retries back off exponentially unless the renewal is
 /// urgent: the certificate has expired, a new key is pending, or the cluster is waiting for it.
-pub async fn keep_fresh(
-    home: Home,
+pub async fn run_renewal(
+    identity_store: IdentityStore,
     live: LiveCredentials,
     next_key: NextKey,
     renewer: Arc<dyn Renewer>,
     stop: CancellationToken,
 ) {
-    let mut retry = RETRY_FIRST;
+    let mut retry = RETRY_DELAY_MIN;
     loop {
         let mut key = next_key.lock().await;
         let current = live.load();
         let now = system_now();
-        let presses = now > current.certificate().not_after()
+        let is_urgent = now > current.certificate().not_after()
             || key.is_some()
-            || renewer.is_awaited(current.certificate().key());
-        let mut wait = LOOK_AGAIN;
-        if presses || now >= current.certificate().renew_at() {
-            match renew(&home, &current, key.as_ref().unwrap_or(current.key()), &*renewer).await {
+            || renewer.is_renewal_needed(current.certificate().key());
+        let mut wait = POLL_INTERVAL;
+        if is_urgent || now >= current.certificate().renew_at() {
+            match renew(&identity_store, &current, key.as_ref().unwrap_or(current.key()), &*renewer).await {
                 Ok(next) => {
                     live.swap(next);
                     *key = None;
-                    retry = RETRY_FIRST;
+                    retry = RETRY_DELAY_MIN;
                     tracing::info!("certificate renewed");
                 }
                 Err(error) => {
                     tracing::warn!(%error, "the certificate was not renewed, trying again");
-                    wait = if presses { RETRY_FIRST } else { retry };
-                    retry = (retry * 2).min(RETRY_LONGEST);
+                    wait = if is_urgent { RETRY_DELAY_MIN } else { retry };
+                    retry = (retry * 2).min(RETRY_DELAY_MAX);
                 }
             }
         }
@@ -211,15 +211,15 @@ pub async fn keep_fresh(
 /// Renews the certificate and writes it to disk. New roots or a new key are used only if the write succeeds,
 /// because the next renewal confirms them to the cluster.
 async fn renew(
-    home: &Home,
+    identity_store: &IdentityStore,
     current: &Credentials,
     key: &PrivateKey,
     renewer: &dyn Renewer,
-) -> Result<Credentials, HomeError> {
+) -> Result<Credentials, IdentityStoreError> {
     let next = renewer.renew(current, key).await?;
-    let is_other = next.roots() != current.roots() || next.certificate().key() != current.certificate().key();
-    match home.folder.write_certificate(&next) {
-        Err(error) if is_other => return Err(error.into()),
+    let key_or_roots_changed = next.roots() != current.roots() || next.certificate().key() != current.certificate().key();
+    match identity_store.dir.write_certificate(&next) {
+        Err(error) if key_or_roots_changed => return Err(error.into()),
         Err(error) => tracing::error!(%error, "the renewed certificate is in use but could not be written"),
         Ok(()) => {}
     }

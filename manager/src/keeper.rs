@@ -11,13 +11,13 @@ use std::time::Duration;
 
 use shoal_core::ids::IdSource;
 use shoal_core::orchestrator::evict::is_lost;
-use shoal_core::orchestrator::reaper::is_idle;
+use shoal_core::orchestrator::reaper::all_terminal;
 use shoal_core::scheduler::volumes::needed_on;
-use shoal_core::stack::outcome::follow;
+use shoal_core::stack::outcome::reconcile_stack;
 use shoal_core::state::{Change, Group, Guard, ObjectKey, Proposal, State};
 use shoal_proto::cluster::{Cluster, REMOVED_NODES_MAX};
 use shoal_proto::id::NodeId;
-use shoal_proto::node::{Node, Role};
+use shoal_proto::node::{Node, NodeRole};
 use shoal_proto::object::Cause;
 use shoal_proto::time::Timestamp;
 use tokio_util::sync::CancellationToken;
@@ -28,16 +28,16 @@ use crate::machine::StateMachine;
 use crate::raft::{MembershipError, RaftHandle};
 
 /// Interval between passes while the state does not change. Blobs and tokens expire with time alone.
-const LOOK_AGAIN: Duration = Duration::from_secs(30);
+const IDLE_INTERVAL: Duration = Duration::from_secs(30);
 /// Minimum interval between passes. A pass visits every node and stack, so a burst of writes is handled in
 /// one.
 const MIN_INTERVAL: Duration = Duration::from_millis(20);
 /// Retry delay after a failed pass.
-const RETRY: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// How long an expired token is kept, so that its user gets an "expired" error instead of "invalid".
 const TOKEN_GRACE_MS: u64 = 60 * 60 * 1_000;
 /// Maximum number of blobs deleted in one log entry.
-const BLOBS_AT_ONCE: usize = 100;
+const BLOB_BATCH_MAX: usize = 100;
 
 /// Runs housekeeping whenever this manager is the leader, until `stop` is cancelled.
 pub async fn run(
@@ -46,28 +46,28 @@ pub async fn run(
     machine: Arc<StateMachine>,
     stop: CancellationToken,
 ) {
-    let mut leads = leader.leads();
+    let mut leader_term = leader.watch_term();
     let mut applied = machine.applied();
-    let mut last = String::new();
+    let mut last_error = String::new();
     loop {
         tokio::select! {
-            led = leads.wait_for(Option::is_some) => if led.is_err() { return },
+            result = leader_term.wait_for(Option::is_some) => if result.is_err() { return },
             () = stop.cancelled() => return,
         }
         applied.mark_unchanged();
-        let pause = match look(&leader, &raft, &machine.state()).await {
-            Ok(()) => LOOK_AGAIN,
+        let pause = match run_pass(&leader, &raft, &machine.state()).await {
+            Ok(()) => IDLE_INTERVAL,
             Err(error) => {
                 // Log a persistent error only once.
-                if error != last {
+                if error != last_error {
                     tracing::warn!(error, "the keeper tries again");
-                    last = error;
+                    last_error = error;
                 }
-                tokio::time::sleep(RETRY).await;
+                tokio::time::sleep(RETRY_DELAY).await;
                 continue;
             }
         };
-        last.clear();
+        last_error.clear();
         tokio::time::sleep(MIN_INTERVAL).await;
         tokio::select! {
             changed = applied.changed() => if changed.is_err() { return },
@@ -78,8 +78,8 @@ pub async fn run(
 }
 
 /// Runs one pass. A failed job, such as a demotion that would lose quorum, does not block the others.
-async fn look(leader: &LeaderHandle, raft: &RaftHandle, state: &State) -> Result<(), String> {
-    let mut failed = Vec::new();
+async fn run_pass(leader: &LeaderHandle, raft: &RaftHandle, state: &State) -> Result<(), String> {
+    let mut errors = Vec::new();
     // An interrupted join can leave a Raft member that its node object does not record.
     let members = raft.members();
     let members = members.voters.iter().chain(&members.learners);
@@ -88,37 +88,37 @@ async fn look(leader: &LeaderHandle, raft: &RaftHandle, state: &State) -> Result
         .collect();
     for node in state.nodes() {
         let member = raft_ids.get(&node.id).copied();
-        failed.extend(look_at_node(leader, raft, state, node, member).await.err());
+        errors.extend(reconcile_node(leader, raft, state, node, member).await.err());
     }
     if !state.is_paused() {
-        failed.extend(follow_stacks(leader, raft, state).await.err());
+        errors.extend(reconcile_stacks(leader, raft, state).await.err());
     }
-    failed.extend(rotate_root(leader, raft, state).await.err());
-    failed.extend(clear_away(leader, raft, state).await.err());
-    if failed.is_empty() {
+    errors.extend(rotate_root(leader, raft, state).await.err());
+    errors.extend(collect_garbage(leader, raft, state).await.err());
+    if errors.is_empty() {
         return Ok(());
     }
-    Err(failed.join("; "))
+    Err(errors.join("; "))
 }
 
-async fn look_at_node(
+async fn reconcile_node(
     leader: &LeaderHandle,
     raft: &RaftHandle,
     state: &State,
     node: &Arc<Node>,
     member: Option<u64>,
 ) -> Result<(), String> {
-    let number = node
+    let raft_id = node
         .plan
         .manager
         .as_ref()
         .map(|manager| manager.raft_id)
         .or(member);
     // A failed join can also leave a manager key without a Raft member.
-    if (number.is_some() || node.plan.keys.manager.is_some())
-        && (node.plan.desired_role == Role::Worker || is_drained(state, node))
+    if (raft_id.is_some() || node.plan.keys.manager.is_some())
+        && (node.plan.desired_role == NodeRole::Worker || is_drained(state, node))
     {
-        return demote(leader, raft, node, number).await;
+        return demote(leader, raft, node, raft_id).await;
     }
     if !is_drained(state, node) {
         return Ok(());
@@ -127,7 +127,7 @@ async fn look_at_node(
     if !is_lost(node) {
         group.guard(Guard::Unreferenced(ObjectKey::Node(node.id)));
     }
-    forget(&mut group, state, node, leader.now());
+    delete_node(&mut group, state, node, leader.now());
     propose(leader, raft, group, format!("node rm {}", node.name())).await
 }
 
@@ -142,10 +142,10 @@ async fn rotate_root(leader: &LeaderHandle, raft: &RaftHandle, state: &State) ->
 
 /// Drives each stack deployment and removal to completion, even if the client that started it has
 /// disconnected.
-async fn follow_stacks(leader: &LeaderHandle, raft: &RaftHandle, state: &State) -> Result<(), String> {
+async fn reconcile_stacks(leader: &LeaderHandle, raft: &RaftHandle, state: &State) -> Result<(), String> {
     let mut ids = IdSource::from_entropy(rand::random());
     for stack in state.stacks() {
-        if let Some((group, action)) = follow(state, &mut ids, leader.now(), stack) {
+        if let Some((group, action)) = reconcile_stack(state, &mut ids, leader.now(), stack) {
             propose(leader, raft, group, action).await?;
         }
     }
@@ -156,7 +156,7 @@ async fn follow_stacks(leader: &LeaderHandle, raft: &RaftHandle, state: &State) 
 /// because it will never report that they have stopped.
 fn is_drained(state: &State, node: &Node) -> bool {
     node.plan.removing_since.is_some()
-        && (is_lost(node) || is_idle(state.tasks_on_node(node.id)))
+        && (is_lost(node) || all_terminal(state.tasks_on_node(node.id)))
         && needed_on(state, node.id).is_empty()
 }
 
@@ -187,15 +187,15 @@ async fn demote(
 #[must_use]
 pub fn demoted(node: &Node) -> Node {
     let mut next = node.clone();
-    next.plan.role = Role::Worker;
-    next.plan.desired_role = Role::Worker;
+    next.plan.role = NodeRole::Worker;
+    next.plan.desired_role = NodeRole::Worker;
     next.plan.manager = None;
     (next.plan.keys.manager, next.plan.keys.manager_next) = (None, None);
     next
 }
 
 /// Adds the changes that delete a node, record it as removed, and revoke its one-use tokens.
-pub fn forget(group: &mut Group, state: &State, node: &Arc<Node>, now: Timestamp) {
+pub fn delete_node(group: &mut Group, state: &State, node: &Arc<Node>, now: Timestamp) {
     group.delete(node.clone());
     if let Some(cluster) = state.cluster() {
         let mut next = Cluster::clone(cluster);
@@ -208,11 +208,11 @@ pub fn forget(group: &mut Group, state: &State, node: &Arc<Node>, now: Timestamp
 }
 
 /// Deletes blobs that have been unused for an hour, and tokens that expired more than `TOKEN_GRACE_MS` ago.
-async fn clear_away(leader: &LeaderHandle, raft: &RaftHandle, state: &State) -> Result<(), String> {
+async fn collect_garbage(leader: &LeaderHandle, raft: &RaftHandle, state: &State) -> Result<(), String> {
     let now = leader.now();
-    let (due, _) = state.blobs_to_forget(now);
+    let (due, _) = state.expired_blobs(now);
     let mut group = Group::new();
-    for digest in due.into_iter().take(BLOBS_AT_ONCE) {
+    for digest in due.into_iter().take(BLOB_BATCH_MAX) {
         group
             .guard(Guard::BlobUnused(digest))
             .change(Change::BlobDelete(digest));

@@ -28,15 +28,15 @@ use std::time::{Duration, Instant};
 
 use shoal_core::dispatcher::seen::Seen;
 use shoal_core::state::{EncodeError, Group, Proposal, State};
-use shoal_core::step::Step;
+use shoal_core::step::ReconcileStep;
 use shoal_proto::object::Cause;
 use shoal_proto::time::Timestamp;
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
 use crate::clock::ClusterClock;
-use crate::decider::Decider;
-use crate::machine::{Reply, StateMachine};
+use crate::decider::StepRunner;
+use crate::machine::{ApplyReply, StateMachine};
 use crate::raft::{ProposeError, RaftHandle};
 
 /// Maximum number of changes in one proposal, so that an operator's write never waits long behind a large
@@ -45,18 +45,18 @@ const CHUNK_CHANGES_MAX: usize = 250;
 /// A chunk that cannot be encoded is halved until it has this many groups.
 const CHUNK_GROUPS_MIN: usize = 1;
 /// Retry delay after a step panicked or could not be committed.
-const RETRY: Duration = Duration::from_millis(500);
-/// The duration from which a step counts as slow. See [`rest_after`].
+const RETRY_DELAY: Duration = Duration::from_millis(500);
+/// The duration from which a step counts as slow. See [`throttle`].
 const SLOW_STEP: Duration = Duration::from_millis(5);
-const REST_MAX: Duration = Duration::from_millis(250);
+const THROTTLE_MAX: Duration = Duration::from_millis(250);
 /// Pruning visits every node, so it is not done in every step.
 const PRUNE_INTERVAL_MS: u64 = 5_000;
 /// Maximum sleep between steps, in case a wake-up was missed.
-const LOOK_AGAIN: Duration = Duration::from_secs(10);
+const IDLE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The in-memory state of one leadership term.
 #[derive(Debug)]
-struct Term {
+struct TermState {
     number: u64,
     clock: ClusterClock,
     seen: Seen,
@@ -66,13 +66,13 @@ struct Term {
 
 /// A handle to the leader loop, for recording agent reports, waking the loop and reading cluster time.
 #[derive(Debug, Clone)]
-pub struct LeaderHandle(Arc<Shared>);
+pub struct LeaderHandle(Arc<LeaderState>);
 
 #[derive(Debug)]
-struct Shared {
+struct LeaderState {
     machine: Arc<StateMachine>,
-    term: Mutex<Option<Term>>,
-    leads: watch::Sender<Option<u64>>,
+    term: Mutex<Option<TermState>>,
+    active_term: watch::Sender<Option<u64>>,
     dirty: Notify,
     /// Separate from `dirty`, because every node acknowledges every entry and a step rarely waits for that.
     acknowledged: Notify,
@@ -82,11 +82,11 @@ impl LeaderHandle {
     /// Creates the handle of a manager that is not the leader yet.
     #[must_use]
     pub fn new(machine: Arc<StateMachine>) -> Self {
-        let leads = watch::Sender::new(None);
-        Self(Arc::new(Shared {
+        let active_term = watch::Sender::new(None);
+        Self(Arc::new(LeaderState {
             machine,
             term: Mutex::new(None),
-            leads,
+            active_term,
             dirty: Notify::new(),
             acknowledged: Notify::new(),
         }))
@@ -110,59 +110,59 @@ impl LeaderHandle {
     /// Subscribes to the term in which this manager is the active leader. The value is `None` while it is
     /// not.
     #[must_use]
-    pub fn leads(&self) -> watch::Receiver<Option<u64>> {
-        self.0.leads.subscribe()
+    pub fn watch_term(&self) -> watch::Receiver<Option<u64>> {
+        self.0.active_term.subscribe()
     }
 
-    /// Runs `feed` with the leader's `Seen` and the current cluster time. Returns `None` if this manager is
+    /// Runs `f` with the leader's `Seen` and the current cluster time. Returns `None` if this manager is
     /// not the leader.
-    pub fn hear<R>(&self, feed: impl FnOnce(&mut Seen, Timestamp) -> R) -> Option<R> {
+    pub fn with_seen<R>(&self, f: impl FnOnce(&mut Seen, Timestamp) -> R) -> Option<R> {
         let mut term = self.lock();
         let term = term.as_mut()?;
         let now = term.clock.now();
-        Some(feed(&mut term.seen, now))
+        Some(f(&mut term.seen, now))
     }
 
     /// Wakes the loop after a change to `Seen` that may need a decision.
-    pub fn nudge(&self) {
+    pub fn wake(&self) {
         self.0.dirty.notify_one();
     }
 
     /// Signals that a node has applied newer assignments. Wakes the loop only if the last step is waiting for
     /// acknowledgements.
-    pub fn acknowledged(&self) {
+    pub fn notify_ack(&self) {
         self.0.acknowledged.notify_one();
     }
 
-    fn lock(&self) -> MutexGuard<'_, Option<Term>> {
+    fn lock(&self) -> MutexGuard<'_, Option<TermState>> {
         self.0.term.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn begin(&self, number: u64) {
+    fn begin_term(&self, number: u64) {
         let clock = ClusterClock::start(self.0.machine.state().newest_time());
         let seen = Seen::new(clock.now());
-        *self.lock() = Some(Term {
+        *self.lock() = Some(TermState {
             number,
             pruned_at: clock.now(),
             clock,
             seen,
         });
-        self.0.leads.send_replace(Some(number));
+        self.0.active_term.send_replace(Some(number));
     }
 
-    fn end(&self) {
+    fn end_term(&self) {
         *self.lock() = None;
-        self.0.leads.send_replace(None);
+        self.0.active_term.send_replace(None);
     }
 
     /// Returns a copy of `Seen` and the cluster time for the next step. Periodically prunes deleted nodes and
     /// tasks.
-    fn look(&self, state: &State) -> Option<(Seen, Timestamp)> {
+    fn step_input(&self, state: &State) -> Option<(Seen, Timestamp)> {
         let mut term = self.lock();
         let term = term.as_mut()?;
         let now = term.clock.now();
         if term.pruned_at + PRUNE_INTERVAL_MS <= now {
-            term.seen.forget_gone(state);
+            term.seen.prune(state);
             term.pruned_at = now;
         }
         Some((term.seen.clone(), now))
@@ -174,87 +174,87 @@ impl LeaderHandle {
 }
 
 /// Runs the leader loop during each term in which this manager is the leader, until `stop` is cancelled.
-pub async fn run(handle: LeaderHandle, raft: RaftHandle, mut decider: Decider, stop: CancellationToken) {
+pub async fn run(handle: LeaderHandle, raft: RaftHandle, mut runner: StepRunner, stop: CancellationToken) {
     let mut leadership = raft.leadership();
     loop {
         let waited = tokio::select! {
-            waited = leadership.wait_for(|now| now.may_decide()) => waited.map(|now| now.term),
+            waited = leadership.wait_for(|now| now.is_ready_leader()) => waited.map(|now| now.term),
             () = stop.cancelled() => break,
         };
         let Ok(number) = waited else { break };
         tracing::info!(term = number, "leads");
-        handle.begin(number);
+        handle.begin_term(number);
         let lost = async {
             // A new term starts with new leader state, even if this manager is re-elected.
             let lost = leadership
-                .wait_for(|now| !now.may_decide() || now.term != number)
+                .wait_for(|now| !now.is_ready_leader() || now.term != number)
                 .await;
             drop(lost);
         };
         tokio::select! {
-            () = lead(&handle, &raft, number, &mut decider) => {}
+            () = lead(&handle, &raft, number, &mut runner) => {}
             () = lost => {}
             () = stop.cancelled() => {}
         }
-        handle.end();
+        handle.end_term();
         tracing::info!(term = number, "leads no more");
     }
-    handle.end();
+    handle.end_term();
 }
 
-async fn lead(handle: &LeaderHandle, raft: &RaftHandle, number: u64, decider: &mut Decider) {
-    decider.forget();
+async fn lead(handle: &LeaderHandle, raft: &RaftHandle, number: u64, runner: &mut StepRunner) {
+    runner.reset();
     let machine = handle.0.machine.clone();
     let mut applied = machine.applied();
     while handle.is_term(number) {
         // Mark before reading the state, so that any later entry triggers another step.
         applied.mark_unchanged();
         let state = machine.state();
-        let Some((mut seen, now)) = handle.look(&state) else {
+        let Some((mut seen, now)) = handle.step_input(&state) else {
             return;
         };
         let voters = raft.members().voters.into_iter();
         let unreachable = voters.filter(|voter| !raft.is_reachable(voter.raft_id));
         seen.set_unreachable_managers(unreachable.filter_map(|voter| voter.node.parse().ok()).collect());
-        let began = Instant::now();
-        let step = match decider.step(raft, state, seen, now).await {
+        let started = Instant::now();
+        let step = match runner.step(raft, state, seen, now).await {
             Ok(step) => step,
             Err(error) => {
                 // Every manager would hit the same panic. Stay leader, so that an operator can remove the
                 // cause.
                 tracing::error!(%error, "a step was not decided; all is looked at anew");
-                tokio::time::sleep(RETRY).await;
+                tokio::time::sleep(RETRY_DELAY).await;
                 continue;
             }
         };
         log_notes(&step);
         if step.groups.is_empty() {
-            rest_after(began.elapsed()).await;
+            throttle(started.elapsed()).await;
             wait(handle, &mut applied, &step).await;
             continue;
         }
-        if let Err(error) = carry_out(handle, raft, step.groups).await {
+        if let Err(error) = commit(handle, raft, step.groups).await {
             tracing::warn!(%error, "a step was not carried out; all is looked at anew");
-            decider.forget();
-            tokio::time::sleep(RETRY).await;
+            runner.reset();
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 }
 
-/// Sleeps for four times the duration of a slow step that made no change, up to `REST_MAX`. Each batch of reports triggers a
+/// Sleeps for four times the duration of a slow step that made no change, up to `THROTTLE_MAX`. Each batch of reports triggers a
 /// step that reads the whole service, so a large service would otherwise keep a core busy.
-async fn rest_after(step: Duration) {
+async fn throttle(step: Duration) {
     if step >= SLOW_STEP {
-        tokio::time::sleep((step * 4).min(REST_MAX)).await;
+        tokio::time::sleep((step * 4).min(THROTTLE_MAX)).await;
     }
 }
 
 /// Waits for an applied entry, an explicit wake-up, or the time or acknowledgement that the last step is
 /// waiting for.
-async fn wait(handle: &LeaderHandle, applied: &mut watch::Receiver<u64>, step: &Step) {
+async fn wait(handle: &LeaderHandle, applied: &mut watch::Receiver<u64>, step: &ReconcileStep) {
     let pause = match step.wake_at {
-        Some(at) => Duration::from_millis(at.ms_since(handle.now())).min(LOOK_AGAIN),
-        None => LOOK_AGAIN,
+        Some(at) => Duration::from_millis(at.ms_since(handle.now())).min(IDLE_INTERVAL),
+        None => IDLE_INTERVAL,
     };
     tokio::select! {
         changed = applied.changed() => changed.expect("the machine outlives its leader"),
@@ -266,35 +266,35 @@ async fn wait(handle: &LeaderHandle, applied: &mut watch::Receiver<u64>, step: &
 }
 
 /// Commits the groups in order, in proposals of bounded size.
-async fn carry_out(handle: &LeaderHandle, raft: &RaftHandle, groups: Vec<Group>) -> Result<(), ProposeError> {
+async fn commit(handle: &LeaderHandle, raft: &RaftHandle, groups: Vec<Group>) -> Result<(), ProposeError> {
     let cause = Cause::default();
     for chunk in chunks(groups) {
-        let mut waiting = vec![chunk];
-        while let Some(chunk) = waiting.pop() {
+        let mut pending = vec![chunk];
+        while let Some(chunk) = pending.pop() {
             let mut proposal = Proposal::new(handle.now(), cause.clone(), chunk);
             let entry = match handle.encode(&mut proposal) {
                 Ok(entry) => entry,
                 Err(error) => {
-                    halve(proposal.groups, &mut waiting, &error);
+                    split_chunk(proposal.groups, &mut pending, &error);
                     continue;
                 }
             };
-            let (_, answer) = raft.propose(entry).await?;
-            log_conflicts(&answer);
+            let (_, encoded_reply) = raft.propose(entry).await?;
+            log_conflicts(&encoded_reply);
         }
     }
     Ok(())
 }
 
 /// Splits a chunk that cannot be encoded, so that only the group at fault is dropped.
-fn halve(mut groups: Vec<Group>, waiting: &mut Vec<Vec<Group>>, error: &EncodeError) {
+fn split_chunk(mut groups: Vec<Group>, pending: &mut Vec<Vec<Group>>, error: &EncodeError) {
     if groups.len() <= CHUNK_GROUPS_MIN {
         tracing::error!(%error, "a decision cannot be written to the log: {groups:?}");
         return;
     }
     let second = groups.split_off(groups.len() / 2);
-    waiting.push(second);
-    waiting.push(groups);
+    pending.push(second);
+    pending.push(groups);
 }
 
 fn chunks(groups: Vec<Group>) -> Vec<Vec<Group>> {
@@ -316,8 +316,8 @@ fn chunks(groups: Vec<Group>) -> Vec<Vec<Group>> {
 
 /// Logs conflicts at debug level. A conflict only means that the object changed concurrently, and the next
 /// step sees its new version.
-fn log_conflicts(answer: &[u8]) {
-    match rmp_serde::from_slice::<Reply>(answer) {
+fn log_conflicts(encoded_reply: &[u8]) {
+    match rmp_serde::from_slice::<ApplyReply>(encoded_reply) {
         Ok(reply) => {
             for conflict in reply.results.iter().filter_map(|result| result.as_ref().err()) {
                 tracing::debug!(%conflict, "a group of the step met a conflict");
@@ -327,9 +327,9 @@ fn log_conflicts(answer: &[u8]) {
     }
 }
 
-fn log_notes(step: &Step) {
+fn log_notes(step: &ReconcileStep) {
     for note in &step.notes {
-        tracing::debug!(about = %note.about, reason = %note.reason, "decided");
+        tracing::debug!(about = %note.object, reason = %note.reason, "decided");
     }
 }
 

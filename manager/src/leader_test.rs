@@ -5,23 +5,23 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use shoal_core::state::Group;
-use shoal_core::step::Step;
+use shoal_core::step::ReconcileStep;
 use shoal_proto::id::NetworkId;
 use shoal_proto::network::{Network, NetworkSpec};
 use shoal_proto::time::Timestamp;
 use tokio_util::sync::CancellationToken;
 
 use super::{LeaderHandle, chunks, run, wait};
-use crate::decider::{Decide, Decider};
+use crate::decider::{ReconcileFn, StepRunner};
 use crate::machine::StateMachine;
-use crate::raft::bed_test::{self, PATIENCE, eventually};
-use crate::raft::{self, Dial, DialError, Manager, RaftConfig, RaftHandle, RaftRuntime};
+use crate::raft::bed_test::{self, TEST_TIMEOUT, eventually};
+use crate::raft::{self, Dial, DialError, RaftMember, RaftConfig, RaftHandle, RaftRuntime};
 
-struct Nobody;
+struct NoPeers;
 
 #[async_trait::async_trait]
-impl Dial for Nobody {
-    async fn channel(&self, manager: &Manager) -> Result<tonic::transport::Channel, DialError> {
+impl Dial for NoPeers {
+    async fn channel(&self, manager: &RaftMember) -> Result<tonic::transport::Channel, DialError> {
         Err(DialError {
             manager: manager.clone(),
             reason: "there is nobody else".to_owned(),
@@ -29,9 +29,9 @@ impl Dial for Nobody {
     }
 }
 
-async fn alone(dir: &std::path::Path) -> (Arc<StateMachine>, RaftHandle) {
+async fn start_single_node(dir: &std::path::Path) -> (Arc<StateMachine>, RaftHandle) {
     let machine = Arc::new(StateMachine::new());
-    let raft = raft::start(RaftConfig::new(dir), machine.clone(), Arc::new(Nobody))
+    let raft = raft::start(RaftConfig::new(dir), machine.clone(), Arc::new(NoPeers))
         .await
         .unwrap();
     raft.initialize("n", "127.0.0.1:1").await.unwrap();
@@ -49,14 +49,14 @@ fn network(number: u64) -> Network {
 
 /// Returns a reconciler that creates one network per step until there are ten. It relies on each step seeing
 /// the previous step's write.
-fn ten_networks(steps: Arc<AtomicU64>) -> Decide {
+fn ten_networks(steps: Arc<AtomicU64>) -> ReconcileFn {
     Box::new(move |state, _, _| {
         steps.fetch_add(1, Ordering::SeqCst);
-        let there = state.networks().count() as u64;
-        let mut step = Step::default();
-        if there < 10 {
+        let existing = state.networks().count() as u64;
+        let mut step = ReconcileStep::default();
+        if existing < 10 {
             let mut group = Group::new();
-            group.put(network(there));
+            group.put(network(existing));
             step.push(group);
         }
         step
@@ -64,26 +64,26 @@ fn ten_networks(steps: Arc<AtomicU64>) -> Decide {
 }
 
 #[tokio::test]
-async fn a_leader_decides_step_by_step_until_nothing_is_left_and_then_rests() {
+async fn runs_one_step_at_a_time_until_converged() {
     let dir = tempfile::tempdir().unwrap();
-    let (machine, raft) = alone(dir.path()).await;
+    let (machine, raft) = start_single_node(dir.path()).await;
     let (handle, stop) = (LeaderHandle::new(machine.clone()), CancellationToken::new());
     let steps = Arc::new(AtomicU64::new(0));
     let counted = steps.clone();
     let running = tokio::spawn(run(
         handle.clone(),
         raft.clone(),
-        Decider::new(PATIENCE, move || ten_networks(counted.clone())),
+        StepRunner::new(TEST_TIMEOUT, move || ten_networks(counted.clone())),
         stop.clone(),
     ));
     let mut applied = machine.applied();
-    let all_there = applied.wait_for(|_| machine.state().networks().count() == 10);
-    tokio::time::timeout(Duration::from_secs(10), all_there)
+    let all_created = applied.wait_for(|_| machine.state().networks().count() == 10);
+    tokio::time::timeout(Duration::from_secs(10), all_created)
         .await
         .unwrap()
         .unwrap();
-    assert!(handle.leads().borrow().is_some());
-    assert!(handle.hear(|_, now| now).unwrap() >= machine.state().newest_time());
+    assert!(handle.watch_term().borrow().is_some());
+    assert!(handle.with_seen(|_, now| now).unwrap() >= machine.state().newest_time());
     let conflicts = machine
         .state()
         .networks()
@@ -96,23 +96,23 @@ async fn a_leader_decides_step_by_step_until_nothing_is_left_and_then_rests() {
     stop.cancel();
     running.await.unwrap();
     assert!(
-        handle.hear(|_, now| now).is_none(),
+        handle.with_seen(|_, now| now).is_none(),
         "without leadership nothing is heard"
     );
     raft.shutdown().await;
 }
 
 #[tokio::test]
-async fn a_leader_whose_step_panics_looks_at_everything_anew() {
+async fn resyncs_after_a_step_panics() {
     let dir = tempfile::tempdir().unwrap();
-    let (machine, raft) = alone(dir.path()).await;
+    let (machine, raft) = start_single_node(dir.path()).await;
     let (handle, stop) = (LeaderHandle::new(machine.clone()), CancellationToken::new());
-    let made = AtomicU64::new(0);
-    let decider = Decider::new(PATIENCE, move || match made.fetch_add(1, Ordering::SeqCst) {
+    let created = AtomicU64::new(0);
+    let runner = StepRunner::new(TEST_TIMEOUT, move || match created.fetch_add(1, Ordering::SeqCst) {
         0 => Box::new(|_, _, _| panic!("a mistake in what it remembers")),
         _ => ten_networks(Arc::default()),
     });
-    let running = tokio::spawn(run(handle, raft.clone(), decider, stop.clone()));
+    let running = tokio::spawn(run(handle, raft.clone(), runner, stop.clone()));
     eventually("all is decided", || machine.state().networks().count() == 10).await;
     stop.cancel();
     running.await.unwrap();
@@ -120,22 +120,22 @@ async fn a_leader_whose_step_panics_looks_at_everything_anew() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_whose_step_does_not_end_hands_over() {
-    let mut group = bed_test::Group::of(3, |_| {}).await;
+async fn transfers_leadership_when_a_step_hangs() {
+    let mut group = bed_test::TestGroup::start(3, |_| {}).await;
     let stuck = group.leader().await;
     let stop = CancellationToken::new();
     let end = stop.clone().drop_guard();
     let until = stop.clone();
-    let decider = Decider::new(Duration::from_millis(100), move || {
+    let runner = StepRunner::new(Duration::from_millis(100), move || {
         let until = until.clone();
         Box::new(move |_, _, _| {
             futures::executor::block_on(until.cancelled());
-            Step::default()
+            ReconcileStep::default()
         })
     });
     let handle = LeaderHandle::new(Arc::new(StateMachine::new()));
-    let running = tokio::spawn(run(handle, group.hosts[stuck].raft().clone(), decider, stop));
-    let another_leads = || group.running().any(|n| n != stuck && group.now(n).may_decide());
+    let running = tokio::spawn(run(handle, group.hosts[stuck].raft().clone(), runner, stop));
+    let another_leads = || group.running().any(|n| n != stuck && group.leadership(n).is_ready_leader());
     eventually("another manager leads", another_leads).await;
     drop(end);
     running.await.unwrap();
@@ -143,14 +143,14 @@ async fn a_leader_whose_step_does_not_end_hands_over() {
 }
 
 #[tokio::test]
-async fn the_word_of_a_node_wakes_a_leader_who_waits_for_it_and_no_other() {
+async fn ack_wakes_the_loop_only_if_awaited() {
     let machine = Arc::new(StateMachine::new());
     let (handle, mut applied) = (LeaderHandle::new(machine.clone()), machine.applied());
-    handle.acknowledged();
+    handle.notify_ack();
     for awaits_acks in [false, true] {
-        let step = Step {
+        let step = ReconcileStep {
             awaits_acks,
-            ..Step::default()
+            ..ReconcileStep::default()
         };
         let woken = wait(&handle, &mut applied, &step);
         let woken = tokio::time::timeout(Duration::from_millis(50), woken).await;
@@ -159,7 +159,7 @@ async fn the_word_of_a_node_wakes_a_leader_who_waits_for_it_and_no_other() {
 }
 
 #[test]
-fn a_large_step_is_written_in_pieces_in_its_order() {
+fn splits_a_large_step_into_ordered_chunks() {
     let groups: Vec<Group> = (0..600)
         .map(|number| {
             let mut group = Group::new();
@@ -167,9 +167,9 @@ fn a_large_step_is_written_in_pieces_in_its_order() {
             group
         })
         .collect();
-    let pieces = chunks(groups.clone());
-    assert!(pieces.len() == 3 && pieces.iter().all(|piece| piece.len() <= 250));
-    assert_eq!(pieces.concat(), groups);
+    let chunked = chunks(groups.clone());
+    assert!(chunked.len() == 3 && chunked.iter().all(|chunk| chunk.len() <= 250));
+    assert_eq!(chunked.concat(), groups);
     assert!(chunks(Vec::new()).is_empty());
 }
 
@@ -177,13 +177,13 @@ fn a_large_step_is_written_in_pieces_in_its_order() {
 async fn raft_commits_while_the_runtime_of_the_api_is_blocked() {
     let dir = tempfile::tempdir().unwrap();
     let (config, machine) = (RaftConfig::new(dir.path()), Arc::new(StateMachine::new()));
-    let (_runtime, raft) = RaftRuntime::start(config, machine, Arc::new(Nobody))
+    let (_runtime, raft) = RaftRuntime::start(config, machine, Arc::new(NoPeers))
         .await
         .unwrap();
     raft.initialize("n", "127.0.0.1:1").await.unwrap();
-    eventually("it leads", || raft.leadership_now().may_decide()).await;
+    eventually("it leads", || raft.current_leadership().is_ready_leader()).await;
     // Block the test's only thread without yielding, so that only Raft's own runtime can make progress.
-    let (mut proposal, began) = (
+    let (mut proposal, started) = (
         std::pin::pin!(raft.propose(Vec::new())),
         std::time::Instant::now(),
     );
@@ -191,7 +191,7 @@ async fn raft_commits_while_the_runtime_of_the_api_is_blocked() {
         .map(Result::unwrap)
         .is_none()
     {
-        assert!(began.elapsed() < PATIENCE, "nothing was committed");
+        assert!(started.elapsed() < TEST_TIMEOUT, "nothing was committed");
         std::thread::sleep(Duration::from_millis(10));
     }
     raft.shutdown().await;

@@ -6,16 +6,17 @@ use std::sync::{Arc, Mutex, PoisonError};
 use arc_swap::ArcSwap;
 use serde::{Deserialize, Serialize};
 use shoal_core::state::limit::WATCH_EVENTS_MAX;
-use shoal_core::state::watch::{Entries, Interest, Ring, Since};
+use shoal_core::state::watch::{EventBatches, WatchFilter, EventRing, WatchResult};
 use shoal_core::state::{GroupResult, LEVEL, Proposal, State};
 use shoal_proto::time::Timestamp;
 use tokio::sync::watch;
 
-use crate::raft::{Frozen, Machine, MachineError};
+use crate::raft::{SnapshotEncoder, Machine, MachineError};
 
 /// The result of applying a proposal, which is returned to the proposer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Reply {
+#[serde(rename = "Reply")]
+pub struct ApplyReply {
     /// The entry's index in the log.
     pub index: u64,
     /// The result of each group, in the order of the proposal.
@@ -27,7 +28,7 @@ pub struct Reply {
 /// This manager's replica of the cluster state.
 pub struct StateMachine {
     state: ArcSwap<State>,
-    ring: Mutex<Ring>,
+    ring: Mutex<EventRing>,
     applied: watch::Sender<u64>,
 }
 
@@ -49,7 +50,7 @@ impl StateMachine {
     pub fn new() -> Self {
         Self {
             state: ArcSwap::from_pointee(State::default()),
-            ring: Mutex::new(Ring::new(0, WATCH_EVENTS_MAX)),
+            ring: Mutex::new(EventRing::new(0, WATCH_EVENTS_MAX)),
             applied: watch::Sender::new(0),
         }
     }
@@ -68,20 +69,20 @@ impl StateMachine {
 
     /// Returns the events after `index` that match `interest`.
     #[must_use]
-    pub fn since(&self, index: u64, interest: &Interest) -> Since {
+    pub fn events_since(&self, index: u64, interest: &WatchFilter) -> WatchResult {
         self.ring().since(index, interest)
     }
 
     /// Returns the newest index and all events after `index`. Returns `None` if the buffer does not cover
     /// `index`, in which case the caller must resync.
     #[must_use]
-    pub fn all_since(&self, index: u64) -> Option<(u64, Entries)> {
+    pub fn all_events_since(&self, index: u64) -> Option<(u64, EventBatches)> {
         self.ring().all_since(index)
     }
 
     /// Returns the oldest index after which the buffer still has all events.
     #[must_use]
-    pub fn oldest(&self) -> u64 {
+    pub fn oldest_index(&self) -> u64 {
         self.ring().oldest()
     }
 
@@ -97,7 +98,7 @@ impl StateMachine {
         self.ring().discarded_until()
     }
 
-    fn ring(&self) -> std::sync::MutexGuard<'_, Ring> {
+    fn ring(&self) -> std::sync::MutexGuard<'_, EventRing> {
         self.ring.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -113,11 +114,11 @@ impl Machine for StateMachine {
         let mut next = State::clone(&self.state.load());
         let (mut replies, mut events) = (Vec::new(), Vec::new());
         for &(index, entry) in entries {
-            let failed = |error: &dyn std::error::Error| MachineError::at(index, &with_causes(error));
+            let failed = |error: &dyn std::error::Error| MachineError::at(index, &error_chain(error));
             let proposal = Proposal::from_bytes(entry).map_err(|error| failed(&error))?;
             let applied = next.apply(index, &proposal);
             events.push((index, next.newest_time(), applied.events));
-            let reply = Reply {
+            let reply = ApplyReply {
                 index,
                 results: applied.results,
                 repeated: applied.repeated,
@@ -127,23 +128,23 @@ impl Machine for StateMachine {
         let newest = next.index();
         self.state.store(Arc::new(next));
         let mut ring = self.ring();
-        for (index, at, events) in events {
-            ring.push(index, at, events);
+        for (index, timestamp, events) in events {
+            ring.push(index, timestamp, events);
         }
         drop(ring);
         self.applied.send_replace(newest);
         Ok(replies)
     }
 
-    fn snapshot(&self) -> Frozen {
+    fn snapshot(&self) -> SnapshotEncoder {
         let state = self.state();
         Box::new(move |out| state.write_snapshot(out).map_err(std::io::Error::other))
     }
 
     fn restore(&self, snapshot: &mut dyn std::io::Read) -> Result<(), MachineError> {
-        let state = State::read_snapshot(snapshot).map_err(|error| MachineError(with_causes(&error)))?;
+        let state = State::read_snapshot(snapshot).map_err(|error| MachineError(error_chain(&error)))?;
         let index = state.index();
-        *self.ring() = Ring::after(&state, WATCH_EVENTS_MAX);
+        *self.ring() = EventRing::after(&state, WATCH_EVENTS_MAX);
         self.state.store(Arc::new(state));
         self.applied.send_replace(index);
         Ok(())
@@ -154,7 +155,7 @@ impl Machine for StateMachine {
     }
 }
 
-fn with_causes(error: &dyn std::error::Error) -> String {
+fn error_chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut next = error.source();
     while let Some(cause) = next {
@@ -168,14 +169,14 @@ fn with_causes(error: &dyn std::error::Error) -> String {
 mod tests {
     use std::collections::BTreeMap;
 
-    use shoal_core::state::watch::{Interest, Since};
+    use shoal_core::state::watch::{WatchFilter, WatchResult};
     use shoal_core::state::{Group, Proposal};
     use shoal_proto::id::NetworkId;
     use shoal_proto::network::{Network, NetworkSpec};
     use shoal_proto::object::Cause;
     use shoal_proto::time::Timestamp;
 
-    use super::{Reply, StateMachine};
+    use super::{ApplyReply, StateMachine};
     use crate::raft::Machine as _;
 
     fn network(name: &str) -> Vec<u8> {
@@ -193,14 +194,14 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_is_seen_by_readers_and_by_those_who_watch() {
+    fn applied_entry_is_visible_to_readers_and_watchers() {
         let machine = StateMachine::new();
-        let reply: Reply = rmp_serde::from_slice(&machine.apply(5, &network("one")).unwrap()).unwrap();
+        let reply: ApplyReply = rmp_serde::from_slice(&machine.apply(5, &network("one")).unwrap()).unwrap();
         assert_eq!(reply.index, 5);
         assert!(machine.state().network_named("ONE").is_some());
         assert_eq!(*machine.applied().borrow(), 5);
         assert!(
-            matches!(machine.since(0, &Interest::default()), Since::Events { upto: 5, events } if events.len() == 1)
+            matches!(machine.events_since(0, &WatchFilter::default()), WatchResult::Events { upto: 5, events } if events.len() == 1)
         );
     }
 
@@ -212,23 +213,23 @@ mod tests {
         assert_eq!(batched.apply_batch(&[(5, &one), (7, &three)]).unwrap(), replies);
         assert_eq!(batched.state(), single.state());
         assert_eq!(*batched.applied().borrow(), 7);
-        let all = Interest::default();
-        assert_eq!(batched.since(5, &all), single.since(5, &all));
+        let all = WatchFilter::default();
+        assert_eq!(batched.events_since(5, &all), single.events_since(5, &all));
     }
 
     #[test]
-    fn a_restored_machine_is_the_same_and_asks_watchers_to_look_anew() {
+    fn restore_reproduces_the_state_and_forces_a_resync() {
         let (first, second) = (StateMachine::new(), StateMachine::new());
         first.apply(5, &network("one")).unwrap();
         let mut bytes = Vec::new();
         first.snapshot()(&mut bytes).unwrap();
         second.restore(&mut bytes.as_slice()).unwrap();
         assert_eq!(first.state(), second.state());
-        assert_eq!(second.since(3, &Interest::default()), Since::Resync { newest: 5 });
+        assert_eq!(second.events_since(3, &WatchFilter::default()), WatchResult::Resync { newest: 5 });
     }
 
     #[test]
-    fn an_entry_of_an_unknown_format_stops_the_machine_with_its_number() {
+    fn unknown_entry_format_fails_with_its_version() {
         let mut entry = network("one");
         entry[1] = 99;
         let error = StateMachine::new().apply(1, &entry).unwrap_err();

@@ -7,10 +7,10 @@ use clap::Parser as _;
 use mimalloc::MiMalloc;
 use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
 use shoal_daemon::args::label_map;
-use shoal_daemon::kind::Kind;
-use shoal_daemon::local_client::{CallError, DaemonClient, InitWish, JoinWish};
-use shoal_daemon::order::{LeaveOrder, Phase, RecoverOrder, RestoreOrder};
-use shoal_daemon::program::{exit_code, log_to_stderr, stopped_by_signal, warn};
+use shoal_daemon::kind::DaemonKind;
+use shoal_daemon::local_client::{DaemonCallError, DaemonClient, InitOptions, JoinOptions};
+use shoal_daemon::order::{LeaveMode, DaemonPhase, RecoverMode, RestoreCommand};
+use shoal_daemon::program::{exit_code, log_to_stderr, stopped_by_signal, print_warnings};
 use shoal_manager::config::{
     Cli, Command, InitArgs, JoinArgs, LeaveArgs, RecoverArgs, RestoreArgs, RunArgs, SocketArgs,
 };
@@ -24,7 +24,7 @@ static ALLOCATOR: MiMalloc = MiMalloc;
 fn main() -> ExitCode {
     let cli = Cli::parse();
     let runtime = tokio::runtime::Runtime::new().expect("a runtime can be made");
-    match runtime.block_on(carry_out(cli)) {
+    match runtime.block_on(run_command(cli)) {
         Ok(code) => code,
         Err(error) => {
             eprintln!("shoal-manager: {error:#}");
@@ -33,7 +33,7 @@ fn main() -> ExitCode {
     }
 }
 
-async fn carry_out(cli: Cli) -> anyhow::Result<ExitCode> {
+async fn run_command(cli: Cli) -> anyhow::Result<ExitCode> {
     match cli.command {
         Command::Run(args) => Ok(run(args).await),
         Command::Init(args) => init(args).await,
@@ -52,49 +52,49 @@ async fn run(args: RunArgs) -> ExitCode {
     // Make all files that the daemon creates private to its user.
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
     let stop = stopped_by_signal("stopping");
-    exit_code(Kind::Manager, daemon::run(args, stop).await)
+    exit_code(DaemonKind::Manager, daemon::run(args, stop).await)
 }
 
-async fn connect(socket: &SocketArgs) -> Result<DaemonClient, CallError> {
-    DaemonClient::connect(Kind::Manager, &socket.socket).await
+async fn connect(socket: &SocketArgs) -> Result<DaemonClient, DaemonCallError> {
+    DaemonClient::connect(DaemonKind::Manager, &socket.socket).await
 }
 
 async fn init(args: InitArgs) -> anyhow::Result<ExitCode> {
     let mut daemon = connect(&args.socket).await?;
-    let is_chosen = args.rules.overlay_subnet.is_some();
-    let mut spec = args.rules.spec();
-    let usual = spec.overlay_subnet;
-    let in_the_way = if is_chosen {
+    let is_explicit = args.rules.overlay_subnet.is_some();
+    let mut spec = args.rules.into_spec();
+    let default_subnet = spec.overlay_subnet;
+    let conflicting_subnet = if is_explicit {
         None
     } else {
         overlay::choose(&mut spec.overlay_subnet)
     };
     let overlay = spec.overlay_subnet;
-    let wish = InitWish {
+    let options = InitOptions {
         peers: args.peers,
         labels: label_map(&args.labels),
         advertise: args.advertise.unwrap_or_default(),
         reset: args.reset,
         spec,
     };
-    let done = daemon.init(wish).await?;
-    warn(&done.warnings);
-    if let Some(other) = in_the_way.filter(|_| !done.already) {
-        let how = if overlay == usual {
+    let outcome = daemon.init(options).await?;
+    print_warnings(&outcome.warnings);
+    if let Some(other) = conflicting_subnet.filter(|_| !outcome.already_member) {
+        let detail = if overlay == default_subnet {
             "has nothing else free: choose with --overlay-subnet".to_owned()
         } else {
             format!("so nodes have their addresses of the overlay in {overlay}")
         };
-        eprintln!("{usual} holds {other}, which this host needs, {how}");
+        eprintln!("{default_subnet} holds {other}, which this host needs, {detail}");
     }
-    let state = if done.already {
+    let state = if outcome.already_member {
         "is there already"
     } else {
         "founded"
     };
     println!(
         "cluster {} {state}; this host is node {}",
-        done.cluster, done.node
+        outcome.cluster, outcome.node
     );
     println!("next: let this host run tasks, and others join, with");
     println!("  shoal cluster join-token worker     (then there: shoal-agent join ADDR --token T)");
@@ -103,40 +103,40 @@ async fn init(args: InitArgs) -> anyhow::Result<ExitCode> {
 }
 
 async fn join(args: JoinArgs) -> anyhow::Result<ExitCode> {
-    let token = args.token.read(Kind::Manager)?;
+    let token = args.token.read(DaemonKind::Manager)?;
     let mut daemon = connect(&args.socket).await?;
-    let wish = JoinWish {
+    let options = JoinOptions {
         address: args.address,
         token,
         labels: label_map(&args.labels),
         advertise: args.advertise.unwrap_or_default(),
         reset: args.reset,
     };
-    let done = daemon.join(wish).await?;
-    warn(&done.warnings);
-    let state = if done.already { "is already" } else { "is now" };
+    let outcome = daemon.join(options).await?;
+    print_warnings(&outcome.warnings);
+    let state = if outcome.already_member { "is already" } else { "is now" };
     println!(
         "this host {state} a manager of cluster {}, as node {}",
-        done.cluster, done.node
+        outcome.cluster, outcome.node
     );
     Ok(ExitCode::SUCCESS)
 }
 
 async fn leave(args: LeaveArgs) -> anyhow::Result<ExitCode> {
     let mut daemon = connect(&args.socket).await?;
-    let how = if args.force {
-        LeaveOrder::Forced
+    let mode = if args.force {
+        LeaveMode::Forced
     } else {
-        LeaveOrder::Orderly
+        LeaveMode::Graceful
     };
-    daemon.leave(how).await?;
+    daemon.leave(mode).await?;
     println!("this host is a manager no more; the daemon waits for `init`, `join` or `restore`");
     Ok(ExitCode::SUCCESS)
 }
 
 async fn unlock(args: &SocketArgs) -> anyhow::Result<ExitCode> {
     let mut daemon = connect(args).await?;
-    if daemon.status().await?.state != Phase::Locked.as_str() {
+    if daemon.status().await?.state != DaemonPhase::Locked.as_str() {
         println!("this manager is not locked");
         return Ok(ExitCode::SUCCESS);
     }
@@ -148,25 +148,25 @@ async fn unlock(args: &SocketArgs) -> anyhow::Result<ExitCode> {
 /// Reads one line from standard input. On a terminal, prints `prompt` and disables echo.
 fn read_secret(prompt: &str) -> std::io::Result<String> {
     let (input, mut key) = (std::io::stdin(), String::new());
-    let Ok(usual) = tcgetattr(&input) else {
+    let Ok(original) = tcgetattr(&input) else {
         return input.read_line(&mut key).map(|_| key);
     };
-    let mut silent = usual.clone();
-    silent.local_modes = (usual.local_modes - LocalModes::ECHO) | LocalModes::ECHONL;
-    tcsetattr(&input, OptionalActions::Now, &silent)?;
+    let mut no_echo = original.clone();
+    no_echo.local_modes = (original.local_modes - LocalModes::ECHO) | LocalModes::ECHONL;
+    tcsetattr(&input, OptionalActions::Now, &no_echo)?;
     eprint!("{prompt}: ");
     let read = input.read_line(&mut key);
-    tcsetattr(&input, OptionalActions::Now, &usual)?;
+    tcsetattr(&input, OptionalActions::Now, &original)?;
     read.map(|_| key)
 }
 
 async fn recover(args: RecoverArgs) -> anyhow::Result<ExitCode> {
-    let how = if args.force {
-        RecoverOrder::Forced
+    let mode = if args.force {
+        RecoverMode::Forced
     } else {
-        RecoverOrder::Ask
+        RecoverMode::DryRun
     };
-    connect(&args.socket).await?.recover(how).await?;
+    connect(&args.socket).await?.recover(mode).await?;
     println!("recovered: this host is the only manager now");
     println!(
         "next: `shoal cluster status`; `shoal node rm --force` what is lost; `shoal node promote` others"
@@ -182,15 +182,15 @@ async fn restore(args: RestoreArgs) -> anyhow::Result<ExitCode> {
     };
     let mut snapshot = Vec::new();
     let manifest = cluster_backup::read(&args.file, keys, || read_secret("Passphrase"), &mut snapshot)?;
-    let order = RestoreOrder {
+    let command = RestoreCommand {
         snapshot,
         backup_at: manifest.created_at,
         advertise: args.advertise,
         dry_run: args.dry_run,
     };
-    let restored = daemon.restore(order).await?;
+    let restored = daemon.restore(command).await?;
     println!("{manifest}");
-    warn(&restored.warnings);
+    print_warnings(&restored.warnings);
     if args.dry_run {
         println!(
             "Dry run: nothing was changed. This host would become the only manager, at {}.",
@@ -198,7 +198,7 @@ async fn restore(args: RestoreArgs) -> anyhow::Result<ExitCode> {
         );
         return Ok(ExitCode::SUCCESS);
     }
-    DaemonClient::wait_until_running(Kind::Manager, &args.socket.socket).await?;
+    DaemonClient::wait_until_running(DaemonKind::Manager, &args.socket.socket).await?;
     let (address, token) = (restored.address, restored.token);
     println!(
         "The cluster is restored, and scheduling is paused. This host is its only manager.

@@ -12,12 +12,12 @@ use std::time::Duration;
 use futures::{FutureExt as _, StreamExt as _};
 use shoal_core::state::Proposal;
 use shoal_daemon::health;
-use shoal_daemon::home::{Home, HomeError};
+use shoal_daemon::home::{IdentityStore, IdentityStoreError};
 use shoal_daemon::local::LocalService;
-use shoal_daemon::socket::Socket;
+use shoal_daemon::socket::LocalSocket;
 use shoal_proto::id::NodeId;
 use shoal_proto::identity::{
-    AcceptLimits, CallTableLayer, Credentials, Identity, LiveCredentials, Members, Standing, accept,
+    AcceptLimits, AuthorizationLayer, Credentials, Identity, LiveCredentials, MembershipLookup, MembershipState, accept,
 };
 use shoal_proto::object::Cause;
 use shoal_proto::unlock_key::UnlockKey;
@@ -30,20 +30,20 @@ use tonic::transport::Server;
 use crate::api::ca::CaService;
 use crate::api::{Api, ApiConfig, ForwardLayer};
 use crate::autolock;
-use crate::ca::{StateMembers, standing_so_far};
-use crate::decider::Decider;
-use crate::identity::{Founded, NextKey, keep_fresh};
+use crate::ca::{StateMembership, local_membership_state};
+use crate::decider::StepRunner;
+use crate::identity::{NewCluster, NextKey, run_renewal};
 use crate::keeper;
 use crate::leader::{self, LeaderHandle};
-use crate::machine::{Reply, StateMachine};
+use crate::machine::{ApplyReply, StateMachine};
 use crate::observe;
 use crate::peers::Peers;
 use crate::raft::{self, OpenError, ProposeError, RaftConfig, RaftHandle, RaftRuntime};
 use crate::recovery;
-use crate::watchman::watchman;
+use crate::watchman::reject_logger;
 
 /// How long shutdown waits for each server or background task before it aborts it.
-const DRAIN: Duration = Duration::from_secs(5);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of concurrent HTTP/2 streams per connection.
 const STREAMS_MAX: u32 = 1_024;
 /// Maximum size of a request's headers.
@@ -63,9 +63,9 @@ pub struct ManagerConfig {
     /// The directory of the Raft log and snapshots.
     pub state_dir: PathBuf,
     /// The store of this manager's key and certificate.
-    pub home: Home,
+    pub identity_store: IdentityStore,
     /// The daemon's control socket.
-    pub socket: Socket,
+    pub socket: LocalSocket,
     /// The unlock key, required if autolock is enabled.
     pub unlock: Option<UnlockKey>,
 }
@@ -86,7 +86,7 @@ pub enum StartError {
     },
     /// Raft could not be initialized, or did not commit the first entry.
     #[error("the cluster could not be founded: {0}")]
-    Found(#[from] ProposeError),
+    Init(#[from] ProposeError),
     /// The first entry could not be encoded, or the state machine rejected it.
     #[error("the cluster could not be founded: {0}")]
     FirstEntry(String),
@@ -98,7 +98,7 @@ pub enum StartError {
     Identity(#[from] crate::identity::IdentityError),
     /// The identity cannot be written to disk.
     #[error(transparent)]
-    Home(#[from] HomeError),
+    IdentityStore(#[from] IdentityStoreError),
 }
 
 /// A running manager: its Raft instance, gRPC servers and background tasks.
@@ -106,7 +106,7 @@ pub struct Manager {
     /// The cluster and node that its certificate names.
     pub identity: Identity,
     /// The current credentials, which are replaced on renewal.
-    pub live: LiveCredentials,
+    pub live_credentials: LiveCredentials,
     /// The handle to its Raft instance.
     pub raft: RaftHandle,
     /// Its replica of the cluster state.
@@ -114,7 +114,7 @@ pub struct Manager {
     /// The CA service, which signs only while this manager is the leader.
     pub ca: CaService,
     config: ManagerConfig,
-    tasks: Tasks,
+    tasks: BackgroundTasks,
     _raft_runtime: RaftRuntime,
 }
 
@@ -125,7 +125,7 @@ impl std::fmt::Debug for Manager {
 }
 
 #[derive(Default)]
-struct Tasks {
+struct BackgroundTasks {
     stop: CancellationToken,
     running: Vec<JoinHandle<()>>,
 }
@@ -145,13 +145,13 @@ impl Manager {
             .await
             .map_err(|source| StartError::Listen { address, source })?;
         let identity = credentials.identity();
-        let live = LiveCredentials::new(credentials);
+        let live_credentials = LiveCredentials::new(credentials);
         let machine = Arc::new(StateMachine::new());
-        let peers = Peers::new(live.clone(), machine.clone());
+        let peers = Peers::new(live_credentials.clone(), machine.clone());
         let mut log = RaftConfig::new(&config.state_dir);
         log.unlock.clone_from(&config.unlock);
-        log.alone = recovery::ordered(&config.state_dir).map_err(StartError::Recovery)?;
-        let recovers = log.alone.is_some();
+        log.sole_member = recovery::pending_request(&config.state_dir).map_err(StartError::Recovery)?;
+        let recovers = log.sole_member.is_some();
         let (raft_runtime, raft) = RaftRuntime::start(log, machine.clone(), Arc::new(peers.clone())).await?;
         let ca = CaService::new(
             identity,
@@ -162,18 +162,18 @@ impl Manager {
         );
         let mut manager = Self {
             identity,
-            live,
+            live_credentials,
             raft,
             machine,
             ca,
             config,
-            tasks: Tasks::default(),
+            tasks: BackgroundTasks::default(),
             _raft_runtime: raft_runtime,
         };
         if recovers {
             manager.recover().await.map_err(StartError::Recovery)?;
         }
-        manager.open_doors(listener, local, peers);
+        manager.start_servers(listener, local, peers);
         Ok(manager)
     }
 
@@ -181,10 +181,10 @@ impl Manager {
     /// that this is the only manager.
     async fn recover(&self) -> std::io::Result<()> {
         let mut leadership = self.raft.leadership();
-        let leads = leadership.wait_for(raft::Leadership::may_decide).await.map(drop);
-        leads.map_err(std::io::Error::other)?;
-        let key = self.live.load().certificate().key();
-        let group = recovery::first_group(
+        let result = leadership.wait_for(raft::Leadership::is_ready_leader).await.map(drop);
+        result.map_err(std::io::Error::other)?;
+        let key = self.live_credentials.load().certificate().key();
+        let group = recovery::recovery_changes(
             &self.machine.state(),
             self.node(),
             key,
@@ -199,7 +199,7 @@ impl Manager {
             .await
             .map_err(std::io::Error::other)?;
         tracing::warn!("recovered: this is the only manager now");
-        recovery::done(&self.config.state_dir)
+        recovery::clear_request(&self.config.state_dir)
     }
 
     fn node(&self) -> NodeId {
@@ -208,11 +208,11 @@ impl Manager {
             .expect("a manager's certificate names its node")
     }
 
-    fn open_doors(&mut self, listener: TcpListener, local: LocalService, peers: Peers) {
+    fn start_servers(&mut self, listener: TcpListener, local: LocalService, peers: Peers) {
         let stop = self.tasks.stop.clone();
         let machine = self.machine.clone();
-        let members: Arc<dyn Members> = Arc::new(StateMembers(move || machine.state()));
-        let api = self.open_api(peers);
+        let members: Arc<dyn MembershipLookup> = Arc::new(StateMembership(move || machine.state()));
+        let api = self.start_api(peers);
         let forward = api.forward_layer();
         let scraped = api.clone();
         self.spawn(health::collect_until(
@@ -223,40 +223,40 @@ impl Manager {
 
         let limits = self.config.limits;
         let closed = stop.clone().cancelled_owned();
-        let incoming = accept(listener, &self.live, limits, watchman(), closed);
-        let among_hosts = routes
+        let incoming = accept(listener, &self.live_credentials, limits, reject_logger(), closed);
+        let remote_routes = routes
             .clone()
             .add_service(api.dispatcher())
             .add_service(self.raft.service().into_server());
-        let remote = door(&members, limits, forward.clone()).add_routes(among_hosts);
-        self.spawn(async move { log_end("tls", remote.serve_with_incoming(incoming).await) });
+        let remote = server_builder(&members, limits, forward.clone()).add_routes(remote_routes);
+        self.spawn(async move { log_server_exit("tls", remote.serve_with_incoming(incoming).await) });
 
         let incoming = self
             .config
             .socket
             .incoming()
             .take_until(stop.clone().cancelled_owned());
-        let host = door(&members, limits, forward).add_routes(routes.add_service(local.into_server()));
-        self.spawn(async move { log_end("local", host.serve_with_incoming(incoming).await) });
+        let host = server_builder(&members, limits, forward).add_routes(routes.add_service(local.into_server()));
+        self.spawn(async move { log_server_exit("local", host.serve_with_incoming(incoming).await) });
 
-        let home = self.config.home.clone();
+        let identity_store = self.config.identity_store.clone();
         self.spawn(observe::run(
             self.raft.clone(),
             self.machine.clone(),
-            self.live.clone(),
+            self.live_credentials.clone(),
             stop.clone(),
         ));
         let next_key = NextKey::default();
         self.spawn(autolock::run(
-            home.clone(),
-            (self.live.clone(), next_key.clone()),
+            identity_store.clone(),
+            (self.live_credentials.clone(), next_key.clone()),
             self.raft.clone(),
             self.machine.clone(),
             stop.clone(),
         ));
-        self.spawn(keep_fresh(
-            home,
-            self.live.clone(),
+        self.spawn(run_renewal(
+            identity_store,
+            self.live_credentials.clone(),
             next_key,
             Arc::new(self.ca.clone()),
             stop,
@@ -264,7 +264,7 @@ impl Manager {
     }
 
     /// Creates the API for operators and agents, and spawns the leader and housekeeping loops.
-    fn open_api(&mut self, peers: Peers) -> Api {
+    fn start_api(&mut self, peers: Peers) -> Api {
         let stop = self.tasks.stop.clone();
         let (raft, machine) = (self.raft.clone(), self.machine.clone());
         let leader = LeaderHandle::new(machine.clone());
@@ -280,7 +280,7 @@ impl Manager {
         self.spawn(leader::run(
             leader.clone(),
             raft.clone(),
-            Decider::of_core(),
+            StepRunner::for_core(),
             stop.clone(),
         ));
         self.spawn(keeper::run(leader, raft, machine, stop));
@@ -296,7 +296,7 @@ impl Manager {
     ///
     /// # Errors
     /// Fails if the first entry cannot be committed.
-    pub async fn found(&self, founded: &Founded, advertise: &str) -> Result<(), StartError> {
+    pub async fn init_cluster(&self, new_cluster: &NewCluster, advertise: &str) -> Result<(), StartError> {
         let node = self.identity.subject.id();
         self.raft.initialize(&node, advertise).await?;
         let now = crate::clock::system_now();
@@ -304,14 +304,14 @@ impl Manager {
             action: "init".to_owned(),
             ..Cause::default()
         };
-        let group = founded.first_group(self.raft.id(), advertise);
+        let group = new_cluster.first_group(self.raft.id(), advertise);
         let bytes = self
             .machine
             .state()
             .encode_entry(&mut Proposal::new(now, cause, vec![group]))
             .map_err(|error| StartError::FirstEntry(error.to_string()))?;
         let (_, reply) = self.raft.propose(bytes).await?;
-        let reply: Reply =
+        let reply: ApplyReply =
             rmp_serde::from_slice(&reply).map_err(|error| StartError::FirstEntry(error.to_string()))?;
         for result in reply.results {
             result.map_err(|conflict| StartError::FirstEntry(conflict.to_string()))?;
@@ -321,12 +321,12 @@ impl Manager {
 
     /// Returns this manager's membership state according to its local state.
     #[must_use]
-    pub fn standing(&self) -> Standing {
+    pub fn membership_state(&self) -> MembershipState {
         // Load the state before the credentials. A key goes out of use before the state drops it, so this
         // order cannot pair an old key with a newer state.
-        let (state, own) = (self.machine.state(), self.live.load());
-        let shown = own.certificate();
-        standing_so_far(&state, &self.identity, &shown.key(), shown.signed_at())
+        let (state, own) = (self.machine.state(), self.live_credentials.load());
+        let certificate = own.certificate();
+        local_membership_state(&state, &self.identity, &certificate.key(), certificate.signed_at())
     }
 
     /// Returns the reasons why this manager cannot take part in consensus. `/healthz` fails if there are any.
@@ -335,7 +335,7 @@ impl Manager {
         let no_quorum = self
             .raft
             .is_quorum_lost()
-            .then(|| self.raft.no_quorum().to_string());
+            .then(|| self.raft.no_quorum_error().to_string());
         let full = self
             .raft
             .disk()
@@ -347,7 +347,7 @@ impl Manager {
 
     /// Returns the `host:port` of every manager in the state.
     #[must_use]
-    pub fn managers(&self) -> Vec<String> {
+    pub fn manager_addresses(&self) -> Vec<String> {
         let state = self.machine.state();
         state
             .nodes()
@@ -367,15 +367,15 @@ impl Manager {
     /// Shuts down gracefully: transfers leadership, stops the servers and background tasks, and then stops
     /// Raft.
     pub async fn stop(self) {
-        if self.raft.leadership().borrow().am_leader()
-            && let Some(next) = self.raft.hand_over().await
+        if self.raft.leadership().borrow().is_leader()
+            && let Some(next) = self.raft.step_down().await
         {
             tracing::info!(%next, "handed over the leadership");
         }
         self.tasks.stop.cancel();
         for task in self.tasks.running {
             let abort = task.abort_handle();
-            if tokio::time::timeout(DRAIN, task).await.is_err() {
+            if tokio::time::timeout(DRAIN_TIMEOUT, task).await.is_err() {
                 abort.abort();
             }
         }
@@ -383,24 +383,24 @@ impl Manager {
     }
 }
 
-type Guarded = tower::layer::util::Stack<CallTableLayer, tower::layer::util::Identity>;
-type Layered = Server<tower::layer::util::Stack<ForwardLayer, Guarded>>;
+type AuthorizationStack = tower::layer::util::Stack<AuthorizationLayer, tower::layer::util::Identity>;
+type LayeredServer = Server<tower::layer::util::Stack<ForwardLayer, AuthorizationStack>>;
 
 /// Returns a server builder with the middleware stack: authorization first, then forwarding to the leader.
-fn door(members: &Arc<dyn Members>, limits: AcceptLimits, forward: ForwardLayer) -> Layered {
+fn server_builder(members: &Arc<dyn MembershipLookup>, limits: AcceptLimits, forward: ForwardLayer) -> LayeredServer {
     Server::builder()
         .max_connection_age(limits.max_age)
         .max_concurrent_streams(STREAMS_MAX)
         .http2_max_header_list_size(HEADERS_MAX_BYTES)
         .http2_keepalive_interval(Some(KEEP_ALIVE))
         .http2_keepalive_timeout(Some(KEEP_ALIVE))
-        .layer(CallTableLayer::new(members.clone()))
+        .layer(AuthorizationLayer::new(members.clone()))
         .layer(forward)
 }
 
-fn log_end(door: &str, ended: Result<(), tonic::transport::Error>) {
-    if let Err(error) = ended {
-        tracing::error!(door, %error, "a door closed");
+fn log_server_exit(server: &str, result: Result<(), tonic::transport::Error>) {
+    if let Err(error) = result {
+        tracing::error!(server, %error, "a door closed");
     }
 }
 

@@ -4,75 +4,75 @@
 use std::time::Duration;
 
 use shoal_daemon::home::Member;
-use shoal_daemon::local::Orders;
+use shoal_daemon::local::CommandReceiver;
 use shoal_daemon::order::{
-    Answer, Before, FormerMembership, JoinOrder, LeaveOrder, Order, Outcome, Phase, RecoverOrder,
-    answer_with, refuse,
+    Responder, MembershipChange, ExistingMembership, JoinCommand, LeaveMode, DaemonCommand, MembershipOutcome, DaemonPhase, RecoverMode,
+    respond, reject,
 };
-use shoal_proto::identity::{Membership, Standing, dial_pinned, is_removed};
+use shoal_proto::identity::{Membership, MembershipState, dial_pinned, is_removed};
 use shoal_proto::unlock_key::UnlockKey;
 use tokio::time::Instant;
 use tonic::Status;
 
-use crate::daemon::{Begin, Daemon, DaemonError, Pending, outcome};
+use crate::daemon::{StartMode, Daemon, DaemonError, PendingJoin, outcome};
 use crate::manager::{Manager, StartError};
-use crate::place::{Fate, ask_around, ask_in, is_final, is_led, is_superseded, leave};
+use crate::place::{Eviction, check_membership, request_join, is_permanent, is_member_with_leader, is_superseded, leave};
 use crate::raft::RaftHandle;
 use crate::recovery;
 
 /// Delay between attempts to join the Raft group.
-const AGAIN: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the `join` command waits for the manager to join the Raft group.
-const JOIN_PATIENCE: Duration = Duration::from_secs(90);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(90);
 /// Consecutive "removed" or "superseded" responses after which a joining manager accepts its eviction. It has
 /// no log in which to verify them.
-const DENIALS: u32 = 5;
+const EVICTION_CONFIRMATIONS: u32 = 5;
 /// Interval for checking with the other managers that this one is still a member.
-const ASK_EVERY: Duration = Duration::from_secs(5);
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Shorter check interval, used while no leader is known or this manager is not in the Raft group.
-const ASK_IN_DOUBT: Duration = Duration::from_secs(2);
+const LEADERLESS_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Interval for polling the local membership state.
-const LOOK: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The reason why a membership run ended.
-pub(crate) enum Ended {
+pub(crate) enum MembershipEnd {
     /// The daemon is shutting down. The host remains a member.
     Stopped,
     /// The node was removed from the cluster.
     Removed,
     /// The manager left or was demoted. The daemon deletes its state and waits for the next command.
-    Left(Answer<Vec<String>>),
+    Left(Responder<Vec<String>>),
     /// The manager abandons this membership to run a new join.
-    Rejoin(JoinOrder, Answer<Outcome>),
+    Rejoin(JoinCommand, Responder<MembershipOutcome>),
     /// The manager restarts as the only member. The stopped handle supplies the unlock key for the restart.
-    Recover(RaftHandle, Answer<()>),
+    Recover(RaftHandle, Responder<()>),
     /// `init` failed before the cluster existed.
-    NotFounded,
+    InitFailed,
     /// The join was rejected or timed out.
-    NotJoined,
+    JoinFailed,
 }
 
 /// Starts the manager, runs it until the membership ends or the daemon shuts down, and stops it.
-pub(crate) async fn run(daemon: &Daemon, begin: Begin, orders: &mut Orders) -> Result<Ended, DaemonError> {
+pub(crate) async fn run(daemon: &Daemon, begin: StartMode, commands: &mut CommandReceiver) -> Result<MembershipEnd, DaemonError> {
     let (manager, joining) = match begin {
-        Begin::Found {
-            founded,
+        StartMode::Init {
+            new_cluster,
             advertise,
-            answer,
+            responder,
         } => {
             let advertise = advertise.to_string();
-            match found(daemon, &founded, &advertise).await {
+            match init_cluster(daemon, &new_cluster, &advertise).await {
                 Ok((manager, membership)) => {
-                    answer_with(answer, Ok(outcome(membership, Before::New, Vec::new())));
+                    respond(responder, Ok(outcome(membership, MembershipChange::Created, Vec::new())));
                     (manager, None)
                 }
                 Err(error) => {
-                    answer_with(answer, Err(Status::internal(error.to_string())));
-                    return Ok(Ended::NotFounded);
+                    respond(responder, Err(Status::internal(error.to_string())));
+                    return Ok(MembershipEnd::InitFailed);
                 }
             }
         }
-        Begin::Join {
+        StartMode::Join {
             member,
             advertise,
             pending,
@@ -81,96 +81,96 @@ pub(crate) async fn run(daemon: &Daemon, begin: Begin, orders: &mut Orders) -> R
                 credentials,
                 membership,
             } = *member;
-            daemon.show(Phase::Joining, membership.clone(), "joining");
+            daemon.publish_state(DaemonPhase::Joining, membership.clone(), "joining");
             let manager = match daemon.start(credentials, None).await {
                 Ok(manager) => manager,
                 Err(error) => {
-                    answer_with(pending.answer, Err(Status::internal(error.to_string())));
+                    respond(pending.responder, Err(Status::internal(error.to_string())));
                     return Err(error.into());
                 }
             };
             (
                 manager,
-                Some(Joining {
+                Some(JoinState {
                     membership,
                     advertise: advertise.to_string(),
                     pending: Some(pending),
                 }),
             )
         }
-        Begin::Resume {
+        StartMode::Resume {
             member,
             unlock,
-            answer,
+            responder,
         } => {
             let resumed = resume(daemon, *member, unlock).await;
-            if let Some(answer) = answer {
-                let told = resumed.as_ref().map(drop);
-                answer_with(answer, told.map_err(|error| Status::internal(error.to_string())));
+            if let Some(responder) = responder {
+                let result = resumed.as_ref().map(drop);
+                respond(responder, result.map_err(|error| Status::internal(error.to_string())));
             }
             resumed?
         }
     };
-    let ended = take_part(daemon, &manager, joining, orders).await;
+    let ended = run_member(daemon, &manager, joining, commands).await;
     manager.stop().await;
     ended
 }
 
 /// The state of a manager that has not joined the Raft group yet.
-struct Joining {
+struct JoinState {
     membership: Membership,
     advertise: String,
-    pending: Option<Pending>,
+    pending: Option<PendingJoin>,
 }
 
-async fn found(
+async fn init_cluster(
     daemon: &Daemon,
-    founded: &crate::identity::Founded,
+    new_cluster: &crate::identity::NewCluster,
     advertise: &str,
 ) -> Result<(Manager, Membership), StartError> {
-    let here = daemon
-        .home
-        .membership(&founded.credentials, vec![advertise.to_owned()]);
-    daemon.show(Phase::Joining, here.clone(), "founding a cluster");
-    let manager = daemon.start(founded.copy_credentials()?, None).await?;
-    if let Err(error) = finish_founding(daemon, &manager, founded, advertise).await {
+    let membership = daemon
+        .identity_store
+        .membership(&new_cluster.credentials, vec![advertise.to_owned()]);
+    daemon.publish_state(DaemonPhase::Joining, membership.clone(), "founding a cluster");
+    let manager = daemon.start(new_cluster.copy_credentials()?, None).await?;
+    if let Err(error) = finish_init(daemon, &manager, new_cluster, advertise).await {
         manager.stop().await;
         return Err(error);
     }
-    daemon.show(Phase::Running, here.clone(), "");
-    Ok((manager, here))
+    daemon.publish_state(DaemonPhase::Running, membership.clone(), "");
+    Ok((manager, membership))
 }
 
-async fn finish_founding(
+async fn finish_init(
     daemon: &Daemon,
     manager: &Manager,
-    founded: &crate::identity::Founded,
+    new_cluster: &crate::identity::NewCluster,
     advertise: &str,
 ) -> Result<(), StartError> {
-    manager.found(founded, advertise).await?;
+    manager.init_cluster(new_cluster, advertise).await?;
     // Store the identity last, so that an identity on disk implies that the cluster exists.
-    Ok(daemon.home.keep(&founded.credentials, &[advertise.to_owned()])?)
+    Ok(daemon.identity_store.save(&new_cluster.credentials, &[advertise.to_owned()])?)
 }
 
 async fn resume(
     daemon: &Daemon,
     member: Member,
     unlock: Option<UnlockKey>,
-) -> Result<(Manager, Option<Joining>), DaemonError> {
+) -> Result<(Manager, Option<JoinState>), DaemonError> {
     let Member {
         credentials,
         membership,
     } = member;
-    daemon.show(Phase::Joining, membership.clone(), "coming back");
+    daemon.publish_state(DaemonPhase::Joining, membership.clone(), "coming back");
     let manager = daemon.start(credentials, unlock).await?;
-    if manager.raft.has_group() {
+    if manager.raft.is_initialized() {
         return Ok((manager, None));
     }
-    let advertise = crate::addresses::advertised(daemon.args.advertise.as_deref(), daemon.args.listen)
+    let advertise = crate::addresses::advertise_address(daemon.args.advertise.as_deref(), daemon.args.listen)
         .map_err(|error| DaemonError::Failed(error.to_string()))?;
     Ok((
         manager,
-        Some(Joining {
+        Some(JoinState {
             membership,
             advertise: advertise.to_string(),
             pending: None,
@@ -178,28 +178,28 @@ async fn resume(
     ))
 }
 
-async fn take_part(
+async fn run_member(
     daemon: &Daemon,
     manager: &Manager,
-    joining: Option<Joining>,
-    orders: &mut Orders,
-) -> Result<Ended, DaemonError> {
-    let mut entering = std::pin::pin!(enter(daemon, manager, joining));
-    let mut entered = false;
-    let mut fate = std::pin::pin!(watch_fate(daemon, manager));
+    joining: Option<JoinState>,
+    commands: &mut CommandReceiver,
+) -> Result<MembershipEnd, DaemonError> {
+    let mut join_future = std::pin::pin!(join_group(daemon, manager, joining));
+    let mut joined = false;
+    let mut eviction = std::pin::pin!(watch_for_eviction(daemon, manager));
     loop {
         tokio::select! {
-            result = &mut entering, if !entered => match result {
-                Entered::Within => entered = true,
-                Entered::Refused => return Ok(Ended::NotJoined),
-                Entered::Ended(fate) => return Ok(end_by(&fate)),
+            result = &mut join_future, if !joined => match result {
+                GroupJoinResult::Joined => joined = true,
+                GroupJoinResult::Rejected => return Ok(MembershipEnd::JoinFailed),
+                GroupJoinResult::Evicted(eviction) => return Ok(handle_eviction(&eviction)),
             },
-            reason = manager.raft.failed() => return Err(DaemonError::Failed(reason)),
-            () = daemon.stop.cancelled() => return Ok(Ended::Stopped),
-            fate = &mut fate => return Ok(end_by(&fate)),
-            order = orders.recv() => {
-                let order = order.expect("the service that takes orders lives as long as the daemon");
-                if let Some(ended) = carry_out(daemon, manager, order).await {
+            reason = manager.raft.wait_for_failure() => return Err(DaemonError::Failed(reason)),
+            () = daemon.stop.cancelled() => return Ok(MembershipEnd::Stopped),
+            eviction = &mut eviction => return Ok(handle_eviction(&eviction)),
+            command = commands.recv() => {
+                let command = command.expect("the service that takes orders lives as long as the daemon");
+                if let Some(ended) = handle_command(daemon, manager, command).await {
                     return Ok(ended);
                 }
             }
@@ -207,229 +207,229 @@ async fn take_part(
     }
 }
 
-fn end_by(fate: &Fate) -> Ended {
-    match fate {
-        Fate::Removed => {
+fn handle_eviction(eviction: &Eviction) -> MembershipEnd {
+    match eviction {
+        Eviction::Removed => {
             tracing::error!(
                 "this node was removed from its cluster; to join again: shoal-manager join ADDR --token T"
             );
-            Ended::Removed
+            MembershipEnd::Removed
         }
-        Fate::Demoted => {
+        Eviction::Demoted => {
             tracing::warn!(
                 "this node is a manager no more; its state is wiped, and it waits for the next order"
             );
-            Ended::Left(tokio::sync::oneshot::channel().0)
+            MembershipEnd::Left(tokio::sync::oneshot::channel().0)
         }
     }
 }
 
 /// The result of joining the Raft group.
-enum Entered {
-    Within,
+enum GroupJoinResult {
+    Joined,
     /// The `join` command has received the error. The daemon deletes the partial state.
-    Refused,
+    Rejected,
     /// The node was removed or demoted while this manager had no log.
-    Ended(Fate),
+    Evicted(Eviction),
 }
 
 /// Joins the Raft group, with retries, unless this manager is already a member.
-async fn enter(daemon: &Daemon, manager: &Manager, joining: Option<Joining>) -> Entered {
-    let Some(Joining {
+async fn join_group(daemon: &Daemon, manager: &Manager, joining: Option<JoinState>) -> GroupJoinResult {
+    let Some(JoinState {
         membership,
         advertise,
         pending,
     }) = joining
     else {
-        show_running(daemon, manager).await;
-        return Entered::Within;
+        publish_running(daemon, manager).await;
+        return GroupJoinResult::Joined;
     };
-    let until = Instant::now() + JOIN_PATIENCE;
-    let (mut pending, mut denied) = (pending, 0);
+    let deadline = Instant::now() + JOIN_TIMEOUT;
+    let (mut pending, mut denials) = (pending, 0);
     loop {
-        let refused = match ask_in(manager, &membership, &advertise).await {
+        let status = match request_join(manager, &membership, &advertise).await {
             Ok(()) => break,
             Err(status) => status,
         };
         tracing::warn!(
-            reason = refused.message(),
+            reason = status.message(),
             "not in the group of managers yet, trying again"
         );
-        daemon.show(Phase::Joining, membership.clone(), refused.message());
-        let hopeless = is_final(&refused) || Instant::now() > until;
-        if let Some(Pending { answer, .. }) = pending.take_if(|_| hopeless) {
-            answer_with(answer, Err(refused));
-            return Entered::Refused;
+        daemon.publish_state(DaemonPhase::Joining, membership.clone(), status.message());
+        let should_fail = is_permanent(&status) || Instant::now() > deadline;
+        if let Some(PendingJoin { responder, .. }) = pending.take_if(|_| should_fail) {
+            respond(responder, Err(status));
+            return GroupJoinResult::Rejected;
         }
         // One denial is not enough: a lagging manager may not know a new manager's key yet.
-        let fate = fate_of(&refused);
-        denied = if fate.is_some() { denied + 1 } else { 0 };
-        if let (Some(fate), DENIALS..) = (fate, denied) {
-            return Entered::Ended(fate);
+        let eviction = eviction_from_status(&status);
+        denials = if eviction.is_some() { denials + 1 } else { 0 };
+        if let (Some(eviction), EVICTION_CONFIRMATIONS..) = (eviction, denials) {
+            return GroupJoinResult::Evicted(eviction);
         }
-        tokio::time::sleep(AGAIN).await;
+        tokio::time::sleep(RETRY_INTERVAL).await;
     }
-    let here = show_running(daemon, manager).await;
-    if let Some(Pending { answer, warnings }) = pending {
-        answer_with(answer, Ok(outcome(here, Before::New, warnings)));
+    let membership = publish_running(daemon, manager).await;
+    if let Some(PendingJoin { responder, warnings }) = pending {
+        respond(responder, Ok(outcome(membership, MembershipChange::Created, warnings)));
     }
-    Entered::Within
+    GroupJoinResult::Joined
 }
 
 /// Returns the eviction that an error response reports, if any.
-fn fate_of(refused: &Status) -> Option<Fate> {
-    if is_removed(refused) {
-        return Some(Fate::Removed);
+fn eviction_from_status(status: &Status) -> Option<Eviction> {
+    if is_removed(status) {
+        return Some(Eviction::Removed);
     }
-    is_superseded(refused).then_some(Fate::Demoted)
+    is_superseded(status).then_some(Eviction::Demoted)
 }
 
 /// Waits until a leader is known, then publishes the running phase.
-async fn show_running(daemon: &Daemon, manager: &Manager) -> Membership {
+async fn publish_running(daemon: &Daemon, manager: &Manager) -> Membership {
     let mut leadership = manager.raft.leadership();
     // The wait fails only when Raft stops, which the caller handles.
-    let known = leadership.wait_for(|now| now.leader.is_some()).await.is_ok();
-    let here = keep_addresses(daemon, manager);
-    if known {
-        tracing::info!(cluster = %here.cluster, node = &*manager.identity.subject.id(), "takes part as a manager");
-        daemon.show(Phase::Running, here.clone(), "");
+    let has_leader = leadership.wait_for(|now| now.leader.is_some()).await.is_ok();
+    let membership = store_addresses(daemon, manager);
+    if has_leader {
+        tracing::info!(cluster = %membership.cluster, node = &*manager.identity.subject.id(), "takes part as a manager");
+        daemon.publish_state(DaemonPhase::Running, membership.clone(), "");
     }
-    here
+    membership
 }
 
 /// Stores the managers' addresses, so that this manager can reach them after a restart.
-fn keep_addresses(daemon: &Daemon, manager: &Manager) -> Membership {
-    let here = daemon.home.membership(&manager.live.load(), manager.managers());
-    if !here.managers.is_empty()
-        && let Err(error) = daemon.home.folder.write_membership(&here)
+fn store_addresses(daemon: &Daemon, manager: &Manager) -> Membership {
+    let membership = daemon.identity_store.membership(&manager.live_credentials.load(), manager.manager_addresses());
+    if !membership.managers.is_empty()
+        && let Err(error) = daemon.identity_store.dir.write_membership(&membership)
     {
         tracing::warn!(%error, "the addresses of the managers could not be written");
     }
-    here
+    membership
 }
 
 /// Returns when this manager has been removed or demoted. Until then, keeps the stored manager addresses and
 /// the daemon's status up to date.
-async fn watch_fate(daemon: &Daemon, manager: &Manager) -> Fate {
-    let mut asked = Instant::now();
+async fn watch_for_eviction(daemon: &Daemon, manager: &Manager) -> Eviction {
+    let mut last_check = Instant::now();
     let mut managers = Vec::new();
     // Ignore `Superseded` while catching up: the log replays past states in which this node had another
     // manager, or none.
-    let mut caught_up = manager.raft.has_group();
+    let mut caught_up = manager.raft.is_initialized();
     loop {
-        match manager.standing() {
-            Standing::Removed => return Fate::Removed,
-            Standing::Superseded if caught_up => return Fate::Demoted,
-            Standing::Current => caught_up = true,
-            Standing::Superseded | Standing::Unknown => {}
+        match manager.membership_state() {
+            MembershipState::Removed => return Eviction::Removed,
+            MembershipState::Superseded if caught_up => return Eviction::Demoted,
+            MembershipState::Current => caught_up = true,
+            MembershipState::Superseded | MembershipState::Unknown => {}
         }
-        let newest = manager.managers();
+        let newest = manager.manager_addresses();
         if !newest.is_empty() && newest != managers {
             managers = newest;
-            let here = keep_addresses(daemon, manager);
+            let membership = store_addresses(daemon, manager);
             daemon.state.send_if_modified(|state| {
-                let changes = state.phase == Phase::Running;
-                state.membership = Some(here);
-                changes
+                let is_running = state.phase == DaemonPhase::Running;
+                state.membership = Some(membership);
+                is_running
             });
         }
         let problems = manager.problems();
         daemon
             .state
             .send_if_modified(|state| std::mem::replace(&mut state.problems, problems) != state.problems);
-        let every = if is_led(manager) { ASK_EVERY } else { ASK_IN_DOUBT };
-        if asked.elapsed() > every {
-            if let Some(fate) = ask_around(daemon, manager).await {
-                return fate;
+        let interval = if is_member_with_leader(manager) { CHECK_INTERVAL } else { LEADERLESS_CHECK_INTERVAL };
+        if last_check.elapsed() > interval {
+            if let Some(eviction) = check_membership(daemon, manager).await {
+                return eviction;
             }
-            asked = Instant::now();
+            last_check = Instant::now();
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-/// Handles a local command on a running manager. Returns `Some` if the command ends the membership.
-async fn carry_out(daemon: &Daemon, manager: &Manager, order: Order) -> Option<Ended> {
-    let current = manager.live.load();
-    let here = daemon.home.membership(&current, manager.managers());
-    match order {
-        Order::Init(_, answer) => {
-            answer_with(answer, Ok(outcome(here, Before::Already, Vec::new())));
+/// Handles a local command on a running manager. Returns `Remaining` if the command ends the membership.
+async fn handle_command(daemon: &Daemon, manager: &Manager, command: DaemonCommand) -> Option<MembershipEnd> {
+    let current = manager.live_credentials.load();
+    let membership = daemon.identity_store.membership(&current, manager.manager_addresses());
+    match command {
+        DaemonCommand::Init(_, responder) => {
+            respond(responder, Ok(outcome(membership, MembershipChange::Unchanged, Vec::new())));
             None
         }
-        Order::Join(order, answer) if current.roots().contains(order.token.root()) => {
+        DaemonCommand::Join(command, responder) if current.roots().contains(command.token.root()) => {
             // A recently demoted manager may not have noticed the demotion before it is promoted again.
-            let known = matches!(manager.standing(), Standing::Superseded | Standing::Removed);
-            if known || ask_around(daemon, manager).await.is_some() {
-                return Some(Ended::Rejoin(order, answer));
+            let is_evicted = matches!(manager.membership_state(), MembershipState::Superseded | MembershipState::Removed);
+            if is_evicted || check_membership(daemon, manager).await.is_some() {
+                return Some(MembershipEnd::Rejoin(command, responder));
             }
-            answer_with(answer, Ok(outcome(here, Before::Already, Vec::new())));
+            respond(responder, Ok(outcome(membership, MembershipChange::Unchanged, Vec::new())));
             None
         }
-        Order::Join(order, answer) if order.former == FormerMembership::GiveUp => {
-            Some(Ended::Rejoin(order, answer))
+        DaemonCommand::Join(command, responder) if command.existing == ExistingMembership::Reset => {
+            Some(MembershipEnd::Rejoin(command, responder))
         }
-        Order::Join(order, answer) => {
-            let other = name_of(&order).await;
-            answer_with(
-                answer,
+        DaemonCommand::Join(command, responder) => {
+            let other = describe_cluster(&command).await;
+            respond(
+                responder,
                 Err(Status::failed_precondition(format!(
                     "this host is a manager of cluster {}, and the token is of {other}: leave the one first \
                  (`shoal-manager leave`), or give it up with --reset",
-                    here.cluster
+                    membership.cluster
                 ))),
             );
             None
         }
-        Order::Unlock(_, answer) => {
-            answer_with(answer, Ok(()));
+        DaemonCommand::Unlock(_, responder) => {
+            respond(responder, Ok(()));
             None
         }
-        Order::Recover(order, answer) => match order_recovery(daemon, manager, order).await {
-            Ok(()) => Some(Ended::Recover(manager.raft.clone(), answer)),
-            Err(words) => {
-                refuse(answer, &words);
+        DaemonCommand::Recover(command, responder) => match request_recovery(daemon, manager, command).await {
+            Ok(()) => Some(MembershipEnd::Recover(manager.raft.clone(), responder)),
+            Err(message) => {
+                reject(responder, &message);
                 None
             }
         },
-        Order::Restore(_, answer) => {
+        DaemonCommand::Restore(_, responder) => {
             let message = format!(
                 "this host is a manager of cluster {}: restore on a new host, or delete this manager's state first with \
                  `shoal-manager leave --force`",
-                here.cluster
+                membership.cluster
             );
-            refuse(answer, &message);
+            reject(responder, &message);
             None
         }
-        Order::Reconnect(_, answer) => {
-            refuse(answer, "only an agent reconnects: run `shoal-agent reconnect`");
+        DaemonCommand::Reconnect(_, responder) => {
+            reject(responder, "only an agent reconnects: run `shoal-agent reconnect`");
             None
         }
-        Order::Leave(LeaveOrder::Forced, answer) => Some(Ended::Left(answer)),
-        Order::Leave(LeaveOrder::Orderly, answer) => match leave(manager).await {
-            Ok(()) => Some(Ended::Left(answer)),
+        DaemonCommand::Leave(LeaveMode::Forced, responder) => Some(MembershipEnd::Left(responder)),
+        DaemonCommand::Leave(LeaveMode::Graceful, responder) => match leave(manager).await {
+            Ok(()) => Some(MembershipEnd::Left(responder)),
             Err(status) => {
-                answer_with(answer, Err(status));
+                respond(responder, Err(status));
                 None
             }
         },
     }
 }
 
-async fn order_recovery(daemon: &Daemon, manager: &Manager, order: RecoverOrder) -> Result<(), String> {
+async fn request_recovery(daemon: &Daemon, manager: &Manager, command: RecoverMode) -> Result<(), String> {
     let plan = recovery::plan(&manager.raft, &manager.machine.state()).await?;
-    if order == RecoverOrder::Ask {
-        return Err(plan.words);
+    if command == RecoverMode::DryRun {
+        return Err(plan.description);
     }
     let dir = daemon.args.state_dir();
-    recovery::order(&dir, &plan.survivor).map_err(|error| format!("{}: {error}", dir.display()))
+    recovery::write_request(&dir, &plan.survivor).map_err(|error| format!("{}: {error}", dir.display()))
 }
 
 /// Describes the cluster of a join command: by id if its manager responds, otherwise by the token's CA
 /// digest.
-async fn name_of(order: &JoinOrder) -> String {
-    match dial_pinned(&order.address, order.token.root(), None).await {
+async fn describe_cluster(command: &JoinCommand) -> String {
+    match dial_pinned(&command.address, command.token.root(), None).await {
         Ok(pinned) => format!("cluster {}", pinned.cluster),
-        Err(_) => format!("the cluster with the authority {}", order.token.root()),
+        Err(_) => format!("the cluster with the authority {}", command.token.root()),
     }
 }

@@ -13,7 +13,7 @@ use crate::machine::StateMachine;
 use crate::raft::RaftHandle;
 
 /// Update interval. Scrapers do not poll more often than this.
-const EVERY: Duration = Duration::from_secs(2);
+const UPDATE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Updates the gauges periodically until `stop` is cancelled.
 pub async fn run(
@@ -26,7 +26,7 @@ pub async fn run(
         observe_raft(&raft);
         observe_state(&machine, &live);
         tokio::select! {
-            () = tokio::time::sleep(EVERY) => {}
+            () = tokio::time::sleep(UPDATE_INTERVAL) => {}
             () = stop.cancelled() => return,
         }
     }
@@ -36,54 +36,54 @@ pub async fn run(
     clippy::cast_precision_loss,
     reason = "gauges are floating point; 2^53 is enough for all of these"
 )]
-fn set(name: &'static str, help: &'static str, value: u64) {
+fn set_gauge(name: &'static str, help: &'static str, value: u64) {
     describe_gauge!(name, help);
     gauge!(name).set(value as f64);
 }
 
 fn observe_raft(raft: &RaftHandle) {
-    let numbers = raft.metrics();
-    set("shoal_raft_term", "The current Raft term.", numbers.term);
+    let raft_metrics = raft.metrics();
+    set_gauge("shoal_raft_term", "The current Raft term.", raft_metrics.term);
     for (name, help, index) in [
         (
             "shoal_raft_last_index",
             "The last entry in the log.",
-            numbers.last_index,
+            raft_metrics.last_index,
         ),
         (
             "shoal_raft_committed_index",
             "The last committed entry.",
-            numbers.committed_index,
+            raft_metrics.committed_index,
         ),
         (
             "shoal_raft_applied_index",
             "The last applied entry.",
-            numbers.applied_index,
+            raft_metrics.applied_index,
         ),
         (
             "shoal_raft_snapshot_index",
             "The last entry in the snapshot.",
-            numbers.snapshot_index,
+            raft_metrics.snapshot_index,
         ),
         (
             "shoal_raft_purged_index",
             "The last entry deleted from the log.",
-            numbers.purged_index,
+            raft_metrics.purged_index,
         ),
     ] {
-        set(name, help, index.unwrap_or(0));
+        set_gauge(name, help, index.unwrap_or(0));
     }
-    set(
+    set_gauge(
         "shoal_raft_leads",
         "Whether this manager leads.",
-        u64::from(raft.leadership().borrow().may_decide()),
+        u64::from(raft.leadership().borrow().is_ready_leader()),
     );
-    set(
+    set_gauge(
         "shoal_raft_voters",
         "Managers that vote.",
         raft.members().voters.len() as u64,
     );
-    set(
+    set_gauge(
         "shoal_disk_full",
         "Whether this manager's disk is full.",
         u64::from(raft.disk().borrow().is_some()),
@@ -96,24 +96,24 @@ fn observe_state(machine: &StateMachine, live: &LiveCredentials) {
         .nodes()
         .filter(|node| node.status.state == NodeState::Ready)
         .count();
-    set(
+    set_gauge(
         "shoal_nodes",
         "Nodes of the cluster.",
         state.nodes().count() as u64,
     );
-    set("shoal_nodes_ready", "Nodes that are ready.", ready as u64);
-    set(
+    set_gauge("shoal_nodes_ready", "Nodes that are ready.", ready as u64);
+    set_gauge(
         "shoal_services",
         "Services, including those being removed.",
         state.services().count() as u64,
     );
-    set(
+    set_gauge(
         "shoal_tasks",
         "Tasks, including ended ones.",
         state.tasks().count() as u64,
     );
     let left_ms = live.load().certificate().not_after().ms_since(system_now());
-    set(
+    set_gauge(
         "shoal_certificate_seconds_left",
         "Seconds until this manager's certificate expires.",
         left_ms / 1_000,

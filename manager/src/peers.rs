@@ -6,11 +6,11 @@
 use std::sync::Arc;
 
 use shoal_proto::digest::Digest;
-use shoal_proto::identity::{Expect, LiveCredentials, dial_lazy};
+use shoal_proto::identity::{ExpectedPeer, LiveCredentials, dial_lazy};
 use tonic::transport::Channel;
 
 use crate::machine::StateMachine;
-use crate::raft::{Dial, DialError, Manager};
+use crate::raft::{Dial, DialError, RaftMember};
 
 /// Opens mTLS channels to other managers.
 #[derive(Clone)]
@@ -36,16 +36,16 @@ impl Peers {
     ///
     /// # Errors
     /// Fails if the manager's node id cannot be parsed.
-    pub fn open(&self, manager: &Manager) -> Result<Channel, DialError> {
+    pub fn open(&self, manager: &RaftMember) -> Result<Channel, DialError> {
         let node = manager.node.parse().map_err(|error| DialError {
             manager: manager.clone(),
             reason: format!("{error}"),
         })?;
-        let mut expect = Expect::manager(self.live.load().cluster()).node(node);
+        let mut expect = ExpectedPeer::manager(self.live.load().cluster()).node(node);
         if let Some(node) = self.machine.state().node(node)
             && let Some(key) = node.plan.keys.manager
         {
-            expect = expect.even_expired_with_key(key, node.plan.keys.manager_next);
+            expect = expect.allow_expired_with_key(key, node.plan.keys.manager_next);
         }
         Ok(dial_lazy(&manager.address, expect, &self.live))
     }
@@ -53,7 +53,7 @@ impl Peers {
 
 #[async_trait::async_trait]
 impl Dial for Peers {
-    async fn channel(&self, manager: &Manager) -> Result<Channel, DialError> {
+    async fn channel(&self, manager: &RaftMember) -> Result<Channel, DialError> {
         self.open(manager)
     }
 

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use shoal_proto::identity::{
-    DENIED, Expect, LiveCredentials, Membership, ask_for_place, dial, give_up_place, is_removed,
+    DENIED_METADATA, ExpectedPeer, LiveCredentials, Membership, join_raft, dial, leave_raft, is_removed,
 };
 use tokio::time::Instant;
 use tonic::{Code, Status};
@@ -14,18 +14,18 @@ use crate::daemon::Daemon;
 use crate::manager::Manager;
 
 /// Delay between attempts to leave.
-const AGAIN: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout of a graceful leave, long enough for a leader change.
-const LEAVE_PATIENCE: Duration = Duration::from_secs(30);
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The way in which the cluster ended this manager's membership.
-pub(crate) enum Fate {
+pub(crate) enum Eviction {
     Removed,
     Demoted,
 }
 
 /// Returns whether the error is permanent, so that a retry would fail too.
-pub(crate) fn is_final(status: &Status) -> bool {
+pub(crate) fn is_permanent(status: &Status) -> bool {
     matches!(
         status.code(),
         Code::AlreadyExists | Code::PermissionDenied | Code::InvalidArgument
@@ -33,39 +33,39 @@ pub(crate) fn is_final(status: &Status) -> bool {
 }
 
 /// Sends a join request to each known manager until one accepts it or rejects it permanently.
-pub(crate) async fn ask_in(
+pub(crate) async fn request_join(
     manager: &Manager,
     membership: &Membership,
     advertise: &str,
 ) -> Result<(), Status> {
-    let own_key = || manager.live.load().certificate().key();
-    let mut last = Status::unavailable("no manager is known");
+    let own_key = || manager.live_credentials.load().certificate().key();
+    let mut last_error = Status::unavailable("no manager is known");
     for address in membership.managers.iter().filter(|address| *address != advertise) {
-        let (expect, shown) = (Expect::manager(membership.cluster), own_key());
-        last = match dial(address, expect, &manager.live).await {
+        let (expect, presented_key) = (ExpectedPeer::manager(membership.cluster), own_key());
+        last_error = match dial(address, expect, &manager.live_credentials).await {
             Err(error) => Status::unavailable(error.to_string()),
-            Ok(channel) => match ask_for_place(channel, advertise, manager.raft.id()).await {
+            Ok(channel) => match join_raft(channel, advertise, manager.raft.id()).await {
                 Ok(_) => return Ok(()),
-                Err(_) if shown != own_key() => Status::unavailable("this manager changed its key meanwhile"),
+                Err(_) if presented_key != own_key() => Status::unavailable("this manager changed its key meanwhile"),
                 Err(status) => status,
             },
         };
-        if is_final(&last) {
+        if is_permanent(&last_error) {
             break;
         }
     }
-    Err(last)
+    Err(last_error)
 }
 
 /// Returns whether this manager is in the Raft group and knows a leader.
-pub(crate) fn is_led(manager: &Manager) -> bool {
+pub(crate) fn is_member_with_leader(manager: &Manager) -> bool {
     let (members, me) = (manager.raft.members(), manager.raft.id());
-    let within = members
+    let is_member = members
         .voters
         .iter()
         .chain(&members.learners)
         .any(|member| member.raft_id == me);
-    within && manager.raft.leadership().borrow().leader.is_some()
+    is_member && manager.raft.leadership().borrow().leader.is_some()
 }
 
 /// Checks with the other managers that this one is still a member, by repeating the join request.
@@ -73,22 +73,22 @@ pub(crate) fn is_led(manager: &Manager) -> bool {
 /// A manager that was removed from the group receives no more entries and does not notice that it has lost
 /// its leader. The request succeeds for a member and otherwise returns the reason. It also updates the
 /// address of a host that has moved.
-pub(crate) async fn ask_around(daemon: &Daemon, manager: &Manager) -> Option<Fate> {
-    if manager.raft.leadership().borrow().am_leader() {
+pub(crate) async fn check_membership(daemon: &Daemon, manager: &Manager) -> Option<Eviction> {
+    if manager.raft.leadership().borrow().is_leader() {
         return None;
     }
-    let own = manager.own_address()?;
+    let own_address = manager.own_address()?;
     let advertise = match &daemon.args.advertise {
-        Some(given) => crate::addresses::advertised(Some(given), daemon.args.listen)
+        Some(given) => crate::addresses::advertise_address(Some(given), daemon.args.listen)
             .ok()?
             .to_string(),
-        None => own.clone(),
+        None => own_address.clone(),
     };
-    let mut here = daemon.home.membership(&manager.live.load(), manager.managers());
-    here.managers.retain(|address| *address != own);
-    match ask_in(manager, &here, &advertise).await {
-        Err(status) if is_removed(&status) => Some(Fate::Removed),
-        Err(status) if is_superseded(&status) => Some(Fate::Demoted),
+    let mut membership = daemon.identity_store.membership(&manager.live_credentials.load(), manager.manager_addresses());
+    membership.managers.retain(|address| *address != own_address);
+    match request_join(manager, &membership, &advertise).await {
+        Err(status) if is_removed(&status) => Some(Eviction::Removed),
+        Err(status) if is_superseded(&status) => Some(Eviction::Demoted),
         Err(status) => {
             tracing::debug!(
                 reason = status.message(),
@@ -103,19 +103,19 @@ pub(crate) async fn ask_around(daemon: &Daemon, manager: &Manager) -> Option<Fat
 pub(crate) fn is_superseded(status: &Status) -> bool {
     status
         .metadata()
-        .get(DENIED)
-        .is_some_and(|word| word == "superseded")
+        .get(DENIED_METADATA)
+        .is_some_and(|value| value == "superseded")
 }
 
 /// Requests removal from the Raft group, retrying while the leader is unavailable. A leader that is leaving
 /// transfers the leadership first, and the retry goes to its successor.
 pub(crate) async fn leave(manager: &Manager) -> Result<(), Status> {
-    let until = Instant::now() + LEAVE_PATIENCE;
+    let deadline = Instant::now() + LEAVE_TIMEOUT;
     loop {
-        let Err(status) = ask_out(manager).await else {
+        let Err(status) = request_leave(manager).await else {
             return Ok(());
         };
-        if status.code() != Code::Unavailable || Instant::now() > until {
+        if status.code() != Code::Unavailable || Instant::now() > deadline {
             return Err(Status::new(
                 status.code(),
                 format!(
@@ -124,16 +124,16 @@ pub(crate) async fn leave(manager: &Manager) -> Result<(), Status> {
                 ),
             ));
         }
-        tokio::time::sleep(AGAIN).await;
+        tokio::time::sleep(RETRY_INTERVAL).await;
     }
 }
 
-async fn ask_out(manager: &Manager) -> Result<(), Status> {
-    let live: &LiveCredentials = &manager.live;
+async fn request_leave(manager: &Manager) -> Result<(), Status> {
+    let live: &LiveCredentials = &manager.live_credentials;
     let leader = manager.raft.leadership().borrow().leader.clone();
     let leader = leader.ok_or_else(|| Status::unavailable("no manager leads at the moment"))?;
-    let channel = dial(&leader.address, Expect::manager(live.load().cluster()), live)
+    let channel = dial(&leader.address, ExpectedPeer::manager(live.load().cluster()), live)
         .await
         .map_err(|error| Status::unavailable(error.to_string()))?;
-    give_up_place(channel).await
+    leave_raft(channel).await
 }

@@ -19,36 +19,36 @@ use crate::keeper::demoted;
 use crate::raft::{self, RaftHandle};
 
 /// How long to wait for each other manager to respond, and the retry interval during that wait.
-const PATIENCE: Duration = Duration::from_secs(5);
-const GREET_AGAIN: Duration = Duration::from_millis(200);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
+const PROBE_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The planned effect of a recovery on this manager.
-pub(crate) struct Plan {
+pub(crate) struct RecoveryPlan {
     /// The only member after the recovery.
-    pub(crate) survivor: raft::Manager,
+    pub(crate) survivor: raft::RaftMember,
     /// A description of the plan for the operator.
-    pub(crate) words: String,
+    pub(crate) description: String,
 }
 
 /// Probes the other managers and plans the recovery. Fails if a quorum is reachable or this manager has not
 /// finished joining.
-pub(crate) async fn plan(raft: &RaftHandle, state: &State) -> Result<Plan, String> {
+pub(crate) async fn plan(raft: &RaftHandle, state: &State) -> Result<RecoveryPlan, String> {
     let voters = raft.members().voters;
     let survivor = voters.iter().find(|voter| voter.raft_id == raft.id());
     let survivor = survivor.filter(|_| state.cluster().is_some()).cloned();
     let survivor = survivor.ok_or("this manager has not finished joining: recover on one that has")?;
-    let entry = raft.metrics().last_index.unwrap_or_default();
+    let last_index = raft.metrics().last_index.unwrap_or_default();
     let mut lines = vec![format!(
-        "this manager would go on alone with what it has, up to entry {entry}, and demote:"
+        "this manager would go on alone with what it has, up to entry {last_index}, and demote:"
     )];
-    let mut in_touch = 1;
+    let mut reachable = 1;
     let others = voters.iter().filter(|voter| **voter != survivor);
-    let asked: Vec<_> = others.clone().map(|other| is_there(raft, other)).collect();
-    for (other, answers) in others.zip(futures::future::join_all(asked).await) {
-        in_touch += usize::from(answers);
+    let probes: Vec<_> = others.clone().map(|other| is_reachable(raft, other)).collect();
+    for (other, responded) in others.zip(futures::future::join_all(probes).await) {
+        reachable += usize::from(responded);
         let node = other.node.parse().ok().and_then(|id| state.node(id));
         let name = node.map_or(other.node.as_str().into(), |node| node.name());
-        let how = if answers {
+        let status = if responded {
             "answers: ask there, too, and recover where the entry is highest"
         } else if state
             .cluster()
@@ -58,11 +58,11 @@ pub(crate) async fn plan(raft: &RaftHandle, state: &State) -> Result<Plan, Strin
         } else {
             "does not answer"
         };
-        lines.push(format!("  {name} at {}, which {how}", other.address));
+        lines.push(format!("  {name} at {}, which {status}", other.address));
     }
-    if in_touch > voters.len() / 2 {
+    if reachable > voters.len() / 2 {
         return Err(format!(
-            "{in_touch} of {} managers are in touch, which is a majority: there is nothing to recover; `shoal node rm \
+            "{reachable} of {} managers are in touch, which is a majority: there is nothing to recover; `shoal node rm \
              --force` gives up one that is lost",
             voters.len()
         ));
@@ -71,47 +71,47 @@ pub(crate) async fn plan(raft: &RaftHandle, state: &State) -> Result<Plan, Strin
         "What only they knew is lost. If they are merely cut off, there would be two clusters.".to_owned(),
     );
     lines.push("If they are gone for good: shoal-manager recover --force".to_owned());
-    Ok(Plan {
+    Ok(RecoveryPlan {
         survivor,
-        words: lines.join("\n"),
+        description: lines.join("\n"),
     })
 }
 
 /// Returns whether `other` responds before the timeout. Retries, because a single lost request must not cause
 /// a split brain.
-async fn is_there(raft: &RaftHandle, other: &raft::Manager) -> bool {
+async fn is_reachable(raft: &RaftHandle, other: &raft::RaftMember) -> bool {
     let greeted = async {
         while !raft.greet(other).await {
-            tokio::time::sleep(GREET_AGAIN).await;
+            tokio::time::sleep(PROBE_RETRY_INTERVAL).await;
         }
     };
-    tokio::time::timeout(PATIENCE, greeted).await.is_ok()
+    tokio::time::timeout(PROBE_TIMEOUT, greeted).await.is_ok()
 }
 
 /// Stores the recovery request durably.
-pub(crate) fn order(state_dir: &Path, survivor: &raft::Manager) -> io::Result<()> {
-    raft::write_whole(&path_in(state_dir), &serde_json::to_vec(survivor)?)
+pub(crate) fn write_request(state_dir: &Path, survivor: &raft::RaftMember) -> io::Result<()> {
+    raft::write_atomically(&request_path(state_dir), &serde_json::to_vec(survivor)?)
 }
 
 /// Returns the survivor of a pending recovery request, if there is one.
-pub(crate) fn ordered(state_dir: &Path) -> io::Result<Option<raft::Manager>> {
-    match fs::read(path_in(state_dir)) {
+pub(crate) fn pending_request(state_dir: &Path) -> io::Result<Option<raft::RaftMember>> {
+    match fs::read(request_path(state_dir)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         read => Ok(Some(serde_json::from_slice(&read?)?)),
     }
 }
 
 /// Deletes the recovery request durably. It must not reappear after new managers have joined.
-pub(crate) fn done(state_dir: &Path) -> io::Result<()> {
-    fs::remove_file(path_in(state_dir))?;
-    raft::sync_dir_of(&path_in(state_dir))
+pub(crate) fn clear_request(state_dir: &Path) -> io::Result<()> {
+    fs::remove_file(request_path(state_dir))?;
+    raft::sync_parent_dir(&request_path(state_dir))
 }
 
 /// Returns the changes that start a new incarnation of the cluster and demote all managers except `survivor`.
 ///
 /// Also records `key` as the survivor's key, because the entry that recorded it may have been lost with the
 /// other managers.
-pub(crate) fn first_group(state: &State, survivor: NodeId, key: Digest, now: Timestamp) -> Group {
+pub(crate) fn recovery_changes(state: &State, survivor: NodeId, key: Digest, now: Timestamp) -> Group {
     let mut group = Group::new();
     for node in state
         .nodes()
@@ -141,6 +141,6 @@ pub(crate) fn first_group(state: &State, survivor: NodeId, key: Digest, now: Tim
     group
 }
 
-fn path_in(state_dir: &Path) -> PathBuf {
+fn request_path(state_dir: &Path) -> PathBuf {
     state_dir.join("recover")
 }

@@ -7,16 +7,16 @@
 use shoal_core::ids::IdSource;
 use shoal_core::state::{Change, Group, LEVEL, Proposal, State};
 use shoal_daemon::data_dir::wipe_dir;
-use shoal_daemon::home::{Home, Member};
-use shoal_daemon::order::{RestoreOrder, Restored};
+use shoal_daemon::home::{IdentityStore, Member};
+use shoal_daemon::order::{RestoreCommand, RestoreOutcome};
 use shoal_proto::cluster::{Cluster, ClusterSpec, Recovery, Restore};
-use shoal_proto::identity::{Credentials, Identity, PrivateKey, Role, Roots, Subject};
+use shoal_proto::identity::{Credentials, Identity, PrivateKey, Role, TrustedRoots, Subject};
 use shoal_proto::node::{self, ManagerMembership, Node, NodeState, NodeStatus};
 use shoal_proto::object::Cause;
 use shoal_proto::reason::Reason;
 use shoal_proto::time::Timestamp;
 
-use crate::ca::{Authority, PublicKey, moment, reusable_token, rotation};
+use crate::ca::{Authority, PublicKey, log_position, reusable_token, rotation};
 use crate::clock::system_now;
 use crate::identity::first_node;
 use crate::keeper::demoted;
@@ -27,28 +27,28 @@ use std::path::Path;
 
 /// Restores the backup into `state_dir`. Returns the outcome and, except in a dry run, the new identity.
 pub(crate) async fn restore(
-    home: &Home,
+    identity_store: &IdentityStore,
     state_dir: &Path,
     address: String,
-    order: RestoreOrder,
-) -> anyhow::Result<(Restored, Option<Member>)> {
-    let RestoreOrder {
+    command: RestoreCommand,
+) -> anyhow::Result<(RestoreOutcome, Option<Member>)> {
+    let RestoreCommand {
         snapshot,
         backup_at,
         dry_run,
         ..
-    } = order;
-    let (host, raft_id) = (home.clone(), raft::new_raft_id());
+    } = command;
+    let (store, raft_id) = (identity_store.clone(), raft::new_raft_id());
     let manager = ManagerMembership {
         raft_id,
         addr: address.clone(),
     };
     let prepared =
-        tokio::task::spawn_blocking(move || prepare(&host, snapshot, backup_at, manager)).await??;
+        tokio::task::spawn_blocking(move || prepare(&store, snapshot, backup_at, manager)).await??;
     if dry_run {
         return Ok((prepared.restored, None));
     }
-    let me = raft::Manager {
+    let me = raft::RaftMember {
         raft_id,
         node: prepared.credentials.identity().subject.id().to_string(),
         address: address.clone(),
@@ -57,11 +57,11 @@ pub(crate) async fn restore(
     let written = async {
         wipe_dir(state_dir)?;
         raft::seed(RaftConfig::new(state_dir), me, prepared.index, prepared.snapshot).await?;
-        anyhow::Ok(home.keep(&credentials, &managers)?)
+        anyhow::Ok(identity_store.save(&credentials, &managers)?)
     };
     if let Err(error) = written.await {
-        if home.folder.has_certificate(Role::Manager) {
-            home.forget()?;
+        if identity_store.dir.has_certificate(Role::Manager) {
+            identity_store.remove()?;
         }
         wipe_dir(state_dir)?;
         bail!(
@@ -69,7 +69,7 @@ pub(crate) async fn restore(
             state_dir.display()
         );
     }
-    let membership = home.membership(&credentials, managers);
+    let membership = identity_store.membership(&credentials, managers);
     Ok((
         prepared.restored,
         Some(Member {
@@ -79,33 +79,33 @@ pub(crate) async fn restore(
     ))
 }
 
-struct Prepared {
+struct PreparedRestore {
     snapshot: Vec<u8>,
     index: u64,
     credentials: Credentials,
-    restored: Restored,
+    restored: RestoreOutcome,
 }
 
 fn prepare(
-    home: &Home,
+    identity_store: &IdentityStore,
     snapshot: Vec<u8>,
     backup_at: Timestamp,
     manager: ManagerMembership,
-) -> anyhow::Result<Prepared> {
+) -> anyhow::Result<PreparedRestore> {
     let mut state = State::from_snapshot(&snapshot)?;
     drop(snapshot);
     let backup = state.cluster().context("the backup holds no cluster")?.clone();
     let now = system_now().max(state.newest_time() + 1);
     let key = PrivateKey::generate()?;
-    let public_key = PublicKey::from_request(&key.request()?)?;
+    let public_key = PublicKey::from_csr(&key.signing_request()?)?;
     let address = manager.addr.clone();
 
-    let mut node = own_node(home, &state, &backup, now)?;
-    (node.plan.role, node.plan.desired_role) = (node::Role::Manager, node::Role::Manager);
+    let mut node = own_node(identity_store, &state, &backup, now)?;
+    (node.plan.role, node.plan.desired_role) = (node::NodeRole::Manager, node::NodeRole::Manager);
     node.plan.manager = Some(manager);
     let keys = &mut node.plan.keys;
     (keys.manager, keys.manager_next) = (Some(public_key.digest()), None);
-    keys.manager_roots = Some(rotation::wanted(&backup));
+    keys.manager_roots = Some(rotation::roots_digest(&backup));
     let identity = Identity {
         cluster: backup.id,
         subject: Subject::Manager(node.id),
@@ -123,19 +123,19 @@ fn prepare(
         .into_iter()
         .try_for_each(|result| result.map(drop))?;
 
-    let authority = Authority::from_state(&backup.ca)?.at(moment(&state));
+    let authority = Authority::from_state(&backup.ca)?.signed_at(log_position(&state));
     let certificate = authority.sign(
         &public_key,
         &identity,
         system_now(),
         backup.spec.certificate_lifetime_ms,
     )?;
-    let roots = Roots::from_pem(&backup.roots_pem())?.context("the backup holds no root certificate")?;
-    Ok(Prepared {
+    let roots = TrustedRoots::from_pem(&backup.roots_pem())?.context("the backup holds no root certificate")?;
+    Ok(PreparedRestore {
         snapshot: state.to_snapshot()?,
         index: state.index(),
         credentials: Credentials::new(roots, certificate, key)?,
-        restored: Restored {
+        restored: RestoreOutcome {
             address,
             token: reusable_token(&authority, &backup, Role::Worker),
             warnings: warnings(&backup),
@@ -144,9 +144,9 @@ fn prepare(
 }
 
 /// Returns the node of this host's agent, or a new node if the host has no agent membership.
-fn own_node(home: &Home, state: &State, backup: &Cluster, now: Timestamp) -> anyhow::Result<Node> {
-    let Some(membership) = home.folder.membership(home.machine)? else {
-        return Ok(first_node(home, IdSource::from_entropy(rand::random()).node(now)));
+fn own_node(identity_store: &IdentityStore, state: &State, backup: &Cluster, now: Timestamp) -> anyhow::Result<Node> {
+    let Some(membership) = identity_store.dir.membership(identity_store.machine)? else {
+        return Ok(first_node(identity_store, IdSource::from_entropy(rand::random()).node(now)));
     };
     let known = membership
         .node
@@ -157,10 +157,10 @@ fn own_node(home: &Home, state: &State, backup: &Cluster, now: Timestamp) -> any
     })
 }
 
-fn replace_managers(state: &State, own: Node, now: Timestamp) -> Group {
+fn replace_managers(state: &State, local_node: Node, now: Timestamp) -> Group {
     let mut group = Group::new();
     for node in state.nodes() {
-        if node.id != own.id && node.plan.keys.manager.is_some() {
+        if node.id != local_node.id && node.plan.keys.manager.is_some() {
             group.put(demoted(node));
         }
         if matches!(node.status.state, NodeState::Ready | NodeState::EngineDown) {
@@ -178,7 +178,7 @@ fn replace_managers(state: &State, own: Node, now: Timestamp) -> Group {
             });
         }
     }
-    group.put(own);
+    group.put(local_node);
     group
 }
 

@@ -7,59 +7,59 @@
 use sha2::Digest as _;
 
 /// Length of the trailer in bytes.
-pub const END_LEN: usize = 58;
+pub const TRAILER_LEN: usize = 58;
 /// The start of the trailer: a gzip header with 36 extra bytes, holding a subfield `SH` for the checksum.
-const BEFORE: [u8; 16] = [0x1f, 0x8b, 8, 4, 0, 0, 0, 0, 0, 255, 36, 0, b'S', b'H', 32, 0];
+const TRAILER_PREFIX: [u8; 16] = [0x1f, 0x8b, 8, 4, 0, 0, 0, 0, 0, 255, 36, 0, b'S', b'H', 32, 0];
 /// The end of the trailer: an empty deflate block, its CRC-32 and its length.
-const AFTER: [u8; 10] = [3, 0, 0, 0, 0, 0, 0, 0, 0, 0];
+const TRAILER_SUFFIX: [u8; 10] = [3, 0, 0, 0, 0, 0, 0, 0, 0, 0];
 
 /// Computes the trailer while a backup is written.
 #[derive(Debug, Clone, Default)]
-pub struct Sum(sha2::Sha256);
+pub struct Checksum(sha2::Sha256);
 
-impl Sum {
+impl Checksum {
     /// Hashes the next bytes of the backup.
-    pub fn add(&mut self, bytes: &[u8]) {
+    pub fn update(&mut self, bytes: &[u8]) {
         self.0.update(bytes);
     }
 
     /// Returns the trailer to append to the backup.
     #[must_use]
-    pub fn end(self) -> [u8; END_LEN] {
-        let mut end = [0; END_LEN];
+    pub fn finish(self) -> [u8; TRAILER_LEN] {
+        let mut trailer = [0; TRAILER_LEN];
         let sum = self.0.finalize();
-        let parts = BEFORE.iter().chain(sum.iter()).chain(&AFTER);
-        end.iter_mut().zip(parts).for_each(|(byte, part)| *byte = *part);
-        end
+        let parts = TRAILER_PREFIX.iter().chain(sum.iter()).chain(&TRAILER_SUFFIX);
+        trailer.iter_mut().zip(parts).for_each(|(byte, part)| *byte = *part);
+        trailer
     }
 }
 
 /// An error from verifying a volume backup.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum Broken {
+pub enum TrailerError {
     /// The file does not end with a trailer.
     #[error("it is cut off, or was not made by `shoal volume backup`")]
-    NoEnd,
+    Missing,
     /// The checksum does not match the content.
     #[error("its checksum does not fit: it was damaged or changed")]
-    Sum,
+    Checksum,
 }
 
 /// Verifies a backup while it is read.
 #[derive(Debug, Clone, Default)]
-pub struct Check {
-    sum: Sum,
+pub struct BackupVerifier {
+    sum: Checksum,
     /// The last bytes read. They are not hashed yet, because they may be the trailer.
-    held: Vec<u8>,
+    tail: Vec<u8>,
 }
 
-impl Check {
+impl BackupVerifier {
     /// Processes the next bytes of the backup.
-    pub fn add(&mut self, bytes: &[u8]) {
-        self.held.extend_from_slice(bytes);
-        if let Some(more) = self.held.len().checked_sub(END_LEN) {
-            self.sum.add(&self.held[..more]);
-            self.held.drain(..more);
+    pub fn update(&mut self, bytes: &[u8]) {
+        self.tail.extend_from_slice(bytes);
+        if let Some(excess) = self.tail.len().checked_sub(TRAILER_LEN) {
+            self.sum.update(&self.tail[..excess]);
+            self.tail.drain(..excess);
         }
     }
 
@@ -67,12 +67,12 @@ impl Check {
     ///
     /// # Errors
     /// Fails if the trailer is missing or the checksum does not match.
-    pub fn end(self) -> Result<(), Broken> {
-        if !self.held.starts_with(&BEFORE) || !self.held.ends_with(&AFTER) {
-            return Err(Broken::NoEnd);
+    pub fn finish(self) -> Result<(), TrailerError> {
+        if !self.tail.starts_with(&TRAILER_PREFIX) || !self.tail.ends_with(&TRAILER_SUFFIX) {
+            return Err(TrailerError::Missing);
         }
-        if self.sum.end() != self.held.as_slice() {
-            return Err(Broken::Sum);
+        if self.sum.finish() != self.tail.as_slice() {
+            return Err(TrailerError::Checksum);
         }
         Ok(())
     }
@@ -80,39 +80,39 @@ impl Check {
 
 #[cfg(test)]
 mod tests {
-    use super::{Broken, Check, END_LEN, Sum};
+    use super::{TrailerError, BackupVerifier, TRAILER_LEN, Checksum};
 
     fn file(bytes: &[u8]) -> Vec<u8> {
-        let mut sum = Sum::default();
-        sum.add(bytes);
-        [bytes, &sum.end()].concat()
+        let mut sum = Checksum::default();
+        sum.update(bytes);
+        [bytes, &sum.finish()].concat()
     }
 
-    fn check(bytes: &[u8], piece: usize) -> Result<(), Broken> {
-        let mut check = Check::default();
-        bytes.chunks(piece).for_each(|piece| check.add(piece));
-        check.end()
+    fn check(bytes: &[u8], chunk: usize) -> Result<(), TrailerError> {
+        let mut check = BackupVerifier::default();
+        bytes.chunks(chunk).for_each(|chunk| check.update(chunk));
+        check.finish()
     }
 
     #[test]
-    fn a_backup_is_taken_in_pieces_of_any_size() {
+    fn verifies_chunks_of_any_size() {
         let file = file(&[7; 1_000]);
-        for piece in [1, END_LEN - 1, END_LEN, END_LEN + 1, 5_000] {
-            assert_eq!(check(&file, piece), Ok(()), "{piece}");
+        for chunk in [1, TRAILER_LEN - 1, TRAILER_LEN, TRAILER_LEN + 1, 5_000] {
+            assert_eq!(check(&file, chunk), Ok(()), "{chunk}");
         }
         assert_eq!(check(&self::file(b""), 10), Ok(()));
     }
 
     #[test]
-    fn one_bit_or_one_byte_less_is_noticed() {
+    fn detects_corruption_and_truncation() {
         let whole = file(&[7; 1_000]);
-        for at in [0, 500, 999, 1_020] {
+        for index in [0, 500, 999, 1_020] {
             let mut changed = whole.clone();
-            changed[at] ^= 1;
-            assert_eq!(check(&changed, 100), Err(Broken::Sum), "{at}");
+            changed[index] ^= 1;
+            assert_eq!(check(&changed, 100), Err(TrailerError::Checksum), "{index}");
         }
-        assert_eq!(check(&whole[..whole.len() - 1], 100), Err(Broken::NoEnd));
-        assert_eq!(check(&whole[1..], 100), Err(Broken::Sum));
-        assert_eq!(check(b"", 100), Err(Broken::NoEnd));
+        assert_eq!(check(&whole[..whole.len() - 1], 100), Err(TrailerError::Missing));
+        assert_eq!(check(&whole[1..], 100), Err(TrailerError::Checksum));
+        assert_eq!(check(b"", 100), Err(TrailerError::Missing));
     }
 }

@@ -53,7 +53,8 @@ pub struct Cluster {
     pub recovery: Option<Recovery>,
     /// The operator certificates that the last CA rotation revoked.
     #[serde(default)]
-    pub shut_out: Option<ShutOut>,
+    #[serde(rename = "shut_out")]
+pub revoked_operators: Option<OperatorRevocation>,
     /// The last restore from a backup, if there was one.
     #[serde(default)]
     pub restore: Option<Restore>,
@@ -65,7 +66,7 @@ pub struct Cluster {
 impl Cluster {
     /// Creates a new cluster object with the default settings.
     #[must_use]
-    pub fn founded(id: ClusterId, level: u32, ca: RootCa) -> Self {
+    pub fn new(id: ClusterId, level: u32, ca: RootCa) -> Self {
         Self {
             id,
             meta: Meta::default(),
@@ -81,7 +82,7 @@ impl Cluster {
             rotation: None,
             autolock: Autolock::default(),
             recovery: None,
-            shut_out: None,
+            revoked_operators: None,
             restore: None,
             last_backup_at: None,
         }
@@ -114,11 +115,13 @@ pub enum RootRotation {
 /// Revokes operator certificates during a CA rotation. Without it, they would work while the old root is
 /// trusted, and on connections that are already open.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ShutOut {
+#[serde(rename = "ShutOut")]
+pub struct OperatorRevocation {
     /// Operators that were admitted before this time are rejected.
     pub before: Timestamp,
     /// SHA-256 of the one exempt public key, which belongs to the operator who started the rotation.
-    pub but: Option<Digest>,
+    #[serde(rename = "but")]
+pub except: Option<Digest>,
 }
 
 /// The autolock setting, which makes managers require a key to start.
@@ -197,7 +200,7 @@ pub struct ClusterSpec {
     pub content_history_limit: u32,
     /// Whether services may use options that give them control of the host.
     #[serde(default)]
-    pub privileged: Privileged,
+    pub privileged: PrivilegedPolicy,
     /// Whether clients resolve image tags at every deploy, rather than only when the image in the file changed.
     #[serde(default)]
     pub always_resolve_images: bool,
@@ -209,12 +212,14 @@ pub struct ClusterSpec {
 /// Policy for privileged containers, host namespaces and sensitive host mounts. It does not affect running
 /// tasks.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Privileged {
+#[serde(rename = "Privileged")]
+pub enum PrivilegedPolicy {
     /// These options are allowed.
     #[default]
     Allow,
     /// Creating or updating a service with these options is rejected.
-    Refuse,
+    #[serde(rename = "Refuse")]
+Deny,
 }
 
 /// Maximum number of address pools.
@@ -260,7 +265,7 @@ impl Default for ClusterSpec {
             address_pool_prefix: default_address_pool_prefix(),
             overlay_subnet: default_overlay_subnet(),
             content_history_limit: default_content_history_limit(),
-            privileged: Privileged::Allow,
+            privileged: PrivilegedPolicy::Allow,
             always_resolve_images: false,
             prune_images: false,
         }
@@ -293,7 +298,8 @@ pub struct OneUseToken {
     /// SHA-256 of the token's secret.
     pub secret: Digest,
     /// The role that the token grants.
-    pub admits: TokenRole,
+    #[serde(rename = "admits")]
+pub role: TokenRole,
     /// The only node that may use the token. Set for a promotion.
     pub node: Option<NodeId>,
     /// When the token expires.

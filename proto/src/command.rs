@@ -6,7 +6,7 @@ use std::fmt;
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct CommandSpec {
     /// The program and its arguments. Never empty.
-    pub words: Vec<String>,
+    pub argv: Vec<String>,
     /// Additional environment variables, as `NAME=value`.
     pub env: Vec<String>,
     /// The user to run as. Empty selects the container's user.
@@ -16,21 +16,21 @@ pub struct CommandSpec {
     /// Whether to run with extended privileges.
     pub privileged: bool,
     /// The streams that are attached to the client.
-    pub tie: Tie,
+    pub attach: AttachMode,
     /// The size of the terminal to allocate, if any.
     pub terminal: Option<TerminalSize>,
 }
 
 /// How a command is attached to the client.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum Tie {
+pub enum AttachMode {
     /// The client receives the output and exit code. The command is terminated when the connection closes.
     #[default]
     Output,
     /// Like `Output`, and the client also provides standard input.
     InputAndOutput,
     /// The command runs in the background.
-    Nothing,
+    Detached,
 }
 
 /// Size of a terminal, in characters.
@@ -46,11 +46,11 @@ pub struct TerminalSize {
 impl fmt::Debug for CommandSpec {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("CommandSpec")
-            .field("words", &self.words)
+            .field("words", &self.argv)
             .field("user", &self.user)
             .field("directory", &self.directory)
             .field("privileged", &self.privileged)
-            .field("tie", &self.tie)
+            .field("tie", &self.attach)
             .field("terminal", &self.terminal)
             .finish_non_exhaustive()
     }

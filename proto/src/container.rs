@@ -169,7 +169,7 @@ pub enum MountKind {
         create: bool,
         /// How submounts of the source are handled.
         #[serde(default)]
-        recursion: Recursion,
+        recursion: BindRecursion,
     },
     /// A named or anonymous volume.
     Volume {
@@ -207,7 +207,8 @@ pub enum MountKind {
 
 /// How a bind mount handles submounts of its source.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Recursion {
+#[serde(rename = "Recursion")]
+pub enum BindRecursion {
     /// Include submounts. In a read-only mount they are also read-only, if the kernel supports that.
     #[default]
     Enabled,

@@ -8,10 +8,10 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 /// A Docker container id.
 #[derive(Clone, PartialEq, Eq)]
-pub struct ContainerId(Form);
+pub struct ContainerId(Repr);
 
 #[derive(Clone, PartialEq, Eq)]
-enum Form {
+enum Repr {
     /// An id of 64 lowercase hexadecimal digits, as the Engine generates them.
     Bytes([u8; 32]),
     /// An id in any other format.
@@ -23,9 +23,9 @@ impl From<&str> for ContainerId {
         let mut bytes = [0; 32];
         let is_hex = text.len() == 64 && HEXLOWER.decode_mut(text.as_bytes(), &mut bytes).is_ok();
         Self(if is_hex {
-            Form::Bytes(bytes)
+            Repr::Bytes(bytes)
         } else {
-            Form::Text(text.into())
+            Repr::Text(text.into())
         })
     }
 }
@@ -33,8 +33,8 @@ impl From<&str> for ContainerId {
 impl fmt::Display for ContainerId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.0 {
-            Form::Bytes(bytes) => f.pad(HEXLOWER.encode_mut_str(bytes, &mut [0; 64])),
-            Form::Text(text) => f.pad(text),
+            Repr::Bytes(bytes) => f.pad(HEXLOWER.encode_mut_str(bytes, &mut [0; 64])),
+            Repr::Text(text) => f.pad(text),
         }
     }
 }
@@ -48,8 +48,8 @@ impl fmt::Debug for ContainerId {
 impl Serialize for ContainerId {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         match &self.0 {
-            Form::Bytes(bytes) => serializer.serialize_str(HEXLOWER.encode_mut_str(bytes, &mut [0; 64])),
-            Form::Text(text) => serializer.serialize_str(text),
+            Repr::Bytes(bytes) => serializer.serialize_str(HEXLOWER.encode_mut_str(bytes, &mut [0; 64])),
+            Repr::Text(text) => serializer.serialize_str(text),
         }
     }
 }
@@ -62,15 +62,15 @@ impl<'de> Deserialize<'de> for ContainerId {
 
 #[cfg(test)]
 mod tests {
-    use super::{ContainerId, Form};
+    use super::{ContainerId, Repr};
 
     #[test]
-    fn an_id_is_read_as_it_was_written() {
-        let engines = "0123456789abcdef".repeat(4);
-        for text in [engines.as_str(), &engines.to_uppercase(), &engines[1..], "c1", ""] {
+    fn round_trips_any_text() {
+        let hex_id = "0123456789abcdef".repeat(4);
+        for text in [hex_id.as_str(), &hex_id.to_uppercase(), &hex_id[1..], "c1", ""] {
             let id = ContainerId::from(text);
             assert_eq!(id.to_string(), text);
-            assert_eq!(matches!(id.0, Form::Bytes(_)), text == engines);
+            assert_eq!(matches!(id.0, Repr::Bytes(_)), text == hex_id);
         }
     }
 }

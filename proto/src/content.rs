@@ -64,7 +64,7 @@ pub enum ContentForm {
 impl ContentForm {
     /// Converts the `template` flag of a wire message.
     #[must_use]
-    pub const fn of(template: bool) -> Self {
+    pub const fn from_template_flag(template: bool) -> Self {
         if template { Self::Template } else { Self::Plain }
     }
 

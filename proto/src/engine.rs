@@ -13,13 +13,13 @@ pub struct EngineOptions {
     /// The IPC namespace.
     pub ipc: IpcMode,
     /// The PID namespace.
-    pub pid: Space,
+    pub pid: NamespaceMode,
     /// The UTS (hostname) namespace.
-    pub uts: Space,
+    pub uts: NamespaceMode,
     /// The user namespace.
-    pub users: Space,
+    pub users: NamespaceMode,
     /// The cgroup namespace.
-    pub cgroup: Space,
+    pub cgroup: NamespaceMode,
     /// The parent cgroup. Empty selects the Engine's default.
     pub cgroup_parent: String,
     /// The CPUs that the container may use, such as `0-3,5`. Empty means all.
@@ -49,7 +49,8 @@ pub struct EngineOptions {
 
 /// The mode of a Linux namespace.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Space {
+#[serde(rename = "Space")]
+pub enum NamespaceMode {
     /// The Engine's default. This is private, except for the cgroup namespace on older kernels.
     #[default]
     Engine,
@@ -101,10 +102,10 @@ pub struct DeviceRate {
     pub rate: u64,
 }
 
-impl Space {
+impl NamespaceMode {
     /// Returns the value used by the Engine API and Compose files, or `None` for the Engine's default.
     #[must_use]
-    pub const fn word(self) -> Option<&'static str> {
+    pub const fn as_str(self) -> Option<&'static str> {
         match self {
             Self::Engine => None,
             Self::Private => Some("private"),
@@ -116,7 +117,7 @@ impl Space {
 impl IpcMode {
     /// Returns the value used by the Engine API and Compose files, or `None` for the Engine's default.
     #[must_use]
-    pub const fn word(self) -> Option<&'static str> {
+    pub const fn as_str(self) -> Option<&'static str> {
         match self {
             Self::Engine => None,
             Self::None => Some("none"),
@@ -132,26 +133,26 @@ impl EngineOptions {
     /// key and an error message.
     #[must_use]
     pub fn conflict(&self, hostname: Option<&str>, memory_bytes: u64) -> Option<(&'static str, String)> {
-        if self.uts == Space::Host && hostname.is_some() {
-            let why = "the host's hostname cannot be changed: keep uts: host or hostname:";
-            return Some(("uts", why.to_owned()));
+        if self.uts == NamespaceMode::Host && hostname.is_some() {
+            let message = "the host's hostname cannot be changed: keep uts: host or hostname:";
+            return Some(("uts", message.to_owned()));
         }
         if self.oom_kill_disable && memory_bytes == 0 {
-            let why =
+            let message =
                 "without a limit of memory it could use up its node: set deploy.resources.limits.memory";
-            return Some(("oom_kill_disable", why.to_owned()));
+            return Some(("oom_kill_disable", message.to_owned()));
         }
         let swap = self
             .memory_swap_bytes
             .and_then(|bytes| u64::try_from(bytes).ok())?;
-        let why = match memory_bytes {
+        let message = match memory_bytes {
             0 => "counts memory and swap together: set deploy.resources.limits.memory, too".to_owned(),
             memory if swap < memory => {
                 format!("counts memory and swap together: {swap} is less than the limit of memory, {memory}")
             }
             _ => return None,
         };
-        Some(("memswap_limit", why))
+        Some(("memswap_limit", message))
     }
 }
 
@@ -179,15 +180,15 @@ pub fn cpuset(text: &str) -> Result<String, String> {
 ///
 /// # Errors
 /// Returns a message with the expected format.
-pub fn device_rule(text: &str) -> Result<String, String> {
+pub fn validate_device_rule(text: &str) -> Result<String, String> {
     let is_number = |number: &str| number == "*" || number.parse::<u32>().is_ok();
-    let words: Vec<&str> = text.split(' ').collect();
-    let is_rule = match words.as_slice() {
-        ["a" | "b" | "c", numbers, rights] => {
+    let fields: Vec<&str> = text.split(' ').collect();
+    let is_rule = match fields.as_slice() {
+        ["a" | "b" | "c", numbers, permissions] => {
             let numbers = numbers.split_once(':');
             numbers.is_some_and(|(major, minor)| is_number(major) && is_number(minor))
-                && (1..=3).contains(&rights.len())
-                && rights.chars().all(|c| matches!(c, 'r' | 'w' | 'm'))
+                && (1..=3).contains(&permissions.len())
+                && permissions.chars().all(|c| matches!(c, 'r' | 'w' | 'm'))
         }
         _ => false,
     };
@@ -204,7 +205,7 @@ pub fn device_rule(text: &str) -> Result<String, String> {
 /// # Errors
 /// Fails if it is greater than 100.
 pub fn swappiness(value: u32) -> Result<u32, String> {
-    within(value, 0..=100)
+    validate_range(value, 0..=100)
 }
 
 /// Validates a block I/O weight. Zero selects the Engine's default.
@@ -215,11 +216,11 @@ pub fn weight(value: u32) -> Result<u32, String> {
     if value == 0 {
         Ok(0)
     } else {
-        within(value, 10..=1_000)
+        validate_range(value, 10..=1_000)
     }
 }
 
-fn within(value: u32, range: std::ops::RangeInclusive<u32>) -> Result<u32, String> {
+fn validate_range(value: u32, range: std::ops::RangeInclusive<u32>) -> Result<u32, String> {
     if range.contains(&value) {
         return Ok(value);
     }
@@ -235,8 +236,8 @@ fn within(value: u32, range: std::ops::RangeInclusive<u32>) -> Result<u32, Strin
 /// # Errors
 /// Fails if it has characters other than letters, digits, `-`, `_`, `.` and `/`.
 pub fn runtime(text: &str) -> Result<String, String> {
-    let plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.' | '/');
-    if text.chars().all(plain) {
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.' | '/');
+    if text.chars().all(is_allowed) {
         return Ok(text.to_owned());
     }
     Err(format!(
@@ -246,20 +247,20 @@ pub fn runtime(text: &str) -> Result<String, String> {
 
 #[cfg(test)]
 mod tests {
-    use super::{EngineOptions, Space, cpuset, device_rule};
+    use super::{EngineOptions, NamespaceMode, cpuset, validate_device_rule};
 
     #[test]
-    fn lists_of_cores_and_rules_are_as_the_kernel_takes_them() {
-        for right in ["0", "0-3,5", "7,1"] {
-            assert_eq!(cpuset(right).as_deref(), Ok(right));
+    fn validates_cpusets_and_device_rules() {
+        for valid in ["0", "0-3,5", "7,1"] {
+            assert_eq!(cpuset(valid).as_deref(), Ok(valid));
         }
-        for wrong in ["", "a", "3-1", "0-", "1,,2", "-1"] {
-            assert!(cpuset(wrong).unwrap_err().contains("0-3,5"), "{wrong}");
+        for invalid in ["", "a", "3-1", "0-", "1,,2", "-1"] {
+            assert!(cpuset(invalid).unwrap_err().contains("0-3,5"), "{invalid}");
         }
-        for right in ["c 13:* rmw", "a *:* r", "b 8:0 w"] {
-            assert_eq!(device_rule(right).as_deref(), Ok(right));
+        for valid in ["c 13:* rmw", "a *:* r", "b 8:0 w"] {
+            assert_eq!(validate_device_rule(valid).as_deref(), Ok(valid));
         }
-        for wrong in [
+        for invalid in [
             "",
             "c 13 r",
             "x 1:1 r",
@@ -268,20 +269,20 @@ mod tests {
             "c 1:1 rwmr",
             "c  1:1 r",
         ] {
-            assert!(device_rule(wrong).unwrap_err().contains("c 13:* rmw"), "{wrong}");
+            assert!(validate_device_rule(invalid).unwrap_err().contains("c 13:* rmw"), "{invalid}");
         }
     }
 
     #[test]
-    fn what_cannot_be_together_is_named() {
+    fn reports_conflicting_options() {
         let conflict = |change: fn(&mut EngineOptions), hostname, memory| {
             let mut options = EngineOptions::default();
             change(&mut options);
             options.conflict(hostname, memory).map(|(key, _)| key)
         };
         assert_eq!(conflict(|_| {}, Some("x"), 0), None);
-        assert_eq!(conflict(|o| o.uts = Space::Host, Some("x"), 0), Some("uts"));
-        assert_eq!(conflict(|o| o.uts = Space::Host, None, 0), None);
+        assert_eq!(conflict(|o| o.uts = NamespaceMode::Host, Some("x"), 0), Some("uts"));
+        assert_eq!(conflict(|o| o.uts = NamespaceMode::Host, None, 0), None);
         assert_eq!(
             conflict(|o| o.oom_kill_disable = true, None, 0),
             Some("oom_kill_disable")

@@ -15,20 +15,21 @@ pub const KINDS_MAX: usize = 100;
 pub const NAMES_MAX: usize = 1_000;
 
 /// Maximum length of a kind or name, in bytes.
-pub const WORD_MAX: usize = 128;
+pub const NAME_LEN_MAX: usize = 128;
 
 /// Maximum count of an unnamed resource.
 pub const COUNT_MAX: u64 = 1_000_000;
 
 /// Generic resources by kind: a node's inventory or a task's allocation.
-pub type Things = BTreeMap<String, Portion>;
+pub type GenericResources = BTreeMap<String, ResourceAmount>;
 
 /// A task's generic resource requests by kind.
-pub type Wishes = BTreeMap<String, Wish>;
+pub type ResourceRequests = BTreeMap<String, ResourceRequest>;
 
 /// A non-zero amount of one kind of generic resource.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Portion {
+#[serde(rename = "Portion")]
+pub enum ResourceAmount {
     /// A number of interchangeable units.
     Count(u64),
     /// Named units, in the order in which the node lists them.
@@ -37,7 +38,8 @@ pub enum Portion {
 
 /// A task's request for one kind of generic resource.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Wish {
+#[serde(rename = "Wish")]
+pub struct ResourceRequest {
     /// The requested units.
     pub quantity: Quantity,
     /// The Engine's device driver. Empty selects the driver configured on the node.
@@ -56,21 +58,22 @@ pub enum Quantity {
     /// All of the node's units, exclusively.
     All,
     /// Specific units, by name or by zero-based index in the node's list.
-    These(Vec<String>),
+    #[serde(rename = "These")]
+Specific(Vec<String>),
 }
 
 /// An error from parsing or validating generic resources.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum InvalidThings {
+pub enum GenericResourceError {
     /// The text has no `KIND=` prefix.
     #[error("{0:?} names no kind: write KIND=COUNT or KIND=NAME, such as ssd=4 or gpu=GPU-1,GPU-2")]
     NoKind(String),
     /// The kind is empty, too long or has an invalid character.
-    #[error("{0:?} is not a kind: expected 1 to {WORD_MAX} letters, digits, - _ . and /, such as gpu")]
+    #[error("{0:?} is not a kind: expected 1 to {NAME_LEN_MAX} letters, digits, - _ . and /, such as gpu")]
     Kind(String),
     /// A name is empty, too long or has an invalid character.
     #[error(
-        "{name:?} is not a name of a {kind}: expected 1 to {WORD_MAX} characters without spaces and commas"
+        "{name:?} is not a name of a {kind}: expected 1 to {NAME_LEN_MAX} characters without spaces and commas"
     )]
     Name {
         /// The resource kind.
@@ -94,7 +97,7 @@ pub enum InvalidThings {
     },
     /// A name occurs twice.
     #[error("{kind} {name} is named twice")]
-    Twice {
+    Duplicate {
         /// The resource kind.
         kind: String,
         /// The duplicate name.
@@ -112,7 +115,7 @@ pub enum InvalidThings {
     },
 }
 
-impl Portion {
+impl ResourceAmount {
     /// Returns the number of units.
     #[must_use]
     pub fn size(&self) -> u64 {
@@ -126,25 +129,25 @@ impl Portion {
     ///
     /// # Errors
     /// Fails if the amount is zero or too large, or a name is invalid, numeric or repeated.
-    pub fn check(&self, kind: &str) -> Result<(), InvalidThings> {
+    pub fn validate(&self, kind: &str) -> Result<(), GenericResourceError> {
         let names = match self {
-            Self::Count(count) => return count_in_bounds(kind, *count),
+            Self::Count(count) => return validate_count(kind, *count),
             Self::Named(names) => names,
         };
-        check_names(kind, names)?;
+        validate_names(kind, names)?;
         let number = names.iter().any(|name| name.parse::<i64>().is_ok());
         let kind = kind.to_owned();
         if number {
-            return Err(InvalidThings::Mixed { kind });
+            return Err(GenericResourceError::Mixed { kind });
         }
         Ok(())
     }
 }
 
-impl Wish {
+impl ResourceRequest {
     /// Creates a request without a driver, capabilities or options.
     #[must_use]
-    pub const fn of(quantity: Quantity) -> Self {
+    pub const fn new(quantity: Quantity) -> Self {
         Self {
             quantity,
             driver: String::new(),
@@ -159,11 +162,11 @@ impl Quantity {
     ///
     /// # Errors
     /// Fails if the quantity is zero or too large, or a name is invalid or repeated.
-    pub fn check(&self, kind: &str) -> Result<(), InvalidThings> {
+    pub fn validate(&self, kind: &str) -> Result<(), GenericResourceError> {
         match self {
-            Self::Count(count) => count_in_bounds(kind, *count),
+            Self::Count(count) => validate_count(kind, *count),
             Self::All => Ok(()),
-            Self::These(names) => check_names(kind, names),
+            Self::Specific(names) => validate_names(kind, names),
         }
     }
 }
@@ -173,11 +176,11 @@ impl Quantity {
 ///
 /// # Errors
 /// Fails if the kind is empty, too long or has an invalid character.
-pub fn kind(text: &str) -> Result<String, InvalidThings> {
+pub fn kind(text: &str) -> Result<String, GenericResourceError> {
     let text = text.trim();
-    let right = |c: char| c.is_ascii_alphanumeric() || "-_./".contains(c);
-    if text.is_empty() || text.len() > WORD_MAX || !text.chars().all(right) {
-        return Err(InvalidThings::Kind(text.to_owned()));
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-_./".contains(c);
+    if text.is_empty() || text.len() > NAME_LEN_MAX || !text.chars().all(is_allowed) {
+        return Err(GenericResourceError::Kind(text.to_owned()));
     }
     Ok(text.to_ascii_lowercase())
 }
@@ -188,96 +191,96 @@ pub fn kind(text: &str) -> Result<String, InvalidThings> {
 ///
 /// # Errors
 /// Fails on a missing or invalid kind, count or name.
-pub fn parse(text: &str) -> Result<Things, InvalidThings> {
+pub fn parse(text: &str) -> Result<GenericResources, GenericResourceError> {
     let mut values = BTreeMap::<String, Vec<&str>>::new();
     let mut last = None;
-    for word in text.split(',').map(str::trim) {
-        let value = match word.split_once('=') {
+    for item in text.split(',').map(str::trim) {
+        let value = match item.split_once('=') {
             Some((name, value)) => {
                 last = Some(kind(name)?);
                 value.trim()
             }
-            None => word,
+            None => item,
         };
         let kind = last
             .clone()
-            .ok_or_else(|| InvalidThings::NoKind(text.to_owned()))?;
+            .ok_or_else(|| GenericResourceError::NoKind(text.to_owned()))?;
         values.entry(kind).or_default().push(value);
     }
-    let portion = |(kind, values): (String, Vec<&str>)| {
-        let portion = match values.as_slice() {
-            [one] if one.parse::<i64>().is_ok() => Portion::Count(one.parse().unwrap_or(0)),
-            names => Portion::Named(names.iter().map(|name| (*name).to_owned()).collect()),
+    let amount = |(kind, values): (String, Vec<&str>)| {
+        let amount = match values.as_slice() {
+            [one] if one.parse::<i64>().is_ok() => ResourceAmount::Count(one.parse().unwrap_or(0)),
+            names => ResourceAmount::Named(names.iter().map(|name| (*name).to_owned()).collect()),
         };
-        portion.check(&kind)?;
-        Ok((kind, portion))
+        amount.validate(&kind)?;
+        Ok((kind, amount))
     };
-    values.into_iter().map(portion).collect()
+    values.into_iter().map(amount).collect()
 }
 
 /// Parses a task's request for one kind: `gpu=2`, `gpu=all` or `gpu=GPU-1,GPU-2`.
 ///
 /// # Errors
 /// Fails on a missing or invalid kind, count or name.
-pub fn wish(text: &str) -> Result<(String, Quantity), InvalidThings> {
+pub fn parse_request(text: &str) -> Result<(String, Quantity), GenericResourceError> {
     let (name, value) = text
         .split_once('=')
-        .ok_or_else(|| InvalidThings::NoKind(text.to_owned()))?;
+        .ok_or_else(|| GenericResourceError::NoKind(text.to_owned()))?;
     let kind = kind(name)?;
     let quantity = match value.trim() {
         "all" => Quantity::All,
         number if number.parse::<i64>().is_ok() => Quantity::Count(number.parse().unwrap_or(0)),
-        names => Quantity::These(names.split(',').map(|name| name.trim().to_owned()).collect()),
+        names => Quantity::Specific(names.split(',').map(|name| name.trim().to_owned()).collect()),
     };
-    quantity.check(&kind)?;
+    quantity.validate(&kind)?;
     Ok((kind, quantity))
 }
 
 /// Formats resources for display, for example `gpu=GPU-1,GPU-2 ssd=4`.
 #[must_use]
-pub fn words(things: &Things) -> String {
-    let words: Vec<String> = things
+pub fn format_resources(resources: &GenericResources) -> String {
+    let parts: Vec<String> = resources
         .iter()
-        .map(|(kind, portion)| format!("{kind}={portion}"))
+        .map(|(kind, amount)| format!("{kind}={amount}"))
         .collect();
-    words.join(" ")
+    parts.join(" ")
 }
 
-fn count_in_bounds(kind: &str, count: u64) -> Result<(), InvalidThings> {
+fn validate_count(kind: &str, count: u64) -> Result<(), GenericResourceError> {
     if (1..=COUNT_MAX).contains(&count) {
         return Ok(());
     }
-    Err(InvalidThings::Count {
+    Err(GenericResourceError::Count {
         kind: kind.to_owned(),
         count: count.to_string(),
     })
 }
 
-fn check_names(kind: &str, names: &[String]) -> Result<(), InvalidThings> {
+fn validate_names(kind: &str, names: &[String]) -> Result<(), GenericResourceError> {
     if names.len() > NAMES_MAX {
-        return Err(InvalidThings::TooMany {
+        return Err(GenericResourceError::TooMany {
             what: kind.to_owned(),
             found: names.len(),
             limit: NAMES_MAX,
         });
     }
-    let right = |c: char| c.is_ascii_graphic() && c != ',';
-    let is_name = |name: &str| !name.is_empty() && name.len() <= WORD_MAX && name.chars().all(right);
-    let wrong = names.iter().find(|name| !is_name(name));
+    let is_allowed = |c: char| c.is_ascii_graphic() && c != ',';
+    let is_name = |name: &str| !name.is_empty() && name.len() <= NAME_LEN_MAX && name.chars().all(is_allowed);
+    let invalid = names.iter().find(|name| !is_name(name));
     // An empty list is reported as an empty name.
-    let wrong = wrong.cloned().or_else(|| names.is_empty().then(String::new));
+    let invalid = invalid.cloned().or_else(|| names.is_empty().then(String::new));
     let kind = kind.to_owned();
-    if let Some(name) = wrong {
-        return Err(InvalidThings::Name { kind, name });
+    if let Some(name) = invalid {
+        return Err(GenericResourceError::Name { kind, name });
     }
-    let twice = (1..names.len()).find(|at| names[..*at].contains(&names[*at]));
-    match twice.map(|at| names[at].clone()) {
-        Some(name) => Err(InvalidThings::Twice { kind, name }),
+    let duplicate = (1..names.len()).find(|index| names[..*index].contains(&names[*index]));
+    match duplicate.map(|index| names[index].clone()) {
+        Some(name) => Err(GenericResourceError::Duplicate { kind, name }),
         None => Ok(()),
     }
 }
 
-impl fmt::Display for Portion {
+impl fmt::Display for ResourceAmount {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Count(count) => write!(f, "{count}"),
@@ -291,25 +294,25 @@ impl fmt::Display for Quantity {
         match self {
             Self::Count(count) => write!(f, "{count}"),
             Self::All => write!(f, "all"),
-            Self::These(names) => write!(f, "{}", names.join(",")),
+            Self::Specific(names) => write!(f, "{}", names.join(",")),
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{Portion, Quantity, parse, wish, words};
+    use super::{ResourceAmount, Quantity, parse, parse_request, format_resources};
 
-    fn named(names: &[&str]) -> Portion {
-        Portion::Named(names.iter().map(|name| (*name).to_owned()).collect())
+    fn named(names: &[&str]) -> ResourceAmount {
+        ResourceAmount::Named(names.iter().map(|name| (*name).to_owned()).collect())
     }
 
     #[test]
-    fn a_number_is_a_count_and_words_are_names() {
-        let things = parse("ssd=4, GPU=GPU-1,gpu=GPU-2,GPU-3").unwrap();
-        assert_eq!(things["ssd"], Portion::Count(4));
-        assert_eq!(things["gpu"], named(&["GPU-1", "GPU-2", "GPU-3"]));
-        assert_eq!(words(&things), "gpu=GPU-1,GPU-2,GPU-3 ssd=4");
+    fn parses_counts_and_names() {
+        let resources = parse("ssd=4, GPU=GPU-1,gpu=GPU-2,GPU-3").unwrap();
+        assert_eq!(resources["ssd"], ResourceAmount::Count(4));
+        assert_eq!(resources["gpu"], named(&["GPU-1", "GPU-2", "GPU-3"]));
+        assert_eq!(format_resources(&resources), "gpu=GPU-1,GPU-2,GPU-3 ssd=4");
         assert_eq!(
             parse("gpu=vendor.com/gpu=0").unwrap()["gpu"],
             named(&["vendor.com/gpu=0"])
@@ -317,25 +320,25 @@ mod tests {
     }
 
     #[test]
-    fn a_task_asks_for_some_all_or_these() {
-        assert_eq!(wish("GPU=2").unwrap(), ("gpu".to_owned(), Quantity::Count(2)));
-        assert_eq!(wish("gpu=all").unwrap().1, Quantity::All);
-        let these = Quantity::These(vec!["0".to_owned(), "GPU-3".to_owned()]);
-        assert_eq!(wish("gpu=0, GPU-3").unwrap().1, these);
-        for (text, why) in [
+    fn parses_requests() {
+        assert_eq!(parse_request("GPU=2").unwrap(), ("gpu".to_owned(), Quantity::Count(2)));
+        assert_eq!(parse_request("gpu=all").unwrap().1, Quantity::All);
+        let specific = Quantity::Specific(vec!["0".to_owned(), "GPU-3".to_owned()]);
+        assert_eq!(parse_request("gpu=0, GPU-3").unwrap().1, specific);
+        for (text, expected) in [
             ("gpu", "names no kind"),
             ("gpu=0", "expected a count from 1"),
             ("gpu=", "is not a name"),
             ("gpu=a,a", "named twice"),
         ] {
-            let error = wish(text).unwrap_err().to_string();
-            assert!(error.contains(why), "{text:?}: {error}");
+            let error = parse_request(text).unwrap_err().to_string();
+            assert!(error.contains(expected), "{text:?}: {error}");
         }
     }
 
     #[test]
-    fn what_is_neither_is_refused_with_what_would_be_right() {
-        for (text, why) in [
+    fn rejects_invalid_inventories() {
+        for (text, expected) in [
             ("", "names no kind"),
             ("gpu", "names no kind"),
             ("=4", "is not a kind"),
@@ -350,7 +353,7 @@ mod tests {
             ("gpu=a,gpu=b,gpu=a", "gpu a is named twice"),
         ] {
             let error = parse(text).unwrap_err().to_string();
-            assert!(error.contains(why), "{text:?}: {error}");
+            assert!(error.contains(expected), "{text:?}: {error}");
         }
     }
 }

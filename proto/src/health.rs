@@ -54,7 +54,7 @@ impl HealthState {
 
     /// Combines this state with its reason and start time.
     #[must_use]
-    pub fn because(self, reason: impl Into<String>, since: Timestamp) -> Health {
+    pub fn with_reason(self, reason: impl Into<String>, since: Timestamp) -> Health {
         Health {
             state: self,
             reason: reason.into(),

@@ -17,7 +17,8 @@ pub struct Hooks {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hook {
     /// The program and its arguments. Never empty.
-    pub words: Vec<String>,
+    #[serde(rename = "words")]
+pub argv: Vec<String>,
     /// Additional environment variables, as `NAME=value`.
     pub env: Vec<String>,
     /// The user to run as. Empty selects the container's user.
@@ -33,7 +34,7 @@ impl Hook {
     #[must_use]
     pub fn command(&self) -> CommandSpec {
         CommandSpec {
-            words: self.words.clone(),
+            argv: self.argv.clone(),
             env: self.env.clone(),
             user: self.user.clone(),
             directory: self.directory.clone(),

@@ -24,10 +24,10 @@ const GROUP_LEN: usize = 12;
 const GROUP: u128 = 36_u128.pow(GROUP_LEN as u32);
 
 /// The number of distinct values of the sixteen random characters.
-const REST: u128 = 36_u128.pow(16);
+const RANDOM_RANGE: u128 = 36_u128.pow(16);
 
 /// The last millisecond for which every id fits in 128 bits, in the year 3324.
-const TIME_MAX: u128 = u128::MAX / REST - 1;
+const TIME_MAX: u128 = u128::MAX / RANDOM_RANGE - 1;
 
 /// An error from parsing an id.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -73,13 +73,13 @@ impl fmt::Debug for IdText {
 }
 
 /// Encodes an id with the time in the high digits and the random value in the low digits.
-fn compose(now: Timestamp, rest: u128) -> [u8; 16] {
+fn compose(now: Timestamp, random: u128) -> [u8; 16] {
     let time = u128::from(now.as_ms()).min(TIME_MAX);
-    (time * REST + rest % REST).to_be_bytes()
+    (time * RANDOM_RANGE + random % RANDOM_RANGE).to_be_bytes()
 }
 
 fn creation_time(id: [u8; 16]) -> Timestamp {
-    Timestamp::from_ms((u128::from_be_bytes(id) / REST) as u64)
+    Timestamp::from_ms((u128::from_be_bytes(id) / RANDOM_RANGE) as u64)
 }
 
 fn to_text(id: [u8; 16]) -> IdText {
@@ -119,7 +119,7 @@ fn to_number(text: &[u8]) -> Option<u128> {
 fn read_group(characters: &[u8]) -> Option<u64> {
     characters
         .iter()
-        .try_fold(0_u64, |number, character| match VALUES[usize::from(*character)] {
+        .try_fold(0_u64, |number, character| match DIGIT_VALUES[usize::from(*character)] {
             value @ 0..36 => Some(number * 36 + u64::from(value)),
             _ => None,
         })
@@ -127,7 +127,7 @@ fn read_group(characters: &[u8]) -> Option<u64> {
 
 /// Maps each byte to its digit value, or to 36 or more if it is invalid. A table avoids a branch between
 /// digits and letters, which the CPU would often mispredict.
-static VALUES: [u8; 256] = {
+static DIGIT_VALUES: [u8; 256] = {
     let mut values = [u8::MAX; 256];
     let mut value = 0;
     while value < DIGITS.len() {
@@ -138,9 +138,9 @@ static VALUES: [u8; 256] = {
 };
 
 /// Deserializes an id from its text or binary form without allocating.
-struct Reader;
+struct IdVisitor;
 
-impl Visitor<'_> for Reader {
+impl Visitor<'_> for IdVisitor {
     type Value = [u8; 16];
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -232,9 +232,9 @@ macro_rules! ids {
         impl<'de> Deserialize<'de> for $name {
             fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
                 let id = if deserializer.is_human_readable() {
-                    deserializer.deserialize_str(Reader)
+                    deserializer.deserialize_str(IdVisitor)
                 } else {
-                    deserializer.deserialize_bytes(Reader)
+                    deserializer.deserialize_bytes(IdVisitor)
                 };
                 id.map(Self)
             }
@@ -294,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn an_id_is_written_as_its_time_and_the_rest_in_base_36() {
+    fn encodes_time_and_random_part_in_base_36() {
         let id = NodeId::new(Timestamp::from_ms(36 * 36 + 35), 36 * 10 + 1);
         assert_eq!(id.to_string(), "00000010z00000000000000a1");
         assert_eq!(format!("{id:?}"), "NodeId(00000010z00000000000000a1)");
@@ -302,7 +302,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn ids_have_the_order_of_their_texts_and_are_read_back(one in any::<u128>(), other in any::<u128>()) {
+        fn ids_sort_like_their_text_and_round_trip(one in any::<u128>(), other in any::<u128>()) {
             let (one, other) = (NodeId(one.to_be_bytes()), NodeId(other.to_be_bytes()));
             assert_eq!(one.cmp(&other), one.to_string().cmp(&other.to_string()));
             assert_eq!(one.text().parse::<NodeId>(), Ok(one));
@@ -310,13 +310,13 @@ mod tests {
     }
 
     #[test]
-    fn a_text_of_another_length_is_refused_with_its_value() {
+    fn rejects_a_wrong_length() {
         let error = "n1".parse::<NodeId>().unwrap_err();
         assert!(error.to_string().contains("\"n1\""));
     }
 
     #[test]
-    fn a_text_with_another_character_or_beyond_128_bits_is_refused() {
+    fn rejects_invalid_characters_and_overflow() {
         assert_eq!(LAST.parse::<NodeId>(), Ok(NodeId([u8::MAX; 16])));
         for text in [
             "f5lxx1zz5pnorynqglhzmsp34",
@@ -332,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn an_id_made_after_the_end_of_time_is_still_one() {
+    fn clamps_the_creation_time() {
         let id = NodeId::new(Timestamp::from_ms(u64::MAX), u128::MAX);
         assert_eq!(id.text().parse::<NodeId>(), Ok(id));
     }

@@ -38,7 +38,7 @@ pub enum JobState {
 impl JobStatus {
     /// Returns the status of an iteration that starts at `now`.
     #[must_use]
-    pub const fn begun(iteration: RevisionId, now: Timestamp) -> Self {
+    pub const fn started(iteration: RevisionId, now: Timestamp) -> Self {
         Self {
             iteration,
             state: JobState::Running,

@@ -37,6 +37,6 @@ pub const CALL_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// bytes. This fits a network view of about 200,000 tasks.
 pub const SESSION_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// Maximum size of one chunk of a stream between an operator and a node, in bytes.
-pub const PIECE_BYTES_MAX: usize = 64 * 1024;
+pub const CHUNK_BYTES_MAX: usize = 64 * 1024;
 /// Maximum size of a Raft log entry, in bytes.
 pub const ENTRY_BYTES_MAX: usize = 1024 * 1024;

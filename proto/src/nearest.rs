@@ -14,8 +14,8 @@ pub fn nearest<'a>(key: &str, known: impl Iterator<Item = &'a str>) -> Option<&'
 
 /// Returns the suffix `; did you mean NAME?` for an error message, or an empty string if no name is close.
 #[must_use]
-pub fn hint<'a>(word: &str, known: impl Iterator<Item = &'a str>) -> String {
-    nearest(word, known).map_or_else(String::new, |near| format!("; did you mean {near}?"))
+pub fn did_you_mean<'a>(input: &str, known: impl Iterator<Item = &'a str>) -> String {
+    nearest(input, known).map_or_else(String::new, |near| format!("; did you mean {near}?"))
 }
 
 /// Returns the edit distance between the first 40 characters of `a` and `b`. Swapping two adjacent characters
@@ -29,10 +29,10 @@ fn distance(a: &str, b: &str) -> usize {
                 (0, j) => j,
                 (i, 0) => i,
                 _ => {
-                    let same = usize::from(a[i - 1] != b[j - 1]);
+                    let substitution_cost = usize::from(a[i - 1] != b[j - 1]);
                     let best = (rows[i - 1][j] + 1)
                         .min(rows[i][j - 1] + 1)
-                        .min(rows[i - 1][j - 1] + same);
+                        .min(rows[i - 1][j - 1] + substitution_cost);
                     let swapped = i > 1 && j > 1 && a[i - 1] == b[j - 2] && a[i - 2] == b[j - 1];
                     if swapped {
                         best.min(rows[i - 2][j - 2] + 1)
@@ -48,14 +48,14 @@ fn distance(a: &str, b: &str) -> usize {
 
 #[cfg(test)]
 mod tests {
-    use super::{hint, nearest};
+    use super::{did_you_mean, nearest};
 
     #[test]
-    fn a_word_with_few_mistakes_is_recognized() {
+    fn suggests_the_closest_name() {
         let known = ["Name", "ID", "CurrentState"];
         assert_eq!(nearest("Nmae", known.into_iter()), Some("Name"));
         assert_eq!(nearest("CurentState", known.into_iter()), Some("CurrentState"));
         assert_eq!(nearest("Colour", known.into_iter()), None);
-        assert_eq!(hint("name", known.into_iter()), "; did you mean Name?");
+        assert_eq!(did_you_mean("name", known.into_iter()), "; did you mean Name?");
     }
 }

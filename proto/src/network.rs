@@ -59,13 +59,13 @@ impl NetworkSpec {
     #[must_use]
     pub fn is_encrypted(&self) -> bool {
         let option = self.driver_options.get(ENCRYPTED_OPTION);
-        option.is_some_and(|value| is_yes(value))
+        option.is_some_and(|value| is_truthy(value))
     }
 }
 
 /// Returns whether an option's value enables it. Any value does, except `false`, `0`, `no` and `off`.
 #[must_use]
-pub fn is_yes(value: &str) -> bool {
+pub fn is_truthy(value: &str) -> bool {
     !matches!(value.to_ascii_lowercase().as_str(), "false" | "0" | "no" | "off")
 }
 
@@ -88,16 +88,18 @@ pub struct Network {
     pub subnet: Option<Subnet>,
     /// The block of each node that uses the network, from the upper half of the subnet.
     #[serde(default)]
-    pub blocks: BTreeMap<NodeId, Block>,
-    /// Quarantined addresses released by deleted objects, oldest first. Holds at most [`resting_max`]
+    pub blocks: BTreeMap<NodeId, AddressBlock>,
+    /// Quarantined addresses released by deleted objects, oldest first. Holds at most [`quarantine_max`]
     /// entries.
     #[serde(default)]
-    pub resting: Vec<Resting>,
+    #[serde(rename = "resting")]
+pub quarantined: Vec<QuarantinedAddress>,
 }
 
 /// The part of a network's subnet that is allocated to one node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Block {
+#[serde(rename = "Block")]
+pub struct AddressBlock {
     /// The block's addresses. The first is the node's gateway, and the rest are for standalone containers on
     /// the node.
     pub subnet: Subnet,
@@ -107,7 +109,8 @@ pub struct Block {
 
 /// A released address that must not be reused yet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Resting {
+#[serde(rename = "Resting")]
+pub struct QuarantinedAddress {
     /// The quarantined address.
     pub address: Ipv4Addr,
     /// The time at which the quarantine ends.
@@ -117,7 +120,7 @@ pub struct Resting {
 /// Returns the maximum number of quarantined addresses in a subnet. This is a quarter of the task addresses,
 /// so that quarantine cannot exhaust a network.
 #[must_use]
-pub const fn resting_max(subnet: Subnet) -> usize {
+pub const fn quarantine_max(subnet: Subnet) -> usize {
     (subnet.size() / 8) as usize
 }
 
@@ -126,9 +129,9 @@ pub const fn resting_max(subnet: Subnet) -> usize {
 ///
 /// The choice follows the Engine (libnetwork's endpoint order in a sandbox): internal networks are skipped,
 /// networks with IPv6 come first, and the name breaks ties.
-pub fn way_out<'a>(networks: impl IntoIterator<Item = &'a Network>) -> Option<&'a Network> {
-    let open = networks.into_iter().filter(|network| !network.spec.internal);
-    open.min_by_key(|network| (!network.spec.ipv6, &network.spec.name))
+pub fn default_route_network<'a>(networks: impl IntoIterator<Item = &'a Network>) -> Option<&'a Network> {
+    let external = networks.into_iter().filter(|network| !network.spec.internal);
+    external.min_by_key(|network| (!network.spec.ipv6, &network.spec.name))
 }
 
 impl Network {
@@ -142,7 +145,7 @@ impl Network {
             spec,
             subnet: None,
             blocks: BTreeMap::new(),
-            resting: Vec::new(),
+            quarantined: Vec::new(),
         }
     }
 
@@ -155,14 +158,14 @@ impl Network {
     /// Returns the part of the network that `node` needs. Omits other nodes' blocks, the idle time and the
     /// quarantined addresses.
     #[must_use]
-    pub fn seen_from(&self, node: NodeId) -> Self {
+    pub fn for_node(&self, node: NodeId) -> Self {
         let own = self.blocks.get(&node).map(|block| {
             let idle_since = None;
-            (node, Block { idle_since, ..*block })
+            (node, AddressBlock { idle_since, ..*block })
         });
         Self {
             blocks: own.into_iter().collect(),
-            resting: Vec::new(),
+            quarantined: Vec::new(),
             meta: self.meta.clone(),
             spec: self.spec.clone(),
             ..*self
@@ -172,7 +175,7 @@ impl Network {
     /// Returns whether both networks require the same configuration on a node. Ignores metadata and
     /// quarantined addresses.
     #[must_use]
-    pub fn asks_the_same(&self, other: &Self) -> bool {
+    pub fn has_same_config(&self, other: &Self) -> bool {
         (self.id, self.stack, self.subnet) == (other.id, other.stack, other.subnet)
             && self.spec == other.spec
             && self.blocks == other.blocks
@@ -181,12 +184,12 @@ impl Network {
 
 #[cfg(test)]
 mod tests {
-    use super::{Network, NetworkSpec, way_out};
+    use super::{Network, NetworkSpec, default_route_network};
     use crate::id::NetworkId;
     use crate::time::Timestamp;
 
     #[test]
-    fn the_way_out_has_ipv6_where_any_has_and_is_never_internal() {
+    fn default_route_prefers_ipv6_and_skips_internal_networks() {
         let network = |name: &str, internal, ipv6| {
             let spec = NetworkSpec {
                 name: name.to_owned(),
@@ -199,7 +202,7 @@ mod tests {
         let [back, front] = ["back", "front"].map(|name| network(name, false, false));
         let closed = network("a", true, true);
         let both = network("z", false, true);
-        let name = |of: &[&Network]| way_out(of.iter().copied()).map(|network| network.spec.name.clone());
+        let name = |of: &[&Network]| default_route_network(of.iter().copied()).map(|network| network.spec.name.clone());
         assert_eq!(name(&[&front, &back, &closed]).as_deref(), Some("back"));
         assert_eq!(name(&[&front, &both, &back]).as_deref(), Some("z"));
         assert_eq!(name(&[&closed]), None);

@@ -9,7 +9,7 @@ use std::net::{IpAddr, Ipv6Addr};
 use serde::{Deserialize, Serialize};
 
 use crate::digest::Digest;
-use crate::generic::Things;
+use crate::generic::GenericResources;
 use crate::id::NodeId;
 use crate::object::Meta;
 use crate::overlay::OverlayNumber;
@@ -17,7 +17,7 @@ use crate::reason::Reason;
 use crate::resources::Resources;
 use crate::subnet::Subnet;
 use crate::time::Timestamp;
-use crate::tunnel_key::TunnelKey;
+use crate::tunnel_key::WireGuardKey;
 
 /// A member host of the cluster, as listed by `node ls`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -36,9 +36,9 @@ pub struct Node {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodePlan {
     /// The role requested by the operator.
-    pub desired_role: Role,
+    pub desired_role: NodeRole,
     /// The current role. It is `Manager` if and only if the host's manager is a Raft member.
-    pub role: Role,
+    pub role: NodeRole,
     /// Whether the node accepts tasks.
     pub availability: Availability,
     /// The labels that constraints match as `node.labels.*`.
@@ -88,7 +88,8 @@ pub struct ManagerMembership {
 
 /// The role of a node.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Role {
+#[serde(rename = "Role")]
+pub enum NodeRole {
     /// Runs tasks only.
     #[default]
     Worker,
@@ -176,14 +177,16 @@ pub struct NodeDescription {
     /// Whether the Engine keeps containers running while it restarts.
     pub live_restore: bool,
     /// Whether an uninitialized `shoal-manager` runs on the host, so that the node can be promoted.
-    pub manager_waits: bool,
+    #[serde(rename = "manager_waits")]
+pub has_standby_manager: bool,
     /// The destinations in the host's routing table, excluding the cluster's own routes. At most
     /// [`ROUTES_MAX`].
     #[serde(default)]
     pub routes: Vec<Subnet>,
     /// The node's WireGuard public key. `None` while the node uses no encrypted network.
     #[serde(default)]
-    pub tunnel_key: Option<TunnelKey>,
+    #[serde(rename = "tunnel_key")]
+pub wireguard_key: Option<WireGuardKey>,
     /// The host's IPv6 addresses, which its processes use as source addresses. At most [`ADDRESSES_MAX`].
     /// `None` if the host has no IPv6.
     #[serde(default)]
@@ -191,7 +194,7 @@ pub struct NodeDescription {
     /// The generic resources that the node advertises. `None` while they are unknown: existing allocations
     /// then remain, and no new ones are made.
     #[serde(default)]
-    pub generic: Option<Things>,
+    pub generic: Option<GenericResources>,
     /// The newest level that the agent supports. It is zero for a 0.1.0 agent, and while the cluster is at level 1.
     #[serde(default)]
     pub level: u32,
@@ -234,7 +237,7 @@ impl Node {
     }
 }
 
-impl fmt::Display for Role {
+impl fmt::Display for NodeRole {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(match self {
             Self::Worker => "worker",

@@ -45,7 +45,8 @@ pub enum Actor {
 
 /// The kind of an object in the cluster state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub enum Kind {
+#[serde(rename = "Kind")]
+pub enum ObjectKind {
     /// The cluster singleton.
     Cluster,
     /// A node.
@@ -72,7 +73,7 @@ pub enum Kind {
     Registry,
 }
 
-impl std::fmt::Display for Kind {
+impl std::fmt::Display for ObjectKind {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match self {
             Self::Cluster => "cluster",

@@ -14,24 +14,24 @@ use crate::subnet::Subnet;
 pub const OVERLAY_NUMBER_MAX: u16 = 0x7fff;
 
 /// The VXLAN network identifier (VNI) of the unencrypted tunnel between nodes.
-pub const OVERLAY_IDENTIFIER: u32 = 4_097;
+pub const OVERLAY_VNI: u32 = 4_097;
 
 /// The UDP port of the unencrypted tunnel. It avoids the standard VXLAN port (4789) and the next one, which
 /// Swarm and other software use.
 pub const OVERLAY_PORT: u16 = 4_788;
 
 /// The VNI of the tunnel for encrypted networks, which runs inside WireGuard.
-pub const SEALED_IDENTIFIER: u32 = 4_098;
+pub const ENCRYPTED_VNI: u32 = 4_098;
 
 /// The UDP port of the tunnel for encrypted networks. Its packets leave a host only inside WireGuard.
-pub const SEALED_PORT: u16 = 4_786;
+pub const ENCRYPTED_PORT: u16 = 4_786;
 
 /// The UDP port for WireGuard traffic between nodes.
 pub const WIREGUARD_PORT: u16 = 4_787;
 
 /// The maximum prefix length of an overlay subnet that has an address for every overlay number in its upper
 /// half.
-pub const SEALED_PREFIX_MAX: u8 = 16;
+pub const ENCRYPTED_PREFIX_MAX: u8 = 16;
 
 /// The name prefix of all the cluster's network devices on a host, including bridges that the Engine creates.
 pub const DEVICE_PREFIX: &str = "shl";
@@ -76,11 +76,11 @@ impl OverlayNumber {
     /// Returns the node's address inside WireGuard. It has the same offset in the upper half of the subnet as
     /// the node's unencrypted address has in the lower half.
     ///
-    /// Returns `None` if the prefix is longer than [`SEALED_PREFIX_MAX`], because the addresses of two nodes
+    /// Returns `None` if the prefix is longer than [`ENCRYPTED_PREFIX_MAX`], because the addresses of two nodes
     /// could then collide.
     #[must_use]
-    pub fn sealed_address_in(self, subnet: Subnet) -> Option<Ipv4Addr> {
-        if subnet.prefix() > SEALED_PREFIX_MAX {
+    pub fn wireguard_address_in(self, subnet: Subnet) -> Option<Ipv4Addr> {
+        if subnet.prefix() > ENCRYPTED_PREFIX_MAX {
             return None;
         }
         subnet.nth(subnet.size() / 2 + u64::from(self.0))
@@ -119,7 +119,7 @@ mod tests {
     use super::{OVERLAY_NUMBER_MAX, OverlayNumber};
 
     #[test]
-    fn address_and_mac_follow_from_the_number() {
+    fn derives_address_and_mac_from_the_number() {
         let number = OverlayNumber::new(0x0102).unwrap();
         let subnet = "10.255.0.0/16".parse().unwrap();
         assert_eq!(number.address_in(subnet), Some([10, 255, 1, 2].into()));
@@ -135,14 +135,14 @@ mod tests {
     }
 
     #[test]
-    fn addresses_inside_of_wireguard_are_nobodys_other_address() {
+    fn wireguard_addresses_do_not_overlap_overlay_addresses() {
         let subnet = "10.255.0.0/16".parse().unwrap();
-        let sealed = |number| OverlayNumber::new(number).unwrap().sealed_address_in(subnet);
-        assert_eq!(sealed(0x0102), Some([10, 255, 129, 2].into()));
+        let wireguard = |number| OverlayNumber::new(number).unwrap().wireguard_address_in(subnet);
+        assert_eq!(wireguard(0x0102), Some([10, 255, 129, 2].into()));
         let last = OverlayNumber::new(OVERLAY_NUMBER_MAX).unwrap();
-        assert!(last.address_in(subnet) < sealed(1));
+        assert!(last.address_in(subnet) < wireguard(1));
         let small = "10.255.0.0/17".parse().unwrap();
-        assert_eq!(last.sealed_address_in(small), None);
+        assert_eq!(last.wireguard_address_in(small), None);
     }
 
     #[test]

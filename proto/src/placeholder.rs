@@ -4,7 +4,7 @@
 //! not a Go template engine. Expressions outside `.Service`, `.Node` and `.Task` pass through unchanged, so
 //! an environment variable can hold `{{range .}}` for a program with its own templates.
 
-use crate::nearest::hint;
+use crate::nearest::did_you_mean;
 
 /// The supported placeholders, in addition to service labels.
 pub const PLACEHOLDERS: [&str; 9] = [
@@ -19,12 +19,12 @@ pub const PLACEHOLDERS: [&str; 9] = [
     ".Task.Slot",
 ];
 /// An expression that starts with one of these must be a supported placeholder.
-const OURS: [&str; 3] = [".Service", ".Node", ".Task"];
+const RESERVED_PREFIXES: [&str; 3] = [".Service", ".Node", ".Task"];
 const LABELS: &str = ".Service.Labels";
 
 /// A segment of a parsed string.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Piece<'a> {
+pub enum Segment<'a> {
     /// Literal text.
     Text(&'a str),
     /// One of [`PLACEHOLDERS`].
@@ -35,21 +35,21 @@ pub enum Piece<'a> {
 
 /// An unsupported placeholder under `.Service`, `.Node` or `.Task`.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("unknown placeholder {{{{{name}}}}}{more}")]
+#[error("unknown placeholder {{{{{name}}}}}{suggestion}")]
 pub struct UnknownPlaceholder {
     /// The expression between the braces.
     pub name: String,
     /// The suffix of the error message: a spelling suggestion, or the list of supported placeholders.
-    pub more: String,
+    pub suggestion: String,
 }
 
 impl UnknownPlaceholder {
     fn new(name: &str) -> Self {
         let all = || format!("; there are {} and {LABELS}.NAME", PLACEHOLDERS.join(", "));
-        let near = hint(name, PLACEHOLDERS.into_iter());
+        let near = did_you_mean(name, PLACEHOLDERS.into_iter());
         Self {
             name: name.to_owned(),
-            more: if near.is_empty() { all() } else { near },
+            suggestion: if near.is_empty() { all() } else { near },
         }
     }
 }
@@ -58,21 +58,21 @@ impl UnknownPlaceholder {
 ///
 /// # Errors
 /// Fails on an unsupported placeholder under `.Service`, `.Node` or `.Task`.
-pub fn pieces(text: &str) -> Result<Vec<Piece<'_>>, UnknownPlaceholder> {
+pub fn parse_segments(text: &str) -> Result<Vec<Segment<'_>>, UnknownPlaceholder> {
     let mut out = Vec::new();
     let mut rest = text;
-    while let Some((before, name, after)) = next(rest) {
-        let piece = piece(name)?;
+    while let Some((before, name, after)) = split_at_braces(rest) {
+        let segment = segment(name)?;
         let whole = &rest[before.len()..rest.len() - after.len()];
-        out.extend([Piece::Text(before), piece.unwrap_or(Piece::Text(whole))]);
+        out.extend([Segment::Text(before), segment.unwrap_or(Segment::Text(whole))]);
         rest = after;
     }
-    out.push(Piece::Text(rest));
+    out.push(Segment::Text(rest));
     Ok(out)
 }
 
 /// Splits `text` at the next `{{…}}` into the text before, between and after the braces.
-fn next(text: &str) -> Option<(&str, &str, &str)> {
+fn split_at_braces(text: &str) -> Option<(&str, &str, &str)> {
     let (before, inside) = text.split_once("{{")?;
     let (name, after) = inside.split_once("}}")?;
     Some((before, name, after))
@@ -80,32 +80,32 @@ fn next(text: &str) -> Option<(&str, &str, &str)> {
 
 /// Parses the expression between two braces. Returns `None` if it is not a Shoal placeholder and must pass
 /// through.
-fn piece(between: &str) -> Result<Option<Piece<'_>>, UnknownPlaceholder> {
+fn segment(expression: &str) -> Result<Option<Segment<'_>>, UnknownPlaceholder> {
     // Go's `{{-` and `-}}` trim adjacent whitespace. The markers are accepted here, but have no effect.
-    let name = between.trim_start_matches('-').trim_end_matches('-').trim();
+    let name = expression.trim_start_matches('-').trim_end_matches('-').trim();
     // A string literal is Swarm's escape for braces: `{{"{{"}}`.
     if let Some(text) = name.strip_prefix('"').and_then(|rest| rest.strip_suffix('"')) {
-        return Ok(Some(Piece::Text(text)));
+        return Ok(Some(Segment::Text(text)));
     }
-    if let Some(key) = label(name) {
-        return Ok(Some(Piece::Label(key)));
+    if let Some(key) = label_key(name) {
+        return Ok(Some(Segment::Label(key)));
     }
     let path = name.strip_prefix("index").map_or(name, str::trim_start);
-    let begins = |start: &&str| {
+    let has_prefix = |start: &&str| {
         let rest = path.strip_prefix(*start);
         rest.is_some_and(|rest| !rest.starts_with(char::is_alphanumeric))
     };
     if PLACEHOLDERS.contains(&name) {
-        return Ok(Some(Piece::Value(name)));
+        return Ok(Some(Segment::Value(name)));
     }
-    if OURS.iter().any(begins) {
+    if RESERVED_PREFIXES.iter().any(has_prefix) {
         return Err(UnknownPlaceholder::new(name));
     }
     Ok(None)
 }
 
 /// Returns the key in `.Service.Labels.key` or `index .Service.Labels "key"`.
-fn label(name: &str) -> Option<&str> {
+fn label_key(name: &str) -> Option<&str> {
     if let Some(key) = name.strip_prefix(LABELS).and_then(|rest| rest.strip_prefix('.')) {
         return Some(key);
     }
@@ -115,16 +115,16 @@ fn label(name: &str) -> Option<&str> {
 
 #[cfg(test)]
 mod tests {
-    use super::Piece::{Label, Text, Value};
-    use super::{PLACEHOLDERS, pieces};
+    use super::Segment::{Label, Text, Value};
+    use super::{PLACEHOLDERS, parse_segments};
 
     #[test]
-    fn placeholders_are_found_between_texts() {
+    fn parses_placeholders_between_literals() {
         let text =
             "a{{.Node.Hostname}}-{{- .Task.Slot -}}{{index .Service.Labels \"tier\"}}{{.Service.Labels.x}}";
-        let found = pieces(text).unwrap();
-        let found: Vec<_> = found.into_iter().filter(|piece| *piece != Text("")).collect();
-        let wanted = [
+        let found = parse_segments(text).unwrap();
+        let found: Vec<_> = found.into_iter().filter(|segment| *segment != Text("")).collect();
+        let expected = [
             Text("a"),
             Value(".Node.Hostname"),
             Text("-"),
@@ -132,14 +132,14 @@ mod tests {
             Label("tier"),
             Label("x"),
         ];
-        assert_eq!(found, wanted);
+        assert_eq!(found, expected);
         for name in PLACEHOLDERS {
-            assert!(pieces(&format!("{{{{{name}}}}}")).unwrap().contains(&Value(name)));
+            assert!(parse_segments(&format!("{{{{{name}}}}}")).unwrap().contains(&Value(name)));
         }
     }
 
     #[test]
-    fn what_is_not_ours_stays_as_it_is() {
+    fn passes_other_templates_through() {
         for text in [
             "plain",
             "{{range .}}{{.Message}}{{end}}",
@@ -148,25 +148,25 @@ mod tests {
             "{{ not closed",
             "}} {{",
         ] {
-            let together: String = pieces(text)
+            let joined: String = parse_segments(text)
                 .unwrap()
                 .iter()
-                .map(|piece| match piece {
+                .map(|segment| match segment {
                     Text(text) => *text,
                     other => panic!("{other:?} in {text}"),
                 })
                 .collect();
-            assert_eq!(together, text);
+            assert_eq!(joined, text);
         }
-        let told = pieces("{{\"{{\"}}.Node.ID}}").unwrap();
-        assert_eq!(told, [Text(""), Text("{{"), Text(".Node.ID}}")]);
+        let escaped = parse_segments("{{\"{{\"}}.Node.ID}}").unwrap();
+        assert_eq!(escaped, [Text(""), Text("{{"), Text(".Node.ID}}")]);
     }
 
     #[test]
-    fn an_unknown_placeholder_is_named_with_what_was_meant() {
-        let error = |text| pieces(text).unwrap_err().to_string();
-        let wanted = "unknown placeholder {{.Node.Hostnam}}; did you mean .Node.Hostname?";
-        assert_eq!(error("x{{.Node.Hostnam}}"), wanted);
+    fn unknown_placeholder_error_has_a_suggestion() {
+        let error = |text| parse_segments(text).unwrap_err().to_string();
+        let expected = "unknown placeholder {{.Node.Hostnam}}; did you mean .Node.Hostname?";
+        assert_eq!(error("x{{.Node.Hostnam}}"), expected);
         assert!(error("{{index .Service.Label \"x\"}}").contains(".Task.Slot and .Service.Labels.NAME"));
     }
 }

@@ -8,7 +8,7 @@ pub const PROBE_PORT: u16 = 4_603;
 
 /// A network path on which a peer is probed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Way {
+pub enum ProbePath {
     /// The peer's host address, outside the overlay.
     Host,
     /// The peer's overlay address, with a small packet.
@@ -16,40 +16,40 @@ pub enum Way {
     /// The peer's overlay address, with a packet of the tunnel's full MTU.
     OverlayFull,
     /// The peer's address inside WireGuard, with a full-size packet. Encrypted networks use this path.
-    Sealed,
+    Encrypted,
 }
 
 /// Statistics of the recent probes on one path.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Answers {
+pub struct ProbeStats {
     /// The number of probes that got a reply or timed out.
-    pub asked: u32,
+    pub sent: u32,
     /// The number of replies.
-    pub answered: u32,
+    pub received: u32,
     /// The number of consecutive most recent probes without a reply.
-    pub lost_in_a_row: u32,
+    pub consecutive_losses: u32,
     /// The median round-trip time, in microseconds.
     pub median_us: Option<u64>,
 }
 
 /// The probe results for one peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Reach {
+pub struct Reachability {
     /// The probed peer.
     pub node: NodeId,
     /// Probes to the host address, outside the overlay.
-    pub host: Answers,
+    pub host: ProbeStats,
     /// Small probes over the overlay.
-    pub overlay: Answers,
+    pub overlay: ProbeStats,
     /// Full-size probes over the overlay.
-    pub overlay_full: Answers,
+    pub overlay_full: ProbeStats,
     /// Full-size probes over WireGuard. Sent only if both nodes use encrypted networks.
-    pub sealed: Answers,
+    pub encrypted: ProbeStats,
 }
 
 /// A connectivity problem between two nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Trouble {
+pub enum ConnectivityProblem {
     /// The peer is unreachable on both its host address and its overlay address.
     Host,
     /// The host address responds, but the overlay address does not.
@@ -57,7 +57,7 @@ pub enum Trouble {
     /// Small packets arrive, but full-size packets do not.
     Mtu,
     /// Only the WireGuard path for encrypted networks is down.
-    Sealed,
+    Encrypted,
     /// Some packets are lost.
     Loss,
 }
@@ -67,114 +67,114 @@ const BROKEN_AFTER: u32 = 3;
 /// The minimum packet loss that is reported, in percent.
 const LOSS_PERCENT: u32 = 10;
 
-impl Reach {
+impl Reachability {
     /// Returns empty results for a peer that has not been probed yet.
     #[must_use]
     pub fn unknown(node: NodeId) -> Self {
         Self {
             node,
-            host: Answers::default(),
-            overlay: Answers::default(),
-            overlay_full: Answers::default(),
-            sealed: Answers::default(),
+            host: ProbeStats::default(),
+            overlay: ProbeStats::default(),
+            overlay_full: ProbeStats::default(),
+            encrypted: ProbeStats::default(),
         }
     }
 
     /// Returns the statistics of one path.
-    pub fn answers_mut(&mut self, way: Way) -> &mut Answers {
-        match way {
-            Way::Host => &mut self.host,
-            Way::Overlay => &mut self.overlay,
-            Way::OverlayFull => &mut self.overlay_full,
-            Way::Sealed => &mut self.sealed,
+    pub fn stats_mut(&mut self, path: ProbePath) -> &mut ProbeStats {
+        match path {
+            ProbePath::Host => &mut self.host,
+            ProbePath::Overlay => &mut self.overlay,
+            ProbePath::OverlayFull => &mut self.overlay_full,
+            ProbePath::Encrypted => &mut self.encrypted,
         }
     }
 
     /// Returns the most severe problem, or `None` if there is none or there are too few probes to decide.
     #[must_use]
-    pub fn trouble(&self) -> Option<Trouble> {
+    pub fn problem(&self) -> Option<ConnectivityProblem> {
         if self.overlay.is_broken() {
             return Some(if self.host.is_broken() {
-                Trouble::Host
+                ConnectivityProblem::Host
             } else {
-                Trouble::Tunnel
+                ConnectivityProblem::Tunnel
             });
         }
         if self.overlay_full.is_broken() {
-            return Some(Trouble::Mtu);
+            return Some(ConnectivityProblem::Mtu);
         }
-        if self.sealed.is_broken() {
-            return Some(Trouble::Sealed);
+        if self.encrypted.is_broken() {
+            return Some(ConnectivityProblem::Encrypted);
         }
-        self.overlay.is_lossy().then_some(Trouble::Loss)
+        self.overlay.is_lossy().then_some(ConnectivityProblem::Loss)
     }
 }
 
-impl Answers {
+impl ProbeStats {
     /// Returns the packet loss, in percent.
     #[must_use]
     pub fn loss_percent(&self) -> u32 {
-        let lost = self.asked.saturating_sub(self.answered);
-        (lost * 100).checked_div(self.asked).unwrap_or(0)
+        let lost = self.sent.saturating_sub(self.received);
+        (lost * 100).checked_div(self.sent).unwrap_or(0)
     }
 
     fn is_broken(&self) -> bool {
-        self.lost_in_a_row >= BROKEN_AFTER
+        self.consecutive_losses >= BROKEN_AFTER
     }
 
     fn is_lossy(&self) -> bool {
-        self.asked >= BROKEN_AFTER && self.loss_percent() >= LOSS_PERCENT
+        self.sent >= BROKEN_AFTER && self.loss_percent() >= LOSS_PERCENT
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{Answers, Reach, Trouble};
+    use super::{ProbeStats, Reachability, ConnectivityProblem};
     use crate::id::NodeId;
     use crate::time::Timestamp;
 
-    fn answers(asked: u32, lost_in_a_row: u32) -> Answers {
-        Answers {
-            asked,
-            answered: asked - lost_in_a_row,
-            lost_in_a_row,
+    fn stats(sent: u32, consecutive_losses: u32) -> ProbeStats {
+        ProbeStats {
+            sent,
+            received: sent - consecutive_losses,
+            consecutive_losses,
             median_us: Some(100),
         }
     }
 
     #[test]
-    fn the_worst_trouble_is_named() {
-        let reach = |host, overlay, overlay_full| Reach {
+    fn reports_the_most_severe_problem() {
+        let reach = |host, overlay, overlay_full| Reachability {
             node: NodeId::new(Timestamp::from_ms(1), 0),
-            host: answers(20, host),
-            overlay: answers(20, overlay),
-            overlay_full: answers(20, overlay_full),
-            sealed: Answers::default(),
+            host: stats(20, host),
+            overlay: stats(20, overlay),
+            overlay_full: stats(20, overlay_full),
+            encrypted: ProbeStats::default(),
         };
-        assert_eq!(reach(0, 0, 0).trouble(), None);
+        assert_eq!(reach(0, 0, 0).problem(), None);
         assert_eq!(
-            reach(9, 0, 0).trouble(),
+            reach(9, 0, 0).problem(),
             None,
             "a firewall may close what only probes use"
         );
-        assert_eq!(reach(9, 9, 9).trouble(), Some(Trouble::Host));
-        assert_eq!(reach(0, 9, 9).trouble(), Some(Trouble::Tunnel));
-        assert_eq!(reach(0, 0, 9).trouble(), Some(Trouble::Mtu));
-        assert_eq!(reach(0, 2, 0).trouble(), Some(Trouble::Loss));
-        let unsealed = Reach {
-            sealed: answers(20, 9),
+        assert_eq!(reach(9, 9, 9).problem(), Some(ConnectivityProblem::Host));
+        assert_eq!(reach(0, 9, 9).problem(), Some(ConnectivityProblem::Tunnel));
+        assert_eq!(reach(0, 0, 9).problem(), Some(ConnectivityProblem::Mtu));
+        assert_eq!(reach(0, 2, 0).problem(), Some(ConnectivityProblem::Loss));
+        let wireguard_down = Reachability {
+            encrypted: stats(20, 9),
             ..reach(0, 2, 0)
         };
-        assert_eq!(unsealed.trouble(), Some(Trouble::Sealed));
+        assert_eq!(wireguard_down.problem(), Some(ConnectivityProblem::Encrypted));
     }
 
     #[test]
-    fn little_is_not_enough_to_judge() {
-        let reach = Reach::unknown(NodeId::new(Timestamp::from_ms(1), 0));
-        let two = Reach {
-            overlay: answers(2, 2),
+    fn too_few_probes_report_no_problem() {
+        let reach = Reachability::unknown(NodeId::new(Timestamp::from_ms(1), 0));
+        let two = Reachability {
+            overlay: stats(2, 2),
             ..reach
         };
-        assert_eq!((reach.trouble(), two.trouble()), (None, None));
+        assert_eq!((reach.problem(), two.problem()), (None, None));
     }
 }

@@ -26,7 +26,8 @@ pub enum Reason {
         max_attempts: u64,
     },
     /// The restart policy's condition does not call for a restart.
-    ConditionMet,
+    #[serde(rename = "ConditionMet")]
+RestartNotRequired,
     /// The previous task exited on its own.
     TaskEnded {
         /// The exit code, if there was one.
@@ -96,7 +97,8 @@ pub enum Reason {
         /// The number of the service's other tasks that are running.
         running: u64,
         /// The number that must be running.
-        wanted: u64,
+        #[serde(rename = "wanted")]
+required: u64,
     },
     /// The task stops so that the volume with this name can move to another node.
     VolumeMoving(String),
@@ -163,14 +165,16 @@ pub enum Obstacle {
     /// The node has no agent, so it cannot run tasks.
     NoAgent,
     /// The node has too few free generic resources of one kind.
-    Things {
+    #[serde(rename = "Things")]
+GenericResources {
         /// The resource kind.
         kind: String,
         /// The shortfall.
         missing: u64,
     },
     /// A generic resource requested by name is unavailable.
-    Thing {
+    #[serde(rename = "Thing")]
+NamedResource {
         /// The resource kind.
         kind: String,
         /// The resource name.
@@ -183,7 +187,8 @@ pub enum Obstacle {
         /// The node's value of the spread label.
         value: String,
         /// The resulting skew, in tasks.
-        ahead: u64,
+        #[serde(rename = "ahead")]
+skew: u64,
         /// The maximum skew.
         limit: u64,
     },
@@ -222,16 +227,16 @@ impl fmt::Display for Obstacle {
             Self::NoAgent => write!(f, "no agent"),
             Self::AgentTooOld { level } => write!(f, "agent older than level {level}"),
             Self::VolumeMoving(volume) => write!(f, "volume {volume} is being moved"),
-            Self::Things { kind, missing } => write!(f, "{missing} {kind} missing"),
-            Self::Skew { value, ahead, limit } => {
-                write!(f, "{value:?} would be {ahead} tasks ahead, max_skew is {limit}")
+            Self::GenericResources { kind, missing } => write!(f, "{missing} {kind} missing"),
+            Self::Skew { value, skew, limit } => {
+                write!(f, "{value:?} would be {skew} tasks ahead, max_skew is {limit}")
             }
-            Self::Thing {
+            Self::NamedResource {
                 kind,
                 name,
                 holder: Some(task),
             } => write!(f, "{kind} {name} taken by task {task}"),
-            Self::Thing {
+            Self::NamedResource {
                 kind,
                 name,
                 holder: None,
@@ -251,10 +256,10 @@ impl fmt::Display for NetworkPart {
 
 fn no_suitable_node(f: &mut fmt::Formatter<'_>, obstacles: &[(Obstacle, u32)]) -> fmt::Result {
     write!(f, "no suitable node (")?;
-    for (place, (obstacle, nodes)) in obstacles.iter().enumerate() {
-        let comma = if place == 0 { "" } else { "; " };
+    for (index, (obstacle, nodes)) in obstacles.iter().enumerate() {
+        let separator = if index == 0 { "" } else { "; " };
         let plural = if *nodes == 1 { "node" } else { "nodes" };
-        write!(f, "{comma}{obstacle} on {nodes} {plural}")?;
+        write!(f, "{separator}{obstacle} on {nodes} {plural}")?;
     }
     write!(f, ")")
 }
@@ -275,7 +280,7 @@ impl fmt::Display for Reason {
             } => {
                 write!(f, "not restarted: {attempts} of {max_attempts} attempts made")
             }
-            Self::ConditionMet => write!(f, "not restarted: the restart condition does not ask for it"),
+            Self::RestartNotRequired => write!(f, "not restarted: the restart condition does not ask for it"),
             // The agent's message already includes the exit code where it is relevant.
             Self::TaskEnded { message, .. } if !message.is_empty() => write!(f, "{message}"),
             Self::TaskEnded {
@@ -299,7 +304,7 @@ impl fmt::Display for Reason {
             Self::TooManyFailures { failed, total, last } => {
                 write!(f, "{failed} of {total} slots failed: {last}")
             }
-            Self::Operator(words) | Self::Other(words) => write!(f, "{words}"),
+            Self::Operator(text) | Self::Other(text) => write!(f, "{text}"),
             Self::NetworkFull {
                 network,
                 part,
@@ -310,23 +315,23 @@ impl fmt::Display for Reason {
                 "network {network} has no {part} left, {used} of {size} are used: put services on another network, or \
                  make it anew with a larger --subnet"
             ),
-            Self::MinAvailable { running, wanted } => write!(
+            Self::MinAvailable { running, required } => write!(
                 f,
-                "min_available is {wanted}, and without it {running} of its service would run"
+                "min_available is {required}, and without it {running} of its service would run"
             ),
             Self::WaitsFor {
                 service,
                 condition,
                 obstacle,
             } => {
-                let what = match condition {
+                let goal = match condition {
                     Condition::Started => "to run",
                     Condition::Healthy => "to be healthy",
                     Condition::Completed => "to complete",
                 };
-                write!(f, "waits for {service} {what}")?;
-                obstacle.as_ref().map_or(Ok(()), |why| {
-                    write!(f, ", which will not happen by itself: {why}")
+                write!(f, "waits for {service} {goal}")?;
+                obstacle.as_ref().map_or(Ok(()), |cause| {
+                    write!(f, ", which will not happen by itself: {cause}")
                 })
             }
         }

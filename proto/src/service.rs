@@ -14,11 +14,11 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::constraint::plain_arch;
+use crate::constraint::normalize_arch;
 use crate::container::{ContainerSpec, LogDriver};
 use crate::dependency::Dependency;
 use crate::digest::Digest;
-use crate::generic::Wishes;
+use crate::generic::ResourceRequests;
 use crate::id::{NetworkId, NodeId, RevisionId, ServiceId, StackId};
 use crate::job::JobStatus;
 use crate::object::Meta;
@@ -42,7 +42,7 @@ pub struct ServiceSpec {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServiceSettings {
     /// The mode and the replica count. The kind of mode is immutable.
-    pub mode: Mode,
+    pub mode: SchedulingMode,
     /// Service labels.
     pub labels: BTreeMap<String, String>,
     /// The policy for updates.
@@ -56,7 +56,7 @@ pub struct ServiceSettings {
     /// The ports published on every node.
     pub ingress_ports: Vec<IngressPort>,
     /// The time that a task has to finish its open connections, after it stops receiving new ones and before
-    /// it is stopped. `None` means [`DRAIN_MS`].
+    /// it is stopped. `None` means [`DEFAULT_DRAIN_MS`].
     #[serde(default)]
     pub drain_ms: Option<u64>,
     /// The services that a deployment of this service waits for.
@@ -71,11 +71,12 @@ pub struct ServiceSettings {
 }
 
 /// The default connection drain time, in milliseconds.
-pub const DRAIN_MS: u64 = 2_000;
+pub const DEFAULT_DRAIN_MS: u64 = 2_000;
 
 /// The scheduling mode of a service.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Mode {
+#[serde(rename = "Mode")]
+pub enum SchedulingMode {
     /// A fixed number of tasks on any suitable nodes.
     Replicated {
         /// The number of tasks.
@@ -94,13 +95,13 @@ pub enum Mode {
     GlobalJob,
 }
 
-impl Default for Mode {
+impl Default for SchedulingMode {
     fn default() -> Self {
         Self::Replicated { replicas: 1 }
     }
 }
 
-impl Mode {
+impl SchedulingMode {
     /// Returns whether the tasks run to completion.
     #[must_use]
     pub const fn is_job(&self) -> bool {
@@ -182,7 +183,8 @@ pub enum EndpointMode {
 
 /// A load-balancing preference among a service's ready tasks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Prefer {
+#[serde(rename = "Prefer")]
+pub enum RoutingPreference {
     /// Prefer tasks on the node that received the connection.
     Local,
 }
@@ -204,7 +206,7 @@ pub struct IngressPort {
     /// The ready tasks that receive the connections, as long as any of them exists. `None` balances across
     /// all ready tasks.
     #[serde(default)]
-    pub prefer: Option<Prefer>,
+    pub prefer: Option<RoutingPreference>,
 }
 
 /// The transport protocol of a published port.
@@ -229,7 +231,7 @@ pub struct TaskTemplate {
     /// The placement constraints and preferences.
     pub placement: Placement,
     /// The networks to attach to.
-    pub networks: Vec<NetworkUse>,
+    pub networks: Vec<TaskNetwork>,
     /// The ports that the Engine publishes on the task's node.
     pub host_ports: Vec<HostPort>,
     /// The log driver. `None` means the cluster's default.
@@ -238,7 +240,7 @@ pub struct TaskTemplate {
     pub force_update: u64,
     /// The generic resources, such as GPUs, that each task needs exclusively.
     #[serde(default)]
-    pub generic: Wishes,
+    pub generic: ResourceRequests,
 }
 
 /// The placement constraints and preferences of a task.
@@ -258,7 +260,8 @@ pub struct Placement {
     pub max_skew: u64,
     /// Whether the user specified `platforms`. Otherwise they were detected from the image.
     #[serde(default)]
-    pub platforms_asked: bool,
+    #[serde(rename = "platforms_asked")]
+pub platforms_explicit: bool,
 }
 
 /// The platform that an image was built for. An empty field matches any value.
@@ -275,13 +278,14 @@ impl Platform {
     #[must_use]
     pub fn runs_on(&self, os: &str, arch: &str) -> bool {
         let same_os = self.os.is_empty() || self.os.eq_ignore_ascii_case(os);
-        same_os && (self.arch.is_empty() || plain_arch(&self.arch) == plain_arch(arch))
+        same_os && (self.arch.is_empty() || normalize_arch(&self.arch) == normalize_arch(arch))
     }
 }
 
 /// A task's attachment to a network.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NetworkUse {
+#[serde(rename = "NetworkUse")]
+pub struct TaskNetwork {
     /// The network to attach to.
     pub network: NetworkTarget,
     /// Additional DNS names of the service on this network.
@@ -320,7 +324,7 @@ pub struct HostPort {
 
 /// Returns whether two listen addresses overlap, so that publishing the same port on both would conflict.
 #[must_use]
-pub fn share_an_address(one: Option<IpAddr>, other: Option<IpAddr>) -> bool {
+pub fn addresses_overlap(one: Option<IpAddr>, other: Option<IpAddr>) -> bool {
     let (Some(one), Some(other)) = (one, other) else {
         return true;
     };
@@ -421,22 +425,26 @@ pub struct Slot {
     pub attempts_total: u64,
     /// The reason why the slot gets no more tasks. It applies until the revision or the restart policy
     /// changes.
-    pub spent: Option<Reason>,
+    #[serde(rename = "spent")]
+pub exhausted: Option<Reason>,
     /// The node that holds the slot's named local volumes. The slot's tasks are pinned to this node.
-    pub home: Option<NodeId>,
+    #[serde(rename = "home")]
+pub volume_node: Option<NodeId>,
     /// The last time that a new task failed in this slot early enough to count as a failure of the update.
     pub update_failed_at: Option<Timestamp>,
     /// The current streak of crashes. `None` if the last task completed or ran long enough to count as
     /// stable.
     #[serde(default)]
-    pub crashes: Option<Crashes>,
+    pub crashes: Option<CrashStreak>,
 }
 
 /// Consecutive tasks of one slot that failed before they had run long enough to count as stable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Crashes {
+#[serde(rename = "Crashes")]
+pub struct CrashStreak {
     /// The number of crashes.
-    pub ends: u64,
+    #[serde(rename = "ends")]
+pub count: u64,
     /// The time of the first crash.
     pub since: Timestamp,
 }
@@ -467,11 +475,11 @@ impl fmt::Display for Protocol {
 mod tests {
     use std::net::IpAddr;
 
-    use super::share_an_address;
+    use super::addresses_overlap;
 
     #[test]
-    fn all_addresses_of_a_kind_are_shared_with_those_of_that_kind_and_with_all() {
-        let at = |text: &str| (!text.is_empty()).then(|| text.parse::<IpAddr>().unwrap());
+    fn wildcard_addresses_overlap_within_their_family() {
+        let parse_ip = |text: &str| (!text.is_empty()).then(|| text.parse::<IpAddr>().unwrap());
         for (one, other, shared) in [
             ("", "", true),
             ("", "::1", true),
@@ -485,12 +493,12 @@ mod tests {
             ("::", "127.0.0.1", false),
         ] {
             assert_eq!(
-                share_an_address(at(one), at(other)),
+                addresses_overlap(parse_ip(one), parse_ip(other)),
                 shared,
                 "{one:?} and {other:?}"
             );
             assert_eq!(
-                share_an_address(at(other), at(one)),
+                addresses_overlap(parse_ip(other), parse_ip(one)),
                 shared,
                 "{other:?} and {one:?}"
             );

@@ -36,12 +36,13 @@ pub struct StackSpec {
     /// The action to take if a service fails. `None` means rollback if the update policy of any changed
     /// service rolls back, and pause otherwise.
     #[serde(default)]
-    pub on_failure: Option<OnFailure>,
+    pub on_failure: Option<StackFailureAction>,
 }
 
 /// The action to take on a stack when a service in its latest deployment fails.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum OnFailure {
+#[serde(rename = "OnFailure")]
+pub enum StackFailureAction {
     /// Leave all services as they are.
     #[default]
     Pause,
@@ -51,9 +52,10 @@ pub enum OnFailure {
 
 /// The progress or result of a stack deployment.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Outcome {
+#[serde(rename = "Outcome")]
+pub struct DeployOutcome {
     /// The deployment's state.
-    pub state: OutcomeState,
+    pub state: DeployState,
     /// The time at which the deployment entered this state.
     pub since: Timestamp,
     /// The name of the failed service and the reason for its failure.
@@ -62,7 +64,8 @@ pub struct Outcome {
 
 /// The state of a stack deployment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum OutcomeState {
+#[serde(rename = "OutcomeState")]
+pub enum DeployState {
     /// The services are still converging.
     Going,
     /// All services run the deployed spec.
@@ -123,7 +126,8 @@ pub struct StackRevision {
     /// The time of the deployment.
     pub created_at: Timestamp,
     /// The name of the deployment's initiator.
-    pub by: String,
+    #[serde(rename = "by")]
+pub deployed_by: String,
     /// The desired revision of each service.
     pub services: BTreeMap<ServiceId, RevisionId>,
     /// Each service's settings as specified in the stack file. The next deployment applies only the settings
@@ -137,14 +141,14 @@ pub struct StackRevision {
     pub restores: Option<u64>,
     /// The action to take if a service fails.
     #[serde(default)]
-    pub on_failure: OnFailure,
+    pub on_failure: StackFailureAction,
     /// The result, written by the leader. `None` until the leader evaluates the deployment, and in revisions
     /// that predate this field.
     #[serde(default)]
-    pub outcome: Option<Outcome>,
+    pub outcome: Option<DeployOutcome>,
 }
 
-impl fmt::Display for OutcomeState {
+impl fmt::Display for DeployState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(match self {
             Self::Going => "going",

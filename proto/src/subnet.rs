@@ -19,17 +19,17 @@ pub struct Subnet {
 pub enum InvalidSubnet {
     /// The input is not in IPv4 CIDR notation.
     #[error("{0:?} is not an IPv4 subnet: expected one such as 10.1.0.0/24")]
-    Form(String),
+    Syntax(String),
     /// The prefix length exceeds 32.
     #[error("/{0} is not the length of an IPv4 prefix: 0 to 32")]
     Prefix(u8),
     /// The address has host bits set.
-    #[error("{given} is inside of subnet {meant}: write {meant}")]
-    Inside {
+    #[error("{given} is inside of subnet {subnet_of_address}: write {subnet_of_address}")]
+    HostBitsSet {
         /// The input.
         given: String,
         /// The subnet that contains the address.
-        meant: Subnet,
+        subnet_of_address: Subnet,
     },
 }
 
@@ -39,13 +39,13 @@ impl Subnet {
     /// # Errors
     /// Fails if `prefix` exceeds 32 or `first` has host bits set.
     pub fn new(first: Ipv4Addr, prefix: u8) -> Result<Self, InvalidSubnet> {
-        let around = Self::around(first, prefix)?;
-        if around.first() == first {
-            return Ok(around);
+        let containing = Self::containing(first, prefix)?;
+        if containing.first() == first {
+            return Ok(containing);
         }
-        Err(InvalidSubnet::Inside {
+        Err(InvalidSubnet::HostBitsSet {
             given: format!("{first}/{prefix}"),
-            meant: around,
+            subnet_of_address: containing,
         })
     }
 
@@ -53,7 +53,7 @@ impl Subnet {
     ///
     /// # Errors
     /// Fails if `prefix` exceeds 32.
-    pub fn around(address: Ipv4Addr, prefix: u8) -> Result<Self, InvalidSubnet> {
+    pub fn containing(address: Ipv4Addr, prefix: u8) -> Result<Self, InvalidSubnet> {
         if prefix > 32 {
             return Err(InvalidSubnet::Prefix(prefix));
         }
@@ -88,14 +88,14 @@ impl Subnet {
     /// Returns the address at the given offset from the network address, or `None` if it is outside the
     /// subnet.
     #[must_use]
-    pub fn nth(self, place: u64) -> Option<Ipv4Addr> {
-        let offset = u32::try_from(place).ok().filter(|_| place < self.size())?;
+    pub fn nth(self, index: u64) -> Option<Ipv4Addr> {
+        let offset = u32::try_from(index).ok().filter(|_| index < self.size())?;
         Some(Ipv4Addr::from_bits(self.first + offset))
     }
 
     /// Returns the offset of `address` from the network address, or `None` if it is outside the subnet.
     #[must_use]
-    pub fn place_of(self, address: Ipv4Addr) -> Option<u64> {
+    pub fn offset_of(self, address: Ipv4Addr) -> Option<u64> {
         self.contains(address)
             .then(|| u64::from(address.to_bits() - self.first))
     }
@@ -120,7 +120,7 @@ impl Subnet {
     /// Returns the number of subnets with prefix length `prefix` that fit in this one. It is zero if this
     /// subnet is smaller.
     #[must_use]
-    pub fn parts(self, prefix: u8) -> u64 {
+    pub fn subnet_count(self, prefix: u8) -> u64 {
         match prefix.checked_sub(self.prefix) {
             Some(bits) if prefix <= 32 => 1 << bits,
             _ => 0,
@@ -130,11 +130,11 @@ impl Subnet {
     /// Splits this subnet into subnets with prefix length `prefix` and returns the one at the given index, or
     /// `None` if the index is out of range.
     #[must_use]
-    pub fn part(self, prefix: u8, place: u64) -> Option<Self> {
-        if place >= self.parts(prefix) {
+    pub fn nth_subnet(self, prefix: u8, index: u64) -> Option<Self> {
+        if index >= self.subnet_count(prefix) {
             return None;
         }
-        let first = self.nth(place << (32 - prefix))?.to_bits();
+        let first = self.nth(index << (32 - prefix))?.to_bits();
         Some(Self { first, prefix })
     }
 }
@@ -149,10 +149,10 @@ const fn mask(prefix: u8) -> u32 {
 impl FromStr for Subnet {
     type Err = InvalidSubnet;
     fn from_str(text: &str) -> Result<Self, InvalidSubnet> {
-        let form = || InvalidSubnet::Form(text.to_owned());
-        let (first, prefix) = text.split_once('/').ok_or_else(form)?;
-        let first = first.parse().map_err(|_| form())?;
-        Self::new(first, prefix.parse().map_err(|_| form())?)
+        let syntax_error = || InvalidSubnet::Syntax(text.to_owned());
+        let (first, prefix) = text.split_once('/').ok_or_else(syntax_error)?;
+        let first = first.parse().map_err(|_| syntax_error())?;
+        Self::new(first, prefix.parse().map_err(|_| syntax_error())?)
     }
 }
 
@@ -186,14 +186,14 @@ mod tests {
     }
 
     #[test]
-    fn a_subnet_is_written_as_it_is_read() {
+    fn subnet_round_trips() {
         for text in ["0.0.0.0/0", "10.128.0.0/9", "10.1.2.3/32"] {
             assert_eq!(subnet(text).to_string(), text);
         }
     }
 
     #[test]
-    fn what_is_no_subnet_is_refused_with_what_would_be_right() {
+    fn parse_errors_show_the_expected_form() {
         for text in ["", "10.1.0.0", "10.1.0/24", "fd00::/64", "10.1.0.0/x"] {
             let error = text.parse::<Subnet>().unwrap_err().to_string();
             assert!(error.contains("expected one such as 10.1.0.0/24"), "{error}");
@@ -217,23 +217,23 @@ mod tests {
             "0.0.0.0/0",
         ]
         .map(subnet);
-        let meets = |one: usize, other: usize| all[one].overlaps(all[other]);
-        assert!(meets(0, 2) && meets(2, 0) && meets(1, 2) && meets(4, 3) && meets(3, 3));
-        assert!(!meets(1, 3) && !meets(3, 2));
+        let overlap = |one: usize, other: usize| all[one].overlaps(all[other]);
+        assert!(overlap(0, 2) && overlap(2, 0) && overlap(1, 2) && overlap(4, 3) && overlap(3, 3));
+        assert!(!overlap(1, 3) && !overlap(3, 2));
     }
 
     #[test]
-    fn addresses_and_parts_are_counted_from_the_first() {
+    fn indexes_addresses_and_subnets_from_zero() {
         let net = subnet("10.1.0.0/24");
         assert_eq!(net.size(), 256);
         assert_eq!(net.nth(255), Some(net.last()));
         assert_eq!(net.nth(256), None);
-        assert_eq!(net.place_of(Ipv4Addr::new(10, 1, 0, 7)), Some(7));
-        assert_eq!(net.place_of(Ipv4Addr::new(10, 1, 1, 7)), None);
-        assert_eq!(net.parts(28), 16);
-        assert_eq!(net.part(28, 15), Some(subnet("10.1.0.240/28")));
-        assert_eq!(net.part(28, 16), None);
-        assert_eq!((net.parts(20), net.part(20, 0)), (0, None));
+        assert_eq!(net.offset_of(Ipv4Addr::new(10, 1, 0, 7)), Some(7));
+        assert_eq!(net.offset_of(Ipv4Addr::new(10, 1, 1, 7)), None);
+        assert_eq!(net.subnet_count(28), 16);
+        assert_eq!(net.nth_subnet(28, 15), Some(subnet("10.1.0.240/28")));
+        assert_eq!(net.nth_subnet(28, 16), None);
+        assert_eq!((net.subnet_count(20), net.nth_subnet(20, 0)), (0, None));
         assert_eq!(subnet("0.0.0.0/0").size(), 1 << 32);
     }
 }

@@ -9,7 +9,7 @@ use std::net::Ipv4Addr;
 use serde::{Deserialize, Serialize};
 
 use crate::container_id::ContainerId;
-use crate::generic::Things;
+use crate::generic::GenericResources;
 use crate::id::{NetworkId, NodeId, RevisionId, ServiceId, TaskId};
 use crate::object::Meta;
 use crate::reason::Reason;
@@ -44,7 +44,8 @@ pub struct TaskPlan {
     pub desired: DesiredState,
     /// The predecessor on the same node from which this task takes over the reservation. The scheduler counts
     /// the pair once, and this task starts only after the predecessor's container is gone.
-    pub inherits: Option<TaskId>,
+    #[serde(rename = "inherits")]
+pub inherits_from: Option<TaskId>,
     /// The task that this one replaces, and the reason for the replacement.
     pub replaces: Option<Box<(TaskId, Reason)>>,
     /// The restart delay, as its start time and its duration in milliseconds.
@@ -63,11 +64,13 @@ pub struct TaskPlan {
     /// The progress of connection draining. Set when the task is removed from load balancing before it stops,
     /// and kept afterwards.
     #[serde(default)]
-    pub leaving: Option<Box<Leaving>>,
+    #[serde(rename = "leaving")]
+pub connection_drain: Option<Box<ConnectionDrain>>,
     /// The generic resources allocated to the task. Allocated together with the node, and immutable
     /// afterwards.
     #[serde(default)]
-    pub given: Things,
+    #[serde(rename = "given")]
+pub generic_resources: GenericResources,
     /// The destination of a move that an operator requested. The task keeps running until a replacement runs
     /// there. Cleared if the move is impossible.
     #[serde(default)]
@@ -76,14 +79,17 @@ pub struct TaskPlan {
 
 /// The progress of removing a task from load balancing.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Leaving {
+#[serde(rename = "Leaving")]
+pub struct ConnectionDrain {
     /// The time at which the task was withdrawn from new connections.
     pub since: Timestamp,
     /// The time at which every node that could send to the task had acknowledged the withdrawal or timed out.
     /// The drain period starts then.
-    pub quiet_since: Option<Timestamp>,
+    #[serde(rename = "quiet_since")]
+pub acked_at: Option<Timestamp>,
     /// The nodes that did not acknowledge in time.
-    pub unheard: Vec<NodeId>,
+    #[serde(rename = "unheard")]
+pub unacked: Vec<NodeId>,
 }
 
 impl TaskPlan {
@@ -96,15 +102,15 @@ impl TaskPlan {
             revision,
             node: None,
             desired,
-            inherits: None,
+            inherits_from: None,
             replaces: None,
             start_after: None,
             pending: None,
             stop_reason: None,
             stop_since: None,
             addresses: Vec::new(),
-            leaving: None,
-            given: Things::new(),
+            connection_drain: None,
+            generic_resources: GenericResources::new(),
             moves_to: None,
         }
     }
@@ -112,7 +118,7 @@ impl TaskPlan {
     /// Returns the task that this one replaces, and the reason for the replacement.
     #[must_use]
     pub fn replaces(&self) -> Option<(TaskId, &Reason)> {
-        self.replaces.as_deref().map(|(task, why)| (*task, why))
+        self.replaces.as_deref().map(|(task, reason)| (*task, reason))
     }
 
     /// Returns the restart delay, as its start time and its duration in milliseconds.
@@ -265,7 +271,7 @@ mod tests {
     /// Every manager may hold 100,000 tasks, each in an `Arc` with two 8-byte counters. Allocators have a
     /// size class of 448 bytes, and the next one is 512.
     #[test]
-    fn a_task_is_small() {
+    fn task_fits_the_448_byte_size_class() {
         let bytes = size_of::<Task>();
         assert!(
             bytes + 16 <= 448,

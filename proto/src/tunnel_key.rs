@@ -8,16 +8,17 @@ use serde::{Deserialize, Serialize};
 
 /// A WireGuard public key. Its text form is base64, as in the `wg` tool.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct TunnelKey([u8; 32]);
+#[serde(rename = "TunnelKey")]
+pub struct WireGuardKey([u8; 32]);
 
 /// A string that is not a WireGuard public key.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
     "{0:?} is no public key of a tunnel: expected 32 bytes in base64, such as those of `wg pubkey`, not all zero"
 )]
-pub struct InvalidTunnelKey(String);
+pub struct InvalidWireGuardKey(String);
 
-impl TunnelKey {
+impl WireGuardKey {
     /// Creates a key from its bytes. Returns `None` for the all-zero key, which is invalid.
     #[must_use]
     pub fn from_bytes(bytes: [u8; 32]) -> Option<Self> {
@@ -31,39 +32,39 @@ impl TunnelKey {
     }
 }
 
-impl fmt::Display for TunnelKey {
+impl fmt::Display for WireGuardKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&data_encoding::BASE64.encode(&self.0))
     }
 }
 
-impl fmt::Debug for TunnelKey {
+impl fmt::Debug for WireGuardKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{self}")
     }
 }
 
-impl FromStr for TunnelKey {
-    type Err = InvalidTunnelKey;
-    fn from_str(text: &str) -> Result<Self, InvalidTunnelKey> {
+impl FromStr for WireGuardKey {
+    type Err = InvalidWireGuardKey;
+    fn from_str(text: &str) -> Result<Self, InvalidWireGuardKey> {
         let bytes = data_encoding::BASE64.decode(text.as_bytes()).ok();
         let bytes = bytes.and_then(|bytes| bytes.try_into().ok());
         let key = bytes.and_then(Self::from_bytes);
-        key.ok_or_else(|| InvalidTunnelKey(text.to_owned()))
+        key.ok_or_else(|| InvalidWireGuardKey(text.to_owned()))
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::TunnelKey;
+    use super::WireGuardKey;
 
     #[test]
-    fn a_key_is_read_as_it_was_written_and_nothing_else_is_one() {
-        let key = TunnelKey::from_bytes([7; 32]).unwrap();
+    fn round_trips_and_rejects_invalid_keys() {
+        let key = WireGuardKey::from_bytes([7; 32]).unwrap();
         assert_eq!(key.to_string().parse(), Ok(key));
         assert_eq!(key.to_string().len(), 44);
         for text in ["", "AAAA", &"A".repeat(43), &format!("{}=", "A".repeat(43)), "é"] {
-            assert!(text.parse::<TunnelKey>().is_err(), "{text}");
+            assert!(text.parse::<WireGuardKey>().is_err(), "{text}");
         }
     }
 }

@@ -35,10 +35,10 @@ pub struct UpdatePolicy {
 }
 
 /// The default progress deadline, in milliseconds.
-pub const PROGRESS_DEADLINE_MS: u64 = 600_000;
+pub const DEFAULT_PROGRESS_DEADLINE_MS: u64 = 600_000;
 
 const fn progress_deadline() -> u64 {
-    PROGRESS_DEADLINE_MS
+    DEFAULT_PROGRESS_DEADLINE_MS
 }
 
 impl Default for UpdatePolicy {
@@ -50,7 +50,7 @@ impl Default for UpdatePolicy {
             monitor_ms: 5_000,
             max_failure_ratio_ppm: 0,
             order: UpdateOrder::StopFirst,
-            progress_deadline_ms: PROGRESS_DEADLINE_MS,
+            progress_deadline_ms: DEFAULT_PROGRESS_DEADLINE_MS,
             pause_after: PauseAfter::Never,
         }
     }
@@ -99,7 +99,7 @@ impl FromStr for PauseAfter {
     fn from_str(text: &str) -> Result<Self, String> {
         let known = [Self::Never, Self::FirstBatch, Self::EachBatch]
             .into_iter()
-            .find(|one| one.as_str() == text);
+            .find(|candidate| candidate.as_str() == text);
         known
             .ok_or_else(|| format!("{text:?} is no time to pause; expected first-batch, each-batch or never"))
     }
@@ -120,7 +120,7 @@ pub enum UpdateOrder {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rollout {
     /// Whether this is an update or a rollback.
-    pub direction: Direction,
+    pub direction: RolloutDirection,
     /// The rollout's state.
     pub state: RolloutState,
     /// The source revision.
@@ -158,16 +158,20 @@ pub struct Rollout {
 pub enum Approval {
     /// No approval has been requested yet.
     #[default]
-    NotAsked,
+    #[serde(rename = "NotAsked")]
+NotRequested,
     /// The rollout is healthy and paused for approval.
-    Awaited,
+    #[serde(rename = "Awaited")]
+Pending,
     /// The last approval was given at this time.
-    Given(Timestamp),
+    #[serde(rename = "Given")]
+Approved(Timestamp),
 }
 
 /// Whether a rollout moves to a new revision or restores the template of an older one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Direction {
+#[serde(rename = "Direction")]
+pub enum RolloutDirection {
     /// An update requested by an operator.
     Update,
     /// A rollback, started by an operator or by the failure action.
@@ -187,7 +191,7 @@ pub enum RolloutState {
 
 /// An operator's command for a rollout in progress.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Steering {
+pub enum RolloutAction {
     /// Start no more slots. Replacements in progress finish, and the remaining old tasks keep running.
     Pause,
     /// Resume after an operator's pause. Earlier failures still count.
@@ -198,7 +202,7 @@ pub enum Steering {
     Abort,
 }
 
-impl fmt::Display for Steering {
+impl fmt::Display for RolloutAction {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Pause => "pause",

@@ -8,13 +8,13 @@ use std::collections::BTreeSet;
 
 use crate::container::{ContainerSpec, FileTarget, MountKind};
 use crate::service::{
-    EndpointMode, Mode, NetworkTarget, Placement, SLOT_ATTEMPTS_MAX, Service, ServiceSettings, ServiceSpec,
+    EndpointMode, SchedulingMode, NetworkTarget, Placement, SLOT_ATTEMPTS_MAX, Service, ServiceSettings, ServiceSpec,
     TaskTemplate,
 };
 use crate::update::{FailureAction, UpdatePolicy};
 
 use crate::constraint::{self, ConstraintError, SpreadError};
-use crate::placeholder::{UnknownPlaceholder, pieces};
+use crate::placeholder::{UnknownPlaceholder, parse_segments};
 
 /// Maximum length of a service name, which is a DNS label. Matches Swarm.
 pub const NAME_MAX: usize = 63;
@@ -56,23 +56,23 @@ pub enum SpecError {
         "service {0:?} is a job and has rules of an update or a rollback: leave them out, a change of a job stops its \
          tasks and runs all of it anew"
     )]
-    UpdateOfJob(String),
+    JobWithUpdatePolicy(String),
     /// The update changes the kind of mode, such as from replicated to global.
     #[error("the mode of service {0:?} cannot change: remove the service and create it anew")]
     ModeChange(String),
     /// The update changes the name, which is immutable.
-    #[error("service {was:?} cannot be renamed to {is:?}: create another service")]
+    #[error("service {current:?} cannot be renamed to {requested:?}: create another service")]
     Rename {
         /// The current name.
-        was: String,
+        current: String,
         /// The requested name.
-        is: String,
+        requested: String,
     },
     /// A value exceeds its maximum.
-    #[error("{what} is {found}: at most {limit}")]
-    TooMuch {
+    #[error("{field_name} is {found}: at most {limit}")]
+    AboveMaximum {
         /// The name of the value.
-        what: &'static str,
+        field_name: &'static str,
         /// The requested value.
         found: u64,
         /// The maximum.
@@ -96,18 +96,18 @@ pub enum SpecError {
     Spread(#[from] SpreadError),
     /// A global service sets `max_replicas_per_node`, although it always runs one task per node.
     #[error("max_replicas_per_node is only for replicated services")]
-    MaxReplicasOfGlobal,
+    MaxReplicasInGlobalMode,
     /// `max_skew` is set without a spread preference.
     #[error("max_skew needs a label to spread over: add the preference spread=node.labels.NAME")]
-    SkewOverNothing,
+    SkewWithoutSpread,
     /// A global service sets `max_skew`.
     #[error("max_skew is only for replicated services")]
-    SkewOfGlobal,
+    SkewInGlobalMode,
     /// A reservation exceeds its limit.
-    #[error("{what} reserves {reserved} and is limited to {limit}: a reservation is at most the limit")]
+    #[error("{field_name} reserves {reserved} and is limited to {limit}: a reservation is at most the limit")]
     ReservationAboveLimit {
         /// The resource and its unit.
-        what: &'static str,
+        field_name: &'static str,
         /// The reservation.
         reserved: u64,
         /// The limit.
@@ -118,11 +118,11 @@ pub enum SpecError {
     MemoryTooSmall(u64),
     /// A CPU amount is below the smallest share that the kernel can allocate.
     #[error(
-        "{what} of {found} billionths of a core is too small: at least {NANO_CPUS_MIN}, a thousandth of a core"
+        "{field_name} of {found} billionths of a core is too small: at least {NANO_CPUS_MIN}, a thousandth of a core"
     )]
     CpuTooSmall {
         /// The name of the value.
-        what: &'static str,
+        field_name: &'static str,
         /// The requested amount, in billionths of a core.
         found: u64,
     },
@@ -131,7 +131,7 @@ pub enum SpecError {
     NoContainerPort,
     /// The same node port is published twice.
     #[error("port {0} is published twice by the same service")]
-    PortTwice(u16),
+    DuplicatePort(u16),
     /// Ingress ports need a virtual IP, which a `dnsrr` service does not have.
     #[error(
         "a service with endpoint mode dnsrr cannot publish ingress ports: publish in host mode, or use vip"
@@ -151,14 +151,14 @@ pub enum SpecError {
     RelativeSource(String),
     /// Two mounts, secrets or configs have the same path in the container.
     #[error("{0:?} is mounted twice")]
-    MountedTwice(String),
+    DuplicateMount(String),
     /// The Engine would reject an option on every node.
-    #[error("{key}: {why}")]
+    #[error("{key}: {problem}")]
     Engine {
         /// The option's key in a Compose file.
         key: &'static str,
         /// The problem and its remedy.
-        why: String,
+        problem: String,
     },
     /// An environment variable has no name.
     #[error("environment entry {0:?} has no name: write NAME=value")]
@@ -175,9 +175,9 @@ pub fn validate(spec: &ServiceSpec) -> Result<(), SpecError> {
         return Err(SpecError::NoImage(spec.name.clone()));
     }
     check_settings(&spec.settings)?;
-    let rules = [&spec.settings.update, &spec.settings.rollback];
-    if spec.settings.mode.is_job() && rules.into_iter().any(|rules| *rules != UpdatePolicy::default()) {
-        return Err(SpecError::UpdateOfJob(spec.name.clone()));
+    let policies = [&spec.settings.update, &spec.settings.rollback];
+    if spec.settings.mode.is_job() && policies.into_iter().any(|policies| *policies != UpdatePolicy::default()) {
+        return Err(SpecError::JobWithUpdatePolicy(spec.name.clone()));
     }
     check_placement(&spec.template.placement, &spec.settings.mode)?;
     check_resources(&spec.template)?;
@@ -191,11 +191,11 @@ pub fn validate(spec: &ServiceSpec) -> Result<(), SpecError> {
 /// # Errors
 /// Returns the first problem as a message.
 #[cfg(feature = "wire")]
-pub fn as_request(spec: &ServiceSpec) -> Result<(), String> {
+pub fn validate_request(spec: &ServiceSpec) -> Result<(), String> {
     let decoded = ServiceSpec::try_from(crate::wire::ServiceSpec::from(spec)).map_err(|invalid| {
         let outer = ["template.container.", "template.", "settings."];
         let field = outer.iter().find_map(|outer| invalid.path.strip_prefix(outer));
-        format!("{}: {}", field.unwrap_or(&invalid.path), invalid.why)
+        format!("{}: {}", field.unwrap_or(&invalid.path), invalid.problem)
     })?;
     validate(&decoded).map_err(|error| error.to_string())
 }
@@ -207,8 +207,8 @@ pub fn as_request(spec: &ServiceSpec) -> Result<(), String> {
 pub fn validate_change(before: &Service, spec: &ServiceSpec) -> Result<(), SpecError> {
     if before.name != spec.name {
         return Err(SpecError::Rename {
-            was: before.name.clone(),
-            is: spec.name.clone(),
+            current: before.name.clone(),
+            requested: spec.name.clone(),
         });
     }
     let same = std::mem::discriminant(&before.settings.mode) == std::mem::discriminant(&spec.settings.mode);
@@ -228,10 +228,10 @@ pub fn check_replicas(replicas: u64) -> Result<(), SpecError> {
 }
 
 fn check_name(name: &str) -> Result<(), SpecError> {
-    let inside = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
+    let is_name_char = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
     let end = |c: Option<char>| c.is_some_and(|c| c.is_ascii_alphanumeric());
     let ends = end(name.chars().next()) && end(name.chars().last());
-    if ends && name.len() <= NAME_MAX && name.chars().all(inside) {
+    if ends && name.len() <= NAME_MAX && name.chars().all(is_name_char) {
         return Ok(());
     }
     Err(SpecError::Name(name.to_owned()))
@@ -239,9 +239,9 @@ fn check_name(name: &str) -> Result<(), SpecError> {
 
 fn check_settings(settings: &ServiceSettings) -> Result<(), SpecError> {
     match settings.mode {
-        Mode::Replicated { replicas } => check_replicas(replicas)?,
-        Mode::Global | Mode::GlobalJob => {}
-        Mode::ReplicatedJob {
+        SchedulingMode::Replicated { replicas } => check_replicas(replicas)?,
+        SchedulingMode::Global | SchedulingMode::GlobalJob => {}
+        SchedulingMode::ReplicatedJob {
             max_concurrent,
             total_completions,
         } => {
@@ -280,7 +280,7 @@ fn check_policy(policy: &UpdatePolicy) -> Result<(), SpecError> {
     at_most("parallelism", policy.parallelism, REPLICAS_MAX)
 }
 
-fn check_placement(placement: &Placement, mode: &Mode) -> Result<(), SpecError> {
+fn check_placement(placement: &Placement, mode: &SchedulingMode) -> Result<(), SpecError> {
     at_most(
         "number of constraints",
         placement.constraints.len() as u64,
@@ -288,16 +288,16 @@ fn check_placement(placement: &Placement, mode: &Mode) -> Result<(), SpecError> 
     )?;
     constraint::parse_all(&placement.constraints)?;
     for preference in &placement.spread {
-        constraint::spread(preference)?;
+        constraint::parse_spread(preference)?;
     }
     if placement.max_skew > 0 && placement.spread.is_empty() {
-        return Err(SpecError::SkewOverNothing);
+        return Err(SpecError::SkewWithoutSpread);
     }
-    if placement.max_skew > 0 && matches!(mode, Mode::Global | Mode::GlobalJob) {
-        return Err(SpecError::SkewOfGlobal);
+    if placement.max_skew > 0 && matches!(mode, SchedulingMode::Global | SchedulingMode::GlobalJob) {
+        return Err(SpecError::SkewInGlobalMode);
     }
-    if placement.max_replicas_per_node > 0 && matches!(mode, Mode::Global | Mode::GlobalJob) {
-        return Err(SpecError::MaxReplicasOfGlobal);
+    if placement.max_replicas_per_node > 0 && matches!(mode, SchedulingMode::Global | SchedulingMode::GlobalJob) {
+        return Err(SpecError::MaxReplicasInGlobalMode);
     }
     Ok(())
 }
@@ -313,21 +313,21 @@ fn check_resources(template: &TaskTemplate) -> Result<(), SpecError> {
         ("memory in bytes", reserved.memory_bytes, limits.memory_bytes),
         ("pids", reserved.pids, limits.pids),
     ];
-    for (what, reserved, limit) in amounts {
+    for (field_name, reserved, limit) in amounts {
         if limit > 0 && reserved > limit {
             return Err(SpecError::ReservationAboveLimit {
-                what,
+                field_name,
                 reserved,
                 limit,
             });
         }
     }
-    for (what, found) in [
+    for (field_name, found) in [
         ("cpu reservation", reserved.nano_cpus),
         ("cpu limit", limits.nano_cpus),
     ] {
         if (1..NANO_CPUS_MIN).contains(&found) {
-            return Err(SpecError::CpuTooSmall { what, found });
+            return Err(SpecError::CpuTooSmall { field_name, found });
         }
     }
     match limits.memory_bytes {
@@ -349,12 +349,12 @@ fn check_ports(spec: &ServiceSpec) -> Result<(), SpecError> {
     if !ingress.is_empty() && spec.settings.endpoint == EndpointMode::DnsRoundRobin {
         return Err(SpecError::IngressWithoutVip);
     }
-    let apart = spec.template.networks.iter().find_map(|used| match used.network {
+    let builtin_network = spec.template.networks.iter().find_map(|used| match used.network {
         NetworkTarget::Host => Some("host"),
         NetworkTarget::None => Some("none"),
         NetworkTarget::Cluster(_) | NetworkTarget::Named(_) => None,
     });
-    if let Some(network) = apart.filter(|_| !ingress.is_empty()) {
+    if let Some(network) = builtin_network.filter(|_| !ingress.is_empty()) {
         return Err(SpecError::IngressWithoutAddress(network));
     }
     let mut taken = BTreeSet::new();
@@ -362,7 +362,7 @@ fn check_ports(spec: &ServiceSpec) -> Result<(), SpecError> {
     let published = published.chain(host.iter().map(|p| (p.protocol, p.published_port, p.host_ip)));
     for (protocol, port, address) in published.filter(|(_, port, _)| *port != 0) {
         if !taken.insert((protocol, port, address)) {
-            return Err(SpecError::PortTwice(port));
+            return Err(SpecError::DuplicatePort(port));
         }
     }
     Ok(())
@@ -370,7 +370,7 @@ fn check_ports(spec: &ServiceSpec) -> Result<(), SpecError> {
 
 /// Validates the placeholders in every field that the agent renders: environment, hostname and mounts.
 fn check_placeholders(container: &ContainerSpec) -> Result<(), SpecError> {
-    let of_mounts = container.mounts.iter().flat_map(|mount| {
+    let mount_strings = container.mounts.iter().flat_map(|mount| {
         let (named, texts): (&String, Vec<&String>) = match &mount.kind {
             MountKind::Bind { source, .. } => (source, Vec::new()),
             MountKind::Volume {
@@ -383,9 +383,9 @@ fn check_placeholders(container: &ContainerSpec) -> Result<(), SpecError> {
         };
         texts.into_iter().chain([named, &mount.destination])
     });
-    let mut texts = container.env.iter().chain(&container.hostname).chain(of_mounts);
+    let mut texts = container.env.iter().chain(&container.hostname).chain(mount_strings);
     texts
-        .try_for_each(|text| pieces(text).map(drop))
+        .try_for_each(|text| parse_segments(text).map(drop))
         .map_err(SpecError::from)
 }
 
@@ -414,8 +414,8 @@ fn check_container(template: &TaskTemplate) -> Result<(), SpecError> {
         container.hostname.as_deref(),
         template.resources.limits.memory_bytes,
     );
-    if let Some((key, why)) = container.engine.conflict(hostname, memory_bytes) {
-        return Err(SpecError::Engine { key, why });
+    if let Some((key, problem)) = container.engine.conflict(hostname, memory_bytes) {
+        return Err(SpecError::Engine { key, problem });
     }
     let mut taken = BTreeSet::new();
     for mount in &container.mounts {
@@ -428,7 +428,7 @@ fn check_container(template: &TaskTemplate) -> Result<(), SpecError> {
             return Err(SpecError::RelativeSource(source.clone()));
         }
         if !taken.insert(mount.destination.trim_end_matches('/').to_owned()) {
-            return Err(SpecError::MountedTwice(mount.destination.clone()));
+            return Err(SpecError::DuplicateMount(mount.destination.clone()));
         }
     }
     check_files(container, taken)
@@ -440,32 +440,32 @@ fn check_files(container: &ContainerSpec, mut taken: BTreeSet<String>) -> Result
     let secrets = container
         .secrets
         .iter()
-        .map(|used| seen_at(&used.file, &used.name, "/run/secrets/"));
+        .map(|used| container_path(&used.file, &used.name, "/run/secrets/"));
     let configs = container
         .configs
         .iter()
-        .map(|used| seen_at(&used.file, &used.name, "/"));
+        .map(|used| container_path(&used.file, &used.name, "/"));
     for path in secrets.chain(configs) {
         if !taken.insert(path.clone()) {
-            return Err(SpecError::MountedTwice(path));
+            return Err(SpecError::DuplicateMount(path));
         }
     }
     Ok(())
 }
 
 /// Returns the path of a secret or config in the container. An empty or relative target resolves under
-/// `folder`.
-fn seen_at(file: &FileTarget, name: &str, folder: &str) -> String {
+/// `default_dir`.
+fn container_path(file: &FileTarget, name: &str, default_dir: &str) -> String {
     match file.path.as_str() {
-        "" => format!("{folder}{name}"),
+        "" => format!("{default_dir}{name}"),
         absolute if absolute.starts_with('/') => absolute.trim_end_matches('/').to_owned(),
-        relative => format!("{folder}{relative}"),
+        relative => format!("{default_dir}{relative}"),
     }
 }
 
-fn at_most(what: &'static str, found: u64, limit: u64) -> Result<(), SpecError> {
+fn at_most(field_name: &'static str, found: u64, limit: u64) -> Result<(), SpecError> {
     if found > limit {
-        Err(SpecError::TooMuch { what, found, limit })
+        Err(SpecError::AboveMaximum { field_name, found, limit })
     } else {
         Ok(())
     }

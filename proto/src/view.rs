@@ -13,10 +13,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::id::{NetworkId, NodeId, ServiceId, TaskId};
 use crate::overlay::OverlayNumber;
-use crate::prefix::Prefix;
+use crate::prefix::Ipv6Prefix;
 use crate::service::{EndpointMode, IngressPort};
 use crate::subnet::Subnet;
-use crate::tunnel_key::TunnelKey;
+use crate::tunnel_key::WireGuardKey;
 
 /// The network state that is relevant to one node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -28,9 +28,9 @@ pub struct View {
     /// All nodes, including this one. The leader has a view per node, and they share this map.
     pub peers: OrdMap<NodeId, Peer>,
     /// The networks that this node hosts or sends traffic to.
-    pub networks: BTreeMap<NetworkId, Network>,
+    pub networks: BTreeMap<NetworkId, ViewNetwork>,
     /// The services on those networks, including those without ready tasks.
-    pub services: BTreeMap<ServiceId, Service>,
+    pub services: BTreeMap<ServiceId, ViewService>,
     /// The tasks of those services.
     pub endpoints: BTreeMap<TaskId, Endpoint>,
 }
@@ -42,13 +42,14 @@ pub struct Overlay {
     /// number.
     pub subnet: Subnet,
     /// The VXLAN network identifier (VNI).
-    pub identifier: u32,
+    #[serde(rename = "identifier")]
+pub vni: u32,
     /// The UDP port of the VXLAN tunnel.
     pub port: u16,
     /// The prefix from which the nodes' IPv6 overlay addresses are derived. `None` if the cluster has no IPv6
     /// prefix.
     #[serde(default)]
-    pub prefix: Option<Prefix>,
+    pub prefix: Option<Ipv6Prefix>,
 }
 
 /// A node in a network view.
@@ -62,7 +63,7 @@ pub struct Peer {
     pub name: String,
     /// The node's WireGuard public key. `None` while the node uses no encrypted network.
     #[serde(default)]
-    pub key: Option<TunnelKey>,
+    pub key: Option<WireGuardKey>,
     /// The host's IPv6 addresses, which its processes use as source addresses. `None` if the host has no
     /// IPv6.
     #[serde(default)]
@@ -71,7 +72,8 @@ pub struct Peer {
 
 /// A cluster network in a network view.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Network {
+#[serde(rename = "Network")]
+pub struct ViewNetwork {
     /// The network's name, both for operators and in the Engine.
     pub name: String,
     /// The network's subnet, which is the same on all nodes.
@@ -81,51 +83,63 @@ pub struct Network {
     /// network is attachable.
     pub blocks: BTreeMap<NodeId, Subnet>,
     /// Whether tasks can reach destinations outside the cluster.
-    pub outside: Outside,
+    #[serde(rename = "outside")]
+pub external_access: ExternalAccess,
     /// Whether tasks can reach each other by address.
-    pub inside: Inside,
+    #[serde(rename = "inside")]
+pub isolation: Isolation,
     /// Whether standalone containers may attach.
     pub attachable: bool,
     /// Whether traffic between nodes is encrypted.
     #[serde(default)]
-    pub secrecy: Secrecy,
+    #[serde(rename = "secrecy")]
+pub encryption: TrafficEncryption,
     /// The prefix from which the endpoints' IPv6 addresses are derived. `None` for an IPv4-only network.
     #[serde(default)]
-    pub prefix: Option<Prefix>,
+    pub prefix: Option<Ipv6Prefix>,
 }
 
 /// The encryption mode for a network's traffic between nodes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Secrecy {
+#[serde(rename = "Secrecy")]
+pub enum TrafficEncryption {
     /// Traffic is sent unencrypted.
     #[default]
-    Open,
+    #[serde(rename = "Open")]
+Plaintext,
     /// Traffic is sent only through WireGuard, with no unencrypted fallback.
     Encrypted,
 }
 
 /// The access that tasks have to destinations outside their network.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Outside {
+#[serde(rename = "Outside")]
+pub enum ExternalAccess {
     /// Tasks can reach every destination that the node can, and the cluster's published ports.
-    Reachable,
+    #[serde(rename = "Reachable")]
+Allowed,
     /// Tasks have no external access: the network is internal.
-    Closed,
+    #[serde(rename = "Closed")]
+Blocked,
 }
 
 /// The connectivity between tasks on the same network.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Inside {
+#[serde(rename = "Inside")]
+pub enum Isolation {
     /// Tasks can reach each other.
-    Together,
+    #[serde(rename = "Together")]
+Connected,
     /// Tasks are isolated from each other. This applies to the ingress network, which only provides published
     /// ports and a default route.
-    Apart,
+    #[serde(rename = "Apart")]
+Isolated,
 }
 
 /// A service in a network view.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Service {
+#[serde(rename = "Service")]
+pub struct ViewService {
     /// The service's name.
     pub name: String,
     /// The DNS resolution mode of the name.
@@ -169,7 +183,8 @@ pub enum EndpointState {
     /// The endpoint receives new connections.
     Ready,
     /// The endpoint has addresses but receives no new connections, because it is starting or draining.
-    Aside,
+    #[serde(rename = "Aside")]
+NotReady,
 }
 
 /// The difference between two views. Removals are explicit; an entry that is not mentioned stays unchanged.
@@ -180,18 +195,18 @@ pub struct ViewChange {
     /// The overlay settings, if they changed.
     pub overlay: Option<Overlay>,
     /// The changes to nodes.
-    pub peers: Parts<NodeId, Peer>,
+    pub peers: MapDiff<NodeId, Peer>,
     /// The changes to networks.
-    pub networks: Parts<NetworkId, Network>,
+    pub networks: MapDiff<NetworkId, ViewNetwork>,
     /// The changes to services.
-    pub services: Parts<ServiceId, Service>,
+    pub services: MapDiff<ServiceId, ViewService>,
     /// The changes to tasks.
-    pub endpoints: Parts<TaskId, Endpoint>,
+    pub endpoints: MapDiff<TaskId, Endpoint>,
 }
 
 /// The changes to one of a view's maps.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Parts<K, V> {
+pub struct MapDiff<K, V> {
     /// The added or modified entries.
     pub changed: BTreeMap<K, V>,
     /// The keys of the removed entries.
@@ -214,84 +229,84 @@ impl View {
 
     /// Returns this node's entry, or `None` if the managers have not sent its overlay number yet.
     #[must_use]
-    pub fn this(&self) -> Option<&Peer> {
+    pub fn local_peer(&self) -> Option<&Peer> {
         self.peers.get(&self.node)
     }
 
     /// Returns all nodes except this one.
-    pub fn others(&self) -> impl Iterator<Item = &Peer> {
-        let others = self.peers.iter().filter(|(id, _)| **id != self.node);
-        others.map(|(_, peer)| peer)
+    pub fn remote_peers(&self) -> impl Iterator<Item = &Peer> {
+        let remote_peers = self.peers.iter().filter(|(id, _)| **id != self.node);
+        remote_peers.map(|(_, peer)| peer)
     }
 
     /// Returns the changes that turn this view into `later`.
     #[must_use]
-    pub fn change_to(&self, later: &Self) -> ViewChange {
+    pub fn diff(&self, later: &Self) -> ViewChange {
         ViewChange {
             node: later.node,
             overlay: (self.overlay != later.overlay).then_some(later.overlay),
-            peers: self.peers_change_to(&later.peers),
-            networks: Parts::between(&self.networks, &later.networks),
-            services: Parts::between(&self.services, &later.services),
-            endpoints: Parts::between(&self.endpoints, &later.endpoints),
+            peers: self.diff_peers(&later.peers),
+            networks: MapDiff::between(&self.networks, &later.networks),
+            services: MapDiff::between(&self.services, &later.services),
+            endpoints: MapDiff::between(&self.endpoints, &later.endpoints),
         }
     }
 
     /// Returns the changes that turn this view's peers into `later`.
     #[must_use]
-    pub fn peers_change_to(&self, later: &OrdMap<NodeId, Peer>) -> Parts<NodeId, Peer> {
-        let mut parts = Parts::default();
+    pub fn diff_peers(&self, later: &OrdMap<NodeId, Peer>) -> MapDiff<NodeId, Peer> {
+        let mut changes = MapDiff::default();
         for item in self.peers.diff(later) {
             match item {
                 DiffItem::Add(id, peer) | DiffItem::Update { new: (id, peer), .. } => {
-                    parts.changed.insert(*id, peer.clone());
+                    changes.changed.insert(*id, peer.clone());
                 }
-                DiffItem::Remove(id, _) => parts.removed.push(*id),
+                DiffItem::Remove(id, _) => changes.removed.push(*id),
             }
         }
-        parts
+        changes
     }
 
     /// Applies a change to the view.
-    pub fn take(&mut self, change: ViewChange) {
+    pub fn apply(&mut self, change: ViewChange) {
         self.overlay = change.overlay.unwrap_or(self.overlay);
         for id in &change.peers.removed {
             self.peers.remove(id);
         }
         self.peers.extend(change.peers.changed);
-        change.networks.put_into(&mut self.networks);
-        change.services.put_into(&mut self.services);
-        change.endpoints.put_into(&mut self.endpoints);
+        change.networks.apply_to(&mut self.networks);
+        change.services.apply_to(&mut self.services);
+        change.endpoints.apply_to(&mut self.endpoints);
     }
 }
 
 impl ViewChange {
     /// Creates an empty change.
     #[must_use]
-    pub fn none(node: NodeId) -> Self {
+    pub fn empty(node: NodeId) -> Self {
         Self {
             node,
             overlay: None,
-            peers: Parts::default(),
-            networks: Parts::default(),
-            services: Parts::default(),
-            endpoints: Parts::default(),
+            peers: MapDiff::default(),
+            networks: MapDiff::default(),
+            services: MapDiff::default(),
+            endpoints: MapDiff::default(),
         }
     }
 
     /// Creates a change that contains all of `view`, for a node that has no view yet.
     #[must_use]
-    pub fn whole(view: &View) -> Self {
+    pub fn full(view: &View) -> Self {
         Self {
             node: view.node,
             overlay: Some(view.overlay),
-            peers: Parts {
+            peers: MapDiff {
                 changed: view.peers.clone().into_iter().collect(),
                 removed: Vec::new(),
             },
-            networks: Parts::whole(&view.networks),
-            services: Parts::whole(&view.services),
-            endpoints: Parts::whole(&view.endpoints),
+            networks: MapDiff::full(&view.networks),
+            services: MapDiff::full(&view.services),
+            endpoints: MapDiff::full(&view.endpoints),
         }
     }
 
@@ -300,7 +315,7 @@ impl ViewChange {
     #[must_use]
     pub fn into_view(self) -> Option<View> {
         let mut view = View::new(self.node, self.overlay?);
-        view.take(self);
+        view.apply(self);
         Some(view)
     }
 
@@ -315,7 +330,7 @@ impl ViewChange {
     }
 }
 
-impl<K: Ord + Copy, V: Clone + PartialEq> Parts<K, V> {
+impl<K: Ord + Copy, V: Clone + PartialEq> MapDiff<K, V> {
     /// Returns the changes that turn `old` into `new`.
     #[must_use]
     pub fn between(old: &BTreeMap<K, V>, new: &BTreeMap<K, V>) -> Self {
@@ -328,7 +343,7 @@ impl<K: Ord + Copy, V: Clone + PartialEq> Parts<K, V> {
     }
 
     /// Returns changes that add every entry of `all`.
-    fn whole(all: &BTreeMap<K, V>) -> Self {
+    fn full(all: &BTreeMap<K, V>) -> Self {
         Self {
             changed: all.clone(),
             removed: Vec::new(),
@@ -342,7 +357,7 @@ impl<K: Ord + Copy, V: Clone + PartialEq> Parts<K, V> {
     }
 
     /// Applies the changes to a map. A key that is both removed and changed stays in the map.
-    pub fn put_into(self, all: &mut BTreeMap<K, V>) {
+    pub fn apply_to(self, all: &mut BTreeMap<K, V>) {
         if all.is_empty() {
             *all = self.changed;
             return;
@@ -354,7 +369,7 @@ impl<K: Ord + Copy, V: Clone + PartialEq> Parts<K, V> {
     }
 }
 
-impl<K, V> Default for Parts<K, V> {
+impl<K, V> Default for MapDiff<K, V> {
     fn default() -> Self {
         Self {
             changed: BTreeMap::new(),

@@ -13,7 +13,7 @@ mod convert;
 mod redact;
 pub mod schema;
 
-pub use convert::Invalid;
+pub use convert::InvalidField;
 pub use generated::*;
 
 /// The request metadata in which a client announces the newest level that it supports.

@@ -12,21 +12,21 @@ use anyhow::Result;
 use shoal_core::dispatcher::seen::Seen;
 use shoal_core::ids::IdSource;
 use shoal_core::leader::Leader;
-use shoal_core::plan::Plan;
+use shoal_core::plan::PlanContext;
 use shoal_core::service::revise;
 use shoal_core::state::{Change, Group, Proposal, State};
 use shoal_proto::cluster_backup::{self, Encryption, KeyFiles, Passphrase};
 use shoal_proto::node::{Node, NodeDescription, NodeState, NodeStatus};
-use shoal_proto::service::{Mode, NetworkTarget, NetworkUse, ServiceSpec, TaskTemplate};
+use shoal_proto::service::{SchedulingMode, NetworkTarget, TaskNetwork, ServiceSpec, TaskTemplate};
 use shoal_proto::task::{TaskState, TaskStatus};
-use shoal_tests::bed::must;
+use shoal_tests::bed::run_checked;
 use shoal_tests::loopback::Loopback;
 
 const NODES: usize = 1_000;
 const SERVICES: usize = 2_000;
 const REPLICAS: u64 = 50;
 const ROUNDS: usize = 3;
-const KEY: &str = "--passphrase-file passphrase";
+const PASSPHRASE_FLAG: &str = "--passphrase-file passphrase";
 
 pub(crate) fn measure() -> Result<()> {
     let directory = tempfile::tempdir()?;
@@ -40,22 +40,22 @@ pub(crate) fn measure() -> Result<()> {
     for _ in 0..ROUNDS {
         fs::remove_dir_all(host.directory.join("data"))?;
         let manager = host.start_manager()?;
-        let restore = host.run(&format!("shoal-manager restore {KEY} large.age"))?;
+        let restore = host.run(&format!("shoal-manager restore {PASSPHRASE_FLAG} large.age"))?;
         let restore_peak = manager.peak_mib();
         drop(manager);
 
         let manager = host.start_manager()?;
         host.wait("shoal service ls")?;
-        let own = manager.resident_mib();
+        let idle_mib = manager.resident_mib();
         manager.reset_peak()?;
-        let backup = host.run(&format!("shoal cluster backup {KEY} -o again.age"))?;
+        let backup = host.run(&format!("shoal cluster backup {PASSPHRASE_FLAG} -o again.age"))?;
         for (name, (seconds, command), peak) in [
             ("restore", restore, restore_peak),
             ("backup", backup, manager.peak_mib()),
         ] {
             println!(
-                "{name:<9}  {seconds:>7.1}  {own:>17.0}  {peak:>18.0}  {:>5.2}  {command:>18.0}",
-                peak / own
+                "{name:<9}  {seconds:>7.1}  {idle_mib:>17.0}  {peak:>18.0}  {:>5.2}  {command:>18.0}",
+                peak / idle_mib
             );
         }
     }
@@ -70,14 +70,14 @@ pub(crate) fn measure_scrape() -> Result<()> {
     let tasks = enlarge(&host.directory, 100, 5)?;
     fs::remove_dir_all(host.directory.join("data"))?;
     let _manager = host.start_manager()?;
-    host.run(&format!("shoal-manager restore {KEY} large.age"))?;
+    host.run(&format!("shoal-manager restore {PASSPHRASE_FLAG} large.age"))?;
     host.wait("shoal service ls")?;
     println!("{SERVICES} services, {tasks} tasks\nseconds   bytes");
     for _ in 0..9 {
         let url = format!("http://{}/metrics", host.health);
         println!(
             "{}",
-            must(
+            run_checked(
                 "curl",
                 &[
                     "-sf",
@@ -99,7 +99,7 @@ fn with_empty_backup(directory: &Path) -> Result<Loopback> {
     fs::write(directory.join("passphrase"), "benchmark")?;
     let _manager = host.start_manager()?;
     host.run("shoal-manager init")?;
-    host.run(&format!("shoal cluster backup {KEY} -o empty.age"))?;
+    host.run(&format!("shoal cluster backup {PASSPHRASE_FLAG} -o empty.age"))?;
     Ok(host)
 }
 
@@ -167,12 +167,12 @@ fn fill(state: &mut State, nodes: usize, replicas: u64) -> Result<()> {
     });
     apply(state, nodes.collect());
     for number in 0..SERVICES {
-        let mut plan = Plan {
+        let mut plan = PlanContext {
             state,
             ids: &mut ids,
             now,
         };
-        let created = revise::create(&mut plan.by("benchmark"), service(number, replicas), None)?;
+        let created = revise::create(&mut plan.revise_as("benchmark"), service(number, replicas), None)?;
         apply(state, vec![created.group]);
     }
     let mut leader = Leader::new(ids);
@@ -205,7 +205,7 @@ fn service(number: usize, replicas: u64) -> ServiceSpec {
         .map(|variable| format!("SETTING_{variable}=value-{number}"))
         .collect();
     // The default network has too few addresses for this many tasks.
-    template.networks.push(NetworkUse {
+    template.networks.push(TaskNetwork {
         network: NetworkTarget::None,
         aliases: Vec::new(),
         driver_options: Default::default(),
@@ -215,6 +215,6 @@ fn service(number: usize, replicas: u64) -> ServiceSpec {
         settings: Default::default(),
         template,
     };
-    spec.settings.mode = Mode::Replicated { replicas };
+    spec.settings.mode = SchedulingMode::Replicated { replicas };
     spec
 }

@@ -4,66 +4,66 @@
 use anyhow::Result;
 use shoal_tests::bed::Host;
 
-use crate::containers::{Of, until_count};
-use crate::shapes::{Arena, measured};
-use crate::table::Measured;
+use crate::containers::{Selector, wait_for_count};
+use crate::shapes::{BenchTarget, measurement};
+use crate::table::Measurement;
 
 const STACK: &str = "bench";
 const FILE: &str = "/root/bench.yaml";
 /// Runs of each command. The reported time is their mean.
-const TIMES: usize = 20;
+const RUNS: usize = 20;
 
 /// Times `--help` and the validation of a Compose file with 500 services.
-pub(crate) fn alone(arena: &Arena<'_>) -> Result<Vec<Measured>> {
+pub(crate) fn help_and_check(target: &BenchTarget<'_>) -> Result<Vec<Measurement>> {
     const SERVICES: usize = 500;
-    let host = arena.leader()?;
-    put(host, SERVICES, 1)?;
-    let help = one_ms(host, arena.peer.help())?;
-    let check = one_ms(host, &arena.peer.check(FILE))?;
+    let host = target.leader()?;
+    write_compose_file(host, SERVICES, 1)?;
+    let help = mean_ms(host, target.orchestrator.help())?;
+    let check = mean_ms(host, &target.orchestrator.check(FILE))?;
     Ok(vec![
-        measured("help (ms)", help),
-        measured(format!("check of a file of {SERVICES} services (ms)"), check),
+        measurement("help (ms)", help),
+        measurement(format!("check of a file of {SERVICES} services (ms)"), check),
     ])
 }
 
 /// Times the listing of 1,000 services that have no tasks.
-pub(crate) fn list(arena: &Arena<'_>) -> Result<Vec<Measured>> {
+pub(crate) fn list(target: &BenchTarget<'_>) -> Result<Vec<Measurement>> {
     // A transaction changes at most 1,000 objects and each service takes two, so spread the services over
     // several stacks.
     const STACKS: [&str; 4] = ["bench1", "bench2", "bench3", "bench4"];
     const SERVICES: usize = 250;
-    let host = arena.leader()?;
-    put(host, SERVICES, 0)?;
+    let host = target.leader()?;
+    write_compose_file(host, SERVICES, 0)?;
     for stack in STACKS {
-        host.sh(&arena.peer.deploy(FILE, stack))?;
+        host.sh(&target.orchestrator.deploy(FILE, stack))?;
     }
-    let list = one_ms(host, arena.peer.list())?;
+    let list = mean_ms(host, target.orchestrator.list())?;
     for stack in STACKS {
-        host.sh(&arena.peer.remove_stack(stack))?;
+        host.sh(&target.orchestrator.remove_stack(stack))?;
     }
     let all = STACKS.len() * SERVICES;
-    Ok(vec![measured(format!("list of {all} services (ms)"), list)])
+    Ok(vec![measurement(format!("list of {all} services (ms)"), list)])
 }
 
 /// Times the redeploy of an unchanged stack with 20 running services.
-pub(crate) fn again(arena: &Arena<'_>) -> Result<Vec<Measured>> {
+pub(crate) fn redeploy(target: &BenchTarget<'_>) -> Result<Vec<Measurement>> {
     const SERVICES: usize = 20;
-    const OF: Of = Of::Stack(STACK);
-    let host = arena.leader()?;
-    put(host, SERVICES, 1)?;
-    let deploy = arena.peer.deploy(FILE, STACK);
+    const SELECTOR: Selector = Selector::Stack(STACK);
+    let host = target.leader()?;
+    write_compose_file(host, SERVICES, 1)?;
+    let deploy = target.orchestrator.deploy(FILE, STACK);
     host.sh(&deploy)?;
-    until_count(arena.bed, OF, SERVICES)?;
-    let again = one_ms(host, &deploy)?;
-    host.sh(&arena.peer.remove_stack(STACK))?;
-    until_count(arena.bed, OF, 0)?;
-    Ok(vec![measured(
+    wait_for_count(target.bed, SELECTOR, SERVICES)?;
+    let redeploy = mean_ms(host, &deploy)?;
+    host.sh(&target.orchestrator.remove_stack(STACK))?;
+    wait_for_count(target.bed, SELECTOR, 0)?;
+    Ok(vec![measurement(
         format!("unchanged stack of {SERVICES} services (ms)"),
-        again,
+        redeploy,
     )])
 }
 
-fn put(host: &Host, services: usize, replicas: usize) -> Result<()> {
+fn write_compose_file(host: &Host, services: usize, replicas: usize) -> Result<()> {
     let services: String = (1..=services)
         .map(|number| {
             format!("  s{number}:\n    image: shoal/idle:1\n    deploy:\n      replicas: {replicas}\n")
@@ -73,12 +73,12 @@ fn put(host: &Host, services: usize, replicas: usize) -> Result<()> {
     Ok(())
 }
 
-fn one_ms(host: &Host, command: &str) -> Result<f64> {
+fn mean_ms(host: &Host, command: &str) -> Result<f64> {
     // The first run is not timed, because it loads the binary from disk.
     let out = host.sh(&format!(
-        "set -e; {command} >/dev/null; a=$(date +%s%N); for i in $(seq {TIMES}); do {command} >/dev/null; done; \
+        "set -e; {command} >/dev/null; a=$(date +%s%N); for i in $(seq {RUNS}); do {command} >/dev/null; done; \
          echo $(( $(date +%s%N) - a ))"
     ))?;
-    let all_ns: f64 = out.trim().parse()?;
-    Ok(all_ns / 1e6 / TIMES as f64)
+    let total_ns: f64 = out.trim().parse()?;
+    Ok(total_ns / 1e6 / RUNS as f64)
 }

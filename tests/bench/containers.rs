@@ -10,9 +10,9 @@ use anyhow::{Context, Result};
 use serde_json::{Value, json};
 use shoal_tests::bed::{Bed, Host, wait_for};
 
-const LOOK_EVERY: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Timeout for each measured operation.
-pub(crate) const WITHIN: Duration = Duration::from_secs(300);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Returns the Unix time in seconds, from the same clock as the Engines' timestamps.
 #[expect(
@@ -27,12 +27,12 @@ pub(crate) fn now_s() -> f64 {
 
 /// Selects the containers of a service or a stack by label.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Of {
+pub(crate) enum Selector {
     Service(&'static str),
     Stack(&'static str),
 }
 
-impl Of {
+impl Selector {
     /// Returns the label filter as `key=value`.
     pub(crate) fn label(self) -> String {
         match self {
@@ -46,8 +46,8 @@ impl Of {
 ///
 /// `StartedAt` is unsuitable: Engine 28 sets it when a start begins, which hides the time that concurrent
 /// starts wait for each other.
-fn started(host: &Host, of: Of, since_s: f64) -> Result<Vec<(String, f64)>> {
-    let filters = json!({"type": ["container"], "event": ["start"], "label": [of.label()]});
+fn start_events(host: &Host, selector: Selector, since_s: f64) -> Result<Vec<(String, f64)>> {
+    let filters = json!({"type": ["container"], "event": ["start"], "label": [selector.label()]});
     let lines = host.sh(&format!(
         "curl -sSf --unix-socket /var/run/docker.sock -G -d since={since_s:.9} -d until={:.9} \
          --data-urlencode 'filters={filters}' http://d/events",
@@ -63,42 +63,42 @@ fn started(host: &Host, of: Of, since_s: f64) -> Result<Vec<(String, f64)>> {
 
 /// Waits until `wanted` containers have started after `since_s`. Returns the seconds from `since_s` to the
 /// last start.
-pub(crate) fn until_started(bed: &Bed, of: Of, (since_s, wanted): (f64, usize)) -> Result<f64> {
+pub(crate) fn wait_started(bed: &Bed, selector: Selector, (since_s, wanted): (f64, usize)) -> Result<f64> {
     // An Engine keeps only its newest 256 events, so accumulate them across polls.
-    let mut all = BTreeMap::new();
-    let last = wait_for(&format!("{wanted} new containers of {of:?}"), WITHIN, || {
-        std::thread::sleep(LOOK_EVERY);
+    let mut starts = BTreeMap::new();
+    let last = wait_for(&format!("{wanted} new containers of {selector:?}"), TIMEOUT, || {
+        std::thread::sleep(POLL_INTERVAL);
         for host in bed.hosts().iter().filter(|h| h.is_on()) {
-            all.extend(started(host, of, since_s).map_err(|e| e.to_string())?);
+            starts.extend(start_events(host, selector, since_s).map_err(|e| e.to_string())?);
         }
-        if all.len() >= wanted {
-            Ok(all.values().copied().fold(since_s, f64::max))
+        if starts.len() >= wanted {
+            Ok(starts.values().copied().fold(since_s, f64::max))
         } else {
-            Err(format!("{} have started", all.len()))
+            Err(format!("{} have started", starts.len()))
         }
     })?;
     Ok(last - since_s)
 }
 
 /// Waits until exactly `wanted` containers are running on the hosts that are powered on.
-pub(crate) fn until_count(bed: &Bed, of: Of, wanted: usize) -> Result<()> {
+pub(crate) fn wait_for_count(bed: &Bed, selector: Selector, wanted: usize) -> Result<()> {
     let list = format!(
         "docker ps -q --filter label={} --filter status=running",
-        of.label()
+        selector.label()
     );
     Ok(wait_for(
-        &format!("{wanted} containers of {of:?}"),
-        WITHIN,
+        &format!("{wanted} containers of {selector:?}"),
+        TIMEOUT,
         || {
-            std::thread::sleep(LOOK_EVERY);
-            let mut found = 0;
+            std::thread::sleep(POLL_INTERVAL);
+            let mut running = 0;
             for host in bed.hosts().iter().filter(|h| h.is_on()) {
-                found += host.sh(&list).map_err(|e| e.to_string())?.lines().count();
+                running += host.sh(&list).map_err(|e| e.to_string())?.lines().count();
             }
-            if found == wanted {
+            if running == wanted {
                 Ok(())
             } else {
-                Err(format!("{found} run"))
+                Err(format!("{running} run"))
             }
         },
     )?)

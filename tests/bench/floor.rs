@@ -14,11 +14,11 @@ use anyhow::Result;
 use serde_json::json;
 use shoal_tests::bed::{Bed, Host};
 
-use crate::containers::{Of, now_s, until_count, until_started};
+use crate::containers::{Selector, now_s, wait_for_count, wait_started};
 
-const OF: Of = Of::Service("floor");
+const SELECTOR: Selector = Selector::Service("floor");
 /// Containers that each host starts concurrently.
-const AT_ONCE: usize = 4;
+const CONCURRENCY: usize = 4;
 const BRIDGE: &str = "com.docker.network.bridge.";
 /// Minor API version of Engine 28, which adds firewall rules for every container unless the network is
 /// `nat-unprotected`.
@@ -28,10 +28,10 @@ const API_UNPROTECTED: u32 = 48;
 pub(crate) fn create(bed: &Bed, count: usize) -> Result<f64> {
     create_network(bed)?;
     let since = now_s();
-    on_all(bed, (count, 0), |host, share| start_all(host, 0..share))?;
-    let took = until_started(bed, OF, (since, count))?;
+    on_all_hosts(bed, (count, 0), |host, share| start_all(host, 0..share))?;
+    let elapsed_s = wait_started(bed, SELECTOR, (since, count))?;
     clean(bed)?;
-    Ok(took)
+    Ok(elapsed_s)
 }
 
 /// Returns the seconds needed to replace 20 containers in batches of five, stop-first.
@@ -39,25 +39,25 @@ pub(crate) fn update(bed: &Bed) -> Result<f64> {
     const ALL: usize = 20;
     const BATCH: usize = 5;
     create_network(bed)?;
-    on_all(bed, (ALL, 0), |host, share| start_all(host, 0..share))?;
+    on_all_hosts(bed, (ALL, 0), |host, share| start_all(host, 0..share))?;
     let replaced: Vec<AtomicUsize> = bed.hosts().iter().map(|_| AtomicUsize::new(0)).collect();
     let since = now_s();
     for batch in 0..ALL / BATCH {
-        on_all(bed, (BATCH, batch), |host, share| {
+        on_all_hosts(bed, (BATCH, batch), |host, share| {
             let first = replaced[host.number() - 1].fetch_add(share, Ordering::Relaxed);
-            let replace = |old| [&remove(old)[..], &start(old + ALL)].concat();
+            let replace = |old| [&remove_requests(old)[..], &start_requests(old + ALL)].concat();
             send(host, (first..first + share).map(replace))
         })?;
     }
-    let took = until_started(bed, OF, (since, ALL))?;
+    let elapsed_s = wait_started(bed, SELECTOR, (since, ALL))?;
     clean(bed)?;
-    Ok(took)
+    Ok(elapsed_s)
 }
 
 fn create_network(bed: &Bed) -> Result<()> {
     for host in bed.hosts() {
         let mut options = vec!["enable_ip_masquerade=false"];
-        if host.engine_api()? >= API_UNPROTECTED {
+        if host.engine_api_minor()? >= API_UNPROTECTED {
             options.extend([
                 "gateway_mode_ipv4=nat-unprotected",
                 "gateway_mode_ipv6=nat-unprotected",
@@ -72,20 +72,20 @@ fn create_network(bed: &Bed) -> Result<()> {
 }
 
 fn start_all(host: &Host, numbers: Range<usize>) -> shoal_tests::bed::Result<String> {
-    let lane = |lane| {
+    let queue = |queue| {
         numbers
             .clone()
-            .skip(lane)
-            .step_by(AT_ONCE)
-            .flat_map(start)
+            .skip(queue)
+            .step_by(CONCURRENCY)
+            .flat_map(start_requests)
             .collect()
     };
-    send(host, (0..AT_ONCE.min(numbers.len())).map(lane))
+    send(host, (0..CONCURRENCY.min(numbers.len())).map(queue))
 }
 
 /// Returns the `curl` arguments of the two requests that create and start a container.
-fn start(number: usize) -> [String; 2] {
-    let label = OF.label();
+fn start_requests(number: usize) -> [String; 2] {
+    let label = SELECTOR.label();
     let (key, value) = label.split_once('=').expect("a label has a value");
     let body =
         json!({"Image": "shoal/idle:1", "HostConfig": {"NetworkMode": "floor"}, "Labels": {key: value}});
@@ -95,7 +95,7 @@ fn start(number: usize) -> [String; 2] {
     ]
 }
 
-fn remove(number: usize) -> [String; 2] {
+fn remove_requests(number: usize) -> [String; 2] {
     [
         format!("-X POST http://d/containers/floor-{number}/stop"),
         format!("-X DELETE http://d/containers/floor-{number}"),
@@ -104,9 +104,9 @@ fn remove(number: usize) -> [String; 2] {
 
 /// Sends the request queues in parallel, each queue in order. A failed request shows up as a missing
 /// container.
-fn send(host: &Host, lanes: impl Iterator<Item = Vec<String>>) -> shoal_tests::bed::Result<String> {
+fn send(host: &Host, queues: impl Iterator<Item = Vec<String>>) -> shoal_tests::bed::Result<String> {
     let options = "-sSf -o /dev/null --unix-socket /var/run/docker.sock";
-    let curls = lanes.map(|requests| {
+    let curls = queues.map(|requests| {
         format!(
             "curl {options} {} &",
             requests.join(&format!(" --next {options} "))
@@ -119,35 +119,35 @@ fn clean(bed: &Bed) -> Result<()> {
     for host in bed.hosts() {
         host.sh(&format!(
             "c=$(docker ps -aq --filter label={}); [ -z \"$c\" ] || docker rm -f $c; docker network rm floor",
-            OF.label()
+            SELECTOR.label()
         ))?;
     }
-    until_count(bed, OF, 0)
+    wait_for_count(bed, SELECTOR, 0)
 }
 
-/// Calls `run` on all hosts concurrently, each with its share of `count`. `turn` rotates the hosts that get
+/// Calls `run` on all hosts concurrently, each with its share of `count`. `rotation` rotates the hosts that get
 /// the remainder.
-fn on_all<T: Send>(
+fn on_all_hosts<T: Send>(
     bed: &Bed,
-    (count, turn): (usize, usize),
+    (count, rotation): (usize, usize),
     run: impl Fn(&Host, usize) -> shoal_tests::bed::Result<T> + Sync,
 ) -> Result<()> {
     let hosts = bed.hosts();
-    let share = |at: usize| {
-        let at = (at + hosts.len() - turn % hosts.len()) % hosts.len();
-        count / hosts.len() + usize::from(at < count % hosts.len())
+    let share = |index: usize| {
+        let index = (index + hosts.len() - rotation % hosts.len()) % hosts.len();
+        count / hosts.len() + usize::from(index < count % hosts.len())
     };
     thread::scope(|scope| {
         let run = &run;
-        let started: Vec<_> = hosts
+        let handles: Vec<_> = hosts
             .iter()
             .enumerate()
-            .filter(|(at, _)| share(*at) > 0)
-            .map(|(at, host)| scope.spawn(move || run(host, share(at)).map(drop)))
+            .filter(|(index, _)| share(*index) > 0)
+            .map(|(index, host)| scope.spawn(move || run(host, share(index)).map(drop)))
             .collect();
-        started
+        handles
             .into_iter()
-            .try_for_each(|one| one.join().expect("asking an Engine does not panic"))
+            .try_for_each(|handle| handle.join().expect("asking an Engine does not panic"))
     })?;
     Ok(())
 }

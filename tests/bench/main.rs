@@ -24,8 +24,8 @@ use anyhow::Result;
 use clap::{Parser, Subcommand};
 use shoal_tests::bed::{Bed, Options, image, package};
 
-use crate::shapes::{Arena, Shape};
-use crate::table::{Measured, Results};
+use crate::shapes::{BenchTarget, Workload};
+use crate::table::{Measurement, Results};
 
 /// Compare Shoal with Docker Swarm
 #[derive(Debug, Parser)]
@@ -33,7 +33,7 @@ use crate::table::{Measured, Results};
 #[command(args_conflicts_with_subcommands = true)]
 struct Arguments {
     #[command(subcommand)]
-    what: Option<What>,
+    what: Option<Benchmark>,
     /// Number of hosts; the first three are managers
     #[arg(long, default_value_t = 4)]
     hosts: usize,
@@ -47,9 +47,9 @@ struct Arguments {
 
 /// Benchmarks other than the default workload comparison.
 #[derive(Debug, Subcommand)]
-enum What {
+enum Benchmark {
     /// Measure throughput and request rate on every network path from a client to a task
-    Paths(paths::Arguments),
+    Paths(paths::PathsArguments),
     /// Measure time and memory to back up and restore a large cluster; needs no test bed
     Backup,
     /// Time a metrics scrape with 2,000 services; needs no test bed
@@ -60,67 +60,67 @@ fn main() -> Result<()> {
     let arguments = Arguments::parse();
     package::pack_release()?;
     match &arguments.what {
-        Some(What::Paths(paths)) => paths::measure(paths),
-        Some(What::Backup) => backup::measure(),
-        Some(What::Scrape) => backup::measure_scrape(),
-        None => measure_shapes(&arguments),
+        Some(Benchmark::Paths(paths)) => paths::measure(paths),
+        Some(Benchmark::Backup) => backup::measure(),
+        Some(Benchmark::Scrape) => backup::measure_scrape(),
+        None => measure_workloads(&arguments),
     }
 }
 
-fn measure_shapes(arguments: &Arguments) -> Result<()> {
+fn measure_workloads(arguments: &Arguments) -> Result<()> {
     // Each orchestrator has its own bed, so that a fault injected into one does not affect the other. One is
     // idle while the other is measured.
-    let beds = [bed_of(arguments.hosts)?, bed_of(arguments.hosts)?];
+    let beds = [create_bed(arguments.hosts)?, create_bed(arguments.hosts)?];
     let (swarm, shoal) = (swarm::Swarm::form(&beds[0])?, shoal::Shoal::form(&beds[1])?);
-    let arenas = [
-        Arena {
-            peer: &swarm,
+    let targets = [
+        BenchTarget {
+            orchestrator: &swarm,
             bed: &beds[0],
         },
-        Arena {
-            peer: &shoal,
+        BenchTarget {
+            orchestrator: &shoal,
             bed: &beds[1],
         },
     ];
     let mut results = Results::default();
     let all = shapes::all();
-    let is_name = |only: &String| all.iter().any(|shape| shape.name == only);
-    let wanted = |shape: &&Shape| {
+    let is_name = |only: &String| all.iter().any(|workload| workload.name == only);
+    let is_selected = |workload: &&Workload| {
         let mut only = arguments.only.iter();
-        let named = only.any(|only| shape.name == only || (!is_name(only) && shape.name.contains(only)));
-        (arguments.only.is_empty() || named) && shape.hosts_min <= arguments.hosts
+        let named = only.any(|only| workload.name == only || (!is_name(only) && workload.name.contains(only)));
+        (arguments.only.is_empty() || named) && workload.hosts_min <= arguments.hosts
     };
-    let ended = measure(all.iter().filter(wanted), arguments.rounds, &arenas, &mut results);
+    let result = measure(all.iter().filter(is_selected), arguments.rounds, &targets, &mut results);
     // Print partial results after a failure too, because a run can take an hour.
     print!("{}", results.render());
-    ended
+    result
 }
 
 fn measure<'a>(
-    shapes: impl Iterator<Item = &'a Shape>,
+    workloads: impl Iterator<Item = &'a Workload>,
     rounds: usize,
-    arenas: &[Arena<'_>],
+    targets: &[BenchTarget<'_>],
     results: &mut Results,
 ) -> Result<()> {
-    for shape in shapes {
-        for _ in 0..rounds.min(shape.rounds_max) {
-            round(shape, arenas, results)?;
+    for workload in workloads {
+        for _ in 0..rounds.min(workload.rounds_max) {
+            round(workload, targets, results)?;
         }
     }
     Ok(())
 }
 
 /// Measures each orchestrator once, then the Engine baseline on Shoal's bed.
-fn round(shape: &Shape, arenas: &[Arena<'_>], results: &mut Results) -> Result<()> {
-    for arena in arenas {
-        let found = (shape.run)(arena)?;
-        let what = found.first().map(|first| first.what.clone());
-        for one in found {
-            results.add(arena.peer.name(), one);
+fn round(workload: &Workload, targets: &[BenchTarget<'_>], results: &mut Results) -> Result<()> {
+    for target in targets {
+        let measurements = (workload.run)(target)?;
+        let metric = measurements.first().map(|first| first.metric.clone());
+        for measurement in measurements {
+            results.add(target.orchestrator.name(), measurement);
         }
-        if let (Some(floor), Some(what), "shoal") = (shape.floor, what, arena.peer.name()) {
-            let value = floor(arena.bed)?;
-            results.add("engine", Measured { what, value });
+        if let (Some(baseline), Some(metric), "shoal") = (workload.baseline, metric, target.orchestrator.name()) {
+            let value = baseline(target.bed)?;
+            results.add("engine", Measurement { metric, value });
         }
     }
     Ok(())
@@ -128,7 +128,7 @@ fn round(shape: &Shape, arenas: &[Arena<'_>], results: &mut Results) -> Result<(
 
 /// Creates a bed with the test images. All hosts run the same Engine version, so that the results describe
 /// that version.
-fn bed_of(hosts: usize) -> Result<Bed> {
+fn create_bed(hosts: usize) -> Result<Bed> {
     let mut options = Options::default();
     options.engines.truncate(1);
     let bed = Bed::with(hosts, &options)?;

@@ -9,7 +9,7 @@ use anyhow::{Context as _, Result};
 use shoal_tests::bed::{Bed, Host, wait_for};
 
 /// Timeout for a cluster to form, or to recover from a fault.
-pub(crate) const FORM_WITHIN: Duration = Duration::from_secs(90);
+pub(crate) const FORM_TIMEOUT: Duration = Duration::from_secs(90);
 /// Name of the overlay network for services that use one.
 pub(crate) const NETWORK: &str = "bench-net";
 /// Number of managers, if the bed has enough hosts.
@@ -21,21 +21,21 @@ pub(crate) struct NewService {
     pub(crate) name: &'static str,
     pub(crate) replicas: usize,
     /// Whether the tasks attach to [`NETWORK`].
-    pub(crate) reach: Reach,
+    pub(crate) attachment: Attachment,
     /// Selects the restart delay.
-    pub(crate) pace: Pace,
+    pub(crate) timing: FailoverTiming,
 }
 
 impl NewService {
     /// Returns the `service create` flags that both orchestrators accept.
     pub(crate) fn flags(self) -> String {
-        let network = match self.reach {
-            Reach::Default => String::new(),
-            Reach::Network => format!("--network {NETWORK}"),
+        let network = match self.attachment {
+            Attachment::Default => String::new(),
+            Attachment::Network => format!("--network {NETWORK}"),
         };
-        let delay = match self.pace {
-            Pace::Default => "",
-            Pace::Tuned => "--restart-delay 0s",
+        let delay = match self.timing {
+            FailoverTiming::Default => "",
+            FailoverTiming::Tuned => "--restart-delay 0s",
         };
         format!(
             "{network} {delay} --name {} --replicas {}",
@@ -46,7 +46,7 @@ impl NewService {
 
 /// How quickly a lost node is detected and its tasks are replaced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Pace {
+pub(crate) enum FailoverTiming {
     /// Each orchestrator's defaults.
     Default,
     /// A one-second heartbeat and no restart delay.
@@ -55,7 +55,7 @@ pub(crate) enum Pace {
 
 /// The network of a service's tasks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Reach {
+pub(crate) enum Attachment {
     /// The default, with no `--network` flag.
     Default,
     /// The overlay network `NETWORK`.
@@ -63,7 +63,7 @@ pub(crate) enum Reach {
 }
 
 /// An orchestrator under test. Most methods only build a shell command, which the caller runs.
-pub(crate) trait Peer {
+pub(crate) trait Orchestrator {
     /// Column name in the results table.
     fn name(&self) -> &'static str;
     /// Command that sets the heartbeat period. `None` restores the orchestrator's default.
@@ -89,46 +89,46 @@ pub(crate) trait Peer {
     /// Command that commits a single write, by updating a service label.
     fn write(&self, service: &str) -> String;
     /// Returns whether the manager on `host` reports itself as the leader.
-    fn leads(&self, host: &Host) -> Result<bool>;
+    fn is_leader(&self, host: &Host) -> Result<bool>;
     /// Returns the number of ready nodes according to the manager on `host`.
-    fn ready(&self, host: &Host) -> Result<usize>;
+    fn ready_nodes(&self, host: &Host) -> Result<usize>;
     /// The systemd unit that runs the manager.
     fn manager_unit(&self) -> &'static str;
     /// The orchestrator's own systemd units, excluding the Docker Engine.
-    fn own_units(&self) -> &'static [&'static str];
+    fn daemon_units(&self) -> &'static [&'static str];
 }
 
-pub(crate) fn manages(host: &Host) -> bool {
+pub(crate) fn is_manager(host: &Host) -> bool {
     host.number() <= MANAGERS
 }
 
 /// Returns the manager hosts that are powered on.
 pub(crate) fn managers(bed: &Bed) -> impl Iterator<Item = &Host> {
-    bed.hosts().iter().filter(|host| manages(host) && host.is_on())
+    bed.hosts().iter().filter(|host| is_manager(host) && host.is_on())
 }
 
 /// Waits for a leader and returns its host.
-pub(crate) fn leader<'a>(peer: &dyn Peer, bed: &'a Bed) -> Result<&'a Host> {
-    let found = wait_for("a leader", FORM_WITHIN, || {
+pub(crate) fn leader<'a>(orchestrator: &dyn Orchestrator, bed: &'a Bed) -> Result<&'a Host> {
+    let number = wait_for("a leader", FORM_TIMEOUT, || {
         let mut hosts = managers(bed);
-        let leader = hosts.find(|host| peer.leads(host).unwrap_or(false));
+        let leader = hosts.find(|host| orchestrator.is_leader(host).unwrap_or(false));
         leader
             .map(Host::number)
             .ok_or_else(|| "no manager says that it leads".to_owned())
     })?;
-    Ok(bed.host(found))
+    Ok(bed.host(number))
 }
 
 /// Waits until every host is a ready node.
-pub(crate) fn whole(peer: &dyn Peer, bed: &Bed) -> Result<()> {
+pub(crate) fn wait_all_ready(orchestrator: &dyn Orchestrator, bed: &Bed) -> Result<()> {
     let wanted = bed.hosts().len();
-    wait_for("all nodes to be ready", FORM_WITHIN, || {
-        let seen = managers(bed).find_map(|host| peer.ready(host).ok()).unwrap_or(0);
-        if seen == wanted {
+    wait_for("all nodes to be ready", FORM_TIMEOUT, || {
+        let ready_count = managers(bed).find_map(|host| orchestrator.ready_nodes(host).ok()).unwrap_or(0);
+        if ready_count == wanted {
             Ok(())
         } else {
-            Err(format!("{seen} of {wanted}"))
+            Err(format!("{ready_count} of {wanted}"))
         }
     })
-    .with_context(|| format!("{} is not whole", peer.name()))
+    .with_context(|| format!("{} is not whole", orchestrator.name()))
 }

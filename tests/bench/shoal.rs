@@ -3,7 +3,7 @@
 use anyhow::{Context as _, Result};
 use shoal_tests::bed::{Bed, Host, package};
 
-use crate::peer::{NETWORK, NewService, Peer, manages, whole};
+use crate::peer::{NETWORK, NewService, Orchestrator, is_manager, wait_all_ready};
 
 pub(crate) struct Shoal;
 
@@ -23,18 +23,18 @@ impl Shoal {
                 host.sh(&format!("{program} join {address}:4600 --token {token}"))?;
                 Ok(())
             };
-            if manages(host) && host.number() > 1 {
+            if is_manager(host) && host.number() > 1 {
                 join("manager", "shoal-manager")?;
             }
             join("worker", "shoal-agent")?;
         }
-        whole(&Self, bed)?;
+        wait_all_ready(&Self, bed)?;
         first.sh(&format!("shoal network create {NETWORK}"))?;
         Ok(Self)
     }
 }
 
-impl Peer for Shoal {
+impl Orchestrator for Shoal {
     fn name(&self) -> &'static str {
         "shoal"
     }
@@ -90,14 +90,14 @@ impl Peer for Shoal {
         format!("shoal service update --detach --label-add at=$(date +%s%N) {service}")
     }
 
-    fn leads(&self, host: &Host) -> Result<bool> {
+    fn is_leader(&self, host: &Host) -> Result<bool> {
         let rows = host.sh("shoal node ls --format json")?;
-        let own = format!("\"Hostname\":\"{}\"", host.name());
-        let own = rows.lines().find(|line| line.contains(&own));
-        Ok(own.is_some_and(|line| line.contains("\"ManagerStatus\":\"leader\"")))
+        let this_host = format!("\"Hostname\":\"{}\"", host.name());
+        let this_host = rows.lines().find(|line| line.contains(&this_host));
+        Ok(this_host.is_some_and(|line| line.contains("\"ManagerStatus\":\"leader\"")))
     }
 
-    fn ready(&self, host: &Host) -> Result<usize> {
+    fn ready_nodes(&self, host: &Host) -> Result<usize> {
         let rows = host.sh("shoal node ls --format json")?;
         let ready = |line: &&str| line.contains("\"Status\":\"ready\"");
         Ok(rows.lines().filter(ready).count())
@@ -107,7 +107,7 @@ impl Peer for Shoal {
         "shoal-manager"
     }
 
-    fn own_units(&self) -> &'static [&'static str] {
+    fn daemon_units(&self) -> &'static [&'static str] {
         &["shoal-manager", "shoal-agent"]
     }
 }

@@ -4,21 +4,21 @@ use anyhow::Result;
 use shoal_tests::bed::swarm::form;
 use shoal_tests::bed::{Bed, Host};
 
-use crate::peer::{MANAGERS, NETWORK, NewService, Peer, whole};
+use crate::peer::{MANAGERS, NETWORK, NewService, Orchestrator, wait_all_ready};
 
 pub(crate) struct Swarm;
 
 impl Swarm {
     pub(crate) fn form(bed: &Bed) -> Result<Self> {
         form(bed, MANAGERS)?;
-        whole(&Self, bed)?;
+        wait_all_ready(&Self, bed)?;
         bed.host(1)
             .sh(&format!("docker network create --driver overlay {NETWORK}"))?;
         Ok(Self)
     }
 }
 
-impl Peer for Swarm {
+impl Orchestrator for Swarm {
     fn name(&self) -> &'static str {
         "swarm"
     }
@@ -74,12 +74,12 @@ impl Peer for Swarm {
         format!("docker service update --detach --quiet --label-add at=$(date +%s%N) {service}")
     }
 
-    fn leads(&self, host: &Host) -> Result<bool> {
+    fn is_leader(&self, host: &Host) -> Result<bool> {
         let leads = host.sh("docker node inspect self --format '{{.ManagerStatus.Leader}}'")?;
         Ok(leads.trim() == "true")
     }
 
-    fn ready(&self, host: &Host) -> Result<usize> {
+    fn ready_nodes(&self, host: &Host) -> Result<usize> {
         let nodes = host.sh("docker node ls --format '{{.Status}}'")?;
         Ok(nodes.lines().filter(|status| *status == "Ready").count())
     }
@@ -89,7 +89,7 @@ impl Peer for Swarm {
     }
 
     /// Empty, because Swarm runs inside the Engine and its resource usage cannot be measured separately.
-    fn own_units(&self) -> &'static [&'static str] {
+    fn daemon_units(&self) -> &'static [&'static str] {
         &[]
     }
 }

@@ -6,9 +6,9 @@ use std::fmt::Write as _;
 
 /// One sample of a metric.
 #[derive(Debug, Clone)]
-pub(crate) struct Measured {
+pub(crate) struct Measurement {
     /// Name of the metric, including its unit.
-    pub(crate) what: String,
+    pub(crate) metric: String,
     pub(crate) value: f64,
 }
 
@@ -20,14 +20,14 @@ pub(crate) struct Results {
 }
 
 impl Results {
-    /// Records a sample in the column `by`, and prints it to stderr as progress.
-    pub(crate) fn add(&mut self, by: &'static str, measured: Measured) {
-        let Measured { what, value } = measured;
-        eprintln!("{by:<6} {what}: {value:.3}");
-        if !self.order.contains(&what) {
-            self.order.push(what.clone());
+    /// Records a sample in the column `column`, and prints it to stderr as progress.
+    pub(crate) fn add(&mut self, column: &'static str, measurement: Measurement) {
+        let Measurement { metric, value } = measurement;
+        eprintln!("{column:<6} {metric}: {value:.3}");
+        if !self.order.contains(&metric) {
+            self.order.push(metric.clone());
         }
-        self.values.entry((what, by)).or_default().push(value);
+        self.values.entry((metric, column)).or_default().push(value);
     }
 
     /// Formats the table, with the metrics in the order in which they were first recorded.
@@ -36,21 +36,21 @@ impl Results {
             "{:<44} {:>8} {:>8} {:>8} {:>7}  {}\n",
             "median", "engine", "swarm", "shoal", "ratio", "range of shoal"
         );
-        for what in &self.order {
-            let of = |by| {
+        for metric in &self.order {
+            let samples = |column| {
                 self.values
-                    .get(&(what.clone(), by))
+                    .get(&(metric.clone(), column))
                     .map_or(&[][..], Vec::as_slice)
             };
-            let (swarm, shoal) = (median(of("swarm")), median(of("shoal")));
+            let (swarm, shoal) = (median(samples("swarm")), median(samples("shoal")));
             let cell = |value: Option<f64>| value.map_or("-".to_owned(), |v| format!("{v:.2}"));
             let ratio = swarm.zip(shoal).map(|(swarm, shoal)| shoal / swarm);
-            let least = of("shoal").iter().copied().fold(f64::INFINITY, f64::min);
-            let most = of("shoal").iter().copied().fold(0.0, f64::max);
+            let min = samples("shoal").iter().copied().fold(f64::INFINITY, f64::min);
+            let max = samples("shoal").iter().copied().fold(0.0, f64::max);
             writeln!(
                 out,
-                "{what:<44} {:>8} {:>8} {:>8} {:>7}  {least:.2}-{most:.2}",
-                cell(median(of("engine"))),
+                "{metric:<44} {:>8} {:>8} {:>8} {:>7}  {min:.2}-{max:.2}",
+                cell(median(samples("engine"))),
                 cell(swarm),
                 cell(shoal),
                 cell(ratio)

@@ -6,86 +6,86 @@ use std::time::Duration;
 use shoal_tests::bed::{Result, wait_for};
 use shoal_tests::cluster::Cluster;
 
-const SOON: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Asserts that the command fails and that its output contains all of `words`.
-fn refused(cluster: &Cluster, arguments: &str, words: &[&str]) -> Result<()> {
+/// Asserts that the command fails and that its output contains all of `expected`.
+fn assert_rejected(cluster: &Cluster, arguments: &str, expected: &[&str]) -> Result<()> {
     let out = cluster.shoal(arguments)?;
     let text = out.text();
     assert!(!out.success(), "`shoal {arguments}` was done:\n{text}");
-    for word in words {
+    for fragment in expected {
         assert!(
-            text.contains(word),
-            "`shoal {arguments}` does not say {word:?}:\n{text}"
+            text.contains(fragment),
+            "`shoal {arguments}` does not say {fragment:?}:\n{text}"
         );
     }
     Ok(())
 }
 
 #[test]
-fn what_a_network_cannot_have_is_refused_with_who_has_it() -> Result<()> {
+fn network_conflicts_are_rejected_and_name_their_owner() -> Result<()> {
     let cluster = Cluster::new(1, 1)?;
     let host = cluster.bed.host(1);
     // The host's route to the other hosts of the bed.
     let routed = host.sh("ip -4 route show proto kernel dev eth0 | cut -d' ' -f1 | head -n 1")?;
     let routed = routed.trim();
     let subnet = format!("network create --subnet {routed} mine");
-    refused(
+    assert_rejected(
         &cluster,
         &subnet,
         &["overlaps the route to", routed, "on node h1"],
     )?;
     cluster.ok("network create --subnet 172.31.0.0/24 front")?;
-    refused(
+    assert_rejected(
         &cluster,
         "network create --subnet 172.31.0.128/25 back",
         &["overlaps 172.31.0.0/24 of network front"],
     )?;
-    refused(&cluster, "network create ingress", &["is the cluster's own"])?;
-    refused(
+    assert_rejected(&cluster, "network create ingress", &["is the cluster's own"])?;
+    assert_rejected(
         &cluster,
         "network create --opt com.docker.network.driver.mtu=9000 jumbo",
         &["asks for packets of 9000 bytes", "1450 fit, as on h1"],
     )?;
     cluster.ok("cluster update --overlay-subnet 10.255.0.0/24")?;
-    refused(
+    assert_rejected(
         &cluster,
         "network create --opt encrypted sealed",
         &["overlay subnet 10.255.0.0/24 is too small for network sealed, which is encrypted"],
     )?;
     cluster.ok("cluster update --overlay-subnet 10.255.0.0/16")?;
-    refused(
+    assert_rejected(
         &cluster,
         "network rm ingress",
         &["stays as long as the cluster does"],
     )?;
-    refused(
+    assert_rejected(
         &cluster,
         "service create --name web --network host -p 8000:8000 --no-resolve-image shoal/web:1",
         &["publish with mode=host"],
     )?;
     cluster.ok("service create --name web --replicas 2 --network front --no-resolve-image shoal/web:1")?;
-    refused(&cluster, "network rm front", &["service"])?;
+    assert_rejected(&cluster, "network rm front", &["service"])?;
     let networks = cluster.list("network ls")?;
-    let shown = |name: &str| {
+    let subnet_and_usage = |name: &str| {
         let row = networks.iter().find(|row| row["Name"] == name);
         row.map(|row| (row["Subnet"].to_string(), row["Addresses"].to_string()))
     };
     assert_eq!(
-        shown("front"),
+        subnet_and_usage("front"),
         Some(("\"172.31.0.0/24\"".to_owned(), "\"3/127\"".to_owned())),
         "two tasks and a virtual IP: {networks:?}"
     );
-    assert!(shown("ingress").is_some(), "{networks:?}");
+    assert!(subnet_and_usage("ingress").is_some(), "{networks:?}");
     host.sh(
         "ip link add other type bridge && ip link set other up && ip route add 172.31.0.64/26 dev other",
     )?;
-    wait_for("a warning of the route", SOON, || {
+    wait_for("a warning of the route", TIMEOUT, || {
         let out = cluster
             .shoal("cluster status")
             .map_err(|error| error.to_string())?;
         let text = out.text();
-        let words = "node h1 has a route to 172.31.0.64/26, which overlaps 172.31.0.0/24 of network front";
-        if text.contains(words) { Ok(()) } else { Err(text) }
+        let warning = "node h1 has a route to 172.31.0.64/26, which overlaps 172.31.0.0/24 of network front";
+        if text.contains(warning) { Ok(()) } else { Err(text) }
     })
 }

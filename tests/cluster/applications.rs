@@ -9,9 +9,9 @@ use shoal_tests::bed::{Bed, Engine, Host, Result, roots, wait_for};
 use shoal_tests::cluster::Cluster;
 use shoal_tests::guide;
 
-use crate::stacks::carry;
+use crate::stacks::copy_stack;
 
-const SOON: Duration = Duration::from_secs(180);
+const TIMEOUT: Duration = Duration::from_secs(180);
 const NOTE: &str = "written-once";
 
 shoal_tests::scenarios!(
@@ -26,10 +26,10 @@ shoal_tests::scenarios!(
 
 fn cluster_with_a_row() -> Result<Cluster> {
     let apps = roots::build("apps")?.join("apps");
-    let cluster = Cluster::by_the_guide(Bed::of(&[Engine::V26, Engine::V28, Engine::V20])?)?;
+    let cluster = Cluster::from_guide(Bed::of(&[Engine::V26, Engine::V28, Engine::V20])?)?;
     cluster.bed.on_all(|host| build_images(host, &apps))?;
     deploy(&cluster, 1)?;
-    serves_everywhere(&cluster, 1, "")?;
+    wait_served_by_all_nodes(&cluster, 1, "")?;
     assert_eq!(
         curl(&cluster, &format!("--data body={NOTE} http://10.99.0.12/notes"))?,
         NOTE
@@ -40,7 +40,7 @@ fn cluster_with_a_row() -> Result<Cluster> {
 fn the_row_survives_a_rolling_update(cluster: &Cluster) -> Result<()> {
     let database = cluster.running("notes_db");
     deploy(cluster, 2)?;
-    serves_everywhere(cluster, 2, NOTE)?;
+    wait_served_by_all_nodes(cluster, 2, NOTE)?;
     assert_eq!(
         cluster.running("notes_db"),
         database,
@@ -52,14 +52,14 @@ fn the_row_survives_a_rolling_update(cluster: &Cluster) -> Result<()> {
 fn the_row_survives_an_engine_upgrade(cluster: &Cluster) -> Result<()> {
     let (host, version) = (cluster.bed.host(1), deployed_version(cluster)?);
     host.upgrade_engine()?;
-    assert!(host.engine_api()? >= 48, "the Engine was not upgraded");
-    serves_everywhere(cluster, version, NOTE)
+    assert!(host.engine_api_minor()? >= 48, "the Engine was not upgraded");
+    wait_served_by_all_nodes(cluster, version, NOTE)
 }
 
 fn the_row_survives_a_reboot(cluster: &Cluster) -> Result<()> {
     let (host, version) = (cluster.bed.host(1), deployed_version(cluster)?);
     host.reboot_cleanly()?;
-    serves_everywhere(cluster, version, NOTE)?;
+    wait_served_by_all_nodes(cluster, version, NOTE)?;
     let log = host.sh(&format!(
         "docker logs {} 2>&1",
         cluster.running("notes_db")[0].container
@@ -111,14 +111,14 @@ fn the_row_survives_the_loss_of_all_managers() -> Result<()> {
     section("Resume scheduling")?;
     let why = new.wait_sh(
         "the hint",
-        SOON,
+        TIMEOUT,
         "shoal why notes_db | grep 'shoal volume restore'",
     )?;
     assert!(why.contains("notes_data"), "{why}");
     section("Restore lost volumes")?;
     for host in [survivor, new] {
         let read = format!("curl -sf --max-time 10 http://{}/notes", host.address());
-        assert_eq!(host.wait_sh("the row", SOON, &read)?, NOTE);
+        assert_eq!(host.wait_sh("the row", TIMEOUT, &read)?, NOTE);
     }
     let running = ["notes_proxy", "notes_app"]
         .map(|service| cluster.running(service))
@@ -132,9 +132,9 @@ fn the_row_survives_the_loss_of_all_managers() -> Result<()> {
 }
 
 fn build_images(host: &Host, apps: &Path) -> Result<()> {
-    carry(host, "notes")?;
+    copy_stack(host, "notes")?;
     let build = format!("sh notes/build-images {}", apps.display());
-    host.exec_within(2 * SOON, &build)?.ok().map(drop)
+    host.exec_with_timeout(2 * TIMEOUT, &build)?.ok().map(drop)
 }
 
 fn deploy(cluster: &Cluster, version: u32) -> Result<()> {
@@ -142,7 +142,7 @@ fn deploy(cluster: &Cluster, version: u32) -> Result<()> {
     cluster
         .bed
         .host(1)
-        .exec_within(2 * SOON, &command)?
+        .exec_with_timeout(2 * TIMEOUT, &command)?
         .ok()
         .map(drop)
 }
@@ -167,7 +167,7 @@ fn curl(cluster: &Cluster, arguments: &str) -> Result<String> {
 
 /// Waits until all three replicas respond with `version`, and every node returns `rows` for several
 /// consecutive requests.
-fn serves_everywhere(cluster: &Cluster, version: u32, rows: &str) -> Result<()> {
+fn wait_served_by_all_nodes(cluster: &Cluster, version: u32, rows: &str) -> Result<()> {
     // Each request goes to a random proxy and a random replica, so repeating it covers the paths between the
     // nodes.
     let repeat = |url: String, times: usize| {
@@ -176,7 +176,7 @@ fn serves_everywhere(cluster: &Cluster, version: u32, rows: &str) -> Result<()> 
     };
     wait_for(
         &format!("three replicas of version {version} to serve {rows:?}"),
-        SOON,
+        TIMEOUT,
         || {
             let mut replicas = BTreeSet::new();
             for host in cluster.bed.hosts() {

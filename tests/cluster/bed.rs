@@ -6,7 +6,7 @@ use std::time::Duration;
 use shoal_tests::bed::registry::{Access, PASSWORD, Registry, USER};
 use shoal_tests::bed::{Bed, Engine, Result, image};
 
-const SOON: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[test]
 fn hosts_are_separate_and_reach_each_other() -> Result<()> {
@@ -24,7 +24,7 @@ fn hosts_are_separate_and_reach_each_other() -> Result<()> {
         "an unplugged host answers"
     );
     second.plug()?;
-    first.wait_sh("h2 to answer again", SOON, "busybox ping -c 1 -W 1 10.99.0.12")?;
+    first.wait_sh("h2 to answer again", TIMEOUT, "busybox ping -c 1 -W 1 10.99.0.12")?;
     first.sh("touch /var/lib/shoal/mine /etc/mine")?;
     assert!(
         !second.exec("ls /var/lib/shoal/mine /etc/mine")?.success(),
@@ -34,13 +34,13 @@ fn hosts_are_separate_and_reach_each_other() -> Result<()> {
 }
 
 #[test]
-fn a_power_cut_takes_processes_and_leaves_the_disk() -> Result<()> {
+fn a_power_cut_kills_processes_and_keeps_the_disk() -> Result<()> {
     let bed = Bed::new(1)?;
     let host = bed.host(1);
     image::load(bed.hosts())?;
     let boot = host.sh("cat /proc/sys/kernel/random/boot_id")?;
     host.sh("docker run --detach --name web --publish 8000:8000 shoal/web:1")?;
-    host.wait_sh("web to answer", SOON, "curl -sf http://10.99.0.11:8000/")?;
+    host.wait_sh("web to answer", TIMEOUT, "curl -sf http://10.99.0.11:8000/")?;
     host.sh("echo kept > /var/lib/shoal/note; touch /run/gone")?;
     host.reboot()?;
     assert_ne!(
@@ -90,9 +90,9 @@ fn the_third_web_image_fails_its_health_check() -> Result<()> {
         host.sh(&format!(
             "docker run --detach --name web{version} shoal/web:{version}"
         ))?;
-        let look =
+        let inspect =
             format!("docker inspect --format '{{{{.State.Health.Status}}}}' web{version} | grep -x {health}");
-        host.wait_sh(health, SOON, &look)?;
+        host.wait_sh(health, TIMEOUT, &inspect)?;
     }
     Ok(())
 }
@@ -102,21 +102,21 @@ fn hosts_run_systemd_with_the_chosen_engine_and_reboot_cleanly() -> Result<()> {
     let bed = Bed::of(&[Engine::V20, Engine::V26, Engine::V28])?;
     let versions = "echo $(cat /proc/1/comm) $(nft --version | cut -d ' ' -f 2) \
                     $(docker info --format '{{.ServerVersion}} {{.Driver}}')";
-    let found: Vec<String> = bed
+    let reported: Vec<String> = bed
         .hosts()
         .iter()
         .map(|host| host.sh(versions))
         .collect::<Result<_>>()?;
-    assert!(found[0].starts_with("systemd v1.0.6 20.10."), "{found:?}");
+    assert!(reported[0].starts_with("systemd v1.0.6 20.10."), "{reported:?}");
     assert!(
-        found[1].starts_with("systemd v1.1.") && found[1].contains(" 26."),
-        "{found:?}"
+        reported[1].starts_with("systemd v1.1.") && reported[1].contains(" 26."),
+        "{reported:?}"
     );
     assert!(
-        found[2].ends_with(" overlayfs"),
-        "no containerd image store: {found:?}"
+        reported[2].ends_with(" overlayfs"),
+        "no containerd image store: {reported:?}"
     );
-    assert!(bed.host(3).engine_api()? >= 48, "{found:?}");
+    assert!(bed.host(3).engine_api_minor()? >= 48, "{reported:?}");
 
     let host = bed.host(1);
     assert!(host.unit_cpu("docker")? > Duration::ZERO);
@@ -137,13 +137,13 @@ fn beds_run_side_by_side_and_leave_nothing_behind() -> Result<()> {
     let (name, dir) = (one.name().to_owned(), one.dir().clone());
     drop(one);
     assert!(!dir.exists());
-    assert!(!shoal_tests::bed::must("ip", &["netns", "list"])?.contains(&name));
+    assert!(!shoal_tests::bed::run_checked("ip", &["netns", "list"])?.contains(&name));
     two.host(1).sh("true")?;
     Ok(())
 }
 
 #[test]
-fn a_registry_with_a_password_refuses_who_has_none() -> Result<()> {
+fn a_private_registry_rejects_anonymous_pulls() -> Result<()> {
     let bed = Bed::new(2)?;
     let (first, second) = (bed.host(1), bed.host(2));
     image::load(&bed.hosts()[..1])?;

@@ -8,32 +8,32 @@ use shoal_tests::bed::{Bed, Host, Result, image, wait_for};
 use shoal_tests::cluster::Cluster;
 
 /// Long enough for Swarm to recover from a restart of all Engines.
-const SOON: Duration = Duration::from_secs(150);
+const TIMEOUT: Duration = Duration::from_secs(150);
 
 #[test]
-fn a_swarm_on_the_same_hosts_goes_on() -> Result<()> {
+fn a_swarm_on_the_same_hosts_keeps_working() -> Result<()> {
     let bed = Bed::new(2)?;
     image::load(bed.hosts())?;
-    swarm(&bed)?;
-    swarm_answers(&bed)?;
+    start_swarm(&bed)?;
+    wait_swarm_responds(&bed)?;
     let cluster = Cluster::form(bed, 1)?;
     cluster.ok("network create front")?;
     cluster.ok(
         "service create --name ours --mode global --network front -p 9100:9000 --no-resolve-image shoal/traffic:1",
     )?;
-    both_answer(&cluster)?;
+    wait_both_respond(&cluster)?;
     for host in cluster.bed.hosts() {
         host.sh("systemctl restart docker")?;
     }
-    both_answer(&cluster)?;
+    wait_both_respond(&cluster)?;
     for host in cluster.bed.hosts() {
         host.sh("shoal-agent leave")?;
     }
-    swarm_answers(&cluster.bed)
+    wait_swarm_responds(&cluster.bed)
 }
 
 /// Forms a Swarm on both hosts and starts a global service on its overlay network.
-fn swarm(bed: &Bed) -> Result<()> {
+fn start_swarm(bed: &Bed) -> Result<()> {
     form(bed, 1)?;
     let first = bed.host(1);
     first.sh("docker network create --driver overlay --attachable swarms")?;
@@ -45,14 +45,14 @@ fn swarm(bed: &Bed) -> Result<()> {
 }
 
 /// Waits until the service's container on `host` reaches both tasks of the service.
-fn all_answer(host: &Host, service: &str) -> Result<()> {
-    let ask = format!(
+fn wait_tasks_respond(host: &Host, service: &str) -> Result<()> {
+    let request = format!(
         "c=$(docker ps --quiet --filter label=com.docker.swarm.service.name={service}) && \
          for a in $(docker exec $c nslookup -type=a tasks.{service} | sed -n 's/^Address: *\\([0-9.]*\\)$/\\1/p'); do \
          docker exec $c traffic ask --tcp $a:9000 --wait 500; done"
     );
-    wait_for(&format!("{service} to answer {}", host.name()), SOON, || {
-        let text = host.sh(&ask).map_err(|error| error.to_string())?;
+    wait_for(&format!("{service} to answer {}", host.name()), TIMEOUT, || {
+        let text = host.sh(&request).map_err(|error| error.to_string())?;
         match text.matches(" version ").count() {
             2 => Ok(()),
             _ => Err(text),
@@ -60,20 +60,20 @@ fn all_answer(host: &Host, service: &str) -> Result<()> {
     })
 }
 
-fn swarm_answers(bed: &Bed) -> Result<()> {
-    bed.hosts().iter().try_for_each(|host| all_answer(host, "theirs"))
+fn wait_swarm_responds(bed: &Bed) -> Result<()> {
+    bed.hosts().iter().try_for_each(|host| wait_tasks_respond(host, "theirs"))
 }
 
-fn both_answer(cluster: &Cluster) -> Result<()> {
+fn wait_both_respond(cluster: &Cluster) -> Result<()> {
     let traffic = image::traffic()?;
-    swarm_answers(&cluster.bed)?;
+    wait_swarm_responds(&cluster.bed)?;
     for host in cluster.bed.hosts() {
-        all_answer(host, "ours")?;
-        let ask = format!(
+        wait_tasks_respond(host, "ours")?;
+        let request = format!(
             "{} ask --tcp 127.0.0.1:9100 --wait 500 | grep version",
             traffic.display()
         );
-        host.wait_sh("our published port", SOON, &ask)?;
+        host.wait_sh("our published port", TIMEOUT, &request)?;
     }
     Ok(())
 }

@@ -7,18 +7,18 @@ use shoal_tests::bed::registry::{Access, PASSWORD, Registry, USER};
 use shoal_tests::bed::{BedError, Result, wait_for};
 use shoal_tests::cluster::{Cluster, PORT};
 
-const SOON: Duration = Duration::from_secs(90);
+const TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Runs a shell command on host 1 and returns its output. Fails unless it exits with `code` and prints all of
-/// `says`.
-fn told(cluster: &Cluster, command: &str, code: i32, says: &[&str]) -> Result<String> {
+/// `expected`.
+fn expect_output(cluster: &Cluster, command: &str, code: i32, expected: &[&str]) -> Result<String> {
     let out = cluster.bed.host(1).exec(command)?;
     let text = out.text();
-    if out.code == Some(code) && says.iter().all(|what| text.contains(what)) {
+    if out.code == Some(code) && expected.iter().all(|fragment| text.contains(fragment)) {
         return Ok(text);
     }
-    Err(BedError::Refused(format!(
-        "`{command}` -> {:?}, wanted {code} and {says:?}:\n{text}",
+    Err(BedError::Other(format!(
+        "`{command}` -> {:?}, wanted {code} and {expected:?}:\n{text}",
         out.code
     )))
 }
@@ -27,14 +27,14 @@ shoal_tests::scenarios!(
     bad_input,
     cluster_with_two_services,
     [
-        names_that_are_wrong,
-        tokens_and_managers,
-        specs_that_cannot_be,
-        files_that_are_malformed,
-        limits,
-        images_that_are_not_there,
-        ports_that_are_taken,
-        words_to_an_update,
+        unknown_and_conflicting_names_are_rejected,
+        bad_tokens_and_manager_addresses_are_rejected,
+        invalid_specs_are_rejected,
+        malformed_compose_files_are_rejected,
+        size_limits_are_enforced,
+        missing_images_are_reported,
+        port_conflicts_are_reported,
+        updates_can_be_paused_resumed_and_aborted,
         every_exit_code,
     ]
 );
@@ -46,7 +46,7 @@ fn cluster_with_two_services() -> Result<Cluster> {
     Ok(cluster)
 }
 
-/// Scripts depend on these exit codes. `a_day_of_an_operator` covers exit code 7.
+/// Scripts depend on these exit codes. `everyday_stack_commands_work` covers exit code 7.
 fn every_exit_code(cluster: &Cluster) -> Result<()> {
     let bad_image = |action: &str| {
         format!(
@@ -60,11 +60,11 @@ fn every_exit_code(cluster: &Cluster) -> Result<()> {
     );
     let differs = "printf 'services: {one: {image: shoal/idle:1}}' > /root/diff.yaml && \
                    shoal stack diff --exit-code --resolve-image never -c /root/diff.yaml diff";
-    let goes_on = [
+    let timed_out = [
         "no progress for 2s, it goes on in the cluster",
         "`shoal node ps h1` shows it",
     ];
-    for (command, code, says) in [
+    for (command, code, expected) in [
         ("shoal service ls", 0, &["web"][..]),
         ("shoal service ps nosuch", 1, &["no service \"nosuch\" is known"]),
         ("shoal service ps", 2, &["Usage: shoal service ps"]),
@@ -72,7 +72,7 @@ fn every_exit_code(cluster: &Cluster) -> Result<()> {
         (
             "shoal node update --availability drain --timeout 2s h1",
             4,
-            &goes_on,
+            &timed_out,
         ),
         ("shoal node update --availability active h1", 0, &["h1"]),
         (
@@ -94,19 +94,19 @@ fn every_exit_code(cluster: &Cluster) -> Result<()> {
         ),
         (&wait, 130, &["interrupted, it goes on in the cluster"]),
     ] {
-        told(cluster, command, code, says)?;
+        expect_output(cluster, command, code, expected)?;
     }
     Ok(())
 }
 
 /// Covers an update that is paused by task failures and one that is paused by the operator.
-fn words_to_an_update(cluster: &Cluster) -> Result<()> {
+fn updates_can_be_paused_resumed_and_aborted(cluster: &Cluster) -> Result<()> {
     let update = "shoal service update";
     let bad = "--update-failure-action pause --update-monitor 1s --no-resolve-image --image shoal/web:3 web";
     let begin = format!("{update} --detach --force --update-delay 2s --no-resolve-image web");
     let image = "shoal service inspect web | grep -o 'shoal/web:[0-9]' | head -n 1";
     let before = cluster.bed.host(1).sh(image)?;
-    for (words, code, says) in [
+    for (flags, code, expected) in [
         (bad, 5, &["web is paused: "][..]),
         ("--resume web", 1, &["was paused because ", "--continue goes on"]),
         ("--pause web", 1, &["is paused already: "]),
@@ -116,23 +116,23 @@ fn words_to_an_update(cluster: &Cluster) -> Result<()> {
         ("--abort web", 0, &["web"]),
         ("--abort web", 1, &["has no update under way to abort"]),
     ] {
-        told(cluster, &format!("{update} {words}"), code, says)?;
+        expect_output(cluster, &format!("{update} {flags}"), code, expected)?;
     }
     assert_eq!(
         cluster.bed.host(1).sh(image)?,
         before,
         "an aborted update leaves its image"
     );
-    told(cluster, &format!("{begin} && {update} --pause web"), 0, &["web"])?;
-    let shown = "shoal service inspect web";
-    told(cluster, shown, 0, &["\"paused\"", "paused by "])?;
-    told(cluster, &format!("{update} --resume web"), 0, &["web"])?;
-    told(cluster, shown, 0, &["\"completed\""])?;
+    expect_output(cluster, &format!("{begin} && {update} --pause web"), 0, &["web"])?;
+    let inspect = "shoal service inspect web";
+    expect_output(cluster, inspect, 0, &["\"paused\"", "paused by "])?;
+    expect_output(cluster, &format!("{update} --resume web"), 0, &["web"])?;
+    expect_output(cluster, inspect, 0, &["\"completed\""])?;
     Ok(())
 }
 
-fn names_that_are_wrong(cluster: &Cluster) -> Result<()> {
-    let known = |kind: &str| format!("no {kind} \"nosuch\" is known: `shoal {kind} ls` lists them");
+fn unknown_and_conflicting_names_are_rejected(cluster: &Cluster) -> Result<()> {
+    let not_found = |kind: &str| format!("no {kind} \"nosuch\" is known: `shoal {kind} ls` lists them");
     for (command, kind) in [
         ("node inspect nosuch", "node"),
         ("node update --availability drain nosuch", "node"),
@@ -145,7 +145,7 @@ fn names_that_are_wrong(cluster: &Cluster) -> Result<()> {
         ("config inspect nosuch", "config"),
         ("network rm nosuch", "network"),
     ] {
-        told(cluster, &format!("shoal {command}"), 1, &[&known(kind)])?;
+        expect_output(cluster, &format!("shoal {command}"), 1, &[&not_found(kind)])?;
     }
     // Ids created in the same second share a prefix. The suffix that tables show is enough to identify an
     // object.
@@ -155,25 +155,25 @@ fn names_that_are_wrong(cluster: &Cluster) -> Result<()> {
         "(idle)",
         "use more of the id",
     ];
-    told(cluster, "shoal service inspect 0", 1, &ambiguous)?;
-    let shown = "id=$(shoal service ls -f name=web | tail -n 1 | cut -d ' ' -f 1); shoal service ps $id";
-    told(cluster, shown, 0, &["web.1"])?;
+    expect_output(cluster, "shoal service inspect 0", 1, &ambiguous)?;
+    let by_short_id = "id=$(shoal service ls -f name=web | tail -n 1 | cut -d ' ' -f 1); shoal service ps $id";
+    expect_output(cluster, by_short_id, 0, &["web.1"])?;
     let unknown = ["unknown filter \"colour\": known here are id, name"];
-    told(cluster, "shoal service ls -f colour=red", 1, &unknown)?;
-    told(
+    expect_output(cluster, "shoal service ls -f colour=red", 1, &unknown)?;
+    expect_output(
         cluster,
         "shoal node ls -f role=king",
         1,
         &["expected manager, worker"],
     )?;
-    told(
+    expect_output(
         cluster,
         "shoal service ls --format yaml",
         2,
         &["neither table, nor json, nor a template"],
     )?;
-    told(cluster, "shoal service crate", 2, &["'create'"])?;
-    told(
+    expect_output(cluster, "shoal service crate", 2, &["'create'"])?;
+    expect_output(
         cluster,
         "shoal service create --name web --no-resolve-image shoal/web:1",
         1,
@@ -184,7 +184,7 @@ fn names_that_are_wrong(cluster: &Cluster) -> Result<()> {
         "name \"key\" is used already by secret",
         "choose another, or remove that first",
     ];
-    told(cluster, twice, 1, &used)?;
+    expect_output(cluster, twice, 1, &used)?;
     let rm = "shoal network create back && shoal service create --name user --network back -q --no-resolve-image \
               shoal/idle:1 && shoal network rm back";
     let in_use = [
@@ -192,23 +192,23 @@ fn names_that_are_wrong(cluster: &Cluster) -> Result<()> {
         "is in use by service user (",
         "remove or change that first",
     ];
-    told(cluster, rm, 1, &in_use).map(drop)
+    expect_output(cluster, rm, 1, &in_use).map(drop)
 }
 
-fn tokens_and_managers(cluster: &Cluster) -> Result<()> {
+fn bad_tokens_and_manager_addresses_are_rejected(cluster: &Cluster) -> Result<()> {
     let address = cluster.bed.host(1).address();
     let create = |token: &str, manager: &str| {
         format!("shoal context create ws --manager {manager} --token \"{token}\"")
     };
     let here = format!("{address}:{PORT}");
-    told(
+    expect_output(
         cluster,
         &create("secret", &here),
         1,
         &["`shoal cluster join-token` prints it"],
     )?;
     let worker = create("$(shoal cluster join-token worker -q)", &here);
-    told(
+    expect_output(
         cluster,
         &worker,
         1,
@@ -218,20 +218,20 @@ fn tokens_and_managers(cluster: &Cluster) -> Result<()> {
         "old=$(shoal cluster join-token operator -q); shoal cluster join-token operator --rotate -q; {}",
         create("$old", &here)
     );
-    told(cluster, &rotated, 1, &["is not valid: it was rotated"])?;
-    let nobody = create("$(shoal cluster join-token operator -q)", &format!("{address}:1"));
-    told(cluster, &nobody, 6, &[":1 is not reached: Connection refused"])?;
-    told(
+    expect_output(cluster, &rotated, 1, &["is not valid: it was rotated"])?;
+    let closed_port = create("$(shoal cluster join-token operator -q)", &format!("{address}:1"));
+    expect_output(cluster, &closed_port, 6, &[":1 is not reached: Connection refused"])?;
+    expect_output(
         cluster,
         "shoal --host unix:///nope node ls",
         6,
         &["no manager answers on /nope", "are you root?"],
     )?;
     // systemd timers run without `HOME`.
-    told(cluster, "env -u HOME shoal node ls", 0, &["h1"])?;
+    expect_output(cluster, "env -u HOME shoal node ls", 0, &["h1"])?;
     let elsewhere = ["`shoal context create NAME --manager"];
-    told(cluster, "shoal --host 10.9.9.9:1 node ls", 1, &elsewhere)?;
-    told(
+    expect_output(cluster, "shoal --host 10.9.9.9:1 node ls", 1, &elsewhere)?;
+    expect_output(
         cluster,
         "shoal --context nosuch node ls",
         1,
@@ -240,9 +240,9 @@ fn tokens_and_managers(cluster: &Cluster) -> Result<()> {
     .map(drop)
 }
 
-fn specs_that_cannot_be(cluster: &Cluster) -> Result<()> {
+fn invalid_specs_are_rejected(cluster: &Cluster) -> Result<()> {
     let create = |arguments: &str| format!("shoal service create --name no --no-resolve-image {arguments}");
-    for (arguments, code, says) in [
+    for (arguments, code, expected) in [
         (
             "--constraint node.colour==red shoal/idle:1",
             1,
@@ -282,7 +282,7 @@ fn specs_that_cannot_be(cluster: &Cluster) -> Result<()> {
         ("Shoal/Idle:1", 2, "names of images are lowercase"),
         ("--nmae x shoal/idle:1", 2, "'--name'"),
     ] {
-        told(cluster, &create(arguments), code, &[says])?;
+        expect_output(cluster, &create(arguments), code, &[expected])?;
     }
     // Validation happens before the registry is contacted.
     let elsewhere = "shoal service create --name no --constraint node.colour==red 127.0.0.1:1/x:1";
@@ -296,13 +296,13 @@ fn specs_that_cannot_be(cluster: &Cluster) -> Result<()> {
     // An unsatisfiable reservation is accepted, because a larger node may join. The progress output names the
     // missing resource, and SIGINT ends the wait.
     let impossible = interrupted_after(&create("--reserve-cpu 1000 shoal/idle:1"), "no suitable node");
-    let says = [
+    let expected = [
         "CPUs missing on 1 node",
         "interrupted, it goes on in the cluster",
         "`shoal service ps no`",
     ];
-    told(cluster, &impossible, 130, &says)?;
-    told(
+    expect_output(cluster, &impossible, 130, &expected)?;
+    expect_output(
         cluster,
         "shoal service ps no",
         0,
@@ -311,18 +311,18 @@ fn specs_that_cannot_be(cluster: &Cluster) -> Result<()> {
     cluster.ok("service rm no").map(drop)
 }
 
-/// Returns a script that runs `command`, sends it SIGINT once it has printed `what`, and exits with its exit
+/// Returns a script that runs `command`, sends it SIGINT once it has printed `marker`, and exits with its exit
 /// code.
-fn interrupted_after(command: &str, what: &str) -> String {
+fn interrupted_after(command: &str, marker: &str) -> String {
     // A shell starts background commands with SIGINT ignored, so `env` restores the default handler.
     format!(
         "rm -f /root/said; env --default-signal=INT {command} > /root/said 2>&1 & pid=$!; \
-         for _ in $(seq 300); do grep -q '{what}' /root/said && break; sleep 0.1; done; \
+         for _ in $(seq 300); do grep -q '{marker}' /root/said && break; sleep 0.1; done; \
          kill -INT $pid; wait $pid; code=$?; cat /root/said; exit $code"
     )
 }
 
-fn files_that_are_malformed(cluster: &Cluster) -> Result<()> {
+fn malformed_compose_files_are_rejected(cluster: &Cluster) -> Result<()> {
     let host = cluster.bed.host(1);
     host.put(
         "/root/bad.yaml",
@@ -336,35 +336,35 @@ fn files_that_are_malformed(cluster: &Cluster) -> Result<()> {
         "/root/bad.yaml:6:17",
         "nothing has changed",
     ];
-    told(cluster, deploy, 2, &findings)?;
+    expect_output(cluster, deploy, 2, &findings)?;
     host.put("/root/bad.yaml", "services:\n  web:\n\timage: shoal/web:1\n")?;
-    told(
+    expect_output(
         cluster,
         deploy,
         2,
         &["tab used for indentation", "/root/bad.yaml:3:1"],
     )?;
-    told(
+    expect_output(
         cluster,
         "shoal stack deploy -c /root/nosuch.yaml bad",
         2,
         &["cannot read /root/nosuch.yaml"],
     )?;
-    told(cluster, "shoal stack ls -q | wc -l", 0, &["0"]).map(drop)
+    expect_output(cluster, "shoal stack ls -q | wc -l", 0, &["0"]).map(drop)
 }
 
-fn limits(cluster: &Cluster) -> Result<()> {
+fn size_limits_are_enforced(cluster: &Cluster) -> Result<()> {
     let secret = "head -c 600000 /dev/zero | shoal secret create big -";
-    told(cluster, secret, 1, &["larger than the 500 KiB"])?;
+    expect_output(cluster, secret, 1, &["larger than the 500 KiB"])?;
     let config = "head -c 1100000 /dev/zero | shoal config create big -";
-    told(cluster, config, 1, &["larger than the 1000 KiB"])?;
+    expect_output(cluster, config, 1, &["larger than the 1000 KiB"])?;
     let many = "shoal service scale web=100001";
-    told(cluster, many, 1, &["100001: at most 100000"])?;
+    expect_output(cluster, many, 1, &["100001: at most 100000"])?;
     let empty = "shoal secret create none - < /dev/null";
-    told(cluster, empty, 1, &["needs at least one byte"]).map(drop)
+    expect_output(cluster, empty, 1, &["needs at least one byte"]).map(drop)
 }
 
-fn images_that_are_not_there(cluster: &Cluster) -> Result<()> {
+fn missing_images_are_reported(cluster: &Cluster) -> Result<()> {
     let open = Registry::start(&cluster.bed, 5000, Access::Open)?;
     let closed = Registry::start(&cluster.bed, 5001, Access::Password)?;
     let own = closed.push(cluster.bed.host(1), "shoal/idle:1")?;
@@ -372,13 +372,13 @@ fn images_that_are_not_there(cluster: &Cluster) -> Result<()> {
         format!("shoal service create --name no --restart-max-attempts 1 --restart-delay 100ms {image}")
     };
     let missing = format!("{}/nosuch:1", open.address());
-    told(
+    expect_output(
         cluster,
         &create(&missing),
         1,
         &["the registry has no image", "manifest unknown"],
     )?;
-    for (image, says) in [
+    for (image, expected) in [
         (format!("--no-resolve-image {missing}"), "manifest unknown"),
         (own, "no basic auth credentials"),
         (
@@ -388,15 +388,15 @@ fn images_that_are_not_there(cluster: &Cluster) -> Result<()> {
     ] {
         // The reason is printed at the digest lookup, and repeated in the last line for users who read only
         // that.
-        let text = told(
+        let text = expect_output(
             cluster,
             &create(&image),
             5,
-            &[says, "error: no: no.1 rejected", "1 of 1 attempts made"],
+            &[expected, "error: no: no.1 rejected", "1 of 1 attempts made"],
         )?;
-        let at_the_end = text.lines().last().unwrap_or_default();
+        let last_line = text.lines().last().unwrap_or_default();
         assert!(
-            at_the_end.contains(says),
+            last_line.contains(expected),
             "the last line does not say why: {text}"
         );
         cluster.ok("service rm no")?;
@@ -404,10 +404,10 @@ fn images_that_are_not_there(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-fn ports_that_are_taken(cluster: &Cluster) -> Result<()> {
+fn port_conflicts_are_reported(cluster: &Cluster) -> Result<()> {
     let create =
         "shoal service create --name no --no-resolve-image --restart-max-attempts 1 --restart-delay 100ms";
-    told(
+    expect_output(
         cluster,
         &format!("{create} -p 8000:8000 shoal/web:1"),
         1,
@@ -418,8 +418,8 @@ fn ports_that_are_taken(cluster: &Cluster) -> Result<()> {
     )?;
     let host = cluster.bed.host(1);
     let mut listener = host.spawn("exec busybox nc -l -p 7777")?;
-    host.wait_sh("somebody to listen", SOON, "ss -Hltn sport = :7777 | grep -q .")?;
-    let taken = told(
+    host.wait_sh("somebody to listen", TIMEOUT, "ss -Hltn sport = :7777 | grep -q .")?;
+    let taken = expect_output(
         cluster,
         &format!("{create} -p mode=host,published=7777,target=8000 shoal/web:1"),
         5,
@@ -434,9 +434,9 @@ shoal_tests::scenarios!(
     waiting,
     one_node,
     [
-        waiting_is_seen_live_on_a_terminal_and_line_by_line_elsewhere,
-        services_wait_for_each_other,
-        a_failure_shows_its_reason_and_last_words,
+        progress_is_live_on_a_terminal_and_line_based_otherwise,
+        services_start_in_dependency_order,
+        a_failure_shows_its_reason_and_log_tail,
     ]
 );
 
@@ -444,10 +444,10 @@ shoal_tests::scenarios!(
     daily_use,
     one_node,
     [
-        a_day_of_an_operator,
-        logs_are_followed_and_had_of_one_task,
-        one_command_runs_as_if_it_were_here,
-        an_interrupted_update_goes_on,
+        everyday_stack_commands_work,
+        logs_can_be_followed_and_filtered,
+        run_passes_on_output_and_exit_code,
+        an_interrupted_update_continues,
     ]
 );
 
@@ -455,7 +455,7 @@ fn one_node() -> Result<Cluster> {
     Cluster::new(1, 1)
 }
 
-fn waiting_is_seen_live_on_a_terminal_and_line_by_line_elsewhere(cluster: &Cluster) -> Result<()> {
+fn progress_is_live_on_a_terminal_and_line_based_otherwise(cluster: &Cluster) -> Result<()> {
     let mut file = "services:\n".to_owned();
     for number in 1..=8 {
         file += &format!("  svc{number}:\n    image: shoal/idle:1\n    deploy: {{replicas: 2}}\n");
@@ -464,15 +464,15 @@ fn waiting_is_seen_live_on_a_terminal_and_line_by_line_elsewhere(cluster: &Clust
     // A small terminal still shows all services, one per line.
     let deploy = "stty cols 50 rows 10; shoal stack deploy --resolve-image never -c /root/many.yaml many";
     let on = |term: &str| format!("TERM={term} script -qec '{deploy}' /dev/null");
-    let seen = told(cluster, &on("xterm"), 0, &["converged"])?;
+    let output = expect_output(cluster, &on("xterm"), 0, &["converged"])?;
     for number in 1..=8 {
         assert!(
-            seen.contains(&format!("many_svc{number}  2/2 running")),
-            "svc{number}: {seen}"
+            output.contains(&format!("many_svc{number}  2/2 running")),
+            "svc{number}: {output}"
         );
     }
     // A terminal without cursor movement gets plain lines.
-    told(cluster, &on("dumb"), 0, &["many_svc8: 2/2 running", "converged"])?;
+    expect_output(cluster, &on("dumb"), 0, &["many_svc8: 2/2 running", "converged"])?;
     // Without a terminal, each change is one line on stderr, and ids go to stdout.
     let out = cluster.shoal("service create --name lone --no-resolve-image shoal/idle:1")?;
     assert_eq!(out.stdout.lines().count(), 1, "{}", out.text());
@@ -498,12 +498,12 @@ fn waiting_is_seen_live_on_a_terminal_and_line_by_line_elsewhere(cluster: &Clust
 }
 
 /// `shoal run` passes on the task's output and exit code, and removes the service afterwards.
-fn one_command_runs_as_if_it_were_here(cluster: &Cluster) -> Result<()> {
+fn run_passes_on_output_and_exit_code(cluster: &Cluster) -> Result<()> {
     let before = cluster.ok("service ls -q")?;
     let run = "shoal run --no-resolve-image";
-    let says =
+    let command =
         format!("{run} -e WHO=you shoal/idle:1 sh -c 'echo hello $WHO; sleep 1; echo oops >&2; exit 7'");
-    let out = cluster.bed.host(1).exec(&says)?;
+    let out = cluster.bed.host(1).exec(&command)?;
     assert_eq!(
         (out.code, out.stdout.as_str()),
         (Some(7), "hello you\n"),
@@ -512,15 +512,15 @@ fn one_command_runs_as_if_it_were_here(cluster: &Cluster) -> Result<()> {
     );
     assert!(out.stderr.contains("oops\n"), "{}", out.text());
     cluster.ok("service create --name like --env WHO=me --no-resolve-image shoal/idle:1")?;
-    told(
+    expect_output(
         cluster,
         "shoal run --service like sh -c 'echo as $WHO'",
         0,
         &["as me"],
     )?;
     cluster.ok("service rm like")?;
-    told(cluster, run, 2, &["name an image, or a service with --service"])?;
-    told(
+    expect_output(cluster, run, 2, &["name an image, or a service with --service"])?;
+    expect_output(
         cluster,
         &format!("{run} --replicas 2 shoal/idle:1"),
         2,
@@ -530,24 +530,24 @@ fn one_command_runs_as_if_it_were_here(cluster: &Cluster) -> Result<()> {
         &format!("{run} shoal/idle:1 sh -c 'echo begun; sleep 600'"),
         "begun",
     );
-    told(cluster, &interrupted, 130, &["begun"])?;
-    told(
+    expect_output(cluster, &interrupted, 130, &["begun"])?;
+    expect_output(
         cluster,
         &format!("{run} --keep --name kept shoal/idle:1 true"),
         0,
         &["job kept is kept"],
     )?;
-    told(cluster, "shoal service ls", 0, &["kept", "0/1 (1/1 completed)"])?;
+    expect_output(cluster, "shoal service ls", 0, &["kept", "0/1 (1/1 completed)"])?;
     cluster.ok("service rm kept")?;
     assert_eq!(cluster.ok("service ls -q")?, before, "nothing is left");
     Ok(())
 }
 
-fn a_failure_shows_its_reason_and_last_words(cluster: &Cluster) -> Result<()> {
+fn a_failure_shows_its_reason_and_log_tail(cluster: &Cluster) -> Result<()> {
     // With a health check, the task does not count as running until the check has passed.
     let create = "shoal service create --name bad --restart-max-attempts 1 --restart-delay 100ms --no-resolve-image \
                   --health-cmd true --health-interval 5s shoal/idle:1 sh -c 'echo out of cheese; exit 3'";
-    let text = told(
+    let text = expect_output(
         cluster,
         create,
         5,
@@ -561,34 +561,34 @@ fn a_failure_shows_its_reason_and_last_words(cluster: &Cluster) -> Result<()> {
     cluster.ok("service rm bad").map(drop)
 }
 
-fn logs_are_followed_and_had_of_one_task(cluster: &Cluster) -> Result<()> {
+fn logs_can_be_followed_and_filtered(cluster: &Cluster) -> Result<()> {
     let create = "service create --name talk --stop-grace-period 1s --restart-delay 100ms --no-resolve-image shoal/idle:1 \
                   sh -c 'while :; do echo hello; sleep 0.2; done'";
     cluster.ok(create)?;
-    let first = &cluster.wait_running("talk", 1, SOON)?[0];
+    let first = &cluster.wait_running("talk", 1, TIMEOUT)?[0];
     let follow = interrupted_after("shoal service logs -f talk", "hello");
-    told(cluster, &follow, 130, &["talk.1@h1 | hello"])?;
-    told(
+    expect_output(cluster, &follow, 130, &["talk.1@h1 | hello"])?;
+    expect_output(
         cluster,
         "shoal service logs -n 1 talk.1",
         0,
         &["talk.1@h1 | hello"],
     )?;
-    told(cluster, "shoal service logs -f talk | head -n 1", 0, &["hello"])?;
+    expect_output(cluster, "shoal service logs -f talk | head -n 1", 0, &["hello"])?;
     let chosen = "test $(shoal service logs --grep ^hel --since 1970-01-01 talk | grep -c 'talk.1@h1 | hello') -gt 0 && \
                   test -z \"$(shoal service logs --grep Hello talk; shoal service logs --until 1970-01-02 talk)\"";
-    told(cluster, chosen, 0, &[])?;
+    expect_output(cluster, chosen, 0, &[])?;
     // `--until` ends `--follow`.
-    told(cluster, "shoal service logs -f --until 0 talk", 0, &["hello"])?;
+    expect_output(cluster, "shoal service logs -f --until 0 talk", 0, &["hello"])?;
     let refused = "shoal service logs --since yesterday talk";
-    told(cluster, refused, 2, &["is no time: write how long ago"])?;
+    expect_output(cluster, refused, 2, &["is no time: write how long ago"])?;
     // The logs of a removed container are reported as missing, and the other tasks' logs are still printed.
     cluster
         .bed
         .host(1)
         .sh(&format!("docker rm -f {}", first.container))?;
     let again = "until shoal service logs -n 1 talk | grep hello; do sleep 0.2; done";
-    told(
+    expect_output(
         cluster,
         again,
         0,
@@ -598,28 +598,28 @@ fn logs_are_followed_and_had_of_one_task(cluster: &Cluster) -> Result<()> {
     // A log driver that cannot be read is reported.
     cluster.ok("service create --name mute --log-driver none --no-resolve-image shoal/idle:1")?;
     let unread = ["the output of task", "does not support reading"];
-    told(cluster, "shoal service logs mute", 0, &unread)?;
+    expect_output(cluster, "shoal service logs mute", 0, &unread)?;
     // The cluster's log driver applies to a service that sets none.
     cluster.ok("cluster update --log-driver local")?;
     cluster.ok("service create --name usual --no-resolve-image shoal/idle:1")?;
-    let its = "$(docker ps -q -f label=com.docker.swarm.service.name=usual)";
-    let driver = format!("docker inspect -f 'driver {{{{.HostConfig.LogConfig.Type}}}}' {its}");
-    told(cluster, &driver, 0, &["driver local"])?;
+    let container = "$(docker ps -q -f label=com.docker.swarm.service.name=usual)";
+    let driver = format!("docker inspect -f 'driver {{{{.HostConfig.LogConfig.Type}}}}' {container}");
+    expect_output(cluster, &driver, 0, &["driver local"])?;
     cluster.ok("service rm mute usual").map(drop)
 }
 
-fn an_interrupted_update_goes_on(cluster: &Cluster) -> Result<()> {
+fn an_interrupted_update_continues(cluster: &Cluster) -> Result<()> {
     cluster
         .ok("service create --name web --replicas 3 --no-resolve-image --update-monitor 1s shoal/web:1")?;
     let update = "shoal service update --no-resolve-image --image shoal/web:2 web";
-    let says = ["interrupted, it goes on in the cluster; `shoal service ps web` shows it"];
-    told(
+    let expected = ["interrupted, it goes on in the cluster; `shoal service ps web` shows it"];
+    expect_output(
         cluster,
         &interrupted_after(update, "web: 0/3 updated"),
         130,
-        &says,
+        &expected,
     )?;
-    wait_for("the update to go on without its caller", SOON, || {
+    wait_for("the update to go on without its caller", TIMEOUT, || {
         let running = cluster.running("web");
         let new = running.iter().filter(|one| one.image.contains("web:2")).count();
         if new == 3 {
@@ -634,9 +634,9 @@ shoal_tests::scenarios!(
     across_nodes,
     two_nodes,
     [
-        a_volume_is_saved_lost_and_brought_back_equal,
-        commands_run_beside_a_task_of_another_node,
-        credentials_kept_in_the_cluster_serve_a_later_reschedule,
+        a_volume_survives_backup_and_restore,
+        exec_works_in_a_task_on_another_node,
+        stored_credentials_are_used_after_a_reschedule,
     ]
 );
 
@@ -644,25 +644,25 @@ fn two_nodes() -> Result<Cluster> {
     Cluster::new(2, 1)
 }
 
-fn credentials_kept_in_the_cluster_serve_a_later_reschedule(cluster: &Cluster) -> Result<()> {
+fn stored_credentials_are_used_after_a_reschedule(cluster: &Cluster) -> Result<()> {
     let registry = Registry::start(&cluster.bed, 5000, Access::Password)?;
     let address = registry.address().to_owned();
     let one = registry.push(cluster.bed.host(1), "shoal/web:1")?;
     let login = format!("echo {PASSWORD} | shoal registry login -u {USER} --password-stdin {address}");
-    told(cluster, &login, 0, &[&address])?;
-    told(cluster, "shoal registry ls", 0, &[&address, USER])?;
+    expect_output(cluster, &login, 0, &[&address])?;
+    expect_output(cluster, "shoal registry ls", 0, &[&address, USER])?;
     let create = format!("service create --name web --constraint node.hostname==h1 {one}");
     cluster.ok(&create)?;
     // The tag is resolved to a digest once, and all tasks of the revision use that digest.
-    told(cluster, "shoal service inspect web", 0, &["web:1@sha256:"])?;
+    expect_output(cluster, "shoal service inspect web", 0, &["web:1@sha256:"])?;
     cluster.ok("service update --constraint-rm node.hostname==h1 --constraint-add node.hostname==h2 web")?;
-    let moved = cluster.wait_running("web", 1, SOON)?;
+    let moved = cluster.wait_running("web", 1, TIMEOUT)?;
     assert_eq!(
         moved[0].host, 2,
         "pulled with the cluster's credentials where nobody logged in"
     );
-    a_digest_is_looked_up_when_asked(cluster, &registry)?;
-    told(
+    check_resolve_image_policies(cluster, &registry)?;
+    expect_output(
         cluster,
         &format!("shoal registry logout {address}"),
         0,
@@ -673,23 +673,23 @@ fn credentials_kept_in_the_cluster_serve_a_later_reschedule(cluster: &Cluster) -
     for host in cluster.bed.hosts() {
         host.sh("docker image prune -af")?;
     }
-    credentials_of_the_workstation(cluster, &address)
+    check_with_registry_auth(cluster, &address)
 }
 
 /// Tests `shoal exec` with pipes and with a terminal, and checks that the remote process ends when the client
 /// exits.
-fn commands_run_beside_a_task_of_another_node(cluster: &Cluster) -> Result<()> {
+fn exec_works_in_a_task_on_another_node(cluster: &Cluster) -> Result<()> {
     cluster.ok("service create --name far --constraint node.hostname==h2 --no-resolve-image shoal/idle:1")?;
-    let there = &cluster.wait_running("far", 1, SOON)?[0];
-    assert_eq!(there.host, 2);
+    let task = &cluster.wait_running("far", 1, TIMEOUT)?[0];
+    assert_eq!(task.host, 2);
     // The exit code comes from the node's Engine, and Engine 20.10 has no separate code for a missing
     // program.
-    let not_found = if cluster.bed.host(2).engine_api()? > 41 {
+    let not_found = if cluster.bed.host(2).engine_api_minor()? > 41 {
         127
     } else {
         126
     };
-    for (command, code, says) in [
+    for (command, code, expected) in [
         (
             "shoal exec -e KEY=v -w /tmp far sh -c 'echo $KEY $PWD; exit 42'",
             42,
@@ -708,35 +708,35 @@ fn commands_run_beside_a_task_of_another_node(cluster: &Cluster) -> Result<()> {
         ),
         ("shoal exec far cat", 0, &[]),
     ] {
-        told(cluster, command, code, says)?;
+        expect_output(cluster, command, code, expected)?;
     }
     let both_ways = "head -c 1000000 /dev/urandom > /root/sent && shoal exec -i far cat < /root/sent > /root/back && \
                      cmp /root/sent /root/back && shoal exec far sh -c 'yes | head -c 9000000' | head -c 3";
-    told(cluster, both_ways, 0, &["y"])?;
+    expect_output(cluster, both_ways, 0, &["y"])?;
     for (host, daemon) in [(1, "shoal-manager"), (2, "shoal-agent")] {
         let log = cluster.bed.host(host).log(daemon)?;
         let mut lines = log.lines();
-        let is_told =
+        let is_logged =
             lines.any(|line| line.contains("runs a command beside a task") && line.contains("exit 42"));
-        assert!(is_told, "{daemon} says who ran what");
+        assert!(is_logged, "{daemon} says who ran what");
     }
     let typed = "rm -f /root/typed; \
                  (until grep -q begun /root/typed; do sleep 0.1; done; echo 'stty size; exit 7') 2> /dev/null | \
                  TERM=xterm script -qfec 'stty cols 77 rows 33; shoal exec -it far sh -c \"echo begun; exec sh\"' /root/typed";
-    told(cluster, typed, 7, &["33 77"])?;
+    expect_output(cluster, typed, 7, &["33 77"])?;
     // Resize the terminal while the command runs. The command exits once it sees the new size.
     let resized = "rm -f /root/typed; \
                    (until grep -q begun /root/typed; do sleep 0.1; done; stty -F $(cat /root/tty) cols 120 rows 50; \
                    echo 'until stty size | grep -x 50.120; do sleep 0.1; done; exit 8') 2> /dev/null | \
                    TERM=xterm script -qfec 'tty > /root/tty; shoal exec -it far sh -c \"echo begun; exec sh\"' /root/typed";
-    told(cluster, resized, 8, &["50 120"])?;
+    expect_output(cluster, resized, 8, &["50 120"])?;
     // One command exits on SIGHUP and the other traps it.
     for trap in ["", "trap : HUP; "] {
         let command = format!("shoal exec far sh -c \"{trap}echo begun; while :; do sleep 4321; done\"");
-        told(cluster, &interrupted_after(&command, "begun"), 130, &["begun"])?;
+        expect_output(cluster, &interrupted_after(&command, "begun"), 130, &["begun"])?;
     }
-    wait_for("the command to end with its operator", SOON, || {
-        let left = cluster.bed.host(2).sh(&format!("docker top {}", there.container));
+    wait_for("the command to end with its operator", TIMEOUT, || {
+        let left = cluster.bed.host(2).sh(&format!("docker top {}", task.container));
         match left {
             Ok(left) if !left.contains("4321") => Ok(()),
             left => Err(format!("{left:?}")),
@@ -746,7 +746,7 @@ fn commands_run_beside_a_task_of_another_node(cluster: &Cluster) -> Result<()> {
 }
 
 /// Tests `stack deploy --resolve-image always|changed|never` after the tag has moved to another image.
-fn a_digest_is_looked_up_when_asked(cluster: &Cluster, registry: &Registry) -> Result<()> {
+fn check_resolve_image_policies(cluster: &Cluster, registry: &Registry) -> Result<()> {
     let host = cluster.bed.host(1);
     host.sh("docker tag shoal/web:1 shoal/moving:1")?;
     let image = registry.push(host, "shoal/moving:1")?;
@@ -754,12 +754,12 @@ fn a_digest_is_looked_up_when_asked(cluster: &Cluster, registry: &Registry) -> R
         "/root/moving.yaml",
         format!("services:\n  it:\n    image: {image}\n"),
     )?;
-    let deploy = |when: &str| {
+    let deploy = |policy: &str| {
         cluster.ok(&format!(
-            "stack deploy --resolve-image {when} -c /root/moving.yaml moving"
+            "stack deploy --resolve-image {policy} -c /root/moving.yaml moving"
         ))
     };
-    let runs = || {
+    let running_image = || {
         cluster.ok("service inspect moving_it").map(|text| {
             // Take the last match, because the previous revision's image is printed first.
             let mut images = text.lines().filter(|line| line.contains("@sha256:"));
@@ -767,24 +767,24 @@ fn a_digest_is_looked_up_when_asked(cluster: &Cluster, registry: &Registry) -> R
         })
     };
     deploy("always")?;
-    let first = runs()?;
+    let first = running_image()?;
     assert!(first.is_some());
     host.sh("docker tag shoal/web:2 shoal/moving:1")?;
     registry.push(host, "shoal/moving:1")?;
-    for when in ["never", "changed"] {
-        let text = deploy(when)?;
+    for policy in ["never", "changed"] {
+        let text = deploy(policy)?;
         assert!(text.contains("unchanged service moving_it"), "{text}");
-        assert_eq!(runs()?, first, "{when} keeps what runs");
+        assert_eq!(running_image()?, first, "{policy} keeps what runs");
     }
     cluster.ok("service update --label-add by=hand moving_it")?;
     let again = "shoal stack deploy --pull always -c /root/moving.yaml moving";
-    told(
+    expect_output(
         cluster,
         again,
         0,
         &["image sha256:", " → sha256:", " changed labels "],
     )?;
-    assert_ne!(runs()?, first, "always asks again");
+    assert_ne!(running_image()?, first, "always asks again");
     assert!(
         !cluster
             .ok("service inspect -f '{{.Spec.Labels}}' moving_it")?
@@ -794,12 +794,12 @@ fn a_digest_is_looked_up_when_asked(cluster: &Cluster, registry: &Registry) -> R
 }
 
 /// `--with-registry-auth` reads credentials from the client's credential helper or Docker configuration.
-fn credentials_of_the_workstation(cluster: &Cluster, address: &str) -> Result<()> {
+fn check_with_registry_auth(cluster: &Cluster, address: &str) -> Result<()> {
     let host = cluster.bed.host(1);
     let create =
         |name: &str| format!("service create --with-registry-auth --name {name} {address}/shoal/web:1");
     let none = format!("no credentials for {address}");
-    told(
+    expect_output(
         cluster,
         &format!("shoal {}", create("none")),
         1,
@@ -830,7 +830,7 @@ fn credentials_of_the_workstation(cluster: &Cluster, address: &str) -> Result<()
 }
 
 /// A stack with a volume. The test places it on host 2 and manages it from host 1.
-const KEEP: &str =
+const VOLUME_STACK: &str =
     "services:\n  db:\n    image: shoal/idle:1\n    volumes: ['data:/data']\nvolumes: {data: {}}\n";
 
 /// Runs a script in the task that mounts the volume.
@@ -841,8 +841,8 @@ fn in_db(cluster: &Cluster, script: &str) -> Result<String> {
 }
 
 /// Backup and removal of a volume in use are rejected, and a failed backup leaves no file behind.
-fn a_volume_in_use_is_kept(cluster: &Cluster, backup: &str) -> Result<()> {
-    for (command, code, says) in [
+fn check_volume_in_use_is_protected(cluster: &Cluster, backup: &str) -> Result<()> {
+    for (command, code, expected) in [
         ("shoal volume ls", 0, &["keep_data", "h2", "keep_db"][..]),
         (backup, 1, &["is in use", "--live"]),
         (
@@ -863,20 +863,20 @@ fn a_volume_in_use_is_kept(cluster: &Cluster, backup: &str) -> Result<()> {
         ("shoal volume rm keep_data", 2, &["for good", "say --force"]),
         ("ls /root/x.tar.gz* 2>&1", 2, &["No such file"]),
     ] {
-        told(cluster, command, code, says)?;
+        expect_output(cluster, command, code, expected)?;
     }
     Ok(())
 }
 
-fn a_volume_is_saved_lost_and_brought_back_equal(cluster: &Cluster) -> Result<()> {
+fn a_volume_survives_backup_and_restore(cluster: &Cluster) -> Result<()> {
     let host = cluster.bed.host(1);
-    host.put("/root/keep.yaml", KEEP)?;
+    host.put("/root/keep.yaml", VOLUME_STACK)?;
     let deploy = "stack deploy --resolve-image never -c /root/keep.yaml keep";
     // Pause h1 so that the first task, and with it the volume, is created on h2.
     cluster.ok("node update --availability pause h1")?;
     cluster.ok(deploy)?;
     cluster.ok("node update --availability active h1")?;
-    let see = "cd /data; stat -c \"%u %g %a\" . large; sha256sum large dump";
+    let fingerprint = "cd /data; stat -c \"%u %g %a\" . large; sha256sum large dump";
     in_db(
         cluster,
         "cd /data; dd if=/dev/urandom of=large bs=1M count=20; chown -R 70:71 .; chmod 700 . large",
@@ -884,28 +884,28 @@ fn a_volume_is_saved_lost_and_brought_back_equal(cluster: &Cluster) -> Result<()
 
     let file = "/root/keep.tar.gz";
     let backup = format!("shoal volume backup -o {file} keep_data");
-    a_volume_in_use_is_kept(cluster, &backup)?;
+    check_volume_in_use_is_protected(cluster, &backup)?;
     let dump =
         format!("{backup} --before 'date > /data/dump; chown 70 /data/dump' --after 'touch /data/after'");
-    told(cluster, &dump, 0, &["whole and checked"])?;
+    expect_output(cluster, &dump, 0, &["whole and checked"])?;
     in_db(cluster, "test -f /data/after")?;
-    let before = in_db(cluster, see)?;
-    told(
+    let before = in_db(cluster, fingerprint)?;
+    expect_output(
         cluster,
         &format!("tar -tzf {file}"),
         0,
         &["data/large", "data/dump"],
     )?;
 
-    told(
+    expect_output(
         cluster,
         "shoal stack rm keep",
         0,
         &["kept with its data: volume keep_data on node h2"],
     )?;
     let restore = format!("shoal volume restore keep_data {file}");
-    told(cluster, &restore, 1, &["is not empty", "--replace"])?;
-    told(cluster, "shoal volume rm --force keep_data", 0, &["keep_data"])?;
+    expect_output(cluster, &restore, 1, &["is not empty", "--replace"])?;
+    expect_output(cluster, "shoal volume rm --force keep_data", 0, &["keep_data"])?;
     assert!(
         !cluster
             .bed
@@ -914,22 +914,22 @@ fn a_volume_is_saved_lost_and_brought_back_equal(cluster: &Cluster) -> Result<()
             .contains("keep_data")
     );
     host.sh(&format!("head -c 5000000 {file} > /root/half.tar.gz"))?;
-    told(
+    expect_output(
         cluster,
         "shoal volume restore --node h2 keep_data /root/half.tar.gz",
         2,
         &["it is cut off"],
     )?;
-    told(cluster, &restore, 1, &["say --node"])?;
-    told(cluster, &format!("{restore} --node h2"), 0, &["keep_data"])?;
+    expect_output(cluster, &restore, 1, &["say --node"])?;
+    expect_output(cluster, &format!("{restore} --node h2"), 0, &["keep_data"])?;
     cluster.ok(deploy)?;
     assert_eq!(
-        in_db(cluster, see)?,
+        in_db(cluster, fingerprint)?,
         before,
         "the task went to its data, which is what it was"
     );
 
-    told(cluster, "shoal stack rm --volumes --force keep", 0, &["keep"])?;
+    expect_output(cluster, "shoal stack rm --volumes --force keep", 0, &["keep"])?;
     for host in cluster.bed.hosts() {
         assert!(!host.sh("docker volume ls -q")?.contains("keep_data"));
     }
@@ -962,19 +962,19 @@ services:
 /// The database, its migration and the web service start in dependency order. In the next revision the
 /// database never becomes healthy: its dependents are not updated, and the whole stack rolls back, including
 /// the services that updated successfully.
-fn services_wait_for_each_other(cluster: &Cluster) -> Result<()> {
+fn services_start_in_dependency_order(cluster: &Cluster) -> Result<()> {
     let host = cluster.bed.host(1);
     let deploy = "shoal stack deploy --resolve-image never -c /root/shop.yaml shop";
     host.put("/root/shop.yaml", SHOP)?;
-    told(cluster, deploy, 0, &["converged"])?;
-    let when = |service: &str, what: &str| {
+    expect_output(cluster, deploy, 0, &["converged"])?;
+    let timestamp = |service: &str, field: &str| {
         let label = format!("label=com.docker.swarm.service.name=shop_{service}");
         host.sh(&format!(
-            "docker inspect -f '{{{{.State.{what}}}}}' $(docker ps -aq --filter {label} | tail -n 1)"
+            "docker inspect -f '{{{{.State.{field}}}}}' $(docker ps -aq --filter {label} | tail -n 1)"
         ))
     };
-    assert!(when("db", "StartedAt")? < when("migrate", "StartedAt")?);
-    assert!(when("migrate", "FinishedAt")? < when("web", "StartedAt")?);
+    assert!(timestamp("db", "StartedAt")? < timestamp("migrate", "StartedAt")?);
+    assert!(timestamp("migrate", "FinishedAt")? < timestamp("web", "StartedAt")?);
     let web = cluster.running("shop_web");
     let next = SHOP
         .replace("SIZE: '1'", "SIZE: '2'")
@@ -983,7 +983,7 @@ fn services_wait_for_each_other(cluster: &Cluster) -> Result<()> {
         "/root/shop.yaml",
         format!("x-shoal: {{on_failure: rollback}}\n{next}"),
     )?;
-    let text = told(
+    let text = expect_output(
         cluster,
         &format!("{deploy} --format json"),
         3,
@@ -991,18 +991,18 @@ fn services_wait_for_each_other(cluster: &Cluster) -> Result<()> {
     )?;
     assert_eq!(text.matches("\"ExitCode\"").count(), 1, "one outcome:\n{text}");
     assert_eq!(cluster.running("shop_web"), web, "nobody touched what waited");
-    told(
+    expect_output(
         cluster,
         "shoal stack history shop",
         0,
         &["rolled back", "back to 1"],
     )?;
-    told(cluster, "shoal service inspect shop_cache", 0, &["SIZE=1"])?;
+    expect_output(cluster, "shoal service inspect shop_cache", 0, &["SIZE=1"])?;
     cluster.ok("stack rm shop").map(drop)
 }
 
 /// Runs the everyday commands on a stack with a secret and a templated config.
-fn a_day_of_an_operator(cluster: &Cluster) -> Result<()> {
+fn everyday_stack_commands_work(cluster: &Cluster) -> Result<()> {
     let host = cluster.bed.host(1);
     let file = "services:\n  web:\n    image: shoal/idle:1\n    environment: {USER: anna}\n    secrets: [key]\n    \
                 configs: [{source: site, target: /site}]\n    deploy: {replicas: 2}\nsecrets:\n  key: {file: ./key}\nconfigs:\n  \
@@ -1010,48 +1010,48 @@ fn a_day_of_an_operator(cluster: &Cluster) -> Result<()> {
     host.put("/root/day.yaml", file)?;
     host.put("/root/key", "one")?;
     let dry = "shoal stack deploy --dry-run --resolve-image never -c /root/day.yaml day";
-    told(
+    expect_output(
         cluster,
         dry,
         0,
         &["its tasks would be on h1 (2)", "--if-revision 0"],
     )?;
-    let deploy = |key: &str, revision: u32, code, says: &[&str]| {
+    let deploy = |key: &str, revision: u32, code, expected: &[&str]| {
         host.put("/root/key", key)?;
         let command =
             format!("shoal stack deploy --if-revision {revision} --pull missing -c /root/day.yaml day");
-        told(cluster, &command, code, says)
+        expect_output(cluster, &command, code, expected)
     };
     deploy("one", 0, 0, &["converged"])?;
     let site = "for c in $(docker ps -q -f label=com.docker.swarm.service.name=day_web); do docker exec $c cat /site; echo; \
                 done | sort";
-    told(cluster, site, 0, &["anna:one:1\nanna:one:2"])?;
+    expect_output(cluster, site, 0, &["anna:one:1\nanna:one:2"])?;
     deploy("two", 0, 7, &["the plan is stale", "at revision 1 now"])?;
     deploy("two", 1, 0, &["converged"])?;
-    told(cluster, site, 0, &["anna:two:1\nanna:two:2"])?;
+    expect_output(cluster, site, 0, &["anna:two:1\nanna:two:2"])?;
     let versions = "shoal secret ls --format '{{.Name}} {{json .Versions}} {{join .UsedBy \",\"}}'";
-    told(cluster, versions, 0, &["day_key [1,2] day_web"])?;
-    told(cluster, "shoal stack rollback day", 0, &["converged"])?;
-    told(cluster, site, 0, &["anna:one:1\nanna:one:2"])?;
-    told(cluster, "shoal secret ls", 0, &["day_web (version 1)"])?;
+    expect_output(cluster, versions, 0, &["day_key [1,2] day_web"])?;
+    expect_output(cluster, "shoal stack rollback day", 0, &["converged"])?;
+    expect_output(cluster, site, 0, &["anna:one:1\nanna:one:2"])?;
+    expect_output(cluster, "shoal secret ls", 0, &["day_web (version 1)"])?;
 
-    told(cluster, "shoal stack stop day", 0, &["stopped service day_web"])?;
+    expect_output(cluster, "shoal stack stop day", 0, &["stopped service day_web"])?;
     assert_eq!(
         cluster.running("day_web").len(),
         0,
         "the command waits for their end"
     );
-    told(cluster, "shoal stack pull day", 0, &["[1/1] h1 shoal/idle:1"])?;
-    let told_to_programs = ["\"Type\":\"progress\"", "\"Done\":2", "\"ExitCode\":0"];
-    told(
+    expect_output(cluster, "shoal stack pull day", 0, &["[1/1] h1 shoal/idle:1"])?;
+    let json_fields = ["\"Type\":\"progress\"", "\"Done\":2", "\"ExitCode\":0"];
+    expect_output(
         cluster,
         "shoal stack start --format json day",
         0,
-        &told_to_programs,
+        &json_fields,
     )?;
     let events = "shoal events --since 1h --until 0s -f service=day_web";
-    told(cluster, events, 0, &["running on h1", "scaled from 2 to 0 by"])?;
-    told(
+    expect_output(cluster, events, 0, &["running on h1", "scaled from 2 to 0 by"])?;
+    expect_output(
         cluster,
         "shoal service ls --format '{{.Nmae}}'",
         1,

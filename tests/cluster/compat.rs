@@ -79,10 +79,10 @@ fn the_json_keys_and_metrics_of_releases_remain() -> Result<()> {
             fs::read(compat.join("sample").join(file)).unwrap(),
         )?;
     }
-    host.exec_within(Duration::from_secs(400), "sh sample/run")?
+    host.exec_with_timeout(Duration::from_secs(400), "sh sample/run")?
         .ok()?;
 
-    let mut lost = Vec::new();
+    let mut broken = Vec::new();
     for release in fs::read_dir(compat.join("releases")).unwrap() {
         for entry in fs::read_dir(release.unwrap().path().join("output")).unwrap() {
             let entry = entry.unwrap();
@@ -93,12 +93,12 @@ fn the_json_keys_and_metrics_of_releases_remain() -> Result<()> {
             let remains = |path: &String, kind: &String| {
                 current
                     .get(path)
-                    .is_some_and(|found| found == kind || found.is_empty() || kind.is_empty())
+                    .is_some_and(|current_kind| current_kind == kind || current_kind.is_empty() || kind.is_empty())
             };
             let missing = released.iter().filter(|(path, kind)| !remains(path, kind));
-            lost.extend(missing.map(|(path, kind)| format!("{file}: {path} ({kind})")));
+            broken.extend(missing.map(|(path, kind)| format!("{file}: {path} ({kind})")));
         }
     }
-    assert!(lost.is_empty(), "removed or changed: {lost:#?}");
+    assert!(broken.is_empty(), "removed or changed: {broken:#?}");
     Ok(())
 }

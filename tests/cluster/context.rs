@@ -6,11 +6,11 @@ use std::time::Duration;
 use shoal_tests::bed::{Bed, Host, Output, Result, image, package, wait_for};
 use shoal_tests::cluster::Cluster;
 
-const SOON: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// Exit code when no manager responds or there is no leader.
 const NO_MANAGER: Option<i32> = Some(6);
 /// Deadline for a command while one manager's host is down. It is far below the connect timeout.
-const ANSWER_WITHIN_S: u32 = 4;
+const RESPONSE_DEADLINE_S: u32 = 4;
 
 /// Forms a cluster on `hosts` hosts, and adds one more host as the workstation.
 fn cluster_and_workstation(hosts: usize, managers: usize) -> Result<Cluster> {
@@ -30,34 +30,34 @@ fn operator_token(cluster: &Cluster) -> Result<String> {
     cluster.ok("cluster join-token operator --quiet")
 }
 
-fn managers_known(host: &Host) -> Result<usize> {
+fn known_manager_count(host: &Host) -> Result<usize> {
     let listed = host.sh("shoal context ls --format json")?;
     let row: serde_json::Value = serde_json::from_str(&listed).expect("one context, as JSON");
     Ok(row["Managers"].as_str().expect("addresses").split(',').count())
 }
 
-fn refused(out: &Output, code: Option<i32>, words: &str) {
-    assert_eq!(out.code, code, "{words}: {}", out.text());
-    assert!(out.stderr.contains(words), "{words}: {}", out.text());
+fn assert_rejected(out: &Output, code: Option<i32>, message: &str) {
+    assert_eq!(out.code, code, "{message}: {}", out.text());
+    assert!(out.stderr.contains(message), "{message}: {}", out.text());
 }
 
 #[test]
-fn a_context_outlives_the_manager_it_was_made_with() -> Result<()> {
+fn a_context_survives_the_loss_of_its_first_manager() -> Result<()> {
     let cluster = cluster_and_workstation(3, 1)?;
-    let (first, here) = (cluster.bed.host(1), workstation(&cluster));
+    let (first, client) = (cluster.bed.host(1), workstation(&cluster));
     let token = operator_token(&cluster)?;
     // Omit the port, and pass the token on stdin.
-    here.sh(&format!(
+    client.sh(&format!(
         "echo {token} | shoal context create prod --manager {} --token -",
         first.address()
     ))?;
-    assert_eq!(here.sh("shoal context show")?, "prod");
-    assert_eq!(managers_known(here)?, 1);
+    assert_eq!(client.sh("shoal context show")?, "prod");
+    assert_eq!(known_manager_count(client)?, 1);
     cluster.ok("node promote h2 h3")?;
     // Each command refreshes the context's list of managers.
-    wait_for("the workstation to know three managers", SOON, || {
-        here.sh("shoal node ls").map_err(|e| e.to_string())?;
-        let known = managers_known(here).map_err(|e| e.to_string())?;
+    wait_for("the workstation to know three managers", TIMEOUT, || {
+        client.sh("shoal node ls").map_err(|e| e.to_string())?;
+        let known = known_manager_count(client).map_err(|e| e.to_string())?;
         if known == 3 {
             Ok(())
         } else {
@@ -65,25 +65,25 @@ fn a_context_outlives_the_manager_it_was_made_with() -> Result<()> {
         }
     })?;
     first.power_off()?;
-    here.wait_sh(
+    client.wait_sh(
         "the others to lead",
-        SOON,
+        TIMEOUT,
         "shoal service create --name one --detach --no-resolve-image shoal/web:1",
     )?;
     for _ in 0..6 {
-        here.sh(&format!("timeout {ANSWER_WITHIN_S} shoal service ls"))?;
+        client.sh(&format!("timeout {RESPONSE_DEADLINE_S} shoal service ls"))?;
     }
-    let out = here.exec(&format!("shoal --host {} node ls", first.address()))?;
-    refused(
+    let out = client.exec(&format!("shoal --host {} node ls", first.address()))?;
+    assert_rejected(
         &out,
         NO_MANAGER,
         &format!("{}:4600 is not reached", first.address()),
     );
-    here.sh(&format!("shoal --host {} node ls", cluster.bed.host(2).address()))?;
+    client.sh(&format!("shoal --host {} node ls", cluster.bed.host(2).address()))?;
     cluster.bed.host(2).power_off()?;
     cluster.bed.host(3).power_off()?;
-    let out = here.exec("shoal node ls")?;
-    refused(&out, NO_MANAGER, "no manager of context prod answers");
+    let out = client.exec("shoal node ls")?;
+    assert_rejected(&out, NO_MANAGER, "no manager of context prod answers");
     for host in &cluster.bed.hosts()[..3] {
         assert!(out.stderr.contains(host.address()), "{}", out.text());
     }
@@ -91,96 +91,96 @@ fn a_context_outlives_the_manager_it_was_made_with() -> Result<()> {
 }
 
 #[test]
-fn what_stands_in_the_way_of_a_context_is_named() -> Result<()> {
+fn context_errors_name_their_cause() -> Result<()> {
     let cluster = cluster_and_workstation(1, 1)?;
-    let (manager, here) = (cluster.bed.host(1).address().to_owned(), workstation(&cluster));
+    let (manager, client) = (cluster.bed.host(1).address().to_owned(), workstation(&cluster));
     let create = |address: &str, token: &str| {
-        here.exec(&format!(
+        client.exec(&format!(
             "shoal context create prod --manager {address} --token {token}"
         ))
     };
-    refused(
-        &here.exec("shoal node ls")?,
+    assert_rejected(
+        &client.exec("shoal node ls")?,
         NO_MANAGER,
         "`shoal context create NAME --manager ADDR --token TOKEN`",
     );
     let worker = cluster.ok("cluster join-token worker --quiet")?;
-    refused(
+    assert_rejected(
         &create(&manager, &worker)?,
         Some(1),
         "this is the worker token, the operator token is needed",
     );
-    refused(
+    assert_rejected(
         &create(&manager, "SHOAL-1-nonsense")?,
         Some(1),
         "not a join token",
     );
     let old = operator_token(&cluster)?;
-    refused(
+    assert_rejected(
         &create("10.99.0.99", &old)?,
         NO_MANAGER,
         "10.99.0.99:4600 is not reached",
     );
-    refused(
+    assert_rejected(
         &create(&format!("{manager}:22"), &old)?,
         NO_MANAGER,
         "Connection refused",
     );
     let new = cluster.ok("cluster join-token operator --rotate --quiet")?;
-    refused(
+    assert_rejected(
         &create(&manager, &old)?,
         Some(1),
         "the join token is not valid: it was rotated",
     );
-    here.sh("! shoal context show && test -z \"$(shoal context ls -q)\"")?;
+    client.sh("! shoal context show && test -z \"$(shoal context ls -q)\"")?;
     create(&manager, &new)?.ok()?;
-    refused(&create(&manager, &new)?, Some(1), "context prod exists already");
+    assert_rejected(&create(&manager, &new)?, Some(1), "context prod exists already");
     // Create a second context and switch between the two.
-    here.sh(&format!(
+    client.sh(&format!(
         "shoal context create test --manager {manager} --token {new}"
     ))?;
-    assert_eq!(here.sh("shoal context show")?, "prod");
-    assert_eq!(here.sh("shoal context use test && shoal context show")?, "test");
-    here.sh("shoal --context prod node ls")?;
-    refused(
-        &here.exec("shoal --context nope node ls")?,
+    assert_eq!(client.sh("shoal context show")?, "prod");
+    assert_eq!(client.sh("shoal context use test && shoal context show")?, "test");
+    client.sh("shoal --context prod node ls")?;
+    assert_rejected(
+        &client.exec("shoal --context nope node ls")?,
         Some(1),
         "there is no context nope",
     );
-    here.sh("shoal context rm test && ! shoal context show")?;
+    client.sh("shoal context rm test && ! shoal context show")?;
     // A one-use token creates only one context.
     let once = cluster.ok("cluster join-token operator --one-use --valid 10m --quiet")?;
     let create_test = format!("shoal context create test --manager {manager} --token {once}");
-    here.sh(&format!(
+    client.sh(&format!(
         "{create_test} && shoal --context test node ls && shoal context rm test"
     ))?;
-    let words = "make another with `shoal cluster join-token operator --one-use`";
-    refused(&here.exec(&create_test)?, Some(1), words);
+    let message = "make another with `shoal cluster join-token operator --one-use`";
+    assert_rejected(&client.exec(&create_test)?, Some(1), message);
     // A certificate stays valid after the token that obtained it is rotated.
-    here.sh("shoal context use prod && shoal node ls")?;
+    client.sh("shoal context use prod && shoal node ls")?;
     // Only the owner may read the private key.
     let modes = "find /root/.config/shoal/contexts -type f -name '*key*' -printf '%m\\n' | sort -u";
-    assert_eq!(here.sh(modes)?, "600");
+    assert_eq!(client.sh(modes)?, "600");
     Ok(())
 }
 
 #[test]
-fn a_manager_that_waits_says_what_it_waits_for() -> Result<()> {
+fn an_uninitialised_or_stopped_manager_is_reported() -> Result<()> {
     let bed = Bed::new(1)?;
     let host = bed.host(1);
     package::install(host, "")?.ok()?;
     host.wait_sh(
         "the manager to wait",
-        SOON,
+        TIMEOUT,
         "shoal-manager status | grep -q waiting",
     )?;
-    refused(
+    assert_rejected(
         &host.exec("shoal node ls")?,
         NO_MANAGER,
         "it belongs to no cluster yet",
     );
     host.sh("systemctl stop shoal-manager")?;
     let out = host.exec("shoal node ls")?;
-    refused(&out, NO_MANAGER, "systemctl status shoal-manager");
+    assert_rejected(&out, NO_MANAGER, "systemctl status shoal-manager");
     Ok(())
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use shoal_tests::bed::{Output, Result};
 use shoal_tests::cluster::Cluster;
 
-const SOON: Duration = Duration::from_secs(180);
+const TIMEOUT: Duration = Duration::from_secs(180);
 
 shoal_tests::scenarios!(
     files,
@@ -18,13 +18,13 @@ shoal_tests::scenarios!(
         a_port_moves_from_host_mode_to_ingress,
         two_services_swap_their_ports,
         one_of_three_concurrent_first_deploys_wins,
-        a_pruned_network_is_prepared_again,
+        a_pruned_network_is_recreated,
         dependents_stop_first,
         an_archive_without_data_replaces_nothing,
         a_directory_is_shipped_and_its_change_rolls_the_service,
         templates_and_hostnames_work_on_every_node,
-        foreign_text_stays_text,
-        compose_reads_what_stack_config_prints,
+        container_output_is_escaped_and_not_truncated,
+        compose_accepts_the_output_of_stack_config,
     ]
 );
 
@@ -49,12 +49,12 @@ pub(crate) fn run(cluster: &Cluster, stack: &str, line: &str) -> Result<Output> 
     let script = format!(
         "cd /root/{stack}; deploy() {{ shoal stack deploy --resolve-image never \"$@\" {stack}; }}; {line}"
     );
-    cluster.bed.host(1).exec_within(SOON, &script)
+    cluster.bed.host(1).exec_with_timeout(TIMEOUT, &script)
 }
 
 /// Asserts a command's exit code and that it printed all of `parts`.
 #[track_caller]
-pub(crate) fn assert_ends(output: &Output, code: i32, parts: &[&str]) {
+pub(crate) fn assert_exit(output: &Output, code: i32, parts: &[&str]) {
     let text = output.text();
     assert!(
         output.code == Some(code) && parts.iter().all(|part| text.contains(part)),
@@ -74,7 +74,7 @@ configs: {login: {content: 'password=${LOGIN}'}}",
     )?;
     let files = "echo 'URL=db?key=${KEY}' >db.env; printf 'PW=hunter2\\nKEY=k\\nLOGIN=l\\n' >.env";
     run(cluster, "unset", &format!("{files}; deploy && rm .env"))?.ok()?;
-    assert_ends(
+    assert_exit(
         &run(cluster, "unset", "deploy")?,
         1,
         &[
@@ -83,7 +83,7 @@ configs: {login: {content: 'password=${LOGIN}'}}",
             "--allow-unset",
         ],
     );
-    assert_ends(
+    assert_exit(
         &run(cluster, "unset", "export PW=hunter2 KEY=k; deploy")?,
         1,
         &["LOGIN (for config login)"],
@@ -128,7 +128,7 @@ services: {app: {image: 'shoal/idle:1', volumes: ['data:/data'], deploy: {QUICK,
 volumes: {data: {driver_opts: {type: none, o: bind, device: '/var/lib/${DIR}'}}}",
     )?;
     run(cluster, "options", "export DIR=one; deploy")?.ok()?;
-    assert_ends(
+    assert_exit(
         &run(cluster, "options", "export DIR=two; deploy")?,
         1,
         &["options_data", "shoal volume rm"],
@@ -154,7 +154,7 @@ services:
         "export MODE=host; deploy && export MODE=ingress && deploy",
     )?
     .ok()?;
-    cluster.wait_answer(1, 8505, SOON).map(drop)
+    cluster.wait_http_response(1, 8505, TIMEOUT).map(drop)
 }
 
 fn two_services_swap_their_ports(cluster: &Cluster) -> Result<()> {
@@ -189,20 +189,20 @@ fn one_of_three_concurrent_first_deploys_wins(cluster: &Cluster) -> Result<()> {
         codes.contains('0') && codes.lines().all(|code| ["0", "7"].contains(&code)),
         "{codes}\n{logs}"
     );
-    cluster.wait_running("race_app", 1, SOON).map(drop)
+    cluster.wait_running("race_app", 1, TIMEOUT).map(drop)
 }
 
-fn a_pruned_network_is_prepared_again(cluster: &Cluster) -> Result<()> {
+fn a_pruned_network_is_recreated(cluster: &Cluster) -> Result<()> {
     write(cluster, "cron", "
 services: {job: {image: 'shoal/idle:1', command: [sleep, '2'], deploy: {QUICK, ON_H2, restart_policy: {delay: 10s}}}}")?;
     run(cluster, "cron", "deploy --detach")?.ok()?;
     let states = "shoal service ps --format '{{.CurrentState}} {{.Error}}' cron_job";
     let manager = cluster.bed.host(1);
-    manager.wait_sh("the restart delay", SOON, &format!("{states} | grep ^ready"))?;
+    manager.wait_sh("the restart delay", TIMEOUT, &format!("{states} | grep ^ready"))?;
     cluster.bed.host(2).sh("docker system prune --force")?;
     manager.wait_sh(
         "a second run",
-        SOON,
+        TIMEOUT,
         &format!("test $({states} | grep -c '^complete') -ge 2"),
     )?;
     let all = manager.sh(states)?;
@@ -234,7 +234,7 @@ fn an_archive_without_data_replaces_nothing(cluster: &Cluster) -> Result<()> {
     let manager = cluster.bed.host(1);
     manager.sh("docker volume create kept && echo precious >/var/lib/docker/volumes/kept/_data/file")?;
     manager.put("/root/other.tar.gz", archive_of_another_directory(cluster)?)?;
-    let refused = manager.refused("shoal volume restore --node h1 --replace kept /root/other.tar.gz")?;
+    let refused = manager.expect_failure("shoal volume restore --node h1 --replace kept /root/other.tar.gz")?;
     assert!(refused.contains("data/"), "{refused}");
     assert_eq!(
         manager.sh("cat /var/lib/docker/volumes/kept/_data/file")?,
@@ -253,9 +253,9 @@ fn archive_of_another_directory(cluster: &Cluster) -> Result<Vec<u8>> {
         .split_whitespace()
         .map(|byte| u8::from_str_radix(byte, 16).expect("od prints bytes"))
         .collect();
-    let mut sum = shoal_proto::backup::Sum::default();
-    sum.add(&archive);
-    Ok([archive.as_slice(), &sum.end()].concat())
+    let mut sum = shoal_proto::backup::Checksum::default();
+    sum.update(&archive);
+    Ok([archive.as_slice(), &sum.finish()].concat())
 }
 
 fn a_directory_is_shipped_and_its_change_rolls_the_service(cluster: &Cluster) -> Result<()> {
@@ -302,7 +302,7 @@ networks: {default: {internal: true}}",
     for (from, to) in [(1, 2), (2, 1)] {
         cluster.bed.host(1).wait_sh(
             "the name",
-            SOON,
+            TIMEOUT,
             &format!("shoal exec names_mq.{from} nslookup -type=a mq-{to}"),
         )?;
         for name in [format!("mq-{to}"), "mq".to_owned(), "tasks.names_mq".to_owned()] {
@@ -311,7 +311,7 @@ networks: {default: {internal: true}}",
             ))?;
         }
     }
-    assert_ends(
+    assert_exit(
         &cluster.shoal("exec names_mq.1 nslookup -type=a nowhere.example")?,
         1,
         &["NXDOMAIN"],
@@ -319,7 +319,7 @@ networks: {default: {internal: true}}",
     cluster.ok("stack rm names").map(drop)
 }
 
-fn foreign_text_stays_text(cluster: &Cluster) -> Result<()> {
+fn container_output_is_escaped_and_not_truncated(cluster: &Cluster) -> Result<()> {
     write(
         cluster,
         "text",
@@ -365,7 +365,7 @@ services:
 }
 
 /// Checks every file in `tests/compose/cases` that both Shoal and docker-compose accept.
-fn compose_reads_what_stack_config_prints(cluster: &Cluster) -> Result<()> {
+fn compose_accepts_the_output_of_stack_config(cluster: &Cluster) -> Result<()> {
     let host = cluster.bed.host(1);
     host.apt_install("docker-compose")?;
     let cases = Command::new("tar")
@@ -380,8 +380,8 @@ fn compose_reads_what_stack_config_prints(cluster: &Cluster) -> Result<()> {
         docker-compose -f - config --quiet </root/printed.yaml || { echo "refused: $case"; exit 1; }
         echo "$case"
     done"#;
-    let output = host.exec_within(SOON, script)?;
-    assert_ends(&output, 0, &[]);
+    let output = host.exec_with_timeout(TIMEOUT, script)?;
+    assert_exit(&output, 0, &[]);
     assert!(output.stdout.lines().count() >= 30, "{}", output.text());
     Ok(())
 }

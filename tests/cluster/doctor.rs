@@ -9,22 +9,22 @@ use std::time::Duration;
 use shoal_tests::bed::{Output, Result, image, package, wait_for};
 use shoal_tests::cluster::{Cluster, wait_for_responses};
 
-const SOON: Duration = Duration::from_secs(90);
+const TIMEOUT: Duration = Duration::from_secs(90);
 /// Each request picks one of three tasks at random. The chance that 30 requests miss a task is about 1 in
 /// 60,000.
-const ASKED: &str = "--count 30 --fresh yes --wait 500";
+const REQUEST_FLAGS: &str = "--count 30 --fresh yes --wait 500";
 /// The address that host 3 changes to.
-const OTHER_ADDRESS: &str = "10.99.0.93";
+const NEW_ADDRESS: &str = "10.99.0.93";
 
 shoal_tests::scenarios!(
     three_nodes,
     cluster,
     [
-        a_closed_port_is_named,
-        smaller_packets_between_hosts_are_named,
-        what_the_agent_mends_is_told,
-        an_agent_that_hangs_is_named,
-        a_reboot_an_upgrade_and_another_address_need_no_hand,
+        a_blocked_tunnel_port_is_reported,
+        a_low_path_mtu_is_reported,
+        agent_repairs_are_reported,
+        a_hung_agent_is_reported,
+        traffic_recovers_after_reboot_upgrade_and_address_change,
     ]
 );
 
@@ -35,13 +35,13 @@ fn cluster() -> Result<Cluster> {
         "service create --name each --mode global --network front -p 9000:9000 --no-resolve-image \
          shoal/traffic:1",
     )?;
-    sound(&cluster)?;
+    wait_healthy(&cluster)?;
     Ok(cluster)
 }
 
-/// Waits until the doctor's output satisfies `fits`.
-fn wait_doctor(cluster: &Cluster, what: &str, fits: impl Fn(&str) -> bool) -> Result<()> {
-    wait_for(what, SOON, || {
+/// Waits until the doctor's output satisfies `accept`.
+fn wait_doctor(cluster: &Cluster, description: &str, accept: impl Fn(&str) -> bool) -> Result<()> {
+    wait_for(description, TIMEOUT, || {
         let out = cluster.shoal("network doctor").map_err(|e| e.to_string())?;
         let text = out.text();
         let wrong = text.contains("WRONG");
@@ -50,54 +50,54 @@ fn wait_doctor(cluster: &Cluster, what: &str, fits: impl Fn(&str) -> bool) -> Re
             !wrong,
             "the exit code says whether anything is wrong: {text}"
         );
-        if fits(&text) { Ok(()) } else { Err(text) }
+        if accept(&text) { Ok(()) } else { Err(text) }
     })
 }
 
 /// Returns the reported problems, except for sporadic packet loss, which a busy machine can cause.
-fn broken(text: &str) -> impl Iterator<Item = &str> {
+fn problems(text: &str) -> impl Iterator<Item = &str> {
     let wrong = text.lines().filter(|line| line.starts_with("WRONG: "));
     wrong.filter(|line| !line.ends_with("packets are lost"))
 }
 
 /// Waits until the doctor reports no problem and every task reaches every other.
-fn sound(cluster: &Cluster) -> Result<()> {
+fn wait_healthy(cluster: &Cluster) -> Result<()> {
     wait_doctor(cluster, "a sound network", |text| {
         text.contains("Nothing is wrong.")
     })?;
-    all_reach_all(cluster, "each")
+    wait_full_connectivity(cluster, "each")
 }
 
-fn all_reach_all(cluster: &Cluster, service: &str) -> Result<()> {
+fn wait_full_connectivity(cluster: &Cluster, service: &str) -> Result<()> {
     let container = format!("$(docker ps --quiet --filter label=com.docker.swarm.service.name={service})");
-    let ask = format!("docker exec {container} traffic ask --tcp {service}:9000 {ASKED}");
+    let command = format!("docker exec {container} traffic ask --tcp {service}:9000 {REQUEST_FLAGS}");
     for host in cluster.bed.hosts() {
-        wait_for_responses(&format!("{service} from {}", host.name()), 3, SOON, || {
-            host.sh(&ask)
+        wait_for_responses(&format!("{service} from {}", host.name()), 3, TIMEOUT, || {
+            host.sh(&command)
         })?;
     }
     Ok(())
 }
 
-/// Like `sound`, but also checks the encrypted network, and that external requests through each node preserve
+/// Like `wait_healthy`, but also checks the encrypted network, and that external requests through each node preserve
 /// the client's address.
-fn sound_on_all_ways(cluster: &Cluster, third_address: &str) -> Result<()> {
-    sound(cluster)?;
-    all_reach_all(cluster, "sealed")?;
+fn wait_healthy_on_all_paths(cluster: &Cluster, third_address: &str) -> Result<()> {
+    wait_healthy(cluster)?;
+    wait_full_connectivity(cluster, "sealed")?;
     let (traffic, bed) = (image::traffic()?, &cluster.bed);
     let from = format!(" from {} ", bed.switch_address());
     for entry in [bed.host(1).address(), bed.host(2).address(), third_address] {
         for port in [9000, 9100] {
-            let ask = format!("{} ask --tcp {entry}:{port} {ASKED}", traffic.display());
-            let request = || bed.at_switch(&ask).and_then(Output::ok);
-            let responses = wait_for_responses(&format!("{entry}:{port}"), 3, SOON, request)?;
+            let command = format!("{} ask --tcp {entry}:{port} {REQUEST_FLAGS}", traffic.display());
+            let request = || bed.at_switch(&command).and_then(Output::ok);
+            let responses = wait_for_responses(&format!("{entry}:{port}"), 3, TIMEOUT, request)?;
             assert!(responses.lines().all(|line| line.contains(&from)), "{responses}");
         }
     }
     Ok(())
 }
 
-fn a_closed_port_is_named(cluster: &Cluster) -> Result<()> {
+fn a_blocked_tunnel_port_is_reported(cluster: &Cluster) -> Result<()> {
     let (one, other) = (cluster.bed.host(1).address(), cluster.bed.host(2).address());
     let close = format!(
         "nft 'add table bridge closed; add chain bridge closed pass {{ type filter hook forward priority 0; }}; \
@@ -115,14 +115,14 @@ fn a_closed_port_is_named(cluster: &Cluster) -> Result<()> {
          `nft delete rule ip strict early handle"
     );
     wait_doctor(cluster, "a port and a rule to be named, and host 3 not", |text| {
-        text.contains(closed) && text.contains(&rule) && broken(text).all(|line| !line.contains("h3"))
+        text.contains(closed) && text.contains(&rule) && problems(text).all(|line| !line.contains("h3"))
     })?;
     cluster.bed.at_switch("nft delete table bridge closed")?.ok()?;
     cluster.bed.host(1).sh("nft delete table ip strict")?;
-    sound(cluster)
+    wait_healthy(cluster)
 }
 
-fn smaller_packets_between_hosts_are_named(cluster: &Cluster) -> Result<()> {
+fn a_low_path_mtu_is_reported(cluster: &Cluster) -> Result<()> {
     // Lower the MTU of host 3's switch port. The host's own interface is unchanged.
     cluster.bed.at_switch("ip link set h3 mtu 1300")?.ok()?;
     wait_doctor(cluster, "lost large packets to be named", |text| {
@@ -131,35 +131,35 @@ fn smaller_packets_between_hosts_are_named(cluster: &Cluster) -> Result<()> {
                 "{one} <-> h3: small packets pass, packets of 1450 bytes do not"
             ))
         };
-        pair("h1") && pair("h2") && broken(text).all(|line| line.contains("h3"))
+        pair("h1") && pair("h2") && problems(text).all(|line| line.contains("h3"))
     })?;
     cluster.bed.at_switch("ip link set h3 mtu 1500")?.ok()?;
-    sound(cluster)
+    wait_healthy(cluster)
 }
 
-fn what_the_agent_mends_is_told(cluster: &Cluster) -> Result<()> {
+fn agent_repairs_are_reported(cluster: &Cluster) -> Result<()> {
     let host = cluster.bed.host(3);
     host.sh("iptables -I INPUT -p udp --dport 4788 -j DROP && ip route flush proto 171")?;
     wait_doctor(cluster, "the rule of ours and the routes to be told", |text| {
-        let kept = |line: &str| line.starts_with("h3 keeps: ") && line.contains("INPUT → SHOAL-INPUT");
-        let back = |line: &str| line.starts_with("h3 put back ") && line.contains(" ago: route 10.");
-        text.lines().any(kept) && text.lines().any(back) && text.contains("Nothing is wrong.")
+        let is_firewall_rule = |line: &str| line.starts_with("h3 keeps: ") && line.contains("INPUT → SHOAL-INPUT");
+        let is_repaired_route = |line: &str| line.starts_with("h3 put back ") && line.contains(" ago: route 10.");
+        text.lines().any(is_firewall_rule) && text.lines().any(is_repaired_route) && text.contains("Nothing is wrong.")
     })?;
     host.sh("iptables -D INPUT -p udp --dport 4788 -j DROP")?;
-    sound(cluster)
+    wait_healthy(cluster)
 }
 
-fn an_agent_that_hangs_is_named(cluster: &Cluster) -> Result<()> {
+fn a_hung_agent_is_reported(cluster: &Cluster) -> Result<()> {
     let host = cluster.bed.host(2);
     host.kill("shoal-agent", "STOP")?;
     wait_doctor(cluster, "a silent agent to be named", |text| {
         text.contains("WRONG: h2: ")
     })?;
     host.kill("shoal-agent", "CONT")?;
-    sound(cluster)
+    wait_healthy(cluster)
 }
 
-fn a_reboot_an_upgrade_and_another_address_need_no_hand(cluster: &Cluster) -> Result<()> {
+fn traffic_recovers_after_reboot_upgrade_and_address_change(cluster: &Cluster) -> Result<()> {
     cluster.ok("network create --opt encrypted vault")?;
     cluster.ok(
         "service create --name sealed --mode global --network vault -p 9100:9000 --no-resolve-image shoal/traffic:1",
@@ -170,22 +170,22 @@ fn a_reboot_an_upgrade_and_another_address_need_no_hand(cluster: &Cluster) -> Re
     }
     let third = cluster.bed.host(3);
     cluster.wait_ready(3)?;
-    sound_on_all_ways(cluster, third.address())?;
+    wait_healthy_on_all_paths(cluster, third.address())?;
     package::install(cluster.bed.host(2), "")?.ok()?;
     cluster.wait_ready(3)?;
-    sound_on_all_ways(cluster, third.address())?;
+    wait_healthy_on_all_paths(cluster, third.address())?;
     let gateway = cluster.bed.switch_address();
     third.sh(&format!(
-        "ip addr del {}/24 dev eth0 && ip addr add {OTHER_ADDRESS}/24 dev eth0 && ip route add default via {gateway}",
+        "ip addr del {}/24 dev eth0 && ip addr add {NEW_ADDRESS}/24 dev eth0 && ip route add default via {gateway}",
         third.address()
     ))?;
-    wait_for("the other address to be told", SOON, || {
+    wait_for("the other address to be told", TIMEOUT, || {
         let text = cluster.ok("node inspect h3").map_err(|e| e.to_string())?;
-        if text.contains(OTHER_ADDRESS) {
+        if text.contains(NEW_ADDRESS) {
             Ok(())
         } else {
             Err(text)
         }
     })?;
-    sound_on_all_ways(cluster, OTHER_ADDRESS)
+    wait_healthy_on_all_paths(cluster, NEW_ADDRESS)
 }

@@ -9,12 +9,12 @@ use shoal_tests::bed::{Bed, Result, image, wait_for};
 use shoal_tests::cluster::{Cluster, wait_for_responses};
 use shoal_tests::guide::page;
 
-const SOON: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 const HOSTS: [usize; 3] = [1, 2, 3];
 /// A host outside the cluster, used as the external client.
-const OUTSIDE: usize = 4;
+const EXTERNAL_HOST: usize = 4;
 /// Requests per client, each on a new connection.
-const ASKED: usize = 30;
+const REQUESTS: usize = 30;
 
 const STACK: &str = r#"
 x-traffic: &traffic
@@ -42,7 +42,7 @@ networks:
 "#;
 
 /// Runs a command in a container of the stack's `service` on `host`.
-fn inside(cluster: &Cluster, host: usize, service: &str, command: &str) -> Result<String> {
+fn exec_in(cluster: &Cluster, host: usize, service: &str, command: &str) -> Result<String> {
     let filter = format!("label=com.docker.swarm.service.name=dual_{service}");
     let quoted = command.replace('\'', r"'\''");
     let run = format!("docker exec $(docker ps --quiet --filter {filter} | head -n 1) sh -c '{quoted}' 2>&1");
@@ -50,8 +50,8 @@ fn inside(cluster: &Cluster, host: usize, service: &str, command: &str) -> Resul
 }
 
 /// Returns the names of the containers that sent these `shoal/traffic` responses.
-fn names(answers: &str) -> BTreeSet<&str> {
-    let lines = answers.lines().filter(|line| line.contains(" version "));
+fn responders(responses: &str) -> BTreeSet<&str> {
+    let lines = responses.lines().filter(|line| line.contains(" version "));
     lines.filter_map(|line| line.split(' ').next()).collect()
 }
 
@@ -66,44 +66,44 @@ fn addresses(text: &str) -> BTreeSet<Ipv6Addr> {
 
 /// The source of a request: a host, or a service's container on a host.
 #[derive(Debug, Clone, Copy)]
-enum From {
+enum Origin {
     Host(usize),
     Task(usize, &'static str),
 }
 
 /// Sends requests over IPv6 only. Returns the responses and the reports of lost requests.
-fn ask(cluster: &Cluster, from: From, (way, at): (&str, &str), wait_ms: u32) -> Result<String> {
-    let words = format!("ask --{way} {at} --ipv6 yes --count {ASKED} --fresh yes --wait {wait_ms} || true");
+fn send_requests(cluster: &Cluster, from: Origin, (protocol, target): (&str, &str), wait_ms: u32) -> Result<String> {
+    let arguments = format!("ask --{protocol} {target} --ipv6 yes --count {REQUESTS} --fresh yes --wait {wait_ms} || true");
     match from {
-        From::Host(host) => {
+        Origin::Host(host) => {
             let traffic = image::traffic()?;
             cluster
                 .bed
                 .host(host)
-                .sh(&format!("{} {words}", traffic.display()))
+                .sh(&format!("{} {arguments}", traffic.display()))
         }
-        From::Task(host, service) => inside(cluster, host, service, &format!("traffic {words}")),
+        Origin::Task(host, service) => exec_in(cluster, host, service, &format!("traffic {arguments}")),
     }
 }
 
 /// Retries until `tasks` different tasks respond and no request is lost. Returns the responses.
-fn wait_all(cluster: &Cluster, from: From, (way, at): (&str, &str), tasks: usize) -> Result<String> {
-    let path = format!("{way} {at} from {from:?}");
-    wait_for_responses(&path, tasks, SOON, || ask(cluster, from, (way, at), 700))
+fn wait_all_respond(cluster: &Cluster, from: Origin, (protocol, target): (&str, &str), tasks: usize) -> Result<String> {
+    let path = format!("{protocol} {target} from {from:?}");
+    wait_for_responses(&path, tasks, TIMEOUT, || send_requests(cluster, from, (protocol, target), 700))
 }
 
 /// Returns whether a single TCP request over IPv6 gets no response.
-fn is_silent(cluster: &Cluster, from: From, at: &str) -> Result<bool> {
-    let words = format!("ask --tcp {at} --ipv6 yes --wait 700 2>&1 || true");
+fn is_unreachable(cluster: &Cluster, from: Origin, target: &str) -> Result<bool> {
+    let arguments = format!("ask --tcp {target} --ipv6 yes --wait 700 2>&1 || true");
     let text = match from {
-        From::Host(host) => {
+        Origin::Host(host) => {
             let traffic = image::traffic()?;
             cluster
                 .bed
                 .host(host)
-                .sh(&format!("{} {words}", traffic.display()))?
+                .sh(&format!("{} {arguments}", traffic.display()))?
         }
-        From::Task(host, service) => inside(cluster, host, service, &format!("traffic {words}"))?,
+        Origin::Task(host, service) => exec_in(cluster, host, service, &format!("traffic {arguments}"))?,
     };
     Ok(!text.contains(" version "))
 }
@@ -113,19 +113,19 @@ shoal_tests::scenarios!(
     cluster,
     [
         names_have_ipv6_addresses,
-        every_task_is_reached,
-        networks_are_apart,
-        the_mesh_answers_over_ipv6,
+        every_task_is_reachable,
+        networks_are_isolated,
+        the_routing_mesh_works_over_ipv6,
         the_guides_table_restricts_a_port_in_both_families,
-        lone_tasks_answer_over_ipv6,
-        ports_of_one_kind_answer_in_it_alone,
+        tasks_without_a_network_respond_over_ipv6,
+        a_port_can_be_published_in_one_address_family,
     ]
 );
 
 fn cluster() -> Result<Cluster> {
-    let bed = Bed::new(OUTSIDE)?;
+    let bed = Bed::new(EXTERNAL_HOST)?;
     image::load(bed.hosts())?;
-    let cluster = Cluster::form_with(bed, 1, OUTSIDE - 1)?;
+    let cluster = Cluster::form_with(bed, 1, EXTERNAL_HOST - 1)?;
     cluster.bed.host(1).put("/root/dual.yaml", STACK)?;
     cluster.ok("stack deploy --resolve-image never -c /root/dual.yaml dual")?;
     Ok(cluster)
@@ -134,7 +134,7 @@ fn cluster() -> Result<Cluster> {
 fn the_guides_table_restricts_a_port_in_both_families(cluster: &Cluster) -> Result<()> {
     let (entry, allowed, other) = (
         cluster.bed.host(1),
-        cluster.bed.host(OUTSIDE),
+        cluster.bed.host(EXTERNAL_HOST),
         cluster.bed.host(2),
     );
     let guide = page("networks.md");
@@ -159,7 +159,7 @@ fn the_guides_table_restricts_a_port_in_both_families(cluster: &Cluster) -> Resu
             "{} ask --tcp {target} --wait 1500 | grep ' version '",
             traffic.display()
         );
-        allowed.wait_sh("a response to the allowed client", SOON, &request)?;
+        allowed.wait_sh("a response to the allowed client", TIMEOUT, &request)?;
         assert!(!other.exec(&request)?.success(), "{target} is open to everybody");
     }
     entry.sh("nft delete table inet restrict").map(drop)
@@ -172,11 +172,11 @@ fn lookup(
     count: usize,
 ) -> Result<BTreeSet<Ipv6Addr>> {
     let command = format!("nslookup -type=aaaa {name} || true");
-    wait_for(&format!("{count} IPv6 addresses of {name}"), SOON, || {
-        let text = inside(cluster, host, service, &command).map_err(|e| e.to_string())?;
-        let found = addresses(&text);
-        if found.len() == count && !text.contains("NXDOMAIN") {
-            Ok(found)
+    wait_for(&format!("{count} IPv6 addresses of {name}"), TIMEOUT, || {
+        let text = exec_in(cluster, host, service, &command).map_err(|e| e.to_string())?;
+        let resolved = addresses(&text);
+        if resolved.len() == count && !text.contains("NXDOMAIN") {
+            Ok(resolved)
         } else {
             Err(text)
         }
@@ -185,22 +185,22 @@ fn lookup(
 
 fn names_have_ipv6_addresses(cluster: &Cluster) -> Result<()> {
     for host in HOSTS {
-        let found = |name: &str, count| lookup(cluster, (host, "each"), name, count);
-        let virtual_ip = found("web", 1)?;
-        assert_eq!(found("dual_web", 1)?, virtual_ip);
-        let tasks = found("tasks.web", 3)?;
+        let resolve = |name: &str, count| lookup(cluster, (host, "each"), name, count);
+        let virtual_ip = resolve("web", 1)?;
+        assert_eq!(resolve("dual_web", 1)?, virtual_ip);
+        let tasks = resolve("tasks.web", 3)?;
         assert!(tasks.is_disjoint(&virtual_ip), "{tasks:?} {virtual_ip:?}");
-        assert!(found("web.1", 1)?.is_subset(&tasks));
-        assert_eq!(found("robin", 3)?, found("tasks.robin", 3)?);
-        assert_eq!(found("all", 1)?, found("each", 1)?);
+        assert!(resolve("web.1", 1)?.is_subset(&tasks));
+        assert_eq!(resolve("robin", 3)?, resolve("tasks.robin", 3)?);
+        assert_eq!(resolve("all", 1)?, resolve("each", 1)?);
         let [address] = virtual_ip.into_iter().collect::<Vec<_>>()[..] else {
             panic!("one");
         };
-        let text = inside(cluster, host, "each", &format!("nslookup {address}"))?;
+        let text = exec_in(cluster, host, "each", &format!("nslookup {address}"))?;
         assert!(text.contains("name = dual_web"), "{text}");
         // On an IPv4-only network, an AAAA query gets an empty response instead of NXDOMAIN.
         lookup(cluster, (host, "four"), "four", 0)?;
-        let own = inside(
+        let own = exec_in(
             cluster,
             host,
             "four",
@@ -214,24 +214,24 @@ fn names_have_ipv6_addresses(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-fn every_task_is_reached(cluster: &Cluster) -> Result<()> {
-    for (host, way) in HOSTS.into_iter().flat_map(|host| [(host, "tcp"), (host, "udp")]) {
+fn every_task_is_reachable(cluster: &Cluster) -> Result<()> {
+    for (host, protocol) in HOSTS.into_iter().flat_map(|host| [(host, "tcp"), (host, "udp")]) {
         // Send from another service, and from a task to its own service.
         for from in ["each", "web"] {
-            wait_all(cluster, From::Task(host, from), (way, "web:9000"), 3)?;
+            wait_all_respond(cluster, Origin::Task(host, from), (protocol, "web:9000"), 3)?;
         }
-        wait_all(cluster, From::Task(host, "inner"), (way, "inner:9000"), 3)?;
+        wait_all_respond(cluster, Origin::Task(host, "inner"), (protocol, "inner:9000"), 3)?;
     }
     for address in lookup(cluster, (1, "each"), "tasks.web", 3)? {
         for host in HOSTS {
-            let at = format!("[{address}]:9000");
-            wait_all(cluster, From::Task(host, "each"), ("tcp", &at), 1)?;
+            let target = format!("[{address}]:9000");
+            wait_all_respond(cluster, Origin::Task(host, "each"), ("tcp", &target), 1)?;
         }
     }
     Ok(())
 }
 
-fn networks_are_apart(cluster: &Cluster) -> Result<()> {
+fn networks_are_isolated(cluster: &Cluster) -> Result<()> {
     let mut all = lookup(cluster, (1, "each"), "tasks.web", 3)?;
     all.extend(lookup(cluster, (1, "each"), "web", 1)?);
     for (address, from) in all
@@ -239,29 +239,29 @@ fn networks_are_apart(cluster: &Cluster) -> Result<()> {
         .flat_map(|address| ["apart", "inner", "four"].map(|from| (address, from)))
     {
         for host in [1, 2] {
-            let at = format!("[{address}]:9000");
+            let target = format!("[{address}]:9000");
             assert!(
-                is_silent(cluster, From::Task(host, from), &at)?,
-                "{at} is reached from {from} on host {host}"
+                is_unreachable(cluster, Origin::Task(host, from), &target)?,
+                "{target} is reached from {from} on host {host}"
             );
         }
     }
-    let text = inside(cluster, 1, "apart", "nslookup -type=aaaa web || echo unknown")?;
+    let text = exec_in(cluster, 1, "apart", "nslookup -type=aaaa web || echo unknown")?;
     assert!(text.contains("unknown"), "{text}");
     Ok(())
 }
 
 /// Every node serves the published port on its IPv6 address, all tasks respond, and they see the client's
 /// address.
-fn the_mesh_answers_over_ipv6(cluster: &Cluster) -> Result<()> {
-    let from = format!(" from {} ", cluster.bed.host(OUTSIDE).ipv6_address());
+fn the_routing_mesh_works_over_ipv6(cluster: &Cluster) -> Result<()> {
+    let from = format!(" from {} ", cluster.bed.host(EXTERNAL_HOST).ipv6_address());
     for host in HOSTS {
         let entry = cluster.bed.host(host).ipv6_address();
-        for (way, port) in [("tcp", 9000), ("udp", 9000)] {
-            let at = format!("[{entry}]:{port}");
-            let text = wait_all(cluster, From::Host(OUTSIDE), (way, &at), 3)?;
-            let known = text.lines().filter(|line| line.contains(&from)).count();
-            assert_eq!(known, ASKED, "{way} {at}: not all from {from}: {text}");
+        for (protocol, port) in [("tcp", 9000), ("udp", 9000)] {
+            let target = format!("[{entry}]:{port}");
+            let text = wait_all_respond(cluster, Origin::Host(EXTERNAL_HOST), (protocol, &target), 3)?;
+            let matching = text.lines().filter(|line| line.contains(&from)).count();
+            assert_eq!(matching, REQUESTS, "{protocol} {target}: not all from {from}: {text}");
         }
     }
     Ok(())
@@ -269,58 +269,58 @@ fn the_mesh_answers_over_ipv6(cluster: &Cluster) -> Result<()> {
 
 /// Tasks with no user-defined network are reachable from an external client and from the nodes, and see the
 /// external client's address.
-fn lone_tasks_answer_over_ipv6(cluster: &Cluster) -> Result<()> {
+fn tasks_without_a_network_respond_over_ipv6(cluster: &Cluster) -> Result<()> {
     cluster.ok("service create --name lone --mode global --no-resolve-image -p 8000:9000 shoal/traffic:1")?;
-    let from = format!(" from {} ", cluster.bed.host(OUTSIDE).ipv6_address());
+    let from = format!(" from {} ", cluster.bed.host(EXTERNAL_HOST).ipv6_address());
     for host in HOSTS {
-        let at = format!("[{}]:8000", cluster.bed.host(host).ipv6_address());
-        let text = wait_all(cluster, From::Host(OUTSIDE), ("tcp", &at), 3)?;
-        let known = text.lines().filter(|line| line.contains(&from)).count();
-        assert_eq!(known, ASKED, "{at}: not all from {from}: {text}");
+        let target = format!("[{}]:8000", cluster.bed.host(host).ipv6_address());
+        let text = wait_all_respond(cluster, Origin::Host(EXTERNAL_HOST), ("tcp", &target), 3)?;
+        let matching = text.lines().filter(|line| line.contains(&from)).count();
+        assert_eq!(matching, REQUESTS, "{target}: not all from {from}: {text}");
         for caller in HOSTS {
-            wait_all(cluster, From::Host(caller), ("tcp", &at), 3)?;
+            wait_all_respond(cluster, Origin::Host(caller), ("tcp", &target), 3)?;
         }
     }
     Ok(())
 }
 
-fn ports_of_one_kind_answer_in_it_alone(cluster: &Cluster) -> Result<()> {
+fn a_port_can_be_published_in_one_address_family(cluster: &Cluster) -> Result<()> {
     let ports = "-p 0.0.0.0:8001:9000 -p [::]:8002:9000";
     cluster.ok(&format!(
         "service create --name kinds --mode global --no-resolve-image {ports} shoal/traffic:1"
     ))?;
-    let (four, six) = (cluster.bed.host(1).address(), cluster.bed.host(1).ipv6_address());
-    wait_all(cluster, From::Host(OUTSIDE), ("tcp", &format!("[{six}]:8002")), 3)?;
-    assert!(is_silent(cluster, From::Host(OUTSIDE), &format!("[{six}]:8001"))?);
+    let (ipv4, ipv6) = (cluster.bed.host(1).address(), cluster.bed.host(1).ipv6_address());
+    wait_all_respond(cluster, Origin::Host(EXTERNAL_HOST), ("tcp", &format!("[{ipv6}]:8002")), 3)?;
+    assert!(is_unreachable(cluster, Origin::Host(EXTERNAL_HOST), &format!("[{ipv6}]:8001"))?);
     let traffic = image::traffic()?;
-    let client = cluster.bed.host(OUTSIDE);
-    let ask = |port: u16| {
+    let client = cluster.bed.host(EXTERNAL_HOST);
+    let request = |port: u16| {
         client.sh(&format!(
-            "{} ask --tcp {four}:{port} --wait 700 2>&1 || true",
+            "{} ask --tcp {ipv4}:{port} --wait 700 2>&1 || true",
             traffic.display()
         ))
     };
-    wait_for("the port of IPv4 to answer", SOON, || {
-        let text = ask(8001).map_err(|e| e.to_string())?;
+    wait_for("the port of IPv4 to answer", TIMEOUT, || {
+        let text = request(8001).map_err(|e| e.to_string())?;
         if text.contains(" version ") {
             Ok(())
         } else {
             Err(text)
         }
     })?;
-    let text = ask(8002)?;
+    let text = request(8002)?;
     assert!(!text.contains(" version "), "{text}");
     // The node reserves each port only in the address family that it is published in.
-    let held = cluster.bed.host(1).sh("ss -ltn")?;
+    let listeners = cluster.bed.host(1).sh("ss -ltn")?;
     assert!(
-        held.contains("[::]:8002") && !held.contains("[::]:8001"),
-        "{held}"
+        listeners.contains("[::]:8002") && !listeners.contains("[::]:8001"),
+        "{listeners}"
     );
     Ok(())
 }
 
 #[test]
-fn a_host_without_ipv6_carries_the_rest_and_says_so() -> Result<()> {
+fn a_host_without_ipv6_uses_ipv4_and_reports_it() -> Result<()> {
     let bed = Bed::new(2)?;
     image::load(bed.hosts())?;
     let off = "sysctl -q -w net.ipv6.conf.all.disable_ipv6=1";
@@ -331,24 +331,24 @@ fn a_host_without_ipv6_carries_the_rest_and_says_so() -> Result<()> {
         .ok("service create --name each --mode global --network six --no-resolve-image shoal/traffic:1")?;
     let docker = "docker exec $(docker ps --quiet --filter label=com.docker.swarm.service.name=each)";
     for (host, name) in [(1, "each:9000"), (2, "each:9000")] {
-        let ask = format!("{docker} traffic ask --tcp {name} --count 20 --fresh yes --wait 700");
-        wait_for("both tasks over IPv4", SOON, || {
-            let text = cluster.bed.host(host).sh(&ask).map_err(|e| e.to_string())?;
-            if names(&text).len() == 2 {
+        let request = format!("{docker} traffic ask --tcp {name} --count 20 --fresh yes --wait 700");
+        wait_for("both tasks over IPv4", TIMEOUT, || {
+            let text = cluster.bed.host(host).sh(&request).map_err(|e| e.to_string())?;
+            if responders(&text).len() == 2 {
                 Ok(())
             } else {
                 Err(text)
             }
         })?;
     }
-    let ask = format!("{docker} nslookup -type=aaaa each || true");
-    assert_eq!(addresses(&cluster.bed.host(1).sh(&ask)?).len(), 1);
-    assert_eq!(addresses(&cluster.bed.host(2).sh(&ask)?).len(), 0);
+    let request = format!("{docker} nslookup -type=aaaa each || true");
+    assert_eq!(addresses(&cluster.bed.host(1).sh(&request)?).len(), 1);
+    assert_eq!(addresses(&cluster.bed.host(2).sh(&request)?).len(), 0);
     for command in ["service ps --no-trunc each", "network doctor || true"] {
-        wait_for(&format!("`{command}` to say it"), SOON, || {
+        wait_for(&format!("`{command}` to say it"), TIMEOUT, || {
             let text = cluster.shoal(command).map_err(|e| e.to_string())?.text();
-            let said = text.contains("IPv6 is off on this host");
-            if said { Ok(()) } else { Err(text) }
+            let is_reported = text.contains("IPv6 is off on this host");
+            if is_reported { Ok(()) } else { Err(text) }
         })?;
     }
     Ok(())

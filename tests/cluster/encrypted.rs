@@ -10,17 +10,17 @@ use std::time::Duration;
 use shoal_tests::bed::{Host, Output, Result, image, wait_for};
 use shoal_tests::cluster::{Cluster, wait_for_responses};
 
-const SOON: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// Deadline for traffic to recover from any injected fault, with a wide margin for a busy machine.
-const BACK: Duration = Duration::from_secs(40);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(40);
 const HOSTS: [usize; 3] = [1, 2, 3];
 /// Text that every response contains.
 const PLAINTEXT: &str = " version 1 from ";
 /// Stops WireGuard: kills the userspace process if there is one, and otherwise deletes the kernel device. The
 /// brackets keep `pkill` from matching its own shell.
-const UNSEAL: &str = "pkill -KILL -f '[s]hoal-agent tunnel' || ip link delete shlwg || true";
+const KILL_WIREGUARD: &str = "pkill -KILL -f '[s]hoal-agent tunnel' || ip link delete shlwg || true";
 /// Suspends the userspace WireGuard process, if there is one.
-const HANG: &str = "pkill -STOP -f '[s]hoal-agent tunnel' || true";
+const SUSPEND_WIREGUARD: &str = "pkill -STOP -f '[s]hoal-agent tunnel' || true";
 
 /// Returns a shell expression for the id of the service's container on the current host.
 fn container(service: &str) -> String {
@@ -28,80 +28,80 @@ fn container(service: &str) -> String {
 }
 
 /// Runs `traffic ask` in the service's container on a host, and returns its output.
-fn ask(cluster: &Cluster, (host, service): (usize, &str), words: &str) -> Result<String> {
+fn send_requests(cluster: &Cluster, (host, service): (usize, &str), flags: &str) -> Result<String> {
     let run = format!(
-        "docker exec {} traffic ask {words} 2>&1 || true",
+        "docker exec {} traffic ask {flags} 2>&1 || true",
         container(service)
     );
     cluster.bed.host(host).sh(&run)
 }
 
 fn address(cluster: &Cluster, host: usize, service: &str, network: &str) -> Result<String> {
-    shown(cluster, (host, service), &format!("{network}.IPAddress"))
+    network_setting(cluster, (host, service), &format!("{network}.IPAddress"))
 }
 
 /// Returns the container's IPv6 address in brackets, ready for a port suffix.
 fn ipv6_address(cluster: &Cluster, host: usize, service: &str, network: &str) -> Result<String> {
-    let address = shown(cluster, (host, service), &format!("{network}.GlobalIPv6Address"))?;
+    let address = network_setting(cluster, (host, service), &format!("{network}.GlobalIPv6Address"))?;
     Ok(format!("[{}]", address.trim()))
 }
 
-fn shown(cluster: &Cluster, (host, service): (usize, &str), what: &str) -> Result<String> {
-    let show = format!("'{{{{.NetworkSettings.Networks.{what}}}}}'");
-    let look = format!("docker inspect --format {show} {}", container(service));
-    cluster.bed.host(host).sh(&look)
+fn network_setting(cluster: &Cluster, (host, service): (usize, &str), field: &str) -> Result<String> {
+    let template = format!("'{{{{.NetworkSettings.Networks.{field}}}}}'");
+    let command = format!("docker inspect --format {template} {}", container(service));
+    cluster.bed.host(host).sh(&command)
 }
 
 /// Returns the names of the containers that sent these responses.
-fn names(answers: &str) -> BTreeSet<&str> {
-    let lines = answers.lines().filter(|line| line.contains(PLAINTEXT));
+fn responders(responses: &str) -> BTreeSet<&str> {
+    let lines = responses.lines().filter(|line| line.contains(PLAINTEXT));
     lines.filter_map(|line| line.split(' ').next()).collect()
 }
 
 /// Waits until the task on each host reaches all three tasks through the virtual IP.
-fn all_reach_all(cluster: &Cluster, within: Duration) -> Result<()> {
+fn wait_full_connectivity(cluster: &Cluster, within: Duration) -> Result<()> {
     for host in HOSTS {
         let request = || {
-            ask(
+            send_requests(
                 cluster,
                 (host, "web"),
                 "--tcp web:9000 --count 24 --fresh yes --wait 500",
             )
         };
         let responses = wait_for_responses(&format!("the overlay from h{host}"), 3, within, request)?;
-        assert_eq!(names(&responses).len(), 3, "{responses}");
+        assert_eq!(responders(&responses).len(), 3, "{responses}");
     }
     Ok(())
 }
 
-/// Captures a host's traffic while `story` runs. Returns the number of lines with a plaintext response, and
+/// Captures a host's traffic while `action` runs. Returns the number of lines with a plaintext response, and
 /// the number of packets to UDP `port`.
-fn on_the_wire(host: &Host, port: u16, story: impl FnOnce() -> Result<()>) -> Result<(usize, usize)> {
+fn capture(host: &Host, port: u16, action: impl FnOnce() -> Result<()>) -> Result<(usize, usize)> {
     let tcpdump = "tcpdump -q --immediate-mode -U -i eth0 -s 0 -w /tmp/wire";
     host.sh(&format!(
         "rm -f /tmp/wire; setsid {tcpdump} >/dev/null 2>&1 </dev/null &"
     ))?;
-    host.wait_sh("somebody to listen on the wire", SOON, "test -s /tmp/wire")?;
-    story()?;
+    host.wait_sh("somebody to listen on the wire", TIMEOUT, "test -s /tmp/wire")?;
+    action()?;
     host.sh("pkill -INT -x tcpdump; while pgrep -x tcpdump >/dev/null; do sleep 0.1; done")?;
-    let read = host.sh(&format!("grep -a -c '{PLAINTEXT}' /tmp/wire || true"))?;
+    let plaintext_lines = host.sh(&format!("grep -a -c '{PLAINTEXT}' /tmp/wire || true"))?;
     let sent = host.sh(&format!(
         "tcpdump -n -r /tmp/wire udp dst port {port} 2>/dev/null | wc -l"
     ))?;
-    Ok((read.trim().parse().unwrap_or(0), sent.trim().parse().unwrap_or(0)))
+    Ok((plaintext_lines.trim().parse().unwrap_or(0), sent.trim().parse().unwrap_or(0)))
 }
 
 shoal_tests::scenarios!(
     three_nodes,
     cluster,
     [
-        the_mesh_answers_with_the_clients_address,
-        who_seals_is_told,
-        nobody_reads_it,
-        nothing_comes_or_goes_unsealed,
-        blows_end_nothing,
-        a_taken_port_is_told,
-        keys_are_followed,
+        the_routing_mesh_preserves_the_client_address,
+        the_wireguard_implementation_is_reported,
+        captured_traffic_is_encrypted,
+        plaintext_is_neither_sent_nor_accepted,
+        traffic_survives_agent_and_tunnel_faults,
+        a_port_conflict_is_reported,
+        a_new_key_reaches_the_peers,
         a_removed_node_is_cut_off,
     ]
 );
@@ -117,41 +117,41 @@ fn cluster() -> Result<Cluster> {
             "service create --name {name} --mode global --network {network} {port} --no-resolve-image shoal/traffic:1"
         ))?;
     }
-    all_reach_all(&cluster, SOON)?;
+    wait_full_connectivity(&cluster, TIMEOUT)?;
     Ok(cluster)
 }
 
 /// Tasks see an external client's address, including the two of three that are reached through the encrypted
 /// tunnel.
-fn the_mesh_answers_with_the_clients_address(cluster: &Cluster) -> Result<()> {
+fn the_routing_mesh_preserves_the_client_address(cluster: &Cluster) -> Result<()> {
     let traffic = image::traffic()?;
-    let at = cluster.bed.host(1).address();
-    let ask = format!("{} ask --tcp {at}:9000 --count 30 --fresh yes", traffic.display());
+    let entry = cluster.bed.host(1).address();
+    let command = format!("{} ask --tcp {entry}:9000 --count 30 --fresh yes", traffic.display());
     // Retry, because a node may learn of a remote task slightly later than the other nodes.
     let all = |text: Result<String>| {
         let text = text.map_err(|e| e.to_string())?;
-        if names(&text).len() == 3 {
+        if responders(&text).len() == 3 {
             Ok(text)
         } else {
             Err(text)
         }
     };
-    wait_for("all tasks to answer a node", SOON, || {
-        all(cluster.bed.host(3).sh(&ask))
+    wait_for("all tasks to answer a node", TIMEOUT, || {
+        all(cluster.bed.host(3).sh(&command))
     })?;
-    let text = wait_for("all tasks to answer from outside", SOON, || {
-        all(cluster.bed.at_switch(&ask).and_then(Output::ok))
+    let text = wait_for("all tasks to answer from outside", TIMEOUT, || {
+        all(cluster.bed.at_switch(&command).and_then(Output::ok))
     })?;
     let from = format!(" from {} ", cluster.bed.switch_address());
-    let known = text.lines().filter(|line| line.contains(&from)).count();
-    assert_eq!(known, 30, "not all{from}: {text}");
+    let matching = text.lines().filter(|line| line.contains(&from)).count();
+    assert_eq!(matching, 30, "not all{from}: {text}");
     Ok(())
 }
 
-fn who_seals_is_told(cluster: &Cluster) -> Result<()> {
+fn the_wireguard_implementation_is_reported(cluster: &Cluster) -> Result<()> {
     let host = cluster.bed.host(1);
     let kernel = host.sh("ip -d link show shlwg | grep -q wireguard && echo kernel || echo program")?;
-    wait_says(cluster, "network doctor", &format!(" {kernel} "))?;
+    wait_for_output(cluster, "network doctor", &format!(" {kernel} "))?;
     let status = host.sh("shoal-agent status")?;
     assert_eq!(
         status.contains("sealed by a program"),
@@ -162,18 +162,18 @@ fn who_seals_is_told(cluster: &Cluster) -> Result<()> {
 }
 
 /// A packet capture shows the payload of an unencrypted network, but not of an encrypted one.
-fn nobody_reads_it(cluster: &Cluster) -> Result<()> {
+fn captured_traffic_is_encrypted(cluster: &Cluster) -> Result<()> {
     let host = cluster.bed.host(2);
-    for (service, network, port, is_read) in [("clear", "open", 4788, true), ("web", "sealed", 4787, false)] {
-        for of in [address, ipv6_address] {
-            let to = of(cluster, 2, service, network)?;
-            let (read, sent) = on_the_wire(host, port, || {
-                let words = format!("--tcp {to}:9000 --count 40 --fresh yes");
-                let text = ask(cluster, (1, service), &words)?;
+    for (service, network, port, is_readable) in [("clear", "open", 4788, true), ("web", "sealed", 4787, false)] {
+        for address_of in [address, ipv6_address] {
+            let to = address_of(cluster, 2, service, network)?;
+            let (plaintext_lines, sent) = capture(host, port, || {
+                let flags = format!("--tcp {to}:9000 --count 40 --fresh yes");
+                let text = send_requests(cluster, (1, service), &flags)?;
                 assert!(!text.contains("lost"), "{to}: {text}");
                 Ok(())
             })?;
-            assert_eq!(read > 0, is_read, "{network}: {read} answers of {to} can be read");
+            assert_eq!(plaintext_lines > 0, is_readable, "{network}: {plaintext_lines} answers of {to} can be read");
             assert!(
                 sent >= 40,
                 "{network}: only {sent} packets to {to} were on the wire"
@@ -185,88 +185,88 @@ fn nobody_reads_it(cluster: &Cluster) -> Result<()> {
 
 /// While WireGuard is down, a node does not fall back to plaintext. Incoming plaintext for an encrypted
 /// network is dropped.
-fn nothing_comes_or_goes_unsealed(cluster: &Cluster) -> Result<()> {
+fn plaintext_is_neither_sent_nor_accepted(cluster: &Cluster) -> Result<()> {
     let (host, to) = (cluster.bed.host(2), address(cluster, 1, "web", "sealed")?);
     let to6 = ipv6_address(cluster, 1, "web", "sealed")?;
-    let words = |to: &str| format!("--udp {to}:9000 --count 8 --wait 200");
+    let flags = |to: &str| format!("--udp {to}:9000 --count 8 --wait 200");
     host.sh("systemctl stop shoal-agent")?;
-    host.sh(UNSEAL)?;
+    host.sh(KILL_WIREGUARD)?;
     for to in [&to, &to6] {
-        let (read, _) = on_the_wire(host, 4788, || {
-            let text = ask(cluster, (2, "web"), &words(to))?;
-            assert!(names(&text).is_empty(), "{to} is reached without a seal: {text}");
+        let (plaintext_lines, _) = capture(host, 4788, || {
+            let text = send_requests(cluster, (2, "web"), &flags(to))?;
+            assert!(responders(&text).is_empty(), "{to} is reached without a seal: {text}");
             Ok(())
         })?;
-        assert_eq!(read, 0, "it was sent in the clear");
+        assert_eq!(plaintext_lines, 0, "it was sent in the clear");
     }
     // Simulate a compromised host that routes the traffic through the unencrypted tunnel.
     host.sh(&format!(
         "nft flush chain ip shoal seal; ip route replace {to} via 10.255.0.1 dev shlvx onlink proto 171"
     ))?;
-    let (_, sent) = on_the_wire(cluster.bed.host(1), 4788, || {
-        let text = ask(cluster, (2, "web"), &words(&to))?;
-        assert!(names(&text).is_empty(), "it came in the clear: {text}");
+    let (_, sent) = capture(cluster.bed.host(1), 4788, || {
+        let text = send_requests(cluster, (2, "web"), &flags(&to))?;
+        assert!(responders(&text).is_empty(), "it came in the clear: {text}");
         Ok(())
     })?;
     assert!(sent >= 8, "only {sent} packets came in the clear");
     host.sh("systemctl start shoal-agent")?;
-    all_reach_all(cluster, SOON)
+    wait_full_connectivity(cluster, TIMEOUT)
 }
 
 /// An open connection survives agent restarts. After a WireGuard fault, traffic recovers without
 /// intervention.
-fn blows_end_nothing(cluster: &Cluster) -> Result<()> {
-    let gentle = [
+fn traffic_survives_agent_and_tunnel_faults(cluster: &Cluster) -> Result<()> {
+    let agent_faults = [
         "systemctl restart shoal-agent",
         "systemctl kill --kill-whom=main -s KILL shoal-agent",
     ];
-    let hard = [
-        UNSEAL.to_owned(),
-        HANG.to_owned(),
+    let tunnel_faults = [
+        KILL_WIREGUARD.to_owned(),
+        SUSPEND_WIREGUARD.to_owned(),
         "ip link delete shlwg".to_owned(),
-        format!("{UNSEAL}; systemctl kill --kill-whom=main -s KILL shoal-agent"),
-        format!("systemctl stop shoal-agent; {UNSEAL}; systemctl start shoal-agent"),
+        format!("{KILL_WIREGUARD}; systemctl kill --kill-whom=main -s KILL shoal-agent"),
+        format!("systemctl stop shoal-agent; {KILL_WIREGUARD}; systemctl start shoal-agent"),
     ];
     let rounds = std::env::var("SHOAL_SEAL_ROUNDS").map_or(1, |n| n.parse().expect("a number"));
     for round in 0..rounds {
         let (number, from) = [(2, 1), (3, 2), (1, 3)][round % 3];
         let host = cluster.bed.host(number);
         let to = address(cluster, number, "web", "sealed")?;
-        for how in gentle {
-            let before = ask(cluster, (from, "web"), &format!("--tcp {to}:9000 --count 1"))?;
-            assert_eq!(names(&before).len(), 1, "{before}");
+        for fault in agent_faults {
+            let before = send_requests(cluster, (from, "web"), &format!("--tcp {to}:9000 --count 1"))?;
+            assert_eq!(responders(&before).len(), 1, "{before}");
             let run = format!("--tcp {to}:9000 --count 60 --pause 100 --wait 5000");
             let run = format!("docker exec {} traffic ask {run} 2>&1", container("web"));
-            let asking = cluster.bed.host(from).spawn(&run)?;
-            host.sh(how)?;
-            let text = asking.wait_with_output().expect("it ends").stdout;
+            let client = cluster.bed.host(from).spawn(&run)?;
+            host.sh(fault)?;
+            let text = client.wait_with_output().expect("it ends").stdout;
             let text = String::from_utf8_lossy(&text);
             assert!(
                 !text.contains("lost") && text.lines().count() == 60,
-                "`{how}` on host {number}: {text}"
+                "`{fault}` on host {number}: {text}"
             );
         }
-        for how in &hard {
-            host.sh(how)?;
-            all_reach_all(cluster, BACK)?;
+        for fault in &tunnel_faults {
+            host.sh(fault)?;
+            wait_full_connectivity(cluster, RECOVERY_TIMEOUT)?;
         }
     }
     Ok(())
 }
 
-fn wait_says(cluster: &Cluster, arguments: &str, words: &str) -> Result<()> {
-    wait_for(&format!("`shoal {arguments}` to say {words:?}"), SOON, || {
+fn wait_for_output(cluster: &Cluster, arguments: &str, expected: &str) -> Result<()> {
+    wait_for(&format!("`shoal {arguments}` to say {expected:?}"), TIMEOUT, || {
         let text = cluster.shoal(arguments).map_err(|e| e.to_string())?.text();
-        if text.contains(words) { Ok(()) } else { Err(text) }
+        if text.contains(expected) { Ok(()) } else { Err(text) }
     })
 }
 
 /// If the WireGuard port is in use, the task status and the doctor report it, and new tasks wait until
 /// encryption works.
-fn a_taken_port_is_told(cluster: &Cluster) -> Result<()> {
+fn a_port_conflict_is_reported(cluster: &Cluster) -> Result<()> {
     let (host, traffic) = (cluster.bed.host(2), image::traffic()?);
     host.sh("systemctl stop shoal-agent")?;
-    host.sh(UNSEAL)?;
+    host.sh(KILL_WIREGUARD)?;
     let serve = format!(
         "setsid {} serve --udp 4787 >/dev/null 2>&1 </dev/null &",
         traffic.display()
@@ -274,15 +274,15 @@ fn a_taken_port_is_told(cluster: &Cluster) -> Result<()> {
     // The killed process holds the port until it exits, and the other listener must bind it before the agent
     // starts.
     let held = "ss -Hlun sport = :4787 | grep -q .";
-    host.wait_sh("the port to be free", SOON, &format!("! {held}"))?;
+    host.wait_sh("the port to be free", TIMEOUT, &format!("! {held}"))?;
     host.sh(&serve)?;
-    host.wait_sh("the port to be taken", SOON, held)?;
+    host.wait_sh("the port to be taken", TIMEOUT, held)?;
     host.sh("systemctl start shoal-agent")?;
-    let why = "encrypted networks: UDP port 4787, on which sealed packets come, is taken by";
-    wait_says(cluster, "service ps --no-trunc web", why)?;
-    wait_says(cluster, "network doctor", why)?;
+    let reason = "encrypted networks: UDP port 4787, on which sealed packets come, is taken by";
+    wait_for_output(cluster, "service ps --no-trunc web", reason)?;
+    wait_for_output(cluster, "network doctor", reason)?;
     cluster.ok("service create --detach --name late --mode global --network sealed --no-resolve-image shoal/traffic:1")?;
-    wait_says(
+    wait_for_output(
         cluster,
         "service ps --no-trunc late",
         "waits until this node seals encrypted networks",
@@ -291,17 +291,17 @@ fn a_taken_port_is_told(cluster: &Cluster) -> Result<()> {
         "pkill -KILL -f '{} [s]erve --udp 4787'",
         traffic.display()
     ))?;
-    cluster.wait_running("late", 3, SOON)?;
+    cluster.wait_running("late", 3, TIMEOUT)?;
     cluster.ok("service rm late")?;
-    all_reach_all(cluster, SOON)
+    wait_full_connectivity(cluster, TIMEOUT)
 }
 
 /// When a node generates a new key, its peers accept the new key and drop the old one.
-fn keys_are_followed(cluster: &Cluster) -> Result<()> {
+fn a_new_key_reaches_the_peers(cluster: &Cluster) -> Result<()> {
     let key = |host: usize| cluster.bed.host(host).sh("wg show shlwg public-key");
     let before = key(2)?;
     cluster.bed.host(2).sh("rm /var/lib/shoal/agent/tunnel.keys")?;
-    wait_for("another key", SOON, || {
+    wait_for("another key", TIMEOUT, || {
         let peers = cluster
             .bed
             .host(1)
@@ -314,25 +314,25 @@ fn keys_are_followed(cluster: &Cluster) -> Result<()> {
             Err(peers)
         }
     })?;
-    all_reach_all(cluster, BACK)
+    wait_full_connectivity(cluster, RECOVERY_TIMEOUT)
 }
 
 /// A removed node may still have its key, but the other nodes no longer accept it.
 fn a_removed_node_is_cut_off(cluster: &Cluster) -> Result<()> {
     let (host, to) = (cluster.bed.host(3), address(cluster, 1, "web", "sealed")?);
-    let words = format!("--udp {to}:9000 --count 5 --wait 400");
-    assert_eq!(names(&ask(cluster, (3, "web"), &words)?).len(), 1);
+    let flags = format!("--udp {to}:9000 --count 5 --wait 400");
+    assert_eq!(responders(&send_requests(cluster, (3, "web"), &flags)?).len(), 1);
     let key = host.sh("wg show shlwg public-key")?;
     host.kill("shoal-agent", "STOP")?;
     cluster.ok("node rm --force h3")?;
     for other in [1, 2] {
         cluster.bed.host(other).wait_sh(
             "the removed node's key to be gone",
-            SOON,
+            TIMEOUT,
             &format!("! wg show shlwg peers | grep -q '{key}'"),
         )?;
     }
-    let text = ask(cluster, (3, "web"), &words)?;
-    assert!(names(&text).is_empty(), "it still gets in: {text}");
+    let text = send_requests(cluster, (3, "web"), &flags)?;
+    assert!(responders(&text).is_empty(), "it still gets in: {text}");
     host.kill("shoal-agent", "CONT")
 }

@@ -7,26 +7,26 @@ use shoal_tests::bed::registry::{Access, PASSWORD, Registry, USER};
 use shoal_tests::bed::{Bed, LiveRestore, Options, Result, image, wait_for};
 use shoal_tests::cluster::{Cluster, ids};
 
-const SOON: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[test]
-fn an_engine_restart_with_live_restore_concerns_no_task() -> Result<()> {
+fn tasks_survive_an_engine_restart_with_live_restore() -> Result<()> {
     let cluster = Cluster::new(1, 1)?;
     let host = cluster.bed.host(1);
     cluster.ok("service create --name web --replicas 2 --no-resolve-image shoal/web:1")?;
-    let before = cluster.wait_running("web", 2, SOON)?;
+    let before = cluster.wait_running("web", 2, TIMEOUT)?;
     host.engine_kill()?;
     host.engine_start()?;
     cluster.wait_ready(1)?;
-    assert_eq!(cluster.wait_running("web", 2, SOON)?, before);
+    assert_eq!(cluster.wait_running("web", 2, TIMEOUT)?, before);
     // New tasks start on the restarted Engine, and the old ones keep running.
     cluster.ok("service scale web=3")?;
-    assert!(ids(&cluster.wait_running("web", 3, SOON)?).is_superset(&ids(&before)));
+    assert!(ids(&cluster.wait_running("web", 3, TIMEOUT)?).is_superset(&ids(&before)));
     Ok(())
 }
 
 #[test]
-fn without_live_restore_tasks_are_replaced_on_their_node_and_not_blamed() -> Result<()> {
+fn without_live_restore_tasks_are_replaced_and_not_counted_as_failed() -> Result<()> {
     let options = Options {
         live_restore: LiveRestore::Off,
         ..Options::default()
@@ -42,11 +42,11 @@ fn without_live_restore_tasks_are_replaced_on_their_node_and_not_blamed() -> Res
         "service create --name web --replicas 2 --restart-condition on-failure --restart-max-attempts 1 \
          --no-resolve-image shoal/web:1",
     )?;
-    let before = cluster.wait_running("web", 2, SOON)?;
+    let before = cluster.wait_running("web", 2, TIMEOUT)?;
     for _ in 0..3 {
         cluster.bed.host(2).sh("systemctl restart docker")?;
         cluster.bed.host(2).wait_engine()?;
-        let after = cluster.wait_running("web", 2, SOON)?;
+        let after = cluster.wait_running("web", 2, TIMEOUT)?;
         assert_eq!(
             after.iter().map(|one| one.host).collect::<Vec<_>>(),
             [1, 2],
@@ -54,21 +54,21 @@ fn without_live_restore_tasks_are_replaced_on_their_node_and_not_blamed() -> Res
         );
         assert!(after.contains(&before[0]), "the other node's task was touched");
     }
-    let told = cluster.ok("service ps --no-trunc web")?;
+    let tasks = cluster.ok("service ps --no-trunc web")?;
     assert!(
-        told.contains("engine restarted without live-restore"),
-        "the reason is told: {told}"
+        tasks.contains("engine restarted without live-restore"),
+        "the reason is told: {tasks}"
     );
     Ok(())
 }
 
 #[test]
-fn a_silent_engine_takes_its_node_down_only_after_its_grace() -> Result<()> {
+fn a_hung_engine_marks_its_node_down_after_a_grace_period() -> Result<()> {
     let cluster = Cluster::new(2, 1)?;
     cluster.ok("service create --name web --replicas 2 --no-resolve-image shoal/web:1")?;
-    let before = cluster.wait_running("web", 2, SOON)?;
-    let silent = cluster.bed.host(2);
-    silent.kill("docker", "STOP")?;
+    let before = cluster.wait_running("web", 2, TIMEOUT)?;
+    let hung = cluster.bed.host(2);
+    hung.kill("docker", "STOP")?;
     let since = Instant::now();
     let status = || -> std::result::Result<String, String> {
         let nodes = cluster.list("node ls").map_err(|e| e.to_string())?;
@@ -91,9 +91,9 @@ fn a_silent_engine_takes_its_node_down_only_after_its_grace() -> Result<()> {
         "down after {:?}",
         since.elapsed()
     );
-    silent.kill("docker", "CONT")?;
+    hung.kill("docker", "CONT")?;
     cluster.wait_ready(2)?;
-    let after = cluster.wait_running("web", 2, SOON)?;
+    let after = cluster.wait_running("web", 2, TIMEOUT)?;
     assert!(
         after.contains(&before[0]),
         "the task of the node that was well was touched"
@@ -102,18 +102,18 @@ fn a_silent_engine_takes_its_node_down_only_after_its_grace() -> Result<()> {
 }
 
 #[test]
-fn an_image_behind_a_password_is_had_with_the_clusters_credentials_also_on_a_later_reschedule() -> Result<()>
+fn a_private_image_is_pulled_with_stored_credentials() -> Result<()>
 {
     let cluster = Cluster::new(2, 1)?;
     let registry = Registry::start(&cluster.bed, 5000, Access::Password)?;
     let image = registry.push(cluster.bed.host(1), "shoal/idle:1")?;
     let create = "service create --name private --constraint node.hostname==h2";
     cluster.ok(&format!("{create} --no-resolve-image --detach {image}"))?;
-    wait_for("the registry's words", SOON, || {
+    wait_for("the registry's words", TIMEOUT, || {
         let tasks = cluster.ok("service ps --no-trunc private");
         let tasks = tasks.map_err(|e| e.to_string())?;
-        let told = tasks.contains("no basic auth credentials");
-        if told { Ok(()) } else { Err(tasks) }
+        let is_reported = tasks.contains("no basic auth credentials");
+        if is_reported { Ok(()) } else { Err(tasks) }
     })?;
     cluster.ok("service rm private")?;
     let login = format!(
@@ -125,14 +125,14 @@ fn an_image_behind_a_password_is_had_with_the_clusters_credentials_also_on_a_lat
         .host(1)
         .sh(&format!("printf %s {PASSWORD} | {login}"))?;
     cluster.ok(&format!("{create} {image}"))?;
-    cluster.wait_running("private", 1, SOON)?;
+    cluster.wait_running("private", 1, TIMEOUT)?;
     // Move the task to a node that lacks the image, without a new login.
     cluster.ok("service update --constraint-rm node.hostname==h2 private")?;
     cluster.ok("node update --availability drain h2")?;
-    wait_for("the task on h1", SOON, || {
+    wait_for("the task on h1", TIMEOUT, || {
         let running = cluster.running("private");
-        let there = running.len() == 1 && running[0].host == 1;
-        if there {
+        let has_moved = running.len() == 1 && running[0].host == 1;
+        if has_moved {
             Ok(())
         } else {
             Err(format!("{running:?}"))
@@ -140,8 +140,8 @@ fn an_image_behind_a_password_is_had_with_the_clusters_credentials_also_on_a_lat
     })?;
     for host in cluster.bed.hosts() {
         for folder in ["/var/lib/shoal", "/run/shoal", "/var/lib/docker", "/etc/shoal"] {
-            let found = host.exec(&format!("grep -rlF {PASSWORD} {folder}"))?;
-            assert_eq!(found.stdout, "", "a password lies in clear text");
+            let matches = host.exec(&format!("grep -rlF {PASSWORD} {folder}"))?;
+            assert_eq!(matches.stdout, "", "a password lies in clear text");
         }
     }
     Ok(())

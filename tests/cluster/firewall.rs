@@ -87,7 +87,7 @@ fn a_flushed_ruleset_names_the_remedy_and_purge_leaves_no_bridge() -> Result<()>
 }
 
 #[test]
-fn a_node_whose_rules_are_refused_is_marked_until_they_apply() -> Result<()> {
+fn a_node_is_flagged_while_nft_fails() -> Result<()> {
     let cluster = Cluster::new(1, 1)?;
     let host = cluster.bed.host(1);
     let marked = "shoal node ls | grep 'ready (network problem)'";

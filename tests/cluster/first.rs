@@ -12,16 +12,16 @@ use std::time::Duration;
 use shoal_tests::bed::{Host, Result, wait_for};
 use shoal_tests::cluster::Cluster;
 
-const SOON: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// Default number of containers per target.
 const CALLS: usize = 2;
 /// Number of containers started concurrently.
-const AT_A_TIME: usize = 4;
+const CONCURRENCY: usize = 4;
 /// Request timeout. It is below the kernel's one-second retransmission delay, so a lost packet fails the
 /// request.
 const WAIT_MS: u64 = 900;
 /// The sysctl that passes bridged packets through netfilter.
-const BRIDGING: &str = "net.bridge.bridge-nf-call-iptables";
+const BRIDGE_NETFILTER: &str = "net.bridge.bridge-nf-call-iptables";
 
 fn calls() -> usize {
     let text = std::env::var("SHOAL_FIRST_CALLS").ok();
@@ -30,63 +30,63 @@ fn calls() -> usize {
 
 /// Starts `calls` containers per address, each of which sends one request immediately. Returns the output of
 /// those that got no response.
-fn failed(host: &Host, addresses: &[(&str, String)], calls: usize) -> Result<Vec<String>> {
+fn failed_requests(host: &Host, addresses: &[(&str, String)], calls: usize) -> Result<Vec<String>> {
     let targets: Vec<String> = addresses
         .iter()
         .map(|(name, address)| format!("{name}={address}:9000"))
         .collect();
     let lines = vec![targets.join("\n"); calls].join("\n");
     host.put("/tmp/calls", format!("{lines}\n"))?;
-    let by_hand = host.run_by_hand("front")?;
-    let run = format!("{by_hand} shoal/traffic:1 traffic ask --tcp ${{1#*=}} --wait {WAIT_MS} 2>&1");
+    let docker_run = host.docker_run_prefix("front")?;
+    let run = format!("{docker_run} shoal/traffic:1 traffic ask --tcp ${{1#*=}} --wait {WAIT_MS} 2>&1");
     host.put(
         "/tmp/call",
         format!("#!/bin/sh\nsaid=$({run}) || echo \"${{1%%=*}}: $said\" >>/tmp/failed\n"),
     )?;
-    host.exec_within(
+    host.exec_with_timeout(
         Duration::from_secs(580),
-        &format!("rm -f /tmp/failed; xargs -P {AT_A_TIME} -n 1 sh /tmp/call </tmp/calls"),
+        &format!("rm -f /tmp/failed; xargs -P {CONCURRENCY} -n 1 sh /tmp/call </tmp/calls"),
     )?
     .ok()?;
-    let said = host.sh("cat /tmp/failed 2>/dev/null || true")?;
-    Ok(said.lines().map(str::to_owned).collect())
+    let failures = host.sh("cat /tmp/failed 2>/dev/null || true")?;
+    Ok(failures.lines().map(str::to_owned).collect())
 }
 
 /// Returns the virtual IP, the address of the task on `host`, and the address of a task on another host.
 fn targets(cluster: &Cluster, host: &Host) -> Result<[(&'static str, String); 3]> {
-    let ask = |name: &str| {
+    let resolve = |name: &str| {
         let run = format!(
             "{} shoal/idle:1 nslookup -type=a {name}",
-            host.run_by_hand("front")?
+            host.docker_run_prefix("front")?
         );
         let text = host.sh(&run)?;
         let answer = text.split_once("Name:").map_or("", |(_, answer)| answer);
-        let words = answer.split_whitespace();
-        let found = words.filter(|word| word.parse::<std::net::Ipv4Addr>().is_ok());
-        Ok(found.map(str::to_owned).collect::<BTreeSet<String>>())
+        let tokens = answer.split_whitespace();
+        let ips = tokens.filter(|token| token.parse::<std::net::Ipv4Addr>().is_ok());
+        Ok(ips.map(str::to_owned).collect::<BTreeSet<String>>())
     };
-    let own = host.wait_sh(
+    let local = host.wait_sh(
         "a task on this host",
-        SOON,
+        TIMEOUT,
         "docker inspect --format '{{.NetworkSettings.Networks.front.IPAddress}}' \
          $(docker ps --quiet --filter label=com.docker.swarm.service.name=web | head -n 1)",
     )?;
-    let tasks = wait_for("all tasks to be known", SOON, || {
-        let tasks = ask("tasks.web").map_err(|e: shoal_tests::bed::BedError| e.to_string())?;
+    let tasks = wait_for("all tasks to be known", TIMEOUT, || {
+        let tasks = resolve("tasks.web").map_err(|e: shoal_tests::bed::BedError| e.to_string())?;
         if tasks.len() == cluster.bed.hosts().len() {
             Ok(tasks)
         } else {
             Err(format!("{tasks:?}"))
         }
     })?;
-    let virtual_ip = ask("web")?.pop_first().expect("a virtual IP");
+    let virtual_ip = resolve("web")?.pop_first().expect("a virtual IP");
     let other = tasks
         .into_iter()
-        .find(|task| *task != own)
+        .find(|task| *task != local)
         .expect("a second task");
     Ok([
         ("virtual-ip", virtual_ip),
-        ("own-node", own),
+        ("own-node", local),
         ("another-node", other),
     ])
 }
@@ -117,24 +117,24 @@ fn the_first_request_succeeds_without_bridge_netfilter(cluster: &Cluster) -> Res
     the_first_request_succeeds(cluster, "0", "isolated")
 }
 
-/// `port_flag` is the flag that the agent sets on bridge ports for this value of [`BRIDGING`].
-fn the_first_request_succeeds(cluster: &Cluster, bridging: &str, port_flag: &str) -> Result<()> {
+/// `port_flag` is the flag that the agent sets on bridge ports for this value of [`BRIDGE_NETFILTER`].
+fn the_first_request_succeeds(cluster: &Cluster, bridge_netfilter: &str, port_flag: &str) -> Result<()> {
     let host = cluster.bed.host(2);
     // The agent reads the sysctl during a full reconcile, which a restart triggers.
     host.sh(&format!(
-        "sysctl -w {BRIDGING}={bridging} && systemctl restart shoal-agent"
+        "sysctl -w {BRIDGE_NETFILTER}={bridge_netfilter} && systemctl restart shoal-agent"
     ))?;
     let flag_is_set = format!("cat /sys/class/net/shl*/brif/*/{port_flag} | grep -x 1");
-    host.wait_sh("the bridge ports to be reconfigured", SOON, &flag_is_set)?;
+    host.wait_sh("the bridge ports to be reconfigured", TIMEOUT, &flag_is_set)?;
     // Replace the tasks, because they have neighbour entries from the previous setting.
     cluster.ok("service update --force --no-resolve-image web")?;
     let targets = targets(cluster, host)?;
-    let failed_calls = failed(host, &targets, calls())?;
+    let failed_calls = failed_requests(host, &targets, calls())?;
     assert!(failed_calls.is_empty(), "{failed_calls:#?}");
     let mut restarts = host.spawn(
         "rm -f /tmp/enough; while [ ! -e /tmp/enough ]; do systemctl restart shoal-agent; sleep 2; done",
     )?;
-    let failed_calls = failed(host, &targets, calls());
+    let failed_calls = failed_requests(host, &targets, calls());
     host.sh("touch /tmp/enough")?;
     restarts.wait().expect("it ends");
     let failed_calls = failed_calls?;
@@ -149,25 +149,25 @@ fn the_first_request_succeeds(cluster: &Cluster, bridging: &str, port_flag: &str
 fn names_resolve_while_the_agent_restarts(cluster: &Cluster) -> Result<()> {
     let host = cluster.bed.host(2);
     let running = "docker ps --quiet --filter label=com.docker.swarm.service.name=web | grep .";
-    host.wait_sh("a task on this host", SOON, running)?;
-    let ask = "i=0; while [ ! -e /tmp/asked ]; do nslookup -type=a web >/tmp/said 2>&1 || cat /tmp/said >>/tmp/unknown; \
+    host.wait_sh("a task on this host", TIMEOUT, running)?;
+    let script = "i=0; while [ ! -e /tmp/asked ]; do nslookup -type=a web >/tmp/said 2>&1 || cat /tmp/said >>/tmp/unknown; \
                i=$((i+1)); echo $i >/tmp/counting; mv /tmp/counting /tmp/count; sleep 0.05; done";
     let task = "docker exec $(docker ps --quiet --filter label=com.docker.swarm.service.name=web)";
-    let mut asking = host.spawn(&format!("exec {task} sh -c '{ask}'"))?;
+    let mut resolver_loop = host.spawn(&format!("exec {task} sh -c '{script}'"))?;
     let count = || {
         let text = host.sh(&format!("{task} cat /tmp/count 2>/dev/null || echo 0"));
         text.map_err(|error| error.to_string())?
             .parse::<usize>()
             .map_err(|error| error.to_string())
     };
-    for how in [
+    for fault in [
         "systemctl restart shoal-agent",
         "systemctl kill --kill-whom=main --signal=KILL shoal-agent",
         "true",
     ] {
-        host.sh(how)?;
+        host.sh(fault)?;
         let before = count().expect("it counts");
-        wait_for(&format!("names to be asked after `{how}`"), SOON, || {
+        wait_for(&format!("names to be asked after `{fault}`"), TIMEOUT, || {
             let now = count()?;
             if now >= before + 60 {
                 Ok(())
@@ -177,8 +177,8 @@ fn names_resolve_while_the_agent_restarts(cluster: &Cluster) -> Result<()> {
         })?;
     }
     host.sh(&format!("{task} touch /tmp/asked"))?;
-    asking.wait().expect("it ends");
-    let said = host.sh(&format!("{task} cat /tmp/unknown 2>/dev/null || true"))?;
-    assert_eq!(said, "", "a name was not answered");
+    resolver_loop.wait().expect("it ends");
+    let failures = host.sh(&format!("{task} cat /tmp/unknown 2>/dev/null || true"))?;
+    assert_eq!(failures, "", "a name was not answered");
     Ok(())
 }

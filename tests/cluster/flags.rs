@@ -5,39 +5,39 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use serde_json::Value;
-use shoal_ctl::flags::{self, On};
+use shoal_ctl::flags::{self, FlagScope};
 use shoal_tests::bed::{Host, Result};
-use shoal_tests::cluster::{Cluster, Running};
+use shoal_tests::cluster::{Cluster, RunningContainer};
 
-const SOON: Duration = Duration::from_secs(40);
+const TIMEOUT: Duration = Duration::from_secs(40);
 
 /// Where to observe the effect of a flag, and the expected text.
-enum See {
+enum Expectation {
     /// A shell command to run in the container, and its expected output.
-    Inside(&'static str, &'static str),
+    InContainer(&'static str, &'static str),
     /// A `docker inspect --format` template for the container, and its expected output.
     Engine(&'static str, &'static str),
     /// A JSON pointer into the output of `service inspect`, and the expected value.
-    Kept(&'static str, &'static str),
+    Stored(&'static str, &'static str),
     /// A host port that must respond to a request.
-    Answers(u16),
+    Responds(u16),
 }
 
-use See::{Answers, Engine, Inside, Kept};
+use Expectation::{Responds, Engine, InContainer, Stored};
 
-type Row = (&'static str, &'static str, See);
+type Row = (&'static str, &'static str, Expectation);
 
 /// All flags that can be combined in one service, as (flag, value, check).
-const RICH: &[Row] = &[
-    ("env", "COLOR=blue", Inside("echo $COLOR", "blue")),
-    ("env-file", "/root/vars", Inside("echo $SIZE", "big")),
-    ("hostname", "web-{{.Task.Slot}}", Inside("hostname", "web-1")),
-    ("workdir", "/tmp", Inside("pwd", "/tmp")),
-    ("user", "1000:1000", Inside("id -u", "1000")),
-    ("group", "50", Inside("id -G", "50")),
+const CREATE_FLAGS: &[Row] = &[
+    ("env", "COLOR=blue", InContainer("echo $COLOR", "blue")),
+    ("env-file", "/root/vars", InContainer("echo $SIZE", "big")),
+    ("hostname", "web-{{.Task.Slot}}", InContainer("hostname", "web-1")),
+    ("workdir", "/tmp", InContainer("pwd", "/tmp")),
+    ("user", "1000:1000", InContainer("id -u", "1000")),
+    ("group", "50", InContainer("id -G", "50")),
     ("tty", "true", Engine("{{.Config.Tty}}", "true")),
-    ("init", "true", Inside("cat /proc/1/comm", "docker-init")),
-    ("read-only", "true", Inside("touch /x 2>&1 || true", "Read-only")),
+    ("init", "true", InContainer("cat /proc/1/comm", "docker-init")),
+    ("read-only", "true", InContainer("touch /x 2>&1 || true", "Read-only")),
     (
         "stop-signal",
         "SIGINT",
@@ -46,9 +46,9 @@ const RICH: &[Row] = &[
     (
         "stop-grace-period",
         "7s",
-        Kept("/Spec/TaskTemplate/ContainerSpec/StopGracePeriod", "7000000000"),
+        Stored("/Spec/TaskTemplate/ContainerSpec/StopGracePeriod", "7000000000"),
     ),
-    ("oom-score-adj", "500", Inside("cat /proc/1/oom_score_adj", "500")),
+    ("oom-score-adj", "500", InContainer("cat /proc/1/oom_score_adj", "500")),
     (
         "container-label",
         "tier=front",
@@ -57,7 +57,7 @@ const RICH: &[Row] = &[
     (
         "cap-add",
         "NET_ADMIN",
-        Inside(
+        InContainer(
             "c=$(awk '/CapBnd/{print $2}' /proc/1/status); echo bit $(((0x$c >> 12) & 1))",
             "bit 1",
         ),
@@ -65,7 +65,7 @@ const RICH: &[Row] = &[
     (
         "cap-drop",
         "CHOWN",
-        Inside(
+        InContainer(
             "c=$(awk '/CapBnd/{print $2}' /proc/1/status); echo bit $((0x$c & 1))",
             "bit 0",
         ),
@@ -73,12 +73,12 @@ const RICH: &[Row] = &[
     (
         "sysctl",
         "net.core.somaxconn=1024",
-        Inside("cat /proc/sys/net/core/somaxconn", "1024"),
+        InContainer("cat /proc/sys/net/core/somaxconn", "1024"),
     ),
     (
         "ulimit",
         "nofile=1024:2048",
-        Inside("grep 'open files' /proc/1/limits | tr -s ' '", "1024 2048"),
+        InContainer("grep 'open files' /proc/1/limits | tr -s ' '", "1024 2048"),
     ),
     (
         "health-cmd",
@@ -118,33 +118,33 @@ const RICH: &[Row] = &[
     (
         "mount",
         "type=tmpfs,target=/scratch,tmpfs-size=1m",
-        Inside("grep ' /scratch ' /proc/mounts", "size=1024k"),
+        InContainer("grep ' /scratch ' /proc/mounts", "size=1024k"),
     ),
     (
         "secret",
         "source=key,target=/run/key,uid=1000,mode=0400",
-        Inside("cat /run/key; stat -c ' %u %a' /run/key", "hunter2 1000 400"),
+        InContainer("cat /run/key; stat -c ' %u %a' /run/key", "hunter2 1000 400"),
     ),
     (
         "config",
         "source=conf,target=/etc/conf",
-        Inside("cat /etc/conf", "colour=red"),
+        InContainer("cat /etc/conf", "colour=red"),
     ),
     (
         "network",
         "name=back,alias=db",
-        Inside("nslookup db 127.0.0.11", "Name:"),
+        InContainer("nslookup db 127.0.0.11", "Name:"),
     ),
-    ("publish", "8000:8000", Answers(8000)),
+    ("publish", "8000:8000", Responds(8000)),
     (
         "host",
         "cache:10.0.0.9",
-        Inside("cat /etc/hosts", "10.0.0.9\tcache"),
+        InContainer("cat /etc/hosts", "10.0.0.9\tcache"),
     ),
     (
         "limit-cpu",
         "0.5",
-        Inside(
+        InContainer(
             "cat /sys/fs/cgroup/cpu.max 2>/dev/null || cat /sys/fs/cgroup/cpu/cpu.cfs_quota_us",
             "50000",
         ),
@@ -152,7 +152,7 @@ const RICH: &[Row] = &[
     (
         "limit-memory",
         "64m",
-        Inside(
+        InContainer(
             "cat /sys/fs/cgroup/memory.max 2>/dev/null || cat /sys/fs/cgroup/memory/memory.limit_in_bytes",
             "67108864",
         ),
@@ -160,7 +160,7 @@ const RICH: &[Row] = &[
     (
         "limit-pids",
         "100",
-        Inside(
+        InContainer(
             "cat /sys/fs/cgroup/pids.max 2>/dev/null || cat /sys/fs/cgroup/pids/pids.max",
             "100",
         ),
@@ -168,12 +168,12 @@ const RICH: &[Row] = &[
     (
         "reserve-cpu",
         "0.25",
-        Kept("/Spec/TaskTemplate/Resources/Reservations/NanoCPUs", "250000000"),
+        Stored("/Spec/TaskTemplate/Resources/Reservations/NanoCPUs", "250000000"),
     ),
     (
         "reserve-memory",
         "32m",
-        Kept(
+        Stored(
             "/Spec/TaskTemplate/Resources/Reservations/MemoryBytes",
             "33554432",
         ),
@@ -181,17 +181,17 @@ const RICH: &[Row] = &[
     (
         "generic-resource",
         "licence=2",
-        Inside("echo $DOCKER_RESOURCE_LICENCE", "2"),
+        InContainer("echo $DOCKER_RESOURCE_LICENCE", "2"),
     ),
     (
         "gpus",
         "device=GPU-2",
-        Inside("[ -c /dev/card ] && echo $DOCKER_RESOURCE_GPU", "GPU-2"),
+        InContainer("[ -c /dev/card ] && echo $DOCKER_RESOURCE_GPU", "GPU-2"),
     ),
     (
         "constraint",
         "node.platform.os==linux",
-        Kept(
+        Stored(
             "/Spec/TaskTemplate/Placement/Constraints/0",
             "node.platform.os==linux",
         ),
@@ -199,138 +199,138 @@ const RICH: &[Row] = &[
     (
         "placement-pref",
         "spread=node.labels.zone",
-        Kept(
+        Stored(
             "/Spec/TaskTemplate/Placement/Preferences/0/Spread/SpreadDescriptor",
             "node.labels.zone",
         ),
     ),
-    ("max-skew", "1", Kept("/Spec/TaskTemplate/Placement/MaxSkew", "1")),
-    ("replicas", "1", Kept("/Spec/Mode/Replicated/Replicas", "1")),
-    ("min-available", "1", Kept("/Spec/MinAvailable", "1")),
+    ("max-skew", "1", Stored("/Spec/TaskTemplate/Placement/MaxSkew", "1")),
+    ("replicas", "1", Stored("/Spec/Mode/Replicated/Replicas", "1")),
+    ("min-available", "1", Stored("/Spec/MinAvailable", "1")),
     (
         "depends-on",
         "base:healthy",
-        Kept("/Spec/DependsOn/0/Condition", "healthy"),
+        Stored("/Spec/DependsOn/0/Condition", "healthy"),
     ),
-    ("drain", "3s", Kept("/Spec/Drain", "3000000000")),
+    ("drain", "3s", Stored("/Spec/Drain", "3000000000")),
     (
         "replicas-max-per-node",
         "2",
-        Kept("/Spec/TaskTemplate/Placement/MaxReplicas", "2"),
+        Stored("/Spec/TaskTemplate/Placement/MaxReplicas", "2"),
     ),
-    ("label", "team=blue", Kept("/Spec/Labels/team", "blue")),
+    ("label", "team=blue", Stored("/Spec/Labels/team", "blue")),
     (
         "restart-condition",
         "on-failure",
-        Kept("/Spec/TaskTemplate/RestartPolicy/Condition", "on-failure"),
+        Stored("/Spec/TaskTemplate/RestartPolicy/Condition", "on-failure"),
     ),
     (
         "restart-delay",
         "1s",
-        Kept("/Spec/TaskTemplate/RestartPolicy/Delay", "1000000000"),
+        Stored("/Spec/TaskTemplate/RestartPolicy/Delay", "1000000000"),
     ),
     (
         "restart-max-attempts",
         "3",
-        Kept("/Spec/TaskTemplate/RestartPolicy/MaxAttempts", "3"),
+        Stored("/Spec/TaskTemplate/RestartPolicy/MaxAttempts", "3"),
     ),
     (
         "restart-window",
         "60s",
-        Kept("/Spec/TaskTemplate/RestartPolicy/Window", "60000000000"),
+        Stored("/Spec/TaskTemplate/RestartPolicy/Window", "60000000000"),
     ),
     (
         "update-parallelism",
         "2",
-        Kept("/Spec/UpdateConfig/Parallelism", "2"),
+        Stored("/Spec/UpdateConfig/Parallelism", "2"),
     ),
     (
         "update-delay",
         "1s",
-        Kept("/Spec/UpdateConfig/Delay", "1000000000"),
+        Stored("/Spec/UpdateConfig/Delay", "1000000000"),
     ),
     (
         "update-pause-after",
         "first-batch",
-        Kept("/Spec/UpdateConfig/PauseAfter", "first-batch"),
+        Stored("/Spec/UpdateConfig/PauseAfter", "first-batch"),
     ),
-    ("update-monitor", "0s", Kept("/Spec/UpdateConfig/Monitor", "0")),
+    ("update-monitor", "0s", Stored("/Spec/UpdateConfig/Monitor", "0")),
     (
         "update-progress-deadline",
         "90s",
-        Kept("/Spec/UpdateConfig/ProgressDeadline", "90000000000"),
+        Stored("/Spec/UpdateConfig/ProgressDeadline", "90000000000"),
     ),
     (
         "rollback-progress-deadline",
         "0s",
-        Kept("/Spec/RollbackConfig/ProgressDeadline", "0"),
+        Stored("/Spec/RollbackConfig/ProgressDeadline", "0"),
     ),
     (
         "update-failure-action",
         "rollback",
-        Kept("/Spec/UpdateConfig/FailureAction", "rollback"),
+        Stored("/Spec/UpdateConfig/FailureAction", "rollback"),
     ),
     (
         "update-max-failure-ratio",
         "0.25",
-        Kept("/Spec/UpdateConfig/MaxFailureRatio", "0.25"),
+        Stored("/Spec/UpdateConfig/MaxFailureRatio", "0.25"),
     ),
     (
         "update-order",
         "stop-first",
-        Kept("/Spec/UpdateConfig/Order", "stop-first"),
+        Stored("/Spec/UpdateConfig/Order", "stop-first"),
     ),
     (
         "rollback-parallelism",
         "2",
-        Kept("/Spec/RollbackConfig/Parallelism", "2"),
+        Stored("/Spec/RollbackConfig/Parallelism", "2"),
     ),
     (
         "rollback-delay",
         "1s",
-        Kept("/Spec/RollbackConfig/Delay", "1000000000"),
+        Stored("/Spec/RollbackConfig/Delay", "1000000000"),
     ),
     (
         "rollback-monitor",
         "3s",
-        Kept("/Spec/RollbackConfig/Monitor", "3000000000"),
+        Stored("/Spec/RollbackConfig/Monitor", "3000000000"),
     ),
     (
         "rollback-failure-action",
         "continue",
-        Kept("/Spec/RollbackConfig/FailureAction", "continue"),
+        Stored("/Spec/RollbackConfig/FailureAction", "continue"),
     ),
     (
         "rollback-max-failure-ratio",
         "0.5",
-        Kept("/Spec/RollbackConfig/MaxFailureRatio", "0.5"),
+        Stored("/Spec/RollbackConfig/MaxFailureRatio", "0.5"),
     ),
     (
         "rollback-order",
         "start-first",
-        Kept("/Spec/RollbackConfig/Order", "start-first"),
+        Stored("/Spec/RollbackConfig/Order", "start-first"),
     ),
 ];
 
-/// Flags that conflict with those in `RICH`.
-const PLAIN: &[Row] = &[
-    ("mode", "global", Kept("/Spec/Mode/Global", "{}")),
+/// Flags that conflict with those in `CREATE_FLAGS`.
+const CONFLICTING_FLAGS: &[Row] = &[
+    ("mode", "global", Stored("/Spec/Mode/Global", "{}")),
     (
         "entrypoint",
         "/bin/sh -c \"exec /bin/web apart\"",
-        Inside("tr '\\0' ' ' < /proc/1/cmdline", "/bin/web apart"),
+        InContainer("tr '\\0' ' ' < /proc/1/cmdline", "/bin/web apart"),
     ),
-    ("endpoint-mode", "dnsrr", Kept("/Spec/EndpointSpec/Mode", "dnsrr")),
+    ("endpoint-mode", "dnsrr", Stored("/Spec/EndpointSpec/Mode", "dnsrr")),
     ("dns", "10.0.0.2", Engine("{{.HostConfig.Dns}}", " 10.0.0.2]")),
     (
         "dns-search",
         "example.org",
-        Inside("cat /etc/resolv.conf", "search example.org"),
+        InContainer("cat /etc/resolv.conf", "search example.org"),
     ),
     (
         "dns-option",
         "ndots:2",
-        Inside("cat /etc/resolv.conf", "options ndots:2"),
+        InContainer("cat /etc/resolv.conf", "options ndots:2"),
     ),
     (
         "no-healthcheck",
@@ -339,16 +339,16 @@ const PLAIN: &[Row] = &[
     ),
 ];
 
-/// Flags that only `service update` accepts. They are applied to the service created from `PLAIN`.
-const CHANGED: &[Row] = &[
-    ("image", "shoal/web:2", Inside("echo $VERSION", "2")),
+/// Flags that only `service update` accepts. They are applied to the service created from `CONFLICTING_FLAGS`.
+const UPDATE_FLAGS: &[Row] = &[
+    ("image", "shoal/web:2", InContainer("echo $VERSION", "2")),
     (
         "args",
         "/bin/web",
-        Kept("/Spec/TaskTemplate/ContainerSpec/Args/0", "/bin/web"),
+        Stored("/Spec/TaskTemplate/ContainerSpec/Args/0", "/bin/web"),
     ),
-    ("env-add", "COLOR=green", Inside("echo $COLOR", "green")),
-    ("group-add", "50", Inside("id -G", "50")),
+    ("env-add", "COLOR=green", InContainer("echo $COLOR", "green")),
+    ("group-add", "50", InContainer("id -G", "50")),
     (
         "container-label-add",
         "tier=back",
@@ -357,20 +357,20 @@ const CHANGED: &[Row] = &[
     (
         "sysctl-add",
         "net.core.somaxconn=512",
-        Inside("cat /proc/sys/net/core/somaxconn", "512"),
+        InContainer("cat /proc/sys/net/core/somaxconn", "512"),
     ),
     (
         "ulimit-add",
         "nofile=512:512",
-        Inside("grep 'open files' /proc/1/limits | tr -s ' '", "512 512"),
+        InContainer("grep 'open files' /proc/1/limits | tr -s ' '", "512 512"),
     ),
     (
         "mount-add",
         "type=tmpfs,target=/more",
-        Inside("grep ' /more ' /proc/mounts", "tmpfs"),
+        InContainer("grep ' /more ' /proc/mounts", "tmpfs"),
     ),
-    ("secret-add", "key", Inside("cat /run/secrets/key", "hunter2")),
-    ("config-add", "conf", Inside("cat /conf", "colour=red")),
+    ("secret-add", "key", InContainer("cat /run/secrets/key", "hunter2")),
+    ("config-add", "conf", InContainer("cat /conf", "colour=red")),
     (
         "network-add",
         "back",
@@ -379,17 +379,17 @@ const CHANGED: &[Row] = &[
     (
         "publish-add",
         "published=8100,target=8000,mode=host",
-        Answers(8100),
+        Responds(8100),
     ),
     (
         "host-add",
         "cache:10.0.0.8",
-        Inside("cat /etc/hosts", "10.0.0.8\tcache"),
+        InContainer("cat /etc/hosts", "10.0.0.8\tcache"),
     ),
     (
         "dns-add",
         "10.0.0.3",
-        Kept(
+        Stored(
             "/Spec/TaskTemplate/ContainerSpec/DNSConfig/Nameservers/1",
             "10.0.0.3",
         ),
@@ -397,7 +397,7 @@ const CHANGED: &[Row] = &[
     (
         "dns-search-add",
         "example.com",
-        Kept(
+        Stored(
             "/Spec/TaskTemplate/ContainerSpec/DNSConfig/Search/1",
             "example.com",
         ),
@@ -405,7 +405,7 @@ const CHANGED: &[Row] = &[
     (
         "dns-option-add",
         "timeout:1",
-        Kept(
+        Stored(
             "/Spec/TaskTemplate/ContainerSpec/DNSConfig/Options/1",
             "timeout:1",
         ),
@@ -413,7 +413,7 @@ const CHANGED: &[Row] = &[
     (
         "constraint-add",
         "node.platform.os==linux",
-        Kept(
+        Stored(
             "/Spec/TaskTemplate/Placement/Constraints/0",
             "node.platform.os==linux",
         ),
@@ -421,7 +421,7 @@ const CHANGED: &[Row] = &[
     (
         "placement-pref-add",
         "spread=node.labels.rack",
-        Kept(
+        Stored(
             "/Spec/TaskTemplate/Placement/Preferences/0/Spread/SpreadDescriptor",
             "node.labels.rack",
         ),
@@ -429,22 +429,22 @@ const CHANGED: &[Row] = &[
     (
         "generic-resource-add",
         "licence=1",
-        Kept(
+        Stored(
             "/Spec/TaskTemplate/Resources/Reservations/GenericResources/0/DiscreteResourceSpec/Kind",
             "licence",
         ),
     ),
-    ("label-add", "team=red", Kept("/Spec/Labels/team", "red")),
+    ("label-add", "team=red", Stored("/Spec/Labels/team", "red")),
     (
         "depends-on-add",
         "base",
-        Kept("/Spec/DependsOn/0/Service", "base"),
+        Stored("/Spec/DependsOn/0/Service", "base"),
     ),
-    ("force", "true", Kept("/Spec/TaskTemplate/ForceUpdate", "1")),
+    ("force", "true", Stored("/Spec/TaskTemplate/ForceUpdate", "1")),
 ];
 
-/// Flags and values that undo the `-add` flags in `CHANGED`.
-const REMOVED: &[(&str, &str)] = &[
+/// Flags and values that undo the `-add` flags in `UPDATE_FLAGS`.
+const REMOVE_FLAGS: &[(&str, &str)] = &[
     ("env-rm", "COLOR"),
     ("group-rm", "50"),
     ("container-label-rm", "tier"),
@@ -467,23 +467,23 @@ const REMOVED: &[(&str, &str)] = &[
 ];
 
 /// Flags that other tests cover: one applies only to jobs, and the other needs a newer Engine.
-const APART: &[&str] = &["max-concurrent", "health-start-interval"];
+const TESTED_SEPARATELY: &[&str] = &["max-concurrent", "health-start-interval"];
 
 #[test]
 fn every_flag_has_a_row() {
-    let rows = [RICH, PLAIN, CHANGED]
+    let rows = [CREATE_FLAGS, CONFLICTING_FLAGS, UPDATE_FLAGS]
         .into_iter()
         .flatten()
         .map(|(flag, _, _)| *flag);
-    let removed = REMOVED.iter().map(|(flag, _)| *flag);
-    let known: BTreeSet<&str> = rows.chain(removed).chain(APART.iter().copied()).collect();
-    let missing: Vec<_> = flags::honoured()
+    let removed = REMOVE_FLAGS.iter().map(|(flag, _)| *flag);
+    let known: BTreeSet<&str> = rows.chain(removed).chain(TESTED_SEPARATELY.iter().copied()).collect();
+    let missing: Vec<_> = flags::supported()
         .filter(|(name, _)| !known.contains(name))
         .collect();
     assert!(missing.is_empty(), "flags without a row: {missing:?}");
-    let updates = flags::honoured().filter(|(_, on)| *on == On::Update).count();
+    let updates = flags::supported().filter(|(_, on)| *on == FlagScope::Update).count();
     assert!(
-        updates >= REMOVED.len() * 2,
+        updates >= REMOVE_FLAGS.len() * 2,
         "the table of flags has shrunk to {updates} for update"
     );
 }
@@ -494,7 +494,7 @@ shoal_tests::scenarios!(
     [
         create_flags_take_effect,
         update_flags_take_effect,
-        a_start_interval_is_done_or_refused_by_the_engine_s_version,
+        health_start_interval_needs_api_1_44,
     ]
 );
 
@@ -503,10 +503,10 @@ fn cluster() -> Result<Cluster> {
     let cluster = Cluster::new(1, 1)?;
     let host = cluster.bed.host(1);
     host.put("/root/vars", "SIZE=big\n")?;
-    let lent = "gpu=GPU-1 /dev/null:/dev/null-card\ngpu=GPU-2 /dev/zero:/dev/card\nlicence=4\n";
-    host.put("/etc/shoal/resources", lent)?;
-    let seen = "shoal node ls | grep -q 'gpu=2 licence=4'";
-    host.wait_sh("the node to lend what its file says", SOON, seen)?;
+    let resources = "gpu=GPU-1 /dev/null:/dev/null-card\ngpu=GPU-2 /dev/zero:/dev/card\nlicence=4\n";
+    host.put("/etc/shoal/resources", resources)?;
+    let is_advertised = "shoal node ls | grep -q 'gpu=2 licence=4'";
+    host.wait_sh("the node to lend what its file says", TIMEOUT, is_advertised)?;
     host.sh("printf %s hunter2 | shoal secret create key -")?;
     host.sh("printf %s colour=red | shoal config create conf -")?;
     cluster.ok("network create --attachable back")?;
@@ -517,34 +517,34 @@ fn cluster() -> Result<Cluster> {
 fn create_flags_take_effect(cluster: &Cluster) -> Result<()> {
     cluster.ok(&format!(
         "service create --name rich {} --no-resolve-image shoal/web:1",
-        words(RICH)
+        quote_flags(CREATE_FLAGS)
     ))?;
-    check(cluster, "rich", RICH)?;
+    check(cluster, "rich", CREATE_FLAGS)?;
     cluster.ok("service rm rich").map(drop)
 }
 
 fn update_flags_take_effect(cluster: &Cluster) -> Result<()> {
     cluster.ok(&format!(
         "service create --name plain {} --no-resolve-image shoal/web:1",
-        words(PLAIN)
+        quote_flags(CONFLICTING_FLAGS)
     ))?;
-    check(cluster, "plain", PLAIN)?;
+    check(cluster, "plain", CONFLICTING_FLAGS)?;
     cluster.ok(&format!(
         "service update --no-resolve-image {} plain",
-        words(CHANGED)
+        quote_flags(UPDATE_FLAGS)
     ))?;
-    check(cluster, "plain", CHANGED)?;
+    check(cluster, "plain", UPDATE_FLAGS)?;
     let before = inspect(cluster, "plain")?;
-    let removals: Vec<String> = REMOVED.iter().map(|(flag, value)| word(flag, value)).collect();
+    let removals: Vec<String> = REMOVE_FLAGS.iter().map(|(flag, value)| quote_flag(flag, value)).collect();
     cluster.ok(&format!("service update {} plain", removals.join(" ")))?;
     let after = inspect(cluster, "plain")?;
-    for row in CHANGED {
-        if let (flag, _, Kept(pointer, expected)) = row
+    for row in UPDATE_FLAGS {
+        if let (flag, _, Stored(pointer, expected)) = row
             && flag.ends_with("-add")
         {
-            assert_eq!(show(before.pointer(pointer)), *expected, "--{flag}");
+            assert_eq!(value_to_string(before.pointer(pointer)), *expected, "--{flag}");
             assert_ne!(
-                show(after.pointer(pointer)),
+                value_to_string(after.pointer(pointer)),
                 *expected,
                 "the removal of --{flag} left it"
             );
@@ -555,14 +555,14 @@ fn update_flags_take_effect(cluster: &Cluster) -> Result<()> {
 }
 
 /// The flag needs Engine API 1.44. On an older Engine the task is rejected with both version numbers.
-fn a_start_interval_is_done_or_refused_by_the_engine_s_version(cluster: &Cluster) -> Result<()> {
+fn health_start_interval_needs_api_1_44(cluster: &Cluster) -> Result<()> {
     let create = "service create --name slow --health-cmd true --health-start-interval 2s --restart-condition none \
                   --no-resolve-image shoal/web:1";
     let host = cluster.bed.host(1);
-    let minor = host.engine_api()?;
+    let minor = host.engine_api_minor()?;
     let out = cluster.shoal(create)?;
     if minor >= 44 {
-        let running = cluster.wait_running("slow", 1, SOON)?;
+        let running = cluster.wait_running("slow", 1, TIMEOUT)?;
         let set = format!(
             "docker inspect --format '{{{{.Config.Healthcheck.StartInterval}}}}' {}",
             running[0].container
@@ -572,51 +572,51 @@ fn a_start_interval_is_done_or_refused_by_the_engine_s_version(cluster: &Cluster
         let text = out.text();
         assert!(!out.success() && text.contains("needs API 1.44"), "{text}");
     }
-    let kept = inspect(cluster, "slow")?;
+    let stored = inspect(cluster, "slow")?;
     let pointer = "/Spec/TaskTemplate/ContainerSpec/Healthcheck/StartInterval";
-    assert_eq!(show(kept.pointer(pointer)), "2000000000");
+    assert_eq!(value_to_string(stored.pointer(pointer)), "2000000000");
     Ok(())
 }
 
 /// Formats a flag and its value as a quoted shell argument.
-fn word(flag: &str, value: &str) -> String {
+fn quote_flag(flag: &str, value: &str) -> String {
     format!("'--{flag}={value}'")
 }
 
-fn words(rows: &[Row]) -> String {
+fn quote_flags(rows: &[Row]) -> String {
     rows.iter()
-        .map(|(flag, value, _)| word(flag, value))
+        .map(|(flag, value, _)| quote_flag(flag, value))
         .collect::<Vec<_>>()
         .join(" ")
 }
 
 fn check(cluster: &Cluster, service: &str, rows: &[Row]) -> Result<()> {
     let host = cluster.bed.host(1);
-    let running = cluster.wait_running(service, 1, SOON)?;
-    let kept = inspect(cluster, service)?;
-    for (flag, value, see) in rows {
-        let found = match see {
-            Inside(command, _) => inside(host, &running[0], command)?,
+    let running = cluster.wait_running(service, 1, TIMEOUT)?;
+    let stored = inspect(cluster, service)?;
+    for (flag, value, expectation) in rows {
+        let actual = match expectation {
+            InContainer(command, _) => exec_in(host, &running[0], command)?,
             Engine(format, _) => host.sh(&format!(
                 "docker inspect --format '{format}' {}",
                 running[0].container
             ))?,
-            Kept(pointer, _) => show(kept.pointer(pointer)),
-            Answers(port) => cluster.wait_answer(1, *port, SOON)?,
+            Stored(pointer, _) => value_to_string(stored.pointer(pointer)),
+            Responds(port) => cluster.wait_http_response(1, *port, TIMEOUT)?,
         };
-        let expected = match see {
-            Inside(_, expected) | Engine(_, expected) | Kept(_, expected) => expected,
-            Answers(_) => "version",
+        let expected = match expectation {
+            InContainer(_, expected) | Engine(_, expected) | Stored(_, expected) => expected,
+            Responds(_) => "version",
         };
         assert!(
-            found.contains(expected),
-            "--{flag} {value}: expected {expected:?}, found {found:?}"
+            actual.contains(expected),
+            "--{flag} {value}: expected {expected:?}, found {actual:?}"
         );
     }
     Ok(())
 }
 
-fn inside(host: &Host, task: &Running, command: &str) -> Result<String> {
+fn exec_in(host: &Host, task: &RunningContainer, command: &str) -> Result<String> {
     let quoted = command.replace('\'', "'\\''");
     host.sh(&format!("docker exec {} sh -c '{quoted}'", task.container))
 }
@@ -627,7 +627,7 @@ fn inspect(cluster: &Cluster, service: &str) -> Result<Value> {
     Ok(list[0].clone())
 }
 
-fn show(value: Option<&Value>) -> String {
+fn value_to_string(value: Option<&Value>) -> String {
     match value {
         Some(Value::String(text)) => text.clone(),
         Some(other) => other.to_string(),

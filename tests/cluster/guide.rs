@@ -30,12 +30,12 @@ fn the_networks_page_works(cluster: &Cluster) -> Result<()> {
 fn the_install_and_day_two_pages_work() -> Result<()> {
     let bed = Bed::new(3)?;
     image::load(bed.hosts())?;
-    let cluster = Cluster::by_the_guide(bed)?;
+    let cluster = Cluster::from_guide(bed)?;
     run_page(&cluster.bed, "day-two.md")
 }
 
 #[test]
-fn every_command_beside_a_docker_command_exists() -> Result<()> {
+fn every_command_in_the_migration_table_exists() -> Result<()> {
     let bed = Bed::new(1)?;
     let host = bed.host(1);
     package::install(host, "--no-start")?.ok()?;
@@ -46,17 +46,17 @@ fn every_command_beside_a_docker_command_exists() -> Result<()> {
         .collect();
     assert!(rows.len() > 30, "{} rows", rows.len());
     for row in rows {
-        let ours = row.split('|').nth(2).expect("a second column");
-        for command in ours.split('`').skip(1).step_by(2) {
-            let name = |word: &&str| {
-                word.chars().all(|c| c.is_ascii_lowercase() || c == '-') && !word.starts_with('-')
+        let shoal_column = row.split('|').nth(2).expect("a second column");
+        for command in shoal_column.split('`').skip(1).step_by(2) {
+            let is_subcommand = |token: &&str| {
+                token.chars().all(|c| c.is_ascii_lowercase() || c == '-') && !token.starts_with('-')
             };
-            let words = command.split_whitespace();
-            let mut verbs: Vec<&str> = words.clone().take_while(name).collect();
+            let tokens = command.split_whitespace();
+            let mut verbs: Vec<&str> = tokens.clone().take_while(is_subcommand).collect();
             // Keep at most the program, noun and verb. The remaining tokens are arguments.
             verbs.truncate(if verbs[0] == "shoal" { 3 } else { 2 });
             let help = host.sh(&format!("{} --help", verbs.join(" ")))?;
-            for flag in words.filter(|word| word.starts_with('-')) {
+            for flag in tokens.filter(|token| token.starts_with('-')) {
                 assert!(help.contains(flag), "`{command}`: no flag {flag}");
             }
         }
@@ -65,9 +65,9 @@ fn every_command_beside_a_docker_command_exists() -> Result<()> {
 }
 
 #[test]
-fn the_messages_of_the_troubleshooting_page_are_said_somewhere() {
+fn troubleshooting_messages_exist_in_the_source() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-    let mut said = String::new();
+    let mut sources = String::new();
     let mut folders: Vec<_> = ["proto", "manager", "agent", "ctl", "deploy"]
         .iter()
         .map(|f| root.join(f))
@@ -80,7 +80,7 @@ fn the_messages_of_the_troubleshooting_page_are_said_somewhere() {
             } else if path.extension().is_some_and(|end| end == "rs" || end == "sh") {
                 // Join line continuations, so that a message that spans source lines still matches.
                 let text = std::fs::read_to_string(&path).expect("sources are UTF-8");
-                said.push_str(
+                sources.push_str(
                     &text
                         .replace("\\\n", "")
                         .split_whitespace()
@@ -99,7 +99,7 @@ fn the_messages_of_the_troubleshooting_page_are_said_somewhere() {
     assert!(messages.len() > 10);
     let missing: Vec<&&str> = messages
         .iter()
-        .filter(|message| !said.contains(**message))
+        .filter(|message| !sources.contains(**message))
         .collect();
     assert!(missing.is_empty(), "nobody says: {missing:?}");
 }

@@ -19,7 +19,7 @@ const ROUNDS: usize = 9;
 /// Successful writes and reads that each round waits for. A busy machine would otherwise record too few to
 /// check.
 const CALLS_PER_ROUND: usize = 3;
-const SOON: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Writer loop. It logs one line per call: `W START END CODE NAME ERROR`, with times in nanoseconds from the
 /// clock that all hosts share. The short sleep leaves CPU time for the managers and for other tests.
@@ -51,7 +51,7 @@ struct Write {
     end: u128,
     acknowledged: bool,
     name: String,
-    why: String,
+    error: String,
 }
 
 #[derive(Debug)]
@@ -62,21 +62,21 @@ struct Read {
 }
 
 #[test]
-fn nothing_acknowledged_is_lost_and_no_read_goes_back() -> Result<()> {
+fn acknowledged_writes_survive_and_reads_are_monotonic() -> Result<()> {
     let rounds = std::env::var("SHOAL_HISTORY_ROUNDS")
         .ok()
         .and_then(|n| n.parse().ok())
         .unwrap_or(ROUNDS);
     let cluster = Cluster::under_load(3, 3)?;
     cluster.ok("service create --name web --replicas 3 --no-resolve-image shoal/web:1")?;
-    let tasks = cluster.wait_running("web", 3, SOON)?;
+    let tasks = cluster.wait_running("web", 3, TIMEOUT)?;
     let mut loops: Vec<Child> = Vec::new();
     for host in cluster.bed.hosts() {
         loops.push(host.spawn(WRITER)?);
         loops.push(host.spawn(READER)?);
     }
     for round in 0..rounds {
-        disturb(&cluster, round)?;
+        inject_leader_fault(&cluster, round)?;
         wait_for_calls(&cluster, CALLS_PER_ROUND * (round + 1))?;
     }
     for host in cluster.bed.hosts() {
@@ -87,7 +87,7 @@ fn nothing_acknowledged_is_lost_and_no_read_goes_back() -> Result<()> {
     }
     cluster.wait_ready(3)?;
     assert_eq!(
-        cluster.wait_running("web", 3, SOON)?,
+        cluster.wait_running("web", 3, TIMEOUT)?,
         tasks,
         "a task was restarted"
     );
@@ -96,30 +96,30 @@ fn nothing_acknowledged_is_lost_and_no_read_goes_back() -> Result<()> {
 
 /// Kills, suspends or unplugs the leader, depending on the round, and then restores it. A suspended or
 /// unplugged leader is restored only after another manager has been elected.
-fn disturb(cluster: &Cluster, round: usize) -> Result<()> {
+fn inject_leader_fault(cluster: &Cluster, round: usize) -> Result<()> {
     let number = cluster.leader()?;
     let host = cluster.bed.host(number);
     match round % 3 {
         0 => {
             host.kill("shoal-manager", "KILL")?;
-            host.wait_sh("the manager to be back", SOON, "shoal-manager status")
+            host.wait_sh("the manager to be back", TIMEOUT, "shoal-manager status")
                 .map(drop)
         }
         1 => {
             host.kill("shoal-manager", "STOP")?;
-            cluster.leader_but_for(number)?;
+            cluster.leader_excluding(number)?;
             host.kill("shoal-manager", "CONT")
         }
         _ => {
             host.unplug()?;
-            cluster.leader_but_for(number)?;
+            cluster.leader_excluding(number)?;
             host.plug()
         }
     }
 }
 
 fn wait_for_calls(cluster: &Cluster, wanted: usize) -> Result<()> {
-    wait_for("successful writes and reads", SOON, || {
+    wait_for("successful writes and reads", TIMEOUT, || {
         let count = |script: &str| -> usize {
             let hosts = cluster.bed.hosts().iter();
             hosts
@@ -150,13 +150,13 @@ fn check(cluster: &Cluster) -> Result<()> {
         "{acknowledged} writes, {} reads",
         reads.len()
     );
-    no_write_is_carried_out_twice(&writes);
-    every_read_shows_what_was_acknowledged_and_nothing_else(&writes, &reads);
-    let seen = no_read_goes_back(&mut reads);
-    let kept = writes.iter().filter(|w| w.acknowledged).map(|w| w.name.as_str());
-    let kept: BTreeSet<&str> = kept.chain(seen.iter().map(String::as_str)).collect();
+    assert_no_duplicate_write(&writes);
+    assert_reads_match_writes(&writes, &reads);
+    let seen = assert_monotonic_reads(&mut reads);
+    let committed = writes.iter().filter(|w| w.acknowledged).map(|w| w.name.as_str());
+    let committed: BTreeSet<&str> = committed.chain(seen.iter().map(String::as_str)).collect();
     for host in cluster.bed.hosts() {
-        every_name_once(host, &kept)?;
+        wait_each_name_once(host, &committed)?;
     }
     let unknown = seen.len() - seen.iter().filter(|name| is_acknowledged(&writes, name)).count();
     println!(
@@ -175,14 +175,14 @@ fn is_acknowledged(writes: &[Write], name: &str) -> bool {
 
 /// Each name is written by a single call, so a name conflict means that a retry of that call was applied a
 /// second time.
-fn no_write_is_carried_out_twice(writes: &[Write]) {
+fn assert_no_duplicate_write(writes: &[Write]) {
     let repeated = writes
         .iter()
-        .find(|write| !write.acknowledged && (write.why.contains("already") || write.why.contains("taken")));
+        .find(|write| !write.acknowledged && (write.error.contains("already") || write.error.contains("taken")));
     assert!(repeated.is_none(), "carried out twice: {repeated:?}");
 }
 
-fn every_read_shows_what_was_acknowledged_and_nothing_else(writes: &[Write], reads: &[Read]) {
+fn assert_reads_match_writes(writes: &[Write], reads: &[Read]) {
     let begun: BTreeMap<&str, u128> = writes.iter().map(|w| (w.name.as_str(), w.start)).collect();
     for read in reads {
         let before = writes
@@ -202,27 +202,27 @@ fn every_read_shows_what_was_acknowledged_and_nothing_else(writes: &[Write], rea
 
 /// Asserts that each read includes the results of all reads that finished before it began. This holds because
 /// the test deletes no config. Returns all names that any read returned.
-fn no_read_goes_back(reads: &mut [Read]) -> BTreeSet<String> {
+fn assert_monotonic_reads(reads: &mut [Read]) -> BTreeSet<String> {
     reads.sort_by_key(|read| read.start);
     let mut by_end: Vec<usize> = (0..reads.len()).collect();
-    by_end.sort_by_key(|at| reads[*at].end);
+    by_end.sort_by_key(|index| reads[*index].end);
     let mut by_end = by_end.into_iter().peekable();
     let mut seen = BTreeSet::new();
     for later in reads.iter() {
-        while let Some(at) = by_end.next_if(|at| reads[*at].end < later.start) {
-            seen.extend(reads[at].names.iter().cloned());
+        while let Some(index) = by_end.next_if(|index| reads[*index].end < later.start) {
+            seen.extend(reads[index].names.iter().cloned());
         }
         let lost = seen.difference(&later.names).next();
         assert_eq!(lost, None, "seen before {} and not after", later.start);
     }
-    by_end.for_each(|at| seen.extend(reads[at].names.iter().cloned()));
+    by_end.for_each(|index| seen.extend(reads[index].names.iter().cloned()));
     seen
 }
 
 /// Waits until the manager on `host` has each name exactly once. `--stale` reads its local state instead of
 /// the leader's.
-fn every_name_once(host: &Host, names: &BTreeSet<&str>) -> Result<()> {
-    wait_for(&format!("all that was written on {}", host.name()), SOON, || {
+fn wait_each_name_once(host: &Host, names: &BTreeSet<&str>) -> Result<()> {
+    wait_for(&format!("all that was written on {}", host.name()), TIMEOUT, || {
         let out = host
             .exec("shoal --stale config ls --format json")
             .map_err(|e| e.to_string())?;
@@ -240,8 +240,8 @@ fn every_name_once(host: &Host, names: &BTreeSet<&str>) -> Result<()> {
 }
 
 fn write(line: &str) -> Write {
-    let words: Vec<&str> = line.splitn(6, ' ').collect();
-    let [_, start, end, code, name, ref why @ ..] = words[..] else {
+    let fields: Vec<&str> = line.splitn(6, ' ').collect();
+    let [_, start, end, code, name, ref error @ ..] = fields[..] else {
         panic!("a writer's line: {line}")
     };
     Write {
@@ -249,17 +249,17 @@ fn write(line: &str) -> Write {
         end: end.parse().expect("a time"),
         acknowledged: code == "0",
         name: name.to_owned(),
-        why: why.concat(),
+        error: error.concat(),
     }
 }
 
 fn read(line: &str) -> Read {
-    let mut words = line.split(' ').skip(1);
-    let mut time = || words.next().and_then(|word| word.parse().ok()).expect("a time");
+    let mut fields = line.split(' ').skip(1);
+    let mut time = || fields.next().and_then(|field| field.parse().ok()).expect("a time");
     let (start, end) = (time(), time());
     Read {
         start,
         end,
-        names: words.map(str::to_owned).collect(),
+        names: fields.map(str::to_owned).collect(),
     }
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use shoal_tests::bed::registry::{Access, PASSWORD, Registry, USER};
 use shoal_tests::bed::{Bed, Engine, Result, image};
-use shoal_tests::cluster::{Cluster, Running};
+use shoal_tests::cluster::{Cluster, RunningContainer};
 
 const TIMEOUT: Duration = Duration::from_secs(180);
 
@@ -15,7 +15,7 @@ fn cluster_of(engines: &[Engine]) -> Result<Cluster> {
 }
 
 /// Builds and deploys a global service from the first host, and returns its containers.
-fn deploy_build(cluster: &Cluster, image: &str, version: u32, command: &str) -> Result<Vec<Running>> {
+fn deploy_build(cluster: &Cluster, image: &str, version: u32, command: &str) -> Result<Vec<RunningContainer>> {
     let host = cluster.bed.host(1);
     host.sh("mkdir -p /root/app")?;
     host.put(
@@ -24,7 +24,7 @@ fn deploy_build(cluster: &Cluster, image: &str, version: u32, command: &str) -> 
     )?;
     let compose = format!("services:\n  web: {{image: '{image}', build: ., deploy: {{mode: global}}}}\n");
     host.put("/root/app/compose.yaml", compose)?;
-    host.exec_within(TIMEOUT, &format!("{command} -c /root/app/compose.yaml app"))?
+    host.exec_with_timeout(TIMEOUT, &format!("{command} -c /root/app/compose.yaml app"))?
         .ok()?;
     cluster.wait_running("app_web", cluster.bed.hosts().len(), TIMEOUT)
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use shoal_tests::bed::{Host, Result, image, wait_for};
 use shoal_tests::cluster::{Cluster, ids};
 
-const SOON: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum datagrams, sent every 5 ms, that a client may lose after the Engine has reported its task's exit.
 const LOST_MAX: usize = 60;
 /// Maximum datagrams lost during an update of two tasks. A client is moved at most twice. Each move deletes
@@ -29,8 +29,8 @@ shoal_tests::scenarios!(
     updates,
     one_node,
     [
-        no_connection_fails_through_an_update,
-        datagrams_find_a_task_through_an_update
+        no_connection_fails_during_an_update,
+        udp_keeps_flowing_during_an_update
     ]
 );
 
@@ -38,18 +38,18 @@ fn one_node() -> Result<Cluster> {
     Cluster::new(1, 1)
 }
 
-fn no_connection_fails_through_an_update(cluster: &Cluster) -> Result<()> {
+fn no_connection_fails_during_an_update(cluster: &Cluster) -> Result<()> {
     let host = cluster.bed.host(1);
     cluster.ok("service create --name web --replicas 2 --no-resolve-image -p 8000:8000 shoal/web:1")?;
-    cluster.wait_answer(1, 8000, SOON)?;
+    cluster.wait_http_response(1, 8000, TIMEOUT)?;
     let clients: Vec<_> = (0..CLIENTS)
         .map(|_| host.spawn(&client(host.address())))
         .collect::<Result<_>>()?;
-    let answered = || host.sh("grep -sx 0 /tmp/codes | wc -l");
-    let go_on = |what: &str| {
-        let before: u64 = answered()?.trim().parse().expect("a number");
-        wait_for(&format!("answers {what}"), SOON, || {
-            let now = answered().map_err(|e| e.to_string())?;
+    let successes = || host.sh("grep -sx 0 /tmp/codes | wc -l");
+    let wait_for_traffic = |phase: &str| {
+        let before: u64 = successes()?.trim().parse().expect("a number");
+        wait_for(&format!("answers {phase}"), TIMEOUT, || {
+            let now = successes().map_err(|e| e.to_string())?;
             let now: u64 = now.trim().parse().expect("a number");
             if now > before + 20 {
                 Ok(())
@@ -58,26 +58,26 @@ fn no_connection_fails_through_an_update(cluster: &Cluster) -> Result<()> {
             }
         })
     };
-    go_on("before the update")?;
-    let first = ids(&cluster.wait_running("web", 2, SOON)?);
+    wait_for_traffic("before the update")?;
+    let first = ids(&cluster.wait_running("web", 2, TIMEOUT)?);
     cluster.ok(
         "service update --image shoal/web:2 --update-order stop-first --update-parallelism 1 --update-delay 0s \
          --update-monitor 0s --no-resolve-image web",
     )?;
-    let second = ids(&cluster.wait_running("web", 2, SOON)?);
+    let second = ids(&cluster.wait_running("web", 2, TIMEOUT)?);
     assert!(first.is_disjoint(&second), "both tasks were replaced");
-    go_on("after the update")?;
+    wait_for_traffic("after the update")?;
     cluster.ok("service scale web=1")?;
-    go_on("with one task")?;
+    wait_for_traffic("with one task")?;
     for image in ["shoal/web:1", "shoal/web:2"] {
         cluster.ok(&format!(
             "service update --image {image} --update-order start-first --no-resolve-image web"
         ))?;
     }
-    cluster.wait_running("web", 1, SOON)?;
-    go_on("after the second update")?;
+    cluster.wait_running("web", 1, TIMEOUT)?;
+    wait_for_traffic("after the second update")?;
     cluster.ok("service scale web=3")?;
-    go_on("with three tasks")?;
+    wait_for_traffic("with three tasks")?;
     host.sh("touch /tmp/stop")?;
     for mut client in clients {
         client.wait().expect("clients end");
@@ -91,38 +91,38 @@ fn no_connection_fails_through_an_update(cluster: &Cluster) -> Result<()> {
 }
 
 /// A UDP client sends continuously during a rolling update, and while the task that serves it is killed.
-fn datagrams_find_a_task_through_an_update(cluster: &Cluster) -> Result<()> {
+fn udp_keeps_flowing_during_an_update(cluster: &Cluster) -> Result<()> {
     let host = cluster.bed.host(1);
     cluster.ok("service create --name echo --replicas 2 --no-resolve-image -p 9000:9000/udp -p 9001:9000 shoal/traffic:1")?;
     let (traffic, address) = (image::traffic()?, host.address());
     let traffic = traffic.display();
-    both_tasks_answer(host, &format!("{traffic} ask --tcp {address}:9001"))?;
+    wait_both_tasks_respond(host, &format!("{traffic} ask --tcp {address}:9001"))?;
     let mut client = host.spawn(&format!(
         "exec {traffic} ask --udp {address}:9000 --pause 5 --wait 6000 --until /tmp/enough >/tmp/datagrams"
     ))?;
     // Waits for 20 matching responses after line `since` of the client's output, and returns all lines after
     // it.
-    let answers = |since: usize, words: &str| {
-        wait_for(&format!("datagrams answered with {words:?}"), SOON, || {
+    let wait_for_responses = |since: usize, expected: &str| {
+        wait_for(&format!("datagrams answered with {expected:?}"), TIMEOUT, || {
             let all = host.sh("cat /tmp/datagrams").map_err(|e| e.to_string())?;
             let new: Vec<String> = all.lines().skip(since).map(str::to_owned).collect();
-            let fitting = new.iter().filter(|line| line.contains(words)).count();
-            if fitting >= 20 {
+            let matching = new.iter().filter(|line| line.contains(expected)).count();
+            if matching >= 20 {
                 Ok(new)
             } else {
                 Err(new.join("\n"))
             }
         })
     };
-    let begun = answers(0, " version 1 ")?;
+    let initial = wait_for_responses(0, " version 1 ")?;
     let task = |line: &String| line.split(' ').next().map(str::to_owned);
-    let who: BTreeSet<_> = begun.iter().map(task).collect();
-    assert_eq!(who.len(), 1, "a client keeps its task: {begun:?}");
+    let responder: BTreeSet<_> = initial.iter().map(task).collect();
+    assert_eq!(responder.len(), 1, "a client keeps its task: {initial:?}");
     cluster.ok(
         "service update --image shoal/traffic:2 --update-order stop-first --update-parallelism 1 --update-delay 0s \
          --update-monitor 0s --no-resolve-image echo",
     )?;
-    let updated = answers(0, " version 2 ")?;
+    let updated = wait_for_responses(0, " version 2 ")?;
     let lost: Vec<_> = updated.iter().filter(|line| line.starts_with("lost")).collect();
     assert!(
         lost.len() <= MOVED_MAX,
@@ -130,19 +130,19 @@ fn datagrams_find_a_task_through_an_update(cluster: &Cluster) -> Result<()> {
     );
     // Kill the task that serves the client; the other task must take over. `docker kill` returns once the
     // Engine has seen the exit, which can take a while on a busy Engine.
-    let dies = updated.last().and_then(task).expect("a line names its task");
-    let told = host.sh(&format!(
+    let victim = updated.last().and_then(task).expect("a line names its task");
+    let lines_at_kill = host.sh(&format!(
         "docker kill $(docker ps -q --filter label=com.docker.swarm.service.name=echo | xargs docker inspect \
-         --format '{{{{.Config.Hostname}}}} {{{{.Id}}}}' | sed -n 's/^{dies} //p') >/dev/null && \
+         --format '{{{{.Config.Hostname}}}} {{{{.Id}}}}' | sed -n 's/^{victim} //p') >/dev/null && \
          wc -l </tmp/datagrams"
     ))?;
-    let told: usize = told.trim().parse().expect("a number");
-    let after = wait_for("another task to answer", SOON, || {
-        let new = answers(told, " version 2 ").map_err(|e| e.to_string())?;
+    let lines_at_kill: usize = lines_at_kill.trim().parse().expect("a number");
+    let after = wait_for("another task to answer", TIMEOUT, || {
+        let new = wait_for_responses(lines_at_kill, " version 2 ").map_err(|e| e.to_string())?;
         let other = new
             .last()
             .and_then(task)
-            .filter(|who| *who != dies && who != "lost");
+            .filter(|responder| *responder != victim && responder != "lost");
         other.map(|_| new.clone()).ok_or_else(|| new.join("\n"))
     })?;
     let lost = after.iter().filter(|line| line.starts_with("lost")).count();
@@ -157,9 +157,9 @@ fn datagrams_find_a_task_through_an_update(cluster: &Cluster) -> Result<()> {
 
 /// Waits until both tasks respond, and asserts that they run version 1. The wait is needed because a
 /// container runs before its process listens, and the node learns of the task slightly later.
-fn both_tasks_answer(host: &Host, ask: &str) -> Result<()> {
-    let lines = wait_for("both tasks to answer", SOON, || {
-        let lines = host.sh(&format!("{ask} --count 24 --fresh yes"));
+fn wait_both_tasks_respond(host: &Host, command: &str) -> Result<()> {
+    let lines = wait_for("both tasks to answer", TIMEOUT, || {
+        let lines = host.sh(&format!("{command} --count 24 --fresh yes"));
         let lines = lines.map_err(|e| e.to_string())?;
         let tasks = lines.lines().filter_map(|line| line.split(' ').next());
         if tasks.collect::<BTreeSet<_>>().len() == 2 {
@@ -173,21 +173,21 @@ fn both_tasks_answer(host: &Host, ask: &str) -> Result<()> {
 }
 
 #[test]
-fn a_taken_port_is_told_with_its_holder_and_heals() -> Result<()> {
+fn a_port_conflict_names_the_process_and_resolves() -> Result<()> {
     let cluster = Cluster::new(1, 1)?;
     let host = cluster.bed.host(1);
     let mut holders =
         [8000, 8001].map(|port| host.spawn(&format!("exec busybox nc -l -p {port}")).expect("nc"));
     for port in [8000, 8001] {
         let taken = format!("ss -Hltn | grep -q ':{port} '");
-        host.wait_sh("the port to be taken", SOON, &taken)?;
+        host.wait_sh("the port to be taken", TIMEOUT, &taken)?;
     }
     let created = cluster.shoal(
         "service create --detach --name ingress --restart-delay 500ms --no-resolve-image -p 8000:8000 shoal/web:1",
     )?;
-    let told = "node h1: port 8000/tcp of this node is taken by process busybox (pid ";
+    let warning = "node h1: port 8000/tcp of this node is taken by process busybox (pid ";
     assert!(
-        created.success() && created.stderr.contains(told),
+        created.success() && created.stderr.contains(warning),
         "{}",
         created.text()
     );
@@ -196,11 +196,11 @@ fn a_taken_port_is_told_with_its_holder_and_heals() -> Result<()> {
          --publish mode=host,published=8001,target=8000 shoal/web:1",
     )?;
     for (service, port) in [("ingress", 8000), ("host", 8001)] {
-        wait_for("the holder's name", SOON, || {
+        wait_for("the holder's name", TIMEOUT, || {
             let tasks = cluster.ok(&format!("service ps --no-trunc {service}"));
             let tasks = tasks.map_err(|e| e.to_string())?;
-            let words = format!("  port {port}/tcp of this node is taken by process busybox (pid ");
-            if tasks.contains(&words) {
+            let expected = format!("  port {port}/tcp of this node is taken by process busybox (pid ");
+            if tasks.contains(&expected) {
                 Ok(())
             } else {
                 Err(tasks)
@@ -213,7 +213,7 @@ fn a_taken_port_is_told_with_its_holder_and_heals() -> Result<()> {
     }
     host.sh("pkill -x busybox || true")?;
     for port in [8000, 8001] {
-        assert!(cluster.wait_answer(1, port, SOON)?.contains("version 1"));
+        assert!(cluster.wait_http_response(1, port, TIMEOUT)?.contains("version 1"));
     }
     Ok(())
 }

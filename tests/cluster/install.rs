@@ -8,9 +8,9 @@ use shoal_tests::cluster::Cluster;
 
 use crate::preflight::put_program;
 
-const SOON: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout for commands that install a Docker Engine.
-const INSTALL_WITHIN: Duration = Duration::from_secs(500);
+const INSTALL_TIMEOUT: Duration = Duration::from_secs(500);
 
 /// A `test` expression that is true while the tmpfs for secrets is mounted.
 const SECRETS_MOUNTED: &str = "\"$(stat -c %m /run/shoal/secrets 2>/dev/null)\" = /run/shoal/secrets";
@@ -107,7 +107,7 @@ fn with_engine_installs_everything_on_a_minimal_debian() -> Result<()> {
     let host = bed.host(1);
     package::unpack(host)?;
     host.sh("! command -v dockerd && ! command -v docker && ! command -v nft")?;
-    host.exec_within(INSTALL_WITHIN, "shoal-package/install.sh --with-engine")?
+    host.exec_with_timeout(INSTALL_TIMEOUT, "shoal-package/install.sh --with-engine")?
         .ok()?;
     host.sh("docker version && nft --version && systemctl is-active shoal-agent shoal-manager")?;
 
@@ -119,7 +119,7 @@ fn with_engine_installs_everything_on_a_minimal_debian() -> Result<()> {
         refused.text()
     );
     let printed = host
-        .exec_within(INSTALL_WITHIN, "shoal-package/install.sh --with-engine")?
+        .exec_with_timeout(INSTALL_TIMEOUT, "shoal-package/install.sh --with-engine")?
         .ok()?;
     assert!(printed.contains("installing docker-cli\n"), "{printed}");
     Ok(())
@@ -146,7 +146,7 @@ fn the_quickstart_serves_its_stack_on_a_minimal_debian() -> Result<()> {
     package::unpack(host)?;
     host.sh("dpkg --purge procps")?;
     let deploy = Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy");
-    shoal_tests::bed::must(
+    shoal_tests::bed::run_checked(
         "cp",
         &["-a", &deploy.to_string_lossy(), &bed.dir().to_string_lossy()],
     )?;
@@ -158,7 +158,7 @@ fn the_quickstart_serves_its_stack_on_a_minimal_debian() -> Result<()> {
         put_program(host, program, "#!/bin/sh\n")?;
     }
     let printed = host
-        .exec_within(INSTALL_WITHIN, "clone/deploy/quickstart")?
+        .exec_with_timeout(INSTALL_TIMEOUT, "clone/deploy/quickstart")?
         .ok()?;
     assert!(printed.contains("says: hello from Shoal"), "{printed}");
     host.sh("clone/deploy/quickstart --stop --purge")?;
@@ -184,14 +184,14 @@ fn uninstall_stops_daemons_that_were_started_without_systemd() -> Result<()> {
         ))?;
         host.wait_sh(
             "the daemon's socket",
-            SOON,
+            TIMEOUT,
             &format!("test -S /run/shoal/{daemon}.sock"),
         )?;
     }
     let other =
         "/root/own/shoal-agent run --data-dir /root/own/data --socket /root/own/sock --health 127.0.0.1:4799";
     host.sh(&format!("setsid {other} --secrets-dir /run/shoal/secrets >/root/own/log 2>&1 </dev/null & echo $! >/root/own/pid"))?;
-    host.wait_sh("another agent", SOON, "test -S /root/own/sock")?;
+    host.wait_sh("another agent", TIMEOUT, "test -S /root/own/sock")?;
     // An upgrade replaces the binary of the running process.
     host.sh("shoal-package/install.sh --no-start")?;
     let printed = host.sh("/usr/local/lib/shoal/uninstall.sh")?;
@@ -203,7 +203,7 @@ fn uninstall_stops_daemons_that_were_started_without_systemd() -> Result<()> {
 }
 
 #[test]
-fn a_purge_takes_the_tasks_and_the_state_and_nothing_else() -> Result<()> {
+fn purge_removes_only_shoals_tasks_and_state() -> Result<()> {
     let cluster = Cluster::new(1, 1)?;
     let host = cluster.bed.host(1);
     host.sh("docker run --detach --name mine shoal/idle:1 && docker network create mine")?;
@@ -212,12 +212,12 @@ fn a_purge_takes_the_tasks_and_the_state_and_nothing_else() -> Result<()> {
     cluster.ok("service create --name web --secret word --network net --no-resolve-image shoal/web:1")?;
     // The Engine's iptables rules already drop forwarded packets. Add an nftables firewall, so that the agent
     // inserts its rules into both.
-    let wall = "add table inet wall; add chain inet wall in { type filter hook input priority 5; policy accept; }; \
+    let firewall = "add table inet wall; add chain inet wall in { type filter hook input priority 5; policy accept; }; \
                 add rule inet wall in tcp dport 1 drop";
-    host.sh(&format!("nft '{wall}'"))?;
+    host.sh(&format!("nft '{firewall}'"))?;
     host.wait_sh(
         "our rules",
-        SOON,
+        TIMEOUT,
         "iptables-nft-save | grep SHOAL-FORWARD && nft list chain inet wall in | grep shoal",
     )?;
     let out = host.exec("/usr/local/lib/shoal/uninstall.sh --purge")?;
@@ -226,8 +226,8 @@ fn a_purge_takes_the_tasks_and_the_state_and_nothing_else() -> Result<()> {
         "{}",
         out.text()
     );
-    let said = out.ok()?;
-    assert!(said.contains("1 containers of tasks removed"), "{said}");
+    let printed = out.ok()?;
+    assert!(printed.contains("1 containers of tasks removed"), "{printed}");
     // The bed mounts a disk on `/var/lib/shoal`, as an operator might, so the empty directory remains.
     host.sh("test -z \"$(ls -A /var/lib/shoal)\" && test ! -e /etc/shoal && test ! -e /run/shoal")?;
     host.sh(&format!("! test {SECRETS_MOUNTED}"))?;

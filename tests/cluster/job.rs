@@ -10,7 +10,7 @@ use shoal_tests::cluster::Cluster;
 
 /// Several times the duration on an idle machine, because six hosts share the machine and updates replace one
 /// task at a time.
-const SOON: Duration = Duration::from_secs(180);
+const TIMEOUT: Duration = Duration::from_secs(180);
 
 const STACK: &str = r#"
 services:
@@ -56,18 +56,18 @@ fn deploy(image: u32) -> String {
     format!("cd /root/job && WEB={image} shoal stack deploy --resolve-image never -c stack.yaml job")
 }
 
-fn versions(cluster: &Cluster, image: &str, count: usize) -> Result<()> {
-    wait_for(&format!("{count} of {image}"), SOON, || {
+fn wait_for_image(cluster: &Cluster, image: &str, count: usize) -> Result<()> {
+    wait_for(&format!("{count} of {image}"), TIMEOUT, || {
         let running = cluster.running("job_web");
-        let right = running.len() == count && running.iter().all(|one| one.image.starts_with(image));
-        if right {
+        let is_done = running.len() == count && running.iter().all(|one| one.image.starts_with(image));
+        if is_done {
             return Ok(());
         }
         // Include the cluster's own view in the failure message.
-        let said = cluster
+        let output = cluster
             .shoal("service ps --no-trunc job_web")
             .map_err(|e| e.to_string())?;
-        Err(format!("{running:#?}\n{}", said.text()))
+        Err(format!("{running:#?}\n{}", output.text()))
     })
 }
 
@@ -75,14 +75,14 @@ shoal_tests::scenarios!(
     six_nodes,
     cluster_with_the_stack,
     [
-        it_is_deployed_as_written,
-        it_explains_itself,
-        it_is_updated_while_the_leader_dies,
-        a_bad_image_is_rolled_back_by_itself,
+        the_stack_is_deployed_as_specified,
+        why_and_simulate_explain_placement,
+        an_update_survives_a_leader_failover,
+        a_bad_image_is_rolled_back_automatically,
         a_worker_is_lost_and_comes_back,
-        a_drained_worker_gets_its_share_back_with_a_rebalance,
+        rebalance_refills_a_drained_worker,
         a_job_runs_once_on_every_worker,
-        it_is_removed,
+        the_stack_is_removed,
     ]
 );
 
@@ -92,15 +92,15 @@ fn cluster_with_the_stack() -> Result<Cluster> {
     first.put("/root/job/stack.yaml", STACK)?;
     first.put("/root/job/db_password.txt", "correct-horse-battery")?;
     first.put("/root/job/nginx.conf", "events {}\n")?;
-    first.exec_within(SOON, &deploy(1))?.ok()?;
+    first.exec_with_timeout(TIMEOUT, &deploy(1))?.ok()?;
     cluster.ok("exec job_db touch /data/kept")?;
     Ok(cluster)
 }
 
-fn it_is_removed(cluster: &Cluster) -> Result<()> {
+fn the_stack_is_removed(cluster: &Cluster) -> Result<()> {
     cluster.ok("stack rm job")?;
     for service in ["job_web", "job_db", "job_nginx"] {
-        cluster.wait_running(service, 0, SOON)?;
+        cluster.wait_running(service, 0, TIMEOUT)?;
     }
     Ok(())
 }
@@ -108,43 +108,43 @@ fn it_is_removed(cluster: &Cluster) -> Result<()> {
 /// Scales `web` to two tasks per worker, and returns their image.
 fn scale_to_six(cluster: &Cluster) -> Result<String> {
     cluster.ok("service scale job_web=6")?;
-    Ok(cluster.wait_running("job_web", 6, SOON)?.remove(0).image)
+    Ok(cluster.wait_running("job_web", 6, TIMEOUT)?.remove(0).image)
 }
 
-fn it_is_deployed_as_written(cluster: &Cluster) -> Result<()> {
-    let web = cluster.wait_running("job_web", 3, SOON)?;
+fn the_stack_is_deployed_as_specified(cluster: &Cluster) -> Result<()> {
+    let web = cluster.wait_running("job_web", 3, TIMEOUT)?;
     assert_eq!(
         web.iter().map(|one| one.host).collect::<Vec<_>>(),
         [4, 5, 6],
         "workers only, spread"
     );
-    let db = cluster.wait_running("job_db", 1, SOON)?.remove(0);
-    let inside = |command: &str| {
+    let db = cluster.wait_running("job_db", 1, TIMEOUT)?.remove(0);
+    let exec_in_db = |command: &str| {
         cluster
             .bed
             .host(4)
             .sh(&format!("docker exec {} {command}", db.container))
     };
-    assert_eq!(inside("cat /run/secrets/db_password")?, "correct-horse-battery");
-    cluster.wait_running("job_nginx", 6, SOON)?;
-    assert!(cluster.wait_answer(5, 8000, SOON)?.contains("version 1"));
+    assert_eq!(exec_in_db("cat /run/secrets/db_password")?, "correct-horse-battery");
+    cluster.wait_running("job_nginx", 6, TIMEOUT)?;
+    assert!(cluster.wait_http_response(5, 8000, TIMEOUT)?.contains("version 1"));
     Ok(())
 }
 
 /// Checks `why`, `simulate` and `cluster status`: a task's origin, the effect of losing nodes, and the reason
 /// that a task is pending.
-fn it_explains_itself(cluster: &Cluster) -> Result<()> {
-    let nowhere = "service create --detach --no-resolve-image --name gpu --constraint node.labels.gpu==yes shoal/idle:1";
-    for (command, code, words) in [
+fn why_and_simulate_explain_placement(cluster: &Cluster) -> Result<()> {
+    let unschedulable = "service create --detach --no-resolve-image --name gpu --constraint node.labels.gpu==yes shoal/idle:1";
+    for (command, code, expected) in [
         ("why job_web.1", 0, "deploy 1 of stack job"),
         ("simulate --drain h5", 0, "job_web."),
         ("simulate --kill h4 --kill h5 --kill h6", 1, "job_web."),
         ("cluster status", 0, "job_db.1"),
-        (nowhere, 0, "its tasks wait"),
+        (unschedulable, 0, "its tasks wait"),
     ] {
         let out = cluster.shoal(command)?;
         assert!(
-            out.code == Some(code) && out.text().contains(words),
+            out.code == Some(code) && out.text().contains(expected),
             "{command}: {:?} {}",
             out.code,
             out.text()
@@ -153,52 +153,52 @@ fn it_explains_itself(cluster: &Cluster) -> Result<()> {
     cluster
         .bed
         .host(1)
-        .wait_sh("a fix", SOON, "shoal why gpu | grep 'label-add gpu=yes'")?;
+        .wait_sh("a fix", TIMEOUT, "shoal why gpu | grep 'label-add gpu=yes'")?;
     cluster.ok("service rm gpu").map(drop)
 }
 
 /// Kills the leader during a rolling update to the second image. The update must complete.
-fn it_is_updated_while_the_leader_dies(cluster: &Cluster) -> Result<()> {
-    let db = cluster.wait_running("job_db", 1, SOON)?;
+fn an_update_survives_a_leader_failover(cluster: &Cluster) -> Result<()> {
+    let db = cluster.wait_running("job_db", 1, TIMEOUT)?;
     cluster
         .bed
         .host(1)
-        .exec_within(SOON, &(deploy(2) + " --detach"))?
+        .exec_with_timeout(TIMEOUT, &(deploy(2) + " --detach"))?
         .ok()?;
     let leader = cluster.leader()?;
     cluster.bed.host(leader).kill("shoal-manager", "KILL")?;
-    versions(cluster, "shoal/web:2", 3)?;
+    wait_for_image(cluster, "shoal/web:2", 3)?;
     // A revision becomes a rollback target only after its monitor period has passed.
-    wait_for("the update to be completed", SOON, || {
+    wait_for("the update to be completed", TIMEOUT, || {
         let inspect = "service inspect job_web";
-        let said = cluster.ok(inspect).map_err(|e| e.to_string())?;
-        let found: serde_json::Value = serde_json::from_str(&said).map_err(|e| e.to_string())?;
-        let update = &found[0]["UpdateStatus"];
+        let output = cluster.ok(inspect).map_err(|e| e.to_string())?;
+        let services: serde_json::Value = serde_json::from_str(&output).map_err(|e| e.to_string())?;
+        let update = &services[0]["UpdateStatus"];
         if update["State"] == "completed" {
             Ok(())
         } else {
             Err(update.to_string())
         }
     })?;
-    let after = cluster.wait_running("job_db", 1, SOON)?;
+    let after = cluster.wait_running("job_db", 1, TIMEOUT)?;
     assert_eq!(after, db, "db did not change and was replaced");
     Ok(())
 }
 
 /// The third image fails its health check, so the deploy rolls back to the previous image and exits with
 /// code 3.
-fn a_bad_image_is_rolled_back_by_itself(cluster: &Cluster) -> Result<()> {
-    let previous = cluster.wait_running("job_web", 3, SOON)?.remove(0).image;
-    let out = cluster.bed.host(1).exec_within(SOON, &deploy(3))?;
+fn a_bad_image_is_rolled_back_automatically(cluster: &Cluster) -> Result<()> {
+    let previous = cluster.wait_running("job_web", 3, TIMEOUT)?.remove(0).image;
+    let out = cluster.bed.host(1).exec_with_timeout(TIMEOUT, &deploy(3))?;
     assert_eq!(out.code, Some(3), "{}", out.text());
-    versions(cluster, &previous, 3)
+    wait_for_image(cluster, &previous, 3)
 }
 
 /// `web` is rescheduled on the other workers. `db` waits for the node with its volume, and keeps its data.
 fn a_worker_is_lost_and_comes_back(cluster: &Cluster) -> Result<()> {
     let image = scale_to_six(cluster)?;
     cluster.bed.host(4).unplug()?;
-    wait_for("web to be replaced on two workers", SOON, || {
+    wait_for("web to be replaced on two workers", TIMEOUT, || {
         let running = cluster.running("job_web");
         let elsewhere = running.iter().filter(|one| one.host != 4).count();
         if elsewhere == 6 {
@@ -213,16 +213,16 @@ fn a_worker_is_lost_and_comes_back(cluster: &Cluster) -> Result<()> {
     );
     cluster.bed.host(4).plug()?;
     cluster.wait_ready(6)?;
-    versions(cluster, &image, 6)?;
+    wait_for_image(cluster, &image, 6)?;
     // Retry, because the returning node stops its old containers and a listed one may disappear.
-    wait_for("db to find its volume again", SOON, || {
+    wait_for("db to find its volume again", TIMEOUT, || {
         let back = cluster.running("job_db");
         let [db] = &back[..] else {
             return Err(format!("{back:#?}"));
         };
-        let look = format!("docker exec {} test -e /data/kept", db.container);
-        let found = cluster.bed.host(4).sh(&look);
-        found.map(drop).map_err(|e| e.to_string())
+        let check = format!("docker exec {} test -e /data/kept", db.container);
+        let result = cluster.bed.host(4).sh(&check);
+        result.map(drop).map_err(|e| e.to_string())
     })
 }
 
@@ -235,7 +235,7 @@ fn drain_h5(cluster: &Cluster) -> Result<()> {
         "0",
         "tasks are left on a drained host"
     );
-    wait_for("h5 to be empty", SOON, || {
+    wait_for("h5 to be empty", TIMEOUT, || {
         let running = cluster.running("job_web");
         let left = running.len() == 6 && running.iter().all(|one| one.host != 5);
         if left {
@@ -246,7 +246,7 @@ fn drain_h5(cluster: &Cluster) -> Result<()> {
     })
 }
 
-fn a_drained_worker_gets_its_share_back_with_a_rebalance(cluster: &Cluster) -> Result<()> {
+fn rebalance_refills_a_drained_worker(cluster: &Cluster) -> Result<()> {
     scale_to_six(cluster)?;
     drain_h5(cluster)?;
     cluster.ok("node update --availability active h5")?;
@@ -262,7 +262,7 @@ fn a_drained_worker_gets_its_share_back_with_a_rebalance(cluster: &Cluster) -> R
         plan.contains("job_web.") && plan.contains("h5") && on_h5() == 0,
         "{plan}"
     );
-    cluster.bed.host(1).exec_within(SOON, "shoal rebalance")?.ok()?;
+    cluster.bed.host(1).exec_with_timeout(TIMEOUT, "shoal rebalance")?.ok()?;
     assert_eq!(on_h5(), 2);
     Ok(())
 }
@@ -270,7 +270,7 @@ fn a_drained_worker_gets_its_share_back_with_a_rebalance(cluster: &Cluster) -> R
 fn a_job_runs_once_on_every_worker(cluster: &Cluster) -> Result<()> {
     let create = "shoal service create --name sweep --mode global-job --constraint node.role==worker --no-resolve-image \
                   --entrypoint true shoal/idle:1";
-    cluster.bed.host(1).exec_within(SOON, create)?.ok()?;
+    cluster.bed.host(1).exec_with_timeout(TIMEOUT, create)?.ok()?;
     let done = "docker ps -aq --filter exited=0 --filter label=com.docker.swarm.service.name=sweep | wc -l";
     let counts: Result<Vec<_>> = cluster.bed.hosts().iter().map(|host| host.sh(done)).collect();
     assert_eq!(counts?, ["0", "0", "0", "1", "1", "1"]);

@@ -6,10 +6,10 @@ use std::time::{Duration, Instant};
 use shoal_tests::bed::{Bed, Host, Options, Output, Result, wait_for};
 use shoal_tests::cluster::{Cluster, PORT};
 
-const SOON: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[test]
-fn founding_and_joining_twice_agree_with_what_is_there() -> Result<()> {
+fn init_and_join_are_idempotent() -> Result<()> {
     let cluster = Cluster::new(2, 1)?;
     let (first, second) = (cluster.bed.host(1), cluster.bed.host(2));
     assert!(first.sh("shoal-manager init")?.contains("there already"));
@@ -26,7 +26,7 @@ fn founding_and_joining_twice_agree_with_what_is_there() -> Result<()> {
 }
 
 #[test]
-fn a_token_of_another_cluster_is_refused_with_both_named() -> Result<()> {
+fn a_token_of_another_cluster_is_rejected() -> Result<()> {
     let one = Cluster::new(1, 1)?;
     let (here, other) = (Cluster::new(1, 1)?, one.ok("cluster join-token worker --quiet")?);
     let host = here.bed.host(1);
@@ -43,12 +43,12 @@ fn a_token_of_another_cluster_is_refused_with_both_named() -> Result<()> {
 }
 
 #[test]
-fn a_wrong_a_rotated_a_used_and_an_expired_token_admit_nobody_and_say_why() -> Result<()> {
+fn invalid_tokens_are_rejected_with_the_reason() -> Result<()> {
     let bed = Bed::new(2)?;
     let cluster = Cluster::form_with(bed, 1, 0)?;
     let (first, second) = (cluster.bed.host(1), cluster.bed.host(2));
     let token = |role: &str| cluster.ok(&format!("cluster join-token {role} --quiet"));
-    let late = token("manager --one-use --valid 1s")?;
+    let expiring = token("manager --one-use --valid 1s")?;
     let begun = Instant::now();
     let (old, manager) = (token("worker")?, token("manager")?);
     let new = token("worker --rotate")?;
@@ -56,7 +56,7 @@ fn a_wrong_a_rotated_a_used_and_an_expired_token_admit_nobody_and_say_why() -> R
     let join = |host: &Host, daemon: &str, token: &str| join_with(&cluster, host, daemon, token);
     let once = token("worker --one-use")?;
     join(first, "shoal-agent", &once)?.ok()?;
-    wait_for("the short-lived token to expire", SOON, || {
+    wait_for("the short-lived token to expire", TIMEOUT, || {
         let age = begun.elapsed();
         if age > Duration::from_millis(1_200) {
             Ok(())
@@ -65,8 +65,8 @@ fn a_wrong_a_rotated_a_used_and_an_expired_token_admit_nobody_and_say_why() -> R
         }
     })?;
     let damaged = &new[..new.len() - 3];
-    let (agent, keeper) = ("shoal-agent", "shoal-manager");
-    for (daemon, wrong, words) in [
+    let (agent, manager_daemon) = ("shoal-agent", "shoal-manager");
+    for (daemon, wrong, expected) in [
         (agent, old.as_str(), "was rotated, or never was this cluster's"),
         (agent, "SHOAL-1-nonsense", "not a join token: expected SHOAL-1-"),
         (agent, "SWMTKN-1-2-3", "this is a docker swarm token"),
@@ -77,18 +77,18 @@ fn a_wrong_a_rotated_a_used_and_an_expired_token_admit_nobody_and_say_why() -> R
         ),
         (agent, &manager, "`shoal cluster join-token worker` prints it"),
         (
-            keeper,
+            manager_daemon,
             &new,
             "this is the worker token, the manager token is needed",
         ),
         (agent, &once, "was for one use and was used "),
         (agent, &once, "with `shoal cluster join-token worker --one-use`"),
-        (keeper, &late, "the one-use join token expired "),
-        (keeper, &late, "with `shoal cluster join-token manager --one-use`"),
+        (manager_daemon, &expiring, "the one-use join token expired "),
+        (manager_daemon, &expiring, "with `shoal cluster join-token manager --one-use`"),
     ] {
         let out = join(second, daemon, wrong)?;
-        assert_eq!(out.code, Some(1), "{words}: {}", out.text());
-        assert!(out.stderr.contains(words), "{words}: {}", out.text());
+        assert_eq!(out.code, Some(1), "{expected}: {}", out.text());
+        assert!(out.stderr.contains(expected), "{expected}: {}", out.text());
         assert!(
             !out.text().contains(wrong),
             "the token is repeated: {}",
@@ -105,25 +105,25 @@ fn join_with(cluster: &Cluster, host: &Host, daemon: &str, token: &str) -> Resul
 }
 
 /// Waits until the host's agent has been rejected and has exited. Returns the tail of its log.
-fn refused(host: &Host) -> Result<String> {
+fn wait_rejected(host: &Host) -> Result<String> {
     host.wait_sh(
         "its return to be refused",
-        SOON,
+        TIMEOUT,
         "! systemctl is-active shoal-agent",
     )?;
     Ok(host.log_tail("shoal-agent"))
 }
 
 #[test]
-fn a_removed_node_leaves_nothing_and_its_return_is_refused() -> Result<()> {
+fn a_removed_node_cleans_up_and_cannot_return() -> Result<()> {
     let cluster = Cluster::new(3, 1)?;
     let third = cluster.bed.host(3);
     cluster.ok("service create --name web --mode global --no-resolve-image shoal/web:1")?;
-    cluster.wait_running("web", 3, SOON)?;
+    cluster.wait_running("web", 3, TIMEOUT)?;
     cluster.ok("node rm h3")?;
     third.wait_sh(
         "its containers to go",
-        SOON,
+        TIMEOUT,
         "[ -z \"$(docker ps -aq -f label=io.shoal.cluster)\" ]",
     )?;
     assert_eq!(cluster.list("node ls")?.len(), 2);
@@ -135,7 +135,7 @@ fn a_removed_node_leaves_nothing_and_its_return_is_refused() -> Result<()> {
     cluster.bed.host(2).plug()?;
     cluster.bed.host(2).wait_sh(
         "its containers to go",
-        SOON,
+        TIMEOUT,
         "journalctl -u shoal-agent | grep -q 'was removed\\|has ended'",
     )?;
     assert_eq!(
@@ -158,23 +158,23 @@ fn a_removal_drains_first_and_revokes_at_once() -> Result<()> {
     )?;
     second.sh("test -n \"$(find /run/shoal/secrets -type f)\"")?;
     second.sh("docker network ls -q -f label=io.shoal.cluster | grep -q .")?;
-    second.wait_sh("a copy of its disk", SOON, COPY)?;
+    second.wait_sh("a copy of its disk", TIMEOUT, COPY_DATA_DIR)?;
     cluster.ok("node rm h2")?;
     // When the command returns, the node's tasks already run on another node.
     assert!(
         cluster
-            .wait_running("web", 2, SOON)?
+            .wait_running("web", 2, TIMEOUT)?
             .iter()
             .all(|one| one.host == 1)
     );
-    let nothing = "[ -z \"$(docker ps -aq -f label=io.shoal.cluster)\" ] && [ -z \"$(docker network ls -q -f \
+    let is_clean = "[ -z \"$(docker ps -aq -f label=io.shoal.cluster)\" ] && [ -z \"$(docker network ls -q -f \
                    label=io.shoal.cluster)\" ] && [ -z \"$(find /run/shoal/secrets -type f)\" ]";
-    second.wait_sh("containers, networks and secrets to go", SOON, nothing)?;
-    second.wait_sh("its daemon to end", SOON, "! systemctl is-active shoal-agent")?;
+    second.wait_sh("containers, networks and secrets to go", TIMEOUT, is_clean)?;
+    second.wait_sh("its daemon to end", TIMEOUT, "! systemctl is-active shoal-agent")?;
     // Restoring a backup of the disk does not restore the membership.
     second
         .sh("rm -rf /var/lib/shoal/* && cp -a /root/kept/. /var/lib/shoal/ && systemctl start shoal-agent")?;
-    let log = refused(second)?;
+    let log = wait_rejected(second)?;
     assert!(
         log.contains("membership of the certificate's holder has ended") || log.contains("was removed"),
         "{log}"
@@ -182,24 +182,24 @@ fn a_removal_drains_first_and_revokes_at_once() -> Result<()> {
     assert_eq!(cluster.list("node ls")?.len(), 1);
     // With a token, the host joins as a new node.
     second.sh("systemctl start shoal-agent")?;
-    second.wait_sh("the agent to wait", SOON, "shoal-agent status | grep -q waiting")?;
+    second.wait_sh("the agent to wait", TIMEOUT, "shoal-agent status | grep -q waiting")?;
     second.sh(&join(&cluster, "worker")?)?;
     cluster.wait_ready(2)
 }
 
 #[test]
-fn a_node_that_leaves_takes_its_tasks_along_and_may_come_again() -> Result<()> {
+fn a_node_that_leaves_cleans_up_and_can_rejoin() -> Result<()> {
     let cluster = Cluster::new(2, 1)?;
     let (first, second) = (cluster.bed.host(1), cluster.bed.host(2));
     first.sh("echo hush | shoal secret create word - && shoal network create net")?;
     cluster.ok(
         "service create --name web --mode global --secret word --network net --no-resolve-image shoal/web:1",
     )?;
-    cluster.wait_running("web", 2, SOON)?;
-    let said = second.sh("shoal-agent leave")?;
-    assert!(said.contains("belongs to no cluster any more"), "{said}");
-    second.sh(NOTHING_LEFT)?;
-    second.wait_sh("the agent to wait", SOON, "shoal-agent status | grep -q waiting")?;
+    cluster.wait_running("web", 2, TIMEOUT)?;
+    let output = second.sh("shoal-agent leave")?;
+    assert!(output.contains("belongs to no cluster any more"), "{output}");
+    second.sh(IS_CLEAN)?;
+    second.wait_sh("the agent to wait", TIMEOUT, "shoal-agent status | grep -q waiting")?;
     let out = second.exec("shoal-agent leave")?;
     assert!(
         !out.success() && out.text().contains("belongs to no cluster"),
@@ -207,23 +207,23 @@ fn a_node_that_leaves_takes_its_tasks_along_and_may_come_again() -> Result<()> {
         out.text()
     );
     second.sh(&join(&cluster, "worker")?)?;
-    cluster.wait_running("web", 2, SOON)?;
-    a_node_leaves_by_force(&cluster)
+    cluster.wait_running("web", 2, TIMEOUT)?;
+    check_forced_leave(&cluster)
 }
 
 /// `leave --force` works while the managers are unreachable and the Engine is dead, and reports the objects
 /// that it could not remove.
-fn a_node_leaves_by_force(cluster: &Cluster) -> Result<()> {
+fn check_forced_leave(cluster: &Cluster) -> Result<()> {
     let second = cluster.bed.host(2);
-    second.wait_sh("a copy of its disk", SOON, COPY)?;
+    second.wait_sh("a copy of its disk", TIMEOUT, COPY_DATA_DIR)?;
     let secrets = "find /run/shoal/secrets -type f | wc -l";
-    second.wait_sh("a task's secret", SOON, &format!("[ $({secrets}) = 1 ]"))?;
+    second.wait_sh("a task's secret", TIMEOUT, &format!("[ $({secrets}) = 1 ]"))?;
     second.unplug()?;
     second.engine_kill()?;
     let out = second.exec("shoal-agent leave")?;
     assert_eq!(out.code, Some(1), "{}", out.text());
-    for words in ["stays a member", "the Engine does not answer", "with --force"] {
-        assert!(out.stderr.contains(words), "{words}: {}", out.text());
+    for expected in ["stays a member", "the Engine does not answer", "with --force"] {
+        assert!(out.stderr.contains(expected), "{expected}: {}", out.text());
     }
     let out = second.exec("shoal-agent leave --force")?;
     assert!(
@@ -231,23 +231,23 @@ fn a_node_leaves_by_force(cluster: &Cluster) -> Result<()> {
         "{}",
         out.text()
     );
-    let words = "containers and networks of the cluster may be left";
-    assert!(out.stderr.contains(words), "{}", out.text());
+    let expected = "containers and networks of the cluster may be left";
+    assert!(out.stderr.contains(expected), "{}", out.text());
     assert_eq!(
         second.sh(secrets)?,
         "0",
         "secrets stay of a cluster that was left"
     );
-    second.wait_sh("the agent to wait", SOON, "shoal-agent status | grep -q waiting")?;
+    second.wait_sh("the agent to wait", TIMEOUT, "shoal-agent status | grep -q waiting")?;
     // The printed cleanup commands must work.
     second.engine_start()?;
     for command in out.stderr.split('`').filter(|part| part.starts_with("docker ")) {
         second.sh(command)?;
     }
-    second.sh(NOTHING_LEFT)?;
+    second.sh(IS_CLEAN)?;
     let out = second.exec("shoal-agent leave --force")?;
-    let words = "belongs to no cluster";
-    assert!(!out.success() && out.text().contains(words), "{}", out.text());
+    let expected = "belongs to no cluster";
+    assert!(!out.success() && out.text().contains(expected), "{}", out.text());
     // Once the managers have removed the node too, a backup of the disk does not restore the membership.
     cluster.wait_ready(1)?;
     for node in cluster.list("node ls --filter name=h2")? {
@@ -259,17 +259,17 @@ fn a_node_leaves_by_force(cluster: &Cluster) -> Result<()> {
     second.plug()?;
     second.sh("systemctl stop shoal-agent; rm -rf /var/lib/shoal/*; cp -a /root/kept/. /var/lib/shoal/")?;
     second.sh("systemctl start shoal-agent || true")?;
-    let log = refused(second)?;
+    let log = wait_rejected(second)?;
     assert!(log.contains("has ended") || log.contains("was removed"), "{log}");
     Ok(())
 }
 
 /// Copies the data directory. Callers retry it, because the running agent may replace a file during the copy.
-const COPY: &str = "rm -rf /root/kept && cp -a /var/lib/shoal /root/kept";
+const COPY_DATA_DIR: &str = "rm -rf /root/kept && cp -a /var/lib/shoal /root/kept";
 
 /// Succeeds if the host has none of the cluster's containers, networks, secrets, routing rules or nftables
 /// objects.
-const NOTHING_LEFT: &str = "[ -z \"$(docker ps -aq -f label=io.shoal.cluster)$(docker network ls -q -f \
+const IS_CLEAN: &str = "[ -z \"$(docker ps -aq -f label=io.shoal.cluster)$(docker network ls -q -f \
                             label=io.shoal.cluster)$(find /run/shoal/secrets -type f)\" ] && ! { ip -4 rule; \
                             ip -6 rule; } | grep 'proto 171' && ! nft list ruleset | grep -i shoal";
 
@@ -286,12 +286,12 @@ fn join(cluster: &Cluster, role: &str) -> Result<String> {
 }
 
 #[test]
-fn a_manager_that_is_not_reached_is_named_with_the_reason() -> Result<()> {
+fn an_unreachable_manager_is_reported_with_the_reason() -> Result<()> {
     let bed = Bed::new(2)?;
     let cluster = Cluster::form_with(bed, 1, 1)?;
     let (first, second) = (cluster.bed.host(1), cluster.bed.host(2));
     let token = cluster.ok("cluster join-token worker --quiet")?;
-    for (address, words) in [
+    for (address, expected) in [
         ("10.99.0.99".to_owned(), "10.99.0.99:4600 is not reached: "),
         (
             format!("{}:22", first.address()),
@@ -308,7 +308,7 @@ fn a_manager_that_is_not_reached_is_named_with_the_reason() -> Result<()> {
     ] {
         let out = second.exec(&format!("shoal-agent join {address} --token {token}"))?;
         assert_eq!(out.code, Some(1), "{}", out.text());
-        assert!(out.stderr.contains(words), "{words}: {}", out.text());
+        assert!(out.stderr.contains(expected), "{expected}: {}", out.text());
     }
     // The manager logs a rejected connection with its source address and the cause.
     second.sh(&format!(
@@ -319,7 +319,7 @@ fn a_manager_that_is_not_reached_is_named_with_the_reason() -> Result<()> {
         "journalctl -u shoal-manager | grep -q 'no connection with {}:.*it does not speak TLS'",
         second.address()
     );
-    first.wait_sh("the log to tell of it", SOON, &logged)?;
+    first.wait_sh("the log to tell of it", TIMEOUT, &logged)?;
     second.sh("systemctl stop shoal-agent")?;
     let out = second.exec(&format!("shoal-agent join {} --token {token}", first.address()))?;
     assert!(
@@ -331,7 +331,7 @@ fn a_manager_that_is_not_reached_is_named_with_the_reason() -> Result<()> {
 }
 
 #[test]
-fn a_clone_joins_after_the_printed_remedy_and_its_hostname_is_named() -> Result<()> {
+fn a_cloned_host_joins_after_the_printed_remedy() -> Result<()> {
     let options = Options {
         machine_id: Some("5b".repeat(16)),
         ..Options::default()
@@ -340,10 +340,10 @@ fn a_clone_joins_after_the_printed_remedy_and_its_hostname_is_named() -> Result<
     let cluster = Cluster::form_with(bed, 1, 1)?;
     let second = cluster.bed.host(2);
     second.sh("hostname h1 && systemctl restart shoal-agent")?;
-    second.wait_sh("the agent to wait", SOON, "shoal-agent status | grep -q waiting")?;
-    let refused = second.refused(&join(&cluster, "worker")?)?;
-    assert!(refused.contains("so it is a clone"), "{refused}");
-    second.sh(refused.split('`').nth(1).expect("the refusal names a command"))?;
+    second.wait_sh("the agent to wait", TIMEOUT, "shoal-agent status | grep -q waiting")?;
+    let error = second.expect_failure(&join(&cluster, "worker")?)?;
+    assert!(error.contains("so it is a clone"), "{error}");
+    second.sh(error.split('`').nth(1).expect("the refusal names a command"))?;
     let out = second.exec(&join(&cluster, "worker")?)?;
     assert!(
         out.success() && out.stderr.contains("has the hostname h1 too"),
@@ -361,7 +361,7 @@ fn a_clone_joins_after_the_printed_remedy_and_its_hostname_is_named() -> Result<
 }
 
 #[test]
-fn a_copied_identity_is_refused_with_both_places_named() -> Result<()> {
+fn a_copied_identity_is_rejected_with_both_addresses() -> Result<()> {
     let options = Options {
         machine_id: Some("5b".repeat(16)),
         ..Options::default()
@@ -384,7 +384,7 @@ fn a_copied_identity_is_refused_with_both_places_named() -> Result<()> {
     second.sh("systemctl start shoal-agent")?;
     let log = "journalctl --merge -u shoal-agent -o cat";
     let both = format!("{log} | grep {} | grep -q {}", first.address(), second.address());
-    second.wait_sh("the refusal to name both places", SOON, &both)?;
+    second.wait_sh("the refusal to name both places", TIMEOUT, &both)?;
     // The original node is unaffected.
     cluster.wait_ready(1)?;
     // With a different machine id, the agent rejects the copied identity before it contacts a manager.
@@ -392,21 +392,21 @@ fn a_copied_identity_is_refused_with_both_places_named() -> Result<()> {
     second.sh("systemctl start shoal-agent || true")?;
     second.wait_sh(
         "the copy to be refused",
-        SOON,
+        TIMEOUT,
         &format!("{log} | grep -q machine && ! systemctl is-active shoal-agent"),
     )?;
     Ok(())
 }
 
 #[test]
-fn a_worker_is_promoted_and_demoted_where_a_manager_waits() -> Result<()> {
+fn promotion_needs_a_waiting_manager_daemon() -> Result<()> {
     let cluster = Cluster::new(3, 1)?;
     // Retry, because on a busy host the agent's probe for a waiting manager can fail. The next probe is ten
     // seconds later.
     let promote = "shoal node promote h2 h3";
     let first = cluster.bed.host(1);
-    first.wait_sh("a promotion", 3 * SOON, promote)?;
-    shoal_tests::bed::wait_for("three managers", SOON, || {
+    first.wait_sh("a promotion", 3 * TIMEOUT, promote)?;
+    shoal_tests::bed::wait_for("three managers", TIMEOUT, || {
         let text = cluster
             .ok("cluster status --format json")
             .map_err(|e| e.to_string())?;
@@ -418,12 +418,12 @@ fn a_worker_is_promoted_and_demoted_where_a_manager_waits() -> Result<()> {
     })?;
     // The first agent must learn of the new managers, although its session began when there was only one.
     let newest = cluster.bed.host(3).address();
-    let kept = format!("grep -qF {newest}: /var/lib/shoal/identity/cluster.json");
-    first.wait_sh("the first host to know of the others", SOON, &kept)?;
+    let is_stored = format!("grep -qF {newest}: /var/lib/shoal/identity/cluster.json");
+    first.wait_sh("the first host to know of the others", TIMEOUT, &is_stored)?;
     cluster.ok("node demote h3")?;
     cluster.bed.host(3).wait_sh(
         "its manager to wait again",
-        SOON,
+        TIMEOUT,
         "shoal-manager status | grep -q waiting",
     )?;
     // The agent reports whether a manager is waiting when its session begins, and then periodically. Restart
@@ -432,7 +432,7 @@ fn a_worker_is_promoted_and_demoted_where_a_manager_waits() -> Result<()> {
     third.sh("systemctl stop shoal-manager shoal-agent")?;
     third.sh("systemctl start shoal-agent")?;
     let begun = "journalctl -u shoal-agent --invocation 0 | grep -q 'session begins'";
-    third.wait_sh("a session without a waiting manager", SOON, begun)?;
+    third.wait_sh("a session without a waiting manager", TIMEOUT, begun)?;
     let out = cluster.shoal("node promote h3")?;
     assert!(out.text().contains("no shoal-manager waits"), "{}", out.text());
     assert!(!out.success(), "promoted where no manager waits");

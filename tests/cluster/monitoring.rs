@@ -24,10 +24,10 @@ fn the_service_down_alert_fires_and_resolves() -> Result<()> {
         )
     };
     manager
-        .exec_within(SOON, &import("prometheus", "prom/prometheus:v3.5.0"))?
+        .exec_with_timeout(SOON, &import("prometheus", "prom/prometheus:v3.5.0"))?
         .ok()?;
     cluster.bed.on_all(|host| {
-        host.exec_within(
+        host.exec_with_timeout(
             SOON,
             &import("prometheus-node-exporter", "prom/node-exporter:v1.9.1"),
         )?

@@ -8,24 +8,24 @@ use std::time::{Duration, Instant};
 use shoal_tests::bed::{Host, Result, wait_for};
 use shoal_tests::cluster::Cluster;
 
-const SOON: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// The address that the hosts' upstream resolver returns for every name.
-const OUTSIDE: &str = "192.0.2.77";
+const UPSTREAM_ANSWER: &str = "192.0.2.77";
 /// The resolver for services with `--dns`: the address that it returns for every name, and its listen address
 /// on each host.
-const OWN: (&str, &str) = ("192.0.2.78", "10.98.0.1");
+const CUSTOM_RESOLVER: (&str, &str) = ("192.0.2.78", "10.98.0.1");
 
 /// Parses the IPv4 addresses from the output of busybox's `nslookup`.
 fn addresses(text: &str) -> BTreeSet<Ipv4Addr> {
     let answer = text.split_once("Name:").map_or("", |(_, answer)| answer);
     answer
         .split_whitespace()
-        .filter_map(|word| word.parse().ok())
+        .filter_map(|token| token.parse().ok())
         .collect()
 }
 
 /// Runs `nslookup` in the service's container on a host.
-fn ask(host: &Host, service: &str, name: &str) -> Result<String> {
+fn nslookup(host: &Host, service: &str, name: &str) -> Result<String> {
     let filter = format!("label=com.docker.swarm.service.name={service}");
     let container = format!("$(docker ps --quiet --filter {filter} | head -n 1)");
     host.sh(&format!(
@@ -33,52 +33,52 @@ fn ask(host: &Host, service: &str, name: &str) -> Result<String> {
     ))
 }
 
-/// Retries a lookup until its addresses satisfy `fits`.
-fn told_as(
+/// Retries a lookup until its addresses satisfy `accept`.
+fn wait_for_addresses(
     host: &Host,
     (service, name): (&str, &str),
-    fits: impl Fn(&BTreeSet<Ipv4Addr>) -> bool,
+    accept: impl Fn(&BTreeSet<Ipv4Addr>) -> bool,
 ) -> Result<BTreeSet<Ipv4Addr>> {
-    let what = format!("addresses of {name} for {service} on {}", host.name());
-    wait_for(&what, SOON, || {
-        let text = ask(host, service, name).map_err(|e| e.to_string())?;
-        let found = addresses(&text);
-        if fits(&found) { Ok(found) } else { Err(text) }
+    let description = format!("addresses of {name} for {service} on {}", host.name());
+    wait_for(&description, TIMEOUT, || {
+        let text = nslookup(host, service, name).map_err(|e| e.to_string())?;
+        let resolved = addresses(&text);
+        if accept(&resolved) { Ok(resolved) } else { Err(text) }
     })
 }
 
 /// Retries a lookup until it returns `count` cluster addresses. Until a node learns of a name, it forwards
 /// the query upstream.
-fn told(host: &Host, asked: (&str, &str), count: usize) -> Result<BTreeSet<Ipv4Addr>> {
-    let outside = outside();
-    told_as(host, asked, |found| {
-        found.len() == count && found.is_disjoint(&outside)
+fn resolve(host: &Host, query: (&str, &str), count: usize) -> Result<BTreeSet<Ipv4Addr>> {
+    let upstream = upstream();
+    wait_for_addresses(host, query, |resolved| {
+        resolved.len() == count && resolved.is_disjoint(&upstream)
     })
 }
 
 /// Retries a lookup until it returns an address, and asserts that the upstream resolver supplied it.
-fn told_outside(host: &Host, asked: (&str, &str)) -> Result<()> {
-    let found = told_as(host, asked, |found| !found.is_empty())?;
-    assert_eq!(found, outside(), "{asked:?} on {}", host.name());
+fn assert_forwarded(host: &Host, query: (&str, &str)) -> Result<()> {
+    let resolved = wait_for_addresses(host, query, |resolved| !resolved.is_empty())?;
+    assert_eq!(resolved, upstream(), "{query:?} on {}", host.name());
     Ok(())
 }
 
-fn outside() -> BTreeSet<Ipv4Addr> {
-    BTreeSet::from([OUTSIDE.parse().expect("an address")])
+fn upstream() -> BTreeSet<Ipv4Addr> {
+    BTreeSet::from([UPSTREAM_ANSWER.parse().expect("an address")])
 }
 
 /// Creates three nodes that use the test `resolver` binary as their upstream DNS server.
 fn cluster() -> Result<Cluster> {
     let cluster = Cluster::new(3, 1)?;
     let resolver = std::fs::read(env!("CARGO_BIN_EXE_resolver")).expect("cargo builds the resolver");
-    let (says, at) = OWN;
+    let (custom_answer, custom_address) = CUSTOM_RESOLVER;
     for host in cluster.bed.hosts() {
         let address = host.address();
         host.put("/root/resolver", &resolver)?;
         host.sh(&format!(
-            "chmod 755 resolver; ip address add {at}/32 dev lo; \
-             ./resolver {address}:53 {OUTSIDE} >/tmp/resolver.log 2>&1 & \
-             ./resolver {at}:53 {says} >/tmp/own.log 2>&1 &"
+            "chmod 755 resolver; ip address add {custom_address}/32 dev lo; \
+             ./resolver {address}:53 {UPSTREAM_ANSWER} >/tmp/resolver.log 2>&1 & \
+             ./resolver {custom_address}:53 {custom_answer} >/tmp/own.log 2>&1 &"
         ))?;
         host.put("/etc/resolv.conf", format!("nameserver {address}\n"))?;
     }
@@ -87,7 +87,7 @@ fn cluster() -> Result<Cluster> {
     let service = "service create --no-resolve-image --network";
     cluster.ok(&format!("{service} front --name ask --mode global shoal/idle:1"))?;
     cluster.ok(&format!(
-        "{service} front --name picky --dns {at} --mode global shoal/idle:1"
+        "{service} front --name picky --dns {custom_address} --mode global shoal/idle:1"
     ))?;
     cluster.ok(&format!("{service} back --name apart --mode global shoal/idle:1"))?;
     cluster.ok(&format!(
@@ -104,83 +104,83 @@ shoal_tests::scenarios!(
     cluster,
     [
         containers_find_services_by_name,
-        a_change_is_seen_everywhere,
+        scaling_updates_dns_on_every_node,
         a_stack_has_short_names,
-        a_container_started_by_hand_asks,
-        behind_a_firewall,
-        outside_names_with_a_dead_agent,
+        a_standalone_container_resolves_names,
+        names_resolve_behind_a_firewall,
+        external_names_resolve_while_the_agent_is_stopped,
     ]
 );
 
 fn containers_find_services_by_name(cluster: &Cluster) -> Result<()> {
     for host in cluster.bed.hosts() {
-        names_of_services(host)?;
-        outside_names(host)?;
-        let virtual_ip = told(host, ("ask", "web"), 1)?;
-        told_as(host, ("picky", "web"), |found| *found == virtual_ip)?;
-        let own = told_as(host, ("picky", "example.org"), |found| !found.is_empty())?;
+        check_service_names(host)?;
+        check_external_names(host)?;
+        let virtual_ip = resolve(host, ("ask", "web"), 1)?;
+        wait_for_addresses(host, ("picky", "web"), |resolved| *resolved == virtual_ip)?;
+        let own = wait_for_addresses(host, ("picky", "example.org"), |resolved| !resolved.is_empty())?;
         assert_eq!(
             own,
-            addresses(&format!("Name: {}", OWN.0)),
+            addresses(&format!("Name: {}", CUSTOM_RESOLVER.0)),
             "its own resolver is asked"
         );
     }
     Ok(())
 }
 
-fn names_of_services(host: &Host) -> Result<()> {
-    let virtual_ip = told(host, ("ask", "web"), 1)?;
-    let tasks = told(host, ("ask", "tasks.web"), 3)?;
+fn check_service_names(host: &Host) -> Result<()> {
+    let virtual_ip = resolve(host, ("ask", "web"), 1)?;
+    let tasks = resolve(host, ("ask", "tasks.web"), 3)?;
     assert!(virtual_ip.is_disjoint(&tasks), "{virtual_ip:?} {tasks:?}");
-    let slots = ["web.1", "WEB.2", "web.3."].map(|name| told(host, ("ask", name), 1));
+    let slots = ["web.1", "WEB.2", "web.3."].map(|name| resolve(host, ("ask", name), 1));
     let slots: Vec<_> = slots.into_iter().collect::<Result<_>>()?;
     assert_eq!(slots.into_iter().flatten().collect::<BTreeSet<_>>(), tasks);
     assert_eq!(
-        told(host, ("ask", "turns"), 2)?,
-        told(host, ("ask", "tasks.turns"), 2)?
+        resolve(host, ("ask", "turns"), 2)?,
+        resolve(host, ("ask", "tasks.turns"), 2)?
     );
-    let own = told(host, ("web", "web"), 1)?;
+    let own = resolve(host, ("web", "web"), 1)?;
     assert_eq!(own, virtual_ip, "a task's own service");
     // From another network these names are unknown, so the queries are forwarded upstream.
     for name in ["web", "tasks.web", "web.1", "turns"] {
-        told_outside(host, ("apart", name))?;
+        assert_forwarded(host, ("apart", name))?;
     }
     Ok(())
 }
 
-fn outside_names(host: &Host) -> Result<()> {
+fn check_external_names(host: &Host) -> Result<()> {
     for service in ["ask", "apart"] {
-        told_outside(host, (service, "example.org"))?;
+        assert_forwarded(host, (service, "example.org"))?;
     }
     Ok(())
 }
 
-fn a_change_is_seen_everywhere(cluster: &Cluster) -> Result<()> {
+fn scaling_updates_dns_on_every_node(cluster: &Cluster) -> Result<()> {
     cluster.ok("service scale --detach web=2")?;
     let written = Instant::now();
-    let look = |host: &Host| -> Result<()> {
-        told(host, ("ask", "tasks.web"), 2)?;
+    let wait_for_change = |host: &Host| -> Result<()> {
+        resolve(host, ("ask", "tasks.web"), 2)?;
         println!("{}: another answer after {:?}", host.name(), written.elapsed());
         Ok(())
     };
     std::thread::scope(|scope| {
         let hosts = cluster.bed.hosts().iter();
-        let looks: Vec<_> = hosts.map(|host| scope.spawn(move || look(host))).collect();
-        let mut looks = looks.into_iter();
-        looks.try_for_each(|look| look.join().expect("it does not panic"))
+        let handles: Vec<_> = hosts.map(|host| scope.spawn(move || wait_for_change(host))).collect();
+        let mut handles = handles.into_iter();
+        handles.try_for_each(|wait_for_change| wait_for_change.join().expect("it does not panic"))
     })?;
     cluster.ok("service scale turns=0 web=0")?;
     for host in cluster.bed.hosts() {
-        told(host, ("ask", "web"), 1)?;
-        let nothing = wait_for("no task of turns", SOON, || {
-            let text = ask(host, "ask", "turns").map_err(|e| e.to_string())?;
+        resolve(host, ("ask", "web"), 1)?;
+        let empty_response = wait_for("no task of turns", TIMEOUT, || {
+            let text = nslookup(host, "ask", "turns").map_err(|e| e.to_string())?;
             if addresses(&text).is_empty() {
                 Ok(text)
             } else {
                 Err(text)
             }
         })?;
-        assert!(!nothing.contains("NXDOMAIN"), "it is known: {nothing}");
+        assert!(!empty_response.contains("NXDOMAIN"), "it is known: {empty_response}");
     }
     cluster.ok("service scale web=3")?;
     Ok(())
@@ -192,48 +192,48 @@ fn a_stack_has_short_names(cluster: &Cluster) -> Result<()> {
     cluster.bed.host(1).put("/tmp/shop.yaml", file)?;
     cluster.ok("stack deploy --resolve-image never -c /tmp/shop.yaml shop")?;
     for host in cluster.bed.hosts() {
-        let short = told(host, ("shop_api", "db"), 1)?;
+        let short = resolve(host, ("shop_api", "db"), 1)?;
         for name in ["shop_db", "store"] {
-            assert_eq!(told(host, ("shop_api", name), 1)?, short, "{name}");
+            assert_eq!(resolve(host, ("shop_api", name), 1)?, short, "{name}");
         }
-        told(host, ("shop_api", "tasks.db"), 2)?;
-        told(host, ("shop_api", "db.2"), 1)?;
+        resolve(host, ("shop_api", "tasks.db"), 2)?;
+        resolve(host, ("shop_api", "db.2"), 1)?;
     }
     Ok(())
 }
 
-fn a_container_started_by_hand_asks(cluster: &Cluster) -> Result<()> {
+fn a_standalone_container_resolves_names(cluster: &Cluster) -> Result<()> {
     let host = cluster.bed.host(2);
-    let virtual_ip = told(host, ("ask", "web"), 1)?;
-    let run = host.run_by_hand("front")? + " shoal/idle:1 nslookup -type=a";
+    let virtual_ip = resolve(host, ("ask", "web"), 1)?;
+    let run = host.docker_run_prefix("front")? + " shoal/idle:1 nslookup -type=a";
     assert_eq!(addresses(&host.sh(&format!("{run} web 2>&1; true"))?), virtual_ip);
-    let outside = host.sh(&format!("{run} example.org 2>&1; true"))?;
-    assert!(outside.contains(OUTSIDE), "{outside}");
+    let upstream = host.sh(&format!("{run} example.org 2>&1; true"))?;
+    assert!(upstream.contains(UPSTREAM_ANSWER), "{upstream}");
     Ok(())
 }
 
 /// A firewall like ufw's default: it drops all incoming traffic except loopback and replies.
-const WALL: &str = "iptables-nft -A INPUT -i lo -j ACCEPT && \
+const ENABLE_FIREWALL: &str = "iptables-nft -A INPUT -i lo -j ACCEPT && \
      iptables-nft -A INPUT -m conntrack --ctstate RELATED,ESTABLISHED -j ACCEPT && \
      iptables-nft -P INPUT DROP && iptables-nft -P FORWARD DROP";
 
-fn behind_a_firewall(cluster: &Cluster) -> Result<()> {
+fn names_resolve_behind_a_firewall(cluster: &Cluster) -> Result<()> {
     let host = cluster.bed.host(3);
-    host.sh(WALL)?;
+    host.sh(ENABLE_FIREWALL)?;
     host.wait_sh(
         "our rules",
-        SOON,
+        TIMEOUT,
         "iptables-nft-save -t filter | grep -e '-j SHOAL-INPUT'",
     )?;
-    told(host, ("ask", "web"), 1)?;
-    told_outside(host, ("ask", "example.org"))
+    resolve(host, ("ask", "web"), 1)?;
+    assert_forwarded(host, ("ask", "example.org"))
 }
 
-fn outside_names_with_a_dead_agent(cluster: &Cluster) -> Result<()> {
+fn external_names_resolve_while_the_agent_is_stopped(cluster: &Cluster) -> Result<()> {
     let host = cluster.bed.host(2);
     host.sh("systemctl stop shoal-agent")?;
-    told_outside(host, ("ask", "example.org"))?;
+    assert_forwarded(host, ("ask", "example.org"))?;
     host.sh("systemctl start shoal-agent")?;
-    told(host, ("ask", "web"), 1)?;
+    resolve(host, ("ask", "web"), 1)?;
     Ok(())
 }

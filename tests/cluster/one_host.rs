@@ -6,58 +6,58 @@ use std::time::Duration;
 use shoal_tests::bed::Result;
 use shoal_tests::cluster::{Cluster, ids};
 
-const SOON: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[test]
-fn a_service_runs_and_answers_and_outlives_its_daemons() -> Result<()> {
+fn a_service_survives_daemon_restarts() -> Result<()> {
     let cluster = Cluster::new(1, 1)?;
     let host = cluster.bed.host(1);
     cluster.ok("service create --name web --replicas 2 --no-resolve-image -p 8000:8000 shoal/web:1")?;
-    let first = cluster.wait_running("web", 2, SOON)?;
-    assert!(cluster.wait_answer(1, 8000, SOON)?.contains("version 1"));
+    let first = cluster.wait_running("web", 2, TIMEOUT)?;
+    assert!(cluster.wait_http_response(1, 8000, TIMEOUT)?.contains("version 1"));
 
     host.sh("systemctl restart shoal-agent")?;
     cluster.wait_ready(1)?;
     assert_eq!(
-        cluster.wait_running("web", 2, SOON)?,
+        cluster.wait_running("web", 2, TIMEOUT)?,
         first,
         "a restarted agent adopts"
     );
     host.kill("shoal-agent", "KILL")?;
-    host.wait_sh("the agent to be back", SOON, "systemctl is-active shoal-agent")?;
+    host.wait_sh("the agent to be back", TIMEOUT, "systemctl is-active shoal-agent")?;
     cluster.wait_ready(1)?;
     assert_eq!(
-        cluster.wait_running("web", 2, SOON)?,
+        cluster.wait_running("web", 2, TIMEOUT)?,
         first,
         "an agent that was killed adopts"
     );
     host.kill("shoal-manager", "KILL")?;
-    host.wait_sh("the manager to be back", SOON, "shoal service ls")?;
+    host.wait_sh("the manager to be back", TIMEOUT, "shoal service ls")?;
     cluster.wait_ready(1)?;
     assert_eq!(
-        cluster.wait_running("web", 2, SOON)?,
+        cluster.wait_running("web", 2, TIMEOUT)?,
         first,
         "a manager's end concerns no task"
     );
-    assert!(cluster.wait_answer(1, 8000, SOON)?.contains("version 1"));
+    assert!(cluster.wait_http_response(1, 8000, TIMEOUT)?.contains("version 1"));
 
     cluster.ok("service scale web=3")?;
-    let more = ids(&cluster.wait_running("web", 3, SOON)?);
+    let more = ids(&cluster.wait_running("web", 3, TIMEOUT)?);
     assert!(more.is_superset(&ids(&first)), "scaling up replaced a task");
     cluster.ok("service rm web")?;
-    cluster.wait_running("web", 0, SOON)?;
+    cluster.wait_running("web", 0, TIMEOUT)?;
     Ok(())
 }
 
 #[test]
-fn a_container_removed_by_hand_is_replaced_and_a_foreign_one_is_left_alone() -> Result<()> {
+fn a_removed_container_is_replaced_and_unmanaged_ones_are_kept() -> Result<()> {
     let cluster = Cluster::new(1, 1)?;
     let host = cluster.bed.host(1);
     host.sh("docker run --detach --name mine shoal/idle:1")?;
     cluster.ok("service create --name idle --no-resolve-image --restart-delay 100ms shoal/idle:1")?;
-    let first = cluster.wait_running("idle", 1, SOON)?;
+    let first = cluster.wait_running("idle", 1, TIMEOUT)?;
     host.sh(&format!("docker rm -f {}", first[0].container))?;
-    let second = cluster.wait_running("idle", 1, SOON)?;
+    let second = cluster.wait_running("idle", 1, TIMEOUT)?;
     assert_ne!(ids(&first), ids(&second));
     assert_eq!(
         host.sh("docker inspect --format '{{.State.Running}}' mine")?,
@@ -72,12 +72,12 @@ fn a_container_removed_by_hand_is_replaced_and_a_foreign_one_is_left_alone() -> 
 }
 
 #[test]
-fn the_count_comes_back_after_a_power_cut() -> Result<()> {
+fn replicas_are_restored_after_a_power_cut() -> Result<()> {
     let cluster = Cluster::new(1, 1)?;
     cluster.ok("service create --name web --replicas 2 --no-resolve-image shoal/web:1")?;
-    cluster.wait_running("web", 2, SOON)?;
+    cluster.wait_running("web", 2, TIMEOUT)?;
     cluster.bed.host(1).reboot()?;
-    cluster.wait_running("web", 2, SOON)?;
+    cluster.wait_running("web", 2, TIMEOUT)?;
     let services = cluster.list("service ls")?;
     assert_eq!(services.len(), 1);
     assert_eq!(services[0]["Desired"], 2);
@@ -85,12 +85,12 @@ fn the_count_comes_back_after_a_power_cut() -> Result<()> {
 }
 
 #[test]
-fn nothing_secret_lies_on_the_disk() -> Result<()> {
+fn secrets_are_not_stored_in_plaintext() -> Result<()> {
     let cluster = Cluster::new(1, 1)?;
     let host = cluster.bed.host(1);
     host.sh("printf %s correct-horse-battery | shoal secret create password -")?;
     cluster.ok("service create --name idle --no-resolve-image --secret password shoal/idle:1")?;
-    let task = &cluster.wait_running("idle", 1, SOON)?[0];
+    let task = &cluster.wait_running("idle", 1, TIMEOUT)?[0];
     let seen = host.sh(&format!(
         "docker exec {} cat /run/secrets/password",
         task.container
@@ -109,7 +109,7 @@ fn nothing_secret_lies_on_the_disk() -> Result<()> {
     cluster.ok("service rm idle")?;
     host.wait_sh(
         "the secret to go with its task",
-        SOON,
+        TIMEOUT,
         "[ -z \"$(find /run/shoal/secrets -type f)\" ]",
     )?;
     Ok(())

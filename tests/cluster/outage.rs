@@ -5,9 +5,9 @@ use std::time::Duration;
 use shoal_tests::bed::Result;
 use shoal_tests::cluster::Cluster;
 
-use crate::deploys::assert_ends;
+use crate::deploys::assert_exit;
 
-const SOON: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 const STACK: &str = "\
 services:
@@ -37,9 +37,9 @@ fn tasks_on_a_dead_node_do_not_count_and_do_not_block_a_deploy() -> Result<()> {
     cluster.ok("exec notes sh -c 'echo kept >/data/file'")?;
     cluster.ok("volume backup --live -o /root/FILE notes")?;
     cluster.bed.host(2).power_off()?;
-    manager.wait_sh("h2 to be down", SOON, "shoal node ls | grep 'h2 .*down'")?;
+    manager.wait_sh("h2 to be down", TIMEOUT, "shoal node ls | grep 'h2 .*down'")?;
     for replicas in ["shop_db .* 0/1", "shop_each .* 1/1", "shop_web .* 2/2"] {
-        manager.wait_sh(replicas, SOON, &format!("shoal service ls | grep '{replicas}'"))?;
+        manager.wait_sh(replicas, TIMEOUT, &format!("shoal service ls | grep '{replicas}'"))?;
     }
     manager.sh("shoal cluster status | grep ' 3 tasks running'")?;
 
@@ -50,25 +50,25 @@ fn tasks_on_a_dead_node_do_not_count_and_do_not_block_a_deploy() -> Result<()> {
     );
     manager.sh("shoal service scale shop_web=1")?;
     assert_eq!(cluster.running("shop_web").len(), 1);
-    assert_ends(
+    assert_exit(
         &cluster.shoal("cluster status --check")?,
         8,
         &["service shop_db", "shop_data is on node h2", "node h2"],
     );
     assert!(!cluster.ok("cluster status")?.contains("Spare"));
-    assert_ends(&cluster.shoal("stack ls")?, 0, &["degraded"]);
+    assert_exit(&cluster.shoal("stack ls")?, 0, &["degraded"]);
     manager.wait_sh(
         "the event",
-        SOON,
+        TIMEOUT,
         "shoal events --since 1h --until 0s -f service=shop_db | grep 'is down'",
     )?;
 
-    assert_ends(
+    assert_exit(
         &cluster.shoal("node rm h2")?,
         1,
         &["volume shop_data", "shoal node rm --force h2"],
     );
-    let follow = |service: &str, remedy: &str| {
+    let apply_remedy = |service: &str, remedy: &str| {
         let commands = manager.sh(&format!(
             "shoal why {service} | awk '/^  [0-9]/ {{ on = /{remedy}/ }} on && /^ +shoal /'"
         ))?;
@@ -78,13 +78,13 @@ fn tasks_on_a_dead_node_do_not_count_and_do_not_block_a_deploy() -> Result<()> {
             commands.replace('\n', "; sleep 3\n")
         ))
     };
-    follow("notes", "from a backup")?;
+    apply_remedy("notes", "from a backup")?;
     assert_eq!(
-        manager.wait_sh("the restored data", SOON, "shoal exec notes cat /data/file")?,
+        manager.wait_sh("the restored data", TIMEOUT, "shoal exec notes cat /data/file")?,
         "kept"
     );
-    follow("shop_db", "with an empty")?;
-    cluster.wait_running("shop_db", 1, SOON)?;
+    apply_remedy("shop_db", "with an empty")?;
+    cluster.wait_running("shop_db", 1, TIMEOUT)?;
     cluster.ok("volume backup --live -o /root/data.tar.gz shop_data")?;
     Ok(())
 }
@@ -94,8 +94,8 @@ shoal_tests::scenarios!(
     three_managers,
     [
         a_full_disk_takes_a_node_out_of_scheduling,
-        a_leader_that_cannot_be_called_hands_over_and_is_unreachable,
-        a_survivor_says_that_it_has_no_quorum,
+        a_leader_with_a_blocked_port_steps_down_and_is_reported,
+        a_lone_manager_reports_the_loss_of_quorum,
         a_stack_is_removed_while_its_node_is_dead,
         a_manager_at_a_new_address_is_repaired_by_the_printed_command,
         a_node_with_a_volume_is_retired_as_advised_and_joins_again,
@@ -110,7 +110,7 @@ fn wait_healthy(cluster: &Cluster) -> Result<()> {
     cluster
         .bed
         .host(1)
-        .wait_sh("a healthy cluster", SOON, "shoal cluster status --check")
+        .wait_sh("a healthy cluster", TIMEOUT, "shoal cluster status --check")
         .map(drop)
 }
 
@@ -121,8 +121,8 @@ fn a_full_disk_takes_a_node_out_of_scheduling(cluster: &Cluster) -> Result<()> {
         "systemctl stop shoal-agent && cp -a {directory} /root/agent && mount -t tmpfs -o size=32m tmpfs {directory} && \
          cp -a /root/agent/. {directory} && systemctl start shoal-agent; cat /dev/zero >{directory}/ballast || true"
     ))?;
-    manager.wait_sh("the full disk", SOON, "shoal node ls | grep 'h3 .*disk full'")?;
-    assert_ends(
+    manager.wait_sh("the full disk", TIMEOUT, "shoal node ls | grep 'h3 .*disk full'")?;
+    assert_exit(
         &cluster.shoal("cluster status --check")?,
         8,
         &["node h3", "is full"],
@@ -138,16 +138,16 @@ fn a_full_disk_takes_a_node_out_of_scheduling(cluster: &Cluster) -> Result<()> {
     wait_healthy(cluster)
 }
 
-fn a_leader_that_cannot_be_called_hands_over_and_is_unreachable(cluster: &Cluster) -> Result<()> {
+fn a_leader_with_a_blocked_port_steps_down_and_is_reported(cluster: &Cluster) -> Result<()> {
     let blocked = cluster.bed.host(cluster.leader()?);
     let other = cluster.bed.host(blocked.number() % 3 + 1);
     blocked.sh("nft 'add table inet block; add chain inet block in { type filter hook input priority -10; }; add rule inet block in iif != lo tcp dport 4600 drop'")?;
     other.wait_sh(
         "the status",
-        SOON,
+        TIMEOUT,
         &format!("shoal cluster status | grep '^{} .*unreachable'", blocked.name()),
     )?;
-    assert_ends(
+    assert_exit(
         &other.exec("shoal cluster status --check")?,
         8,
         &["0 more may be lost"],
@@ -156,32 +156,32 @@ fn a_leader_that_cannot_be_called_hands_over_and_is_unreachable(cluster: &Cluste
     wait_healthy(cluster)
 }
 
-fn a_survivor_says_that_it_has_no_quorum(cluster: &Cluster) -> Result<()> {
+fn a_lone_manager_reports_the_loss_of_quorum(cluster: &Cluster) -> Result<()> {
     let (survivor, others) = (cluster.bed.host(1), &cluster.bed.hosts()[1..]);
     others
         .iter()
         .try_for_each(|host| host.sh("systemctl kill --signal STOP shoal-manager").map(drop))?;
     survivor.wait_sh(
         "/healthz to fail",
-        SOON,
+        TIMEOUT,
         "! curl -sf http://127.0.0.1:4601/healthz",
     )?;
-    let verdict = "no quorum: 1 of 3 managers reachable";
+    let message = "no quorum: 1 of 3 managers reachable";
     for command in ["cluster status", "service ls", "service scale web=2"] {
-        assert_ends(&cluster.shoal(command)?, 6, &[verdict, "shoal-manager recover"]);
+        assert_exit(&cluster.shoal(command)?, 6, &[message, "shoal-manager recover"]);
     }
-    assert_ends(
+    assert_exit(
         &cluster.shoal("--stale cluster status")?,
         6,
-        &[verdict, "stale: ", "(last known)"],
+        &[message, "stale: ", "(last known)"],
     );
-    assert_ends(&cluster.shoal("--stale node ls")?, 0, &["stale: "]);
+    assert_exit(&cluster.shoal("--stale node ls")?, 0, &["stale: "]);
     survivor.sh("curl -sf http://127.0.0.1:4601/metrics | grep -x 'shoal_quorum 0'")?;
     others
         .iter()
         .try_for_each(|host| host.sh("systemctl kill --signal CONT shoal-manager").map(drop))?;
     wait_healthy(cluster)?;
-    assert_ends(
+    assert_exit(
         &cluster.shoal("events --since 1h --until 0s -f type=cluster")?,
         0,
         &["no quorum", "is the leader"],
@@ -198,12 +198,12 @@ fn a_stack_is_removed_while_its_node_is_dead(cluster: &Cluster) -> Result<()> {
     let deploy = "stack deploy --resolve-image never -c /root/gone.yaml gone";
     cluster.ok(deploy)?;
     dead.power_off()?;
-    assert_ends(&cluster.shoal("stack rm gone")?, 0, &["node h3 is down"]);
+    assert_exit(&cluster.shoal("stack rm gone")?, 0, &["node h3 is down"]);
     cluster.ok(deploy)?;
     cluster.ok("stack rm gone")?;
     dead.boot()?;
     wait_healthy(cluster)?;
-    cluster.wait_running("gone_each", 0, SOON).map(drop)
+    cluster.wait_running("gone_each", 0, TIMEOUT).map(drop)
 }
 
 fn a_manager_at_a_new_address_is_repaired_by_the_printed_command(cluster: &Cluster) -> Result<()> {
@@ -212,7 +212,7 @@ fn a_manager_at_a_new_address_is_repaired_by_the_printed_command(cluster: &Clust
     moved.sh(&format!("ip addr del {old}/24 dev eth0 && ip addr add 10.99.0.52/24 dev eth0 && ip route replace default via {gateway}"))?;
     let problem = manager.wait_sh(
         "the remedy",
-        SOON,
+        TIMEOUT,
         "shoal cluster status | grep '^manager h2 .*SHOAL_ADVERTISE=10.99.0.52'",
     )?;
     moved.sh(problem.split('`').nth(1).expect("the problem names a command"))?;
@@ -236,7 +236,7 @@ fn a_node_with_a_volume_is_retired_as_advised_and_joins_again(cluster: &Cluster)
     ))?;
     cluster.ok("exec db sh -c 'echo kept >/data/file'")?;
     cluster.ok("service scale db=0")?;
-    let refused = manager.refused("shoal node rm h3")?;
+    let refused = manager.expect_failure("shoal node rm h3")?;
     manager.sh(refused.split('`').nth(1).expect("the refusal names a command"))?;
     cluster.ok("service scale db=1")?;
     assert_eq!(cluster.ok("exec db cat /data/file")?, "kept");
@@ -244,7 +244,7 @@ fn a_node_with_a_volume_is_retired_as_advised_and_joins_again(cluster: &Cluster)
     cluster.ok(&format!(
         "{create} --name slow --stop-grace-period 40s shoal/idle:1 sleep 9999"
     ))?;
-    assert_ends(
+    assert_exit(
         &cluster.shoal("node rm --timeout 2s h3")?,
         4,
         &["slow.1", "shoal node rm --cancel h3"],
@@ -263,12 +263,12 @@ fn a_node_with_a_volume_is_retired_as_advised_and_joins_again(cluster: &Cluster)
         manager.address(),
         cluster.ok("cluster join-token worker -q")?
     );
-    retired.wait_sh("the agent to exit", SOON, "! systemctl is-active shoal-agent")?;
+    retired.wait_sh("the agent to exit", TIMEOUT, "! systemctl is-active shoal-agent")?;
     assert_eq!(
         retired.sh("docker network ls --quiet --filter name=shoal; nft list tables | grep shoal || true")?,
         ""
     );
-    let refused = retired.refused(&join)?;
+    let refused = retired.expect_failure(&join)?;
     assert!(refused.contains("systemctl"), "{refused}");
     retired.sh(&format!("systemctl start shoal-agent && {join}"))?;
     cluster.wait_ready(3)

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use shoal_tests::bed::{Bed, Engine, Host, Result, image, package};
 
-const SOON: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Installs a script that takes precedence on the host's `PATH`.
 pub(crate) fn put_program(host: &Host, name: &str, script: &str) -> Result<()> {
@@ -22,7 +22,7 @@ fn supported_host() -> Result<Bed> {
 }
 
 /// Runs the installer and asserts that it fails with exactly one error, which contains `message`.
-fn refused(host: &Host, message: &str) -> Result<()> {
+fn assert_rejected(host: &Host, message: &str) -> Result<()> {
     let out = host.exec("shoal-package/install.sh")?;
     assert_eq!(out.code, Some(1), "{message}: {}", out.text());
     let refusals: Vec<&str> = out
@@ -40,7 +40,7 @@ fn refused(host: &Host, message: &str) -> Result<()> {
 }
 
 /// Runs the checks and asserts that they pass with a warning that contains `message`.
-fn warned(host: &Host, message: &str) -> Result<()> {
+fn assert_warning(host: &Host, message: &str) -> Result<()> {
     let out = host.exec("shoal-package/install.sh --check")?;
     assert_eq!(out.code, Some(0), "{message}: {}", out.text());
     let warns = |line: &str| line.starts_with("shoal: warning: ") && line.contains(message);
@@ -53,7 +53,7 @@ fn an_unusable_engine_is_refused() -> Result<()> {
     let bed = supported_host()?;
     let host = bed.host(1);
     host.sh("systemctl stop docker.socket docker")?;
-    refused(host, "the Docker Engine does not answer: docker version says why")?;
+    assert_rejected(host, "the Docker Engine does not answer: docker version says why")?;
     for (api, security, message) in [
         (
             "1.40",
@@ -64,13 +64,13 @@ fn an_unusable_engine_is_refused() -> Result<()> {
     ] {
         let cli = format!("#!/bin/sh\ncase $1 in version) echo {api} ;; info) echo '{security}' ;; esac\n");
         put_program(host, "docker", &cli)?;
-        refused(host, message)?;
+        assert_rejected(host, message)?;
     }
     // A snap's commands are symlinks to `/usr/bin/snap`.
     host.sh("mv /usr/local/sbin/docker /usr/bin/snap && ln -s /usr/bin/snap /usr/local/sbin/docker")?;
-    refused(host, "is a snap")?;
+    assert_rejected(host, "is a snap")?;
     host.sh("rm /usr/local/sbin/docker /usr/bin/docker /usr/sbin/dockerd")?;
-    refused(host, "no Docker Engine on this host")
+    assert_rejected(host, "no Docker Engine on this host")
 }
 
 #[test]
@@ -79,23 +79,23 @@ fn an_old_glibc_is_refused_before_the_engine_is_installed() -> Result<()> {
     let host = bed.host(1);
     package::unpack(host)?;
     put_program(host, "getconf", "#!/bin/sh\necho glibc 2.9\n")?;
-    refused(host, "or newer, and this host has 2.9: upgrade the host")?;
+    assert_rejected(host, "or newer, and this host has 2.9: upgrade the host")?;
     host.sh("! shoal-package/install.sh --with-engine && ! command -v dockerd")?;
     put_program(host, "getconf", "#!/bin/sh\nexit 1\n")?;
-    refused(host, "this host has another C library")
+    assert_rejected(host, "this host has another C library")
 }
 
 #[test]
-fn a_taken_port_is_named_with_its_holder() -> Result<()> {
+fn a_port_conflict_names_the_process() -> Result<()> {
     let bed = supported_host()?;
     let host = bed.host(1);
     image::load(bed.hosts())?;
     host.sh("docker run --detach --name old --publish 4600:8000 shoal/web:1")?;
-    refused(
+    assert_rejected(
         host,
         "TCP port 4600, which shoal-manager needs, is taken by docker-proxy (process ",
     )?;
-    refused(host, "for the container old")?;
+    assert_rejected(host, "for the container old")?;
     // A host without a manager does not need the port.
     host.sh("shoal-package/install.sh --check --agent-only")?;
     host.sh("docker rm --force old")?;
@@ -105,10 +105,10 @@ fn a_taken_port_is_named_with_its_holder() -> Result<()> {
         ))?;
         host.wait_sh(
             "the port to be taken",
-            SOON,
+            TIMEOUT,
             &format!("ss -Hltn | grep -q :{port}"),
         )?;
-        refused(
+        assert_rejected(
             host,
             &format!("TCP port {port}, which {owner} needs, is taken by busybox (process "),
         )?;
@@ -122,9 +122,9 @@ fn an_untested_distribution_and_an_unsynchronised_clock_get_warnings() -> Result
     let bed = supported_host()?;
     let host = bed.host(1);
     put_program(host, "timedatectl", "#!/bin/sh\necho no\n")?;
-    warned(host, "the clock is not synchronised")?;
+    assert_warning(host, "the clock is not synchronised")?;
     host.put("/etc/os-release", "ID=fedora\n")?;
-    warned(host, "tried on Debian and Ubuntu; this is: fedora")
+    assert_warning(host, "tried on Debian and Ubuntu; this is: fedora")
 }
 
 #[test]
@@ -138,15 +138,15 @@ fn missing_kernel_features_and_a_missing_nft_are_refused() -> Result<()> {
         let ip =
             format!("#!/bin/sh\ncase \"$*\" in *\"{failing}\"*) exit 2 ;; esac\nexec /usr/sbin/ip \"$@\"\n");
         put_program(host, "ip", &ip)?;
-        refused(host, message)?;
+        assert_rejected(host, message)?;
     }
     host.sh("rm /usr/local/sbin/ip")?;
     put_program(host, "nft", "#!/bin/sh\necho no such feature >&2; exit 1\n")?;
-    refused(host, "this host lacks nftables: no such feature")?;
+    assert_rejected(host, "this host lacks nftables: no such feature")?;
     host.sh("rm /usr/local/sbin/nft && mv /usr/sbin/nft /root")?;
-    refused(host, "nft is not installed: apt-get install nftables")?;
+    assert_rejected(host, "nft is not installed: apt-get install nftables")?;
     host.sh("mv /root/nft /usr/sbin && mount -t tmpfs none /sys/fs/cgroup")?;
-    refused(host, "no cgroups with a memory controller")
+    assert_rejected(host, "no cgroups with a memory controller")
 }
 
 #[test]
@@ -154,14 +154,14 @@ fn a_wrong_clock_architecture_user_or_machine_id_is_refused() -> Result<()> {
     let bed = supported_host()?;
     let host = bed.host(1);
     host.sh("expr $(date +%s) + 90000 >shoal-package/BUILT")?;
-    refused(host, "s before this package was built: set the clock")?;
+    assert_rejected(host, "s before this package was built: set the clock")?;
     package::unpack(host)?;
     host.sh("echo Linux-vax >shoal-package/ARCH")?;
-    refused(host, "this package is for Linux-vax, this host is Linux-")?;
+    assert_rejected(host, "this package is for Linux-vax, this host is Linux-")?;
     package::unpack(host)?;
     host.sh("cp -r shoal-package /tmp/ && chmod -R a+rX /tmp/shoal-package")?;
     let out = host.exec("setpriv --reuid 65534 --clear-groups /tmp/shoal-package/install.sh --check")?;
     assert!(out.stderr.contains("must run as root"), "{}", out.text());
     host.sh(": >/etc/machine-id")?;
-    refused(host, "/etc/machine-id is empty")
+    assert_rejected(host, "/etc/machine-id is empty")
 }

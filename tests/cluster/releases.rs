@@ -6,18 +6,18 @@ use shoal_tests::bed::Result;
 use shoal_tests::bed::registry::{Access, Registry};
 use shoal_tests::cluster::Cluster;
 
-use crate::deploys::{assert_ends, run, write};
+use crate::deploys::{assert_exit, run, write};
 
-const SOON: Duration = Duration::from_secs(180);
+const TIMEOUT: Duration = Duration::from_secs(180);
 
 shoal_tests::scenarios!(
     pipeline,
     cluster,
     [
-        a_healthy_cluster_logs_no_warning_and_invents_no_event,
+        a_healthy_cluster_has_no_warnings_or_spurious_events,
         a_tag_that_moved_is_deployed,
         only_pulled_images_are_pruned,
-        a_volume_of_the_image_is_noticed,
+        volumes_declared_by_the_image_are_detected,
         a_first_deploy_that_keeps_crashing_fails_with_its_log,
         a_bad_release_is_explained_and_wait_has_its_exit_code,
         a_paused_update_shows_and_its_rollback_is_attributed,
@@ -28,9 +28,9 @@ fn cluster() -> Result<Cluster> {
     Cluster::new(1, 1)
 }
 
-fn a_healthy_cluster_logs_no_warning_and_invents_no_event(cluster: &Cluster) -> Result<()> {
+fn a_healthy_cluster_has_no_warnings_or_spurious_events(cluster: &Cluster) -> Result<()> {
     let host = cluster.bed.host(1);
-    assert_ends(
+    assert_exit(
         &cluster.shoal("cluster status --check")?,
         0,
         &["Health:    healthy"],
@@ -86,7 +86,7 @@ fn a_tag_that_moved_is_deployed(cluster: &Cluster) -> Result<()> {
 
     cluster.ok("cluster update --resolve-images changed")?;
     push(cluster, &registry, 3)?;
-    assert_ends(&deploy("")?, 0, &["has a new digest", "unchanged service"]);
+    assert_exit(&deploy("")?, 0, &["has a new digest", "unchanged service"]);
     cluster.ok(&format!("service update --image {image} tag_app"))?;
     assert_eq!(version()?, "3");
     deploy("PULL=always")?.ok()?;
@@ -95,13 +95,13 @@ fn a_tag_that_moved_is_deployed(cluster: &Cluster) -> Result<()> {
     assert_eq!(version()?, "4");
     cluster.ok("cluster update --resolve-images always")?;
 
-    assert_ends(
+    assert_exit(
         &deploy(&format!("IMAGE={image}-typo"))?,
         1,
         &["the registry has no image", "nothing has changed"],
     );
     drop(registry);
-    assert_ends(
+    assert_exit(
         &deploy("PULL=always")?,
         0,
         &["keeps the digest", "unchanged service"],
@@ -120,27 +120,27 @@ fn only_pulled_images_are_pruned(cluster: &Cluster) -> Result<()> {
     assert_ne!(host.sh(&pulled)?, "");
     host.wait_sh(
         "the agent to learn that a revision names the image",
-        SOON,
+        TIMEOUT,
         r#"grep -rqE ":5001/app[^}]*was_kept.:true" /var/lib/shoal/agent"#,
     )?;
     cluster.ok("service rm pruned")?;
-    host.wait_sh("the image to go", SOON, &format!("test -z \"$({pulled})\""))?;
+    host.wait_sh("the image to go", TIMEOUT, &format!("test -z \"$({pulled})\""))?;
     host.sh("docker image inspect shoal/web:2").map(drop)
 }
 
-fn a_volume_of_the_image_is_noticed(cluster: &Cluster) -> Result<()> {
+fn volumes_declared_by_the_image_are_detected(cluster: &Cluster) -> Result<()> {
     write(
         cluster,
         "anon",
         "services: {db: {image: 'db:1', volumes: ['./files:${TARGET}'], deploy: {QUICK}}}",
     )?;
     run(cluster, "anon", "mkdir files; touch files/x; printf 'FROM shoal/idle:1\\nVOLUME /data' | docker build --quiet --tag db:1 -")?.ok()?;
-    assert_ends(
+    assert_exit(
         &run(cluster, "anon", "export TARGET=/data; deploy")?,
         2,
         &["keeps data in /data", "`- files:/data`"],
     );
-    assert_ends(
+    assert_exit(
         &run(cluster, "anon", "export TARGET=/conf; deploy")?,
         0,
         &["keeps /data in an anonymous volume"],
@@ -155,7 +155,7 @@ fn a_first_deploy_that_keeps_crashing_fails_with_its_log(cluster: &Cluster) -> R
         "services: {w: {image: 'shoal/idle:1', command: [sh, -c, 'echo cannot open app.conf; exit 3'], deploy: {restart_policy: {delay: 1s}}}}",
     )?;
     let output = run(cluster, "crash", "deploy --crash-timeout 3s")?;
-    assert_ends(
+    assert_exit(
         &output,
         5,
         &[
@@ -165,7 +165,7 @@ fn a_first_deploy_that_keeps_crashing_fails_with_its_log(cluster: &Cluster) -> R
             "keep crashing",
         ],
     );
-    assert_ends(
+    assert_exit(
         &cluster.shoal("cluster status --check")?,
         8,
         &["service crash_w", "crashed"],
@@ -193,13 +193,13 @@ fn a_bad_release_is_explained_and_wait_has_its_exit_code(cluster: &Cluster) -> R
             &format!("export ACTION=rollback {variables}; {line}"),
         )
     };
-    assert_ends(
+    assert_exit(
         &with("CODE=0 MONITOR=0s", "deploy --detach && shoal stack wait bad")?,
         0,
         &["converged"],
     );
     let output = with("CODE=7 MONITOR=60s", "deploy")?;
-    assert_ends(
+    assert_exit(
         &output,
         3,
         &[
@@ -220,9 +220,9 @@ fn a_bad_release_is_explained_and_wait_has_its_exit_code(cluster: &Cluster) -> R
             .all(|line| line.as_bytes()[2] == b':'),
         "{text}"
     );
-    assert_ends(&cluster.shoal("stack wait bad")?, 3, &["went back to revision 1"]);
+    assert_exit(&cluster.shoal("stack wait bad")?, 3, &["went back to revision 1"]);
     cluster.ok("service update --detach --update-monitor 60s --args false bad_app")?;
-    assert_ends(&cluster.shoal("service wait bad_app")?, 3, &["was rolled back"]);
+    assert_exit(&cluster.shoal("service wait bad_app")?, 3, &["was rolled back"]);
     cluster.ok("stack rm bad").map(drop)
 }
 
@@ -230,9 +230,9 @@ fn a_paused_update_shows_and_its_rollback_is_attributed(cluster: &Cluster) -> Re
     write(cluster, "held", RELEASE)?;
     run(cluster, "held", "export ACTION=pause CODE=0 MONITOR=0s; deploy")?.ok()?;
     let output = run(cluster, "held", "export ACTION=pause CODE=7 MONITOR=60s; deploy")?;
-    assert_ends(&output, 5, &["`shoal service rollback held_app`"]);
-    assert_ends(&cluster.shoal("service ls -f name=held_app")?, 0, &["paused at"]);
-    assert_ends(
+    assert_exit(&output, 5, &["`shoal service rollback held_app`"]);
+    assert_exit(&cluster.shoal("service ls -f name=held_app")?, 0, &["paused at"]);
+    assert_exit(
         &cluster.shoal("cluster status --check")?,
         8,
         &["service held_app", "paused"],
@@ -240,7 +240,7 @@ fn a_paused_update_shows_and_its_rollback_is_attributed(cluster: &Cluster) -> Re
     cluster.ok("service rollback held_app")?;
     cluster.bed.host(1).wait_sh(
         "the outcome",
-        SOON,
+        TIMEOUT,
         "shoal stack history held | grep 'rolled back .*rolled back by'",
     )?;
     cluster.ok("stack rm held").map(drop)

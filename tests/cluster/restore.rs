@@ -7,19 +7,19 @@
 use std::time::Duration;
 
 use shoal_tests::bed::{Bed, Host, Result, image};
-use shoal_tests::cluster::{Cluster, Running};
+use shoal_tests::cluster::{Cluster, RunningContainer};
 
-const SOON: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 const RESTORE: &str = "shoal-manager restore --passphrase-file passphrase";
 const SERVICES: [&str; 3] = ["steady", "db", "late"];
 
-struct Lost {
+struct LostCluster {
     cluster: Cluster,
-    containers: [Vec<Running>; 3],
+    containers: [Vec<RunningContainer>; 3],
 }
 
 shoal_tests::scenarios!(
-    after_later_changes: Lost,
+    after_later_changes: LostCluster,
     lost_cluster,
     [
         bad_input_changes_nothing,
@@ -37,7 +37,7 @@ fn create(host: &Host, name: &str, node: &str, options: &str) -> Result<String> 
     ))
 }
 
-fn lost_cluster() -> Result<Lost> {
+fn lost_cluster() -> Result<LostCluster> {
     let bed = Bed::new(4)?;
     image::load(&bed.hosts()[1..3])?;
     let cluster = Cluster::form_with(bed, 1, 2)?;
@@ -62,7 +62,7 @@ fn lost_cluster() -> Result<Lost> {
     cluster.wait_ready(3)?;
     create(manager, "late", "h3", "")?;
     manager.sh("shoal service update --env-add AFTER=backup db && shoal service rm files")?;
-    manager.wait_sh("the volume to be free", SOON, "shoal volume rm --force files")?;
+    manager.wait_sh("the volume to be free", TIMEOUT, "shoal volume rm --force files")?;
     cluster.ok("cluster ca --rotate --force")?;
 
     for file in ["passphrase", "cluster.age", "files.tar.gz"] {
@@ -74,10 +74,10 @@ fn lost_cluster() -> Result<Lost> {
         containers.iter().all(|running| running.len() == 1),
         "{containers:?}"
     );
-    Ok(Lost { cluster, containers })
+    Ok(LostCluster { cluster, containers })
 }
 
-impl Lost {
+impl LostCluster {
     /// Returns the host to restore on, after making its manager leave any previous cluster.
     fn spare(&self) -> Result<&Host> {
         let spare = self.cluster.bed.host(4);
@@ -107,7 +107,7 @@ impl Lost {
     fn wait_output(&self, command: &str, text: &str) -> Result<String> {
         let check =
             format!("output=$({command} 2>&1); echo \"$output\"; echo \"$output\" | grep -q '{text}'");
-        self.cluster.bed.host(4).wait_sh(text, SOON, &check)
+        self.cluster.bed.host(4).wait_sh(text, TIMEOUT, &check)
     }
 
     fn assert_containers_kept(&self) {
@@ -118,7 +118,7 @@ impl Lost {
     }
 }
 
-fn bad_input_changes_nothing(lost: &Lost) -> Result<()> {
+fn bad_input_changes_nothing(lost: &LostCluster) -> Result<()> {
     let spare = lost.spare()?;
     spare.sh("echo wrong >wrong; head -c -20 cluster.age >truncated.age
          cp cluster.age altered.age; printf xxxx | dd of=altered.age bs=1 seek=900 conv=notrunc")?;
@@ -140,7 +140,7 @@ fn bad_input_changes_nothing(lost: &Lost) -> Result<()> {
             "nothing was restored",
         ),
     ] {
-        let refusal = spare.refused(&command)?;
+        let refusal = spare.expect_failure(&command)?;
         assert!(refusal.contains(message), "{command}: {refusal}");
         assert_eq!(
             spare.sh("find /var/lib/shoal/manager /var/lib/shoal/identity -type f 2>/dev/null; true")?,
@@ -157,7 +157,7 @@ fn bad_input_changes_nothing(lost: &Lost) -> Result<()> {
     Ok(())
 }
 
-fn agents_keep_their_containers_and_the_differences_are_listed(lost: &Lost) -> Result<()> {
+fn agents_keep_their_containers_and_the_differences_are_listed(lost: &LostCluster) -> Result<()> {
     lost.restore()?;
     for difference in [
         "h1 .*has not reconnected",
@@ -177,17 +177,17 @@ fn agents_keep_their_containers_and_the_differences_are_listed(lost: &Lost) -> R
         lost.wait_output(&format!("shoal {command}"), text)?;
     }
     let spare = lost.cluster.bed.host(4);
-    let live = spare.refused(&format!("{RESTORE} cluster.age"))?;
+    let live = spare.expect_failure(&format!("{RESTORE} cluster.age"))?;
     assert!(live.contains("this host is a manager of cluster"), "{live}");
-    let early = spare.refused("shoal cluster resume")?;
+    let early = spare.expect_failure("shoal cluster resume")?;
     assert!(early.contains("these nodes have not reconnected: h1"), "{early}");
-    let paused = spare.refused("shoal service scale steady=2")?;
+    let paused = spare.expect_failure("shoal service scale steady=2")?;
     assert!(paused.contains("scheduling is paused"), "{paused}");
     lost.assert_containers_kept();
     Ok(())
 }
 
-fn a_second_restore_of_the_same_file_takes_over(lost: &Lost) -> Result<()> {
+fn a_second_restore_of_the_same_file_takes_over(lost: &LostCluster) -> Result<()> {
     lost.restore()?;
     // Advance the first restored cluster beyond the backup, as real use would.
     lost.cluster
@@ -206,17 +206,17 @@ fn a_second_restore_of_the_same_file_takes_over(lost: &Lost) -> Result<()> {
     Ok(())
 }
 
-fn a_manager_of_the_lost_cluster_returns_without_harm(lost: &Lost) -> Result<()> {
+fn a_manager_of_the_lost_cluster_returns_without_harm(lost: &LostCluster) -> Result<()> {
     let reconnect = lost.restore()?;
     let old = lost.cluster.bed.host(1);
     old.boot()?;
     old.wait_sh(
         "the old cluster to miss its workers",
-        SOON,
+        TIMEOUT,
         "shoal node ls | grep 'h2 .*down'",
     )?;
     lost.wait_output("shoal node ls", "h2 .*ready")?;
-    let refusal = old.refused(&reconnect)?;
+    let refusal = old.expect_failure(&reconnect)?;
     assert!(refusal.contains("shoal-manager leave --force"), "{refusal}");
     old.sh(&format!("shoal-manager leave --force && {reconnect}"))?;
     lost.wait_output("shoal node ls", "h1 .*ready")?;
@@ -224,7 +224,7 @@ fn a_manager_of_the_lost_cluster_returns_without_harm(lost: &Lost) -> Result<()>
     old.power_off()
 }
 
-fn resumed_tasks_wait_for_held_and_missing_volumes(lost: &Lost) -> Result<()> {
+fn resumed_tasks_wait_for_held_and_missing_volumes(lost: &LostCluster) -> Result<()> {
     lost.restore()?;
     let spare = lost.cluster.bed.host(4);
     lost.wait_output("shoal cluster status", "h2 .*container db.1")?;
@@ -237,7 +237,7 @@ fn resumed_tasks_wait_for_held_and_missing_volumes(lost: &Lost) -> Result<()> {
     lost.wait_output("shoal exec files cat /data/file", "^kept$")?;
     lost.wait_output("shoal exec db sh -c 'echo after=$AFTER'", "^after=$")?;
     assert_eq!(lost.cluster.running("db").len(), 1);
-    lost.cluster.wait_running("late", 0, SOON)?;
+    lost.cluster.wait_running("late", 0, TIMEOUT)?;
     assert_eq!(lost.cluster.running("steady"), lost.containers[0]);
 
     spare.sh("shoal cluster join-token --rotate worker && shoal cluster ca --rotate --force")?;

@@ -99,8 +99,8 @@ services:
         format!("for i in $(seq 30); do curl -sf -m 5 {url} || echo failed; done | cut -d' ' -f1 | sort -u");
     let wait_for_responders = |expected: &str| {
         wait_for(&format!("responses from {expected:?}"), TIMEOUT, || {
-            let found = manager.sh(&responders).map_err(|error| error.to_string())?;
-            if found == expected { Ok(()) } else { Err(found) }
+            let actual = manager.sh(&responders).map_err(|error| error.to_string())?;
+            if actual == expected { Ok(()) } else { Err(actual) }
         })
     };
     wait_for_responders("h1\nh2")?;

@@ -11,65 +11,65 @@ use shoal_tests::bed::{Host, Result, wait_for};
 use shoal_tests::cluster::{Cluster, ids};
 use shoal_tests::guide::{Block, blocks, page};
 
-const SOON: Duration = Duration::from_secs(90);
+const TIMEOUT: Duration = Duration::from_secs(90);
 /// Number of requests for measuring the canary's share.
 const REQUESTS: u32 = 1_000;
 /// A quarter of the requests, plus or minus five standard deviations of 13.7. About one run in two million
 /// falls outside by chance.
-const A_QUARTER: std::ops::RangeInclusive<u32> = 181..=319;
+const CANARY_SHARE: std::ops::RangeInclusive<u32> = 181..=319;
 /// Responses that each client must receive before and after a blue-green switch.
-const ANSWERS: usize = 30;
+const RESPONSES_PER_SWITCH: usize = 30;
 
 /// Copies `stacks/NAME/` to `/root/NAME` on a host.
-pub(crate) fn carry(host: &Host, story: &str) -> Result<()> {
+pub(crate) fn copy_stack(host: &Host, stack: &str) -> Result<()> {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("cluster/stacks")
-        .join(story);
+        .join(stack);
     for entry in std::fs::read_dir(&folder)
         .expect("a folder of that name")
         .flatten()
     {
         let content = std::fs::read(entry.path()).expect("files are read");
         let name = entry.file_name().into_string().expect("names are text");
-        host.put(&format!("/root/{story}/{name}"), content)?;
+        host.put(&format!("/root/{stack}/{name}"), content)?;
     }
     Ok(())
 }
 
 /// Deploys the stack from its directory, using the directory's name as the stack name.
-fn deploy(cluster: &Cluster, story: &str, options: &str) -> Result<String> {
+fn deploy(cluster: &Cluster, stack: &str, options: &str) -> Result<String> {
     let command =
-        format!("cd /root/{story} && shoal stack deploy --resolve-image never {options} {story} 2>&1");
+        format!("cd /root/{stack} && shoal stack deploy --resolve-image never {options} {stack} 2>&1");
     cluster
         .bed
         .host(1)
-        .exec_within(Duration::from_secs(180), &command)?
+        .exec_with_timeout(Duration::from_secs(180), &command)?
         .ok()
 }
 
 /// Runs a script in a task on any node, and returns its output.
-fn inside(cluster: &Cluster, task: &str, script: &str) -> Result<String> {
+fn exec_in(cluster: &Cluster, task: &str, script: &str) -> Result<String> {
     let command = format!("shoal exec {task} sh -c '{script}' 2>&1");
     cluster
         .bed
         .host(1)
         .sh(&command)
-        .map(|said| said.trim().to_owned())
+        .map(|output| output.trim().to_owned())
 }
 
 shoal_tests::scenarios!(
     tutorials,
     cluster,
     [
-        development_and_production,
-        guarded,
-        hooks,
-        homemade,
-        scaled_api,
-        monitoring,
-        training,
-        canary,
-        colours,
+        overrides_and_profiles_are_applied,
+        hardening_options_take_effect,
+        lifecycle_hooks_run,
+        built_images_are_shipped_to_every_node,
+        dns_round_robin_follows_scaling,
+        prometheus_discovers_global_exporters,
+        a_gpu_task_gets_its_device,
+        a_canary_gets_its_share_of_requests,
+        blue_green_switches_without_failed_requests,
     ]
 );
 
@@ -78,22 +78,22 @@ fn cluster() -> Result<Cluster> {
 }
 
 /// A base file with an override for each environment, credentials in `.env`, and a service behind a profile.
-fn development_and_production(cluster: &Cluster) -> Result<()> {
-    carry(cluster.bed.host(1), "shop")?;
-    let sees = "echo \"$VERSION $LOG_LEVEL $DATABASE_URL\"";
+fn overrides_and_profiles_are_applied(cluster: &Cluster) -> Result<()> {
+    copy_stack(cluster.bed.host(1), "shop")?;
+    let print_env = "echo \"$VERSION $LOG_LEVEL $DATABASE_URL\"";
     let url = "postgres://shop:pa$$word #1@db:5432/shop";
     deploy(cluster, "shop", "-c compose.yaml -c compose.dev.yaml")?;
-    assert_eq!(inside(cluster, "shop_web", sees)?, format!("2 debug {url}"));
+    assert_eq!(exec_in(cluster, "shop_web", print_env)?, format!("2 debug {url}"));
     for port in [8080, 9229] {
-        assert!(cluster.wait_answer(1, port, SOON)?.contains("version 2"));
+        assert!(cluster.wait_http_response(1, port, TIMEOUT)?.contains("version 2"));
     }
     let database = cluster.running("shop_db");
 
     deploy(cluster, "shop", "-c compose.yaml -c compose.prod.yaml")?;
-    assert_eq!(cluster.wait_running("shop_web", 2, SOON)?.len(), 2);
-    assert_eq!(inside(cluster, "shop_web", sees)?, format!("2 warn {url}"));
+    assert_eq!(cluster.wait_running("shop_web", 2, TIMEOUT)?.len(), 2);
+    assert_eq!(exec_in(cluster, "shop_web", print_env)?, format!("2 warn {url}"));
     assert_eq!(cluster.running("shop_db"), database, "it is the same everywhere");
-    assert!(cluster.wait_answer(3, 80, SOON)?.contains("version 2"));
+    assert!(cluster.wait_http_response(3, 80, TIMEOUT)?.contains("version 2"));
     for port in [8080, 9229] {
         let call = format!(
             "curl -s --max-time 5 http://{}:{port}/",
@@ -123,10 +123,10 @@ fn development_and_production(cluster: &Cluster) -> Result<()> {
 }
 
 /// A non-root user, a read-only root file system with a tmpfs, a single capability, and secrets from files.
-fn guarded(cluster: &Cluster) -> Result<()> {
-    carry(cluster.bed.host(1), "guarded")?;
+fn hardening_options_take_effect(cluster: &Cluster) -> Result<()> {
+    copy_stack(cluster.bed.host(1), "guarded")?;
     deploy(cluster, "guarded", "")?;
-    for (script, says) in [
+    for (script, expected) in [
         ("id -u", "1000"),
         ("touch /mine; touch /etc/mine", "Read-only file system"),
         ("echo kept > /tmp/mine && cat /tmp/mine", "kept"),
@@ -139,19 +139,19 @@ fn guarded(cluster: &Cluster) -> Result<()> {
         ),
         ("env | grep -c horse", "0"),
     ] {
-        let said = inside(cluster, "guarded_api", &format!("{script}; true"))?;
-        assert!(said.contains(says), "`{script}` says {said:?}, not {says:?}");
+        let output = exec_in(cluster, "guarded_api", &format!("{script}; true"))?;
+        assert!(output.contains(expected), "`{script}` says {output:?}, not {expected:?}");
     }
     cluster.ok("stack rm guarded").map(drop)
 }
 
 /// The deploy waits for `post_start` hooks and reports a failing one. The output of the `pre_stop` hook
 /// reaches the logs.
-fn hooks(cluster: &Cluster) -> Result<()> {
-    carry(cluster.bed.host(1), "hooks")?;
+fn lifecycle_hooks_run(cluster: &Cluster) -> Result<()> {
+    copy_stack(cluster.bed.host(1), "hooks")?;
     deploy(cluster, "hooks", "")?;
     assert_eq!(
-        inside(cluster, "hooks_cache", "cat /tmp/warm")?,
+        exec_in(cluster, "hooks_cache", "cat /tmp/warm")?,
         "the cache is warm"
     );
     let first = cluster.ok("service logs hooks_cache")?;
@@ -164,12 +164,12 @@ fn hooks(cluster: &Cluster) -> Result<()> {
     let out = cluster
         .bed
         .host(1)
-        .exec_within(Duration::from_secs(180), command)?;
-    let said = out.text();
-    assert_ne!(out.code, Some(0), "{said}");
+        .exec_with_timeout(Duration::from_secs(180), command)?;
+    let output = out.text();
+    assert_ne!(out.code, Some(0), "{output}");
     assert!(
-        said.contains("post_start hook") && said.contains("ended with 7"),
-        "{said}"
+        output.contains("post_start hook") && output.contains("ended with 7"),
+        "{output}"
     );
     let all = cluster.ok("service logs hooks_cache")?;
     assert!(all.contains("the cache goes"), "{all}");
@@ -178,11 +178,11 @@ fn hooks(cluster: &Cluster) -> Result<()> {
 
 /// An image built on the first node is shipped to every node. Tasks are replaced only if the image has
 /// changed.
-fn homemade(cluster: &Cluster) -> Result<()> {
-    carry(cluster.bed.host(1), "homemade")?;
+fn built_images_are_shipped_to_every_node(cluster: &Cluster) -> Result<()> {
+    copy_stack(cluster.bed.host(1), "homemade")?;
     let running = |greeting: &str| -> Result<_> {
         deploy(cluster, "homemade", "--build --ship")?;
-        assert_eq!(inside(cluster, "homemade_greeter", "echo $GREETING")?, greeting);
+        assert_eq!(exec_in(cluster, "homemade_greeter", "echo $GREETING")?, greeting);
         let running = cluster.running("homemade_greeter");
         let hosts: BTreeSet<usize> = running.iter().map(|one| one.host).collect();
         assert_eq!(hosts.len(), 3, "{running:?}");
@@ -197,23 +197,23 @@ fn homemade(cluster: &Cluster) -> Result<()> {
 }
 
 /// DNS returns the address of every task, each task receives requests, and scaling down removes addresses.
-fn scaled_api(cluster: &Cluster) -> Result<()> {
-    carry(cluster.bed.host(1), "api")?;
+fn dns_round_robin_follows_scaling(cluster: &Cluster) -> Result<()> {
+    copy_stack(cluster.bed.host(1), "api")?;
     deploy(cluster, "api", "")?;
     let addresses = |count: usize| {
-        wait_for(&format!("{count} addresses of the API"), SOON, || {
-            let found = inside(cluster, "api_client", "nslookup -type=a api");
-            let found = found.map_err(|error| error.to_string())?;
-            let (_, answer) = found.split_once("Name:").unwrap_or_default();
-            let words = answer.split_whitespace();
-            let all = words.filter(|word| word.parse::<std::net::Ipv4Addr>().is_ok());
+        wait_for(&format!("{count} addresses of the API"), TIMEOUT, || {
+            let lookup = exec_in(cluster, "api_client", "nslookup -type=a api");
+            let lookup = lookup.map_err(|error| error.to_string())?;
+            let (_, answer) = lookup.split_once("Name:").unwrap_or_default();
+            let tokens = answer.split_whitespace();
+            let all = tokens.filter(|token| token.parse::<std::net::Ipv4Addr>().is_ok());
             let all: BTreeSet<String> = all.map(str::to_owned).collect();
-            if all.len() == count { Ok(all) } else { Err(found) }
+            if all.len() == count { Ok(all) } else { Err(lookup) }
         })
     };
     let mut names = BTreeSet::new();
     for address in addresses(4)? {
-        names.insert(inside(
+        names.insert(exec_in(
             cluster,
             "api_client",
             &format!("wget -q -O - http://{address}:8000/"),
@@ -222,25 +222,25 @@ fn scaled_api(cluster: &Cluster) -> Result<()> {
     assert_eq!(names.len(), 4, "each address is another task: {names:?}");
     // The chance that 80 requests miss a task is about one in a billion.
     let calls = "for i in $(seq 80); do wget -q -O - http://api:8000/; done | sort -u";
-    let called: BTreeSet<String> = inside(cluster, "api_client", calls)?
+    let called: BTreeSet<String> = exec_in(cluster, "api_client", calls)?
         .lines()
         .map(str::to_owned)
         .collect();
     assert_eq!(called, names, "the name leads to each of them");
     cluster.ok("service scale api_api=2")?;
     addresses(2)?;
-    inside(cluster, "api_client", "wget -q -O - http://api:8000/")?;
+    exec_in(cluster, "api_client", "wget -q -O - http://api:8000/")?;
     cluster.ok("stack rm api").map(drop)
 }
 
 /// Each node runs an exporter with its arguments intact, and a single Prometheus task discovers all of them.
-fn monitoring(cluster: &Cluster) -> Result<()> {
-    carry(cluster.bed.host(1), "monitoring")?;
+fn prometheus_discovers_global_exporters(cluster: &Cluster) -> Result<()> {
+    copy_stack(cluster.bed.host(1), "monitoring")?;
     deploy(cluster, "monitoring", "")?;
     let exporters = cluster.running("monitoring_node-exporter");
     let hosts: Vec<usize> = exporters.iter().map(|one| one.host).collect();
     assert_eq!(hosts, [1, 2, 3], "one on each");
-    let arguments = inside(
+    let arguments = exec_in(
         cluster,
         "monitoring_node-exporter",
         "tr \"\\0\" \"\\n\" < /proc/1/cmdline | tail -n 2",
@@ -252,8 +252,8 @@ fn monitoring(cluster: &Cluster) -> Result<()> {
     for exporter in &exporters {
         let host = cluster.bed.host(exporter.host);
         let exporter = format!("monitoring_node-exporter.{}", host.name());
-        let seen = cluster.ok(&format!("exec {exporter} cat /host/etc/hostname"))?;
-        assert_eq!(seen.trim(), host.name(), "it sees the node that it is on");
+        let hostname = cluster.ok(&format!("exec {exporter} cat /host/etc/hostname"))?;
+        assert_eq!(hostname.trim(), host.name(), "it sees the node that it is on");
     }
     let prometheus = cluster.running("monitoring_prometheus");
     assert_eq!(
@@ -265,25 +265,25 @@ fn monitoring(cluster: &Cluster) -> Result<()> {
     let scrape = "name=$(sed -n \"s/.*names: .\\(.*\\)./\\1/p\" /etc/prometheus/prometheus.yml); \
                   nslookup -type=a $name | sed \"1,/^Name/d\" | sed -n \"s/^Address: //p\" | \
                   while read -r address; do wget -q -O - http://$address:9100/; done | sort -u";
-    let scraped = inside(cluster, "monitoring_prometheus", scrape)?;
+    let scraped = exec_in(cluster, "monitoring_prometheus", scrape)?;
     assert_eq!(scraped.lines().count(), 3, "all of them answer: {scraped}");
     cluster.ok("stack rm monitoring").map(drop)
 }
 
 /// The task is scheduled on the only node that advertises a GPU, and gets the device.
-fn training(cluster: &Cluster) -> Result<()> {
-    let lends = cluster.bed.host(3);
-    lends.put("/etc/shoal/resources", "gpu=GPU-1 /dev/null:/dev/nvidia0\n")?;
-    let seen = "shoal node ls | grep h3 | grep -q gpu=1";
+fn a_gpu_task_gets_its_device(cluster: &Cluster) -> Result<()> {
+    let gpu_host = cluster.bed.host(3);
+    gpu_host.put("/etc/shoal/resources", "gpu=GPU-1 /dev/null:/dev/nvidia0\n")?;
+    let is_advertised = "shoal node ls | grep h3 | grep -q gpu=1";
     cluster
         .bed
         .host(1)
-        .wait_sh("the node to lend its GPU", SOON, seen)?;
-    carry(cluster.bed.host(1), "training")?;
+        .wait_sh("the node to lend its GPU", TIMEOUT, is_advertised)?;
+    copy_stack(cluster.bed.host(1), "training")?;
     deploy(cluster, "training", "")?;
     let running = cluster.running("training_train");
     assert_eq!(running.iter().map(|one| one.host).collect::<Vec<_>>(), [3]);
-    let got = inside(
+    let got = exec_in(
         cluster,
         "training_train",
         "test -c /dev/nvidia0 && echo $DOCKER_RESOURCE_GPU",
@@ -299,16 +299,16 @@ fn run(cluster: &Cluster, block: &Block) -> Result<String> {
     };
     let command = format!("set -e\n{}", block.commands);
     let host = cluster.bed.host(number);
-    host.exec_within(Duration::from_secs(180), &command)?.ok()
+    host.exec_with_timeout(Duration::from_secs(180), &command)?.ok()
 }
 
 /// Sends requests to the `api` alias from a task, and counts the responses by version.
-fn share(cluster: &Cluster, requests: u32) -> Result<BTreeMap<String, u32>> {
-    let ask = format!(
+fn count_by_version(cluster: &Cluster, requests: u32) -> Result<BTreeMap<String, u32>> {
+    let script = format!(
         "seq {requests} | xargs -P 8 -n 1 sh -c \"wget -q -O - http://api:8000/ || echo failed\" | \
          sed \"s/.*version //\" | sort | uniq -c"
     );
-    let counted = inside(cluster, "canary_shop", &ask)?;
+    let counted = exec_in(cluster, "canary_shop", &script)?;
     let count = |line: &str| {
         let (count, version) = line.trim().split_once(' ').expect("a count and a version");
         (version.to_owned(), count.parse().expect("a number"))
@@ -318,16 +318,16 @@ fn share(cluster: &Cluster, requests: u32) -> Result<BTreeMap<String, u32>> {
 
 /// One of four tasks is the canary and gets a quarter of the requests. After its promotion, the new version
 /// gets all of them.
-fn canary(cluster: &Cluster) -> Result<()> {
+fn a_canary_gets_its_share_of_requests(cluster: &Cluster) -> Result<()> {
     let page = blocks(&page("releases.md"));
     run(cluster, &page[0])?;
-    let shares = share(cluster, REQUESTS)?;
+    let shares = count_by_version(cluster, REQUESTS)?;
     println!("answers by version: {shares:?}");
     assert_eq!(shares.values().sum::<u32>(), REQUESTS);
     assert_eq!(shares.len(), 2, "no request fails: {shares:?}");
-    assert!(A_QUARTER.contains(&shares["2"]), "{shares:?}");
+    assert!(CANARY_SHARE.contains(&shares["2"]), "{shares:?}");
     run(cluster, &page[1])?;
-    assert_eq!(share(cluster, 40)?, BTreeMap::from([("2".to_owned(), 40)]));
+    assert_eq!(count_by_version(cluster, 40)?, BTreeMap::from([("2".to_owned(), 40)]));
     // A canary as the first batch of an update. The block resumes the update, which succeeds only if it has
     // paused.
     run(cluster, &page[6]).map(drop)
@@ -344,12 +344,12 @@ fn client(host: &Host) -> Result<std::process::Child> {
 }
 
 /// Traffic switches from blue to green and back, and no request fails.
-fn colours(cluster: &Cluster) -> Result<()> {
+fn blue_green_switches_without_failed_requests(cluster: &Cluster) -> Result<()> {
     let page = blocks(&page("releases.md"));
     run(cluster, &page[2])?;
     let hosts = cluster.bed.hosts();
     let mut clients: Vec<_> = hosts.iter().map(client).collect::<Result<_>>()?;
-    let behind = [cluster.running("colours_blue"), cluster.running("colours_green")];
+    let tasks_before = [cluster.running("colours_blue"), cluster.running("colours_green")];
     let mut seen = vec![0; hosts.len()];
     // After each deploy, the selected colour must serve all requests.
     for (block, colour) in [
@@ -361,7 +361,7 @@ fn colours(cluster: &Cluster) -> Result<()> {
             run(cluster, block)?;
         }
         for (host, seen) in hosts.iter().zip(&mut seen) {
-            *seen = answered(host, *seen, colour)?;
+            *seen = wait_for_colour(host, *seen, colour)?;
         }
     }
     for (host, client) in hosts.iter().zip(&mut clients) {
@@ -370,7 +370,7 @@ fn colours(cluster: &Cluster) -> Result<()> {
         let other = host.sh("grep -v 'version [12]$' /tmp/colours || true")?;
         assert_eq!(other, "", "requests failed on {}", host.name());
     }
-    for (service, before) in ["colours_blue", "colours_green"].into_iter().zip(behind) {
+    for (service, before) in ["colours_blue", "colours_green"].into_iter().zip(tasks_before) {
         assert_eq!(
             ids(&cluster.running(service)),
             ids(&before),
@@ -382,8 +382,8 @@ fn colours(cluster: &Cluster) -> Result<()> {
 
 /// Waits for enough consecutive responses from one colour. Returns the number of lines that the client has
 /// logged.
-fn answered(host: &Host, since: usize, colour: &str) -> Result<usize> {
-    wait_for(&format!("answers with {colour:?}"), SOON, || {
+fn wait_for_colour(host: &Host, since: usize, colour: &str) -> Result<usize> {
+    wait_for(&format!("answers with {colour:?}"), TIMEOUT, || {
         let all = host.sh("cat /tmp/colours").map_err(|error| error.to_string())?;
         let lines: Vec<&str> = all.lines().collect();
         let last = lines
@@ -391,7 +391,7 @@ fn answered(host: &Host, since: usize, colour: &str) -> Result<usize> {
             .rev()
             .take_while(|line| line.ends_with(colour))
             .count();
-        if lines.len() >= since + ANSWERS && last >= ANSWERS {
+        if lines.len() >= since + RESPONSES_PER_SWITCH && last >= RESPONSES_PER_SWITCH {
             Ok(lines.len())
         } else {
             Err(lines.join("\n"))

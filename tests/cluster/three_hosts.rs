@@ -6,43 +6,43 @@ use std::time::Duration;
 use shoal_tests::bed::{Result, wait_for};
 use shoal_tests::cluster::Cluster;
 
-const SOON: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// Default duration of the overload test, in seconds. `SHOAL_BURN_S` overrides it.
 const BURN_S: u64 = 30;
 
 #[test]
-fn a_killed_leader_is_followed_and_no_task_notices() -> Result<()> {
+fn a_leader_failover_restarts_no_task() -> Result<()> {
     let cluster = Cluster::new(3, 3)?;
     cluster.ok("service create --name web --replicas 3 --no-resolve-image -p 8000:8000 shoal/web:1")?;
-    let before = cluster.wait_running("web", 3, SOON)?;
+    let before = cluster.wait_running("web", 3, TIMEOUT)?;
     let spread: Vec<usize> = before.iter().map(|one| one.host).collect();
     assert_eq!(spread, [1, 2, 3], "even spread");
     let leader = cluster.leader()?;
-    a_job_begins(&cluster)?;
+    start_job(&cluster)?;
     cluster.bed.host(leader).kill("shoal-manager", "KILL")?;
     for (number, host) in cluster.bed.hosts().iter().enumerate() {
         let write = format!("shoal config create after-{number} /etc/hostname");
-        host.wait_sh("a write through any manager", SOON, &write)?;
+        host.wait_sh("a write through any manager", TIMEOUT, &write)?;
     }
     for host in cluster.bed.hosts() {
         let all = host.wait_sh(
             "a read through any manager",
-            SOON,
+            TIMEOUT,
             "shoal config ls --format json",
         )?;
         assert_eq!(all.lines().count(), 3, "{all}");
     }
     cluster.wait_ready(3)?;
     assert_eq!(
-        cluster.wait_running("web", 3, SOON)?,
+        cluster.wait_running("web", 3, TIMEOUT)?,
         before,
         "a task was restarted for a manager's end"
     );
-    the_job_is_done(&cluster)
+    assert_job_completes(&cluster)
 }
 
 /// Starts a job with five completions and a concurrency of two. The task in slot 2 fails once.
-fn a_job_begins(cluster: &Cluster) -> Result<()> {
+fn start_job(cluster: &Cluster) -> Result<()> {
     let work =
         "if [ $(hostname) = job-2 ] && mkdir /marks/once; then exit 1; fi; sleep 3; mkdir /marks/$(hostname)";
     cluster.bed.host(3).sh("mkdir /root/marks")?;
@@ -57,10 +57,10 @@ fn a_job_begins(cluster: &Cluster) -> Result<()> {
 
 /// Waits for the job by scaling it to its current size, and asserts that no slot ran twice. A second run
 /// would fail at `mkdir`.
-fn the_job_is_done(cluster: &Cluster) -> Result<()> {
+fn assert_job_completes(cluster: &Cluster) -> Result<()> {
     cluster.ok("service scale job=5")?;
-    let shown = cluster.ok("service ls")?;
-    assert!(shown.contains("0/2 (5/5 completed)"), "{shown}");
+    let output = cluster.ok("service ls")?;
+    assert!(output.contains("0/2 (5/5 completed)"), "{output}");
     let marks = cluster.bed.host(3).sh("ls /root/marks | tr '\\n' ' '")?;
     assert_eq!(marks.trim(), "job-1 job-2 job-3 job-4 job-5 once");
     let tasks = cluster.ok("service ps -q job")?;
@@ -73,10 +73,10 @@ fn the_job_is_done(cluster: &Cluster) -> Result<()> {
 }
 
 #[test]
-fn all_hosts_cut_in_the_same_second_come_back_in_any_order() -> Result<()> {
+fn the_cluster_recovers_from_a_total_power_cut() -> Result<()> {
     let cluster = Cluster::new(3, 3)?;
     cluster.ok("service create --name web --replicas 4 --no-resolve-image shoal/web:1")?;
-    cluster.wait_running("web", 4, SOON)?;
+    cluster.wait_running("web", 4, TIMEOUT)?;
     cluster
         .bed
         .host(1)
@@ -86,7 +86,7 @@ fn all_hosts_cut_in_the_same_second_come_back_in_any_order() -> Result<()> {
         cluster.bed.host(number).boot()?;
     }
     cluster.wait_ready(3)?;
-    cluster.wait_running("web", 4, SOON)?;
+    cluster.wait_running("web", 4, TIMEOUT)?;
     assert_eq!(cluster.list("secret ls")?.len(), 1);
     Ok(())
 }
@@ -102,14 +102,14 @@ fn node_states(cluster: &Cluster) -> Result<Vec<String>> {
 }
 
 #[test]
-fn a_node_whose_cores_and_disk_its_tasks_burn_is_not_declared_down() -> Result<()> {
+fn an_overloaded_node_is_not_declared_down() -> Result<()> {
     let seconds = std::env::var("SHOAL_BURN_S")
         .ok()
         .and_then(|s| s.parse().ok())
         .unwrap_or(BURN_S);
     let cluster = Cluster::under_load(3, 3)?;
     cluster.ok("service create --name web --replicas 3 --no-resolve-image shoal/web:1")?;
-    let tasks = cluster.wait_running("web", 3, SOON)?;
+    let tasks = cluster.wait_running("web", 3, TIMEOUT)?;
     let (states, leader) = (node_states(&cluster)?, cluster.leader()?);
     let burn = "for i in 1 2 3 4; do while :; do :; done & done; \
                 while :; do dd if=/dev/zero of=/data/a bs=1M count=400 conv=fsync; done & \
@@ -121,13 +121,13 @@ fn a_node_whose_cores_and_disk_its_tasks_burn_is_not_declared_down() -> Result<(
     cluster
         .bed
         .host(1)
-        .exec_within(Duration::from_secs(seconds) + SOON, &format!("sleep {seconds}"))?
+        .exec_with_timeout(Duration::from_secs(seconds) + TIMEOUT, &format!("sleep {seconds}"))?
         .ok()?;
-    // A node that was down in the meantime has a later `Since`.
+    // A node that was down in the meantime has a later `WatchResult`.
     assert_eq!(node_states(&cluster)?, states);
     assert_eq!(cluster.leader()?, leader, "the leader changed");
     assert_eq!(
-        cluster.wait_running("web", 3, SOON)?,
+        cluster.wait_running("web", 3, TIMEOUT)?,
         tasks,
         "a task was replaced"
     );
@@ -135,7 +135,7 @@ fn a_node_whose_cores_and_disk_its_tasks_burn_is_not_declared_down() -> Result<(
 }
 
 #[test]
-fn a_shorter_heartbeat_holds_at_once_and_no_node_is_taken_for_lost() -> Result<()> {
+fn a_shorter_heartbeat_applies_without_marking_nodes_down() -> Result<()> {
     let cluster = Cluster::new(3, 1)?;
     let states = node_states(&cluster)?;
     let out = cluster.ok("cluster update --dispatcher-heartbeat 300ms --heartbeat-misses 6")?;
@@ -147,8 +147,8 @@ fn a_shorter_heartbeat_holds_at_once_and_no_node_is_taken_for_lost() -> Result<(
     );
     let refused = cluster.shoal("cluster update --dispatcher-heartbeat 1ms")?;
     assert_eq!(refused.code, Some(1));
-    let words = "heartbeat_period_ms: 1 is out of range: 100 to 60000";
-    assert!(refused.text().contains(words), "{}", refused.text());
+    let message = "heartbeat_period_ms: 1 is out of range: 100 to 60000";
+    assert!(refused.text().contains(message), "{}", refused.text());
     assert!(
         cluster
             .ok("cluster inspect")?
@@ -158,18 +158,18 @@ fn a_shorter_heartbeat_holds_at_once_and_no_node_is_taken_for_lost() -> Result<(
     cluster.bed.host(1).sh("sleep 3")?;
     assert_eq!(node_states(&cluster)?, states);
     cluster.bed.host(3).power_off()?;
-    wait_for("the node to be down by the new rule", SOON, || {
-        let shown = cluster.ok("node inspect h3").map_err(|e| e.to_string())?;
-        let down = shown.contains("no heartbeat of node") && shown.contains("for 1.8 s");
-        if down { Ok(()) } else { Err(shown) }
+    wait_for("the node to be down by the new rule", TIMEOUT, || {
+        let output = cluster.ok("node inspect h3").map_err(|e| e.to_string())?;
+        let down = output.contains("no heartbeat of node") && output.contains("for 1.8 s");
+        if down { Ok(()) } else { Err(output) }
     })
 }
 
 #[test]
-fn managers_and_agents_may_all_die_at_once_and_hosts_reboot_one_by_one() -> Result<()> {
+fn the_cluster_survives_daemon_crashes_and_rolling_reboots() -> Result<()> {
     let cluster = Cluster::new(3, 3)?;
     cluster.ok("service create --name web --replicas 3 --no-resolve-image shoal/web:1")?;
-    let before = cluster.wait_running("web", 3, SOON)?;
+    let before = cluster.wait_running("web", 3, TIMEOUT)?;
     for unit in ["shoal-manager", "shoal-agent"] {
         for host in cluster.bed.hosts() {
             host.kill(unit, "KILL")?;
@@ -178,16 +178,16 @@ fn managers_and_agents_may_all_die_at_once_and_hosts_reboot_one_by_one() -> Resu
     }
     cluster.ok("config create written-after /etc/hostname")?;
     assert_eq!(
-        cluster.wait_running("web", 3, SOON)?,
+        cluster.wait_running("web", 3, TIMEOUT)?,
         before,
         "a task was restarted for the end of managers and agents"
     );
     for host in cluster.bed.hosts() {
         host.reboot()?;
         cluster.wait_ready(3)?;
-        cluster.wait_running("web", 3, SOON)?;
-        let kept = host.wait_sh("what was written", SOON, "shoal config ls --format json")?;
-        assert!(kept.contains("written-after"), "through {}: {kept}", host.name());
+        cluster.wait_running("web", 3, TIMEOUT)?;
+        let configs = host.wait_sh("what was written", TIMEOUT, "shoal config ls --format json")?;
+        assert!(configs.contains("written-after"), "through {}: {configs}", host.name());
     }
     Ok(())
 }
@@ -196,24 +196,24 @@ fn managers_and_agents_may_all_die_at_once_and_hosts_reboot_one_by_one() -> Resu
 fn a_lost_host_is_replaced_and_its_return_leaves_no_duplicate() -> Result<()> {
     let cluster = Cluster::new(3, 1)?;
     cluster.ok("service create --name web --replicas 3 --no-resolve-image shoal/web:1")?;
-    cluster.wait_running("web", 3, SOON)?;
+    cluster.wait_running("web", 3, TIMEOUT)?;
     cluster.bed.host(3).unplug()?;
     // Expect four containers: three on the remaining hosts, and one that still runs on the unplugged host.
-    let during = cluster.wait_running("web", 4, SOON)?;
+    let during = cluster.wait_running("web", 4, TIMEOUT)?;
     assert_eq!(during.iter().filter(|one| one.host != 3).count(), 3);
     let listed = cluster.ok("node ps h3")?;
     assert!(listed.contains("unknown, was running"), "{listed}");
     cluster.bed.host(3).plug()?;
     cluster.wait_ready(3)?;
-    cluster.wait_running("web", 3, SOON)?;
+    cluster.wait_running("web", 3, TIMEOUT)?;
     Ok(())
 }
 
 /// An unplugged leader neither responds nor resets connections, so they only time out after ten seconds. A
 /// pending write must be retried at the new leader before that.
 #[test]
-fn a_write_on_its_way_to_a_leader_that_vanished_goes_to_the_next() -> Result<()> {
-    const BEFORE_CONNECTIONS_ARE_GIVEN_UP: Duration = Duration::from_secs(8);
+fn a_write_to_an_unplugged_leader_is_retried_at_the_new_one() -> Result<()> {
+    const BELOW_CONNECTION_TIMEOUT: Duration = Duration::from_secs(8);
     let cluster = Cluster::new(3, 3)?;
     let leader = cluster.leader()?;
     let hosts = || cluster.bed.hosts().iter().filter(|host| host.number() != leader);
@@ -227,7 +227,7 @@ fn a_write_on_its_way_to_a_leader_that_vanished_goes_to_the_next() -> Result<()>
     cluster.bed.host(leader).unplug()?;
     for host in hosts() {
         let write = format!("shoal config create after-{} /etc/hostname", host.number());
-        let out = host.exec_within(BEFORE_CONNECTIONS_ARE_GIVEN_UP, &write)?;
+        let out = host.exec_with_timeout(BELOW_CONNECTION_TIMEOUT, &write)?;
         assert!(out.success(), "through {}: {}", host.name(), out.text());
     }
     cluster.bed.host(leader).plug()?;
@@ -235,12 +235,12 @@ fn a_write_on_its_way_to_a_leader_that_vanished_goes_to_the_next() -> Result<()>
 }
 
 #[test]
-fn a_demotion_that_would_lose_the_majority_is_refused_with_the_arithmetic() -> Result<()> {
+fn a_demotion_that_would_lose_quorum_is_rejected() -> Result<()> {
     let cluster = Cluster::new(3, 3)?;
     cluster.bed.host(3).sh("systemctl stop shoal-manager")?;
     let refused = cluster.bed.host(1).wait_sh(
         "a refusal by a leader",
-        SOON,
+        TIMEOUT,
         "shoal node demote h2 2>&1 | grep 'there would be 2 managers, of which 2 are needed and 1 are reachable'",
     )?;
     assert!(
@@ -253,6 +253,6 @@ fn a_demotion_that_would_lose_the_majority_is_refused_with_the_arithmetic() -> R
     cluster
         .bed
         .host(1)
-        .wait_sh("the demotion with all in touch", SOON, demoted)
+        .wait_sh("the demotion with all in touch", TIMEOUT, demoted)
         .map(drop)
 }

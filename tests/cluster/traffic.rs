@@ -16,61 +16,61 @@ const SOON: Duration = Duration::from_secs(60);
 const HEALTH: &str = "--health-cmd 'traffic ask --tcp 127.0.0.1:9000 --wait 5000' --health-timeout 6s \
                       --health-interval 3s --health-start-period 20s";
 /// Flags that update one task at a time, with no delay or monitor period.
-const STEADY: &str = "--update-parallelism 1 --update-delay 0s --update-monitor 0s --no-resolve-image";
+const UPDATE_FLAGS: &str = "--update-parallelism 1 --update-delay 0s --update-monitor 0s --no-resolve-image";
 /// Number of the host that is not a cluster node.
 const OUTSIDE: usize = 4;
 /// Minimum number of requests for a valid run. An otherwise idle machine sends about 1,000 per second.
-const ASKED_MIN: u64 = 20_000;
+const MIN_REQUESTS: u64 = 20_000;
 
 /// A service under test and the load that clients put on it.
-struct Asked {
+struct LoadedService {
     name: &'static str,
     port: u16,
     /// Requests per second from each of the three client locations.
     rate: u32,
     /// Response timeout. It allows for all hosts and clients sharing one machine.
-    wait_ms: u32,
+    timeout_ms: u32,
     /// Maximum number of rounds in which the service is updated.
     updates: usize,
     /// Flags, image and command for `service create`.
-    create: &'static str,
+    create_args: &'static str,
 }
 
 /// The services receive about 1,000 requests per second in total. `deploy/test --full` sets
 /// `SHOAL_UPDATE_ROUNDS` to 4, which gives ten updates.
-const SERVICES: [Asked; 4] = [
-    Asked {
+const SERVICES: [LoadedService; 4] = [
+    LoadedService {
         name: "quick",
         port: 9_000,
         rate: 310,
-        wait_ms: 6_000,
+        timeout_ms: 6_000,
         updates: 4,
-        create: "--replicas 3 shoal/traffic:1",
+        create_args: "--replicas 3 shoal/traffic:1",
     },
-    Asked {
+    LoadedService {
         name: "slow",
         port: 9_001,
         rate: 1,
-        wait_ms: 12_000,
+        timeout_ms: 12_000,
         updates: 2,
-        create: "--replicas 2 --drain 5s --stop-signal KILL shoal/traffic:1 traffic serve --tcp 9000 --delay 3000",
+        create_args: "--replicas 2 --drain 5s --stop-signal KILL shoal/traffic:1 traffic serve --tcp 9000 --delay 3000",
     },
     // PID 1 ignores SIGTERM unless it installs a handler, so this task is killed after the grace period.
-    Asked {
+    LoadedService {
         name: "stubborn",
         port: 9_002,
         rate: 30,
-        wait_ms: 6_000,
+        timeout_ms: 6_000,
         updates: 2,
-        create: "--replicas 2 --stop-grace-period 1s shoal/traffic:1 traffic serve --tcp 9000",
+        create_args: "--replicas 2 --stop-grace-period 1s shoal/traffic:1 traffic serve --tcp 9000",
     },
-    Asked {
+    LoadedService {
         name: "late",
         port: 9_003,
         rate: 30,
-        wait_ms: 6_000,
+        timeout_ms: 6_000,
         updates: 2,
-        create: "--replicas 2 shoal/traffic:1 sh -c 'sleep 3; exec serve'",
+        create_args: "--replicas 2 shoal/traffic:1 sh -c 'sleep 3; exec serve'",
     },
 ];
 
@@ -87,88 +87,88 @@ fn no_request_fails_while_services_are_updated_and_the_entry_node_is_drained() -
     )?;
     for asked in &SERVICES {
         cluster.ok(&format!(
-            "service create --name {} --network front -p {}:9000 {STEADY} {HEALTH} {}",
-            asked.name, asked.port, asked.create
+            "service create --name {} --network front -p {}:9000 {UPDATE_FLAGS} {HEALTH} {}",
+            asked.name, asked.port, asked.create_args
         ))?;
     }
     let mut clients = Vec::new();
     for asked in &SERVICES {
-        clients.extend(everywhere(&cluster, asked)?);
+        clients.extend(start_clients(&cluster, asked)?);
     }
-    let begun = Instant::now();
+    let started = Instant::now();
     let rounds = std::env::var("SHOAL_UPDATE_ROUNDS").map_or(1, |text| text.parse().expect("a number"));
     for round in 0..rounds {
         let due: Vec<_> = SERVICES.iter().filter(|asked| asked.updates > round).collect();
         let names = due.iter().map(|asked| asked.name);
         update(&cluster, names, round % 2)?;
-        eprintln!("at {:?}: {} services were updated", begun.elapsed(), due.len());
+        eprintln!("at {:?}: {} services were updated", started.elapsed(), due.len());
     }
     cluster.ok("node update --availability drain h2")?;
-    eprintln!("at {:?}: h2 was drained", begun.elapsed());
-    let counted = end(&cluster, clients)?;
-    let (asked, failed) = sum(&counted);
-    eprintln!("{asked} requests in {:?}, {failed} failed", begun.elapsed());
+    eprintln!("at {:?}: h2 was drained", started.elapsed());
+    let result = finish_all(&cluster, clients)?;
+    let (asked, failed) = sum(&result);
+    eprintln!("{asked} requests in {:?}, {failed} failed", started.elapsed());
     if failed > 0 {
-        let told: String = counted.iter().map(|counted| counted.told.as_str()).collect();
+        let report: String = result.iter().map(|result| result.report.as_str()).collect();
         panic!(
-            "of {asked} requests {failed} failed:\n{told}\n{}",
-            looked_up(&cluster)
+            "of {asked} requests {failed} failed:\n{report}\n{}",
+            diagnostics(&cluster)
         );
     }
-    assert!(asked > ASKED_MIN, "only {asked} requests were made");
+    assert!(asked > MIN_REQUESTS, "only {asked} requests were made");
     Ok(())
 }
 
 #[test]
-fn a_node_that_hangs_is_waited_for_until_the_time_out_and_named() -> Result<()> {
+fn update_waits_for_a_frozen_node_until_the_ack_timeout() -> Result<()> {
     let cluster = Cluster::new(3, 1)?;
     // The long heartbeat period keeps the frozen node from being marked down, even during a slow update.
     cluster.ok("cluster update --dispatcher-heartbeat 30s --ack-timeout 20s")?;
     cluster.ok(&format!(
         "service create --name quick -p 9000:9000 --constraint node.hostname!=h3 --replicas 2 --drain 500ms \
-         {STEADY} {HEALTH} shoal/traffic:1"
+         {UPDATE_FLAGS} {HEALTH} shoal/traffic:1"
     ))?;
     let h3 = cluster.bed.host(3);
     let quick = || ["quick"].into_iter();
-    let (at, load) = ("127.0.0.1:9000", "--rate 100 --keep 200 --wait");
+    let (address, load) = ("127.0.0.1:9000", "--rate 100 --keep 200 --wait");
 
-    let clients = Clients::start(h3, Within::Host, at, &format!("{load} 6000"), "waited-for")?;
+    let clients = Clients::start(h3, ClientLocation::Host, address, &format!("{load} 6000"), "waited-for")?;
     h3.kill("shoal-agent", "STOP")?;
     std::thread::scope(|scope| {
         let updating = scope.spawn(|| update(&cluster, quick(), 0));
-        replaced(&cluster)?;
+        wait_for_replacement(&cluster)?;
         // Keep the agent frozen for longer than the drain and the stop take, but for less than the ack
         // timeout.
         h3.sh("sleep 4; systemctl kill --kill-whom=main --signal=CONT shoal-agent")?;
         updating.join().expect("an update does not panic")
     })?;
-    let counted = clients.end(&cluster)?;
-    let told = format!("{}\n{}", counted.told, looked_up(&cluster));
-    assert_eq!(counted.failed, 0, "of {}: {told}", counted.asked);
-    assert_eq!(not_waited_for(&cluster)?, Vec::<String>::new());
+    let result = clients.finish(&cluster)?;
+    let report = format!("{}\n{}", result.report, diagnostics(&cluster));
+    assert_eq!(result.failed, 0, "of {}: {report}", result.requests);
+    assert_eq!(unacked_nodes(&cluster)?, Vec::<String>::new());
 
     cluster.ok("cluster update --ack-timeout 5s")?;
     h3.kill("shoal-agent", "STOP")?;
-    let begun = Instant::now();
+    let started = Instant::now();
     // The update completes while the agent is still frozen.
     update(&cluster, quick(), 1)?;
-    eprintln!("updated beside a node that hangs within {:?}", begun.elapsed());
-    assert_eq!(not_waited_for(&cluster)?, ["h3", "h3"], "once for each task");
+    eprintln!("updated beside a node that hangs within {:?}", started.elapsed());
+    assert_eq!(unacked_nodes(&cluster)?, ["h3", "h3"], "once for each task");
     let table = cluster.ok("service ps --no-trunc quick")?;
     assert!(table.contains("node h3 was not waited for"), "{table}");
     h3.kill("shoal-agent", "CONT")?;
 
     cluster.wait_ready(3)?;
     cluster.ok("cluster update --ack-timeout 0s")?;
-    let clients = Clients::start(h3, Within::Host, at, &format!("{load} 2000"), "not-waited-for")?;
+    let clients = Clients::start(h3, ClientLocation::Host, address, &format!("{load} 2000"), "not-waited-for")?;
     h3.kill("shoal-agent", "STOP")?;
     update(&cluster, quick(), 0)?;
     h3.kill("shoal-agent", "CONT")?;
-    let counted = clients.end(&cluster)?;
+    let result = clients.finish(&cluster)?;
     assert!(
-        counted.failed > 0,
+        result.failed > 0,
         "nobody was waited for, and of {} requests none went where nobody is",
-        counted.asked
+        result.requests
     );
     Ok(())
 }
@@ -187,31 +187,31 @@ fn cluster_with_a_client() -> Result<Cluster> {
 }
 
 fn requests_succeed_with_the_drain(cluster: &Cluster) -> Result<()> {
-    let counted = update_slow_service(cluster, "drained", "8s")?;
-    let told = format!("{}\n{}", counted.told, looked_up(cluster));
-    assert_eq!(counted.failed, 0, "of {}: {told}", counted.asked);
+    let result = update_slow_service(cluster, "drained", "8s")?;
+    let report = format!("{}\n{}", result.report, diagnostics(cluster));
+    assert_eq!(result.failed, 0, "of {}: {report}", result.requests);
     cluster.ok("service rm drained").map(drop)
 }
 
 fn requests_fail_without_the_drain(cluster: &Cluster) -> Result<()> {
-    let counted = update_slow_service(cluster, "undrained", "0s")?;
-    assert!(counted.failed > 0, "of {} none failed", counted.asked);
+    let result = update_slow_service(cluster, "undrained", "0s")?;
+    assert!(result.failed > 0, "of {} none failed", result.requests);
     Ok(())
 }
 
 /// Creates a service that takes 3 s to respond, and updates it under load.
-fn update_slow_service(cluster: &Cluster, name: &str, drain: &str) -> Result<Counted> {
+fn update_slow_service(cluster: &Cluster, name: &str, drain: &str) -> Result<TrafficResult> {
     cluster.ok(&format!(
-        "service create --name {name} --network front --replicas 2 --drain {drain} --stop-signal KILL {STEADY} \
+        "service create --name {name} --network front --replicas 2 --drain {drain} --stop-signal KILL {UPDATE_FLAGS} \
          {HEALTH} shoal/traffic:1 traffic serve --tcp 9000 --delay 3000"
     ))?;
     // A response takes longer than a busy Engine needs to kill a container. The rate spreads the requests
     // over that time, so some have just started whenever a task is removed from load balancing.
     let load = "--clients 40 --rate 10 --wait 12000 --keep 1";
     let address = format!("{name}:9000");
-    let clients = Clients::start(cluster.bed.host(1), Within::Container, &address, load, name)?;
+    let clients = Clients::start(cluster.bed.host(1), ClientLocation::Container, &address, load, name)?;
     update(cluster, [name].into_iter(), 0)?;
-    clients.end(cluster)
+    clients.finish(cluster)
 }
 
 /// Updates the services concurrently: to image version 2 if `round` is 0, and to version 1 if it is 1.
@@ -219,18 +219,18 @@ fn update<'a>(cluster: &Cluster, names: impl Iterator<Item = &'a str>, round: us
     let version = 2 - round;
     std::thread::scope(|scope| {
         let update = |name: &str| {
-            let words = format!("service update --no-resolve-image --image shoal/traffic:{version} {name}");
-            cluster.ok(&words).map(drop)
+            let command = format!("service update --no-resolve-image --image shoal/traffic:{version} {name}");
+            cluster.ok(&command).map(drop)
         };
         let updating: Vec<_> = names.map(|name| scope.spawn(move || update(name))).collect();
         updating
             .into_iter()
-            .try_for_each(|one| one.join().expect("an update does not panic"))
+            .try_for_each(|thread| thread.join().expect("an update does not panic"))
     })
 }
 
 /// Waits until `quick` has a replacement task.
-fn replaced(cluster: &Cluster) -> Result<()> {
+fn wait_for_replacement(cluster: &Cluster) -> Result<()> {
     wait_for("a replacement", SOON, || {
         let tasks = cluster.list("service ps quick").map_err(|e| e.to_string())?;
         let ready =
@@ -244,7 +244,7 @@ fn replaced(cluster: &Cluster) -> Result<()> {
 }
 
 /// Returns the nodes that did not acknowledge in time, once per affected task of `quick`.
-fn not_waited_for(cluster: &Cluster) -> Result<Vec<String>> {
+fn unacked_nodes(cluster: &Cluster) -> Result<Vec<String>> {
     let tasks = cluster.list("service ps quick")?;
     let names = tasks
         .iter()
@@ -256,24 +256,24 @@ fn not_waited_for(cluster: &Cluster) -> Result<Vec<String>> {
 
 /// Starts clients in a container (through the virtual IP), and on a node and outside the cluster (through the
 /// published port).
-fn everywhere(cluster: &Cluster, asked: &Asked) -> Result<Vec<Clients>> {
+fn start_clients(cluster: &Cluster, service: &LoadedService) -> Result<Vec<Clients>> {
     let entry = cluster.bed.host(2).address();
-    let ways = [
-        (1, Within::Container, format!("{}:9000", asked.name)),
-        (3, Within::Host, format!("127.0.0.1:{}", asked.port)),
-        (OUTSIDE, Within::Host, format!("{entry}:{}", asked.port)),
+    let routes = [
+        (1, ClientLocation::Container, format!("{}:9000", service.name)),
+        (3, ClientLocation::Host, format!("127.0.0.1:{}", service.port)),
+        (OUTSIDE, ClientLocation::Host, format!("{entry}:{}", service.port)),
     ];
-    let start = |(host, within, address): (usize, Within, String)| {
-        let (rate, wait_ms) = (asked.rate, asked.wait_ms);
+    let start = |(host, location, address): (usize, ClientLocation, String)| {
+        let (rate, wait_ms) = (service.rate, service.timeout_ms);
         let load = format!("--rate {rate} --wait {wait_ms} --keep 700");
-        Clients::start(cluster.bed.host(host), within, &address, &load, asked.name)
+        Clients::start(cluster.bed.host(host), location, &address, &load, service.name)
     };
-    ways.into_iter().map(start).collect()
+    routes.into_iter().map(start).collect()
 }
 
 /// Where a load generator runs.
 #[derive(Debug, Clone, Copy)]
-enum Within {
+enum ClientLocation {
     Host,
     /// In a container of the service `inside`.
     Container,
@@ -283,15 +283,15 @@ enum Within {
 struct Clients {
     process: Child,
     host: usize,
-    within: Within,
+    location: ClientLocation,
     file: String,
 }
 
 /// Request counts and output of a finished load generator.
-struct Counted {
-    asked: u64,
+struct TrafficResult {
+    requests: u64,
     failed: u64,
-    told: String,
+    report: String,
 }
 
 const INSIDE: &str = "docker exec $(docker ps --quiet --filter label=com.docker.swarm.service.name=inside)";
@@ -299,11 +299,11 @@ const INSIDE: &str = "docker exec $(docker ps --quiet --filter label=com.docker.
 impl Clients {
     /// Waits for a first response from `address`, then starts the load. A node may learn of a task shortly
     /// after its service has converged.
-    fn start(host: &Host, within: Within, address: &str, load: &str, name: &str) -> Result<Self> {
+    fn start(host: &Host, location: ClientLocation, address: &str, load: &str, name: &str) -> Result<Self> {
         let file = format!("/tmp/{name}-{}", host.number());
-        let traffic = match within {
-            Within::Host => image::traffic()?.display().to_string(),
-            Within::Container => format!("{INSIDE} traffic"),
+        let traffic = match location {
+            ClientLocation::Host => image::traffic()?.display().to_string(),
+            ClientLocation::Container => format!("{INSIDE} traffic"),
         };
         let first = format!("{traffic} ask --tcp {address} --wait 12000");
         host.wait_sh("an answer", SOON, &first)?;
@@ -311,11 +311,11 @@ impl Clients {
         let clients = Self {
             process: host.spawn(&format!("{load} >{file} 2>&1"))?,
             host: host.number(),
-            within,
+            location,
             file,
         };
-        let words = host.sh(&format!("cat {} 2>/dev/null || true", clients.file))?;
-        assert!(words.is_empty(), "{load}: {words}");
+        let output = host.sh(&format!("cat {} 2>/dev/null || true", clients.file))?;
+        assert!(output.is_empty(), "{load}: {output}");
         Ok(clients)
     }
 
@@ -323,57 +323,57 @@ impl Clients {
     fn stop(&self, cluster: &Cluster) -> Result<()> {
         let host = cluster.bed.host(self.host);
         let command = format!("touch {}.enough", self.file);
-        let command = match self.within {
-            Within::Host => command,
-            Within::Container => format!("{INSIDE} {command}"),
+        let command = match self.location {
+            ClientLocation::Host => command,
+            ClientLocation::Container => format!("{INSIDE} {command}"),
         };
         host.sh(&command).map(drop)
     }
 
-    fn end(self, cluster: &Cluster) -> Result<Counted> {
+    fn finish(self, cluster: &Cluster) -> Result<TrafficResult> {
         self.stop(cluster)?;
-        self.counted(cluster)
+        self.wait_result(cluster)
     }
 
-    fn counted(mut self, cluster: &Cluster) -> Result<Counted> {
+    fn wait_result(mut self, cluster: &Cluster) -> Result<TrafficResult> {
         let host = cluster.bed.host(self.host);
         self.process.wait().expect("clients end");
-        let words = host.sh(&format!("cat {}", self.file))?;
-        let numbers = words.lines().filter(|line| line.starts_with("asked "));
+        let output = host.sh(&format!("cat {}", self.file))?;
+        let numbers = output.lines().filter(|line| line.starts_with("asked "));
         let numbers = numbers.flat_map(|line| line.split(' ').filter_map(|word| word.parse().ok()));
-        let [asked, failed] = numbers.collect::<Vec<u64>>()[..] else {
-            panic!("{} counted nothing: {words}", self.file);
+        let [requests, failed] = numbers.collect::<Vec<u64>>()[..] else {
+            panic!("{} counted nothing: {output}", self.file);
         };
-        Ok(Counted {
-            asked,
+        Ok(TrafficResult {
+            requests,
             failed,
-            told: format!("{}: {words}\n", self.file),
+            report: format!("{}: {output}\n", self.file),
         })
     }
 }
 
 /// Stops all clients before waiting for any, because those of the slow service take a while to finish.
-fn end(cluster: &Cluster, all: Vec<Clients>) -> Result<Vec<Counted>> {
+fn finish_all(cluster: &Cluster, all: Vec<Clients>) -> Result<Vec<TrafficResult>> {
     for clients in &all {
         clients.stop(cluster)?;
     }
-    all.into_iter().map(|clients| clients.counted(cluster)).collect()
+    all.into_iter().map(|clients| clients.wait_result(cluster)).collect()
 }
 
-fn sum(counted: &[Counted]) -> (u64, u64) {
-    let asked = counted.iter().map(|counted| counted.asked).sum();
-    (asked, counted.iter().map(|counted| counted.failed).sum())
+fn sum(result: &[TrafficResult]) -> (u64, u64) {
+    let requests = result.iter().map(|result| result.requests).sum();
+    (requests, result.iter().map(|result| result.failed).sum())
 }
 
 /// Collects diagnostics for a failure: the task list, which names nodes that did not acknowledge, and the
 /// agents' warnings.
-fn looked_up(cluster: &Cluster) -> String {
+fn diagnostics(cluster: &Cluster) -> String {
     let tasks = cluster.shoal("service ps --no-trunc $(shoal service ls --quiet)");
-    let mut told = tasks.map_or_else(|error| error.to_string(), |out| out.text());
+    let mut report = tasks.map_or_else(|error| error.to_string(), |out| out.text());
     for host in cluster.bed.hosts() {
         let log = host.log("shoal-agent").unwrap_or_default();
         let warnings = log.lines().filter(|line| !line.contains(" INFO "));
-        told += &format!("\n{}: {}", host.name(), warnings.collect::<Vec<_>>().join("\n"));
+        report += &format!("\n{}: {}", host.name(), warnings.collect::<Vec<_>>().join("\n"));
     }
-    told
+    report
 }

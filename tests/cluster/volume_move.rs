@@ -36,7 +36,7 @@ fn create(cluster: &Cluster, name: &str, options: &str) -> Result<()> {
     let pinned = cluster
         .bed
         .host(1)
-        .refused(&format!("shoal volume move --to h3 {name}"))?;
+        .expect_failure(&format!("shoal volume move --to h3 {name}"))?;
     assert!(pinned.contains("cannot run on h3"), "{pinned}");
     cluster
         .ok(&format!(
@@ -77,7 +77,7 @@ fn a_volume_moves_with_its_service_and_the_source_stays(cluster: &Cluster) -> Re
     assert_serves_on(cluster, "plain", 3)?;
     assert!(has_volume(cluster, 2, "plain"));
 
-    let occupied = cluster.bed.host(1).refused("shoal volume move --to h2 plain")?;
+    let occupied = cluster.bed.host(1).expect_failure("shoal volume move --to h2 plain")?;
     assert!(
         occupied.contains("node h2 already has a volume plain"),
         "{occupied}"
@@ -119,7 +119,7 @@ fn a_driver_backed_volume_is_refused(cluster: &Cluster) -> Result<()> {
         .bed
         .host(2)
         .sh("docker volume create --opt type=nfs --opt device=:/export --opt o=addr=127.0.0.1 remote")?;
-    let refused = cluster.bed.host(1).refused("shoal volume move --to h3 remote")?;
+    let refused = cluster.bed.host(1).expect_failure("shoal volume move --to h3 remote")?;
     assert!(refused.contains("backed by a driver"), "{refused}");
     Ok(())
 }
@@ -138,7 +138,7 @@ fn a_move_to_a_node_that_dies_is_rolled_back(cluster: &Cluster) -> Result<()> {
     let refused = cluster
         .bed
         .host(1)
-        .refused("shoal volume move --to h3 stranded")?;
+        .expect_failure("shoal volume move --to h3 stranded")?;
     assert!(refused.contains("node h3 is unreachable"), "{refused}");
     Ok(())
 }

@@ -6,8 +6,8 @@ use std::fs;
 use std::sync::LazyLock;
 
 use proptest::prelude::*;
-use shoal_ctl::compose::{self, Input, Level, Options, Report};
-use shoal_ctl::render::diagnostic::{self, Style};
+use shoal_ctl::compose::{self, ComposeInput, Severity, LoadOptions, LoadReport};
+use shoal_ctl::render::diagnostic::{self, ColorMode};
 
 /// The `compose.yaml` of every test case, split into lines.
 static SEEDS: LazyLock<Vec<Vec<String>>> = LazyLock::new(|| {
@@ -20,7 +20,7 @@ static SEEDS: LazyLock<Vec<Vec<String>>> = LazyLock::new(|| {
 });
 
 /// Fragments to insert into a line.
-const PIECES: &[&str] = &[
+const FRAGMENTS: &[&str] = &[
     "\t",
     " ",
     "  ",
@@ -67,7 +67,7 @@ const PIECES: &[&str] = &[
 
 /// A mutation of a file. Indexes are taken modulo the number of lines, columns or files.
 #[derive(Debug, Clone)]
-enum Mistake {
+enum Mutation {
     Drop(usize),
     Repeat(usize, usize),
     Swap(usize, usize),
@@ -75,51 +75,51 @@ enum Mistake {
     Insert(usize, usize, &'static str),
     Cut(usize, usize),
     /// Inserts a line from another file.
-    Foreign(usize, usize, usize),
+    Splice(usize, usize, usize),
 }
 
-fn mistake() -> impl Strategy<Value = Mistake> {
+fn mutation() -> impl Strategy<Value = Mutation> {
     let n = || any::<usize>();
     prop_oneof![
-        n().prop_map(Mistake::Drop),
-        (n(), n()).prop_map(|(a, b)| Mistake::Repeat(a, b)),
-        (n(), n()).prop_map(|(a, b)| Mistake::Swap(a, b)),
-        (n(), 0..12_usize).prop_map(|(a, b)| Mistake::Indent(a, b)),
-        (n(), n(), prop::sample::select(PIECES)).prop_map(|(a, b, c)| Mistake::Insert(a, b, c)),
-        (n(), n()).prop_map(|(a, b)| Mistake::Cut(a, b)),
-        (n(), n(), n()).prop_map(|(a, b, c)| Mistake::Foreign(a, b, c)),
+        n().prop_map(Mutation::Drop),
+        (n(), n()).prop_map(|(a, b)| Mutation::Repeat(a, b)),
+        (n(), n()).prop_map(|(a, b)| Mutation::Swap(a, b)),
+        (n(), 0..12_usize).prop_map(|(a, b)| Mutation::Indent(a, b)),
+        (n(), n(), prop::sample::select(FRAGMENTS)).prop_map(|(a, b, c)| Mutation::Insert(a, b, c)),
+        (n(), n()).prop_map(|(a, b)| Mutation::Cut(a, b)),
+        (n(), n(), n()).prop_map(|(a, b, c)| Mutation::Splice(a, b, c)),
     ]
 }
 
-fn make(lines: &mut Vec<String>, mistake: &Mistake) {
+fn mutate(lines: &mut Vec<String>, mutation: &Mutation) {
     if lines.is_empty() {
         return;
     }
     let count = lines.len();
-    let within = |line: &str, at: usize| {
-        let at = at % (line.len() + 1);
-        (0..=at)
+    let char_boundary = |line: &str, index: usize| {
+        let index = index % (line.len() + 1);
+        (0..=index)
             .rev()
-            .find(|at| line.is_char_boundary(*at))
+            .find(|index| line.is_char_boundary(*index))
             .unwrap_or_default()
     };
-    match mistake {
-        Mistake::Drop(at) => drop(lines.remove(at % count)),
-        Mistake::Repeat(from, to) => lines.insert(to % count, lines[from % count].clone()),
-        Mistake::Swap(a, b) => lines.swap(a % count, b % count),
-        Mistake::Indent(at, blanks) => {
-            let line = &mut lines[at % count];
+    match mutation {
+        Mutation::Drop(index) => drop(lines.remove(index % count)),
+        Mutation::Repeat(from, to) => lines.insert(to % count, lines[from % count].clone()),
+        Mutation::Swap(a, b) => lines.swap(a % count, b % count),
+        Mutation::Indent(index, blanks) => {
+            let line = &mut lines[index % count];
             *line = format!("{}{}", " ".repeat(*blanks), line.trim_start());
         }
-        Mistake::Insert(at, column, piece) => {
-            let line = &mut lines[at % count];
-            line.insert_str(within(line, *column), piece);
+        Mutation::Insert(index, column, fragment) => {
+            let line = &mut lines[index % count];
+            line.insert_str(char_boundary(line, *column), fragment);
         }
-        Mistake::Cut(at, column) => {
-            let line = &mut lines[at % count];
-            line.truncate(within(line, *column));
+        Mutation::Cut(index, column) => {
+            let line = &mut lines[index % count];
+            line.truncate(char_boundary(line, *column));
         }
-        Mistake::Foreign(file, from, to) => {
+        Mutation::Splice(file, from, to) => {
             let other = &SEEDS[file % SEEDS.len()];
             if let Some(line) = other.get(from % other.len().max(1)) {
                 lines.insert(to % count, line.clone());
@@ -128,37 +128,37 @@ fn make(lines: &mut Vec<String>, mistake: &Mistake) {
     }
 }
 
-fn load(texts: &[String], folder: &std::path::Path) -> Result<compose::Loaded, Box<Report>> {
-    let input = |(at, text): (usize, &String)| Input::Text(format!("{at}.yaml"), text.clone());
-    compose::load(&Options {
+fn load(texts: &[String], folder: &std::path::Path) -> Result<compose::LoadedStack, Box<LoadReport>> {
+    let input = |(index, text): (usize, &String)| ComposeInput::Text(format!("{index}.yaml"), text.clone());
+    compose::load(&LoadOptions {
         files: texts.iter().enumerate().map(input).collect(),
         project_dir: Some(folder.to_owned()),
         stack_name: Some("st".to_owned()),
         profiles: vec!["*".to_owned()],
-        ..Options::default()
+        ..LoadOptions::default()
     })
 }
 
 /// Runs the client-side steps of `stack check`, `stack config` and `stack deploy`. Asserts that a rejected
 /// file has an error, and that the printed form of an accepted file gives the same specs.
-fn survive(texts: &[String], folder: &std::path::Path) {
+fn check_load(texts: &[String], folder: &std::path::Path) {
     let outcome = load(texts, folder);
     let report = match &outcome {
         Ok(loaded) => &loaded.report,
         Err(report) => report,
     };
-    let _ = diagnostic::text(&report.sources, &report.findings, Style::Plain);
+    let _ = diagnostic::text(&report.sources, &report.findings, ColorMode::Plain);
     let Ok(loaded) = outcome else {
         assert!(
-            report.findings.count(Level::Error) > 0,
+            report.findings.count(Severity::Error) > 0,
             "refused without a reason"
         );
         return;
     };
     let spec = compose::convert(&loaded.model, "st");
-    let printed = compose::emit::yaml(&loaded.tree);
+    let printed = compose::emit::to_yaml(&loaded.tree);
     match load(std::slice::from_ref(&printed), folder) {
-        Ok(again) => assert_eq!(spec, compose::convert(&again.model, "st"), "{printed}"),
+        Ok(reloaded) => assert_eq!(spec, compose::convert(&reloaded.model, "st"), "{printed}"),
         Err(report) => panic!(
             "what is printed cannot be read:\n{printed}\n{:?}",
             report.findings
@@ -170,18 +170,18 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn files_with_mistakes_are_answered(
+    fn mutated_files_load_or_are_rejected(
         seed in any::<usize>(),
-        over in prop::option::of(any::<usize>()),
-        mistakes in prop::collection::vec(mistake(), 1..6),
+        override_seed in prop::option::of(any::<usize>()),
+        mutations in prop::collection::vec(mutation(), 1..6),
     ) {
         let case = &super::cases()[seed % SEEDS.len()];
         let mut lines = SEEDS[seed % SEEDS.len()].clone();
-        for mistake in &mistakes {
-            make(&mut lines, mistake);
+        for mutation in &mutations {
+            mutate(&mut lines, mutation);
         }
-        let later = over.map(|at| SEEDS[at % SEEDS.len()].join("\n"));
-        let texts: Vec<String> = std::iter::once(lines.join("\n")).chain(later).collect();
-        survive(&texts, case);
+        let override_text = override_seed.map(|index| SEEDS[index % SEEDS.len()].join("\n"));
+        let texts: Vec<String> = std::iter::once(lines.join("\n")).chain(override_text).collect();
+        check_load(&texts, case);
     }
 }

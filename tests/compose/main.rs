@@ -13,12 +13,12 @@ use std::path::{Path, PathBuf};
 
 use serde_json::{Map, Value, json};
 use shoal_ctl::compose::finding::Findings;
-use shoal_ctl::compose::keys::{self, Verdict};
+use shoal_ctl::compose::keys::{self, KeySupport};
 use shoal_ctl::compose::normal::{child_pattern, normalise};
 use shoal_ctl::compose::parse::documents;
 use shoal_ctl::compose::source::Sources;
 use shoal_ctl::compose::tree::Node;
-use shoal_ctl::compose::{self, Converted, Input, Options, Report};
+use shoal_ctl::compose::{self, ConvertedStack, ComposeInput, LoadOptions, LoadReport};
 use shoal_ctl::render::diagnostic;
 use shoal_proto::engine::EngineOptions;
 use shoal_proto::service::{ServiceSettings, TaskTemplate};
@@ -33,7 +33,7 @@ fn cases() -> Vec<PathBuf> {
     cases
 }
 
-fn options(case: &Path) -> Options {
+fn options(case: &Path) -> LoadOptions {
     let names = ["compose.yaml", "override.yaml"];
     let files = names
         .iter()
@@ -45,26 +45,26 @@ fn options(case: &Path) -> Options {
         .filter_map(|line| line.split_once('='))
         .map(|(k, v)| (k.to_owned(), v.to_owned()))
         .collect();
-    Options {
-        files: files.map(Input::File).collect(),
+    LoadOptions {
+        files: files.map(ComposeInput::File).collect(),
         stack_name: Some("st".to_owned()),
         env,
-        ..Options::default()
+        ..LoadOptions::default()
     }
 }
 
 fn outcome(case: &Path) -> String {
     let folder = format!("{}/", case.display());
     let mut out = String::new();
-    let report = |report: &Report| {
+    let report = |report: &LoadReport| {
         let lines = diagnostic::json(&report.sources, &report.findings)
             .into_iter()
             .map(|finding| {
-                let place = match (finding.file, finding.line, finding.column) {
+                let location = match (finding.file, finding.line, finding.column) {
                     (Some(file), Some(line), Some(column)) => format!("{file}:{line}:{column}"),
                     _ => "-".to_owned(),
                 };
-                format!("{} {place} {}: {}\n", finding.level, finding.key, finding.message)
+                format!("{} {location} {}: {}\n", finding.level, finding.key, finding.message)
             });
         lines.collect::<String>().replace(&folder, "")
     };
@@ -75,7 +75,7 @@ fn outcome(case: &Path) -> String {
             let converted = compose::convert(&loaded.model, &loaded.stack);
             out.push_str("---\n");
             out.push_str(
-                &serde_json::to_string_pretty(&shown(&converted)).expect("JSON values always print"),
+                &serde_json::to_string_pretty(&specs_json(&converted)).expect("JSON values always print"),
             );
             out.push('\n');
         }
@@ -84,11 +84,11 @@ fn outcome(case: &Path) -> String {
 }
 
 /// Converts the specs to JSON, omitting empty and default fields.
-fn shown(converted: &Converted) -> Value {
+fn specs_json(converted: &ConvertedStack) -> Value {
     let spec = &converted.spec;
     let service = |service: &shoal_proto::service::ServiceSpec| {
-        let settings = differing(json!(service.settings), &json!(ServiceSettings::default()));
-        let mut template = differing(json!(service.template), &json!(TaskTemplate::default()));
+        let settings = non_default_fields(json!(service.settings), &json!(ServiceSettings::default()));
+        let mut template = non_default_fields(json!(service.template), &json!(TaskTemplate::default()));
         if service.template.container.engine == EngineOptions::default() {
             template["container"]["engine"] = Value::Null;
         }
@@ -118,7 +118,7 @@ fn shown(converted: &Converted) -> Value {
 }
 
 /// Returns the fields of `value` that differ from `default`.
-fn differing(value: Value, default: &Value) -> Value {
+fn non_default_fields(value: Value, default: &Value) -> Value {
     let (Value::Object(fields), Value::Object(defaults)) = (value, default) else {
         return Value::Null;
     };
@@ -162,30 +162,30 @@ fn trimmed_item(item: Value) -> Option<Value> {
 }
 
 #[test]
-fn every_case_is_met_as_its_file_says() {
+fn cases_match_their_golden_files() {
     let write = std::env::var_os("SHOAL_WRITE_WANTED").is_some();
-    let mut wrong = Vec::new();
+    let mut mismatches = Vec::new();
     let cases = cases();
     assert!(cases.len() > 40, "cases are missing");
     for case in &cases {
-        let got = outcome(case);
+        let actual = outcome(case);
         let path = case.join("wanted.txt");
         if write {
-            fs::write(&path, &got).unwrap();
-        } else if fs::read_to_string(&path).unwrap_or_default() != got {
-            wrong.push(format!("{}\n{got}", case.display()));
+            fs::write(&path, &actual).unwrap();
+        } else if fs::read_to_string(&path).unwrap_or_default() != actual {
+            mismatches.push(format!("{}\n{actual}", case.display()));
         }
     }
     assert!(
-        wrong.is_empty(),
+        mismatches.is_empty(),
         "{} cases differ:\n{}",
-        wrong.len(),
-        wrong.join("\n")
+        mismatches.len(),
+        mismatches.join("\n")
     );
 }
 
 #[test]
-fn the_same_files_give_the_same_findings_and_specs_every_time() {
+fn loading_is_deterministic() {
     for case in cases() {
         let first = outcome(&case);
         for _ in 0..5 {
@@ -195,7 +195,7 @@ fn the_same_files_give_the_same_findings_and_specs_every_time() {
 }
 
 #[test]
-fn the_one_stack_name_label_is_on_everything_a_stack_makes() {
+fn every_object_has_the_stack_label() {
     for case in cases() {
         let Ok(loaded) = compose::load(&options(&case)) else {
             continue;
@@ -217,56 +217,56 @@ fn the_one_stack_name_label_is_on_everything_a_stack_makes() {
 }
 
 #[test]
-fn what_config_prints_gives_the_same_specs_again() {
+fn config_output_round_trips() {
     for case in cases() {
         let Ok(loaded) = compose::load(&options(&case)) else {
             continue;
         };
-        let printed = compose::emit::yaml(&loaded.tree);
+        let printed = compose::emit::to_yaml(&loaded.tree);
         let mut again = options(&case);
-        again.files = vec![Input::Text("printed".to_owned(), printed.clone())];
+        again.files = vec![ComposeInput::Text("printed".to_owned(), printed.clone())];
         again.project_dir = Some(case.clone());
         let reloaded = compose::load(&again)
             .unwrap_or_else(|report| panic!("{}: {report:?}\n{printed}", case.display()));
-        let spec = |loaded: &compose::Loaded| compose::convert(&loaded.model, "st");
+        let spec = |loaded: &compose::LoadedStack| compose::convert(&loaded.model, "st");
         assert_eq!(spec(&loaded), spec(&reloaded), "{}\n{printed}", case.display());
     }
 }
 
 #[test]
-fn the_guide_has_the_table_of_the_code() {
+fn guide_key_table_is_up_to_date() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy/guide/compose.md");
-    let wanted = compose::keys::markdown();
+    let expected = compose::keys::markdown();
     if std::env::var_os("SHOAL_WRITE_WANTED").is_some() {
-        fs::write(&path, &wanted).unwrap();
+        fs::write(&path, &expected).unwrap();
     }
     assert_eq!(
         fs::read_to_string(&path).unwrap(),
-        wanted,
+        expected,
         "write it anew with SHOAL_WRITE_WANTED=1"
     );
 }
 
 #[test]
-fn every_honoured_key_stands_in_a_case_that_is_deployed() {
+fn every_supported_key_has_a_valid_case() {
     let mut used = BTreeSet::new();
     for case in cases() {
         if let Ok(loaded) = compose::load(&options(&case)) {
-            patterns(&loaded.tree, "", &mut used);
+            collect_patterns(&loaded.tree, "", &mut used);
             // Keys that reference other files do not appear in the merged tree.
             let text = fs::read_to_string(case.join("compose.yaml")).unwrap();
-            patterns(&as_written(text), "", &mut used);
+            collect_patterns(&parse_unmerged(text), "", &mut used);
         }
     }
     let honoured = keys::all()
-        .filter(|(_, verdict)| *verdict == Verdict::Honoured)
+        .filter(|(_, verdict)| *verdict == KeySupport::Supported)
         .map(|(pattern, _)| pattern);
     let missing: Vec<&str> = honoured.filter(|pattern| !used.contains(*pattern)).collect();
     assert!(missing.is_empty(), "{missing:#?}");
 }
 
 /// Parses a single file without resolving `include` or `extends`.
-fn as_written(text: String) -> Node {
+fn parse_unmerged(text: String) -> Node {
     let (mut sources, mut findings) = (Sources::default(), Findings::default());
     let file = sources.add("compose.yaml", text);
     let mut tree = documents(&sources, file, &mut findings).swap_remove(0);
@@ -274,18 +274,18 @@ fn as_written(text: String) -> Node {
     tree
 }
 
-fn patterns(node: &Node, pattern: &str, used: &mut BTreeSet<String>) {
+fn collect_patterns(node: &Node, pattern: &str, used: &mut BTreeSet<String>) {
     used.insert(pattern.to_owned());
     match &node.value {
         compose::tree::Value::Scalar(_) => {}
         compose::tree::Value::List(items) => {
             items
                 .iter()
-                .for_each(|item| patterns(item, &format!("{pattern}[]"), used));
+                .for_each(|item| collect_patterns(item, &format!("{pattern}[]"), used));
         }
         compose::tree::Value::Map(map) => {
             for entry in &map.entries {
-                patterns(&entry.value, &child_pattern(pattern, &entry.key), used);
+                collect_patterns(&entry.value, &child_pattern(pattern, &entry.key), used);
             }
         }
     }

@@ -5,16 +5,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use shoal_agent::assignments::{Applied, Assignments, Extent};
+use shoal_agent::assignments::{ApplyResult, Assignments, UpdateKind};
 use shoal_agent::engine::fake::FakeCore;
-use shoal_agent::engine::{ContainerState, Health, NodeFacts, Observed, plan};
-use shoal_agent::network::ipv6::Ipv6;
-use shoal_agent::reconcile::{Local, outcome, reconcile};
-use shoal_agent::reporter::{EngineWord, Report, Reporter};
-use shoal_agent::task::{Action, Outcome, Record, World as Sight};
-use shoal_agent::things::Sources;
-use shoal_core::dispatcher::report::{Obeyed, Verdict};
-use shoal_core::dispatcher::seen::EngineVoice;
+use shoal_agent::engine::{ContainerState, Health, NodeInfo, ObservedContainer, plan};
+use shoal_agent::network::ipv6::Ipv6State;
+use shoal_agent::reconcile::{LocalState, apply_outcome, reconcile};
+use shoal_agent::reporter::{EngineStatus, Report, Reporter};
+use shoal_agent::task::{TaskAction, JobOutcome, TaskRecord, NodeEnv as Sight};
+use shoal_agent::things::ResourceSources;
+use shoal_core::dispatcher::report::{AppliedVersion, ContainerDecision};
+use shoal_core::dispatcher::seen::EngineHealth;
 use shoal_proto::generic;
 use shoal_proto::id::{ClusterId, NodeId, SessionId, TaskId};
 use shoal_proto::node::NodeDescription;
@@ -22,32 +22,32 @@ use shoal_proto::resources::Resources;
 use shoal_proto::time::Timestamp;
 
 use crate::ailments::SLOW_FACTOR;
-use crate::link::{Down, Greeting, Up};
-use crate::secrets::Files;
+use crate::link::{LeaderMessage, Hello, AgentMessage};
+use crate::secrets::SecretFiles;
 use crate::services::IMAGES;
-use crate::tally::Met;
+use crate::tally::CoveragePoint;
 use crate::world::{Event, World};
 
 /// Heartbeat interval.
 const HEARTBEAT_MS: u64 = 2_000;
 /// Time without a message from the leader after which an agent reconnects.
-const LEADER_SILENCE_MS: u64 = 5_000;
+const LEADER_TIMEOUT_MS: u64 = 5_000;
 /// Maximum clock skew between two hosts.
-const CLOCKS_APART_MS: u64 = 10 * 60_000;
+const MAX_CLOCK_SKEW_MS: u64 = 10 * 60_000;
 /// Timeout for opening a session, after which the agent retries.
-const HELLO_MS: u64 = 3_000;
+const HELLO_TIMEOUT_MS: u64 = 3_000;
 
 /// An event on one host.
 #[derive(Debug)]
 pub(crate) enum AgentEvent {
     /// The agent runs a reconcile pass.
-    Round,
+    Reconcile,
     /// A heartbeat is due.
-    Beat,
+    Heartbeat,
     /// The agent tries to open a session with the leader.
     Connect,
     /// A job finishes. The job number distinguishes it from a cancelled job of the same task.
-    JobDone(u64, Action),
+    JobDone(u64, TaskAction),
     /// A container's health check passes.
     Healthy(String),
     /// A container's health check fails.
@@ -63,7 +63,7 @@ pub(crate) struct Agent {
     /// The node description that the agent reports.
     pub(crate) description: NodeDescription,
     pub(crate) engine: FakeCore,
-    pub(crate) files: Files,
+    pub(crate) files: SecretFiles,
     pub(crate) boot: u64,
     pub(crate) powered: bool,
     /// Whether the agent process is running.
@@ -71,37 +71,37 @@ pub(crate) struct Agent {
     /// Whether the host can reach the managers.
     pub(crate) linked: bool,
     /// Incremented when the agent stops, to invalidate the events scheduled for that process.
-    pub(crate) life: u64,
+    pub(crate) generation: u64,
     /// Number of the current connection. Messages sent on an earlier connection are dropped.
     pub(crate) connection: u64,
     /// Term of the leader that the agent is connected to.
     pub(crate) term: Option<u64>,
     pub(crate) session: Option<SessionId>,
-    pub(crate) up_free_at: u64,
-    pub(crate) down_free_at: u64,
+    pub(crate) last_upstream_at: u64,
+    pub(crate) last_downstream_at: u64,
     /// Time until which the Engine is slow.
     pub(crate) slow_until: u64,
     /// Offset of the host's clock from simulated time.
-    ahead_ms: u64,
+    clock_offset_ms: u64,
     /// The most recently scheduled reconcile time, by the host's clock.
-    look_at: Option<Timestamp>,
-    heard_at: u64,
-    facts: NodeFacts,
-    pub(crate) local: Local,
+    next_reconcile_at: Option<Timestamp>,
+    last_received_at: u64,
+    facts: NodeInfo,
+    pub(crate) local: LocalState,
     reporter: Reporter,
     /// Serialised state that survives an agent restart.
-    kept: Vec<u8>,
+    persisted: Vec<u8>,
     jobs: BTreeMap<TaskId, u64>,
     job_count: u64,
     /// Numbers of the jobs that were in progress when the agent stopped.
-    left: BTreeSet<u64>,
+    orphaned_jobs: BTreeSet<u64>,
     /// Whether the agent has not listed its containers since it started.
-    begins_anew: bool,
+    needs_full_sync: bool,
 }
 
 impl Agent {
     pub(crate) fn new(cluster: ClusterId, node: NodeId, hostname: &str) -> Self {
-        let facts = NodeFacts {
+        let facts = NodeInfo {
             cluster,
             node,
             epoch: 0,
@@ -109,37 +109,37 @@ impl Agent {
             hostname: hostname.to_owned(),
             os: "linux".to_owned(),
             arch: "x86_64".to_owned(),
-            ipv6: Ipv6::There,
-            things: Sources::of_host("/nowhere".into()),
+            ipv6: Ipv6State::Enabled,
+            resource_sources: ResourceSources::with_file("/nowhere".into()),
         };
         Self {
             node,
             hostname: hostname.to_owned(),
-            description: described(hostname),
+            description: node_description(hostname),
             engine: FakeCore::new(&IMAGES),
-            files: Files::new(),
+            files: SecretFiles::new(),
             boot: 1,
             powered: true,
             up: true,
             linked: true,
-            life: 1,
+            generation: 1,
             connection: 0,
             term: None,
             session: None,
-            up_free_at: 0,
-            down_free_at: 0,
+            last_upstream_at: 0,
+            last_downstream_at: 0,
             slow_until: 0,
-            ahead_ms: 0,
-            look_at: None,
-            heard_at: 0,
+            clock_offset_ms: 0,
+            next_reconcile_at: None,
+            last_received_at: 0,
             facts,
-            local: Local::default(),
+            local: LocalState::default(),
             reporter: Reporter::default(),
-            kept: Vec::new(),
+            persisted: Vec::new(),
             jobs: BTreeMap::new(),
             job_count: 0,
-            left: BTreeSet::new(),
-            begins_anew: true,
+            orphaned_jobs: BTreeSet::new(),
+            needs_full_sync: true,
         }
     }
 
@@ -150,20 +150,20 @@ impl Agent {
     }
 
     /// Persists the assignments and task records, as the real agent does.
-    pub(crate) fn keep(&mut self) {
-        let records: Vec<&Record> = self.local.records.values().collect();
-        let kept = (&self.local.assignments, records);
-        self.kept = serde_json::to_vec(&kept).expect("an agent's memory can be written");
+    pub(crate) fn persist(&mut self) {
+        let records: Vec<&TaskRecord> = self.local.records.values().collect();
+        let persisted = (&self.local.assignments, records);
+        self.persisted = serde_json::to_vec(&persisted).expect("an agent's memory can be written");
     }
 
-    fn recall(&mut self) {
-        self.local = Local::default();
-        self.begins_anew = true;
-        if self.kept.is_empty() {
+    fn load_persisted(&mut self) {
+        self.local = LocalState::default();
+        self.needs_full_sync = true;
+        if self.persisted.is_empty() {
             return;
         }
-        let (assignments, records): (Assignments, Vec<Record>) =
-            serde_json::from_slice(&self.kept).expect("an agent's memory can be read");
+        let (assignments, records): (Assignments, Vec<TaskRecord>) =
+            serde_json::from_slice(&self.persisted).expect("an agent's memory can be read");
         self.local.assignments = assignments;
         self.local.records = records.into_iter().map(|record| (record.task, record)).collect();
     }
@@ -171,44 +171,44 @@ impl Agent {
     /// Returns the running containers, by task.
     pub(crate) fn running(&self) -> BTreeMap<TaskId, Vec<String>> {
         let mut running = BTreeMap::<TaskId, Vec<String>>::new();
-        for seen in self.engine.all().filter(|seen| runs(seen)) {
-            running.entry(seen.task).or_default().push(seen.id.clone());
+        for observed in self.engine.all().filter(|observed| is_running(observed)) {
+            running.entry(observed.task).or_default().push(observed.id.clone());
         }
         running
     }
 
     /// Returns the task of `container`, if the container is running.
-    pub(crate) fn task_that_runs(&self, container: &str) -> Option<TaskId> {
-        let seen = self.engine.container(container).filter(|seen| runs(seen));
-        seen.map(|seen| seen.task)
+    pub(crate) fn running_task(&self, container: &str) -> Option<TaskId> {
+        let observed = self.engine.container(container).filter(|observed| is_running(observed));
+        observed.map(|observed| observed.task)
     }
 
     /// Refreshes the cached state of the containers that changed. Returns `false` if none did, or if the
     /// Engine is unresponsive.
-    fn look(&mut self) -> bool {
+    fn poll_engine(&mut self) -> bool {
         // The simulation does not use the fake Engine's call log or events.
         self.engine.calls.clear();
         drop(self.engine.take_events());
-        if !self.engine.answers() {
+        if !self.engine.is_reachable() {
             return false;
         }
         let changed = self.engine.take_changed();
-        if std::mem::take(&mut self.begins_anew) {
+        if std::mem::take(&mut self.needs_full_sync) {
             self.local.containers = self.engine.containers();
         }
         let known = &mut self.local.containers;
         for id in &changed {
             match self.engine.container(id) {
-                Some(seen) => drop(known.insert(id.clone(), seen.clone())),
+                Some(observed) => drop(known.insert(id.clone(), observed.clone())),
                 None => drop(known.remove(id)),
             }
         }
         !changed.is_empty()
     }
 
-    fn obeyed(&self) -> Obeyed {
+    fn applied_version(&self) -> AppliedVersion {
         let index = self.local.assignments.index;
-        Obeyed {
+        AppliedVersion {
             incarnation: index.incarnation,
             index: index.index,
         }
@@ -216,10 +216,10 @@ impl Agent {
 
     /// Converts simulated time to the host's clock.
     fn clock(&self, now: u64) -> Timestamp {
-        Timestamp::from_ms(now + self.ahead_ms)
+        Timestamp::from_ms(now + self.clock_offset_ms)
     }
 
-    fn sight(&self, now: u64) -> Sight {
+    fn node_env(&self, now: u64) -> Sight {
         Sight {
             now: self.clock(now),
             boot: self.facts.boot.clone(),
@@ -229,7 +229,7 @@ impl Agent {
 }
 
 /// Returns the initial node description of a host.
-fn described(hostname: &str) -> NodeDescription {
+fn node_description(hostname: &str) -> NodeDescription {
     NodeDescription {
         level: shoal_proto::level::CURRENT,
         hostname: hostname.to_owned(),
@@ -245,34 +245,34 @@ fn described(hostname: &str) -> NodeDescription {
     }
 }
 
-fn runs(seen: &Observed) -> bool {
-    seen.state == ContainerState::Running
+fn is_running(observed: &ObservedContainer) -> bool {
+    observed.state == ContainerState::Running
 }
 
 impl World {
     /// Starts the agent, unless it is already running or its host is powered off.
     pub(crate) fn agent_start(&mut self, agent: usize) {
-        let one = &mut self.agents[agent];
-        if one.up || !one.powered {
+        let host = &mut self.agents[agent];
+        if host.up || !host.powered {
             return;
         }
-        one.up = true;
-        one.facts.boot = format!("boot-{}", one.boot);
-        one.recall();
-        one.reporter = Reporter::default();
-        self.tell(|| format!("agent {agent} starts"));
-        self.agent_wakes(agent);
+        host.up = true;
+        host.facts.boot = format!("boot-{}", host.boot);
+        host.load_persisted();
+        host.reporter = Reporter::default();
+        self.trace_line(|| format!("agent {agent} starts"));
+        self.schedule_agent_startup(agent);
     }
 
     /// Schedules the first reconcile pass, heartbeat and connection attempt of a started agent.
-    pub(crate) fn agent_wakes(&mut self, agent: usize) {
+    pub(crate) fn schedule_agent_startup(&mut self, agent: usize) {
         // The offset changes only at startup, because a running agent's clock is monotonic.
-        self.agents[agent].ahead_ms = self.between(0, CLOCKS_APART_MS);
-        self.agents[agent].look_at = None;
-        let life = self.agents[agent].life;
-        self.after(0, Event::Agent(agent, life, AgentEvent::Round));
-        let beat = self.between(0, HEARTBEAT_MS);
-        self.after(beat, Event::Agent(agent, life, AgentEvent::Beat));
+        self.agents[agent].clock_offset_ms = self.between(0, MAX_CLOCK_SKEW_MS);
+        self.agents[agent].next_reconcile_at = None;
+        let generation = self.agents[agent].generation;
+        self.schedule_after(0, Event::Agent(agent, generation, AgentEvent::Reconcile));
+        let heartbeat_delay = self.between(0, HEARTBEAT_MS);
+        self.schedule_after(heartbeat_delay, Event::Agent(agent, generation, AgentEvent::Heartbeat));
         self.connect_later(agent);
     }
 
@@ -281,116 +281,116 @@ impl World {
         if !self.agents[agent].up {
             return;
         }
-        self.tell(|| format!("agent {agent} stops"));
+        self.trace_line(|| format!("agent {agent} stops"));
         if self.agents[agent].session.is_some() {
             self.break_session(agent);
         }
-        let one = &mut self.agents[agent];
-        one.keep();
-        one.up = false;
-        one.life += 1;
-        one.left.extend(std::mem::take(&mut one.jobs).into_values());
-        one.drop_session();
+        let host = &mut self.agents[agent];
+        host.persist();
+        host.up = false;
+        host.generation += 1;
+        host.orphaned_jobs.extend(std::mem::take(&mut host.jobs).into_values());
+        host.drop_session();
     }
 
     /// Handles an event on a host. Container events apply even while the agent is down.
-    pub(crate) fn agent_event(&mut self, agent: usize, life: u64, event: AgentEvent) {
+    pub(crate) fn agent_event(&mut self, agent: usize, generation: u64, event: AgentEvent) {
         match event {
             AgentEvent::Healthy(container) => {
-                let runs = self.agents[agent].task_that_runs(&container);
+                let running_task = self.agents[agent].running_task(&container);
                 let engine = &mut self.agents[agent].engine;
-                if let Some(task) = runs {
+                if let Some(task) = running_task {
                     engine.set_health(&container, Health::Healthy);
-                    self.oracle.truth.passed(task);
-                    self.agent_round(agent);
+                    self.oracle.ground_truth.record_healthy(task);
+                    self.reconcile_agent(agent);
                 }
             }
             AgentEvent::Unhealthy(container) => {
-                let runs = self.agents[agent].task_that_runs(&container);
+                let running_task = self.agents[agent].running_task(&container);
                 let engine = &mut self.agents[agent].engine;
-                if let Some(task) = runs {
+                if let Some(task) = running_task {
                     engine.set_health(&container, Health::Unhealthy("exit code 1".to_owned()));
-                    self.oracle.truth.failed(task);
-                    self.tally.count(Met::CheckFailed);
-                    self.agent_round(agent);
+                    self.oracle.ground_truth.record_failure(task);
+                    self.coverage.count(CoveragePoint::CheckFailed);
+                    self.reconcile_agent(agent);
                 }
             }
             AgentEvent::Exit(container, code) => {
-                let runs = self.agents[agent].task_that_runs(&container);
+                let running_task = self.agents[agent].running_task(&container);
                 let engine = &mut self.agents[agent].engine;
-                if let Some(task) = runs {
+                if let Some(task) = running_task {
                     engine.exit(&container, code);
-                    self.oracle.truth.failed(task);
-                    self.tally.count(Met::ContainerEnded);
-                    self.tell(|| format!("container {container} on {agent} ends with {code}"));
-                    self.agent_round(agent);
+                    self.oracle.ground_truth.record_failure(task);
+                    self.coverage.count(CoveragePoint::ContainerExited);
+                    self.trace_line(|| format!("container {container} on {agent} ends with {code}"));
+                    self.reconcile_agent(agent);
                 }
             }
-            AgentEvent::JobDone(number, action) if self.agents[agent].life != life => {
-                self.orphaned_job(agent, number, &action);
+            AgentEvent::JobDone(number, action) if self.agents[agent].generation != generation => {
+                self.finish_orphaned_job(agent, number, &action);
             }
-            _ if self.agents[agent].life != life || !self.agents[agent].up => {}
-            AgentEvent::Round => self.agent_round(agent),
-            AgentEvent::Beat => self.beat(agent),
+            _ if self.agents[agent].generation != generation || !self.agents[agent].up => {}
+            AgentEvent::Reconcile => self.reconcile_agent(agent),
+            AgentEvent::Heartbeat => self.send_heartbeat(agent),
             AgentEvent::Connect => self.connect(agent),
             AgentEvent::JobDone(number, action) => self.job_done(agent, number, &action),
         }
     }
 
     /// Runs one reconcile pass: polls the Engine, starts the resulting jobs and sends status reports.
-    pub(crate) fn agent_round(&mut self, agent: usize) {
+    pub(crate) fn reconcile_agent(&mut self, agent: usize) {
         let now = self.now;
-        let one = &mut self.agents[agent];
-        if !one.up {
+        let host = &mut self.agents[agent];
+        if !host.up {
             return;
         }
-        let happened = one.look();
-        let sight = one.sight(now);
-        let decided = reconcile(&mut one.local, &sight);
-        let voice = sight.instance.is_some();
+        let containers_changed = host.poll_engine();
+        let node_env = host.node_env(now);
+        let decided = reconcile(&mut host.local, &node_env);
+        let engine_responds = node_env.instance.is_some();
         for action in decided.actions {
             self.check_action(agent, &action);
-            self.begin(agent, action);
+            self.start_job(agent, action);
         }
         if let Some(at) = decided.wake_at {
-            self.look_again(agent, at);
+            self.schedule_reconcile(agent, at);
         }
-        let one = &mut self.agents[agent];
-        for (task, record) in &one.local.records {
-            one.reporter.note(*task, &record.status);
+        let host = &mut self.agents[agent];
+        for (task, record) in &host.local.records {
+            host.reporter.record_task(*task, &record.status);
         }
-        let records = &one.local.records;
-        one.reporter.retain(|task| records.contains_key(task));
-        one.reporter.note_unknown(
+        let records = &host.local.records;
+        host.reporter.retain(|task| records.contains_key(task));
+        host.reporter.record_unknown(
             decided
                 .unknown
                 .into_iter()
                 .map(|unknown| (unknown.task, unknown.name))
                 .collect(),
         );
-        let word = if voice {
-            EngineWord::Answers
+        let engine_status = if engine_responds {
+            EngineStatus::Responsive
         } else {
-            EngineWord::Silent("silent".to_owned())
+            EngineStatus::Unresponsive("silent".to_owned())
         };
-        one.reporter.note_engine(word);
+        host.reporter.record_engine(engine_status);
         self.send_reports(agent);
-        if voice {
+        if engine_responds {
             self.sweep_secrets(agent);
         }
-        if happened {
+        if containers_changed {
             self.check_containers(agent);
         }
     }
 
     /// Schedules a reconcile pass for `at` by the host's clock, unless it is already scheduled.
-    fn look_again(&mut self, agent: usize, at: Timestamp) {
-        let one = &mut self.agents[agent];
-        if one.look_at.replace(at) == Some(at) {
+    fn schedule_reconcile(&mut self, agent: usize, at: Timestamp) {
+        let host = &mut self.agents[agent];
+        if host.next_reconcile_at.replace(at) == Some(at) {
             return;
         }
-        let (at, life) = (at.as_ms().saturating_sub(one.ahead_ms), one.life);
-        self.at(at, Event::Agent(agent, life, AgentEvent::Round));
+        let (at, generation) = (at.as_ms().saturating_sub(host.clock_offset_ms), host.generation);
+        self.schedule_at(at, Event::Agent(agent, generation, AgentEvent::Reconcile));
     }
 
     fn send_reports(&mut self, agent: usize) {
@@ -399,182 +399,182 @@ impl World {
                 return;
             };
             let up = match report {
-                Report::Tasks(tasks) => Up::Reports(session, tasks),
-                Report::Unknown(tasks) => Up::Unknown(session, tasks.into_keys().collect()),
-                Report::Engine(EngineWord::Answers) => Up::Engine(session, EngineVoice::Answering),
-                Report::Engine(EngineWord::Silent(_) | EngineWord::HostShutdown) => {
-                    Up::Engine(session, EngineVoice::Silent)
+                Report::Tasks(tasks) => AgentMessage::Reports(session, tasks),
+                Report::Unknown(tasks) => AgentMessage::Unknown(session, tasks.into_keys().collect()),
+                Report::Engine(EngineStatus::Responsive) => AgentMessage::Engine(session, EngineHealth::Responsive),
+                Report::Engine(EngineStatus::Unresponsive(_) | EngineStatus::HostShutdown) => {
+                    AgentMessage::Engine(session, EngineHealth::Unresponsive)
                 }
             };
-            self.send_up(agent, up);
+            self.send_to_leader(agent, up);
         }
     }
 
-    fn begin(&mut self, agent: usize, action: Action) {
+    fn start_job(&mut self, agent: usize, action: TaskAction) {
         let delay = match action {
-            Action::Prepare(_) => self.between(20, 1_500),
-            Action::Start(..) | Action::PostStart(..) => self.between(20, 300),
-            Action::Stop(..) => self.between(20, 2_000),
-            Action::Remove(..) => self.between(5, 100),
-            Action::Cancel(task) => {
+            TaskAction::Prepare(_) => self.between(20, 1_500),
+            TaskAction::Start(..) | TaskAction::PostStart(..) => self.between(20, 300),
+            TaskAction::Stop(..) => self.between(20, 2_000),
+            TaskAction::Remove(..) => self.between(5, 100),
+            TaskAction::Cancel(task) => {
                 let now = self.now;
-                let one = &mut self.agents[agent];
-                one.jobs.remove(&task);
-                let now = one.clock(now);
-                outcome(&mut one.local, task, Outcome::Cancelled, now);
-                let life = one.life;
-                return self.after(1, Event::Agent(agent, life, AgentEvent::Round));
+                let host = &mut self.agents[agent];
+                host.jobs.remove(&task);
+                let now = host.clock(now);
+                apply_outcome(&mut host.local, task, JobOutcome::Cancelled, now);
+                let generation = host.generation;
+                return self.schedule_after(1, Event::Agent(agent, generation, AgentEvent::Reconcile));
             }
         };
         let now = self.now;
-        let one = &mut self.agents[agent];
-        let factor = if one.slow_until > now { SLOW_FACTOR } else { 1 };
-        one.job_count += 1;
-        let (number, life) = (one.job_count, one.life);
-        one.jobs.insert(action.task(), number);
+        let host = &mut self.agents[agent];
+        let factor = if host.slow_until > now { SLOW_FACTOR } else { 1 };
+        host.job_count += 1;
+        let (number, generation) = (host.job_count, host.generation);
+        host.jobs.insert(action.task(), number);
         let done = AgentEvent::JobDone(number, action);
-        self.after(delay * factor, Event::Agent(agent, life, done));
+        self.schedule_after(delay * factor, Event::Agent(agent, generation, done));
     }
 
-    fn job_done(&mut self, agent: usize, number: u64, action: &Action) {
+    fn job_done(&mut self, agent: usize, number: u64, action: &TaskAction) {
         if self.agents[agent].jobs.get(&action.task()) != Some(&number) {
             return;
         }
         self.agents[agent].jobs.remove(&action.task());
         let result = self.perform(agent, action);
-        let one = &mut self.agents[agent];
-        let now = one.clock(self.now);
-        outcome(&mut one.local, action.task(), result, now);
-        self.agent_round(agent);
+        let host = &mut self.agents[agent];
+        let now = host.clock(self.now);
+        apply_outcome(&mut host.local, action.task(), result, now);
+        self.reconcile_agent(agent);
     }
 
     /// Handles a job that outlived its agent. The Engine may have completed it anyway.
-    fn orphaned_job(&mut self, agent: usize, number: u64, action: &Action) {
-        let left = self.agents[agent].left.remove(&number);
-        if left && self.agents[agent].powered && !self.agents[agent].up && self.chance(50) {
-            self.tally.count(Met::JobOutlivedAgent);
+    fn finish_orphaned_job(&mut self, agent: usize, number: u64, action: &TaskAction) {
+        let is_orphaned = self.agents[agent].orphaned_jobs.remove(&number);
+        if is_orphaned && self.agents[agent].powered && !self.agents[agent].up && self.chance(50) {
+            self.coverage.count(CoveragePoint::JobOutlivedAgent);
             let _lost = self.perform(agent, action);
         }
     }
 
-    fn perform(&mut self, agent: usize, action: &Action) -> Outcome {
-        if let Action::Prepare(task) = action
+    fn perform(&mut self, agent: usize, action: &TaskAction) -> JobOutcome {
+        if let TaskAction::Prepare(task) = action
             && let Err(later) = self.fetch_secrets(agent, *task)
         {
             return later;
         }
-        self.spoil(agent, action);
-        let one = &mut self.agents[agent];
-        let assigned = one.local.assignments.tasks.get(&action.task());
+        self.inject_engine_error(agent, action);
+        let host = &mut self.agents[agent];
+        let assigned = host.local.assignments.tasks.get(&action.task());
         // Only `Prepare` needs a container plan. A task that is being removed may outlive its networks.
-        let assigned = assigned.filter(|_| matches!(action, Action::Prepare(_)));
-        let made_of = assigned.map(|assigned| plan(assigned, &one.local.assignments.carried, &one.facts));
-        let made_of = made_of.map(|made| made.expect("the simulation's templates have no mistakes"));
-        let result = one.engine.perform(action, made_of);
-        self.oracle.truth.performed(action, &result);
+        let assigned = assigned.filter(|_| matches!(action, TaskAction::Prepare(_)));
+        let container_plan = assigned.map(|assigned| plan(assigned, &host.local.assignments.networks, &host.facts));
+        let container_plan = container_plan.map(|planned| planned.expect("the simulation's templates have no mistakes"));
+        let result = host.engine.perform(action, container_plan);
+        self.oracle.ground_truth.record_action(action, &result);
         self.count_pull(action, &result);
-        self.tell(|| match &result {
-            Outcome::Failed(error) => format!("agent {agent} {action:?}: {error}"),
+        self.trace_line(|| match &result {
+            JobOutcome::Failed(error) => format!("agent {agent} {action:?}: {error}"),
             _ => format!("agent {agent} {action:?}: done"),
         });
-        if let (Action::Start(_, container), Outcome::Done) = (action, &result) {
-            self.container_runs(agent, container);
+        if let (TaskAction::Start(_, container), JobOutcome::Done) = (action, &result) {
+            self.on_container_started(agent, container);
         }
         result
     }
 
-    fn beat(&mut self, agent: usize) {
-        let life = self.agents[agent].life;
-        self.after(HEARTBEAT_MS, Event::Agent(agent, life, AgentEvent::Beat));
+    fn send_heartbeat(&mut self, agent: usize) {
+        let generation = self.agents[agent].generation;
+        self.schedule_after(HEARTBEAT_MS, Event::Agent(agent, generation, AgentEvent::Heartbeat));
         let Some(session) = self.agents[agent].session else {
             return;
         };
-        if self.now - self.agents[agent].heard_at > LEADER_SILENCE_MS {
+        if self.now - self.agents[agent].last_received_at > LEADER_TIMEOUT_MS {
             self.agents[agent].drop_session();
             return self.connect_later(agent);
         }
         let applied = self.agents[agent].local.assignments.index.index;
-        self.send_up_unordered(agent, Up::Heartbeat(session, applied));
+        self.send_to_leader_unordered(agent, AgentMessage::Heartbeat(session, applied));
     }
 
     fn connect(&mut self, agent: usize) {
         if self.agents[agent].session.is_some() {
             return;
         }
-        let life = self.agents[agent].life;
-        self.after(HELLO_MS, Event::Agent(agent, life, AgentEvent::Connect));
+        let generation = self.agents[agent].generation;
+        self.schedule_after(HELLO_TIMEOUT_MS, Event::Agent(agent, generation, AgentEvent::Connect));
         let Some(term) = self.lead.as_ref().map(|lead| lead.term) else {
             return;
         };
-        let is_member = self.front().node(self.agents[agent].node).is_some();
-        let one = &mut self.agents[agent];
-        one.connection += 1;
-        one.term = Some(term);
-        let greeting = Greeting {
-            boot: format!("boot-{}", one.boot),
-            connection: one.connection,
-            obeyed: one.obeyed(),
+        let is_member = self.committed_state().node(self.agents[agent].node).is_some();
+        let host = &mut self.agents[agent];
+        host.connection += 1;
+        host.term = Some(term);
+        let hello = Hello {
+            boot: format!("boot-{}", host.boot),
+            connection: host.connection,
+            applied_version: host.applied_version(),
             // The leader would not read the reports of a removed node.
             reports: if is_member {
-                one.reporter.open()
+                host.reporter.start_session()
             } else {
                 Vec::new()
             },
         };
-        self.send_up(agent, Up::Hello(Box::new(greeting)));
+        self.send_to_leader(agent, AgentMessage::Hello(Box::new(hello)));
     }
 
     /// Handles a message from the leader.
-    pub(crate) fn agent_hears(&mut self, agent: usize, connection: u64, down: Down) {
+    pub(crate) fn handle_leader_message(&mut self, agent: usize, connection: u64, down: LeaderMessage) {
         let now = self.now;
-        let one = &mut self.agents[agent];
-        if !one.up || !one.linked || one.connection != connection {
+        let host = &mut self.agents[agent];
+        if !host.up || !host.linked || host.connection != connection {
             return;
         }
-        one.heard_at = now;
+        host.last_received_at = now;
         match down {
-            Down::Welcome(session, epoch) => {
-                one.session = Some(session);
-                one.facts.epoch = epoch;
+            LeaderMessage::Welcome(session, epoch) => {
+                host.session = Some(session);
+                host.facts.epoch = epoch;
             }
-            Down::Update(update) => {
+            LeaderMessage::Update(update) => {
                 self.oracle.dismissed.extend(&update.removed);
-                let extent = update.extent;
-                let is_for_tasks =
-                    extent == Extent::Complete || !update.tasks.is_empty() || !update.removed.is_empty();
-                match one.local.assignments.apply(*update) {
-                    Applied::Yes => one.local.confirmed |= extent == Extent::Complete,
+                let extent = update.kind;
+                let affects_tasks =
+                    extent == UpdateKind::Complete || !update.tasks.is_empty() || !update.removed.is_empty();
+                match host.local.assignments.apply(*update) {
+                    ApplyResult::Applied => host.local.has_complete_set |= extent == UpdateKind::Complete,
                     refused => {
-                        self.tally.count(Met::SetRefused);
-                        self.tell(|| format!("agent {agent} does not obey a set: {refused:?}"));
+                        self.coverage.count(CoveragePoint::AssignmentsRejected);
+                        self.trace_line(|| format!("agent {agent} does not obey a set: {refused:?}"));
                     }
                 }
-                if !is_for_tasks {
+                if !affects_tasks {
                     // The update changes no task, so a reconcile pass would repeat its previous decisions.
                     return;
                 }
             }
-            Down::Verdicts(verdicts) => {
+            LeaderMessage::Verdicts(verdicts) => {
                 for (task, verdict) in verdicts {
                     self.oracle
                         .dismissed
-                        .extend((verdict == Verdict::Remove).then_some(task));
+                        .extend((verdict == ContainerDecision::Remove).then_some(task));
                     match verdict {
-                        Verdict::Keep => one.local.assignments.word_keep(task),
-                        Verdict::Remove => one.local.assignments.word_remove(task),
+                        ContainerDecision::Keep => host.local.assignments.mark_kept(task),
+                        ContainerDecision::Remove => host.local.assignments.mark_removed(task),
                     }
                 }
             }
-            Down::Heard => return,
-            Down::Stale(session) => {
-                self.tally.count(Met::SessionUnknown);
-                if one.session == Some(session) {
-                    one.drop_session();
+            LeaderMessage::HeartbeatAck => return,
+            LeaderMessage::UnknownSession(session) => {
+                self.coverage.count(CoveragePoint::SessionUnknown);
+                if host.session == Some(session) {
+                    host.drop_session();
                     self.connect_later(agent);
                 }
                 return;
             }
         }
-        self.agent_round(agent);
+        self.reconcile_agent(agent);
     }
 }

@@ -12,87 +12,87 @@ use shoal_proto::node::{Node, NodePlan, NodeStatus};
 use shoal_proto::object::{Cause, Meta};
 
 use crate::agents::Agent;
-use crate::managers::{Entry, Origin};
+use crate::managers::{PendingProposal, Origin};
 use crate::size::{
-    FAULTS_MS, MANAGERS, NODES, OPERATOR_MS, RELEASE_MS, REST_MS, SETTLE_MS, STACK_PERCENT, ZONES,
+    FAULTS_MS, MANAGERS, NODES, OPERATOR_MS, STACK_ACTION_MS, IDLE_MS, SETTLE_MS, STACK_PERCENT, ZONES,
 };
-use crate::tally::Tally;
-use crate::trace::Story;
+use crate::tally::Coverage;
+use crate::trace::TraceMode;
 use crate::world::{Event, Faults, World};
 
 /// Interval between convergence checks.
-const LOOK_MS: u64 = 5_000;
+const POLL_MS: u64 = 5_000;
 
 /// The result of a seed that passed.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Ran {
+pub struct RunResult {
     /// Hash of the trace. Identical runs have the same hash.
     pub hash: u64,
     /// Hit counts of the coverage points.
-    pub met: Tally,
+    pub coverage: Coverage,
 }
 
 /// Runs one seed to completion. Panics if a check fails.
-pub(crate) fn run(seed: u64, story: Story) -> Ran {
-    let mut world = World::new(seed, MANAGERS, story);
-    world.found(NODES);
-    world.after(1_000, Event::Restock);
-    world.after(OPERATOR_MS.1, Event::Operator);
+pub(crate) fn run(seed: u64, trace_mode: TraceMode) -> RunResult {
+    let mut world = World::new(seed, MANAGERS, trace_mode);
+    world.bootstrap(NODES);
+    world.schedule_after(1_000, Event::Replenish);
+    world.schedule_after(OPERATOR_MS.1, Event::Operator);
     let has_stack = world.chance(STACK_PERCENT);
     if has_stack {
-        world.after(RELEASE_MS.0, Event::Release);
+        world.schedule_after(STACK_ACTION_MS.0, Event::StackAction);
         world.follow_stacks();
     }
-    world.begin_watching();
+    world.start_watchers();
     world.create_secret();
-    world.look_for_secrets();
-    world.deal_faults();
+    world.audit_secrets();
+    world.schedule_faults();
     world.run_for(FAULTS_MS);
     world.heal();
     // Repeat, because a rollout that is still in progress may pause after the first cleanup.
     for _ in 0..2 {
         world.run_for(20_000);
-        world.tidy_up();
+        world.clean_up();
     }
-    world.come_to_rest();
+    world.run_until_settled();
     if has_stack {
-        world.lose_hosts_for_good();
+        world.run_permanent_outage();
     }
-    Ran {
+    RunResult {
         hash: world.trace.hash(),
-        met: world.tally,
+        coverage: world.coverage,
     }
 }
 
 impl World {
     /// Returns the number of tasks created so far.
     #[must_use]
-    pub fn tasks_made(&self) -> usize {
-        self.oracle.made.len()
+    pub fn tasks_created(&self) -> usize {
+        self.oracle.created.len()
     }
 
     /// Creates a cluster with three managers and `hosts` hosts, with random faults disabled.
     #[must_use]
-    pub fn calm(seed: u64, hosts: usize) -> Self {
-        let mut world = Self::new(seed, MANAGERS, Story::Kept);
+    pub fn without_faults(seed: u64, hosts: usize) -> Self {
+        let mut world = Self::new(seed, MANAGERS, TraceMode::Buffered);
         world.faults = Faults::Off;
-        world.found(hosts);
+        world.bootstrap(hosts);
         world.run_for(3_000);
         world
     }
 
     /// Bootstraps a cluster with `hosts` hosts, elects a leader and starts the agents.
-    fn found(&mut self, hosts: usize) {
+    fn bootstrap(&mut self, hosts: usize) {
         let now = self.clock();
         let mut cluster = Cluster {
             last_raft_id: MANAGERS as u64,
-            ..Cluster::founded(
+            ..Cluster::new(
                 self.ids.cluster(now),
                 shoal_proto::level::CURRENT,
                 RootCa::default(),
             )
         };
-        if self.mishap(30) {
+        if self.fault_chance(30) {
             cluster.spec.evictions_per_minute = 8;
         }
         let id = cluster.id;
@@ -104,26 +104,26 @@ impl World {
             group.put(self.new_host(id));
         }
         let proposal = Proposal::new(now, Cause::default(), vec![group]);
-        self.append(Entry {
+        self.append(PendingProposal {
             proposal,
             origin: Origin::Operator,
         });
         self.run_for(100);
         self.elect();
-        (0..hosts).for_each(|agent| self.agent_wakes(agent));
+        (0..hosts).for_each(|agent| self.schedule_agent_startup(agent));
     }
 
     /// Adds a host with an agent, and returns its node object. Zones are assigned round-robin.
     pub(crate) fn new_host(&mut self, cluster: ClusterId) -> Node {
-        let (at, now) = (self.agents.len(), self.clock());
+        let (index, now) = (self.agents.len(), self.clock());
         let id = self.ids.node(now);
-        self.agents.push(Agent::new(cluster, id, &format!("h{}", at + 1)));
-        let zone = ZONES[at % ZONES.len()].to_owned();
+        self.agents.push(Agent::new(cluster, id, &format!("h{}", index + 1)));
+        let zone = ZONES[index % ZONES.len()].to_owned();
         let mut plan = NodePlan {
             labels: BTreeMap::from([("zone".to_owned(), zone)]),
             ..NodePlan::default()
         };
-        if self.mishap(20) {
+        if self.fault_chance(20) {
             plan.reserved.memory_bytes = 1 << 28;
         }
         Node {
@@ -135,18 +135,18 @@ impl World {
     }
 
     /// Runs until the cluster has converged and the log is idle, then checks the steady-state invariants.
-    fn come_to_rest(&mut self) {
-        let latest = self.now + SETTLE_MS;
-        let rests = |world: &Self| world.written_at + REST_MS <= world.now;
-        while self.now < latest && !(rests(self) && check_settled(self.front()).is_empty()) {
-            self.run_for(LOOK_MS);
+    fn run_until_settled(&mut self) {
+        let deadline = self.now + SETTLE_MS;
+        let is_idle = |world: &Self| world.last_commit_at + IDLE_MS <= world.now;
+        while self.now < deadline && !(is_idle(self) && check_settled(self.committed_state()).is_empty()) {
+            self.run_for(POLL_MS);
         }
         self.check_settled();
-        self.check_waiting();
-        self.check_told();
+        self.check_pending_tasks();
+        self.check_assignments_sent();
         self.check_stacks_settled();
-        if !rests(self) {
-            self.fail(&format!("the cluster does not come to rest\n{}", self.picture()));
+        if !is_idle(self) {
+            self.fail(&format!("the cluster does not come to rest\n{}", self.dump_state()));
         }
     }
 }

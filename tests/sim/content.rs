@@ -10,12 +10,12 @@ use shoal_proto::digest::Digest;
 use shoal_proto::network::{Network, NetworkSpec, ingress_network};
 use shoal_proto::object::Meta;
 use shoal_proto::secret::Secret;
-use shoal_proto::service::{NetworkTarget, NetworkUse, TaskTemplate};
+use shoal_proto::service::{NetworkTarget, TaskNetwork, TaskTemplate};
 
 use crate::world::World;
 
 /// Maximum number of secrets, and of networks other than ingress.
-const KINDS_MAX: usize = 3;
+const MAX_PER_KIND: usize = 3;
 
 impl World {
     /// Creates or deletes a random secret or network.
@@ -30,7 +30,7 @@ impl World {
     /// Uploads a secret's content, then creates the secret in a second proposal. The log keeps the two in
     /// order.
     pub(crate) fn create_secret(&mut self) {
-        if self.front().secrets().count() >= KINDS_MAX {
+        if self.committed_state().secrets().count() >= MAX_PER_KIND {
             return;
         }
         let now = self.clock();
@@ -44,7 +44,7 @@ impl World {
             offset: 0,
             bytes: bytes.into(),
         }));
-        self.propose_call("upload", upload);
+        self.propose_request("upload", upload);
         let version = ContentVersion {
             id: self.ids.version(now),
             number: 1,
@@ -63,11 +63,11 @@ impl World {
         };
         let mut group = Group::new();
         group.guard(Guard::HasBlob(digest)).put(secret);
-        self.propose_call("secret create", group);
+        self.propose_request("secret create", group);
     }
 
     fn create_network(&mut self) {
-        if self.front().networks().count() > KINDS_MAX {
+        if self.committed_state().networks().count() > MAX_PER_KIND {
             return;
         }
         let now = self.clock();
@@ -76,7 +76,7 @@ impl World {
             ..NetworkSpec::default()
         };
         let id = self.ids.network(now);
-        let Ok(subnet) = subnet::choose(self.front(), &spec) else {
+        let Ok(subnet) = subnet::allocate(self.committed_state(), &spec) else {
             return;
         };
         let network = Network {
@@ -85,13 +85,13 @@ impl World {
         };
         let mut group = Group::new();
         group.put(network);
-        self.propose_call("network create", group);
+        self.propose_request("network create", group);
     }
 
     fn remove_content(&mut self) {
-        let secrets = self.front().secrets().map(|secret| ObjectKey::Secret(secret.id));
+        let secrets = self.committed_state().secrets().map(|secret| ObjectKey::Secret(secret.id));
         let networks = self
-            .front()
+            .committed_state()
             .networks()
             .filter(|network| network.id != ingress_network())
             .map(|network| ObjectKey::Network(network.id));
@@ -109,14 +109,14 @@ impl World {
         };
         let mut group = Group::new();
         group.guard(Guard::Unreferenced(key.clone())).delete(object);
-        self.propose_call(&format!("rm {key}"), group);
+        self.propose_request(&format!("rm {key}"), group);
     }
 
     /// Randomly adds an existing secret and an existing network to `template`, by name.
     pub(crate) fn use_content(&mut self, template: &mut TaskTemplate) {
-        let secrets: Vec<String> = self.front().secrets().map(|secret| secret.name.clone()).collect();
+        let secrets: Vec<String> = self.committed_state().secrets().map(|secret| secret.name.clone()).collect();
         let networks: Vec<String> = self
-            .front()
+            .committed_state()
             .networks()
             .filter(|network| network.id != ingress_network() && network.stack.is_none())
             .map(|network| network.spec.name.clone())
@@ -140,14 +140,14 @@ impl World {
         }
         let names: Vec<&str> = networks.iter().map(String::as_str).collect();
         if let (true, Some(name)) = (self.chance(40), self.pick(&names)) {
-            template.networks.push(on_network(name));
+            template.networks.push(network_attachment(name));
         }
     }
 }
 
 /// Returns an attachment to the network `name`.
-pub(crate) fn on_network(name: &str) -> NetworkUse {
-    NetworkUse {
+pub(crate) fn network_attachment(name: &str) -> TaskNetwork {
+    TaskNetwork {
         network: NetworkTarget::Named(name.to_owned()),
         aliases: Vec::new(),
         driver_options: Default::default(),

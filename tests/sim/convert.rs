@@ -2,44 +2,44 @@
 
 use std::sync::Arc;
 
-use shoal_agent::assignments::{Assigned, Extent, SetIndex, Update};
+use shoal_agent::assignments::{AssignedTask, UpdateKind, AssignmentVersion, AssignmentUpdate};
 use shoal_core::dispatcher::assignment::{Assignment, AssignmentSet};
-use shoal_core::dispatcher::difference::Difference;
+use shoal_core::dispatcher::difference::AssignmentDiff;
 use shoal_proto::network::Network;
 use shoal_proto::view::ViewChange;
 
 /// Converts a full assignment set.
-pub(crate) fn complete(set: &AssignmentSet) -> Update {
-    Update {
-        extent: Extent::Complete,
+pub(crate) fn complete(set: &AssignmentSet) -> AssignmentUpdate {
+    AssignmentUpdate {
+        kind: UpdateKind::Complete,
         cluster: set.cluster,
-        index: SetIndex {
+        index: AssignmentVersion {
             incarnation: set.incarnation,
             index: set.index,
         },
         tasks: set.tasks.values().map(assigned).collect(),
-        carried: set
+        networks: set
             .networks
             .values()
             .map(|network| Network::clone(network))
             .collect(),
-        view: Some(ViewChange::whole(&set.view)),
-        ..Update::default()
+        view: Some(ViewChange::full(&set.view)),
+        ..AssignmentUpdate::default()
     }
 }
 
 /// Converts an incremental update.
-pub(crate) fn increment(difference: Difference) -> Update {
-    Update {
-        extent: Extent::Increment,
+pub(crate) fn increment(difference: AssignmentDiff) -> AssignmentUpdate {
+    AssignmentUpdate {
+        kind: UpdateKind::Incremental,
         cluster: difference.cluster,
-        index: SetIndex {
+        index: AssignmentVersion {
             incarnation: difference.incarnation,
             index: difference.index,
         },
         tasks: difference.tasks.iter().map(assigned).collect(),
         removed: difference.removed_tasks,
-        carried: difference
+        networks: difference
             .networks
             .iter()
             .map(|network| Network::clone(network))
@@ -49,9 +49,9 @@ pub(crate) fn increment(difference: Difference) -> Update {
     }
 }
 
-fn assigned(assignment: &Assignment) -> Assigned {
+fn assigned(assignment: &Assignment) -> AssignedTask {
     let plan = &assignment.task.plan;
-    Assigned {
+    AssignedTask {
         task: assignment.task.id,
         service: plan.service,
         service_name: assignment.service_name.clone(),
@@ -60,7 +60,7 @@ fn assigned(assignment: &Assignment) -> Assigned {
         slot: plan.slot,
         revision: plan.revision,
         desired: plan.desired,
-        inherits: plan.inherits,
+        inherits: plan.inherits_from,
         stop_reason: plan.stop_reason.as_deref().cloned(),
         template: assignment.template.clone(),
         revision_number: assignment.revision_number,
@@ -81,7 +81,7 @@ fn assigned(assignment: &Assignment) -> Assigned {
         default_log: Some(Arc::clone(&assignment.default_log_driver)),
         spares: assignment.spares.iter().map(|spare| spare.task.id).collect(),
         addresses: plan.addresses.iter().copied().collect(),
-        given: plan.given.clone(),
+        generic_resources: plan.generic_resources.clone(),
         status: assignment.task.status.clone(),
     }
 }

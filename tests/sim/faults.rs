@@ -6,10 +6,10 @@ use shoal_core::state::{Change, Proposal};
 use shoal_proto::node::NodeState;
 
 use crate::agents::AgentEvent;
-use crate::ailments::Ailment;
+use crate::ailments::TransientFailure;
 use crate::listed::listed;
 use crate::size::{FAULTS, FAULTS_MS};
-use crate::tally::Met;
+use crate::tally::CoveragePoint;
 use crate::world::{Event, Faults, World};
 
 listed! {
@@ -17,26 +17,26 @@ listed! {
     /// listed.
     Fault {
         LeaderLost = "a leader is lost",
-        LeaderLostInTheAct = "a leader is lost with a proposal on its way",
+        LeaderLostMidProposal = "a leader is lost with a proposal on its way",
         ManagerCrashes = "a manager crashes",
         AgentCrashes = "an agent crashes",
         PowerLost = "a host loses its power",
         LinkCut = "a host is cut off",
-        EngineSilent = "an engine falls silent",
+        EngineUnresponsive = "an engine falls silent",
         EngineRestarts = "an engine restarts with live-restore",
-        EngineRestartsBare = "an engine restarts without live-restore",
+        EngineRestartsWithoutLiveRestore = "an engine restarts without live-restore",
         ContainerRemoved = "a container is removed by hand",
-        ContainerEnds = "a container ends",
+        ContainerExits = "a container ends",
         NodeRemoved = "a node is removed by force",
         HostJoins = "a host joins",
-        LeaderUnaware = "a leader is lost and goes on acting",
-        ClockSet = "the clock of a manager is set by hours",
+        LeaderPartitioned = "a leader is lost and goes on acting",
+        ClockJump = "the clock of a manager is set by hours",
         ImageMissing = "an image is published later than it is asked for",
         ChecksFail = "health checks fail everywhere",
-        CheckFlips = "a health check fails and holds again",
+        CheckFlaps = "a health check fails and holds again",
         HooksFail = "hooks fail everywhere",
         EngineSlow = "an engine is slow",
-        CallStorm = "many calls are planned on one old state",
+        RequestStorm = "many calls are planned on one old state",
         ClusterSplit = "half of the hosts are cut off",
     }
 }
@@ -51,62 +51,62 @@ enum LiveRestore {
 const HOUR_MS: u64 = 3_600_000;
 
 /// Probability that a node reconnects just as the leader marks it down.
-const LAST_MOMENT_PERCENT: u64 = 30;
+const RECONNECT_RACE_PERCENT: u64 = 30;
 
 impl World {
     /// Schedules faults of every kind in random order, spread evenly over the fault phase.
-    pub(crate) fn deal_faults(&mut self) {
+    pub(crate) fn schedule_faults(&mut self) {
         let mut deck: Vec<&Fault> = Fault::ALL.iter().cycle().take(FAULTS).collect();
         deck.shuffle(&mut self.rng);
-        let share_ms = FAULTS_MS / FAULTS as u64;
-        for (place, fault) in (0..).zip(deck) {
-            let at = place * share_ms + self.between(0, share_ms - 1);
-            self.after(at, Event::Fault(*fault));
+        let interval_ms = FAULTS_MS / FAULTS as u64;
+        for (position, fault) in (0..).zip(deck) {
+            let at = position * interval_ms + self.between(0, interval_ms - 1);
+            self.schedule_after(at, Event::Fault(*fault));
         }
     }
 
     /// Injects one fault.
-    pub(crate) fn fault(&mut self, fault: Fault) {
-        self.tell(|| format!("fault: {}", fault.words()));
-        let agent = self.any_member();
+    pub(crate) fn inject_fault(&mut self, fault: Fault) {
+        self.trace_line(|| format!("fault: {}", fault.words()));
+        let agent = self.random_member();
         match fault {
             Fault::LeaderLost => self.lose_leader(),
-            Fault::LeaderLostInTheAct => self.leader_doomed = true,
+            Fault::LeaderLostMidProposal => self.lose_leader_on_propose = true,
             Fault::ManagerCrashes => self.crash_manager(),
             Fault::AgentCrashes => self.crash_agent(agent),
             Fault::PowerLost => self.power_off(agent),
             Fault::LinkCut => {
-                let back = self.between(500, 25_000);
-                self.cut(agent, back);
+                let downtime_ms = self.between(500, 25_000);
+                self.cut_link(agent, downtime_ms);
             }
             Fault::ClusterSplit => self.split(),
-            Fault::EngineSilent => self.hush_engine(agent),
+            Fault::EngineUnresponsive => self.freeze_engine(agent),
             Fault::EngineRestarts => self.restart_engine(agent, LiveRestore::On),
-            Fault::EngineRestartsBare => self.restart_engine(agent, LiveRestore::Off),
+            Fault::EngineRestartsWithoutLiveRestore => self.restart_engine(agent, LiveRestore::Off),
             Fault::ContainerRemoved => self.remove_container(agent),
-            Fault::ContainerEnds => self.end_container(agent),
+            Fault::ContainerExits => self.exit_container(agent),
             Fault::NodeRemoved => self.remove_node(agent),
             Fault::HostJoins => self.join(),
-            Fault::LeaderUnaware => self.part_from_leader(),
-            Fault::ClockSet => self.set_clock(),
-            Fault::ImageMissing => self.deploy_too_early(),
-            Fault::ChecksFail => self.fall_ill(Ailment::Checks),
-            Fault::CheckFlips => self.flip_check(agent),
-            Fault::HooksFail => self.fall_ill(Ailment::Hooks),
-            Fault::EngineSlow => self.slow_down(agent),
-            Fault::CallStorm => self.storm(),
+            Fault::LeaderPartitioned => self.partition_leader(),
+            Fault::ClockJump => self.set_clock(),
+            Fault::ImageMissing => self.deploy_unpublished_image(),
+            Fault::ChecksFail => self.start_transient_failure(TransientFailure::Checks),
+            Fault::CheckFlaps => self.flap_health_check(agent),
+            Fault::HooksFail => self.start_transient_failure(TransientFailure::Hooks),
+            Fault::EngineSlow => self.slow_down_engine(agent),
+            Fault::RequestStorm => self.request_storm(),
         }
     }
 
     /// Returns a random host that is a cluster member.
-    fn any_member(&mut self) -> usize {
-        let is_member = |at: &usize| self.front().node(self.agents[*at].node).is_some();
+    fn random_member(&mut self) -> usize {
+        let is_member = |index: &usize| self.committed_state().node(self.agents[*index].node).is_some();
         let members: Vec<usize> = (0..self.agents.len()).filter(is_member).collect();
         self.pick(&members).expect("a cluster has nodes")
     }
 
     fn crash_manager(&mut self) {
-        let up = (0..self.managers.len()).filter(|at| self.managers[*at].up);
+        let up = (0..self.managers.len()).filter(|index| self.managers[*index].up);
         let up: Vec<usize> = up.collect();
         if let Some(manager) = self.pick(&up) {
             self.manager_down(manager);
@@ -117,16 +117,16 @@ impl World {
     fn set_clock(&mut self) {
         let all: Vec<usize> = (0..self.managers.len()).collect();
         let (manager, hours) = (self.pick(&all).expect("managers"), self.between(0, 2));
-        self.tally.count(Met::ClockSet);
-        self.managers[manager].ahead_ms = hours * HOUR_MS;
+        self.coverage.count(CoveragePoint::ClockJump);
+        self.managers[manager].clock_offset_ms = hours * HOUR_MS;
         self.lose_leader();
     }
 
     fn crash_agent(&mut self, agent: usize) {
-        self.tally.count(Met::AgentCrashed);
+        self.coverage.count(CoveragePoint::AgentCrashed);
         self.agent_stop(agent);
-        let back = self.between(100, 9_000);
-        self.after(back, Event::PowerOn(agent));
+        let downtime_ms = self.between(100, 9_000);
+        self.schedule_after(downtime_ms, Event::PowerOn(agent));
     }
 
     /// Powers a host off, and schedules it to power on again.
@@ -135,20 +135,20 @@ impl World {
             return;
         }
         self.cut_power(agent);
-        let back = self.between(1_000, 30_000);
-        self.after(back, Event::PowerOn(agent));
+        let downtime_ms = self.between(1_000, 30_000);
+        self.schedule_after(downtime_ms, Event::PowerOn(agent));
     }
 
     /// Powers a host off without scheduling its return.
     pub(crate) fn cut_power(&mut self, agent: usize) {
-        self.tally.count(Met::PowerLost);
-        self.tell(|| format!("host {agent} loses its power"));
+        self.coverage.count(CoveragePoint::PowerLost);
+        self.trace_line(|| format!("host {agent} loses its power"));
         self.agent_stop(agent);
-        let one = &mut self.agents[agent];
-        one.powered = false;
-        one.boot += 1;
-        one.files.clear();
-        one.engine.reboot();
+        let host = &mut self.agents[agent];
+        host.powered = false;
+        host.boot += 1;
+        host.files.clear();
+        host.engine.reboot();
     }
 
     /// Powers a host on and starts its agent.
@@ -157,21 +157,21 @@ impl World {
         self.agent_start(agent);
     }
 
-    fn cut(&mut self, agent: usize, for_ms: u64) {
-        self.tally.count(Met::LinkCut);
-        self.tell(|| format!("link of agent {agent} is cut"));
+    fn cut_link(&mut self, agent: usize, for_ms: u64) {
+        self.coverage.count(CoveragePoint::LinkCut);
+        self.trace_line(|| format!("link of agent {agent} is cut"));
         if self.agents[agent].session.is_some() {
             self.break_session(agent);
         }
         self.unplug(agent);
-        self.after(for_ms, Event::Mend(agent));
+        self.schedule_after(for_ms, Event::RestoreLink(agent));
     }
 
     fn split(&mut self) {
-        self.tally.count(Met::ClusterSplit);
-        let (first, back) = (self.any_member() % 2, self.between(5_000, 70_000));
+        self.coverage.count(CoveragePoint::ClusterSplit);
+        let (first, downtime_ms) = (self.random_member() % 2, self.between(5_000, 70_000));
         for agent in (first..self.agents.len()).step_by(2) {
-            self.cut(agent, back);
+            self.cut_link(agent, downtime_ms);
         }
     }
 
@@ -181,16 +181,16 @@ impl World {
     }
 
     /// Reconnects a host to the network.
-    pub fn mend(&mut self, agent: usize) {
+    pub fn restore_link(&mut self, agent: usize) {
         if !self.agents[agent].linked {
-            self.tell(|| format!("link of agent {agent} is mended"));
+            self.trace_line(|| format!("link of agent {agent} is mended"));
             self.agents[agent].linked = true;
         }
     }
 
     /// Randomly brings back the nodes that `proposals` mark as down, so that their new sessions race with
     /// their eviction in the log.
-    pub(crate) fn back_in_the_last_moment(&mut self, proposals: &[Proposal]) {
+    pub(crate) fn race_reconnect_with_eviction(&mut self, proposals: &[Proposal]) {
         let groups = proposals.iter().flat_map(|proposal| &proposal.groups);
         let lost = groups
             .flat_map(|group| &group.changes)
@@ -200,63 +200,63 @@ impl World {
             });
         for node in lost.collect::<Vec<_>>() {
             let agent = self.agents.iter().position(|agent| agent.node == node);
-            let Some(agent) = agent.filter(|_| self.mishap(LAST_MOMENT_PERCENT)) else {
+            let Some(agent) = agent.filter(|_| self.fault_chance(RECONNECT_RACE_PERCENT)) else {
                 continue;
             };
-            self.tally.count(Met::BackInTime);
-            self.mend(agent);
+            self.coverage.count(CoveragePoint::ReconnectRace);
+            self.restore_link(agent);
             self.power_on(agent);
-            let life = self.agents[agent].life;
-            self.after(0, Event::Agent(agent, life, AgentEvent::Connect));
+            let generation = self.agents[agent].generation;
+            self.schedule_after(0, Event::Agent(agent, generation, AgentEvent::Connect));
         }
     }
 
-    fn hush_engine(&mut self, agent: usize) {
-        self.tally.count(Met::EngineSilent);
-        self.tell(|| format!("engine {agent} falls silent"));
-        self.agents[agent].engine.set_silent(true);
-        self.agent_round(agent);
-        let back = self.between(1_000, 60_000);
-        self.after(back, Event::EngineSpeaks(agent));
+    fn freeze_engine(&mut self, agent: usize) {
+        self.coverage.count(CoveragePoint::EngineUnresponsive);
+        self.trace_line(|| format!("engine {agent} falls silent"));
+        self.agents[agent].engine.set_unreachable(true);
+        self.reconcile_agent(agent);
+        let downtime_ms = self.between(1_000, 60_000);
+        self.schedule_after(downtime_ms, Event::UnfreezeEngine(agent));
     }
 
     /// Makes an unresponsive Engine respond again, with its state intact.
-    pub(crate) fn engine_speaks(&mut self, agent: usize) {
-        self.agents[agent].engine.set_silent(false);
-        self.agent_round(agent);
+    pub(crate) fn unfreeze_engine(&mut self, agent: usize) {
+        self.agents[agent].engine.set_unreachable(false);
+        self.reconcile_agent(agent);
     }
 
     fn restart_engine(&mut self, agent: usize, live_restore: LiveRestore) {
-        self.tally.count(match live_restore {
-            LiveRestore::On => Met::EngineRestarted,
-            LiveRestore::Off => Met::EngineRestartedBare,
+        self.coverage.count(match live_restore {
+            LiveRestore::On => CoveragePoint::EngineRestarted,
+            LiveRestore::Off => CoveragePoint::EngineRestartedWithoutLiveRestore,
         });
         self.agents[agent].engine.restart(live_restore == LiveRestore::On);
-        self.agent_round(agent);
+        self.reconcile_agent(agent);
     }
 
     fn remove_container(&mut self, agent: usize) {
-        let Some(container) = self.any_container(agent) else {
+        let Some(container) = self.random_container(agent) else {
             return;
         };
-        self.tell(|| format!("container {container} of host {agent} is removed by hand"));
+        self.trace_line(|| format!("container {container} of host {agent} is removed by hand"));
         if self.agents[agent].engine.remove(&container).is_ok() {
-            self.tally.count(Met::ContainerRemoved);
-            self.agent_round(agent);
+            self.coverage.count(CoveragePoint::ContainerRemoved);
+            self.reconcile_agent(agent);
         }
     }
 
-    fn end_container(&mut self, agent: usize) {
-        let Some(container) = self.any_container(agent) else {
+    fn exit_container(&mut self, agent: usize) {
+        let Some(container) = self.random_container(agent) else {
             return;
         };
         let code = i64::try_from(self.between(0, 2)).expect("a small number");
-        let life = self.agents[agent].life;
-        self.agent_event(agent, life, AgentEvent::Exit(container, code));
+        let generation = self.agents[agent].generation;
+        self.agent_event(agent, generation, AgentEvent::Exit(container, code));
     }
 
     /// Returns a random running container of a host.
-    fn any_container(&mut self, agent: usize) -> Option<String> {
+    fn random_container(&mut self, agent: usize) -> Option<String> {
         let running: Vec<String> = self.agents[agent].running().into_values().flatten().collect();
         let refs: Vec<&str> = running.iter().map(String::as_str).collect();
         self.pick(&refs).map(str::to_owned)
@@ -264,15 +264,15 @@ impl World {
 
     /// Heals all faults and disables further ones.
     pub(crate) fn heal(&mut self) {
-        self.tell(|| "everything is mended".to_owned());
+        self.trace_line(|| "everything is mended".to_owned());
         self.faults = Faults::Off;
-        self.former = None;
-        self.recover();
+        self.stale_leader = None;
+        self.end_transient_failures();
         for agent in 0..self.agents.len() {
-            self.mend(agent);
-            self.agents[agent].engine.set_silent(false);
+            self.restore_link(agent);
+            self.agents[agent].engine.set_unreachable(false);
             self.power_on(agent);
-            self.agent_round(agent);
+            self.reconcile_agent(agent);
         }
         for manager in 0..self.managers.len() {
             self.manager_up(manager);

@@ -7,11 +7,11 @@
 use std::collections::BTreeMap;
 
 use shoal_core::dispatcher::assignment::{AssignmentSet, assignments_for};
-use shoal_core::dispatcher::difference::Difference;
-use shoal_core::dispatcher::liveness::{Arrival, arrival};
-use shoal_core::dispatcher::news::News;
-use shoal_core::dispatcher::report::{Obeyed, Verdict, judge};
-use shoal_core::dispatcher::seen::{EngineVoice, Progress, Seen, is_transient};
+use shoal_core::dispatcher::difference::AssignmentDiff;
+use shoal_core::dispatcher::liveness::{SessionStart, start_session};
+use shoal_core::dispatcher::news::ChangeSet;
+use shoal_core::dispatcher::report::{AppliedVersion, ContainerDecision, decide};
+use shoal_core::dispatcher::seen::{EngineHealth, TaskProgress, Seen, is_transient};
 use shoal_core::ids::IdSource;
 use shoal_core::leader::Leader;
 use shoal_core::state::{Applied, Change, Group, Proposal, State};
@@ -22,9 +22,9 @@ use shoal_proto::task::{TaskState, TaskStatus};
 use shoal_proto::time::Timestamp;
 
 use crate::convert;
-use crate::link::{Down, Greeting, Up};
-use crate::managers::{Entry, Origin, entries_of};
-use crate::tally::Met;
+use crate::link::{LeaderMessage, Hello, AgentMessage};
+use crate::managers::{PendingProposal, Origin, pack_proposals};
+use crate::tally::CoveragePoint;
 use crate::world::{Event, Faults, World};
 
 /// Limit on steps that produce changes, per simulated second. Exceeding it fails the run as a livelock.
@@ -32,7 +32,7 @@ const STEPS_PER_SECOND_MAX: u64 = 400;
 
 /// Log entries between checks that the incremental assignments match a full recomputation. The check also
 /// runs once the cluster has settled.
-const LOOK_ENTRIES: u64 = 200;
+const ASSIGNMENT_CHECK_ENTRIES: u64 = 200;
 
 /// Probability that a proposal commits slowly.
 const SLOW_LOG_PERCENT: u64 = 2;
@@ -40,18 +40,18 @@ const SLOW_LOG_PERCENT: u64 = 2;
 const LATE_REPORT_PERCENT: u64 = 15;
 
 /// The in-memory state of the leader of one term.
-pub(crate) struct Lead {
+pub(crate) struct Leadership {
     pub(crate) term: u64,
     pub(crate) manager: usize,
     /// Cluster time and simulated time at the start of the term.
-    began: (u64, u64),
+    started_at: (u64, u64),
     leader: Leader,
     pub(crate) seen: Seen,
     in_flight: usize,
     /// Whether the last step requested another step when an agent acknowledges an update.
     awaits_acks: bool,
     /// Time of the earliest scheduled step.
-    look_at: Option<u64>,
+    next_step_at: Option<u64>,
     sessions: BTreeMap<usize, Session>,
     commit_at: u64,
     steps: (u64, u64),
@@ -62,12 +62,12 @@ struct Session {
     id: SessionId,
     epoch: u64,
     connection: u64,
-    obeyed: Obeyed,
+    applied_version: AppliedVersion,
     /// The assignments sent to the agent so far.
     set: AssignmentSet,
 }
 
-impl Lead {
+impl Leadership {
     /// Returns the connection number of an agent's open session.
     pub(crate) fn connection(&self, agent: usize) -> Option<u64> {
         self.sessions.get(&agent).map(|session| session.connection)
@@ -75,7 +75,7 @@ impl Lead {
 
     /// Returns cluster time, which advances only with the monotonic clock during a term.
     pub(crate) fn now(&self, world_now: u64) -> Timestamp {
-        Timestamp::from_ms(self.began.0 + (world_now - self.began.1))
+        Timestamp::from_ms(self.started_at.0 + (world_now - self.started_at.1))
     }
 }
 
@@ -94,40 +94,40 @@ impl World {
     /// Elects a random available manager, if there is a quorum and no leader.
     pub(crate) fn elect(&mut self) {
         let up: Vec<usize> = (0..self.managers.len())
-            .filter(|at| self.managers[*at].up && !self.is_apart(*at))
+            .filter(|index| self.managers[*index].up && !self.is_partitioned(*index))
             .collect();
         if self.lead.is_some() || up.len() * 2 <= self.managers.len() {
             return;
         }
         let manager = self.pick(&up).expect("a majority is up");
-        self.deliver(manager, self.log.last());
+        self.deliver(manager, self.log.last_index());
         self.term += 1;
         // The managers' clocks differ, but cluster time must never go backwards.
-        let skew = self.managers[manager].ahead_ms + self.between(0, 3_000);
+        let skew = self.managers[manager].clock_offset_ms + self.between(0, 3_000);
         let newest = self.managers[manager].state.newest_time().as_ms();
         let now = newest.max(self.now + skew);
         let (term, seed) = (self.term, self.between(0, u64::MAX));
-        self.tell(|| format!("manager {manager} leads in term {term}"));
-        self.lead = Some(Lead {
+        self.trace_line(|| format!("manager {manager} leads in term {term}"));
+        self.lead = Some(Leadership {
             term,
             manager,
-            began: (now, self.now),
+            started_at: (now, self.now),
             leader: Leader::new(IdSource::from_seed(seed)),
             seen: Seen::new(Timestamp::from_ms(now)),
             in_flight: 0,
             awaits_acks: false,
-            look_at: None,
+            next_step_at: None,
             sessions: BTreeMap::new(),
             commit_at: self.now,
             steps: (0, 0),
         });
-        self.look_soon();
+        self.step_now();
     }
 
     /// Removes the current leader and schedules an election.
     pub fn lose_leader(&mut self) {
         if let Some(lead) = self.lead.take() {
-            self.tally.count(Met::LeaderLost);
+            self.coverage.count(CoveragePoint::LeaderLost);
             self.end_term(lead.term);
         }
     }
@@ -135,12 +135,12 @@ impl World {
     /// Ends `term`: commits a random prefix of its pending proposals, drops the rest and schedules an
     /// election.
     pub(crate) fn end_term(&mut self, term: u64) {
-        self.tell(|| format!("term {term} ends"));
+        self.trace_line(|| format!("term {term} ends"));
         let pending = self.take_commits(term);
         let accepted = self.between(0, pending.len() as u64);
-        self.tally.count_many(Met::ProposalSurvived, accepted);
+        self.coverage.count_many(CoveragePoint::ProposalSurvived, accepted);
         let lost = pending.len() as u64 - accepted;
-        self.tally.count_many(Met::ProposalLost, lost);
+        self.coverage.count_many(CoveragePoint::ProposalLost, lost);
         for entry in pending
             .into_iter()
             .take(usize::try_from(accepted).expect("a count fits"))
@@ -148,28 +148,28 @@ impl World {
             self.append(entry);
         }
         let delay = self.between(150, 1_500);
-        self.after(delay, Event::Elect);
+        self.schedule_after(delay, Event::Elect);
     }
 
     /// Schedules a proposal of the current term to commit after all earlier ones.
     pub(crate) fn propose(&mut self, proposal: Proposal, origin: Origin) {
-        let delay = self.log_takes();
+        let delay = self.commit_latency();
         let Some(lead) = &mut self.lead else {
             return;
         };
         lead.commit_at = lead.commit_at.max(self.now + delay);
         let (at, term) = (lead.commit_at, lead.term);
-        let is_last = term == self.term && std::mem::take(&mut self.leader_doomed);
+        let is_last = term == self.term && std::mem::take(&mut self.lose_leader_on_propose);
         if is_last && self.faults == Faults::On {
-            self.at(self.now + delay / 2, Event::LeaderLost(term));
+            self.schedule_at(self.now + delay / 2, Event::LeaderLost(term));
         }
-        self.at(at, Event::Commit(term, Box::new(Entry { proposal, origin })));
+        self.schedule_at(at, Event::Commit(term, Box::new(PendingProposal { proposal, origin })));
     }
 
     /// Returns a random commit latency. An occasional slow disk write also delays all later proposals.
-    fn log_takes(&mut self) -> u64 {
-        if self.mishap(SLOW_LOG_PERCENT) {
-            self.tally.count(Met::LogSlow);
+    fn commit_latency(&mut self) -> u64 {
+        if self.fault_chance(SLOW_LOG_PERCENT) {
+            self.coverage.count(CoveragePoint::LogSlow);
             return self.between(100, 2_500);
         }
         self.between(1, 12)
@@ -182,27 +182,27 @@ impl World {
         let Some(term) = self.lead.as_ref().map(|lead| lead.term) else {
             return;
         };
-        if !self.mishap(LATE_REPORT_PERCENT) {
+        if !self.fault_chance(LATE_REPORT_PERCENT) {
             return self.propose(proposal, origin);
         }
-        self.tally.count(Met::ReportLate);
+        self.coverage.count(CoveragePoint::ReportLate);
         let late = self.between(20, 4_000);
-        self.after(late, Event::Commit(term, Box::new(Entry { proposal, origin })));
+        self.schedule_after(late, Event::Commit(term, Box::new(PendingProposal { proposal, origin })));
     }
 
     /// Schedules an immediate step.
-    pub(crate) fn look_soon(&mut self) {
-        self.look_by(self.now);
+    pub(crate) fn step_now(&mut self) {
+        self.schedule_step(self.now);
     }
 
-    fn look_by(&mut self, at: u64) {
+    fn schedule_step(&mut self, at: u64) {
         let Some(lead) = &mut self.lead else {
             return;
         };
-        if lead.look_at.is_none_or(|look| at < look) {
-            lead.look_at = Some(at);
+        if lead.next_step_at.is_none_or(|scheduled| at < scheduled) {
+            lead.next_step_at = Some(at);
             let term = lead.term;
-            self.at(at, Event::Step(term));
+            self.schedule_at(at, Event::Step(term));
         }
     }
 
@@ -213,25 +213,25 @@ impl World {
         let Some(lead) = self.lead.as_mut().filter(|lead| lead.term == term) else {
             return;
         };
-        if lead.look_at.is_none_or(|at| at > now) {
+        if lead.next_step_at.is_none_or(|at| at > now) {
             return;
         }
-        lead.look_at = None;
+        lead.next_step_at = None;
         if lead.in_flight > 0 {
             return;
         }
         let state = self.managers[lead.manager].state.clone();
         let cluster_now = lead.now(now);
-        lead.seen.forget_gone(&state);
+        lead.seen.prune(&state);
         let step = lead.leader.step(&state, &lead.seen, cluster_now);
-        let proposals = entries_of(cluster_now, step.groups);
-        let led_ms = cluster_now.ms_since(lead.seen.led_since());
-        let mut foreseen = None;
+        let proposals = pack_proposals(cluster_now, step.groups);
+        let led_ms = cluster_now.ms_since(lead.seen.leader_since());
+        let mut precomputed = None;
         // A stale leader's proposals never commit, so they are not checked.
         if term == self.term {
-            self.check_patience(&state, &proposals, led_ms);
-            foreseen = self.check_choice(&state, &proposals, cluster_now);
-            self.back_in_the_last_moment(&proposals);
+            self.check_grace_period(&state, &proposals, led_ms);
+            precomputed = self.check_step(&state, &proposals, cluster_now);
+            self.race_reconnect_with_eviction(&proposals);
         }
         let Some(lead) = &mut self.lead else {
             return;
@@ -251,11 +251,11 @@ impl World {
             }
         }
         for proposal in proposals {
-            self.propose(proposal, Origin::Step(foreseen.take()));
+            self.propose(proposal, Origin::Step(precomputed.take()));
         }
         if let (true, Some(wake_at)) = (idle, step.wake_at) {
             // Wait at least 1 ms, or an expired timer that produces no change would loop forever.
-            self.look_by((now + wake_at.ms_since(cluster_now)).max(now + 1));
+            self.schedule_step((now + wake_at.ms_since(cluster_now)).max(now + 1));
         }
     }
 
@@ -267,24 +267,24 @@ impl World {
                     lead.in_flight = lead.in_flight.saturating_sub(1);
                 }
             }
-            Origin::Arrival {
+            Origin::SessionStart {
                 agent,
                 session,
                 epoch,
-                greeting,
+                hello,
             } => {
-                self.begin_session(agent, session, epoch, &greeting);
-                self.full_report(agent, session, greeting.reports);
+                self.begin_session(agent, session, epoch, &hello);
+                self.full_report(agent, session, hello.reports);
             }
             Origin::Reports | Origin::Operator => {}
         }
         if !applied.events.is_empty() {
-            self.tell_agents(applied);
+            self.update_agents(applied);
         }
-        self.look_soon();
+        self.step_now();
     }
 
-    fn begin_session(&mut self, agent: usize, session: SessionId, epoch: u64, greeting: &Greeting) {
+    fn begin_session(&mut self, agent: usize, session: SessionId, epoch: u64, hello: &Hello) {
         let node = self.agents[agent].node;
         let now = self.now;
         let Some(lead) = &mut self.lead else {
@@ -299,16 +299,16 @@ impl World {
             Session {
                 id: session,
                 epoch,
-                connection: greeting.connection,
-                obeyed: greeting.obeyed,
+                connection: hello.connection,
+                applied_version: hello.applied_version,
                 set,
             },
         );
-        self.send_down(agent, Down::Welcome(session, epoch));
-        self.send_down(agent, Down::Update(Box::new(update)));
+        self.send_to_agent(agent, LeaderMessage::Welcome(session, epoch));
+        self.send_to_agent(agent, LeaderMessage::Update(Box::new(update)));
     }
 
-    fn tell_agents(&mut self, applied: &Applied) {
+    fn update_agents(&mut self, applied: &Applied) {
         let Some(lead) = &mut self.lead else {
             return;
         };
@@ -316,28 +316,28 @@ impl World {
         let batches = [std::sync::Arc::new(applied.events.clone().into())];
         let mut updates = Vec::new();
         for (agent, session) in &mut lead.sessions {
-            let news = News::of(&batches, &session.set.view);
-            let difference = session.set.follow(state, news.as_ref());
+            let changes = ChangeSet::from_batches(&batches, &session.set.view);
+            let difference = session.set.update(state, changes.as_ref());
             if !difference.is_empty() {
                 updates.push((*agent, convert::increment(difference)));
             }
         }
-        if applied.index.is_multiple_of(LOOK_ENTRIES) {
-            self.check_told();
+        if applied.index.is_multiple_of(ASSIGNMENT_CHECK_ENTRIES) {
+            self.check_assignments_sent();
         }
         for (agent, update) in updates {
-            self.send_down(agent, Down::Update(Box::new(update)));
+            self.send_to_agent(agent, LeaderMessage::Update(Box::new(update)));
         }
     }
 
     /// Checks that each session's incrementally updated assignments match a full recomputation.
-    pub(crate) fn check_told(&self) {
+    pub(crate) fn check_assignments_sent(&self) {
         let (Some(lead), Some(state)) = (&self.lead, self.leader_state()) else {
             return;
         };
         for (agent, session) in &lead.sessions {
-            let anew = assignments_for(state, self.agents[*agent].node);
-            let missed = Difference::between(&session.set, &anew);
+            let expected = assignments_for(state, self.agents[*agent].node);
+            let missed = AssignmentDiff::between(&session.set, &expected);
             if !missed.is_empty() {
                 self.fail(&format!("agent {agent} was not told of {missed:?}"));
             }
@@ -345,21 +345,21 @@ impl World {
     }
 
     /// Handles a message from an agent to the leader of `term`.
-    pub(crate) fn hear(&mut self, term: u64, agent: usize, up: Up) {
+    pub(crate) fn handle_agent_message(&mut self, term: u64, agent: usize, up: AgentMessage) {
         if self.lead.as_ref().is_none_or(|lead| lead.term != term) || !self.agents[agent].linked {
             return;
         }
         match up {
-            Up::Hello(greeting) => self.hear_hello(agent, greeting),
-            Up::Heartbeat(session, applied) => self.hear_heartbeat(agent, session, applied),
-            Up::Reports(session, reports) => self.take_reports(agent, session, reports),
-            Up::Unknown(session, tasks) => self.judge_unknown(agent, session, &tasks),
-            Up::Engine(session, voice) => self.hear_engine(agent, session, voice),
-            Up::Broken(session) => self.end_session(agent, session),
+            AgentMessage::Hello(hello) => self.handle_hello(agent, hello),
+            AgentMessage::Heartbeat(session, applied) => self.handle_heartbeat(agent, session, applied),
+            AgentMessage::Reports(session, reports) => self.handle_reports(agent, session, reports),
+            AgentMessage::Unknown(session, tasks) => self.handle_unknown_tasks(agent, session, &tasks),
+            AgentMessage::Engine(session, status) => self.handle_engine_status(agent, session, status),
+            AgentMessage::Broken(session) => self.end_session(agent, session),
         }
     }
 
-    fn hear_hello(&mut self, agent: usize, greeting: Box<Greeting>) {
+    fn handle_hello(&mut self, agent: usize, hello: Box<Hello>) {
         let node = self.agents[agent].node;
         let Some(lead) = &mut self.lead else {
             return;
@@ -368,12 +368,12 @@ impl World {
         let Some(stored) = self.managers[lead.manager].state.node(node) else {
             return;
         };
-        let news = Arrival {
+        let node_arrival = SessionStart {
             description: self.agents[agent].description.clone(),
-            boot_id: greeting.boot.clone(),
+            boot_id: hello.boot.clone(),
             addr: None,
         };
-        let (epoch, change) = arrival(stored, news, cluster_now);
+        let (epoch, change) = start_session(stored, node_arrival, cluster_now);
         let session = self.ids.session(cluster_now);
         let mut group = Group::new();
         group.change(change);
@@ -384,16 +384,16 @@ impl World {
         let proposal = Proposal::new(cluster_now, cause, vec![group]);
         self.propose(
             proposal,
-            Origin::Arrival {
+            Origin::SessionStart {
                 agent,
                 session,
                 epoch,
-                greeting,
+                hello,
             },
         );
     }
 
-    fn hear_heartbeat(&mut self, agent: usize, session: SessionId, applied: u64) {
+    fn handle_heartbeat(&mut self, agent: usize, session: SessionId, applied: u64) {
         let node = self.agents[agent].node;
         let now = self.now;
         let Some(lead) = &mut self.lead else {
@@ -402,25 +402,25 @@ impl World {
         let cluster_now = lead.now(now);
         let before = lead.seen.node(node).map(|known| known.applied_index);
         let known = lead.seen.heartbeat(node, session, applied, cluster_now).is_ok();
-        let moved = known && before.is_some_and(|before| before < applied);
+        let advanced = known && before.is_some_and(|before| before < applied);
         let state = self.managers[lead.manager]
             .state
             .node(node)
             .map(|node| node.status.state);
-        let awaited = moved && lead.awaits_acks;
+        let awaited = advanced && lead.awaits_acks;
         if awaited || (known && state != Some(NodeState::Ready)) {
-            self.look_soon();
+            self.step_now();
         }
-        let answer = if known { Down::Heard } else { Down::Stale(session) };
-        self.send_down_unordered(agent, answer);
+        let response = if known { LeaderMessage::HeartbeatAck } else { LeaderMessage::UnknownSession(session) };
+        self.send_to_agent_unordered(agent, response);
     }
 
-    fn hear_engine(&mut self, agent: usize, session: SessionId, voice: EngineVoice) {
+    fn handle_engine_status(&mut self, agent: usize, session: SessionId, status: EngineHealth) {
         let (node, now) = (self.agents[agent].node, self.now);
         if let Some(lead) = &mut self.lead {
             let cluster_now = lead.now(now);
-            if lead.seen.engine(node, session, voice, cluster_now).is_ok() {
-                self.look_soon();
+            if lead.seen.set_engine_health(node, session, status, cluster_now).is_ok() {
+                self.step_now();
             }
         }
     }
@@ -434,40 +434,40 @@ impl World {
         if lead.sessions.get(&agent).is_some_and(|open| open.id == session) {
             lead.sessions.remove(&agent);
         }
-        self.look_soon();
+        self.step_now();
     }
 
     fn full_report(&mut self, agent: usize, session: SessionId, reports: Vec<(TaskId, TaskStatus)>) {
         let ids: Vec<TaskId> = reports.iter().map(|(task, _)| *task).collect();
-        self.take_reports(agent, session, reports);
+        self.handle_reports(agent, session, reports);
         let verdicts = self.verdicts(agent, session, &ids);
-        self.tally.verdicts(&verdicts);
+        self.coverage.verdicts(&verdicts);
         let removed: Vec<_> = verdicts
             .into_iter()
-            .filter(|(_, verdict)| *verdict == Verdict::Remove)
+            .filter(|(_, verdict)| *verdict == ContainerDecision::Remove)
             .collect();
         if !removed.is_empty() {
-            self.send_down(agent, Down::Verdicts(removed));
+            self.send_to_agent(agent, LeaderMessage::Verdicts(removed));
         }
     }
 
-    fn judge_unknown(&mut self, agent: usize, session: SessionId, tasks: &[TaskId]) {
+    fn handle_unknown_tasks(&mut self, agent: usize, session: SessionId, tasks: &[TaskId]) {
         let verdicts = self.verdicts(agent, session, tasks);
-        self.tally.verdicts(&verdicts);
-        self.send_down(agent, Down::Verdicts(verdicts));
+        self.coverage.verdicts(&verdicts);
+        self.send_to_agent(agent, LeaderMessage::Verdicts(verdicts));
     }
 
-    fn verdicts(&self, agent: usize, session: SessionId, tasks: &[TaskId]) -> Vec<(TaskId, Verdict)> {
+    fn verdicts(&self, agent: usize, session: SessionId, tasks: &[TaskId]) -> Vec<(TaskId, ContainerDecision)> {
         let open = self.lead.as_ref().and_then(|lead| lead.sessions.get(&agent));
         let (Some(open), Some(state)) = (open.filter(|open| open.id == session), self.leader_state()) else {
             return Vec::new();
         };
-        judge(state, self.agents[agent].node, open.obeyed, tasks)
+        decide(state, self.agents[agent].node, open.applied_version, tasks)
     }
 
     /// Records task status reports in the leader's memory, and proposes those with a replicated state to the
     /// log.
-    fn take_reports(&mut self, agent: usize, session: SessionId, reports: Vec<(TaskId, TaskStatus)>) {
+    fn handle_reports(&mut self, agent: usize, session: SessionId, reports: Vec<(TaskId, TaskStatus)>) {
         let (node, now) = (self.agents[agent].node, self.now);
         let Some(lead) = &mut self.lead else {
             return;
@@ -489,15 +489,15 @@ impl World {
             } else {
                 String::new()
             };
-            let progress = Progress {
+            let progress = TaskProgress {
                 node,
                 state: status.state,
                 message,
                 since: cluster_now,
-                moved_at: cluster_now,
+                changed_at: cluster_now,
             };
-            let heard = lead.seen.task(task, session, progress).is_ok();
-            if !heard || is_transient(status.state) || status.state < TaskState::Ready {
+            let accepted = lead.seen.set_progress(task, session, progress).is_ok();
+            if !accepted || is_transient(status.state) || status.state < TaskState::Ready {
                 continue;
             }
             let status = TaskStatus {

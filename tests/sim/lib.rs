@@ -21,7 +21,7 @@
 //! 4. If it has a stack, powers hosts off permanently and checks that a deploy still completes.
 //!
 //! Invariants are checked throughout: after each log entry, leader step and agent action. Most are listed by
-//! number in `manager/core/README.md`. `Tally` counts the faults and decision branches that were exercised,
+//! number in `manager/core/README.md`. `Coverage` counts the faults and decision branches that were exercised,
 //! and a full run fails if any count is zero.
 
 mod agents;
@@ -52,9 +52,9 @@ mod truth;
 mod watchers;
 mod world;
 
-pub use chaos::Ran;
+pub use chaos::RunResult;
 pub use runs::{Failure, run, run_all};
 pub use size::SEEDS;
-pub use tally::Tally;
-pub use trace::Story;
+pub use tally::Coverage;
+pub use trace::TraceMode;
 pub use world::World;

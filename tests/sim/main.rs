@@ -9,12 +9,12 @@ use std::time::Instant;
 
 use clap::Parser;
 use mimalloc::MiMalloc;
-use shoal_sim::{Failure, SEEDS, Story, run, run_all};
+use shoal_sim::{Failure, SEEDS, TraceMode, run, run_all};
 
 /// Simulate a whole cluster in one process, inject faults and check invariants
 #[derive(Debug, Parser)]
 #[command(name = "cargo sim")]
-struct Asked {
+struct Args {
     /// Run only this seed and print its trace
     seed: Option<u64>,
     /// Number of seeds to run
@@ -33,15 +33,15 @@ struct Asked {
 static ALLOCATOR: MiMalloc = MiMalloc;
 
 fn main() -> ExitCode {
-    let asked = Asked::parse();
-    match asked.seed {
-        Some(seed) => tell(seed),
-        None if asked.mutants => make_mistakes(asked.seeds),
-        None => run_many(asked.first, asked.seeds),
+    let args = Args::parse();
+    match args.seed {
+        Some(seed) => run_traced(seed),
+        None if args.mutants => run_mutants(args.seeds),
+        None => run_many(args.first, args.seeds),
     }
 }
 
-fn make_mistakes(seeds: u64) -> ExitCode {
+fn run_mutants(seeds: u64) -> ExitCode {
     match plant::run(seeds) {
         Ok(0) => ExitCode::SUCCESS,
         Ok(missed) => {
@@ -55,10 +55,10 @@ fn make_mistakes(seeds: u64) -> ExitCode {
     }
 }
 
-fn tell(seed: u64) -> ExitCode {
-    match run(seed, Story::Told) {
-        Ok(ran) => {
-            println!("seed {seed} holds, and met:\n{}", ran.met.table());
+fn run_traced(seed: u64) -> ExitCode {
+    match run(seed, TraceMode::Printed) {
+        Ok(result) => {
+            println!("seed {seed} holds, and met:\n{}", result.coverage.table());
             ExitCode::SUCCESS
         }
         Err(_) => {
@@ -69,17 +69,17 @@ fn tell(seed: u64) -> ExitCode {
 }
 
 fn run_many(first: u64, seeds: u64) -> ExitCode {
-    let began = Instant::now();
-    let met = match run_all(&(first..first + seeds)) {
-        Ok(met) => met,
+    let started = Instant::now();
+    let coverage = match run_all(&(first..first + seeds)) {
+        Ok(coverage) => coverage,
         Err(failure) => return explain(&failure),
     };
-    let took_s = began.elapsed().as_secs_f64();
+    let took_s = started.elapsed().as_secs_f64();
     println!(
         "{seeds} seeds from {first} on hold, in {took_s:.0} s, and met:\n{}",
-        met.table()
+        coverage.table()
     );
-    let missing = met.missing();
+    let missing = coverage.missing();
     if seeds < SEEDS || missing.is_empty() {
         return ExitCode::SUCCESS;
     }
@@ -90,9 +90,9 @@ fn run_many(first: u64, seeds: u64) -> ExitCode {
 /// Reruns a failed seed with tracing enabled, which prints the end of the trace when it fails again.
 fn explain(failure: &Failure) -> ExitCode {
     let seed = failure.seed;
-    if run(seed, Story::Kept).is_ok() {
+    if run(seed, TraceMode::Buffered).is_ok() {
         eprintln!("seed {seed} failed once and not again, so two runs of it differ. It said:");
-        eprintln!("{}", failure.what);
+        eprintln!("{}", failure.message);
     }
     eprintln!("seed {seed} fails; the whole story: cargo sim {seed}");
     ExitCode::FAILURE

@@ -5,17 +5,17 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use shoal_core::invariants::{self, Transition};
-use shoal_core::state::watch::Ring;
-use shoal_core::state::{Applied, Event as Changed, Group, Object, Proposal, State};
+use shoal_core::state::watch::EventRing;
+use shoal_core::state::{Applied, StateEvent as Changed, Group, Object, Proposal, State};
 use shoal_proto::cluster::{Cluster, Recovery};
 use shoal_proto::digest::Digest;
 use shoal_proto::id::SessionId;
 use shoal_proto::object::Cause;
 use shoal_proto::time::Timestamp;
 
-use crate::link::Greeting;
+use crate::link::Hello;
 use crate::size::WATCH_EVENTS;
-use crate::tally::Met;
+use crate::tally::CoveragePoint;
 use crate::world::{Event, World};
 
 /// Log entries between snapshots.
@@ -23,11 +23,11 @@ const SNAPSHOT_ENTRIES: u64 = 50;
 
 /// One entry in this many is encoded and decoded, as every entry is in production. Encoding all would be
 /// slow, and the sample still covers every kind of change.
-const WRITTEN_ENTRIES: u64 = 16;
+const ROUND_TRIP_ENTRIES: u64 = 16;
 
 /// `(period, count)`: a follower independently applies the first `count` of every `period` entries, to check
 /// that applying is deterministic. A restarted manager does the same for all entries since its snapshot.
-const APPLIED_TWICE: (u64, u64) = (400, 50);
+const REPLAY_WINDOW: (u64, u64) = (400, 50);
 
 /// Number of groups that always fit in one entry. A step with more is encoded to measure its size, which is
 /// slow.
@@ -35,7 +35,7 @@ const ENTRY_GROUPS: usize = 20;
 
 /// A pending proposal and its origin.
 #[derive(Debug)]
-pub(crate) struct Entry {
+pub(crate) struct PendingProposal {
     pub(crate) proposal: Proposal,
     pub(crate) origin: Origin,
 }
@@ -44,13 +44,13 @@ pub(crate) struct Entry {
 #[derive(Debug, Clone)]
 pub(crate) enum Origin {
     /// A reconcile step of the leader, with its precomputed result if there is one.
-    Step(Option<Box<Foreseen>>),
+    Step(Option<Box<Precomputed>>),
     /// A new agent session.
-    Arrival {
+    SessionStart {
         agent: usize,
         session: SessionId,
         epoch: u64,
-        greeting: Box<Greeting>,
+        hello: Box<Hello>,
     },
     /// An agent's status reports.
     Reports,
@@ -61,10 +61,10 @@ pub(crate) enum Origin {
 /// The result of applying an entry, computed when the leader's step was checked. It saves applying the entry
 /// twice.
 #[derive(Debug, Clone)]
-pub(crate) struct Foreseen {
+pub(crate) struct Precomputed {
     /// Index and checksum of the base state. The result is valid only if the entry is appended directly to
     /// that state.
-    pub(crate) on: (u64, Digest),
+    pub(crate) base: (u64, Digest),
     pub(crate) after: State,
     pub(crate) applied: Applied,
 }
@@ -73,19 +73,19 @@ pub(crate) struct Foreseen {
 #[derive(Default)]
 pub(crate) struct Log {
     /// Index of the last compacted entry. Every manager has applied it or has it in a snapshot.
-    forgotten: u64,
+    compacted: u64,
     /// The entries after the compacted prefix.
-    entries: VecDeque<Written>,
+    entries: VecDeque<CommittedEntry>,
     /// The state after the last entry.
-    pub(crate) front: State,
+    pub(crate) state: State,
     /// The state at the latest snapshot.
-    saved: State,
+    snapshot: State,
 }
 
 /// A committed entry with the resulting state checksum and events.
-struct Written {
+struct CommittedEntry {
     proposal: Arc<Proposal>,
-    trail: Digest,
+    checksum: Digest,
     events: Vec<Changed>,
 }
 
@@ -93,202 +93,202 @@ struct Written {
 #[derive(Debug)]
 pub(crate) struct Manager {
     pub(crate) state: State,
-    pub(crate) ring: Ring,
+    pub(crate) ring: EventRing,
     pub(crate) up: bool,
     /// Offset of the manager's clock from simulated time.
-    pub(crate) ahead_ms: u64,
+    pub(crate) clock_offset_ms: u64,
     /// The snapshot that a crashed manager recovers from. It is encoded and decoded only on recovery, because
     /// that costs as much as applying many entries.
-    saved: State,
+    snapshot: State,
 }
 
 impl Default for Manager {
     fn default() -> Self {
         Self {
             state: State::default(),
-            ring: Ring::new(0, WATCH_EVENTS),
+            ring: EventRing::new(0, WATCH_EVENTS),
             up: true,
-            ahead_ms: 0,
-            saved: State::default(),
+            clock_offset_ms: 0,
+            snapshot: State::default(),
         }
     }
 }
 
 impl Log {
     /// Returns the index of the last entry.
-    pub(crate) fn last(&self) -> u64 {
-        self.forgotten + self.entries.len() as u64
+    pub(crate) fn last_index(&self) -> u64 {
+        self.compacted + self.entries.len() as u64
     }
 
-    fn append(&mut self, proposal: Arc<Proposal>, foreseen: Option<Box<Foreseen>>) -> Applied {
-        let index = self.last() + 1;
-        let on = (self.front.index(), self.front.trail());
-        let applied = match foreseen.filter(|seen| seen.on == on) {
-            Some(seen) => {
-                self.front = seen.after;
-                seen.applied
+    fn append(&mut self, proposal: Arc<Proposal>, precomputed: Option<Box<Precomputed>>) -> Applied {
+        let index = self.last_index() + 1;
+        let base = (self.state.index(), self.state.checksum());
+        let applied = match precomputed.filter(|cached| cached.base == base) {
+            Some(cached) => {
+                self.state = cached.after;
+                cached.applied
             }
-            None => self.front.apply(index, &proposal),
+            None => self.state.apply(index, &proposal),
         };
-        self.entries.push_back(Written {
+        self.entries.push_back(CommittedEntry {
             proposal,
-            trail: self.front.trail(),
+            checksum: self.state.checksum(),
             events: applied.events.clone(),
         });
         if index.is_multiple_of(SNAPSHOT_ENTRIES) {
-            self.saved = self.front.clone();
+            self.snapshot = self.state.clone();
         }
         applied
     }
 
     /// Returns the entry at `index + 1`.
-    fn after(&self, index: u64) -> &Written {
-        let at = usize::try_from(index - self.forgotten).expect("an index fits");
-        &self.entries[at]
+    fn entry_after(&self, index: u64) -> &CommittedEntry {
+        let position = usize::try_from(index - self.compacted).expect("an index fits");
+        &self.entries[position]
     }
 
     /// Compacts the log up to and including `upto`.
-    fn forget(&mut self, upto: u64) {
-        while self.forgotten < upto {
+    fn compact(&mut self, upto: u64) {
+        while self.compacted < upto {
             self.entries.pop_front();
-            self.forgotten += 1;
+            self.compacted += 1;
         }
     }
 }
 
 impl World {
     /// Commits a proposal if the leader of `term` is still the current leader.
-    pub(crate) fn commit(&mut self, term: u64, entry: Entry) {
+    pub(crate) fn commit(&mut self, term: u64, entry: PendingProposal) {
         if self.lead.as_ref().is_some_and(|lead| lead.term == term) {
             let (applied, origin) = self.append(entry);
             self.leader_applied(&applied, origin);
-        } else if self.former.as_ref().is_some_and(|former| former.term == term) {
-            self.tally.count(Met::ProposalInVain);
+        } else if self.stale_leader.as_ref().is_some_and(|former| former.term == term) {
+            self.coverage.count(CoveragePoint::StaleLeaderProposal);
         }
     }
 
     /// Encodes and decodes a proposal, as replication to another manager would.
-    fn as_read(&self, mut proposal: Proposal) -> Proposal {
-        let bytes = self.log.front.encode_entry(&mut proposal);
+    fn round_trip(&self, mut proposal: Proposal) -> Proposal {
+        let bytes = self.log.state.encode_entry(&mut proposal);
         let bytes = bytes.unwrap_or_else(|error| self.fail(&format!("{error}")));
         Proposal::from_bytes(&bytes).unwrap_or_else(|error| self.fail(&format!("{error}")))
     }
 
     /// Appends an entry, checks the invariants, and schedules its delivery to the managers.
-    pub(crate) fn append(&mut self, entry: Entry) -> (Applied, Origin) {
-        let Entry {
+    pub(crate) fn append(&mut self, entry: PendingProposal) -> (Applied, Origin) {
+        let PendingProposal {
             mut proposal,
             mut origin,
         } = entry;
-        let mut foreseen = match &mut origin {
-            Origin::Step(foreseen) => foreseen.take(),
+        let mut precomputed = match &mut origin {
+            Origin::Step(precomputed) => precomputed.take(),
             _ => None,
         };
-        if self.log.last().is_multiple_of(WRITTEN_ENTRIES) {
-            proposal = self.as_read(proposal);
-            foreseen = None;
+        if self.log.last_index().is_multiple_of(ROUND_TRIP_ENTRIES) {
+            proposal = self.round_trip(proposal);
+            precomputed = None;
         }
         let proposal = Arc::new(proposal);
-        let before = self.log.front.clone();
-        let applied = self.log.append(Arc::clone(&proposal), foreseen);
+        let before = self.log.state.clone();
+        let applied = self.log.append(Arc::clone(&proposal), precomputed);
         let index = applied.index;
         if index.is_multiple_of(SNAPSHOT_ENTRIES) {
-            self.forget_entries();
+            self.compact_log();
         }
-        self.written_at = self.now;
-        self.trace.entry(self.log.front.trail());
-        self.tell(|| story_of(&proposal, &applied));
+        self.last_commit_at = self.now;
+        self.trace.entry(self.log.state.checksum());
+        self.trace_line(|| format_entry(&proposal, &applied));
         self.check_entry(&before, &proposal, &applied);
-        self.count_changes(&applied);
-        self.check_truth(&applied);
+        self.record_created_tasks(&applied);
+        self.check_reported_statuses(&applied);
         self.check_stacks(&proposal, &applied);
-        self.regret_drains(&applied);
-        self.tally.entry(&applied);
+        self.maybe_undo_drains(&applied);
+        self.coverage.entry(&applied);
         if matches!(origin, Origin::Reports) && applied.events.is_empty() {
-            self.tally.count(Met::ReportIdle);
+            self.coverage.count(CoveragePoint::ReportIdle);
         }
         if let Some(request) = proposal.request {
-            self.check_answer(request, &applied);
+            self.check_idempotency(request, &applied);
         }
         for manager in 0..self.managers.len() {
             if self.lead.as_ref().is_some_and(|lead| lead.manager == manager) {
                 self.deliver(manager, index);
             } else {
                 let delay = self.between(1, 40);
-                self.after(delay, Event::Deliver(manager, index));
+                self.schedule_after(delay, Event::Deliver(manager, index));
             }
         }
         (applied, origin)
     }
 
     /// Compacts the entries that every manager has applied or has in its snapshot.
-    fn forget_entries(&mut self) {
-        let has = |manager: &Manager| match manager.up {
+    fn compact_log(&mut self) {
+        let applied_index = |manager: &Manager| match manager.up {
             true => manager.state.index(),
-            false => manager.saved.index(),
+            false => manager.snapshot.index(),
         };
-        let oldest = self.managers.iter().map(has).min().unwrap_or_default();
-        self.log.forget(oldest.min(self.log.saved.index()));
+        let oldest = self.managers.iter().map(applied_index).min().unwrap_or_default();
+        self.log.compact(oldest.min(self.log.snapshot.index()));
     }
 
     fn check_entry(&self, before: &State, proposal: &Proposal, applied: &Applied) {
         let transition = Transition {
             before,
-            after: &self.log.front,
+            after: &self.log.state,
             events: &applied.events,
         };
         let mut violations = invariants::check(&transition);
         violations.extend(invariants::check_guards(before, proposal, applied));
         if let Some(violation) = violations.first() {
-            let (what, picture) = (story_of(proposal, applied), self.picture());
-            self.fail(&format!("{violation}\nafter {what}\n{picture}"));
+            let (description, dump) = (format_entry(proposal, applied), self.dump_state());
+            self.fail(&format!("{violation}\nafter {description}\n{dump}"));
         }
-        self.check_way_back(before, applied);
+        self.check_rollback_target(before, applied);
     }
 
     /// Brings a manager up to at least index `upto`. To save time it usually copies the log's latest state
     /// instead of applying each entry.
     pub(crate) fn deliver(&mut self, manager: usize, upto: u64) {
         // A restore may have shortened the log since this delivery was scheduled.
-        let upto = upto.min(self.log.last());
-        let hears = self.managers[manager].up && !self.is_apart(manager);
-        if !hears || self.managers[manager].state.index() >= upto {
+        let upto = upto.min(self.log.last_index());
+        let is_connected = self.managers[manager].up && !self.is_partitioned(manager);
+        if !is_connected || self.managers[manager].state.index() >= upto {
             return;
         }
-        let (of, twice) = APPLIED_TWICE;
-        if upto % of < twice && self.reader() == Some(manager) {
+        let (period, count) = REPLAY_WINDOW;
+        if upto % period < count && self.replaying_follower() == Some(manager) {
             self.replay(manager, upto);
         } else {
             let follower = &mut self.managers[manager];
-            for index in follower.state.index()..self.log.last() {
+            for index in follower.state.index()..self.log.last_index() {
                 follower.ring.push(
                     index + 1,
                     Default::default(),
-                    self.log.after(index).events.clone(),
+                    self.log.entry_after(index).events.clone(),
                 );
             }
-            follower.state = self.log.front.clone();
+            follower.state = self.log.state.clone();
         }
     }
 
     /// Returns the manager that applies entries independently: the first follower that is up and connected.
-    fn reader(&self) -> Option<usize> {
-        let leads = self.lead.as_ref().map(|lead| lead.manager);
-        let reads = |at: &usize| self.managers[*at].up && !self.is_apart(*at) && leads != Some(*at);
-        (0..self.managers.len()).find(reads)
+    fn replaying_follower(&self) -> Option<usize> {
+        let leader = self.lead.as_ref().map(|lead| lead.manager);
+        let is_follower = |position: &usize| self.managers[*position].up && !self.is_partitioned(*position) && leader != Some(*position);
+        (0..self.managers.len()).find(is_follower)
     }
 
     fn replay(&mut self, manager: usize, upto: u64) {
         let follower = &mut self.managers[manager];
         while follower.state.index() < upto {
             let index = follower.state.index() + 1;
-            let Written { proposal, trail, .. } = self.log.after(index - 1);
+            let CommittedEntry { proposal, checksum, .. } = self.log.entry_after(index - 1);
             follower.ring.push(
                 index,
                 Default::default(),
                 follower.state.apply(index, proposal).events,
             );
-            if follower.state.trail() != *trail {
+            if follower.state.checksum() != *checksum {
                 self.fail(&format!(
                     "manager {manager} holds another state than the others at index {index}"
                 ));
@@ -298,38 +298,38 @@ impl World {
 
     /// Crashes a manager, which loses all state but its last snapshot, and schedules its restart.
     pub fn manager_down(&mut self, manager: usize) {
-        self.tally.count(Met::ManagerCrashed);
-        self.tell(|| format!("manager {manager} crashes"));
+        self.coverage.count(CoveragePoint::ManagerCrashed);
+        self.trace_line(|| format!("manager {manager} crashes"));
         self.managers[manager].up = false;
-        self.managers[manager].saved = self.log.saved.clone();
-        if self.is_apart(manager) {
-            self.former = None;
+        self.managers[manager].snapshot = self.log.snapshot.clone();
+        if self.is_partitioned(manager) {
+            self.stale_leader = None;
         }
         if self.lead.as_ref().is_some_and(|lead| lead.manager == manager) {
             self.lose_leader();
         }
         let delay = self.between(500, 20_000);
-        self.after(delay, Event::ManagerUp(manager));
+        self.schedule_after(delay, Event::ManagerUp(manager));
     }
 
-    /// Restores all managers to `saved`, as from a backup, and starts a new incarnation of the cluster.
-    pub fn restore(&mut self, saved: State) {
+    /// Restores all managers to `backup`, as from a backup, and starts a new incarnation of the cluster.
+    pub fn restore(&mut self, backup: State) {
         self.lose_leader();
         self.log.entries.clear();
-        self.log.forgotten = saved.index();
+        self.log.compacted = backup.index();
         for manager in &mut self.managers {
-            (manager.state, manager.saved) = (saved.clone(), saved.clone());
-            manager.ring = Ring::new(saved.index(), WATCH_EVENTS);
+            (manager.state, manager.snapshot) = (backup.clone(), backup.clone());
+            manager.ring = EventRing::new(backup.index(), WATCH_EVENTS);
         }
-        let mut cluster = Cluster::clone(saved.cluster().expect("a cluster"));
-        let (since, until) = (saved.newest_time(), self.clock());
+        let mut cluster = Cluster::clone(backup.cluster().expect("a cluster"));
+        let (since, until) = (backup.newest_time(), self.clock());
         cluster.recovery = Some(Recovery::Gap { since, until });
-        (self.log.front, self.log.saved) = (saved.clone(), saved);
+        (self.log.state, self.log.snapshot) = (backup.clone(), backup);
         cluster.incarnation += 1;
         let mut group = Group::new();
         group.put(cluster);
         let proposal = Proposal::new(self.clock(), Cause::default(), vec![group]);
-        self.append(Entry {
+        self.append(PendingProposal {
             proposal,
             origin: Origin::Operator,
         });
@@ -340,25 +340,25 @@ impl World {
         if self.managers[manager].up {
             return;
         }
-        self.tally.count(Met::SnapshotRead);
-        self.tell(|| format!("manager {manager} comes back"));
+        self.coverage.count(CoveragePoint::SnapshotRead);
+        self.trace_line(|| format!("manager {manager} comes back"));
         let follower = &mut self.managers[manager];
-        let snapshot = follower.saved.to_snapshot().expect("a state can be written");
+        let snapshot = follower.snapshot.to_snapshot().expect("a state can be written");
         follower.state = State::from_snapshot(&snapshot).expect("a snapshot can be read");
-        follower.ring = Ring::new(follower.state.index(), WATCH_EVENTS);
+        follower.ring = EventRing::new(follower.state.index(), WATCH_EVENTS);
         follower.up = true;
-        self.replay(manager, self.log.last());
-        if self.managers[manager].state != self.log.front {
+        self.replay(manager, self.log.last_index());
+        if self.managers[manager].state != self.log.state {
             self.fail(&format!("manager {manager} reads another state than it wrote"));
         }
         if self.lead.is_none() {
-            self.after(300, Event::Elect);
+            self.schedule_after(300, Event::Elect);
         }
     }
 }
 
 /// Packs the groups of a leader step into proposals.
-pub(crate) fn entries_of(now: Timestamp, groups: Vec<Group>) -> Vec<Proposal> {
+pub(crate) fn pack_proposals(now: Timestamp, groups: Vec<Group>) -> Vec<Proposal> {
     let cause = Cause::default();
     if (1..=ENTRY_GROUPS).contains(&groups.len()) {
         return vec![Proposal::new(now, cause, groups)];
@@ -368,12 +368,12 @@ pub(crate) fn entries_of(now: Timestamp, groups: Vec<Group>) -> Vec<Proposal> {
 }
 
 /// Formats an entry for the trace: its action, the result of each group, and the objects that changed.
-fn story_of(proposal: &Proposal, applied: &Applied) -> String {
+fn format_entry(proposal: &Proposal, applied: &Applied) -> String {
     let outcomes = applied.results.iter();
     let outcomes: String = outcomes
         .map(|result| if result.is_ok() { '+' } else { '-' })
         .collect();
-    let changes: Vec<String> = applied.events.iter().map(change_of).collect();
+    let changes: Vec<String> = applied.events.iter().map(format_change).collect();
     let action = match proposal.cause.action.as_str() {
         "" => "step",
         action => action,
@@ -385,7 +385,7 @@ fn story_of(proposal: &Proposal, applied: &Applied) -> String {
     )
 }
 
-fn change_of(event: &Changed) -> String {
+fn format_change(event: &Changed) -> String {
     let key = event.key();
     match event.after() {
         None => format!("{key} is gone"),

@@ -4,29 +4,29 @@
 use std::collections::BTreeSet;
 
 use shoal_core::scheduler::rebalance;
-use shoal_core::service::Planned;
-use shoal_core::service::revise::{self, Request, RollbackScope};
-use shoal_core::service::steer::steer;
+use shoal_core::service::ServicePlan;
+use shoal_core::service::revise::{self, ReviseRequest, RollbackScope};
+use shoal_core::service::steer::apply_rollout_action;
 use shoal_core::state::{Applied, Group, Object, Proposal, State};
 use shoal_proto::id::{NodeId, ServiceId};
 use shoal_proto::node::{Availability, Node};
 use shoal_proto::object::{Actor, Cause};
 use shoal_proto::reason::Reason;
-use shoal_proto::service::{Mode, Service, ServiceSpec};
-use shoal_proto::update::{FailureAction, PauseAfter, RolloutState, Steering, UpdatePolicy};
+use shoal_proto::service::{SchedulingMode, Service, ServiceSpec};
+use shoal_proto::update::{FailureAction, PauseAfter, RolloutState, RolloutAction, UpdatePolicy};
 
 use crate::managers::Origin;
 use crate::services::{BAD_IMAGE, JOB_IMAGE, SERVICE_IMAGES};
-use crate::size::{NODES, OPERATOR_MS, STORM_CALLS, ZONES};
-use crate::tally::Met;
+use crate::size::{NODES, OPERATOR_MS, STORM_REQUESTS, ZONES};
+use crate::tally::CoveragePoint;
 use crate::world::{Event, Faults, World};
 
 /// Interval between checks for missing nodes and services.
-const RESTOCK_MS: u64 = 3_000;
+const REPLENISH_MS: u64 = 3_000;
 
 impl World {
     /// Performs a random operator action and schedules the next.
-    pub(crate) fn operator(&mut self) {
+    pub(crate) fn run_operator(&mut self) {
         if self.faults == Faults::Off {
             return;
         }
@@ -34,36 +34,36 @@ impl World {
             0 | 1 => self.with_service(|world, id| world.scale(id)),
             2..=4 => self.with_service(|world, id| world.update(id)),
             5 => self.with_service(|world, id| {
-                world.call("rollback", |request| {
-                    revise::rollback(request, id, None, RollbackScope::Content)
+                world.submit("rollback", |request| {
+                    revise::rollback(request, id, None, RollbackScope::Template)
                 });
             }),
             6 | 7 => self.change_node(),
             8 | 9 => self.change_content(),
             10 => self.rebalance(),
-            11 => self.steer(),
+            11 => self.control_rollout(),
             _ => self.with_service(|world, id| {
-                world.call("rm", |request| revise::remove(request, id));
+                world.submit("rm", |request| revise::remove(request, id));
             }),
         }
         let next = self.between(OPERATOR_MS.0, OPERATOR_MS.1);
-        self.after(next, Event::Operator);
+        self.schedule_after(next, Event::Operator);
     }
 
     /// Replaces one missing node or service, and schedules the next check. Adding one at a time lets each
     /// request be planned on a state that includes the previous one.
-    pub(crate) fn restock(&mut self) {
+    pub(crate) fn replenish(&mut self) {
         if self.faults == Faults::Off {
             return;
         }
-        let mut next = RESTOCK_MS;
-        if self.front().nodes().count() < NODES {
+        let mut next = REPLENISH_MS;
+        if self.committed_state().nodes().count() < NODES {
             self.join();
         } else if let Some(spec) = self.missing_service() {
-            self.call("create", |request| revise::create(request, spec, None));
-            next = RESTOCK_MS / 10;
+            self.submit("create", |request| revise::create(request, spec, None));
+            next = REPLENISH_MS / 10;
         }
-        self.after(next, Event::Restock);
+        self.schedule_after(next, Event::Replenish);
     }
 
     /// Joins a new host to the cluster.
@@ -75,49 +75,49 @@ impl World {
         let node = self.new_host(cluster);
         let mut group = Group::new();
         group.put(node);
-        self.propose_call("node join", group);
-        self.tally.count(Met::HostJoined);
+        self.propose_request("node join", group);
+        self.coverage.count(CoveragePoint::HostJoined);
         // The new host must be able to pull the same images as the others.
-        self.publish();
-        self.agent_wakes(self.agents.len() - 1);
+        self.publish_late_images();
+        self.schedule_agent_startup(self.agents.len() - 1);
     }
 
     fn with_service(&mut self, act: impl FnOnce(&mut Self, ServiceId)) {
-        if let Some(id) = self.any_service(|_| true) {
+        if let Some(id) = self.random_service(|_| true) {
             act(self, id);
         }
     }
 
     /// Returns a random service that matches the predicate and has not been removed.
-    pub(crate) fn any_service(&mut self, is_right: impl Fn(&Service) -> bool) -> Option<ServiceId> {
-        let live = self.front().services();
-        let right = live.filter(|service| service.removed_at.is_none() && is_right(service));
-        let right: Vec<ServiceId> = right.map(|service| service.id).collect();
-        self.pick(&right)
+    pub(crate) fn random_service(&mut self, predicate: impl Fn(&Service) -> bool) -> Option<ServiceId> {
+        let live = self.committed_state().services();
+        let candidates = live.filter(|service| service.removed_at.is_none() && predicate(service));
+        let candidates: Vec<ServiceId> = candidates.map(|service| service.id).collect();
+        self.pick(&candidates)
     }
 
     /// Plans a request on the leader's state and proposes it. Returns `false` if there is no leader or
     /// planning fails.
-    pub fn call<E: std::fmt::Display>(
+    pub fn submit<E: std::fmt::Display>(
         &mut self,
-        what: &str,
-        plan: impl FnOnce(&mut Request<'_>) -> Result<Planned, E>,
+        action: &str,
+        plan: impl FnOnce(&mut ReviseRequest<'_>) -> Result<ServicePlan, E>,
     ) -> bool {
         let state = self.leader_state().cloned();
-        state.is_some_and(|state| self.call_on(&state, what, plan))
+        state.is_some_and(|state| self.submit_on(&state, action, plan))
     }
 
     /// Plans a request on `state`, which may be stale, and proposes it.
-    fn call_on<E: std::fmt::Display>(
+    fn submit_on<E: std::fmt::Display>(
         &mut self,
         state: &State,
-        what: &str,
-        plan: impl FnOnce(&mut Request<'_>) -> Result<Planned, E>,
+        action: &str,
+        plan: impl FnOnce(&mut ReviseRequest<'_>) -> Result<ServicePlan, E>,
     ) -> bool {
         let Some(now) = self.cluster_now() else {
             return false;
         };
-        let mut request = Request {
+        let mut request = ReviseRequest {
             state,
             ids: &mut self.ids,
             now,
@@ -125,29 +125,29 @@ impl World {
         };
         match plan(&mut request) {
             Ok(planned) => {
-                self.propose_call(what, planned.group);
+                self.propose_request(action, planned.group);
                 true
             }
             Err(error) => {
-                self.tell(|| format!("operator: {what} refused: {error}"));
+                self.trace_line(|| format!("operator: {action} refused: {error}"));
                 false
             }
         }
     }
 
     /// Proposes a group as an operator request, sometimes twice with the same request id.
-    pub(crate) fn propose_call(&mut self, what: &str, group: Group) {
+    pub(crate) fn propose_request(&mut self, action: &str, group: Group) {
         let Some(now) = self.cluster_now() else {
             return;
         };
-        self.tell(|| format!("operator: {what}"));
+        self.trace_line(|| format!("operator: {action}"));
         let cause = Cause {
             actor: Actor::Operator("op".to_owned()),
-            action: what.to_owned(),
+            action: action.to_owned(),
         };
         let proposal = Proposal::new(now, cause, vec![group]).with_request(self.ids.request(now));
-        if self.mishap(20) {
-            self.tally.count(Met::CallRepeated);
+        if self.fault_chance(20) {
+            self.coverage.count(CoveragePoint::RequestRepeated);
             self.propose(proposal.clone(), Origin::Operator);
         }
         self.propose(proposal, Origin::Operator);
@@ -155,7 +155,7 @@ impl World {
 
     fn scale(&mut self, id: ServiceId) {
         let replicas = self.between(0, 8);
-        self.call("scale", |request| revise::scale(request, id, replicas));
+        self.submit("scale", |request| revise::scale(request, id, replicas));
     }
 
     fn update(&mut self, id: ServiceId) {
@@ -171,7 +171,7 @@ impl World {
                 .pick(&[PauseAfter::FirstBatch, PauseAfter::EachBatch])
                 .filter(|_| self.chance(20))
                 .unwrap_or_default(),
-            ..self.any_policy()
+            ..self.random_update_policy()
         };
         let template = &mut spec.template;
         let image = self.pick(&SERVICE_IMAGES).unwrap_or("web:1");
@@ -185,59 +185,59 @@ impl World {
             let elsewhere = self.chance(60).then(|| format!("node.labels.zone!={zone}"));
             template.placement.constraints = elsewhere.into_iter().collect();
         }
-        self.call(&format!("update to {image}"), |request| {
+        self.submit(&format!("update to {image}"), |request| {
             revise::update(request, id, spec)
         });
         if self.chance(50) {
             let soon = self.between(200, 8_000);
-            self.after(soon, Event::Steer);
+            self.schedule_after(soon, Event::ControlRollout);
         }
     }
 
     /// Pauses, resumes, continues or aborts a random unfinished rollout.
-    pub(crate) fn steer(&mut self) {
+    pub(crate) fn control_rollout(&mut self) {
         if self.faults == Faults::Off {
             return;
         }
-        let rolls = |service: &Service| {
+        let is_unfinished = |service: &Service| {
             let rollout = service.rollout.as_ref();
             rollout.is_some_and(|rollout| rollout.state != RolloutState::Completed)
         };
-        let words = [
-            (Steering::Pause, Met::SteeredPause),
-            (Steering::Resume, Met::SteeredResume),
-            (Steering::Continue, Met::SteeredContinue),
-            (Steering::Abort, Met::SteeredAbort),
+        let actions = [
+            (RolloutAction::Pause, CoveragePoint::OperatorPause),
+            (RolloutAction::Resume, CoveragePoint::OperatorResume),
+            (RolloutAction::Continue, CoveragePoint::OperatorContinue),
+            (RolloutAction::Abort, CoveragePoint::OperatorAbort),
         ];
-        let (Some(id), Some((word, met))) = (self.any_service(rolls), self.pick(&words)) else {
+        let (Some(id), Some((action, point))) = (self.random_service(is_unfinished), self.pick(&actions)) else {
             return;
         };
-        if self.call(&format!("update --{word}"), |request| steer(request, id, word)) {
-            self.tally.count(met);
+        if self.submit(&format!("update --{action}"), |request| apply_rollout_action(request, id, action)) {
+            self.coverage.count(point);
         }
     }
 
     /// Sends many scale requests that are all planned on the same state. Of those that conflict, only one
     /// succeeds.
-    pub(crate) fn storm(&mut self) {
+    pub(crate) fn request_storm(&mut self) {
         let Some(old) = self.leader_state().cloned() else {
             return;
         };
-        self.tally.count(Met::CallStorm);
-        let is_replicated = |service: &Service| matches!(service.settings.mode, Mode::Replicated { .. });
-        for _ in 0..STORM_CALLS {
-            let Some(id) = self.any_service(is_replicated) else {
+        self.coverage.count(CoveragePoint::RequestStorm);
+        let is_replicated = |service: &Service| matches!(service.settings.mode, SchedulingMode::Replicated { .. });
+        for _ in 0..STORM_REQUESTS {
+            let Some(id) = self.random_service(is_replicated) else {
                 return;
             };
             let replicas = self.between(1, 6);
-            self.call_on(&old, "scale", |request| revise::scale(request, id, replicas));
+            self.submit_on(&old, "scale", |request| revise::scale(request, id, replicas));
         }
     }
 
     /// Redeploys the service `name` with new tasks.
-    pub(crate) fn deploy(&mut self, name: &str) {
-        let found = self.leader_state().and_then(|state| state.service_named(name));
-        if let Some(id) = found.map(|service| service.id) {
+    pub(crate) fn redeploy(&mut self, name: &str) {
+        let existing = self.leader_state().and_then(|state| state.service_named(name));
+        if let Some(id) = existing.map(|service| service.id) {
             self.update_to(id, "web:1");
         }
     }
@@ -257,7 +257,7 @@ impl World {
                 policy.failure_action = FailureAction::Continue;
             }
         }
-        self.call(&format!("update to {image}"), |request| {
+        self.submit(&format!("update to {image}"), |request| {
             revise::update(request, id, spec)
         });
     }
@@ -267,10 +267,10 @@ impl World {
         let id = self.agents[agent].node;
         let node = self.leader_state().and_then(|state| state.node(id).cloned());
         if let Some(node) = node {
-            self.tally.count(Met::NodeRemoved);
+            self.coverage.count(CoveragePoint::NodeRemoved);
             let mut group = Group::new();
             group.delete(node);
-            self.propose_call("node rm --force", group);
+            self.propose_request("node rm --force", group);
         }
     }
 
@@ -278,34 +278,34 @@ impl World {
         let (Some(state), Some(now)) = (self.leader_state(), self.cluster_now()) else {
             return;
         };
-        let group = rebalance::ordered(state, &rebalance::rebalance(state, now).moves);
+        let group = rebalance::request_moves(state, &rebalance::rebalance(state, now).moves);
         if !group.is_empty() {
-            self.propose_call("rebalance", group);
+            self.propose_request("rebalance", group);
         }
     }
 
     /// Moves a random node to a random zone, which may evict tasks that have a zone constraint.
     fn label_node(&mut self) {
-        let nodes: Vec<_> = self.front().nodes().map(|node| node.id).collect();
+        let nodes: Vec<_> = self.committed_state().nodes().map(|node| node.id).collect();
         let zone = self.pick(&ZONES).unwrap_or("a");
-        let found = self
+        let current = self
             .pick(&nodes)
             .and_then(|node| self.leader_state()?.node(node).cloned());
-        let Some(found) = found else {
+        let Some(current) = current else {
             return;
         };
-        let mut changed = Node::clone(&found);
+        let mut changed = Node::clone(&current);
         changed.plan.labels.insert("zone".to_owned(), zone.to_owned());
         let mut group = Group::new();
         group.put(changed);
-        self.propose_call(&format!("node zone {zone}"), group);
+        self.propose_request(&format!("node zone {zone}"), group);
     }
 
     fn change_node(&mut self) {
         if self.chance(50) {
             return self.label_node();
         }
-        let nodes: Vec<_> = self.front().nodes().map(|node| node.id).collect();
+        let nodes: Vec<_> = self.committed_state().nodes().map(|node| node.id).collect();
         let choices = [
             Availability::Active,
             Availability::Active,
@@ -318,9 +318,9 @@ impl World {
     }
 
     /// Randomly schedules undoing a drain for which `applied` has just created a replacement task.
-    pub(crate) fn regret_drains(&mut self, applied: &Applied) {
-        let made = applied.events.iter().filter(|event| event.before().is_none());
-        let drained = made.filter_map(|event| match event.after() {
+    pub(crate) fn maybe_undo_drains(&mut self, applied: &Applied) {
+        let created = applied.events.iter().filter(|event| event.before().is_none());
+        let drained = created.filter_map(|event| match event.after() {
             Some(Object::Task(task)) => match task.plan.replaces() {
                 Some((_, Reason::NodeDrained(node))) => Some(*node),
                 _ => None,
@@ -328,48 +328,48 @@ impl World {
             _ => None,
         });
         for node in drained.collect::<BTreeSet<_>>() {
-            if self.mishap(30) {
+            if self.fault_chance(30) {
                 let soon = self.between(1, 2_000);
-                self.after(soon, Event::DrainTakenBack(node));
+                self.schedule_after(soon, Event::UndoDrain(node));
             }
         }
     }
 
     /// Reactivates a drained node.
-    pub(crate) fn take_back_drain(&mut self, node: NodeId) {
-        self.tally.count(Met::DrainTakenBack);
+    pub(crate) fn undo_drain(&mut self, node: NodeId) {
+        self.coverage.count(CoveragePoint::DrainUndone);
         self.set_availability(node, Availability::Active);
     }
 
     /// Sets a node's availability, unless it is unchanged.
     pub(crate) fn set_availability(&mut self, node: NodeId, availability: Availability) {
-        let Some(found) = self.leader_state().and_then(|state| state.node(node)) else {
+        let Some(current) = self.leader_state().and_then(|state| state.node(node)) else {
             return;
         };
-        if found.plan.availability == availability {
+        if current.plan.availability == availability {
             return;
         }
-        let mut changed = Node::clone(found);
+        let mut changed = Node::clone(current);
         changed.plan.availability = availability;
         let mut group = Group::new();
         group.put(changed);
-        self.propose_call(&format!("node {availability}"), group);
+        self.propose_request(&format!("node {availability}"), group);
     }
 
     /// Cleans up after the fault phase: reactivates the nodes (sometimes draining one), and updates the
     /// services that have a broken image or a paused rollout.
-    pub(crate) fn tidy_up(&mut self) {
-        let nodes: Vec<_> = self.front().nodes().map(|node| node.id).collect();
-        for (at, node) in nodes.into_iter().enumerate() {
-            let stays_out = at == 0 && self.chance(30);
-            let availability = if stays_out {
+    pub(crate) fn clean_up(&mut self) {
+        let nodes: Vec<_> = self.committed_state().nodes().map(|node| node.id).collect();
+        for (index, node) in nodes.into_iter().enumerate() {
+            let stays_drained = index == 0 && self.chance(30);
+            let availability = if stays_drained {
                 Availability::Drain
             } else {
                 Availability::Active
             };
             self.set_availability(node, availability);
         }
-        let state = self.front().clone();
+        let state = self.committed_state().clone();
         for service in state.services().filter(|service| service.removed_at.is_none()) {
             let revision = state.revision(service.revision);
             let bad = revision.is_none_or(|revision| revision.template.container.image == BAD_IMAGE);

@@ -1,14 +1,14 @@
 //! The final phase of seeds with a stack: hosts fail permanently. The reported task counts must match the
 //! running containers, and a deploy must still converge.
 
-use shoal_core::stack::deploy::{Prune, StackOrder, deploy};
-use shoal_core::stack::{Asker, Telling};
-use shoal_core::status::Status;
+use shoal_core::stack::deploy::{Prune, DeployRequest, deploy};
+use shoal_core::stack::{StackCaller, RequestMode};
+use shoal_core::status::StatusEvaluator;
 use shoal_proto::object::Cause;
-use shoal_proto::service::{Mode, ServiceSpec, TaskTemplate};
-use shoal_proto::stack::{OutcomeState, StackSpec};
+use shoal_proto::service::{SchedulingMode, ServiceSpec, TaskTemplate};
+use shoal_proto::stack::{DeployState, StackSpec};
 
-use crate::size::{REST_MS, SETTLE_MS};
+use crate::size::{IDLE_MS, SETTLE_MS};
 use crate::world::World;
 
 const STACK: &str = "survivor";
@@ -19,27 +19,27 @@ const DETECTION_MS: u64 = 20_000;
 
 impl World {
     /// Runs the outage phase on a settled cluster.
-    pub(crate) fn lose_hosts_for_good(&mut self) {
+    pub(crate) fn run_permanent_outage(&mut self) {
         self.deploy_and_wait("web:1");
         let members: Vec<usize> = (0..self.agents.len())
-            .filter(|at| self.front().node(self.agents[*at].node).is_some())
+            .filter(|index| self.committed_state().node(self.agents[*index].node).is_some())
             .collect();
         for agent in members.into_iter().rev().take(DEAD_HOSTS) {
             self.cut_power(agent);
         }
         self.run_for(DETECTION_MS);
-        self.check_counts(|reported, real| reported <= real);
+        self.check_counts(|reported, actual| reported <= actual);
         self.deploy_and_wait("web:2");
-        let latest = self.now + SETTLE_MS;
-        while self.now < latest && self.written_at + REST_MS > self.now {
-            self.run_for(REST_MS / 4);
+        let deadline = self.now + SETTLE_MS;
+        while self.now < deadline && self.last_commit_at + IDLE_MS > self.now {
+            self.run_for(IDLE_MS / 4);
         }
-        self.check_counts(|reported, real| reported == real);
+        self.check_counts(|reported, actual| reported == actual);
     }
 
     /// Deploys a global and a replicated service, and fails unless the deploy converges.
     fn deploy_and_wait(&mut self, image: &str) {
-        let service = |(name, mode): (&str, Mode)| {
+        let service = |(name, mode): (&str, SchedulingMode)| {
             let mut spec = ServiceSpec {
                 name: format!("{STACK}_{name}"),
                 settings: Default::default(),
@@ -48,7 +48,7 @@ impl World {
             (spec.settings.mode, spec.template.container.image) = (mode, image.to_owned());
             spec
         };
-        let services = [("each", Mode::Global), ("some", Mode::Replicated { replicas: 4 })]
+        let services = [("each", SchedulingMode::Global), ("some", SchedulingMode::Replicated { replicas: 4 })]
             .map(service)
             .to_vec();
         let spec = StackSpec {
@@ -56,38 +56,38 @@ impl World {
             services,
             ..StackSpec::default()
         };
-        let asker = Asker {
+        let caller = StackCaller {
             writer: "op",
             cause: &Cause::default(),
-            telling: Telling::Outcome,
+            mode: RequestMode::Apply,
         };
-        let order = StackOrder {
+        let request = DeployRequest {
             spec: &spec,
             prune: Prune::Services,
-            asker,
+            caller,
         };
-        self.order("stack deploy", |plan| Ok(deploy(plan, &order)?.group));
+        self.submit_stack_request("stack deploy", |plan| Ok(deploy(plan, &request)?.group));
         for _ in 0..SETTLE_MS / 5_000 {
             self.run_for(5_000);
             let outcome = self
-                .front()
+                .committed_state()
                 .stack_named(STACK)
                 .and_then(|stack| stack.revisions.last()?.outcome.as_ref());
-            if outcome.is_some_and(|outcome| outcome.state == OutcomeState::Converged) {
+            if outcome.is_some_and(|outcome| outcome.state == DeployState::Converged) {
                 return;
             }
         }
         self.fail(&format!(
             "the deploy of {image} does not converge\n{}",
-            self.picture()
+            self.dump_state()
         ));
     }
 
     /// Compares each service's reported number of running tasks with its containers on powered hosts, using
     /// `agree`.
     fn check_counts(&self, agree: fn(usize, usize) -> bool) {
-        let state = self.front();
-        let status = Status::new(state, state.newest_time());
+        let state = self.committed_state();
+        let status = StatusEvaluator::new(state, state.newest_time());
         let alive = self
             .agents
             .iter()
@@ -98,15 +98,15 @@ impl World {
             .collect();
         for service in state.services() {
             let reported = status.service(service);
-            let real = running
+            let actual = running
                 .iter()
                 .filter(|task| task.plan.service == service.id)
                 .count();
-            if !agree(reported.running as usize, real) {
+            if !agree(reported.running as usize, actual) {
                 self.fail(&format!(
-                    "{} has {real} containers, and is reported as {reported:?}\n{}",
+                    "{} has {actual} containers, and is reported as {reported:?}\n{}",
                     service.name,
-                    self.picture()
+                    self.dump_state()
                 ));
             }
         }

@@ -17,7 +17,7 @@ const COPIED: [&str; 3] = ["manager/core", "agent", "tests/sim"];
 const COPY: &str = "target/mutants";
 
 /// The environment variable that holds the number of the active mutant.
-const CHOICE: &str = "SHOAL_MUTANT";
+const MUTANT_ENV: &str = "SHOAL_MUTANT";
 
 /// Source of the module that is added to each copied package to test whether a mutant is active.
 const MODULE: &str = r#"//! Which mistake is made in this run.
@@ -32,7 +32,7 @@ pub(crate) fn on(number: usize) -> bool {
 "#;
 
 /// Number of seeds that the copy must pass with no mutant active.
-const SOUND_SEEDS: u64 = 20;
+const BASELINE_SEEDS: u64 = 20;
 
 /// Runs up to `seeds` seeds against each mutant and prints the results. Returns the number of undetected
 /// mutants.
@@ -49,33 +49,33 @@ pub(crate) fn run(seeds: u64) -> io::Result<usize> {
         if to.exists() {
             fs::remove_dir_all(&to)?;
         }
-        plant(&root, &copy, Path::new(folder))?;
+        copy_with_mutants(&root, &copy, Path::new(folder))?;
     }
     fs::write(copy.join("Cargo.toml"), manifest(&root)?)?;
     fs::copy(root.join("Cargo.lock"), copy.join("Cargo.lock"))?;
-    if !simulation(&copy, SOUND_SEEDS).status()?.success() {
-        let words = format!("the copy in {COPY} does not hold without any mistake: see above");
-        return Err(io::Error::other(words));
+    if !simulation(&copy, BASELINE_SEEDS).status()?.success() {
+        let message = format!("the copy in {COPY} does not hold without any mistake: see above");
+        return Err(io::Error::other(message));
     }
     let mut missed = 0;
     for (number, mutant) in MUTANTS.iter().enumerate() {
-        let found = look_for(&copy, number, seeds)?;
-        missed += usize::from(found.is_none());
-        let found = found.unwrap_or_else(|| "NOT FOUND".to_owned());
-        println!("{number}: {}: {found}", mutant.name);
+        let detected = run_mutant(&copy, number, seeds)?;
+        missed += usize::from(detected.is_none());
+        let detected = detected.unwrap_or_else(|| "NOT FOUND".to_owned());
+        println!("{number}: {}: {detected}", mutant.name);
     }
     Ok(missed)
 }
 
 /// Runs the simulation with mutant `number` active. Returns the output line that names the failing seed, if
 /// any.
-fn look_for(copy: &Path, number: usize, seeds: u64) -> io::Result<Option<String>> {
-    let out = simulation(copy, seeds).env(CHOICE, number.to_string()).output()?;
+fn run_mutant(copy: &Path, number: usize, seeds: u64) -> io::Result<Option<String>> {
+    let out = simulation(copy, seeds).env(MUTANT_ENV, number.to_string()).output()?;
     if out.status.success() {
         return Ok(None);
     }
-    let said = String::from_utf8_lossy(&out.stderr);
-    Ok(said
+    let stderr = String::from_utf8_lossy(&out.stderr);
+    Ok(stderr
         .lines()
         .find(|line| line.starts_with("seed "))
         .map(str::to_owned))
@@ -94,7 +94,7 @@ fn simulation(copy: &Path, seeds: u64) -> Command {
         "--seeds",
         &seeds.to_string(),
     ]);
-    command.current_dir(copy).env_remove(CHOICE);
+    command.current_dir(copy).env_remove(MUTANT_ENV);
     // The patched code need not pass the lints.
     command.env("CARGO_TARGET_DIR", copy.join("target"));
     command.env("RUSTFLAGS", "--cap-lints=allow");
@@ -102,24 +102,24 @@ fn simulation(copy: &Path, seeds: u64) -> Command {
 }
 
 /// Copies a directory recursively, patching the mutants into its files.
-fn plant(root: &Path, copy: &Path, folder: &Path) -> io::Result<()> {
+fn copy_with_mutants(root: &Path, copy: &Path, folder: &Path) -> io::Result<()> {
     fs::create_dir_all(copy.join(folder))?;
     for entry in fs::read_dir(root.join(folder))? {
         let entry = entry?;
         let path: PathBuf = folder.join(entry.file_name());
         if entry.file_type()?.is_dir() {
-            plant(root, copy, &path)?;
+            copy_with_mutants(root, copy, &path)?;
         } else {
             let text = fs::read_to_string(root.join(&path))?;
-            fs::write(copy.join(&path), with_mistakes(&path, text))?;
+            fs::write(copy.join(&path), with_mutants(&path, text))?;
         }
     }
     Ok(())
 }
 
-fn with_mistakes(path: &Path, mut text: String) -> String {
-    let here = MUTANTS.iter().enumerate();
-    for (number, mutant) in here.filter(|(_, mutant)| Path::new(mutant.file) == path) {
+fn with_mutants(path: &Path, mut text: String) -> String {
+    let numbered = MUTANTS.iter().enumerate();
+    for (number, mutant) in numbered.filter(|(_, mutant)| Path::new(mutant.file) == path) {
         let (from, to) = (mutant.from, mutant.to);
         let both = format!("(if crate::mutant::on({number}) {{ {to} }} else {{ {from} }})");
         text = text.replacen(from, &both, 1);
@@ -137,10 +137,10 @@ fn manifest(root: &Path) -> io::Result<String> {
     let members = text.split_once("members = [");
     let around = members.and_then(|(head, rest)| Some((head, rest.split_once(']')?.1)));
     let (head, rest) = around.ok_or_else(|| io::Error::other("Cargo.toml names no members"))?;
-    let elsewhere = format!("path = \"{}/", root.display());
-    let mut rest = rest.replace("path = \"", &elsewhere);
+    let absolute = format!("path = \"{}/", root.display());
+    let mut rest = rest.replace("path = \"", &absolute);
     for folder in COPIED {
-        rest = rest.replace(&format!("{elsewhere}{folder}\""), &format!("path = \"{folder}\""));
+        rest = rest.replace(&format!("{absolute}{folder}\""), &format!("path = \"{folder}\""));
     }
     Ok(format!("{head}members = {COPIED:?}{rest}"))
 }

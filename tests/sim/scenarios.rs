@@ -2,12 +2,12 @@
 
 use shoal_core::invariants::check_untouched;
 use shoal_core::service::revise;
-use shoal_proto::service::{Mode, ServiceSettings, ServiceSpec, TaskTemplate};
-use shoal_sim::{Story, World, run};
+use shoal_proto::service::{SchedulingMode, ServiceSettings, ServiceSpec, TaskTemplate};
+use shoal_sim::{TraceMode, World, run};
 
 /// Returns a settled cluster that runs one service with `replicas` replicas.
-fn at_rest(seed: u64, hosts: usize, replicas: u64) -> World {
-    let mut world = World::calm(seed, hosts);
+fn settled_cluster(seed: u64, hosts: usize, replicas: u64) -> World {
+    let mut world = World::without_faults(seed, hosts);
     create_web(&mut world, replicas);
     world.run_for(10_000);
     world.check_settled();
@@ -18,7 +18,7 @@ fn create_web(world: &mut World, replicas: u64) {
     let mut template = TaskTemplate::default();
     "web:1".clone_into(&mut template.container.image);
     let settings = ServiceSettings {
-        mode: Mode::Replicated { replicas },
+        mode: SchedulingMode::Replicated { replicas },
         ..ServiceSettings::default()
     };
     let spec = ServiceSpec {
@@ -26,29 +26,29 @@ fn create_web(world: &mut World, replicas: u64) {
         settings,
         template,
     };
-    world.call("create", |request| revise::create(request, spec, None));
+    world.submit("create", |request| revise::create(request, spec, None));
 }
 
 #[test]
-fn one_seed_twice_is_one_story() {
+fn a_seed_is_deterministic() {
     let seed = 4_711;
-    let (one, other) = (run(seed, Story::Untold), run(seed, Story::Kept));
+    let (one, other) = (run(seed, TraceMode::Off), run(seed, TraceMode::Buffered));
     assert!(one.is_ok(), "{one:?}");
     assert_eq!(one, other, "whether somebody reads it or not");
-    let next = run(seed + 1, Story::Untold);
+    let next = run(seed + 1, TraceMode::Off);
     assert_ne!(
-        one.map(|ran| ran.hash),
-        next.map(|ran| ran.hash),
+        one.map(|result| result.hash),
+        next.map(|result| result.hash),
         "another seed is another story"
     );
 }
 
 #[test]
-fn a_deployment_to_an_idle_cluster_is_even() {
+fn tasks_spread_evenly_on_an_idle_cluster() {
     for seed in 0..5 {
         // Use two replicas per host. With one, no choice would depend on the placements made earlier in the
         // same step.
-        let world = at_rest(seed, 6, 12);
+        let world = settled_cluster(seed, 6, 12);
         let running = world.all_running();
         let hosts: Vec<usize> = running.keys().map(|(host, _)| *host).collect();
         assert_eq!(hosts, [0, 0, 1, 1, 2, 2, 3, 3, 4, 4, 5, 5], "seed {seed}");
@@ -58,8 +58,8 @@ fn a_deployment_to_an_idle_cluster_is_even() {
 #[test]
 fn the_loss_of_leaders_managers_and_agents_restarts_nothing() {
     for seed in 0..5 {
-        let mut world = at_rest(seed, 4, 10);
-        let (running, earlier) = (world.all_running(), world.front().clone());
+        let mut world = settled_cluster(seed, 4, 10);
+        let (running, earlier) = (world.all_running(), world.committed_state().clone());
         for round in 0..6 {
             world.lose_leader();
             world.run_for(2_500);
@@ -70,7 +70,7 @@ fn the_loss_of_leaders_managers_and_agents_restarts_nothing() {
             world.run_for(25_000);
         }
         assert_eq!(world.all_running(), running, "seed {seed}");
-        assert_eq!(check_untouched(&earlier, world.front()), [], "seed {seed}");
+        assert_eq!(check_untouched(&earlier, world.committed_state()), [], "seed {seed}");
         world.check_settled();
     }
 }
@@ -78,12 +78,12 @@ fn the_loss_of_leaders_managers_and_agents_restarts_nothing() {
 #[test]
 fn the_tasks_of_a_lost_host_are_replaced_and_only_those() {
     for seed in 0..5 {
-        let mut world = at_rest(seed, 4, 8);
-        let (before, made) = (world.all_running(), world.tasks_made());
+        let mut world = settled_cluster(seed, 4, 8);
+        let (before, created) = (world.all_running(), world.tasks_created());
         let lost = before.keys().filter(|(host, _)| *host == 0).count();
         world.unplug(0);
         world.run_for(30_000);
-        assert_eq!(world.tasks_made() - made, lost, "seed {seed}");
+        assert_eq!(world.tasks_created() - created, lost, "seed {seed}");
         let now = world.all_running();
         for (task, containers) in before.iter().filter(|((host, _), _)| *host != 0) {
             assert_eq!(
@@ -92,10 +92,10 @@ fn the_tasks_of_a_lost_host_are_replaced_and_only_those() {
                 "a task elsewhere was touched, seed {seed}"
             );
         }
-        world.mend(0);
+        world.restore_link(0);
         world.run_for(30_000);
         assert_eq!(
-            world.tasks_made() - made,
+            world.tasks_created() - created,
             lost,
             "a returning host makes no tasks, seed {seed}"
         );
@@ -105,9 +105,9 @@ fn the_tasks_of_a_lost_host_are_replaced_and_only_those() {
 }
 
 #[test]
-fn all_hosts_cut_in_the_same_second_come_back_to_what_was_asked() {
+fn recovers_from_a_total_power_loss() {
     for seed in 0..5 {
-        let mut world = at_rest(seed, 4, 8);
+        let mut world = settled_cluster(seed, 4, 8);
         (0..3).for_each(|manager| world.manager_down(manager));
         (0..4).for_each(|host| world.power_off(host));
         world.run_for(180_000);
@@ -117,15 +117,15 @@ fn all_hosts_cut_in_the_same_second_come_back_to_what_was_asked() {
 }
 
 #[test]
-fn a_cluster_that_is_restored_from_before_a_service_stops_nothing_of_it() {
+fn restoring_an_older_backup_keeps_newer_containers_running() {
     for seed in 0..5 {
-        let mut world = World::calm(seed, 3);
-        let saved = world.front().clone();
+        let mut world = World::without_faults(seed, 3);
+        let backup = world.committed_state().clone();
         create_web(&mut world, 6);
         world.run_for(10_000);
         let running = world.all_running();
         assert_eq!(running.len(), 6, "seed {seed}");
-        world.restore(saved);
+        world.restore(backup);
         world.run_for(120_000);
         // Force new sessions, in which the agents report their unknown containers again.
         (0..3).for_each(|manager| world.manager_down(manager));

@@ -5,12 +5,12 @@
 
 use std::collections::BTreeMap;
 
-use shoal_agent::reconcile::files_wanted;
-use shoal_agent::task::Outcome;
+use shoal_agent::reconcile::tasks_needing_files;
+use shoal_agent::task::JobOutcome;
 use shoal_core::dispatcher::content::may_fetch;
 use shoal_proto::id::{TaskId, VersionId};
 
-use crate::tally::Met;
+use crate::tally::CoveragePoint;
 use crate::world::{Event, World};
 
 /// Maximum time that a secret may outlive its task on a healthy host.
@@ -18,35 +18,35 @@ const LINGER_MS: u64 = 10_000;
 
 /// Tasks that have secrets in a host's memory, each with the time at which it was first observed to be
 /// terminal.
-pub(crate) type Files = BTreeMap<TaskId, Option<u64>>;
+pub(crate) type SecretFiles = BTreeMap<TaskId, Option<u64>>;
 
 impl World {
     /// Fetches a task's secrets to its host. If they are unavailable, returns the outcome that defers the
     /// preparation.
-    pub(crate) fn fetch_secrets(&mut self, agent: usize, task: TaskId) -> Result<(), Outcome> {
-        let one = &self.agents[agent];
-        let assigned = one.local.assignments.tasks.get(&task);
+    pub(crate) fn fetch_secrets(&mut self, agent: usize, task: TaskId) -> Result<(), JobOutcome> {
+        let host = &self.agents[agent];
+        let assigned = host.local.assignments.tasks.get(&task);
         let Some(assigned) = assigned.filter(|assigned| !assigned.contents.is_empty()) else {
             return Ok(());
         };
-        let is_heard = one.linked && one.session.is_some();
-        if !(is_heard
+        let is_connected = host.linked && host.session.is_some();
+        if !(is_connected
             && assigned
                 .contents
                 .keys()
-                .all(|version| self.is_given(agent, *version)))
+                .all(|version| self.leader_serves(agent, *version)))
         {
-            self.tally.count(Met::SecretAwaited);
-            return Err(Outcome::Later("waits for the content of a secret".to_owned()));
+            self.coverage.count(CoveragePoint::SecretAwaited);
+            return Err(JobOutcome::Deferred("waits for the content of a secret".to_owned()));
         }
-        self.tally.count(Met::SecretFetched);
+        self.coverage.count(CoveragePoint::SecretFetched);
         self.agents[agent].files.insert(task, None);
         Ok(())
     }
 
     /// Returns whether the leader serves this secret version to the host. Fails the run if it does and no
     /// task there uses it.
-    fn is_given(&self, agent: usize, version: VersionId) -> bool {
+    fn leader_serves(&self, agent: usize, version: VersionId) -> bool {
         let node = self.agents[agent].node;
         let Some(state) = self
             .leader_state()
@@ -71,17 +71,17 @@ impl World {
     /// Deletes the secrets that the agent considers unused. Fails the run if a running task loses its
     /// secrets.
     pub(crate) fn sweep_secrets(&mut self, agent: usize) {
-        let one = &mut self.agents[agent];
-        if one.files.is_empty() {
+        let host = &mut self.agents[agent];
+        if host.files.is_empty() {
             return;
         }
-        let wanted = files_wanted(&one.local);
-        let swept: Vec<_> = one
+        let wanted = tasks_needing_files(&host.local);
+        let swept: Vec<_> = host
             .files
             .extract_if(.., |task, _| !wanted.contains(task))
             .collect();
         for (task, _) in swept {
-            self.tally.count(Met::SecretSwept);
+            self.coverage.count(CoveragePoint::SecretSwept);
             if self.agents[agent].running().contains_key(&task) {
                 self.fail(&format!(
                     "agent {agent} takes the secrets from task {task}, which runs"
@@ -92,14 +92,14 @@ impl World {
 
     /// Requests a random secret from a random host, as a compromised node might. Also checks that no host has
     /// kept a secret for too long, and schedules the next check.
-    pub(crate) fn look_for_secrets(&mut self) {
-        let versions = self.front().secrets().flat_map(|secret| &secret.versions);
+    pub(crate) fn audit_secrets(&mut self) {
+        let versions = self.committed_state().secrets().flat_map(|secret| &secret.versions);
         let versions: Vec<VersionId> = versions.map(|version| version.id).collect();
         let agents: Vec<usize> = (0..self.agents.len()).collect();
         if let (Some(agent), Some(version)) = (self.pick(&agents), self.pick(&versions))
-            && !self.is_given(agent, version)
+            && !self.leader_serves(agent, version)
         {
-            self.tally.count(Met::SecretRefused);
+            self.coverage.count(CoveragePoint::SecretRefused);
         }
         for agent in agents {
             if let Some(task) = self.lingering(agent) {
@@ -108,21 +108,21 @@ impl World {
                 ));
             }
         }
-        self.after(LINGER_MS / 2, Event::LookForSecrets);
+        self.schedule_after(LINGER_MS / 2, Event::AuditSecrets);
     }
 
     fn lingering(&mut self, agent: usize) -> Option<TaskId> {
-        let (now, one) = (self.now, &mut self.agents[agent]);
-        let is_member = self.log.front.node(one.node).is_some();
-        let works =
-            is_member && one.linked && one.session.is_some() && one.engine.answers() && one.slow_until < now;
-        for (task, since) in &mut one.files {
-            let is_over = self
+        let (now, host) = (self.now, &mut self.agents[agent]);
+        let is_member = self.log.state.node(host.node).is_some();
+        let is_healthy =
+            is_member && host.linked && host.session.is_some() && host.engine.is_reachable() && host.slow_until < now;
+        for (task, since) in &mut host.files {
+            let is_terminal = self
                 .log
-                .front
+                .state
                 .task(*task)
                 .is_none_or(|task| task.status.state.is_terminal());
-            *since = (works && is_over).then(|| since.unwrap_or(now));
+            *since = (is_healthy && is_terminal).then(|| since.unwrap_or(now));
             if since.is_some_and(|since| since + LINGER_MS <= now) {
                 return Some(*task);
             }

@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 
 use shoal_proto::container::{ContainerSpec, HealthCheck, Mount, MountKind};
 use shoal_proto::dependency::{Condition, Dependency};
-use shoal_proto::generic::{Quantity, Wish, Wishes};
+use shoal_proto::generic::{Quantity, ResourceRequest, ResourceRequests};
 use shoal_proto::hook::{Hook, Hooks};
 use shoal_proto::resources::{ResourceSpec, Resources};
 use shoal_proto::service::{
-    HostPort, IngressPort, Mode, Placement, Protocol, RestartCondition, RestartPolicy, ServiceSettings,
+    HostPort, IngressPort, SchedulingMode, Placement, Protocol, RestartCondition, RestartPolicy, ServiceSettings,
     ServiceSpec, TaskTemplate,
 };
 use shoal_proto::update::{FailureAction, UpdateOrder, UpdatePolicy};
@@ -26,47 +26,47 @@ pub(crate) const IMAGES: [&str; 4] = ["web:1", "web:2", BAD_IMAGE, JOB_IMAGE];
 pub(crate) const SERVICE_IMAGES: [&str; 3] = ["web:1", "web:2", BAD_IMAGE];
 
 /// A service that operators create at the start, and recreate whenever it is removed.
-struct Kept {
+struct ServicePreset {
     name: &'static str,
-    mode: Mode,
-    special: fn(&mut ServiceSpec),
+    mode: SchedulingMode,
+    customize: fn(&mut ServiceSpec),
 }
 
-static SERVICES: [Kept; 15] = [
-    kept("plain", replicated(4), stops_first),
-    kept("eager", replicated(4), starts_first),
-    kept("store", replicated(2), has_a_volume),
-    kept("twins", replicated(1), has_two_volumes),
-    kept("door", replicated(3), has_a_host_port),
-    kept("cards", replicated(3), has_a_card),
-    kept("even", replicated(6), is_evenly_spread),
-    kept("steady", replicated(4), is_mostly_there),
-    kept("later", replicated(2), |spec| comes_after(spec, "plain")),
-    kept("everywhere", Mode::Global, |_| {}),
-    kept("somewhere", Mode::Global, shuns_a_zone),
-    kept("entry", Mode::Global, is_published),
-    kept("batch", job(2, 8), |_| {}),
-    kept("burst", job(0, 4), |_| {}),
-    kept("sweep", Mode::GlobalJob, |_| {}),
+static SERVICES: [ServicePreset; 15] = [
+    preset("plain", replicated(4), stops_first),
+    preset("eager", replicated(4), starts_first),
+    preset("store", replicated(2), has_a_volume),
+    preset("twins", replicated(1), has_two_volumes),
+    preset("door", replicated(3), has_a_host_port),
+    preset("cards", replicated(3), needs_a_gpu),
+    preset("even", replicated(6), is_evenly_spread),
+    preset("steady", replicated(4), has_min_available),
+    preset("later", replicated(2), |spec| depends_on(spec, "plain")),
+    preset("everywhere", SchedulingMode::Global, |_| {}),
+    preset("somewhere", SchedulingMode::Global, avoids_a_zone),
+    preset("entry", SchedulingMode::Global, is_published),
+    preset("batch", job(2, 8), |_| {}),
+    preset("burst", job(0, 4), |_| {}),
+    preset("sweep", SchedulingMode::GlobalJob, |_| {}),
 ];
 
 /// The services of the stack. The last is omitted from some deploys.
-static STACKED: [Kept; 3] = [
-    kept("shop_db", replicated(1), stops_first),
-    kept("shop_web", replicated(2), |spec| comes_after(spec, "shop_db")),
-    kept("shop_mail", replicated(1), |_| {}),
+static STACK_SERVICES: [ServicePreset; 3] = [
+    preset("shop_db", replicated(1), stops_first),
+    preset("shop_web", replicated(2), |spec| depends_on(spec, "shop_db")),
+    preset("shop_mail", replicated(1), |_| {}),
 ];
 
-const fn kept(name: &'static str, mode: Mode, special: fn(&mut ServiceSpec)) -> Kept {
-    Kept { name, mode, special }
+const fn preset(name: &'static str, mode: SchedulingMode, customize: fn(&mut ServiceSpec)) -> ServicePreset {
+    ServicePreset { name, mode, customize }
 }
 
-const fn replicated(replicas: u64) -> Mode {
-    Mode::Replicated { replicas }
+const fn replicated(replicas: u64) -> SchedulingMode {
+    SchedulingMode::Replicated { replicas }
 }
 
-const fn job(max_concurrent: u64, total_completions: u64) -> Mode {
-    Mode::ReplicatedJob {
+const fn job(max_concurrent: u64, total_completions: u64) -> SchedulingMode {
+    SchedulingMode::ReplicatedJob {
         max_concurrent,
         total_completions,
     }
@@ -99,8 +99,8 @@ fn has_a_host_port(spec: &mut ServiceSpec) {
     });
 }
 
-fn has_a_card(spec: &mut ServiceSpec) {
-    let one = Wish::of(Quantity::Count(1));
+fn needs_a_gpu(spec: &mut ServiceSpec) {
+    let one = ResourceRequest::new(Quantity::Count(1));
     spec.template.generic.insert("gpu".to_owned(), one);
 }
 
@@ -109,17 +109,17 @@ fn is_evenly_spread(spec: &mut ServiceSpec) {
     spec.template.placement.max_skew = 1;
 }
 
-fn is_mostly_there(spec: &mut ServiceSpec) {
+fn has_min_available(spec: &mut ServiceSpec) {
     spec.settings.min_available = 3;
     spec.template.container.hooks = one_hook();
 }
 
-fn comes_after(spec: &mut ServiceSpec, other: &str) {
+fn depends_on(spec: &mut ServiceSpec, other: &str) {
     let first = Dependency::on(other, Condition::Healthy);
     spec.settings.depends_on.push(first);
 }
 
-fn shuns_a_zone(spec: &mut ServiceSpec) {
+fn avoids_a_zone(spec: &mut ServiceSpec) {
     spec.template.placement.constraints = vec!["node.labels.zone!=b".to_owned()];
 }
 
@@ -152,7 +152,7 @@ fn volume(name: &str) -> Mount {
 
 fn one_hook() -> Hooks {
     let hook = Hook {
-        words: vec!["warm-up".to_owned()],
+        argv: vec!["warm-up".to_owned()],
         ..Hook::default()
     };
     Hooks {
@@ -174,28 +174,28 @@ impl World {
         let state = self.leader_state()?;
         let missing = SERVICES
             .iter()
-            .find(|kept| state.service_named(kept.name).is_none());
-        missing.map(|kept| self.written(kept))
+            .find(|preset| state.service_named(preset.name).is_none());
+        missing.map(|preset| self.random_spec(preset))
     }
 
     /// Returns random service specs for one deploy of the stack.
     pub(crate) fn stack_services(&mut self) -> Vec<ServiceSpec> {
-        let many = STACKED.len() - usize::from(self.chance(50));
-        let written = |kept| {
-            let mut spec = self.written(kept);
+        let count = STACK_SERVICES.len() - usize::from(self.chance(50));
+        let build_spec = |preset| {
+            let mut spec = self.random_spec(preset);
             if self.chance(15) {
                 BAD_IMAGE.clone_into(&mut spec.template.container.image);
             }
             spec
         };
-        STACKED[..many].iter().map(written).collect()
+        STACK_SERVICES[..count].iter().map(build_spec).collect()
     }
 
-    fn written(&mut self, kept: &Kept) -> ServiceSpec {
-        let mode = kept.mode.clone();
-        let (mut update, mut rollback) = (self.any_policy(), self.any_policy());
+    fn random_spec(&mut self, preset: &ServicePreset) -> ServiceSpec {
+        let mode = preset.mode.clone();
+        let (mut update, mut rollback) = (self.random_update_policy(), self.random_update_policy());
         rollback.failure_action = FailureAction::Pause;
-        let mut template = self.any_template(&mode);
+        let mut template = self.random_template(&mode);
         if mode.is_job() {
             (update, rollback) = (UpdatePolicy::default(), UpdatePolicy::default());
             JOB_IMAGE.clone_into(&mut template.container.image);
@@ -205,19 +205,19 @@ impl World {
             mode,
             update,
             rollback,
-            restart: self.any_restart(),
+            restart: self.random_restart_policy(),
             ..ServiceSettings::default()
         };
         let mut spec = ServiceSpec {
-            name: kept.name.to_owned(),
+            name: preset.name.to_owned(),
             settings,
             template,
         };
-        (kept.special)(&mut spec);
+        (preset.customize)(&mut spec);
         spec
     }
 
-    fn any_restart(&mut self) -> RestartPolicy {
+    fn random_restart_policy(&mut self) -> RestartPolicy {
         let conditions = [
             RestartCondition::Any,
             RestartCondition::Any,
@@ -233,7 +233,7 @@ impl World {
     }
 
     /// Returns a random, realistic update policy.
-    pub(crate) fn any_policy(&mut self) -> UpdatePolicy {
+    pub(crate) fn random_update_policy(&mut self) -> UpdatePolicy {
         let actions = [
             FailureAction::Pause,
             FailureAction::Continue,
@@ -255,7 +255,7 @@ impl World {
         }
     }
 
-    fn any_template(&mut self, mode: &Mode) -> TaskTemplate {
+    fn random_template(&mut self, mode: &SchedulingMode) -> TaskTemplate {
         let container = ContainerSpec {
             image: "web:1".to_owned(),
             health: self.chance(40).then(health_check),
@@ -272,14 +272,14 @@ impl World {
         TaskTemplate {
             container,
             resources,
-            placement: self.any_placement(mode),
-            generic: self.any_licences(),
+            placement: self.random_placement(mode),
+            generic: self.random_licences(),
             ..TaskTemplate::default()
         }
     }
 
-    fn any_placement(&mut self, mode: &Mode) -> Placement {
-        let global = matches!(mode, Mode::Global | Mode::GlobalJob);
+    fn random_placement(&mut self, mode: &SchedulingMode) -> Placement {
+        let global = matches!(mode, SchedulingMode::Global | SchedulingMode::GlobalJob);
         Placement {
             max_replicas_per_node: if self.chance(20) && !global {
                 self.between(1, 3)
@@ -295,11 +295,11 @@ impl World {
         }
     }
 
-    fn any_licences(&mut self) -> Wishes {
+    fn random_licences(&mut self) -> ResourceRequests {
         if !self.chance(10) {
-            return Wishes::new();
+            return ResourceRequests::new();
         }
         let count = self.between(1, 2);
-        Wishes::from([("licence".to_owned(), Wish::of(Quantity::Count(count)))])
+        ResourceRequests::from([("licence".to_owned(), ResourceRequest::new(Quantity::Count(count)))])
     }
 }

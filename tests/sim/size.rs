@@ -19,13 +19,13 @@ pub(crate) const FAULTS_MS: u64 = 30 * 60_000;
 pub(crate) const FAULTS: usize = 40;
 
 /// Number of requests in a storm, all planned on the same state.
-pub(crate) const STORM_CALLS: usize = 200;
+pub(crate) const STORM_REQUESTS: usize = 200;
 
 /// Minimum and maximum interval between operator actions.
 pub(crate) const OPERATOR_MS: (u64, u64) = (5_000, 45_000);
 
 /// Minimum and maximum interval between operator actions on the stack.
-pub(crate) const RELEASE_MS: (u64, u64) = (5_000, 300_000);
+pub(crate) const STACK_ACTION_MS: (u64, u64) = (5_000, 300_000);
 
 /// Percentage of seeds that also deploy a stack, which makes a seed about a third slower.
 pub(crate) const STACK_PERCENT: u64 = 40;
@@ -35,7 +35,7 @@ pub(crate) const STACK_PERCENT: u64 = 40;
 pub(crate) const WATCH_EVENTS: usize = 300;
 
 /// Time without a log entry after which the cluster counts as idle.
-pub(crate) const REST_MS: u64 = 60_000;
+pub(crate) const IDLE_MS: u64 = 60_000;
 
 /// Deadline for the cluster to settle after all faults are healed.
 pub(crate) const SETTLE_MS: u64 = 15 * 60_000;

@@ -13,28 +13,28 @@ const LINES_MAX: usize = 100;
 /// How a run's text log is handled. Formatting it costs more than the rest of the simulation, so most runs
 /// disable it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Story {
+pub enum TraceMode {
     /// Only the hash is computed.
-    Untold,
+    Off,
     /// The last lines are buffered, and printed if the run fails.
-    Kept,
+    Buffered,
     /// Every line is printed immediately.
-    Told,
+    Printed,
 }
 
 /// The hash and the buffered log lines of a run.
 #[derive(Debug)]
 pub(crate) struct Trace {
-    story: Story,
-    hash: Fold,
-    last: VecDeque<String>,
+    mode: TraceMode,
+    hash: FoldHasher,
+    recent_lines: VecDeque<String>,
 }
 
 /// A fast, non-cryptographic hasher. Events are numerous, and collisions need not be resisted.
 #[derive(Debug, Default)]
-struct Fold(u64);
+struct FoldHasher(u64);
 
-impl Hasher for Fold {
+impl Hasher for FoldHasher {
     fn finish(&self) -> u64 {
         self.0
     }
@@ -56,16 +56,16 @@ impl Hasher for Fold {
 }
 
 impl Trace {
-    pub(crate) fn new(story: Story) -> Self {
+    pub(crate) fn new(mode: TraceMode) -> Self {
         Self {
-            story,
-            hash: Fold::default(),
-            last: VecDeque::new(),
+            mode,
+            hash: FoldHasher::default(),
+            recent_lines: VecDeque::new(),
         }
     }
 
-    pub(crate) fn story(&self) -> Story {
-        self.story
+    pub(crate) fn mode(&self) -> TraceMode {
+        self.mode
     }
 
     /// Adds an event's time and variant to the hash.
@@ -74,8 +74,8 @@ impl Trace {
     }
 
     /// Adds the state checksum after a log entry to the hash. The checksum covers all committed changes.
-    pub(crate) fn entry(&mut self, trail: Digest) {
-        trail.hash(&mut self.hash);
+    pub(crate) fn entry(&mut self, checksum: Digest) {
+        checksum.hash(&mut self.hash);
     }
 
     /// Returns the hash, which is equal for identical runs.
@@ -84,16 +84,16 @@ impl Trace {
     }
 
     /// Logs a line at `at_ms` milliseconds into the run.
-    pub(crate) fn line(&mut self, at_ms: u64, what: &str) {
-        let line = format!("{:>5}.{:03} {what}", at_ms / 1_000, at_ms % 1_000);
-        match self.story {
-            Story::Untold => {}
-            Story::Told => println!("{line}"),
-            Story::Kept => {
-                if self.last.len() == LINES_MAX {
-                    self.last.pop_front();
+    pub(crate) fn line(&mut self, at_ms: u64, message: &str) {
+        let line = format!("{:>5}.{:03} {message}", at_ms / 1_000, at_ms % 1_000);
+        match self.mode {
+            TraceMode::Off => {}
+            TraceMode::Printed => println!("{line}"),
+            TraceMode::Buffered => {
+                if self.recent_lines.len() == LINES_MAX {
+                    self.recent_lines.pop_front();
                 }
-                self.last.push_back(line);
+                self.recent_lines.push_back(line);
             }
         }
     }
@@ -103,7 +103,7 @@ impl Trace {
 impl Drop for Trace {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            self.last.iter().for_each(|line| eprintln!("{line}"));
+            self.recent_lines.iter().for_each(|line| eprintln!("{line}"));
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Checks connection draining against the agents' actual routing state. No task may be stopped while an agent
 //! would still route to it, unless the wait for that agent's acknowledgement has timed out.
 
-use shoal_core::dispatcher::view::{sends_to, takes_connections};
+use shoal_core::dispatcher::view::{routes_to, accepts_connections};
 use shoal_core::state::State;
 use shoal_proto::node::NodeState;
 use shoal_proto::reason::Reason;
@@ -9,56 +9,56 @@ use shoal_proto::task::Task;
 use shoal_proto::time::Timestamp;
 
 use crate::agents::Agent;
-use crate::tally::Met;
+use crate::tally::CoveragePoint;
 use crate::world::World;
 
 impl World {
     /// Checks invariant 35 for one step, using the state that the leader read, the state that it decided on,
     /// and the agents' current network views.
-    pub(crate) fn check_traffic(&mut self, saw: &State, decided: &State, now: Timestamp) {
-        for (before, after) in decided.tasks_since(saw) {
+    pub(crate) fn check_traffic(&mut self, base: &State, decided: &State, now: Timestamp) {
+        for (before, after) in decided.tasks_since(base) {
             let Some((before, after)) = before.zip(after) else {
                 continue;
             };
-            let told = before.plan.desired.wants_to_run() && !after.plan.desired.wants_to_run();
+            let is_stopping = before.plan.desired.wants_to_run() && !after.plan.desired.wants_to_run();
             let removed = after.plan.stop_reason.as_deref() == Some(&Reason::ServiceRemoved);
             // An unhealthy task has no responses worth waiting for.
             let serves = !before.status.state.is_terminal() && before.status.healthy != Some(false);
-            if told && !removed && serves && is_served_by_others(decided, after) {
-                self.check_senders(saw, before, now);
+            if is_stopping && !removed && serves && is_served_by_others(decided, after) {
+                self.check_senders(base, before, now);
             }
         }
     }
 
-    fn check_senders(&mut self, saw: &State, task: &Task, now: Timestamp) {
-        let node = task.plan.node.and_then(|node| saw.node(node));
+    fn check_senders(&mut self, base: &State, task: &Task, now: Timestamp) {
+        let node = task.plan.node.and_then(|node| base.node(node));
         if node.is_none_or(|node| node.status.state != NodeState::Ready) {
             return;
         }
-        let leaving = task.plan.leaving.as_deref();
+        let drain = task.plan.connection_drain.as_deref();
         let sends = |agent: &&Agent| {
             let view = agent.local.assignments.view.as_ref();
-            view.is_some_and(|view| sends_to(view, task.id))
+            view.is_some_and(|view| routes_to(view, task.id))
         };
         let is_waited_for = |agent: &&Agent| {
-            let ready = saw.node(agent.node).map(|node| node.status.state) == Some(NodeState::Ready);
-            let long_ago = |since: Timestamp| since + saw.cluster_spec().ack_timeout_ms <= now;
-            let given_up = leaving
-                .is_some_and(|leaving| leaving.unheard.contains(&agent.node) || long_ago(leaving.since));
-            ready && !given_up
+            let ready = base.node(agent.node).map(|node| node.status.state) == Some(NodeState::Ready);
+            let has_expired = |since: Timestamp| since + base.cluster_spec().ack_timeout_ms <= now;
+            let timed_out = drain
+                .is_some_and(|drain| drain.unacked.contains(&agent.node) || has_expired(drain.since));
+            ready && !timed_out
         };
         let mut up = self.agents.iter().filter(|agent| agent.up);
         if let Some(agent) = up.find(|agent| sends(agent) && is_waited_for(agent)) {
             let (id, host) = (task.id, &agent.hostname);
             self.fail(&format!(
-                "task {id} is told to stop while {host} sends to it: {leaving:?}\n{}",
-                self.picture()
+                "task {id} is told to stop while {host} sends to it: {drain:?}\n{}",
+                self.dump_state()
             ));
         }
-        if let Some(leaving) = leaving {
-            self.tally.count(Met::StoppedQuietly);
-            if !leaving.unheard.is_empty() {
-                self.tally.count(Met::StoppedUnheard);
+        if let Some(drain) = drain {
+            self.coverage.count(CoveragePoint::StoppedAfterConnectionDrain);
+            if !drain.unacked.is_empty() {
+                self.coverage.count(CoveragePoint::StoppedWithUnackedNodes);
             }
         }
     }
@@ -66,11 +66,11 @@ impl World {
 
 /// Returns whether `task` has an address and another task of its service accepts connections on a ready node.
 fn is_served_by_others(state: &State, task: &Task) -> bool {
-    let answers = |other: &Task| {
+    let is_on_ready_node = |other: &Task| {
         let node = other.plan.node.and_then(|node| state.node(node));
         node.is_some_and(|node| node.status.state == NodeState::Ready)
     };
     let mut others = state.tasks_of_service(task.plan.service);
     !task.plan.addresses.is_empty()
-        && others.any(|other| other.id != task.id && takes_connections(other) && answers(other))
+        && others.any(|other| other.id != task.id && accepts_connections(other) && is_on_ready_node(other))
 }

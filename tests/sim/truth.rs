@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use shoal_agent::task::{Action, Outcome};
+use shoal_agent::task::{TaskAction, JobOutcome};
 use shoal_core::state::{Applied, Object};
 use shoal_proto::id::TaskId;
 use shoal_proto::task::{Fault, Task, TaskState};
@@ -15,24 +15,24 @@ use crate::world::World;
 
 /// The tasks that have reached each point in their container's lifecycle.
 #[derive(Debug, Default)]
-pub(crate) struct Truth {
+pub(crate) struct GroundTruth {
     started: BTreeSet<TaskId>,
     /// Tasks that have completed their post-start hooks.
-    hooked: BTreeSet<TaskId>,
+    hooks_done: BTreeSet<TaskId>,
     healthy: BTreeSet<TaskId>,
     at_fault: BTreeSet<TaskId>,
 }
 
-impl Truth {
+impl GroundTruth {
     /// Records the outcome of an Engine operation.
-    pub(crate) fn performed(&mut self, action: &Action, outcome: &Outcome) {
+    pub(crate) fn record_action(&mut self, action: &TaskAction, outcome: &JobOutcome) {
         match (action, outcome) {
-            (Action::Start(task, _), Outcome::Done) => drop(self.started.insert(*task)),
-            (Action::PostStart(task, _), Outcome::Done) => drop(self.hooked.insert(*task)),
+            (TaskAction::Start(task, _), JobOutcome::Done) => drop(self.started.insert(*task)),
+            (TaskAction::PostStart(task, _), JobOutcome::Done) => drop(self.hooks_done.insert(*task)),
             (
-                Action::Prepare(task) | Action::Start(task, _) | Action::PostStart(task, _),
-                Outcome::Failed(error),
-            ) if !error.is_silence() => {
+                TaskAction::Prepare(task) | TaskAction::Start(task, _) | TaskAction::PostStart(task, _),
+                JobOutcome::Failed(error),
+            ) if !error.is_unreachable() => {
                 self.at_fault.insert(*task);
             }
             _ => {}
@@ -40,40 +40,40 @@ impl Truth {
     }
 
     /// Records a passed health check.
-    pub(crate) fn passed(&mut self, task: TaskId) {
+    pub(crate) fn record_healthy(&mut self, task: TaskId) {
         self.healthy.insert(task);
     }
 
     /// Records that a container exited by itself or failed its health check.
-    pub(crate) fn failed(&mut self, task: TaskId) {
+    pub(crate) fn record_failure(&mut self, task: TaskId) {
         self.at_fault.insert(task);
     }
 }
 
 impl World {
     /// Checks the task status changes of an entry against the containers' actual history.
-    pub(crate) fn check_truth(&self, applied: &Applied) {
+    pub(crate) fn check_reported_statuses(&self, applied: &Applied) {
         for event in &applied.events {
             if let (Some(Object::Task(before)), Some(Object::Task(after))) = (event.before(), event.after()) {
-                self.check_word(before, after);
+                self.check_status_change(before, after);
             }
         }
     }
 
-    fn check_word(&self, before: &Task, after: &Task) {
-        let (truth, id) = (&self.oracle.truth, after.id);
+    fn check_status_change(&self, before: &Task, after: &Task) {
+        let (truth, id) = (&self.oracle.ground_truth, after.id);
         if before.status.state < TaskState::Running && after.status.state == TaskState::Running {
-            let template = self.front().template_of(after);
+            let template = self.committed_state().template_of(after);
             let container = template.map(|template| &template.container);
-            let checked = container.is_some_and(|container| container.health.is_some());
-            let hooked = container.is_some_and(|container| !container.hooks.post_start.is_empty());
+            let has_health_check = container.is_some_and(|container| container.health.is_some());
+            let has_hooks = container.is_some_and(|container| !container.hooks.post_start.is_empty());
             if !truth.started.contains(&id) {
                 self.fail(&format!("task {id} is said to run and was never started"));
             }
-            if checked && !truth.healthy.contains(&id) {
+            if has_health_check && !truth.healthy.contains(&id) {
                 self.fail(&format!("task {id} is said to run and never was healthy"));
             }
-            if hooked && !truth.hooked.contains(&id) {
+            if has_hooks && !truth.hooks_done.contains(&id) {
                 self.fail(&format!("task {id} is said to run before its hooks have"));
             }
         }

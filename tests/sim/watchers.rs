@@ -3,23 +3,23 @@
 
 use std::collections::BTreeMap;
 
-use shoal_core::state::watch::{Interest, Since};
-use shoal_core::state::{Event as Changed, Object, ObjectKey, State};
-use shoal_proto::object::Kind;
+use shoal_core::state::watch::{WatchFilter, WatchResult};
+use shoal_core::state::{StateEvent as Changed, Object, ObjectKey, State};
+use shoal_proto::object::ObjectKind;
 
-use crate::tally::Met;
+use crate::tally::CoveragePoint;
 use crate::world::{Event, World};
 
 /// A watch client and its copy of the watched objects.
 #[derive(Debug)]
 pub(crate) struct Watcher {
-    interest: Interest,
+    interest: WatchFilter,
     upto: u64,
-    knows: BTreeMap<ObjectKey, Object>,
+    objects: BTreeMap<ObjectKey, Object>,
 }
 
 impl Watcher {
-    fn reading(state: &State, interest: Interest) -> Self {
+    fn from_state(state: &State, interest: WatchFilter) -> Self {
         let all: Vec<Object> = match interest.node {
             Some(node) => state.tasks_on_node(node).cloned().map(Object::Task).collect(),
             None => {
@@ -32,25 +32,25 @@ impl Watcher {
         Self {
             interest,
             upto: state.index(),
-            knows: all.into_iter().map(|object| (object.key(), object)).collect(),
+            objects: all.into_iter().map(|object| (object.key(), object)).collect(),
         }
     }
 
     /// Applies an event. Fails unless its previous value matches the local copy, which detects lost,
     /// duplicated and reordered events.
-    fn hear(&mut self, index: u64, event: &Changed) -> Result<(), String> {
-        let (key, concerns) = (event.key(), |object: &&Object| {
-            self.interest.covers_object(object)
+    fn apply(&mut self, index: u64, event: &Changed) -> Result<(), String> {
+        let (key, is_watched) = (event.key(), |object: &&Object| {
+            self.interest.matches_object(object)
         });
-        if index <= self.upto || self.knows.get(&key) != event.before().filter(concerns) {
+        if index <= self.upto || self.objects.get(&key) != event.before().filter(is_watched) {
             return Err(format!(
                 "{key} at {index} does not follow what a watcher knew at {}",
                 self.upto
             ));
         }
-        match event.after().filter(concerns) {
-            Some(object) => self.knows.insert(key, object.clone()),
-            None => self.knows.remove(&key),
+        match event.after().filter(is_watched) {
+            Some(object) => self.objects.insert(key, object.clone()),
+            None => self.objects.remove(&key),
         };
         Ok(())
     }
@@ -58,55 +58,55 @@ impl Watcher {
 
 impl World {
     /// Starts two watchers: one for all nodes and services, and one for the tasks of a single node.
-    pub(crate) fn begin_watching(&mut self) {
-        let of_all = Interest {
-            kinds: [Kind::Node, Kind::Service].into(),
-            ..Interest::default()
+    pub(crate) fn start_watchers(&mut self) {
+        let nodes_and_services = WatchFilter {
+            kinds: [ObjectKind::Node, ObjectKind::Service].into(),
+            ..WatchFilter::default()
         };
-        let of_one = Interest {
-            kinds: [Kind::Task].into(),
+        let node_tasks = WatchFilter {
+            kinds: [ObjectKind::Task].into(),
             node: Some(self.agents[1].node),
-            ..Interest::default()
+            ..WatchFilter::default()
         };
-        for interest in [of_all, of_one] {
-            let watcher = Watcher::reading(self.front(), interest);
-            self.after(0, Event::Watch(Box::new(watcher)));
+        for interest in [nodes_and_services, node_tasks] {
+            let watcher = Watcher::from_state(self.committed_state(), interest);
+            self.schedule_after(0, Event::Watch(Box::new(watcher)));
         }
     }
 
     /// Polls a random manager for new events, and schedules the next poll.
     pub(crate) fn watch(&mut self, mut watcher: Box<Watcher>) {
         let up: Vec<usize> = (0..self.managers.len())
-            .filter(|at| self.managers[*at].up)
+            .filter(|index| self.managers[*index].up)
             .collect();
         if let Some(manager) = self.pick(&up) {
-            let met = self.catch_up(&mut watcher, manager);
-            self.tally.count(met.unwrap_or_else(|wrong| self.fail(&wrong)));
+            let point = self.catch_up(&mut watcher, manager);
+            self.coverage.count(point.unwrap_or_else(|error| self.fail(&error)));
         }
-        let longest = if self.mishap(5) { 120_000 } else { 10_000 };
-        let away = self.between(1, longest);
-        self.after(away, Event::Watch(watcher));
+        let longest = if self.fault_chance(5) { 120_000 } else { 10_000 };
+        let delay_ms = self.between(1, longest);
+        self.schedule_after(delay_ms, Event::Watch(watcher));
     }
 
-    fn catch_up(&self, watcher: &mut Watcher, manager: usize) -> Result<Met, String> {
-        let asked = &self.managers[manager];
-        if asked.state.index() < watcher.upto {
-            return Ok(Met::WatcherAhead);
+    fn catch_up(&self, watcher: &mut Watcher, manager: usize) -> Result<CoveragePoint, String> {
+        let polled = &self.managers[manager];
+        if polled.state.index() < watcher.upto {
+            return Ok(CoveragePoint::WatcherAhead);
         }
-        let truth = Watcher::reading(&asked.state, watcher.interest.clone());
-        let Since::Events { upto, events } = asked.ring.since(watcher.upto, &watcher.interest) else {
-            *watcher = truth;
-            return Ok(Met::WatcherReadsAnew);
+        let expected = Watcher::from_state(&polled.state, watcher.interest.clone());
+        let WatchResult::Events { upto, events } = polled.ring.since(watcher.upto, &watcher.interest) else {
+            *watcher = expected;
+            return Ok(CoveragePoint::WatcherResynced);
         };
         for (index, event) in &events {
-            watcher.hear(*index, event)?;
+            watcher.apply(*index, event)?;
         }
         watcher.upto = upto;
-        if (upto, &watcher.knows) != (truth.upto, &truth.knows) {
+        if (upto, &watcher.objects) != (expected.upto, &expected.objects) {
             return Err(format!(
                 "a watcher was not told all that manager {manager} holds at {upto}"
             ));
         }
-        Ok(Met::WatcherGoesOn)
+        Ok(CoveragePoint::WatcherResumed)
     }
 }

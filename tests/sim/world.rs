@@ -12,15 +12,15 @@ use shoal_proto::id::NodeId;
 use shoal_proto::time::Timestamp;
 
 use crate::agents::{Agent, AgentEvent};
-use crate::ailments::Ailment;
+use crate::ailments::TransientFailure;
 use crate::faults::Fault;
-use crate::lead::Lead;
-use crate::link::{Down, Up};
-use crate::managers::{Entry, Log, Manager};
+use crate::lead::Leadership;
+use crate::link::{LeaderMessage, AgentMessage};
+use crate::managers::{PendingProposal, Log, Manager};
 use crate::oracle::Oracle;
 use crate::queue::Queue;
-use crate::tally::Tally;
-use crate::trace::{Story, Trace};
+use crate::tally::Coverage;
+use crate::trace::{TraceMode, Trace};
 use crate::watchers::Watcher;
 
 /// Unix time at which every run starts.
@@ -30,7 +30,7 @@ pub(crate) const EPOCH_MS: u64 = 1_700_000_000_000;
 #[derive(Debug)]
 pub(crate) enum Event {
     /// A proposal of this term commits.
-    Commit(u64, Box<Entry>),
+    Commit(u64, Box<PendingProposal>),
     /// A manager receives the log up to this index.
     Deliver(usize, u64),
     /// The leader of this term runs a reconcile step.
@@ -40,13 +40,13 @@ pub(crate) enum Event {
     /// The managers elect a leader.
     Elect,
     /// The stale leader of this term steps down.
-    FormerAware(u64),
+    StaleLeaderStepsDown(u64),
     /// A crashed manager restarts.
     ManagerUp(usize),
     /// The leader of this term receives a message from this agent.
-    Up(u64, usize, Up),
+    ToLeader(u64, usize, AgentMessage),
     /// An agent receives a message that was sent on this connection.
-    Down(usize, u64, Down),
+    ToAgent(usize, u64, LeaderMessage),
     /// An event on a host, scheduled for this generation of its agent.
     Agent(usize, u64, AgentEvent),
     /// A fault is injected.
@@ -54,27 +54,27 @@ pub(crate) enum Event {
     /// An operator performs a random action.
     Operator,
     /// An operator deploys, rolls back or removes the stack.
-    Release,
+    StackAction,
     /// The leader checks the outcomes of stack deploys.
     FollowStacks,
     /// A watch client polls for events.
     Watch(Box<Watcher>),
     /// The periodic check of secret access and cleanup runs.
-    LookForSecrets,
+    AuditSecrets,
     /// An operator replaces a missing node or service.
-    Restock,
+    Replenish,
     /// An operator pauses, resumes, continues or aborts a rollout.
-    Steer,
+    ControlRollout,
     /// The late images are published.
-    Published,
+    PublishImages,
     /// An operator reactivates a drained node.
-    DrainTakenBack(NodeId),
+    UndoDrain(NodeId),
     /// A host's network link is restored.
-    Mend(usize),
+    RestoreLink(usize),
     /// A host powers on and its agent starts.
     PowerOn(usize),
     /// An unresponsive Engine recovers.
-    EngineSpeaks(usize),
+    UnfreezeEngine(usize),
 }
 
 /// A simulated cluster with its clock, random generator and event queue.
@@ -86,22 +86,22 @@ pub struct World {
     pub(crate) trace: Trace,
     pub(crate) log: Log,
     pub(crate) managers: Vec<Manager>,
-    pub(crate) lead: Option<Lead>,
+    pub(crate) lead: Option<Leadership>,
     /// A partitioned leader that has not stepped down yet.
-    pub(crate) former: Option<Lead>,
+    pub(crate) stale_leader: Option<Leadership>,
     pub(crate) term: u64,
     pub(crate) agents: Vec<Agent>,
     pub(crate) oracle: Oracle,
-    pub(crate) tally: Tally,
+    pub(crate) coverage: Coverage,
     pub(crate) faults: Faults,
     /// Whether to lose the leader while its next proposal is in flight.
-    pub(crate) leader_doomed: bool,
+    pub(crate) lose_leader_on_propose: bool,
     /// The transient failures and the time at which each ends.
-    pub(crate) ails: BTreeMap<Ailment, u64>,
+    pub(crate) transient_failures: BTreeMap<TransientFailure, u64>,
     /// Number of images that were deployed before they were published.
     pub(crate) late_images: u64,
     /// Time of the last commit.
-    pub(crate) written_at: u64,
+    pub(crate) last_commit_at: u64,
 }
 
 /// Whether random faults and operator actions are enabled.
@@ -113,26 +113,26 @@ pub(crate) enum Faults {
 
 impl World {
     /// Creates a world with `managers` managers and no cluster.
-    pub(crate) fn new(seed: u64, managers: usize, story: Story) -> Self {
+    pub(crate) fn new(seed: u64, managers: usize, trace_mode: TraceMode) -> Self {
         Self {
             now: EPOCH_MS,
             rng: StdRng::seed_from_u64(seed),
             ids: IdSource::from_seed(seed ^ 0x5eed),
             queue: Queue::new(),
-            trace: Trace::new(story),
+            trace: Trace::new(trace_mode),
             log: Log::default(),
             managers: (0..managers).map(|_| Manager::default()).collect(),
             lead: None,
-            former: None,
+            stale_leader: None,
             term: 0,
             agents: Vec::new(),
             oracle: Oracle::default(),
-            tally: Tally::default(),
+            coverage: Coverage::default(),
             faults: Faults::On,
-            leader_doomed: false,
-            ails: BTreeMap::new(),
+            lose_leader_on_propose: false,
+            transient_failures: BTreeMap::new(),
             late_images: 0,
-            written_at: EPOCH_MS,
+            last_commit_at: EPOCH_MS,
         }
     }
 
@@ -142,7 +142,7 @@ impl World {
     }
 
     /// Returns `true` with probability `percent` while faults are enabled, and `false` otherwise.
-    pub(crate) fn mishap(&mut self, percent: u64) -> bool {
+    pub(crate) fn fault_chance(&mut self, percent: u64) -> bool {
         self.faults == Faults::On && self.between(1, 100) <= percent
     }
 
@@ -156,18 +156,18 @@ impl World {
         if from.is_empty() {
             return None;
         }
-        let at = self.between(0, from.len() as u64 - 1);
-        from.get(usize::try_from(at).expect("an index fits")).copied()
+        let index = self.between(0, from.len() as u64 - 1);
+        from.get(usize::try_from(index).expect("an index fits")).copied()
     }
 
     /// Schedules `event` after a delay.
-    pub(crate) fn after(&mut self, delay_ms: u64, event: Event) {
-        self.at(self.now + delay_ms, event);
+    pub(crate) fn schedule_after(&mut self, delay_ms: u64, event: Event) {
+        self.schedule_at(self.now + delay_ms, event);
     }
 
     /// Schedules `event` at `time`, or immediately if that is in the past.
-    pub(crate) fn at(&mut self, time: u64, event: Event) {
-        self.queue.put(time.max(self.now), event);
+    pub(crate) fn schedule_at(&mut self, time: u64, event: Event) {
+        self.queue.push(time.max(self.now), event);
     }
 
     /// Returns the simulated time, without any clock offset.
@@ -176,22 +176,22 @@ impl World {
     }
 
     /// Adds a line to the trace. The closure is not called if tracing is off.
-    pub(crate) fn tell(&mut self, what: impl FnOnce() -> String) {
-        if self.trace.story() != Story::Untold {
-            self.trace.line(self.now - EPOCH_MS, &what());
+    pub(crate) fn trace_line(&mut self, message: impl FnOnce() -> String) {
+        if self.trace.mode() != TraceMode::Off {
+            self.trace.line(self.now - EPOCH_MS, &message());
         }
     }
 
     /// Returns the state after the last committed entry.
     #[must_use]
-    pub fn front(&self) -> &State {
-        &self.log.front
+    pub fn committed_state(&self) -> &State {
+        &self.log.state
     }
 
     /// Removes the pending proposals of `term` from the queue, and returns them in commit order.
-    pub(crate) fn take_commits(&mut self, term: u64) -> Vec<Entry> {
-        let is_its = |event: &Event| matches!(event, Event::Commit(of, _) if *of == term);
-        let taken = self.queue.take_all(is_its).into_iter();
+    pub(crate) fn take_commits(&mut self, term: u64) -> Vec<PendingProposal> {
+        let is_of_term = |event: &Event| matches!(event, Event::Commit(commit_term, _) if *commit_term == term);
+        let taken = self.queue.take_all(is_of_term).into_iter();
         taken
             .filter_map(|event| match event {
                 Event::Commit(_, entry) => Some(*entry),
@@ -206,12 +206,12 @@ impl World {
         while let Some((time, event)) = self.queue.take_next(until) {
             self.now = time;
             self.trace.event(time, &event);
-            self.happen(event);
+            self.dispatch(event);
         }
         self.now = until;
     }
 
-    fn happen(&mut self, event: Event) {
+    fn dispatch(&mut self, event: Event) {
         match event {
             Event::Commit(term, entry) => self.commit(term, *entry),
             Event::Deliver(manager, upto) => self.deliver(manager, upto),
@@ -222,33 +222,33 @@ impl World {
                 }
             }
             Event::Elect => self.elect(),
-            Event::FormerAware(term) => self.former_aware(term),
+            Event::StaleLeaderStepsDown(term) => self.step_down_stale_leader(term),
             Event::ManagerUp(manager) => self.manager_up(manager),
-            Event::Up(term, agent, up) => self.as_leader_of(term, |world| world.hear(term, agent, up)),
-            Event::Down(agent, life, down) => self.agent_hears(agent, life, down),
-            Event::Agent(agent, life, event) => self.agent_event(agent, life, event),
-            Event::Fault(fault) => self.fault(fault),
-            Event::Operator => self.operator(),
-            Event::Release => self.release(),
+            Event::ToLeader(term, agent, message) => self.as_leader_of(term, |world| world.handle_agent_message(term, agent, message)),
+            Event::ToAgent(agent, generation, message) => self.handle_leader_message(agent, generation, message),
+            Event::Agent(agent, generation, event) => self.agent_event(agent, generation, event),
+            Event::Fault(fault) => self.inject_fault(fault),
+            Event::Operator => self.run_operator(),
+            Event::StackAction => self.run_stack_action(),
             Event::FollowStacks => self.follow_stacks(),
             Event::Watch(watcher) => self.watch(watcher),
-            Event::LookForSecrets => self.look_for_secrets(),
-            Event::Restock => self.restock(),
-            Event::Steer => self.steer(),
-            Event::Published => self.publish(),
-            Event::DrainTakenBack(node) => self.take_back_drain(node),
-            Event::Mend(agent) => self.mend(agent),
+            Event::AuditSecrets => self.audit_secrets(),
+            Event::Replenish => self.replenish(),
+            Event::ControlRollout => self.control_rollout(),
+            Event::PublishImages => self.publish_late_images(),
+            Event::UndoDrain(node) => self.undo_drain(node),
+            Event::RestoreLink(agent) => self.restore_link(agent),
             Event::PowerOn(agent) => self.power_on(agent),
-            Event::EngineSpeaks(agent) => self.engine_speaks(agent),
+            Event::UnfreezeEngine(agent) => self.unfreeze_engine(agent),
         }
     }
 
     /// Aborts the run with a message. With tracing off it unwinds without printing, because the caller reruns
     /// the seed with tracing on.
-    pub(crate) fn fail(&self, what: &str) -> ! {
-        if self.trace.story() == Story::Untold {
-            resume_unwind(Box::new(what.to_owned()));
+    pub(crate) fn fail(&self, message: &str) -> ! {
+        if self.trace.mode() == TraceMode::Off {
+            resume_unwind(Box::new(message.to_owned()));
         }
-        panic!("{what}\nat {} ms", self.now - EPOCH_MS);
+        panic!("{message}\nat {} ms", self.now - EPOCH_MS);
     }
 }

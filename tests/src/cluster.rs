@@ -14,11 +14,11 @@ use crate::guide;
 
 /// The managers' cluster port.
 pub const PORT: u16 = 4600;
-const FORM_WITHIN: Duration = Duration::from_secs(120);
+const FORM_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A running container of a service, as reported by its Engine.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Running {
+pub struct RunningContainer {
     /// The host's number.
     pub host: usize,
     /// The container's id.
@@ -53,7 +53,7 @@ impl Cluster {
     }
 
     /// Runs the commands of the guide's installation page on a bed of three hosts, which all become managers.
-    pub fn by_the_guide(bed: Bed) -> Result<Self> {
+    pub fn from_guide(bed: Bed) -> Result<Self> {
         let tarball = package::tarball()?;
         let tarball = std::fs::read(&tarball).map_err(|source| BedError::File {
             path: tarball,
@@ -76,26 +76,26 @@ impl Cluster {
     /// `agents` join as agents.
     pub fn form_with(bed: Bed, managers: usize, agents: usize) -> Result<Self> {
         bed.on_all(package::install_shared)?;
-        Self::of_installed(bed, managers, agents)
+        Self::from_installed(bed, managers, agents)
     }
 
     /// Like [`Cluster::form_with`], on hosts that already have Shoal installed.
-    pub fn of_installed(bed: Bed, managers: usize, agents: usize) -> Result<Self> {
+    pub fn from_installed(bed: Bed, managers: usize, agents: usize) -> Result<Self> {
         let cluster = Self { bed, managers };
         let first = cluster.bed.host(1);
         first.wait_sh(
             "the manager to wait",
-            FORM_WITHIN,
+            FORM_TIMEOUT,
             "test -S /run/shoal/manager.sock",
         )?;
         first.sh("shoal-manager init")?;
-        first.wait_sh("the first manager to lead", FORM_WITHIN, "shoal cluster status")?;
+        first.wait_sh("the first manager to lead", FORM_TIMEOUT, "shoal cluster status")?;
         let manager_token = first.sh("shoal cluster join-token manager --quiet")?;
         let worker_token = first.sh("shoal cluster join-token worker --quiet")?;
         for host in &cluster.bed.hosts()[1..managers] {
             host.wait_sh(
                 "the manager to wait",
-                FORM_WITHIN,
+                FORM_TIMEOUT,
                 "test -S /run/shoal/manager.sock",
             )?;
             host.sh(&format!(
@@ -104,7 +104,7 @@ impl Cluster {
             ))?;
         }
         for host in &cluster.bed.hosts()[..agents] {
-            host.wait_sh("the agent to wait", FORM_WITHIN, "test -S /run/shoal/agent.sock")?;
+            host.wait_sh("the agent to wait", FORM_TIMEOUT, "test -S /run/shoal/agent.sock")?;
             host.sh(&format!(
                 "shoal-agent join {}:{PORT} --token {worker_token}",
                 first.address()
@@ -122,8 +122,8 @@ impl Cluster {
     /// Runs `shoal` with `arguments` on the first manager host that is powered on.
     pub fn shoal(&self, arguments: &str) -> Result<Output> {
         let on = self.managers().iter().find(|host| host.is_on());
-        let host = on.ok_or_else(|| BedError::Refused("no manager's host has power".into()))?;
-        host.exec_within(Duration::from_secs(180), &format!("shoal {arguments}"))
+        let host = on.ok_or_else(|| BedError::Other("no manager's host has power".into()))?;
+        host.exec_with_timeout(Duration::from_secs(180), &format!("shoal {arguments}"))
     }
 
     /// Like [`Cluster::shoal`], but returns standard output. A non-zero exit code is an error that includes
@@ -134,7 +134,7 @@ impl Cluster {
             return out.ok();
         }
         let logs: String = self.bed.hosts().iter().map(|host| self.logs_of(host)).collect();
-        Err(BedError::Refused(format!(
+        Err(BedError::Other(format!(
             "{logs}\n`shoal {arguments}` -> {:?}\n{}",
             out.code,
             out.text()
@@ -154,14 +154,14 @@ impl Cluster {
     pub fn list(&self, arguments: &str) -> Result<Vec<Value>> {
         let text = self.ok(&format!("{arguments} --format json"))?;
         let read = |line: &str| {
-            serde_json::from_str(line).map_err(|e| BedError::Refused(format!("`{arguments}`: {e}: {line}")))
+            serde_json::from_str(line).map_err(|e| BedError::Other(format!("`{arguments}`: {e}: {line}")))
         };
         text.lines().filter(|line| !line.is_empty()).map(read).collect()
     }
 
     /// Waits until exactly `count` nodes are ready.
     pub fn wait_ready(&self, count: usize) -> Result<()> {
-        wait_for(&format!("{count} nodes to be ready"), FORM_WITHIN, || {
+        wait_for(&format!("{count} nodes to be ready"), FORM_TIMEOUT, || {
             let nodes = self.list("node ls").map_err(|e| e.to_string())?;
             let ready = nodes.iter().filter(|node| node["Status"] == "ready").count();
             if ready == count {
@@ -174,37 +174,37 @@ impl Cluster {
 
     /// Waits for a leader and returns its host number.
     pub fn leader(&self) -> Result<usize> {
-        self.leader_but_for(0)
+        self.leader_excluding(0)
     }
 
-    /// Waits until another manager reports a leader other than host `but_for`, and returns the leader's host
+    /// Waits until another manager reports a leader other than host `excluded`, and returns the leader's host
     /// number.
-    pub fn leader_but_for(&self, but_for: usize) -> Result<usize> {
-        wait_for("a leader", FORM_WITHIN, || {
-            let asked = self
+    pub fn leader_excluding(&self, excluded: usize) -> Result<usize> {
+        wait_for("a leader", FORM_TIMEOUT, || {
+            let others = self
                 .managers()
                 .iter()
-                .filter(|host| host.is_on() && host.number() != but_for);
-            let told = asked
-                .filter_map(leader_as_told_by)
-                .find(|number| *number != but_for);
-            told.ok_or_else(|| "no manager tells of one".to_owned())
+                .filter(|host| host.is_on() && host.number() != excluded);
+            let reported = others
+                .filter_map(leader_reported_by)
+                .find(|number| *number != excluded);
+            reported.ok_or_else(|| "no manager tells of one".to_owned())
         })
     }
 
     /// Returns the running containers of a service on all hosts with a responsive Engine.
-    pub fn running(&self, service: &str) -> Vec<Running> {
+    pub fn running(&self, service: &str) -> Vec<RunningContainer> {
         let hosts = self.bed.hosts().iter();
-        let mut found: Vec<Running> = hosts
+        let mut containers: Vec<RunningContainer> = hosts
             .flat_map(|host| running_on(host, service).unwrap_or_default())
             .collect();
-        found.sort();
-        found
+        containers.sort();
+        containers
     }
 
     /// Waits until exactly `count` containers of a service run, and returns them.
-    pub fn wait_running(&self, service: &str, count: usize, within: Duration) -> Result<Vec<Running>> {
-        wait_for(&format!("{count} containers of {service}"), within, || {
+    pub fn wait_running(&self, service: &str, count: usize, timeout: Duration) -> Result<Vec<RunningContainer>> {
+        wait_for(&format!("{count} containers of {service}"), timeout, || {
             let running = self.running(service);
             if running.len() == count {
                 return Ok(running);
@@ -217,15 +217,15 @@ impl Cluster {
 
     /// Waits until an HTTP request from a host to `port` on its own address succeeds, and returns the
     /// response body.
-    pub fn wait_answer(&self, host: usize, port: u16, within: Duration) -> Result<String> {
+    pub fn wait_http_response(&self, host: usize, port: u16, timeout: Duration) -> Result<String> {
         let host = self.bed.host(host);
         let command = format!("curl -sf --max-time 2 http://{}:{port}/", host.address());
-        host.wait_sh(&format!("port {port} to answer"), within, &command)
+        host.wait_sh(&format!("port {port} to answer"), timeout, &command)
     }
 }
 
 /// Returns the running containers of a service on one host.
-fn running_on(host: &Host, service: &str) -> Result<Vec<Running>> {
+fn running_on(host: &Host, service: &str) -> Result<Vec<RunningContainer>> {
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     let containers = host.engine_get("/containers/json")?;
     let containers = containers.as_array().into_iter().flatten();
@@ -233,7 +233,7 @@ fn running_on(host: &Host, service: &str) -> Result<Vec<Running>> {
         .filter(|container| container["Labels"]["com.docker.swarm.service.name"] == service)
         .map(|container| {
             let details = host.engine_get(&format!("/containers/{}/json", text(&container["Id"])))?;
-            Ok(Running {
+            Ok(RunningContainer {
                 host: host.number(),
                 container: text(&details["Id"]),
                 started_at: text(&details["State"]["StartedAt"]),
@@ -244,28 +244,28 @@ fn running_on(host: &Host, service: &str) -> Result<Vec<Running>> {
 }
 
 /// Returns the leader's host number, if the manager on `host` responds within 3 s and reports a leader.
-fn leader_as_told_by(host: &Host) -> Option<usize> {
+fn leader_reported_by(host: &Host) -> Option<usize> {
     let out = host
-        .exec_within(Duration::from_secs(3), "shoal cluster status --format json")
+        .exec_with_timeout(Duration::from_secs(3), "shoal cluster status --format json")
         .ok()?;
     let status: Value = serde_json::from_str(&out.ok().ok()?).ok()?;
-    let leads = status["Managers"]
+    let leader = status["Managers"]
         .as_array()?
         .iter()
         .find(|manager| manager["Leader"] == true)?;
-    leads["Hostname"].as_str()?.trim_start_matches('h').parse().ok()
+    leader["Hostname"].as_str()?.trim_start_matches('h').parse().ok()
 }
 
 /// Repeats `request`, a run of `traffic ask`, until `tasks` different tasks respond and no request is lost.
 pub fn wait_for_responses(
     path: &str,
     tasks: usize,
-    within: Duration,
+    timeout: Duration,
     request: impl Fn() -> Result<String>,
 ) -> Result<String> {
     wait_for(
         &format!("{tasks} tasks to respond through {path}"),
-        within,
+        timeout,
         || {
             let responses = request().map_err(|error| error.to_string())?;
             let senders: BTreeSet<_> = responses.lines().map(|line| line.split(' ').next()).collect();
@@ -279,6 +279,6 @@ pub fn wait_for_responses(
 }
 
 /// Returns the container ids. Equal sets mean that no container was replaced.
-pub fn ids(running: &[Running]) -> BTreeSet<String> {
-    running.iter().map(|one| one.container.clone()).collect()
+pub fn ids(running: &[RunningContainer]) -> BTreeSet<String> {
+    running.iter().map(|entry| entry.container.clone()).collect()
 }

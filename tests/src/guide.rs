@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use crate::bed::{Bed, BedError, Result};
 
-const BLOCK_WITHIN: Duration = Duration::from_secs(400);
+const BLOCK_TIMEOUT: Duration = Duration::from_secs(400);
 /// Command that lists the cluster's tasks for a failure message.
 const TASKS: &str = "shoal service ls; shoal service ls -q | xargs -n 1 shoal service ps --no-trunc";
 
@@ -37,19 +37,19 @@ pub fn page(name: &str) -> String {
 /// Panics if a block is unterminated or does not list its hosts.
 #[must_use]
 pub fn blocks(page: &str) -> Vec<Block> {
-    let mut found = Vec::new();
+    let mut parsed = Vec::new();
     for part in page.split("```sh\n").skip(1) {
         let (block, _) = part.split_once("```").expect("a block ends");
         let (first, commands) = block.split_once('\n').expect("a block has lines");
         let hosts = first.strip_prefix("# on ").expect("a block says where it runs");
         let number = |host: &str| host.trim_start_matches('h').parse().expect("h1, h2, h3");
         let hosts = hosts.split_whitespace().map(number).collect();
-        found.push(Block {
+        parsed.push(Block {
             hosts,
             commands: commands.to_owned(),
         });
     }
-    found
+    parsed
 }
 
 /// Runs all blocks of the page `name` in order, each on the hosts it lists.
@@ -82,7 +82,7 @@ fn run_blocks(bed: &Bed, name: &str, text: &str) -> Result<()> {
     for Block { hosts, commands } in blocks {
         for host in hosts.into_iter().map(|number| bed.host(number)) {
             copy_tokens(bed, host.number())?;
-            let out = host.exec_within(BLOCK_WITHIN, &format!("set -e\n{commands}"))?;
+            let out = host.exec_with_timeout(BLOCK_TIMEOUT, &format!("set -e\n{commands}"))?;
             if !out.success() {
                 let logs = host.log_tail("shoal-manager")
                     + &host.log_tail("shoal-agent")
@@ -92,7 +92,7 @@ fn run_blocks(bed: &Bed, name: &str, text: &str) -> Result<()> {
                         .map(|tasks| tasks.text())
                         .unwrap_or_default();
                 let (host, code, text) = (host.name(), out.code, out.text());
-                return Err(BedError::Refused(format!(
+                return Err(BedError::Other(format!(
                     "{name}, on {host}:\n{commands}\n-> {code:?}\n{text}{logs}"
                 )));
             }

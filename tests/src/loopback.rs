@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 use rustix::process::{Pid, Signal, kill_process_group};
 
-use crate::bed::{must, package, wait_for};
+use crate::bed::{run_checked, package, wait_for};
 
 /// A directory with the unpacked package and one manager's data.
 #[derive(Debug)]
@@ -89,7 +89,7 @@ impl Loopback {
     pub fn new(directory: &Path) -> Result<Self> {
         fs::create_dir_all(directory)?;
         let (to, tarball) = (directory.to_string_lossy(), package::tarball()?);
-        must(
+        run_checked(
             "tar",
             &[
                 "-C",
@@ -116,7 +116,7 @@ impl Loopback {
 
     /// Starts a command line, split at whitespace. The packaged programs come first in its `PATH`.
     fn spawn(&self, line: &str) -> io::Result<Process> {
-        let mut words = line.split_whitespace();
+        let mut args = line.split_whitespace();
         let path = format!(
             "{}/bin:{}",
             self.directory.display(),
@@ -127,8 +127,8 @@ impl Loopback {
             .append(true)
             .open(self.directory.join("log"))?;
         Process::spawn(
-            Command::new(words.next().unwrap_or_default())
-                .args(words)
+            Command::new(args.next().unwrap_or_default())
+                .args(args)
                 .current_dir(&self.directory)
                 .env("PATH", path)
                 .env("SHOAL_HOST", format!("unix://{}", self.socket().display()))

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 
-use super::{none, root};
+use super::{assert_no_violations, root};
 
 const TABLE: &str = "manager/core/CONFORMANCE.md";
 const SCRIPTS: &str = "manager/core/tests/scripts";
@@ -62,24 +62,24 @@ const GROUPS: [(&str, usize); 46] = [
 ];
 
 /// The valid statuses of a row, and whether each requires a test.
-const VERDICTS: [(&str, Tests); 5] = [
-    ("proven", Tests::Needed),
-    ("better", Tests::Needed),
-    ("partly", Tests::Needed),
-    ("apart", Tests::Free),
-    ("missing", Tests::Free),
+const STATUSES: [(&str, TestRequirement); 5] = [
+    ("proven", TestRequirement::Required),
+    ("better", TestRequirement::Required),
+    ("partly", TestRequirement::Required),
+    ("apart", TestRequirement::Optional),
+    ("missing", TestRequirement::Optional),
 ];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Tests {
-    Needed,
-    Free,
+enum TestRequirement {
+    Required,
+    Optional,
 }
 
 struct Row<'t> {
     number: &'t str,
-    what: &'t str,
-    verdict: &'t str,
+    description: &'t str,
+    status: &'t str,
     proof: &'t str,
 }
 
@@ -90,13 +90,13 @@ fn rows(text: &str) -> Vec<Row<'_>> {
         let cells: Vec<&str> = line.trim_matches('|').split('|').map(str::trim).collect();
         let is_number = cells[0]
             .split_once('-')
-            .is_some_and(|(group, at)| group.chars().all(char::is_uppercase) && at.parse::<usize>().is_ok());
+            .is_some_and(|(group, index)| group.chars().all(char::is_uppercase) && index.parse::<usize>().is_ok());
         if is_number {
             assert_eq!(cells.len(), 4, "{TABLE}: four cells: {line}");
             rows.push(Row {
                 number: cells[0],
-                what: cells[1],
-                verdict: cells[2],
+                description: cells[1],
+                status: cells[2],
                 proof: cells[3],
             });
         }
@@ -105,7 +105,7 @@ fn rows(text: &str) -> Vec<Row<'_>> {
 }
 
 /// Returns the names that are quoted in backticks.
-fn named(proof: &str) -> impl Iterator<Item = &str> {
+fn quoted_names(proof: &str) -> impl Iterator<Item = &str> {
     proof.split('`').skip(1).step_by(2)
 }
 
@@ -121,61 +121,61 @@ fn exists(root: &Path, name: &str) -> bool {
     let lines: Vec<&str> = text.lines().map(str::trim).collect();
     let head = format!("fn {test}(");
     let is_head = |line: &str| line.starts_with(&head) || line.starts_with(&format!("async {head}"));
-    let found = lines.iter().position(|line| is_head(line));
+    let position = lines.iter().position(|line| is_head(line));
     if text.contains("scenarios!") && lines.contains(&format!("{test},").as_str()) {
-        return found.is_some();
+        return position.is_some();
     }
     // The test attribute must be within the four preceding lines.
-    found.is_some_and(|at| {
-        lines[at.saturating_sub(4)..at]
+    position.is_some_and(|index| {
+        lines[index.saturating_sub(4)..index]
             .iter()
             .any(|line| line.starts_with("#[test]") || line.starts_with("#[tokio::test"))
     })
 }
 
 #[test]
-fn every_requirement_of_conformance_has_a_test_that_exists_or_says_why_not() {
+fn every_requirement_has_a_test_or_a_reason() {
     let root = root();
     let text = fs::read_to_string(root.join(TABLE)).expect("the table of conformance");
     let rows = rows(&text);
-    let mut broken = Vec::new();
+    let mut violations = Vec::new();
     for row in &rows {
-        let Some((_, tests)) = VERDICTS.iter().find(|(verdict, _)| *verdict == row.verdict) else {
-            broken.push(format!("{}: {:?} is no verdict", row.number, row.verdict));
+        let Some((_, tests)) = STATUSES.iter().find(|(status, _)| *status == row.status) else {
+            violations.push(format!("{}: {:?} is no verdict", row.number, row.status));
             continue;
         };
-        if row.what.is_empty() || row.proof.is_empty() {
-            broken.push(format!("{}: an empty cell", row.number));
+        if row.description.is_empty() || row.proof.is_empty() {
+            violations.push(format!("{}: an empty cell", row.number));
         }
-        if *tests == Tests::Needed && named(row.proof).next().is_none() {
-            broken.push(format!("{}: {} without a test", row.number, row.verdict));
+        if *tests == TestRequirement::Required && quoted_names(row.proof).next().is_none() {
+            violations.push(format!("{}: {} without a test", row.number, row.status));
         }
-        let missing = named(row.proof).filter(|name| !exists(&root, name));
-        broken.extend(missing.map(|name| format!("{}: no test {name}", row.number)));
+        let missing = quoted_names(row.proof).filter(|name| !exists(&root, name));
+        violations.extend(missing.map(|name| format!("{}: no test {name}", row.number)));
     }
-    none("a row names tests that exist, or says why it has none", &broken);
-    let wanted: Vec<String> = GROUPS
+    assert_no_violations("a row names tests that exist, or says why it has none", &violations);
+    let expected: Vec<String> = GROUPS
         .iter()
-        .flat_map(|(group, count)| (1..=*count).map(move |at| format!("{group}-{at:02}")))
+        .flat_map(|(group, count)| (1..=*count).map(move |index| format!("{group}-{index:02}")))
         .collect();
-    let found: Vec<&str> = rows.iter().map(|row| row.number).collect();
-    assert_eq!(found, wanted, "rows of {TABLE}, in their order");
+    let actual: Vec<&str> = rows.iter().map(|row| row.number).collect();
+    assert_eq!(actual, expected, "rows of {TABLE}, in their order");
 }
 
 #[test]
-fn the_table_of_conformance_counts_itself_rightly() {
+fn conformance_totals_match_the_rows() {
     let text = fs::read_to_string(root().join(TABLE)).expect("the table of conformance");
     let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
     for row in rows(&text) {
-        *counts.entry(row.verdict).or_default() += 1;
+        *counts.entry(row.status).or_default() += 1;
     }
-    let broken: Vec<String> = VERDICTS
+    let violations: Vec<String> = STATUSES
         .iter()
-        .map(|(verdict, _)| (verdict, counts.get(verdict).copied().unwrap_or_default()))
-        .filter(|(verdict, count)| !text.contains(&format!("| {verdict} | {count} |")))
-        .map(|(verdict, count)| format!("{verdict}: {count}"))
+        .map(|(status, _)| (status, counts.get(status).copied().unwrap_or_default()))
+        .filter(|(status, count)| !text.contains(&format!("| {status} | {count} |")))
+        .map(|(status, count)| format!("{status}: {count}"))
         .collect();
-    none("the count at the top is what the rows say", &broken);
+    assert_no_violations("the count at the top is what the rows say", &violations);
 }
 
 #[test]

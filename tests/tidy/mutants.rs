@@ -5,23 +5,23 @@ mod table;
 
 use std::fs;
 
-use super::{none, root};
+use super::{assert_no_violations, root};
 use table::MUTANTS;
 
 #[test]
-fn every_mutant_has_its_place() {
+fn every_mutant_matches_exactly_once() {
     let root = root();
-    let mut broken = Vec::new();
+    let mut violations = Vec::new();
     for mutant in &MUTANTS {
         let (name, file) = (mutant.name, mutant.file);
         let text = fs::read_to_string(root.join(file)).unwrap_or_default();
-        let places = text.matches(mutant.from).count();
-        if places != 1 || mutant.from == mutant.to {
-            broken.push(format!("{name}: {file} has {:?} {places} times", mutant.from));
+        let occurrences = text.matches(mutant.from).count();
+        if occurrences != 1 || mutant.from == mutant.to {
+            violations.push(format!("{name}: {file} has {:?} {occurrences} times", mutant.from));
         }
     }
-    none(
+    assert_no_violations(
         "a mutant replaces an expression that is there once (tests/sim/mutants.rs)",
-        &broken,
+        &violations,
     );
 }

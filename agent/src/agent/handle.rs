@@ -5,18 +5,18 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use shoal_proto::id::TaskId;
 use tokio::sync::{Notify, mpsc, watch};
 
-use crate::assignments::{SetIndex, Update};
+use crate::assignments::{AssignmentVersion, AssignmentUpdate};
 use crate::network::probe::Probes;
-use crate::network::{Told, wireguard};
+use crate::network::{NetworkStatus, wireguard};
 use crate::reporter::Reporter;
 use crate::shutdown::ShutdownProgress;
 use crate::task::ShutdownPhase;
 
 /// A command for the event loop. All but `HostShutdown` come from a manager.
 #[derive(Debug)]
-pub enum Word {
+pub enum ManagerCommand {
     /// Applies a complete or incremental assignment update.
-    Update(Box<Update>),
+    Update(Box<AssignmentUpdate>),
     /// Removes a task that is not in the assignments.
     Remove(TaskId),
     /// Keeps a task that is not in the assignments.
@@ -34,7 +34,7 @@ pub enum Word {
 pub struct Outbox {
     reporter: Mutex<Reporter>,
     /// Notified when there may be new reports.
-    pub bell: Notify,
+    pub notify: Notify,
 }
 
 impl Outbox {
@@ -46,9 +46,9 @@ impl Outbox {
 
 /// A summary of the node's state, for heartbeats and for callers that wait on a condition.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Progress {
+pub struct AgentProgress {
     /// Version of the newest accepted assignment set.
-    pub seen: SetIndex,
+    pub accepted: AssignmentVersion,
     /// Raft index of the newest assignment set for which the kernel's network is configured.
     pub applied: u64,
     /// Number of this cluster's containers on the node.
@@ -56,11 +56,11 @@ pub struct Progress {
     /// Number of running tasks.
     pub running: usize,
     /// Whether the Engine responds and the container cache is in sync with it.
-    pub engine_answers: bool,
+    pub engine_reachable: bool,
     /// Whether the node is leaving and all of the cluster's containers, networks and files are removed.
     pub cleared: bool,
     /// The status of the node's network.
-    pub network: Told,
+    pub network: NetworkStatus,
     /// Set while the host shuts down.
     pub shutdown: Option<ShutdownProgress>,
 }
@@ -68,21 +68,21 @@ pub struct Progress {
 /// A handle to a running event loop. Cheap to clone.
 #[derive(Clone)]
 pub struct AgentHandle {
-    pub(super) words: mpsc::UnboundedSender<Word>,
+    pub(super) commands: mpsc::UnboundedSender<ManagerCommand>,
     /// Reports for the manager.
     pub outbox: Arc<Outbox>,
     /// The node's current progress.
-    pub progress: watch::Receiver<Progress>,
+    pub progress: watch::Receiver<AgentProgress>,
     /// Results of the reachability probes to other nodes.
     pub probes: Probes,
     /// The status of WireGuard encryption.
-    pub sealed: watch::Receiver<wireguard::Told>,
+    pub wireguard: watch::Receiver<wireguard::WireguardStatus>,
 }
 
 impl AgentHandle {
     /// Queues a command for the loop.
-    pub fn say(&self, word: Word) {
+    pub fn send(&self, command: ManagerCommand) {
         // The loop outlives every session, so the error can be ignored.
-        self.words.send(word).ok();
+        self.commands.send(command).ok();
     }
 }

@@ -39,9 +39,9 @@ use shoal_proto::service::Protocol;
 
 use super::exec::Execution;
 use super::{
-    API_MIN, Attachment, ContainerPlan, Credentials, Engine, EngineError, EngineEvent, EngineInfo,
-    EngineResult, LABEL_CLUSTER, LABEL_NETWORK, Listed, LogChunk, LogQuery, NetworkPlan, NetworkSeen,
-    Observed, Resolved, Usage, VolumePlan, VolumeSeen,
+    API_MIN, Attachment, ContainerPlan, RegistryCredentials, Engine, EngineError, EngineEvent, EngineInfo,
+    EngineResult, LABEL_CLUSTER, LABEL_NETWORK, ListedContainer, LogChunk, LogQuery, NetworkPlan, ObservedNetwork,
+    ObservedContainer, ResolvedImage, Usage, VolumePlan, ObservedVolume,
 };
 
 /// Timeout for calls other than stops, pulls and streams.
@@ -58,9 +58,9 @@ pub struct DockerEngine {
     log_driver: Mutex<Option<String>>,
     /// Held from the lookup of a network until its creation, because the Engine accepts duplicate network
     /// names.
-    making_network: tokio::sync::Mutex<()>,
+    network_creation_lock: tokio::sync::Mutex<()>,
     /// Held for reading while a container starts, and for writing while two volumes swap their contents.
-    starting: tokio::sync::RwLock<()>,
+    start_lock: tokio::sync::RwLock<()>,
     /// The file that lists the images which this client pulled. Without it, no image is pruned.
     pull_ledger: Option<tokio::sync::Mutex<PathBuf>>,
 }
@@ -75,8 +75,8 @@ impl DockerEngine {
             client: OnceLock::new(),
             api: Mutex::new(None),
             log_driver: Mutex::new(None),
-            making_network: tokio::sync::Mutex::new(()),
-            starting: tokio::sync::RwLock::new(()),
+            network_creation_lock: tokio::sync::Mutex::new(()),
+            start_lock: tokio::sync::RwLock::new(()),
             pull_ledger: None,
         }
     }
@@ -98,7 +98,7 @@ impl DockerEngine {
 
     /// Returns a new client for the same socket, for streams and tasks that outlive `self`. It shares no
     /// locks or caches with `self`.
-    fn anew(&self) -> Self {
+    fn detached(&self) -> Self {
         Self::new(&self.socket.to_string_lossy())
     }
 
@@ -108,30 +108,30 @@ impl DockerEngine {
         }
         let path = self.socket.to_string_lossy();
         let client = Docker::connect_with_unix(&path, CALL_TIMEOUT_S, API_DEFAULT_VERSION);
-        let client = client.map_err(|error| self.refine(error))?;
+        let client = client.map_err(|error| self.convert_error(error))?;
         let client = client.with_request_modifier(auth::use_base64url);
         Ok(self.client.get_or_init(|| client).clone())
     }
 
     /// Returns the bollard client with a different request timeout.
-    fn patient(&self, wait: Duration) -> EngineResult<Docker> {
-        Ok(self.client()?.with_timeout(wait))
+    fn client_with_timeout(&self, timeout: Duration) -> EngineResult<Docker> {
+        Ok(self.client()?.with_timeout(timeout))
     }
 
     /// Converts a bollard error into an `EngineError`.
-    fn refine(&self, error: ClientError) -> EngineError {
+    fn convert_error(&self, error: ClientError) -> EngineError {
         match error {
             ClientError::DockerResponseServerError { status_code, message } => match status_code {
-                404 => EngineError::Missing(message),
+                404 => EngineError::NotFound(message),
                 409 => EngineError::Conflict(message),
-                _ => EngineError::Refused(words::plain(&message)),
+                _ => EngineError::Rejected(words::simplify(&message)),
             },
-            ClientError::DockerStreamError { error } => EngineError::Refused(error),
+            ClientError::DockerStreamError { error } => EngineError::Rejected(error),
             ClientError::JsonDataError { message, .. } => {
-                EngineError::Refused(format!("answer of the engine was not understood: {message}"))
+                EngineError::Rejected(format!("answer of the engine was not understood: {message}"))
             }
-            ClientError::SocketNotFoundError(path) => EngineError::Silent(format!("no socket at {path}")),
-            other => EngineError::Silent(format!("{} at {}", chain(&other), self.socket.display())),
+            ClientError::SocketNotFoundError(path) => EngineError::Unreachable(format!("no socket at {path}")),
+            other => EngineError::Unreachable(format!("{} at {}", error_chain(&other), self.socket.display())),
         }
     }
 
@@ -142,7 +142,7 @@ impl DockerEngine {
     fn succeeded<T>(&self, response: Result<T, ClientError>) -> EngineResult<()> {
         match response {
             Ok(_) | Err(ClientError::JsonDataError { .. }) => Ok(()),
-            Err(error) => Err(self.refine(error)),
+            Err(error) => Err(self.convert_error(error)),
         }
     }
 
@@ -152,7 +152,7 @@ impl DockerEngine {
         if let Some(driver) = cached {
             return Ok(driver);
         }
-        let info = self.client()?.info().await.map_err(|error| self.refine(error))?;
+        let info = self.client()?.info().await.map_err(|error| self.convert_error(error))?;
         let driver = info.logging_driver.unwrap_or_default();
         *cache() = Some(driver.clone());
         Ok(driver)
@@ -160,40 +160,40 @@ impl DockerEngine {
 
     /// Returns the Engine's API version, from the cache if possible.
     async fn api(&self) -> EngineResult<(u32, u32)> {
-        let known = *self.api.lock().unwrap_or_else(PoisonError::into_inner);
-        match known {
+        let cached = *self.api.lock().unwrap_or_else(PoisonError::into_inner);
+        match cached {
             Some(api) => Ok(api),
-            None => self.ask_api().await,
+            None => self.fetch_api_version().await,
         }
     }
 
     /// Fetches the API version and refreshes the cache, since the Engine may have been upgraded. Fails if the
     /// version is below `API_MIN`.
-    async fn ask_api(&self) -> EngineResult<(u32, u32)> {
+    async fn fetch_api_version(&self) -> EngineResult<(u32, u32)> {
         let version = self.client()?.version().await;
-        let version = version.map_err(|error| self.refine(error))?;
+        let version = version.map_err(|error| self.convert_error(error))?;
         let text = version.api_version.unwrap_or_default();
         let api = parse_api(&text);
         let api =
-            api.ok_or_else(|| EngineError::Refused(format!("engine names no API version: {text:?}")))?;
+            api.ok_or_else(|| EngineError::Rejected(format!("engine names no API version: {text:?}")))?;
         let new_enough = api >= API_MIN;
         *self.api.lock().unwrap_or_else(PoisonError::into_inner) = new_enough.then_some(api);
         if !new_enough {
             let version = version.version.unwrap_or_default();
-            return Err(EngineError::Outdated { version, has: text });
+            return Err(EngineError::UnsupportedVersion { version, api: text });
         }
         Ok(api)
     }
 }
 
 /// Formats an error and its chain of sources on one line.
-fn chain(error: &dyn std::error::Error) -> String {
+fn error_chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();
     while let Some(next) = cause {
-        let words = next.to_string();
-        if !text.contains(&words) {
-            text = format!("{text}: {words}");
+        let message = next.to_string();
+        if !text.contains(&message) {
+            text = format!("{text}: {message}");
         }
         cause = next.source();
     }
@@ -205,7 +205,7 @@ fn parse_api(text: &str) -> Option<(u32, u32)> {
     Some((major.parse().ok()?, minor.parse().ok()?))
 }
 
-fn by_label(cluster: impl std::fmt::Display) -> HashMap<String, Vec<String>> {
+fn cluster_filter(cluster: impl std::fmt::Display) -> HashMap<String, Vec<String>> {
     HashMap::from([("label".to_owned(), vec![format!("{LABEL_CLUSTER}={cluster}")])])
 }
 
@@ -213,8 +213,8 @@ fn by_label(cluster: impl std::fmt::Display) -> HashMap<String, Vec<String>> {
 impl Engine for DockerEngine {
     async fn info(&self) -> EngineResult<EngineInfo> {
         let client = self.client()?;
-        let api = self.ask_api().await?;
-        let info = client.info().await.map_err(|error| self.refine(error))?;
+        let api = self.fetch_api_version().await?;
+        let info = client.info().await.map_err(|error| self.convert_error(error))?;
         let mut options = info.security_options.iter().flatten();
         if options.any(|option| option == "name=rootless") {
             return Err(EngineError::Rootless);
@@ -222,49 +222,49 @@ impl Engine for DockerEngine {
         Ok(observe::info(info, api))
     }
 
-    async fn instance(&self) -> EngineResult<String> {
+    async fn instance_id(&self) -> EngineResult<String> {
         self.api().await?;
         let found = self.client()?.inspect_network(DEFAULT_BRIDGE, None).await;
-        match found.map_err(|error| self.refine(error)) {
+        match found.map_err(|error| self.convert_error(error)) {
             Ok(network) => Ok(network.id.unwrap_or_default()),
             // The Engine runs with `bridge: none`. Its restarts cannot be detected, so the exits that they
             // cause are attributed to the containers.
-            Err(EngineError::Missing(_)) => Ok("no default bridge".to_owned()),
+            Err(EngineError::NotFound(_)) => Ok("no default bridge".to_owned()),
             Err(error) => Err(error),
         }
     }
 
-    async fn list(&self, cluster: ClusterId) -> EngineResult<Vec<Listed>> {
+    async fn list(&self, cluster: ClusterId) -> EngineResult<Vec<ListedContainer>> {
         let options = ListContainersOptionsBuilder::new()
             .all(true)
-            .filters(&by_label(cluster))
+            .filters(&cluster_filter(cluster))
             .build();
         let list = self
             .client()?
             .list_containers(Some(options))
             .await
-            .map_err(|error| self.refine(error))?;
+            .map_err(|error| self.convert_error(error))?;
         Ok(list.into_iter().filter_map(observe::listed).collect())
     }
 
-    async fn inspect(&self, container: &str) -> EngineResult<Option<Observed>> {
+    async fn inspect(&self, container: &str) -> EngineResult<Option<ObservedContainer>> {
         match self
             .client()?
             .inspect_container(container, None)
             .await
-            .map_err(|error| self.refine(error))
+            .map_err(|error| self.convert_error(error))
         {
             Ok(seen) => Ok(observe::observed(seen)),
-            Err(EngineError::Missing(_)) => Ok(None),
+            Err(EngineError::NotFound(_)) => Ok(None),
             Err(error) => Err(error),
         }
     }
 
-    async fn publisher(&self, protocol: Protocol, port: u16) -> EngineResult<Option<String>> {
+    async fn port_publisher(&self, protocol: Protocol, port: u16) -> EngineResult<Option<String>> {
         let filters = HashMap::from([("publish".to_owned(), vec![format!("{port}/{protocol}")])]);
         let options = ListContainersOptionsBuilder::new().filters(&filters).build();
         let list = self.client()?.list_containers(Some(options)).await;
-        let list = list.map_err(|error| self.refine(error))?;
+        let list = list.map_err(|error| self.convert_error(error))?;
         let name = list.into_iter().find_map(|found| found.names?.pop());
         Ok(name.map(|name| name.trim_start_matches('/').to_owned()))
     }
@@ -273,7 +273,7 @@ impl Engine for DockerEngine {
         // The previous subscription may have ended because the Engine was upgraded or reconfigured.
         *self.api.lock().unwrap_or_else(PoisonError::into_inner) = None;
         *self.log_driver.lock().unwrap_or_else(PoisonError::into_inner) = None;
-        let mut filters = by_label(cluster);
+        let mut filters = cluster_filter(cluster);
         filters.insert("type".to_owned(), vec!["container".to_owned()]);
         let options = EventsOptionsBuilder::new().filters(&filters).build();
         let stream = self.client()?.events(Some(options));
@@ -299,7 +299,7 @@ impl Engine for DockerEngine {
     async fn pull(
         &self,
         reference: &str,
-        credentials: Option<&Credentials>,
+        credentials: Option<&RegistryCredentials>,
         progress: &(dyn Fn(String) + Send + Sync),
     ) -> EngineResult<()> {
         let was_present = self.image_present(reference).await?;
@@ -311,7 +311,7 @@ impl Engine for DockerEngine {
         }
     }
 
-    async fn resolve(&self, reference: &str, credentials: Option<&Credentials>) -> EngineResult<Resolved> {
+    async fn resolve(&self, reference: &str, credentials: Option<&RegistryCredentials>) -> EngineResult<ResolvedImage> {
         image::resolve(self, reference, credentials).await
     }
 
@@ -331,12 +331,12 @@ impl Engine for DockerEngine {
     }
 
     async fn start(&self, container: &str) -> EngineResult<()> {
-        let _starts = self.starting.read().await;
+        let _start_guard = self.start_lock.read().await;
         // bollard treats 304 (already running) as success.
         self.client()?
             .start_container(container, None)
             .await
-            .map_err(|error| self.refine(error))
+            .map_err(|error| self.convert_error(error))
     }
 
     async fn stop(&self, container: &str, grace_ms: u64) -> EngineResult<()> {
@@ -348,22 +348,22 @@ impl Engine for DockerEngine {
     }
 
     async fn ensure_network(&self, plan: &NetworkPlan) -> EngineResult<()> {
-        let _held = self.making_network.lock().await;
+        let _guard = self.network_creation_lock.lock().await;
         network::ensure(self, plan).await
     }
 
-    async fn networks(&self, cluster: ClusterId) -> EngineResult<Vec<NetworkSeen>> {
+    async fn networks(&self, cluster: ClusterId) -> EngineResult<Vec<ObservedNetwork>> {
         let options = ListNetworksOptionsBuilder::new()
-            .filters(&by_label(cluster))
+            .filters(&cluster_filter(cluster))
             .build();
         let list = self
             .client()?
             .list_networks(Some(options))
             .await
-            .map_err(|error| self.refine(error))?;
+            .map_err(|error| self.convert_error(error))?;
         let seen = list.into_iter().filter_map(|network| {
             let id = network.labels?.remove(LABEL_NETWORK)?;
-            Some(NetworkSeen {
+            Some(ObservedNetwork {
                 name: network.name?,
                 network: id,
             })
@@ -383,7 +383,7 @@ impl Engine for DockerEngine {
         run::ensure_volume(self, plan).await
     }
 
-    async fn volumes(&self, cluster: ClusterId) -> EngineResult<Vec<VolumeSeen>> {
+    async fn volumes(&self, cluster: ClusterId) -> EngineResult<Vec<ObservedVolume>> {
         volume::list(self, cluster).await
     }
 
@@ -403,7 +403,7 @@ impl Engine for DockerEngine {
         volume::read(self, cluster, name).await
     }
 
-    async fn fill_volume(
+    async fn write_volume(
         &self,
         cluster: ClusterId,
         name: &str,
@@ -432,15 +432,15 @@ impl Engine for DockerEngine {
             .timestamps(true)
             .tail(&tail)
             .build();
-        let socket = self.anew();
+        let engine = self.detached();
         let stream = self.client()?.logs(container, Some(options));
         let stream =
-            stream.map(move |item| item.map(observe::log_chunk).map_err(|error| socket.refine(error)));
+            stream.map(move |item| item.map(observe::log_chunk).map_err(|error| engine.convert_error(error)));
         Ok(stream.boxed())
     }
 
     async fn usage(&self, container: &str) -> EngineResult<Usage> {
-        usage::of(self, container).await
+        usage::fetch(self, container).await
     }
 
     async fn exec(&self, container: &str, command: &CommandSpec) -> EngineResult<Execution> {

@@ -10,29 +10,29 @@ use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, Buf
 use tokio::net::{UnixListener, UnixStream};
 
 use super::DockerEngine;
-use crate::engine::{ContainerPlan, Credentials, Engine as _, Networks, plan, support};
+use crate::engine::{ContainerPlan, RegistryCredentials, Engine as _, Networks, plan, support};
 use crate::testing::{assigned, cluster, facts};
 
 /// A substring of the request line, and the status and body of the response.
-type Route = (&'static str, u16, Value);
+type MockRoute = (&'static str, u16, Value);
 
 /// The decoded `X-Registry-Auth` header and the body of a request.
 #[derive(Clone, Default)]
-struct Request {
+struct RecordedRequest {
     auth: Value,
     body: Value,
 }
 
 struct MockEngine {
     client: DockerEngine,
-    last: Arc<Mutex<Request>>,
+    last: Arc<Mutex<RecordedRequest>>,
     dir: tempfile::TempDir,
 }
 
 impl MockEngine {
     /// Starts the mock. The first matching route wins, and other requests get the responses of a supported
     /// Engine.
-    fn start(mut routes: Vec<Route>) -> Self {
+    fn start(mut routes: Vec<MockRoute>) -> Self {
         routes.extend([
             (
                 "/version",
@@ -45,7 +45,7 @@ impl MockEngine {
         let dir = tempfile::tempdir().unwrap();
         let socket = dir.path().join("docker.sock");
         let listener = UnixListener::bind(&socket).unwrap();
-        let last = Arc::new(Mutex::new(Request::default()));
+        let last = Arc::new(Mutex::new(RecordedRequest::default()));
         let recorded = Arc::clone(&last);
         tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
@@ -56,12 +56,12 @@ impl MockEngine {
         Self { client, last, dir }
     }
 
-    fn last_request(&self) -> Request {
+    fn last_request(&self) -> RecordedRequest {
         self.last.lock().unwrap().clone()
     }
 }
 
-async fn respond(stream: UnixStream, routes: &[Route], recorded: &Mutex<Request>) {
+async fn respond(stream: UnixStream, routes: &[MockRoute], recorded: &Mutex<RecordedRequest>) {
     let mut stream = BufReader::new(stream);
     let mut head = String::new();
     while stream.read_line(&mut head).await.unwrap() > "\r\n".len() {}
@@ -73,7 +73,7 @@ async fn respond(stream: UnixStream, routes: &[Route], recorded: &Mutex<Request>
     let auth = data_encoding::BASE64URL
         .decode(auth.as_bytes())
         .unwrap_or_default();
-    *recorded.lock().unwrap() = Request {
+    *recorded.lock().unwrap() = RecordedRequest {
         auth: serde_json::from_slice(&auth).unwrap_or_default(),
         body: serde_json::from_slice(&body).unwrap_or_default(),
     };
@@ -92,7 +92,7 @@ fn container() -> ContainerPlan {
 
 async fn auth_of_pull(username: &str, password: &str) -> Value {
     let engine = MockEngine::start(Vec::new());
-    let credentials = Credentials {
+    let credentials = RegistryCredentials {
         host: "r.example".to_owned(),
         username: username.to_owned(),
         password: password.to_owned(),

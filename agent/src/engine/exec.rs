@@ -14,25 +14,25 @@ use tokio::io::AsyncWrite;
 use super::{Engine, EngineResult};
 
 /// Initial interval for polling the exit code, which the Engine has only a moment after the output ends. It
-/// doubles up to `LOOK_LAST`.
-const LOOK_FIRST: Duration = Duration::from_millis(10);
-const LOOK_LAST: Duration = Duration::from_secs(1);
+/// doubles up to `POLL_INTERVAL_MAX`.
+const POLL_INTERVAL_MIN: Duration = Duration::from_millis(10);
+const POLL_INTERVAL_MAX: Duration = Duration::from_secs(1);
 /// Number of trailing output bytes that `run` keeps.
-const TOLD_MAX: usize = 1_000;
+const OUTPUT_TAIL_BYTES: usize = 1_000;
 
 /// A started command. Fetch its exit code after the output has ended.
 pub struct Execution {
     /// The Engine's exec id.
     pub id: String,
     /// The command's output. Empty for a detached command.
-    pub output: BoxStream<'static, EngineResult<Output>>,
+    pub output: BoxStream<'static, EngineResult<ExecOutput>>,
     /// The command's standard input, or `None` if it has none. Shutting it down sends EOF.
     pub input: Option<Pin<Box<dyn AsyncWrite + Send>>>,
 }
 
 /// A chunk of a command's output.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Output {
+pub struct ExecOutput {
     /// Whether the chunk is from stderr. With a terminal, all output is on stdout.
     pub stderr: bool,
     /// The raw bytes.
@@ -49,46 +49,46 @@ impl fmt::Debug for Execution {
 
 /// The result of a command that ran to completion.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Ended {
+pub struct ExecResult {
     /// The exit code.
     pub code: i64,
     /// The tail of the output, with stdout and stderr combined.
-    pub said: String,
+    pub output: String,
 }
 
 /// Runs a command in a container and waits for it to exit. Dropping the future terminates the command.
 ///
 /// # Errors
 /// Fails if the Engine cannot start the command, loses track of it, or is unreachable.
-pub async fn run(engine: &Arc<dyn Engine>, container: &str, command: &CommandSpec) -> EngineResult<Ended> {
+pub async fn run(engine: &Arc<dyn Engine>, container: &str, command: &CommandSpec) -> EngineResult<ExecResult> {
     let mut execution = engine.exec(container, command).await?;
-    let tied = Tied::new(engine, &execution);
-    let mut said = Vec::new();
-    while let Some(piece) = execution.output.next().await {
-        said.extend_from_slice(&piece?.bytes);
-        let more = said.len().saturating_sub(TOLD_MAX);
-        said.drain(..more);
+    let guard = ExecGuard::new(engine, &execution);
+    let mut output = Vec::new();
+    while let Some(chunk) = execution.output.next().await {
+        output.extend_from_slice(&chunk?.bytes);
+        let excess = output.len().saturating_sub(OUTPUT_TAIL_BYTES);
+        output.drain(..excess);
     }
-    let code = tied.end().await?;
-    let said = String::from_utf8_lossy(&said).trim().to_owned();
-    Ok(Ended { code, said })
+    let code = guard.wait().await?;
+    let output = String::from_utf8_lossy(&output).trim().to_owned();
+    Ok(ExecResult { code, output })
 }
 
 /// A guard that terminates a command when dropped, unless the command has exited.
-pub struct Tied {
+pub struct ExecGuard {
     engine: Arc<dyn Engine>,
     id: String,
-    has_ended: bool,
+    has_exited: bool,
 }
 
-impl Tied {
+impl ExecGuard {
     /// Creates a guard for a started command.
     #[must_use]
     pub fn new(engine: &Arc<dyn Engine>, execution: &Execution) -> Self {
         Self {
             engine: Arc::clone(engine),
             id: execution.id.clone(),
-            has_ended: false,
+            has_exited: false,
         }
     }
 
@@ -97,23 +97,23 @@ impl Tied {
     ///
     /// # Errors
     /// Fails if the Engine no longer knows the command, or is unreachable.
-    pub async fn end(mut self) -> EngineResult<i64> {
-        let mut pause = LOOK_FIRST;
+    pub async fn wait(mut self) -> EngineResult<i64> {
+        let mut interval = POLL_INTERVAL_MIN;
         loop {
             if let Some(code) = self.engine.exit_code(&self.id).await? {
-                self.has_ended = true;
+                self.has_exited = true;
                 return Ok(code);
             }
-            tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(LOOK_LAST);
+            tokio::time::sleep(interval).await;
+            interval = (interval * 2).min(POLL_INTERVAL_MAX);
         }
     }
 }
 
-impl Drop for Tied {
+impl Drop for ExecGuard {
     fn drop(&mut self) {
         // Without a runtime the agent is exiting. The command then runs until its task stops.
-        let (false, Ok(runtime)) = (self.has_ended, tokio::runtime::Handle::try_current()) else {
+        let (false, Ok(runtime)) = (self.has_exited, tokio::runtime::Handle::try_current()) else {
             return;
         };
         let (engine, id) = (Arc::clone(&self.engine), self.id.clone());

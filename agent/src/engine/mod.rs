@@ -28,22 +28,22 @@ use futures::stream::BoxStream;
 use serde::{Deserialize, Serialize};
 use shoal_proto::command::{CommandSpec, TerminalSize};
 use shoal_proto::id::{ClusterId, NodeId, TaskId};
-use shoal_proto::prefix::Prefix;
+use shoal_proto::prefix::Ipv6Prefix;
 use shoal_proto::service::{Platform, Protocol};
 use shoal_proto::subnet::Subnet;
 use shoal_proto::time::Timestamp;
-use shoal_proto::view::Secrecy;
+use shoal_proto::view::TrafficEncryption;
 
-use crate::network::way_out::WayOut;
+use crate::network::way_out::DefaultRoute;
 
 pub use plan::{
-    Attachment, BoundFile, ContainerPlan, DeviceRequest, IsWayOut, Networks, NodeFacts, PlanError, Wiring,
+    Attachment, FileMount, ContainerPlan, DeviceRequest, IsDefaultRoute, Networks, NodeInfo, PlanError, NetworkMode,
     container_name, network_name, plan,
 };
-pub use volume::{LABEL_CARRIER, LABEL_STAGED, Maker, VolumeSeen, VolumeUser};
+pub use volume::{LABEL_VOLUME_HELPER, LABEL_STAGED, ContainerOwner, ObservedVolume, VolumeUser};
 
 pub use shoal_proto::usage::Usage;
-pub use template::Values;
+pub use template::PlaceholderValues;
 
 /// Label with the cluster's id. The agent never modifies a container or network without it.
 pub const LABEL_CLUSTER: &str = "io.shoal.cluster";
@@ -68,26 +68,26 @@ pub const API_MIN: (u32, u32) = (1, 41);
 pub enum EngineError {
     /// The Engine did not respond. This implies no change in any container's state.
     #[error("engine does not answer: {0}")]
-    Silent(String),
+    Unreachable(String),
     /// The object does not exist.
     #[error("{0}")]
-    Missing(String),
+    NotFound(String),
     /// The request conflicts with an existing object or its state.
     #[error("{0}")]
     Conflict(String),
     /// Any other failure, with the message from the Engine or the registry.
     #[error("{0}")]
-    Refused(String),
+    Rejected(String),
     /// The Engine's API is older than `API_MIN`.
     #[error(
-        "Docker Engine {version} (API {has}) is too old: upgrade to API {}.{} (Docker 20.10) or newer, then restart \
+        "Docker Engine {version} (API {api}) is too old: upgrade to API {}.{} (Docker 20.10) or newer, then restart \
          shoal-agent", API_MIN.0, API_MIN.1
     )]
-    Outdated {
+    UnsupportedVersion {
         /// The Engine's version.
         version: String,
         /// The Engine's API version.
-        has: String,
+        api: String,
     },
     /// The Engine runs in rootless mode, where the agent cannot reach its networks or share secret files with it.
     #[error(
@@ -95,14 +95,14 @@ pub enum EngineError {
     )]
     Rootless,
     /// The Engine is too old for a feature that the task uses.
-    #[error("engine API {has} cannot do {what}: needs API {needs}")]
-    TooOld {
+    #[error("engine API {api} cannot do {feature}: needs API {required_api}")]
+    UnsupportedFeature {
         /// The name of the feature.
-        what: String,
+        feature: String,
         /// The Engine's API version.
-        has: String,
+        api: String,
         /// The first API version that supports the feature.
-        needs: String,
+        required_api: String,
     },
 }
 
@@ -110,14 +110,14 @@ impl EngineError {
     /// Returns whether the Engine did not respond, in which case a later retry may succeed without
     /// intervention.
     #[must_use]
-    pub fn is_silence(&self) -> bool {
-        matches!(self, Self::Silent(_))
+    pub fn is_unreachable(&self) -> bool {
+        matches!(self, Self::Unreachable(_))
     }
 
     /// Returns whether the agent cannot work with this Engine at all.
     #[must_use]
     pub fn is_unsupported(&self) -> bool {
-        matches!(self, Self::Outdated { .. } | Self::Rootless)
+        matches!(self, Self::UnsupportedVersion { .. } | Self::Rootless)
     }
 }
 
@@ -153,7 +153,8 @@ pub struct EngineInfo {
 
 /// User name and password for one registry.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Credentials {
+#[serde(rename = "Credentials")]
+pub struct RegistryCredentials {
     /// The registry's host, such as `registry.example:5000` or `docker.io`.
     pub host: String,
     /// User name, or `<token>` if the password is an identity token.
@@ -163,7 +164,7 @@ pub struct Credentials {
 }
 
 /// Omits the password, so that it never appears in a log.
-impl std::fmt::Debug for Credentials {
+impl std::fmt::Debug for RegistryCredentials {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Credentials")
             .field("host", &self.host)
@@ -198,7 +199,7 @@ pub enum Health {
 
 /// The result of inspecting a task's container.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Observed {
+pub struct ObservedContainer {
     /// The container id.
     pub id: String,
     /// The container name, without the leading slash.
@@ -230,14 +231,14 @@ pub struct Observed {
     /// The host pid of the main process. `None` unless the container is running.
     pub pid: Option<u32>,
     /// The default route in the container's network namespace.
-    pub way_out: WayOut,
+    pub default_route: DefaultRoute,
     /// The names of the volumes that it mounts.
     pub volumes: Vec<String>,
 }
 
 /// An entry of the container list, with enough detail to decide whether the container needs an inspection.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Listed {
+pub struct ListedContainer {
     /// The container id.
     pub id: String,
     /// The task that the container belongs to.
@@ -248,10 +249,10 @@ pub struct Listed {
     pub health: String,
 }
 
-impl Listed {
+impl ListedContainer {
     /// Returns whether the state or health differs from the last inspection, or there has been none.
     #[must_use]
-    pub fn differs(&self, known: Option<&Observed>) -> bool {
+    pub fn differs(&self, known: Option<&ObservedContainer>) -> bool {
         let Some(known) = known else {
             return true;
         };
@@ -282,18 +283,18 @@ pub struct NetworkPlan {
     /// containers.
     pub block: Option<Subnet>,
     /// The IPv6 prefix of a dual-stack network. `None` for IPv4 only.
-    pub prefix: Option<Prefix>,
+    pub prefix: Option<Ipv6Prefix>,
     /// The name of the bridge device.
     pub bridge: String,
     /// The MTU in bytes. `None` uses the Engine's default.
     pub mtu: Option<u32>,
     /// Whether the network uses the plain or the encrypted tunnel.
-    pub secrecy: Secrecy,
+    pub encryption: TrafficEncryption,
 }
 
 /// A cluster network that exists on the Engine.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct NetworkSeen {
+pub struct ObservedNetwork {
     /// The network's name on the Engine.
     pub name: String,
     /// The network's id in the cluster.
@@ -321,7 +322,7 @@ pub struct EngineEvent {
     /// The task that the container belongs to.
     pub task: TaskId,
     /// The event's action, such as `start`, `die`, `destroy` or `health_status: healthy`.
-    pub what: String,
+    pub action: String,
 }
 
 /// Selects the log lines to read from a container.
@@ -352,7 +353,7 @@ pub struct LogChunk {
 
 /// The result of resolving an image reference in its registry.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Resolved {
+pub struct ResolvedImage {
     /// The manifest digest, as `sha256:…`.
     pub digest: String,
     /// The platforms that the image was built for.
@@ -367,16 +368,16 @@ pub trait Engine: Send + Sync + 'static {
 
     /// Returns an id that changes when the Engine restarts without keeping its containers running. The call
     /// uses a new connection, so it fails while the Engine is shutting down.
-    async fn instance(&self) -> EngineResult<String>;
+    async fn instance_id(&self) -> EngineResult<String>;
 
     /// Lists the containers with the cluster's label.
-    async fn list(&self, cluster: ClusterId) -> EngineResult<Vec<Listed>>;
+    async fn list(&self, cluster: ClusterId) -> EngineResult<Vec<ListedContainer>>;
 
     /// Inspects a container. Returns `None` if it does not exist or does not belong to a task.
-    async fn inspect(&self, container: &str) -> EngineResult<Option<Observed>>;
+    async fn inspect(&self, container: &str) -> EngineResult<Option<ObservedContainer>>;
 
     /// Returns the name of any running container, task or not, that publishes this host port.
-    async fn publisher(&self, protocol: Protocol, port: u16) -> EngineResult<Option<String>>;
+    async fn port_publisher(&self, protocol: Protocol, port: u16) -> EngineResult<Option<String>>;
 
     /// Subscribes to events of the cluster's containers. The stream ends when the Engine stops.
     async fn events(&self, cluster: ClusterId) -> EngineResult<BoxStream<'static, EngineEvent>>;
@@ -395,7 +396,7 @@ pub trait Engine: Send + Sync + 'static {
     async fn pull(
         &self,
         reference: &str,
-        credentials: Option<&Credentials>,
+        credentials: Option<&RegistryCredentials>,
         progress: &(dyn Fn(String) + Send + Sync),
     ) -> EngineResult<()>;
 
@@ -406,7 +407,7 @@ pub trait Engine: Send + Sync + 'static {
     ) -> EngineResult<()>;
 
     /// Resolves a reference to its current digest and platforms in the registry.
-    async fn resolve(&self, reference: &str, credentials: Option<&Credentials>) -> EngineResult<Resolved>;
+    async fn resolve(&self, reference: &str, credentials: Option<&RegistryCredentials>) -> EngineResult<ResolvedImage>;
 
     /// Creates a container, or finds the existing one for the same task. Returns its id.
     async fn create(&self, plan: &ContainerPlan) -> EngineResult<String>;
@@ -429,7 +430,7 @@ pub trait Engine: Send + Sync + 'static {
     async fn ensure_network(&self, plan: &NetworkPlan) -> EngineResult<()>;
 
     /// Lists the networks with the cluster's label.
-    async fn networks(&self, cluster: ClusterId) -> EngineResult<Vec<NetworkSeen>>;
+    async fn networks(&self, cluster: ClusterId) -> EngineResult<Vec<ObservedNetwork>>;
 
     /// Removes a network. Fails if it is in use, and succeeds if it does not exist.
     async fn remove_network(&self, name: &str) -> EngineResult<()>;
@@ -441,7 +442,7 @@ pub trait Engine: Send + Sync + 'static {
     async fn ensure_volume(&self, plan: &VolumePlan) -> EngineResult<()>;
 
     /// Lists all volumes, including those outside the cluster, with the containers that mount them.
-    async fn volumes(&self, cluster: ClusterId) -> EngineResult<Vec<VolumeSeen>>;
+    async fn volumes(&self, cluster: ClusterId) -> EngineResult<Vec<ObservedVolume>>;
 
     /// Removes a volume and its data. Fails with a conflict if any container mounts it, even an exited one.
     /// Succeeds if it does not exist.
@@ -450,7 +451,7 @@ pub trait Engine: Send + Sync + 'static {
     /// Returns whether a volume is empty. The volume must be a host directory.
     async fn volume_is_empty(&self, name: &str) -> EngineResult<bool>;
 
-    /// Streams a volume's files as a tar archive, with owners and modes. Fails with `Missing` if the volume
+    /// Streams a volume's files as a tar archive, with owners and modes. Fails with `NotFound` if the volume
     /// does not exist.
     async fn read_volume(
         &self,
@@ -459,7 +460,7 @@ pub trait Engine: Send + Sync + 'static {
     ) -> EngineResult<BoxStream<'static, EngineResult<bytes::Bytes>>>;
 
     /// Extracts an archive from `read_volume`, optionally gzip-compressed, into an existing volume.
-    async fn fill_volume(
+    async fn write_volume(
         &self,
         cluster: ClusterId,
         name: &str,
@@ -496,7 +497,7 @@ pub trait Engine: Send + Sync + 'static {
 
 /// Returns the labels that identify the owning cluster and node.
 #[must_use]
-pub fn ownership(cluster: ClusterId, node: NodeId) -> BTreeMap<String, String> {
+pub fn ownership_labels(cluster: ClusterId, node: NodeId) -> BTreeMap<String, String> {
     BTreeMap::from([
         (LABEL_CLUSTER.to_owned(), cluster.to_string()),
         (LABEL_NODE.to_owned(), node.to_string()),

@@ -7,31 +7,31 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 
 use shoal_proto::container::{ContainerSpec, FileTarget, LogDriver, MountKind};
 use shoal_proto::id::{ClusterId, NetworkId, NodeId, TaskId};
-use shoal_proto::network::{ENCRYPTED_OPTION, INGRESS_NAME, Network, NetworkSpec, OPTION_MTU, way_out};
+use shoal_proto::network::{ENCRYPTED_OPTION, INGRESS_NAME, Network, NetworkSpec, OPTION_MTU, default_route_network};
 use shoal_proto::placeholder::UnknownPlaceholder;
-use shoal_proto::prefix::Prefix;
+use shoal_proto::prefix::Ipv6Prefix;
 use shoal_proto::resources::ResourceSpec;
 use shoal_proto::service::{HostPort, NetworkTarget, SlotKey};
 use shoal_proto::stack::NAMESPACE_LABEL;
-use shoal_proto::view::Secrecy;
+use shoal_proto::view::TrafficEncryption;
 
-use super::template::Values;
+use super::template::PlaceholderValues;
 use super::{
     LABEL_BOOT, LABEL_CLUSTER, LABEL_EPOCH, LABEL_NETWORK, LABEL_NODE, LABEL_REVISION, LABEL_TASK,
     NetworkPlan, VolumePlan,
 };
-use crate::assignments::Assigned;
-use crate::network::desired::LEAST_MTU6;
-use crate::network::ipv6::Ipv6;
+use crate::assignments::AssignedTask;
+use crate::network::desired::MIN_IPV6_MTU;
+use crate::network::ipv6::Ipv6State;
 use crate::network::ours;
-use crate::things::{self, Sources};
+use crate::things::{self, ResourceSources};
 
 /// The cluster networks known to this node, by id.
 pub type Networks = BTreeMap<NetworkId, Network>;
 
 /// The node's identity and the host properties that a plan depends on.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct NodeFacts {
+pub struct NodeInfo {
     /// The cluster's id.
     pub cluster: ClusterId,
     /// The node's id.
@@ -47,9 +47,9 @@ pub struct NodeFacts {
     /// CPU architecture, such as `x86_64`.
     pub arch: String,
     /// Whether the host has IPv6.
-    pub ipv6: Ipv6,
+    pub ipv6: Ipv6State,
     /// The sources from which the host's generic resources are discovered.
-    pub things: Sources,
+    pub resource_sources: ResourceSources,
 }
 
 /// A request for devices, such as GPUs, from one of the Engine's device drivers.
@@ -67,7 +67,7 @@ pub struct DeviceRequest {
 
 /// A host file that is bind-mounted read-only into the container.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct BoundFile {
+pub struct FileMount {
     /// Absolute path on the host. Empty until the executor has written the file.
     pub source: String,
     /// Absolute path in the container.
@@ -85,14 +85,14 @@ pub struct Attachment {
     /// The container's IPv6 address. `None` if the network has no IPv6 on this node.
     pub ipv6_address: Option<Ipv6Addr>,
     /// Whether this network carries the container's default route.
-    pub way_out: IsWayOut,
+    pub default_route: IsDefaultRoute,
     /// Driver options for the container's interface.
     pub options: BTreeMap<String, String>,
 }
 
 /// Whether a network carries a container's default route.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum IsWayOut {
+pub enum IsDefaultRoute {
     /// The default route uses this network.
     Yes,
     /// The default route does not use this network.
@@ -101,7 +101,7 @@ pub enum IsWayOut {
 
 /// A container's network mode.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Wiring {
+pub enum NetworkMode {
     /// Attached to these bridge networks, or to the Engine's default bridge if the list is empty.
     Bridges(Vec<Attachment>),
     /// Shares the host's network namespace.
@@ -128,13 +128,13 @@ pub struct ContainerPlan {
     /// The log driver and its options.
     pub log: LogDriver,
     /// The network mode and attachments.
-    pub wiring: Wiring,
+    pub network_mode: NetworkMode,
     /// Ports that the Engine publishes in host mode.
     pub host_ports: Vec<HostPort>,
     /// Secret and config files.
-    pub files: Vec<BoundFile>,
+    pub files: Vec<FileMount>,
     /// Device requests for the task's generic resources.
-    pub requests: Vec<DeviceRequest>,
+    pub device_requests: Vec<DeviceRequest>,
     /// Networks that must exist before the container is created.
     pub networks: Vec<NetworkPlan>,
     /// Volumes that must exist before the container is created.
@@ -143,17 +143,17 @@ pub struct ContainerPlan {
     /// no cluster network.
     pub gateway: Option<Ipv4Addr>,
     /// Placeholder values for rendering secret and config templates.
-    pub values: Values,
+    pub values: PlaceholderValues,
 }
 
 impl ContainerPlan {
     /// Disables IPv6 on each network with an MTU below the IPv6 minimum. Such a device cannot have IPv6
     /// addresses, so the Engine would reject the container.
-    pub fn leave_small_networks_without_ipv6(&mut self) {
-        let is_small = |network: &&mut NetworkPlan| network.mtu.is_some_and(|mtu| mtu < LEAST_MTU6);
+    pub fn disable_ipv6_below_min_mtu(&mut self) {
+        let is_small = |network: &&mut NetworkPlan| network.mtu.is_some_and(|mtu| mtu < MIN_IPV6_MTU);
         for network in self.networks.iter_mut().filter(is_small) {
             network.prefix = None;
-            let Wiring::Bridges(bridges) = &mut self.wiring else {
+            let NetworkMode::Bridges(bridges) = &mut self.network_mode else {
                 continue;
             };
             for bridge in bridges.iter_mut().filter(|bridge| bridge.network == network.name) {
@@ -171,13 +171,13 @@ pub enum PlanError {
     Template(#[from] UnknownPlaceholder),
     /// The task refers to a network that the assignment does not include.
     #[error("network {0} of the task is not in its assignment")]
-    NetworkUnknown(String),
+    UnknownNetwork(String),
     /// The task combines `host` or `none` networking with other networks.
     #[error("task is on the host's network or none, and on others, too: only one of these is possible")]
-    NetworksMixed,
+    MixedNetworkModes,
     /// A network's MTU option is not a number.
     #[error("network {network}: {OPTION_MTU}={text} is not a number of bytes such as 1400")]
-    Mtu {
+    InvalidMtu {
         /// The network's name.
         network: String,
         /// The option's value.
@@ -187,7 +187,7 @@ pub enum PlanError {
 
 /// Returns the name of a task's container.
 #[must_use]
-pub fn container_name(assigned: &Assigned) -> String {
+pub fn container_name(assigned: &AssignedTask) -> String {
     assigned.task_name()
 }
 
@@ -206,36 +206,36 @@ pub fn network_name(spec: &NetworkSpec) -> String {
 /// # Errors
 /// Fails if a placeholder is unknown, a network is missing from the assignment, or the network settings are
 /// invalid.
-pub fn plan(assigned: &Assigned, networks: &Networks, facts: &NodeFacts) -> Result<ContainerPlan, PlanError> {
-    let values = values(assigned, facts);
+pub fn plan(assigned: &AssignedTask, networks: &Networks, node_info: &NodeInfo) -> Result<ContainerPlan, PlanError> {
+    let values = values(assigned, node_info);
     let mut spec = assigned.template.container.clone();
-    fill_in(&mut spec, &values)?;
-    spec.env.extend(things::variables(&assigned.given));
-    let wiring = wiring(assigned, networks, facts)?;
+    expand_placeholders(&mut spec, &values)?;
+    spec.env.extend(things::env_vars(&assigned.generic_resources));
+    let network_mode = network_mode(assigned, networks, node_info)?;
     let log = assigned.template.log_driver.as_ref();
     let log = log.or(assigned.default_log.as_deref()).cloned();
     let log = log.unwrap_or_else(LogDriver::bounded_default);
-    let files = bound_files(&spec);
+    let files = file_mounts(&spec);
     Ok(ContainerPlan {
         task: assigned.task,
         name: container_name(assigned),
         image: spec.image_reference(),
-        labels: labels(assigned, facts),
+        labels: labels(assigned, node_info),
         resources: assigned.template.resources,
         log,
-        gateway: gateway(assigned, networks, facts),
-        networks: network_plans(assigned, networks, facts)?,
+        gateway: gateway(assigned, networks, node_info),
+        networks: network_plans(assigned, networks, node_info)?,
         volumes: volume_plans(&spec, assigned),
-        wiring,
+        network_mode,
         host_ports: assigned.template.host_ports.clone(),
         files,
-        requests: Vec::new(),
+        device_requests: Vec::new(),
         spec,
         values,
     })
 }
 
-fn values(assigned: &Assigned, facts: &NodeFacts) -> Values {
+fn values(assigned: &AssignedTask, node_info: &NodeInfo) -> PlaceholderValues {
     let slot = match assigned.slot {
         SlotKey::Number(number) => number.to_string(),
         SlotKey::Node(node) => node.to_string(),
@@ -243,10 +243,10 @@ fn values(assigned: &Assigned, facts: &NodeFacts) -> Values {
     let plain = [
         (".Service.ID", assigned.service.to_string()),
         (".Service.Name", assigned.service_name.clone()),
-        (".Node.ID", facts.node.to_string()),
-        (".Node.Hostname", facts.hostname.clone()),
-        (".Node.Platform.OS", facts.os.clone()),
-        (".Node.Platform.Architecture", facts.arch.clone()),
+        (".Node.ID", node_info.node.to_string()),
+        (".Node.Hostname", node_info.hostname.clone()),
+        (".Node.Platform.OS", node_info.os.clone()),
+        (".Node.Platform.Architecture", node_info.arch.clone()),
         (".Task.ID", assigned.task.to_string()),
         (".Task.Name", assigned.task_name()),
         (".Task.Slot", slot),
@@ -255,12 +255,12 @@ fn values(assigned: &Assigned, facts: &NodeFacts) -> Values {
         .into_iter()
         .map(|(name, value)| (name.to_owned(), value))
         .collect();
-    Values::new(plain, assigned.service_labels.clone())
+    PlaceholderValues::new(plain, assigned.service_labels.clone())
 }
 
 /// Expands placeholders in the fields where Swarm does: environment, hostname, mounts, and volume labels and
 /// options.
-fn fill_in(spec: &mut ContainerSpec, values: &Values) -> Result<(), UnknownPlaceholder> {
+fn expand_placeholders(spec: &mut ContainerSpec, values: &PlaceholderValues) -> Result<(), UnknownPlaceholder> {
     for variable in &mut spec.env {
         *variable = values.expand(variable)?;
     }
@@ -288,10 +288,10 @@ fn fill_in(spec: &mut ContainerSpec, values: &Values) -> Result<(), UnknownPlace
     Ok(())
 }
 
-fn labels(assigned: &Assigned, facts: &NodeFacts) -> BTreeMap<String, String> {
+fn labels(assigned: &AssignedTask, node_info: &NodeInfo) -> BTreeMap<String, String> {
     let mut labels = assigned.template.container.labels.clone();
     let mut set = |name: &str, value: String| labels.insert(name.to_owned(), value);
-    set("com.docker.swarm.node.id", facts.node.to_string());
+    set("com.docker.swarm.node.id", node_info.node.to_string());
     set("com.docker.swarm.service.id", assigned.service.to_string());
     set("com.docker.swarm.service.name", assigned.service_name.clone());
     set("com.docker.swarm.task", String::new());
@@ -300,78 +300,78 @@ fn labels(assigned: &Assigned, facts: &NodeFacts) -> BTreeMap<String, String> {
     if let Some(stack) = &assigned.stack {
         set(NAMESPACE_LABEL, stack.clone());
     }
-    set(LABEL_CLUSTER, facts.cluster.to_string());
-    set(LABEL_NODE, facts.node.to_string());
+    set(LABEL_CLUSTER, node_info.cluster.to_string());
+    set(LABEL_NODE, node_info.node.to_string());
     set(LABEL_TASK, assigned.task.to_string());
-    set(LABEL_EPOCH, facts.epoch.to_string());
-    set(LABEL_BOOT, facts.boot.clone());
+    set(LABEL_EPOCH, node_info.epoch.to_string());
+    set(LABEL_BOOT, node_info.boot.clone());
     set(LABEL_REVISION, assigned.revision.to_string());
     labels
 }
 
-fn wiring(assigned: &Assigned, networks: &Networks, facts: &NodeFacts) -> Result<Wiring, PlanError> {
+fn network_mode(assigned: &AssignedTask, networks: &Networks, node_info: &NodeInfo) -> Result<NetworkMode, PlanError> {
     let mut bridges = Vec::new();
-    let mut whole = None;
+    let mut exclusive_mode = None;
     let all = assigned.networks().filter_map(|id| networks.get(&id));
-    let out = way_out(all).map(|network| network.id);
+    let default_network = default_route_network(all).map(|network| network.id);
     for used in &assigned.template.networks {
         match &used.network {
-            NetworkTarget::Host => whole = Some(Wiring::Host),
-            NetworkTarget::None => whole = Some(Wiring::None),
-            NetworkTarget::Named(name) => return Err(PlanError::NetworkUnknown(name.clone())),
+            NetworkTarget::Host => exclusive_mode = Some(NetworkMode::Host),
+            NetworkTarget::None => exclusive_mode = Some(NetworkMode::None),
+            NetworkTarget::Named(name) => return Err(PlanError::UnknownNetwork(name.clone())),
             NetworkTarget::Cluster(id) => {
                 let network = networks
                     .get(id)
-                    .ok_or_else(|| PlanError::NetworkUnknown(id.to_string()))?;
+                    .ok_or_else(|| PlanError::UnknownNetwork(id.to_string()))?;
                 let address = assigned.addresses.get(id).copied();
-                let prefix = prefix_of(network, facts);
+                let prefix = ipv6_prefix(network, node_info);
                 bridges.push(Attachment {
                     network: network_name(&network.spec),
                     address,
                     ipv6_address: address.and_then(|address| Some(prefix?.address(address))),
-                    way_out: if out == Some(*id) {
-                        IsWayOut::Yes
+                    default_route: if default_network == Some(*id) {
+                        IsDefaultRoute::Yes
                     } else {
-                        IsWayOut::No
+                        IsDefaultRoute::No
                     },
                     options: used.driver_options.clone(),
                 });
             }
         }
     }
-    match whole {
-        Some(_) if !bridges.is_empty() => Err(PlanError::NetworksMixed),
-        Some(whole) => Ok(whole),
-        None => Ok(Wiring::Bridges(bridges)),
+    match exclusive_mode {
+        Some(_) if !bridges.is_empty() => Err(PlanError::MixedNetworkModes),
+        Some(exclusive_mode) => Ok(exclusive_mode),
+        None => Ok(NetworkMode::Bridges(bridges)),
     }
 }
 
 /// Returns the cluster's IPv6 prefix if the network is dual-stack and this node has IPv6.
-fn prefix_of(network: &Network, facts: &NodeFacts) -> Option<Prefix> {
-    let carried = network.spec.ipv6 && facts.ipv6 == Ipv6::There;
-    carried.then(|| Prefix::of_cluster(facts.cluster))
+fn ipv6_prefix(network: &Network, node_info: &NodeInfo) -> Option<Ipv6Prefix> {
+    let has_ipv6 = network.spec.ipv6 && node_info.ipv6 == Ipv6State::Enabled;
+    has_ipv6.then(|| Ipv6Prefix::of_cluster(node_info.cluster))
 }
 
-fn gateway(assigned: &Assigned, networks: &Networks, facts: &NodeFacts) -> Option<Ipv4Addr> {
+fn gateway(assigned: &AssignedTask, networks: &Networks, node_info: &NodeInfo) -> Option<Ipv4Addr> {
     let mut gateways = assigned
         .networks()
-        .filter_map(|id| networks.get(&id)?.gateway_of(facts.node));
+        .filter_map(|id| networks.get(&id)?.gateway_of(node_info.node));
     gateways.next()
 }
 
 fn network_plans(
-    assigned: &Assigned,
+    assigned: &AssignedTask,
     networks: &Networks,
-    facts: &NodeFacts,
+    node_info: &NodeInfo,
 ) -> Result<Vec<NetworkPlan>, PlanError> {
     let named = assigned.networks().filter_map(|id| networks.get(&id));
-    named.map(|network| network_plan(network, facts)).collect()
+    named.map(|network| network_plan(network, node_info)).collect()
 }
 
-fn network_plan(network: &Network, facts: &NodeFacts) -> Result<NetworkPlan, PlanError> {
+fn network_plan(network: &Network, node_info: &NodeInfo) -> Result<NetworkPlan, PlanError> {
     let spec = &network.spec;
     let mut labels = spec.labels.clone();
-    labels.extend(super::ownership(facts.cluster, facts.node));
+    labels.extend(super::ownership_labels(node_info.cluster, node_info.node));
     labels.insert(LABEL_NETWORK.to_owned(), network.id.to_string());
     // The bridge driver rejects overlay options such as `encrypted` and VXLAN ids.
     let mut options = match spec.driver.as_str() {
@@ -379,7 +379,7 @@ fn network_plan(network: &Network, facts: &NodeFacts) -> Result<NetworkPlan, Pla
         _ => BTreeMap::new(),
     };
     let mtu = spec.driver_options.get(OPTION_MTU).map(|text| {
-        text.parse().map_err(|_| PlanError::Mtu {
+        text.parse().map_err(|_| PlanError::InvalidMtu {
             network: spec.name.clone(),
             text: text.clone(),
         })
@@ -392,19 +392,19 @@ fn network_plan(network: &Network, facts: &NodeFacts) -> Result<NetworkPlan, Pla
         options,
         internal: spec.internal,
         subnet: network.subnet,
-        block: network.blocks.get(&facts.node).map(|block| block.subnet),
-        prefix: prefix_of(network, facts),
+        block: network.blocks.get(&node_info.node).map(|block| block.subnet),
+        prefix: ipv6_prefix(network, node_info),
         bridge: ours::bridge(network.id),
         mtu: mtu.transpose()?,
-        secrecy: if spec.is_encrypted() {
-            Secrecy::Encrypted
+        encryption: if spec.is_encrypted() {
+            TrafficEncryption::Encrypted
         } else {
-            Secrecy::Open
+            TrafficEncryption::Plaintext
         },
     })
 }
 
-fn volume_plans(spec: &ContainerSpec, assigned: &Assigned) -> Vec<VolumePlan> {
+fn volume_plans(spec: &ContainerSpec, assigned: &AssignedTask) -> Vec<VolumePlan> {
     let named = spec.mounts.iter().filter_map(|mount| match &mount.kind {
         MountKind::Volume {
             name,
@@ -432,17 +432,17 @@ fn volume_plans(spec: &ContainerSpec, assigned: &Assigned) -> Vec<VolumePlan> {
 }
 
 /// Returns the secret files, then the config files. The executor sets their host paths when it writes them.
-fn bound_files(spec: &ContainerSpec) -> Vec<BoundFile> {
+fn file_mounts(spec: &ContainerSpec) -> Vec<FileMount> {
     let secrets = spec
         .secrets
         .iter()
-        .map(|used| in_container(&used.file, &used.name, "/run/secrets/"));
+        .map(|used| container_path(&used.file, &used.name, "/run/secrets/"));
     let configs = spec
         .configs
         .iter()
-        .map(|used| in_container(&used.file, &used.name, "/"));
+        .map(|used| container_path(&used.file, &used.name, "/"));
     let all = secrets.chain(configs);
-    all.map(|destination| BoundFile {
+    all.map(|destination| FileMount {
         source: String::new(),
         destination,
     })
@@ -450,12 +450,12 @@ fn bound_files(spec: &ContainerSpec) -> Vec<BoundFile> {
 }
 
 /// Returns the absolute path of a secret or config in the container. Relative paths are resolved against
-/// `below`.
-fn in_container(file: &FileTarget, name: &str, below: &str) -> String {
+/// `base_dir`.
+fn container_path(file: &FileTarget, name: &str, base_dir: &str) -> String {
     match file.path.as_str() {
-        "" => format!("{below}{name}"),
+        "" => format!("{base_dir}{name}"),
         path if path.starts_with('/') => path.to_owned(),
-        path => format!("{below}{path}"),
+        path => format!("{base_dir}{path}"),
     }
 }
 

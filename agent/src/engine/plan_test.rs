@@ -3,18 +3,18 @@ use std::sync::Arc;
 
 use shoal_proto::container::{ConfigUse, FileTarget, SecretUse};
 use shoal_proto::id::NetworkId;
-use shoal_proto::network::{Block, Network, NetworkSpec};
-use shoal_proto::prefix::Prefix;
-use shoal_proto::service::{NetworkTarget, NetworkUse};
+use shoal_proto::network::{AddressBlock, Network, NetworkSpec};
+use shoal_proto::prefix::Ipv6Prefix;
+use shoal_proto::service::{NetworkTarget, TaskNetwork};
 use shoal_proto::subnet::Subnet;
 use shoal_proto::task::DesiredState;
 
-use super::{NodeFacts, Wiring, plan};
-use crate::network::ipv6::Ipv6;
+use super::{NodeInfo, NetworkMode, plan};
+use crate::network::ipv6::Ipv6State;
 use crate::testing::{assigned, at, facts};
 
 #[test]
-fn names_labels_and_placeholders_are_filled_in() {
+fn sets_name_and_labels_and_expands_placeholders() {
     let mut task = assigned(3, DesiredState::Running);
     let container = &mut Arc::make_mut(&mut task.template).container;
     container.hostname = Some("{{.Node.Hostname}}-{{.Task.Slot}}".to_owned());
@@ -22,15 +22,15 @@ fn names_labels_and_placeholders_are_filled_in() {
     container
         .labels
         .insert("com.docker.swarm.task.id".to_owned(), "forged".to_owned());
-    let made = plan(&task, &BTreeMap::new(), &facts()).expect("plan");
-    assert_eq!(made.name, format!("stack_web.3.{}", task.task));
-    assert_eq!(made.spec.hostname.as_deref(), Some("h1-3"));
-    assert_eq!(made.spec.env, vec!["ME=stack_web"]);
-    assert_eq!(made.labels["com.docker.swarm.task.id"], task.task.to_string());
-    assert_eq!(made.labels["com.docker.stack.namespace"], "stack");
-    assert_eq!(made.labels["io.shoal.cluster"], facts().cluster.to_string());
+    let planned = plan(&task, &BTreeMap::new(), &facts()).expect("plan");
+    assert_eq!(planned.name, format!("stack_web.3.{}", task.task));
+    assert_eq!(planned.spec.hostname.as_deref(), Some("h1-3"));
+    assert_eq!(planned.spec.env, vec!["ME=stack_web"]);
+    assert_eq!(planned.labels["com.docker.swarm.task.id"], task.task.to_string());
+    assert_eq!(planned.labels["com.docker.stack.namespace"], "stack");
+    assert_eq!(planned.labels["io.shoal.cluster"], facts().cluster.to_string());
     assert!(
-        made.log.options.contains_key("max-size"),
+        planned.log.options.contains_key("max-size"),
         "logs are bounded unless asked otherwise"
     );
 }
@@ -46,10 +46,10 @@ fn a_digest_replaces_the_tag() {
 }
 
 #[test]
-fn networks_are_made_of_the_nodes_part_and_tasks_have_their_address() {
+fn networks_use_the_node_block_and_the_task_address() {
     let mut task = assigned(2, DesiredState::Running);
     let id = NetworkId::new(at(4), 4);
-    let used = NetworkUse {
+    let used = TaskNetwork {
         network: NetworkTarget::Cluster(id),
         aliases: vec!["extra".to_owned()],
         driver_options: Default::default(),
@@ -65,7 +65,7 @@ fn networks_are_made_of_the_nodes_part_and_tasks_have_their_address() {
         ..NetworkSpec::default()
     };
     let subnet: Subnet = "10.128.0.0/20".parse().expect("a subnet");
-    let block = Block {
+    let block = AddressBlock {
         subnet: "10.128.8.16/28".parse().expect("a block"),
         idle_since: None,
     };
@@ -74,22 +74,22 @@ fn networks_are_made_of_the_nodes_part_and_tasks_have_their_address() {
     network.blocks.insert(facts().node, block);
     let address = "10.128.0.7".parse().expect("an address");
     task.addresses.insert(id, address);
-    let made = plan(&task, &BTreeMap::from([(id, network.clone())]), &facts()).expect("plan");
-    let Wiring::Bridges(bridges) = &made.wiring else {
-        panic!("{:?}", made.wiring)
+    let planned = plan(&task, &BTreeMap::from([(id, network.clone())]), &facts()).expect("plan");
+    let NetworkMode::Bridges(bridges) = &planned.network_mode else {
+        panic!("{:?}", planned.network_mode)
     };
     assert_eq!(bridges[0].network, "stack_net");
     assert_eq!(bridges[0].address, Some(address));
-    assert_eq!(made.gateway, Some([10, 128, 8, 16].into()));
-    let wanted = &made.networks[0];
-    assert_eq!(wanted.labels["io.shoal.network"], id.to_string());
-    assert_eq!((wanted.subnet, wanted.block), (Some(subnet), Some(block.subnet)));
-    assert_eq!((wanted.bridge.len(), wanted.mtu), (15, None));
-    assert_eq!((wanted.prefix, bridges[0].ipv6_address), (None, None));
+    assert_eq!(planned.gateway, Some([10, 128, 8, 16].into()));
+    let network_plan = &planned.networks[0];
+    assert_eq!(network_plan.labels["io.shoal.network"], id.to_string());
+    assert_eq!((network_plan.subnet, network_plan.block), (Some(subnet), Some(block.subnet)));
+    assert_eq!((network_plan.bridge.len(), network_plan.mtu), (15, None));
+    assert_eq!((network_plan.prefix, bridges[0].ipv6_address), (None, None));
     let options = &mut network.spec.driver_options;
     options.insert(super::OPTION_MTU.to_owned(), "1400".to_owned());
-    let made = plan(&task, &BTreeMap::from([(id, network.clone())]), &facts()).expect("plan");
-    assert_eq!(made.networks[0].mtu, Some(1_400));
+    let planned = plan(&task, &BTreeMap::from([(id, network.clone())]), &facts()).expect("plan");
+    assert_eq!(planned.networks[0].mtu, Some(1_400));
     network
         .spec
         .driver_options
@@ -102,7 +102,7 @@ fn networks_are_made_of_the_nodes_part_and_tasks_have_their_address() {
 fn a_task_has_an_ipv6_address_where_the_network_and_the_node_have_ipv6() {
     let mut task = assigned(2, DesiredState::Running);
     let id = NetworkId::new(at(4), 4);
-    let used = NetworkUse {
+    let used = TaskNetwork {
         network: NetworkTarget::Cluster(id),
         aliases: Vec::new(),
         driver_options: Default::default(),
@@ -118,29 +118,29 @@ fn a_task_has_an_ipv6_address_where_the_network_and_the_node_have_ipv6() {
     let address = [10, 128, 0, 7].into();
     task.addresses.insert(id, address);
     let networks = BTreeMap::from([(id, network)]);
-    let of = |ipv6, mtu| {
-        let facts = NodeFacts { ipv6, ..facts() };
-        let mut made = plan(&task, &networks, &facts).expect("plan");
-        made.networks[0].mtu = Some(mtu);
-        made.leave_small_networks_without_ipv6();
-        let Wiring::Bridges(bridges) = &made.wiring else {
-            panic!("{:?}", made.wiring)
+    let ipv6_settings = |ipv6, mtu| {
+        let facts = NodeInfo { ipv6, ..facts() };
+        let mut planned = plan(&task, &networks, &facts).expect("plan");
+        planned.networks[0].mtu = Some(mtu);
+        planned.disable_ipv6_below_min_mtu();
+        let NetworkMode::Bridges(bridges) = &planned.network_mode else {
+            panic!("{:?}", planned.network_mode)
         };
-        (made.networks[0].prefix, bridges[0].ipv6_address)
+        (planned.networks[0].prefix, bridges[0].ipv6_address)
     };
-    let prefix = Prefix::of_cluster(facts().cluster);
+    let prefix = Ipv6Prefix::of_cluster(facts().cluster);
     assert_eq!(
-        of(Ipv6::There, 1_280),
+        ipv6_settings(Ipv6State::Enabled, 1_280),
         (Some(prefix), Some(prefix.address(address)))
     );
-    assert_eq!(of(Ipv6::There, 1_279), (None, None), "its packets are too small");
-    for without in [Ipv6::Off, Ipv6::Missing] {
-        assert_eq!(of(without, 1_500), (None, None));
+    assert_eq!(ipv6_settings(Ipv6State::Enabled, 1_279), (None, None), "its packets are too small");
+    for without in [Ipv6State::Disabled, Ipv6State::Unsupported] {
+        assert_eq!(ipv6_settings(without, 1_500), (None, None));
     }
 }
 
 #[test]
-fn secrets_and_configs_have_swarms_places() {
+fn secrets_and_configs_use_swarm_paths() {
     let mut task = assigned(1, DesiredState::Running);
     let container = &mut Arc::make_mut(&mut task.template).container;
     let file = |path: &str| FileTarget {
@@ -163,10 +163,10 @@ fn secrets_and_configs_have_swarms_places() {
         version: None,
         file: file(""),
     });
-    let made = plan(&task, &BTreeMap::new(), &facts()).expect("plan");
-    let places: Vec<_> = made.files.iter().map(|file| file.destination.as_str()).collect();
+    let planned = plan(&task, &BTreeMap::new(), &facts()).expect("plan");
+    let paths: Vec<_> = planned.files.iter().map(|file| file.destination.as_str()).collect();
     assert_eq!(
-        places,
+        paths,
         ["/run/secrets/key", "/run/secrets/other", "/etc/key", "/conf"]
     );
 }

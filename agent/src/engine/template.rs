@@ -2,27 +2,27 @@
 
 use std::collections::BTreeMap;
 
-use shoal_proto::placeholder::{Piece, UnknownPlaceholder, pieces};
+use shoal_proto::placeholder::{Segment, UnknownPlaceholder, parse_segments};
 
 /// The placeholder values for one task on one node.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Values {
-    plain: BTreeMap<String, String>,
+pub struct PlaceholderValues {
+    fields: BTreeMap<String, String>,
     labels: BTreeMap<String, String>,
 }
 
-impl Values {
+impl PlaceholderValues {
     /// Creates the values from a map with keys such as `.Node.Hostname`, and from the service's labels for
     /// `{{index .Service.Labels "key"}}`.
     #[must_use]
-    pub fn new(plain: BTreeMap<String, String>, labels: BTreeMap<String, String>) -> Self {
-        Self { plain, labels }
+    pub fn new(fields: BTreeMap<String, String>, labels: BTreeMap<String, String>) -> Self {
+        Self { fields, labels }
     }
 
     /// Returns the values by placeholder name.
     #[must_use]
-    pub fn plain(&self) -> &BTreeMap<String, String> {
-        &self.plain
+    pub fn fields(&self) -> &BTreeMap<String, String> {
+        &self.fields
     }
 
     /// Returns the service's labels.
@@ -38,27 +38,27 @@ impl Values {
     /// Fails if a placeholder is unknown.
     pub fn expand(&self, text: &str) -> Result<String, UnknownPlaceholder> {
         let value = |piece| match piece {
-            Piece::Text(text) => text,
-            Piece::Value(name) => self.plain.get(name).map_or("", String::as_str),
-            Piece::Label(key) => self.labels.get(key).map_or("", String::as_str),
+            Segment::Text(text) => text,
+            Segment::Value(name) => self.fields.get(name).map_or("", String::as_str),
+            Segment::Label(key) => self.labels.get(key).map_or("", String::as_str),
         };
-        Ok(pieces(text)?.into_iter().map(value).collect())
+        Ok(parse_segments(text)?.into_iter().map(value).collect())
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::Values;
+    use super::PlaceholderValues;
 
-    fn values() -> Values {
-        let plain = [(".Node.Hostname", "h1"), (".Task.Slot", "3")];
+    fn values() -> PlaceholderValues {
+        let fields = [(".Node.Hostname", "h1"), (".Task.Slot", "3")];
         let labels = [("tier", "front")];
         let own = |(k, v): (&str, &str)| (k.to_owned(), v.to_owned());
-        Values::new(plain.map(own).into(), labels.map(own).into())
+        PlaceholderValues::new(fields.map(own).into(), labels.map(own).into())
     }
 
     #[test]
-    fn placeholders_are_filled_in() {
+    fn expands_placeholders() {
         let text = "{{.Node.Hostname}}-{{ .Task.Slot }}-{{index .Service.Labels \"tier\"}}";
         assert_eq!(values().expand(text).unwrap(), "h1-3-front");
         assert_eq!(values().expand("plain").unwrap(), "plain");

@@ -7,14 +7,14 @@ use super::{ContainerState, VolumePlan};
 
 /// Marks a helper container that never runs and only mounts a volume for a backup or restore. The value is
 /// the volume's name.
-pub const LABEL_CARRIER: &str = "io.shoal.carrier";
+pub const LABEL_VOLUME_HELPER: &str = "io.shoal.carrier";
 /// Marks a staging volume that a restore is filling. The value is the name of the volume that it will
 /// replace.
 pub const LABEL_STAGED: &str = "io.shoal.staged";
 
 /// A volume that exists on the Engine.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct VolumeSeen {
+pub struct ObservedVolume {
     /// The configuration with which the volume was created.
     pub plan: VolumePlan,
     /// The path of the volume's files on the host.
@@ -33,43 +33,43 @@ pub struct VolumeUser {
     /// The container name.
     pub name: String,
     /// The creator of the container.
-    pub maker: Maker,
+    pub owner: ContainerOwner,
     /// The container's lifecycle state.
     pub state: ContainerState,
     /// Whether the mount is writable.
-    pub writes: bool,
+    pub writable: bool,
 }
 
 /// The creator of a container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Maker {
+pub enum ContainerOwner {
     /// This agent created it for a task.
     Task(TaskId),
     /// This agent created it for a backup or restore that is in progress or was interrupted.
-    Carrier,
+    VolumeHelper,
     /// It does not belong to this cluster.
-    Stranger,
+    Foreign,
 }
 
-impl VolumeSeen {
+impl ObservedVolume {
     /// Returns the first container that mounts the volume and has not exited.
     #[must_use]
-    pub fn user(&self) -> Option<&VolumeUser> {
+    pub fn active_user(&self) -> Option<&VolumeUser> {
         let mut users = self.users.iter();
-        users.find(|user| user.state != ContainerState::Exited)
+        users.find(|active_user| active_user.state != ContainerState::Exited)
     }
 
     /// Returns the first running container with a writable mount of the volume.
     #[must_use]
     pub fn writer(&self) -> Option<&VolumeUser> {
         let mut users = self.users.iter();
-        users.find(|user| user.writes && user.state == ContainerState::Running)
+        users.find(|active_user| active_user.writable && active_user.state == ContainerState::Running)
     }
 
     /// Returns whether the volume is a plain host directory, as opposed to a file system that is mounted only
     /// while in use.
     #[must_use]
-    pub fn is_folder(&self) -> bool {
+    pub fn is_host_dir(&self) -> bool {
         let driver = self.plan.driver.as_str();
         let mounted = ["type", "device", "o"]
             .iter()

@@ -8,78 +8,78 @@ use shoal_proto::digest::Digest;
 use shoal_proto::id::VersionId;
 
 use super::Executor;
-use crate::assignments::Assigned;
+use crate::assignments::AssignedTask;
 use crate::engine::{ContainerPlan, EngineError};
-use crate::fill_in::{Raw, fill_in};
-use crate::secrets::{FileKind, NewFile, SecretFiles, number_of};
-use crate::task::Outcome;
+use crate::fill_in::{SourceFile, render};
+use crate::secrets::{FileKind, NewFile, SecretFiles, lookup_id};
+use crate::task::JobOutcome;
 
 impl Executor {
     pub(super) async fn write_files(
         &self,
-        assigned: &Assigned,
+        assigned: &AssignedTask,
         plan: &mut ContainerPlan,
-    ) -> Result<(), Outcome> {
-        let refused = |words: String| Outcome::Failed(EngineError::Refused(words));
+    ) -> Result<(), JobOutcome> {
+        let rejected = |message: String| JobOutcome::Failed(EngineError::Rejected(message));
         let mut raw = Vec::new();
         for ((version, name, kind, target), bound) in files_of(assigned).zip(&plan.files) {
-            raw.push(Raw {
+            raw.push(SourceFile {
                 kind,
                 name: name.to_owned(),
-                places: [target.path.clone(), bound.destination.clone()],
-                bytes: self.content(assigned, version, name).await?,
+                paths: [target.path.clone(), bound.destination.clone()],
+                bytes: self.fetch_content(assigned, version, name).await?,
             });
         }
         let raw = Arc::new(raw);
-        let mut filled = Vec::new();
+        let mut rendered = Vec::new();
         for ((version, ..), file) in files_of(assigned).zip(raw.iter()) {
             let is_template = version.is_some_and(|version| assigned.templates.contains(&version));
-            filled.push(match is_template {
-                true => Some(fill_in(file, &raw, &plan.values, &plan.spec.env).map_err(refused)?),
+            rendered.push(match is_template {
+                true => Some(render(file, &raw, &plan.values, &plan.spec.env).map_err(rejected)?),
                 false => None,
             });
         }
-        let new = files_of(assigned).zip(raw.iter().zip(&filled));
-        let new = new.map(|((.., target), (raw, filled))| NewFile {
-            kind: filled.as_ref().map_or(raw.kind, |filled| filled.kind),
+        let new = files_of(assigned).zip(raw.iter().zip(&rendered));
+        let new = new.map(|((.., target), (raw, rendered))| NewFile {
+            kind: rendered.as_ref().map_or(raw.kind, |rendered| rendered.kind),
             target,
-            bytes: filled.as_ref().map_or(&raw.bytes, |filled| &filled.bytes),
+            bytes: rendered.as_ref().map_or(&raw.bytes, |rendered| &rendered.bytes),
         });
         let paths = self.files.write(assigned.task, &new.collect::<Vec<_>>());
-        let paths = paths.map_err(|error| refused(error.to_string()))?;
+        let paths = paths.map_err(|error| rejected(error.to_string()))?;
         for (file, path) in plan.files.iter_mut().zip(paths) {
             file.source = path.to_string_lossy().into_owned();
         }
         Ok(())
     }
 
-    async fn content(
+    async fn fetch_content(
         &self,
-        assigned: &Assigned,
+        assigned: &AssignedTask,
         version: Option<VersionId>,
         name: &str,
-    ) -> Result<Vec<u8>, Outcome> {
-        let refused = |words: String| Outcome::Failed(EngineError::Refused(words));
+    ) -> Result<Vec<u8>, JobOutcome> {
+        let rejected = |message: String| JobOutcome::Failed(EngineError::Rejected(message));
         let Some(version) = version else {
-            return Err(refused(format!("assignment names no version of {name}")));
+            return Err(rejected(format!("assignment names no version of {name}")));
         };
         let Some(digest) = assigned.contents.get(&version) else {
-            return Err(refused(format!("assignment names no digest for {name}")));
+            return Err(rejected(format!("assignment names no digest for {name}")));
         };
         let fetched = self.content.fetch(version).await;
         let bytes =
-            fetched.map_err(|words| Outcome::Later(format!("waits for the content of {name}: {words}")))?;
+            fetched.map_err(|message| JobOutcome::Deferred(format!("waits for the content of {name}: {message}")))?;
         if Digest::of(&bytes) != *digest {
-            return Err(Outcome::Later(format!("content of {name} arrived damaged")));
+            return Err(JobOutcome::Deferred(format!("content of {name} arrived damaged")));
         }
         Ok(bytes)
     }
 
     /// Sets the file owners that are given by name. Names resolve against the container's `/etc/passwd` and
     /// `/etc/group`, so the container must exist.
-    pub(super) async fn own_by_name(
+    pub(super) async fn chown_named_owners(
         &self,
-        assigned: &Assigned,
+        assigned: &AssignedTask,
         plan: &ContainerPlan,
         container: &str,
     ) -> Result<(), EngineError> {
@@ -87,21 +87,21 @@ impl Executor {
             if is_number(&target.uid) && is_number(&target.gid) {
                 continue;
             }
-            let uid = self.number(container, "/etc/passwd", &target.uid, name).await?;
-            let gid = self.number(container, "/etc/group", &target.gid, name).await?;
-            let owned = SecretFiles::own(file.source.as_ref(), uid, gid);
-            owned.map_err(|error| EngineError::Refused(error.to_string()))?;
+            let uid = self.resolve_id(container, "/etc/passwd", &target.uid, name).await?;
+            let gid = self.resolve_id(container, "/etc/group", &target.gid, name).await?;
+            let owned = SecretFiles::set_owner(file.source.as_ref(), uid, gid);
+            owned.map_err(|error| EngineError::Rejected(error.to_string()))?;
         }
         Ok(())
     }
 
-    async fn number(&self, container: &str, list: &str, wanted: &str, of: &str) -> Result<u32, EngineError> {
-        if is_number(wanted) {
-            return Ok(wanted.parse().unwrap_or(0));
+    async fn resolve_id(&self, container: &str, database: &str, owner: &str, file_name: &str) -> Result<u32, EngineError> {
+        if is_number(owner) {
+            return Ok(owner.parse().unwrap_or(0));
         }
-        let names = self.engine.read_file(container, list).await?.unwrap_or_default();
-        number_of(&String::from_utf8_lossy(&names), wanted).ok_or_else(|| {
-            EngineError::Refused(format!("owner {wanted:?} of {of} is not in {list} of the image"))
+        let names = self.engine.read_file(container, database).await?.unwrap_or_default();
+        lookup_id(&String::from_utf8_lossy(&names), owner).ok_or_else(|| {
+            EngineError::Rejected(format!("owner {owner:?} of {file_name} is not in {database} of the image"))
         })
     }
 }
@@ -111,7 +111,7 @@ fn is_number(text: &str) -> bool {
 }
 
 /// Iterates over the secrets, then the configs, which is the order of `ContainerPlan::files`.
-fn files_of(assigned: &Assigned) -> impl Iterator<Item = (Option<VersionId>, &str, FileKind, &FileTarget)> {
+fn files_of(assigned: &AssignedTask) -> impl Iterator<Item = (Option<VersionId>, &str, FileKind, &FileTarget)> {
     let container = &assigned.template.container;
     let secrets = container
         .secrets

@@ -3,22 +3,22 @@
 use shoal_proto::container::{Mount, MountKind, PullPolicy};
 use shoal_proto::registry::registry_of;
 
-use super::{Executor, News, Outcome};
-use crate::assignments::Assigned;
+use super::{Executor, ExecutorEvent, JobOutcome};
+use crate::assignments::AssignedTask;
 use crate::engine::{ContainerPlan, EngineError, EngineResult};
 
 impl Executor {
     /// Pulls the task's images according to its pull policy.
-    pub(super) async fn images(&self, assigned: &Assigned, plan: &ContainerPlan) -> EngineResult<()> {
+    pub(super) async fn pull_images(&self, assigned: &AssignedTask, plan: &ContainerPlan) -> EngineResult<()> {
         let policy = plan.spec.pull;
-        let progress = |words: String| self.tell(News::Outcome(assigned.task, Outcome::Progress(words)));
-        for (image, credential) in needed(&plan.image, &plan.spec.mounts, assigned.credential.as_ref()) {
+        let progress = |message: String| self.send(ExecutorEvent::Outcome(assigned.task, JobOutcome::Progress(message)));
+        for (image, credential) in required_images(&plan.image, &plan.spec.mounts, assigned.credential.as_ref()) {
             if policy != PullPolicy::Always && self.engine.image_present(image).await? {
                 continue;
             }
             if policy == PullPolicy::Never {
-                let words = format!("image {image} is not on this node and its pull policy is never");
-                return Err(EngineError::Refused(words));
+                let message = format!("image {image} is not on this node and its pull policy is never");
+                return Err(EngineError::Rejected(message));
             }
             self.engine.pull(image, credential, &progress).await?;
         }
@@ -28,8 +28,8 @@ impl Executor {
 
 /// Returns each required image with the credential for it. The credential is sent only to the registry of the
 /// task's own image.
-fn needed<'a, C: Copy>(
-    own: &'a str,
+fn required_images<'a, C: Copy>(
+    task_image: &'a str,
     mounts: &'a [Mount],
     credential: Option<C>,
 ) -> Vec<(&'a str, Option<C>)> {
@@ -37,20 +37,20 @@ fn needed<'a, C: Copy>(
         MountKind::Image { image, .. } => Some(image.as_str()),
         _ => None,
     });
-    let shown = |image| credential.filter(|_| registry_of(image) == registry_of(own));
-    [own]
+    let credential_for = |image| credential.filter(|_| registry_of(image) == registry_of(task_image));
+    [task_image]
         .into_iter()
         .chain(mounted)
-        .map(|image| (image, shown(image)))
+        .map(|image| (image, credential_for(image)))
         .collect()
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{Mount, MountKind, needed};
+    use super::{Mount, MountKind, required_images};
 
     #[test]
-    fn mounted_images_are_needed_too_and_another_registry_is_shown_no_credential() {
+    fn mounted_images_get_credentials_only_for_the_same_registry() {
         let mounts = ["ours.example/data", "theirs.example/data"].map(|image| Mount {
             destination: "/data".to_owned(),
             read_only: true,
@@ -59,11 +59,11 @@ mod tests {
                 subpath: String::new(),
             },
         });
-        let wanted = [
+        let expected = [
             ("ours.example/web", Some("password")),
             ("ours.example/data", Some("password")),
             ("theirs.example/data", None),
         ];
-        assert_eq!(needed("ours.example/web", &mounts, Some("password")), wanted);
+        assert_eq!(required_images("ours.example/web", &mounts, Some("password")), expected);
     }
 }

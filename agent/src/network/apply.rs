@@ -1,19 +1,19 @@
 //! Applies network operations to an in-memory copy of the kernel state, without I/O. The reconciler uses this
 //! to keep its cache current, and the fake kernel uses it as its implementation.
 
-use super::kernel::{Sight, Thing};
-use super::model::{End, Found, FoundDevice, Lane, Op, Up};
-use super::side::Family;
-use super::table::{Chain, Change, Elements, FoundRuleset};
+use super::kernel::{KernelEvent, KernelObject};
+use super::model::{TunnelState, ObservedNetworkState, ObservedDevice, TunnelKind, NetworkOp, LinkState};
+use super::side::IpFamily;
+use super::table::{NftChain, NftChange, Elements, ObservedRuleset};
 
-impl Found {
+impl ObservedNetworkState {
     /// Returns the state after deleting a tunnel device, which also deletes its addresses, neighbours, routes
     /// and sysctls.
     #[must_use]
-    pub fn without_device(mut self, lane: Lane) -> Self {
-        let of_device = |path: &str| path.contains(&format!("/{}/", lane.device()));
-        *self.end_mut(lane) = End::default();
-        self.routes.retain(|route| route.lane != lane);
+    pub fn without_device(mut self, tunnel_kind: TunnelKind) -> Self {
+        let of_device = |path: &str| path.contains(&format!("/{}/", tunnel_kind.device()));
+        *self.tunnel_mut(tunnel_kind) = TunnelState::default();
+        self.routes.retain(|route| route.tunnel_kind != tunnel_kind);
         self.sysctls.retain(|path, _| !of_device(path));
         self
     }
@@ -21,120 +21,120 @@ impl Found {
     /// Returns whether a kernel event agrees with this state, as the notifications of the agent's own changes
     /// do.
     #[must_use]
-    pub fn explains(&self, sight: &Sight) -> bool {
-        match sight {
-            Sight::Came(thing) => self.has(thing),
-            Sight::Went(thing) => !self.has(thing),
-            Sight::Links | Sight::Ruleset | Sight::Missed => false,
+    pub fn is_consistent_with(&self, event: &KernelEvent) -> bool {
+        match event {
+            KernelEvent::Added(object) => self.contains(object),
+            KernelEvent::Removed(object) => !self.contains(object),
+            KernelEvent::Links | KernelEvent::Ruleset | KernelEvent::Overrun => false,
         }
     }
 
-    fn has(&self, thing: &Thing) -> bool {
-        match thing {
-            Thing::Route(route) => self.routes.contains(route),
-            Thing::Rule(rule) => self.rules.contains(rule),
-            Thing::Neighbour(lane, address, link) => {
-                let known = self.end(*lane).neighbours.get(address);
-                known.is_some_and(|known| link.is_none_or(|link| link == *known))
+    fn contains(&self, object: &KernelObject) -> bool {
+        match object {
+            KernelObject::Route(route) => self.routes.contains(route),
+            KernelObject::Rule(rule) => self.rules.contains(rule),
+            KernelObject::Neighbour(tunnel_kind, address, mac) => {
+                let known = self.tunnel(*tunnel_kind).neighbours.get(address);
+                known.is_some_and(|known| mac.is_none_or(|mac| mac == *known))
             }
-            Thing::Forwarding(lane, link, host) => self.end(*lane).forwarding.get(link) == Some(host),
-            Thing::Address(lane, address) => self.end(*lane).addresses.contains(address),
+            KernelObject::Forwarding(tunnel_kind, mac, host) => self.tunnel(*tunnel_kind).forwarding.get(mac) == Some(host),
+            KernelObject::Address(tunnel_kind, address) => self.tunnel(*tunnel_kind).addresses.contains(address),
         }
     }
 
     /// Updates the state as the kernel would for `op`.
-    pub fn apply(&mut self, op: &Op) {
+    pub fn apply(&mut self, op: &NetworkOp) {
         match op {
-            Op::RemoveDevice(lane) => *self = std::mem::take(self).without_device(*lane),
-            Op::MakeDevice(lane, device) => {
-                self.end_mut(*lane).device = Some(FoundDevice {
+            NetworkOp::RemoveDevice(tunnel_kind) => *self = std::mem::take(self).without_device(*tunnel_kind),
+            NetworkOp::CreateDevice(tunnel_kind, device) => {
+                self.tunnel_mut(*tunnel_kind).device = Some(ObservedDevice {
                     tunnel: Some(device.tunnel),
                     mtu: device.mtu,
-                    up: Up::No,
+                    up: LinkState::Down,
                 });
             }
-            Op::SetMtu(lane, _) | Op::RaiseDevice(lane) => self.change_device(*lane, op),
-            Op::Ruleset(family, changes) => {
+            NetworkOp::SetMtu(tunnel_kind, _) | NetworkOp::SetDeviceUp(tunnel_kind) => self.change_device(*tunnel_kind, op),
+            NetworkOp::Ruleset(family, changes) => {
                 for change in changes {
                     self.apply_change(*family, change);
                 }
             }
-            Op::RemoveBridge(bridge) => {
+            NetworkOp::RemoveBridge(bridge) => {
                 self.local.bridges.remove(bridge);
                 self.local.gateways.retain(|(name, _)| name != bridge);
                 self.proxies.retain(|proxy| proxy.bridge != *bridge);
-                self.asking.remove(bridge);
+                self.link_local.remove(bridge);
             }
-            Op::AddAsking(bridge) => {
-                self.asking.insert(bridge.clone());
+            NetworkOp::AddLinkLocal(bridge) => {
+                self.link_local.insert(bridge.clone());
             }
-            Op::RemoveAsking(bridge) => {
-                self.asking.remove(bridge);
+            NetworkOp::RemoveLinkLocal(bridge) => {
+                self.link_local.remove(bridge);
             }
-            Op::AddProxy(proxy) => {
+            NetworkOp::AddProxy(proxy) => {
                 self.proxies.insert(proxy.clone());
             }
-            Op::RemoveProxy(proxy) => {
+            NetworkOp::RemoveProxy(proxy) => {
                 self.proxies.remove(proxy);
             }
-            Op::SetSysctl(path, value) => {
+            NetworkOp::SetSysctl(path, value) => {
                 self.sysctls.insert(path.clone(), value.clone());
             }
-            Op::SetPort(port, how) => {
-                self.ports.insert(port.clone(), *how);
+            NetworkOp::SetPort(port, mode) => {
+                self.ports.insert(port.clone(), *mode);
             }
-            Op::AddRoute(route) => {
+            NetworkOp::AddRoute(route) => {
                 self.routes.insert(*route);
             }
-            Op::RemoveRoute(route) => {
+            NetworkOp::RemoveRoute(route) => {
                 self.routes.remove(route);
             }
-            Op::AddRule(rule) => {
+            NetworkOp::AddRule(rule) => {
                 self.rules.insert(rule.clone());
             }
-            Op::RemoveRule(rule) => {
+            NetworkOp::RemoveRule(rule) => {
                 self.rules.remove(rule);
             }
             _ => self.change_on_device(op),
         }
     }
 
-    fn change_device(&mut self, lane: Lane, op: &Op) {
-        let Some(device) = &mut self.end_mut(lane).device else {
+    fn change_device(&mut self, tunnel_kind: TunnelKind, op: &NetworkOp) {
+        let Some(device) = &mut self.tunnel_mut(tunnel_kind).device else {
             return;
         };
         match op {
-            Op::SetMtu(_, mtu) => device.mtu = *mtu,
-            _ => device.up = Up::Yes,
+            NetworkOp::SetMtu(_, mtu) => device.mtu = *mtu,
+            _ => device.up = LinkState::Up,
         }
     }
 
-    fn change_on_device(&mut self, op: &Op) {
+    fn change_on_device(&mut self, op: &NetworkOp) {
         match op {
-            Op::AddAddress(lane, address) => {
-                self.end_mut(*lane).addresses.insert(*address);
+            NetworkOp::AddAddress(tunnel_kind, address) => {
+                self.tunnel_mut(*tunnel_kind).addresses.insert(*address);
             }
-            Op::RemoveAddress(lane, address) => {
-                self.end_mut(*lane).addresses.remove(address);
+            NetworkOp::RemoveAddress(tunnel_kind, address) => {
+                self.tunnel_mut(*tunnel_kind).addresses.remove(address);
             }
-            Op::SetNeighbour(lane, address, link) => {
-                self.end_mut(*lane).neighbours.insert(*address, *link);
+            NetworkOp::SetNeighbour(tunnel_kind, address, mac) => {
+                self.tunnel_mut(*tunnel_kind).neighbours.insert(*address, *mac);
             }
-            Op::RemoveNeighbour(lane, address) => {
-                self.end_mut(*lane).neighbours.remove(address);
+            NetworkOp::RemoveNeighbour(tunnel_kind, address) => {
+                self.tunnel_mut(*tunnel_kind).neighbours.remove(address);
             }
-            Op::AddForwarding(lane, link, host) => {
-                self.end_mut(*lane).forwarding.insert(*link, *host);
+            NetworkOp::AddForwarding(tunnel_kind, mac, host) => {
+                self.tunnel_mut(*tunnel_kind).forwarding.insert(*mac, *host);
             }
-            Op::RemoveForwarding(lane, link, _) => {
-                self.end_mut(*lane).forwarding.remove(link);
+            NetworkOp::RemoveForwarding(tunnel_kind, mac, _) => {
+                self.tunnel_mut(*tunnel_kind).forwarding.remove(mac);
             }
             _ => {}
         }
     }
 
-    fn apply_change(&mut self, family: Family, change: &Change) {
-        if matches!(change, Change::RemoveTable) {
+    fn apply_change(&mut self, family: IpFamily, change: &NftChange) {
+        if matches!(change, NftChange::RemoveTable) {
             self.rulesets.remove(&family);
             return;
         }
@@ -142,40 +142,40 @@ impl Found {
     }
 }
 
-fn change_table(table: &mut FoundRuleset, family: Family, change: &Change) {
+fn change_table(table: &mut ObservedRuleset, family: IpFamily, change: &NftChange) {
     match change {
-        Change::AddTable | Change::RemoveTable => {}
-        Change::AddMemory(name) => {
-            table.memories.insert(name.clone());
+        NftChange::AddTable | NftChange::RemoveTable => {}
+        NftChange::AddCtTimeout(name) => {
+            table.ct_timeouts.insert(name.clone());
         }
-        Change::AddSet(name, kind) => {
+        NftChange::AddSet(name, kind) => {
             table
                 .sets
                 .insert(name.clone(), (kind.text(family), Elements::new()));
         }
-        Change::RemoveSet(name) => {
+        NftChange::RemoveSet(name) => {
             table.sets.remove(name);
         }
-        Change::AddChain(name, base) => {
-            let chain = Chain {
+        NftChange::AddChain(name, base) => {
+            let chain = NftChain {
                 base: *base,
                 rules: Vec::new(),
             };
-            table.chains.insert(name.clone(), chain.found());
+            table.chains.insert(name.clone(), chain.to_observed());
         }
-        Change::FillChain(name, rules) => {
+        NftChange::ReplaceRules(name, rules) => {
             let chain = table.chains.entry(name.clone()).or_default();
-            chain.seals = rules.iter().map(super::table::Rule::seal).collect();
+            chain.fingerprints = rules.iter().map(super::table::NftRule::fingerprint).collect();
         }
-        Change::RemoveChain(name) => {
+        NftChange::RemoveChain(name) => {
             table.chains.remove(name);
         }
-        Change::AddElement(set, key, value) => {
+        NftChange::AddElement(set, key, value) => {
             if let Some((_, elements)) = table.sets.get_mut(set) {
                 elements.insert(key.clone(), value.clone());
             }
         }
-        Change::RemoveElement(set, key) => {
+        NftChange::RemoveElement(set, key) => {
             if let Some((_, elements)) = table.sets.get_mut(set) {
                 elements.remove(key);
             }

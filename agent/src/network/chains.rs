@@ -14,93 +14,93 @@
 
 use std::collections::BTreeMap;
 
-use shoal_proto::overlay::{SEALED_PORT, WIREGUARD_PORT};
+use shoal_proto::overlay::{ENCRYPTED_PORT, WIREGUARD_PORT};
 use shoal_proto::reach::PROBE_PORT;
 
 use super::dns::PORT as NAMES;
-use super::ours::{BRIEF, DEVICE, MARK_FLAG, MARK_MASK, SEALED_DEVICE, WIREGUARD_DEVICE};
-use super::side::{Family, Side};
-use super::table::{Base, Chain, Rule};
+use super::ours::{CT_TIMEOUT_NAME, VXLAN_DEVICE, MARK_FLAG, MARK_MASK, ENCRYPTED_DEVICE, WIREGUARD_DEVICE};
+use super::side::{IpFamily, FamilyAddressing};
+use super::table::{ChainHook, NftChain, NftRule};
 use super::view::View;
 
 /// Chain priorities. Shoal's chains run after conntrack, and before those of Docker and `kube-proxy` at the
 /// same hook.
-const EARLY: i32 = -155;
-const NAT_BEFORE: i32 = -105;
-const NAT_AFTER: i32 = 95;
-const FILTER: i32 = -5;
+const PRIORITY_GUARD: i32 = -155;
+const PRIORITY_DNAT: i32 = -105;
+const PRIORITY_SNAT: i32 = 95;
+const PRIORITY_FILTER: i32 = -5;
 /// Runs after source NAT, when a packet has its final addresses.
-const LAST: i32 = 105;
+const PRIORITY_AFTER_SNAT: i32 = 105;
 
 const TRANSPORT: &str = "meta l4proto . th dport";
 
 /// Returns all static chains by name.
-pub(super) fn fixed(view: &View, side: Side) -> BTreeMap<String, Chain> {
-    let family = side.family();
+pub(super) fn static_chains(view: &View, addressing: FamilyAddressing) -> BTreeMap<String, NftChain> {
+    let family = addressing.family();
     let filter = |hook, priority| base("filter", hook, priority);
     let chains = [
-        ("guard", Chain::base(filter("prerouting", EARLY), guard(family))),
-        ("outside", Chain::plain(outside(family))),
-        ("tunnel", Chain::plain(tunnel(family))),
-        ("sealed-tunnel", Chain::plain(entered(SEALED_DEVICE))),
-        ("sealing", Chain::plain(sealing(family))),
-        ("own-network", Chain::plain(own_network(family))),
+        ("guard", NftChain::base(filter("prerouting", PRIORITY_GUARD), guard(family))),
+        ("outside", NftChain::regular(from_outside(family))),
+        ("tunnel", NftChain::regular(from_plain_tunnel(family))),
+        ("sealed-tunnel", NftChain::regular(mark_ingress_node(ENCRYPTED_DEVICE))),
+        ("sealing", NftChain::regular(from_wireguard(family))),
+        ("own-network", NftChain::regular(from_task(family))),
         (
             "arrive",
-            Chain::base(base("nat", "prerouting", NAT_BEFORE), arrive(family)),
+            NftChain::base(base("nat", "prerouting", PRIORITY_DNAT), prerouting_nat(family)),
         ),
         (
             "call",
-            Chain::base(base("nat", "output", NAT_BEFORE), ["jump balance".to_owned()]),
+            NftChain::base(base("nat", "output", PRIORITY_DNAT), ["jump balance".to_owned()]),
         ),
-        ("balance", Chain::plain(balance(family))),
+        ("balance", NftChain::regular(balance(family))),
         (
             "leave",
-            Chain::base(base("nat", "postrouting", NAT_AFTER), leave(family)),
+            NftChain::base(base("nat", "postrouting", PRIORITY_SNAT), postrouting_nat(family)),
         ),
         (
             "refuse",
-            Chain::base(filter("input", FILTER), refuse(view, family)),
+            NftChain::base(filter("input", PRIORITY_FILTER), input_filter(view, family)),
         ),
-        ("unserved", Chain::plain(unserved(family))),
-        ("refusal", Chain::plain(refusal())),
-        ("answer", Chain::base(filter("output", FILTER), answer(family))),
-        ("pass", Chain::base(filter("forward", FILTER), pass())),
-        ("seal", Chain::base(filter("postrouting", LAST), seal(view, side))),
-        ("from-sealed", Chain::plain(from_sealed())),
-        ("to-sealed", Chain::plain(to_sealed())),
+        ("unserved", NftChain::regular(reject_unserved(family))),
+        ("refusal", NftChain::regular(reject())),
+        ("answer", NftChain::base(filter("output", PRIORITY_FILTER), drop_redirects(family))),
+        ("pass", NftChain::base(filter("forward", PRIORITY_FILTER), clamp_mss())),
+        ("seal", NftChain::base(filter("postrouting", PRIORITY_AFTER_SNAT), encryption_guard(view, addressing))),
+        ("from-sealed", NftChain::regular(from_encrypted())),
+        ("to-sealed", NftChain::regular(to_encrypted())),
     ];
     let chains = chains.into_iter();
     chains.map(|(name, chain)| (name.to_owned(), chain)).collect()
 }
 
-const fn base(kind: &'static str, hook: &'static str, priority: i32) -> Base {
-    Base { kind, hook, priority }
+const fn base(kind: &'static str, hook: &'static str, priority: i32) -> ChainHook {
+    ChainHook { kind, hook, priority }
 }
 
-const fn icmp(family: Family) -> &'static str {
+const fn icmp(family: IpFamily) -> &'static str {
     match family {
-        Family::V4 => "icmp",
-        Family::V6 => "icmpv6",
+        IpFamily::V4 => "icmp",
+        IpFamily::V6 => "icmpv6",
     }
 }
 
 /// Sets marks and enforces network isolation before routing. Every incoming packet of the host traverses this
 /// chain, so it dispatches on the input interface to short chains.
-fn guard(family: Family) -> Vec<String> {
-    let ip = family.word();
+fn guard(family: IpFamily) -> Vec<String> {
+    let ip = family.nft_keyword();
     // Neighbour discovery is the IPv6 equivalent of ARP. Its packets are never routed, so they are safe to
     // accept.
     let neighbours =
         "icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert, nd-router-solicit } ip6 hoplimit 255 accept";
-    let neighbours = (family == Family::V6).then(|| neighbours.to_owned());
+    let neighbours = (family == IpFamily::V6).then(|| neighbours.to_owned());
     let first = ["iifname != \"shl*\" goto outside".to_owned()];
     let rest = [
         // Local processes may send from 127.0.0.1 to Shoal's devices, but packets from those devices must not
         // reach loopback addresses.
         format!("{ip} daddr {} drop", family.loopback()),
         format!(
-            "iifname vmap {{ \"{DEVICE}\" : goto tunnel, \"{SEALED_DEVICE}\" : goto sealed-tunnel, \"{WIREGUARD_DEVICE}\" : \
+            "iifname vmap {{ \"{VXLAN_DEVICE}\" : goto tunnel, \"{ENCRYPTED_DEVICE}\" : goto sealed-tunnel, \"{WIREGUARD_DEVICE}\" : \
              goto sealing }}"
         ),
         format!("ct direction reply ct mark & {MARK_FLAG:#x} != 0 meta mark set ct mark & {MARK_MASK:#x}"),
@@ -111,28 +111,28 @@ fn guard(family: Family) -> Vec<String> {
 }
 
 /// Rules for packets from outside the cluster, which may reach tasks only through published ports.
-fn outside(family: Family) -> Vec<String> {
+fn from_outside(family: IpFamily) -> Vec<String> {
     vec![
         "ct direction reply accept".to_owned(),
         "iifname \"lo\" accept".to_owned(),
-        format!("{} daddr @subnets drop", family.word()),
+        format!("{} daddr @subnets drop", family.nft_keyword()),
     ]
 }
 
 /// Rules for the plain tunnel. Traffic of encrypted networks is accepted only from the encrypted tunnel.
-fn tunnel(family: Family) -> Vec<String> {
-    let ip = family.word();
-    let sealed = [
+fn from_plain_tunnel(family: IpFamily) -> Vec<String> {
+    let ip = family.nft_keyword();
+    let encrypted = [
         format!("{ip} saddr @sealed drop"),
         format!("{ip} daddr @sealed drop"),
     ];
-    sealed.into_iter().chain(entered(DEVICE)).collect()
+    encrypted.into_iter().chain(mark_ingress_node(VXLAN_DEVICE)).collect()
 }
 
 /// Marks a connection with its ingress node if the route to the client does not lead through the tunnel, so
 /// that replies return through that node. Every later packet updates the mark, because the same flow can move
 /// to another node, as UDP does behind a load balancer.
-fn entered(device: &str) -> [String; 2] {
+fn mark_ingress_node(device: &str) -> [String; 2] {
     [
         format!("ct state new fib saddr oifname != \"{device}\" ct mark set ether saddr map @entries"),
         format!("ct direction original ct mark & {MARK_FLAG:#x} != 0 ct mark set ether saddr map @entries"),
@@ -141,9 +141,9 @@ fn entered(device: &str) -> [String; 2] {
 
 /// Rules for the WireGuard device, which accepts only the encrypted tunnel, probes, pings and established
 /// connections.
-fn sealing(family: Family) -> Vec<String> {
+fn from_wireguard(family: IpFamily) -> Vec<String> {
     vec![
-        format!("udp dport {{ {SEALED_PORT}, {PROBE_PORT} }} accept"),
+        format!("udp dport {{ {ENCRYPTED_PORT}, {PROBE_PORT} }} accept"),
         "ct state established,related accept".to_owned(),
         format!("{} type echo-request accept", icmp(family)),
         "drop".to_owned(),
@@ -151,8 +151,8 @@ fn sealing(family: Family) -> Vec<String> {
 }
 
 /// Limits the destinations that a task may reach, before DNAT.
-fn own_network(family: Family) -> Vec<String> {
-    let ip = family.word();
+fn from_task(family: IpFamily) -> Vec<String> {
+    let ip = family.nft_keyword();
     vec![
         format!("iifname . {ip} daddr @gateways accept"),
         format!("{ip} saddr @answering drop"),
@@ -163,8 +163,8 @@ fn own_network(family: Family) -> Vec<String> {
     ]
 }
 
-fn arrive(family: Family) -> Vec<String> {
-    let ip = family.word();
+fn prerouting_nat(family: IpFamily) -> Vec<String> {
+    let ip = family.nft_keyword();
     vec![
         format!("meta l4proto {{ tcp, udp }} th dport 53 iifname . {ip} daddr @gateways dnat to :{NAMES}"),
         // A standalone container is not configured to use the gateway for DNS, so redirect its queries to let
@@ -176,24 +176,24 @@ fn arrive(family: Family) -> Vec<String> {
     ]
 }
 
-fn balance(family: Family) -> Vec<String> {
-    let ip = family.word();
-    let called = [
+fn balance(family: IpFamily) -> Vec<String> {
+    let ip = family.nft_keyword();
+    let virtual_ips = [
         format!("{ip} daddr vmap @balanced"),
         format!("{ip} daddr @virtual return"),
     ];
     // A reply from another host cannot be routed back to ::1. Skip load balancing, so that the connection is
     // rejected at once and the client falls back to 127.0.0.1.
-    let own = (family == Family::V6).then(|| format!("{ip} daddr {} return", family.loopback()));
+    let loopback = (family == IpFamily::V6).then(|| format!("{ip} daddr {} return", family.loopback()));
     let ports = [
         format!("fib daddr type local {ip} daddr . {TRANSPORT} vmap @open_at"),
         format!("fib daddr type local {TRANSPORT} vmap @open"),
     ];
-    called.into_iter().chain(own).chain(ports).collect()
+    virtual_ips.into_iter().chain(loopback).chain(ports).collect()
 }
 
-fn leave(family: Family) -> Vec<String> {
-    let ip = family.word();
+fn postrouting_nat(family: IpFamily) -> Vec<String> {
+    let ip = family.nft_keyword();
     vec![
         // Hairpin NAT: a task that is balanced to itself would reply directly and bypass the reverse
         // translation.
@@ -202,28 +202,28 @@ fn leave(family: Family) -> Vec<String> {
         // The task may run on the client's own host, which would deliver the reply locally and bypass this
         // node.
         format!(
-            "ct status dnat {ip} saddr @peers oifname {{ \"{DEVICE}\", \"{SEALED_DEVICE}\" }} masquerade"
+            "ct status dnat {ip} saddr @peers oifname {{ \"{VXLAN_DEVICE}\", \"{ENCRYPTED_DEVICE}\" }} masquerade"
         ),
         // A task on an encrypted network connects to a published port of an unencrypted one. Keep its address
         // off the plain tunnel.
-        format!("ct status dnat {ip} saddr @sealed oifname \"{DEVICE}\" masquerade"),
+        format!("ct status dnat {ip} saddr @sealed oifname \"{VXLAN_DEVICE}\" masquerade"),
         format!("{ip} saddr @subnets oifname != \"shl*\" oifname != \"lo\" masquerade"),
     ]
 }
 
 /// Returns the rule that applies the short conntrack timeouts for closed connections to all TCP connections
 /// to tasks.
-pub(super) fn forget_soon(family: Family) -> Rule {
-    let ip = family.word();
-    Rule::new(format!(
-        "meta l4proto tcp {ip} daddr @subnets ct timeout set \"{BRIEF}\""
+pub(super) fn short_timeout_rule(family: IpFamily) -> NftRule {
+    let ip = family.nft_keyword();
+    NftRule::new(format!(
+        "meta l4proto tcp {ip} daddr @subnets ct timeout set \"{CT_TIMEOUT_NAME}\""
     ))
 }
 
 /// Restricts the tunnel ports to their expected sources, and rejects new connections to services without a
 /// ready task.
-fn refuse(view: &View, family: Family) -> Vec<String> {
-    let ip = family.word();
+fn input_filter(view: &View, family: IpFamily) -> Vec<String> {
+    let ip = family.nft_keyword();
     vec![
         // Accept DNS queries first, so that a published port with the same number does not shadow the DNS
         // server.
@@ -232,14 +232,14 @@ fn refuse(view: &View, family: Family) -> Vec<String> {
             "udp dport {{ {}, {WIREGUARD_PORT} }} {ip} saddr != @peers drop",
             view.overlay.port
         ),
-        format!("udp dport {SEALED_PORT} iifname != \"{WIREGUARD_DEVICE}\" drop"),
+        format!("udp dport {ENCRYPTED_PORT} iifname != \"{WIREGUARD_DEVICE}\" drop"),
         "ct state new goto unserved".to_owned(),
     ]
 }
 
 /// Rejects connections to virtual IPs and published ports that load balancing did not send to a task.
-fn unserved(family: Family) -> Vec<String> {
-    let ip = family.word();
+fn reject_unserved(family: IpFamily) -> Vec<String> {
+    let ip = family.nft_keyword();
     vec![
         format!("{ip} daddr @virtual jump refusal"),
         format!("fib daddr type local {ip} daddr . {TRANSPORT} @claimed_at jump refusal"),
@@ -247,56 +247,56 @@ fn unserved(family: Family) -> Vec<String> {
     ]
 }
 
-fn refusal() -> Vec<String> {
+fn reject() -> Vec<String> {
     vec![
         "meta l4proto tcp reject with tcp reset".to_owned(),
         "meta l4proto { udp, sctp } reject".to_owned(),
     ]
 }
 
-fn answer(family: Family) -> Vec<String> {
+fn drop_redirects(family: IpFamily) -> Vec<String> {
     let redirect = match family {
-        Family::V4 => "redirect",
-        Family::V6 => "nd-redirect",
+        IpFamily::V4 => "redirect",
+        IpFamily::V6 => "nd-redirect",
     };
     // Drop ICMP redirects: containers on isolated bridge ports cannot use the direct path.
     vec![format!("oifname \"shl*\" {} type {redirect} drop", icmp(family))]
 }
 
-fn pass() -> Vec<String> {
+fn clamp_mss() -> Vec<String> {
     // Clamp the MSS to the tunnel's MTU. The flags are tested before the interface because few packets are
     // SYNs.
-    let opening = "tcp flags & (syn | rst) == syn";
+    let is_syn = "tcp flags & (syn | rst) == syn";
     vec![format!(
-        "{opening} oifname {{ \"{DEVICE}\", \"{SEALED_DEVICE}\" }} tcp option maxseg size set rt mtu"
+        "{is_syn} oifname {{ \"{VXLAN_DEVICE}\", \"{ENCRYPTED_DEVICE}\" }} tcp option maxseg size set rt mtu"
     )]
 }
 
 /// Ensures that traffic of an encrypted network never leaves the node in cleartext, even if a route, a device
 /// or the peer is missing.
-fn seal(view: &View, side: Side) -> Vec<String> {
-    let ip = side.family().word();
+fn encryption_guard(view: &View, addressing: FamilyAddressing) -> Vec<String> {
+    let ip = addressing.family().nft_keyword();
     vec![
         format!("{ip} saddr @sealed jump from-sealed"),
         format!("{ip} daddr @sealed jump to-sealed"),
         format!(
-            "udp dport {SEALED_PORT} {ip} daddr {} oifname != \"{WIREGUARD_DEVICE}\" drop",
-            side.block(view.overlay.subnet)
+            "udp dport {ENCRYPTED_PORT} {ip} daddr {} oifname != \"{WIREGUARD_DEVICE}\" drop",
+            addressing.block(view.overlay.subnet)
         ),
     ]
 }
 
-fn from_sealed() -> Vec<String> {
+fn from_encrypted() -> Vec<String> {
     vec![
-        format!("oifname \"{DEVICE}\" drop"),
+        format!("oifname \"{VXLAN_DEVICE}\" drop"),
         // Replies to a connection that entered at another node must use the encrypted tunnel.
-        format!("ct direction reply ct mark & {MARK_FLAG:#x} != 0 oifname != \"{SEALED_DEVICE}\" drop"),
+        format!("ct direction reply ct mark & {MARK_FLAG:#x} != 0 oifname != \"{ENCRYPTED_DEVICE}\" drop"),
     ]
 }
 
-fn to_sealed() -> Vec<String> {
+fn to_encrypted() -> Vec<String> {
     vec![
-        format!("oifname \"{DEVICE}\" drop"),
+        format!("oifname \"{VXLAN_DEVICE}\" drop"),
         "oifname != \"shl*\" oifname != \"lo\" drop".to_owned(),
     ]
 }

@@ -6,147 +6,147 @@
 use std::borrow::Cow;
 use std::collections::BTreeSet;
 
-use super::model::{Desired, Device, End, Found, FoundDevice, Lane, Op, Rule, Up};
-use super::settings::FORWARDING;
-use super::side::Family;
+use super::model::{DesiredNetworkState, VxlanDevice, TunnelState, ObservedNetworkState, ObservedDevice, TunnelKind, NetworkOp, RoutingRule, LinkState};
+use super::settings::IPV6_FORWARDING;
+use super::side::IpFamily;
 use super::table_difference;
 
-/// Returns the operations that turn `found` into `desired`. The list is empty if they already match.
+/// Returns the operations that turn `observed` into `desired`. The list is empty if they already match.
 #[must_use]
-pub fn difference(desired: &Desired, found: &Found) -> Vec<Op> {
+pub fn diff(desired: &DesiredNetworkState, observed: &ObservedNetworkState) -> Vec<NetworkOp> {
     let mut ops = Vec::new();
-    let goes = |lane: &Lane| device_goes(desired.end(*lane), found.end(*lane));
-    let gone: Vec<Lane> = Lane::ALL.into_iter().filter(goes).collect();
-    ops.extend(gone.iter().map(|lane| Op::RemoveDevice(*lane)));
-    let mut bare = Cow::Borrowed(found);
-    for lane in gone {
-        bare = Cow::Owned(bare.into_owned().without_device(lane));
+    let must_remove = |tunnel_kind: &TunnelKind| must_remove_device(desired.tunnel(*tunnel_kind), observed.tunnel(*tunnel_kind));
+    let removed: Vec<TunnelKind> = TunnelKind::ALL.into_iter().filter(must_remove).collect();
+    ops.extend(removed.iter().map(|tunnel_kind| NetworkOp::RemoveDevice(*tunnel_kind)));
+    let mut remaining = Cow::Borrowed(observed);
+    for tunnel_kind in removed {
+        remaining = Cow::Owned(remaining.into_owned().without_device(tunnel_kind));
     }
-    let found = &*bare;
-    for lane in Lane::ALL {
-        device(&mut ops, lane, (desired.end(lane), found.end(lane)));
-        on_device(&mut ops, lane, (desired.end(lane), found.end(lane)));
+    let observed = &*remaining;
+    for tunnel_kind in TunnelKind::ALL {
+        device(&mut ops, tunnel_kind, (desired.tunnel(tunnel_kind), observed.tunnel(tunnel_kind)));
+        add_device_entries(&mut ops, tunnel_kind, (desired.tunnel(tunnel_kind), observed.tunnel(tunnel_kind)));
     }
-    let (late_routes, late_rules) = routing(&mut ops, desired, found);
-    settings(&mut ops, desired, found);
-    for family in Family::ALL {
-        let (wanted, is) = (desired.rulesets.get(&family), found.rulesets.get(&family));
-        let changes = table_difference::difference(wanted, is).into_iter();
-        ops.extend(changes.map(|changes| Op::Ruleset(family, changes)));
+    let (late_routes, late_rules) = routing(&mut ops, desired, observed);
+    settings(&mut ops, desired, observed);
+    for family in IpFamily::ALL {
+        let (wanted, actual) = (desired.rulesets.get(&family), observed.rulesets.get(&family));
+        let changes = table_difference::difference(wanted, actual).into_iter();
+        ops.extend(changes.map(|changes| NetworkOp::Ruleset(family, changes)));
     }
     // Remove obsolete objects last, because traffic may still use them.
-    let left = found.asking.difference(&desired.asking);
-    ops.extend(left.map(|bridge| Op::RemoveAsking(bridge.clone())));
-    let left = found.proxies.difference(&desired.proxies);
-    ops.extend(left.map(|proxy| Op::RemoveProxy(proxy.clone())));
+    let obsolete = observed.link_local.difference(&desired.link_local);
+    ops.extend(obsolete.map(|bridge| NetworkOp::RemoveLinkLocal(bridge.clone())));
+    let obsolete = observed.proxies.difference(&desired.proxies);
+    ops.extend(obsolete.map(|proxy| NetworkOp::RemoveProxy(proxy.clone())));
     ops.extend(late_rules);
     ops.extend(late_routes);
-    for lane in Lane::ALL {
-        left_on_device(&mut ops, lane, (desired.end(lane), found.end(lane)));
+    for tunnel_kind in TunnelKind::ALL {
+        remove_device_entries(&mut ops, tunnel_kind, (desired.tunnel(tunnel_kind), observed.tunnel(tunnel_kind)));
     }
     ops
 }
 
 /// Returns whether the existing device must be deleted, because it is not wanted or has different tunnel
 /// parameters.
-fn device_goes(desired: &End<Device>, found: &End<FoundDevice>) -> bool {
-    let Some(is) = found.device else {
+fn must_remove_device(desired: &TunnelState<VxlanDevice>, observed: &TunnelState<ObservedDevice>) -> bool {
+    let Some(actual) = observed.device else {
         return false;
     };
     let wanted = desired.device.map(|device| device.tunnel);
-    is.tunnel.is_none() || is.tunnel != wanted
+    actual.tunnel.is_none() || actual.tunnel != wanted
 }
 
-fn device(ops: &mut Vec<Op>, lane: Lane, (desired, found): (&End<Device>, &End<FoundDevice>)) {
+fn device(ops: &mut Vec<NetworkOp>, tunnel_kind: TunnelKind, (desired, observed): (&TunnelState<VxlanDevice>, &TunnelState<ObservedDevice>)) {
     let Some(wanted) = desired.device else {
         return;
     };
-    match found.device {
-        None => ops.push(Op::MakeDevice(lane, wanted)),
-        Some(is) if is.mtu != wanted.mtu => ops.push(Op::SetMtu(lane, wanted.mtu)),
+    match observed.device {
+        None => ops.push(NetworkOp::CreateDevice(tunnel_kind, wanted)),
+        Some(actual) if actual.mtu != wanted.mtu => ops.push(NetworkOp::SetMtu(tunnel_kind, wanted.mtu)),
         Some(_) => {}
     }
-    if found.device.is_none_or(|is| is.up == Up::No) {
-        ops.push(Op::RaiseDevice(lane));
+    if observed.device.is_none_or(|actual| actual.up == LinkState::Down) {
+        ops.push(NetworkOp::SetDeviceUp(tunnel_kind));
     }
 }
 
-fn on_device(ops: &mut Vec<Op>, lane: Lane, (desired, found): (&End<Device>, &End<FoundDevice>)) {
-    let wanted = desired.addresses.difference(&found.addresses);
-    ops.extend(wanted.map(|address| Op::AddAddress(lane, *address)));
-    for (address, link) in &desired.neighbours {
-        if found.neighbours.get(address) != Some(link) {
-            ops.push(Op::SetNeighbour(lane, *address, *link));
+fn add_device_entries(ops: &mut Vec<NetworkOp>, tunnel_kind: TunnelKind, (desired, observed): (&TunnelState<VxlanDevice>, &TunnelState<ObservedDevice>)) {
+    let wanted = desired.addresses.difference(&observed.addresses);
+    ops.extend(wanted.map(|address| NetworkOp::AddAddress(tunnel_kind, *address)));
+    for (address, mac) in &desired.neighbours {
+        if observed.neighbours.get(address) != Some(mac) {
+            ops.push(NetworkOp::SetNeighbour(tunnel_kind, *address, *mac));
         }
     }
-    for (link, host) in &desired.forwarding {
-        let is = found.forwarding.get(link);
-        if is == Some(host) {
+    for (mac, host) in &desired.forwarding {
+        let actual = observed.forwarding.get(mac);
+        if actual == Some(host) {
             continue;
         }
-        ops.extend(is.map(|other| Op::RemoveForwarding(lane, *link, *other)));
-        ops.push(Op::AddForwarding(lane, *link, *host));
+        ops.extend(actual.map(|other| NetworkOp::RemoveForwarding(tunnel_kind, *mac, *other)));
+        ops.push(NetworkOp::AddForwarding(tunnel_kind, *mac, *host));
     }
 }
 
-fn left_on_device(ops: &mut Vec<Op>, lane: Lane, (desired, found): (&End<Device>, &End<FoundDevice>)) {
-    let left = |address: &&_| !desired.neighbours.contains_key(*address);
-    let neighbours = found.neighbours.keys().filter(left);
-    ops.extend(neighbours.map(|address| Op::RemoveNeighbour(lane, *address)));
-    for (link, host) in &found.forwarding {
-        if !desired.forwarding.contains_key(link) {
-            ops.push(Op::RemoveForwarding(lane, *link, *host));
+fn remove_device_entries(ops: &mut Vec<NetworkOp>, tunnel_kind: TunnelKind, (desired, observed): (&TunnelState<VxlanDevice>, &TunnelState<ObservedDevice>)) {
+    let obsolete = |address: &&_| !desired.neighbours.contains_key(*address);
+    let neighbours = observed.neighbours.keys().filter(obsolete);
+    ops.extend(neighbours.map(|address| NetworkOp::RemoveNeighbour(tunnel_kind, *address)));
+    for (mac, host) in &observed.forwarding {
+        if !desired.forwarding.contains_key(mac) {
+            ops.push(NetworkOp::RemoveForwarding(tunnel_kind, *mac, *host));
         }
     }
-    let left = found.addresses.difference(&desired.addresses);
-    ops.extend(left.map(|address| Op::RemoveAddress(lane, *address)));
+    let obsolete = observed.addresses.difference(&desired.addresses);
+    ops.extend(obsolete.map(|address| NetworkOp::RemoveAddress(tunnel_kind, *address)));
 }
 
 /// Appends the route and rule additions to `ops`, and returns the route and rule removals that can wait. A
 /// route with the same destination, or a rule with the same selector, is removed before its replacement is
 /// added.
-fn routing(ops: &mut Vec<Op>, desired: &Desired, found: &Found) -> (Vec<Op>, Vec<Op>) {
-    let places: BTreeSet<_> = desired
+fn routing(ops: &mut Vec<NetworkOp>, desired: &DesiredNetworkState, observed: &ObservedNetworkState) -> (Vec<NetworkOp>, Vec<NetworkOp>) {
+    let destinations: BTreeSet<_> = desired
         .routes
         .iter()
-        .map(|route| (route.table, route.to))
+        .map(|route| (route.table, route.destination))
         .collect();
     let mut late = Vec::new();
-    for route in found.routes.difference(&desired.routes) {
-        let replaced = places.contains(&(route.table, route.to));
+    for route in observed.routes.difference(&desired.routes) {
+        let replaced = destinations.contains(&(route.table, route.destination));
         let list = if replaced { &mut *ops } else { &mut late };
-        list.push(Op::RemoveRoute(*route));
+        list.push(NetworkOp::RemoveRoute(*route));
     }
-    let wanted = desired.routes.difference(&found.routes);
-    ops.extend(wanted.map(|route| Op::AddRoute(*route)));
+    let wanted = desired.routes.difference(&observed.routes);
+    ops.extend(wanted.map(|route| NetworkOp::AddRoute(*route)));
     // The kernel rejects a second rule with the same selector, even if its action differs.
-    let packets = |rule: &Rule| (rule.family, rule.preference, rule.from.clone(), rule.mark);
-    let wanted: BTreeSet<_> = desired.rules.iter().map(packets).collect();
-    let left = found.rules.difference(&desired.rules);
-    let (replaced, left): (Vec<_>, Vec<_>) = left.partition(|rule| wanted.contains(&packets(rule)));
-    ops.extend(replaced.into_iter().map(|rule| Op::RemoveRule(rule.clone())));
+    let selector = |rule: &RoutingRule| (rule.family, rule.preference, rule.input_device.clone(), rule.mark);
+    let wanted: BTreeSet<_> = desired.rules.iter().map(selector).collect();
+    let obsolete = observed.rules.difference(&desired.rules);
+    let (replaced, obsolete): (Vec<_>, Vec<_>) = obsolete.partition(|rule| wanted.contains(&selector(rule)));
+    ops.extend(replaced.into_iter().map(|rule| NetworkOp::RemoveRule(rule.clone())));
     // Add the rules in reverse order, so that the target of each `goto` already exists.
     let wanted = desired.rules.iter().rev();
-    let wanted = wanted.filter(|rule| !found.rules.contains(*rule));
-    ops.extend(wanted.map(|rule| Op::AddRule(rule.clone())));
-    let left = left.into_iter().map(|rule| Op::RemoveRule(rule.clone()));
-    (late, left.collect())
+    let wanted = wanted.filter(|rule| !observed.rules.contains(*rule));
+    ops.extend(wanted.map(|rule| NetworkOp::AddRule(rule.clone())));
+    let obsolete = obsolete.into_iter().map(|rule| NetworkOp::RemoveRule(rule.clone()));
+    (late, obsolete.collect())
 }
 
-fn settings(ops: &mut Vec<Op>, desired: &Desired, found: &Found) {
-    let wrong = desired.sysctls.iter();
-    let wrong = wrong.filter(|(path, value)| found.sysctls.get(*path) != Some(value));
+fn settings(ops: &mut Vec<NetworkOp>, desired: &DesiredNetworkState, observed: &ObservedNetworkState) {
+    let mismatched = desired.sysctls.iter();
+    let mismatched = mismatched.filter(|(path, value)| observed.sysctls.get(*path) != Some(value));
     // Enable forwarding last. Devices must first be configured to keep accepting router advertisements.
-    let (last, first): (Vec<_>, Vec<_>) = wrong.partition(|(path, _)| *path == FORWARDING);
-    let wrong = first.into_iter().chain(last);
-    ops.extend(wrong.map(|(path, value)| Op::SetSysctl(path.clone(), value.clone())));
-    let asking = desired.asking.difference(&found.asking);
-    ops.extend(asking.map(|bridge| Op::AddAsking(bridge.clone())));
-    let proxies = desired.proxies.difference(&found.proxies);
-    ops.extend(proxies.map(|proxy| Op::AddProxy(proxy.clone())));
-    let wrong = desired.ports.iter();
-    let wrong = wrong.filter(|(port, how)| found.ports.get(*port) != Some(how));
-    ops.extend(wrong.map(|(port, how)| Op::SetPort(port.clone(), *how)));
+    let (last, first): (Vec<_>, Vec<_>) = mismatched.partition(|(path, _)| *path == IPV6_FORWARDING);
+    let mismatched = first.into_iter().chain(last);
+    ops.extend(mismatched.map(|(path, value)| NetworkOp::SetSysctl(path.clone(), value.clone())));
+    let link_local = desired.link_local.difference(&observed.link_local);
+    ops.extend(link_local.map(|bridge| NetworkOp::AddLinkLocal(bridge.clone())));
+    let proxies = desired.proxies.difference(&observed.proxies);
+    ops.extend(proxies.map(|proxy| NetworkOp::AddProxy(proxy.clone())));
+    let mismatched = desired.ports.iter();
+    let mismatched = mismatched.filter(|(port, mode)| observed.ports.get(*port) != Some(mode));
+    ops.extend(mismatched.map(|(port, mode)| NetworkOp::SetPort(port.clone(), *mode)));
 }
 
 #[cfg(test)]

@@ -12,7 +12,7 @@ use tokio_util::task::AbortOnDropHandle;
 use super::kernel::Kernel;
 
 /// Interval between checks while a feature is missing. A kernel module can be loaded at any time.
-const AGAIN: Duration = Duration::from_secs(60);
+const RECHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Impact of any missing nftables feature. The table is applied atomically, so all of its rules are lost.
 const WITHOUT_RULES: &str = "names, virtual IPs, published ports and the way out do not work, and networks are not \
@@ -20,33 +20,33 @@ const WITHOUT_RULES: &str = "names, virtual IPs, published ports and the way out
 
 /// An optional kernel feature that cluster networking uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Feature {
+pub enum KernelFeature {
     /// VXLAN, for the tunnel between nodes.
     Vxlan,
     /// Basic nftables support.
     Nftables,
     /// NAT chains in nftables.
-    Translation,
+    Nat,
     /// Conntrack marks in nftables.
-    Marks,
+    ConntrackMarks,
     /// `fib` address lookups in nftables.
-    Lookups,
+    FibLookups,
     /// `numgen` maps in nftables, used to pick a task at random.
-    Chance,
+    Numgen,
     /// Policy routing by packet mark.
     PolicyRouting,
     /// The nftables `bridge` family, used to isolate bridge ports.
-    Fence,
+    BridgeFiltering,
     /// Kernel WireGuard, or a TUN device for userspace WireGuard.
-    Sealing,
+    Wireguard,
 }
 
-impl Feature {
+impl KernelFeature {
     /// Returns whether every node needs this feature. The others are reported in more detail where they are
     /// used.
     #[must_use]
-    pub const fn is_needed(self) -> bool {
-        !matches!(self, Self::Fence | Self::Sealing)
+    pub const fn is_required(self) -> bool {
+        !matches!(self, Self::BridgeFiltering | Self::Wireguard)
     }
 
     /// Returns the feature's name and how to enable it.
@@ -54,101 +54,101 @@ impl Feature {
         match self {
             Self::Vxlan => "vxlan (modprobe vxlan)",
             Self::Nftables => "nftables (modprobe nf_tables), or this host no program nft of 1.0.6 or newer",
-            Self::Translation => "address translation in nftables (modprobe nft_chain_nat)",
-            Self::Marks => "marks of connections in nftables (modprobe nft_ct)",
-            Self::Lookups => "address lookups in nftables (modprobe nft_fib_ipv4)",
-            Self::Chance => "maps keyed by chance in nftables (modprobe nft_numgen)",
+            Self::Nat => "address translation in nftables (modprobe nft_chain_nat)",
+            Self::ConntrackMarks => "marks of connections in nftables (modprobe nft_ct)",
+            Self::FibLookups => "address lookups in nftables (modprobe nft_fib_ipv4)",
+            Self::Numgen => "maps keyed by chance in nftables (modprobe nft_numgen)",
             Self::PolicyRouting => "policy routing (CONFIG_IP_MULTIPLE_TABLES)",
-            Self::Fence => "nftables for bridges (CONFIG_NF_TABLES_BRIDGE)",
-            Self::Sealing => {
+            Self::BridgeFiltering => "nftables for bridges (CONFIG_NF_TABLES_BRIDGE)",
+            Self::Wireguard => {
                 "wireguard (modprobe wireguard), and no tun for the program that would take its place"
             }
         }
     }
 
     /// Describes the impact of running without this feature.
-    const fn without(self) -> &'static str {
+    const fn impact(self) -> &'static str {
         match self {
             Self::Vxlan => {
                 "tasks of other nodes are out of reach; those of this node reach each other and the outside"
             }
-            Self::Nftables | Self::Translation | Self::Marks | Self::Lookups | Self::Chance => WITHOUT_RULES,
+            Self::Nftables | Self::Nat | Self::ConntrackMarks | Self::FibLookups | Self::Numgen => WITHOUT_RULES,
             Self::PolicyRouting => {
                 "clients from outside that call another node get no answer from tasks of this one; all else works"
             }
-            Self::Fence => {
+            Self::BridgeFiltering => {
                 "while no agent runs, new tasks reach others of their node past the rules; all else works"
             }
-            Self::Sealing => "encrypted networks carry nothing from node to node here; all others work",
+            Self::Wireguard => "encrypted networks carry nothing from node to node here; all others work",
         }
     }
 }
 
-impl fmt::Display for Feature {
+impl fmt::Display for KernelFeature {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "this kernel has no {}: {}", self.name(), self.without())
+        write!(f, "this kernel has no {}: {}", self.name(), self.impact())
     }
 }
 
 /// Monitors the kernel for missing features until it is dropped.
 #[derive(Debug)]
-pub struct Lacking {
+pub struct FeatureMonitor {
     /// The features that are currently missing.
-    pub found: watch::Receiver<BTreeSet<Feature>>,
-    _looking: AbortOnDropHandle<()>,
+    pub missing: watch::Receiver<BTreeSet<KernelFeature>>,
+    _task: AbortOnDropHandle<()>,
 }
 
-impl Lacking {
+impl FeatureMonitor {
     /// Starts the checks in the background. Requires a tokio runtime.
     #[must_use]
     pub fn start(kernel: Arc<dyn Kernel>) -> Self {
-        Self::start_at_pace(kernel, AGAIN)
+        Self::start_with_interval(kernel, RECHECK_INTERVAL)
     }
 
-    fn start_at_pace(kernel: Arc<dyn Kernel>, again: Duration) -> Self {
-        let (told, found) = watch::channel(BTreeSet::new());
+    fn start_with_interval(kernel: Arc<dyn Kernel>, interval: Duration) -> Self {
+        let (sender, missing) = watch::channel(BTreeSet::new());
         Self {
-            found,
-            _looking: AbortOnDropHandle::new(tokio::spawn(look(kernel, told, again))),
+            missing,
+            _task: AbortOnDropHandle::new(tokio::spawn(monitor(kernel, sender, interval))),
         }
     }
 
     /// Returns a message for each missing required feature.
     #[must_use]
     pub fn problems(&self) -> Vec<String> {
-        self.told(Feature::is_needed)
+        self.messages(KernelFeature::is_required)
     }
 
     /// Returns a message for each missing optional feature.
     #[must_use]
-    pub fn rest(&self) -> Vec<String> {
-        self.told(|feature| !feature.is_needed())
+    pub fn limitations(&self) -> Vec<String> {
+        self.messages(|feature| !feature.is_required())
     }
 
-    fn told(&self, is_meant: impl Fn(Feature) -> bool) -> Vec<String> {
-        let found = self.found.borrow();
-        let meant = found.iter().filter(|feature| is_meant(**feature));
-        meant.map(ToString::to_string).collect()
+    fn messages(&self, include: impl Fn(KernelFeature) -> bool) -> Vec<String> {
+        let missing = self.missing.borrow();
+        let selected = missing.iter().filter(|feature| include(**feature));
+        selected.map(ToString::to_string).collect()
     }
 }
 
-async fn look(kernel: Arc<dyn Kernel>, told: watch::Sender<BTreeSet<Feature>>, again: Duration) {
+async fn monitor(kernel: Arc<dyn Kernel>, sender: watch::Sender<BTreeSet<KernelFeature>>, interval: Duration) {
     loop {
-        let lacking = kernel.lacking().await;
-        let is_whole = lacking.is_empty();
-        for feature in lacking.difference(&told.borrow()) {
+        let lacking = kernel.missing_features().await;
+        let none_missing = lacking.is_empty();
+        for feature in lacking.difference(&sender.borrow()) {
             tracing::warn!("{feature}");
         }
-        told.send_if_modified(|known| {
+        sender.send_if_modified(|known| {
             let differs = *known != lacking;
             *known = lacking;
             differs
         });
-        if is_whole {
+        if none_missing {
             // Keep the sender alive, so that receivers do not mistake a closed channel for a change.
             std::future::pending::<()>().await;
         }
-        tokio::time::sleep(again).await;
+        tokio::time::sleep(interval).await;
     }
 }
 
@@ -157,15 +157,15 @@ mod tests {
     use std::sync::Arc;
     use std::time::Duration;
 
-    use super::{Feature, Lacking};
+    use super::{KernelFeature, FeatureMonitor};
     use crate::network::kernel::fake::FakeKernel;
 
     #[tokio::test]
-    async fn each_thing_that_is_missing_is_named_with_what_works_without_until_it_is_there() {
+    async fn reports_missing_features_until_they_appear() {
         let kernel = Arc::new(FakeKernel::default());
-        kernel.lack(&[Feature::Vxlan, Feature::Marks, Feature::Sealing]);
-        let mut lacking = Lacking::start_at_pace(kernel.clone(), Duration::from_millis(5));
-        lacking.found.changed().await.expect("it looks");
+        kernel.set_missing_features(&[KernelFeature::Vxlan, KernelFeature::ConntrackMarks, KernelFeature::Wireguard]);
+        let mut lacking = FeatureMonitor::start_with_interval(kernel.clone(), Duration::from_millis(5));
+        lacking.missing.changed().await.expect("it looks");
         let problems = lacking.problems();
         assert_eq!(problems.len(), 2, "{problems:?}");
         assert_eq!(
@@ -174,13 +174,13 @@ mod tests {
              reach each other and the outside"
         );
         assert!(problems[1].contains("nft_ct"), "{problems:?}");
-        let rest = lacking.rest();
+        let limitations = lacking.limitations();
         assert!(
-            rest.len() == 1 && rest[0].ends_with("all others work"),
-            "{rest:?}"
+            limitations.len() == 1 && limitations[0].ends_with("all others work"),
+            "{limitations:?}"
         );
-        kernel.lack(&[]);
-        lacking.found.changed().await.expect("it looks again");
-        assert!(lacking.problems().is_empty() && lacking.rest().is_empty());
+        kernel.set_missing_features(&[]);
+        lacking.missing.changed().await.expect("it looks again");
+        assert!(lacking.problems().is_empty() && lacking.limitations().is_empty());
     }
 }

@@ -11,9 +11,9 @@ const ENGINE_PROXY: &str = "docker-proxy";
 /// Describes the process that holds a port, such as `process nginx (pid 123)`, or returns a placeholder if it
 /// is unknown.
 #[must_use]
-pub fn holder(protocol: Protocol, port: u16) -> String {
+pub fn port_owner(protocol: Protocol, port: u16) -> String {
     let inodes = inodes(protocol, port);
-    let found = inodes.iter().find_map(|inode| process_with(inode, port));
+    let found = inodes.iter().find_map(|inode| find_process(inode, port));
     found.unwrap_or_else(|| "a process that could not be named".to_owned())
 }
 
@@ -24,10 +24,10 @@ fn inodes(protocol: Protocol, port: u16) -> Vec<String> {
         _ => ["/proc/net/tcp", "/proc/net/tcp6"],
     };
     let texts = files.into_iter().filter_map(|file| fs::read_to_string(file).ok());
-    texts.flat_map(|text| listening(&text, protocol, port)).collect()
+    texts.flat_map(|text| listening_inodes(&text, protocol, port)).collect()
 }
 
-fn listening(text: &str, protocol: Protocol, port: u16) -> Vec<String> {
+fn listening_inodes(text: &str, protocol: Protocol, port: u16) -> Vec<String> {
     let suffix = format!(":{port:04X}");
     // 0A is LISTEN; a bound UDP socket is 07.
     let state = if protocol == Protocol::Udp { "07" } else { "0A" };
@@ -39,7 +39,7 @@ fn listening(text: &str, protocol: Protocol, port: u16) -> Vec<String> {
     rows.collect()
 }
 
-fn process_with(inode: &str, port: u16) -> Option<String> {
+fn find_process(inode: &str, port: u16) -> Option<String> {
     let wanted = format!("socket:[{inode}]");
     for entry in fs::read_dir("/proc").ok()?.flatten() {
         let pid = entry
@@ -56,13 +56,13 @@ fn process_with(inode: &str, port: u16) -> Option<String> {
             .any(|file| fs::read_link(file.path()).is_ok_and(|target| target.as_os_str() == wanted.as_str()));
         if holds {
             let name = fs::read_to_string(entry.path().join("comm")).unwrap_or_default();
-            return Some(called(name.trim(), &pid, port));
+            return Some(describe_process(name.trim(), &pid, port));
         }
     }
     None
 }
 
-fn called(name: &str, pid: &str, port: u16) -> String {
+fn describe_process(name: &str, pid: &str, port: u16) -> String {
     let process = format!("process {name} (pid {pid})");
     if name == ENGINE_PROXY {
         return format!("{process} for a container: `docker ps --filter publish={port}` names it");
@@ -74,13 +74,13 @@ fn called(name: &str, pid: &str, port: u16) -> String {
 mod tests {
     use shoal_proto::service::Protocol;
 
-    use super::holder;
+    use super::port_owner;
 
     #[test]
-    fn our_own_listener_is_named_with_its_pid() {
+    fn finds_the_pid_of_a_listener() {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let port = listener.local_addr().unwrap().port();
-        let words = holder(Protocol::Tcp, port);
-        assert!(words.contains(&format!("pid {}", std::process::id())), "{words}");
+        let owner = port_owner(Protocol::Tcp, port);
+        assert!(owner.contains(&format!("pid {}", std::process::id())), "{owner}");
     }
 }

@@ -12,38 +12,38 @@ use super::ours::DEVICE_PREFIX;
 use super::view::View;
 
 /// The sysctl that disables IPv6. It is absent if the kernel has no IPv6.
-const SETTING: &str = "/proc/sys/net/ipv6/conf/all/disable_ipv6";
+const DISABLE_SYSCTL: &str = "/proc/sys/net/ipv6/conf/all/disable_ipv6";
 
 /// Lists the host's IPv6 addresses, one per line.
 const ADDRESSES: &str = "/proc/net/if_inet6";
 
 /// Global scope in `/proc/net/if_inet6`.
-const EVERYWHERE: &str = "00";
+const GLOBAL_SCOPE: &str = "00";
 
 /// IPv6 availability on this host.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum Ipv6 {
+pub enum Ipv6State {
     /// IPv6 is enabled.
     #[default]
-    There,
+    Enabled,
     /// IPv6 is disabled by sysctl.
-    Off,
+    Disabled,
     /// The kernel was built or booted without IPv6.
-    Missing,
+    Unsupported,
 }
 
-impl Ipv6 {
+impl Ipv6State {
     /// Reads the current state from the host.
     #[must_use]
-    pub fn of_host() -> Self {
-        Self::parse(fs::read_to_string(SETTING).ok().as_deref())
+    pub fn detect() -> Self {
+        Self::parse(fs::read_to_string(DISABLE_SYSCTL).ok().as_deref())
     }
 
     fn parse(setting: Option<&str>) -> Self {
         match setting.map(str::trim) {
-            None => Self::Missing,
-            Some("0") => Self::There,
-            Some(_) => Self::Off,
+            None => Self::Unsupported,
+            Some("0") => Self::Enabled,
+            Some(_) => Self::Disabled,
         }
     }
 
@@ -52,13 +52,13 @@ impl Ipv6 {
     #[must_use]
     pub fn addresses(self) -> Option<BTreeSet<Ipv6Addr>> {
         let read = || addresses(&fs::read_to_string(ADDRESSES).unwrap_or_default());
-        (self == Self::There).then(read)
+        (self == Self::Enabled).then(read)
     }
 
     /// Removes the IPv6 prefixes from a view if the host has no IPv6.
     #[must_use]
-    pub fn carried(self, mut view: View) -> View {
-        if self != Self::There {
+    pub fn restrict(self, mut view: View) -> View {
+        if self != Self::Enabled {
             view.overlay.prefix = None;
             for network in view.networks.values_mut() {
                 network.prefix = None;
@@ -69,8 +69,8 @@ impl Ipv6 {
 
     /// Returns a message that describes the limitation, or `None` if the host has IPv6.
     #[must_use]
-    pub fn lack(self) -> Option<String> {
-        (self != Self::There)
+    pub fn limitation(self) -> Option<String> {
+        (self != Self::Enabled)
             .then(|| format!("{self}: networks with IPv6 have IPv4 alone here; all else works"))
     }
 
@@ -78,13 +78,13 @@ impl Ipv6 {
     /// ingress network is exempt, because it uses IPv6 only where available.
     #[must_use]
     pub fn problem(self, view: &View) -> Option<String> {
-        let asked = view.networks.iter().filter(|(id, network)| {
+        let dual_stack = view.networks.iter().filter(|(id, network)| {
             let here = network.blocks.contains_key(&view.node);
             here && network.prefix.is_some() && **id != ingress_network()
         });
-        let mut names: Vec<&str> = asked.map(|(_, network)| network.name.as_str()).collect();
+        let mut names: Vec<&str> = dual_stack.map(|(_, network)| network.name.as_str()).collect();
         names.sort_unstable();
-        (self != Self::There && !names.is_empty()).then(|| {
+        (self != Self::Enabled && !names.is_empty()).then(|| {
             format!(
                 "tasks of this node have IPv4 addresses only on networks with IPv6 ({}): {self}",
                 names.join(", ")
@@ -93,14 +93,14 @@ impl Ipv6 {
     }
 }
 
-impl fmt::Display for Ipv6 {
+impl fmt::Display for Ipv6State {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::There => "IPv6 is on",
-            Self::Off => {
+            Self::Enabled => "IPv6 is on",
+            Self::Disabled => {
                 "IPv6 is off on this host (net.ipv6.conf.all.disable_ipv6); turn it on and restart shoal-agent"
             }
-            Self::Missing => "this host's kernel has no IPv6",
+            Self::Unsupported => "this host's kernel has no IPv6",
         })
     }
 }
@@ -109,10 +109,10 @@ impl fmt::Display for Ipv6 {
 /// hexadecimal, then the device name.
 fn addresses(lines: &str) -> BTreeSet<Ipv6Addr> {
     let all = lines.lines().filter_map(|line| {
-        let mut words = line.split_ascii_whitespace();
-        let address = u128::from_str_radix(words.next()?, 16).ok()?;
-        let (scope, device) = (words.nth(2)?, words.nth(1)?);
-        let own = scope == EVERYWHERE && !device.starts_with(DEVICE_PREFIX);
+        let mut fields = line.split_ascii_whitespace();
+        let address = u128::from_str_radix(fields.next()?, 16).ok()?;
+        let (scope, device) = (fields.nth(2)?, fields.nth(1)?);
+        let own = scope == GLOBAL_SCOPE && !device.starts_with(DEVICE_PREFIX);
         own.then(|| Ipv6Addr::from_bits(address))
     });
     let all: BTreeSet<_> = all.collect();
@@ -124,24 +124,24 @@ mod tests {
     use shoal_proto::network::ingress_network;
     use shoal_proto::node::ADDRESSES_MAX;
 
-    use super::{Ipv6, addresses};
+    use super::{Ipv6State, addresses};
     use crate::network::testing::{network, view};
 
     #[test]
-    fn a_setting_that_is_not_there_is_a_kernel_without_ipv6() {
-        let all = [Some("0\n"), Some("1\n"), None].map(Ipv6::parse);
-        assert_eq!(all, [Ipv6::There, Ipv6::Off, Ipv6::Missing]);
+    fn missing_sysctl_means_no_ipv6() {
+        let all = [Some("0\n"), Some("1\n"), None].map(Ipv6State::parse);
+        assert_eq!(all, [Ipv6State::Enabled, Ipv6State::Disabled, Ipv6State::Unsupported]);
     }
 
     #[test]
-    fn a_hosts_addresses_are_those_of_everywhere_and_none_of_ours() {
+    fn lists_global_addresses_of_unmanaged_devices() {
         let text = "00000000000000000000000000000001 01 80 10 80       lo\n\
                     fd120000000000000000000000000a80 04 70 00 82 shl00000001\n\
                     20010db8000000000000000000000007 02 40 00 80     eth0\n\
                     fe80000000000000000000fffe000001 02 40 20 80     eth0\n";
         let own: Vec<_> = addresses(text).iter().map(ToString::to_string).collect();
         assert_eq!(own, ["2001:db8::7"]);
-        for without in [Ipv6::Off, Ipv6::Missing] {
+        for without in [Ipv6State::Disabled, Ipv6State::Unsupported] {
             assert_eq!(without.addresses(), None);
         }
         let many: String = (0..40)
@@ -151,20 +151,20 @@ mod tests {
     }
 
     #[test]
-    fn a_node_without_ipv6_carries_the_rest_and_names_the_networks_that_were_to_have_it() {
+    fn falls_back_to_ipv4_and_reports_affected_networks() {
         let mut view = view(2, 2);
         let prefix = "fd12:3456:789a::/96".parse().ok();
         view.overlay.prefix = prefix;
         view.networks.get_mut(&network(1)).expect("there").prefix = prefix;
-        assert_eq!(Ipv6::There.problem(&view), None);
-        assert_eq!(Ipv6::There.carried(view.clone()), view);
-        let problem = Ipv6::Off.problem(&view).expect("it is missing");
+        assert_eq!(Ipv6State::Enabled.problem(&view), None);
+        assert_eq!(Ipv6State::Enabled.restrict(view.clone()), view);
+        let problem = Ipv6State::Disabled.problem(&view).expect("it is missing");
         assert!(problem.contains("(net1): IPv6 is off on this host"), "{problem}");
-        let carried = Ipv6::Off.carried(view.clone());
+        let carried = Ipv6State::Disabled.restrict(view.clone());
         assert!(carried.overlay.prefix.is_none());
         assert!(carried.networks.values().all(|network| network.prefix.is_none()));
         let own = view.networks.remove(&network(1)).expect("there");
         view.networks.insert(ingress_network(), own);
-        assert_eq!(Ipv6::Off.problem(&view), None, "nobody asked for it");
+        assert_eq!(Ipv6State::Disabled.problem(&view), None, "nobody asked for it");
     }
 }

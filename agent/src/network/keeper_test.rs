@@ -4,45 +4,45 @@ use std::time::Duration;
 
 use tokio::task::JoinHandle;
 
-use super::{Keeper, Kept, Pace, Wish, ended};
+use super::{NetworkReconciler, ReconcileStatus, ReconcileTiming, NetworkTarget, stale_flows};
 use crate::network::desired::desired;
-use crate::network::difference::difference;
-use crate::network::features::Feature;
+use crate::network::difference::diff;
+use crate::network::features::KernelFeature;
 use crate::network::kernel::fake::FakeKernel;
-use crate::network::kernel::{Sight, Thing};
-use crate::network::model::{Found, Lane};
-use crate::network::testing::{address, local, put, task, view, virtual_ip};
+use crate::network::kernel::{KernelEvent, KernelObject};
+use crate::network::model::{ObservedNetworkState, TunnelKind};
+use crate::network::testing::{address, local, put_task, task, view, virtual_ip};
 use crate::network::view::{EndpointState, View, narrowed};
 
-struct Story {
+struct ReconcilerScenario {
     kernel: Arc<FakeKernel>,
-    keeper: Keeper,
+    reconciler: NetworkReconciler,
     index: u64,
     _task: JoinHandle<()>,
 }
 
-impl Story {
+impl ReconcilerScenario {
     /// Creates a scenario in which periodic resyncs never fire.
     fn new() -> Self {
-        Self::at_pace(3_600_000)
+        Self::with_resync_interval(3_600_000)
     }
 
-    fn at_pace(look_ms: u64) -> Self {
-        let pace = Pace {
-            look_ms,
-            pause_ms: 5,
+    fn with_resync_interval(resync_ms: u64) -> Self {
+        let timing = ReconcileTiming {
+            resync_ms,
+            resync_min_ms: 5,
             retry_ms: 5,
             retry_max_ms: 10,
         };
-        let found = Found {
+        let observed = ObservedNetworkState {
             local: local(&view(2, 2), 2),
-            ..Found::default()
+            ..ObservedNetworkState::default()
         };
-        let kernel = Arc::new(FakeKernel::new(found));
-        let (keeper, task) = Keeper::start(kernel.clone(), pace);
+        let kernel = Arc::new(FakeKernel::new(observed));
+        let (reconciler, task) = NetworkReconciler::start(kernel.clone(), timing);
         Self {
             kernel,
-            keeper,
+            reconciler,
             index: 0,
             _task: task,
         }
@@ -50,210 +50,210 @@ impl Story {
 
     /// Sets the view and waits until it is applied.
     async fn settle(&mut self, view: &View) {
-        self.wish(view);
+        self.set_view(view);
         let index = self.index;
-        self.until(|kept| kept.applied == index).await;
-        self.assert_is(view);
+        self.wait_for(|status| status.applied == index).await;
+        self.assert_applied(view);
     }
 
-    fn wish(&mut self, view: &View) {
+    fn set_view(&mut self, view: &View) {
         self.index += 1;
-        self.keeper.wish(Wish::Keep {
+        self.reconciler.set_target(NetworkTarget::Apply {
             view: Arc::new(view.clone()),
             index: self.index,
         });
     }
 
-    async fn until(&self, holds: impl FnMut(&Kept) -> bool) -> Kept {
-        let mut kept = self.keeper.kept();
-        let waited = tokio::time::timeout(Duration::from_secs(60), kept.wait_for(holds)).await;
+    async fn wait_for(&self, predicate: impl FnMut(&ReconcileStatus) -> bool) -> ReconcileStatus {
+        let mut status = self.reconciler.status();
+        let waited = tokio::time::timeout(Duration::from_secs(60), status.wait_for(predicate)).await;
         waited.expect("in time").expect("the keeper lives").clone()
     }
 
     /// Waits until the kernel matches the view.
-    async fn mended(&self, view: &View) {
-        let is = || {
-            let found = self.kernel.found().clone();
-            difference(&desired(view, &found.local), &found)
+    async fn wait_for_repair(&self, view: &View) {
+        let pending_ops = || {
+            let observed = self.kernel.state().clone();
+            diff(&desired(view, &observed.local), &observed)
         };
         for _ in 0..10_000 {
-            if is().is_empty() {
+            if pending_ops().is_empty() {
                 return;
             }
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
-        panic!("never: {:?}", is());
+        panic!("never: {:?}", pending_ops());
     }
 
     #[track_caller]
-    fn assert_is(&self, view: &View) {
-        let found = self.kernel.found().clone();
-        assert_eq!(difference(&desired(view, &found.local), &found), Vec::new());
+    fn assert_applied(&self, view: &View) {
+        let observed = self.kernel.state().clone();
+        assert_eq!(diff(&desired(view, &observed.local), &observed), Vec::new());
     }
 }
 
 fn with_tasks(tasks: u8) -> View {
-    let mut with = view(2, 2);
-    virtual_ip(&mut with, 1, 1);
+    let mut cluster = view(2, 2);
+    virtual_ip(&mut cluster, 1, 1);
     for t in 1..=tasks {
-        put(&mut with, (t, 1, 1, 1 + t % 2), EndpointState::Ready);
+        put_task(&mut cluster, (t, 1, 1, 1 + t % 2), EndpointState::Ready);
     }
-    with
+    cluster
 }
 
 #[tokio::test]
-async fn a_new_view_is_carried_out_without_another_look() {
-    let mut story = Story::new();
-    story.settle(&with_tasks(1)).await;
-    let looks = story.kernel.looks();
-    story.settle(&with_tasks(4)).await;
-    story.settle(&with_tasks(3)).await;
-    assert_eq!(story.kernel.looks(), looks);
-    let kept = story.until(|_| true).await;
-    assert_eq!(kept.mended, Vec::new(), "nobody took anything away");
+async fn applies_a_new_view_without_a_full_read() {
+    let mut scenario = ReconcilerScenario::new();
+    scenario.settle(&with_tasks(1)).await;
+    let full_reads = scenario.kernel.full_reads();
+    scenario.settle(&with_tasks(4)).await;
+    scenario.settle(&with_tasks(3)).await;
+    assert_eq!(scenario.kernel.full_reads(), full_reads);
+    let status = scenario.wait_for(|_| true).await;
+    assert_eq!(status.repairs, Vec::new(), "nobody took anything away");
 }
 
 #[tokio::test]
-async fn nothing_is_touched_before_anything_is_known() {
-    let story = Story::at_pace(1);
+async fn does_nothing_before_the_first_view() {
+    let scenario = ReconcilerScenario::with_resync_interval(1);
     tokio::time::sleep(Duration::from_millis(20)).await;
-    assert!(story.kernel.found().open.device.is_none() && story.kernel.looks() == 0);
+    assert!(scenario.kernel.state().plain.device.is_none() && scenario.kernel.full_reads() == 0);
 }
 
 #[tokio::test]
-async fn what_somebody_takes_away_is_back_when_it_is_told() {
-    let mut story = Story::new();
-    let with = with_tasks(4);
-    story.settle(&with).await;
-    let route = story.kernel.found().routes.pop_first().expect("routes");
-    story.kernel.tell(Sight::Went(Thing::Route(route)));
-    story.mended(&with).await;
-    let kept = story.until(|kept| !kept.mended.is_empty()).await;
-    let told = &kept.mended[0];
+async fn repairs_drift_after_a_kernel_event() {
+    let mut scenario = ReconcilerScenario::new();
+    let cluster = with_tasks(4);
+    scenario.settle(&cluster).await;
+    let route = scenario.kernel.state().routes.pop_first().expect("routes");
+    scenario.kernel.emit(KernelEvent::Removed(KernelObject::Route(route)));
+    scenario.wait_for_repair(&cluster).await;
+    let status = scenario.wait_for(|status| !status.repairs.is_empty()).await;
+    let repair = &status.repairs[0];
     assert_eq!(
-        (told.what.as_str(), told.times),
-        (&*format!("route {}", route.to), 1)
+        (repair.objects.as_str(), repair.count),
+        (&*format!("route {}", route.destination), 1)
     );
-    story.kernel.found().rulesets.clear();
-    story.kernel.tell(Sight::Ruleset);
-    story.mended(&with).await;
-    let bare = story.kernel.found().clone().without_device(Lane::Open);
-    *story.kernel.found() = bare;
-    story.kernel.tell(Sight::Links);
-    story.mended(&with).await;
+    scenario.kernel.state().rulesets.clear();
+    scenario.kernel.emit(KernelEvent::Ruleset);
+    scenario.wait_for_repair(&cluster).await;
+    let bare = scenario.kernel.state().clone().without_device(TunnelKind::Plain);
+    *scenario.kernel.state() = bare;
+    scenario.kernel.emit(KernelEvent::Links);
+    scenario.wait_for_repair(&cluster).await;
 }
 
 #[tokio::test]
 async fn a_repair_that_never_settles_is_reported_as_a_bug_in_shoal() {
-    let mut story = Story::at_pace(5);
-    story.settle(&with_tasks(4)).await;
-    story.kernel.misread(Some(|found| {
-        let sets = found
+    let mut scenario = ReconcilerScenario::with_resync_interval(5);
+    scenario.settle(&with_tasks(4)).await;
+    scenario.kernel.misread(Some(|observed| {
+        let sets = observed
             .rulesets
             .values_mut()
             .flat_map(|table| table.sets.values_mut());
         sets.for_each(|(declared_type, _)| declared_type.clear());
     }));
-    let kept = story.until(|kept| kept.unsettled.is_some()).await;
-    let problem = kept.unsettled.unwrap();
+    let status = scenario.wait_for(|status| status.unsettled.is_some()).await;
+    let problem = status.unsettled.unwrap();
     assert!(
         problem.contains("nftables table ip shoal") && problem.contains("bug in Shoal"),
         "{problem}"
     );
-    assert_eq!(kept.mended, Vec::new(), "no other program is blamed");
-    story.settle(&with_tasks(2)).await;
-    story.kernel.misread(None);
-    story.until(|kept| kept.unsettled.is_none()).await;
+    assert_eq!(status.repairs, Vec::new(), "no other program is blamed");
+    scenario.settle(&with_tasks(2)).await;
+    scenario.kernel.misread(None);
+    scenario.wait_for(|status| status.unsettled.is_none()).await;
 }
 
 #[tokio::test]
-async fn what_nobody_tells_is_seen_in_time() {
-    let mut story = Story::at_pace(50);
-    let with = with_tasks(4);
-    story.settle(&with).await;
-    story.kernel.found().rules.clear();
-    story.mended(&with).await;
+async fn resync_repairs_drift_without_an_event() {
+    let mut scenario = ReconcilerScenario::with_resync_interval(50);
+    let cluster = with_tasks(4);
+    scenario.settle(&cluster).await;
+    scenario.kernel.state().rules.clear();
+    scenario.wait_for_repair(&cluster).await;
 }
 
 #[tokio::test]
-async fn its_own_doing_is_no_reason_to_look() {
-    let mut story = Story::new();
-    story.settle(&with_tasks(4)).await;
-    let looks = story.kernel.looks();
-    let route = *story.kernel.found().routes.first().expect("routes");
-    story.kernel.tell(Sight::Came(Thing::Route(route)));
-    story.settle(&with_tasks(4)).await;
-    assert_eq!(story.kernel.looks(), looks);
+async fn ignores_events_from_its_own_changes() {
+    let mut scenario = ReconcilerScenario::new();
+    scenario.settle(&with_tasks(4)).await;
+    let full_reads = scenario.kernel.full_reads();
+    let route = *scenario.kernel.state().routes.first().expect("routes");
+    scenario.kernel.emit(KernelEvent::Added(KernelObject::Route(route)));
+    scenario.settle(&with_tasks(4)).await;
+    assert_eq!(scenario.kernel.full_reads(), full_reads);
 }
 
 #[tokio::test]
-async fn a_set_counts_as_applied_when_the_kernel_holds_all_of_it() {
-    let mut story = Story::new();
-    story.settle(&with_tasks(1)).await;
-    story.kernel.refuse(&["AddRoute"]);
-    story.wish(&with_tasks(4));
-    let kept = story.until(|kept| !kept.problems.is_empty()).await;
-    assert_eq!(kept.applied, story.index - 1);
-    story.kernel.refuse(&[]);
-    let index = story.index;
-    let kept = story.until(|kept| kept.applied == index).await;
-    assert!(kept.problems.is_empty(), "{kept:?}");
+async fn applied_index_advances_only_on_full_success() {
+    let mut scenario = ReconcilerScenario::new();
+    scenario.settle(&with_tasks(1)).await;
+    scenario.kernel.fail_ops(&["AddRoute"]);
+    scenario.set_view(&with_tasks(4));
+    let status = scenario.wait_for(|status| !status.problems.is_empty()).await;
+    assert_eq!(status.applied, scenario.index - 1);
+    scenario.kernel.fail_ops(&[]);
+    let index = scenario.index;
+    let status = scenario.wait_for(|status| status.applied == index).await;
+    assert!(status.problems.is_empty(), "{status:?}");
 }
 
 #[tokio::test]
-async fn what_the_kernel_lacks_is_told_and_not_all_that_fails_for_it() {
-    let mut story = Story::new();
-    story.kernel.lack(&[Feature::Vxlan]);
-    story.wish(&with_tasks(4));
-    let kept = story.until(|kept| !kept.problems.is_empty()).await;
-    assert_eq!(kept.problems, [Feature::Vxlan.to_string()]);
-    assert!(!story.kernel.found().rulesets.is_empty(), "the rest is done");
+async fn reports_a_missing_feature_without_follow_up_errors() {
+    let mut scenario = ReconcilerScenario::new();
+    scenario.kernel.set_missing_features(&[KernelFeature::Vxlan]);
+    scenario.set_view(&with_tasks(4));
+    let status = scenario.wait_for(|status| !status.problems.is_empty()).await;
+    assert_eq!(status.problems, [KernelFeature::Vxlan.to_string()]);
+    assert!(!scenario.kernel.state().rulesets.is_empty(), "the rest is done");
 }
 
 #[tokio::test]
-async fn a_task_counts_as_open_until_the_kernel_leads_nobody_to_it() {
-    let mut story = Story::new();
-    story.settle(&with_tasks(2)).await;
+async fn task_stays_routable_until_its_rules_are_removed() {
+    let mut scenario = ReconcilerScenario::new();
+    scenario.settle(&with_tasks(2)).await;
     assert!(
-        story.until(|_| true).await.open.contains(&task(2)),
+        scenario.wait_for(|_| true).await.routable.contains(&task(2)),
         "it is on this node"
     );
-    story.kernel.refuse(&["Ruleset"]);
-    story.wish(&narrowed(&with_tasks(2), |_| false));
+    scenario.kernel.fail_ops(&["Ruleset"]);
+    scenario.set_view(&narrowed(&with_tasks(2), |_| false));
     assert!(
-        story
-            .until(|kept| !kept.problems.is_empty())
+        scenario
+            .wait_for(|status| !status.problems.is_empty())
             .await
-            .open
+            .routable
             .contains(&task(2))
     );
-    story.kernel.refuse(&[]);
-    story.keeper.is_aside(task(2)).await;
-    assert!(story.until(|_| true).await.open.is_empty());
+    scenario.kernel.fail_ops(&[]);
+    scenario.reconciler.drain(task(2)).await;
+    assert!(scenario.wait_for(|_| true).await.routable.is_empty());
 }
 
 #[tokio::test]
-async fn a_node_that_leaves_keeps_nothing() {
-    let mut story = Story::new();
-    story.settle(&with_tasks(4)).await;
-    story.keeper.wish(Wish::Clear);
-    story.until(|kept| kept.cleared).await;
-    let found = story.kernel.found();
+async fn leaving_removes_all_state() {
+    let mut scenario = ReconcilerScenario::new();
+    scenario.settle(&with_tasks(4)).await;
+    scenario.reconciler.set_target(NetworkTarget::Clear);
+    scenario.wait_for(|status| status.cleared).await;
+    let observed = scenario.kernel.state();
     assert!(
-        found.open.device.is_none()
-            && found.sealed.device.is_none()
-            && found.rulesets.is_empty()
-            && found.rules.is_empty()
+        observed.plain.device.is_none()
+            && observed.encrypted.device.is_none()
+            && observed.rulesets.is_empty()
+            && observed.rules.is_empty()
     );
 }
 
 #[test]
-fn connections_end_with_their_task_and_datagrams_go_elsewhere_before() {
+fn finds_flows_of_removed_and_draining_tasks() {
     let all = with_tasks(3);
     let mut later = all.clone();
     later.endpoints.remove(&task(1));
-    put(&mut later, (2, 1, 1, 1), EndpointState::Aside);
-    let ended = ended(Some(&all), Some(&later));
-    assert!(ended.gone.iter().eq([&IpAddr::V4(address(1, 101))]), "{ended:?}");
-    assert!(ended.aside.iter().eq([&IpAddr::V4(address(1, 102))]), "{ended:?}");
+    put_task(&mut later, (2, 1, 1, 1), EndpointState::NotReady);
+    let ended = stale_flows(Some(&all), Some(&later));
+    assert!(ended.removed.iter().eq([&IpAddr::V4(address(1, 101))]), "{ended:?}");
+    assert!(ended.draining.iter().eq([&IpAddr::V4(address(1, 102))]), "{ended:?}");
 }

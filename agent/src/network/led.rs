@@ -6,59 +6,59 @@ use std::net::IpAddr;
 
 use shoal_proto::id::TaskId;
 
-use super::kernel::{Ended, Led};
-use super::side::Side;
+use super::kernel::{StaleFlows, DnatFlows};
+use super::side::FamilyAddressing;
 use super::view::{self, Endpoint, EndpointState, View};
 
 /// Returns the filter for a task's published-port connections, or `None` if the task is not in the view.
-pub(super) fn led_to(view: &View, task: TaskId) -> Option<Led> {
-    let end = view.endpoints.get(&task)?;
-    let blocks = |side: Side| {
+pub(super) fn dnat_flows(view: &View, task: TaskId) -> Option<DnatFlows> {
+    let endpoint = view.endpoints.get(&task)?;
+    let blocks = |addressing: FamilyAddressing| {
         let networks = view.networks.values();
-        networks.map(move |network| side.block(network.subnet))
+        networks.map(move |network| addressing.block(network.subnet))
     };
-    Some(Led {
-        to: sides(view).flat_map(|side| on_side(end, side)).collect(),
-        within: sides(view).flat_map(blocks).collect(),
+    Some(DnatFlows {
+        tasks: families(view).flat_map(|addressing| addresses_in(endpoint, addressing)).collect(),
+        subnets: families(view).flat_map(blocks).collect(),
     })
 }
 
 /// Returns the local tasks that receive new connections.
-pub(super) fn open(view: &View) -> BTreeSet<TaskId> {
-    let ready = view::own(view).filter(|(_, end)| end.state == EndpointState::Ready);
+pub(super) fn routable_tasks(view: &View) -> BTreeSet<TaskId> {
+    let ready = view::local_endpoints(view).filter(|(_, endpoint)| endpoint.state == EndpointState::Ready);
     ready.map(|(task, _)| task).collect()
 }
 
 /// Returns the addresses of the tasks that were removed or stopped being ready between two views.
-pub(super) fn ended(before: Option<&View>, after: Option<&View>) -> Ended {
+pub(super) fn stale_flows(before: Option<&View>, after: Option<&View>) -> StaleFlows {
     let none = BTreeMap::new();
     let (old, new) = (
         before.map_or(&none, |view| &view.endpoints),
         after.map_or(&none, |view| &view.endpoints),
     );
-    let mut ended = Ended::default();
-    let sides: Vec<_> = before.into_iter().flat_map(sides).collect();
-    for (task, end) in old {
-        let addresses = sides.iter().flat_map(|side| on_side(end, *side));
+    let mut stale_flows = StaleFlows::default();
+    let families: Vec<_> = before.into_iter().flat_map(families).collect();
+    for (task, endpoint) in old {
+        let addresses = families.iter().flat_map(|addressing| addresses_in(endpoint, *addressing));
         match new.get(task) {
-            None => ended.gone.extend(addresses),
-            Some(now) if now.state == EndpointState::Aside && end.state == EndpointState::Ready => {
-                ended.aside.extend(addresses);
+            None => stale_flows.removed.extend(addresses),
+            Some(now) if now.state == EndpointState::NotReady && endpoint.state == EndpointState::Ready => {
+                stale_flows.draining.extend(addresses);
             }
             Some(_) => {}
         }
     }
-    ended
+    stale_flows
 }
 
 /// Returns the IP families in which tasks are reachable.
-fn sides(view: &View) -> impl Iterator<Item = Side> {
-    let six = view.overlay.prefix.map(Side::V6);
-    let six = six.filter(|_| view.networks.values().any(|network| network.prefix.is_some()));
-    [Side::V4].into_iter().chain(six)
+fn families(view: &View) -> impl Iterator<Item = FamilyAddressing> {
+    let ipv6 = view.overlay.prefix.map(FamilyAddressing::V6);
+    let ipv6 = ipv6.filter(|_| view.networks.values().any(|network| network.prefix.is_some()));
+    [FamilyAddressing::V4].into_iter().chain(ipv6)
 }
 
 /// Returns a task's addresses in one family.
-fn on_side(end: &Endpoint, side: Side) -> impl Iterator<Item = IpAddr> {
-    end.addresses.values().map(move |address| side.address(*address))
+fn addresses_in(endpoint: &Endpoint, addressing: FamilyAddressing) -> impl Iterator<Item = IpAddr> {
+    endpoint.addresses.values().map(move |address| addressing.address(*address))
 }

@@ -3,9 +3,9 @@
 
 use std::collections::BTreeSet;
 
-use super::model::{Local, Op};
+use super::model::{HostNetwork, NetworkOp};
 use super::ours::{self, LEGACY_MARK_MASK};
-use super::side::{Block, Side};
+use super::side::{Cidr, FamilyAddressing};
 use super::view::View;
 
 /// Returns operations that delete stale bridges. With no view, the node is leaving and every empty bridge is
@@ -15,7 +15,7 @@ use super::view::View;
 /// that it found already there. The bridge keeps its route, which captures the traffic of the next network
 /// with that subnet. Other unknown bridges stay, because the Engine keeps an unused network for a while and
 /// may use it again.
-pub(super) fn stale_bridges(view: Option<&View>, local: &Local) -> Vec<Op> {
+pub(super) fn stale_bridges(view: Option<&View>, local: &HostNetwork) -> Vec<NetworkOp> {
     let is_stale = |bridge: &String| {
         view.is_none_or(|view| {
             let mut gateways = local.gateways.iter().filter(|(name, _)| name == bridge);
@@ -32,21 +32,21 @@ pub(super) fn stale_bridges(view: Option<&View>, local: &Local) -> Vec<Op> {
         .iter()
         .filter(|(bridge, ports)| ports.is_empty() && is_stale(bridge));
     stale
-        .map(|(bridge, _)| Op::RemoveBridge(bridge.clone()))
+        .map(|(bridge, _)| NetworkOp::RemoveBridge(bridge.clone()))
         .collect()
 }
 
 /// Returns the subnets with connections that need new marks, if these operations replace the routing rules of
 /// release 0.1.0.
-pub(super) fn subnets_with_legacy_marks(view: &View, steps: &[Op]) -> Option<BTreeSet<Block>> {
-    let is_upgrade = steps.iter().any(
-        |step| matches!(step, Op::RemoveRule(rule) if rule.mark.is_some_and(|mark| mark.mask == LEGACY_MARK_MASK)),
+pub(super) fn subnets_with_legacy_marks(view: &View, ops: &[NetworkOp]) -> Option<BTreeSet<Cidr>> {
+    let is_upgrade = ops.iter().any(
+        |op| matches!(op, NetworkOp::RemoveRule(rule) if rule.mark.is_some_and(|mark| mark.mask == LEGACY_MARK_MASK)),
     );
     let subnets = view.networks.values().flat_map(|network| {
-        let sides = [Some(Side::V4), network.prefix.map(Side::V6)]
+        let families = [Some(FamilyAddressing::V4), network.prefix.map(FamilyAddressing::V6)]
             .into_iter()
             .flatten();
-        sides.map(|side| side.block(network.subnet))
+        families.map(|addressing| addressing.block(network.subnet))
     });
     is_upgrade.then(|| subnets.collect())
 }

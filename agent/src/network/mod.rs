@@ -69,8 +69,8 @@ pub mod wireguard;
 #[cfg(test)]
 mod testing;
 
-pub use holder::holder;
-pub use keeper::Keeper;
+pub use holder::port_owner;
+pub use keeper::NetworkReconciler;
 pub use kernel::Kernel;
-pub use node::{NodeNetwork, Told};
-pub use ports::taken as port_taken;
+pub use node::{NodeNetwork, NetworkStatus};
+pub use ports::check_conflict as port_taken;

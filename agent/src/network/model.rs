@@ -5,49 +5,49 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use super::ours;
-use super::ruleset::{Change, FoundRuleset, Ruleset};
-use super::side::{Block, Family};
+use super::ruleset::{NftChange, ObservedRuleset, Ruleset};
+use super::side::{Cidr, IpFamily};
 
 /// A MAC address.
 pub type Mac = [u8; 6];
 
 /// One of the two VXLAN tunnels between nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Lane {
+pub enum TunnelKind {
     /// Sends packets unencrypted.
-    Open,
+    Plain,
     /// Runs over WireGuard.
-    Sealed,
+    Encrypted,
 }
 
-impl Lane {
+impl TunnelKind {
     /// Both tunnels.
-    pub const ALL: [Self; 2] = [Self::Open, Self::Sealed];
+    pub const ALL: [Self; 2] = [Self::Plain, Self::Encrypted];
 
     /// Returns the name of the tunnel's device.
     #[must_use]
     pub const fn device(self) -> &'static str {
         match self {
-            Self::Open => ours::DEVICE,
-            Self::Sealed => ours::SEALED_DEVICE,
+            Self::Plain => ours::VXLAN_DEVICE,
+            Self::Encrypted => ours::ENCRYPTED_DEVICE,
         }
     }
 }
 
 /// A tunnel device with its addresses, neighbours and forwarding entries.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct End<D> {
+pub struct TunnelState<D> {
     /// The device, if it exists.
     pub device: Option<D>,
     /// Addresses assigned to the device.
-    pub addresses: BTreeSet<Interface>,
+    pub addresses: BTreeSet<InterfaceAddress>,
     /// Permanent neighbour entries, from each peer's tunnel address to its MAC address.
     pub neighbours: BTreeMap<IpAddr, Mac>,
     /// Forwarding database (FDB) entries, from each peer's MAC address to its VXLAN endpoint.
     pub forwarding: BTreeMap<Mac, Ipv4Addr>,
 }
 
-impl<D> Default for End<D> {
+impl<D> Default for TunnelState<D> {
     fn default() -> Self {
         Self {
             device: None,
@@ -59,76 +59,76 @@ impl<D> Default for End<D> {
 }
 
 /// The desired state of all managed objects. It is empty on a node that is in no cluster.
-pub type Desired = Holding<(), Device, Ruleset>;
+pub type DesiredNetworkState = NetworkState<(), VxlanDevice, Ruleset>;
 
 /// The observed state of all managed objects, along with the host state.
-pub type Found = Holding<Local, FoundDevice, FoundRuleset>;
+pub type ObservedNetworkState = NetworkState<HostNetwork, ObservedDevice, ObservedRuleset>;
 
 /// The managed objects in a kernel, either desired or observed.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Holding<L, D, R> {
+pub struct NetworkState<L, D, R> {
     /// Host state that the agent reads but does not control. Only the observed state has it.
     pub local: L,
     /// The plain tunnel.
-    pub open: End<D>,
+    pub plain: TunnelState<D>,
     /// The encrypted tunnel. It has no device if no network is encrypted or WireGuard is unavailable.
-    pub sealed: End<D>,
+    pub encrypted: TunnelState<D>,
     /// Routes with Shoal's protocol number.
-    pub routes: BTreeSet<Route>,
+    pub routes: BTreeSet<TunnelRoute>,
     /// Policy routing rules with Shoal's protocol number and a priority in its range.
-    pub rules: BTreeSet<Rule>,
+    pub rules: BTreeSet<RoutingRule>,
     /// Values of the relevant sysctls, by path below `/proc/sys`.
     pub sysctls: BTreeMap<String, String>,
     /// Modes of the managed bridges' ports, by device name.
-    pub ports: BTreeMap<String, Port>,
+    pub ports: BTreeMap<String, PortMode>,
     /// NDP proxy entries on the bridges. IPv4 needs none, because proxy ARP covers every address that has a
     /// route.
-    pub proxies: BTreeSet<Proxy>,
+    pub proxies: BTreeSet<NdpProxy>,
     /// Bridges that have the link-local address for sending neighbour solicitations to tasks.
-    pub asking: BTreeSet<String>,
+    pub link_local: BTreeSet<String>,
     /// The managed nftables tables.
-    pub rulesets: BTreeMap<Family, R>,
+    pub rulesets: BTreeMap<IpFamily, R>,
 }
 
-impl<L: Default, D, R> Default for Holding<L, D, R> {
+impl<L: Default, D, R> Default for NetworkState<L, D, R> {
     fn default() -> Self {
         Self {
             local: L::default(),
-            open: End::default(),
-            sealed: End::default(),
+            plain: TunnelState::default(),
+            encrypted: TunnelState::default(),
             routes: BTreeSet::new(),
             rules: BTreeSet::new(),
             sysctls: BTreeMap::new(),
             ports: BTreeMap::new(),
             proxies: BTreeSet::new(),
-            asking: BTreeSet::new(),
+            link_local: BTreeSet::new(),
             rulesets: BTreeMap::new(),
         }
     }
 }
 
-impl<L, D, R> Holding<L, D, R> {
+impl<L, D, R> NetworkState<L, D, R> {
     /// Returns the state of a tunnel.
     #[must_use]
-    pub const fn end(&self, lane: Lane) -> &End<D> {
-        match lane {
-            Lane::Open => &self.open,
-            Lane::Sealed => &self.sealed,
+    pub const fn tunnel(&self, tunnel_kind: TunnelKind) -> &TunnelState<D> {
+        match tunnel_kind {
+            TunnelKind::Plain => &self.plain,
+            TunnelKind::Encrypted => &self.encrypted,
         }
     }
 
     /// Returns the state of a tunnel for modification.
-    pub const fn end_mut(&mut self, lane: Lane) -> &mut End<D> {
-        match lane {
-            Lane::Open => &mut self.open,
-            Lane::Sealed => &mut self.sealed,
+    pub const fn tunnel_mut(&mut self, tunnel_kind: TunnelKind) -> &mut TunnelState<D> {
+        match tunnel_kind {
+            TunnelKind::Plain => &mut self.plain,
+            TunnelKind::Encrypted => &mut self.encrypted,
         }
     }
 }
 
 /// Host state that the desired state depends on.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Local {
+pub struct HostNetwork {
     /// Managed bridges and their ports.
     pub bridges: BTreeMap<String, BTreeSet<String>>,
     /// The IPv4 addresses of those bridges.
@@ -144,14 +144,14 @@ pub struct Local {
     /// The first resolver that the Engine gives to containers without DNS options.
     pub resolver: Option<Ipv4Addr>,
     /// Whether the conntrack timeout of closed connections can be set.
-    pub memory: Memory,
+    pub conntrack_timeout: ConntrackTimeout,
     /// Devices that would stop accepting router advertisements once IPv6 forwarding is enabled.
-    pub deaf: BTreeSet<String>,
+    pub needs_accept_ra: BTreeSet<String>,
 }
 
 /// Kernel support for setting the conntrack timeout of closed connections.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum Memory {
+pub enum ConntrackTimeout {
     /// The host's timeout applies, which is two minutes by default.
     #[default]
     Fixed,
@@ -172,7 +172,7 @@ pub enum Bridging {
 
 /// Mode of a bridge port. The correct mode makes every packet from a task pass through the ruleset.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Port {
+pub enum PortMode {
     /// The port cannot reach other isolated ports, so its packets are routed. Required on a `Plain` bridge.
     Isolated,
     /// The port reaches all ports, including itself. Required on a `Filtered` bridge, which forwards a packet
@@ -184,25 +184,25 @@ pub enum Port {
 
 /// A device address with its prefix length.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Interface {
+pub struct InterfaceAddress {
     /// The IP address.
     pub address: IpAddr,
     /// Prefix length of the directly connected subnet.
-    pub length: u8,
+    pub prefix_len: u8,
 }
 
 /// Desired configuration of a VXLAN device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Device {
+pub struct VxlanDevice {
     /// Settings that cannot change without recreating the device.
-    pub tunnel: Tunnel,
+    pub tunnel: VxlanConfig,
     /// MTU, in bytes.
     pub mtu: u32,
 }
 
 /// The settings that a VXLAN device is created with.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Tunnel {
+pub struct VxlanConfig {
     /// VXLAN network identifier.
     pub identifier: u32,
     /// UDP port.
@@ -212,58 +212,58 @@ pub struct Tunnel {
     /// MAC address of the device.
     pub address: Mac,
     /// Index of the underlying device. `None` lets the kernel choose it by route.
-    pub over: Option<u32>,
+    pub lower_device: Option<u32>,
 }
 
 /// Observed state of a device that has a tunnel's name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct FoundDevice {
+pub struct ObservedDevice {
     /// The VXLAN settings, or `None` if the device is not a valid tunnel.
-    pub tunnel: Option<Tunnel>,
+    pub tunnel: Option<VxlanConfig>,
     /// MTU, in bytes.
     pub mtu: u32,
     /// Administrative state.
-    pub up: Up,
+    pub up: LinkState,
 }
 
 /// Administrative state of a device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Up {
+pub enum LinkState {
     /// The device is up.
-    Yes,
+    Up,
     /// The device is down.
-    No,
+    Down,
 }
 
 /// Returns the port mode that a bridging mode requires.
 #[must_use]
-pub fn right_port(bridging: Bridging) -> Port {
+pub fn required_port_mode(bridging: Bridging) -> PortMode {
     match bridging {
-        Bridging::Plain => Port::Isolated,
-        Bridging::Filtered => Port::Hairpin,
+        Bridging::Plain => PortMode::Isolated,
+        Bridging::Filtered => PortMode::Hairpin,
     }
 }
 
 /// A route through a tunnel device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Route {
+pub struct TunnelRoute {
     /// The outgoing tunnel.
-    pub lane: Lane,
+    pub tunnel_kind: TunnelKind,
     /// Routing table id.
     pub table: u32,
     /// Destination prefix.
-    pub to: Block,
+    pub destination: Cidr,
     /// Next hop.
-    pub way: Way,
+    pub next_hop: NextHop,
 }
 
 /// Next hop of a route.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Way {
+pub enum NextHop {
     /// Forward to the node with this overlay address.
     Via(IpAddr),
     /// Deliver to this node.
-    Here {
+    Local {
         /// Preferred source address for local connections to the destination.
         source: IpAddr,
     },
@@ -272,7 +272,7 @@ pub enum Way {
 /// An NDP proxy entry. The node answers neighbour solicitations for the address, so tasks send its traffic to
 /// the node.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Proxy {
+pub struct NdpProxy {
     /// Name of the bridge.
     pub bridge: String,
     /// The proxied address.
@@ -281,17 +281,17 @@ pub struct Proxy {
 
 /// A policy routing rule.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Rule {
+pub struct RoutingRule {
     /// IP family of the rule.
-    pub family: Family,
+    pub family: IpFamily,
     /// Priority. Lower values are evaluated first.
     pub preference: u32,
     /// Matches only packets that arrive on this device.
-    pub from: Option<String>,
+    pub input_device: Option<String>,
     /// Matches only packets with this mark.
     pub mark: Option<MarkMatch>,
     /// Action for matching packets.
-    pub step: RuleStep,
+    pub action: RoutingAction,
 }
 
 /// The `fwmark VALUE/MASK` selector of a routing rule.
@@ -305,60 +305,60 @@ pub struct MarkMatch {
 
 /// Action of a policy routing rule.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum RuleStep {
+pub enum RoutingAction {
     /// Looks up the route in this table.
     Table(u32),
     /// Jumps to the rule with this priority.
     Goto(u32),
     /// No action. Such a rule serves as a jump target.
-    Nothing,
+    Nop,
 }
 
 /// A single change to the kernel's state.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Op {
+pub enum NetworkOp {
     /// Deletes a tunnel device, along with its addresses, neighbours and routes.
-    RemoveDevice(Lane),
+    RemoveDevice(TunnelKind),
     /// Creates a tunnel device in the down state.
-    MakeDevice(Lane, Device),
+    CreateDevice(TunnelKind, VxlanDevice),
     /// Sets the MTU of a tunnel.
-    SetMtu(Lane, u32),
+    SetMtu(TunnelKind, u32),
     /// Brings a tunnel up.
-    RaiseDevice(Lane),
+    SetDeviceUp(TunnelKind),
     /// Adds an address to a tunnel.
-    AddAddress(Lane, Interface),
+    AddAddress(TunnelKind, InterfaceAddress),
     /// Removes an address from a tunnel.
-    RemoveAddress(Lane, Interface),
+    RemoveAddress(TunnelKind, InterfaceAddress),
     /// Adds or replaces a permanent neighbour.
-    SetNeighbour(Lane, IpAddr, Mac),
+    SetNeighbour(TunnelKind, IpAddr, Mac),
     /// Removes a permanent neighbour.
-    RemoveNeighbour(Lane, IpAddr),
+    RemoveNeighbour(TunnelKind, IpAddr),
     /// Adds an FDB entry.
-    AddForwarding(Lane, Mac, Ipv4Addr),
+    AddForwarding(TunnelKind, Mac, Ipv4Addr),
     /// Removes an FDB entry.
-    RemoveForwarding(Lane, Mac, Ipv4Addr),
+    RemoveForwarding(TunnelKind, Mac, Ipv4Addr),
     /// Adds a route. Fails if another program has a route to the same destination.
-    AddRoute(Route),
+    AddRoute(TunnelRoute),
     /// Removes a route.
-    RemoveRoute(Route),
+    RemoveRoute(TunnelRoute),
     /// Adds a policy routing rule.
-    AddRule(Rule),
+    AddRule(RoutingRule),
     /// Removes a policy routing rule.
-    RemoveRule(Rule),
+    RemoveRule(RoutingRule),
     /// Writes a sysctl, given its path below `/proc/sys` and its value.
     SetSysctl(String, String),
     /// Sets the mode of a bridge port.
-    SetPort(String, Port),
+    SetPort(String, PortMode),
     /// Deletes a bridge that the Engine left behind.
     RemoveBridge(String),
     /// Adds the link-local address for neighbour solicitations to a bridge.
-    AddAsking(String),
+    AddLinkLocal(String),
     /// Removes that link-local address from a bridge.
-    RemoveAsking(String),
+    RemoveLinkLocal(String),
     /// Adds an NDP proxy entry.
-    AddProxy(Proxy),
+    AddProxy(NdpProxy),
     /// Removes an NDP proxy entry.
-    RemoveProxy(Proxy),
+    RemoveProxy(NdpProxy),
     /// Changes the nftables table of one family in an atomic transaction.
-    Ruleset(Family, Vec<Change>),
+    Ruleset(IpFamily, Vec<NftChange>),
 }

@@ -10,74 +10,74 @@ use shoal_proto::id::{NetworkId, ServiceId, TaskId};
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::beside::{self, Beside};
-use super::dns::{self, Dns};
-use super::features::Lacking;
-use super::ipv6::Ipv6;
-use super::keeper::{Keeper, Kept, Pace, Wish};
+use super::beside::{self, FirewallReconciler};
+use super::dns::{self, DnsServer};
+use super::features::FeatureMonitor;
+use super::ipv6::Ipv6State;
+use super::keeper::{NetworkReconciler, ReconcileStatus, ReconcileTiming, NetworkTarget};
 use super::kernel::Kernel;
-use super::mended::Mended;
-use super::probe::{Peers, Probes};
-use super::view::{Secrecy, View, narrowed};
-use super::way_out::astray;
-use super::wireguard::{self, Means, Sealing};
-use crate::reconcile::{Local, takes_connections};
+use super::mended::Repair;
+use super::probe::{ProbeTargets, Probes};
+use super::view::{TrafficEncryption, View, narrowed};
+use super::way_out::misrouted_tasks;
+use super::wireguard::{self, WireguardBackend, WireguardReconciler};
+use crate::reconcile::{LocalState, accepts_connections};
 
 /// Owns the components that apply a view to this node.
 pub struct NodeNetwork {
-    keeper: Keeper,
-    kept: watch::Receiver<Kept>,
-    names: Dns,
-    beside: Beside,
-    firewalls: watch::Receiver<beside::State>,
-    sealing: Sealing,
-    sealed: watch::Receiver<wireguard::Told>,
-    lacking: Lacking,
-    ipv6: Ipv6,
+    reconciler: NetworkReconciler,
+    reconcile_status: watch::Receiver<ReconcileStatus>,
+    dns: DnsServer,
+    firewall: FirewallReconciler,
+    firewall_status: watch::Receiver<beside::FirewallStatus>,
+    wireguard: WireguardReconciler,
+    wireguard_status: watch::Receiver<wireguard::WireguardStatus>,
+    features: FeatureMonitor,
+    ipv6: Ipv6State,
     /// Set if a network on this node needs IPv6 and the host has none.
     ipv4_only: Option<String>,
     probes: Probes,
     _probing: AbortOnDropHandle<()>,
-    shown: Shown,
+    published: PublishedView,
 }
 
 /// Network status that the node reports to the manager.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Told {
+pub struct NetworkStatus {
     /// All current problems, such as unavailable ports, failed kernel operations and blocking firewall rules.
     pub problems: Vec<String>,
     /// The problems that can cut off the node's tasks: a change that the kernel or a firewall rejected.
     pub outages: Vec<String>,
     /// Missing host features that only some networks need.
-    pub lacks: Vec<String>,
+    pub limitations: Vec<String>,
     /// Recent repairs of objects that another program removed.
-    pub mended: Vec<Mended>,
+    pub repairs: Vec<Repair>,
     /// Shoal's rules in the host's firewalls, with their location and the traffic they accept.
-    pub in_firewalls: Vec<String>,
+    pub firewall_rules: Vec<String>,
     /// The WireGuard backend in use, if any.
-    pub sealed_by: Option<Means>,
+    pub wireguard_backend: Option<WireguardBackend>,
 }
 
-impl Told {
+impl NetworkStatus {
     /// Returns a note for the operator that needs no action, or an empty string.
     #[must_use]
     pub fn note(&self) -> &'static str {
-        match self.sealed_by {
-            Some(Means::Program) => {
+        match self.wireguard_backend {
+            Some(WireguardBackend::Userspace) => {
                 "encrypted networks are sealed by a program: this kernel has no wireguard"
             }
-            Some(Means::Kernel) | None => "",
+            Some(WireguardBackend::Kernel) | None => "",
         }
     }
 }
 
 /// The state last passed to the components.
 #[derive(PartialEq, Eq)]
-enum Shown {
+enum PublishedView {
     Nothing,
     Set {
         index: u64,
-        inputs: Inputs,
+        inputs: NetworkInputs,
         narrowed: Arc<View>,
     },
     Clear,
@@ -85,10 +85,10 @@ enum Shown {
 
 /// The inputs of the kernel's desired state.
 #[derive(PartialEq, Eq)]
-struct Inputs {
+struct NetworkInputs {
     view: Arc<View>,
     /// The local endpoints that accept connections.
-    takes: BTreeSet<TaskId>,
+    accepting_tasks: BTreeSet<TaskId>,
     tunnel_mtu: u32,
 }
 
@@ -96,38 +96,38 @@ impl NodeNetwork {
     /// Starts all components without a view. `keys` is the path of the WireGuard key file. Requires a tokio
     /// runtime.
     #[must_use]
-    pub fn start(kernel: Arc<dyn Kernel>, keys: PathBuf, ipv6: Ipv6) -> Self {
-        let lacking = Lacking::start(Arc::clone(&kernel));
-        if let Some(words) = ipv6.lack() {
-            tracing::warn!("{words}");
+    pub fn start(kernel: Arc<dyn Kernel>, keys: PathBuf, ipv6: Ipv6State) -> Self {
+        let features = FeatureMonitor::start(Arc::clone(&kernel));
+        if let Some(message) = ipv6.limitation() {
+            tracing::warn!("{message}");
         }
         // The reconciler stops when its last handle is dropped.
-        let (keeper, _running) = Keeper::start(Arc::clone(&kernel), Pace::default());
-        let sealing = Sealing::start(Arc::clone(&kernel), keys);
+        let (reconciler, _running) = NetworkReconciler::start(Arc::clone(&kernel), ReconcileTiming::default());
+        let wireguard = WireguardReconciler::start(Arc::clone(&kernel), keys);
         let probes = Probes::default();
-        let beside = Beside::start(kernel, probes.clone());
+        let firewall = FirewallReconciler::start(kernel, probes.clone());
         let probing = probes.clone();
         Self {
-            firewalls: beside.state(),
-            beside,
-            sealed: sealing.told(),
-            sealing,
-            kept: keeper.kept(),
-            keeper,
-            lacking,
+            firewall_status: firewall.status(),
+            firewall,
+            wireguard_status: wireguard.status(),
+            wireguard,
+            reconcile_status: reconciler.status(),
+            reconciler,
+            features,
             ipv6,
             ipv4_only: None,
-            names: Dns::start(dns::Config::default()),
+            dns: DnsServer::start(dns::DnsServerConfig::default()),
             probes,
             _probing: AbortOnDropHandle::new(tokio::spawn(async move { probing.run().await })),
-            shown: Shown::Nothing,
+            published: PublishedView::Nothing,
         }
     }
 
     /// Returns a handle to the network reconciler.
     #[must_use]
-    pub fn keeper(&self) -> Keeper {
-        self.keeper.clone()
+    pub fn reconciler(&self) -> NetworkReconciler {
+        self.reconciler.clone()
     }
 
     /// Returns a handle to the peer probes.
@@ -138,42 +138,42 @@ impl NodeNetwork {
 
     /// Subscribes to the WireGuard status, which includes the public key to advertise.
     #[must_use]
-    pub fn sealed(&self) -> watch::Receiver<wireguard::Told> {
-        self.sealed.clone()
+    pub fn wireguard_status(&self) -> watch::Receiver<wireguard::WireguardStatus> {
+        self.wireguard_status.clone()
     }
 
     /// Updates the components from the current assignments and task states.
-    pub fn show(&mut self, local: &Local) {
+    pub fn update(&mut self, local: &LocalState) {
         let Some(view) = &local.assignments.view else {
             return;
         };
         let index = local.assignments.index.index;
-        let mut takes = takes(local);
-        takes.retain(|task| view.endpoints.contains_key(task));
-        let inputs = Inputs {
+        let mut accepting_tasks = accepting_tasks(local);
+        accepting_tasks.retain(|task| view.endpoints.contains_key(task));
+        let inputs = NetworkInputs {
             view: Arc::clone(view),
-            takes,
-            tunnel_mtu: self.kept.borrow().mtu,
+            accepting_tasks,
+            tunnel_mtu: self.reconcile_status.borrow().mtu,
         };
-        let narrowed = match &self.shown {
-            Shown::Set {
+        let narrowed = match &self.published {
+            PublishedView::Set {
                 index: known,
                 inputs: same,
                 ..
             } if *same == inputs && *known == index => return,
-            Shown::Set {
+            PublishedView::Set {
                 inputs: same,
                 narrowed,
                 ..
             } if *same == inputs => Arc::clone(narrowed),
             _ => self.publish(&inputs),
         };
-        self.names.ask_for(own_resolvers(local));
-        self.keeper.wish(Wish::Keep {
+        self.dns.set_custom_resolvers(custom_resolvers(local));
+        self.reconciler.set_target(NetworkTarget::Apply {
             view: Arc::clone(&narrowed),
             index,
         });
-        self.shown = Shown::Set {
+        self.published = PublishedView::Set {
             index,
             inputs,
             narrowed,
@@ -184,41 +184,41 @@ impl NodeNetwork {
     /// WireGuard.
     fn publish(
         &mut self,
-        Inputs {
+        NetworkInputs {
             view,
-            takes,
+            accepting_tasks,
             tunnel_mtu,
-        }: &Inputs,
+        }: &NetworkInputs,
     ) -> Arc<View> {
-        self.probes.show(Peers::of(view, *tunnel_mtu));
+        self.probes.set_peers(ProbeTargets::from_view(view, *tunnel_mtu));
         self.ipv4_only = self.ipv6.problem(view);
-        let view = Arc::new(self.ipv6.carried(narrowed(view, |task| takes.contains(&task))));
-        self.names.show(Arc::clone(&view));
-        self.beside.show(&view);
-        self.sealing.show(&view);
+        let view = Arc::new(self.ipv6.restrict(narrowed(view, |task| accepting_tasks.contains(&task))));
+        self.dns.set_view(Arc::clone(&view));
+        self.firewall.set_view(&view);
+        self.wireguard.set_view(&view);
         view
     }
 
     /// Starts removing all cluster state from the kernel.
     pub fn clear(&mut self) {
-        if self.shown != Shown::Clear {
-            self.shown = Shown::Clear;
+        if self.published != PublishedView::Clear {
+            self.published = PublishedView::Clear;
             self.ipv4_only = None;
-            self.probes.show(Peers::default());
-            self.keeper.wish(Wish::Clear);
-            self.names.clear();
-            self.beside.clear();
-            self.sealing.clear();
+            self.probes.set_peers(ProbeTargets::default());
+            self.reconciler.set_target(NetworkTarget::Clear);
+            self.dns.clear();
+            self.firewall.clear();
+            self.wireguard.clear();
         }
     }
 
     /// Waits until the status of a component changes.
     pub async fn changed(&mut self) {
         let ended = tokio::select! {
-            changed = self.kept.changed() => changed.is_err(),
-            changed = self.firewalls.changed() => changed.is_err(),
-            changed = self.sealed.changed() => changed.is_err(),
-            changed = self.lacking.found.changed() => changed.is_err(),
+            changed = self.reconcile_status.changed() => changed.is_err(),
+            changed = self.firewall_status.changed() => changed.is_err(),
+            changed = self.wireguard_status.changed() => changed.is_err(),
+            changed = self.features.missing.changed() => changed.is_err(),
         };
         if ended {
             // The channels close only when the agent shuts down.
@@ -229,92 +229,92 @@ impl NodeNetwork {
     /// Returns the index of the latest assignment set that is applied. `seen` is the latest one received.
     #[must_use]
     pub fn applied(&self, seen: u64) -> u64 {
-        match self.shown {
+        match self.published {
             // Without a view there is no work to wait for.
-            Shown::Nothing => seen,
-            _ => self.kept.borrow().applied,
+            PublishedView::Nothing => seen,
+            _ => self.reconcile_status.borrow().applied,
         }
     }
 
     /// Returns whether all cluster state has been removed from the kernel.
     #[must_use]
     pub fn is_cleared(&self) -> bool {
-        let gone = self.kept.borrow().cleared && self.firewalls.borrow().cleared;
-        self.shown == Shown::Clear && gone && self.sealed.borrow().cleared
+        let gone = self.reconcile_status.borrow().cleared && self.firewall_status.borrow().cleared;
+        self.published == PublishedView::Clear && gone && self.wireguard_status.borrow().cleared
     }
 
     /// Returns the current status.
     #[must_use]
-    pub fn told(&self) -> Told {
+    pub fn status(&self) -> NetworkStatus {
         // Do not borrow inside the struct expression: that borrow lasts to its end, and a second borrow of the same channel
         // deadlocks when the sender writes between the two.
-        let sealed = self.sealed.borrow().clone();
-        let firewalls = self.firewalls.borrow().clone();
-        let kept = self.kept.borrow().clone();
-        Told {
+        let wireguard_status = self.wireguard_status.borrow().clone();
+        let firewall_status = self.firewall_status.borrow().clone();
+        let reconcile_status = self.reconcile_status.borrow().clone();
+        NetworkStatus {
             problems: self.problems(),
-            outages: [kept.problems, firewalls.problems].concat(),
-            lacks: self.lacks(),
-            mended: [kept.mended, sealed.repairs].concat(),
-            in_firewalls: firewalls.kept,
-            sealed_by: sealed.means,
+            outages: [reconcile_status.problems, firewall_status.problems].concat(),
+            limitations: self.limitations(),
+            repairs: [reconcile_status.repairs, wireguard_status.repairs].concat(),
+            firewall_rules: firewall_status.installed,
+            wireguard_backend: wireguard_status.backend,
         }
     }
 
     /// Collects the problems of all components. Duplicates are removed, because the reconciler also reports
     /// missing kernel features.
     fn problems(&self) -> Vec<String> {
-        let kept = self.kept.borrow();
-        let names = self.names.problems();
-        let names = names.borrow();
-        let firewalls = &self.firewalls.borrow().problems;
-        let lacking = self.lacking.problems();
-        let all = lacking.iter().chain(kept.ports.values());
+        let reconcile_status = self.reconcile_status.borrow();
+        let dns = self.dns.problems();
+        let dns = dns.borrow();
+        let firewall_status = &self.firewall_status.borrow().problems;
+        let features = self.features.problems();
+        let all = features.iter().chain(reconcile_status.ports.values());
         let all = all
-            .chain(&kept.problems)
-            .chain(&kept.unsettled)
-            .chain(names.values());
+            .chain(&reconcile_status.problems)
+            .chain(&reconcile_status.unsettled)
+            .chain(dns.values());
         let probes = self.probes.problem();
-        let sealed = &self.sealed.borrow().problem;
-        let all = all.chain(firewalls).chain(&probes).chain(sealed);
-        let mut told = Vec::new();
+        let wireguard_status = &self.wireguard_status.borrow().problem;
+        let all = all.chain(firewall_status).chain(&probes).chain(wireguard_status);
+        let mut distinct = Vec::new();
         for problem in all.chain(&self.ipv4_only) {
-            if !told.contains(problem) {
-                told.push(problem.clone());
+            if !distinct.contains(problem) {
+                distinct.push(problem.clone());
             }
         }
-        told
+        distinct
     }
 
-    fn lacks(&self) -> Vec<String> {
-        let rest = self.lacking.rest().into_iter();
-        let firewalls = self.firewalls.borrow().limits.clone();
-        rest.chain(self.ipv6.lack()).chain(firewalls).collect()
+    fn limitations(&self) -> Vec<String> {
+        let rest = self.features.limitations().into_iter();
+        let firewall_status = self.firewall_status.borrow().warnings.clone();
+        rest.chain(self.ipv6.limitation()).chain(firewall_status).collect()
     }
 
     /// Sets the warning of each task to the network problem that affects it, if any.
-    pub fn warn(&self, local: &mut Local) {
+    pub fn warn(&self, local: &mut LocalState) {
         let view = local.assignments.view.as_ref();
         let encrypted = |network: &NetworkId| {
             let network = view.and_then(|view| view.networks.get(network));
-            network.is_some_and(|network| network.secrecy == Secrecy::Encrypted)
+            network.is_some_and(|network| network.encryption == TrafficEncryption::Encrypted)
         };
-        let asks_for_ipv6 = |network: &NetworkId| {
+        let has_ipv6 = |network: &NetworkId| {
             let network = view.and_then(|view| view.networks.get(network));
             network.is_some_and(|network| network.prefix.is_some())
         };
-        let unsealed = self.sealed.borrow().problem.clone();
-        let astray = view.map(|view| astray(&local.assignments, view, local.containers.values()));
-        let astray = astray.unwrap_or_default();
+        let wireguard_problem = self.wireguard_status.borrow().problem.clone();
+        let misrouted = view.map(|view| misrouted_tasks(&local.assignments, view, local.containers.values()));
+        let misrouted = misrouted.unwrap_or_default();
         for (task, assigned) in &local.assignments.tasks {
             if let Some(record) = local.records.get_mut(task) {
-                record.warning = match (&unsealed, astray.get(task)) {
+                record.warning = match (&wireguard_problem, misrouted.get(task)) {
                     (Some(problem), _) if assigned.addresses.keys().any(encrypted) => problem.clone(),
                     (_, Some(problem)) => problem.clone(),
                     _ => self.warning(assigned.service),
                 };
                 if let (true, Some(problem)) = (record.warning.is_empty(), &self.ipv4_only)
-                    && assigned.addresses.keys().any(asks_for_ipv6)
+                    && assigned.addresses.keys().any(has_ipv6)
                 {
                     record.warning.clone_from(problem);
                 }
@@ -323,36 +323,36 @@ impl NodeNetwork {
     }
 
     fn warning(&self, service: ServiceId) -> String {
-        let kept = self.kept.borrow();
-        let own = kept.ports.get(&service).cloned();
-        let firewalls = self.firewalls.borrow();
+        let reconcile_status = self.reconcile_status.borrow();
+        let own = reconcile_status.ports.get(&service).cloned();
+        let firewall_status = self.firewall_status.borrow();
         let all = || {
-            kept.problems
+            reconcile_status.problems
                 .first()
-                .or(firewalls.problems.first())
-                .map(|words| format!("network of this node: {words}"))
+                .or(firewall_status.problems.first())
+                .map(|message| format!("network of this node: {message}"))
         };
         own.or_else(all).unwrap_or_default()
     }
 }
 
 /// Returns the custom DNS resolvers of the local tasks, by task address.
-fn own_resolvers(local: &Local) -> dns::OwnResolvers {
+fn custom_resolvers(local: &LocalState) -> dns::CustomResolvers {
     let tasks = local.assignments.tasks.values().flat_map(|task| {
-        let named = task.template.container.dns.nameservers.iter();
-        let named: Vec<IpAddr> = named.filter_map(|server| server.parse().ok()).collect();
+        let servers = task.template.container.dns.nameservers.iter();
+        let servers: Vec<IpAddr> = servers.filter_map(|server| server.parse().ok()).collect();
         task.addresses
             .values()
-            .map(move |address| (*address, named.clone()))
+            .map(move |address| (*address, servers.clone()))
     });
-    tasks.filter(|(_, named)| !named.is_empty()).collect()
+    tasks.filter(|(_, servers)| !servers.is_empty()).collect()
 }
 
 /// Returns the local tasks that accept connections.
-fn takes(local: &Local) -> BTreeSet<TaskId> {
+fn accepting_tasks(local: &LocalState) -> BTreeSet<TaskId> {
     let tasks = local.assignments.tasks.iter();
     let running = tasks.filter(|(id, assigned)| {
-        assigned.desired.wants_to_run() && local.records.get(id).is_some_and(takes_connections)
+        assigned.desired.wants_to_run() && local.records.get(id).is_some_and(accepts_connections)
     });
     running.map(|(id, _)| *id).collect()
 }
@@ -365,22 +365,22 @@ mod tests {
 
     use shoal_proto::task::DesiredState;
 
-    use super::{NodeNetwork, takes};
-    use crate::network::features::Feature;
-    use crate::network::ipv6::Ipv6;
+    use super::{NodeNetwork, accepting_tasks};
+    use crate::network::features::KernelFeature;
+    use crate::network::ipv6::Ipv6State;
     use crate::network::kernel::fake::FakeKernel;
-    use crate::testing::{Bench, assigned, task_id};
+    use crate::testing::{SimulatedNode, assigned, task_id};
 
     #[tokio::test]
     async fn reading_the_status_does_not_deadlock_with_its_writer() {
-        let mut network = NodeNetwork::start(Arc::new(FakeKernel::default()), PathBuf::new(), Ipv6::There);
+        let mut network = NodeNetwork::start(Arc::new(FakeKernel::default()), PathBuf::new(), Ipv6State::Enabled);
         let (sender, receiver) = tokio::sync::watch::channel(Default::default());
-        network.sealed = receiver;
+        network.wireguard_status = receiver;
         std::thread::spawn(move || while sender.send(Default::default()).is_ok() {});
         let (finished, result) = std::sync::mpsc::channel();
         std::thread::spawn(move || {
             for _ in 0..50_000 {
-                drop(network.told());
+                drop(network.status());
             }
             finished.send(())
         });
@@ -390,20 +390,20 @@ mod tests {
     }
 
     #[test]
-    fn a_task_takes_connections_while_it_runs_and_shall() {
-        let mut bench = Bench::new();
+    fn running_tasks_accept_connections() {
+        let mut bench = SimulatedNode::new();
         bench.assign(vec![
             assigned(1, DesiredState::Running),
             assigned(2, DesiredState::Running),
         ]);
-        assert!(takes(&bench.local).is_empty());
+        assert!(accepting_tasks(&bench.local).is_empty());
         bench.settle();
-        assert!(takes(&bench.local).iter().eq([&task_id(1), &task_id(2)]));
+        assert!(accepting_tasks(&bench.local).iter().eq([&task_id(1), &task_id(2)]));
     }
 
     #[test]
-    fn a_task_that_is_to_stop_is_taken_out_before_its_container_is_touched() {
-        let mut bench = Bench::new();
+    fn task_is_deregistered_before_its_container_stops() {
+        let mut bench = SimulatedNode::new();
         bench.assign(vec![
             assigned(1, DesiredState::Running),
             assigned(2, DesiredState::Running),
@@ -413,18 +413,18 @@ mod tests {
             assigned(1, DesiredState::Shutdown),
             assigned(2, DesiredState::Running),
         ]);
-        assert!(takes(&bench.local).iter().eq([&task_id(2)]));
+        assert!(accepting_tasks(&bench.local).iter().eq([&task_id(2)]));
         assert!(bench.engine.calls.iter().all(|call| !call.starts_with("stop")));
     }
 
     #[tokio::test]
-    async fn a_set_without_networks_is_applied_at_once_and_a_node_that_leaves_is_cleared() {
+    async fn applies_an_empty_set_and_clears_on_leave() {
         let kernel = FakeKernel::default();
-        kernel.lack(&[Feature::Marks, Feature::Fence]);
-        let mut network = NodeNetwork::start(Arc::new(kernel), PathBuf::from("/nowhere/keys"), Ipv6::Off);
+        kernel.set_missing_features(&[KernelFeature::ConntrackMarks, KernelFeature::BridgeFiltering]);
+        let mut network = NodeNetwork::start(Arc::new(kernel), PathBuf::from("/nowhere/keys"), Ipv6State::Disabled);
         // The probes bind a real port, which another test may hold.
         network._probing.abort();
-        network.show(&Bench::new().local);
+        network.update(&SimulatedNode::new().local);
         assert_eq!(network.applied(7), 7);
         assert!(!network.is_cleared());
         network.clear();
@@ -436,12 +436,12 @@ mod tests {
         tokio::time::timeout(Duration::from_secs(20), cleared)
             .await
             .expect("in time");
-        let told = network.told();
-        assert_eq!(told.problems, [Feature::Marks.to_string()]);
+        let status = network.status();
+        assert_eq!(status.problems, [KernelFeature::ConntrackMarks.to_string()]);
         assert!(
-            told.lacks[0] == Feature::Fence.to_string() && told.lacks[1].starts_with("IPv6 is off"),
+            status.limitations[0] == KernelFeature::BridgeFiltering.to_string() && status.limitations[1].starts_with("IPv6 is off"),
             "{:?}",
-            told.lacks
+            status.limitations
         );
     }
 }

@@ -14,21 +14,21 @@ use rustix::net::{AddressFamily, SocketFlags, SocketType, bind, listen, socket_w
 use shoal_proto::id::ServiceId;
 use shoal_proto::service::{IngressPort, Protocol};
 
-use super::holder::holder;
+use super::holder::port_owner;
 use super::view::{self, View};
 
 /// A socket address and protocol to reserve.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct Key {
+struct PortKey {
     protocol: Protocol,
     port: u16,
     /// A specific address, or the unspecified address of a family.
-    at: IpAddr,
+    address: IpAddr,
 }
 
 /// Whether a service's ports are published on IPv6.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Six {
+enum Ipv6Publishing {
     Yes,
     /// The network with the tasks' default route has no IPv6.
     No,
@@ -40,7 +40,7 @@ enum Six {
 
 /// A socket that reserves a port. It is never read.
 #[derive(Debug)]
-enum Hold {
+enum PortReservation {
     /// A bound TCP socket. Until it listens, other processes can still bind the port.
     Bound(OwnedFd),
     Listening {
@@ -50,27 +50,27 @@ enum Hold {
         _socket: OwnedFd,
     },
     /// SCTP needs no socket, because no other process is expected to serve it.
-    Free,
+    NotNeeded,
 }
 
 /// The reserved ports.
 #[derive(Debug, Default)]
-pub(super) struct Ports(BTreeMap<Key, Hold>);
+pub(super) struct PortReservations(BTreeMap<PortKey, PortReservation>);
 
-impl Ports {
+impl PortReservations {
     /// Reserves the ports of a view and releases all others.
     ///
     /// Unavailable ports are removed from the view and retried on the next call. Returns the reasons, by
     /// service.
-    pub(super) fn hold(&mut self, view: &mut View) -> BTreeMap<ServiceId, String> {
-        let six = six(view);
+    pub(super) fn reserve(&mut self, view: &mut View) -> BTreeMap<ServiceId, String> {
+        let ipv6 = ipv6(view);
         let all = view.services.iter();
-        let all = all.flat_map(|(id, service)| service.ports.iter().map(|port| keys(port, six(*id))));
-        let wanted: BTreeSet<Key> = all.flat_map(Result::unwrap_or_default).collect();
+        let all = all.flat_map(|(id, service)| service.ports.iter().map(|port| keys(port, ipv6(*id))));
+        let wanted: BTreeSet<PortKey> = all.flat_map(Result::unwrap_or_default).collect();
         self.0.retain(|key, _| wanted.contains(key));
         let mut problems = BTreeMap::new();
         for (id, service) in &mut view.services {
-            service.ports.retain(|port| match self.hold_one(port, six(*id)) {
+            service.ports.retain(|port| match self.reserve_port(port, ipv6(*id)) {
                 Ok(()) => true,
                 Err(problem) => {
                     problems.insert(*id, problem);
@@ -82,12 +82,12 @@ impl Ports {
     }
 
     /// Starts listening on the bound TCP sockets, which locks out other processes. Call it after the ruleset
-    /// is applied. A port that another process took in between is retried by the next `hold`.
+    /// is applied. A port that another process took in between is retried by the next `reservation`.
     pub(super) fn listen(&mut self) {
         let all = std::mem::take(&mut self.0).into_iter();
-        let held = all.filter_map(|(key, hold)| match hold {
-            Hold::Bound(socket) => match listen(&socket, 0) {
-                Ok(()) => Some((key, Hold::Listening { _socket: socket })),
+        let reserved = all.filter_map(|(key, reservation)| match reservation {
+            PortReservation::Bound(socket) => match listen(&socket, 0) {
+                Ok(()) => Some((key, PortReservation::Listening { _socket: socket })),
                 Err(error) => {
                     tracing::warn!(%error, port = key.port, "port was taken by another process meanwhile");
                     None
@@ -95,34 +95,34 @@ impl Ports {
             },
             other => Some((key, other)),
         });
-        self.0 = held.collect();
+        self.0 = reserved.collect();
     }
 
     /// Reserves a port on all of its addresses, or on none of them.
-    fn hold_one(&mut self, port: &IngressPort, six: Six) -> Result<(), String> {
-        let keys = keys(port, six)?;
-        let held = keys.iter().try_for_each(|key| self.hold_at(*key));
-        if held.is_err() {
+    fn reserve_port(&mut self, port: &IngressPort, ipv6: Ipv6Publishing) -> Result<(), String> {
+        let keys = keys(port, ipv6)?;
+        let reserved = keys.iter().try_for_each(|key| self.reserve_key(*key));
+        if reserved.is_err() {
             self.0.retain(|key, _| !keys.contains(key));
         }
-        held
+        reserved
     }
 
-    fn hold_at(&mut self, key: Key) -> Result<(), String> {
+    fn reserve_key(&mut self, key: PortKey) -> Result<(), String> {
         if key.port == 0 || self.0.contains_key(&key) {
             return Ok(());
         }
-        let at = SocketAddr::new(key.at, key.port);
-        let held = match key.protocol {
-            Protocol::Tcp => bound(at, SocketType::STREAM).map(Hold::Bound),
-            Protocol::Udp => bound(at, SocketType::DGRAM).map(|socket| Hold::Udp { _socket: socket }),
-            Protocol::Sctp => Ok(Hold::Free),
+        let address = SocketAddr::new(key.address, key.port);
+        let reserved = match key.protocol {
+            Protocol::Tcp => bind_socket(address, SocketType::STREAM).map(PortReservation::Bound),
+            Protocol::Udp => bind_socket(address, SocketType::DGRAM).map(|socket| PortReservation::Udp { _socket: socket }),
+            Protocol::Sctp => Ok(PortReservation::NotNeeded),
         };
-        match held {
-            Ok(held) => drop(self.0.insert(key, held)),
+        match reserved {
+            Ok(reserved) => drop(self.0.insert(key, reserved)),
             // The address belongs to another node or is not assigned yet. The next call retries it.
             Err(error) if error.kind() == io::ErrorKind::AddrNotAvailable => {}
-            Err(error) => return Err(trouble(key, &error)),
+            Err(error) => return Err(bind_error_message(key, &error)),
         }
         Ok(())
     }
@@ -130,73 +130,73 @@ impl Ports {
 
 /// Checks whether a port is available for a new service. Returns the reason if it is not.
 #[must_use]
-pub fn taken(port: &IngressPort) -> Option<String> {
+pub fn check_conflict(port: &IngressPort) -> Option<String> {
     // The reservation is released immediately.
-    let held = Ports::default().hold_one(port, Six::Unknown);
+    let reserved = PortReservations::default().reserve_port(port, Ipv6Publishing::Unknown);
     // A port that the agent still holds for a removed service will be free shortly.
-    held.err().filter(|words| !words.contains("process shoal-agent "))
+    reserved.err().filter(|message| !message.contains("process shoal-agent "))
 }
 
 /// Returns a function that looks up the IPv6 support of a service.
-fn six(view: &View) -> impl Fn(ServiceId) -> Six + use<> {
+fn ipv6(view: &View) -> impl Fn(ServiceId) -> Ipv6Publishing + use<> {
     let anywhere = view.networks.values().any(|network| network.prefix.is_some());
-    let answers = view::answers_in_ipv6(view);
-    move |service| match answers.get(&service) {
-        _ if !anywhere => Six::Nowhere,
-        Some(true) => Six::Yes,
-        Some(false) => Six::No,
-        None => Six::Unknown,
+    let published = view::published_on_ipv6(view);
+    move |service| match published.get(&service) {
+        _ if !anywhere => Ipv6Publishing::Nowhere,
+        Some(true) => Ipv6Publishing::Yes,
+        Some(false) => Ipv6Publishing::No,
+        None => Ipv6Publishing::Unknown,
     }
 }
 
 /// Returns the addresses on which to reserve a port, or the reason why it cannot be published.
-fn keys(port: &IngressPort, six: Six) -> Result<Vec<Key>, String> {
-    let key = |at| Key {
+fn keys(port: &IngressPort, ipv6: Ipv6Publishing) -> Result<Vec<PortKey>, String> {
+    let key = |address| PortKey {
         protocol: port.protocol,
         port: port.published_port,
-        at,
+        address,
     };
-    let why = match (port.host_ip, six) {
-        (None, Six::Yes) => {
+    let reason = match (port.host_ip, ipv6) {
+        (None, Ipv6Publishing::Yes) => {
             let both: [IpAddr; 2] = [Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()];
             return Ok(both.map(key).into());
         }
         (None, _) => return Ok(vec![key(Ipv4Addr::UNSPECIFIED.into())]),
-        (Some(IpAddr::V6(_)), Six::Nowhere) => "no network of this node has IPv6",
-        (Some(IpAddr::V6(at)), _) if at.is_loopback() => "published ports answer on 127.0.0.1 and not on ::1",
-        (Some(IpAddr::V6(_)), Six::No) => "the network through which its tasks reach the outside has no IPv6",
-        (Some(at), _) => return Ok(vec![key(at)]),
+        (Some(IpAddr::V6(_)), Ipv6Publishing::Nowhere) => "no network of this node has IPv6",
+        (Some(IpAddr::V6(address)), _) if address.is_loopback() => "published ports answer on 127.0.0.1 and not on ::1",
+        (Some(IpAddr::V6(_)), Ipv6Publishing::No) => "the network through which its tasks reach the outside has no IPv6",
+        (Some(address), _) => return Ok(vec![key(address)]),
     };
     let (number, protocol) = (port.published_port, port.protocol);
-    let at = port.host_ip.map(|at| format!(" on [{at}]"));
-    let at = at.unwrap_or_default();
-    Err(format!("port {number}/{protocol}{at}: {why}"))
+    let address = port.host_ip.map(|address| format!(" on [{address}]"));
+    let address = address.unwrap_or_default();
+    Err(format!("port {number}/{protocol}{address}: {reason}"))
 }
 
-fn bound(at: SocketAddr, of: SocketType) -> io::Result<OwnedFd> {
-    let family = if at.is_ipv4() {
+fn bind_socket(address: SocketAddr, socket_type: SocketType) -> io::Result<OwnedFd> {
+    let family = if address.is_ipv4() {
         AddressFamily::INET
     } else {
         AddressFamily::INET6
     };
-    let socket = socket_with(family, of, SocketFlags::CLOEXEC, None)?;
-    if at.is_ipv6() {
+    let socket = socket_with(family, socket_type, SocketFlags::CLOEXEC, None)?;
+    if address.is_ipv6() {
         // Another process may hold the same port on IPv4.
         sockopt::set_ipv6_v6only(&socket, true)?;
     }
-    if of == SocketType::STREAM {
+    if socket_type == SocketType::STREAM {
         // Connections of a previous listener may still be in `TIME_WAIT`.
         sockopt::set_socket_reuseaddr(&socket, true)?;
     }
-    bind(&socket, &at)?;
+    bind(&socket, &address)?;
     Ok(socket)
 }
 
-fn trouble(key: Key, error: &io::Error) -> String {
+fn bind_error_message(key: PortKey, error: &io::Error) -> String {
     let name = format!("port {}/{}", key.port, key.protocol);
     if error.kind() == io::ErrorKind::AddrInUse {
-        let holder = holder(key.protocol, key.port);
-        return format!("{name} of this node is taken by {holder}");
+        let owner = port_owner(key.protocol, key.port);
+        return format!("{name} of this node is taken by {owner}");
     }
     format!("{name} of this node cannot be opened: {error}")
 }
@@ -209,39 +209,39 @@ mod tests {
     use rustix::net::SocketType;
     use shoal_proto::service::Protocol;
 
-    use super::{Ports, taken};
-    use crate::network::testing::{port, publish, put, served, service, view, widen};
+    use super::{PortReservations, check_conflict};
+    use crate::network::testing::{port, publish, put_task, service_mut, service, view, enable_ipv6};
     use crate::network::view::{EndpointState, View};
 
     fn published(number: u16, protocol: Protocol) -> View {
-        let mut with = view(1, 1);
+        let mut cluster = view(1, 1);
         let mut port = port(number);
         port.protocol = protocol;
         port.host_ip = Some(Ipv4Addr::LOCALHOST.into());
-        publish(&mut with, 1, 1, port);
-        with
+        publish(&mut cluster, 1, 1, port);
+        cluster
     }
 
     #[test]
-    fn a_port_that_a_process_has_is_named_with_it_and_had_once_it_is_free() {
+    fn reports_the_owner_and_reserves_once_free() {
         let other = TcpListener::bind("127.0.0.1:0").unwrap();
         let number = other.local_addr().unwrap().port();
-        let mut ports = Ports::default();
-        let mut with = published(number, Protocol::Tcp);
-        let problems = ports.hold(&mut with);
-        let words = &problems[&service(1)];
+        let mut ports = PortReservations::default();
+        let mut cluster = published(number, Protocol::Tcp);
+        let problems = ports.reserve(&mut cluster);
+        let message = &problems[&service(1)];
         let process = format!("(pid {})", std::process::id());
         assert!(
-            words.starts_with(&format!("port {number}/tcp of this node is taken by")),
-            "{words}"
+            message.starts_with(&format!("port {number}/tcp of this node is taken by")),
+            "{message}"
         );
-        assert!(words.contains(&process), "{words}");
-        assert!(served(&mut with, 1).ports.is_empty());
-        assert_eq!(taken(&port(number)).as_ref(), Some(words));
+        assert!(message.contains(&process), "{message}");
+        assert!(service_mut(&mut cluster, 1).ports.is_empty());
+        assert_eq!(check_conflict(&port(number)).as_ref(), Some(message));
         drop(other);
-        assert_eq!(taken(&port(number)), None);
-        let mut with = published(number, Protocol::Tcp);
-        assert!(ports.hold(&mut with).is_empty() && !served(&mut with, 1).ports.is_empty());
+        assert_eq!(check_conflict(&port(number)), None);
+        let mut cluster = published(number, Protocol::Tcp);
+        assert!(ports.reserve(&mut cluster).is_empty() && !service_mut(&mut cluster, 1).ports.is_empty());
         let refused = TcpStream::connect(("127.0.0.1", number)).unwrap_err();
         assert_eq!(
             refused.kind(),
@@ -256,26 +256,26 @@ mod tests {
     }
 
     #[test]
-    fn a_port_of_an_ipv6_address_is_held_where_a_network_has_ipv6_and_never_on_the_loopback() {
-        let mut with = published(8_080, Protocol::Tcp);
-        let mut ports = Ports::default();
-        let mut words = |with: &View, at: Ipv6Addr| {
-            let mut with = with.clone();
-            served(&mut with, 1).ports[0].host_ip = Some(at.into());
-            ports.hold(&mut with).remove(&service(1))
+    fn ipv6_port_needs_an_ipv6_network_and_rejects_loopback() {
+        let mut cluster = published(8_080, Protocol::Tcp);
+        let mut ports = PortReservations::default();
+        let mut message = |cluster: &View, address: Ipv6Addr| {
+            let mut cluster = cluster.clone();
+            service_mut(&mut cluster, 1).ports[0].host_ip = Some(address.into());
+            ports.reserve(&mut cluster).remove(&service(1))
         };
         let other: Ipv6Addr = "2001:db8::5".parse().unwrap();
-        let refused = words(&with, other).expect("there is no IPv6");
+        let refused = message(&cluster, other).expect("there is no IPv6");
         assert!(refused.contains("no network of this node has IPv6"), "{refused}");
-        widen(&mut with, 1);
-        assert_eq!(words(&with, other), None);
-        let refused = words(&with, Ipv6Addr::LOCALHOST).expect("it does not answer there");
+        enable_ipv6(&mut cluster, 1);
+        assert_eq!(message(&cluster, other), None);
+        let refused = message(&cluster, Ipv6Addr::LOCALHOST).expect("it does not answer there");
         assert!(refused.contains("127.0.0.1"), "{refused}");
     }
 
     /// Returns whether the port can be bound on the IPv4 and on the IPv6 wildcard address.
     fn free(number: u16) -> (bool, bool) {
-        let get = |at: IpAddr| super::bound((at, number).into(), SocketType::STREAM).is_ok();
+        let get = |address: IpAddr| super::bind_socket((address, number).into(), SocketType::STREAM).is_ok();
         (
             get(Ipv4Addr::UNSPECIFIED.into()),
             get(Ipv6Addr::UNSPECIFIED.into()),
@@ -283,60 +283,60 @@ mod tests {
     }
 
     #[test]
-    fn all_addresses_of_a_kind_are_held_and_without_one_those_of_both_kinds() {
+    fn reserves_wildcard_addresses_per_family() {
         let number = TcpListener::bind("[::]:0").unwrap().local_addr().unwrap().port();
-        let mut with = published(number, Protocol::Tcp);
-        put(&mut with, (1, 1, 1, 1), EndpointState::Ready);
-        let mut ports = Ports::default();
-        let mut left = |with: &View, at: Option<IpAddr>| {
-            let mut with = with.clone();
-            for port in &mut served(&mut with, 1).ports {
-                port.host_ip = at;
+        let mut cluster = published(number, Protocol::Tcp);
+        put_task(&mut cluster, (1, 1, 1, 1), EndpointState::Ready);
+        let mut ports = PortReservations::default();
+        let mut reserve_and_check = |cluster: &View, address: Option<IpAddr>| {
+            let mut cluster = cluster.clone();
+            for port in &mut service_mut(&mut cluster, 1).ports {
+                port.host_ip = address;
             }
-            let problem = ports.hold(&mut with).remove(&service(1));
+            let problem = ports.reserve(&mut cluster).remove(&service(1));
             ports.listen();
             (problem.is_none(), free(number))
         };
-        let four = Some(Ipv4Addr::UNSPECIFIED.into());
-        let six = Some(Ipv6Addr::UNSPECIFIED.into());
-        assert_eq!(left(&with, None), (true, (false, true)), "of IPv4 alone");
-        assert_eq!(left(&with, six), (false, (true, true)));
-        widen(&mut with, 1);
-        assert_eq!(left(&with, None), (true, (false, false)));
-        assert_eq!(left(&with, four), (true, (false, true)));
-        assert_eq!(left(&with, six), (true, (true, false)));
+        let ipv4 = Some(Ipv4Addr::UNSPECIFIED.into());
+        let ipv6 = Some(Ipv6Addr::UNSPECIFIED.into());
+        assert_eq!(reserve_and_check(&cluster, None), (true, (false, true)), "of IPv4 alone");
+        assert_eq!(reserve_and_check(&cluster, ipv6), (false, (true, true)));
+        enable_ipv6(&mut cluster, 1);
+        assert_eq!(reserve_and_check(&cluster, None), (true, (false, false)));
+        assert_eq!(reserve_and_check(&cluster, ipv4), (true, (false, true)));
+        assert_eq!(reserve_and_check(&cluster, ipv6), (true, (true, false)));
         // If another process holds the port in either family, it is reserved in neither.
-        assert_eq!(left(&view(1, 1), None), (true, (true, true)));
-        let other = super::bound((Ipv6Addr::UNSPECIFIED, number).into(), SocketType::STREAM).unwrap();
+        assert_eq!(reserve_and_check(&view(1, 1), None), (true, (true, true)));
+        let other = super::bind_socket((Ipv6Addr::UNSPECIFIED, number).into(), SocketType::STREAM).unwrap();
         rustix::net::listen(&other, 1).unwrap();
-        assert_eq!(left(&with, None), (false, (true, false)));
+        assert_eq!(reserve_and_check(&cluster, None), (false, (true, false)));
         drop(other);
-        assert_eq!(left(&with, None), (true, (false, false)));
+        assert_eq!(reserve_and_check(&cluster, None), (true, (false, false)));
     }
 
     #[test]
-    fn a_port_of_ipv6_is_refused_where_its_tasks_have_their_way_out_without() {
-        let mut with = view(1, 2);
-        publish(&mut with, 1, 2, port(8_080));
-        put(&mut with, (1, 1, 2, 1), EndpointState::Ready);
-        served(&mut with, 1).ports[0].host_ip = Some(Ipv6Addr::UNSPECIFIED.into());
-        widen(&mut with, 1);
-        let problems = Ports::default().hold(&mut with);
-        let words = &problems[&service(1)];
-        assert!(words.starts_with("port 8080/tcp on [::]: the network"), "{words}");
+    fn rejects_ipv6_port_if_the_default_route_is_ipv4_only() {
+        let mut cluster = view(1, 2);
+        publish(&mut cluster, 1, 2, port(8_080));
+        put_task(&mut cluster, (1, 1, 2, 1), EndpointState::Ready);
+        service_mut(&mut cluster, 1).ports[0].host_ip = Some(Ipv6Addr::UNSPECIFIED.into());
+        enable_ipv6(&mut cluster, 1);
+        let problems = PortReservations::default().reserve(&mut cluster);
+        let message = &problems[&service(1)];
+        assert!(message.starts_with("port 8080/tcp on [::]: the network"), "{message}");
     }
 
     #[test]
-    fn a_port_is_let_go_when_nobody_publishes_it() {
+    fn releases_unpublished_ports() {
         let number = UdpSocket::bind("127.0.0.1:0")
             .unwrap()
             .local_addr()
             .unwrap()
             .port();
-        let mut ports = Ports::default();
-        assert!(ports.hold(&mut published(number, Protocol::Udp)).is_empty());
+        let mut ports = PortReservations::default();
+        assert!(ports.reserve(&mut published(number, Protocol::Udp)).is_empty());
         assert!(UdpSocket::bind(("127.0.0.1", number)).is_err());
-        assert!(ports.hold(&mut view(1, 1)).is_empty());
+        assert!(ports.reserve(&mut view(1, 1)).is_empty());
         assert!(UdpSocket::bind(("127.0.0.1", number)).is_ok());
     }
 }

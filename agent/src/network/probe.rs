@@ -11,7 +11,7 @@
 //! | Encrypted | Address inside WireGuard | WireGuard MTU | WireGuard |
 //!
 //! A round runs every second and covers up to 64 peers, so larger clusters are probed in turns. This module
-//! only collects loss and latency; `Reach` interprets them.
+//! only collects loss and latency; `Reachability` interprets them.
 
 mod book;
 mod packet;
@@ -22,30 +22,30 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use shoal_proto::id::NodeId;
-use shoal_proto::reach::{PROBE_PORT, Reach, Way};
+use shoal_proto::reach::{PROBE_PORT, Reachability, ProbePath};
 use tokio::net::UdpSocket;
 use tokio::sync::watch;
 
-use super::desired::sealed_mtu;
+use super::desired::encrypted_mtu;
 use super::ours;
 use super::view::{self, Peer, View};
-use book::Book;
-use packet::{AROUND_LEN, Packet, SMALL_LEN};
+use book::ProbeHistory;
+use packet::{IP_UDP_HEADERS_LEN, ProbePacket, SMALL_LEN};
 
 /// Interval between probe rounds.
-const ROUND: Duration = Duration::from_secs(1);
+const ROUND_INTERVAL: Duration = Duration::from_secs(1);
 /// Full-size overlay probes are sent once in this many rounds.
 const FULL_EVERY: u64 = 2;
 /// Maximum number of peers probed in one round.
-const ASKED_MAX: usize = 64;
+const PEERS_PER_ROUND_MAX: usize = 64;
 /// Retry interval for binding the probe port.
-const BIND_EVERY: Duration = Duration::from_secs(5);
+const BIND_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// Size of the receive buffer, enough for a tunnel over jumbo frames.
 const PACKET_MAX: usize = 9_216;
 
 /// The peers to probe.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Peers {
+pub struct ProbeTargets {
     /// All nodes except this one.
     pub others: BTreeMap<NodeId, PeerAddresses>,
     /// MTU of the plain tunnel, or 0 if it does not exist yet.
@@ -60,52 +60,52 @@ pub struct PeerAddresses {
     /// Overlay address.
     pub overlay: Ipv4Addr,
     /// Address inside WireGuard. `None` unless both nodes have a key.
-    pub sealed: Option<Ipv4Addr>,
+    pub encrypted: Option<Ipv4Addr>,
 }
 
 /// Handle to the prober and its results. Cheap to clone.
 #[derive(Debug, Clone)]
-pub struct Probes(Arc<Shared>);
+pub struct Probes(Arc<ProbeState>);
 
 #[derive(Debug)]
-struct Shared {
-    peers: watch::Sender<Peers>,
-    book: Mutex<Book>,
-    since: Instant,
+struct ProbeState {
+    peers: watch::Sender<ProbeTargets>,
+    history: Mutex<ProbeHistory>,
+    started: Instant,
     problem: Mutex<Option<String>>,
 }
 
 impl Default for Probes {
     fn default() -> Self {
-        Self(Arc::new(Shared {
+        Self(Arc::new(ProbeState {
             peers: watch::Sender::default(),
-            book: Mutex::default(),
-            since: Instant::now(),
+            history: Mutex::default(),
+            started: Instant::now(),
             problem: Mutex::default(),
         }))
     }
 }
 
-impl Peers {
+impl ProbeTargets {
     /// Collects the other nodes in a view.
     #[must_use]
-    pub fn of(view: &View, tunnel_mtu: u32) -> Self {
-        let own = view.this().and_then(|this| this.key);
+    pub fn from_view(view: &View, tunnel_mtu: u32) -> Self {
+        let own = view.local_peer().and_then(|this| this.key);
         let addresses = |(id, peer, overlay): (NodeId, &Peer, Ipv4Addr)| {
-            let sealed = own.and(peer.key);
-            let sealed = sealed.and_then(|_| peer.number.sealed_address_in(view.overlay.subnet));
+            let encrypted = own.and(peer.key);
+            let encrypted = encrypted.and_then(|_| peer.number.wireguard_address_in(view.overlay.subnet));
             let host = peer.host;
             (
                 id,
                 PeerAddresses {
                     host,
                     overlay,
-                    sealed,
+                    encrypted,
                 },
             )
         };
         Self {
-            others: view::others(view).map(addresses).collect(),
+            others: view::overlay_peers(view).map(addresses).collect(),
             tunnel_mtu,
         }
     }
@@ -114,17 +114,17 @@ impl Peers {
 impl Probes {
     /// Returns the current reachability of every peer.
     #[must_use]
-    pub fn reaches(&self) -> Vec<Reach> {
-        self.book().reaches(self.now_us())
+    pub fn reaches(&self) -> Vec<Reachability> {
+        self.history().reaches(self.now_us())
     }
 
     /// Returns the host addresses of the peers with a connectivity problem.
     #[must_use]
-    pub fn troubled(&self) -> BTreeSet<Ipv4Addr> {
+    pub fn unhealthy_hosts(&self) -> BTreeSet<Ipv4Addr> {
         let reaches = self.reaches();
         let peers = self.0.peers.borrow();
-        let troubled = reaches.iter().filter(|reach| reach.trouble().is_some());
-        let hosts = troubled.filter_map(|reach| peers.others.get(&reach.node));
+        let unhealthy_hosts = reaches.iter().filter(|reach| reach.problem().is_some());
+        let hosts = unhealthy_hosts.filter_map(|reach| peers.others.get(&reach.node));
         hosts.map(|peer| peer.host).collect()
     }
 
@@ -144,20 +144,20 @@ impl Probes {
         self.0.peers.borrow().tunnel_mtu
     }
 
-    fn book(&self) -> MutexGuard<'_, Book> {
-        self.0.book.lock().unwrap_or_else(PoisonError::into_inner)
+    fn history(&self) -> MutexGuard<'_, ProbeHistory> {
+        self.0.history.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn now_us(&self) -> u64 {
-        u64::try_from(self.0.since.elapsed().as_micros()).unwrap_or(u64::MAX)
+        u64::try_from(self.0.started.elapsed().as_micros()).unwrap_or(u64::MAX)
     }
 
-    fn set_problem(&self, words: Option<String>) {
-        *self.0.problem.lock().unwrap_or_else(PoisonError::into_inner) = words;
+    fn set_problem(&self, message: Option<String>) {
+        *self.0.problem.lock().unwrap_or_else(PoisonError::into_inner) = message;
     }
 
     /// Sets the peers to probe.
-    pub fn show(&self, peers: Peers) {
+    pub fn set_peers(&self, peers: ProbeTargets) {
         self.0.peers.send_if_modified(|known| {
             let changed = *known != peers;
             *known = peers;
@@ -171,117 +171,117 @@ impl Probes {
             .await;
     }
 
-    async fn run_at(&self, at: SocketAddr) {
+    async fn run_at(&self, address: SocketAddr) {
         loop {
-            match UdpSocket::bind(at).await {
+            match UdpSocket::bind(address).await {
                 Ok(socket) => {
                     self.set_problem(None);
                     self.serve(&socket).await;
                 }
                 Err(error) => {
-                    let words = format!("udp port {} for probes between the nodes: {error}", at.port());
-                    if self.problem().as_ref() != Some(&words) {
-                        tracing::warn!("{words}");
+                    let message = format!("udp port {} for probes between the nodes: {error}", address.port());
+                    if self.problem().as_ref() != Some(&message) {
+                        tracing::warn!("{message}");
                     }
-                    self.set_problem(Some(words));
+                    self.set_problem(Some(message));
                 }
             }
-            tokio::time::sleep(BIND_EVERY).await;
+            tokio::time::sleep(BIND_RETRY_INTERVAL).await;
         }
     }
 
     /// Runs the probe loop on a bound socket. Never returns.
     async fn serve(&self, socket: &UdpSocket) {
-        let port = socket.local_addr().map_or(PROBE_PORT, |at| at.port());
-        let mut rounds = tokio::time::interval(ROUND);
+        let port = socket.local_addr().map_or(PROBE_PORT, |address| address.port());
+        let mut rounds = tokio::time::interval(ROUND_INTERVAL);
         rounds.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let (mut round, mut buffer) = (0_u64, vec![0; PACKET_MAX]);
         loop {
             tokio::select! {
                 _ = rounds.tick() => {
                     let now = self.0.peers.borrow().clone();
-                    self.ask_all(socket, port, &now, round).await;
+                    self.probe_round(socket, port, &now, round).await;
                     round += 1;
                 }
-                came = socket.recv_from(&mut buffer) => {
+                received = socket.recv_from(&mut buffer) => {
                     // A receive error may only report an ICMP error for an earlier packet, so keep going.
-                    let Ok((length, from)) = came else { continue };
-                    let known = allowed(&self.0.peers.borrow());
-                    self.take(socket, &known, &buffer[..length], from).await;
+                    let Ok((length, from)) = received else { continue };
+                    let known = allowed_sources(&self.0.peers.borrow());
+                    self.handle_packet(socket, &known, &buffer[..length], from).await;
                 }
             }
         }
     }
 
-    async fn ask_all(&self, socket: &UdpSocket, port: u16, peers: &Peers, round: u64) {
-        self.book().keep(|id, way| {
+    async fn probe_round(&self, socket: &UdpSocket, port: u16, peers: &ProbeTargets, round: u64) {
+        self.history().retain(|id, path| {
             let peer = peers.others.get(id);
-            peer.is_some_and(|peer| way != Way::Sealed || peer.sealed.is_some())
+            peer.is_some_and(|peer| path != ProbePath::Encrypted || peer.encrypted.is_some())
         });
-        for (id, peer) in in_turn(peers, round) {
-            self.ask(socket, (*id, Way::Host), (peer.host, port), SMALL_LEN)
+        for (id, peer) in peers_for_round(peers, round) {
+            self.send_probe(socket, (*id, ProbePath::Host), (peer.host, port), SMALL_LEN)
                 .await;
             if peers.tunnel_mtu == 0 {
                 continue;
             }
-            self.ask(socket, (*id, Way::Overlay), (peer.overlay, port), SMALL_LEN)
+            self.send_probe(socket, (*id, ProbePath::Overlay), (peer.overlay, port), SMALL_LEN)
                 .await;
-            if let Some(sealed) = peer.sealed {
-                let full = fits(sealed_mtu(peers.tunnel_mtu) + ours::ENCAPSULATION);
-                self.ask(socket, (*id, Way::Sealed), (sealed, port), full).await;
+            if let Some(encrypted) = peer.encrypted {
+                let full = payload_len(encrypted_mtu(peers.tunnel_mtu) + ours::VXLAN_OVERHEAD);
+                self.send_probe(socket, (*id, ProbePath::Encrypted), (encrypted, port), full).await;
             }
             if round.is_multiple_of(FULL_EVERY) {
-                let full = fits(peers.tunnel_mtu);
-                self.ask(socket, (*id, Way::OverlayFull), (peer.overlay, port), full)
+                let full = payload_len(peers.tunnel_mtu);
+                self.send_probe(socket, (*id, ProbePath::OverlayFull), (peer.overlay, port), full)
                     .await;
             }
         }
     }
 
-    async fn ask(&self, socket: &UdpSocket, (id, way): (NodeId, Way), to: (Ipv4Addr, u16), len: usize) {
-        let number = self.book().ask(id, way, self.now_us());
+    async fn send_probe(&self, socket: &UdpSocket, (id, path): (NodeId, ProbePath), to: (Ipv4Addr, u16), len: usize) {
+        let number = self.history().record_sent(id, path, self.now_us());
         // A probe that cannot be sent counts as lost.
         socket
-            .send_to(&Packet::Question(number).bytes(len), to)
+            .send_to(&ProbePacket::Request(number).encode(len), to)
             .await
             .ok();
     }
 
-    async fn take(&self, socket: &UdpSocket, known: &BTreeSet<IpAddr>, bytes: &[u8], from: SocketAddr) {
+    async fn handle_packet(&self, socket: &UdpSocket, known: &BTreeSet<IpAddr>, bytes: &[u8], from: SocketAddr) {
         if !known.contains(&from.ip()) {
             return;
         }
-        match Packet::read(bytes) {
-            Some(Packet::Question(number)) => {
+        match ProbePacket::parse(bytes) {
+            Some(ProbePacket::Request(number)) => {
                 // A send error is ignored, because the peer will probe again.
                 socket
-                    .send_to(&Packet::Answer(number).bytes(bytes.len()), from)
+                    .send_to(&ProbePacket::Reply(number).encode(bytes.len()), from)
                     .await
                     .ok();
             }
-            Some(Packet::Answer(number)) => self.book().answered(number, self.now_us()),
+            Some(ProbePacket::Reply(number)) => self.history().record_reply(number, self.now_us()),
             None => {}
         }
     }
 }
 
 /// Returns the UDP payload length that fills a packet of this MTU.
-fn fits(mtu: u32) -> usize {
-    usize::try_from(mtu).unwrap_or(0).saturating_sub(AROUND_LEN)
+fn payload_len(mtu: u32) -> usize {
+    usize::try_from(mtu).unwrap_or(0).saturating_sub(IP_UDP_HEADERS_LEN)
 }
 
 /// Returns the peers to probe in a round.
-fn in_turn(peers: &Peers, round: u64) -> impl Iterator<Item = (&NodeId, &PeerAddresses)> {
-    let rounds = peers.others.len().div_ceil(ASKED_MAX).max(1);
-    let first = usize::try_from(round).unwrap_or(0) % rounds * ASKED_MAX;
-    peers.others.iter().skip(first).take(ASKED_MAX)
+fn peers_for_round(peers: &ProbeTargets, round: u64) -> impl Iterator<Item = (&NodeId, &PeerAddresses)> {
+    let rounds = peers.others.len().div_ceil(PEERS_PER_ROUND_MAX).max(1);
+    let first = usize::try_from(round).unwrap_or(0) % rounds * PEERS_PER_ROUND_MAX;
+    peers.others.iter().skip(first).take(PEERS_PER_ROUND_MAX)
 }
 
 /// Returns the source addresses that get a reply. Other hosts can neither discover the service nor use it as
 /// a reflector.
-fn allowed(peers: &Peers) -> BTreeSet<IpAddr> {
+fn allowed_sources(peers: &ProbeTargets) -> BTreeSet<IpAddr> {
     let addresses = peers.others.values();
-    let addresses = addresses.flat_map(|peer| [Some(peer.host), Some(peer.overlay), peer.sealed]);
+    let addresses = addresses.flat_map(|peer| [Some(peer.host), Some(peer.overlay), peer.encrypted]);
     addresses.flatten().map(IpAddr::V4).collect()
 }
 

@@ -8,62 +8,62 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 
 use shoal_proto::id::{NetworkId, ServiceId};
-use shoal_proto::service::{IngressPort, Prefer};
+use shoal_proto::service::{IngressPort, RoutingPreference};
 
 use super::chains;
-use super::model::Memory;
+use super::model::ConntrackTimeout;
 use super::ours;
-use super::side::{Family, Side};
-use super::table::{Chain, Kind, Pool, Set};
-pub use super::table::{Change, FoundChain, FoundRuleset, Ruleset};
-use super::view::{self, EndpointState, Inside, Outside, Secrecy, View};
+use super::side::{IpFamily, FamilyAddressing};
+use super::table::{NftChain, SetType, Pool, NftSet};
+pub use super::table::{NftChange, ObservedChain, ObservedRuleset, Ruleset};
+use super::view::{self, EndpointState, Isolation, ExternalAccess, TrafficEncryption, View};
 
 /// Subnets of the networks and of the overlay.
-const SUBNETS: Kind = Kind::ranges("address");
+const SUBNETS: SetType = SetType::ranges("address");
 /// For each bridge, the subnet that its tasks may reach directly.
-const OWN: Kind = Kind::ranges("ifname . address");
+const OWN: SetType = SetType::ranges("ifname . address");
 /// Bridges of internal networks, from which tasks cannot reach other destinations.
-const CLOSED: Kind = Kind::set("ifname");
+const CLOSED: SetType = SetType::set("ifname");
 /// This node's gateway address on each bridge.
-const GATEWAYS: Kind = Kind::set("ifname . address");
+const GATEWAYS: SetType = SetType::set("ifname . address");
 /// Task addresses that may reply but not open connections.
-const ANSWERING: Kind = Kind::set("address");
+const REPLY_ONLY: SetType = SetType::set("address");
 /// Host addresses of the other nodes.
-const PEERS: Kind = Kind::set("address");
+const PEERS: SetType = SetType::set("address");
 /// Maps a peer's MAC address to its connection mark.
-const ENTRIES: Kind = Kind::map("ether_addr", "mark");
+const PEER_MARKS: SetType = SetType::map("ether_addr", "mark");
 /// Protocols that virtual IPs balance.
-const TRANSPORTS: Kind = Kind::set("inet_proto");
+const TRANSPORTS: SetType = SetType::set("inet_proto");
 /// All virtual IPs.
-const VIRTUAL: Kind = Kind::set("address");
+const VIRTUAL: SetType = SetType::set("address");
 /// Maps each virtual IP with ready tasks to its DNAT chain.
-const BALANCED: Kind = Kind::map("address", "verdict");
+const BALANCED: SetType = SetType::map("address", "verdict");
 /// Each local task address paired with itself. Matches hairpin connections, where a task calls its own
 /// service and is picked.
-const SELVES: Kind = Kind::set("address . address");
+const HAIRPIN: SetType = SetType::set("address . address");
 /// Ports published on all addresses: the set of all of them, then the map of those with ready tasks.
-const CLAIMED: Kind = Kind::set("inet_proto . inet_service");
-const OPEN: Kind = Kind::map("inet_proto . inet_service", "verdict");
+const CLAIMED: SetType = SetType::set("inet_proto . inet_service");
+const OPEN: SetType = SetType::map("inet_proto . inet_service", "verdict");
 /// The same set and map for ports published on one address.
-const CLAIMED_AT: Kind = Kind::set("address . inet_proto . inet_service");
-const OPEN_AT: Kind = Kind::map("address . inet_proto . inet_service", "verdict");
+const CLAIMED_AT: SetType = SetType::set("address . inet_proto . inet_service");
+const OPEN_AT: SetType = SetType::map("address . inet_proto . inet_service", "verdict");
 
 /// For each bridge, the address block of standalone containers.
-const BY_HAND: Kind = Kind::ranges("ifname . address");
+const STANDALONE: SetType = SetType::ranges("ifname . address");
 /// The default resolver of standalone containers.
-const RESOLVERS: Kind = Kind::set("address");
+const RESOLVERS: SetType = SetType::set("address");
 
 /// Builds the desired table for one IP family.
 #[must_use]
-pub fn of(view: &View, side: Side) -> Ruleset {
-    let pools = pools(view, side);
-    let family = side.family();
+pub fn build(view: &View, addressing: FamilyAddressing) -> Ruleset {
+    let pools = pools(view, addressing);
+    let family = addressing.family();
     let mut ruleset = Ruleset {
         family,
-        chains: chains::fixed(view, side),
-        sets: sets(view, side),
+        chains: chains::static_chains(view, addressing),
+        sets: sets(view, addressing),
         pools: BTreeMap::new(),
-        memories: BTreeSet::new(),
+        ct_timeouts: BTreeSet::new(),
     };
     for (service, network, address) in virtual_ips(view) {
         let Some(members) = pools.get(&(service, network)) else {
@@ -71,28 +71,28 @@ pub fn of(view: &View, side: Side) -> Ruleset {
         };
         let name = pool_name(service, network);
         let chain = name.replacen("pool", "vip", 1);
-        let element = (side.address(address).to_string(), Some(goto(&chain)));
-        ruleset.element("balanced", BALANCED, element);
-        let rule = spread(family, (&name, members.len()), ("@transports", ""));
+        let element = (addressing.address(address).to_string(), Some(goto(&chain)));
+        ruleset.add_element("balanced", BALANCED, element);
+        let rule = dnat_chain(family, (&name, members.len()), ("@transports", ""));
         ruleset.chains.insert(chain, rule);
         ruleset.pools.insert(name, Pool(members.clone()));
     }
-    let published = published(view, side);
-    for (service, port) in mesh(view, family) {
+    let published = published(view, addressing);
+    for (service, port) in published_ports(view, family) {
         let Some(ready) = published.get(&service) else {
             continue;
         };
         // `nft` rejects names that start with a digit.
         let (name, members) = match port.prefer {
-            Some(Prefer::Local) if !ready.near.is_empty() => (format!("near-{service}"), &ready.near),
+            Some(RoutingPreference::Local) if !ready.local.is_empty() => (format!("near-{service}"), &ready.local),
             _ => (mesh_pool_name(service, ready, &pools), &ready.all),
         };
         let (set, kind) = bound_to(port).map_or(("open", OPEN), |_| ("open_at", OPEN_AT));
         let chain = format!("port-{}", key(port).replace(" . ", "-").replace(':', "_"));
-        ruleset.element(set, kind, (key(port), Some(goto(&chain))));
+        ruleset.add_element(set, kind, (key(port), Some(goto(&chain))));
         let to = format!(" : {}", port.container_port);
         let protocol = port.protocol.to_string();
-        let rule = spread(family, (&name, members.len()), (&protocol, &to));
+        let rule = dnat_chain(family, (&name, members.len()), (&protocol, &to));
         ruleset.chains.insert(chain, rule);
         ruleset.pools.insert(name, Pool(members.clone()));
     }
@@ -107,18 +107,18 @@ fn virtual_ips(view: &View) -> impl Iterator<Item = (ServiceId, NetworkId, Ipv4A
 }
 
 /// Returns the ports that this node publishes in an IP family.
-pub(super) fn mesh(view: &View, family: Family) -> impl Iterator<Item = (ServiceId, &IngressPort)> {
+pub(super) fn published_ports(view: &View, family: IpFamily) -> impl Iterator<Item = (ServiceId, &IngressPort)> {
     let ports = view
         .services
         .iter()
         .flat_map(|(id, service)| service.ports.iter().map(move |port| (*id, port)));
-    let answers = move |at: IpAddr| Family::of(at) == family;
-    ports.filter(move |(_, port)| port.published_port != 0 && port.host_ip.is_none_or(answers))
+    let in_family = move |host_ip: IpAddr| IpFamily::of(host_ip) == family;
+    ports.filter(move |(_, port)| port.published_port != 0 && port.host_ip.is_none_or(in_family))
 }
 
 /// Returns the address that a port is bound to, or `None` if it uses all addresses.
 fn bound_to(port: &IngressPort) -> Option<IpAddr> {
-    port.host_ip.filter(|at| !at.is_unspecified())
+    port.host_ip.filter(|host_ip| !host_ip.is_unspecified())
 }
 
 impl Ruleset {
@@ -127,7 +127,7 @@ impl Ruleset {
     #[must_use]
     pub fn with_resolver(mut self, resolver: Option<Ipv4Addr>) -> Self {
         if let Some(address) = resolver {
-            self.element("resolvers", RESOLVERS, (address.to_string(), None));
+            self.add_element("resolvers", RESOLVERS, (address.to_string(), None));
         }
         self
     }
@@ -139,28 +139,28 @@ impl Ruleset {
     /// When a container stops, the Engine lists its conntrack entries and deletes them some time later. A
     /// client that has reused the port of such an entry in between would lose its new connection.
     #[must_use]
-    pub fn with_memory(mut self, memory: Memory) -> Self {
-        if memory == Memory::Settable {
-            self.memories.insert(ours::BRIEF.to_owned());
+    pub fn with_conntrack_timeout(mut self, support: ConntrackTimeout) -> Self {
+        if support == ConntrackTimeout::Settable {
+            self.ct_timeouts.insert(ours::CT_TIMEOUT_NAME.to_owned());
             if let Some(leave) = self.chains.get_mut("leave") {
-                leave.rules.insert(0, chains::forget_soon(self.family));
+                leave.rules.insert(0, chains::short_timeout_rule(self.family));
             }
         }
         self
     }
 }
 
-type Members = BTreeMap<(ServiceId, NetworkId), BTreeSet<IpAddr>>;
+type PoolMembers = BTreeMap<(ServiceId, NetworkId), BTreeSet<IpAddr>>;
 
 /// Returns the addresses of the ready tasks, by service and network. Services without ready tasks are
 /// omitted.
-fn pools(view: &View, side: Side) -> Members {
-    let mut pools = Members::new();
+fn pools(view: &View, addressing: FamilyAddressing) -> PoolMembers {
+    let mut pools = PoolMembers::new();
     let ready = view.endpoints.values();
-    for end in ready.filter(|end| end.state == EndpointState::Ready) {
-        for (network, address) in &end.addresses {
-            let members = pools.entry((end.service, *network)).or_default();
-            members.insert(side.address(*address));
+    for endpoint in ready.filter(|endpoint| endpoint.state == EndpointState::Ready) {
+        for (network, address) in &endpoint.addresses {
+            let members = pools.entry((endpoint.service, *network)).or_default();
+            members.insert(addressing.address(*address));
         }
     }
     pools
@@ -168,26 +168,26 @@ fn pools(view: &View, side: Side) -> Members {
 
 /// The ready tasks behind a service's published ports.
 #[derive(Default)]
-struct Ready {
+struct PortBackends {
     all: BTreeSet<IpAddr>,
     /// The tasks on this node.
-    near: BTreeSet<IpAddr>,
+    local: BTreeSet<IpAddr>,
     /// The network of one of the tasks. All tasks share it, except during an update that changes it.
     network: Option<NetworkId>,
 }
 
 /// Collects each ready task's address on the network that has its default route. That network can differ
 /// between tasks during an update.
-fn published(view: &View, side: Side) -> BTreeMap<ServiceId, Ready> {
-    let mut published = BTreeMap::<ServiceId, Ready>::new();
+fn published(view: &View, addressing: FamilyAddressing) -> BTreeMap<ServiceId, PortBackends> {
+    let mut published = BTreeMap::<ServiceId, PortBackends>::new();
     let ready = view.endpoints.values();
-    for end in ready.filter(|end| end.state == EndpointState::Ready) {
-        if let Some(address) = end.mesh.and_then(|mesh| end.addresses.get(&mesh)) {
-            let ready = published.entry(end.service).or_default();
-            ready.network = end.mesh;
-            ready.all.insert(side.address(*address));
-            if end.node == view.node {
-                ready.near.insert(side.address(*address));
+    for endpoint in ready.filter(|endpoint| endpoint.state == EndpointState::Ready) {
+        if let Some(address) = endpoint.mesh.and_then(|mesh| endpoint.addresses.get(&mesh)) {
+            let ready = published.entry(endpoint.service).or_default();
+            ready.network = endpoint.mesh;
+            ready.all.insert(addressing.address(*address));
+            if endpoint.node == view.node {
+                ready.local.insert(addressing.address(*address));
             }
         }
     }
@@ -201,7 +201,7 @@ fn pool_name(service: ServiceId, network: NetworkId) -> String {
 
 /// Returns the pool name for a service's published ports. It reuses the virtual IP's pool if the members are
 /// equal, because the kernel looks up sets with a linear search.
-fn mesh_pool_name(service: ServiceId, ready: &Ready, pools: &Members) -> String {
+fn mesh_pool_name(service: ServiceId, ready: &PortBackends, pools: &PoolMembers) -> String {
     let is_same = |network: &NetworkId| pools.get(&(service, *network)) == Some(&ready.all);
     match ready.network.filter(is_same) {
         Some(network) => pool_name(service, network),
@@ -218,9 +218,9 @@ fn goto(chain: &str) -> String {
 ///
 /// Several protocols must be given as a named set. For each anonymous set, the kernel searches all sets of
 /// the table for a free name.
-fn spread(family: Family, (pool, members): (&str, usize), (protocols, port): (&str, &str)) -> Chain {
+fn dnat_chain(family: IpFamily, (pool, members): (&str, usize), (protocols, port): (&str, &str)) -> NftChain {
     let to = format!("numgen random mod {members} map @{pool}{port}");
-    Chain::plain([format!("meta l4proto {protocols} dnat {} to {to}", family.word())])
+    NftChain::regular([format!("meta l4proto {protocols} dnat {} to {to}", family.nft_keyword())])
 }
 
 fn key(port: &IngressPort) -> String {
@@ -229,108 +229,108 @@ fn key(port: &IngressPort) -> String {
 }
 
 /// Builds the sets that follow directly from the view. `of` adds the elements for services with ready tasks.
-fn sets(view: &View, side: Side) -> BTreeMap<String, Set> {
-    let text = |address: Ipv4Addr| (side.address(address).to_string(), None);
+fn sets(view: &View, addressing: FamilyAddressing) -> BTreeMap<String, NftSet> {
+    let text = |address: Ipv4Addr| (addressing.address(address).to_string(), None);
     let subnets = view.networks.values().map(|network| network.subnet);
     let subnets = subnets.chain([view.overlay.subnet]);
-    let sealed = view.networks.values();
-    let sealed = sealed.filter(|network| network.secrecy == Secrecy::Encrypted);
-    let sealed = sealed.map(|network| (side.block(network.subnet).to_string(), None));
-    let entries = view.others().map(|peer| {
+    let encrypted = view.networks.values();
+    let encrypted = encrypted.filter(|network| network.encryption == TrafficEncryption::Encrypted);
+    let encrypted = encrypted.map(|network| (addressing.block(network.subnet).to_string(), None));
+    let entries = view.remote_peers().map(|peer| {
         let mark = ours::mark(peer.number).to_string();
         (ours::mac_text(peer.number.mac()), Some(mark))
     });
     let transports = ["tcp", "udp", "sctp"];
-    let selves = view::own(view).flat_map(|(_, end)| end.addresses.values());
+    let selves = view::local_endpoints(view).flat_map(|(_, endpoint)| endpoint.addresses.values());
     let selves = selves.map(|address| {
-        let address = side.address(*address);
+        let address = addressing.address(*address);
         (format!("{address} . {address}"), None)
     });
-    let hosts: BTreeSet<IpAddr> = match side {
-        Side::V4 => view.others().map(|peer| peer.host.into()).collect(),
-        Side::V6(_) => {
-            let own = view.others().flat_map(|peer| peer.ipv6.iter().flatten());
+    let hosts: BTreeSet<IpAddr> = match addressing {
+        FamilyAddressing::V4 => view.remote_peers().map(|peer| peer.host.into()).collect(),
+        FamilyAddressing::V6(_) => {
+            let own = view.remote_peers().flat_map(|peer| peer.ipv6.iter().flatten());
             own.map(|address| (*address).into()).collect()
         }
     };
     let peers = hosts.iter().map(|host| (host.to_string(), None));
     let claimed = |bound: bool| {
-        let ports = mesh(view, side.family()).map(|(_, port)| port);
+        let ports = published_ports(view, addressing.family()).map(|(_, port)| port);
         let ports = ports.filter(move |port| bound_to(port).is_some() == bound);
         ports.map(|port| (key(port), None))
     };
     let sets = [
         (
             "subnets",
-            Set::of(
+            NftSet::of(
                 SUBNETS,
-                subnets.map(|subnet| (side.block(subnet).to_string(), None)),
+                subnets.map(|subnet| (addressing.block(subnet).to_string(), None)),
             ),
         ),
-        ("sealed", Set::of(SUBNETS, sealed)),
-        ("resolvers", Set::of(RESOLVERS, [])),
-        ("answering", Set::of(ANSWERING, answering(view).map(text))),
-        ("peers", Set::of(PEERS, peers)),
-        ("entries", Set::of(ENTRIES, entries)),
+        ("sealed", NftSet::of(SUBNETS, encrypted)),
+        ("resolvers", NftSet::of(RESOLVERS, [])),
+        ("answering", NftSet::of(REPLY_ONLY, reply_only_addresses(view).map(text))),
+        ("peers", NftSet::of(PEERS, peers)),
+        ("entries", NftSet::of(PEER_MARKS, entries)),
         (
             "transports",
-            Set::of(TRANSPORTS, transports.map(|name| (name.to_owned(), None))),
+            NftSet::of(TRANSPORTS, transports.map(|name| (name.to_owned(), None))),
         ),
         (
             "virtual",
-            Set::of(VIRTUAL, virtual_ips(view).map(|(_, _, address)| text(address))),
+            NftSet::of(VIRTUAL, virtual_ips(view).map(|(_, _, address)| text(address))),
         ),
-        ("balanced", Set::of(BALANCED, [])),
-        ("selves", Set::of(SELVES, selves)),
-        ("claimed", Set::of(CLAIMED, claimed(false))),
-        ("claimed_at", Set::of(CLAIMED_AT, claimed(true))),
-        ("open", Set::of(OPEN, [])),
-        ("open_at", Set::of(OPEN_AT, [])),
+        ("balanced", NftSet::of(BALANCED, [])),
+        ("selves", NftSet::of(HAIRPIN, selves)),
+        ("claimed", NftSet::of(CLAIMED, claimed(false))),
+        ("claimed_at", NftSet::of(CLAIMED_AT, claimed(true))),
+        ("open", NftSet::of(OPEN, [])),
+        ("open_at", NftSet::of(OPEN_AT, [])),
     ];
-    let sets = sets.into_iter().chain(of_bridges(view, side));
+    let sets = sets.into_iter().chain(bridge_sets(view, addressing));
     sets.map(|(name, set)| (name.to_owned(), set)).collect()
 }
 
 /// Builds the sets that are keyed by bridge.
-fn of_bridges(view: &View, side: Side) -> [(&'static str, Set); 4] {
+fn bridge_sets(view: &View, addressing: FamilyAddressing) -> [(&'static str, NftSet); 4] {
     let own = view.networks.iter();
-    let own = own.filter(|(_, network)| network.inside == Inside::Together);
+    let own = own.filter(|(_, network)| network.isolation == Isolation::Connected);
     let own = own.map(|(id, network)| {
-        let block = side.block(network.subnet);
+        let block = addressing.block(network.subnet);
         (format!("{} . {block}", ours::bridge(*id)), None)
     });
     let closed = view.networks.iter();
-    let closed = closed.filter(|(_, network)| network.outside == Outside::Closed);
-    let gateways = view::carried(view).filter_map(|(id, network)| {
-        let gateway = side.address(network.blocks.get(&view.node)?.first());
+    let closed = closed.filter(|(_, network)| network.external_access == ExternalAccess::Blocked);
+    let gateways = view::local_networks(view).filter_map(|(id, network)| {
+        let gateway = addressing.address(network.blocks.get(&view.node)?.first());
         Some((format!("{} . {gateway}", ours::bridge(id)), None))
     });
-    let joined = view::carried(view).filter(|(_, network)| network.attachable);
-    let by_hand = joined.filter_map(|(id, network)| {
-        let block = side.block(*network.blocks.get(&view.node)?);
+    let joined = view::local_networks(view).filter(|(_, network)| network.attachable);
+    let standalone = joined.filter_map(|(id, network)| {
+        let block = addressing.block(*network.blocks.get(&view.node)?);
         Some((format!("{} . {block}", ours::bridge(id)), None))
     });
     [
-        ("own", Set::of(OWN, own)),
+        ("own", NftSet::of(OWN, own)),
         (
             "closed",
-            Set::of(CLOSED, closed.map(|(id, _)| (ours::bridge(*id), None))),
+            NftSet::of(CLOSED, closed.map(|(id, _)| (ours::bridge(*id), None))),
         ),
-        ("gateways", Set::of(GATEWAYS, gateways)),
-        ("by_hand", Set::of(BY_HAND, by_hand)),
+        ("gateways", NftSet::of(GATEWAYS, gateways)),
+        ("by_hand", NftSet::of(STANDALONE, standalone)),
     ]
 }
 
 /// Returns the addresses of local tasks on an isolated network, for tasks that also have another network.
 /// Such an address serves only published ports.
-fn answering(view: &View) -> impl Iterator<Item = Ipv4Addr> {
-    let beside = view::own(view).filter(|(_, end)| end.addresses.len() > 1);
-    let addresses = beside.flat_map(|(_, end)| &end.addresses);
-    let apart = addresses.filter(|(id, _)| {
+fn reply_only_addresses(view: &View) -> impl Iterator<Item = Ipv4Addr> {
+    let multi_homed = view::local_endpoints(view).filter(|(_, endpoint)| endpoint.addresses.len() > 1);
+    let addresses = multi_homed.flat_map(|(_, endpoint)| &endpoint.addresses);
+    let isolated = addresses.filter(|(id, _)| {
         let network = view.networks.get(*id);
-        network.is_some_and(|network| network.inside == Inside::Apart)
+        network.is_some_and(|network| network.isolation == Isolation::Isolated)
     });
-    apart.map(|(_, address)| *address)
+    isolated.map(|(_, address)| *address)
 }
 
 #[cfg(test)]

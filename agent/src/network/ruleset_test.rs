@@ -1,54 +1,54 @@
 use std::net::IpAddr;
 
-use shoal_proto::service::Prefer;
+use shoal_proto::service::RoutingPreference;
 
-use super::{Ruleset, of};
-use crate::network::side::Side;
-use crate::network::testing::{PREFIX, widen};
-use crate::network::testing::{address, network, node, port, publish, put, served, view, virtual_ip};
-use crate::network::view::{self, EndpointState, Inside, View};
+use super::{Ruleset, build};
+use crate::network::side::FamilyAddressing;
+use crate::network::testing::{PREFIX, enable_ipv6};
+use crate::network::testing::{address, network, node, port, publish, put_task, service_mut, view, virtual_ip};
+use crate::network::view::{self, EndpointState, Isolation, View};
 
 fn with_service() -> View {
-    let mut with = view(2, 1);
-    virtual_ip(&mut with, 1, 1);
-    publish(&mut with, 1, 1, port(8_080));
-    with
+    let mut cluster = view(2, 1);
+    virtual_ip(&mut cluster, 1, 1);
+    publish(&mut cluster, 1, 1, port(8_080));
+    cluster
 }
 
 #[test]
 fn a_service_without_ready_tasks_is_refused_and_not_balanced() {
-    let mut with = with_service();
-    put(&mut with, (1, 1, 1, 1), EndpointState::Aside);
-    let made = of(&with, Side::V4);
-    assert!(made.pools.is_empty() && made.sets["balanced"].elements.is_empty());
-    assert!(made.sets["open"].elements.is_empty());
-    assert!(made.sets["virtual"].elements.contains_key("10.128.16.11"));
-    assert!(made.sets["claimed"].elements.contains_key("tcp . 8080"));
+    let mut cluster = with_service();
+    put_task(&mut cluster, (1, 1, 1, 1), EndpointState::NotReady);
+    let table = build(&cluster, FamilyAddressing::V4);
+    assert!(table.pools.is_empty() && table.sets["balanced"].elements.is_empty());
+    assert!(table.sets["open"].elements.is_empty());
+    assert!(table.sets["virtual"].elements.contains_key("10.128.16.11"));
+    assert!(table.sets["claimed"].elements.contains_key("tcp . 8080"));
 }
 
 #[test]
 fn a_ready_task_is_behind_the_virtual_ip_and_the_port() {
-    let mut with = with_service();
-    put(&mut with, (1, 1, 1, 2), EndpointState::Ready);
-    let made = of(&with, Side::V4);
-    let way = |set: &str, key: &str| made.sets[set].elements[key].clone().expect("a verdict");
+    let mut cluster = with_service();
+    put_task(&mut cluster, (1, 1, 1, 2), EndpointState::Ready);
+    let table = build(&cluster, FamilyAddressing::V4);
+    let verdict = |set: &str, key: &str| table.sets[set].elements[key].clone().expect("a verdict");
     for (set, key) in [("balanced", "10.128.16.11"), ("open", "tcp . 8080")] {
-        let chain = way(set, key).replace("goto ", "");
-        assert!(made.chains.contains_key(&chain), "{chain}");
+        let chain = verdict(set, key).replace("goto ", "");
+        assert!(table.chains.contains_key(&chain), "{chain}");
     }
-    assert_eq!(made.pools.len(), 1, "one for both");
-    assert!(made.sets["selves"].elements.is_empty(), "it runs elsewhere");
+    assert_eq!(table.pools.len(), 1, "one for both");
+    assert!(table.sets["selves"].elements.is_empty(), "it runs elsewhere");
 }
 
 #[test]
-fn a_port_leads_to_each_task_on_the_network_with_its_own_way_out() {
-    let mut with = view(2, 2);
-    publish(&mut with, 1, 1, port(8_080));
-    put(&mut with, (1, 1, 1, 1), EndpointState::Ready);
-    put(&mut with, (2, 1, 1, 2), EndpointState::Ready);
-    put(&mut with, (2, 1, 2, 2), EndpointState::Ready);
-    let made = of(&with, Side::V4);
-    let pool: Vec<_> = made.pools.values().flat_map(|pool| &pool.0).collect();
+fn port_targets_each_task_on_its_default_route_network() {
+    let mut cluster = view(2, 2);
+    publish(&mut cluster, 1, 1, port(8_080));
+    put_task(&mut cluster, (1, 1, 1, 1), EndpointState::Ready);
+    put_task(&mut cluster, (2, 1, 1, 2), EndpointState::Ready);
+    put_task(&mut cluster, (2, 1, 2, 2), EndpointState::Ready);
+    let table = build(&cluster, FamilyAddressing::V4);
+    let pool: Vec<_> = table.pools.values().flat_map(|pool| &pool.0).collect();
     assert_eq!(
         pool,
         [address(1, 101), address(2, 102)].map(IpAddr::from).each_ref()
@@ -56,142 +56,142 @@ fn a_port_leads_to_each_task_on_the_network_with_its_own_way_out() {
 }
 
 #[test]
-fn a_port_that_prefers_what_is_near_leads_elsewhere_only_while_nothing_near_is_ready() {
-    let mut with = view(2, 1);
-    publish(&mut with, 1, 1, port(8_080));
-    publish(&mut with, 1, 1, port(8_081));
-    served(&mut with, 1).ports[0].prefer = Some(Prefer::Local);
-    put(&mut with, (1, 1, 1, 1), EndpointState::Ready);
-    put(&mut with, (2, 1, 1, 2), EndpointState::Ready);
-    let led = |with: &View| {
-        let made = of(with, Side::V4);
-        let pools = made.pools.values().map(|pool| pool.0.len());
+fn prefer_local_falls_back_to_remote_tasks() {
+    let mut cluster = view(2, 1);
+    publish(&mut cluster, 1, 1, port(8_080));
+    publish(&mut cluster, 1, 1, port(8_081));
+    service_mut(&mut cluster, 1).ports[0].prefer = Some(RoutingPreference::Local);
+    put_task(&mut cluster, (1, 1, 1, 1), EndpointState::Ready);
+    put_task(&mut cluster, (2, 1, 1, 2), EndpointState::Ready);
+    let pool_sizes = |cluster: &View| {
+        let table = build(cluster, FamilyAddressing::V4);
+        let pools = table.pools.values().map(|pool| pool.0.len());
         pools.collect::<Vec<_>>()
     };
-    assert_eq!(led(&with), [1, 2], "near, all");
-    put(&mut with, (1, 1, 1, 1), EndpointState::Aside);
-    assert_eq!(led(&with), [1], "both ports lead to the other node");
+    assert_eq!(pool_sizes(&cluster), [1, 2], "near, all");
+    put_task(&mut cluster, (1, 1, 1, 1), EndpointState::NotReady);
+    assert_eq!(pool_sizes(&cluster), [1], "both ports lead to the other node");
 }
 
 #[test]
 fn a_port_on_one_address_is_open_there_only() {
-    let mut with = with_service();
-    put(&mut with, (1, 1, 1, 2), EndpointState::Ready);
-    served(&mut with, 1).ports[0].host_ip = Some([127, 0, 0, 1].into());
-    let made = of(&with, Side::V4);
-    assert!(made.sets["open"].elements.is_empty() && made.sets["claimed"].elements.is_empty());
+    let mut cluster = with_service();
+    put_task(&mut cluster, (1, 1, 1, 2), EndpointState::Ready);
+    service_mut(&mut cluster, 1).ports[0].host_ip = Some([127, 0, 0, 1].into());
+    let table = build(&cluster, FamilyAddressing::V4);
+    assert!(table.sets["open"].elements.is_empty() && table.sets["claimed"].elements.is_empty());
     assert!(
-        made.sets["open_at"]
+        table.sets["open_at"]
             .elements
             .contains_key("127.0.0.1 . tcp . 8080")
     );
 }
 
 #[test]
-fn lone_tasks_reach_their_gateway_and_no_other_task() {
-    let mut with = view(2, 2);
-    put(&mut with, (1, 1, 2, 1), EndpointState::Ready);
-    put(&mut with, (2, 2, 2, 1), EndpointState::Ready);
-    put(&mut with, (2, 2, 1, 1), EndpointState::Ready);
-    let made = of(&with, Side::V4);
+fn isolated_tasks_reach_only_their_gateway() {
+    let mut cluster = view(2, 2);
+    put_task(&mut cluster, (1, 1, 2, 1), EndpointState::Ready);
+    put_task(&mut cluster, (2, 2, 2, 1), EndpointState::Ready);
+    put_task(&mut cluster, (2, 2, 1, 1), EndpointState::Ready);
+    let table = build(&cluster, FamilyAddressing::V4);
     assert_eq!(
-        made.sets["own"].elements.len(),
+        table.sets["own"].elements.len(),
         1,
         "the network of those that are together"
     );
-    let gateways = made.sets["gateways"].elements.keys();
+    let gateways = table.sets["gateways"].elements.keys();
     assert!(
         gateways
             .map(|key| key.split(" . ").nth(1))
             .eq([Some("10.128.24.16"), Some("10.128.40.16")])
     );
-    let answering: Vec<_> = made.sets["answering"].elements.keys().collect();
+    let answering: Vec<_> = table.sets["answering"].elements.keys().collect();
     assert_eq!(
         answering,
         ["10.128.32.102"],
         "the other one is on no network beside it"
     );
-    with.networks.get_mut(&network(2)).expect("it is there").inside = Inside::Together;
-    assert!(of(&with, Side::V4).sets["answering"].elements.is_empty());
+    cluster.networks.get_mut(&network(2)).expect("it is there").isolation = Isolation::Connected;
+    assert!(build(&cluster, FamilyAddressing::V4).sets["answering"].elements.is_empty());
 }
 
 /// Builds the IPv6 table for a view.
-fn of_six(with: &View) -> Ruleset {
-    let (side, dual) = view::dual(with).expect("a dual network");
-    of(&dual, side)
+fn ipv6_table(cluster: &View) -> Ruleset {
+    let (addressing, dual) = view::dual_stack(cluster).expect("a dual network");
+    build(&dual, addressing)
 }
 
 #[test]
 fn a_dual_network_has_the_same_table_in_ipv6() {
-    let mut with = with_service();
-    put(&mut with, (1, 1, 1, 2), EndpointState::Ready);
-    widen(&mut with, 1);
-    let (four, six) = (of(&with, Side::V4), of_six(&with));
-    assert!(four.sets.keys().eq(six.sets.keys()), "the same sets");
-    assert!(four.chains.keys().eq(six.chains.keys()), "the same chains");
+    let mut cluster = with_service();
+    put_task(&mut cluster, (1, 1, 1, 2), EndpointState::Ready);
+    enable_ipv6(&mut cluster, 1);
+    let (ipv4, ipv6) = (build(&cluster, FamilyAddressing::V4), ipv6_table(&cluster));
+    assert!(ipv4.sets.keys().eq(ipv6.sets.keys()), "the same sets");
+    assert!(ipv4.chains.keys().eq(ipv6.chains.keys()), "the same chains");
     assert!(
-        six.sets["balanced"]
+        ipv6.sets["balanced"]
             .elements
             .contains_key("fd12:3456:789a::a80:100b")
     );
-    assert!(six.sets["open"].elements.contains_key("tcp . 8080"));
-    let peers: Vec<_> = six.sets["peers"].elements.keys().collect();
+    assert!(ipv6.sets["open"].elements.contains_key("tcp . 8080"));
+    let peers: Vec<_> = ipv6.sets["peers"].elements.keys().collect();
     assert_eq!(peers, ["fd99::2"], "the other node's own address");
 }
 
 #[test]
-fn a_task_on_a_host_without_ipv6_is_called_in_ipv4_alone() {
-    let mut with = with_service();
-    put(&mut with, (1, 1, 1, 1), EndpointState::Ready);
-    put(&mut with, (2, 1, 1, 2), EndpointState::Ready);
-    widen(&mut with, 1);
-    let led = |made: &Ruleset| {
-        let pools = made.pools.values().map(|pool| pool.0.len());
+fn ipv6_pool_omits_tasks_on_ipv4_only_hosts() {
+    let mut cluster = with_service();
+    put_task(&mut cluster, (1, 1, 1, 1), EndpointState::Ready);
+    put_task(&mut cluster, (2, 1, 1, 2), EndpointState::Ready);
+    enable_ipv6(&mut cluster, 1);
+    let pool_sizes = |table: &Ruleset| {
+        let pools = table.pools.values().map(|pool| pool.0.len());
         pools.collect::<Vec<_>>()
     };
-    assert_eq!(led(&of_six(&with)), [2], "port and virtual IP");
-    with.peers.get_mut(&node(2)).expect("it is there").ipv6 = None;
+    assert_eq!(pool_sizes(&ipv6_table(&cluster)), [2], "port and virtual IP");
+    cluster.peers.get_mut(&node(2)).expect("it is there").ipv6 = None;
     assert_eq!(
-        (led(&of(&with, Side::V4)), led(&of_six(&with))),
+        (pool_sizes(&build(&cluster, FamilyAddressing::V4)), pool_sizes(&ipv6_table(&cluster))),
         (vec![2], vec![1])
     );
 }
 
 #[test]
-fn a_port_answers_in_ipv6_only_where_its_tasks_have_their_way_out_there() {
-    let mut with = view(2, 2);
-    virtual_ip(&mut with, 1, 1);
-    virtual_ip(&mut with, 1, 2);
-    publish(&mut with, 1, 2, port(8_080));
-    widen(&mut with, 1);
-    let claimed = |with: &View| of_six(with).sets["claimed"].elements.len();
-    assert_eq!(claimed(&with), 1, "nobody knows yet where the way out is");
-    put(&mut with, (1, 1, 1, 2), EndpointState::Ready);
-    put(&mut with, (1, 1, 2, 2), EndpointState::Ready);
-    assert_eq!(claimed(&with), 0, "others may listen there");
-    widen(&mut with, 2);
-    assert_eq!(claimed(&with), 1);
+fn ipv6_port_needs_a_dual_stack_default_route() {
+    let mut cluster = view(2, 2);
+    virtual_ip(&mut cluster, 1, 1);
+    virtual_ip(&mut cluster, 1, 2);
+    publish(&mut cluster, 1, 2, port(8_080));
+    enable_ipv6(&mut cluster, 1);
+    let claimed = |cluster: &View| ipv6_table(cluster).sets["claimed"].elements.len();
+    assert_eq!(claimed(&cluster), 1, "nobody knows yet where the way out is");
+    put_task(&mut cluster, (1, 1, 1, 2), EndpointState::Ready);
+    put_task(&mut cluster, (1, 1, 2, 2), EndpointState::Ready);
+    assert_eq!(claimed(&cluster), 0, "others may listen there");
+    enable_ipv6(&mut cluster, 2);
+    assert_eq!(claimed(&cluster), 1);
 }
 
 #[test]
 fn a_port_on_an_ipv6_address_is_open_there_only() {
-    let mut with = with_service();
-    put(&mut with, (1, 1, 1, 2), EndpointState::Ready);
-    widen(&mut with, 1);
-    served(&mut with, 1).ports[0].host_ip = Some("2001:db8::5".parse().expect("an address"));
-    assert!(of(&with, Side::V4).sets["claimed_at"].elements.is_empty());
-    let six = of_six(&with);
-    let way = six.sets["open_at"].elements["2001:db8::5 . tcp . 8080"].clone();
-    let chain = way.expect("a verdict").replace("goto ", "");
-    assert!(six.chains.contains_key(&chain) && !chain.contains(':'), "{chain}");
-    served(&mut with, 1).ports[0].host_ip = Some("::".parse().expect("an address"));
+    let mut cluster = with_service();
+    put_task(&mut cluster, (1, 1, 1, 2), EndpointState::Ready);
+    enable_ipv6(&mut cluster, 1);
+    service_mut(&mut cluster, 1).ports[0].host_ip = Some("2001:db8::5".parse().expect("an address"));
+    assert!(build(&cluster, FamilyAddressing::V4).sets["claimed_at"].elements.is_empty());
+    let ipv6 = ipv6_table(&cluster);
+    let verdict = ipv6.sets["open_at"].elements["2001:db8::5 . tcp . 8080"].clone();
+    let chain = verdict.expect("a verdict").replace("goto ", "");
+    assert!(ipv6.chains.contains_key(&chain) && !chain.contains(':'), "{chain}");
+    service_mut(&mut cluster, 1).ports[0].host_ip = Some("::".parse().expect("an address"));
     assert!(
-        of_six(&with).sets["open"].elements.contains_key("tcp . 8080"),
+        ipv6_table(&cluster).sets["open"].elements.contains_key("tcp . 8080"),
         "on all of IPv6"
     );
-    assert!(of(&with, Side::V4).sets["open"].elements.is_empty());
+    assert!(build(&cluster, FamilyAddressing::V4).sets["open"].elements.is_empty());
     assert!(
-        with.overlay
+        cluster.overlay
             .prefix
             .is_some_and(|prefix| prefix.to_string() == PREFIX)
     );

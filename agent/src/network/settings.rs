@@ -2,16 +2,16 @@
 
 use std::collections::BTreeMap;
 
-use super::model::{Bridging, Lane, Local};
+use super::model::{Bridging, TunnelKind, HostNetwork};
 
 /// The sysctl that enables IPv6 forwarding on the host.
-pub const FORWARDING: &str = "net/ipv6/conf/all/forwarding";
+pub const IPV6_FORWARDING: &str = "net/ipv6/conf/all/forwarding";
 
 /// Returns the required IPv4 sysctls for these tunnels and the node's bridges.
 #[must_use]
-pub fn sysctls(local: &Local, lanes: &[Lane]) -> BTreeMap<String, String> {
+pub fn sysctls(local: &HostNetwork, tunnel_kinds: &[TunnelKind]) -> BTreeMap<String, String> {
     let mut wanted = vec![("net/ipv4/ip_forward".to_owned(), "1")];
-    for device in lanes.iter().map(|lane| lane.device()) {
+    for device in tunnel_kinds.iter().map(|tunnel_kind| tunnel_kind.device()) {
         // Use loose reverse path filtering, because a tunnel carries packets from clients that are routed via
         // another device.
         wanted.push((format!("net/ipv4/conf/{device}/rp_filter"), "2"));
@@ -37,16 +37,16 @@ pub fn sysctls(local: &Local, lanes: &[Lane]) -> BTreeMap<String, String> {
 /// Returns the required IPv6 sysctls for these tunnels and dual-stack bridges.
 #[must_use]
 pub fn sysctls6<'a>(
-    local: &Local,
-    lanes: &[Lane],
+    local: &HostNetwork,
+    tunnel_kinds: &[TunnelKind],
     bridges: impl Iterator<Item = &'a String>,
 ) -> BTreeMap<String, String> {
-    let mut wanted = vec![(FORWARDING.to_owned(), "1")];
+    let mut wanted = vec![(IPV6_FORWARDING.to_owned(), "1")];
     // With forwarding enabled, a device ignores router advertisements unless `accept_ra` is 2.
-    for device in &local.deaf {
+    for device in &local.needs_accept_ra {
         wanted.push((accept_ra(device), "2"));
     }
-    for device in lanes.iter().map(|lane| lane.device()) {
+    for device in tunnel_kinds.iter().map(|tunnel_kind| tunnel_kind.device()) {
         wanted.push((format!("net/ipv6/conf/{device}/disable_ipv6"), "0"));
         wanted.push((accept_ra(device), "0"));
     }

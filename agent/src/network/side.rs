@@ -6,19 +6,19 @@
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use shoal_proto::prefix::Prefix;
+use shoal_proto::prefix::Ipv6Prefix;
 use shoal_proto::subnet::Subnet;
 
 /// An IP address family.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Family {
+pub enum IpFamily {
     /// IPv4.
     V4,
     /// IPv6.
     V6,
 }
 
-impl Family {
+impl IpFamily {
     /// Both families.
     pub const ALL: [Self; 2] = [Self::V4, Self::V6];
 
@@ -33,7 +33,7 @@ impl Family {
 
     /// Returns the `nft` keyword for the family's tables and packet header.
     #[must_use]
-    pub const fn word(self) -> &'static str {
+    pub const fn nft_keyword(self) -> &'static str {
         match self {
             Self::V4 => "ip",
             Self::V6 => "ip6",
@@ -60,31 +60,31 @@ impl Family {
 
     /// Returns the prefix that contains all addresses, as used by a default route.
     #[must_use]
-    pub const fn everywhere(self) -> Block {
+    pub const fn default_prefix(self) -> Cidr {
         let first = match self {
             Self::V4 => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
             Self::V6 => IpAddr::V6(Ipv6Addr::UNSPECIFIED),
         };
-        Block { first, length: 0 }
+        Cidr { first, prefix_len: 0 }
     }
 }
 
 /// Maps the cluster's IPv4 addresses into one family.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Side {
+pub enum FamilyAddressing {
     /// Addresses are used as allocated.
     V4,
     /// Addresses are embedded in this prefix.
-    V6(Prefix),
+    V6(Ipv6Prefix),
 }
 
-impl Side {
+impl FamilyAddressing {
     /// Returns the target family.
     #[must_use]
-    pub const fn family(self) -> Family {
+    pub const fn family(self) -> IpFamily {
         match self {
-            Self::V4 => Family::V4,
-            Self::V6(_) => Family::V6,
+            Self::V4 => IpFamily::V4,
+            Self::V6(_) => IpFamily::V6,
         }
     }
 
@@ -99,41 +99,41 @@ impl Side {
 
     /// Maps a subnet into this family.
     #[must_use]
-    pub fn block(self, of: Subnet) -> Block {
+    pub fn block(self, of: Subnet) -> Cidr {
         match self {
-            Self::V4 => Block {
+            Self::V4 => Cidr {
                 first: of.first().into(),
-                length: of.prefix(),
+                prefix_len: of.prefix(),
             },
             Self::V6(prefix) => {
-                let (first, length) = prefix.range(of);
+                let (first, prefix_len) = prefix.range(of);
                 let first = first.into();
-                Block { first, length }
+                Cidr { first, prefix_len }
             }
         }
     }
 
     /// Maps an address to a host prefix (`/32` or `/128`) in this family.
     #[must_use]
-    pub fn single(self, of: Ipv4Addr) -> Block {
-        self.block(Subnet::around(of, 32).expect("32 is a length"))
+    pub fn host_prefix(self, of: Ipv4Addr) -> Cidr {
+        self.block(Subnet::containing(of, 32).expect("32 is a length"))
     }
 }
 
 /// An IPv4 or IPv6 prefix.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Block {
+pub struct Cidr {
     /// The network address.
     pub first: IpAddr,
     /// The prefix length.
-    pub length: u8,
+    pub prefix_len: u8,
 }
 
-impl Block {
+impl Cidr {
     /// Returns whether the prefix contains the address.
     #[must_use]
     pub fn contains(self, address: IpAddr) -> bool {
-        let beyond = |bits: u8| u32::from(bits.saturating_sub(self.length));
+        let beyond = |bits: u8| u32::from(bits.saturating_sub(self.prefix_len));
         match (self.first, address) {
             (IpAddr::V4(first), IpAddr::V4(address)) => {
                 let differ = first.to_bits() ^ address.to_bits();
@@ -148,32 +148,32 @@ impl Block {
     }
 }
 
-impl fmt::Display for Block {
+impl fmt::Display for Cidr {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}", self.first, self.length)
+        write!(f, "{}/{}", self.first, self.prefix_len)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{Family, Side};
+    use super::{IpFamily, FamilyAddressing};
 
     #[test]
-    fn a_block_has_its_addresses_and_those_of_no_other_family() {
+    fn prefix_contains_only_its_own_addresses() {
         let prefix = "fd12:3456:789a::/96".parse().unwrap();
         let subnet = "10.1.0.0/24".parse().unwrap();
-        for side in [Side::V4, Side::V6(prefix)] {
-            let block = side.block(subnet);
-            let inside = side.address([10, 1, 0, 255].into());
-            let beyond = side.address([10, 1, 1, 0].into());
+        for addressing in [FamilyAddressing::V4, FamilyAddressing::V6(prefix)] {
+            let block = addressing.block(subnet);
+            let inside = addressing.address([10, 1, 0, 255].into());
+            let beyond = addressing.address([10, 1, 1, 0].into());
             assert!(block.contains(inside) && !block.contains(beyond), "{block}");
-            assert!(side.single([10, 1, 0, 255].into()).contains(inside));
-            for family in Family::ALL {
-                assert_eq!(family.everywhere().contains(inside), family == side.family());
+            assert!(addressing.host_prefix([10, 1, 0, 255].into()).contains(inside));
+            for family in IpFamily::ALL {
+                assert_eq!(family.default_prefix().contains(inside), family == addressing.family());
             }
         }
         assert_eq!(
-            Side::V6(prefix).block(subnet).to_string(),
+            FamilyAddressing::V6(prefix).block(subnet).to_string(),
             "fd12:3456:789a::a01:0/120"
         );
     }

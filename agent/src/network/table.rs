@@ -9,33 +9,33 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use super::ours::{TABLE, fnv};
-use super::side::Family;
+use super::side::IpFamily;
 
 /// The desired state of a table.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Ruleset {
     /// IP family of the table.
-    pub family: Family,
+    pub family: IpFamily,
     /// Chains by name.
-    pub chains: BTreeMap<String, Chain>,
+    pub chains: BTreeMap<String, NftChain>,
     /// Sets and maps by name.
-    pub sets: BTreeMap<String, Set>,
+    pub sets: BTreeMap<String, NftSet>,
     /// Load-balancing pools by name. Each becomes a map from consecutive indexes to addresses; the indexes
     /// are assigned when the changes are computed.
     pub pools: BTreeMap<String, Pool>,
     /// Names of the `ct timeout` objects.
-    pub memories: BTreeSet<String>,
+    pub ct_timeouts: BTreeSet<String>,
 }
 
 /// The observed state of a table.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct FoundRuleset {
+pub struct ObservedRuleset {
     /// Chains by name.
-    pub chains: BTreeMap<String, FoundChain>,
+    pub chains: BTreeMap<String, ObservedChain>,
     /// Declared type and elements of each set and map, including pools, by name.
     pub sets: BTreeMap<String, (String, Elements)>,
     /// Names of the `ct timeout` objects. Their policies are not compared.
-    pub memories: BTreeSet<String>,
+    pub ct_timeouts: BTreeSet<String>,
 }
 
 /// The keys of a set, or the keys and values of a map.
@@ -43,25 +43,25 @@ pub type Elements = BTreeMap<String, Option<String>>;
 
 /// The desired state of a chain.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Chain {
+pub struct NftChain {
     /// The hook of a base chain, or `None` for a regular chain.
-    pub base: Option<Base>,
+    pub base: Option<ChainHook>,
     /// The rules, in order.
-    pub rules: Vec<Rule>,
+    pub rules: Vec<NftRule>,
 }
 
 /// The observed state of a chain. Rules are represented by their fingerprints.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct FoundChain {
-    /// The hook, in the format of `Base::text`.
+pub struct ObservedChain {
+    /// The hook, in the format of `ChainHook::text`.
     pub base: Option<String>,
     /// One fingerprint per rule. It is empty if the rule has no comment.
-    pub seals: Vec<String>,
+    pub fingerprints: Vec<String>,
 }
 
 /// Type, hook and priority of a base chain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Base {
+pub struct ChainHook {
     /// `filter` or `nat`.
     pub kind: &'static str,
     /// The netfilter hook, such as `prerouting`.
@@ -72,11 +72,11 @@ pub struct Base {
 
 /// A rule in `nft` syntax.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Rule(String);
+pub struct NftRule(String);
 
 /// The key and value types of a set or map.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Kind {
+pub struct SetType {
     key: &'static str,
     value: Option<&'static str>,
     ranges: Ranges,
@@ -90,9 +90,9 @@ enum Ranges {
 
 /// A set or map.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Set {
+pub struct NftSet {
     /// Key and value types.
-    pub kind: Kind,
+    pub kind: SetType,
     /// Keys, with their values in a map.
     pub elements: Elements,
 }
@@ -102,31 +102,31 @@ pub struct Set {
 pub struct Pool(pub BTreeSet<IpAddr>);
 
 /// Conntrack timeout policy: one second for connections that were closed or reset.
-const MEMORY: &str = "policy = { time_wait : 1, close : 1 };";
+const CT_TIMEOUT_POLICY: &str = "policy = { time_wait : 1, close : 1 };";
 
 /// The map type of a pool.
-pub const POOL: Kind = Kind::map("integer", ADDRESS);
+pub const POOL: SetType = SetType::map("integer", ADDRESS);
 
 /// Placeholder in a set type for the address type of the table's family.
 const ADDRESS: &str = "address";
 
 /// A single change to a table.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Change {
+pub enum NftChange {
     /// Creates the table.
     AddTable,
     /// Deletes the table and its contents.
     RemoveTable,
     /// Creates a `ct timeout` object for closed TCP connections, which rules can refer to.
-    AddMemory(String),
+    AddCtTimeout(String),
     /// Creates a set or map.
-    AddSet(String, Kind),
+    AddSet(String, SetType),
     /// Deletes a set or map, which must be unused.
     RemoveSet(String),
     /// Creates an empty chain.
-    AddChain(String, Option<Base>),
+    AddChain(String, Option<ChainHook>),
     /// Replaces all rules of a chain.
-    FillChain(String, Vec<Rule>),
+    ReplaceRules(String, Vec<NftRule>),
     /// Deletes a chain, which must be unused.
     RemoveChain(String),
     /// Adds an element, given the set, key and value.
@@ -137,41 +137,41 @@ pub enum Change {
 
 impl Ruleset {
     /// Adds an element to a set, creating the set if needed.
-    pub fn element(&mut self, set: &str, kind: Kind, element: (String, Option<String>)) {
+    pub fn add_element(&mut self, set: &str, kind: SetType, element: (String, Option<String>)) {
         let set = self.sets.entry(set.to_owned());
-        let set = set.or_insert_with(|| Set::of(kind, []));
+        let set = set.or_insert_with(|| NftSet::of(kind, []));
         set.elements.insert(element.0, element.1);
     }
 }
 
-impl Chain {
+impl NftChain {
     /// Creates a regular chain, which other chains jump to.
-    pub fn plain(rules: impl IntoIterator<Item = String>) -> Self {
+    pub fn regular(rules: impl IntoIterator<Item = String>) -> Self {
         Self {
             base: None,
-            rules: rules.into_iter().map(Rule).collect(),
+            rules: rules.into_iter().map(NftRule).collect(),
         }
     }
 
     /// Creates a base chain, which is attached to a hook.
-    pub fn base(base: Base, rules: impl IntoIterator<Item = String>) -> Self {
+    pub fn base(base: ChainHook, rules: impl IntoIterator<Item = String>) -> Self {
         Self {
             base: Some(base),
-            ..Self::plain(rules)
+            ..Self::regular(rules)
         }
     }
 
     /// Returns the observed state that this chain has once it is applied.
     #[must_use]
-    pub fn found(&self) -> FoundChain {
-        FoundChain {
+    pub fn to_observed(&self) -> ObservedChain {
+        ObservedChain {
             base: self.base.map(|base| base.text()),
-            seals: self.rules.iter().map(Rule::seal).collect(),
+            fingerprints: self.rules.iter().map(NftRule::fingerprint).collect(),
         }
     }
 }
 
-impl Base {
+impl ChainHook {
     /// Returns a canonical text for comparison with the output of `nft`.
     #[must_use]
     pub fn text(&self) -> String {
@@ -179,7 +179,7 @@ impl Base {
     }
 }
 
-impl Rule {
+impl NftRule {
     pub(super) fn new(text: String) -> Self {
         Self(text)
     }
@@ -187,12 +187,12 @@ impl Rule {
     /// Returns a hash of the rule's text. It is stored as the rule's comment, because `nft` lists rules in a
     /// different form than it was given.
     #[must_use]
-    pub fn seal(&self) -> String {
+    pub fn fingerprint(&self) -> String {
         format!("{:016x}", fnv(&self.0))
     }
 }
 
-impl Kind {
+impl SetType {
     /// Returns the type of a plain set.
     #[must_use]
     pub const fn set(key: &'static str) -> Self {
@@ -225,16 +225,16 @@ impl Kind {
 
     /// Returns a canonical text for comparison with the output of `nft`.
     #[must_use]
-    pub fn text(&self, family: Family) -> String {
+    pub fn text(&self, family: IpFamily) -> String {
         let text = kind_text(self.key, self.value, self.ranges == Ranges::Yes);
         text.replace(ADDRESS, family.address_type())
     }
 
-    fn declaration(&self, family: Family) -> String {
+    fn declaration(&self, family: IpFamily) -> String {
         let mut text = match self.value {
             // A plain `integer` key has no size, so use the type of `numgen`.
             Some(value) if self.key == POOL.key && Some(value) == POOL.value => {
-                return format!("{{ typeof numgen inc mod 2 : {} daddr; }}", family.word());
+                return format!("{{ typeof numgen inc mod 2 : {} daddr; }}", family.nft_keyword());
             }
             Some(value) => format!("{{ type {} : {value};", self.key),
             None => format!("{{ type {};", self.key),
@@ -247,16 +247,16 @@ impl Kind {
     }
 }
 
-/// Formats a set type in the canonical form of `Kind::text`.
+/// Formats a set type in the canonical form of `SetType::text`.
 pub(super) fn kind_text(key: &str, value: Option<&str>, ranges: bool) -> String {
     let value = value.map(|value| format!(" : {value}")).unwrap_or_default();
     let ranges = if ranges { " ranges" } else { "" };
     format!("{key}{value}{ranges}")
 }
 
-impl Set {
+impl NftSet {
     /// Creates a set with these elements.
-    pub fn of(kind: Kind, elements: impl IntoIterator<Item = (String, Option<String>)>) -> Self {
+    pub fn of(kind: SetType, elements: impl IntoIterator<Item = (String, Option<String>)>) -> Self {
         Self {
             kind,
             elements: elements.into_iter().collect(),
@@ -266,8 +266,8 @@ impl Set {
 
 /// Renders the changes as an `nft -f` script, which runs as one transaction.
 #[must_use]
-pub fn script(family: Family, changes: &[Change]) -> String {
-    let table = format!("{} {TABLE}", family.word());
+pub fn script(family: IpFamily, changes: &[NftChange]) -> String {
+    let table = format!("{} {TABLE}", family.nft_keyword());
     let mut text = String::new();
     let mut open: Option<(&str, &str)> = None;
     for change in changes {
@@ -293,42 +293,42 @@ pub fn script(family: Family, changes: &[Change]) -> String {
 }
 
 /// Returns the verb, set name and element text if the change affects an element.
-fn element(change: &Change) -> Option<(&'static str, &str, String)> {
+fn element(change: &NftChange) -> Option<(&'static str, &str, String)> {
     match change {
-        Change::AddElement(set, key, None) => Some(("add", set, key.clone())),
-        Change::AddElement(set, key, Some(value)) => Some(("add", set, format!("{key} : {value}"))),
-        Change::RemoveElement(set, key) => Some(("delete", set, key.clone())),
+        NftChange::AddElement(set, key, None) => Some(("add", set, key.clone())),
+        NftChange::AddElement(set, key, Some(value)) => Some(("add", set, format!("{key} : {value}"))),
+        NftChange::RemoveElement(set, key) => Some(("delete", set, key.clone())),
         _ => None,
     }
 }
 
-fn line((family, table): (Family, &str), change: &Change) -> String {
+fn line((family, table): (IpFamily, &str), change: &NftChange) -> String {
     match change {
-        Change::AddTable => format!("add table {table}"),
-        Change::RemoveTable => format!("delete table {table}"),
-        Change::AddMemory(name) => {
-            let of = family.word();
-            format!("add ct timeout {table} {name} {{ protocol tcp; l3proto {of}; {MEMORY} }}")
+        NftChange::AddTable => format!("add table {table}"),
+        NftChange::RemoveTable => format!("delete table {table}"),
+        NftChange::AddCtTimeout(name) => {
+            let of = family.nft_keyword();
+            format!("add ct timeout {table} {name} {{ protocol tcp; l3proto {of}; {CT_TIMEOUT_POLICY} }}")
         }
-        Change::AddSet(name, kind) => {
-            let word = kind.value.map_or("set", |_| "map");
-            format!("add {word} {table} {name} {}", kind.declaration(family))
+        NftChange::AddSet(name, kind) => {
+            let keyword = kind.value.map_or("set", |_| "map");
+            format!("add {keyword} {table} {name} {}", kind.declaration(family))
         }
-        Change::RemoveSet(name) => format!("delete set {table} {name}"),
-        Change::AddChain(name, None) => format!("add chain {table} {name}"),
-        Change::AddChain(name, Some(base)) => format!(
+        NftChange::RemoveSet(name) => format!("delete set {table} {name}"),
+        NftChange::AddChain(name, None) => format!("add chain {table} {name}"),
+        NftChange::AddChain(name, Some(base)) => format!(
             "add chain {table} {name} {{ type {} hook {} priority {}; policy accept; }}",
             base.kind, base.hook, base.priority
         ),
-        Change::FillChain(name, rules) => {
+        NftChange::ReplaceRules(name, rules) => {
             let flush = format!("flush chain {table} {name}");
             let rules = rules
                 .iter()
-                .map(|rule| format!("\nadd rule {table} {name} {} comment \"{}\"", rule.0, rule.seal()));
+                .map(|rule| format!("\nadd rule {table} {name} {} comment \"{}\"", rule.0, rule.fingerprint()));
             std::iter::once(flush).chain(rules).collect()
         }
-        Change::RemoveChain(name) => format!("delete chain {table} {name}"),
-        Change::AddElement(..) | Change::RemoveElement(..) => {
+        NftChange::RemoveChain(name) => format!("delete chain {table} {name}"),
+        NftChange::AddElement(..) | NftChange::RemoveElement(..) => {
             unreachable!("elements are written by `script`")
         }
     }

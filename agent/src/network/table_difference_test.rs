@@ -1,51 +1,51 @@
 use super::difference;
 use crate::network::ruleset;
-use crate::network::side::{Family, Side};
-use crate::network::table::{Change, FoundRuleset, script};
-use crate::network::testing::{put, view, virtual_ip};
+use crate::network::side::{IpFamily, FamilyAddressing};
+use crate::network::table::{NftChange, ObservedRuleset, script};
+use crate::network::testing::{put_task, view, virtual_ip};
 use crate::network::view::EndpointState;
 
-fn made() -> (ruleset::Ruleset, Vec<Vec<Change>>) {
-    let mut with = view(2, 2);
-    virtual_ip(&mut with, 1, 1);
-    put(&mut with, (1, 1, 1, 1), EndpointState::Ready);
-    put(&mut with, (2, 1, 1, 2), EndpointState::Ready);
-    let wanted = ruleset::of(&with, Side::V4);
+fn initial_changes() -> (ruleset::Ruleset, Vec<Vec<NftChange>>) {
+    let mut cluster = view(2, 2);
+    virtual_ip(&mut cluster, 1, 1);
+    put_task(&mut cluster, (1, 1, 1, 1), EndpointState::Ready);
+    put_task(&mut cluster, (2, 1, 1, 2), EndpointState::Ready);
+    let wanted = ruleset::build(&cluster, FamilyAddressing::V4);
     let changes = difference(Some(&wanted), None);
     (wanted, changes)
 }
 
 #[test]
-fn a_table_that_somebody_declared_otherwise_is_replaced_in_one_transaction() {
-    let (wanted, _) = made();
-    let mut found = FoundRuleset::default();
-    found
+fn recreates_an_incompatible_table_atomically() {
+    let (wanted, _) = initial_changes();
+    let mut observed = ObservedRuleset::default();
+    observed
         .sets
         .insert("subnets".to_owned(), ("ipv4_addr".to_owned(), [].into()));
-    let changes = difference(Some(&wanted), Some(&found));
+    let changes = difference(Some(&wanted), Some(&observed));
     assert_eq!(changes.len(), 1);
-    assert_eq!(changes[0][..2], [Change::RemoveTable, Change::AddTable]);
+    assert_eq!(changes[0][..2], [NftChange::RemoveTable, NftChange::AddTable]);
 }
 
 #[test]
-fn a_rule_that_was_taken_out_fills_its_chain_again() {
-    let (wanted, _) = made();
-    let mut found = FoundRuleset::default();
+fn refills_a_chain_with_a_missing_rule() {
+    let (wanted, _) = initial_changes();
+    let mut observed = ObservedRuleset::default();
     for (name, chain) in &wanted.chains {
-        found.chains.insert(name.clone(), chain.found());
+        observed.chains.insert(name.clone(), chain.to_observed());
     }
-    found.chains.get_mut("guard").expect("it is there").seals.pop();
-    let changes = difference(Some(&wanted), Some(&found)).concat();
+    observed.chains.get_mut("guard").expect("it is there").fingerprints.pop();
+    let changes = difference(Some(&wanted), Some(&observed)).concat();
     let filled = changes
         .iter()
-        .filter(|change| matches!(change, Change::FillChain(..)));
+        .filter(|change| matches!(change, NftChange::ReplaceRules(..)));
     assert_eq!(filled.count(), 1, "{changes:?}");
 }
 
 #[test]
 fn elements_of_a_set_share_a_line() {
-    let (_, changes) = made();
-    let text = script(Family::V4, &changes[0]);
+    let (_, changes) = initial_changes();
+    let text = script(IpFamily::V4, &changes[0]);
     let lines: Vec<_> = text
         .lines()
         .filter(|line| line.contains(" subnets { 10."))

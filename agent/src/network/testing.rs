@@ -9,11 +9,11 @@ use shoal_proto::overlay::OverlayNumber;
 use shoal_proto::service::{EndpointMode, IngressPort, Protocol};
 use shoal_proto::subnet::Subnet;
 use shoal_proto::time::Timestamp;
-use shoal_proto::tunnel_key::TunnelKey;
+use shoal_proto::tunnel_key::WireGuardKey;
 
-use super::model::{Bridging, Local, Memory};
+use super::model::{Bridging, HostNetwork, ConntrackTimeout};
 use super::ours;
-use super::view::{Endpoint, EndpointState, Inside, Network, Outside, Overlay, Peer, Secrecy, Service, View};
+use super::view::{Endpoint, EndpointState, Isolation, ViewNetwork, ExternalAccess, Overlay, Peer, TrafficEncryption, ViewService, View};
 
 pub(super) fn node(n: u8) -> NodeId {
     NodeId::new(Timestamp::from_ms(1), n.into())
@@ -33,7 +33,7 @@ pub(super) fn task(n: u16) -> TaskId {
 
 /// Returns node `k`'s block on network `n`, `10.128.(16n+8).(16k)/28`. The network is `10.128.(16n).0/20`.
 pub(super) fn block(n: u8, k: u8) -> Subnet {
-    Subnet::around([10, 128, n * 16 + 8, k * 16].into(), 28).expect("a length")
+    Subnet::containing([10, 128, n * 16 + 8, k * 16].into(), 28).expect("a length")
 }
 
 /// Returns a task or service address on network `n`.
@@ -50,24 +50,24 @@ pub(super) fn view(nodes: u8, networks: u8) -> View {
         key: None,
         ipv6: None,
     };
-    let carried = |n: u8| Network {
+    let carried = |n: u8| ViewNetwork {
         name: format!("net{n}"),
-        subnet: Subnet::around(address(n, 0), 20).expect("a length"),
+        subnet: Subnet::containing(address(n, 0), 20).expect("a length"),
         blocks: (1..=nodes).map(|k| (node(k), block(n, k))).collect(),
-        outside: if n == 3 {
-            Outside::Closed
+        external_access: if n == 3 {
+            ExternalAccess::Blocked
         } else {
-            Outside::Reachable
+            ExternalAccess::Allowed
         },
-        inside: if n == 2 { Inside::Apart } else { Inside::Together },
+        isolation: if n == 2 { Isolation::Isolated } else { Isolation::Connected },
         attachable: true,
-        secrecy: Secrecy::Open,
+        encryption: TrafficEncryption::Plaintext,
         prefix: None,
     };
     View {
         overlay: Overlay {
             subnet: "10.255.0.0/16".parse().expect("a block"),
-            identifier: 4_097,
+            vni: 4_097,
             port: 4_788,
             prefix: None,
         },
@@ -80,8 +80,8 @@ pub(super) fn view(nodes: u8, networks: u8) -> View {
 }
 
 /// Returns service `s`, creating it if needed.
-pub(super) fn served(view: &mut View, s: u8) -> &mut Service {
-    view.services.entry(service(s)).or_insert_with(|| Service {
+pub(super) fn service_mut(view: &mut View, s: u8) -> &mut ViewService {
+    view.services.entry(service(s)).or_insert_with(|| ViewService {
         name: format!("s{s}"),
         mode: EndpointMode::Vip,
         aliases: BTreeMap::new(),
@@ -92,21 +92,21 @@ pub(super) fn served(view: &mut View, s: u8) -> &mut Service {
 
 /// Gives service `s` a virtual IP on network `n`.
 pub(super) fn virtual_ip(view: &mut View, s: u8, n: u8) {
-    served(view, s).addresses.insert(network(n), address(n, 10 + s));
+    service_mut(view, s).addresses.insert(network(n), address(n, 10 + s));
 }
 
 /// Publishes a port of service `s`, and routes it to the service's existing tasks over network `n`.
 pub(super) fn publish(view: &mut View, s: u8, n: u8, port: IngressPort) {
-    served(view, s).ports.push(port);
-    let ends = view.endpoints.values_mut();
-    for end in ends.filter(|end| end.service == service(s)) {
-        end.mesh = Some(network(n)).filter(|mesh| end.addresses.contains_key(mesh));
+    service_mut(view, s).ports.push(port);
+    let endpoints = view.endpoints.values_mut();
+    for endpoint in endpoints.filter(|endpoint| endpoint.service == service(s)) {
+        endpoint.mesh = Some(network(n)).filter(|mesh| endpoint.addresses.contains_key(mesh));
     }
 }
 
 /// Adds or updates task `t` of service `s`, on network `n` and node `k`.
-pub(super) fn put(view: &mut View, (t, s, n, k): (u8, u8, u8, u8), state: EndpointState) {
-    let publishes = !served(view, s).ports.is_empty();
+pub(super) fn put_task(view: &mut View, (t, s, n, k): (u8, u8, u8, u8), state: EndpointState) {
+    let publishes = !service_mut(view, s).ports.is_empty();
     let new = Endpoint {
         names: Vec::new(),
         service: service(s),
@@ -117,11 +117,11 @@ pub(super) fn put(view: &mut View, (t, s, n, k): (u8, u8, u8, u8), state: Endpoi
         mesh: None,
         state,
     };
-    let end = view.endpoints.entry(task(t.into())).or_insert(new);
-    end.state = state;
-    end.addresses.insert(network(n), address(n, 100 + t));
+    let endpoint = view.endpoints.entry(task(t.into())).or_insert(new);
+    endpoint.state = state;
+    endpoint.addresses.insert(network(n), address(n, 100 + t));
     if publishes {
-        end.mesh = Some(network(n));
+        endpoint.mesh = Some(network(n));
     }
 }
 
@@ -137,13 +137,13 @@ pub(super) fn port(published_port: u16) -> IngressPort {
 }
 
 /// Returns host state with one bridge per network in the view, each with `ports` ports.
-pub(super) fn local(view: &View, ports: usize) -> Local {
+pub(super) fn local(view: &View, ports: usize) -> HostNetwork {
     let bridges = view.networks.keys().map(|id| {
         let bridge = ours::bridge(*id);
         let ports = (0..ports).map(|port| format!("veth{port}-{}", &bridge[3..]));
         (bridge.clone(), ports.collect())
     });
-    Local {
+    HostNetwork {
         bridges: bridges.collect(),
         gateways: BTreeSet::new(),
         underlay_mtu: 1_500,
@@ -151,18 +151,18 @@ pub(super) fn local(view: &View, ports: usize) -> Local {
         wireguard: Some(7),
         bridging: Bridging::Plain,
         resolver: None,
-        memory: Memory::Settable,
-        deaf: BTreeSet::new(),
+        conntrack_timeout: ConntrackTimeout::Settable,
+        needs_accept_ra: BTreeSet::new(),
     }
 }
 
 /// Encrypts network `n` and gives every node a key.
 pub(super) fn encrypt(view: &mut View, n: u8) {
     if let Some(of) = view.networks.get_mut(&network(n)) {
-        of.secrecy = Secrecy::Encrypted;
+        of.encryption = TrafficEncryption::Encrypted;
     }
     for (k, id) in (1..).zip(view.peers.clone().keys()) {
-        view.peers[id].key = TunnelKey::from_bytes([k; 32]);
+        view.peers[id].key = WireGuardKey::from_bytes([k; 32]);
     }
 }
 
@@ -175,7 +175,7 @@ pub(super) fn host6(k: u16) -> Ipv6Addr {
 }
 
 /// Enables IPv6 on network `n` and on every node.
-pub(super) fn widen(view: &mut View, n: u8) {
+pub(super) fn enable_ipv6(view: &mut View, n: u8) {
     let prefix = Some(PREFIX.parse().expect("a prefix"));
     view.overlay.prefix = prefix;
     for (k, id) in (1..).zip(view.peers.clone().keys()) {
@@ -192,28 +192,28 @@ pub(super) fn views() -> impl Strategy<Value = View> {
     let ports = prop::collection::vec((0..3_u8, 1..4_u8, 1..4_u8), 0..4);
     let kinds = (0..4_u8, 0..4_u8);
     (1..5_u8, 1..4_u8, tasks, ports, kinds).prop_map(|(nodes, networks, tasks, ports, (encrypted, dual))| {
-        let mut made = view(nodes, networks);
+        let mut cluster = view(nodes, networks);
         if encrypted > 0 {
-            encrypt(&mut made, encrypted);
+            encrypt(&mut cluster, encrypted);
         }
         if dual > 0 {
-            widen(&mut made, dual);
+            enable_ipv6(&mut cluster, dual);
         }
         for (t, s, n, k, ready) in tasks {
-            let state = [EndpointState::Ready, EndpointState::Aside][usize::from(ready)];
-            put(&mut made, (t, s, n.min(networks), k.min(nodes)), state);
-            virtual_ip(&mut made, s, n.min(networks));
+            let state = [EndpointState::Ready, EndpointState::NotReady][usize::from(ready)];
+            put_task(&mut cluster, (t, s, n.min(networks), k.min(nodes)), state);
+            virtual_ip(&mut cluster, s, n.min(networks));
         }
         let mut taken = BTreeSet::new();
-        for (at, s, n) in ports {
-            let mut port = port(8_000 + u16::from(at));
-            if at == 1 {
+        for (offset, s, n) in ports {
+            let mut port = port(8_000 + u16::from(offset));
+            if offset == 1 {
                 port.host_ip = Some(Ipv4Addr::LOCALHOST.into());
             }
-            if taken.insert(at) {
-                publish(&mut made, s, n.min(networks), port);
+            if taken.insert(offset) {
+                publish(&mut cluster, s, n.min(networks), port);
             }
         }
-        made
+        cluster
     })
 }

@@ -10,21 +10,21 @@ use shoal_proto::id::TaskId;
 
 use super::view::View;
 use crate::assignments::Assignments;
-use crate::engine::Observed;
+use crate::engine::ObservedContainer;
 
 /// The default route of a container.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum WayOut {
+pub enum DefaultRoute {
     /// The container is not running, or its routes cannot be read.
     #[default]
     Unknown,
     /// The container has no default route.
-    Closed,
+    Missing,
     /// The default route uses this gateway.
     Via(Ipv4Addr),
 }
 
-impl WayOut {
+impl DefaultRoute {
     /// Reads the default route from the network namespace of a process.
     #[must_use]
     pub fn of_process(pid: u32) -> Self {
@@ -34,52 +34,52 @@ impl WayOut {
 
     fn parse(text: &str) -> Self {
         let defaults =
-            routes::lines(text).filter(|line| line.to.is_unspecified() && line.mask.is_unspecified());
+            routes::entries(text).filter(|line| line.destination.is_unspecified() && line.mask.is_unspecified());
         let first = defaults.min_by_key(|line| line.metric);
-        first.map_or(Self::Closed, |line| Self::Via(line.gateway))
+        first.map_or(Self::Missing, |line| Self::Via(line.gateway))
     }
 }
 
 /// Rereads the default routes of running containers. Connecting a container to another network manually can
 /// change its route.
-pub fn look_again<'a>(containers: impl IntoIterator<Item = &'a mut Observed>) {
+pub fn refresh_default_routes<'a>(containers: impl IntoIterator<Item = &'a mut ObservedContainer>) {
     for seen in containers {
-        seen.way_out = seen.pid.map_or(WayOut::Unknown, WayOut::of_process);
+        seen.default_route = seen.pid.map_or(DefaultRoute::Unknown, DefaultRoute::of_process);
     }
 }
 
 /// Returns a message for each task that published ports cannot reach because of a wrong default route.
 #[must_use]
-pub fn astray<'a>(
+pub fn misrouted_tasks<'a>(
     assignments: &Assignments,
     view: &View,
-    containers: impl IntoIterator<Item = &'a Observed>,
+    containers: impl IntoIterator<Item = &'a ObservedContainer>,
 ) -> BTreeMap<TaskId, String> {
-    let looked = containers.into_iter().filter_map(|seen| {
+    let problems = containers.into_iter().filter_map(|seen| {
         let mesh = view.endpoints.get(&seen.task)?.mesh?;
-        let network = assignments.carried.get(&mesh)?;
+        let network = assignments.networks.get(&mesh)?;
         let gateway = network.gateway_of(view.node)?;
-        let found = match seen.way_out {
-            WayOut::Unknown => return None,
-            WayOut::Via(at) if at == gateway => return None,
-            WayOut::Via(at) => format!("leads through {at}"),
-            WayOut::Closed => "is missing".to_owned(),
+        let description = match seen.default_route {
+            DefaultRoute::Unknown => return None,
+            DefaultRoute::Via(actual) if actual == gateway => return None,
+            DefaultRoute::Via(actual) => format!("leads through {actual}"),
+            DefaultRoute::Missing => "is missing".to_owned(),
         };
         let name = &network.spec.name;
         let problem = format!(
-            "published ports do not reach the task: its default route {found} and not through {gateway}, its node's \
+            "published ports do not reach the task: its default route {description} and not through {gateway}, its node's \
              gateway on network {name}"
         );
         Some((seen.task, problem))
     });
-    looked.collect()
+    problems.collect()
 }
 
 #[cfg(test)]
 mod tests {
     use std::net::Ipv4Addr;
 
-    use super::WayOut;
+    use super::DefaultRoute;
 
     const HEAD: &str =
         "Iface\tDestination\tGateway \tFlags\tRefCnt\tUse\tMetric\tMask\t\tMTU\tWindow\tIRTT\n";
@@ -90,21 +90,21 @@ mod tests {
     }
 
     #[test]
-    fn the_way_out_is_the_default_route_of_the_least_metric() {
+    fn picks_the_default_route_with_the_lowest_metric() {
         let near = line([10, 1, 0, 0], [0; 4], 0, [255, 255, 0, 0]);
         let one = line([0; 4], [10, 1, 128, 0], 5, [0; 4]);
         let other = line([0; 4], [10, 2, 128, 0], 0, [0; 4]);
         let of = |lines: &[&String]| {
             let lines: String = lines.iter().map(|line| line.as_str()).collect();
-            WayOut::parse(&format!("{HEAD}{lines}"))
+            DefaultRoute::parse(&format!("{HEAD}{lines}"))
         };
-        assert_eq!(of(&[&near]), WayOut::Closed);
-        assert_eq!(of(&[&near, &one]), WayOut::Via(Ipv4Addr::new(10, 1, 128, 0)));
-        assert_eq!(of(&[&one, &other]), WayOut::Via(Ipv4Addr::new(10, 2, 128, 0)));
+        assert_eq!(of(&[&near]), DefaultRoute::Missing);
+        assert_eq!(of(&[&near, &one]), DefaultRoute::Via(Ipv4Addr::new(10, 1, 128, 0)));
+        assert_eq!(of(&[&one, &other]), DefaultRoute::Via(Ipv4Addr::new(10, 2, 128, 0)));
     }
 
     #[test]
-    fn nobody_knows_the_way_of_a_process_that_is_not_there() {
-        assert_eq!(WayOut::of_process(u32::MAX), WayOut::Unknown);
+    fn route_of_a_missing_process_is_unknown() {
+        assert_eq!(DefaultRoute::of_process(u32::MAX), DefaultRoute::Unknown);
     }
 }

@@ -11,9 +11,9 @@ const FIRST_MS: u64 = 100;
 /// Maximum delay, which bounds how long a recovered manager goes unnoticed.
 const MAX_MS: u64 = 8_000;
 /// Minimum interval between two log lines about the same failure.
-const SAY_AGAIN_MS: u64 = 60_000;
+const LOG_INTERVAL_MS: u64 = 60_000;
 /// Maximum number of tracked failures. At the limit the table is cleared, so each failure is logged again.
-const REMEMBERED_MAX: usize = 64;
+const TRACKED_FAILURES_MAX: usize = 64;
 
 /// Exponential backoff between rounds of connection attempts.
 #[derive(Debug)]
@@ -27,56 +27,56 @@ impl Backoff {
     /// Returns the range of the next delay in milliseconds. The caller picks a random value from it, so that
     /// agents that lost the same manager do not reconnect at the same time.
     pub(super) fn next_ms(&mut self) -> RangeInclusive<u64> {
-        let most = self.0;
-        self.0 = (most * 2).min(MAX_MS);
-        most / 2..=most
+        let upper_ms = self.0;
+        self.0 = (upper_ms * 2).min(MAX_MS);
+        upper_ms / 2..=upper_ms
     }
 }
 
 /// Rate limiter for log lines about failures, keyed by manager address and error message.
 #[derive(Debug, Default)]
-pub(super) struct Said(BTreeMap<(String, String), Repeats>);
+pub(super) struct FailureLogLimiter(BTreeMap<(String, String), FailureEntry>);
 
 #[derive(Debug)]
-struct Repeats {
-    said_at: Timestamp,
-    unsaid: u64,
+struct FailureEntry {
+    logged_at: Timestamp,
+    suppressed: u64,
 }
 
-impl Said {
+impl FailureLogLimiter {
     /// Records a failure. If it should be logged, returns the number of occurrences suppressed since it was
     /// last logged.
-    pub(super) fn is_due(&mut self, address: &str, words: &str, now: Timestamp) -> Option<u64> {
-        if self.0.len() >= REMEMBERED_MAX {
+    pub(super) fn should_log(&mut self, address: &str, message: &str, now: Timestamp) -> Option<u64> {
+        if self.0.len() >= TRACKED_FAILURES_MAX {
             self.0.clear();
         }
-        let key = (address.to_owned(), words.to_owned());
-        let Some(repeats) = self.0.get_mut(&key) else {
-            let (said_at, unsaid) = (now, 0);
-            self.0.insert(key, Repeats { said_at, unsaid });
+        let key = (address.to_owned(), message.to_owned());
+        let Some(entry) = self.0.get_mut(&key) else {
+            let (logged_at, suppressed) = (now, 0);
+            self.0.insert(key, FailureEntry { logged_at, suppressed });
             return Some(0);
         };
-        if now.ms_since(repeats.said_at) < SAY_AGAIN_MS {
-            repeats.unsaid += 1;
+        if now.ms_since(entry.logged_at) < LOG_INTERVAL_MS {
+            entry.suppressed += 1;
             return None;
         }
-        repeats.said_at = now;
-        Some(std::mem::take(&mut repeats.unsaid))
+        entry.logged_at = now;
+        Some(std::mem::take(&mut entry.suppressed))
     }
 
     /// Clears the history when a session starts, so that the next failure is logged immediately.
-    pub(super) fn forget(&mut self) {
+    pub(super) fn reset(&mut self) {
         self.0.clear();
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{Backoff, MAX_MS, REMEMBERED_MAX, Said};
+    use super::{Backoff, MAX_MS, TRACKED_FAILURES_MAX, FailureLogLimiter};
     use crate::testing::at;
 
     #[test]
-    fn the_waits_grow_to_a_bound_and_stay_there() {
+    fn delay_doubles_up_to_the_maximum() {
         let mut backoff = Backoff::new();
         let waits: Vec<_> = (0..12).map(|_| backoff.next_ms()).collect();
         assert_eq!(waits[0], 50..=100);
@@ -97,13 +97,13 @@ mod tests {
     }
 
     #[test]
-    fn a_night_without_managers_is_a_line_a_minute_and_not_one_for_each_try() {
-        let mut said = Said::default();
+    fn logs_a_repeated_failure_once_a_minute() {
+        let mut limiter = FailureLogLimiter::default();
         let (mut lines, mut tries) = (0, 0);
         for s in (0..12 * 3_600).step_by(6) {
             tries += 1;
             lines += u64::from(
-                said.is_due("h1:4600", "connection refused", at(s * 1_000))
+                limiter.should_log("h1:4600", "connection refused", at(s * 1_000))
                     .is_some(),
             );
         }
@@ -111,23 +111,23 @@ mod tests {
     }
 
     #[test]
-    fn another_reason_another_manager_and_a_failure_after_a_session_are_told_at_once() {
-        let mut said = Said::default();
-        assert_eq!(said.is_due("h1:4600", "refused", at(0)), Some(0));
-        assert_eq!(said.is_due("h1:4600", "refused", at(1)), None);
-        assert_eq!(said.is_due("h1:4600", "no route", at(2)), Some(0));
-        assert_eq!(said.is_due("h2:4600", "refused", at(3)), Some(0));
-        assert_eq!(said.is_due("h1:4600", "refused", at(60_000)), Some(1));
-        said.forget();
-        assert_eq!(said.is_due("h1:4600", "refused", at(60_001)), Some(0));
+    fn logs_a_new_failure_immediately() {
+        let mut limiter = FailureLogLimiter::default();
+        assert_eq!(limiter.should_log("h1:4600", "refused", at(0)), Some(0));
+        assert_eq!(limiter.should_log("h1:4600", "refused", at(1)), None);
+        assert_eq!(limiter.should_log("h1:4600", "no route", at(2)), Some(0));
+        assert_eq!(limiter.should_log("h2:4600", "refused", at(3)), Some(0));
+        assert_eq!(limiter.should_log("h1:4600", "refused", at(60_000)), Some(1));
+        limiter.reset();
+        assert_eq!(limiter.should_log("h1:4600", "refused", at(60_001)), Some(0));
     }
 
     #[test]
-    fn what_is_remembered_is_bounded() {
-        let mut said = Said::default();
+    fn tracked_failures_are_bounded() {
+        let mut limiter = FailureLogLimiter::default();
         for number in 0..1_000 {
-            assert!(said.is_due("h1:4600", &number.to_string(), at(0)).is_some());
-            assert!(said.0.len() <= REMEMBERED_MAX);
+            assert!(limiter.should_log("h1:4600", &number.to_string(), at(0)).is_some());
+            assert!(limiter.0.len() <= TRACKED_FAILURES_MAX);
         }
     }
 }

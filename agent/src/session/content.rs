@@ -14,36 +14,36 @@ use crate::executor::ContentSource;
 
 /// Fetches secrets and configs over the current session, and fails if there is none. Cheap to clone.
 #[derive(Clone, Default)]
-pub struct Contents {
+pub struct ContentFetcher {
     channel: Arc<watch::Sender<Option<Channel>>>,
 }
 
-impl Contents {
+impl ContentFetcher {
     /// Sets the current session's channel, or `None` when the session ends.
-    pub(super) fn set(&self, channel: Option<Channel>) {
+    pub(super) fn set_channel(&self, channel: Option<Channel>) {
         self.channel.send_replace(channel);
     }
 }
 
 #[async_trait]
-impl ContentSource for Contents {
+impl ContentSource for ContentFetcher {
     async fn fetch(&self, version: VersionId) -> Result<Vec<u8>, String> {
         let channel = self
             .channel
             .borrow()
             .clone()
             .ok_or_else(|| "no manager answers".to_owned())?;
-        let said = |status: tonic::Status| status.message().to_owned();
+        let status_message = |status: tonic::Status| status.message().to_owned();
         let request = FetchContentRequest {
             version_id: version.to_string(),
         };
-        let answer = DispatcherClient::new(channel)
+        let response = DispatcherClient::new(channel)
             .fetch_content(request)
             .await
-            .map_err(said)?;
-        let mut chunks = answer.into_inner();
+            .map_err(status_message)?;
+        let mut chunks = response.into_inner();
         let mut bytes = Vec::new();
-        while let Some(chunk) = chunks.message().await.map_err(said)? {
+        while let Some(chunk) = chunks.message().await.map_err(status_message)? {
             bytes.extend_from_slice(&chunk.bytes);
             if bytes.len() > CONFIG_BYTES_MAX {
                 return Err(format!(

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use shoal_daemon::routes;
 use shoal_proto::container::LogDriver;
 use shoal_proto::digest::Digest;
-use shoal_proto::generic::Things;
+use shoal_proto::generic::GenericResources;
 use shoal_proto::id::TaskId;
 use shoal_proto::level;
 use shoal_proto::network::Network;
@@ -16,43 +16,43 @@ use shoal_proto::resources::Resources;
 use shoal_proto::service::TaskTemplate;
 use shoal_proto::task::{Task, TaskStatus};
 use shoal_proto::view::ViewChange;
-use shoal_proto::wire::{self, Invalid};
+use shoal_proto::wire::{self, InvalidField};
 
-use crate::assignments::{Assigned, Extent, SetIndex, Update};
+use crate::assignments::{AssignedTask, UpdateKind, AssignmentVersion, AssignmentUpdate};
 
-use crate::engine::{Credentials, EngineInfo, NodeFacts};
+use crate::engine::{RegistryCredentials, EngineInfo, NodeInfo};
 use crate::network::dns::{self, RESOLV_CONF};
-use crate::network::mended::Mended;
-use crate::reporter::{EngineWord, Report};
+use crate::network::mended::Repair;
+use crate::reporter::{EngineStatus, Report};
 
 /// Nano-CPUs per core.
 const NANO_CPUS: u64 = 1_000_000_000;
 
-fn parse<T: std::str::FromStr>(text: &str, field: &str) -> Result<T, Invalid>
+fn parse<T: std::str::FromStr>(text: &str, field: &str) -> Result<T, InvalidField>
 where
     T::Err: std::fmt::Display,
 {
     text.parse()
-        .map_err(|error: T::Err| Invalid::new(field, error.to_string()))
+        .map_err(|error: T::Err| InvalidField::new(field, error.to_string()))
 }
 
-fn required<T>(value: Option<T>, field: &str) -> Result<T, Invalid> {
-    value.ok_or_else(|| Invalid::new(field, "is missing"))
+fn required<T>(value: Option<T>, field: &str) -> Result<T, InvalidField> {
+    value.ok_or_else(|| InvalidField::new(field, "is missing"))
 }
 
-pub(super) fn update(set: wire::Assignments) -> Result<Update, Invalid> {
-    let mut update = Update {
-        extent: if set.complete {
-            Extent::Complete
+pub(super) fn update(set: wire::Assignments) -> Result<AssignmentUpdate, InvalidField> {
+    let mut update = AssignmentUpdate {
+        kind: if set.complete {
+            UpdateKind::Complete
         } else {
-            Extent::Increment
+            UpdateKind::Incremental
         },
         cluster: Some(parse(&set.cluster_id, "cluster_id")?),
-        index: SetIndex {
+        index: AssignmentVersion {
             incarnation: set.incarnation,
             index: set.index,
         },
-        ..Update::default()
+        ..AssignmentUpdate::default()
     };
     for assignment in set.tasks {
         let id = assignment
@@ -67,7 +67,7 @@ pub(super) fn update(set: wire::Assignments) -> Result<Update, Invalid> {
                 update.tasks.extend(
                     id.parse()
                         .ok()
-                        .map(|task| Assigned::undecodable(task, &error.to_string())),
+                        .map(|task| AssignedTask::undecodable(task, &error.to_string())),
                 );
             }
         }
@@ -77,7 +77,7 @@ pub(super) fn update(set: wire::Assignments) -> Result<Update, Invalid> {
     }
     for network in set.networks {
         let network = Network::try_from(network).map_err(|error| error.within("networks"))?;
-        update.carried.push(network);
+        update.networks.push(network);
     }
     for id in &set.removed_networks {
         update.removed_networks.push(parse(id, "removed_networks")?);
@@ -87,12 +87,12 @@ pub(super) fn update(set: wire::Assignments) -> Result<Update, Invalid> {
     Ok(update)
 }
 
-fn assigned(assignment: wire::TaskAssignment) -> Result<Assigned, Invalid> {
+fn assigned(assignment: wire::TaskAssignment) -> Result<AssignedTask, InvalidField> {
     let task = Task::try_from(required(assignment.task, "task")?).map_err(|error| error.within("task"))?;
     let template = required(assignment.template, "template")?;
     let template = TaskTemplate::try_from(template).map_err(|error| error.within("template"))?;
     let log = assignment.default_log_driver.map(LogDriver::try_from).transpose();
-    let mut out = Assigned {
+    let mut out = AssignedTask {
         task: task.id,
         service: task.plan.service,
         service_name: assignment.service_name,
@@ -101,8 +101,8 @@ fn assigned(assignment: wire::TaskAssignment) -> Result<Assigned, Invalid> {
         slot: task.plan.slot,
         revision: task.plan.revision,
         desired: task.plan.desired,
-        inherits: task.plan.inherits,
-        stop_reason: task.plan.stop_reason.map(|why| *why),
+        inherits: task.plan.inherits_from,
+        stop_reason: task.plan.stop_reason.map(|reason| *reason),
         template: Arc::new(template),
         revision_number: assignment.revision_number,
         contents: Default::default(),
@@ -113,7 +113,7 @@ fn assigned(assignment: wire::TaskAssignment) -> Result<Assigned, Invalid> {
         spares: Vec::new(),
         status: task.status,
         addresses: task.plan.addresses.into_iter().collect(),
-        given: task.plan.given,
+        generic_resources: task.plan.generic_resources,
         templates: Default::default(),
         required_volumes: assignment.required_volumes,
     };
@@ -132,15 +132,15 @@ fn assigned(assignment: wire::TaskAssignment) -> Result<Assigned, Invalid> {
     Ok(out)
 }
 
-pub(super) fn credentials(credential: wire::RegistryCredential) -> Credentials {
-    Credentials {
+pub(super) fn credentials(credential: wire::RegistryCredential) -> RegistryCredentials {
+    RegistryCredentials {
         host: credential.host,
         username: credential.username,
         password: credential.password,
     }
 }
 
-pub(super) fn reports(list: Vec<(TaskId, TaskStatus)>, epoch: u64) -> wire::TaskReports {
+pub(super) fn encode_reports(list: Vec<(TaskId, TaskStatus)>, epoch: u64) -> wire::TaskReports {
     let reports = list.into_iter().map(|(task, mut status)| {
         status.epoch = epoch;
         wire::TaskReport {
@@ -153,10 +153,10 @@ pub(super) fn reports(list: Vec<(TaskId, TaskStatus)>, epoch: u64) -> wire::Task
     }
 }
 
-pub(super) fn up(report: Report, epoch: u64) -> wire::SessionUp {
+pub(super) fn encode_report(report: Report, epoch: u64) -> wire::SessionUp {
     use wire::session_up::Message;
     let message = match report {
-        Report::Tasks(list) => Message::Reports(reports(list, epoch)),
+        Report::Tasks(list) => Message::Reports(encode_reports(list, epoch)),
         Report::Unknown(tasks) => Message::Unknown(wire::UnknownTasks {
             task_ids: tasks.keys().map(ToString::to_string).collect(),
             container_names: tasks
@@ -164,17 +164,17 @@ pub(super) fn up(report: Report, epoch: u64) -> wire::SessionUp {
                 .map(|(task, name)| (task.to_string(), name))
                 .collect(),
         }),
-        Report::Engine(EngineWord::Answers) => Message::Engine(wire::EngineReport {
+        Report::Engine(EngineStatus::Responsive) => Message::Engine(wire::EngineReport {
             answering: true,
             ..Default::default()
         }),
         // A 0.1.0 manager interprets this as an unresponsive Engine.
-        Report::Engine(EngineWord::HostShutdown) => Message::Engine(wire::EngineReport {
+        Report::Engine(EngineStatus::HostShutdown) => Message::Engine(wire::EngineReport {
             answering: false,
             message: HOST_SHUTDOWN.to_owned(),
             host_shutdown: true,
         }),
-        Report::Engine(EngineWord::Silent(message)) => Message::Engine(wire::EngineReport {
+        Report::Engine(EngineStatus::Unresponsive(message)) => Message::Engine(wire::EngineReport {
             message,
             ..Default::default()
         }),
@@ -185,12 +185,12 @@ pub(super) fn up(report: Report, epoch: u64) -> wire::SessionUp {
 }
 
 /// Builds the node description. Values that are missing from the Engine's info are read from the host.
-pub(super) fn description(facts: &NodeFacts, machine: Option<Digest>, info: EngineInfo) -> NodeDescription {
-    let cpus = if info.cpus > 0 { info.cpus } else { cores() };
+pub(super) fn description(facts: &NodeInfo, machine: Option<Digest>, info: EngineInfo) -> NodeDescription {
+    let cpus = if info.cpus > 0 { info.cpus } else { cpu_count() };
     let memory_bytes = if info.memory_bytes > 0 {
         info.memory_bytes
     } else {
-        memory()
+        total_memory_bytes()
     };
     let or = |text: String, other: &str| if text.is_empty() { other.to_owned() } else { text };
     NodeDescription {
@@ -203,38 +203,38 @@ pub(super) fn description(facts: &NodeFacts, machine: Option<Digest>, info: Engi
         resources: Resources {
             nano_cpus: cpus.saturating_mul(NANO_CPUS),
             memory_bytes,
-            pids: pids(),
+            pids: pid_limit(),
         },
         engine_version: info.version,
         engine_labels: info.labels,
         plugins: info.plugins,
         agent_version: env!("CARGO_PKG_VERSION").to_owned(),
         live_restore: info.live_restore,
-        manager_waits: false,
-        tunnel_key: None,
+        has_standby_manager: false,
+        wireguard_key: None,
         ipv6: facts.ipv6.addresses(),
-        routes: routes::of_host(&dns::reachable(RESOLV_CONF.as_ref())),
-        generic: lent(facts),
+        routes: routes::host_subnets(&dns::reachable_resolvers(RESOLV_CONF.as_ref())),
+        generic: generic_resources(facts),
         level: level::CURRENT,
         network_problems: Vec::new(),
         full_disk: None,
     }
 }
 
-pub(super) fn mended(mended: Mended) -> wire::Mended {
-    let ago = mended.last.elapsed().as_millis();
+pub(super) fn encode_repair(repair: Repair) -> wire::Mended {
+    let ago = repair.last.elapsed().as_millis();
     wire::Mended {
-        what: mended.what,
-        times: mended.times,
+        what: repair.objects,
+        times: repair.count,
         ago_ms: u64::try_from(ago).unwrap_or(u64::MAX),
     }
 }
 
 /// Reads the generic resources to advertise. Returns `None` if the resources file cannot be read, so that the
 /// managers neither allocate these resources nor revoke existing allocations.
-fn lent(facts: &NodeFacts) -> Option<Things> {
-    match facts.things.read() {
-        Ok(inventory) => Some(inventory.things),
+fn generic_resources(facts: &NodeInfo) -> Option<GenericResources> {
+    match facts.resource_sources.read() {
+        Ok(inventory) => Some(inventory.resources),
         Err(error) => {
             tracing::error!(%error, "what this host lends to tasks is not known");
             None
@@ -242,18 +242,18 @@ fn lent(facts: &NodeFacts) -> Option<Things> {
     }
 }
 
-fn cores() -> u64 {
+fn cpu_count() -> u64 {
     std::thread::available_parallelism().map_or(1, |n| n.get() as u64)
 }
 
-fn memory() -> u64 {
+fn total_memory_bytes() -> u64 {
     let text = fs::read_to_string("/proc/meminfo").unwrap_or_default();
     let line = text.lines().find_map(|line| line.strip_prefix("MemTotal:"));
     let kib = line.and_then(|line| line.trim().trim_end_matches("kB").trim().parse::<u64>().ok());
     kib.unwrap_or(0).saturating_mul(1_024)
 }
 
-fn pids() -> u64 {
+fn pid_limit() -> u64 {
     let limit = |path: &str| {
         fs::read_to_string(path)
             .ok()

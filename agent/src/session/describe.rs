@@ -4,14 +4,14 @@
 use std::path::Path;
 use std::time::Duration;
 
-use shoal_daemon::kind::Kind;
+use shoal_daemon::kind::DaemonKind;
 use shoal_daemon::local_client::DaemonClient;
-use shoal_daemon::order::Phase;
+use shoal_daemon::order::DaemonPhase;
 use shoal_proto::node::NodeDescription;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use super::{Link, convert};
+use super::{SessionContext, convert};
 use crate::engine::EngineInfo;
 
 /// Interval between polls.
@@ -33,50 +33,50 @@ const FREE_BYTES_MIN: u64 = 8 << 20;
 const FREE_INODES_MIN: u64 = 100;
 
 /// The latest node description, or `None` before the first poll.
-pub(super) type Described = watch::Receiver<Option<NodeDescription>>;
+pub(super) type DescriptionReceiver = watch::Receiver<Option<NodeDescription>>;
 
-pub(super) async fn run(link: Link, to: watch::Sender<Option<NodeDescription>>) {
+pub(super) async fn run(context: SessionContext, sender: watch::Sender<Option<NodeDescription>>) {
     let mut info = EngineInfo::default();
     let mut outages = Vec::new();
-    let mut sealed = link.agent.sealed.clone();
-    while !to.is_closed() {
-        match timeout(Duration::from_millis(ENGINE_TIMEOUT_MS), link.engine.info()).await {
-            Ok(Ok(now)) => info = now,
+    let mut wireguard = context.agent.wireguard.clone();
+    while !sender.is_closed() {
+        match timeout(Duration::from_millis(ENGINE_TIMEOUT_MS), context.engine.info()).await {
+            Ok(Ok(current)) => info = current,
             Ok(Err(error)) => tracing::warn!(%error, "engine does not describe itself"),
             Err(_) => tracing::warn!("engine does not describe itself within {ENGINE_TIMEOUT_MS} ms"),
         }
-        let mut now = convert::description(&link.facts, link.machine, info.clone());
-        let waits = manager_waits(&link.manager_socket);
-        now.manager_waits = timeout(Duration::from_millis(MANAGER_TIMEOUT_MS), waits)
+        let mut current = convert::description(&context.facts, context.machine, info.clone());
+        let waits = is_manager_waiting(&context.manager_socket);
+        current.has_standby_manager = timeout(Duration::from_millis(MANAGER_TIMEOUT_MS), waits)
             .await
             .unwrap_or(false);
-        let key = sealed.borrow_and_update().key;
-        now.tunnel_key = key;
+        let key = wireguard.borrow_and_update().key;
+        current.wireguard_key = key;
         // Report only problems that were also present at the previous poll, because most are repaired
         // immediately.
-        let previous = std::mem::replace(&mut outages, link.agent.progress.borrow().network.outages.clone());
+        let previous = std::mem::replace(&mut outages, context.agent.progress.borrow().network.outages.clone());
         let lasting = outages
             .iter()
             .filter(|outage| previous.contains(outage))
             .take(PROBLEMS_MAX);
-        now.network_problems = lasting.map(|outage| first_line(outage)).collect();
+        current.network_problems = lasting.map(|outage| first_line(outage)).collect();
         let directories = [
             Path::new(&info.root_dir),
-            &link.folder.path().with_file_name("agent"),
+            &context.identity_dir.path().with_file_name("agent"),
         ];
-        now.full_disk = directories
+        current.full_disk = directories
             .into_iter()
             .find(|path| is_full(path))
             .map(|path| path.display().to_string());
-        to.send_if_modified(|known| {
-            let changed = known.as_ref() != Some(&now);
-            *known = Some(now);
+        sender.send_if_modified(|published| {
+            let changed = published.as_ref() != Some(&current);
+            *published = Some(current);
             changed
         });
         // Poll early if the WireGuard key changes, so that the managers receive it without delay.
         let pause = Duration::from_millis(PERIOD_MS);
-        let other = sealed.wait_for(|told| told.key != key);
-        if let Ok(Err(_)) = timeout(pause, other).await {
+        let key_changed = wireguard.wait_for(|status| status.key != key);
+        if let Ok(Err(_)) = timeout(pause, key_changed).await {
             return;
         }
     }
@@ -99,27 +99,27 @@ fn first_line(text: &str) -> String {
 }
 
 /// Returns whether an uninitialised manager daemon is waiting on this host, which a promotion requires.
-async fn manager_waits(socket: &Path) -> bool {
+async fn is_manager_waiting(socket: &Path) -> bool {
     if !socket.exists() {
         return false;
     }
-    let Ok(mut manager) = DaemonClient::connect(Kind::Manager, socket).await else {
+    let Ok(mut manager) = DaemonClient::connect(DaemonKind::Manager, socket).await else {
         return false;
     };
-    matches!(manager.status().await, Ok(said) if said.daemon == Kind::Manager.name() && said.state == Phase::Waiting.as_str())
+    matches!(manager.status().await, Ok(status) if status.daemon == DaemonKind::Manager.name() && status.state == DaemonPhase::Waiting.as_str())
 }
 
 /// Returns the latest description. If the first poll takes too long, builds one without the Engine's info.
-pub(super) async fn newest(link: &Link, described: &mut Described) -> NodeDescription {
+pub(super) async fn latest(context: &SessionContext, receiver: &mut DescriptionReceiver) -> NodeDescription {
     let first = timeout(
         Duration::from_millis(FIRST_TIMEOUT_MS),
-        described.wait_for(Option::is_some),
+        receiver.wait_for(Option::is_some),
     )
     .await;
-    let known = first.ok().and_then(Result::ok).and_then(|known| known.clone());
-    described.mark_unchanged();
-    known.unwrap_or_else(|| NodeDescription {
-        tunnel_key: link.agent.sealed.borrow().key,
-        ..convert::description(&link.facts, link.machine, EngineInfo::default())
+    let published = first.ok().and_then(Result::ok).and_then(|published| published.clone());
+    receiver.mark_unchanged();
+    published.unwrap_or_else(|| NodeDescription {
+        wireguard_key: context.agent.wireguard.borrow().key,
+        ..convert::description(&context.facts, context.machine, EngineInfo::default())
     })
 }

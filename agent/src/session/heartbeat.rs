@@ -4,22 +4,22 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_proto::identity::{Expect, LiveCredentials, dial};
+use shoal_proto::identity::{ExpectedPeer, LiveCredentials, dial};
 use shoal_proto::wire::HeartbeatRequest;
 use shoal_proto::wire::dispatcher_client::DispatcherClient;
 use tokio::sync::{mpsc, watch};
 use tonic::transport::Channel;
 
-use crate::agent::Progress;
+use crate::agent::AgentProgress;
 
 /// Minimum interval between heartbeats, even if the applied index changes faster.
-const SPACING_MS: u64 = 20;
+const INTERVAL_MIN_MS: u64 = 20;
 /// Consecutive heartbeat errors that end the session. A single timeout ends it too.
-const MISSES_MAX: u32 = 2;
+const ERRORS_MAX: u32 = 2;
 
 /// The session to send heartbeats for.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Beat {
+pub(super) struct HeartbeatTarget {
     pub(super) address: String,
     pub(super) session: String,
     pub(super) epoch: u64,
@@ -27,23 +27,23 @@ pub(super) struct Beat {
 }
 
 /// Handle to the heartbeat thread.
-pub(super) struct Beats {
-    beat: watch::Sender<Option<Beat>>,
+pub(super) struct HeartbeatHandle {
+    beat: watch::Sender<Option<HeartbeatTarget>>,
     lost: Arc<watch::Sender<u64>>,
-    words: Arc<std::sync::Mutex<String>>,
+    message: Arc<std::sync::Mutex<String>>,
 }
 
 /// Receives the reason when the session's heartbeats fail.
-pub(super) struct Lost {
+pub(super) struct HeartbeatFailures {
     count: watch::Receiver<u64>,
-    words: Arc<std::sync::Mutex<String>>,
+    message: Arc<std::sync::Mutex<String>>,
 }
 
-impl Lost {
+impl HeartbeatFailures {
     pub(super) async fn recv(&mut self) -> Option<String> {
         self.count.changed().await.ok()?;
         Some(
-            self.words
+            self.message
                 .lock()
                 .unwrap_or_else(std::sync::PoisonError::into_inner)
                 .clone(),
@@ -51,35 +51,35 @@ impl Lost {
     }
 }
 
-impl Beats {
-    pub(super) fn beat(&self, beat: Beat) {
+impl HeartbeatHandle {
+    pub(super) fn beat(&self, beat: HeartbeatTarget) {
         self.beat.send_replace(Some(beat));
     }
 
-    pub(super) fn rest(&self) {
+    pub(super) fn pause(&self) {
         self.beat.send_replace(None);
     }
 
-    pub(super) fn lost(&self) -> Lost {
-        Lost {
+    pub(super) fn lost(&self) -> HeartbeatFailures {
+        HeartbeatFailures {
             count: self.lost.subscribe(),
-            words: Arc::clone(&self.words),
+            message: Arc::clone(&self.message),
         }
     }
 }
 
 /// Starts the heartbeat thread. It exits when the returned handle is dropped.
-pub(super) fn start(live: LiveCredentials, expect: Expect, progress: watch::Receiver<Progress>) -> Beats {
-    let (beat, beats) = watch::channel(None);
+pub(super) fn start(credentials: LiveCredentials, expected_peer: ExpectedPeer, progress: watch::Receiver<AgentProgress>) -> HeartbeatHandle {
+    let (beat, targets) = watch::channel(None);
     let lost = Arc::new(watch::Sender::new(0));
-    let words = Arc::new(std::sync::Mutex::new(String::new()));
-    let (lost_to, lost_words) = (Arc::clone(&lost), Arc::clone(&words));
-    let (failed_to, mut failed) = mpsc::channel::<String>(1);
+    let message = Arc::new(std::sync::Mutex::new(String::new()));
+    let (lost_tx, shared_message) = (Arc::clone(&lost), Arc::clone(&message));
+    let (failed_tx, mut failed) = mpsc::channel::<String>(1);
     let thread = std::thread::Builder::new().name("heartbeat".to_owned());
     let started = thread.spawn(move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         match runtime {
-            Ok(runtime) => runtime.block_on(run(live, expect, progress, beats, failed_to)),
+            Ok(runtime) => runtime.block_on(run(credentials, expected_peer, progress, targets, failed_tx)),
             Err(error) => tracing::error!(%error, "no runtime for heartbeats"),
         }
     });
@@ -87,54 +87,54 @@ pub(super) fn start(live: LiveCredentials, expect: Expect, progress: watch::Rece
         tracing::error!(%error, "no thread for heartbeats");
     }
     tokio::spawn(async move {
-        while let Some(why) = failed.recv().await {
-            *lost_words
+        while let Some(reason) = failed.recv().await {
+            *shared_message
                 .lock()
-                .unwrap_or_else(std::sync::PoisonError::into_inner) = why;
-            lost_to.send_modify(|count| *count += 1);
+                .unwrap_or_else(std::sync::PoisonError::into_inner) = reason;
+            lost_tx.send_modify(|count| *count += 1);
         }
     });
-    Beats { beat, lost, words }
+    HeartbeatHandle { beat, lost, message }
 }
 
 async fn run(
-    live: LiveCredentials,
-    expect: Expect,
-    progress: watch::Receiver<Progress>,
-    mut beats: watch::Receiver<Option<Beat>>,
+    credentials: LiveCredentials,
+    expected_peer: ExpectedPeer,
+    progress: watch::Receiver<AgentProgress>,
+    mut targets: watch::Receiver<Option<HeartbeatTarget>>,
     failed: mpsc::Sender<String>,
 ) {
     loop {
-        let beat = beats.borrow_and_update().clone();
+        let beat = targets.borrow_and_update().clone();
         let Some(beat) = beat else {
-            if beats.changed().await.is_err() {
+            if targets.changed().await.is_err() {
                 return;
             }
             continue;
         };
-        let why = tokio::select! {
-            why = keep_beating(&live, expect, &beat, progress.clone()) => why,
-            changed = beats.changed() => match changed {
+        let reason = tokio::select! {
+            reason = send_heartbeats(&credentials, expected_peer, &beat, progress.clone()) => reason,
+            changed = targets.changed() => match changed {
                 Ok(()) => continue,
                 Err(_) => return,
             },
         };
         // If the channel is full, a failure notification is already pending.
-        failed.try_send(why).ok();
-        if beats.changed().await.is_err() {
+        failed.try_send(reason).ok();
+        if targets.changed().await.is_err() {
             return;
         }
     }
 }
 
 /// Sends heartbeats until the session is lost, and returns the reason.
-async fn keep_beating(
-    live: &LiveCredentials,
-    expect: Expect,
-    beat: &Beat,
-    mut progress: watch::Receiver<Progress>,
+async fn send_heartbeats(
+    credentials: &LiveCredentials,
+    expected_peer: ExpectedPeer,
+    beat: &HeartbeatTarget,
+    mut progress: watch::Receiver<AgentProgress>,
 ) -> String {
-    let mut misses = 0;
+    let mut errors = 0;
     let mut period = beat.period;
     let mut client: Option<DispatcherClient<Channel>> = None;
     loop {
@@ -145,7 +145,7 @@ async fn keep_beating(
             let mut connected = match client.take() {
                 Some(connected) => connected,
                 None => {
-                    let channel = dial(&beat.address, expect, live)
+                    let channel = dial(&beat.address, expected_peer, credentials)
                         .await
                         .map_err(|error| error.to_string())?;
                     DispatcherClient::new(channel)
@@ -156,28 +156,28 @@ async fn keep_beating(
                 epoch: beat.epoch,
                 applied_index,
             };
-            let answer = connected
+            let response = connected
                 .heartbeat(request)
                 .await
                 .map_err(|status| status.message().to_owned())?;
             client = Some(connected);
-            Ok::<_, String>(answer.into_inner())
+            Ok::<_, String>(response.into_inner())
         });
         match sent.await {
-            Ok(Ok(answer)) if !answer.known => {
+            Ok(Ok(response)) if !response.known => {
                 return format!("{} does not know the session any more", beat.address);
             }
-            Ok(Ok(answer)) => {
-                misses = 0;
+            Ok(Ok(response)) => {
+                errors = 0;
                 // The period can change during a session. Older managers leave the field zero.
-                if answer.heartbeat_period_ms > 0 {
-                    period = Duration::from_millis(answer.heartbeat_period_ms);
+                if response.heartbeat_period_ms > 0 {
+                    period = Duration::from_millis(response.heartbeat_period_ms);
                 }
             }
-            Ok(Err(words)) => {
-                misses += 1;
-                if misses >= MISSES_MAX {
-                    return format!("heartbeat to {}: {words}", beat.address);
+            Ok(Err(message)) => {
+                errors += 1;
+                if errors >= ERRORS_MAX {
+                    return format!("heartbeat to {}: {message}", beat.address);
                 }
             }
             Err(_) => return format!("heartbeat to {}: no response within {timeout:?}", beat.address),
@@ -187,12 +187,12 @@ async fn keep_beating(
 }
 
 /// Waits until the next heartbeat is due or the applied index changes.
-async fn wait(period: Duration, applied_index: u64, progress: &mut watch::Receiver<Progress>) {
-    tokio::time::sleep(Duration::from_millis(SPACING_MS)).await;
-    let moved = progress.wait_for(|progress| progress.applied != applied_index);
-    let rest = period.saturating_sub(Duration::from_millis(SPACING_MS));
+async fn wait(period: Duration, applied_index: u64, progress: &mut watch::Receiver<AgentProgress>) {
+    tokio::time::sleep(Duration::from_millis(INTERVAL_MIN_MS)).await;
+    let index_changed = progress.wait_for(|progress| progress.applied != applied_index);
+    let remaining = period.saturating_sub(Duration::from_millis(INTERVAL_MIN_MS));
     // The agent loop has exited and dropped its sender, so wait out the period.
-    if let Ok(Err(_)) = tokio::time::timeout(rest, moved).await {
-        tokio::time::sleep(rest).await;
+    if let Ok(Err(_)) = tokio::time::timeout(remaining, index_changed).await {
+        tokio::time::sleep(remaining).await;
     }
 }

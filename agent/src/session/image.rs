@@ -8,57 +8,57 @@ use shoal_proto::wire::{self, bulk_up::Message as Up};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::bulk::{Input, Out, send};
+use super::bulk::{BulkInput, BulkSender, send};
 use crate::engine::{Engine, EngineError};
 
 /// Number of chunks buffered between the connection and the Engine.
-const PIECES_MAX: usize = 4;
+const CHUNKS_MAX: usize = 4;
 
 /// Streams an uploaded image archive into the Engine. If the image is already present, completes immediately
 /// without reading the upload.
 pub(super) async fn load(
     engine: &dyn Engine,
-    out: &Out,
+    out: &BulkSender,
     request: u64,
-    asked: wire::LoadImageOnNode,
-    input: mpsc::Receiver<Input>,
+    params: wire::LoadImageOnNode,
+    input: mpsc::Receiver<BulkInput>,
 ) -> Result<(), String> {
-    let said = |error: EngineError| error.to_string();
+    let error_message = |error: EngineError| error.to_string();
     send(out, Up::Open(wire::PipeOpen { request })).await?;
-    if engine.image_present(&asked.image).await.map_err(said)? {
+    if engine.image_present(&params.image).await.map_err(error_message)? {
         return Ok(());
     }
-    tracing::info!(operator = asked.operator, image = asked.image, "an image is sent");
-    let (to, archive) = mpsc::channel(PIECES_MAX);
+    tracing::info!(operator = params.operator, image = params.image, "an image is sent");
+    let (sender, archive) = mpsc::channel(CHUNKS_MAX);
     let loading = engine.load_images(ReceiverStream::new(archive).boxed());
     tokio::pin!(loading);
     tokio::select! {
         loaded = &mut loading => loaded,
-        () = feed(input, to) => loading.await,
+        () = forward_chunks(input, sender) => loading.await,
     }
-    .map_err(said)?;
-    if engine.image_present(&asked.image).await.map_err(said)? {
+    .map_err(error_message)?;
+    if engine.image_present(&params.image).await.map_err(error_message)? {
         Ok(())
     } else {
-        Err(format!("what was sent holds no image {}", asked.image))
+        Err(format!("what was sent holds no image {}", params.image))
     }
 }
 
 /// Forwards the uploaded chunks. A truncated upload ends with an error, so that the Engine does not mistake
 /// it for a complete archive.
-async fn feed(mut input: mpsc::Receiver<Input>, to: mpsc::Sender<io::Result<bytes::Bytes>>) {
+async fn forward_chunks(mut input: mpsc::Receiver<BulkInput>, sender: mpsc::Sender<io::Result<bytes::Bytes>>) {
     loop {
-        let piece = match input.recv().await {
-            Some(Input::Piece(bytes)) => Ok(bytes.into()),
-            Some(Input::End) => return,
-            Some(Input::Resize(_)) => continue,
+        let chunk = match input.recv().await {
+            Some(BulkInput::Chunk(bytes)) => Ok(bytes.into()),
+            Some(BulkInput::End) => return,
+            Some(BulkInput::Resize(_)) => continue,
             None => Err(io::Error::new(
                 io::ErrorKind::UnexpectedEof,
                 "the rest did not come",
             )),
         };
-        let last = piece.is_err();
-        if to.send(piece).await.is_err() || last {
+        let last = chunk.is_err();
+        if sender.send(chunk).await.is_err() || last {
             return;
         }
     }
@@ -67,7 +67,7 @@ async fn feed(mut input: mpsc::Receiver<Input>, to: mpsc::Sender<io::Result<byte
 /// Reports whether this node has an image, and the volumes that it declares.
 pub(super) async fn inspect(
     engine: &dyn Engine,
-    out: &Out,
+    out: &BulkSender,
     request: u64,
     reference: &str,
 ) -> Result<(), String> {
@@ -91,40 +91,40 @@ mod tests {
     use super::load;
     use crate::engine::Engine;
     use crate::engine::fake::{FakeCore, FakeEngine};
-    use crate::session::bulk::Input;
+    use crate::session::bulk::BulkInput;
 
     /// Uploads `pieces` as an archive, which for the fake Engine is just the image name. Omitting
-    /// `Input::End` simulates a dropped connection.
-    async fn sent(engine: &FakeEngine, image: &str, pieces: Vec<Input>) -> Result<(), String> {
-        let ((input, said), (out, _heard)) = (mpsc::channel(8), mpsc::channel(8));
-        for piece in pieces {
-            input.send(piece).await.unwrap();
+    /// `BulkInput::End` simulates a dropped connection.
+    async fn upload(engine: &FakeEngine, image: &str, chunks: Vec<BulkInput>) -> Result<(), String> {
+        let ((input, input_rx), (out, _responses)) = (mpsc::channel(8), mpsc::channel(8));
+        for chunk in chunks {
+            input.send(chunk).await.unwrap();
         }
         drop(input);
-        let asked = wire::LoadImageOnNode {
+        let params = wire::LoadImageOnNode {
             image: image.to_owned(),
             ..wire::LoadImageOnNode::default()
         };
-        load(engine, &out, 1, asked, said).await
+        load(engine, &out, 1, params, input_rx).await
     }
 
-    fn piece(text: &str) -> Input {
-        Input::Piece(text.as_bytes().to_vec())
+    fn chunk(text: &str) -> BulkInput {
+        BulkInput::Chunk(text.as_bytes().to_vec())
     }
 
     #[tokio::test]
-    async fn a_whole_image_is_there_afterwards_and_nothing_else_counts_as_one() {
+    async fn loads_only_a_complete_archive_of_the_requested_image() {
         let engine = FakeEngine::new(FakeCore::new(&["old:1"]));
-        sent(&engine, "new:1", vec![piece("new"), piece(":1"), Input::End])
+        upload(&engine, "new:1", vec![chunk("new"), chunk(":1"), BulkInput::End])
             .await
             .unwrap();
         assert!(engine.image_present("new:1").await.unwrap());
-        let cut = sent(&engine, "cut:1", vec![piece("cut:1")]).await.unwrap_err();
-        assert!(cut.contains("the rest did not come"), "{cut}");
+        let truncated = upload(&engine, "cut:1", vec![chunk("cut:1")]).await.unwrap_err();
+        assert!(truncated.contains("the rest did not come"), "{truncated}");
         assert!(!engine.image_present("cut:1").await.unwrap());
-        let other = sent(&engine, "web:1", vec![piece("api:1"), Input::End]).await;
+        let other = upload(&engine, "web:1", vec![chunk("api:1"), BulkInput::End]).await;
         assert_eq!(other.unwrap_err(), "what was sent holds no image web:1");
         // An image that is already present needs no upload.
-        sent(&engine, "old:1", Vec::new()).await.unwrap();
+        upload(&engine, "old:1", Vec::new()).await.unwrap();
     }
 }

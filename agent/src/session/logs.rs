@@ -8,17 +8,17 @@ use std::time::Duration;
 
 use futures::stream::{self, BoxStream};
 use futures::{FutureExt, Stream, StreamExt};
-use shoal_daemon::merge::{Merge, Timed};
+use shoal_daemon::merge::{Merge, TimedStream};
 use shoal_proto::id::ClusterId;
 use shoal_proto::wire::{self, bulk_up::Message as Up};
 
-use super::bulk::{Out, send};
+use super::bulk::{BulkSender, send};
 use crate::clock;
 use crate::engine::{Engine, EngineResult, LogChunk, LogQuery};
 
 /// When following logs, how long the merge waits for an idle container before assuming that it has no older
 /// lines left.
-const PATIENCE: Duration = Duration::from_millis(100);
+const IDLE_TIMEOUT: Duration = Duration::from_millis(100);
 /// Maximum line length in bytes. Longer lines are split.
 const LINE_MAX: usize = 64 * 1_024;
 
@@ -27,21 +27,21 @@ const LINE_MAX: usize = 64 * 1_024;
 pub(super) async fn read(
     engine: &Arc<dyn Engine>,
     cluster: ClusterId,
-    out: &Out,
+    out: &BulkSender,
     request: u64,
-    asked: wire::ReadLogs,
+    params: wire::ReadLogs,
 ) -> Result<(), String> {
     send(out, Up::Open(wire::PipeOpen { request })).await?;
-    let options = asked.options.unwrap_or_default();
+    let options = params.options.unwrap_or_default();
     let containers = engine.list(cluster).await.map_err(|error| error.to_string())?;
-    let mut merge = Merge::new(options.follow.then_some(PATIENCE));
-    for task in asked.task_ids {
-        let container = containers.iter().find(|one| one.task.text() == *task);
+    let mut merge = Merge::new(options.follow.then_some(IDLE_TIMEOUT));
+    for task in params.task_ids {
+        let container = containers.iter().find(|listed| listed.task.text() == *task);
         merge.add(match container {
-            Some(one) => told(Arc::clone(engine), one.id.clone(), task, options),
+            Some(listed) => container_log(Arc::clone(engine), listed.id.clone(), task, options),
             None => {
-                let gone = missing(&task, "it has no container on this node any more");
-                stream::once(ready((0, Ok(gone)))).boxed()
+                let notice = missing(&task, "it has no container on this node any more");
+                stream::once(ready((0, Ok(notice)))).boxed()
             }
         });
     }
@@ -51,52 +51,52 @@ pub(super) async fn read(
     Ok(())
 }
 
-fn missing(task: &str, why: &str) -> wire::LogLine {
+fn missing(task: &str, reason: &str) -> wire::LogLine {
     wire::LogLine {
         task_id: task.to_owned(),
-        missing: format!("the output of task {task} is missing: {why}"),
+        missing: format!("the output of task {task} is missing: {reason}"),
         ..wire::LogLine::default()
     }
 }
 
 /// Returns one container's log as timestamped messages. Yields an error only if the Engine is unresponsive,
 /// which a retry may fix. Other failures become a missing-output notice.
-fn told(
+fn container_log(
     engine: Arc<dyn Engine>,
     container: String,
     task: String,
     options: wire::LogOptions,
-) -> Timed<Result<wire::LogLine, String>> {
+) -> TimedStream<Result<wire::LogLine, String>> {
     let lines = async move {
-        let lines = written(&*engine, &container, options).await;
+        let lines = read_tail(&*engine, &container, options).await;
         lines.unwrap_or_else(|error| stream::once(ready(Err(error))).boxed())
     };
-    let say = move |line: EngineResult<Line>| match line {
+    let to_message = move |line: EngineResult<AssembledLine>| match line {
         Ok(line) => {
-            let said = wire::LogLine {
+            let message = wire::LogLine {
                 task_id: task.clone(),
                 stderr: line.stderr,
                 time_ns: line.time_ns,
                 line: line.bytes,
-                goes_on: line.goes_on,
+                goes_on: line.continues,
                 ..wire::LogLine::default()
             };
-            (line.time_ns, Ok(said))
+            (line.time_ns, Ok(message))
         }
-        Err(error) if error.is_silence() => (0, Err(error.to_string())),
+        Err(error) if error.is_unreachable() => (0, Err(error.to_string())),
         Err(error) => (0, Ok(missing(&task, &error.to_string()))),
     };
-    lines.flatten_stream().map(say).boxed()
+    lines.flatten_stream().map(to_message).boxed()
 }
 
 /// Reads a container's log lines within the requested time range, limited to the last `tail` lines if set.
-async fn written(
+async fn read_tail(
     engine: &dyn Engine,
     container: &str,
     options: wire::LogOptions,
-) -> EngineResult<BoxStream<'static, EngineResult<Line>>> {
+) -> EngineResult<BoxStream<'static, EngineResult<AssembledLine>>> {
     let Some(tail) = options.tail.filter(|_| options.until_ns > 0) else {
-        return in_time(engine, container, options).await;
+        return read_range(engine, container, options).await;
     };
     // The Engine applies `tail` to the end of the log, regardless of the `until` time. Count the lines in
     // range first, then read them again and skip the older ones.
@@ -105,16 +105,16 @@ async fn written(
         ..options
     };
     let until_now = wire::LogOptions { follow: false, ..all };
-    let lines = in_time(engine, container, until_now).await?.count().await;
+    let lines = read_range(engine, container, until_now).await?.count().await;
     let older = lines.saturating_sub(usize::try_from(tail).unwrap_or(usize::MAX));
-    Ok(in_time(engine, container, all).await?.skip(older).boxed())
+    Ok(read_range(engine, container, all).await?.skip(older).boxed())
 }
 
-async fn in_time(
+async fn read_range(
     engine: &dyn Engine,
     container: &str,
     options: wire::LogOptions,
-) -> EngineResult<BoxStream<'static, EngineResult<Line>>> {
+) -> EngineResult<BoxStream<'static, EngineResult<AssembledLine>>> {
     let query = LogQuery {
         follow: options.follow,
         tail: options.tail,
@@ -125,78 +125,78 @@ async fn in_time(
     let lines = lines(engine.logs(container, query).await?);
     let (since_ns, until_ns) = (options.since_ns, options.until_ns);
     let lines =
-        lines.take_while(move |line| ready(until_ns == 0 || time_of(line).is_none_or(|at| at <= until_ns)));
-    let lines = lines.filter(move |line| ready(time_of(line).is_none_or(|at| at >= since_ns)));
+        lines.take_while(move |line| ready(until_ns == 0 || time_of(line).is_none_or(|time_ns| time_ns <= until_ns)));
+    let lines = lines.filter(move |line| ready(time_of(line).is_none_or(|time_ns| time_ns >= since_ns)));
     Ok(lines.boxed())
 }
 
-fn time_of(line: &EngineResult<Line>) -> Option<u64> {
+fn time_of(line: &EngineResult<AssembledLine>) -> Option<u64> {
     line.as_ref().ok().map(|line| line.time_ns)
 }
 
 fn lines(
     chunks: BoxStream<'static, EngineResult<LogChunk>>,
-) -> impl Stream<Item = EngineResult<Line>> + Send + 'static {
+) -> impl Stream<Item = EngineResult<AssembledLine>> + Send + 'static {
     let chunks = chunks.map(Some).chain(stream::once(ready(None)));
-    let lines = chunks.scan(Lines::default(), |lines, chunk| {
-        let told: Vec<EngineResult<Line>> = match chunk {
-            Some(Ok(chunk)) => lines.take(chunk).into_iter().map(Ok).collect(),
+    let lines = chunks.scan(LineAssembler::default(), |lines, chunk| {
+        let complete: Vec<EngineResult<AssembledLine>> = match chunk {
+            Some(Ok(chunk)) => lines.push(chunk).into_iter().map(Ok).collect(),
             Some(Err(error)) => vec![Err(error)],
-            None => std::mem::take(lines).rest().into_iter().map(Ok).collect(),
+            None => std::mem::take(lines).finish().into_iter().map(Ok).collect(),
         };
-        ready(Some(told))
+        ready(Some(complete))
     });
     lines.flat_map(stream::iter)
 }
 
 /// Reassembles output chunks into lines, separately for stdout and stderr.
 #[derive(Default)]
-struct Lines {
-    open: BTreeMap<bool, (u64, Vec<u8>)>,
+struct LineAssembler {
+    partial: BTreeMap<bool, (u64, Vec<u8>)>,
 }
 
 #[derive(Debug, PartialEq, Eq)]
-struct Line {
+struct AssembledLine {
     stderr: bool,
     time_ns: u64,
     bytes: Vec<u8>,
     /// Whether the line was split at `LINE_MAX` and continues in the next line of the same stream.
-    goes_on: bool,
+    continues: bool,
 }
 
-impl Lines {
-    fn take(&mut self, chunk: LogChunk) -> Vec<Line> {
+impl LineAssembler {
+    fn push(&mut self, chunk: LogChunk) -> Vec<AssembledLine> {
         let time_ns = clock::parse_rfc3339_ns(&chunk.time).unwrap_or(0);
-        let (since, open) = self.open.entry(chunk.stderr).or_default();
-        if open.is_empty() {
+        let (since, partial) = self.partial.entry(chunk.stderr).or_default();
+        if partial.is_empty() {
             *since = time_ns;
         }
         let mut out = Vec::new();
         for byte in chunk.bytes {
-            if byte == b'\n' || open.len() >= LINE_MAX {
-                out.push(Line {
+            if byte == b'\n' || partial.len() >= LINE_MAX {
+                out.push(AssembledLine {
                     stderr: chunk.stderr,
                     time_ns: *since,
-                    bytes: std::mem::take(open),
-                    goes_on: byte != b'\n',
+                    bytes: std::mem::take(partial),
+                    continues: byte != b'\n',
                 });
                 *since = time_ns;
             }
             if byte != b'\n' {
-                open.push(byte);
+                partial.push(byte);
             }
         }
         out
     }
 
     /// Returns the remaining output that has no trailing newline.
-    fn rest(self) -> Vec<Line> {
-        let left = self.open.into_iter().filter(|(_, (_, bytes))| !bytes.is_empty());
-        left.map(|(stderr, (time_ns, bytes))| Line {
+    fn finish(self) -> Vec<AssembledLine> {
+        let remaining = self.partial.into_iter().filter(|(_, (_, bytes))| !bytes.is_empty());
+        remaining.map(|(stderr, (time_ns, bytes))| AssembledLine {
             stderr,
             time_ns,
             bytes,
-            goes_on: false,
+            continues: false,
         })
         .collect()
     }

@@ -4,8 +4,8 @@
 
 use std::time::Duration;
 
-use shoal_daemon::kind::Kind;
-use shoal_daemon::local_client::{DaemonClient, JoinWish};
+use shoal_daemon::kind::DaemonKind;
+use shoal_daemon::local_client::{DaemonClient, JoinOptions};
 use shoal_proto::limits::SESSION_BYTES_MAX;
 use shoal_proto::wire::dispatcher_client::DispatcherClient;
 use shoal_proto::wire::{self, session_down::Message as Down, session_up::Message as Up};
@@ -14,13 +14,13 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 use tonic::transport::Channel;
 
-use super::heartbeat::{Beat, Beats};
-use super::{Link, Over, bulk, convert, describe};
-use crate::agent::Word;
+use super::heartbeat::{HeartbeatTarget, HeartbeatHandle};
+use super::{SessionContext, DisconnectReason, bulk, convert, describe};
+use crate::agent::ManagerCommand;
 use crate::clock;
 
 /// Capacity of the outgoing message queue.
-const UP_MAX: usize = 8;
+const OUTGOING_QUEUE_MAX: usize = 8;
 /// Timeout for the manager's first message.
 const WELCOME_TIMEOUT_MS: u64 = 10_000;
 
@@ -30,43 +30,43 @@ fn client(channel: Channel) -> DispatcherClient<Channel> {
     DispatcherClient::new(channel).max_decoding_message_size(SESSION_BYTES_MAX)
 }
 
-pub(super) struct Pump<'a> {
-    link: &'a Link,
-    beats: &'a Beats,
+pub(super) struct SessionStream<'a> {
+    context: &'a SessionContext,
+    heartbeats: &'a HeartbeatHandle,
     address: &'a str,
     channel: Channel,
-    described: describe::Described,
+    described: describe::DescriptionReceiver,
     epoch: u64,
-    welcomed: bool,
+    accepted: bool,
 }
 
-impl<'a> Pump<'a> {
+impl<'a> SessionStream<'a> {
     pub(super) fn new(
-        link: &'a Link,
-        beats: &'a Beats,
+        context: &'a SessionContext,
+        heartbeats: &'a HeartbeatHandle,
         address: &'a str,
         channel: Channel,
-        described: describe::Described,
+        described: describe::DescriptionReceiver,
     ) -> Self {
         Self {
-            link,
-            beats,
+            context,
+            heartbeats,
             address,
             channel,
             described,
             epoch: 0,
-            welcomed: false,
+            accepted: false,
         }
     }
 
     /// Returns whether the manager accepted the session.
-    pub(super) fn welcomed(&self) -> bool {
-        self.welcomed
+    pub(super) fn accepted(&self) -> bool {
+        self.accepted
     }
 
-    pub(super) async fn run(&mut self) -> Over {
-        let described = describe::newest(self.link, &mut self.described).await;
-        let (up, up_stream) = mpsc::channel(UP_MAX);
+    pub(super) async fn run(&mut self) -> DisconnectReason {
+        let described = describe::latest(self.context, &mut self.described).await;
+        let (up, up_stream) = mpsc::channel(OUTGOING_QUEUE_MAX);
         let hello = self.hello((&described).into());
         if up
             .send(wire::SessionUp {
@@ -75,7 +75,7 @@ impl<'a> Pump<'a> {
             .await
             .is_err()
         {
-            return Over::Lost("session could not begin".to_owned());
+            return DisconnectReason::Lost("session could not begin".to_owned());
         }
         let mut client = client(self.channel.clone());
         let opened = client.session(ReceiverStream::new(up_stream));
@@ -85,32 +85,32 @@ impl<'a> Pump<'a> {
             Ok::<_, tonic::Status>((first, down))
         });
         match first.await {
-            Err(_) => Over::Lost(format!(
+            Err(_) => DisconnectReason::Lost(format!(
                 "{}: no word within {WELCOME_TIMEOUT_MS} ms",
                 self.address
             )),
-            Ok(Err(status)) => Over::Refused(Box::new(status)),
+            Ok(Err(status)) => DisconnectReason::Rejected(Box::new(status)),
             Ok(Ok((first, down))) => match first.and_then(|down| down.message) {
-                Some(first) => match self.take(first) {
-                    Some(over) => over,
+                Some(first) => match self.handle_message(first) {
+                    Some(reason) => reason,
                     None => self.serve(up, down).await,
                 },
-                None => Over::Lost(format!("{}: session ended without a word", self.address)),
+                None => DisconnectReason::Lost(format!("{}: session ended without a word", self.address)),
             },
         }
     }
 
     fn hello(&self, description: wire::NodeDescription) -> wire::Hello {
-        let seen = self.link.agent.progress.borrow().seen;
-        let account = self.link.agent.outbox.reporter().open();
+        let seen = self.context.agent.progress.borrow().accepted;
+        let statuses = self.context.agent.outbox.reporter().start_session();
         wire::Hello {
             description: Some(description),
-            boot_id: self.link.facts.boot.clone(),
+            boot_id: self.context.facts.boot.clone(),
             incarnation: seen.incarnation,
             index: seen.index,
-            reports: Some(convert::reports(account, self.link.facts.epoch)),
+            reports: Some(convert::encode_reports(statuses, self.context.facts.epoch)),
             clock_ms: clock::wall().as_ms(),
-            advertise: self.link.advertise.clone(),
+            advertise: self.context.advertise.clone(),
         }
     }
 
@@ -118,148 +118,148 @@ impl<'a> Pump<'a> {
         &mut self,
         up: mpsc::Sender<wire::SessionUp>,
         mut down: Streaming<wire::SessionDown>,
-    ) -> Over {
+    ) -> DisconnectReason {
         let mut described = self.described.clone();
-        let outbox = self.link.agent.outbox.clone();
-        let mut lost = self.beats.lost();
+        let outbox = self.context.agent.outbox.clone();
+        let mut lost = self.heartbeats.lost();
         // Whether there may be a message to send.
-        let mut full = true;
+        let mut has_pending = true;
         // A changed node description that is waiting for space in the outgoing queue.
-        let mut untold = None;
+        let mut pending_description = None;
         loop {
             tokio::select! {
                 message = down.message() => match message {
                     Ok(Some(wire::SessionDown { message: Some(message) })) => {
-                        if let Some(over) = self.take(message) {
-                            return over;
+                        if let Some(reason) = self.handle_message(message) {
+                            return reason;
                         }
                     }
-                    Ok(Some(_)) => return Over::Lost(format!("{} said something unknown", self.address)),
-                    Ok(None) => return Over::Lost(format!("{} ended the session", self.address)),
-                    Err(status) => return Over::Refused(Box::new(status)),
+                    Ok(Some(_)) => return DisconnectReason::Lost(format!("{} said something unknown", self.address)),
+                    Ok(None) => return DisconnectReason::Lost(format!("{} ended the session", self.address)),
+                    Err(status) => return DisconnectReason::Rejected(Box::new(status)),
                 },
-                place = up.reserve(), if full => {
-                    let Ok(place) = place else {
-                        return Over::Lost(format!("{} hears no more", self.address));
+                permit = up.reserve(), if has_pending => {
+                    let Ok(permit) = permit else {
+                        return DisconnectReason::Lost(format!("{} hears no more", self.address));
                     };
-                    if let Some(now) = untold.take() {
-                        place.send(wire::SessionUp { message: Some(Up::Description(now)) });
+                    if let Some(description) = pending_description.take() {
+                        permit.send(wire::SessionUp { message: Some(Up::Description(description)) });
                         continue;
                     }
                     let report = outbox.reporter().take_next();
                     match report {
-                        Some(report) => place.send(convert::up(report, self.epoch)),
-                        None => full = false,
+                        Some(report) => permit.send(convert::encode_report(report, self.epoch)),
+                        None => has_pending = false,
                     }
                 },
-                () = outbox.bell.notified() => full = true,
-                words = lost.recv() => {
-                    return Over::Lost(words.unwrap_or_else(|| "heartbeats ended".to_owned()));
+                () = outbox.notify.notified() => has_pending = true,
+                error_message = lost.recv() => {
+                    return DisconnectReason::Lost(error_message.unwrap_or_else(|| "heartbeats ended".to_owned()));
                 }
                 changed = described.changed() => {
                     if changed.is_err() {
-                        return Over::Lost("this agent is stopping".to_owned());
+                        return DisconnectReason::Lost("this agent is stopping".to_owned());
                     }
-                    untold = described.borrow_and_update().as_ref().map(Into::into);
-                    full = true;
+                    pending_description = described.borrow_and_update().as_ref().map(Into::into);
+                    has_pending = true;
                 }
             }
         }
     }
 
-    /// Handles a message from the manager. Returns `Some` if the message ends the session.
-    fn take(&mut self, message: Down) -> Option<Over> {
+    /// Handles a message from the manager. Returns `Remaining` if the message ends the session.
+    fn handle_message(&mut self, message: Down) -> Option<DisconnectReason> {
         match message {
-            Down::Redirect(redirect) => return Some(Over::Redirect(redirect.leader)),
-            Down::Removed(removed) => return Some(Over::Removed(removed.message)),
+            Down::Redirect(redirect) => return Some(DisconnectReason::Redirect(redirect.leader)),
+            Down::Removed(removed) => return Some(DisconnectReason::Removed(removed.message)),
             Down::Welcome(welcome) => self.welcome(welcome),
-            Down::Managers(list) => self.link.keep_managers(list.managers),
+            Down::Managers(list) => self.context.save_managers(list.managers),
             Down::Assignments(set) => match convert::update(set) {
-                Ok(update) => self.link.agent.say(Word::Update(Box::new(update))),
+                Ok(update) => self.context.agent.send(ManagerCommand::Update(Box::new(update))),
                 Err(error) => {
-                    let words = format!(
+                    let error_message = format!(
                         "{} sent a set this agent does not understand: {error}",
                         self.address
                     );
-                    return Some(Over::Lost(words));
+                    return Some(DisconnectReason::Lost(error_message));
                 }
             },
             Down::Verdicts(verdicts) => {
                 for verdict in verdicts.verdicts {
                     let Ok(task) = verdict.task_id.parse() else {
-                        return Some(Over::Lost(format!(
+                        return Some(DisconnectReason::Lost(format!(
                             "verdict on {:?}, which is no task",
                             verdict.task_id
                         )));
                     };
-                    self.link.agent.say(if verdict.remove {
-                        Word::Remove(task)
+                    self.context.agent.send(if verdict.remove {
+                        ManagerCommand::Remove(task)
                     } else {
-                        Word::Keep(task)
+                        ManagerCommand::Keep(task)
                     });
                 }
             }
             Down::OpenBulk(open) => {
                 tokio::spawn(bulk::run(
-                    self.link.clone(),
+                    self.context.clone(),
                     self.address.to_owned(),
                     open.bulk_id,
                 ));
             }
-            Down::Renew(_) => self.link.renew.notify_one(),
+            Down::Renew(_) => self.context.renew.notify_one(),
             Down::Promote(promote) => {
-                tokio::spawn(hand_on(self.link.manager_socket.clone(), promote));
+                tokio::spawn(promote_local_manager(self.context.manager_socket.clone(), promote));
             }
         }
         None
     }
 
     fn welcome(&mut self, welcome: wire::Welcome) {
-        self.welcomed = true;
+        self.accepted = true;
         self.epoch = welcome.epoch;
-        self.link.agent.say(Word::Session(welcome.epoch));
-        self.link.contents.set(Some(self.channel.clone()));
+        self.context.agent.send(ManagerCommand::Session(welcome.epoch));
+        self.context.contents.set_channel(Some(self.channel.clone()));
         tracing::info!(address = self.address, epoch = welcome.epoch, "session begins");
         for warning in &welcome.warnings {
             tracing::warn!("{warning}");
         }
-        self.beats.beat(Beat {
+        self.heartbeats.beat(HeartbeatTarget {
             address: self.address.to_owned(),
             session: welcome.session_id,
             epoch: welcome.epoch,
             period: Duration::from_millis(welcome.heartbeat_period_ms.max(100)),
         });
-        self.link.show(|shown| {
-            self.address.clone_into(&mut shown.manager);
-            shown.message = welcome.warnings.join("; ");
-            shown.epoch = welcome.epoch;
+        self.context.update_status(|status| {
+            self.address.clone_into(&mut status.manager);
+            status.message = welcome.warnings.join("; ");
+            status.epoch = welcome.epoch;
         });
     }
 }
 
 /// Promotes this node by passing a single-use join token to the manager daemon that is waiting on this host.
-async fn hand_on(socket: std::path::PathBuf, promote: wire::Promote) {
+async fn promote_local_manager(socket: std::path::PathBuf, promote: wire::Promote) {
     let joined = async {
-        let mut manager = DaemonClient::connect(Kind::Manager, &socket)
+        let mut manager = DaemonClient::connect(DaemonKind::Manager, &socket)
             .await
             .map_err(|error| format!("no shoal-manager waits here: {error}"))?;
-        let mut last = "no manager to join through".to_owned();
+        let mut last_error = "no manager to join through".to_owned();
         for address in promote.managers {
-            let wish = JoinWish {
+            let options = JoinOptions {
                 address,
                 token: promote.token.clone(),
-                ..JoinWish::default()
+                ..JoinOptions::default()
             };
-            match manager.join(wish).await {
+            match manager.join(options).await {
                 Ok(_) => return Ok(()),
-                Err(error) => last = error.to_string(),
+                Err(error) => last_error = error.to_string(),
             }
         }
-        Err(last)
+        Err(last_error)
     };
     match joined.await {
         Ok(()) => tracing::info!("the manager on this host has joined"),
-        Err(words) => tracing::error!(words, "promotion failed"),
+        Err(error_message) => tracing::error!(error_message, "promotion failed"),
     }
 }
 

@@ -20,23 +20,23 @@ use super::client;
 /// More endpoints than one node's view holds in a large cluster.
 const ENDPOINTS: u32 = 20_000;
 
-type Out<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
+type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 /// A dispatcher that sends this message at the start of each session.
-struct Says(wire::SessionDown);
+struct StubDispatcher(wire::SessionDown);
 
 #[tonic::async_trait]
-impl Dispatcher for Says {
-    type SessionStream = Out<wire::SessionDown>;
-    type FetchContentStream = Out<wire::ContentChunk>;
-    type BulkStream = Out<wire::BulkDown>;
+impl Dispatcher for StubDispatcher {
+    type SessionStream = ResponseStream<wire::SessionDown>;
+    type FetchContentStream = ResponseStream<wire::ContentChunk>;
+    type BulkStream = ResponseStream<wire::BulkDown>;
 
     async fn session(
         &self,
         _up: Request<Streaming<wire::SessionUp>>,
     ) -> Result<Response<Self::SessionStream>, Status> {
-        let said = futures::stream::iter([Ok(self.0.clone())]);
-        Ok(Response::new(Box::pin(said)))
+        let responses = futures::stream::iter([Ok(self.0.clone())]);
+        Ok(Response::new(Box::pin(responses)))
     }
 
     async fn heartbeat(
@@ -48,7 +48,7 @@ impl Dispatcher for Says {
 
     async fn fetch_content(
         &self,
-        _which: Request<wire::FetchContentRequest>,
+        _request: Request<wire::FetchContentRequest>,
     ) -> Result<Response<Self::FetchContentStream>, Status> {
         Err(Status::unimplemented("only sessions"))
     }
@@ -62,27 +62,27 @@ impl Dispatcher for Says {
 }
 
 fn large_view() -> ViewChange {
-    let mut view = ViewChange::none(NodeId::new(Timestamp::from_ms(1), 1));
+    let mut view = ViewChange::empty(NodeId::new(Timestamp::from_ms(1), 1));
     let networks = [1, 2].map(|n| NetworkId::new(Timestamp::from_ms(2), n));
     for n in 0..ENDPOINTS {
-        let end = Endpoint {
+        let endpoint = Endpoint {
             names: Vec::new(),
             service: ServiceId::new(Timestamp::from_ms(3), (n / 10).into()),
             slot: Some(u64::from(n % 10)),
             node: view.node,
-            addresses: networks.map(|on| (on, (0x0a80_0000 + n).into())).into(),
-            aliases: networks.map(|on| (on, vec![format!("name-{n}")])).into(),
+            addresses: networks.map(|network| (network, (0x0a80_0000 + n).into())).into(),
+            aliases: networks.map(|network| (network, vec![format!("name-{n}")])).into(),
             mesh: Some(networks[0]),
             state: EndpointState::Ready,
         };
         let task = TaskId::new(Timestamp::from_ms(4), n.into());
-        view.endpoints.changed.insert(task, end);
+        view.endpoints.changed.insert(task, endpoint);
     }
     view
 }
 
 #[tokio::test]
-async fn a_complete_view_of_twenty_thousand_endpoints_arrives_whole() {
+async fn receives_a_view_of_twenty_thousand_endpoints() {
     let view = large_view();
     let set = wire::Assignments {
         complete: true,
@@ -91,19 +91,19 @@ async fn a_complete_view_of_twenty_thousand_endpoints_arrives_whole() {
     };
     let bytes = set.encoded_len();
     assert!((CALL_BYTES_MAX..SESSION_BYTES_MAX).contains(&bytes), "{bytes}");
-    let says = Says(wire::SessionDown {
+    let dispatcher = StubDispatcher(wire::SessionDown {
         message: Some(Message::Assignments(set)),
     });
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-    let at = listener.local_addr().expect("an address");
-    let server = DispatcherServer::new(says).max_encoding_message_size(SESSION_BYTES_MAX);
+    let address = listener.local_addr().expect("an address");
+    let server = DispatcherServer::new(dispatcher).max_encoding_message_size(SESSION_BYTES_MAX);
     let serving = Server::builder().add_service(server);
     tokio::spawn(serving.serve_with_incoming(TcpListenerStream::new(listener)));
-    let channel = Channel::from_shared(format!("http://{at}")).expect("an address");
+    let channel = Channel::from_shared(format!("http://{address}")).expect("an address");
     let channel = channel.connect().await.expect("it listens");
-    let asked = futures::stream::iter([wire::SessionUp::default()]);
+    let requests = futures::stream::iter([wire::SessionUp::default()]);
     let mut down = client(channel)
-        .session(asked)
+        .session(requests)
         .await
         .expect("a session")
         .into_inner();
@@ -111,6 +111,6 @@ async fn a_complete_view_of_twenty_thousand_endpoints_arrives_whole() {
     let Some(Message::Assignments(set)) = first.message else {
         panic!("not what was said");
     };
-    let taken = ViewChange::try_from(set.view.expect("a view")).expect("it is valid");
-    assert_eq!(taken, view);
+    let decoded = ViewChange::try_from(set.view.expect("a view")).expect("it is valid");
+    assert_eq!(decoded, view);
 }

@@ -11,46 +11,46 @@ use shoal_proto::usage::Usage;
 use shoal_proto::wire::{self, bulk_up::Message as Up};
 use tokio_util::sync::CancellationToken;
 
-use super::Link;
-use super::bulk::{Out, send};
-use crate::engine::{ContainerState, Engine, EngineResult, Listed};
+use super::SessionContext;
+use super::bulk::{BulkSender, send};
+use crate::engine::{ContainerState, Engine, EngineResult, ListedContainer};
 
 /// Maximum number of concurrent requests to the Engine.
-const AT_ONCE_MAX: usize = 16;
+const CONCURRENCY_MAX: usize = 16;
 /// Timeout of one container's stats request. A slower container is omitted.
-const ANSWER_WAIT: Duration = Duration::from_secs(3);
+const STATS_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout of a metrics scrape, after which all tasks are omitted. Prometheus times out after 10 s by
 /// default.
-const SCRAPE_WAIT: Duration = Duration::from_secs(8);
+const SCRAPE_TIMEOUT: Duration = Duration::from_secs(8);
 
-async fn measure_all(engine: &dyn Engine, cluster: ClusterId) -> EngineResult<Vec<(Listed, Usage)>> {
+async fn measure_all(engine: &dyn Engine, cluster: ClusterId) -> EngineResult<Vec<(ListedContainer, Usage)>> {
     let mut running = engine.list(cluster).await?;
-    running.retain(|one| one.state == ContainerState::Running);
-    let measured = futures::stream::iter(running).map(|one| async move {
+    running.retain(|container| container.state == ContainerState::Running);
+    let measured = futures::stream::iter(running).map(|container| async move {
         // Skip a container that has exited in the meantime.
-        let usage = tokio::time::timeout(ANSWER_WAIT, engine.usage(&one.id)).await;
-        Some((one, usage.ok()?.ok()?))
+        let usage = tokio::time::timeout(STATS_TIMEOUT, engine.usage(&container.id)).await;
+        Some((container, usage.ok()?.ok()?))
     });
-    let measured: Vec<_> = measured.buffer_unordered(AT_ONCE_MAX).collect().await;
+    let measured: Vec<_> = measured.buffer_unordered(CONCURRENCY_MAX).collect().await;
     Ok(measured.into_iter().flatten().collect())
 }
 
-pub(super) async fn measure(link: &Link, out: &Out, request: u64) -> Result<(), String> {
-    let measured = measure_all(&*link.engine, link.facts.cluster)
+pub(super) async fn measure(context: &SessionContext, out: &BulkSender, request: u64) -> Result<(), String> {
+    let measured = measure_all(&*context.engine, context.facts.cluster)
         .await
         .map_err(|error| error.to_string())?;
     let tasks = measured
         .into_iter()
-        .map(|(one, usage)| wire::TaskUsage::of(one.task, usage))
+        .map(|(container, usage)| wire::TaskUsage::new(container.task, usage))
         .collect();
     send(out, Up::Usage(wire::NodeUsage { request, tasks })).await
 }
 
 /// Adds the usage of this node's tasks to `/metrics` until `stop` is cancelled.
-pub fn export(link: &Link, stop: CancellationToken) -> impl Future<Output = ()> + use<> {
-    let (engine, cluster) = (Arc::clone(&link.engine), link.facts.cluster);
+pub fn export(context: &SessionContext, stop: CancellationToken) -> impl Future<Output = ()> + use<> {
+    let (engine, cluster) = (Arc::clone(&context.engine), context.facts.cluster);
     let collect = move || {
-        tokio::time::timeout(SCRAPE_WAIT, metrics(Arc::clone(&engine), cluster))
+        tokio::time::timeout(SCRAPE_TIMEOUT, metrics(Arc::clone(&engine), cluster))
             .map(Result::unwrap_or_default)
             .boxed()
     };

@@ -5,114 +5,114 @@ use std::sync::Arc;
 use shoal_proto::wire::{self, bulk_up::Message as Up};
 use tokio::sync::mpsc;
 
-use super::Link;
-use super::bulk::{Input, Out, send};
-use crate::engine::{ContainerState, Maker, VolumeSeen, VolumeUser};
-use crate::volumes::{self, Hooks, Live, Replace, Sizes};
+use super::SessionContext;
+use super::bulk::{BulkInput, BulkSender, send};
+use crate::engine::{ContainerState, ContainerOwner, ObservedVolume, VolumeUser};
+use crate::volumes::{self, BackupHooks, LiveBackup, ReplacePolicy, SizeMode};
 
 /// Number of backup chunks buffered between the Engine and the connection.
-const PIECES_MAX: usize = 4;
+const CHUNKS_MAX: usize = 4;
 
-pub(super) async fn look(
-    link: &Link,
-    out: &Out,
+pub(super) async fn list(
+    context: &SessionContext,
+    out: &BulkSender,
     request: u64,
-    asked: wire::LookAtVolumes,
+    params: wire::LookAtVolumes,
 ) -> Result<(), String> {
-    let sizes = if asked.sizes { Sizes::Count } else { Sizes::Leave };
-    let found = volumes::look(&*link.engine, link.facts.cluster, sizes).await;
-    let found = found.map_err(|error| error.to_string())?;
-    let volumes = found
+    let sizes = if params.sizes { SizeMode::Measure } else { SizeMode::Skip };
+    let listed = volumes::list(&*context.engine, context.facts.cluster, sizes).await;
+    let listed = listed.map_err(|error| error.to_string())?;
+    let volumes = listed
         .into_iter()
-        .map(|(volume, size)| seen(volume, size))
+        .map(|(volume, size)| encode_volume(volume, size))
         .collect();
     send(out, Up::Volumes(wire::VolumeReport { request, volumes })).await
 }
 
-pub(super) async fn remove(link: &Link, asked: wire::RemoveVolumeOnNode) -> Result<(), String> {
-    let removed = volumes::remove(&*link.engine, link.facts.cluster, &asked.name).await;
+pub(super) async fn remove(context: &SessionContext, params: wire::RemoveVolumeOnNode) -> Result<(), String> {
+    let removed = volumes::remove(&*context.engine, context.facts.cluster, &params.name).await;
     removed.map_err(|error| error.to_string())
 }
 
-pub(super) async fn save(
-    link: &Link,
-    out: &Out,
+pub(super) async fn backup(
+    context: &SessionContext,
+    out: &BulkSender,
     request: u64,
-    asked: wire::SaveVolumeOnNode,
+    params: wire::SaveVolumeOnNode,
 ) -> Result<(), String> {
     tracing::info!(
-        operator = asked.operator,
-        volume = asked.name,
+        operator = params.operator,
+        volume = params.name,
         "backup of a volume"
     );
     send(out, Up::Open(wire::PipeOpen { request })).await?;
-    let live = if asked.live { Live::Allowed } else { Live::Refused };
-    let hooks = Hooks {
-        before: asked.before,
-        after: asked.after,
+    let live = if params.live { LiveBackup::Allowed } else { LiveBackup::Forbidden };
+    let hooks = BackupHooks {
+        before: params.before,
+        after: params.after,
     };
-    let (to, mut pieces) = mpsc::channel(PIECES_MAX);
-    let (engine, cluster) = (Arc::clone(&link.engine), link.facts.cluster);
+    let (sender, mut chunks) = mpsc::channel(CHUNKS_MAX);
+    let (engine, cluster) = (Arc::clone(&context.engine), context.facts.cluster);
     // Spawned so that the `after` hook runs even if the client disconnects. The backup itself stops soon
     // after the receiver is dropped.
     let saving = tokio::spawn(async move {
-        volumes::save_between(&engine, cluster, (&asked.name, live), &hooks, to).await
+        volumes::backup_with_hooks(&engine, cluster, (&params.name, live), &hooks, sender).await
     });
-    while let Some(piece) = pieces.recv().await {
-        let piece = wire::Piece {
+    while let Some(chunk) = chunks.recv().await {
+        let chunk = wire::Piece {
             request,
             stderr: false,
-            bytes: piece.into(),
+            bytes: chunk.into(),
         };
-        send(out, Up::Piece(piece)).await?;
+        send(out, Up::Piece(chunk)).await?;
     }
     let saved = saving.await.map_err(|error| error.to_string())?;
     saved.map_err(|error| error.to_string())
 }
 
-pub(super) async fn fill(
-    link: &Link,
-    out: &Out,
+pub(super) async fn restore(
+    context: &SessionContext,
+    out: &BulkSender,
     request: u64,
-    asked: wire::FillVolumeOnNode,
-    mut input: mpsc::Receiver<Input>,
+    params: wire::FillVolumeOnNode,
+    mut input: mpsc::Receiver<BulkInput>,
 ) -> Result<(), String> {
     tracing::info!(
-        operator = asked.operator,
-        volume = asked.name,
+        operator = params.operator,
+        volume = params.name,
         "restore of a volume"
     );
     send(out, Up::Open(wire::PipeOpen { request })).await?;
-    let replace = if asked.replace {
-        Replace::Allowed
+    let replace = if params.replace {
+        ReplacePolicy::Allowed
     } else {
-        Replace::Refused
+        ReplacePolicy::Forbidden
     };
-    let (to, incoming) = mpsc::channel(PIECES_MAX);
-    let (engine, cluster) = (Arc::clone(&link.engine), link.facts.cluster);
+    let (sender, incoming) = mpsc::channel(CHUNKS_MAX);
+    let (engine, cluster) = (Arc::clone(&context.engine), context.facts.cluster);
     // Spawned so that cleanup runs even if the client disconnects. The restore then fails on the truncated
     // input.
-    let mut filling =
+    let mut restoring =
         tokio::spawn(
-            async move { volumes::restore(&*engine, cluster, (&asked.name, replace), incoming).await },
+            async move { volumes::restore(&*engine, cluster, (&params.name, replace), incoming).await },
         );
-    let feeding = async move {
-        while let Some(Input::Piece(bytes)) = input.recv().await {
-            if to.send(bytes.into()).await.is_err() {
+    let forwarding = async move {
+        while let Some(BulkInput::Chunk(bytes)) = input.recv().await {
+            if sender.send(bytes.into()).await.is_err() {
                 return;
             }
         }
     };
-    let filled = tokio::select! {
-        filled = &mut filling => filled,
-        () = feeding => filling.await,
+    let restored = tokio::select! {
+        restored = &mut restoring => restored,
+        () = forwarding => restoring.await,
     };
-    filled
+    restored
         .map_err(|error| error.to_string())?
         .map_err(|error| error.to_string())
 }
 
-fn seen(volume: VolumeSeen, size_bytes: Option<u64>) -> wire::VolumeSeen {
+fn encode_volume(volume: ObservedVolume, size_bytes: Option<u64>) -> wire::VolumeSeen {
     wire::VolumeSeen {
         name: volume.plan.name,
         driver: volume.plan.driver,
@@ -126,14 +126,14 @@ fn seen(volume: VolumeSeen, size_bytes: Option<u64>) -> wire::VolumeSeen {
 }
 
 fn user(user: VolumeUser) -> wire::VolumeUser {
-    let task_id = match user.maker {
-        Maker::Task(task) => task.to_string(),
-        Maker::Carrier | Maker::Stranger => String::new(),
+    let task_id = match user.owner {
+        ContainerOwner::Task(task) => task.to_string(),
+        ContainerOwner::VolumeHelper | ContainerOwner::Foreign => String::new(),
     };
     wire::VolumeUser {
         container: user.name,
         task_id,
         ended: user.state == ContainerState::Exited,
-        writes: user.writes,
+        writes: user.writable,
     }
 }

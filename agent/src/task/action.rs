@@ -7,7 +7,7 @@ use crate::engine::EngineError;
 
 /// The kind of work in progress for a task. A task has at most one job at a time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Job {
+pub enum TaskJob {
     /// Pull the image and create the networks, volumes, files and container.
     Prepare,
     /// Start the container.
@@ -22,7 +22,7 @@ pub enum Job {
 
 /// The result of a job, or a progress update from it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Outcome {
+pub enum JobOutcome {
     /// The container was created. Holds its id.
     Prepared(String),
     /// The job succeeded. The next observation of the container determines the task's state.
@@ -34,12 +34,12 @@ pub enum Outcome {
     /// A progress message from a job that is still running.
     Progress(String),
     /// A prerequisite is not available yet, and the job will be retried. Holds the status message.
-    Later(String),
+    Deferred(String),
 }
 
 /// An operation to perform for a task. The string in a variant is the container id.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Action {
+pub enum TaskAction {
     /// Prepare the task until it is ready to start.
     Prepare(TaskId),
     /// Cancel the task's preparation or its `post_start` hooks.
@@ -54,17 +54,17 @@ pub enum Action {
     Remove(TaskId, String),
 }
 
-impl Action {
+impl TaskAction {
     /// Returns the job that this action starts, or `None` for a cancellation.
     #[must_use]
-    pub fn job(&self) -> Option<Job> {
+    pub fn job(&self) -> Option<TaskJob> {
         match self {
-            Self::Prepare(_) => Some(Job::Prepare),
+            Self::Prepare(_) => Some(TaskJob::Prepare),
             Self::Cancel(_) => None,
-            Self::Start(..) => Some(Job::Start),
-            Self::PostStart(..) => Some(Job::PostStart),
-            Self::Stop(..) => Some(Job::Stop),
-            Self::Remove(..) => Some(Job::Remove),
+            Self::Start(..) => Some(TaskJob::Start),
+            Self::PostStart(..) => Some(TaskJob::PostStart),
+            Self::Stop(..) => Some(TaskJob::Stop),
+            Self::Remove(..) => Some(TaskJob::Remove),
         }
     }
 

@@ -5,19 +5,19 @@ use shoal_proto::reason::Reason;
 use shoal_proto::task::TaskState;
 use shoal_proto::time::Timestamp;
 
-use super::end::{End, own_end};
-use super::{Ending, PostStart, Record, Started, Wanted, World};
-use crate::assignments::Assigned;
-use crate::engine::{ContainerState, Health, Observed};
+use super::end::{Termination, classify_exit};
+use super::{StopCause, PostStartState, TaskRecord, RunEnvironment, DesiredTask, NodeEnv};
+use crate::assignments::AssignedTask;
+use crate::engine::{ContainerState, Health, ObservedContainer};
 
 /// Exit code of a process that was killed with SIGKILL (128 + 9).
-const KILLED: i64 = 137;
+const SIGKILL_EXIT_CODE: i64 = 137;
 /// How long to wait after such an exit for a removal that may follow.
-const KILL_PAUSE_MS: u64 = 300;
+const REMOVAL_WAIT_MS: u64 = 300;
 
-impl Record {
+impl TaskRecord {
     /// Records the container's id, ports, health and exit in the task's status.
-    pub(super) fn notice(&mut self, wanted: Wanted<'_>, seen: &Observed, world: &World, instance: &str) {
+    pub(super) fn observe(&mut self, desired: DesiredTask<'_>, seen: &ObservedContainer, env: &NodeEnv, instance: &str) {
         if self.status.state.is_terminal() {
             return;
         }
@@ -28,22 +28,22 @@ impl Record {
             status.version += 1;
         }
         match seen.state {
-            ContainerState::Running => self.notice_running(wanted, seen, world, instance),
-            ContainerState::Exited => self.notice_end(seen, world, instance),
+            ContainerState::Running => self.observe_running(desired, seen, env, instance),
+            ContainerState::Exited => self.observe_exit(seen, env, instance),
             ContainerState::Created | ContainerState::Removing => {}
         }
     }
 
     /// Returns whether `post_start` hooks must still finish before the task counts as running.
-    pub(super) fn has_hooks_left(&self, assigned: &Assigned) -> bool {
-        self.post_start != PostStart::Done && !assigned.template.container.hooks.post_start.is_empty()
+    pub(super) fn has_pending_hooks(&self, assigned: &AssignedTask) -> bool {
+        self.post_start != PostStartState::Done && !assigned.template.container.hooks.post_start.is_empty()
     }
 
-    fn notice_running(&mut self, wanted: Wanted<'_>, seen: &Observed, world: &World, instance: &str) {
-        let is_known = |started: &Started| started.boot == world.boot && started.instance == instance;
+    fn observe_running(&mut self, desired: DesiredTask<'_>, seen: &ObservedContainer, env: &NodeEnv, instance: &str) {
+        let is_known = |started: &RunEnvironment| started.boot == env.boot && started.instance == instance;
         if !self.started.as_ref().is_some_and(is_known) {
-            self.started = Some(Started {
-                boot: world.boot.clone(),
+            self.started = Some(RunEnvironment {
+                boot: env.boot.clone(),
                 instance: instance.to_owned(),
             });
         }
@@ -54,77 +54,77 @@ impl Record {
             status.healthy = healthy;
             status.version += 1;
         }
-        let starts = match wanted {
-            Wanted::Assigned(assigned, _) => self.has_hooks_left(assigned),
-            Wanted::Gone => self.post_start == PostStart::Begun,
+        let hooks_pending = match desired {
+            DesiredTask::Assigned(assigned, _) => self.has_pending_hooks(assigned),
+            DesiredTask::Removed => self.post_start == PostStartState::InProgress,
         };
         match &seen.health {
-            None | Some(Health::Healthy) if starts => {
-                self.go(TaskState::Starting, "runs its post_start hooks", world.now);
+            None | Some(Health::Healthy) if hooks_pending => {
+                self.advance(TaskState::Starting, "runs its post_start hooks", env.now);
             }
             None | Some(Health::Healthy) => {
                 let warning = self.warning.clone();
-                self.go(TaskState::Running, &warning, world.now);
+                self.advance(TaskState::Running, &warning, env.now);
             }
             Some(Health::Starting) if self.status.state < TaskState::Running => {
-                self.go(TaskState::Starting, "waits for its health check", world.now);
+                self.advance(TaskState::Starting, "waits for its health check", env.now);
             }
             Some(Health::Starting) => {}
-            Some(Health::Unhealthy(output)) if self.ending.is_none() => {
-                self.ending = Some(Ending::Unhealthy(output.clone()));
+            Some(Health::Unhealthy(output)) if self.stop_cause.is_none() => {
+                self.stop_cause = Some(StopCause::Unhealthy(output.clone()));
             }
             Some(Health::Unhealthy(_)) => {}
         }
     }
 
-    fn notice_end(&mut self, seen: &Observed, world: &World, instance: &str) {
+    fn observe_exit(&mut self, seen: &ObservedContainer, env: &NodeEnv, instance: &str) {
         let exit_code = seen.exit_code;
-        let none = |reason: Reason| End::of_others(exit_code, reason);
-        let (state, end) = match &self.ending {
-            Some(Ending::Word) => return,
-            Some(Ending::Unhealthy(output)) => {
+        let external = |reason: Reason| Termination::external(exit_code, reason);
+        let (state, termination) = match &self.stop_cause {
+            Some(StopCause::Requested) => return,
+            Some(StopCause::Unhealthy(output)) => {
                 let message = format!("unhealthy container: {output}");
-                (TaskState::Failed, End::exit(exit_code, message))
+                (TaskState::Failed, Termination::exit(exit_code, message))
             }
-            Some(Ending::Hook(words)) => {
-                let message = format!("post_start hook: {words}");
-                (TaskState::Failed, End::exit(exit_code, message))
+            Some(StopCause::Hook(error)) => {
+                let message = format!("post_start hook: {error}");
+                (TaskState::Failed, Termination::exit(exit_code, message))
             }
-            Some(Ending::Interrupted) => {
-                let why = "its agent stopped while its post_start hooks ran";
-                (TaskState::Failed, none(Reason::Other(why.to_owned())))
+            Some(StopCause::Interrupted) => {
+                let detail = "its agent stopped while its post_start hooks ran";
+                (TaskState::Failed, external(Reason::Other(detail.to_owned())))
             }
             None => {
                 let boot = self
                     .started
                     .as_ref()
                     .map_or(seen.boot.as_str(), |started| started.boot.as_str());
-                let life = self.started.as_ref().map(|started| started.instance.as_str());
-                if boot != world.boot {
-                    (TaskState::Failed, none(Reason::HostRebooted))
-                } else if life.is_some_and(|life| life != instance) {
-                    (TaskState::Failed, none(Reason::EngineRestarted))
-                } else if self.may_be_going(seen, world.now) {
+                let started_instance = self.started.as_ref().map(|started| started.instance.as_str());
+                if boot != env.boot {
+                    (TaskState::Failed, external(Reason::HostRebooted))
+                } else if started_instance.is_some_and(|started_instance| started_instance != instance) {
+                    (TaskState::Failed, external(Reason::EngineRestarted))
+                } else if self.awaits_removal(seen, env.now) {
                     return;
                 } else {
-                    own_end(seen)
+                    classify_exit(seen)
                 }
             }
         };
-        self.end(state, end, world.now);
+        self.end(state, termination, env.now);
     }
 
     /// Returns whether to postpone classifying a SIGKILL exit. `docker rm -f` kills the container before
     /// removing it, and a removal is not the task's fault.
-    fn may_be_going(&mut self, seen: &Observed, now: Timestamp) -> bool {
-        if seen.exit_code != Some(KILLED) || seen.oom_killed {
+    fn awaits_removal(&mut self, seen: &ObservedContainer, now: Timestamp) -> bool {
+        if seen.exit_code != Some(SIGKILL_EXIT_CODE) || seen.oom_killed {
             return false;
         }
         let since = *self.killed_since.get_or_insert(now);
-        let over = now.ms_since(since) >= KILL_PAUSE_MS;
-        if !over {
-            self.not_before = Some(since + KILL_PAUSE_MS);
+        let expired = now.ms_since(since) >= REMOVAL_WAIT_MS;
+        if !expired {
+            self.not_before = Some(since + REMOVAL_WAIT_MS);
         }
-        !over
+        !expired
     }
 }

@@ -5,9 +5,9 @@ use shoal_proto::node::HOST_SHUTDOWN;
 use shoal_proto::reason::Reason;
 use shoal_proto::task::TaskState;
 
-use super::end::End;
-use super::{Action, Job, Record, World};
-use crate::engine::{ContainerState, Observed};
+use super::end::Termination;
+use super::{TaskAction, TaskJob, TaskRecord, NodeEnv};
+use crate::engine::{ContainerState, ObservedContainer};
 
 /// How far a host shutdown has progressed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -18,32 +18,32 @@ pub enum ShutdownPhase {
     Stopping,
 }
 
-impl Record {
-    /// Replaces [`Record::step`] during a host shutdown, for tasks that the managers have not stopped.
+impl TaskRecord {
+    /// Replaces [`TaskRecord::step`] during a host shutdown, for tasks that the managers have not stopped.
     pub fn step_shutdown(
         &mut self,
         phase: ShutdownPhase,
-        container: Option<&Observed>,
-        world: &World,
-    ) -> Option<Action> {
-        world.instance.as_ref()?;
+        container: Option<&ObservedContainer>,
+        env: &NodeEnv,
+    ) -> Option<TaskAction> {
+        env.instance.as_ref()?;
         if let Some(job) = self.job {
-            return matches!(job, Job::Prepare | Job::PostStart).then_some(Action::Cancel(self.task));
+            return matches!(job, TaskJob::Prepare | TaskJob::PostStart).then_some(TaskAction::Cancel(self.task));
         }
         let seen = container?;
         if seen.state != ContainerState::Running {
             // This includes a container that never started: its secret files do not survive the reboot.
-            let end = End::of_others(seen.exit_code, Reason::HostRebooted);
-            self.end(TaskState::Failed, end, world.now);
+            let termination = Termination::external(seen.exit_code, Reason::HostRebooted);
+            self.end(TaskState::Failed, termination, env.now);
             return None;
         }
-        if phase == ShutdownPhase::Draining || self.not_before.is_some_and(|then| then > world.now) {
+        if phase == ShutdownPhase::Draining || self.not_before.is_some_and(|retry_at| retry_at > env.now) {
             return None;
         }
         let message = format!("stopping: {HOST_SHUTDOWN}");
-        self.go(self.status.state, &message, world.now);
-        self.job = Some(Job::Stop);
-        Some(Action::Stop(self.task, seen.id.clone()))
+        self.advance(self.status.state, &message, env.now);
+        self.job = Some(TaskJob::Stop);
+        Some(TaskAction::Stop(self.task, seen.id.clone()))
     }
 }
 
@@ -54,21 +54,21 @@ mod tests {
 
     use super::ShutdownPhase;
     use crate::engine::ContainerState;
-    use crate::testing::{Bench, assigned};
+    use crate::testing::{SimulatedNode, assigned};
 
-    fn bench_with_running_task() -> Bench {
-        let mut bench = Bench::new();
+    fn bench_with_running_task() -> SimulatedNode {
+        let mut bench = SimulatedNode::new();
         bench.assign(vec![assigned(1, DesiredState::Running)]);
         bench.settle();
         bench
     }
 
-    fn enter(bench: &mut Bench, phase: ShutdownPhase) {
+    fn enter(bench: &mut SimulatedNode, phase: ShutdownPhase) {
         bench.local.shutdown = Some(phase);
         bench.settle();
     }
 
-    fn assert_not_counted(bench: &Bench) {
+    fn assert_not_counted(bench: &SimulatedNode) {
         let status = bench.status(1);
         assert_eq!((status.state, status.fault), (TaskState::Failed, Fault::None));
         assert_eq!(status.reason.as_deref(), Some(&Reason::HostRebooted));

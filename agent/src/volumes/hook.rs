@@ -7,11 +7,11 @@ use shoal_proto::command::CommandSpec;
 use shoal_proto::id::ClusterId;
 
 use super::{VolumeError, find};
-use crate::engine::{ContainerState, Engine, Maker, exec};
+use crate::engine::{ContainerState, Engine, ContainerOwner, exec};
 
 /// The shell commands to run around a backup. An empty command is skipped.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Hooks {
+pub struct BackupHooks {
     /// Runs before the files are read.
     pub before: String,
     /// Runs after the backup, even if it failed.
@@ -19,35 +19,35 @@ pub struct Hooks {
 }
 
 /// Returns the container of a running task that uses the volume, for the hooks to run in.
-pub(super) async fn container(
+pub(super) async fn find_container(
     engine: &dyn Engine,
     cluster: ClusterId,
     volume: &str,
 ) -> Result<String, VolumeError> {
-    let found = find(engine, cluster, volume).await?;
-    let found = found.ok_or_else(|| VolumeError::Missing(volume.to_owned()))?;
-    let runs = |maker, state| matches!(maker, Maker::Task(_)) && state == ContainerState::Running;
-    let user = found.users.into_iter().find(|user| runs(user.maker, user.state));
+    let existing = find(engine, cluster, volume).await?;
+    let existing = existing.ok_or_else(|| VolumeError::Missing(volume.to_owned()))?;
+    let runs = |maker, state| matches!(maker, ContainerOwner::Task(_)) && state == ContainerState::Running;
+    let user = existing.users.into_iter().find(|user| runs(user.owner, user.state));
     let user = user.ok_or_else(|| VolumeError::NoTask(volume.to_owned()))?;
     Ok(user.container)
 }
 
 /// Runs a command with `sh -c` and waits for it to exit. Dropping the future terminates the command.
-pub(super) async fn run(engine: &Arc<dyn Engine>, container: &str, command: &str) -> Result<(), VolumeError> {
+pub(super) async fn run(engine: &Arc<dyn Engine>, find_container: &str, command: &str) -> Result<(), VolumeError> {
     if command.is_empty() {
         return Ok(());
     }
     let spec = CommandSpec {
-        words: ["sh", "-c", command].map(str::to_owned).into(),
+        argv: ["sh", "-c", command].map(str::to_owned).into(),
         ..CommandSpec::default()
     };
-    let ended = exec::run(engine, container, &spec).await?;
-    match ended.code {
+    let result = exec::run(engine, find_container, &spec).await?;
+    match result.code {
         0 => Ok(()),
         code => Err(VolumeError::Hook {
             command: command.to_owned(),
             code,
-            said: ended.said,
+            output: result.output,
         }),
     }
 }

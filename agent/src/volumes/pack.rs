@@ -7,23 +7,23 @@ use std::io::{Read as _, Write as _};
 use bytes::Bytes;
 use flate2::write::GzEncoder;
 use flate2::{Compression, GzBuilder};
-use shoal_proto::backup::Sum;
+use shoal_proto::backup::Checksum;
 
 /// Maximum size of an output chunk, which fits into one message between agent and manager.
-const PIECE_MAX: usize = 64 * 1_024;
+const CHUNK_BYTES_MAX: usize = 64 * 1_024;
 /// Compressed bytes to buffer before emitting a chunk.
-const PIECE_MIN: usize = 32 * 1_024;
+const CHUNK_BYTES_MIN: usize = 32 * 1_024;
 
 /// Compresses and checksums a backup as it is streamed.
-pub(super) struct Pack {
-    packer: GzEncoder<Vec<u8>>,
-    sum: Sum,
+pub(super) struct BackupEncoder {
+    encoder: GzEncoder<Vec<u8>>,
+    checksum: Checksum,
 }
 
 /// Reads the volume's labels from the first bytes of a backup. Returns an empty map if they cannot be parsed.
 pub(super) fn labels(first: &[u8]) -> BTreeMap<String, String> {
-    let unpacking = flate2::bufread::GzDecoder::new(first);
-    let comment = unpacking.header().and_then(flate2::GzHeader::comment);
+    let decoder = flate2::bufread::GzDecoder::new(first);
+    let comment = decoder.header().and_then(flate2::GzHeader::comment);
     comment
         .and_then(|text| serde_json::from_slice(text).ok())
         .unwrap_or_default()
@@ -31,7 +31,7 @@ pub(super) fn labels(first: &[u8]) -> BTreeMap<String, String> {
 
 /// Returns whether the archive's first entry is the `data` directory, as it is in the backup of an empty
 /// volume.
-pub(super) fn begins_with_data_folder(first: &[u8]) -> bool {
+pub(super) fn starts_with_data_dir(first: &[u8]) -> bool {
     // Read three tar blocks, because an extended header may precede the first entry.
     let mut start = Vec::new();
     flate2::bufread::GzDecoder::new(first)
@@ -43,46 +43,46 @@ pub(super) fn begins_with_data_folder(first: &[u8]) -> bool {
         .any(|block| block.starts_with(b"data/\0") || block.starts_with(b"./data/\0"))
 }
 
-impl Pack {
+impl BackupEncoder {
     /// Starts the backup of a volume with these labels.
     pub(super) fn new(labels: &BTreeMap<String, String>) -> Self {
         let text = serde_json::to_string(labels).expect("texts can be written");
         // The fast level is twice as fast as the default, and its output is about 10% larger.
-        let packer = GzBuilder::new()
+        let encoder = GzBuilder::new()
             .comment(text)
             .write(Vec::new(), Compression::fast());
         Self {
-            packer,
-            sum: Sum::default(),
+            encoder,
+            checksum: Checksum::default(),
         }
     }
 
     /// Compresses `bytes`. Returns the output chunks once enough output has accumulated.
     pub(super) fn add(&mut self, bytes: &[u8]) -> Vec<Bytes> {
-        self.packer.write_all(bytes).expect("memory takes every byte");
-        if self.packer.get_ref().len() < PIECE_MIN {
+        self.encoder.write_all(bytes).expect("memory takes every byte");
+        if self.encoder.get_ref().len() < CHUNK_BYTES_MIN {
             return Vec::new();
         }
-        let packed = std::mem::take(self.packer.get_mut());
-        self.hand_on(packed)
+        let compressed = std::mem::take(self.encoder.get_mut());
+        self.emit_chunks(compressed)
     }
 
     /// Finishes the backup. Returns the remaining chunks and the checksum trailer.
-    pub(super) fn end(mut self) -> Vec<Bytes> {
-        let packer = std::mem::replace(&mut self.packer, GzEncoder::new(Vec::new(), Compression::none()));
-        let rest = packer.finish().expect("memory takes every byte");
-        let mut pieces = self.hand_on(rest);
-        pieces.push(Bytes::copy_from_slice(&self.sum.end()));
-        pieces
+    pub(super) fn finish(mut self) -> Vec<Bytes> {
+        let encoder = std::mem::replace(&mut self.encoder, GzEncoder::new(Vec::new(), Compression::none()));
+        let rest = encoder.finish().expect("memory takes every byte");
+        let mut chunks = self.emit_chunks(rest);
+        chunks.push(Bytes::copy_from_slice(&self.checksum.finish()));
+        chunks
     }
 
-    fn hand_on(&mut self, packed: Vec<u8>) -> Vec<Bytes> {
-        self.sum.add(&packed);
-        let mut rest = Bytes::from(packed);
-        let mut pieces = Vec::new();
+    fn emit_chunks(&mut self, compressed: Vec<u8>) -> Vec<Bytes> {
+        self.checksum.update(&compressed);
+        let mut rest = Bytes::from(compressed);
+        let mut chunks = Vec::new();
         while !rest.is_empty() {
-            pieces.push(rest.split_to(rest.len().min(PIECE_MAX)));
+            chunks.push(rest.split_to(rest.len().min(CHUNK_BYTES_MAX)));
         }
-        pieces
+        chunks
     }
 }

@@ -10,36 +10,36 @@ const BLOCK_BYTES: u64 = 512;
 
 /// Returns the disk usage of each directory in bytes, in order. An entry is `None` if no path was given, the
 /// directory could not be read or the time ran out.
-pub(super) async fn on_disk(folders: Vec<Option<PathBuf>>, within: Duration) -> Vec<Option<u64>> {
-    let known = folders.len();
-    let until = Instant::now() + within;
+pub(super) async fn disk_usage(dirs: Vec<Option<PathBuf>>, timeout: Duration) -> Vec<Option<u64>> {
+    let len = dirs.len();
+    let deadline = Instant::now() + timeout;
     let count = move || {
-        let each = folders.into_iter().map(|folder| bytes_in(&folder?, until));
+        let each = dirs.into_iter().map(|dir| dir_size(&dir?, deadline));
         each.collect::<Vec<_>>()
     };
     let counted = tokio::task::spawn_blocking(count).await;
-    counted.unwrap_or_else(|_| vec![None; known])
+    counted.unwrap_or_else(|_| vec![None; len])
 }
 
-fn bytes_in(folder: &Path, until: Instant) -> Option<u64> {
+fn dir_size(dir: &Path, deadline: Instant) -> Option<u64> {
     let mut bytes = 0;
     // Count a file with several hard links only once.
     let mut linked = BTreeSet::new();
-    let mut open = vec![folder.to_owned()];
-    while let Some(folder) = open.pop() {
-        for entry in std::fs::read_dir(folder).ok()? {
-            if Instant::now() > until {
+    let mut pending = vec![dir.to_owned()];
+    while let Some(dir) = pending.pop() {
+        for entry in std::fs::read_dir(dir).ok()? {
+            if Instant::now() > deadline {
                 return None;
             }
             let entry = entry.ok()?;
             // Skip a file that was deleted during the walk.
-            let Ok(about) = entry.metadata() else { continue };
-            if about.nlink() > 1 && !about.is_dir() && !linked.insert(about.ino()) {
+            let Ok(metadata) = entry.metadata() else { continue };
+            if metadata.nlink() > 1 && !metadata.is_dir() && !linked.insert(metadata.ino()) {
                 continue;
             }
-            bytes += about.blocks() * BLOCK_BYTES;
-            if about.is_dir() {
-                open.push(entry.path());
+            bytes += metadata.blocks() * BLOCK_BYTES;
+            if metadata.is_dir() {
+                pending.push(entry.path());
             }
         }
     }
@@ -50,29 +50,29 @@ fn bytes_in(folder: &Path, until: Instant) -> Option<u64> {
 mod tests {
     use std::time::{Duration, Instant};
 
-    use super::{bytes_in, on_disk};
+    use super::{dir_size, disk_usage};
 
     #[test]
-    fn files_count_once_and_time_is_kept() {
-        let place = tempfile::tempdir().unwrap();
-        let deep = place.path().join("a/b");
+    fn counts_hard_links_once_and_respects_the_deadline() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let deep = temp_dir.path().join("a/b");
         std::fs::create_dir_all(&deep).unwrap();
         std::fs::write(deep.join("file"), vec![7; 100_000]).unwrap();
-        std::fs::hard_link(deep.join("file"), place.path().join("same")).unwrap();
-        let soon = Instant::now() + Duration::from_secs(60);
-        let bytes = bytes_in(place.path(), soon).unwrap();
+        std::fs::hard_link(deep.join("file"), temp_dir.path().join("same")).unwrap();
+        let deadline = Instant::now() + Duration::from_secs(60);
+        let bytes = dir_size(temp_dir.path(), deadline).unwrap();
         assert!((100_000..200_000).contains(&bytes), "{bytes}");
         assert_eq!(
-            bytes_in(place.path(), Instant::now() - Duration::from_secs(1)),
+            dir_size(temp_dir.path(), Instant::now() - Duration::from_secs(1)),
             None
         );
-        assert_eq!(bytes_in(&place.path().join("absent"), soon), None);
+        assert_eq!(dir_size(&temp_dir.path().join("absent"), deadline), None);
     }
 
     #[tokio::test]
-    async fn what_has_no_folder_has_no_size() {
-        let place = tempfile::tempdir().unwrap();
-        let folders = vec![None, Some(place.path().to_owned())];
-        assert_eq!(on_disk(folders, Duration::from_secs(60)).await, [None, Some(0)]);
+    async fn missing_path_has_no_size() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let dirs = vec![None, Some(temp_dir.path().to_owned())];
+        assert_eq!(disk_usage(dirs, Duration::from_secs(60)).await, [None, Some(0)]);
     }
 }

@@ -10,11 +10,11 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
 use futures::StreamExt as _;
-use shoal_agent::assignments::Assigned;
+use shoal_agent::assignments::AssignedTask;
 use shoal_agent::engine::docker::DockerEngine;
-use shoal_agent::engine::{ContainerState, Engine, LogQuery, Networks, NodeFacts, Observed, plan};
-use shoal_agent::network::ipv6::Ipv6;
-use shoal_agent::things::Sources;
+use shoal_agent::engine::{ContainerState, Engine, LogQuery, Networks, NodeInfo, ObservedContainer, plan};
+use shoal_agent::network::ipv6::Ipv6State;
+use shoal_agent::things::ResourceSources;
 use shoal_proto::id::{ClusterId, NodeId, RevisionId, ServiceId, TaskId};
 use shoal_proto::service::{SlotKey, TaskTemplate};
 use shoal_proto::task::{DesiredState, TaskStatus};
@@ -22,12 +22,12 @@ use shoal_proto::time::Timestamp;
 
 pub(crate) const IMAGE: &str = "shoal-test/busybox:1";
 /// Timeout of every wait in these tests.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(crate) struct Bed {
     pub(crate) dir: PathBuf,
     pub(crate) engine: Arc<DockerEngine>,
-    words: Mutex<ChildStdin>,
+    launcher_stdin: Mutex<ChildStdin>,
     _launcher: Mutex<Child>,
 }
 
@@ -37,7 +37,7 @@ pub(crate) fn shared() -> &'static Bed {
     BED.get_or_init(|| Bed::new(&[]))
 }
 
-fn number() -> u64 {
+fn next_id() -> u64 {
     static LAST: AtomicU64 = AtomicU64::new(1);
     LAST.fetch_add(1, Ordering::Relaxed)
 }
@@ -47,7 +47,7 @@ impl Bed {
         let dir = PathBuf::from(format!(
             "/var/tmp/shoal-engine-{}-{}",
             std::process::id(),
-            number()
+            next_id()
         ));
         std::fs::create_dir_all(&dir).expect("directory for the engine");
         let script = dir.join("bed.sh");
@@ -60,12 +60,12 @@ impl Bed {
             .stdout(Stdio::null())
             .spawn()
             .expect("sh starts");
-        let words = Mutex::new(launcher.stdin.take().expect("piped"));
+        let launcher_stdin = Mutex::new(launcher.stdin.take().expect("piped"));
         let engine = Arc::new(DockerEngine::new(&dir.join("docker.sock").to_string_lossy()));
         let bed = Self {
             dir,
             engine,
-            words,
+            launcher_stdin,
             _launcher: Mutex::new(launcher),
         };
         bed.wait_ready();
@@ -73,15 +73,15 @@ impl Bed {
         bed
     }
 
-    pub(crate) fn say(&self, word: &str) {
-        let mut words = self.words.lock().expect("lock");
-        writeln!(words, "{word}").expect("launcher listens");
-        words.flush().expect("launcher listens");
+    pub(crate) fn send_command(&self, command: &str) {
+        let mut stdin = self.launcher_stdin.lock().expect("lock");
+        writeln!(stdin, "{command}").expect("launcher listens");
+        stdin.flush().expect("launcher listens");
     }
 
     pub(crate) fn docker(&self, args: &[&str]) -> String {
-        let said = self.try_docker(args);
-        said.unwrap_or_else(|words| panic!("docker {args:?}: {words}"))
+        let result = self.try_docker(args);
+        result.unwrap_or_else(|stderr| panic!("docker {args:?}: {stderr}"))
     }
 
     pub(crate) fn try_docker(&self, args: &[&str]) -> Result<String, String> {
@@ -103,11 +103,11 @@ impl Bed {
             .enable_all()
             .build()
             .expect("runtime");
-        let until = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         while runtime.block_on(self.engine.info()).is_err() {
             let log = std::fs::read_to_string(self.dir.join("dockerd.log")).unwrap_or_default();
             assert!(
-                Instant::now() < until,
+                Instant::now() < deadline,
                 "dockerd does not come up (these tests need root): {log}"
             );
             std::thread::sleep(Duration::from_millis(50));
@@ -166,30 +166,30 @@ impl Bed {
 
     /// Creates and starts a container, waits for it to exit and removes it. Returns its final state and its
     /// output.
-    pub(crate) fn run(&self, assigned: &Assigned) -> (Observed, String) {
-        let made = plan(assigned, &Networks::new(), &facts()).expect("plan");
-        self.run_plan(&made)
+    pub(crate) fn run(&self, assigned: &AssignedTask) -> (ObservedContainer, String) {
+        let container_plan = plan(assigned, &Networks::new(), &facts()).expect("plan");
+        self.run_plan(&container_plan)
     }
 
-    pub(crate) fn run_plan(&self, made: &shoal_agent::engine::ContainerPlan) -> (Observed, String) {
-        block(async {
-            for network in &made.networks {
+    pub(crate) fn run_plan(&self, container_plan: &shoal_agent::engine::ContainerPlan) -> (ObservedContainer, String) {
+        block_on(async {
+            for network in &container_plan.networks {
                 self.engine.ensure_network(network).await.expect("network");
             }
-            for volume in &made.volumes {
+            for volume in &container_plan.volumes {
                 self.engine.ensure_volume(volume).await.expect("volume");
             }
-            let id = self.engine.create(made).await.expect("create");
+            let id = self.engine.create(container_plan).await.expect("create");
             self.engine.start(&id).await.expect("start");
-            let seen = self.until(&id, |seen| seen.state == ContainerState::Exited).await;
+            let seen = self.wait_for(&id, |seen| seen.state == ContainerState::Exited).await;
             let output = self.output(&id).await;
             self.engine.remove(&id).await.expect("remove");
             (seen, output)
         })
     }
 
-    pub(crate) async fn until(&self, id: &str, holds: impl Fn(&Observed) -> bool) -> Observed {
-        let until = Instant::now() + PATIENCE;
+    pub(crate) async fn wait_for(&self, id: &str, condition: impl Fn(&ObservedContainer) -> bool) -> ObservedContainer {
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             let seen = self
                 .engine
@@ -197,10 +197,10 @@ impl Bed {
                 .await
                 .expect("inspect")
                 .expect("container");
-            if holds(&seen) {
+            if condition(&seen) {
                 return seen;
             }
-            assert!(Instant::now() < until, "never: {seen:?}");
+            assert!(Instant::now() < deadline, "never: {seen:?}");
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
@@ -220,7 +220,7 @@ impl Bed {
     }
 }
 
-pub(crate) fn block<T>(future: impl Future<Output = T>) -> T {
+pub(crate) fn block_on<T>(future: impl Future<Output = T>) -> T {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
@@ -228,8 +228,8 @@ pub(crate) fn block<T>(future: impl Future<Output = T>) -> T {
     runtime.block_on(future)
 }
 
-pub(crate) fn facts() -> NodeFacts {
-    NodeFacts {
+pub(crate) fn facts() -> NodeInfo {
+    NodeInfo {
         cluster: ClusterId::new(Timestamp::from_ms(1), 1),
         node: NodeId::new(Timestamp::from_ms(2), 2),
         epoch: 1,
@@ -237,18 +237,18 @@ pub(crate) fn facts() -> NodeFacts {
         hostname: "h1".to_owned(),
         os: "linux".to_owned(),
         arch: "x86_64".to_owned(),
-        ipv6: Ipv6::There,
-        things: Sources::of_host("/nowhere".into()),
+        ipv6: Ipv6State::Enabled,
+        resource_sources: ResourceSources::with_file("/nowhere".into()),
     }
 }
 
 /// Returns a task with a unique id that runs `script` in a shell.
-pub(crate) fn shell(script: &str) -> Assigned {
+pub(crate) fn shell(script: &str) -> AssignedTask {
     let mut template = TaskTemplate::default();
     IMAGE.clone_into(&mut template.container.image);
     template.container.command = Some(vec!["sh".to_owned(), "-c".to_owned(), script.to_owned()]);
-    Assigned {
-        task: TaskId::new(Timestamp::from_ms(number()), 0),
+    AssignedTask {
+        task: TaskId::new(Timestamp::from_ms(next_id()), 0),
         service: ServiceId::new(Timestamp::from_ms(2), 2),
         service_name: "web".to_owned(),
         service_labels: BTreeMap::new(),
@@ -268,12 +268,12 @@ pub(crate) fn shell(script: &str) -> Assigned {
         spares: Vec::new(),
         status: TaskStatus::default(),
         addresses: BTreeMap::new(),
-        given: BTreeMap::new(),
+        generic_resources: BTreeMap::new(),
     }
 }
 
 /// Like `shell`, but applies `change` to the task template.
-pub(crate) fn shell_with(script: &str, change: impl FnOnce(&mut TaskTemplate)) -> Assigned {
+pub(crate) fn shell_with(script: &str, change: impl FnOnce(&mut TaskTemplate)) -> AssignedTask {
     let mut assigned = shell(script);
     change(Arc::make_mut(&mut assigned.template));
     assigned

@@ -3,28 +3,28 @@
 use futures::StreamExt as _;
 use shoal_agent::engine::exec::Execution;
 use shoal_agent::engine::{Engine, Networks, plan};
-use shoal_proto::command::{CommandSpec, TerminalSize, Tie};
+use shoal_proto::command::{CommandSpec, TerminalSize, AttachMode};
 use tokio::io::AsyncWriteExt as _;
 
-use crate::bed::{Bed, PATIENCE, block, facts, shared, shell};
+use crate::bed::{Bed, TIMEOUT, block_on, facts, shared, shell};
 
 /// A container that keeps running until it is removed.
-struct Place {
+struct RunningContainer {
     bed: &'static Bed,
     id: String,
 }
 
-impl Place {
+impl RunningContainer {
     async fn new(bed: &'static Bed) -> Self {
-        let made = plan(&shell("sleep 600"), &Networks::new(), &facts()).expect("plan");
-        let id = bed.engine.create(&made).await.expect("create");
+        let container_plan = plan(&shell("sleep 600"), &Networks::new(), &facts()).expect("plan");
+        let id = bed.engine.create(&container_plan).await.expect("create");
         bed.engine.start(&id).await.expect("start");
         Self { bed, id }
     }
 
     async fn exec(&self, script: &str, change: impl FnOnce(&mut CommandSpec)) -> Execution {
         let mut command = CommandSpec {
-            words: ["sh", "-c", script].map(str::to_owned).to_vec(),
+            argv: ["sh", "-c", script].map(str::to_owned).to_vec(),
             ..CommandSpec::default()
         };
         change(&mut command);
@@ -32,12 +32,12 @@ impl Place {
     }
 
     /// Waits for a command to exit. Returns its stdout, stderr and exit code.
-    async fn end(&self, mut execution: Execution) -> (String, String, i64) {
+    async fn wait(&self, mut execution: Execution) -> (String, String, i64) {
         let (mut out, mut err) = (Vec::new(), Vec::new());
         let reading = async {
-            while let Some(said) = execution.output.next().await {
-                let said = said.expect("output");
-                if said.stderr { &mut err } else { &mut out }.extend_from_slice(&said.bytes);
+            while let Some(frame) = execution.output.next().await {
+                let frame = frame.expect("output");
+                if frame.stderr { &mut err } else { &mut out }.extend_from_slice(&frame.bytes);
             }
             loop {
                 if let Some(code) = self.bed.engine.exit_code(&execution.id).await.expect("exit code") {
@@ -46,40 +46,40 @@ impl Place {
                 tokio::time::sleep(std::time::Duration::from_millis(20)).await;
             }
         };
-        let code = tokio::time::timeout(PATIENCE, reading).await.expect("it ends");
+        let code = tokio::time::timeout(TIMEOUT, reading).await.expect("it ends");
         let text = |bytes: Vec<u8>| String::from_utf8_lossy(&bytes).into_owned();
         (text(out), text(err), code)
     }
 }
 
 /// Runs a test with a running container and removes the container afterwards.
-fn beside(test: impl AsyncFnOnce(&Place)) {
+fn with_container(test: impl AsyncFnOnce(&RunningContainer)) {
     let bed = shared();
-    block(async {
-        let place = Place::new(bed).await;
-        test(&place).await;
-        bed.engine.remove(&place.id).await.expect("remove");
+    block_on(async {
+        let container = RunningContainer::new(bed).await;
+        test(&container).await;
+        bed.engine.remove(&container.id).await.expect("remove");
     });
 }
 
 #[test]
-fn a_command_has_its_user_folder_and_environment_both_streams_and_its_code() {
-    beside(async |place| {
+fn applies_user_directory_and_env_and_returns_output_and_exit_code() {
+    with_container(async |container| {
         let script = "echo $(id -u):$(id -g) $PWD $KEY $FROM_IMAGE; echo wrong >&2; exit 42";
-        let ran = place.exec(script, |command| {
+        let execution = container.exec(script, |command| {
             command.user = "1001:1002".to_owned();
             command.directory = "/data".to_owned();
             command.env = vec!["KEY=some value".to_owned()];
         });
-        let (out, err, code) = place.end(ran.await).await;
+        let (out, err, code) = container.wait(execution.await).await;
         assert_eq!(
             (out.as_str(), err.as_str(), code),
             ("1001:1002 /data some value yes\n", "wrong\n", 42)
         );
-        let absent = place
-            .exec("", |command| command.words = vec!["nosuch".to_owned()])
+        let absent = container
+            .exec("", |command| command.argv = vec!["nosuch".to_owned()])
             .await;
-        let (out, err, code) = place.end(absent).await;
+        let (out, err, code) = container.wait(absent).await;
         assert!(
             (126..=127).contains(&code) && format!("{out}{err}").contains("nosuch"),
             "{code} {out}{err}"
@@ -88,39 +88,39 @@ fn a_command_has_its_user_folder_and_environment_both_streams_and_its_code() {
 }
 
 #[test]
-fn a_megabyte_of_any_bytes_goes_in_and_out_and_the_end_of_input_is_heard() {
-    beside(async |place| {
-        let mut ran = place
-            .exec("cat", |command| command.tie = Tie::InputAndOutput)
+fn streams_a_megabyte_of_binary_data_and_forwards_eof() {
+    with_container(async |container| {
+        let mut execution = container
+            .exec("cat", |command| command.attach = AttachMode::InputAndOutput)
             .await;
         let sent: Vec<u8> = (0..1_000_000_u32).map(|n| (n % 251) as u8).collect();
-        let (mut input, bytes) = (ran.input.take().expect("input"), sent.clone());
+        let (mut input, bytes) = (execution.input.take().expect("input"), sent.clone());
         let writing = tokio::spawn(async move {
             input.write_all(&bytes).await.expect("it reads");
             input.shutdown().await.expect("it ends");
             input
         });
-        let mut back = Vec::new();
+        let mut received = Vec::new();
         let reading = async {
-            while let Some(said) = ran.output.next().await {
-                back.extend_from_slice(&said.expect("output").bytes);
+            while let Some(frame) = execution.output.next().await {
+                received.extend_from_slice(&frame.expect("output").bytes);
             }
         };
-        tokio::time::timeout(PATIENCE, reading).await.expect("it ends");
-        assert!(back == sent, "{} bytes came back", back.len());
+        tokio::time::timeout(TIMEOUT, reading).await.expect("it ends");
+        assert!(received == sent, "{} bytes came back", received.len());
         drop(writing.await);
     });
 }
 
 #[test]
-fn a_terminal_has_the_size_it_is_given_and_every_byte_passes() {
-    beside(async |place| {
+fn terminal_is_resized_and_passes_raw_bytes() {
+    with_container(async |container| {
         // Without a terminal, the first byte (0x01) would be parsed as the header of a multiplexed frame.
         let script = "stty -opost; printf '\\001\\n'; until [ \"$(stty size)\" = '33 99' ]; do sleep 0.1; done; \
                       echo ready; read -r line; stty size; echo \"$line\"";
-        let mut ran = place
+        let mut execution = container
             .exec(script, |command| {
-                command.tie = Tie::InputAndOutput;
+                command.attach = AttachMode::InputAndOutput;
                 command.terminal = Some(TerminalSize {
                     rows: 33,
                     columns: 99,
@@ -131,19 +131,19 @@ fn a_terminal_has_the_size_it_is_given_and_every_byte_passes() {
             rows: 11,
             columns: 22,
         };
-        let mut begun = Vec::new();
+        let mut received = Vec::new();
         let ready = async {
-            while !String::from_utf8_lossy(&begun).contains("ready") {
-                let said = ran.output.next().await.expect("more").expect("output");
-                begun.extend_from_slice(&said.bytes);
+            while !String::from_utf8_lossy(&received).contains("ready") {
+                let frame = execution.output.next().await.expect("more").expect("output");
+                received.extend_from_slice(&frame.bytes);
             }
         };
-        tokio::time::timeout(PATIENCE, ready).await.expect("its size");
-        assert!(begun.starts_with(b"\x01"), "{begun:?}");
-        place.bed.engine.resize(&ran.id, size).await.expect("resize");
-        let mut input = ran.input.take().expect("input");
+        tokio::time::timeout(TIMEOUT, ready).await.expect("its size");
+        assert!(received.starts_with(b"\x01"), "{received:?}");
+        container.bed.engine.resize(&execution.id, size).await.expect("resize");
+        let mut input = execution.input.take().expect("input");
         input.write_all(b"typed\n").await.expect("it reads");
-        let (out, _, code) = place.end(ran).await;
+        let (out, _, code) = container.wait(execution).await;
         assert!(
             out.contains("11 22") && out.ends_with("typed\n") && code == 0,
             "{code} {out:?}"
@@ -152,15 +152,15 @@ fn a_terminal_has_the_size_it_is_given_and_every_byte_passes() {
 }
 
 #[test]
-fn a_detached_command_runs_on_and_a_process_that_may_be_anybodys_is_left_alone() {
-    beside(async |place| {
-        let left = place
-            .exec("sleep 502", |command| command.tie = Tie::Nothing)
+fn detached_command_keeps_running_and_an_unverified_pid_is_not_signalled() {
+    with_container(async |container| {
+        let detached = container
+            .exec("sleep 502", |command| command.attach = AttachMode::Detached)
             .await;
         // The test Engine runs in its own PID namespace, so here the reported PID belongs to no process or to
         // an unrelated one.
-        let refused = place.bed.engine.hang_up(&left.id).await.expect_err("refused");
-        assert!(refused.to_string().ends_with("is left alone"), "{refused}");
-        assert_eq!(place.bed.engine.exit_code(&left.id).await, Ok(None));
+        let error = container.bed.engine.hang_up(&detached.id).await.expect_err("refused");
+        assert!(error.to_string().ends_with("is left alone"), "{error}");
+        assert_eq!(container.bed.engine.exit_code(&detached.id).await, Ok(None));
     });
 }

@@ -9,22 +9,22 @@ use shoal_proto::container::{Device, HealthCheck, LogDriver, Mount, MountKind};
 use shoal_proto::service::{HostPort, Protocol, TaskTemplate};
 use shoal_proto::task::{Fault, TaskState};
 
-use crate::bed::{IMAGE, block, shared, shell_with};
-use crate::node::Node;
+use crate::bed::{IMAGE, block_on, shared, shell_with};
+use crate::node::TestNode;
 
 use TaskState::{Failed, Rejected};
 
-/// Runs a task and asserts that it ends in `state`, by its own fault, with a message that contains `words`.
-fn says(
-    node: &mut Node<'_>,
+/// Runs a task and asserts that it ends in `state`, by its own fault, with a message that contains `message`.
+fn assert_fails(
+    node: &mut TestNode<'_>,
     script: &str,
     change: impl FnOnce(&mut TaskTemplate),
-    (state, words): (TaskState, &str),
+    (state, message): (TaskState, &str),
 ) {
     let task = shell_with(script, change);
     node.assign(&[&task]);
-    let ended = node.ended(task.task);
-    assert!(ended.message.contains(words), "{words:?}: {}", ended.message);
+    let ended = node.wait_for_terminal(task.task);
+    assert!(ended.message.contains(message), "{message:?}: {}", ended.message);
     assert_eq!(
         (ended.state, ended.fault),
         (state, Fault::Own),
@@ -33,12 +33,12 @@ fn says(
     );
 }
 
-fn runs(command: &str) -> impl FnOnce(&mut TaskTemplate) {
+fn with_command(command: &str) -> impl FnOnce(&mut TaskTemplate) {
     let command = command.to_owned();
     move |t| t.container.command = Some(vec![command])
 }
 
-fn mounts(destination: &str, kind: MountKind) -> impl FnOnce(&mut TaskTemplate) {
+fn with_mount(destination: &str, kind: MountKind) -> impl FnOnce(&mut TaskTemplate) {
     let (destination, read_only) = (destination.to_owned(), false);
     move |t| {
         t.container.mounts = vec![Mount {
@@ -60,89 +60,89 @@ fn bind(source: &str) -> MountKind {
 
 #[test]
 fn a_command_that_cannot_run_is_named() {
-    let mut node = Node::new(shared(), 100);
-    let mut says = |command, words| says(&mut node, "", runs(command), (Failed, words));
-    says(
+    let mut node = TestNode::new(shared(), 100);
+    let mut assert_fails = |command, message| assert_fails(&mut node, "", with_command(command), (Failed, message));
+    assert_fails(
         "/nope",
         "cannot run the command \"/nope\": stat /nope: no such file or directory",
     );
-    says(
+    assert_fails(
         "nope",
         "cannot run the command \"nope\": executable file not found in $PATH",
     );
-    says(
+    assert_fails(
         "/etc/passwd",
         "cannot run the command \"/etc/passwd\": permission denied",
     );
 }
 
 #[test]
-fn an_end_is_told_with_its_code_signal_or_lack_of_memory() {
-    let mut node = Node::new(shared(), 101);
+fn reports_the_exit_code_signal_or_oom_kill() {
+    let mut node = TestNode::new(shared(), 101);
     let node = &mut node;
-    says(node, "exit 3", |_| {}, (Failed, "task: non-zero exit (3)"));
+    assert_fails(node, "exit 3", |_| {}, (Failed, "task: non-zero exit (3)"));
     let with_init = |t: &mut TaskTemplate| t.container.init = Some(true);
-    says(
+    assert_fails(
         node,
         "kill -SEGV $$; sleep 9",
         with_init,
         (Failed, "task: non-zero exit (139: SIGSEGV)"),
     );
     let small = |t: &mut TaskTemplate| t.resources.limits.memory_bytes = 16 << 20;
-    let words = "killed: out of memory (its limit is 16 MiB)";
-    says(node, "exec tail /dev/zero", small, (Failed, words));
-    let words =
+    let message = "killed: out of memory (its limit is 16 MiB)";
+    assert_fails(node, "exec tail /dev/zero", small, (Failed, message));
+    let message =
         "task: non-zero exit (4) after one of its processes was killed: out of memory (its limit is 16 MiB)";
-    says(node, "tail /dev/zero; exit 4", small, (Failed, words));
+    assert_fails(node, "tail /dev/zero; exit 4", small, (Failed, message));
 }
 
 #[test]
-fn a_failed_health_check_is_told_with_its_last_output() {
-    let mut node = Node::new(shared(), 102);
-    let mut says = |test: &[&str], words| {
+fn reports_the_last_output_of_a_failed_health_check() {
+    let mut node = TestNode::new(shared(), 102);
+    let mut assert_fails = |test: &[&str], message| {
         let check = HealthCheck {
-            test: test.iter().map(|word| (*word).to_owned()).collect(),
+            test: test.iter().map(|arg| (*arg).to_owned()).collect(),
             interval_ms: 200,
             timeout_ms: 1_000,
             retries: 1,
             ..HealthCheck::default()
         };
-        says(
+        assert_fails(
             &mut node,
             "exec sleep 60",
             |t| {
                 t.container.health = Some(check);
                 t.container.stop_grace_ms = Some(0);
             },
-            (Failed, words),
+            (Failed, message),
         );
     };
-    says(
+    assert_fails(
         &["CMD-SHELL", "echo broken; exit 3"],
         "unhealthy container: check ended with 3: broken",
     );
-    says(
+    assert_fails(
         &["CMD", "false"],
         "unhealthy container: check ended with 1 and said nothing",
     );
-    says(
+    assert_fails(
         &["CMD-SHELL", "sleep 5"],
         "unhealthy container: check failed: Health check exceeded timeout (1s)",
     );
-    says(
+    assert_fails(
         &["CMD", "/nope"],
         "unhealthy container: check failed: cannot run the command \"/nope\": stat /nope: no such file",
     );
 }
 
 #[test]
-fn a_container_that_cannot_be_made_says_which_key_is_at_fault() {
-    let mut node = Node::new(shared(), 103);
+fn create_error_names_the_offending_setting() {
+    let mut node = TestNode::new(shared(), 103);
     let node = &mut node;
-    let words = "bind source path does not exist: /nowhere/at/all";
-    says(node, "", mounts("/x", bind("/nowhere/at/all")), (Rejected, words));
-    let words = "error mounting \"/etc/hostname\" to rootfs at \"/etc\"";
-    says(node, "", mounts("/etc", bind("/etc/hostname")), (Failed, words));
+    let message = "bind source path does not exist: /nowhere/at/all";
+    assert_fails(node, "", with_mount("/x", bind("/nowhere/at/all")), (Rejected, message));
+    let message = "error mounting \"/etc/hostname\" to rootfs at \"/etc\"";
+    assert_fails(node, "", with_mount("/etc", bind("/etc/hostname")), (Failed, message));
     let volume = MountKind::Volume {
         name: "driven".to_owned(),
         driver: "absent-driver".to_owned(),
@@ -151,24 +151,24 @@ fn a_container_that_cannot_be_made_says_which_key_is_at_fault() {
         no_copy: false,
         subpath: String::new(),
     };
-    let words = "create driven: error looking up volume plugin absent-driver";
-    says(node, "", mounts("/x", volume), (Rejected, words));
+    let message = "create driven: error looking up volume plugin absent-driver";
+    assert_fails(node, "", with_mount("/x", volume), (Rejected, message));
     let device = Device {
         host: "/dev/nope".to_owned(),
         container: String::new(),
         permissions: String::new(),
     };
     let with_device = |t: &mut TaskTemplate| t.container.devices = vec![device];
-    says(
+    assert_fails(
         node,
         "",
         with_device,
         (Failed, "custom device \"/dev/nope\": no such file"),
     );
     let user = |t: &mut TaskTemplate| t.container.user = Some("nobody-such".to_owned());
-    says(node, "", user, (Failed, "unable to find user nobody-such"));
+    assert_fails(node, "", user, (Failed, "unable to find user nobody-such"));
     let capability = |t: &mut TaskTemplate| t.container.cap_add = vec!["NOPE".to_owned()];
-    says(
+    assert_fails(
         node,
         "",
         capability,
@@ -179,15 +179,15 @@ fn a_container_that_cannot_be_made_says_which_key_is_at_fault() {
         options: [].into(),
     };
     let logs = |t: &mut TaskTemplate| t.log_driver = Some(driver);
-    says(node, "", logs, (Rejected, "logging plugin absent-logs"));
+    assert_fails(node, "", logs, (Rejected, "logging plugin absent-logs"));
     let small = |t: &mut TaskTemplate| t.resources.limits.memory_bytes = 1 << 20;
-    says(node, "", small, (Rejected, "Minimum memory limit allowed is 6MB"));
+    assert_fails(node, "", small, (Rejected, "Minimum memory limit allowed is 6MB"));
     let many = |t: &mut TaskTemplate| t.resources.limits.nano_cpus = 9_000_000_000_000;
-    says(node, "", many, (Rejected, "of CPUs is from 0.01 to"));
+    assert_fails(node, "", many, (Rejected, "of CPUs is from 0.01 to"));
 }
 
 #[test]
-fn a_port_that_a_strangers_container_publishes_is_told_with_its_name() {
+fn port_conflict_names_the_foreign_container() {
     let bed = shared();
     bed.docker(&[
         "run", "-d", "--name", "squatter", "-p", "8222:80", IMAGE, "sleep", "600",
@@ -198,8 +198,8 @@ fn a_port_that_a_strangers_container_publishes_is_told_with_its_name() {
         published_port: 8_222,
         host_ip: None,
     };
-    let mut node = Node::new(bed, 104);
-    says(
+    let mut node = TestNode::new(bed, 104);
+    assert_fails(
         &mut node,
         "true",
         |t| t.host_ports = vec![port],
@@ -218,16 +218,16 @@ fn old_engine(listener: &UnixListener) {
         let Ok(mut stream) = stream else { return };
         let mut request = [0; 4096];
         let _length = stream.read(&mut request).expect("a request");
-        let answer = format!(
+        let response = format!(
             "HTTP/1.1 200 OK\r\nContent-Type: application/json\r\nContent-Length: {}\r\nConnection: close\r\n\r\n{version}",
             version.len()
         );
-        stream.write_all(answer.as_bytes()).expect("an answer");
+        stream.write_all(response.as_bytes()).expect("an answer");
     }
 }
 
 #[test]
-fn an_engine_that_is_too_old_is_named_and_never_counts_as_answering() {
+fn rejects_an_outdated_engine_and_names_its_version() {
     let dir = tempfile::tempdir().expect("directory");
     let socket = dir.path().join("docker.sock");
     let listener = UnixListener::bind(&socket).expect("socket");
@@ -235,12 +235,12 @@ fn an_engine_that_is_too_old_is_named_and_never_counts_as_answering() {
     let engine = DockerEngine::new(&socket.to_string_lossy());
     let expected = "Docker Engine 19.03.15 (API 1.40) is too old: upgrade to API 1.41 (Docker 20.10) or newer, then \
                     restart shoal-agent";
-    let refused = [
-        block(engine.info()).map(drop).expect_err("too old"),
-        block(engine.instance()).map(drop).expect_err("too old"),
+    let errors = [
+        block_on(engine.info()).map(drop).expect_err("too old"),
+        block_on(engine.instance_id()).map(drop).expect_err("too old"),
     ];
-    for error in refused {
-        assert!(matches!(error, EngineError::Outdated { .. }), "{error:?}");
+    for error in errors {
+        assert!(matches!(error, EngineError::UnsupportedVersion { .. }), "{error:?}");
         assert_eq!(error.to_string(), expected);
     }
 }

@@ -1,18 +1,18 @@
 //! Tests each field of the container spec by its effect inside the container.
 
 use shoal_proto::container::{Device, DnsConfig, LogDriver, Ulimit};
-use shoal_proto::engine::{EngineOptions, IpcMode, Space};
+use shoal_proto::engine::{EngineOptions, IpcMode, NamespaceMode};
 use shoal_proto::generic;
-use shoal_proto::service::{HostPort, NetworkTarget, NetworkUse, Protocol, TaskTemplate};
+use shoal_proto::service::{HostPort, NetworkTarget, TaskNetwork, Protocol, TaskTemplate};
 
 use serde_json::json;
 use shoal_agent::engine::{ContainerState, DeviceRequest, Engine as _, EngineError, Networks, plan};
-use shoal_agent::things::Sources;
+use shoal_agent::things::ResourceSources;
 
-use crate::bed::{block, facts, shared, shell, shell_with};
+use crate::bed::{block_on, facts, shared, shell, shell_with};
 
 /// Runs `script` with a modified task template and asserts that its trimmed output equals `expected`.
-pub(crate) fn sees(script: &str, change: impl FnOnce(&mut TaskTemplate), expected: &str) {
+pub(crate) fn assert_output(script: &str, change: impl FnOnce(&mut TaskTemplate), expected: &str) {
     let (seen, output) = shared().run(&shell_with(script, change));
     assert_eq!(
         output.trim(),
@@ -29,8 +29,8 @@ pub(crate) fn strings(list: &[&str]) -> Vec<String> {
 
 #[test]
 fn command_entrypoint_and_arguments() {
-    sees("", |t| t.container.command = None, "image command");
-    sees(
+    assert_output("", |t| t.container.command = None, "image command");
+    assert_output(
         "",
         |t| t.container.command = Some(strings(&["echo", "mine"])),
         "mine",
@@ -39,7 +39,7 @@ fn command_entrypoint_and_arguments() {
         t.container.entrypoint = Some(strings(&["echo", "from"]));
         t.container.command = Some(strings(&["entry", "point"]));
     };
-    sees("", both, "from entry point");
+    assert_output("", both, "from entry point");
 }
 
 #[test]
@@ -51,67 +51,67 @@ fn environment_with_placeholders_and_removals() {
             "FROM_IMAGE",
         ]);
     };
-    sees("echo $A $NODE [$FROM_IMAGE]", env, "1=2 h1.web.3 []");
-    sees("echo $FROM_IMAGE", |_| {}, "yes");
+    assert_output("echo $A $NODE [$FROM_IMAGE]", env, "1=2 h1.web.3 []");
+    assert_output("echo $FROM_IMAGE", |_| {}, "yes");
 }
 
 #[test]
 fn hostname_directory_user_and_groups() {
-    sees(
+    assert_output(
         "hostname",
         |t| t.container.hostname = Some("{{.Node.Hostname}}-{{.Task.Slot}}".to_owned()),
         "h1-3",
     );
-    sees("pwd", |t| t.container.dir = Some("/data".to_owned()), "/data");
+    assert_output("pwd", |t| t.container.dir = Some("/data".to_owned()), "/data");
     let user = |t: &mut TaskTemplate| {
         t.container.user = Some("user1".to_owned());
         t.container.groups = strings(&["4242"]);
     };
-    sees("id -u; id -g; id -G", user, "1001\n1002\n1002 4242");
+    assert_output("id -u; id -g; id -G", user, "1001\n1002\n1002 4242");
     let pair = |t: &mut TaskTemplate| t.container.user = Some("7:8".to_owned());
-    sees("id -u; id -g", pair, "7\n8");
+    assert_output("id -u; id -g", pair, "7\n8");
 }
 
 #[test]
 fn terminal_and_open_input() {
-    sees(
+    assert_output(
         "tty; [ -t 1 ] && echo terminal",
         |t| t.container.tty = true,
         "/dev/pts/0\r\nterminal",
     );
-    sees("[ -t 1 ] || echo plain", |_| {}, "plain");
+    assert_output("[ -t 1 ] || echo plain", |_| {}, "plain");
     // Without `open_stdin`, stdin is at EOF immediately.
-    sees(
+    assert_output(
         "exec 2>/dev/null; timeout 1 cat; echo $?",
         |t| t.container.open_stdin = true,
         "143",
     );
-    sees("timeout 1 cat; echo $?", |_| {}, "0");
+    assert_output("timeout 1 cat; echo $?", |_| {}, "0");
 }
 
 #[test]
 fn an_init_reaps_and_is_process_one() {
-    sees(
+    assert_output(
         "cat /proc/1/comm; true",
         |t| t.container.init = Some(true),
         "docker-init",
     );
-    sees("cat /proc/1/comm; true", |t| t.container.init = Some(false), "sh");
+    assert_output("cat /proc/1/comm; true", |t| t.container.init = Some(false), "sh");
 }
 
 #[test]
 fn stop_signal_and_grace() {
     let script = "trap 'echo got usr1; exit 7' USR1; echo up; while :; do sleep 0.1; done";
-    let made = shell_with(script, |t| {
+    let spec = shell_with(script, |t| {
         t.container.stop_signal = Some("SIGUSR1".to_owned());
         t.container.stop_grace_ms = Some(20_000);
     });
-    let deaf = shell_with("trap '' TERM; echo up; while :; do sleep 0.1; done", |_| {});
-    for (assigned, grace_ms, code, words) in [(made, 20_000, 7, "got usr1"), (deaf, 1_000, 137, "up")] {
+    let ignoring = shell_with("trap '' TERM; echo up; while :; do sleep 0.1; done", |_| {});
+    for (assigned, grace_ms, code, expected_output) in [(spec, 20_000, 7, "got usr1"), (ignoring, 1_000, 137, "up")] {
         let bed = shared();
-        block(async {
-            let made = plan(&assigned, &Networks::new(), &facts()).expect("plan");
-            let id = bed.engine.create(&made).await.expect("create");
+        block_on(async {
+            let spec = plan(&assigned, &Networks::new(), &facts()).expect("plan");
+            let id = bed.engine.create(&spec).await.expect("create");
             bed.engine.start(&id).await.expect("start");
             while !bed.output(&id).await.contains("up") {
                 tokio::time::sleep(std::time::Duration::from_millis(20)).await;
@@ -119,7 +119,7 @@ fn stop_signal_and_grace() {
             bed.engine.stop(&id, grace_ms).await.expect("stop");
             let seen = bed.engine.inspect(&id).await.expect("inspect").expect("there");
             assert_eq!((seen.state, seen.exit_code), (ContainerState::Exited, Some(code)));
-            assert!(bed.output(&id).await.contains(words));
+            assert!(bed.output(&id).await.contains(expected_output));
             bed.engine
                 .stop(&id, grace_ms)
                 .await
@@ -141,23 +141,23 @@ fn limits_of_memory_processor_and_processes() {
     let script = "cat /sys/fs/cgroup/memory/memory.limit_in_bytes /sys/fs/cgroup/memory.max 2>/dev/null; \
                   cat /sys/fs/cgroup/cpu/cpu.cfs_quota_us 2>/dev/null; cut -d' ' -f1 /sys/fs/cgroup/cpu.max 2>/dev/null; \
                   cat /sys/fs/cgroup/pids/pids.max /sys/fs/cgroup/pids.max 2>/dev/null";
-    sees(script, change, "67108864\n50000\n77");
+    assert_output(script, change, "67108864\n50000\n77");
     // Read the reservation from the Engine, because newer kernels accept the cgroup v1 soft limit but do not
     // store it.
-    let made = plan(&shell_with("", change), &Networks::new(), &facts()).expect("plan");
-    let id = block(shared().engine.create(&made)).expect("create");
+    let container_plan = plan(&shell_with("", change), &Networks::new(), &facts()).expect("plan");
+    let id = block_on(shared().engine.create(&container_plan)).expect("create");
     let reserved = shared().docker(&["inspect", "--format", "{{.HostConfig.MemoryReservation}}", &id]);
     assert_eq!(reserved, "33554432");
-    block(shared().engine.remove(&id)).expect("remove");
-    let hungry = shell_with("tail /dev/zero", |t| t.resources.limits.memory_bytes = 16 << 20);
-    let (seen, _) = shared().run(&hungry);
+    block_on(shared().engine.remove(&id)).expect("remove");
+    let oom_task = shell_with("tail /dev/zero", |t| t.resources.limits.memory_bytes = 16 << 20);
+    let (seen, _) = shared().run(&oom_task);
     assert_eq!((seen.exit_code, seen.oom_killed), (Some(137), true));
 }
 
 #[test]
 fn capabilities_privileges_and_security() {
     let effective = "grep CapEff /proc/self/status | cut -f2";
-    sees(
+    assert_output(
         effective,
         |t| t.container.cap_drop = strings(&["ALL"]),
         "0000000000000000",
@@ -166,8 +166,8 @@ fn capabilities_privileges_and_security() {
         t.container.cap_drop = strings(&["ALL"]);
         t.container.cap_add = strings(&["NET_ADMIN"]);
     };
-    sees(effective, one, "0000000000001000");
-    sees(
+    assert_output(effective, one, "0000000000001000");
+    assert_output(
         "grep NoNewPrivs /proc/self/status | cut -f2",
         |t| {
             t.container.security_opt = strings(&["no-new-privileges"]);
@@ -175,13 +175,13 @@ fn capabilities_privileges_and_security() {
         "1",
     );
     let seccomp = "grep ^Seccomp: /proc/self/status | cut -f2";
-    sees(seccomp, |_| {}, "2");
+    assert_output(seccomp, |_| {}, "2");
     let unconfined = |t: &mut TaskTemplate| t.container.security_opt = strings(&["seccomp=unconfined"]);
-    sees(seccomp, unconfined, "0");
+    assert_output(seccomp, unconfined, "0");
     let closed = "grep -c ' /proc/' /proc/self/mountinfo";
     let open = |t: &mut TaskTemplate| t.container.security_opt = strings(&["systempaths=unconfined"]);
-    sees(closed, open, "0");
-    sees(
+    assert_output(closed, open, "0");
+    assert_output(
         "mount -t tmpfs x /tmp 2>/dev/null || echo may not",
         |_| {},
         "may not",
@@ -194,30 +194,30 @@ fn a_privileged_container_has_all_the_host_has() {
     let assigned = shell_with("mount -t tmpfs x /tmp && echo may mount", |t| {
         t.container.privileged = true
     });
-    let made = plan(&assigned, &Networks::new(), &facts()).expect("plan");
-    let id = block(bed.engine.create(&made)).expect("create");
+    let container_plan = plan(&assigned, &Networks::new(), &facts()).expect("plan");
+    let id = block_on(bed.engine.create(&container_plan)).expect("create");
     let last = std::fs::read_to_string("/proc/sys/kernel/cap_last_cap")
         .expect("capabilities")
         .trim()
         .parse::<u32>();
     let all = format!("{:016x}", (1_u64 << (last.expect("a number") + 1)) - 1);
     let own = std::fs::read_to_string("/proc/self/status").expect("status");
-    let started = block(bed.engine.start(&id));
+    let started = block_on(bed.engine.start(&id));
     let has_all = own
         .lines()
         .any(|line| line.starts_with("CapBnd") && line.ends_with(&all));
     // Newer Engines grant only the capabilities that the host has.
     if has_all || started.is_ok() {
         started.expect("start");
-        block(bed.until(&id, |seen| seen.state == ContainerState::Exited));
-        assert_eq!(block(bed.output(&id)).trim(), "may mount");
+        block_on(bed.wait_for(&id, |seen| seen.state == ContainerState::Exited));
+        assert_eq!(block_on(bed.output(&id)).trim(), "may mount");
     } else {
         // A host that lacks a capability cannot grant all of them. The Engine's error proves that privileged
         // mode was requested.
         let error = started.expect_err("more than the host has");
         assert!(error.to_string().contains("caps"), "{error}");
     }
-    block(bed.engine.remove(&id)).expect("remove");
+    block_on(bed.engine.remove(&id)).expect("remove");
 }
 
 #[test]
@@ -227,13 +227,13 @@ fn ulimits_sysctls_devices_shm_and_oom_score() {
         soft: 1000,
         hard: 2000,
     };
-    sees(
+    assert_output(
         "ulimit -Sn; ulimit -Hn",
         |t| t.container.ulimits = vec![limit],
         "1000\n2000",
     );
     let key = "net.core.somaxconn".to_owned();
-    sees(
+    assert_output(
         "cat /proc/sys/net/core/somaxconn",
         |t| drop(t.container.sysctls.insert(key, "777".to_owned())),
         "777",
@@ -243,7 +243,7 @@ fn ulimits_sysctls_devices_shm_and_oom_score() {
         container: "/dev/mine".to_owned(),
         permissions: String::new(),
     };
-    sees(
+    assert_output(
         "[ -c /dev/mine ] && echo x > /dev/mine && echo ok",
         |t| t.container.devices = vec![device],
         "ok",
@@ -255,18 +255,18 @@ fn ulimits_sysctls_devices_shm_and_oom_score() {
             container: "/dev/words".to_owned(),
             permissions: permissions.to_owned(),
         };
-        sees(
+        assert_output(
             "( : >> /dev/words ) 2>/dev/null && echo may write || echo may not",
             |t| t.container.devices = vec![device],
             expected,
         );
     }
-    sees(
+    assert_output(
         "df -k /dev/shm | tail -1 | awk '{print $2}'",
         |t| t.container.shm_bytes = Some(8 << 20),
         "8192",
     );
-    sees(
+    assert_output(
         "cat /proc/self/oom_score_adj",
         |t| t.container.oom_score_adj = Some(321),
         "321",
@@ -276,14 +276,14 @@ fn ulimits_sysctls_devices_shm_and_oom_score() {
 #[test]
 fn hosts_and_resolver() {
     let hosts = |t: &mut TaskTemplate| t.container.hosts = strings(&["10.1.2.3 alpha beta"]);
-    sees("grep -c -E '10.1.2.3.*(alpha|beta)' /etc/hosts", hosts, "2");
+    assert_output("grep -c -E '10.1.2.3.*(alpha|beta)' /etc/hosts", hosts, "2");
     let dns = DnsConfig {
         nameservers: strings(&["10.9.9.9"]),
         search: strings(&["example.test"]),
         options: strings(&["ndots:3"]),
     };
     let script = "grep -E '^(nameserver|search|options)' /etc/resolv.conf | sort";
-    sees(
+    assert_output(
         script,
         |t| t.container.dns = dns,
         "nameserver 10.9.9.9\noptions ndots:3\nsearch example.test",
@@ -291,13 +291,13 @@ fn hosts_and_resolver() {
 }
 
 #[test]
-fn labels_are_ours_swarms_and_the_operators() {
+fn labels_are_ours_plus_swarm_and_user_labels() {
     let assigned = shell_with("true", |t| {
         drop(t.container.labels.insert("mine".to_owned(), "1".to_owned()))
     });
-    let made = plan(&assigned, &Networks::new(), &facts()).expect("plan");
+    let container_plan = plan(&assigned, &Networks::new(), &facts()).expect("plan");
     let bed = shared();
-    let id = block(bed.engine.create(&made)).expect("create");
+    let id = block_on(bed.engine.create(&container_plan)).expect("create");
     let labels = bed.docker(&["inspect", "-f", "{{json .Config.Labels}}", &id]);
     let labels: serde_json::Value = serde_json::from_str(&labels).expect("JSON");
     for (name, value) in [
@@ -314,40 +314,40 @@ fn labels_are_ours_swarms_and_the_operators() {
     let policy = bed.docker(&["inspect", "-f", "{{.HostConfig.RestartPolicy.Name}}", &id]);
     assert_eq!(policy, "no", "a task is never restarted in place");
     assert_eq!(
-        block(bed.engine.create(&made)).expect("again"),
+        block_on(bed.engine.create(&container_plan)).expect("again"),
         id,
         "a second create finds the first"
     );
-    block(bed.engine.remove(&id)).expect("remove");
+    block_on(bed.engine.remove(&id)).expect("remove");
 }
 
 #[test]
-fn a_strangers_container_under_our_name_is_not_taken() {
+fn does_not_adopt_a_foreign_container_with_the_same_name() {
     let bed = shared();
     let assigned = shell("true");
-    let made = plan(&assigned, &Networks::new(), &facts()).expect("plan");
-    let stranger = bed.docker(&["create", "--name", &made.name, crate::bed::IMAGE]);
-    let error = block(bed.engine.create(&made)).expect_err("the name is taken");
+    let container_plan = plan(&assigned, &Networks::new(), &facts()).expect("plan");
+    let foreign = bed.docker(&["create", "--name", &container_plan.name, crate::bed::IMAGE]);
+    let error = block_on(bed.engine.create(&container_plan)).expect_err("the name is taken");
     assert!(
         matches!(&error, EngineError::Conflict(_)) && error.to_string().contains("already in use"),
         "{error}"
     );
-    bed.docker(&["rm", &stranger]);
+    bed.docker(&["rm", &foreign]);
 }
 
 #[test]
-fn the_log_is_bounded_unless_asked_otherwise() {
+fn log_size_is_limited_by_default() {
     let bed = shared();
     let config = |assigned| {
-        let made = plan(&assigned, &Networks::new(), &facts()).expect("plan");
-        let id = block(bed.engine.create(&made)).expect("create");
+        let container_plan = plan(&assigned, &Networks::new(), &facts()).expect("plan");
+        let id = block_on(bed.engine.create(&container_plan)).expect("create");
         let text = bed.docker(&[
             "inspect",
             "-f",
             "{{.HostConfig.LogConfig.Type}} {{.HostConfig.LogConfig.Config}}",
             &id,
         ]);
-        block(bed.engine.remove(&id)).expect("remove");
+        block_on(bed.engine.remove(&id)).expect("remove");
         text
     };
     assert_eq!(config(shell("true")), "json-file map[max-file:3 max-size:10m]");
@@ -379,19 +379,19 @@ fn the_log_is_bounded_unless_asked_otherwise() {
 fn networks_of_the_host_and_none() {
     let on = |network| {
         move |t: &mut TaskTemplate| {
-            t.networks = vec![NetworkUse {
+            t.networks = vec![TaskNetwork {
                 network,
                 aliases: Vec::new(),
                 driver_options: Default::default(),
             }]
         }
     };
-    sees(
+    assert_output(
         "ls /sys/class/net | grep -c docker0",
         on(NetworkTarget::Host),
         "1",
     );
-    sees("ls /sys/class/net", on(NetworkTarget::None), "lo");
+    assert_output("ls /sys/class/net", on(NetworkTarget::None), "lo");
 }
 
 #[test]
@@ -405,20 +405,20 @@ fn ports_in_host_mode_are_published_by_the_engine() {
     let ports = vec![port(Protocol::Tcp, 80, 8_099), port(Protocol::Udp, 53, 0)];
     let serve = "echo published > /tmp/index.html; exec httpd -f -h /tmp -p 80";
     let assigned = shell_with(serve, |t| t.host_ports = ports);
-    let made = plan(&assigned, &Networks::new(), &facts()).expect("plan");
+    let container_plan = plan(&assigned, &Networks::new(), &facts()).expect("plan");
     let bed = shared();
-    block(async {
-        let id = bed.engine.create(&made).await.expect("create");
+    block_on(async {
+        let id = bed.engine.create(&container_plan).await.expect("create");
         bed.engine.start(&id).await.expect("start");
-        let seen = bed.until(&id, |seen| seen.host_ports.len() == 2).await;
+        let seen = bed.wait_for(&id, |seen| seen.host_ports.len() == 2).await;
         assert!(seen.host_ports.contains(&(80, 8_099)), "{:?}", seen.host_ports);
         assert!(
             seen.host_ports
                 .iter()
                 .any(|(inside, outside)| *inside == 53 && *outside > 1_024)
         );
-        let ask = "until wget -q -O - http://127.0.0.1:8099/; do sleep 0.1; done";
-        let said = bed.docker(&[
+        let fetch = "until wget -q -O - http://127.0.0.1:8099/; do sleep 0.1; done";
+        let response = bed.docker(&[
             "run",
             "--rm",
             "--network",
@@ -426,9 +426,9 @@ fn ports_in_host_mode_are_published_by_the_engine() {
             crate::bed::IMAGE,
             "sh",
             "-c",
-            ask,
+            fetch,
         ]);
-        assert_eq!(said, "published");
+        assert_eq!(response, "published");
         bed.engine.remove(&id).await.expect("remove");
     });
 }
@@ -443,26 +443,26 @@ fn the_engine_has_what_is_for_it_alone() {
             t.resources.limits.memory_bytes = 64 << 20;
             change(&mut t.container.engine);
         });
-        let made = plan(&assigned, &Networks::new(), &facts()).expect("plan");
-        let id = block(bed.engine.create(&made)).expect("create");
+        let container_plan = plan(&assigned, &Networks::new(), &facts()).expect("plan");
+        let id = block_on(bed.engine.create(&container_plan)).expect("create");
         let text = bed.docker(&["inspect", "-f", "{{json .HostConfig}}", &id]);
-        block(bed.engine.remove(&id)).expect("remove");
+        block_on(bed.engine.remove(&id)).expect("remove");
         serde_json::from_str::<serde_json::Value>(&text).expect("JSON")
     };
-    let near = host_config(&|options| {
+    let host_modes = host_config(&|options| {
         options.ipc = IpcMode::Host;
-        (options.pid, options.uts) = (Space::Host, Space::Host);
-        (options.users, options.cgroup) = (Space::Host, Space::Host);
+        (options.pid, options.uts) = (NamespaceMode::Host, NamespaceMode::Host);
+        (options.users, options.cgroup) = (NamespaceMode::Host, NamespaceMode::Host);
         options.cgroup_parent = "/machines".to_owned();
     });
     let modes = ["IpcMode", "PidMode", "UTSMode", "UsernsMode", "CgroupnsMode"];
     for mode in modes {
-        assert_eq!(near[mode], "host", "{mode}");
+        assert_eq!(host_modes[mode], "host", "{mode}");
     }
-    assert_eq!(near["CgroupParent"], "/machines");
-    let apart = host_config(&|options| {
+    assert_eq!(host_modes["CgroupParent"], "/machines");
+    let private_modes = host_config(&|options| {
         options.ipc = IpcMode::Shareable;
-        (options.pid, options.cgroup) = (Space::Private, Space::Private);
+        (options.pid, options.cgroup) = (NamespaceMode::Private, NamespaceMode::Private);
         options.cpuset = "0".to_owned();
         options.cpu_shares = 512;
         options.memory_swap_bytes = Some(-1);
@@ -478,17 +478,17 @@ fn the_engine_has_what_is_for_it_alone() {
         ("DeviceCgroupRules", json!(["c 13:* rmw"])),
         ("Runtime", json!("runc")),
     ] {
-        assert_eq!(apart[key], value, "{key}");
+        assert_eq!(private_modes[key], value, "{key}");
     }
 }
 
 #[test]
-fn a_task_among_the_hosts_processes_sees_them() {
-    let host = |t: &mut TaskTemplate| t.container.engine.pid = Space::Host;
-    sees("[ $$ -gt 1 ] && echo not the first", host, "not the first");
-    sees("echo $$", |t| t.container.engine.pid = Space::Private, "1");
+fn applies_pid_and_ipc_namespace_modes() {
+    let host = |t: &mut TaskTemplate| t.container.engine.pid = NamespaceMode::Host;
+    assert_output("[ $$ -gt 1 ] && echo not the first", host, "not the first");
+    assert_output("echo $$", |t| t.container.engine.pid = NamespaceMode::Private, "1");
     let shm = |t: &mut TaskTemplate| t.container.engine.ipc = IpcMode::None;
-    sees("df /dev/shm 2>/dev/null | grep -c 'shm$'; true", shm, "0");
+    assert_output("df /dev/shm 2>/dev/null | grep -c 'shm$'; true", shm, "0");
 }
 
 /// Annotations need API 1.43. An older Engine would silently ignore them.
@@ -496,15 +496,15 @@ fn a_task_among_the_hosts_processes_sees_them() {
 fn annotations_are_there_or_the_engine_is_too_old() {
     let bed = shared();
     let assigned = shell_with("true", |t| {
-        let notes = [("com.example.a".to_owned(), "1".to_owned())];
-        t.container.engine.annotations = notes.into();
+        let annotations = [("com.example.a".to_owned(), "1".to_owned())];
+        t.container.engine.annotations = annotations.into();
     });
-    let made = plan(&assigned, &Networks::new(), &facts()).expect("plan");
-    match block(bed.engine.create(&made)) {
+    let container_plan = plan(&assigned, &Networks::new(), &facts()).expect("plan");
+    match block_on(bed.engine.create(&container_plan)) {
         Ok(id) => {
             let seen = bed.docker(&["inspect", "-f", "{{json .HostConfig.Annotations}}", &id]);
             assert_eq!(seen, r#"{"com.example.a":"1"}"#);
-            block(bed.engine.remove(&id)).expect("remove");
+            block_on(bed.engine.remove(&id)).expect("remove");
         }
         Err(error) => assert!(
             error
@@ -520,16 +520,16 @@ fn annotations_are_there_or_the_engine_is_too_old() {
 fn a_runtime_that_the_engine_lacks_is_named() {
     let bed = shared();
     let assigned = shell_with("true", |t| t.container.engine.runtime = "runsc".to_owned());
-    let made = plan(&assigned, &Networks::new(), &facts()).expect("plan");
-    let error = block(bed.engine.create(&made))
+    let container_plan = plan(&assigned, &Networks::new(), &facts()).expect("plan");
+    let error = block_on(bed.engine.create(&container_plan))
         .expect_err("no such runtime")
         .to_string();
     assert!(error.contains("runsc"), "{error}");
 }
 
 /// Maps each field of the container spec to its test, as `file: test name prefix`. A field without a row
-/// fails `every_key_of_a_container_has_a_row`.
-const ROWS: &[(&str, &str)] = &[
+/// fails `every_container_spec_field_has_a_test`.
+const FIELD_TESTS: &[(&str, &str)] = &[
     ("hooks", "life: hooks_run_after_the_start"),
     ("image", "pull: a_registry_with_passwords_gives"),
     ("image_digest", "pull: an_image_is_had_by_its_digest"),
@@ -569,18 +569,18 @@ const ROWS: &[(&str, &str)] = &[
 /// A container sees the devices that the resources file lists for its GPU, and none of the other GPUs'
 /// devices.
 #[test]
-fn a_card_that_a_task_was_given_is_in_its_container() {
+fn container_gets_only_its_allocated_gpu() {
     let bed = shared();
     let file = bed.dir.join("resources");
-    let lent = "gpu=GPU-1 /dev/null:/dev/first\ngpu=GPU-2 /dev/zero:/dev/second\n";
-    std::fs::write(&file, lent).expect("written");
+    let declarations = "gpu=GPU-1 /dev/null:/dev/first\ngpu=GPU-2 /dev/zero:/dev/second\n";
+    std::fs::write(&file, declarations).expect("written");
     let mut task = shell("[ -c /dev/second ] && [ ! -e /dev/first ] && echo $DOCKER_RESOURCE_GPU");
-    task.given = generic::parse("gpu=GPU-2").expect("a card");
-    let made = plan(&task, &Networks::new(), &facts()).expect("plan");
-    let made = Sources::of_host(file)
-        .hand_over(&task, made)
+    task.generic_resources = generic::parse("gpu=GPU-2").expect("a card");
+    let container_plan = plan(&task, &Networks::new(), &facts()).expect("plan");
+    let container_plan = ResourceSources::with_file(file)
+        .attach(&task, container_plan)
         .expect("it is there");
-    let (seen, output) = bed.run_plan(&made);
+    let (seen, output) = bed.run_plan(&container_plan);
     assert_eq!(output.trim(), "GPU-2", "exit {:?} {}", seen.exit_code, seen.error);
 }
 
@@ -589,15 +589,15 @@ fn a_card_that_a_task_was_given_is_in_its_container() {
 #[test]
 fn a_driver_that_the_engine_lacks_is_named() {
     let bed = shared();
-    let mut made = plan(&shell("true"), &Networks::new(), &facts()).expect("plan");
-    made.requests.push(DeviceRequest {
+    let mut container_plan = plan(&shell("true"), &Networks::new(), &facts()).expect("plan");
+    container_plan.device_requests.push(DeviceRequest {
         driver: "shoal-test".to_owned(),
         ids: strings(&["GPU-1"]),
         capabilities: strings(&["gpu"]),
         ..DeviceRequest::default()
     });
-    let error = block(async {
-        let id = bed.engine.create(&made).await?;
+    let error = block_on(async {
+        let id = bed.engine.create(&container_plan).await?;
         let started = bed.engine.start(&id).await;
         bed.engine.remove(&id).await?;
         started
@@ -607,7 +607,7 @@ fn a_driver_that_the_engine_lacks_is_named() {
 }
 
 #[test]
-fn every_key_of_a_container_has_a_row() {
+fn every_container_spec_field_has_a_test() {
     let sources = [
         ("health", include_str!("health.rs")),
         ("keys", include_str!("keys.rs")),
@@ -617,15 +617,15 @@ fn every_key_of_a_container_has_a_row() {
     ];
     let spec = serde_json::to_value(&shell("").template.container).expect("JSON");
     let keys: Vec<&String> = spec.as_object().expect("an object").keys().collect();
-    let rows: Vec<&str> = ROWS.iter().map(|(key, _)| *key).collect();
+    let rows: Vec<&str> = FIELD_TESTS.iter().map(|(key, _)| *key).collect();
     let missing: Vec<_> = keys.iter().filter(|key| !rows.contains(&key.as_str())).collect();
     assert!(missing.is_empty(), "keys that no test looks at: {missing:?}");
-    for (key, place) in ROWS {
+    for (key, location) in FIELD_TESTS {
         assert!(keys.iter().any(|known| known == key), "{key} is no key any more");
-        let (file, test) = place.split_once(": ").expect("file and test");
-        let there = sources
+        let (file, test) = location.split_once(": ").expect("file and test");
+        let exists = sources
             .iter()
             .any(|(name, text)| *name == file && text.contains(&format!("\nfn {test}")));
-        assert!(there, "{key}: no test {place}");
+        assert!(exists, "{key}: no test {location}");
     }
 }

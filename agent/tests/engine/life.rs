@@ -1,31 +1,31 @@
 //! Task lifecycle tests that run the full agent loop against a real Engine, including agent crashes and
 //! Engine restarts.
 
-use shoal_agent::agent::Word;
+use shoal_agent::agent::ManagerCommand;
 use shoal_proto::container::{ConfigUse, FileTarget, SecretUse};
 use shoal_proto::digest::Digest;
 use shoal_proto::hook::Hook;
 use shoal_proto::id::NetworkId;
 use shoal_proto::network::{Network, NetworkSpec};
 use shoal_proto::reason::Reason;
-use shoal_proto::service::{NetworkTarget, NetworkUse};
+use shoal_proto::service::{NetworkTarget, TaskNetwork};
 use shoal_proto::task::{DesiredState, Fault, TaskState};
 use shoal_proto::time::Timestamp;
 
 use crate::bed::{Bed, IMAGE, shared, shell, shell_with};
-use crate::node::{Node, version, with_desired};
+use crate::node::{TestNode, version, with_desired};
 
 #[test]
-fn a_task_is_adopted_after_a_crash_of_the_agent_and_stopped_on_a_word() {
-    let mut node = Node::new(shared(), 1);
+fn adopts_a_task_after_an_agent_crash_and_stops_it_on_request() {
+    let mut node = TestNode::new(shared(), 1);
     let task = shell("trap 'exit 0' TERM; while :; do sleep 0.1; done");
     let container = node.run(&task);
     let before = node.pid(&container);
     node.crash();
-    node.until(task.task, TaskState::Running);
+    node.wait_for_state(task.task, TaskState::Running);
     assert_eq!(node.pid(&container), before, "the container was not touched");
     node.assign(&[&with_desired(&task, DesiredState::Shutdown)]);
-    let ended = node.until(task.task, TaskState::Shutdown);
+    let ended = node.wait_for_state(task.task, TaskState::Shutdown);
     assert_eq!((ended.exit_code, ended.fault), (Some(0), Fault::None));
     node.assign(&[&with_desired(&task, DesiredState::Remove)]);
     node.wait("container gone", || {
@@ -35,9 +35,9 @@ fn a_task_is_adopted_after_a_crash_of_the_agent_and_stopped_on_a_word() {
 
 #[test]
 fn hooks_run_after_the_start_and_before_the_stop() {
-    let mut node = Node::new(shared(), 114);
+    let mut node = TestNode::new(shared(), 114);
     let hook = |user: &str, script: &str| Hook {
-        words: ["sh", "-c", script].map(str::to_owned).into(),
+        argv: ["sh", "-c", script].map(str::to_owned).into(),
         env: vec!["WHO=hook".to_owned()],
         user: user.to_owned(),
         directory: "/tmp".to_owned(),
@@ -49,39 +49,39 @@ fn hooks_run_after_the_start_and_before_the_stop() {
         t.container.hooks.pre_stop = vec![hook("", "echo bye > last")];
     });
     let container = node.run(&task);
-    let file = |node: &Node, name: &str| node.bed.docker(&["cp", &format!("{container}:/tmp/{name}"), "-"]);
+    let file = |node: &TestNode, name: &str| node.bed.docker(&["cp", &format!("{container}:/tmp/{name}"), "-"]);
     assert!(file(&node, "first").contains("hook /tmp\n"));
     node.assign(&[&with_desired(&task, DesiredState::Shutdown)]);
-    node.until(task.task, TaskState::Shutdown);
+    node.wait_for_state(task.task, TaskState::Shutdown);
     assert!(file(&node, "last").contains("bye\n"));
     let failing = shell_with("sleep 600", |t| {
         t.container.hooks.post_start = vec![hook("", "echo no; exit 3")]
     });
     node.assign(&[&failing]);
-    let ended = node.until(failing.task, TaskState::Failed);
+    let ended = node.wait_for_state(failing.task, TaskState::Failed);
     assert!(ended.message.ends_with("ended with 3: no"), "{}", ended.message);
 }
 
 #[test]
-fn a_container_that_ends_while_no_agent_runs_is_told_of_with_its_code() {
-    let mut node = Node::new(shared(), 2);
+fn reports_an_exit_that_happened_while_the_agent_was_down() {
+    let mut node = TestNode::new(shared(), 2);
     let task = shell("while [ ! -e /tmp/end ]; do sleep 0.1; done; exit 9");
     let container = node.run(&task);
-    node.end();
+    node.kill();
     node.bed.docker(&["exec", &container, "touch", "/tmp/end"]);
     node.bed.docker(&["wait", &container]);
     node.start();
-    let ended = node.until(task.task, TaskState::Failed);
+    let ended = node.wait_for_state(task.task, TaskState::Failed);
     assert_eq!((ended.exit_code, ended.fault), (Some(9), Fault::Own));
 }
 
 #[test]
-fn a_container_removed_by_hand_is_nobodys_fault() {
-    let mut node = Node::new(shared(), 3);
+fn manual_removal_is_not_the_tasks_fault() {
+    let mut node = TestNode::new(shared(), 3);
     let task = shell("sleep 600");
     let container = node.run(&task);
     node.bed.docker(&["rm", "-f", &container]);
-    let ended = node.until(task.task, TaskState::Failed);
+    let ended = node.wait_for_state(task.task, TaskState::Failed);
     assert!(
         ended.fault == Fault::None || ended.exit_code == Some(137),
         "{ended:?}"
@@ -89,11 +89,11 @@ fn a_container_removed_by_hand_is_nobodys_fault() {
 }
 
 #[test]
-fn an_image_that_cannot_be_had_rejects_with_the_registrys_words() {
-    let mut node = Node::new(shared(), 4);
+fn failed_pull_rejects_the_task_with_the_registry_error() {
+    let mut node = TestNode::new(shared(), 4);
     let task = shell_with("true", |t| t.container.image = "127.0.0.1:1/absent:1".to_owned());
     node.assign(&[&task]);
-    let ended = node.until(task.task, TaskState::Rejected);
+    let ended = node.wait_for_state(task.task, TaskState::Rejected);
     assert!(
         ended.message.contains("127.0.0.1:1/absent:1") && ended.message.contains("refused"),
         "{}",
@@ -102,8 +102,8 @@ fn an_image_that_cannot_be_had_rejects_with_the_registrys_words() {
 }
 
 #[test]
-fn secrets_and_configs_are_seen_as_asked_and_go_with_the_task() {
-    let mut node = Node::new(shared(), 5);
+fn secrets_and_configs_are_seen_and_removed_with_the_task() {
+    let mut node = TestNode::new(shared(), 5);
     let file = |path: &str, uid: &str, gid: &str, mode| FileTarget {
         path: path.to_owned(),
         uid: uid.to_owned(),
@@ -146,60 +146,60 @@ fn secrets_and_configs_are_seen_as_asked_and_go_with_the_task() {
     let dir = node.dir.path().join("secrets").join(task.task.to_string());
     assert!(dir.exists());
     node.crash();
-    node.until(task.task, TaskState::Running);
+    node.wait_for_state(task.task, TaskState::Running);
     assert!(dir.exists(), "an adopted task keeps its secrets");
     let again = ["exec", &container, "cat", "/run/secrets/key"];
     assert_eq!(node.bed.docker(&again), "s3cret");
     node.assign(&[&with_desired(&task, DesiredState::Shutdown)]);
-    node.until(task.task, TaskState::Shutdown);
+    node.wait_for_state(task.task, TaskState::Shutdown);
     node.wait("secrets gone", || !dir.exists());
 }
 
 #[test]
-fn an_engine_that_restarts_ends_tasks_without_their_fault() {
+fn engine_restart_is_not_the_tasks_fault() {
     let bed = Bed::new(&[]);
-    let mut node = Node::new(&bed, 6);
+    let mut node = TestNode::new(&bed, 6);
     let task = shell("trap 'exit 0' TERM; while :; do sleep 0.1; done");
     let other = shell("exit 4");
     node.assign(&[&task, &other]);
-    node.until(task.task, TaskState::Running);
-    node.until(other.task, TaskState::Failed);
-    bed.say("stop");
-    bed.say("start");
-    let ended = node.until(task.task, TaskState::Failed);
+    node.wait_for_state(task.task, TaskState::Running);
+    node.wait_for_state(other.task, TaskState::Failed);
+    bed.send_command("stop");
+    bed.send_command("start");
+    let ended = node.wait_for_state(task.task, TaskState::Failed);
     assert_eq!(
         (ended.reason.as_deref(), ended.fault),
         (Some(&Reason::EngineRestarted), Fault::None)
     );
     let next = shell("sleep 600");
     node.assign(&[&task, &other, &next]);
-    node.until(next.task, TaskState::Running);
+    node.wait_for_state(next.task, TaskState::Running);
     assert_eq!(node.status(other.task).expect("known").exit_code, Some(4));
 }
 
 #[test]
 fn an_engine_with_live_restore_restarts_unnoticed() {
     let bed = Bed::new(&["--live-restore"]);
-    let mut node = Node::new(&bed, 7);
+    let mut node = TestNode::new(&bed, 7);
     let task = shell("sleep 600");
     let container = node.run(&task);
     let before = node.pid(&container);
-    bed.say("stop");
+    bed.send_command("stop");
     node.wait("silence is noticed", || {
-        !node.handle().progress.borrow().engine_answers
+        !node.handle().progress.borrow().engine_reachable
     });
     assert_eq!(
-        node.until(task.task, TaskState::Running).state,
+        node.wait_for_state(task.task, TaskState::Running).state,
         TaskState::Running
     );
-    bed.say("start");
+    bed.send_command("start");
     node.wait("the engine answers", || {
-        node.handle().progress.borrow().engine_answers
+        node.handle().progress.borrow().engine_reachable
     });
-    node.until(task.task, TaskState::Running);
+    node.wait_for_state(task.task, TaskState::Running);
     assert_eq!(node.pid(&container), before);
     bed.docker(&["kill", &container]);
-    let ended = node.until(task.task, TaskState::Failed);
+    let ended = node.wait_for_state(task.task, TaskState::Failed);
     assert_eq!(
         (ended.exit_code, ended.fault),
         (Some(137), Fault::Own),
@@ -209,8 +209,8 @@ fn an_engine_with_live_restore_restarts_unnoticed() {
 }
 
 #[test]
-fn a_host_port_that_is_taken_fails_the_task_with_words() {
-    let mut node = Node::new(shared(), 9);
+fn host_port_conflict_fails_the_task_and_names_the_owner() {
+    let mut node = TestNode::new(shared(), 9);
     let port = |t: &mut shoal_proto::service::TaskTemplate| {
         t.host_ports = vec![shoal_proto::service::HostPort {
             protocol: shoal_proto::service::Protocol::Tcp,
@@ -221,9 +221,9 @@ fn a_host_port_that_is_taken_fails_the_task_with_words() {
     };
     let (first, second) = (shell_with("sleep 600", port), shell_with("sleep 600", port));
     node.assign(&[&first]);
-    node.until(first.task, TaskState::Running);
+    node.wait_for_state(first.task, TaskState::Running);
     node.assign(&[&first, &second]);
-    let ended = node.until(second.task, TaskState::Failed);
+    let ended = node.wait_for_state(second.task, TaskState::Failed);
     assert_eq!(ended.fault, Fault::Own);
     assert!(
         ended
@@ -235,33 +235,33 @@ fn a_host_port_that_is_taken_fails_the_task_with_words() {
 }
 
 #[test]
-fn an_engine_that_hangs_is_silent_and_no_task_ends_for_it() {
+fn hung_engine_fails_no_task() {
     let bed = Bed::new(&[]);
-    let mut node = Node::new(&bed, 8);
+    let mut node = TestNode::new(&bed, 8);
     let task = shell("sleep 600");
     node.assign(&[&task]);
-    node.until(task.task, TaskState::Running);
-    bed.say("hang");
+    node.wait_for_state(task.task, TaskState::Running);
+    bed.send_command("hang");
     node.wait("silence is noticed", || {
-        !node.handle().progress.borrow().engine_answers
+        !node.handle().progress.borrow().engine_reachable
     });
     assert_eq!(
-        node.until(task.task, TaskState::Running).state,
+        node.wait_for_state(task.task, TaskState::Running).state,
         TaskState::Running
     );
-    bed.say("go");
+    bed.send_command("go");
     node.wait("the engine answers", || {
-        node.handle().progress.borrow().engine_answers
+        node.handle().progress.borrow().engine_reachable
     });
-    node.until(task.task, TaskState::Running);
+    node.wait_for_state(task.task, TaskState::Running);
 }
 
 #[test]
-fn nothing_is_left_of_a_node_that_was_removed_and_nothing_of_others_is_touched() {
+fn node_removal_deletes_only_cluster_resources() {
     let bed = shared();
     bed.docker(&["run", "-d", "--name", "neighbour", IMAGE, "sleep", "600"]);
     bed.docker(&["network", "create", "neighbours"]);
-    let mut node = Node::new(bed, 10);
+    let mut node = TestNode::new(bed, 10);
     let id = NetworkId::new(Timestamp::from_ms(77), 0);
     let spec = NetworkSpec {
         name: "leaving".to_owned(),
@@ -269,7 +269,7 @@ fn nothing_is_left_of_a_node_that_was_removed_and_nothing_of_others_is_touched()
         ..NetworkSpec::default()
     };
     let task = shell_with("exec sleep 600", |t| {
-        t.networks = vec![NetworkUse {
+        t.networks = vec![TaskNetwork {
             network: NetworkTarget::Cluster(id),
             aliases: Vec::new(),
             driver_options: Default::default(),
@@ -279,7 +279,7 @@ fn nothing_is_left_of_a_node_that_was_removed_and_nothing_of_others_is_touched()
     node.networks = vec![Network::new(id, None, spec)];
     let container = node.run(&task);
     assert!(bed.docker(&["network", "ls"]).contains("leaving"));
-    node.handle().say(Word::RemoveAll);
+    node.handle().send(ManagerCommand::RemoveAll);
     node.wait("everything is gone", || node.handle().progress.borrow().cleared);
     assert!(!bed.docker(&["ps", "-aq", "--no-trunc"]).contains(&container));
     assert!(!bed.docker(&["network", "ls"]).contains("leaving"));

@@ -5,8 +5,8 @@ use shoal_proto::service::TaskTemplate;
 
 use shoal_agent::engine::{Engine as _, EngineError, Networks, plan};
 
-use crate::bed::{IMAGE, block, facts, shared, shell_with};
-use crate::keys::sees;
+use crate::bed::{IMAGE, block_on, facts, shared, shell_with};
+use crate::keys::assert_output;
 
 #[test]
 fn a_read_only_root_with_a_tmpfs_in_it() {
@@ -24,15 +24,15 @@ fn a_read_only_root_with_a_tmpfs_in_it() {
     };
     let script = "touch /x 2>/dev/null || echo root is read-only; touch /scratch/x && echo scratch is not; \
                   df -k /scratch | tail -1 | awk '{print $2}'; stat -c %a /scratch";
-    sees(script, change, "root is read-only\nscratch is not\n1024\n750");
+    assert_output(script, change, "root is read-only\nscratch is not\n1024\n750");
 }
 
 #[test]
-fn a_bind_mount_read_only_and_one_that_is_made() {
+fn bind_mount_can_be_read_only_or_create_its_source() {
     let bed = shared();
-    let (there, absent) = (bed.dir.join("there"), bed.dir.join("absent/deep"));
-    std::fs::create_dir_all(&there).expect("directory");
-    std::fs::write(there.join("file"), "content\n").expect("file");
+    let (existing, absent) = (bed.dir.join("there"), bed.dir.join("absent/deep"));
+    std::fs::create_dir_all(&existing).expect("directory");
+    std::fs::write(existing.join("file"), "content\n").expect("file");
     let bind = |source: &std::path::Path, destination: &str, read_only, create| Mount {
         destination: destination.to_owned(),
         read_only,
@@ -44,11 +44,11 @@ fn a_bind_mount_read_only_and_one_that_is_made() {
         },
     };
     let mounts = vec![
-        bind(&there, "/ro", true, false),
+        bind(&existing, "/ro", true, false),
         bind(&absent, "/{{.Service.Name}}", false, true),
     ];
     let script = "cat /ro/file; touch /ro/x 2>/dev/null || echo read-only; echo hi > /web/out";
-    sees(script, |t| t.container.mounts = mounts, "content\nread-only");
+    assert_output(script, |t| t.container.mounts = mounts, "content\nread-only");
     assert_eq!(
         std::fs::read_to_string(absent.join("out")).expect("written"),
         "hi\n"
@@ -56,8 +56,8 @@ fn a_bind_mount_read_only_and_one_that_is_made() {
     let missing = shell_with("true", |t| {
         t.container.mounts = vec![bind("/nowhere/at/all".as_ref(), "/x", false, false)]
     });
-    let made = plan(&missing, &Networks::new(), &facts()).expect("plan");
-    let error = block(bed.engine.create(&made)).expect_err("a missing source is refused");
+    let container_plan = plan(&missing, &Networks::new(), &facts()).expect("plan");
+    let error = block_on(bed.engine.create(&container_plan)).expect_err("a missing source is refused");
     assert!(error.to_string().contains("/nowhere/at/all"), "{error}");
 }
 
@@ -75,12 +75,12 @@ fn volumes_keep_data_copy_the_images_and_may_be_anonymous() {
             subpath: String::new(),
         },
     };
-    sees(
+    assert_output(
         "echo kept > /v/f",
         |t| t.container.mounts = vec![volume("{{.Service.Name}}-data", "/v", false)],
         "",
     );
-    sees(
+    assert_output(
         "cat /v/f",
         |t| t.container.mounts = vec![volume("web-data", "/v", false)],
         "kept",
@@ -89,18 +89,18 @@ fn volumes_keep_data_copy_the_images_and_may_be_anonymous() {
         shared().docker(&["volume", "inspect", "-f", "{{.Labels.kind}}", "web-data"]),
         "test"
     );
-    sees(
+    assert_output(
         "ls /data",
         |t| t.container.mounts = vec![volume("copied", "/data", false)],
         "from-image",
     );
-    sees(
+    assert_output(
         "ls /data",
         |t| t.container.mounts = vec![volume("bare", "/data", true)],
         "",
     );
     let before = shared().docker(&["volume", "ls", "-q"]);
-    sees(
+    assert_output(
         "touch /v/x && echo ok",
         |t| t.container.mounts = vec![volume("", "/v", false)],
         "ok",
@@ -126,7 +126,7 @@ fn bind(source: &str, destination: &str, propagation: &str) -> Mount {
 }
 
 #[test]
-fn a_bind_mounts_propagation_is_the_one_that_was_asked_for() {
+fn a_bind_mounts_propagation_is_applied() {
     // The test bed mounts this directory with shared propagation.
     let source = shared().dir.join("shared").to_string_lossy().into_owned();
     for (propagation, expected) in [
@@ -135,15 +135,15 @@ fn a_bind_mounts_propagation_is_the_one_that_was_asked_for() {
         ("rprivate", ""),
         ("", ""),
     ] {
-        let asked = |t: &mut TaskTemplate| t.container.mounts = vec![bind(&source, "/p", propagation)];
+        let change = |t: &mut TaskTemplate| t.container.mounts = vec![bind(&source, "/p", propagation)];
         let script = "grep ' / /p ' /proc/self/mountinfo | grep -oE ' (shared|master):' | tr -d ' :'";
-        sees(script, asked, expected);
+        assert_output(script, change, expected);
     }
     let wrong = shell_with("true", |t| {
         t.container.mounts = vec![bind(&source, "/p", "sideways")];
     });
-    let made = plan(&wrong, &Networks::new(), &facts()).expect("plan");
-    let error = block(shared().engine.create(&made)).expect_err("no such propagation");
+    let container_plan = plan(&wrong, &Networks::new(), &facts()).expect("plan");
+    let error = block_on(shared().engine.create(&container_plan)).expect_err("no such propagation");
     assert!(
         error
             .to_string()
@@ -170,8 +170,8 @@ fn volume(change: impl FnOnce(&mut MountKind)) -> Mount {
 }
 
 #[test]
-fn a_volumes_driver_and_its_options_are_in_force_named_or_not() {
-    for called in ["", "optioned"] {
+fn driver_options_apply_to_named_and_anonymous_volumes() {
+    for volume_name in ["", "optioned"] {
         let mount = volume(|kind| {
             let MountKind::Volume {
                 name, driver_options, ..
@@ -179,13 +179,13 @@ fn a_volumes_driver_and_its_options_are_in_force_named_or_not() {
             else {
                 return;
             };
-            called.clone_into(name);
+            volume_name.clone_into(name);
             let options = [("type", "tmpfs"), ("device", "tmpfs"), ("o", "size=2m,mode=0711")];
             *driver_options = options
                 .map(|(key, value)| (key.to_owned(), value.to_owned()))
                 .into();
         });
-        sees(
+        assert_output(
             "df -k /v | tail -1 | awk '{print $1, $2}'; stat -c %a /v",
             |t| t.container.mounts = vec![mount],
             "tmpfs 2048\n711",
@@ -202,11 +202,11 @@ fn a_volume_may_be_read_only() {
     });
     mount.read_only = true;
     let script = "touch /v/x 2>/dev/null || echo read-only";
-    sees(script, |t| t.container.mounts = vec![mount], "read-only");
+    assert_output(script, |t| t.container.mounts = vec![mount], "read-only");
 }
 
 #[test]
-fn part_of_a_volume_is_seen_or_refused_by_the_engines_version() {
+fn volume_subpath_requires_api_1_45() {
     let part = |inside: &str| {
         volume(|kind| {
             if let MountKind::Volume { name, subpath, .. } = kind {
@@ -216,16 +216,16 @@ fn part_of_a_volume_is_seen_or_refused_by_the_engines_version() {
         })
     };
     let whole = part("");
-    sees(
+    assert_output(
         "mkdir /v/deep; echo part > /v/deep/f",
         |t| t.container.mounts = vec![whole],
         "",
     );
-    is_seen_from_api(45, part("deep"), ("cat /v/f", "part"), "subpath of a volume");
+    assert_mount_requires_api(45, part("deep"), ("cat /v/f", "part"), "subpath of a volume");
 }
 
 #[test]
-fn files_of_an_image_are_seen_or_refused_by_the_engines_version() {
+fn image_mount_requires_api_1_48() {
     let mount = Mount {
         destination: "/v".to_owned(),
         read_only: false,
@@ -235,30 +235,30 @@ fn files_of_an_image_are_seen_or_refused_by_the_engines_version() {
         },
     };
     let script = "touch /v/x 2>/dev/null || ls /v/busybox";
-    is_seen_from_api(48, mount, (script, "/v/busybox"), "a mount of an image");
+    assert_mount_requires_api(48, mount, (script, "/v/busybox"), "a mount of an image");
 }
 
-/// Asserts that the script prints `says` on Engine API 1.`since` or newer, and that an older Engine rejects
+/// Asserts that the script prints `expected` on Engine API 1.`since` or newer, and that an older Engine rejects
 /// the mount with an error that contains `name`.
-fn is_seen_from_api(since: u32, mount: Mount, (script, says): (&str, &str), name: &str) {
+fn assert_mount_requires_api(since: u32, mount: Mount, (script, expected): (&str, &str), name: &str) {
     let task = shell_with(script, |t| t.container.mounts = vec![mount]);
     let bed = shared();
-    let api = block(bed.engine.info()).expect("info").api;
+    let api = block_on(bed.engine.info()).expect("info").api;
     let minor: u32 = api.split_once('.').expect("version").1.parse().expect("number");
     if minor >= since {
-        assert_eq!(bed.run(&task).1.trim(), says);
+        assert_eq!(bed.run(&task).1.trim(), expected);
         return;
     }
-    let made = plan(&task, &Networks::new(), &facts()).expect("plan");
-    let error = block(bed.engine.create(&made)).expect_err("this engine does not know it");
+    let container_plan = plan(&task, &Networks::new(), &facts()).expect("plan");
+    let error = block_on(bed.engine.create(&container_plan)).expect_err("this engine does not know it");
     assert!(
-        matches!(&error, EngineError::TooOld { .. }) && error.to_string().contains(name),
+        matches!(&error, EngineError::UnsupportedFeature { .. }) && error.to_string().contains(name),
         "{error}"
     );
 }
 
 #[test]
-fn memory_without_options_has_the_engines_bounds_and_mode() {
+fn tmpfs_without_options_uses_the_engine_defaults() {
     let mount = Mount {
         destination: "/scratch".to_owned(),
         read_only: false,
@@ -269,11 +269,11 @@ fn memory_without_options_has_the_engines_bounds_and_mode() {
         },
     };
     let script = "stat -c %a /scratch; grep ' /scratch ' /proc/mounts | cut -d' ' -f1";
-    sees(script, |t| t.container.mounts = vec![mount], "1777\ntmpfs");
+    assert_output(script, |t| t.container.mounts = vec![mount], "1777\ntmpfs");
 }
 
 #[test]
-fn memory_with_an_owner_from_which_programs_run() {
+fn tmpfs_with_an_owner_and_exec() {
     let mount = Mount {
         destination: "/data".to_owned(),
         read_only: false,
@@ -285,7 +285,7 @@ fn memory_with_an_owner_from_which_programs_run() {
     };
     let script = "stat -c '%a %u %g' /data; df -k /data | tail -1 | awk '{print $2}'; \
                   grep ' /data ' /proc/mounts | grep -c noexec";
-    sees(
+    assert_output(
         script,
         |t| t.container.mounts = vec![mount],
         "755 1009 1010\n1024\n0",

@@ -6,12 +6,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
-use shoal_agent::agent::{Agent, AgentHandle, Parts, Word};
-use shoal_agent::assignments::{Assigned, SetIndex, Update};
+use shoal_agent::agent::{Agent, AgentHandle, AgentDeps, ManagerCommand};
+use shoal_agent::assignments::{AssignedTask, AssignmentVersion, AssignmentUpdate};
 use shoal_agent::executor::ContentSource;
 use shoal_agent::network::kernel::fake::FakeKernel;
 use shoal_agent::secrets::SecretFiles;
-use shoal_agent::store::Store;
+use shoal_agent::store::StateStore;
 use shoal_proto::id::{TaskId, VersionId};
 use shoal_proto::network::Network;
 use shoal_proto::task::{DesiredState, TaskState, TaskStatus};
@@ -19,12 +19,12 @@ use shoal_proto::time::Timestamp;
 use tokio::runtime::Runtime;
 use tokio::sync::watch;
 
-use crate::bed::{Bed, PATIENCE, facts};
+use crate::bed::{Bed, TIMEOUT, facts};
 
-struct Contents(BTreeMap<VersionId, Vec<u8>>);
+struct FakeContents(BTreeMap<VersionId, Vec<u8>>);
 
 #[async_trait]
-impl ContentSource for Contents {
+impl ContentSource for FakeContents {
     async fn fetch(&self, version: VersionId) -> Result<Vec<u8>, String> {
         self.0
             .get(&version)
@@ -40,11 +40,11 @@ pub(crate) fn version(n: u128) -> VersionId {
 
 /// A running agent. Each one has its own cluster id, so tests that share an Engine do not see each other's
 /// containers.
-pub(crate) struct Node<'a> {
+pub(crate) struct TestNode<'a> {
     pub(crate) bed: &'a Bed,
     pub(crate) runtime: Option<Runtime>,
     pub(crate) dir: tempfile::TempDir,
-    facts: shoal_agent::engine::NodeFacts,
+    facts: shoal_agent::engine::NodeInfo,
     handle: Option<AgentHandle>,
     stop: watch::Sender<bool>,
     index: u64,
@@ -52,7 +52,7 @@ pub(crate) struct Node<'a> {
     pub(crate) networks: Vec<Network>,
 }
 
-impl<'a> Node<'a> {
+impl<'a> TestNode<'a> {
     pub(crate) fn new(bed: &'a Bed, n: u128) -> Self {
         let mut facts = facts();
         facts.cluster = shoal_proto::id::ClusterId::new(Timestamp::from_ms(9), n);
@@ -84,13 +84,13 @@ impl<'a> Node<'a> {
             (version(1), b"s3cret".to_vec()),
             (version(2), b"conf=1\n".to_vec()),
         ];
-        let parts = Parts {
+        let parts = AgentDeps {
             kernel: Arc::new(FakeKernel::default()),
             engine: self.bed.engine.clone(),
-            content: Arc::new(Contents(contents.into())),
+            content: Arc::new(FakeContents(contents.into())),
             files: SecretFiles::new(self.dir.path().join("secrets"), self.dir.path().join("configs")),
-            store: Store::new(self.dir.path()),
-            facts: self.facts.clone(),
+            store: StateStore::new(self.dir.path()),
+            node_info: self.facts.clone(),
         };
         let saved = parts.store.load().expect("state");
         let (stop, stopped) = watch::channel(false);
@@ -103,21 +103,21 @@ impl<'a> Node<'a> {
 
     /// Simulates an agent crash and restart.
     pub(crate) fn crash(&mut self) {
-        self.end();
+        self.kill();
         self.start();
     }
 
     /// Stops the agent abruptly and leaves its containers running.
-    pub(crate) fn end(&mut self) {
+    pub(crate) fn kill(&mut self) {
         drop(self.handle.take());
         let runtime = self.runtime.take().expect("running");
         runtime.shutdown_timeout(Duration::from_secs(5));
     }
 
     /// Assigns the task and waits until it is running. Returns its container id.
-    pub(crate) fn run(&mut self, task: &Assigned) -> String {
+    pub(crate) fn run(&mut self, task: &AssignedTask) -> String {
         self.assign(&[task]);
-        let running = self.until(task.task, TaskState::Running);
+        let running = self.wait_for_state(task.task, TaskState::Running);
         running.container.expect("a container").to_string()
     }
 
@@ -125,56 +125,56 @@ impl<'a> Node<'a> {
         self.handle.as_ref().expect("running")
     }
 
-    pub(crate) fn assign(&mut self, tasks: &[&Assigned]) {
+    pub(crate) fn assign(&mut self, tasks: &[&AssignedTask]) {
         self.index += 1;
-        let mut update = Update {
+        let mut update = AssignmentUpdate {
             cluster: Some(self.facts.cluster),
-            ..Update::default()
+            ..AssignmentUpdate::default()
         };
-        update.index = SetIndex {
+        update.index = AssignmentVersion {
             incarnation: 1,
             index: self.index,
         };
-        update.carried = self.networks.clone();
+        update.networks = self.networks.clone();
         update.tasks = tasks.iter().map(|task| (*task).clone()).collect();
-        self.handle().say(Word::Update(Box::new(update)));
+        self.handle().send(ManagerCommand::Update(Box::new(update)));
     }
 
     pub(crate) fn status(&self, task: TaskId) -> Option<TaskStatus> {
-        let all = self.handle().outbox.reporter().open();
+        let all = self.handle().outbox.reporter().start_session();
         all.into_iter()
             .find(|(id, _)| *id == task)
             .map(|(_, status)| status)
     }
 
-    pub(crate) fn until(&self, task: TaskId, state: TaskState) -> TaskStatus {
-        let until = Instant::now() + PATIENCE;
+    pub(crate) fn wait_for_state(&self, task: TaskId, state: TaskState) -> TaskStatus {
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             let status = self.status(task);
             if let Some(status) = status.clone().filter(|status| status.state == state) {
                 return status;
             }
-            assert!(Instant::now() < until, "never {state}: {status:?}");
+            assert!(Instant::now() < deadline, "never {state}: {status:?}");
             std::thread::sleep(Duration::from_millis(20));
         }
     }
 
-    pub(crate) fn ended(&self, task: TaskId) -> TaskStatus {
-        let until = Instant::now() + PATIENCE;
+    pub(crate) fn wait_for_terminal(&self, task: TaskId) -> TaskStatus {
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             let status = self.status(task);
             if let Some(status) = status.clone().filter(|status| status.state.is_terminal()) {
                 return status;
             }
-            assert!(Instant::now() < until, "never ended: {status:?}");
+            assert!(Instant::now() < deadline, "never ended: {status:?}");
             std::thread::sleep(Duration::from_millis(20));
         }
     }
 
-    pub(crate) fn wait(&self, what: &str, holds: impl Fn() -> bool) {
-        let until = Instant::now() + PATIENCE;
-        while !holds() {
-            assert!(Instant::now() < until, "never: {what}");
+    pub(crate) fn wait(&self, description: &str, condition: impl Fn() -> bool) {
+        let deadline = Instant::now() + TIMEOUT;
+        while !condition() {
+            assert!(Instant::now() < deadline, "never: {description}");
             std::thread::sleep(Duration::from_millis(20));
         }
     }
@@ -185,7 +185,7 @@ impl<'a> Node<'a> {
     }
 }
 
-impl Drop for Node<'_> {
+impl Drop for TestNode<'_> {
     fn drop(&mut self) {
         if let Some(runtime) = self.runtime.take() {
             runtime.shutdown_timeout(Duration::from_secs(5));
@@ -194,7 +194,7 @@ impl Drop for Node<'_> {
 }
 
 /// Returns a copy of the task with another desired state.
-pub(crate) fn with_desired(task: &Assigned, desired: DesiredState) -> Assigned {
+pub(crate) fn with_desired(task: &AssignedTask, desired: DesiredState) -> AssignedTask {
     let mut task = task.clone();
     task.desired = desired;
     task

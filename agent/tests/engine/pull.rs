@@ -4,13 +4,13 @@
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
-use shoal_agent::assignments::Assigned;
-use shoal_agent::engine::{Credentials, Engine as _};
+use shoal_agent::assignments::AssignedTask;
+use shoal_agent::engine::{RegistryCredentials, Engine as _};
 use shoal_proto::container::PullPolicy;
 use shoal_proto::task::{Fault, TaskState};
 
-use crate::bed::{Bed, IMAGE, PATIENCE, block, shared, shell_with};
-use crate::node::Node;
+use crate::bed::{Bed, IMAGE, TIMEOUT, block_on, shared, shell_with};
+use crate::node::TestNode;
 
 const REGISTRY: &str = "127.0.0.1:5000";
 const USER: &str = "reader";
@@ -32,7 +32,7 @@ fn registry() -> &'static Bed {
              auth:\n  htpasswd:\n    realm: bed\n    path: {dir}/htpasswd\n"
         );
         std::fs::write(bed.dir.join("registry.yml"), config).expect("config");
-        bed.say("registry");
+        bed.send_command("registry");
         push(bed);
     });
     bed
@@ -41,9 +41,9 @@ fn registry() -> &'static Bed {
 fn push(bed: &Bed) {
     let config = bed.dir.join("client").display().to_string();
     let login = ["--config", &config, "login", "-u", USER, "-p", PASSWORD, REGISTRY];
-    let until = Instant::now() + PATIENCE;
-    while let Err(words) = bed.try_docker(&login) {
-        assert!(Instant::now() < until, "registry does not come up: {words}");
+    let deadline = Instant::now() + TIMEOUT;
+    while let Err(message) = bed.try_docker(&login) {
+        assert!(Instant::now() < deadline, "registry does not come up: {message}");
         std::thread::sleep(Duration::from_millis(50));
     }
     let name = image("1");
@@ -56,12 +56,12 @@ fn image(tag: &str) -> String {
     format!("{REGISTRY}/team/app:{tag}")
 }
 
-fn task(tag: &str, password: Option<&str>) -> Assigned {
+fn task(tag: &str, password: Option<&str>) -> AssignedTask {
     let mut task = shell_with("exec sleep 600", |t| {
         t.container.image = image(tag);
         t.container.stop_grace_ms = Some(0);
     });
-    task.credential = password.map(|password| Credentials {
+    task.credential = password.map(|password| RegistryCredentials {
         host: REGISTRY.to_owned(),
         username: USER.to_owned(),
         password: password.to_owned(),
@@ -80,49 +80,49 @@ fn by_store<'a>(bed: &Bed, classic: &'a str, containerd: &'a str) -> &'a str {
     }
 }
 
-fn refused(node: &mut Node<'_>, task: &Assigned, words: &str) {
+fn assert_pull_fails(node: &mut TestNode<'_>, task: &AssignedTask, message: &str) {
     node.assign(&[task]);
-    let ended = node.ended(task.task);
+    let ended = node.wait_for_terminal(task.task);
     assert_eq!((ended.state, ended.fault), (TaskState::Rejected, Fault::Own));
     let expected = format!("pull of {}: ", task.template.container.image);
     assert!(
-        ended.message.starts_with(&expected) && ended.message.contains(words),
-        "{words:?}: {}",
+        ended.message.starts_with(&expected) && ended.message.contains(message),
+        "{message:?}: {}",
         ended.message
     );
 }
 
 #[test]
-fn a_registry_with_passwords_gives_to_who_knows_one_and_tells_the_others_why_not() {
-    let mut node = Node::new(registry(), 110);
+fn a_registry_with_passwords_gives_access_only_with_valid_credentials() {
+    let mut node = TestNode::new(registry(), 110);
     let node = &mut node;
-    refused(node, &task("1", None), "no basic auth credentials");
+    assert_pull_fails(node, &task("1", None), "no basic auth credentials");
     let unauthorized = by_store(
         node.bed,
         "unauthorized: authentication required",
         "401 Unauthorized",
     );
-    refused(node, &task("1", Some("wrong")), unauthorized);
+    assert_pull_fails(node, &task("1", Some("wrong")), unauthorized);
     let absent = by_store(node.bed, "manifest unknown", "not found");
-    refused(node, &task("absent", Some(PASSWORD)), absent);
-    let right = task("1", Some(PASSWORD));
-    node.run(&right);
-    let seen = block(node.bed.engine.resolve(&image("1"), right.credential.as_ref())).expect("resolve");
+    assert_pull_fails(node, &task("absent", Some(PASSWORD)), absent);
+    let authorized = task("1", Some(PASSWORD));
+    node.run(&authorized);
+    let seen = block_on(node.bed.engine.resolve(&image("1"), authorized.credential.as_ref())).expect("resolve");
     assert!(seen.digest.starts_with("sha256:"), "{seen:?}");
-    let error = block(node.bed.engine.resolve(&image("1"), None)).expect_err("nobody in particular");
+    let error = block_on(node.bed.engine.resolve(&image("1"), None)).expect_err("nobody in particular");
     assert!(error.to_string().contains("no basic auth credentials"), "{error}");
     // The image is now present, so the registry is contacted only if the pull policy is `Always`.
     node.run(&task("1", None));
     let mut always = task("1", None);
     std::sync::Arc::make_mut(&mut always.template).container.pull = PullPolicy::Always;
-    refused(node, &always, "no basic auth credentials");
+    assert_pull_fails(node, &always, "no basic auth credentials");
 }
 
 #[test]
 fn an_image_is_had_by_its_digest_with_credentials() {
-    let mut node = Node::new(registry(), 111);
-    let right = task("1", Some(PASSWORD));
-    let digest = block(node.bed.engine.resolve(&image("1"), right.credential.as_ref()))
+    let mut node = TestNode::new(registry(), 111);
+    let authorized = task("1", Some(PASSWORD));
+    let digest = block_on(node.bed.engine.resolve(&image("1"), authorized.credential.as_ref()))
         .expect("resolve")
         .digest;
     let mut pinned = task("1", Some(PASSWORD));
@@ -138,13 +138,13 @@ fn an_image_is_had_by_its_digest_with_credentials() {
 
 #[test]
 fn a_policy_of_never_asks_no_registry() {
-    let mut node = Node::new(shared(), 112);
+    let mut node = TestNode::new(shared(), 112);
     let mut absent = task("never", Some(PASSWORD));
     std::sync::Arc::make_mut(&mut absent.template).container.pull = PullPolicy::Never;
     node.assign(&[&absent]);
-    let words = node.ended(absent.task).message;
+    let message = node.wait_for_terminal(absent.task).message;
     assert_eq!(
-        words,
+        message,
         format!(
             "image {} is not on this node and its pull policy is never",
             image("never")
@@ -153,36 +153,36 @@ fn a_policy_of_never_asks_no_registry() {
 }
 
 /// Waits until a container on the Engine's host network listens on a TCP port.
-fn listens(bed: &Bed, container: &str, port: u16) {
-    let look = format!("cat /proc/net/tcp /proc/net/tcp6 | grep -q ':{port:04X} .* 0A '");
-    let until = Instant::now() + PATIENCE;
-    while let Err(words) = bed.try_docker(&["exec", container, "sh", "-c", &look]) {
+fn wait_for_listener(bed: &Bed, container: &str, port: u16) {
+    let script = format!("cat /proc/net/tcp /proc/net/tcp6 | grep -q ':{port:04X} .* 0A '");
+    let deadline = Instant::now() + TIMEOUT;
+    while let Err(message) = bed.try_docker(&["exec", container, "sh", "-c", &script]) {
         assert!(
-            Instant::now() < until,
-            "{container} does not listen on {port}: {words}"
+            Instant::now() < deadline,
+            "{container} does not listen on {port}: {message}"
         );
         std::thread::sleep(Duration::from_millis(50));
     }
 }
 
 #[test]
-fn a_registry_that_forbids_or_cannot_be_reached_is_quoted() {
+fn reports_forbidden_and_unreachable_registry_errors() {
     let bed = shared();
     // The mock registry runs on the Engine's host network, where the Engine connects to registries.
     let body = r#"{"errors":[{"code":"DENIED","message":"your plan has ended"}]}"#;
     let head = r"HTTP/1.1 403 Forbidden\r\nContent-Type: application/json\r\nConnection: close\r\n\r\n";
     // Drain the request before closing. Closing with unread data would reset the connection and discard the
     // response.
-    let answer = format!("head -c 1 >/dev/null; printf '{head}%s' '{body}'; timeout 1 cat >/dev/null");
+    let script = format!("head -c 1 >/dev/null; printf '{head}%s' '{body}'; timeout 1 cat >/dev/null");
     let mut run = vec!["run", "-d", "--name", "forbidding", "--network", "host", IMAGE];
-    run.extend(["nc", "-ll", "-p", "5403", "-e", "sh", "-c", &answer]);
+    run.extend(["nc", "-ll", "-p", "5403", "-e", "sh", "-c", &script]);
     bed.docker(&run);
-    listens(bed, "forbidding", 5403);
-    let mut node = Node::new(bed, 113);
-    let at = |host: &str| shell_with("true", |t| t.container.image = format!("{host}/team/app:1"));
+    wait_for_listener(bed, "forbidding", 5403);
+    let mut node = TestNode::new(bed, 113);
+    let task_from = |host: &str| shell_with("true", |t| t.container.image = format!("{host}/team/app:1"));
     let forbidden = by_store(bed, "your plan has ended", "403 Forbidden");
-    refused(&mut node, &at("127.0.0.1:5403"), forbidden);
+    assert_pull_fails(&mut node, &task_from("127.0.0.1:5403"), forbidden);
     bed.docker(&["rm", "-f", "forbidding"]);
-    refused(&mut node, &at("127.0.0.1:1"), "connection refused");
-    refused(&mut node, &at("registry.invalid"), "lookup registry.invalid");
+    assert_pull_fails(&mut node, &task_from("127.0.0.1:1"), "connection refused");
+    assert_pull_fails(&mut node, &task_from("registry.invalid"), "lookup registry.invalid");
 }

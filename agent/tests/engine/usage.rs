@@ -2,28 +2,28 @@
 
 use shoal_agent::engine::{Engine, Networks, plan};
 
-use crate::bed::{block, facts, shared, shell};
+use crate::bed::{block_on, facts, shared, shell};
 
 #[test]
-fn a_busy_container_is_seen_to_use_processors_and_memory() {
+fn reports_cpu_and_memory_usage_of_a_busy_container() {
     let bed = shared();
-    block(async {
-        let made = plan(&shell("while :; do :; done"), &Networks::new(), &facts()).expect("plan");
-        let id = bed.engine.create(&made).await.expect("create");
+    block_on(async {
+        let container_plan = plan(&shell("while :; do :; done"), &Networks::new(), &facts()).expect("plan");
+        let id = bed.engine.create(&container_plan).await.expect("create");
         bed.engine.start(&id).await.expect("start");
         let first = bed.engine.usage(&id).await.expect("usage");
-        let until = std::time::Instant::now() + crate::bed::PATIENCE;
+        let deadline = std::time::Instant::now() + crate::bed::TIMEOUT;
         loop {
-            let now = bed.engine.usage(&id).await.expect("usage");
-            if now.cpu_ns > first.cpu_ns {
-                assert!(now.at_ns > first.at_ns && now.processes >= 1, "{first:?} {now:?}");
+            let current = bed.engine.usage(&id).await.expect("usage");
+            if current.cpu_ns > first.cpu_ns {
+                assert!(current.at_ns > first.at_ns && current.processes >= 1, "{first:?} {current:?}");
                 assert!(
-                    now.memory_bytes > 0 && now.memory_limit_bytes > now.memory_bytes,
-                    "{now:?}"
+                    current.memory_bytes > 0 && current.memory_limit_bytes > current.memory_bytes,
+                    "{current:?}"
                 );
                 break;
             }
-            assert!(std::time::Instant::now() < until, "{first:?} {now:?}");
+            assert!(std::time::Instant::now() < deadline, "{first:?} {current:?}");
         }
         bed.engine.remove(&id).await.expect("remove");
         assert!(bed.engine.usage(&id).await.is_err());

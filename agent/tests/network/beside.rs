@@ -6,22 +6,22 @@ use std::net::{Ipv4Addr, UdpSocket};
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_agent::network::beside::{Beside, Openings, in_the_way};
-use shoal_agent::network::dns::{Config, Dns};
-use shoal_agent::network::kernel::linux::Linux;
+use shoal_agent::network::beside::{FirewallReconciler, AllowRules, find_blocking_rules};
+use shoal_agent::network::dns::{DnsServerConfig, DnsServer};
+use shoal_agent::network::kernel::linux::LinuxKernel;
 use shoal_agent::network::probe::Probes;
 use shoal_agent::network::view::View;
 use tokio::task::spawn_blocking;
 
-use crate::alone::{Space, alone, run, until};
+use crate::alone::{NetNamespace, in_new_namespace, run, wait_until};
 use crate::names::{GATEWAY, TASK, cluster, container};
-use crate::sample::{HOST, host, mend};
+use crate::sample::{HOST, host, reconcile};
 
 /// The UDP port of the reachability probes between nodes.
-const PROBES: u16 = 4_603;
+const PROBE_PORT: u16 = 4_603;
 /// The address of the sample cluster's second node.
 const PEER: Ipv4Addr = Ipv4Addr::new(10, 99, 0, 12);
-const STRANGER: Ipv4Addr = Ipv4Addr::new(10, 99, 0, 66);
+const OUTSIDER: Ipv4Addr = Ipv4Addr::new(10, 99, 0, 66);
 
 /// The rules of ufw 0.36 after `ufw enable`, without those for unrelated protocols.
 const UFW: &str = "*filter
@@ -66,24 +66,24 @@ COMMIT
 ";
 
 /// Installs the ufw and Engine rules on a host.
-pub(crate) fn wall_in(host: &Space) {
+pub(crate) fn install_firewall(host: &NetNamespace) {
     for rules in [UFW, DOCKER] {
         host.run(&format!("iptables-nft-restore --noflush <<'X'\n{rules}X"));
     }
 }
 
 /// Adds Shoal's allow rules for `view` to the host's firewalls. Asserts that there are no problems and that
-/// one of the reported chains contains `word`.
-pub(crate) fn open(host: &Space, view: &View, word: &str) {
+/// one of the reported chains contains `expected_chain`.
+pub(crate) fn allow_cluster_traffic(host: &NetNamespace, view: &View, expected_chain: &str) {
     host.within(async || {
-        let beside = Beside::start(Arc::new(Linux::open().expect("netlink")), Probes::default());
-        beside.show(&Arc::new(view.clone()));
-        let mut state = beside.state();
-        let kept = state.wait_for(|state| !state.kept.is_empty());
-        let kept = tokio::time::timeout(Duration::from_secs(20), kept).await;
-        let kept = kept.expect("in time").expect("it runs").clone();
-        assert!(kept.kept.iter().any(|line| line.contains(word)), "{kept:?}");
-        assert!(kept.problems.is_empty(), "{kept:?}");
+        let reconciler = FirewallReconciler::start(Arc::new(LinuxKernel::open().expect("netlink")), Probes::default());
+        reconciler.set_view(&Arc::new(view.clone()));
+        let mut state = reconciler.status();
+        let status = state.wait_for(|state| !state.installed.is_empty());
+        let status = tokio::time::timeout(Duration::from_secs(20), status).await;
+        let status = status.expect("in time").expect("it runs").clone();
+        assert!(status.installed.iter().any(|line| line.contains(expected_chain)), "{status:?}");
+        assert!(status.problems.is_empty(), "{status:?}");
     });
 }
 
@@ -131,52 +131,52 @@ fn firewalld() -> Firewall {
 }
 
 /// Creates another host on the nodes' network.
-fn neighbour(port: &str, address: Ipv4Addr) -> Space {
-    let space = Space::new();
-    let pid = space.pid();
+fn neighbour(port: &str, address: Ipv4Addr) -> NetNamespace {
+    let namespace = NetNamespace::new();
+    let pid = namespace.pid();
     run(&format!(
         "ip link add {port} type veth peer name eth0 netns {pid} && ip link set {port} master under0 up"
     ));
-    space.run(&format!(
+    namespace.run(&format!(
         "ip addr add {address}/24 dev eth0 && ip link set eth0 up"
     ));
-    space
+    namespace
 }
 
 /// The traffic sources of a test, and the node's probe socket.
-struct Callers {
-    peer: Space,
-    stranger: Space,
-    task: Space,
+struct Clients {
+    peer: NetNamespace,
+    outsider: NetNamespace,
+    task: NetNamespace,
     probes: UdpSocket,
 }
 
-impl Callers {
+impl Clients {
     fn new() -> Self {
-        let probes = UdpSocket::bind((HOST, PROBES)).expect("the port");
+        let probes = UdpSocket::bind((HOST, PROBE_PORT)).expect("the port");
         probes
             .set_read_timeout(Some(Duration::from_millis(300)))
             .expect("a socket");
         Self {
             peer: neighbour("peer0", PEER),
-            stranger: neighbour("strange0", STRANGER),
+            outsider: neighbour("strange0", OUTSIDER),
             task: container("task1", TASK),
             probes,
         }
     }
 
     /// Sends a probe from another host and returns whether it arrives.
-    fn probe(&self, from: &Space) -> bool {
+    fn probe(&self, from: &NetNamespace) -> bool {
         from.within(async || {
             let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).expect("a port");
-            socket.send_to(b"well?", (HOST, PROBES)).expect("sent");
+            socket.send_to(b"well?", (HOST, PROBE_PORT)).expect("sent");
         });
         self.probes.recv_from(&mut [0; 16]).is_ok()
     }
 
     fn resolves(&self) -> bool {
-        let ask = format!("timeout 2 busybox nslookup -type=a web {GATEWAY}");
-        self.task.attempt(&ask).is_ok()
+        let lookup = format!("timeout 2 busybox nslookup -type=a web {GATEWAY}");
+        self.task.try_run(&lookup).is_ok()
     }
 }
 
@@ -189,110 +189,110 @@ fn rules(firewall: &Firewall) -> Vec<String> {
 }
 
 /// Runs the full scenario against one firewall: blocked, allowed, reloaded and cleaned up.
-fn story(firewall: Firewall) {
-    alone(async || {
+fn run_scenario(firewall: Firewall) {
+    in_new_namespace(async || {
         host();
         let view = cluster();
-        let callers = Callers::new();
-        let kernel = Linux::open().expect("netlink");
-        mend(&kernel, &view).await;
+        let clients = Clients::new();
+        let kernel = LinuxKernel::open().expect("netlink");
+        reconcile(&kernel, &view).await;
         run(&firewall.load);
         let before = rules(&firewall);
-        let (view, dns, beside) = (
+        let (view, dns, reconciler) = (
             Arc::new(view),
-            Dns::start(Config::default()),
-            Beside::start(Arc::new(kernel), Probes::default()),
+            DnsServer::start(DnsServerConfig::default()),
+            FirewallReconciler::start(Arc::new(kernel), Probes::default()),
         );
-        dns.show(Arc::clone(&view));
-        let open = spawn_blocking(move || {
+        dns.set_view(Arc::clone(&view));
+        let blocked = spawn_blocking(move || {
             assert!(
-                !callers.probe(&callers.peer) && !callers.resolves(),
+                !clients.probe(&clients.peer) && !clients.resolves(),
                 "the firewall works"
             );
-            callers
+            clients
         });
-        let callers = open.await.expect("it calls");
-        beside.show(&view);
-        let mut state = beside.state();
-        let kept = tokio::time::timeout(
+        let clients = blocked.await.expect("it calls");
+        reconciler.set_view(&view);
+        let mut state = reconciler.status();
+        let status = tokio::time::timeout(
             Duration::from_secs(20),
-            state.wait_for(|state| !state.kept.is_empty()),
+            state.wait_for(|state| !state.installed.is_empty()),
         );
-        let kept = kept.await.expect("in time").expect("it runs").clone();
-        assert_eq!((kept.kept.len(), kept.problems.len()), (2, 0), "{kept:?}");
+        let status = status.await.expect("in time").expect("it runs").clone();
+        assert_eq!((status.installed.len(), status.problems.len()), (2, 0), "{status:?}");
         let load = firewall.load.clone();
         let calls = spawn_blocking(move || {
-            until("a probe and a name", || {
-                callers.probe(&callers.peer) && callers.resolves()
+            wait_until("a probe and a name", || {
+                clients.probe(&clients.peer) && clients.resolves()
             });
-            assert!(!callers.probe(&callers.stranger), "it was opened to all");
+            assert!(!clients.probe(&clients.outsider), "it was opened to all");
             let ssh = format!("timeout 2 busybox nc {HOST} 4604 </dev/null");
-            assert!(callers.peer.attempt(&ssh).is_err(), "more was opened");
+            assert!(clients.peer.try_run(&ssh).is_err(), "more was opened");
             run(&load);
-            until("the same after a reload", || {
-                callers.probe(&callers.peer) && callers.resolves()
+            wait_until("the same after a reload", || {
+                clients.probe(&clients.peer) && clients.resolves()
             });
         });
         calls.await.expect("it calls");
-        beside.clear();
-        let gone = tokio::time::timeout(Duration::from_secs(20), state.wait_for(|state| state.cleared));
-        gone.await.expect("in time").expect("it runs");
+        reconciler.clear();
+        let cleared = tokio::time::timeout(Duration::from_secs(20), state.wait_for(|state| state.cleared));
+        cleared.await.expect("in time").expect("it runs");
         assert_eq!(rules(&firewall), before, "nothing of ours stays");
     });
 }
 
 #[test]
-fn beside_ufw_over_the_new_iptables() {
-    story(ufw("iptables-nft", "iptables-nft-save -t filter"));
+fn works_with_ufw_on_iptables_nft() {
+    run_scenario(ufw("iptables-nft", "iptables-nft-save -t filter"));
 }
 
 #[test]
-fn beside_ufw_over_the_old_iptables() {
-    story(ufw("iptables-legacy", "iptables-legacy-save -t filter"));
+fn works_with_ufw_on_iptables_legacy() {
+    run_scenario(ufw("iptables-legacy", "iptables-legacy-save -t filter"));
 }
 
 #[test]
-fn beside_firewalld() {
-    story(firewalld());
+fn works_with_firewalld() {
+    run_scenario(firewalld());
 }
 
 #[test]
 fn a_host_without_a_firewall_stays_as_it_is() {
-    alone(async || {
+    in_new_namespace(async || {
         host();
         let (old, nft) = (
             "cat /proc/thread-self/net/ip_tables_names 2>/dev/null; true",
             "nft list ruleset",
         );
         let before = (run(old), run(nft));
-        let beside = Beside::start(Arc::new(Linux::open().expect("netlink")), Probes::default());
-        beside.show(&Arc::new(cluster()));
-        beside.clear();
-        let mut state = beside.state();
-        let gone = tokio::time::timeout(Duration::from_secs(20), state.wait_for(|state| state.cleared));
-        gone.await.expect("in time").expect("it runs");
+        let reconciler = FirewallReconciler::start(Arc::new(LinuxKernel::open().expect("netlink")), Probes::default());
+        reconciler.set_view(&Arc::new(cluster()));
+        reconciler.clear();
+        let mut state = reconciler.status();
+        let cleared = tokio::time::timeout(Duration::from_secs(20), state.wait_for(|state| state.cleared));
+        cleared.await.expect("in time").expect("it runs");
         assert_eq!((run(old), run(nft)), before);
     });
 }
 
 #[test]
-fn a_rule_that_none_of_ours_could_precede_is_named_with_the_line_that_takes_it_away() {
-    alone(async || {
+fn reports_a_blocking_rule_with_the_command_that_removes_it() {
+    in_new_namespace(async || {
         host();
-        let (openings, peers) = (Openings::of(&cluster()), [PEER].into());
-        for harm in [
+        let (allow_rules, peers) = (AllowRules::from_view(&cluster()), [PEER].into());
+        for fault in [
             "nft 'add table inet strict; add chain inet strict early { type filter hook prerouting priority -300; }'
              nft 'add rule inet strict early ip saddr 10.99.0.0/24 udp dport { 53, 4780-4790 } counter drop'",
             "iptables-nft -t raw -A OUTPUT -d 10.99.0.12 -p udp --dport 4788 -j DROP",
         ] {
             let none = Vec::<String>::new();
-            assert_eq!(in_the_way(&openings, &peers).await, none, "before {harm}");
-            run(harm);
-            let named = in_the_way(&openings, &peers).await;
-            assert!(named.len() == 1 && named[0].contains("UDP port 4788"), "{named:?}");
-            let line = named[0].split('`').nth(1).expect("a line to run");
+            assert_eq!(find_blocking_rules(&allow_rules, &peers).await, none, "before {fault}");
+            run(fault);
+            let blocking = find_blocking_rules(&allow_rules, &peers).await;
+            assert!(blocking.len() == 1 && blocking[0].contains("UDP port 4788"), "{blocking:?}");
+            let line = blocking[0].split('`').nth(1).expect("a line to run");
             run(line);
-            assert_eq!(in_the_way(&openings, &peers).await, none, "after `{line}`");
+            assert_eq!(find_blocking_rules(&allow_rules, &peers).await, none, "after `{line}`");
         }
     });
 }

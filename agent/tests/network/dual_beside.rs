@@ -4,15 +4,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_agent::network::beside::Beside;
-use shoal_agent::network::kernel::linux::Linux;
+use shoal_agent::network::beside::FirewallReconciler;
+use shoal_agent::network::kernel::linux::LinuxKernel;
 use shoal_agent::network::ours;
 use shoal_agent::network::probe::Probes;
 
-use crate::alone::Space;
-use crate::beside::{DOCKER, FIREWALLD, open};
-use crate::dual::{at, dual, saw, story};
-use crate::packets::{Bed, address, answers, ask, both, network};
+use crate::alone::NetNamespace;
+use crate::beside::{DOCKER, FIREWALLD, allow_cluster_traffic};
+use crate::dual::{at, dual_stack_view, bracketed_set, with_dual_stack};
+use crate::packets::{Bed, address, sample_backends, http_get, both_tasks, network};
 
 const READY: [&str; 2] = ["task1", "task2"];
 
@@ -36,31 +36,31 @@ COMMIT
 
 /// A host firewall: the commands that load and list its rules, and the chain that Shoal is expected to report
 /// for it.
-struct Wall {
+struct Ipv6Firewall {
     load: String,
     read: &'static str,
-    told: &'static str,
+    expected_chain: &'static str,
 }
 
-fn ip6tables(program: &str, read: &'static str, told: &'static str) -> Wall {
+fn ip6tables(program: &str, read: &'static str, expected_chain: &'static str) -> Ipv6Firewall {
     let load = [UFW6, DOCKER].map(|rules| format!("{program}-restore --noflush <<'X'\n{rules}X\n"));
-    Wall {
+    Ipv6Firewall {
         load: load.concat(),
         read,
-        told,
+        expected_chain,
     }
 }
 
 /// Lists the firewall's rules without comments and counters.
-fn rules(node: &Space, wall: &Wall) -> Vec<String> {
-    let text = node.run(wall.read);
+fn rules(node: &NetNamespace, firewall: &Ipv6Firewall) -> Vec<String> {
+    let text = node.run(firewall.read);
     let lines = text.lines().filter(|line| !line.starts_with('#'));
     let lines = lines.map(|line| line.split(" [").next().unwrap_or_default().to_owned());
     lines.collect()
 }
 
 /// Flushes the neighbour caches, so that neighbour discovery has to pass the firewall.
-fn forget_neighbours(bed: &Bed) {
+fn flush_neighbours(bed: &Bed) {
     for container in bed.containers.values() {
         container.run("ip -6 neigh flush dev eth0");
     }
@@ -72,73 +72,73 @@ fn forget_neighbours(bed: &Bed) {
     }
 }
 
-fn the_cluster_passes(name: &str, wall: &Wall) {
-    story(name, |bed| {
-        bed.settle_as(&READY, dual);
+fn assert_cluster_traffic_passes(name: &str, firewall: &Ipv6Firewall) {
+    with_dual_stack(name, |bed| {
+        bed.settle_as(&READY, dual_stack_view);
         for node in &bed.nodes {
-            node.run(&wall.load);
+            node.run(&firewall.load);
         }
-        let before = rules(&bed.nodes[0], wall);
+        let before = rules(&bed.nodes[0], firewall);
         let neighbour = at(address(1, 102));
         assert!(
-            ask(&bed.containers["caller1"], &neighbour).is_err(),
+            http_get(&bed.containers["caller1"], &neighbour).is_err(),
             "the firewall works"
         );
-        for (nth, node) in bed.nodes.iter().enumerate() {
-            open(node, &dual(nth, &READY), wall.told);
+        for (index, node) in bed.nodes.iter().enumerate() {
+            allow_cluster_traffic(node, &dual_stack_view(index, &READY), firewall.expected_chain);
         }
-        forget_neighbours(&bed);
-        let answer = ask(&bed.containers["caller1"], &neighbour);
-        assert!(answer.is_ok(), "by address in its own network: {answer:?}");
+        flush_neighbours(&bed);
+        let response = http_get(&bed.containers["caller1"], &neighbour);
+        assert!(response.is_ok(), "by address in its own network: {response:?}");
         let virtual_ip = at(address(1, 2));
         for from in ["caller1", "caller2", "task1", "task2"] {
-            assert_eq!(answers(&bed.containers[from], &virtual_ip).0, both(), "{from}");
+            assert_eq!(sample_backends(&bed.containers[from], &virtual_ip).0, both_tasks(), "{from}");
         }
         for entry in ["[fd99::11]:8001", "[fd99::12]:8001"] {
-            let seen = answers(&bed.client, entry);
-            assert_eq!(seen, (both(), saw(&["fd99::99"])), "{entry}");
+            let seen = sample_backends(&bed.client, entry);
+            assert_eq!(seen, (both_tasks(), bracketed_set(&["fd99::99"])), "{entry}");
         }
-        let stranger = &bed.containers["stranger"];
-        assert_eq!(answers(stranger, "[fd99::11]:8001").0, both(), "by the port");
+        let outsider = &bed.containers["stranger"];
+        assert_eq!(sample_backends(outsider, "[fd99::11]:8001").0, both_tasks(), "by the port");
         bed.client.run("ip -6 route add fd12:3456:789a::/48 via fd99::11");
-        for from in [stranger, &bed.client] {
-            assert!(ask(from, &at(address(1, 101))).is_err(), "by address");
+        for from in [outsider, &bed.client] {
+            assert!(http_get(from, &at(address(1, 101))).is_err(), "by address");
         }
         bed.nodes[0].within(async || {
-            let beside = Beside::start(Arc::new(Linux::open().expect("netlink")), Probes::default());
-            beside.clear();
-            let mut state = beside.state();
-            let gone = tokio::time::timeout(Duration::from_secs(20), state.wait_for(|state| state.cleared));
-            gone.await.expect("in time").expect("it runs");
+            let reconciler = FirewallReconciler::start(Arc::new(LinuxKernel::open().expect("netlink")), Probes::default());
+            reconciler.clear();
+            let mut state = reconciler.status();
+            let cleared = tokio::time::timeout(Duration::from_secs(20), state.wait_for(|state| state.cleared));
+            cleared.await.expect("in time").expect("it runs");
         });
-        assert_eq!(rules(&bed.nodes[0], wall), before, "nothing of ours stays");
+        assert_eq!(rules(&bed.nodes[0], firewall), before, "nothing of ours stays");
     });
 }
 
 #[test]
-fn the_cluster_passes_ip6tables_of_the_new_kind() {
+fn works_with_ip6tables_nft() {
     let read = "ip6tables-nft-save -t filter";
-    let wall = ip6tables("ip6tables-nft", read, "ip6tables (nft) DOCKER-USER");
-    the_cluster_passes("walls6", &wall);
+    let firewall = ip6tables("ip6tables-nft", read, "ip6tables (nft) DOCKER-USER");
+    assert_cluster_traffic_passes("walls6", &firewall);
 }
 
 #[test]
-fn the_cluster_passes_ip6tables_of_the_old_kind() {
+fn works_with_ip6tables_legacy() {
     let read = "ip6tables-legacy-save -t filter";
-    let wall = ip6tables("ip6tables-legacy", read, "ip6tables (legacy) DOCKER-USER");
-    the_cluster_passes("old-walls6", &wall);
+    let firewall = ip6tables("ip6tables-legacy", read, "ip6tables (legacy) DOCKER-USER");
+    assert_cluster_traffic_passes("old-walls6", &firewall);
 }
 
 #[test]
-fn the_cluster_passes_firewalld_in_ipv6() {
+fn works_with_firewalld_over_ipv6() {
     // Like the real firewalld, accept neighbour discovery, which IPv6 cannot work without.
-    let find =
+    let accept_ndp =
         "icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert } accept\n        ct state invalid drop";
-    let rules = FIREWALLD.replace("ct state invalid drop", find);
-    let wall = Wall {
+    let rules = FIREWALLD.replace("ct state invalid drop", accept_ndp);
+    let firewall = Ipv6Firewall {
         load: format!("nft -f - <<'X'\n{rules}X\n"),
         read: "nft list table inet firewalld",
-        told: "inet firewalld filter_FORWARD",
+        expected_chain: "inet firewalld filter_FORWARD",
     };
-    the_cluster_passes("zones6", &wall);
+    assert_cluster_traffic_passes("zones6", &firewall);
 }

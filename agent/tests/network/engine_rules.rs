@@ -1,14 +1,14 @@
 //! Cluster traffic under the firewall rules of each Engine generation and under the operator's `DOCKER-USER` rules.
 
-use shoal_agent::network::beside::{Openings, State};
+use shoal_agent::network::beside::{AllowRules, FirewallStatus};
 use shoal_agent::network::kernel::Kernel as _;
-use shoal_agent::network::kernel::linux::Linux;
+use shoal_agent::network::kernel::linux::LinuxKernel;
 use shoal_agent::network::model::Bridging;
 use shoal_agent::network::ours;
 
-use crate::alone::{Space, until};
-use crate::beside::wall_in;
-use crate::packets::{Bed, address, ask, cluster, network};
+use crate::alone::{NetNamespace, wait_until};
+use crate::beside::install_firewall;
+use crate::packets::{Bed, address, http_get, cluster, network};
 
 /// Only the task on the second node is ready, so a request to the first node crosses the tunnel.
 const READY: [&str; 1] = ["task2"];
@@ -22,29 +22,29 @@ fn bed(name: &str) -> Bed {
 }
 
 /// Runs one firewall pass on a node. `None` removes Shoal's rules.
-fn update(node: &Space, openings: Option<&Openings>) -> State {
-    node.within(async || Linux::open().expect("netlink").beside(openings).await)
+fn update(node: &NetNamespace, allow_rules: Option<&AllowRules>) -> FirewallStatus {
+    node.within(async || LinuxKernel::open().expect("netlink").sync_firewall(allow_rules).await)
 }
 
 /// Runs the firewall pass on both nodes, checks that it has settled, and returns the reported problems.
 fn update_all(bed: &Bed) -> Vec<String> {
     let mut problems = Vec::new();
     for (index, node) in bed.nodes.iter().enumerate() {
-        let openings = Openings::of(&cluster(index, &READY));
-        problems.extend(update(node, Some(&openings)).problems);
+        let allow_rules = AllowRules::from_view(&cluster(index, &READY));
+        problems.extend(update(node, Some(&allow_rules)).problems);
         let rules = || node.run("nft --handle --stateless list ruleset");
         let settled = rules();
-        update(node, Some(&openings));
+        update(node, Some(&allow_rules));
         assert_eq!(rules(), settled, "a second pass changes nothing");
     }
     problems
 }
 
 fn overlay_works(bed: &Bed) -> bool {
-    ask(&bed.containers["caller1"], TASK).is_ok()
+    http_get(&bed.containers["caller1"], TASK).is_ok()
 }
 
-fn assert_rules_are_removed(node: &Space) {
+fn assert_rules_are_removed(node: &NetNamespace) {
     assert!(update(node, None).cleared);
     let rules = node.run("nft delete table ip shoal; nft list ruleset");
     assert!(!rules.to_lowercase().contains("shoal"), "{rules}");
@@ -53,7 +53,7 @@ fn assert_rules_are_removed(node: &Space) {
 #[test]
 fn a_network_from_an_older_engine_works_under_engine_28() {
     let bed = bed("engine28");
-    bed.nodes.iter().for_each(wall_in);
+    bed.nodes.iter().for_each(install_firewall);
     assert_eq!(update_all(&bed), Vec::<String>::new());
     let bridge = ours::bridge(network(1));
     for (node, host) in [(0, 51), (1, 102)] {
@@ -66,7 +66,7 @@ fn a_network_from_an_older_engine_works_under_engine_28() {
     bed.nodes[1].run("iptables-nft -t raw -D PREROUTING 1");
     assert!(!overlay_works(&bed), "the Engine's rule drops tunnel traffic");
     assert_eq!(update_all(&bed), Vec::<String>::new());
-    assert!(overlay_works(&bed) && ask(&bed.client, PUBLISHED).is_ok());
+    assert!(overlay_works(&bed) && http_get(&bed.client, PUBLISHED).is_ok());
     assert_rules_are_removed(&bed.nodes[1]);
 }
 
@@ -92,32 +92,32 @@ fn internal_and_older_networks_work_under_the_nftables_backend() {
     assert!(!overlay_works(&bed), "the Engine's rules drop tunnel traffic");
     assert_eq!(update_all(&bed), Vec::<String>::new());
     assert!(overlay_works(&bed));
-    assert!(ask(&bed.containers["caller2"], "10.128.16.101").is_ok());
+    assert!(http_get(&bed.containers["caller2"], "10.128.16.101").is_ok());
     assert_rules_are_removed(&bed.nodes[1]);
 }
 
 #[test]
 fn docker_user_rules_restrict_published_ports_on_both_nodes() {
     let bed = bed("docker-user");
-    bed.nodes.iter().for_each(wall_in);
+    bed.nodes.iter().for_each(install_firewall);
     for (node, rule) in [
         (0, "-i eth0 ! -s 192.0.2.2 -j DROP"),
         (1, "-s 10.99.0.99 -j DROP"),
     ] {
         bed.nodes[node].run(&format!("iptables-nft -I DOCKER-USER {rule}"));
         assert_eq!(update_all(&bed), Vec::<String>::new());
-        assert!(ask(&bed.client, PUBLISHED).is_err(), "{rule}");
+        assert!(http_get(&bed.client, PUBLISHED).is_err(), "{rule}");
         assert!(overlay_works(&bed), "{rule}");
         // An allow rule returns from DOCKER-USER before it reaches Shoal's jump.
         bed.nodes[node].run("iptables-nft -I DOCKER-USER -s 10.99.0.99 -j RETURN");
-        assert!(ask(&bed.client, PUBLISHED).is_ok(), "{rule}");
+        assert!(http_get(&bed.client, PUBLISHED).is_ok(), "{rule}");
     }
 }
 
 #[test]
 fn a_docker_user_rule_that_breaks_the_overlay_is_reported() {
     let bed = bed("docker-user-overlay");
-    bed.nodes.iter().for_each(wall_in);
+    bed.nodes.iter().for_each(install_firewall);
     bed.nodes[1].run("iptables-nft -I DOCKER-USER ! -s 192.0.2.2 -j DROP");
     let problems = update_all(&bed);
     assert!(!overlay_works(&bed));
@@ -127,16 +127,16 @@ fn a_docker_user_rule_that_breaks_the_overlay_is_reported() {
 
 #[test]
 fn a_table_that_another_program_owns_is_reported_in_one_line() {
-    let node = Space::new();
+    let node = NetNamespace::new();
     let table = "add table inet wall { flags owner; }; \
                  add chain inet wall input { type filter hook input priority 0; policy drop; }";
     let mut owner = node.start("nft --interactive >/dev/null");
     owner.send_line(table);
-    until("the table exists", || {
+    wait_until("the table exists", || {
         node.run("nft list tables").contains("wall")
     });
-    let state = update(&node, Some(&Openings::of(&cluster(0, &READY))));
-    assert_eq!((state.problems.len(), state.kept.len()), (1, 0), "{state:?}");
+    let state = update(&node, Some(&AllowRules::from_view(&cluster(0, &READY))));
+    assert_eq!((state.problems.len(), state.installed.len()), (1, 0), "{state:?}");
     let problem = &state.problems[0];
     assert!(
         problem.contains("table inet wall") && !problem.contains('\n'),

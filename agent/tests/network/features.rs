@@ -1,21 +1,21 @@
 //! Tests that kernel feature detection leaves the kernel's state unchanged.
 
-use shoal_agent::network::features::Feature;
+use shoal_agent::network::features::KernelFeature;
 use shoal_agent::network::kernel::Kernel as _;
-use shoal_agent::network::kernel::linux::Linux;
+use shoal_agent::network::kernel::linux::LinuxKernel;
 
-use crate::alone::{alone, run};
+use crate::alone::{in_new_namespace, run};
 
 #[test]
-fn a_kernel_is_asked_for_what_it_lacks_and_stays_as_it_is() {
-    alone(async || {
-        let look = "ip -br link; ip rule; nft list ruleset";
-        let before = run(look);
-        let kernel = Linux::open().expect("netlink");
-        let lacking = kernel.lacking().await;
+fn feature_detection_leaves_the_kernel_unchanged() {
+    in_new_namespace(async || {
+        let dump = "ip -br link; ip rule; nft list ruleset";
+        let before = run(dump);
+        let kernel = LinuxKernel::open().expect("netlink");
+        let missing = kernel.missing_features().await;
         // Only bridge filtering may be missing. The other network tests need all remaining features.
-        let known = |feature: &Feature| *feature == Feature::Fence;
-        assert!(lacking.iter().all(known), "{lacking:?}");
-        assert_eq!(run(look), before);
+        let is_optional = |feature: &KernelFeature| *feature == KernelFeature::BridgeFiltering;
+        assert!(missing.iter().all(is_optional), "{missing:?}");
+        assert_eq!(run(dump), before);
     });
 }

@@ -6,20 +6,20 @@ use std::net::{TcpListener, TcpStream};
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_agent::network::keeper::{Keeper, Wish};
-use shoal_agent::network::kernel::linux::Linux;
+use shoal_agent::network::keeper::{NetworkReconciler, NetworkTarget};
+use shoal_agent::network::kernel::linux::LinuxKernel;
 use shoal_agent::network::model::Bridging;
 use shoal_agent::network::view::View;
 use shoal_proto::overlay::OverlayNumber;
 
-use crate::alone::{alone, run};
-use crate::keep::{PACE, keep};
-use crate::packets::{Bed, ask, cluster};
-use crate::sample::{host, mend_at, node, view};
+use crate::alone::{in_new_namespace, run};
+use crate::keep::{TIMINGS, apply_view};
+use crate::packets::{Bed, http_get, cluster};
+use crate::sample::{host, reconcile_host, node, view};
 
 const READY: [&str; 1] = ["task2"];
 const PUBLISHED: &str = "10.99.0.11:8001";
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[test]
 fn a_node_behind_one_to_one_nat_joins_the_overlay() {
@@ -37,14 +37,14 @@ fn a_node_behind_one_to_one_nat_joins_the_overlay() {
     bed.nodes[1].run(
         "ip link set eth0 mtu 1460 && ip route add default via 10.99.0.1 && ip route add 10.99.0.11 via 10.99.0.1",
     );
-    for (index, space) in bed.nodes.iter().enumerate() {
+    for (index, namespace) in bed.nodes.iter().enumerate() {
         let mut view = cluster(index, &READY);
         view.peers.get_mut(&node(2)).expect("a peer").host = public;
-        let host = view.this().expect("a member").host;
-        space.within(async || mend_at(&Linux::open().expect("netlink"), &view, host).await);
+        let host = view.local_peer().expect("a member").host;
+        namespace.within(async || reconcile_host(&LinuxKernel::open().expect("netlink"), &view, host).await);
     }
-    ask(&bed.containers["caller1"], "10.128.16.102").expect("to the node behind NAT");
-    ask(&bed.containers["caller2"], "10.128.16.101").expect("from the node behind NAT");
+    http_get(&bed.containers["caller1"], "10.128.16.102").expect("to the node behind NAT");
+    http_get(&bed.containers["caller2"], "10.128.16.101").expect("from the node behind NAT");
     let tunnel = bed.nodes[1].run("ip link show shlvx");
     assert!(tunnel.contains("mtu 1410"), "{tunnel}");
 }
@@ -61,7 +61,7 @@ fn replies_to_node_8_bypass_the_routing_rules_of_tailscale() {
         view.peers.get_mut(&node(1)).expect("a peer").number = OverlayNumber::new(8).expect("in range");
         view
     });
-    ask(&bed.client, PUBLISHED).expect("the reply returns through node 8");
+    http_get(&bed.client, PUBLISHED).expect("the reply returns through node 8");
 }
 
 /// Replaces the second node's marks and mark rules with those of release 0.1.0.
@@ -82,12 +82,12 @@ fn an_upgrade_replaces_the_old_marks_and_keeps_connections_open() {
     let entry = PUBLISHED.parse().expect("an address");
     let client = bed
         .client
-        .within(async || TcpStream::connect_timeout(&entry, PATIENCE));
+        .within(async || TcpStream::connect_timeout(&entry, TIMEOUT));
     let mut client = client.expect("old and new nodes interoperate");
     let (mut server, _) = listener.accept().expect("a connection");
     bed.nodes[1].within(async || {
-        let (keeper, _task) = Keeper::start(Arc::new(Linux::open().expect("netlink")), PACE);
-        keep(&keeper, &cluster(1, &READY), 1).await;
+        let (reconciler, _task) = NetworkReconciler::start(Arc::new(LinuxKernel::open().expect("netlink")), TIMINGS);
+        apply_view(&reconciler, &cluster(1, &READY), 1).await;
     });
     let state = bed.nodes[1].run("ip rule; nft list table ip shoal; cat /proc/net/nf_conntrack");
     assert!(
@@ -96,29 +96,29 @@ fn an_upgrade_replaces_the_old_marks_and_keeps_connections_open() {
     );
     // The server writes first, so no packet from the client can have marked the connection again.
     server.write_all(b"push").expect("sent");
-    client.set_read_timeout(Some(PATIENCE)).expect("a socket");
+    client.set_read_timeout(Some(TIMEOUT)).expect("a socket");
     client.read_exact(&mut [0; 4]).expect("the connection survives");
 }
 
 #[test]
 fn a_leftover_bridge_is_deleted_when_its_subnet_is_reused_or_the_node_leaves() {
-    alone(async || {
+    in_new_namespace(async || {
         for (bridge, gateway) in [("shlstale", "10.128.128.16/16"), ("shlidle", "10.129.0.1/16")] {
             run(&format!(
                 "ip link add {bridge} type bridge && ip addr add {gateway} dev {bridge} && ip link set {bridge} up"
             ));
         }
         host();
-        let (keeper, _task) = Keeper::start(Arc::new(Linux::open().expect("netlink")), PACE);
-        keep(&keeper, &view(), 1).await;
+        let (reconciler, _task) = NetworkReconciler::start(Arc::new(LinuxKernel::open().expect("netlink")), TIMINGS);
+        apply_view(&reconciler, &view(), 1).await;
         let links = run("ip -br link");
         assert!(
             !links.contains("shlstale") && links.contains("shlidle"),
             "{links}"
         );
-        keeper.wish(Wish::Clear);
-        let mut status = keeper.kept();
-        let cleared = tokio::time::timeout(PATIENCE, status.wait_for(|status| status.cleared));
+        reconciler.set_target(NetworkTarget::Clear);
+        let mut status = reconciler.status();
+        let cleared = tokio::time::timeout(TIMEOUT, status.wait_for(|status| status.cleared));
         cleared.await.expect("in time").expect("the reconciler runs");
         let links = run("ip -br link");
         assert_eq!(

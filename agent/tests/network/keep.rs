@@ -5,68 +5,68 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use shoal_agent::network::desired::desired;
-use shoal_agent::network::difference::difference;
-use shoal_agent::network::keeper::{Keeper, Pace, Wish};
-use shoal_agent::network::kernel::linux::Linux;
-use shoal_agent::network::kernel::{Ended, Kernel as _, Led};
+use shoal_agent::network::difference::diff;
+use shoal_agent::network::keeper::{NetworkReconciler, ReconcileTiming, NetworkTarget};
+use shoal_agent::network::kernel::linux::LinuxKernel;
+use shoal_agent::network::kernel::{StaleFlows, Kernel as _, DnatFlows};
 use shoal_agent::network::ours;
 use shoal_agent::network::view::View;
 
-use crate::alone::{alone, run};
-use crate::sample::{HOST, host, network, others_are_there, serve, view};
+use crate::alone::{in_new_namespace, run};
+use crate::sample::{HOST, host, network, assert_foreign_objects_exist, add_service, view};
 
 /// Timings with an hour between periodic resyncs, so that only events trigger a pass.
-pub(crate) const PACE: Pace = Pace {
-    look_ms: 3_600_000,
-    pause_ms: 100,
+pub(crate) const TIMINGS: ReconcileTiming = ReconcileTiming {
+    resync_ms: 3_600_000,
+    resync_min_ms: 100,
     retry_ms: 50,
     retry_max_ms: 400,
 };
 
 /// Starts a reconciler and waits until it has applied `view`.
-async fn kept(kernel: &Arc<Linux>, view: &View) -> Keeper {
-    let (keeper, _task) = Keeper::start(kernel.clone(), PACE);
-    keep(&keeper, view, 1).await;
-    keeper
+async fn start_reconciler(kernel: &Arc<LinuxKernel>, view: &View) -> NetworkReconciler {
+    let (reconciler, _task) = NetworkReconciler::start(kernel.clone(), TIMINGS);
+    apply_view(&reconciler, view, 1).await;
+    reconciler
 }
 
 /// Submits `view` with this index and waits until the reconciler has applied it.
-pub(crate) async fn keep(keeper: &Keeper, view: &View, index: u64) {
-    keeper.wish(Wish::Keep {
+pub(crate) async fn apply_view(reconciler: &NetworkReconciler, view: &View, index: u64) {
+    reconciler.set_target(NetworkTarget::Apply {
         view: Arc::new(view.clone()),
         index,
     });
-    let mut kept = keeper.kept();
-    let applied = kept.wait_for(|kept| kept.applied == index);
+    let mut status = reconciler.status();
+    let applied = status.wait_for(|status| status.applied == index);
     let waited = tokio::time::timeout(Duration::from_secs(60), applied)
         .await
         .is_ok();
-    assert!(waited, "{:?}", keeper.kept().borrow());
+    assert!(waited, "{:?}", reconciler.status().borrow());
 }
 
 /// Waits until the kernel matches `view`, and returns the elapsed time.
-async fn mended(kernel: &Linux, view: &View, harm: &str) -> Duration {
+async fn wait_for_repair(kernel: &LinuxKernel, view: &View, fault: &str) -> Duration {
     let start = Instant::now();
     loop {
-        let found = kernel.look(Some(HOST)).await.expect("it looks");
-        let left = difference(&desired(view, &found.local), &found);
-        if left.is_empty() {
+        let observed = kernel.inspect(Some(HOST)).await.expect("it looks");
+        let remaining = diff(&desired(view, &observed.local), &observed);
+        if remaining.is_empty() {
             return start.elapsed();
         }
-        assert!(start.elapsed() < Duration::from_secs(20), "{harm}: {left:?}");
+        assert!(start.elapsed() < Duration::from_secs(20), "{fault}: {remaining:?}");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }
 
 #[test]
-fn whatever_is_deleted_comes_back_by_itself() {
-    alone(async || {
+fn repairs_drift_automatically() {
+    in_new_namespace(async || {
         host();
-        let kernel = Arc::new(Linux::open().expect("netlink"));
-        let mut with = view();
-        serve(&mut with, 1, 6);
-        let _keeper = kept(&kernel, &with).await;
-        for harm in [
+        let kernel = Arc::new(LinuxKernel::open().expect("netlink"));
+        let mut service_view = view();
+        add_service(&mut service_view, 1, 6);
+        let _reconciler = start_reconciler(&kernel, &service_view).await;
+        for fault in [
             "ip route del 10.128.8.17",
             "ip rule del pref 17905",
             "ip neigh del 10.255.0.2 dev shlvx",
@@ -79,20 +79,20 @@ fn whatever_is_deleted_comes_back_by_itself() {
             "nft flush map ip shoal balanced",
             "nft flush ruleset; nft 'add table ip others'",
         ] {
-            run(harm);
-            let took = mended(&kernel, &with, harm).await;
-            println!("{harm}: back after {} ms", took.as_millis());
-            others_are_there();
+            run(fault);
+            let elapsed = wait_for_repair(&kernel, &service_view, fault).await;
+            println!("{fault}: back after {} ms", elapsed.as_millis());
+            assert_foreign_objects_exist();
         }
     });
 }
 
 #[test]
-fn a_new_port_is_set_before_its_task_can_send() {
-    alone(async || {
+fn isolates_a_new_bridge_port_promptly() {
+    in_new_namespace(async || {
         host();
-        let kernel = Arc::new(Linux::open().expect("netlink"));
-        let _keeper = kept(&kernel, &view()).await;
+        let kernel = Arc::new(LinuxKernel::open().expect("netlink"));
+        let _reconciler = start_reconciler(&kernel, &view()).await;
         let bridge = ours::bridge(network());
         for n in 2..6 {
             run(&format!("ip link add veth{n} type veth peer name inner{n}"));
@@ -108,9 +108,9 @@ fn a_new_port_is_set_before_its_task_can_send() {
 }
 
 #[test]
-fn connections_to_a_task_that_is_no_more_end() {
-    alone(async || {
-        let kernel = Linux::open().expect("netlink");
+fn deletes_conntrack_entries_of_a_removed_task() {
+    in_new_namespace(async || {
+        let kernel = LinuxKernel::open().expect("netlink");
         run(
             "ip addr add 10.128.8.17/32 dev lo; ip addr add 10.128.8.18/32 dev lo
              nft 'add table ip track; add chain ip track out { type filter hook output priority 0; }'
@@ -125,28 +125,28 @@ fn connections_to_a_task_that_is_no_more_end() {
                 .send_to(b"x", task.local_addr().expect("bound"))
                 .expect("it is sent");
         }
-        let gone = Ended {
-            gone: [std::net::Ipv4Addr::from(addresses[0]).into()].into(),
-            ..Ended::default()
+        let gone = StaleFlows {
+            removed: [std::net::Ipv4Addr::from(addresses[0]).into()].into(),
+            ..StaleFlows::default()
         };
-        assert_eq!(kernel.end_connections(&gone).await.expect("it is done"), 1);
+        assert_eq!(kernel.delete_connections(&gone).await.expect("it is done"), 1);
         assert_eq!(
-            kernel.end_connections(&gone).await.expect("it is done"),
+            kernel.delete_connections(&gone).await.expect("it is done"),
             0,
             "it has ended"
         );
-        let aside = Ended {
-            aside: [std::net::Ipv4Addr::from(addresses[1]).into()].into(),
-            ..Ended::default()
+        let aside = StaleFlows {
+            draining: [std::net::Ipv4Addr::from(addresses[1]).into()].into(),
+            ..StaleFlows::default()
         };
-        assert_eq!(kernel.end_connections(&aside).await.expect("it is done"), 1);
+        assert_eq!(kernel.delete_connections(&aside).await.expect("it is done"), 1);
     });
 }
 
 #[test]
-fn a_connection_that_is_over_is_left_to_the_kernel() {
-    alone(async || {
-        let kernel = Linux::open().expect("netlink");
+fn skips_conntrack_entries_of_closed_connections() {
+    in_new_namespace(async || {
+        let kernel = LinuxKernel::open().expect("netlink");
         run(
             "ip link set lo up; ip addr add 10.128.8.17/32 dev lo; ip addr add 10.128.8.18/32 dev lo
              nft 'add table ip track; add chain ip track out { type filter hook output priority 0; }'
@@ -155,37 +155,37 @@ fn a_connection_that_is_over_is_left_to_the_kernel() {
         let task = std::net::Ipv4Addr::from([10, 128, 8, 17]);
         let listener = std::net::TcpListener::bind((task, 9_000)).expect("a socket");
         let to = listener.local_addr().expect("bound");
-        let led = Led {
-            to: [task, std::net::Ipv4Addr::from([10, 128, 8, 18])]
+        let flows = DnatFlows {
+            tasks: [task, std::net::Ipv4Addr::from([10, 128, 8, 18])]
                 .map(Into::into)
                 .into(),
-            ..Led::default()
+            ..DnatFlows::default()
         };
-        let over = std::net::TcpStream::connect(to).expect("it is accepted");
-        let (answering, _) = listener.accept().expect("it came");
-        let living = std::net::TcpStream::connect(to).expect("it is accepted");
-        assert_eq!(kernel.count_connections(&led).await.expect("it is done"), 2);
-        drop(over);
-        drop(answering);
-        let one_is_over = async {
-            while kernel.count_connections(&led).await.expect("it is done") > 1 {
+        let closed = std::net::TcpStream::connect(to).expect("it is accepted");
+        let (server, _) = listener.accept().expect("it came");
+        let open = std::net::TcpStream::connect(to).expect("it is accepted");
+        assert_eq!(kernel.count_connections(&flows).await.expect("it is done"), 2);
+        drop(closed);
+        drop(server);
+        let one_closed = async {
+            while kernel.count_connections(&flows).await.expect("it is done") > 1 {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         };
-        let in_time = tokio::time::timeout(Duration::from_secs(20), one_is_over).await;
+        let in_time = tokio::time::timeout(Duration::from_secs(20), one_closed).await;
         in_time.expect("the kernel knows of the end");
-        let mut gone = Ended::default();
-        gone.gone.extend(&led.to);
+        let mut gone = StaleFlows::default();
+        gone.removed.extend(&flows.tasks);
         assert_eq!(
-            kernel.end_connections(&gone).await.expect("it is done"),
+            kernel.delete_connections(&gone).await.expect("it is done"),
             1,
             "its port may be in use again, with the same name, before the word to end it arrives"
         );
         // Repeat with many addresses in one request.
         let more = (1..=8).map(|host| std::net::Ipv4Addr::new(10, 128, 9, host));
-        gone.gone.extend(more.map(std::net::IpAddr::from));
+        gone.removed.extend(more.map(std::net::IpAddr::from));
         let again = std::net::TcpStream::connect(to).expect("it is accepted");
-        assert_eq!(kernel.end_connections(&gone).await.expect("it is done"), 1);
-        drop((living, again));
+        assert_eq!(kernel.delete_connections(&gone).await.expect("it is done"), 1);
+        drop((open, again));
     });
 }

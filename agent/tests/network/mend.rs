@@ -1,24 +1,24 @@
 //! Tests that one reconcile pass brings the kernel to the desired state after any drift, without touching
 //! objects that belong to other software.
 
-use shoal_agent::network::difference::difference;
-use shoal_agent::network::kernel::linux::Linux;
+use shoal_agent::network::difference::diff;
+use shoal_agent::network::kernel::linux::LinuxKernel;
 use shoal_agent::network::kernel::{Kernel as _, apply_all};
-use shoal_agent::network::model::{Desired, Lane, Op};
+use shoal_agent::network::model::{DesiredNetworkState, TunnelKind, NetworkOp};
 
-use crate::alone::{alone, run};
-use crate::sample::{HOST, host, mend, others_are_there, serve, view};
+use crate::alone::{in_new_namespace, run};
+use crate::sample::{HOST, host, reconcile, assert_foreign_objects_exist, add_service, view};
 
 #[test]
-fn whatever_is_deleted_is_back_after_one_round() {
-    alone(async || {
+fn repairs_drift_in_one_pass() {
+    in_new_namespace(async || {
         host();
-        let kernel = Linux::open().expect("netlink");
-        let mut with = view();
-        serve(&mut with, 1, 6);
-        serve(&mut with, 2, 0);
-        assert!(!mend(&kernel, &with).await.is_empty());
-        for harm in [
+        let kernel = LinuxKernel::open().expect("netlink");
+        let mut service_view = view();
+        add_service(&mut service_view, 1, 6);
+        add_service(&mut service_view, 2, 0);
+        assert!(!reconcile(&kernel, &service_view).await.is_empty());
+        for fault in [
             "ip route del 10.128.8.17",
             "ip route del local 10.128.0.1 table local",
             "ip route flush table 1397227522",
@@ -44,9 +44,9 @@ fn whatever_is_deleted_is_back_after_one_round() {
             "nft add map ip shoal strange '{ type ipv4_addr : mark; }'",
             "nft delete table ip shoal; nft add table ip shoal; nft add set ip shoal own '{ type mark; }'",
         ] {
-            run(harm);
-            assert!(!mend(&kernel, &with).await.is_empty(), "not noticed: {harm}");
-            others_are_there();
+            run(fault);
+            assert!(!reconcile(&kernel, &service_view).await.is_empty(), "not noticed: {fault}");
+            assert_foreign_objects_exist();
         }
     });
 }
@@ -54,52 +54,52 @@ fn whatever_is_deleted_is_back_after_one_round() {
 /// Deleting the underlying device also deletes the tunnel, which can happen between reading the kernel's
 /// state and applying an operation.
 #[test]
-fn a_tunnel_that_went_meanwhile_is_removed_without_a_word() {
-    alone(async || {
+fn removing_a_missing_tunnel_succeeds() {
+    in_new_namespace(async || {
         host();
-        let kernel = Linux::open().expect("netlink");
-        mend(&kernel, &view()).await;
+        let kernel = LinuxKernel::open().expect("netlink");
+        reconcile(&kernel, &view()).await;
         run("ip link del shlvx");
-        let step = Op::RemoveDevice(Lane::Open);
+        let op = NetworkOp::RemoveDevice(TunnelKind::Plain);
         // The first attempt uses the cached interface index, and the second uses the name.
         for _ in 0..2 {
-            kernel.apply(&step).await.expect("it is gone");
+            kernel.apply(&op).await.expect("it is gone");
         }
-        others_are_there();
+        assert_foreign_objects_exist();
     });
 }
 
 #[test]
-fn services_come_and_go() {
-    alone(async || {
+fn adds_and_removes_services() {
+    in_new_namespace(async || {
         host();
-        let kernel = Linux::open().expect("netlink");
+        let kernel = LinuxKernel::open().expect("netlink");
         for tasks in [3, 6, 1, 0, 4] {
-            let mut with = view();
-            serve(&mut with, 1, tasks);
-            serve(&mut with, 2, 6 - tasks);
-            mend(&kernel, &with).await;
+            let mut service_view = view();
+            add_service(&mut service_view, 1, tasks);
+            add_service(&mut service_view, 2, 6 - tasks);
+            reconcile(&kernel, &service_view).await;
             assert!(run("nft list table ip shoal").contains("numgen"), "{tasks}");
         }
-        mend(&kernel, &view()).await;
-        let left = run("nft list table ip shoal");
-        assert!(!left.contains("numgen"), "{left}");
-        others_are_there();
+        reconcile(&kernel, &view()).await;
+        let ruleset = run("nft list table ip shoal");
+        assert!(!ruleset.contains("numgen"), "{ruleset}");
+        assert_foreign_objects_exist();
     });
 }
 
 #[test]
-fn a_node_that_leaves_leaves_no_trace() {
-    alone(async || {
+fn leaving_removes_all_kernel_state() {
+    in_new_namespace(async || {
         host();
         let before =
             run("ip -4 route show table all; ip rule; nft list ruleset; ip -br link | cut -d' ' -f1");
-        let kernel = Linux::open().expect("netlink");
-        let mut with = view();
-        serve(&mut with, 1, 6);
-        mend(&kernel, &with).await;
-        let found = kernel.look(Some(HOST)).await.expect("it looks");
-        let ops = difference(&Desired::default(), &found);
+        let kernel = LinuxKernel::open().expect("netlink");
+        let mut service_view = view();
+        add_service(&mut service_view, 1, 6);
+        reconcile(&kernel, &service_view).await;
+        let observed = kernel.inspect(Some(HOST)).await.expect("it looks");
+        let ops = diff(&DesiredNetworkState::default(), &observed);
         let failed = apply_all(&kernel, &ops).await;
         assert!(failed.is_empty(), "{failed:?}");
         let after = run("ip -4 route show table all; ip rule; nft list ruleset; ip -br link | cut -d' ' -f1");

@@ -5,17 +5,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
 
-use shoal_agent::network::kernel::linux::Linux;
+use shoal_agent::network::kernel::linux::LinuxKernel;
 use shoal_agent::network::model::Bridging;
 use shoal_agent::network::ours;
-use shoal_agent::network::view::{EndpointState, Inside, Network, Outside, Secrecy, View};
+use shoal_agent::network::view::{EndpointState, Isolation, ViewNetwork, ExternalAccess, TrafficEncryption, View};
 use shoal_proto::id::{NetworkId, TaskId};
 use shoal_proto::subnet::Subnet;
 use shoal_proto::time::Timestamp;
 
-use crate::alone::{Running, Space, until};
-use crate::beside::{open, wall_in};
-use crate::sample::{end, mend_at, node, published, service, subnet, view};
+use crate::alone::{ChildGuard, NetNamespace, wait_until};
+use crate::beside::{allow_cluster_traffic, install_firewall};
+use crate::sample::{endpoint, reconcile_host, node, published_service, service, subnet, view};
 
 pub(crate) fn network(n: u8) -> NetworkId {
     NetworkId::new(Timestamp::from_ms(7), n.into())
@@ -33,11 +33,11 @@ pub(crate) fn address(n: u8, host: u8) -> Ipv4Addr {
 ///                                  +-- node 2 (10.99.0.12): task2, caller2
 /// ```
 pub(crate) struct Bed {
-    pub(crate) switch: Space,
-    pub(crate) nodes: Vec<Space>,
-    pub(crate) client: Space,
-    pub(crate) containers: BTreeMap<&'static str, Space>,
-    pub(crate) tasks: Vec<Running>,
+    pub(crate) switch: NetNamespace,
+    pub(crate) nodes: Vec<NetNamespace>,
+    pub(crate) client: NetNamespace,
+    pub(crate) containers: BTreeMap<&'static str, NetNamespace>,
+    pub(crate) tasks: Vec<ChildGuard>,
     pub(crate) dir: PathBuf,
 }
 
@@ -49,12 +49,12 @@ impl Drop for Bed {
 
 impl Bed {
     pub(crate) fn new(name: &str, bridging: Bridging) -> Self {
-        let switch = Space::new();
+        let switch = NetNamespace::new();
         switch.run("ip link add switch type bridge && ip link set switch up");
         let mut bed = Self {
             switch,
-            nodes: vec![Space::new(), Space::new()],
-            client: Space::new(),
+            nodes: vec![NetNamespace::new(), NetNamespace::new()],
+            client: NetNamespace::new(),
             containers: BTreeMap::new(),
             tasks: Vec::new(),
             dir: std::env::temp_dir().join(format!("shoal-packets-{}-{name}", std::process::id())),
@@ -64,15 +64,15 @@ impl Bed {
             bed.nodes[at].run(&format!(
                 "sysctl -qw net.bridge.bridge-nf-call-iptables={filtered}"
             ));
-            bed.plug(&bed.nodes[at], last);
-            bed.bridges(at);
+            bed.connect_host(&bed.nodes[at], last);
+            bed.create_bridges(at);
         }
-        bed.plug(&bed.client, 99);
-        bed.contain("task1", 0, 1, 101);
-        bed.contain("task2", 1, 1, 102);
-        bed.contain("caller1", 0, 1, 51);
-        bed.contain("caller2", 1, 1, 52);
-        bed.contain("stranger", 0, 2, 61);
+        bed.connect_host(&bed.client, 99);
+        bed.add_container("task1", 0, 1, 101);
+        bed.add_container("task2", 1, 1, 102);
+        bed.add_container("caller1", 0, 1, 51);
+        bed.add_container("caller2", 1, 1, 52);
+        bed.add_container("stranger", 0, 2, 61);
         for task in ["task1", "task2"] {
             bed.serve(task);
         }
@@ -80,7 +80,7 @@ impl Bed {
     }
 
     /// Connects a host to the switch.
-    fn plug(&self, host: &Space, last: u8) {
+    fn connect_host(&self, host: &NetNamespace, last: u8) {
         let host_pid = host.pid();
         self.switch.run(&format!(
             "ip link add p{last} type veth peer name eth0 netns {host_pid} && ip link set p{last} master switch up"
@@ -91,7 +91,7 @@ impl Bed {
     }
 
     /// Creates the networks' bridges on a node, as the Engine would.
-    fn bridges(&self, at: usize) {
+    fn create_bridges(&self, at: usize) {
         for n in [1, 2] {
             let bridge = ours::bridge(network(n));
             let gateway = block(n, at).first();
@@ -104,8 +104,8 @@ impl Bed {
     }
 
     /// Creates a container on node `at` and network `n`.
-    fn contain(&mut self, name: &'static str, at: usize, n: u8, host: u8) {
-        let container = Space::new();
+    fn add_container(&mut self, name: &'static str, at: usize, n: u8, host: u8) {
+        let container = NetNamespace::new();
         let bridge = ours::bridge(network(n));
         let gateway = block(n, at).first();
         self.nodes[at].run(&format!(
@@ -123,18 +123,18 @@ impl Bed {
     fn serve(&mut self, task: &'static str) {
         let scripts = self.dir.join(task).join("cgi-bin");
         std::fs::create_dir_all(&scripts).expect("directory");
-        let who = scripts.join("who");
+        let script_path = scripts.join("who");
         let script =
             format!("#!/bin/sh\nprintf 'Content-Type: text/plain\\n\\n{task} %s\\n' \"$REMOTE_ADDR\"\n");
-        std::fs::write(&who, script).expect("script");
+        std::fs::write(&script_path, script).expect("script");
         let mode = std::os::unix::fs::PermissionsExt::from_mode(0o755);
-        std::fs::set_permissions(&who, mode).expect("mode");
+        std::fs::set_permissions(&script_path, mode).expect("mode");
         let root = self.dir.join(task);
         let container = &self.containers[task];
         let running = container.start(&format!("busybox httpd -f -p 0.0.0.0:80 -h {}", root.display()));
         self.tasks.push(running);
-        until("the task listens", || {
-            ask(&self.containers[task], "127.0.0.1").is_ok()
+        wait_until("the task listens", || {
+            http_get(&self.containers[task], "127.0.0.1").is_ok()
         });
     }
 
@@ -143,14 +143,14 @@ impl Bed {
         self.settle_as(ready, cluster);
     }
 
-    /// Like `settle`, but builds each node's view with `of`.
-    pub(crate) fn settle_as(&self, ready: &[&str], of: impl Fn(usize, &[&str]) -> View) {
-        for (at, space) in self.nodes.iter().enumerate() {
-            let view = of(at, ready);
+    /// Like `settle`, but builds each node's view with `make_view`.
+    pub(crate) fn settle_as(&self, ready: &[&str], make_view: impl Fn(usize, &[&str]) -> View) {
+        for (at, namespace) in self.nodes.iter().enumerate() {
+            let view = make_view(at, ready);
             let host = Ipv4Addr::new(10, 99, 0, 11 + u8::try_from(at).expect("small"));
-            space.within(async || {
-                let kernel = Linux::open().expect("netlink");
-                mend_at(&kernel, &view, host).await;
+            namespace.within(async || {
+                let kernel = LinuxKernel::open().expect("netlink");
+                reconcile_host(&kernel, &view, host).await;
             });
         }
     }
@@ -165,31 +165,31 @@ pub(crate) fn cluster(at: usize, ready: &[&str]) -> View {
     let mut view = view();
     view.node = node(u8::try_from(at).expect("small") + 1);
     view.peers.remove(&node(3));
-    let carried = |n: u8| Network {
+    let make_network = |n: u8| ViewNetwork {
         name: format!("net{n}"),
         subnet: subnet(address(n, 0), 20),
         blocks: [(node(1), block(n, 0)), (node(2), block(n, 1))].into(),
-        outside: Outside::Reachable,
-        inside: Inside::Together,
+        external_access: ExternalAccess::Allowed,
+        isolation: Isolation::Connected,
         attachable: true,
-        secrecy: Secrecy::Open,
+        encryption: TrafficEncryption::Plaintext,
         prefix: None,
     };
-    view.networks = [1, 2].map(|n| (network(n), carried(n))).into();
+    view.networks = [1, 2].map(|n| (network(n), make_network(n))).into();
     for (of, last) in [(1, 2), (3, 3)] {
-        let service_of = published(network(1), address(1, last), &[(8_000 + of, None)]);
+        let service_of = published_service(network(1), address(1, last), &[(8_000 + of, None)]);
         view.services.insert(service(of), service_of);
     }
-    let places = [
+    let placements = [
         ("task1", 101, 1, 1),
         ("task2", 102, 2, 1),
         ("caller1", 51, 1, 9),
         ("caller2", 52, 2, 9),
     ];
-    for (name, host, on, of) in places {
-        let mut end = end(service(of), network(1), address(1, host), node(on));
+    for (name, host, on, of) in placements {
+        let mut end = endpoint(service(of), network(1), address(1, host), node(on));
         if !ready.contains(&name) {
-            end.state = EndpointState::Aside;
+            end.state = EndpointState::NotReady;
         }
         let id = TaskId::new(Timestamp::from_ms(1), host.into());
         view.endpoints.insert(id, end);
@@ -197,9 +197,9 @@ pub(crate) fn cluster(at: usize, ready: &[&str]) -> View {
     view
 }
 
-pub(crate) fn ask(from: &Space, at: &str) -> Result<String, String> {
+pub(crate) fn http_get(from: &NetNamespace, at: &str) -> Result<String, String> {
     let call = format!("curl -gsS -m 2 http://{at}/cgi-bin/who");
-    from.attempt(&format!(
+    from.try_run(&format!(
         "{call} || {{ [ $? = 7 ] && echo refused >&2; exit 1; }}"
     ))
 }
@@ -207,8 +207,8 @@ pub(crate) fn ask(from: &Space, at: &str) -> Result<String, String> {
 /// Makes 24 requests, all of which must succeed. Returns the tasks that responded and the client addresses
 /// that they saw.
 #[track_caller]
-pub(crate) fn answers(from: &Space, at: &str) -> (BTreeSet<String>, BTreeSet<String>) {
-    let (mut who, mut saw) = (BTreeSet::new(), BTreeSet::new());
+pub(crate) fn sample_backends(from: &NetNamespace, at: &str) -> (BTreeSet<String>, BTreeSet<String>) {
+    let (mut responders, mut client_addresses) = (BTreeSet::new(), BTreeSet::new());
     // The server closes each connection, so one curl process makes 24 of them.
     let url = format!("http://{at}/cgi-bin/who");
     let responses = from.run(&format!(
@@ -216,90 +216,90 @@ pub(crate) fn answers(from: &Space, at: &str) -> (BTreeSet<String>, BTreeSet<Str
         [url.as_str(); 24].join(" ")
     ));
     assert_eq!(responses.lines().count(), 24, "{at}: {responses}");
-    for answer in responses.lines() {
-        let (task, caller) = answer.trim().split_once(' ').expect("two words");
-        who.insert(task.to_owned());
-        saw.insert(caller.to_owned());
+    for response in responses.lines() {
+        let (task, caller) = response.trim().split_once(' ').expect("two words");
+        responders.insert(task.to_owned());
+        client_addresses.insert(caller.to_owned());
     }
-    (who, saw)
+    (responders, client_addresses)
 }
 
-pub(crate) fn both() -> BTreeSet<String> {
+pub(crate) fn both_tasks() -> BTreeSet<String> {
     ["task1", "task2"].map(str::to_owned).into()
 }
 
 /// Runs a scenario twice, with bridge netfilter (`bridge-nf-call-iptables`) off and on.
-pub(crate) fn with_either_bridging(name: &str, story: impl Fn(Bed)) {
+pub(crate) fn with_either_bridging(name: &str, scenario: impl Fn(Bed)) {
     for bridging in [Bridging::Plain, Bridging::Filtered] {
         println!("{bridging:?}");
-        story(Bed::new(name, bridging));
+        scenario(Bed::new(name, bridging));
     }
 }
 
 #[test]
-fn a_virtual_ip_leads_to_all_tasks_from_everywhere_in_its_network() {
+fn virtual_ip_balances_across_all_tasks() {
     with_either_bridging("vip", |bed| {
         bed.settle(&["task1", "task2"]);
         for (from, own) in [("caller1", address(1, 51)), ("caller2", address(1, 52))] {
-            let (who, saw) = answers(&bed.containers[from], "10.128.16.2");
-            assert_eq!((who, saw), (both(), [own.to_string()].into()), "{from}");
+            let (responders, client_addresses) = sample_backends(&bed.containers[from], "10.128.16.2");
+            assert_eq!((responders, client_addresses), (both_tasks(), [own.to_string()].into()), "{from}");
         }
         for from in ["task1", "task2"] {
             assert_eq!(
-                answers(&bed.containers[from], "10.128.16.2").0,
-                both(),
+                sample_backends(&bed.containers[from], "10.128.16.2").0,
+                both_tasks(),
                 "its own service too: {from}"
             );
         }
         for node in &bed.nodes {
-            assert_eq!(answers(node, "10.128.16.2").0, both(), "from a node");
+            assert_eq!(sample_backends(node, "10.128.16.2").0, both_tasks(), "from a node");
         }
         assert!(
-            ask(&bed.containers["caller1"], "10.128.16.101").is_ok(),
+            http_get(&bed.containers["caller1"], "10.128.16.101").is_ok(),
             "a neighbour on the same node"
         );
         assert!(
-            ask(&bed.containers["caller1"], "10.128.16.102").is_ok(),
+            http_get(&bed.containers["caller1"], "10.128.16.102").is_ok(),
             "one elsewhere"
         );
     });
 }
 
 #[test]
-fn a_published_port_answers_on_every_node_and_tasks_see_the_client() {
+fn published_port_works_on_every_node_and_preserves_the_client_address() {
     with_either_bridging("mesh", |bed| {
         bed.settle(&["task1", "task2"]);
         for at in ["10.99.0.11:8001", "10.99.0.12:8001"] {
-            let seen = answers(&bed.client, at);
-            assert_eq!(seen, (both(), ["10.99.0.99".to_owned()].into()), "{at}");
+            let seen = sample_backends(&bed.client, at);
+            assert_eq!(seen, (both_tasks(), ["10.99.0.99".to_owned()].into()), "{at}");
         }
         for node in &bed.nodes {
             for at in ["127.0.0.1:8001", "10.99.0.11:8001", "10.99.0.12:8001"] {
-                assert_eq!(answers(node, at).0, both(), "from a node: {at}");
+                assert_eq!(sample_backends(node, at).0, both_tasks(), "from a node: {at}");
             }
         }
-        let stranger = &bed.containers["stranger"];
+        let outsider = &bed.containers["stranger"];
         assert_eq!(
-            answers(stranger, "10.99.0.11:8001").0,
-            both(),
+            sample_backends(outsider, "10.99.0.11:8001").0,
+            both_tasks(),
             "from another network"
         );
         bed.settle(&["task2"]);
         for at in ["10.99.0.11:8001", "10.99.0.12:8001"] {
-            assert_eq!(answers(&bed.client, at).0, ["task2".to_owned()].into(), "{at}");
+            assert_eq!(sample_backends(&bed.client, at).0, ["task2".to_owned()].into(), "{at}");
         }
     });
 }
 
 #[test]
-fn a_connection_to_a_task_is_forgotten_soon_after_its_end() {
+fn conntrack_entry_expires_soon_after_close() {
     with_either_bridging("forget", |bed| {
         bed.settle(&["task1", "task2"]);
-        answers(&bed.client, "10.99.0.11:8001");
-        answers(&bed.nodes[1], "127.0.0.1:8001");
+        sample_backends(&bed.client, "10.99.0.11:8001");
+        sample_backends(&bed.nodes[1], "127.0.0.1:8001");
         for node in &bed.nodes {
             // The kernel's default `TIME_WAIT` timeout is two minutes.
-            until("the last connection to be forgotten", || {
+            wait_until("the last connection to be forgotten", || {
                 !node.run("cat /proc/net/nf_conntrack").contains("TIME_WAIT")
             });
         }
@@ -307,7 +307,7 @@ fn a_connection_to_a_task_is_forgotten_soon_after_its_end() {
 }
 
 #[test]
-fn what_has_no_ready_task_refuses_at_once() {
+fn service_without_ready_tasks_refuses_connections() {
     with_either_bridging("refuse", |bed| {
         bed.settle(&[]);
         let calls = [
@@ -319,52 +319,52 @@ fn what_has_no_ready_task_refuses_at_once() {
             (&bed.client, "10.99.0.12:8003"),
         ];
         for (from, at) in calls {
-            let cried = ask(from, at).expect_err("nobody is there");
-            assert!(cried.contains("refused"), "{at}: {cried}");
+            let stderr = http_get(from, at).expect_err("nobody is there");
+            assert!(stderr.contains("refused"), "{at}: {stderr}");
         }
     });
 }
 
 #[test]
-fn networks_and_what_lies_outside_reach_no_task_by_address() {
+fn task_addresses_are_unreachable_from_outside_their_network() {
     with_either_bridging("apart", |bed| {
         bed.settle(&["task1", "task2"]);
         bed.client.run("ip route add 10.128.0.0/9 via 10.99.0.11");
         for from in [&bed.containers["stranger"], &bed.client] {
             for at in ["10.128.16.101", "10.128.16.102", "10.128.16.2"] {
-                let cried = ask(from, at).expect_err("it is apart");
-                assert!(!cried.contains("refused"), "{at}: {cried}");
+                let stderr = http_get(from, at).expect_err("it is apart");
+                assert!(!stderr.contains("refused"), "{at}: {stderr}");
             }
         }
-        assert!(ask(&bed.containers["caller1"], "10.128.16.101").is_ok());
+        assert!(http_get(&bed.containers["caller1"], "10.128.16.101").is_ok());
     });
 }
 
 #[test]
-fn firewalls_on_the_nodes_let_the_cluster_through_and_nobody_else() {
+fn host_firewalls_pass_only_cluster_traffic() {
     with_either_bridging("walls", |bed| {
         bed.settle(&["task1", "task2"]);
-        bed.nodes.iter().for_each(wall_in);
-        assert!(ask(&bed.client, "10.99.0.11:8001").is_err(), "the firewall works");
+        bed.nodes.iter().for_each(install_firewall);
+        assert!(http_get(&bed.client, "10.99.0.11:8001").is_err(), "the firewall works");
         for (at, node) in bed.nodes.iter().enumerate() {
-            open(node, &cluster(at, &["task1", "task2"]), "DOCKER-USER");
+            allow_cluster_traffic(node, &cluster(at, &["task1", "task2"]), "DOCKER-USER");
         }
         for from in ["caller1", "caller2", "task1", "task2"] {
-            assert_eq!(answers(&bed.containers[from], "10.128.16.2").0, both(), "{from}");
+            assert_eq!(sample_backends(&bed.containers[from], "10.128.16.2").0, both_tasks(), "{from}");
         }
         for at in ["10.99.0.11:8001", "10.99.0.12:8001"] {
-            let seen = answers(&bed.client, at);
-            assert_eq!(seen, (both(), ["10.99.0.99".to_owned()].into()), "{at}");
+            let seen = sample_backends(&bed.client, at);
+            assert_eq!(seen, (both_tasks(), ["10.99.0.99".to_owned()].into()), "{at}");
         }
-        let stranger = &bed.containers["stranger"];
+        let outsider = &bed.containers["stranger"];
         assert_eq!(
-            answers(stranger, "10.99.0.11:8001").0,
-            both(),
+            sample_backends(outsider, "10.99.0.11:8001").0,
+            both_tasks(),
             "from another network"
         );
         bed.client.run("ip route add 10.128.0.0/9 via 10.99.0.11");
-        for from in [stranger, &bed.client] {
-            assert!(ask(from, "10.128.16.101").is_err(), "by address");
+        for from in [outsider, &bed.client] {
+            assert!(http_get(from, "10.128.16.101").is_err(), "by address");
         }
     });
 }

@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
 use shoal_agent::network::desired::desired;
-use shoal_agent::network::difference::difference;
-use shoal_agent::network::kernel::linux::Linux;
+use shoal_agent::network::difference::diff;
+use shoal_agent::network::kernel::linux::LinuxKernel;
 use shoal_agent::network::kernel::{Kernel as _, apply_all};
-use shoal_agent::network::model::Op;
+use shoal_agent::network::model::NetworkOp;
 use shoal_agent::network::ours;
 use shoal_agent::network::view::{
-    Endpoint, EndpointState, Inside, Network, Outside, Overlay, Peer, Secrecy, Service, View,
+    Endpoint, EndpointState, Isolation, ViewNetwork, ExternalAccess, Overlay, Peer, TrafficEncryption, ViewService, View,
 };
 use shoal_proto::id::{NetworkId, NodeId, ServiceId, TaskId};
 use shoal_proto::overlay::OverlayNumber;
@@ -35,7 +35,7 @@ pub(crate) fn service(n: u16) -> ServiceId {
 }
 
 pub(crate) fn subnet(first: impl Into<Ipv4Addr>, prefix: u8) -> Subnet {
-    Subnet::around(first.into(), prefix).expect("a length")
+    Subnet::containing(first.into(), prefix).expect("a length")
 }
 
 /// Returns a view of three nodes that share one network.
@@ -47,35 +47,35 @@ pub(crate) fn view() -> View {
         key: None,
         ipv6: None,
     };
-    let carried = Network {
+    let front = ViewNetwork {
         name: "front".to_owned(),
         subnet: subnet([10, 128, 0, 0], 16),
         blocks: (1..=3)
             .map(|n| (node(n), subnet([10, 128, 128, 16 * n], 28)))
             .collect(),
-        outside: Outside::Closed,
-        inside: Inside::Together,
+        external_access: ExternalAccess::Blocked,
+        isolation: Isolation::Connected,
         attachable: true,
-        secrecy: Secrecy::Open,
+        encryption: TrafficEncryption::Plaintext,
         prefix: None,
     };
     View {
         overlay: Overlay {
             subnet: subnet([10, 255, 0, 0], 16),
-            identifier: 4_097,
+            vni: 4_097,
             port: 4_788,
             prefix: None,
         },
         node: node(1),
         peers: (1..=3).map(|n| (node(n), peer(n))).collect(),
-        networks: BTreeMap::from([(network(), carried)]),
+        networks: BTreeMap::from([(network(), front)]),
         services: BTreeMap::new(),
         endpoints: BTreeMap::new(),
     }
 }
 
-/// Returns a service on network `on`, with the virtual IP `at` and the given published TCP ports.
-pub(crate) fn published(on: NetworkId, at: Ipv4Addr, ports: &[(u16, Option<Ipv4Addr>)]) -> Service {
+/// Returns a service on network `on`, with the virtual IP `address` and the given published TCP ports.
+pub(crate) fn published_service(on: NetworkId, address: Ipv4Addr, ports: &[(u16, Option<Ipv4Addr>)]) -> ViewService {
     let ports = ports.iter().map(|(published_port, host_ip)| IngressPort {
         name: String::new(),
         protocol: Protocol::Tcp,
@@ -84,23 +84,23 @@ pub(crate) fn published(on: NetworkId, at: Ipv4Addr, ports: &[(u16, Option<Ipv4A
         host_ip: host_ip.map(Into::into),
         prefer: None,
     });
-    Service {
-        name: at.to_string(),
+    ViewService {
+        name: address.to_string(),
         mode: EndpointMode::Vip,
         aliases: BTreeMap::new(),
-        addresses: BTreeMap::from([(on, at)]),
+        addresses: BTreeMap::from([(on, address)]),
         ports: ports.collect(),
     }
 }
 
 /// Returns a ready endpoint with one address.
-pub(crate) fn end(of: ServiceId, on: NetworkId, at: Ipv4Addr, node: NodeId) -> Endpoint {
+pub(crate) fn endpoint(of: ServiceId, on: NetworkId, address: Ipv4Addr, node: NodeId) -> Endpoint {
     Endpoint {
         names: Vec::new(),
         service: of,
         slot: None,
         node,
-        addresses: BTreeMap::from([(on, at)]),
+        addresses: BTreeMap::from([(on, address)]),
         aliases: BTreeMap::new(),
         mesh: Some(on),
         state: EndpointState::Ready,
@@ -109,20 +109,20 @@ pub(crate) fn end(of: ServiceId, on: NetworkId, at: Ipv4Addr, node: NodeId) -> E
 
 /// Adds service `number` to the view, with a virtual IP, two published ports and `tasks` tasks spread over
 /// the three nodes.
-pub(crate) fn serve(view: &mut View, number: u16, tasks: u16) {
+pub(crate) fn add_service(view: &mut View, number: u16, tasks: u16) {
     let [high, low] = number.to_be_bytes();
     for task in 0..tasks {
-        let at = u32::from(Ipv4Addr::new(10, 128, 8, 0)) + u32::from(number * 16 + task);
+        let address = u32::from(Ipv4Addr::new(10, 128, 8, 0)) + u32::from(number * 16 + task);
         let on = node(u8::try_from(task % 3).expect("small") + 1);
         let id = TaskId::new(Timestamp::from_ms(number.into()), task.into());
-        let end = end(service(number), network(), at.into(), on);
-        view.endpoints.insert(id, end);
+        let endpoint = endpoint(service(number), network(), address.into(), on);
+        view.endpoints.insert(id, endpoint);
     }
     let ports = [
         (10_000 + number, None),
         (20_000 + number, Some(Ipv4Addr::LOCALHOST)),
     ];
-    let of = published(network(), [10, 128, high, low].into(), &ports);
+    let of = published_service(network(), [10, 128, high, low].into(), &ports);
     view.services.insert(service(number), of);
 }
 
@@ -142,32 +142,32 @@ pub(crate) fn host() {
 
 /// Asserts that the objects that belong to other software still exist.
 #[track_caller]
-pub(crate) fn others_are_there() {
-    let found = run("ip route; ip rule; nft list tables; ip -br link");
-    for theirs in [
+pub(crate) fn assert_foreign_objects_exist() {
+    let observed = run("ip route; ip rule; nft list tables; ip -br link");
+    for object in [
         "192.0.2.0/24 via 10.99.0.99",
         "5210:",
         "table ip others",
         "veth1@",
     ] {
-        assert!(found.contains(theirs), "{theirs} is gone: {found}");
+        assert!(observed.contains(object), "{object} is gone: {observed}");
     }
 }
 
 /// Runs one reconcile pass and returns its operations. Asserts that all of them succeed and that a second
 /// pass is a no-op.
-pub(crate) async fn mend(kernel: &Linux, view: &View) -> Vec<Op> {
-    mend_at(kernel, view, HOST).await
+pub(crate) async fn reconcile(kernel: &LinuxKernel, view: &View) -> Vec<NetworkOp> {
+    reconcile_host(kernel, view, HOST).await
 }
 
-/// Like `mend`, for the host with the address `host`.
-pub(crate) async fn mend_at(kernel: &Linux, view: &View, host: Ipv4Addr) -> Vec<Op> {
-    let found = kernel.look(Some(host)).await.expect("it looks");
-    let ops = difference(&desired(view, &found.local), &found);
+/// Like `reconcile`, for the host with the address `host`.
+pub(crate) async fn reconcile_host(kernel: &LinuxKernel, view: &View, host: Ipv4Addr) -> Vec<NetworkOp> {
+    let observed = kernel.inspect(Some(host)).await.expect("it looks");
+    let ops = diff(&desired(view, &observed.local), &observed);
     let failed = apply_all(kernel, &ops).await;
     assert!(failed.is_empty(), "{failed:?}");
-    let found = kernel.look(Some(host)).await.expect("it looks");
-    let left = difference(&desired(view, &found.local), &found);
-    assert_eq!(left, Vec::new(), "a second round has nothing to do");
+    let observed = kernel.inspect(Some(host)).await.expect("it looks");
+    let remaining = diff(&desired(view, &observed.local), &observed);
+    assert_eq!(remaining, Vec::new(), "a second round has nothing to do");
     ops
 }

@@ -7,18 +7,18 @@ use std::path::{Path, PathBuf};
 
 use shoal_agent::network::desired::desired;
 use shoal_agent::network::kernel::Kernel as _;
-use shoal_agent::network::kernel::linux::Linux;
-use shoal_agent::network::kernel::program::Program;
-use shoal_agent::network::model::{Bridging, Interface, Lane};
-use shoal_agent::network::view::{Secrecy, View};
-use shoal_agent::network::wireguard::{Means, Peer, PrivateKey, Wish};
+use shoal_agent::network::kernel::linux::LinuxKernel;
+use shoal_agent::network::kernel::program::UserspaceProcess;
+use shoal_agent::network::model::{Bridging, InterfaceAddress, TunnelKind};
+use shoal_agent::network::view::{TrafficEncryption, View};
+use shoal_agent::network::wireguard::{WireguardBackend, PeerConfig, PrivateKey, WireguardConfig};
 use shoal_proto::overlay::WIREGUARD_PORT;
 
-use crate::alone::{Running, until};
-use crate::packets::{Bed, answers, ask, both, cluster, network};
-use crate::sample::{mend_at, node};
+use crate::alone::{ChildGuard, wait_until};
+use crate::packets::{Bed, sample_backends, http_get, both_tasks, cluster, network};
+use crate::sample::{reconcile_host, node};
 
-pub(crate) const PROGRAM: &str = env!("CARGO_BIN_EXE_shoal-agent");
+pub(crate) const AGENT_BINARY: &str = env!("CARGO_BIN_EXE_shoal-agent");
 pub(crate) const READY: [&str; 2] = ["task1", "task2"];
 
 pub(crate) fn key(at: usize) -> PrivateKey {
@@ -26,33 +26,33 @@ pub(crate) fn key(at: usize) -> PrivateKey {
 }
 
 /// Returns the test bed's view with its first network encrypted.
-pub(crate) fn sealed(at: usize) -> View {
+pub(crate) fn encrypted_view(at: usize) -> View {
     let mut view = cluster(at, &READY);
-    view.networks.get_mut(&network(1)).expect("it is there").secrecy = Secrecy::Encrypted;
+    view.networks.get_mut(&network(1)).expect("it is there").encryption = TrafficEncryption::Encrypted;
     for (at, id) in view.peers.clone().keys().enumerate() {
         view.peers[id].key = Some(key(at).public());
     }
     view
 }
 
-pub(crate) fn wish(at: usize) -> Wish {
-    let view = sealed(at);
-    let this = view.this().expect("a number").clone();
-    let inside = |peer: &shoal_agent::network::view::Peer| {
-        let address = peer.number.sealed_address_in(view.overlay.subnet);
+pub(crate) fn wireguard_config(at: usize) -> WireguardConfig {
+    let view = encrypted_view(at);
+    let this = view.local_peer().expect("a number").clone();
+    let tunnel_address = |peer: &shoal_agent::network::view::Peer| {
+        let address = peer.number.wireguard_address_in(view.overlay.subnet);
         address.expect("the block is large enough")
     };
     let other = &view.peers[&node(u8::try_from(2 - at).expect("small"))];
-    let peer = Peer {
+    let peer = PeerConfig {
         endpoint: SocketAddrV4::new(other.host, WIREGUARD_PORT),
-        address: inside(other),
+        address: tunnel_address(other),
     };
-    Wish {
+    WireguardConfig {
         key: key(at),
         host: this.host,
-        address: Interface {
-            address: inside(&this).into(),
-            length: 17,
+        address: InterfaceAddress {
+            address: tunnel_address(&this).into(),
+            prefix_len: 17,
         },
         port: WIREGUARD_PORT,
         peers: BTreeMap::from([(key(1 - at).public(), peer)]),
@@ -64,49 +64,49 @@ pub(crate) fn socket(bed: &Bed, at: usize) -> PathBuf {
 }
 
 /// Returns the executable and socket paths of a node's userspace WireGuard.
-pub(crate) fn place(bed: &Bed, at: usize) -> Program {
-    let file = PathBuf::from(PROGRAM);
-    Program {
-        file,
+pub(crate) fn wireguard_paths(bed: &Bed, at: usize) -> UserspaceProcess {
+    let file = PathBuf::from(AGENT_BINARY);
+    UserspaceProcess {
+        executable: file,
         socket: socket(bed, at),
     }
 }
 
 /// Starts userspace WireGuard on a node, with the same command as the agent.
-pub(crate) fn program(bed: &Bed, at: usize) -> Running {
+pub(crate) fn start_wireguard(bed: &Bed, at: usize) -> ChildGuard {
     let socket = socket(bed, at);
-    let running = bed.nodes[at].start(&format!("{PROGRAM} tunnel shlwg {}", socket.display()));
-    until("the program listens", || socket.exists());
+    let running = bed.nodes[at].start(&format!("{AGENT_BINARY} tunnel shlwg {}", socket.display()));
+    wait_until("the program listens", || socket.exists());
     running
 }
 
 /// Configures WireGuard and the kernel on a node. Returns the WireGuard implementation in use.
-pub(crate) fn settle(bed: &Bed, at: usize) -> Option<Means> {
-    settle_with(bed, at, &wish(at))
+pub(crate) fn settle(bed: &Bed, at: usize) -> Option<WireguardBackend> {
+    settle_with(bed, at, &wireguard_config(at))
 }
 
 /// Like `settle`, with the given WireGuard configuration.
-pub(crate) fn settle_with(bed: &Bed, at: usize, wish: &Wish) -> Option<Means> {
-    settle_as(bed, (at, &sealed(at)), wish)
+pub(crate) fn settle_with(bed: &Bed, at: usize, wireguard_config: &WireguardConfig) -> Option<WireguardBackend> {
+    settle_as(bed, (at, &encrypted_view(at)), wireguard_config)
 }
 
 /// Like `settle_with`, with the given view.
-pub(crate) fn settle_as(bed: &Bed, (at, view): (usize, &View), wish: &Wish) -> Option<Means> {
-    let place = place(bed, at);
+pub(crate) fn settle_as(bed: &Bed, (at, view): (usize, &View), wireguard_config: &WireguardConfig) -> Option<WireguardBackend> {
+    let wireguard_paths = wireguard_paths(bed, at);
     bed.nodes[at].within(async || {
-        let kernel = Linux::open_with(place).expect("netlink");
-        let state = kernel.seal(Some(wish), None).await;
+        let kernel = LinuxKernel::open_with(wireguard_paths).expect("netlink");
+        let state = kernel.sync_wireguard(Some(wireguard_config), None).await;
         assert_eq!(state.problem, None);
-        mend_at(&kernel, view, wish.host).await;
-        assert_eq!(kernel.seal(Some(wish), Some(wish)).await, state, "it stays");
-        state.means
+        reconcile_host(&kernel, view, wireguard_config.host).await;
+        assert_eq!(kernel.sync_wireguard(Some(wireguard_config), Some(wireguard_config)).await, state, "it stays");
+        state.backend
     })
 }
 
 /// A tcpdump capture of the traffic between the nodes. It stops on drop.
 pub(crate) struct Capture {
     file: PathBuf,
-    running: Running,
+    running: ChildGuard,
 }
 
 impl Capture {
@@ -117,126 +117,126 @@ impl Capture {
             file.display()
         ));
         // tcpdump writes the file header once it is capturing.
-        until("somebody listens on the wire", || {
+        wait_until("somebody listens on the wire", || {
             std::fs::metadata(&file).is_ok_and(|file| file.len() > 0)
         });
         Self { file, running }
     }
 
-    pub(crate) fn end(self) -> Vec<u8> {
+    pub(crate) fn finish(self) -> Vec<u8> {
         std::thread::sleep(std::time::Duration::from_millis(300));
         drop(self.running);
         std::fs::read(&self.file).expect("a capture")
     }
 }
 
-pub(crate) fn shows(wire: &[u8], text: &str) -> bool {
+pub(crate) fn contains_text(wire: &[u8], text: &str) -> bool {
     wire.windows(text.len()).any(|part| part == text.as_bytes())
 }
 
 /// Asserts that tasks on the other node are reachable by address, virtual IP and published port.
-pub(crate) fn call_everywhere(bed: &Bed) {
+pub(crate) fn assert_connectivity(bed: &Bed) {
     for from in ["caller1", "caller2", "task1", "task2"] {
-        assert_eq!(answers(&bed.containers[from], "10.128.16.2").0, both(), "{from}");
+        assert_eq!(sample_backends(&bed.containers[from], "10.128.16.2").0, both_tasks(), "{from}");
     }
-    assert!(ask(&bed.containers["caller1"], "10.128.16.102").is_ok());
+    assert!(http_get(&bed.containers["caller1"], "10.128.16.102").is_ok());
     for node in &bed.nodes {
-        assert_eq!(answers(node, "10.128.16.2").0, both(), "from a node");
-        assert_eq!(answers(node, "127.0.0.1:8001").0, both(), "from a node");
+        assert_eq!(sample_backends(node, "10.128.16.2").0, both_tasks(), "from a node");
+        assert_eq!(sample_backends(node, "127.0.0.1:8001").0, both_tasks(), "from a node");
     }
 }
 
 #[test]
-fn nobody_on_the_wire_reads_what_an_encrypted_network_sends() {
+fn traffic_is_encrypted_on_the_wire() {
     let bed = Bed::new("sealed", Bridging::Plain);
     // Control: without encryption, the capture contains the plaintext.
     bed.settle(&READY);
     let wire = Capture::start(&bed, "clear");
-    call_everywhere(&bed);
-    assert!(shows(&wire.end(), "cgi-bin/who"), "the capture shows nothing");
+    assert_connectivity(&bed);
+    assert!(contains_text(&wire.finish(), "cgi-bin/who"), "the capture shows nothing");
 
-    let _programs = [program(&bed, 0), program(&bed, 1)];
+    let _processes = [start_wireguard(&bed, 0), start_wireguard(&bed, 1)];
     for at in [0, 1] {
-        assert_eq!(settle(&bed, at), Some(Means::Program));
+        assert_eq!(settle(&bed, at), Some(WireguardBackend::Userspace));
     }
     let wire = Capture::start(&bed, "sealed");
-    call_everywhere(&bed);
-    let wire = wire.end();
+    assert_connectivity(&bed);
+    let wire = wire.finish();
     assert!(
-        !shows(&wire, "cgi-bin/who") && !shows(&wire, "task2"),
+        !contains_text(&wire, "cgi-bin/who") && !contains_text(&wire, "task2"),
         "read on the wire"
     );
     assert!(wire.len() > 20_000, "nothing was on the wire");
 
     // Tasks on both nodes see an external client's address, regardless of the node that it connects to.
     for at in ["10.99.0.11:8001", "10.99.0.12:8001"] {
-        let seen = answers(&bed.client, at);
-        assert_eq!(seen, (both(), ["10.99.0.99".to_owned()].into()), "{at}");
+        let seen = sample_backends(&bed.client, at);
+        assert_eq!(seen, (both_tasks(), ["10.99.0.99".to_owned()].into()), "{at}");
     }
-    let stranger = &bed.containers["stranger"];
+    let outsider = &bed.containers["stranger"];
     assert_eq!(
-        answers(stranger, "10.99.0.11:8001").0,
-        both(),
+        sample_backends(outsider, "10.99.0.11:8001").0,
+        both_tasks(),
         "from an open network"
     );
 }
 
 #[test]
-fn without_the_program_nothing_is_sent_and_with_another_one_all_is_well() {
+fn no_plaintext_is_sent_while_wireguard_is_down_and_a_restart_recovers() {
     let bed = Bed::new("unsealed", Bridging::Plain);
-    let mut programs = vec![program(&bed, 0), program(&bed, 1)];
+    let mut processes = vec![start_wireguard(&bed, 0), start_wireguard(&bed, 1)];
     settle(&bed, 0);
     settle(&bed, 1);
-    call_everywhere(&bed);
-    programs.remove(0);
+    assert_connectivity(&bed);
+    processes.remove(0);
     let node = &bed.nodes[0];
-    until("the devices are gone", || {
+    wait_until("the devices are gone", || {
         node.run("ip -br link").find("shlvxe").is_none()
     });
     let wire = Capture::start(&bed, "gone");
     let caller = &bed.containers["caller1"];
     for at in ["10.128.16.102", "10.128.16.2"] {
         for _ in 0..4 {
-            ask(caller, at).ok();
+            http_get(caller, at).ok();
         }
     }
     assert!(
-        ask(caller, "10.128.16.102").is_err(),
+        http_get(caller, "10.128.16.102").is_err(),
         "it is reached without a seal"
     );
     for at in ["127.0.0.1:8001", "10.128.16.2"] {
         for _ in 0..4 {
-            ask(node, at).ok();
+            http_get(node, at).ok();
         }
     }
-    assert!(!shows(&wire.end(), "cgi-bin/who"), "sent in the clear");
+    assert!(!contains_text(&wire.finish(), "cgi-bin/who"), "sent in the clear");
     std::fs::remove_file(socket(&bed, 0)).ok();
-    programs.push(program(&bed, 0));
+    processes.push(start_wireguard(&bed, 0));
     settle(&bed, 0);
-    call_everywhere(&bed);
+    assert_connectivity(&bed);
 }
 
 #[test]
-fn what_comes_unsealed_for_an_encrypted_network_is_dropped() {
+fn drops_plaintext_for_an_encrypted_network() {
     let bed = Bed::new("forged", Bridging::Plain);
-    let _programs = [program(&bed, 0), program(&bed, 1)];
+    let _processes = [start_wireguard(&bed, 0), start_wireguard(&bed, 1)];
     settle(&bed, 0);
     settle(&bed, 1);
     // Make the second node send as if the network were unencrypted.
-    let open = |view: &View| -> View {
+    let unencrypted = |view: &View| -> View {
         let mut view = view.clone();
         for network in view.networks.values_mut() {
-            network.secrecy = Secrecy::Open;
+            network.encryption = TrafficEncryption::Plaintext;
         }
         view
     };
-    let (view, host) = (open(&sealed(1)), wish(1).host);
+    let (view, host) = (unencrypted(&encrypted_view(1)), wireguard_config(1).host);
     bed.nodes[1].within(async || {
-        let kernel = Linux::open().expect("netlink");
-        mend_at(&kernel, &view, host).await;
+        let kernel = LinuxKernel::open().expect("netlink");
+        reconcile_host(&kernel, &view, host).await;
     });
     assert!(
-        ask(&bed.containers["caller2"], "10.128.16.101").is_err(),
+        http_get(&bed.containers["caller2"], "10.128.16.101").is_err(),
         "it came in the clear"
     );
     // The VXLAN port of the encrypted tunnel also drops packets that do not arrive through WireGuard.
@@ -248,43 +248,43 @@ fn what_comes_unsealed_for_an_encrypted_network_is_dropped() {
 }
 
 #[test]
-fn a_node_that_lost_its_place_is_cut_off() {
+fn removed_peer_is_cut_off() {
     let bed = Bed::new("lost", Bridging::Plain);
-    let _programs = [program(&bed, 0), program(&bed, 1)];
+    let _processes = [start_wireguard(&bed, 0), start_wireguard(&bed, 1)];
     settle(&bed, 0);
     settle(&bed, 1);
-    call_everywhere(&bed);
-    let mut wish = wish(0);
-    wish.peers.clear();
-    let place = place(&bed, 0);
+    assert_connectivity(&bed);
+    let mut wireguard_config = wireguard_config(0);
+    wireguard_config.peers.clear();
+    let wireguard_paths = wireguard_paths(&bed, 0);
     bed.nodes[0].within(async || {
-        let kernel = Linux::open_with(place).expect("netlink");
-        assert_eq!(kernel.seal(Some(&wish), None).await.problem, None);
+        let kernel = LinuxKernel::open_with(wireguard_paths).expect("netlink");
+        assert_eq!(kernel.sync_wireguard(Some(&wireguard_config), None).await.problem, None);
     });
     assert!(
-        ask(&bed.containers["caller2"], "10.128.16.101").is_err(),
+        http_get(&bed.containers["caller2"], "10.128.16.101").is_err(),
         "it still gets in"
     );
 }
 
 #[test]
-fn a_node_that_seals_nothing_any_more_has_no_device_and_no_program() {
+fn disabling_encryption_removes_the_device_and_the_process() {
     let bed = Bed::new("left", Bridging::Plain);
-    let _program = program(&bed, 0);
+    let _process = start_wireguard(&bed, 0);
     settle(&bed, 0);
-    let (place, view, host) = (place(&bed, 0), cluster(0, &READY), wish(0).host);
-    let path = place.socket.clone();
+    let (wireguard_paths, view, host) = (wireguard_paths(&bed, 0), cluster(0, &READY), wireguard_config(0).host);
+    let path = wireguard_paths.socket.clone();
     bed.nodes[0].within(async || {
-        let kernel = Linux::open_with(place).expect("netlink");
-        assert_eq!(kernel.seal(None, None).await.problem, None);
-        mend_at(&kernel, &view, host).await;
-        let found = kernel.look(Some(host)).await.expect("it looks");
-        assert!(found.local.wireguard.is_none() && found.end(Lane::Sealed).device.is_none());
-        assert!(desired(&view, &found.local).end(Lane::Sealed).device.is_none());
+        let kernel = LinuxKernel::open_with(wireguard_paths).expect("netlink");
+        assert_eq!(kernel.sync_wireguard(None, None).await.problem, None);
+        reconcile_host(&kernel, &view, host).await;
+        let observed = kernel.inspect(Some(host)).await.expect("it looks");
+        assert!(observed.local.wireguard.is_none() && observed.tunnel(TunnelKind::Encrypted).device.is_none());
+        assert!(desired(&view, &observed.local).tunnel(TunnelKind::Encrypted).device.is_none());
     });
-    until("the program ends with its device", || !listens(&path));
+    wait_until("the program ends with its device", || !is_listening(&path));
 }
 
-fn listens(socket: &Path) -> bool {
+fn is_listening(socket: &Path) -> bool {
     std::os::unix::net::UnixStream::connect(socket).is_ok()
 }

@@ -4,56 +4,56 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use shoal_agent::network::keeper::Keeper;
-use shoal_agent::network::kernel::linux::Linux;
+use shoal_agent::network::keeper::NetworkReconciler;
+use shoal_agent::network::kernel::linux::LinuxKernel;
 use shoal_agent::network::view::View;
 
-use crate::alone::alone;
-use crate::keep::{PACE, keep};
-use crate::sample::{host, mend, serve, view};
+use crate::alone::in_new_namespace;
+use crate::keep::{TIMINGS, apply_view};
+use crate::sample::{host, reconcile, add_service, view};
 
 /// The service counts to test. Each service has ten tasks.
 const SERVICES: [u16; 3] = [10, 100, 1_000];
 
 #[test]
-fn thousands_of_endpoints_are_one_quick_round() {
+fn applies_thousands_of_endpoints_quickly() {
     for services in SERVICES {
-        alone(async || {
+        in_new_namespace(async || {
             host();
-            let kernel = Arc::new(Linux::open().expect("netlink"));
-            let mut with = view();
-            let (keeper, _task) = Keeper::start(kernel, PACE);
-            (1..=services).for_each(|number| serve(&mut with, number, 10));
-            let all = took(&keeper, &with, 1).await;
-            serve(&mut with, services + 1, 1);
-            let one = took(&keeper, &with, 2).await;
+            let kernel = Arc::new(LinuxKernel::open().expect("netlink"));
+            let mut service_view = view();
+            let (reconciler, _task) = NetworkReconciler::start(kernel, TIMINGS);
+            (1..=services).for_each(|number| add_service(&mut service_view, number, 10));
+            let initial = time_apply(&reconciler, &service_view, 1).await;
+            add_service(&mut service_view, services + 1, 1);
+            let incremental = time_apply(&reconciler, &service_view, 2).await;
             println!(
                 "{} endpoints from nothing: {} ms; one more: {} ms",
-                with.endpoints.len(),
-                all.as_millis(),
-                one.as_millis()
+                service_view.endpoints.len(),
+                initial.as_millis(),
+                incremental.as_millis()
             );
-            assert!(all < Duration::from_secs(60), "{all:?}");
+            assert!(initial < Duration::from_secs(60), "{initial:?}");
         });
     }
 }
 
-async fn took(keeper: &Keeper, view: &View, index: u64) -> Duration {
+async fn time_apply(reconciler: &NetworkReconciler, view: &View, index: u64) -> Duration {
     let start = Instant::now();
-    keep(keeper, view, index).await;
+    apply_view(reconciler, view, index).await;
     start.elapsed()
 }
 
 #[test]
-fn one_more_endpoint_is_a_few_steps() {
-    alone(async || {
+fn adding_an_endpoint_takes_few_operations() {
+    in_new_namespace(async || {
         host();
-        let kernel = Linux::open().expect("netlink");
-        let mut with = view();
-        (1..=100).for_each(|number| serve(&mut with, number, 10));
-        mend(&kernel, &with).await;
-        serve(&mut with, 101, 1);
-        let few = mend(&kernel, &with).await;
-        assert!(few.len() < 6, "{few:?}");
+        let kernel = LinuxKernel::open().expect("netlink");
+        let mut service_view = view();
+        (1..=100).for_each(|number| add_service(&mut service_view, number, 10));
+        reconcile(&kernel, &service_view).await;
+        add_service(&mut service_view, 101, 1);
+        let ops = reconcile(&kernel, &service_view).await;
+        assert!(ops.len() < 6, "{ops:?}");
     });
 }

@@ -3,10 +3,10 @@
 use futures::{Stream, StreamExt as _};
 use shoal_proto::wire;
 
-use super::{Cluster, explain};
+use super::{ClusterClient, status_to_error};
 use crate::clock::request_id;
 
-impl Cluster {
+impl ClusterClient {
     /// Raises the cluster to the newest compatibility level.
     ///
     /// # Errors
@@ -35,7 +35,7 @@ impl Cluster {
         Ok(chunks.map(|chunk| {
             chunk
                 .map(|chunk| (chunk.bytes, chunk.total_bytes))
-                .map_err(|status| explain(&status))
+                .map_err(|status| status_to_error(&status))
         }))
     }
 

@@ -7,22 +7,22 @@ use std::time::Duration;
 use anyhow::{Context as _, anyhow};
 use rand::seq::SliceRandom as _;
 use shoal_proto::identity::{
-    Credentials, Expect, Folder, LiveCredentials, MANAGERS_MAX, Membership, Role, dial, renew, with_port,
+    Credentials, ExpectedPeer, IdentityDir, LiveCredentials, MANAGERS_MAX, Membership, Role, dial, renew, with_default_port,
 };
 use shoal_proto::time::Timestamp;
 use tonic::transport::Channel;
 
-use super::race::{self, Nobody};
+use super::race::{self, AllAttemptsFailed};
 use crate::clock;
-use crate::context::Contexts;
-use crate::exit::{Ends, Exit};
+use crate::context::ContextStore;
+use crate::exit::{ExitError, Exit};
 
 /// Path of the local manager's Unix socket, which is reserved for root.
 pub const LOCAL_SOCKET: &str = "/run/shoal/manager.sock";
 
 /// The cluster endpoint to connect to.
 #[derive(Debug, Clone)]
-pub enum Target {
+pub enum ConnectTarget {
     /// A manager's Unix socket.
     Socket(PathBuf),
     /// The managers of a context, over mTLS.
@@ -30,7 +30,7 @@ pub enum Target {
         /// The context's name, for messages.
         name: String,
         /// The directory with the certificate, root CA and manager addresses.
-        folder: Folder,
+        folder: IdentityDir,
         /// The `--host` address. If set, no other manager is tried.
         only: Option<String>,
     },
@@ -38,30 +38,30 @@ pub enum Target {
 
 /// Trades certificate upkeep against connection latency.
 #[derive(Debug, Clone, Copy)]
-enum Care {
+enum ConnectMode {
     /// Also renews the certificate if it is due.
     Full,
     /// Connects as fast as possible and skips renewal.
-    Glimpse,
+    Fast,
 }
 
-impl Care {
-    const fn next_after(self) -> Duration {
+impl ConnectMode {
+    const fn attempt_delay(self) -> Duration {
         match self {
-            Self::Full => race::NEXT_AFTER,
-            Self::Glimpse => race::NEXT_AT_ONCE_AFTER,
+            Self::Full => race::ATTEMPT_DELAY,
+            Self::Fast => race::FAST_ATTEMPT_DELAY,
         }
     }
 }
 
 /// An established connection to a manager.
-pub(super) struct Reached {
+pub(super) struct ManagerConnection {
     pub(super) channel: Channel,
     /// The manager's address, or `None` for the local socket.
     pub(super) address: Option<String>,
 }
 
-impl Target {
+impl ConnectTarget {
     /// Resolves the target. In order of precedence: `host` (`--host` or `SHOAL_HOST`), the named or current
     /// context, the local socket.
     ///
@@ -70,12 +70,12 @@ impl Target {
     pub fn find(host: Option<&str>, context: Option<&str>) -> anyhow::Result<Self> {
         match Self::socket(host) {
             Some(socket) => Ok(socket),
-            None => Self::find_for(Contexts::of_user(), host, context),
+            None => Self::find_with_fallback(ContextStore::for_current_user(), host, context),
         }
     }
 
-    fn find_for(
-        contexts: anyhow::Result<Contexts>,
+    fn find_with_fallback(
+        contexts: anyhow::Result<ContextStore>,
         host: Option<&str>,
         context: Option<&str>,
     ) -> anyhow::Result<Self> {
@@ -92,15 +92,15 @@ impl Target {
         Some(Self::Socket(PathBuf::from(path)))
     }
 
-    /// Like [`Target::find`], but uses the given contexts.
+    /// Like [`ConnectTarget::find`], but uses the given contexts.
     ///
     /// # Errors
-    /// Same as [`Target::find`].
-    pub fn find_in(contexts: &Contexts, host: Option<&str>, context: Option<&str>) -> anyhow::Result<Self> {
+    /// Same as [`ConnectTarget::find`].
+    pub fn find_in(contexts: &ContextStore, host: Option<&str>, context: Option<&str>) -> anyhow::Result<Self> {
         if let Some(socket) = Self::socket(host) {
             return Ok(socket);
         }
-        let only = host.map(|h| with_port(h.strip_prefix("tcp://").unwrap_or(h)));
+        let only = host.map(|h| with_default_port(h.strip_prefix("tcp://").unwrap_or(h)));
         if let Some(name) = context.map(str::to_owned).or_else(|| contexts.current()) {
             let folder = contexts.folder(&name)?;
             if !folder.path().exists() {
@@ -124,7 +124,7 @@ impl Target {
         if socket.exists() {
             return Ok(Self::Socket(socket));
         }
-        Err(Ends::with(
+        Err(ExitError::with(
             Exit::NoManager,
             "no cluster is known here: `shoal context create NAME --manager ADDR --token TOKEN` makes it known; on a manager's \
              host its daemon must run (`systemctl status shoal-manager`)",
@@ -136,123 +136,123 @@ impl Target {
     ///
     /// # Errors
     /// Fails with exit code 6 if no manager responds. The message has the error for each address.
-    pub(super) async fn connect(&self, again: Option<&str>) -> anyhow::Result<Reached> {
-        self.reach(again, Care::Full).await
+    pub(super) async fn connect(&self, failed_address: Option<&str>) -> anyhow::Result<ManagerConnection> {
+        self.connect_with_mode(failed_address, ConnectMode::Full).await
     }
 
     /// Connects with minimal latency, for shell completion. Prints no warnings and does not modify the
     /// context.
-    pub(super) async fn glimpse(&self) -> anyhow::Result<Reached> {
-        self.reach(None, Care::Glimpse).await
+    pub(super) async fn connect_fast(&self) -> anyhow::Result<ManagerConnection> {
+        self.connect_with_mode(None, ConnectMode::Fast).await
     }
 
-    async fn reach(&self, again: Option<&str>, care: Care) -> anyhow::Result<Reached> {
+    async fn connect_with_mode(&self, failed_address: Option<&str>, mode: ConnectMode) -> anyhow::Result<ManagerConnection> {
         match self {
             Self::Socket(path) => connect_socket(path).await,
             Self::Context { name, folder, only } => {
-                let known = Known::load(name, folder)?;
+                let stored = StoredContext::load(name, folder)?;
                 let addresses = match only {
                     Some(address) => vec![address.clone()],
-                    None => in_turn(known.membership.managers.clone(), again),
+                    None => dial_order(stored.membership.managers.clone(), failed_address),
                 };
-                known.reach(name, folder, addresses, care).await
+                stored.connect(name, folder, addresses, mode).await
             }
         }
     }
 
     /// Renews the context's certificate if its root CAs differ from `roots_pem`. `channel` was authenticated
     /// with the old roots.
-    pub(super) async fn follow_roots(
+    pub(super) async fn renew_if_roots_changed(
         &self,
         channel: &Channel,
-        reached: &str,
+        connected_address: &str,
         roots_pem: &str,
     ) -> anyhow::Result<()> {
         if let Self::Context { name, folder, .. } = self {
-            let current = Known::load(name, folder)?.credentials;
+            let current = StoredContext::load(name, folder)?.credentials;
             if current.roots().to_pem() != roots_pem {
-                try_to_renew(channel, folder, &current, reached).await;
+                try_to_renew(channel, folder, &current, connected_address).await;
             }
         }
         Ok(())
     }
 
     /// Saves the cluster's manager list in the context, so that the context outlives the manager it was
-    /// created with. The list always includes `reached`, which may be the only address that works from this
+    /// created with. The list always includes `connected_address`, which may be the only address that works from this
     /// workstation.
-    pub(super) fn keep_managers(&self, told: &str, reached: Option<&str>) {
+    pub(super) fn save_managers(&self, advertised: &str, connected_address: Option<&str>) {
         let Self::Context { name, folder, .. } = self else {
             return;
         };
-        let Ok(Some(known)) = folder.membership(None) else {
+        let Ok(Some(stored)) = folder.membership(None) else {
             return;
         };
-        let managers = merged(told, reached);
-        if same(&managers, &known.managers) {
+        let managers = merge_managers(advertised, connected_address);
+        if same_addresses(&managers, &stored.managers) {
             return;
         }
-        if let Err(error) = folder.write_membership(&Membership { managers, ..known }) {
+        if let Err(error) = folder.write_membership(&Membership { managers, ..stored }) {
             anstream::eprintln!("warning: the new list of managers was not kept in context {name}: {error}");
         }
     }
 }
 
 #[cfg(unix)]
-async fn connect_socket(path: &std::path::Path) -> anyhow::Result<Reached> {
+async fn connect_socket(path: &std::path::Path) -> anyhow::Result<ManagerConnection> {
     match shoal_proto::identity::dial_local(path).await {
-        Ok(channel) => Ok(Reached {
+        Ok(channel) => Ok(ManagerConnection {
             channel,
             address: None,
         }),
         Err(error) => {
             let hint = "is the manager running, and are you root?";
             let text = format!("no manager answers on {}: {error}; {hint}", path.display());
-            Err(Ends::with(Exit::NoManager, text))
+            Err(ExitError::with(Exit::NoManager, text))
         }
     }
 }
 
 #[cfg(not(unix))]
-async fn connect_socket(path: &std::path::Path) -> anyhow::Result<Reached> {
+async fn connect_socket(path: &std::path::Path) -> anyhow::Result<ManagerConnection> {
     let text = format!(
         "{} is a socket on a manager's host: use a context here",
         path.display()
     );
-    Err(Ends::with(Exit::NoManager, text))
+    Err(ExitError::with(Exit::NoManager, text))
 }
 
-/// Shuffles the addresses to spread load across the managers, and moves `again` to the end.
-fn in_turn(mut addresses: Vec<String>, again: Option<&str>) -> Vec<String> {
+/// Shuffles the addresses to spread load across the managers, and moves `failed_address` to the end.
+fn dial_order(mut addresses: Vec<String>, failed_address: Option<&str>) -> Vec<String> {
     addresses.shuffle(&mut rand::rng());
-    addresses.sort_by_key(|address| Some(address.as_str()) == again);
+    addresses.sort_by_key(|address| Some(address.as_str()) == failed_address);
     addresses
 }
 
-fn merged(told: &str, reached: Option<&str>) -> Vec<String> {
-    let mut managers: Vec<String> = told
+fn merge_managers(advertised: &str, connected_address: Option<&str>) -> Vec<String> {
+    let mut managers: Vec<String> = advertised
         .split(',')
         .filter(|address| !address.is_empty())
         .take(MANAGERS_MAX - 1)
         .map(str::to_owned)
         .collect();
-    if let Some(reached) = reached.filter(|reached| !managers.iter().any(|known| known == reached)) {
-        managers.insert(0, reached.to_owned());
+    if let Some(connected_address) = connected_address.filter(|connected_address| !managers.iter().any(|stored| stored == connected_address)) {
+        managers.insert(0, connected_address.to_owned());
     }
     managers
 }
 
-fn same(one: &[String], other: &[String]) -> bool {
+fn same_addresses(one: &[String], other: &[String]) -> bool {
     one.len() == other.len() && one.iter().all(|address| other.contains(address))
 }
 
 /// The membership and credentials stored in a context.
-struct Known {
+struct StoredContext {
     membership: Membership,
     credentials: Credentials,
 }
 
-impl Known {
-    fn load(name: &str, folder: &Folder) -> anyhow::Result<Self> {
+impl StoredContext {
+    fn load(name: &str, folder: &IdentityDir) -> anyhow::Result<Self> {
         let damaged =
             || format!("context {name} is damaged: `shoal context rm {name}`, then create it again");
         let membership = folder.membership(None).with_context(damaged)?;
@@ -266,33 +266,33 @@ impl Known {
         })
     }
 
-    async fn reach(
+    async fn connect(
         self,
         name: &str,
-        folder: &Folder,
+        folder: &IdentityDir,
         addresses: Vec<String>,
-        care: Care,
-    ) -> anyhow::Result<Reached> {
+        mode: ConnectMode,
+    ) -> anyhow::Result<ManagerConnection> {
         check_not_expired(name, &self.credentials, clock::now())?;
         let (expect, live) = (
-            Expect::manager(self.membership.cluster),
+            ExpectedPeer::manager(self.membership.cluster),
             LiveCredentials::new(self.credentials),
         );
-        let found = race::first(addresses, care.next_after(), |address| {
+        let dialing = race::dial_first(addresses, mode.attempt_delay(), |address| {
             let live = live.clone();
             async move { dial(&address, expect, &live).await }
         });
-        match found.await {
+        match dialing.await {
             Ok((address, channel)) => {
-                if matches!(care, Care::Full) && due(&live.load(), clock::now()) {
+                if matches!(mode, ConnectMode::Full) && is_renewal_due(&live.load(), clock::now()) {
                     try_to_renew(&channel, folder, &live.load(), &address).await;
                 }
                 let address = Some(address);
-                Ok(Reached { channel, address })
+                Ok(ManagerConnection { channel, address })
             }
-            Err(Nobody(reasons)) => {
+            Err(AllAttemptsFailed(reasons)) => {
                 let text = format!("no manager of context {name} answers: {}", reasons.join("; "));
-                Err(Ends::with(Exit::NoManager, text))
+                Err(ExitError::with(Exit::NoManager, text))
             }
         }
     }
@@ -306,12 +306,12 @@ fn check_not_expired(name: &str, credentials: &Credentials, now: Timestamp) -> a
             "the certificate of context {name} expired {} ago, because it was not used for so long (or this clock is \
              wrong): `shoal context rm {name}`, then create it again with a token that `shoal cluster join-token operator` \
              prints on a manager",
-            in_words(ago_ms)
+            format_age(ago_ms)
         )),
     }
 }
 
-fn in_words(ago_ms: u64) -> String {
+fn format_age(ago_ms: u64) -> String {
     let hours = ago_ms.div_ceil(3_600_000);
     if hours < 48 {
         format!("{hours} h")
@@ -321,21 +321,21 @@ fn in_words(ago_ms: u64) -> String {
 }
 
 /// Timeout for a certificate renewal. The command continues without the renewal afterwards.
-const RENEW_WITHIN: Duration = Duration::from_secs(2);
+const RENEW_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Renews the certificate and only warns on failure. The current certificate is still valid, and the next
 /// command retries.
-async fn try_to_renew(channel: &Channel, folder: &Folder, current: &Credentials, reached: &str) {
-    let renewed = tokio::time::timeout(RENEW_WITHIN, renew(channel.clone(), current)).await;
+async fn try_to_renew(channel: &Channel, folder: &IdentityDir, current: &Credentials, connected_address: &str) {
+    let renewed = tokio::time::timeout(RENEW_TIMEOUT, renew(channel.clone(), current)).await;
     let Ok(renewed) = renewed else {
         anstream::eprintln!(
-            "warning: the certificate was not renewed: {reached} did not answer within {RENEW_WITHIN:?}"
+            "warning: the certificate was not renewed: {connected_address} did not answer within {RENEW_TIMEOUT:?}"
         );
         return;
     };
     match renewed {
         Ok(joined) => {
-            let managers = merged(&joined.managers.join(","), Some(reached));
+            let managers = merge_managers(&joined.managers.join(","), Some(connected_address));
             if let Err(error) = folder.write_identity(&joined.credentials, None, &managers) {
                 anstream::eprintln!("warning: the renewed certificate was not kept: {error}");
             }
@@ -344,7 +344,7 @@ async fn try_to_renew(channel: &Channel, folder: &Folder, current: &Credentials,
     }
 }
 
-fn due(credentials: &Credentials, now: Timestamp) -> bool {
+fn is_renewal_due(credentials: &Credentials, now: Timestamp) -> bool {
     now >= credentials.certificate().renew_at()
 }
 

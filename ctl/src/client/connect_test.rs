@@ -5,14 +5,14 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
-use shoal_proto::identity::{AcceptLimits, Certificate, Folder, LiveCredentials, PrivateKey, Role, accept};
+use shoal_proto::identity::{AcceptLimits, Certificate, IdentityDir, LiveCredentials, PrivateKey, Role, accept};
 use shoal_proto::wire;
 use shoal_proto::wire::ca_server::{Ca, CaServer};
 use tokio::net::TcpListener;
 use tonic::{Request, Response, Status};
 
-use super::{Target, in_turn, merged, same};
-use crate::client::house_test::{DAY_MS, House, manager, operator};
+use super::{ConnectTarget, dial_order, merge_managers, same_addresses};
+use crate::client::house_test::{DAY_MS, TestCa, manager, operator};
 use crate::clock;
 
 fn owned(all: &[&str]) -> Vec<String> {
@@ -20,69 +20,69 @@ fn owned(all: &[&str]) -> Vec<String> {
 }
 
 #[test]
-fn the_manager_that_failed_is_asked_last() {
+fn tries_the_failed_manager_last() {
     let all = owned(&["a:1", "b:1", "c:1"]);
     for _ in 0..20 {
-        let order = in_turn(all.clone(), Some("b:1"));
+        let order = dial_order(all.clone(), Some("b:1"));
         assert_eq!(order.last().map(String::as_str), Some("b:1"));
-        assert!(same(&order, &all));
+        assert!(same_addresses(&order, &all));
     }
 }
 
 #[test]
-fn the_address_that_works_from_here_is_kept_beside_the_clusters_own() {
-    assert_eq!(merged("a:1,b:1", Some("b:1")), ["a:1", "b:1"]);
+fn keeps_the_connected_address_in_the_manager_list() {
+    assert_eq!(merge_managers("a:1,b:1", Some("b:1")), ["a:1", "b:1"]);
     assert_eq!(
-        merged("a:1,b:1", Some("nat.example:1")),
+        merge_managers("a:1,b:1", Some("nat.example:1")),
         ["nat.example:1", "a:1", "b:1"]
     );
-    assert_eq!(merged("", Some("a:1")), ["a:1"]);
+    assert_eq!(merge_managers("", Some("a:1")), ["a:1"]);
 }
 
 #[test]
-fn without_a_home_directory_the_manager_of_this_host_is_meant_unless_another_is_named() {
+fn falls_back_to_the_local_socket_without_a_home_directory() {
     let no_home = || Err(anyhow::anyhow!("no home directory is set"));
-    match Target::find_for(no_home(), None, None) {
-        Ok(target) => assert!(matches!(target, Target::Socket(_))),
+    match ConnectTarget::find_with_fallback(no_home(), None, None) {
+        Ok(target) => assert!(matches!(target, ConnectTarget::Socket(_))),
         Err(none) => assert!(none.to_string().starts_with("no cluster is known here"), "{none}"),
     }
     for (host, context) in [(Some("h1:4600"), None), (None, Some("prod"))] {
-        let error = Target::find_for(no_home(), host, context).unwrap_err();
+        let error = ConnectTarget::find_with_fallback(no_home(), host, context).unwrap_err();
         assert_eq!(error.to_string(), "no home directory is set");
     }
 }
 
 /// How the fake manager responds to a renewal request.
 #[derive(Clone, Copy)]
-enum Manner {
+enum RenewalBehavior {
     Renews,
     Refuses,
     Hangs,
 }
 
 #[derive(Clone)]
-struct Manager {
-    house: Arc<House>,
-    manner: Manner,
+struct FakeCaServer {
+    ca: Arc<TestCa>,
+    behavior: RenewalBehavior,
     key: Arc<Mutex<Vec<u8>>>,
-    asked: Arc<AtomicUsize>,
+    renewals: Arc<AtomicUsize>,
 }
 
 #[tonic::async_trait]
-impl Ca for Manager {
+impl Ca for FakeCaServer {
     async fn renew_certificate(
         &self,
         _request: Request<wire::RenewCertificateRequest>,
     ) -> Result<Response<wire::RenewCertificateResponse>, Status> {
-        self.asked.fetch_add(1, Ordering::Relaxed);
-        match self.manner {
-            Manner::Renews => {}
-            Manner::Refuses => return Err(Status::unavailable("no manager leads")),
-            Manner::Hangs => std::future::pending().await,
+        self.renewals.fetch_add(1, Ordering::Relaxed);
+        match self.behavior {
+            RenewalBehavior::Renews => {}
+            RenewalBehavior::Refuses => return Err(Status::unavailable("no manager leads")),
+            RenewalBehavior::Hangs => std::future::pending().await,
         }
         let key = PrivateKey::from_der(&self.key.lock().unwrap()).unwrap();
         let now = clock::now().as_ms();
-        let fresh = self.house.issue(operator(), key, now - DAY_MS, now + 90 * DAY_MS);
+        let fresh = self.ca.issue(operator(), key, now - DAY_MS, now + 90 * DAY_MS);
         Ok(Response::new(wire::RenewCertificateResponse {
             issued: Some(wire::Issued {
                 certificate: fresh.certificate().der().to_vec(),
@@ -126,29 +126,29 @@ impl Ca for Manager {
 /// A context with a certificate of a given age and remaining lifetime, and the fake manager it points to.
 struct Workstation {
     _dir: tempfile::TempDir,
-    folder: Folder,
-    target: Target,
-    asked: Arc<AtomicUsize>,
+    folder: IdentityDir,
+    target: ConnectTarget,
+    renewals: Arc<AtomicUsize>,
 }
 
 impl Workstation {
-    async fn new(manner: Manner, age_ms: u64, left_ms: i64) -> Self {
-        let house = Arc::new(House::new());
+    async fn new(behavior: RenewalBehavior, age_ms: u64, remaining_ms: i64) -> Self {
+        let ca = Arc::new(TestCa::new());
         let now = clock::now().as_ms();
-        let serving = house.issue(
+        let serving = ca.issue(
             manager(),
             PrivateKey::generate().unwrap(),
             now - DAY_MS,
             now + DAY_MS,
         );
         let key = PrivateKey::generate().unwrap();
-        let service = Manager {
-            house: Arc::clone(&house),
-            manner,
+        let service = FakeCaServer {
+            ca: Arc::clone(&ca),
+            behavior,
             key: Arc::new(Mutex::new(key.to_der().to_vec())),
-            asked: Arc::default(),
+            renewals: Arc::default(),
         };
-        let asked = Arc::clone(&service.asked);
+        let renewals = Arc::clone(&service.renewals);
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let live = LiveCredentials::new(serving);
@@ -162,10 +162,10 @@ impl Workstation {
         let server = tonic::transport::Server::builder().add_service(CaServer::new(service));
         tokio::spawn(server.serve_with_incoming(incoming));
         let dir = tempfile::tempdir().unwrap();
-        let folder = Folder::new(dir.path().join("prod"));
-        let held = house.issue(operator(), key, now - age_ms, now.saturating_add_signed(left_ms));
-        folder.write_identity(&held, None, &[address]).unwrap();
-        let target = Target::Context {
+        let folder = IdentityDir::new(dir.path().join("prod"));
+        let credentials = ca.issue(operator(), key, now - age_ms, now.saturating_add_signed(remaining_ms));
+        folder.write_identity(&credentials, None, &[address]).unwrap();
+        let target = ConnectTarget::Context {
             name: "prod".to_owned(),
             folder: folder.clone(),
             only: None,
@@ -174,13 +174,13 @@ impl Workstation {
             _dir: dir,
             folder,
             target,
-            asked,
+            renewals,
         }
     }
 
     fn certificate(&self) -> Certificate {
-        let held = self.folder.credentials(Role::Operator).unwrap().unwrap();
-        held.certificate().clone()
+        let credentials = self.folder.credentials(Role::Operator).unwrap().unwrap();
+        credentials.certificate().clone()
     }
 
     fn files(&self) -> Vec<PathBuf> {
@@ -192,11 +192,11 @@ impl Workstation {
 }
 
 #[tokio::test]
-async fn a_certificate_past_half_its_life_is_renewed_when_it_is_used() {
-    let here = Workstation::new(Manner::Renews, 60 * DAY_MS, 30 * DAY_MS as i64).await;
-    let (before, files) = (here.certificate(), here.files());
-    here.target.connect(None).await.unwrap();
-    let after = here.certificate();
+async fn renews_a_certificate_past_half_its_lifetime() {
+    let workstation = Workstation::new(RenewalBehavior::Renews, 60 * DAY_MS, 30 * DAY_MS as i64).await;
+    let (before, files) = (workstation.certificate(), workstation.files());
+    workstation.target.connect(None).await.unwrap();
+    let after = workstation.certificate();
     assert!(after.not_after() > before.not_after());
     assert_eq!(
         after.key(),
@@ -204,47 +204,47 @@ async fn a_certificate_past_half_its_life_is_renewed_when_it_is_used() {
         "the key is what the holder is known by"
     );
     // The certificate file was replaced, and no temporary file is left behind.
-    assert_eq!(here.files(), files);
-    let managers = here.folder.membership(None).unwrap().unwrap().managers;
+    assert_eq!(workstation.files(), files);
+    let managers = workstation.folder.membership(None).unwrap().unwrap().managers;
     assert!(managers.contains(&"10.0.0.2:4600".to_owned()), "{managers:?}");
     // The new certificate is valid and is not renewed again.
-    here.target.connect(None).await.unwrap();
-    assert_eq!(here.asked.load(Ordering::Relaxed), 1);
+    workstation.target.connect(None).await.unwrap();
+    assert_eq!(workstation.renewals.load(Ordering::Relaxed), 1);
 }
 
 #[tokio::test]
-async fn a_young_certificate_is_left_as_it_is() {
-    let here = Workstation::new(Manner::Renews, DAY_MS, 80 * DAY_MS as i64).await;
-    let before = here.certificate();
-    here.target.connect(None).await.unwrap();
-    assert_eq!(here.certificate(), before);
-    assert_eq!(here.asked.load(Ordering::Relaxed), 0);
+async fn does_not_renew_a_recent_certificate() {
+    let workstation = Workstation::new(RenewalBehavior::Renews, DAY_MS, 80 * DAY_MS as i64).await;
+    let before = workstation.certificate();
+    workstation.target.connect(None).await.unwrap();
+    assert_eq!(workstation.certificate(), before);
+    assert_eq!(workstation.renewals.load(Ordering::Relaxed), 0);
 }
 
 #[tokio::test]
-async fn a_renewal_that_fails_or_hangs_fails_no_command() {
-    for manner in [Manner::Refuses, Manner::Hangs] {
-        let here = Workstation::new(manner, 60 * DAY_MS, 30 * DAY_MS as i64).await;
-        let before = here.certificate();
-        here.target.connect(None).await.unwrap();
-        assert_eq!(here.certificate(), before);
-        assert_eq!(here.asked.load(Ordering::Relaxed), 1);
+async fn connects_when_renewal_fails_or_hangs() {
+    for behavior in [RenewalBehavior::Refuses, RenewalBehavior::Hangs] {
+        let workstation = Workstation::new(behavior, 60 * DAY_MS, 30 * DAY_MS as i64).await;
+        let before = workstation.certificate();
+        workstation.target.connect(None).await.unwrap();
+        assert_eq!(workstation.certificate(), before);
+        assert_eq!(workstation.renewals.load(Ordering::Relaxed), 1);
     }
 }
 
 #[tokio::test]
-async fn an_expired_certificate_says_since_when_and_how_to_get_another() {
-    let here = Workstation::new(Manner::Renews, 90 * DAY_MS, -3 * DAY_MS as i64).await;
-    let Err(error) = here.target.connect(None).await else {
+async fn expired_certificate_error_has_age_and_remedy() {
+    let workstation = Workstation::new(RenewalBehavior::Renews, 90 * DAY_MS, -3 * DAY_MS as i64).await;
+    let Err(error) = workstation.target.connect(None).await else {
         panic!("connected with an expired certificate");
     };
     let text = error.to_string();
-    for words in [
+    for expected in [
         "context prod expired 3 days ago",
         "shoal context rm prod",
         "shoal cluster join-token operator",
     ] {
-        assert!(text.contains(words), "{words}: {text}");
+        assert!(text.contains(expected), "{expected}: {text}");
     }
-    assert_eq!(here.asked.load(Ordering::Relaxed), 0);
+    assert_eq!(workstation.renewals.load(Ordering::Relaxed), 0);
 }

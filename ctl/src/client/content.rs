@@ -9,15 +9,15 @@ use shoal_proto::time::Timestamp;
 use shoal_proto::wire;
 
 use super::rows::{
-    ContentKind, ContentRow, ContentUser, Created, Holds, NetworkRow, RegistryRow, created, read, read_some,
+    ContentKind, ContentRow, ContentUser, WriteResult, ContentReference, NetworkRow, RegistryRow, write_result, decode, decode_required,
 };
-use super::{Cluster, Credential};
+use super::{ClusterClient, RegistryCredential};
 use crate::clock::request_id;
 
 /// Chunk size for uploads.
 const CHUNK_BYTES: usize = 64 << 10;
 
-impl Cluster {
+impl ClusterClient {
     /// Uploads the data of a secret or config. Returns the digest by which later requests refer to it.
     ///
     /// # Errors
@@ -27,12 +27,12 @@ impl Cluster {
             .chunks(CHUNK_BYTES)
             .map(|c| wire::BlobChunk { bytes: c.to_vec() })
             .collect();
-        let answer = self
+        let response = self
             .call_with_retries(chunks, async |c, chunks| {
                 c.upload_blob(futures::stream::iter(chunks)).await
             })
             .await?;
-        Ok(answer.digest.parse()?)
+        Ok(response.digest.parse()?)
     }
 
     /// Lists secrets or configs, without their data.
@@ -50,20 +50,20 @@ impl Cluster {
         };
         let (mut rows, users) = match kind {
             ContentKind::Secret => {
-                let answer = self.call(request, async |c, r| c.list_secrets(r).await).await?;
-                let rows = answer
+                let response = self.call(request, async |c, r| c.list_secrets(r).await).await?;
+                let rows = response
                     .secrets
                     .into_iter()
-                    .map(|s| Ok(read::<_, Secret>(s)?.into()));
-                (rows.collect::<anyhow::Result<Vec<ContentRow>>>()?, answer.users)
+                    .map(|s| Ok(decode::<_, Secret>(s)?.into()));
+                (rows.collect::<anyhow::Result<Vec<ContentRow>>>()?, response.users)
             }
             ContentKind::Config => {
-                let answer = self.call(request, async |c, r| c.list_configs(r).await).await?;
-                let rows = answer
+                let response = self.call(request, async |c, r| c.list_configs(r).await).await?;
+                let rows = response
                     .configs
                     .into_iter()
-                    .map(|c| Ok(read::<_, Config>(c)?.into()));
-                (rows.collect::<anyhow::Result<Vec<ContentRow>>>()?, answer.users)
+                    .map(|c| Ok(decode::<_, Config>(c)?.into()));
+                (rows.collect::<anyhow::Result<Vec<ContentRow>>>()?, response.users)
             }
         };
         for user in users {
@@ -78,29 +78,29 @@ impl Cluster {
     /// version.
     ///
     /// # Errors
-    /// Fails if `wanted` matches no object or is ambiguous.
-    pub async fn content(&mut self, kind: ContentKind, wanted: &str) -> anyhow::Result<ContentRow> {
-        let found = self.content_alone(kind, wanted).await?;
-        let listed = self.contents(kind, vec![format!("id={}", found.id)]).await?;
+    /// Fails if `name_or_id` matches no object or is ambiguous.
+    pub async fn content(&mut self, kind: ContentKind, name_or_id: &str) -> anyhow::Result<ContentRow> {
+        let content = self.content_without_users(kind, name_or_id).await?;
+        let listed = self.contents(kind, vec![format!("id={}", content.id)]).await?;
         let users = listed.into_iter().flat_map(|row| row.users).collect();
-        Ok(ContentRow { users, ..found })
+        Ok(ContentRow { users, ..content })
     }
 
-    async fn content_alone(&mut self, kind: ContentKind, wanted: &str) -> anyhow::Result<ContentRow> {
+    async fn content_without_users(&mut self, kind: ContentKind, name_or_id: &str) -> anyhow::Result<ContentRow> {
         let request = wire::GetRequest {
-            r#ref: wanted.to_owned(),
+            r#ref: name_or_id.to_owned(),
             stale: self.freshness.is_stale(),
         };
         match kind {
             ContentKind::Secret => {
-                let answer = self.call(request, async |c, r| c.get_secret(r).await).await?;
-                Ok(read::<_, Secret>(answer)?.into())
+                let response = self.call(request, async |c, r| c.get_secret(r).await).await?;
+                Ok(decode::<_, Secret>(response)?.into())
             }
             ContentKind::Config => {
-                let answer = self.call(request, async |c, r| c.get_config(r).await).await?;
+                let response = self.call(request, async |c, r| c.get_config(r).await).await?;
                 Ok(ContentRow {
-                    data: Some(answer.data),
-                    ..read_some::<_, Config>(answer.config, "config")?.into()
+                    data: Some(response.data),
+                    ..decode_required::<_, Config>(response.config, "config")?.into()
                 })
             }
         }
@@ -110,32 +110,32 @@ impl Cluster {
     ///
     /// # Errors
     /// Fails if the name is taken.
-    pub async fn create_content(&mut self, kind: ContentKind, spec: &ContentSpec) -> anyhow::Result<Created> {
+    pub async fn create_content(&mut self, kind: ContentKind, spec: &ContentSpec) -> anyhow::Result<WriteResult> {
         let request = wire::CreateContentRequest {
             request_id: request_id(),
             content: Some(spec.into()),
         };
-        let answer = match kind {
+        let response = match kind {
             ContentKind::Secret => self.call(request, async |c, r| c.create_secret(r).await).await?,
             ContentKind::Config => self.call(request, async |c, r| c.create_config(r).await).await?,
         };
-        Ok(created(answer.id, answer.index, answer.warnings))
+        Ok(write_result(response.id, response.index, response.warnings))
     }
 
     /// Removes a secret or config.
     ///
     /// # Errors
     /// Fails if it is in use.
-    pub async fn remove_content(&mut self, kind: ContentKind, wanted: &str) -> anyhow::Result<Created> {
+    pub async fn remove_content(&mut self, kind: ContentKind, name_or_id: &str) -> anyhow::Result<WriteResult> {
         let request = wire::RemoveRequest {
             request_id: request_id(),
-            r#ref: wanted.to_owned(),
+            r#ref: name_or_id.to_owned(),
         };
-        let done = match kind {
+        let response = match kind {
             ContentKind::Secret => self.call(request, async |c, r| c.remove_secret(r).await).await?,
             ContentKind::Config => self.call(request, async |c, r| c.remove_config(r).await).await?,
         };
-        Ok(created(wanted.to_owned(), done.index, done.warnings))
+        Ok(write_result(name_or_id.to_owned(), response.index, response.warnings))
     }
 
     /// Lists networks.
@@ -147,46 +147,46 @@ impl Cluster {
             filters,
             stale: self.freshness.is_stale(),
         };
-        let answer = self.call(request, async |c, r| c.list_networks(r).await).await?;
-        answer.networks.into_iter().map(NetworkRow::read).collect()
+        let response = self.call(request, async |c, r| c.list_networks(r).await).await?;
+        response.networks.into_iter().map(NetworkRow::from_wire).collect()
     }
 
     /// Looks up a network.
     ///
     /// # Errors
-    /// Fails if `wanted` matches no network or is ambiguous.
-    pub async fn network(&mut self, wanted: &str) -> anyhow::Result<NetworkRow> {
+    /// Fails if `name_or_id` matches no network or is ambiguous.
+    pub async fn network(&mut self, name_or_id: &str) -> anyhow::Result<NetworkRow> {
         let request = wire::GetRequest {
-            r#ref: wanted.to_owned(),
+            r#ref: name_or_id.to_owned(),
             stale: self.freshness.is_stale(),
         };
-        NetworkRow::read(self.call(request, async |c, r| c.get_network(r).await).await?)
+        NetworkRow::from_wire(self.call(request, async |c, r| c.get_network(r).await).await?)
     }
 
     /// Creates a network.
     ///
     /// # Errors
     /// Fails if the name is taken or the subnet is invalid.
-    pub async fn create_network(&mut self, spec: &NetworkSpec) -> anyhow::Result<Created> {
+    pub async fn create_network(&mut self, spec: &NetworkSpec) -> anyhow::Result<WriteResult> {
         let request = wire::CreateNetworkRequest {
             request_id: request_id(),
             spec: Some(spec.into()),
         };
-        let answer = self.call(request, async |c, r| c.create_network(r).await).await?;
-        Ok(created(answer.id, answer.index, answer.warnings))
+        let response = self.call(request, async |c, r| c.create_network(r).await).await?;
+        Ok(write_result(response.id, response.index, response.warnings))
     }
 
     /// Removes a network.
     ///
     /// # Errors
     /// Fails if it is in use.
-    pub async fn remove_network(&mut self, wanted: &str) -> anyhow::Result<Created> {
+    pub async fn remove_network(&mut self, name_or_id: &str) -> anyhow::Result<WriteResult> {
         let request = wire::RemoveRequest {
             request_id: request_id(),
-            r#ref: wanted.to_owned(),
+            r#ref: name_or_id.to_owned(),
         };
-        let done = self.call(request, async |c, r| c.remove_network(r).await).await?;
-        Ok(created(wanted.to_owned(), done.index, done.warnings))
+        let response = self.call(request, async |c, r| c.remove_network(r).await).await?;
+        Ok(write_result(name_or_id.to_owned(), response.index, response.warnings))
     }
 
     /// Lists the registries for which the cluster stores credentials.
@@ -194,7 +194,7 @@ impl Cluster {
     /// # Errors
     /// Fails if no manager responds.
     pub async fn registries(&mut self) -> anyhow::Result<Vec<RegistryRow>> {
-        let answer = self
+        let response = self
             .call(wire::ListRequest::default(), async |c, r| {
                 c.list_registries(r).await
             })
@@ -204,35 +204,35 @@ impl Cluster {
             username: r.username,
             updated_at: Timestamp::from_ms(r.updated_at_ms),
         };
-        Ok(answer.registries.into_iter().map(row).collect())
+        Ok(response.registries.into_iter().map(row).collect())
     }
 
     /// Stores registry credentials in the cluster.
     ///
     /// # Errors
     /// Fails if no manager responds.
-    pub async fn login_registry(&mut self, credential: Credential) -> anyhow::Result<Created> {
+    pub async fn login_registry(&mut self, credential: RegistryCredential) -> anyhow::Result<WriteResult> {
         let request = wire::LoginRegistryRequest {
             request_id: request_id(),
             credential: Some(credential.into()),
         };
-        let done = self.call(request, async |c, r| c.login_registry(r).await).await?;
-        Ok(created(String::new(), done.index, done.warnings))
+        let response = self.call(request, async |c, r| c.login_registry(r).await).await?;
+        Ok(write_result(String::new(), response.index, response.warnings))
     }
 
     /// Deletes the stored credentials for a registry.
     ///
     /// # Errors
     /// Fails if there are none.
-    pub async fn logout_registry(&mut self, host: &str) -> anyhow::Result<Created> {
+    pub async fn logout_registry(&mut self, host: &str) -> anyhow::Result<WriteResult> {
         let request = wire::RemoveRequest {
             request_id: request_id(),
             r#ref: host.to_owned(),
         };
-        let done = self
+        let response = self
             .call(request, async |c, r| c.logout_registry(r).await)
             .await?;
-        Ok(created(host.to_owned(), done.index, done.warnings))
+        Ok(write_result(host.to_owned(), response.index, response.warnings))
     }
 }
 
@@ -240,6 +240,6 @@ fn content_user(user: wire::ContentUser) -> ContentUser {
     ContentUser {
         version: user.version,
         service: user.service,
-        holds: if user.now { Holds::Now } else { Holds::ForRollback },
+        reference: if user.now { ContentReference::Current } else { ContentReference::ForRollback },
     }
 }

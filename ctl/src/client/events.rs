@@ -12,8 +12,8 @@ use shoal_proto::volume::Volume;
 use shoal_proto::wire::{self, watch_event::What};
 use tonic::Streaming;
 
-use super::rows::{read, task_row};
-use super::{Cluster, ContentKind, ContentRow, TaskRow};
+use super::rows::{decode, task_row};
+use super::{ClusterClient, ContentKind, ContentRow, TaskRow};
 
 /// The object kinds to watch. Revisions are omitted because the service events cover them.
 const KINDS: [&str; 9] = [
@@ -22,7 +22,7 @@ const KINDS: [&str; 9] = [
 
 /// An object's state before or after a change.
 #[derive(Debug, Clone)]
-pub enum Thing {
+pub enum WatchedObject {
     /// A node.
     Node(Box<Node>),
     /// A service.
@@ -38,18 +38,18 @@ pub enum Thing {
     /// A stack.
     Stack(Box<Stack>),
     /// The cluster settings.
-    Rules(Box<ClusterSpec>),
+    ClusterSpec(Box<ClusterSpec>),
 }
 
 /// An item of the watch stream.
 #[derive(Debug, Clone)]
-pub enum News {
+pub enum WatchItem {
     /// An object was created, updated or removed.
     Changed {
         /// The previous state, or `None` if the object was created.
-        before: Option<Thing>,
+        before: Option<WatchedObject>,
         /// The new state, or `None` if the object was removed.
-        after: Option<Thing>,
+        after: Option<WatchedObject>,
     },
     /// The manager observed a leader election or a health change.
     Notice {
@@ -67,12 +67,12 @@ pub enum News {
     /// The watch missed events that are no longer retained.
     Missed,
     /// The watch has caught up with the current state.
-    Current,
+    CaughtUp,
 }
 
 /// The starting point of a watch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Begin {
+pub enum WatchStart {
     /// At the current state.
     Now,
     /// After this Raft index.
@@ -82,95 +82,95 @@ pub enum Begin {
 }
 
 /// An open watch stream.
-pub struct Events(Streaming<wire::WatchEvent>);
+pub struct EventStream(Streaming<wire::WatchEvent>);
 
-impl Cluster {
+impl ClusterClient {
     /// Opens a watch stream.
     ///
     /// # Errors
     /// Fails if no manager responds.
-    pub async fn events(&mut self, from: Begin) -> anyhow::Result<Events> {
+    pub async fn events(&mut self, from: WatchStart) -> anyhow::Result<EventStream> {
         let request = wire::WatchRequest {
             since: match from {
-                Begin::After(index) => index,
-                Begin::Now | Begin::Oldest => 0,
+                WatchStart::After(index) => index,
+                WatchStart::Now | WatchStart::Oldest => 0,
             },
             kinds: KINDS.map(str::to_owned).to_vec(),
             service_ids: Vec::new(),
             before: true,
-            oldest: from == Begin::Oldest,
+            oldest: from == WatchStart::Oldest,
             notices: true,
         };
         // Skips the compatibility check: a manager that ignores `notices` still sends all other events.
         self.call_with_retries(request, async |c, r| c.watch(r).await)
             .await
-            .map(Events)
+            .map(EventStream)
     }
 }
 
-impl Events {
+impl EventStream {
     /// Returns the next item with its Raft index and time. Returns `None` if the connection was lost; the
     /// caller should then reopen the watch after the last index.
     ///
     /// # Errors
     /// Fails if the event cannot be decoded.
-    pub async fn next(&mut self) -> anyhow::Result<Option<(u64, Option<Timestamp>, News)>> {
+    pub async fn next(&mut self) -> anyhow::Result<Option<(u64, Option<Timestamp>, WatchItem)>> {
         let Ok(Some(event)) = self.0.message().await else {
             return Ok(None);
         };
         let before = match event.before {
-            Some(before) => before.what.map(thing).transpose()?.flatten(),
+            Some(before) => before.what.map(decode_object).transpose()?.flatten(),
             None => None,
         };
         let at = (event.at_ms > 0).then(|| Timestamp::from_ms(event.at_ms));
         if let Some(wire::Notice {
             kind,
             name,
-            event: word,
+            event: event_name,
             message,
         }) = event.notice
         {
             return Ok(Some((
                 event.index,
                 at,
-                News::Notice {
+                WatchItem::Notice {
                     kind,
                     name,
-                    event: word,
+                    event: event_name,
                     message,
                 },
             )));
         }
-        let news = match event.what {
+        let item = match event.what {
             _ if event.discarded_until_ms > 0 => {
-                News::Discarded(Timestamp::from_ms(event.discarded_until_ms))
+                WatchItem::Discarded(Timestamp::from_ms(event.discarded_until_ms))
             }
-            Some(What::Current(_)) | None => News::Current,
-            Some(What::Resync(_)) => News::Missed,
-            Some(what) => News::Changed {
+            Some(What::Current(_)) | None => WatchItem::CaughtUp,
+            Some(What::Resync(_)) => WatchItem::Missed,
+            Some(payload) => WatchItem::Changed {
                 before,
-                after: thing(what)?,
+                after: decode_object(payload)?,
             },
         };
-        Ok(Some((event.index, at, news)))
+        Ok(Some((event.index, at, item)))
     }
 }
 
-fn thing(what: What) -> anyhow::Result<Option<Thing>> {
-    Ok(Some(match what {
-        What::Node(node) => Thing::Node(Box::new(read(node)?)),
-        What::Service(service) => Thing::Service(Box::new(read(service)?)),
-        What::Task(task) => Thing::Task(Box::new(task_row(task)?)),
-        What::Network(network) => Thing::Network(Box::new(read(network)?)),
+fn decode_object(payload: What) -> anyhow::Result<Option<WatchedObject>> {
+    Ok(Some(match payload {
+        What::Node(node) => WatchedObject::Node(Box::new(decode(node)?)),
+        What::Service(service) => WatchedObject::Service(Box::new(decode(service)?)),
+        What::Task(task) => WatchedObject::Task(Box::new(task_row(task)?)),
+        What::Network(network) => WatchedObject::Network(Box::new(decode(network)?)),
         What::Secret(secret) => {
-            Thing::Content(ContentKind::Secret, Box::new(read::<_, Secret>(secret)?.into()))
+            WatchedObject::Content(ContentKind::Secret, Box::new(decode::<_, Secret>(secret)?.into()))
         }
         What::Config(config) => {
-            Thing::Content(ContentKind::Config, Box::new(read::<_, Config>(config)?.into()))
+            WatchedObject::Content(ContentKind::Config, Box::new(decode::<_, Config>(config)?.into()))
         }
-        What::Volume(volume) => Thing::Volume(Box::new(read(volume)?)),
-        What::Stack(stack) => Thing::Stack(Box::new(read(stack)?)),
-        What::Cluster(spec) => Thing::Rules(Box::new(read(spec)?)),
+        What::Volume(volume) => WatchedObject::Volume(Box::new(decode(volume)?)),
+        What::Stack(stack) => WatchedObject::Stack(Box::new(decode(stack)?)),
+        What::Cluster(spec) => WatchedObject::ClusterSpec(Box::new(decode(spec)?)),
         What::Revision(_) | What::Deleted(_) | What::Resync(_) | What::Current(_) => return Ok(None),
     }))
 }

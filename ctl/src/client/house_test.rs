@@ -4,24 +4,24 @@ use std::time::Duration;
 
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, date_time_ymd};
 use shoal_proto::id::{ClusterId, NodeId, OperatorId};
-use shoal_proto::identity::{Certificate, Credentials, Identity, PrivateKey, Root, Subject};
+use shoal_proto::identity::{Certificate, Credentials, Identity, PrivateKey, RootCertificate, Subject};
 use shoal_proto::time::Timestamp;
 
 pub(crate) const DAY_MS: u64 = 24 * 3_600_000;
 
 /// A certificate authority that signs any subject and validity period.
-pub(crate) struct House {
+pub(crate) struct TestCa {
     cluster: ClusterId,
-    root: Root,
+    root: RootCertificate,
     key: KeyPair,
 }
 
-impl House {
+impl TestCa {
     pub(crate) fn new() -> Self {
         let key = KeyPair::generate().unwrap();
         let mut params = CertificateParams::default();
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
-        let root = Root::from_der(params.self_signed(&key).unwrap().der()).unwrap();
+        let root = RootCertificate::from_der(params.self_signed(&key).unwrap().der()).unwrap();
         let cluster = ClusterId::new(Timestamp::from_ms(1), 1);
         Self { cluster, root, key }
     }
@@ -43,8 +43,8 @@ impl House {
         name.push(DnType::OrganizationName, identity.cluster.to_string());
         name.push(DnType::OrganizationalUnitName, identity.role().as_str());
         name.push(DnType::CommonName, identity.subject.id().to_string());
-        let at = |ms: u64| date_time_ymd(1970, 1, 1) + Duration::from_millis(ms);
-        (params.not_before, params.not_after) = (at(from_ms), at(until_ms));
+        let datetime = |ms: u64| date_time_ymd(1970, 1, 1) + Duration::from_millis(ms);
+        (params.not_before, params.not_after) = (datetime(from_ms), datetime(until_ms));
         let issuer = Issuer::from_ca_cert_der(self.root.der(), &self.key).unwrap();
         let signed = params.signed_by(key.signer(), &issuer).unwrap();
         let certificate = Certificate::from_der(signed.der()).unwrap();

@@ -3,7 +3,7 @@
 use futures::{Stream, StreamExt as _};
 use shoal_proto::wire::{self, send_image_up as up};
 
-use super::{Cluster, Credential, explain};
+use super::{ClusterClient, RegistryCredential, status_to_error};
 
 /// The result of inspecting an image on the nodes.
 #[derive(Debug, Clone, Default)]
@@ -14,7 +14,7 @@ pub struct LocalImage {
     pub volumes: Vec<String>,
 }
 
-impl Cluster {
+impl ClusterClient {
     /// Inspects an image on the ready nodes. With `pull`, one node pulls the image if none has it.
     ///
     /// # Errors
@@ -23,17 +23,17 @@ impl Cluster {
         &mut self,
         image: &str,
         pull: bool,
-        credential: Option<Credential>,
+        credential: Option<RegistryCredential>,
     ) -> anyhow::Result<LocalImage> {
         let request = wire::InspectImageRequest {
             image: image.to_owned(),
             pull,
             credential: credential.map(Into::into),
         };
-        let found = self.call(request, async |c, r| c.inspect_image(r).await).await?;
+        let response = self.call(request, async |c, r| c.inspect_image(r).await).await?;
         Ok(LocalImage {
-            possible_nodes: [found.node_ids, found.unknown_node_ids].concat(),
-            volumes: found.volumes,
+            possible_nodes: [response.node_ids, response.unknown_node_ids].concat(),
+            volumes: response.volumes,
         })
     }
 
@@ -46,19 +46,19 @@ impl Cluster {
         &mut self,
         image: &str,
         node: &str,
-        pieces: impl Stream<Item = Vec<u8>> + Send + 'static,
+        chunks: impl Stream<Item = Vec<u8>> + Send + 'static,
     ) -> anyhow::Result<()> {
-        self.find_leader().await?;
+        self.wait_for_leader().await?;
         let start = wire::SendImageStart {
             image: image.to_owned(),
             node: node.to_owned(),
         };
         let start = futures::stream::iter([up::Message::Start(start)]);
-        let said = start.chain(pieces.map(up::Message::Piece));
-        let said = said.map(|message| wire::SendImageUp {
+        let requests = start.chain(chunks.map(up::Message::Piece));
+        let requests = requests.map(|message| wire::SendImageUp {
             message: Some(message),
         });
-        let done = self.control.send_image(said).await;
-        done.map(drop).map_err(|status| explain(&status))
+        let result = self.control.send_image(requests).await;
+        result.map(drop).map_err(|status| status_to_error(&status))
     }
 }

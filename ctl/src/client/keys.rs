@@ -2,7 +2,7 @@
 
 use shoal_proto::wire::{self, autolock_request::Change};
 
-use super::Cluster;
+use super::ClusterClient;
 use crate::clock::request_id;
 
 /// The root CA certificates and the progress of their rotation.
@@ -16,7 +16,7 @@ pub struct CaStatus {
 
 /// A change to the autolock setting.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum LockChange {
+pub enum AutolockChange {
     /// Leaves the unlock key unchanged.
     None,
     /// Enables autolock.
@@ -27,32 +27,32 @@ pub enum LockChange {
     Rotate,
 }
 
-pub(super) fn ca_status(told: Option<wire::CaStatus>) -> CaStatus {
-    let wire::CaStatus { roots, rotation } = told.unwrap_or_default();
+pub(super) fn ca_status(status: Option<wire::CaStatus>) -> CaStatus {
+    let wire::CaStatus { roots, rotation } = status.unwrap_or_default();
     CaStatus {
         roots,
-        rotation: Some(rotation).filter(|words| !words.is_empty()),
+        rotation: Some(rotation).filter(|progress| !progress.is_empty()),
     }
 }
 
-impl Cluster {
+impl ClusterClient {
     /// Applies an autolock change. Returns the resulting unlock key, if any, and warnings.
     ///
     /// # Errors
     /// Fails if there is no key to rotate or no manager responds.
-    pub async fn autolock(&mut self, how: LockChange) -> anyhow::Result<(Option<String>, Vec<String>)> {
-        let change = match how {
-            LockChange::None => Change::None,
-            LockChange::On => Change::On,
-            LockChange::Off => Change::Off,
-            LockChange::Rotate => Change::Rotate,
+    pub async fn autolock(&mut self, action: AutolockChange) -> anyhow::Result<(Option<String>, Vec<String>)> {
+        let change = match action {
+            AutolockChange::None => Change::None,
+            AutolockChange::On => Change::On,
+            AutolockChange::Off => Change::Off,
+            AutolockChange::Rotate => Change::Rotate,
         };
         let request = wire::AutolockRequest {
             request_id: request_id(),
             change: change.into(),
         };
-        let answer = self.call(request, async |c, r| c.autolock(r).await).await?;
-        Ok((Some(answer.key).filter(|key| !key.is_empty()), answer.warnings))
+        let response = self.call(request, async |c, r| c.autolock(r).await).await?;
+        Ok((Some(response.key).filter(|key| !key.is_empty()), response.warnings))
     }
 
     /// Starts a root CA rotation, unless one is in progress.
@@ -75,9 +75,9 @@ impl Cluster {
     /// Fails if no manager responds or the context is corrupt.
     pub async fn ca(&mut self) -> anyhow::Result<CaStatus> {
         let status = ca_status(self.brief_status().await?.ca);
-        if let Some(reached) = &self.address {
+        if let Some(address) = &self.address {
             self.target
-                .follow_roots(&self.channel, reached, &status.roots)
+                .renew_if_roots_changed(&self.channel, address, &status.roots)
                 .await?;
         }
         Ok(status)

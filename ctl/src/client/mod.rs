@@ -1,4 +1,4 @@
-//! The client for the managers' gRPC control API. Commands call methods on `Cluster` with domain types, and
+//! The client for the managers' gRPC control API. Commands call methods on `ClusterClient` with domain types, and
 //! the protobuf messages stay inside this module.
 //!
 //! A call passes through these steps:
@@ -39,56 +39,56 @@ pub(crate) mod volume;
 mod watch;
 pub(crate) mod why;
 
-pub use connect::{LOCAL_SOCKET, Target};
-pub use events::{Begin, Events, News, Thing};
+pub use connect::{LOCAL_SOCKET, ConnectTarget};
+pub use events::{WatchStart, EventStream, WatchItem, WatchedObject};
 pub use image::LocalImage;
-pub use keys::{CaStatus, LockChange};
-pub use names::{Name, Named};
+pub use keys::{CaStatus, AutolockChange};
+pub use names::{ObjectName, NameQuery};
 pub use node::{NodeUpdate, TokenKind};
 pub use rows::{
-    ClusterStatus, ContentKind, ContentRow, ContentUser, Created, Holds, JoinToken, ManagerRow, NetworkRow,
+    ClusterStatus, ContentKind, ContentRow, ContentUser, WriteResult, ContentReference, JoinToken, ManagerRow, NetworkRow,
     NodeRow, PausedRestore, RegistryRow, ServiceDetail, ServiceRow, StackRow, TaskRow,
 };
-pub use service::{LogLine, LogOptions, Rollback};
+pub use service::{LogLine, LogOptions, RollbackOptions};
 use shoal_proto::level;
 use shoal_proto::wire::{self, control_client::ControlClient};
-pub use stack::{DeployOrder, Extent, Presence};
-pub use stack_rows::{ImagePulled, SpecNames, StackChange, StackDeployed, StackRevisionDetail};
+pub use stack::{DeployOptions, ApplyMode, StackRunState};
+pub use stack_rows::{PullResult, SpecNames, StackChange, DeployResult, StackRevisionDetail};
 use tonic::metadata::MetadataMap;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
-pub use watch::Changes;
+pub use watch::ChangeWatcher;
 
-use crate::exit::{Ends, Exit};
+use crate::exit::{ExitError, Exit};
 
 /// Metadata key of a stale response: the milliseconds for which the manager has had no leader or no space for
 /// new log entries.
-const AGE: &str = "shoal-age-ms";
+const AGE_METADATA: &str = "shoal-age-ms";
 
 /// The consistency level of reads.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Freshness {
     /// Reflects every write that was acknowledged before the request.
     #[default]
-    Newest,
+    Linearizable,
     /// Reads the connected manager's local state, even without a leader.
     Stale,
     /// A stale read from the first manager that responds, with no retries, no warnings and no updates to the
     /// context.
-    Glimpse,
+    BestEffort,
 }
 
 impl Freshness {
     const fn is_stale(self) -> bool {
-        matches!(self, Self::Stale | Self::Glimpse)
+        matches!(self, Self::Stale | Self::BestEffort)
     }
 }
 
 /// A client connected to one of a cluster's managers.
 #[derive(Clone)]
-pub struct Cluster {
-    target: Target,
+pub struct ClusterClient {
+    target: ConnectTarget,
     /// The connected manager's address, or `None` for the local socket.
     address: Option<String>,
     /// The comma-separated manager list from the last response.
@@ -103,15 +103,15 @@ pub struct Cluster {
     is_quiet: bool,
 }
 
-type Control = ControlClient<InterceptedService<Channel, Announce>>;
-type Announce = fn(tonic::Request<()>) -> Result<tonic::Request<()>, Status>;
+type Control = ControlClient<InterceptedService<Channel, LevelInterceptor>>;
+type LevelInterceptor = fn(tonic::Request<()>) -> Result<tonic::Request<()>, Status>;
 
 /// Metadata key of every response: the comma-separated `host:port` of all managers.
-const MANAGERS: &str = "shoal-managers";
+const MANAGERS_METADATA: &str = "shoal-managers";
 
 /// Registry credentials, either for a single request or to store in the cluster.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Credential {
+pub struct RegistryCredential {
     /// The registry, such as `registry.example:5000`.
     pub host: String,
     /// The account name.
@@ -120,8 +120,8 @@ pub struct Credential {
     pub password: String,
 }
 
-impl From<Credential> for wire::RegistryCredential {
-    fn from(credential: Credential) -> Self {
+impl From<RegistryCredential> for wire::RegistryCredential {
+    fn from(credential: RegistryCredential) -> Self {
         Self {
             host: credential.host,
             username: credential.username,
@@ -130,22 +130,22 @@ impl From<Credential> for wire::RegistryCredential {
     }
 }
 
-impl Cluster {
+impl ClusterClient {
     /// Connects to a manager of the target cluster.
     ///
     /// # Errors
     /// Fails if no manager responds.
-    pub async fn connect(target: Target, freshness: Freshness) -> anyhow::Result<Self> {
-        let reached = match freshness {
-            Freshness::Glimpse => target.glimpse().await?,
-            Freshness::Newest | Freshness::Stale => target.connect(None).await?,
+    pub async fn connect(target: ConnectTarget, freshness: Freshness) -> anyhow::Result<Self> {
+        let connection = match freshness {
+            Freshness::BestEffort => target.connect_fast().await?,
+            Freshness::Linearizable | Freshness::Stale => target.connect(None).await?,
         };
         Ok(Self {
             target,
-            address: reached.address,
+            address: connection.address,
             managers: String::new(),
-            control: client(reached.channel.clone()),
-            channel: reached.channel,
+            control: client(connection.channel.clone()),
+            channel: connection.channel,
             freshness,
             paused: false,
             has_responded: false,
@@ -160,7 +160,7 @@ impl Cluster {
     }
 
     /// Stops reporting slow calls on standard error.
-    pub const fn be_quiet(&mut self) {
+    pub const fn set_quiet(&mut self) {
         self.is_quiet = true;
     }
 
@@ -175,8 +175,8 @@ impl Cluster {
             let cluster_level = u32::try_from(self.brief_status().await?.level).unwrap_or(u32::MAX);
             if let Some(field) = wire::schema::newer_field(&request, cluster_level) {
                 let feature = format!("the setting {}", field.path);
-                return Err(Ends::with(
-                    Exit::Refused,
+                return Err(ExitError::with(
+                    Exit::Failure,
                     level::upgrade_needed(&feature, field.level),
                 ));
             }
@@ -186,15 +186,15 @@ impl Cluster {
 
     /// Waits until the connected manager has a leader. Precedes streaming calls, which are not retried
     /// because they may already have had side effects.
-    async fn find_leader(&mut self) -> anyhow::Result<()> {
-        self.newest_index().await.map(drop)
+    async fn wait_for_leader(&mut self) -> anyhow::Result<()> {
+        self.latest_index().await.map(drop)
     }
 
     /// Returns the Raft index of the latest change.
     ///
     /// # Errors
     /// Fails if there is no leader.
-    pub async fn newest_index(&mut self) -> anyhow::Result<u64> {
+    pub async fn latest_index(&mut self) -> anyhow::Result<u64> {
         Ok(self.brief_status().await?.index)
     }
 
@@ -207,30 +207,30 @@ impl Cluster {
             .await
     }
 
-    fn hear_of_managers(&mut self, metadata: &MetadataMap) {
-        let told = metadata.get(MANAGERS).and_then(|told| told.to_str().ok());
-        if let Some(told) = told.filter(|told| *told != self.managers) {
-            self.target.keep_managers(told, self.address.as_deref());
-            self.managers = told.to_owned();
+    fn update_managers(&mut self, metadata: &MetadataMap) {
+        let advertised = metadata.get(MANAGERS_METADATA).and_then(|advertised| advertised.to_str().ok());
+        if let Some(advertised) = advertised.filter(|advertised| *advertised != self.managers) {
+            self.target.save_managers(advertised, self.address.as_deref());
+            self.managers = advertised.to_owned();
         }
     }
 }
 
 fn client(channel: Channel) -> Control {
     /// Maximum response size, enough for a list of 100,000 tasks.
-    const ANSWER_BYTES_MAX: usize = 64 << 20;
-    let announce: Announce = |mut request| {
+    const RESPONSE_BYTES_MAX: usize = 64 << 20;
+    let add_level: LevelInterceptor = |mut request| {
         request
             .metadata_mut()
             .insert(wire::LEVEL_METADATA, level::CURRENT.into());
         Ok(request)
     };
-    ControlClient::with_interceptor(channel, announce).max_decoding_message_size(ANSWER_BYTES_MAX)
+    ControlClient::with_interceptor(channel, add_level).max_decoding_message_size(RESPONSE_BYTES_MAX)
 }
 
 /// Returns whether a failed call may be retried. Tonic reports a broken connection as `Unknown`, `Cancelled`
 /// or `Internal` with a source error.
-fn may_ask_again(status: &Status) -> bool {
+fn is_retryable(status: &Status) -> bool {
     match status.code() {
         Code::Unavailable => true,
         Code::Unknown | Code::Cancelled | Code::Internal => std::error::Error::source(status).is_some(),
@@ -238,7 +238,7 @@ fn may_ask_again(status: &Status) -> bool {
     }
 }
 
-const NO_SUCH_CALL: &str = "the manager that answers does not serve this: it belongs to no cluster yet (`shoal-manager \
+const NOT_SERVING_MESSAGE: &str = "the manager that answers does not serve this: it belongs to no cluster yet (`shoal-manager \
                             status` says so; `shoal-manager init` founds one, `shoal-manager join ADDR --token T` joins \
                             one), it is locked (`shoal-manager unlock`), or it is of another version than this \
                             program (`shoal --version`)";
@@ -247,25 +247,25 @@ const NO_SUCH_CALL: &str = "the manager that answers does not serve this: it bel
 const UNKNOWN_METHOD: &str = "the call is not in the call table";
 
 /// Converts a gRPC status to an error with a user-facing message and the matching exit code.
-fn explain(status: &Status) -> anyhow::Error {
+fn status_to_error(status: &Status) -> anyhow::Error {
     let message = status.message().to_owned();
     match status.code() {
-        Code::Unavailable => Ends::with(Exit::NoManager, message),
+        Code::Unavailable => ExitError::with(Exit::NoManager, message),
         // A manager that is waiting for init, join or unlock does not serve this API and returns an empty
         // message.
-        Code::Unimplemented if message.is_empty() => Ends::with(Exit::NoManager, NO_SUCH_CALL),
-        _ if message.contains(UNKNOWN_METHOD) => Ends::with(
-            Exit::Refused,
+        Code::Unimplemented if message.is_empty() => ExitError::with(Exit::NoManager, NOT_SERVING_MESSAGE),
+        _ if message.contains(UNKNOWN_METHOD) => ExitError::with(
+            Exit::Failure,
             format!(
                 "a manager is too old for this command: install Shoal {} on every manager (`shoal version` lists them)",
                 level::VERSION
             ),
         ),
-        Code::OutOfRange => Ends::with(Exit::StalePlan, message),
-        Code::DeadlineExceeded => Ends::with(Exit::TimedOut, message),
-        _ if may_ask_again(status) => {
-            Ends::with(Exit::NoManager, format!("the manager went away: {message}"))
+        Code::OutOfRange => ExitError::with(Exit::StalePlan, message),
+        Code::DeadlineExceeded => ExitError::with(Exit::TimedOut, message),
+        _ if is_retryable(status) => {
+            ExitError::with(Exit::NoManager, format!("the manager went away: {message}"))
         }
-        _ => Ends::with(Exit::Refused, message),
+        _ => ExitError::with(Exit::Failure, message),
     }
 }

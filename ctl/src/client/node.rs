@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use shoal_proto::cluster::ClusterSpec;
 use shoal_proto::wire;
 
-use super::Cluster;
-use super::rows::{ClusterStatus, Created, JoinToken, NodeRow, created, manager_row, node_row, read_some};
+use super::ClusterClient;
+use super::rows::{ClusterStatus, WriteResult, JoinToken, NodeRow, write_result, manager_row, node_row, decode_required};
 use crate::clock::request_id;
 
 /// Changes to a node. Empty fields leave the current value unchanged.
@@ -36,11 +36,11 @@ pub enum TokenKind {
     /// A new single-use token.
     OneUse {
         /// The token's lifetime in milliseconds.
-        good_ms: u64,
+        lifetime_ms: u64,
     },
 }
 
-impl Cluster {
+impl ClusterClient {
     /// Returns the status of the cluster and its managers.
     ///
     /// # Errors
@@ -50,29 +50,29 @@ impl Cluster {
             stale: self.freshness.is_stale(),
             brief: false,
         };
-        let answer = self
+        let response = self
             .call(request, async |c, r| c.get_cluster_status(r).await)
             .await?;
         Ok(ClusterStatus {
-            id: answer.cluster_id,
-            spec: read_some(answer.spec, "cluster spec")?,
-            version: answer.version,
-            managers: answer.managers.into_iter().map(manager_row).collect(),
-            index: answer.index,
-            age_ms: answer.age_ms,
-            nodes: (answer.nodes_ready, answer.nodes_total),
-            services: answer.services,
-            tasks_running: answer.tasks_running,
-            managers_may_be_lost: answer.managers_may_be_lost,
-            warnings: answer.warnings,
-            spare: answer.spare.map(super::simulate::spare),
-            autolock: answer.autolock,
-            ca: super::keys::ca_status(answer.ca),
-            level: answer.level,
-            paused: answer.paused.map(super::rows::paused_restore),
-            health: answer.health.map(Into::into),
-            problems: answer.problems.into_iter().map(Into::into).collect(),
-            quorum_lost: answer.quorum_lost,
+            id: response.cluster_id,
+            spec: decode_required(response.spec, "cluster spec")?,
+            version: response.version,
+            managers: response.managers.into_iter().map(manager_row).collect(),
+            index: response.index,
+            age_ms: response.age_ms,
+            nodes: (response.nodes_ready, response.nodes_total),
+            services: response.services,
+            tasks_running: response.tasks_running,
+            tolerated_manager_failures: response.managers_may_be_lost,
+            warnings: response.warnings,
+            spare: response.spare.map(super::simulate::spare),
+            autolock: response.autolock,
+            ca: super::keys::ca_status(response.ca),
+            level: response.level,
+            paused: response.paused.map(super::rows::paused_restore),
+            health: response.health.map(Into::into),
+            problems: response.problems.into_iter().map(Into::into).collect(),
+            quorum_lost: response.quorum_lost,
         })
     }
 
@@ -81,14 +81,14 @@ impl Cluster {
     /// # Errors
     /// Fails if no manager responds.
     pub async fn spec(&mut self) -> anyhow::Result<ClusterSpec> {
-        read_some(self.brief_status().await?.spec, "cluster spec")
+        decode_required(self.brief_status().await?.spec, "cluster spec")
     }
 
     /// Replaces the cluster settings if the cluster object is still at `version`.
     ///
     /// # Errors
     /// Fails if a setting is out of range or the cluster object has changed.
-    pub async fn update_rules(&mut self, spec: &ClusterSpec, version: u64) -> anyhow::Result<()> {
+    pub async fn update_spec(&mut self, spec: &ClusterSpec, version: u64) -> anyhow::Result<()> {
         let request = wire::UpdateClusterRequest {
             request_id: request_id(),
             spec: Some(spec.into()),
@@ -115,20 +115,20 @@ impl Cluster {
     ///
     /// # Errors
     /// Fails if the role is invalid, the lifetime is out of range, or no manager responds.
-    pub async fn join_token(&mut self, role: &str, which: TokenKind) -> anyhow::Result<JoinToken> {
+    pub async fn join_token(&mut self, role: &str, kind: TokenKind) -> anyhow::Result<JoinToken> {
         let request = wire::GetJoinTokenRequest {
             request_id: request_id(),
             role: role.to_owned(),
-            rotate: which == TokenKind::Rotated,
-            one_use_ms: match which {
-                TokenKind::OneUse { good_ms } => good_ms,
+            rotate: kind == TokenKind::Rotated,
+            one_use_ms: match kind {
+                TokenKind::OneUse { lifetime_ms } => lifetime_ms,
                 TokenKind::Current | TokenKind::Rotated => 0,
             },
         };
-        let answer = self.call(request, async |c, r| c.get_join_token(r).await).await?;
+        let response = self.call(request, async |c, r| c.get_join_token(r).await).await?;
         Ok(JoinToken {
-            token: answer.token,
-            managers: answer.managers,
+            token: response.token,
+            managers: response.managers,
         })
     }
 
@@ -141,27 +141,27 @@ impl Cluster {
             filters,
             stale: self.freshness.is_stale(),
         };
-        let answer = self.call(request, async |c, r| c.list_nodes(r).await).await?;
-        answer.nodes.into_iter().map(node_row).collect()
+        let response = self.call(request, async |c, r| c.list_nodes(r).await).await?;
+        response.nodes.into_iter().map(node_row).collect()
     }
 
     /// Looks up a node by name, ID or unique prefix.
     ///
     /// # Errors
-    /// Fails if `wanted` matches no node or is ambiguous.
-    pub async fn node(&mut self, wanted: &str) -> anyhow::Result<shoal_proto::node::Node> {
+    /// Fails if `name_or_id` matches no node or is ambiguous.
+    pub async fn node(&mut self, name_or_id: &str) -> anyhow::Result<shoal_proto::node::Node> {
         let request = wire::GetRequest {
-            r#ref: wanted.to_owned(),
+            r#ref: name_or_id.to_owned(),
             stale: self.freshness.is_stale(),
         };
-        super::rows::read(self.call(request, async |c, r| c.get_node(r).await).await?)
+        super::rows::decode(self.call(request, async |c, r| c.get_node(r).await).await?)
     }
 
     /// Updates a node.
     ///
     /// # Errors
     /// Fails if the cluster rejects the update.
-    pub async fn update_node(&mut self, node: &str, update: NodeUpdate) -> anyhow::Result<Created> {
+    pub async fn update_node(&mut self, node: &str, update: NodeUpdate) -> anyhow::Result<WriteResult> {
         let request = wire::UpdateNodeRequest {
             request_id: request_id(),
             r#ref: node.to_owned(),
@@ -173,15 +173,15 @@ impl Cluster {
             reserved_nano_cpus: update.reserved_nano_cpus,
             reserved_memory_bytes: update.reserved_memory_bytes,
         };
-        let done = self.call(request, async |c, r| c.update_node(r).await).await?;
-        Ok(created(node.to_owned(), done.index, done.warnings))
+        let response = self.call(request, async |c, r| c.update_node(r).await).await?;
+        Ok(write_result(node.to_owned(), response.index, response.warnings))
     }
 
     /// Removes a node from the cluster.
     ///
     /// # Errors
     /// Fails if the cluster rejects the removal.
-    pub async fn remove_node(&mut self, node: &str, force: bool, detach: bool) -> anyhow::Result<Created> {
+    pub async fn remove_node(&mut self, node: &str, force: bool, detach: bool) -> anyhow::Result<WriteResult> {
         let request = wire::RemoveNodeRequest {
             request_id: request_id(),
             r#ref: node.to_owned(),
@@ -189,9 +189,9 @@ impl Cluster {
             detach,
         };
         // Skips the compatibility check: a manager that ignores `detach` only responds later.
-        let done = self
+        let response = self
             .call_with_retries(request, async |c, r| c.remove_node(r).await)
             .await?;
-        Ok(created(node.to_owned(), done.index, done.warnings))
+        Ok(write_result(node.to_owned(), response.index, response.warnings))
     }
 }

@@ -8,36 +8,36 @@ use tokio::time::{Instant, sleep};
 use tonic::Status;
 use tonic::metadata::MetadataMap;
 
-use super::{AGE, Cluster, Control, Freshness, client, explain, may_ask_again};
+use super::{AGE_METADATA, ClusterClient, Control, Freshness, client, status_to_error, is_retryable};
 
 /// How long a call is retried while there is no leader. Longer than any election.
-const RETRY_FOR: Duration = Duration::from_secs(15);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long the first call is retried while the managers report lost quorum. Later calls get the full
-/// [`RETRY_FOR`], because the command may already have made changes.
-const RETRY_FOR_WITHOUT_QUORUM: Duration = Duration::from_millis(1_500);
+/// [`RETRY_TIMEOUT`], because the command may already have made changes.
+const NO_QUORUM_RETRY_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// Delay between retries.
-const PAUSE: Duration = Duration::from_millis(200);
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// Duration after which a call is reported as slow.
-const SLOW_AFTER: Duration = Duration::from_secs(2);
+const SLOW_CALL_THRESHOLD: Duration = Duration::from_secs(2);
 
-impl Cluster {
+impl ClusterClient {
     /// Calls an RPC. While there is no leader or the connection is broken, reconnects and retries.
     pub(super) async fn call_with_retries<Q, A, F>(&mut self, request: Q, method: F) -> anyhow::Result<A>
     where
         Q: Clone,
         F: AsyncFn(&mut Control, Q) -> Result<tonic::Response<A>, Status>,
     {
-        if self.freshness == Freshness::Glimpse {
-            let answer = method(&mut self.control, request).await;
-            return answer
+        if self.freshness == Freshness::BestEffort {
+            let response = method(&mut self.control, request).await;
+            return response
                 .map(tonic::Response::into_inner)
-                .map_err(|status| explain(&status));
+                .map_err(|status| status_to_error(&status));
         }
         let is_quiet = self.is_quiet;
         let mut call = Box::pin(self.retry(request, method));
         tokio::select! {
-            ended = &mut call => return ended,
-            () = sleep(SLOW_AFTER), if !is_quiet => anstream::eprintln!("waiting for the cluster to {}", action(std::any::type_name::<Q>())),
+            result = &mut call => return result,
+            () = sleep(SLOW_CALL_THRESHOLD), if !is_quiet => anstream::eprintln!("waiting for the cluster to {}", describe_request(std::any::type_name::<Q>())),
         }
         call.await
     }
@@ -47,52 +47,52 @@ impl Cluster {
         Q: Clone,
         F: AsyncFn(&mut Control, Q) -> Result<tonic::Response<A>, Status>,
     {
-        let began = Instant::now();
+        let start = Instant::now();
         loop {
             let status = match method(&mut self.control, request.clone()).await {
-                Ok(answer) => {
+                Ok(response) => {
                     self.has_responded = true;
-                    self.hear_of_managers(answer.metadata());
-                    self.paused = answer.metadata().contains_key(wire::PAUSED_METADATA);
-                    print_age(answer.metadata(), self.freshness);
-                    return Ok(answer.into_inner());
+                    self.update_managers(response.metadata());
+                    self.paused = response.metadata().contains_key(wire::PAUSED_METADATA);
+                    print_age(response.metadata(), self.freshness);
+                    return Ok(response.into_inner());
                 }
                 Err(status) => status,
             };
-            let is_hopeless = !self.has_responded && status.metadata().contains_key(wire::NO_QUORUM_METADATA);
-            let limit = if is_hopeless {
-                RETRY_FOR_WITHOUT_QUORUM
+            let fail_fast = !self.has_responded && status.metadata().contains_key(wire::NO_QUORUM_METADATA);
+            let limit = if fail_fast {
+                NO_QUORUM_RETRY_TIMEOUT
             } else {
-                RETRY_FOR
+                RETRY_TIMEOUT
             };
-            if !may_ask_again(&status) || began.elapsed() >= limit {
-                return Err(explain(&status));
+            if !is_retryable(&status) || start.elapsed() >= limit {
+                return Err(status_to_error(&status));
             }
-            sleep(PAUSE).await;
-            if let Ok(reached) = self.target.connect(self.address.as_deref()).await {
-                self.control = client(reached.channel.clone());
-                self.channel = reached.channel;
-                self.address = reached.address;
+            sleep(RETRY_DELAY).await;
+            if let Ok(connection) = self.target.connect(self.address.as_deref()).await {
+                self.control = client(connection.channel.clone());
+                self.channel = connection.channel;
+                self.address = connection.address;
             }
         }
     }
 }
 
 /// Describes a request by its type name: `RemoveVolumeRequest` becomes `remove volume`.
-fn action(request: &str) -> String {
-    let mut words = String::new();
+fn describe_request(request: &str) -> String {
+    let mut description = String::new();
     let name = request
         .rsplit("::")
         .next()
         .and_then(|name| name.strip_suffix("Request"));
     for letter in name.unwrap_or_default().chars() {
-        if letter.is_uppercase() && !words.is_empty() {
-            words.push(' ');
+        if letter.is_uppercase() && !description.is_empty() {
+            description.push(' ');
         }
-        words.extend(letter.to_lowercase());
+        description.extend(letter.to_lowercase());
     }
-    if words.contains(' ') {
-        words
+    if description.contains(' ') {
+        description
     } else {
         "respond".to_owned()
     }
@@ -103,7 +103,7 @@ fn action(request: &str) -> String {
 fn print_age(metadata: &MetadataMap, freshness: Freshness) {
     static PRINTED: Once = Once::new();
     let age_ms = metadata
-        .get(AGE)
+        .get(AGE_METADATA)
         .and_then(|age| age.to_str().ok()?.parse::<u64>().ok());
     if let Some(age_ms) = age_ms.filter(|age_ms| *age_ms > 0 || freshness == Freshness::Stale) {
         let age_s = age_ms as f64 / 1e3;
@@ -115,11 +115,11 @@ fn print_age(metadata: &MetadataMap, freshness: Freshness) {
 
 #[cfg(test)]
 mod tests {
-    use super::action;
+    use super::describe_request;
 
     #[test]
     fn a_slow_call_is_named_by_its_request() {
-        assert_eq!(action("shoal::RemoveVolumeRequest"), "remove volume");
-        assert_eq!(action("ListRequest"), "respond");
+        assert_eq!(describe_request("shoal::RemoveVolumeRequest"), "remove volume");
+        assert_eq!(describe_request("ListRequest"), "respond");
     }
 }

@@ -8,7 +8,7 @@ use shoal_proto::health::{Health, Problem, ServiceHealth};
 use shoal_proto::network::Network;
 use shoal_proto::node::Node;
 use shoal_proto::object::Meta;
-use shoal_proto::prefix::Prefix;
+use shoal_proto::prefix::Ipv6Prefix;
 use shoal_proto::resources::Resources;
 use shoal_proto::service::{HostPort, Platform, Revision, Service, SlotKey};
 use shoal_proto::stack::Stack;
@@ -16,7 +16,7 @@ use shoal_proto::task::Task;
 use shoal_proto::time::Timestamp;
 use shoal_proto::wire;
 
-use crate::exit::{Ends, Exit};
+use crate::exit::{ExitError, Exit};
 
 /// The status of the cluster and its managers.
 #[derive(Debug, Clone)]
@@ -40,11 +40,11 @@ pub struct ClusterStatus {
     /// The number of running tasks.
     pub tasks_running: u64,
     /// How many more manager failures the quorum tolerates.
-    pub managers_may_be_lost: u64,
+    pub tolerated_manager_failures: u64,
     /// Warnings to show to the user.
     pub warnings: Vec<String>,
     /// Whether the cluster can absorb the loss of any one node. `None` if the manager does not report it.
-    pub spare: Option<super::simulate::Spare>,
+    pub spare: Option<super::simulate::SpareCapacity>,
     /// Whether managers need the unlock key to start.
     pub autolock: bool,
     /// The root CA and its rotation status.
@@ -79,7 +79,7 @@ pub(super) fn paused_restore(paused: wire::PausedRestore) -> PausedRestore {
         differences: paused
             .differences
             .into_iter()
-            .map(|one| (one.node, one.description))
+            .map(|difference| (difference.node, difference.description))
             .collect(),
     }
 }
@@ -121,7 +121,7 @@ pub struct NodeRow {
     /// The CPU and memory that no task has reserved. `None` if the manager is too old to report it.
     pub unreserved: Option<Resources>,
     /// Milliseconds since its last heartbeat, if the manager has received one.
-    pub silent_ms: Option<u64>,
+    pub heartbeat_age_ms: Option<u64>,
 }
 
 /// A row of `service ls`.
@@ -179,7 +179,7 @@ pub struct TaskRow {
     pub up_to_date: bool,
     /// Names of the nodes that did not acknowledge in time that they stopped routing to this task. They may
     /// have kept sending it connections.
-    pub unheard: Vec<String>,
+    pub unacked_nodes: Vec<String>,
     /// When the task's node went down, if the task had not terminated. Its state is then the last one
     /// reported.
     pub unknown_since: Option<Timestamp>,
@@ -247,14 +247,14 @@ pub struct ContentUser {
     /// The service's name.
     pub service: String,
     /// Whether the service uses the version now or would after a rollback.
-    pub holds: Holds,
+    pub reference: ContentReference,
 }
 
 /// How a service references a version of a secret or config.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Holds {
+pub enum ContentReference {
     /// The service's tasks use the version.
-    Now,
+    Current,
     /// An older revision of the service references the version.
     ForRollback,
 }
@@ -267,17 +267,17 @@ pub struct NetworkRow {
     /// The used and total number of addresses for tasks and virtual IPs.
     pub usage: Option<(u64, u64)>,
     /// The prefix of the network's IPv6 addresses, or `None` if it is IPv4-only.
-    pub prefix: Option<Prefix>,
+    pub prefix: Option<Ipv6Prefix>,
 }
 
 impl NetworkRow {
-    pub(super) fn read(message: wire::Network) -> anyhow::Result<Self> {
+    pub(super) fn from_wire(message: wire::Network) -> anyhow::Result<Self> {
         let usage = message.usage.as_ref().map(|usage| (usage.used, usage.size));
-        let prefix = (!message.prefix.is_empty()).then(|| message.prefix.parse::<Prefix>());
+        let prefix = (!message.prefix.is_empty()).then(|| message.prefix.parse::<Ipv6Prefix>());
         let prefix = prefix
             .transpose()
-            .map_err(|error| not_understood(&error.to_string()))?;
-        let network = read(message)?;
+            .map_err(|error| decode_error(&error.to_string()))?;
+        let network = decode(message)?;
         Ok(Self {
             network,
             usage,
@@ -306,7 +306,7 @@ pub struct RegistryRow {
 
 /// The result of a create, update or remove request.
 #[derive(Debug, Clone, Default)]
-pub struct Created {
+pub struct WriteResult {
     /// The object's ID, or the name from the request if the response has no ID. May be empty.
     pub id: String,
     /// The Raft index of the write.
@@ -326,27 +326,27 @@ pub struct JoinToken {
 
 /// Converts a protobuf message to its domain type. Fails on values that this client does not know, as sent by
 /// a newer manager.
-pub(super) fn read<W, D>(message: W) -> anyhow::Result<D>
+pub(super) fn decode<W, D>(message: W) -> anyhow::Result<D>
 where
     D: TryFrom<W>,
     D::Error: std::fmt::Display,
 {
-    D::try_from(message).map_err(|error| not_understood(&error.to_string()))
+    D::try_from(message).map_err(|error| decode_error(&error.to_string()))
 }
 
-/// Like [`read`], for a required field. `what` names the field in the error.
-pub(super) fn read_some<W, D>(message: Option<W>, what: &str) -> anyhow::Result<D>
+/// Like [`read`], for a required field. `field` names the field in the error.
+pub(super) fn decode_required<W, D>(message: Option<W>, field: &str) -> anyhow::Result<D>
 where
     D: TryFrom<W>,
     D::Error: std::fmt::Display,
 {
-    read(message.ok_or_else(|| not_understood(&format!("{what} is missing")))?)
+    decode(message.ok_or_else(|| decode_error(&format!("{field} is missing")))?)
 }
 
-fn not_understood(why: &str) -> anyhow::Error {
-    Ends::with(
-        Exit::Refused,
-        format!("the manager's answer is not understood: {why}; is this shoal older than the cluster?"),
+fn decode_error(reason: &str) -> anyhow::Error {
+    ExitError::with(
+        Exit::Failure,
+        format!("the manager's answer is not understood: {reason}; is this shoal older than the cluster?"),
     )
 }
 
@@ -370,22 +370,22 @@ pub(super) fn manager_row(row: wire::ManagerStatus) -> ManagerRow {
 
 pub(super) fn node_row(row: wire::NodeRow) -> anyhow::Result<NodeRow> {
     Ok(NodeRow {
-        node: read_some(row.node, "node")?,
+        node: decode_required(row.node, "node")?,
         manager: row.manager.filter(|m| !m.node_id.is_empty()).map(manager_row),
         is_self: row.self_,
         tasks_running: row.tasks_running,
         health: row.health.unwrap_or_default().into(),
-        unreserved: row.unreserved.map(read).transpose()?,
-        silent_ms: row.silent_ms,
+        unreserved: row.unreserved.map(decode).transpose()?,
+        heartbeat_age_ms: row.silent_ms,
     })
 }
 
 pub(super) fn service_row(row: wire::ServiceRow) -> anyhow::Result<ServiceRow> {
-    let platforms = row.platforms.into_iter().map(read);
+    let platforms = row.platforms.into_iter().map(decode);
     Ok(ServiceRow {
         image_digest: Some(row.image_digest).filter(|digest| !digest.is_empty()),
         platforms: platforms.collect::<anyhow::Result<_>>()?,
-        service: read_some(row.service, "service")?,
+        service: decode_required(row.service, "service")?,
         running: row.running_tasks,
         desired: row.desired_tasks,
         completed: row.completed_tasks,
@@ -398,19 +398,19 @@ pub(super) fn service_row(row: wire::ServiceRow) -> anyhow::Result<ServiceRow> {
 
 pub(super) fn task_row(row: wire::TaskRow) -> anyhow::Result<TaskRow> {
     Ok(TaskRow {
-        task: read_some(row.task, "task")?,
+        task: decode_required(row.task, "task")?,
         service: row.service_name,
         node: row.node_name,
         image: row.image,
         revision: row.revision_number,
         up_to_date: row.up_to_date,
-        unheard: row.unheard_names,
+        unacked_nodes: row.unheard_names,
         unknown_since: row.unknown_since_ms.map(Timestamp::from_ms),
         progress: row.progress,
         host_ports: row
             .host_ports
             .into_iter()
-            .map(read)
+            .map(decode)
             .collect::<anyhow::Result<_>>()?,
     })
 }
@@ -430,6 +430,6 @@ impl<I: ToString> From<Content<I>> for ContentRow {
     }
 }
 
-pub(super) fn created(id: String, index: u64, warnings: Vec<String>) -> Created {
-    Created { id, index, warnings }
+pub(super) fn write_result(id: String, index: u64, warnings: Vec<String>) -> WriteResult {
+    WriteResult { id, index, warnings }
 }

@@ -2,21 +2,21 @@
 
 use futures::{Stream, StreamExt as _};
 use shoal_proto::service::{Platform, Revision, ServiceSpec};
-use shoal_proto::update::Steering;
+use shoal_proto::update::RolloutAction;
 use shoal_proto::wire;
 use tonic::{Code, Response};
 
 use super::Control;
 use super::rows::{
-    Created, ServiceDetail, ServiceRow, TaskRow, created, read, read_some, service_row, task_row,
+    WriteResult, ServiceDetail, ServiceRow, TaskRow, write_result, decode, decode_required, service_row, task_row,
 };
-use super::{Cluster, Credential, explain};
+use super::{ClusterClient, RegistryCredential, status_to_error};
 use crate::clock::request_id;
-use crate::exit::{Ends, Exit};
+use crate::exit::{ExitError, Exit};
 
 /// The target and scope of a rollback.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Rollback {
+pub struct RollbackOptions {
     /// The revision number to roll back to. Zero selects the previous revision, which for a stack is the last
     /// one that did not fail.
     pub to_revision: u64,
@@ -49,10 +49,10 @@ pub struct LogLine {
     /// The text without the trailing newline.
     pub line: Vec<u8>,
     /// Whether the line was split for length and continues in the next item of the same task and stream.
-    pub goes_on: bool,
+    pub is_partial: bool,
 }
 
-impl Cluster {
+impl ClusterClient {
     /// Lists services.
     ///
     /// # Errors
@@ -62,25 +62,25 @@ impl Cluster {
             filters,
             stale: self.freshness.is_stale(),
         };
-        let answer = self.call(request, async |c, r| c.list_services(r).await).await?;
-        answer.services.into_iter().map(service_row).collect()
+        let response = self.call(request, async |c, r| c.list_services(r).await).await?;
+        response.services.into_iter().map(service_row).collect()
     }
 
     /// Looks up a service by name, ID or unique prefix.
     ///
     /// # Errors
-    /// Fails if `wanted` matches no service or is ambiguous.
-    pub async fn service(&mut self, wanted: &str) -> anyhow::Result<ServiceDetail> {
+    /// Fails if `name_or_id` matches no service or is ambiguous.
+    pub async fn service(&mut self, name_or_id: &str) -> anyhow::Result<ServiceDetail> {
         let request = wire::GetRequest {
-            r#ref: wanted.to_owned(),
+            r#ref: name_or_id.to_owned(),
             stale: self.freshness.is_stale(),
         };
-        let answer = self.call(request, async |c, r| c.get_service(r).await).await?;
+        let response = self.call(request, async |c, r| c.get_service(r).await).await?;
         Ok(ServiceDetail {
-            row: service_row(answer.row.unwrap_or_default())?,
-            revision: read_some(answer.revision, "revision")?,
-            previous: answer.previous_revision.map(read).transpose()?,
-            index: answer.index,
+            row: service_row(response.row.unwrap_or_default())?,
+            revision: decode_required(response.revision, "revision")?,
+            previous: response.previous_revision.map(decode).transpose()?,
+            index: response.index,
         })
     }
 
@@ -92,22 +92,22 @@ impl Cluster {
     pub async fn resolve_image(
         &mut self,
         image: &str,
-        credential: Option<Credential>,
+        credential: Option<RegistryCredential>,
     ) -> anyhow::Result<(Option<String>, Vec<Platform>, String)> {
         let request = wire::ResolveImageRequest {
             image: image.to_owned(),
             credential: credential.map(Into::into),
         };
-        let answer = self.call(request, async |c, r| c.resolve_image(r).await).await?;
-        let platforms = answer
+        let response = self.call(request, async |c, r| c.resolve_image(r).await).await?;
+        let platforms = response
             .platforms
             .into_iter()
-            .map(read)
+            .map(decode)
             .collect::<anyhow::Result<_>>()?;
         Ok((
-            Some(answer.digest).filter(|d| !d.is_empty()),
+            Some(response.digest).filter(|d| !d.is_empty()),
             platforms,
-            answer.warning,
+            response.warning,
         ))
     }
 
@@ -116,7 +116,7 @@ impl Cluster {
     ///
     /// # Errors
     /// Fails if the cluster would reject the spec.
-    pub async fn check_service(
+    pub async fn validate_service(
         &mut self,
         spec: &ServiceSpec,
         existing: Option<(&str, u64)>,
@@ -154,16 +154,16 @@ impl Cluster {
     pub async fn create_service(
         &mut self,
         spec: &ServiceSpec,
-        credential: Option<Credential>,
-    ) -> anyhow::Result<Created> {
+        credential: Option<RegistryCredential>,
+    ) -> anyhow::Result<WriteResult> {
         let request = wire::CreateServiceRequest {
             request_id: request_id(),
             spec: Some(spec.into()),
             credential: credential.map(Into::into),
             dry_run: false,
         };
-        let answer = self.call(request, async |c, r| c.create_service(r).await).await?;
-        Ok(created(answer.id, answer.index, answer.warnings))
+        let response = self.call(request, async |c, r| c.create_service(r).await).await?;
+        Ok(write_result(response.id, response.index, response.warnings))
     }
 
     /// Updates a service if it is still at `version`.
@@ -175,8 +175,8 @@ impl Cluster {
         id: &str,
         version: u64,
         spec: &ServiceSpec,
-        credential: Option<Credential>,
-    ) -> anyhow::Result<Created> {
+        credential: Option<RegistryCredential>,
+    ) -> anyhow::Result<WriteResult> {
         let request = wire::UpdateServiceRequest {
             request_id: request_id(),
             r#ref: id.to_owned(),
@@ -185,15 +185,15 @@ impl Cluster {
             credential: credential.map(Into::into),
             dry_run: false,
         };
-        let answer = self.call(request, async |c, r| c.update_service(r).await).await?;
-        Ok(created(answer.id, answer.index, answer.warnings))
+        let response = self.call(request, async |c, r| c.update_service(r).await).await?;
+        Ok(write_result(response.id, response.index, response.warnings))
     }
 
     /// Sets the replica counts of several services atomically.
     ///
     /// # Errors
     /// Fails if the cluster rejects any of the changes.
-    pub async fn scale(&mut self, scales: &[(String, u64)]) -> anyhow::Result<Created> {
+    pub async fn scale(&mut self, scales: &[(String, u64)]) -> anyhow::Result<WriteResult> {
         let scale = |(service, replicas): &(String, u64)| wire::Scale {
             r#ref: service.clone(),
             replicas: *replicas,
@@ -202,15 +202,15 @@ impl Cluster {
             request_id: request_id(),
             scales: scales.iter().map(scale).collect(),
         };
-        let done = self.call(request, async |c, r| c.scale_services(r).await).await?;
-        Ok(created(String::new(), done.index, done.warnings))
+        let response = self.call(request, async |c, r| c.scale_services(r).await).await?;
+        Ok(write_result(String::new(), response.index, response.warnings))
     }
 
     /// Rolls a service back to an earlier revision.
     ///
     /// # Errors
     /// Fails if the revision does not exist.
-    pub async fn rollback_service(&mut self, service: &str, to: Rollback) -> anyhow::Result<Created> {
+    pub async fn rollback_service(&mut self, service: &str, to: RollbackOptions) -> anyhow::Result<WriteResult> {
         let request = wire::RollbackServiceRequest {
             request_id: request_id(),
             r#ref: service.to_owned(),
@@ -218,37 +218,37 @@ impl Cluster {
             to_revision: to.to_revision,
             settings: to.settings,
         };
-        let answer = self
+        let response = self
             .call(request, async |c, r| c.rollback_service(r).await)
             .await?;
-        Ok(created(answer.id, answer.index, answer.warnings))
+        Ok(write_result(response.id, response.index, response.warnings))
     }
 
     /// Pauses, resumes, continues or aborts a service's rollout.
     ///
     /// # Errors
     /// Fails if the service has no rollout that the action applies to.
-    pub async fn steer_service(&mut self, service: &str, word: Steering) -> anyhow::Result<Created> {
+    pub async fn control_rollout(&mut self, service: &str, action: RolloutAction) -> anyhow::Result<WriteResult> {
         let request = wire::SteerServiceRequest {
             request_id: request_id(),
             r#ref: service.to_owned(),
-            steering: wire::Steering::from(word).into(),
+            steering: wire::Steering::from(action).into(),
         };
-        let answer = self.call(request, async |c, r| c.steer_service(r).await).await?;
-        Ok(created(answer.id, answer.index, answer.warnings))
+        let response = self.call(request, async |c, r| c.steer_service(r).await).await?;
+        Ok(write_result(response.id, response.index, response.warnings))
     }
 
     /// Removes a service.
     ///
     /// # Errors
     /// Fails if the service does not exist.
-    pub async fn remove_service(&mut self, service: &str) -> anyhow::Result<Created> {
+    pub async fn remove_service(&mut self, service: &str) -> anyhow::Result<WriteResult> {
         let request = wire::RemoveRequest {
             request_id: request_id(),
             r#ref: service.to_owned(),
         };
-        let done = self.call(request, async |c, r| c.remove_service(r).await).await?;
-        Ok(created(service.to_owned(), done.index, done.warnings))
+        let response = self.call(request, async |c, r| c.remove_service(r).await).await?;
+        Ok(write_result(service.to_owned(), response.index, response.warnings))
     }
 
     /// Lists the retained revisions of a service, oldest first.
@@ -260,8 +260,8 @@ impl Cluster {
             r#ref: service.to_owned(),
             stale: self.freshness.is_stale(),
         };
-        let answer = self.call(request, async |c, r| c.list_revisions(r).await).await?;
-        answer.revisions.into_iter().map(read).collect()
+        let response = self.call(request, async |c, r| c.list_revisions(r).await).await?;
+        response.revisions.into_iter().map(decode).collect()
     }
 
     /// Lists tasks.
@@ -273,11 +273,11 @@ impl Cluster {
             filters,
             stale: self.freshness.is_stale(),
         };
-        let answer = self.call(request, async |c, r| c.list_tasks(r).await).await?;
-        answer.tasks.into_iter().map(task_row).collect()
+        let response = self.call(request, async |c, r| c.list_tasks(r).await).await?;
+        response.tasks.into_iter().map(task_row).collect()
     }
 
-    /// Lists tasks page by page and stores only the result of `keep` for each row. Uses far less memory than
+    /// Lists tasks page by page and stores only the result of `map` for each row. Uses far less memory than
     /// [`Self::tasks`].
     ///
     /// # Errors
@@ -285,27 +285,27 @@ impl Cluster {
     pub async fn map_tasks<T>(
         &mut self,
         filters: Vec<String>,
-        keep: impl Fn(TaskRow) -> T,
+        map: impl Fn(TaskRow) -> T,
     ) -> anyhow::Result<Vec<T>> {
         let request = wire::ListTasksRequest {
             filters,
             stale: self.freshness.is_stale(),
         };
-        let convert = |row| task_row(row).map(&keep);
+        let convert = |row| task_row(row).map(&map);
         let list = async |control: &mut Control, request: wire::ListTasksRequest| {
             let (metadata, mut pages, extensions) = match control.list_task_pages(request.clone()).await {
                 // A manager running 0.1.0 lacks the paginated RPC.
                 Err(status) if matches!(status.code(), Code::Unimplemented | Code::PermissionDenied) => {
-                    let whole = control.list_tasks(request).await?;
-                    return Ok(whole.map(|whole| whole.tasks.into_iter().map(convert).collect()));
+                    let unpaged = control.list_tasks(request).await?;
+                    return Ok(unpaged.map(|unpaged| unpaged.tasks.into_iter().map(convert).collect()));
                 }
                 response => response?.into_parts(),
             };
-            let mut kept = Vec::new();
+            let mut mapped = Vec::new();
             while let Some(page) = pages.message().await? {
-                kept.extend(page.tasks.into_iter().map(convert));
+                mapped.extend(page.tasks.into_iter().map(convert));
             }
-            Ok(Response::from_parts(metadata, kept, extensions))
+            Ok(Response::from_parts(metadata, mapped, extensions))
         };
         self.call(request, list).await?.into_iter().collect()
     }
@@ -313,16 +313,16 @@ impl Cluster {
     /// Streams the logs of services or individual tasks in time order.
     ///
     /// # Errors
-    /// Fails if a service or task does not exist. Within the stream, an error with [`Exit::Refused`]
+    /// Fails if a service or task does not exist. Within the stream, an error with [`Exit::Failure`]
     /// describes output that is unavailable. Any other error means that the connection to the manager was
     /// lost.
     pub async fn logs(
         &mut self,
-        wanted: &[String],
+        sources: &[String],
         options: LogOptions,
     ) -> anyhow::Result<impl Stream<Item = anyhow::Result<LogLine>> + use<>> {
         let request = wire::ReadServiceLogsRequest {
-            refs: wanted.to_vec(),
+            refs: sources.to_vec(),
             options: Some(wire::LogOptions {
                 follow: options.follow,
                 tail: options.tail,
@@ -333,16 +333,16 @@ impl Cluster {
         };
         let lines = self.call(request, async |c, r| c.read_service_logs(r).await);
         Ok(lines.await?.map(|line| {
-            let line = line.map_err(|status| explain(&status))?;
+            let line = line.map_err(|status| status_to_error(&status))?;
             if !line.missing.is_empty() {
-                return Err(Ends::with(Exit::Refused, line.missing));
+                return Err(ExitError::with(Exit::Failure, line.missing));
             }
             Ok(LogLine {
                 task: line.task_id,
                 stderr: line.stderr,
                 time_ns: line.time_ns,
                 line: line.line,
-                goes_on: line.goes_on,
+                is_partial: line.goes_on,
             })
         }))
     }

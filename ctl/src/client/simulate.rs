@@ -2,27 +2,27 @@
 
 use shoal_proto::wire;
 
-use super::Cluster;
+use super::ClusterClient;
 use crate::clock::request_id;
 
 /// The result of a simulation.
 #[derive(Debug, Clone, Default)]
 pub struct Simulation {
     /// The affected tasks, sorted by name.
-    pub tasks: Vec<Fate>,
+    pub tasks: Vec<TaskOutcome>,
     /// Warnings to show to the user.
     pub warnings: Vec<String>,
     /// The number of tasks that could not be rescheduled.
-    pub losses: u64,
+    pub unschedulable: u64,
     /// Simulated milliseconds until the cluster settles, excluding image pulls and container starts.
-    pub lasted_ms: u64,
+    pub duration_ms: u64,
     /// The Raft index of the response.
     pub index: u64,
 }
 
 /// The effect of a simulation or rebalance on one task.
 #[derive(Debug, Clone, Default)]
-pub struct Fate {
+pub struct TaskOutcome {
     /// The task's name, such as `web.2`.
     pub name: String,
     /// The task ID.
@@ -32,7 +32,7 @@ pub struct Fate {
     /// The name of the task's current node.
     pub from: String,
     /// `moves`, `waits`, `stays` or `stops`.
-    pub end: String,
+    pub result: String,
     /// The name of the destination node. Empty unless the task moves.
     pub to: String,
     /// Why the task does not move.
@@ -41,18 +41,18 @@ pub struct Fate {
 
 /// The result of checking whether the cluster can absorb the loss of any one node.
 #[derive(Debug, Clone, Default)]
-pub struct Spare {
+pub struct SpareCapacity {
     /// The number of nodes with tasks that would have to move.
     pub nodes: u64,
     /// How many of those nodes were checked, fullest first.
     pub checked: u64,
     /// The first node failure found that would leave a task unschedulable.
-    pub loss: Option<Loss>,
+    pub loss: Option<NodeLoss>,
 }
 
 /// A node failure that would leave a task unschedulable.
 #[derive(Debug, Clone, Default)]
-pub struct Loss {
+pub struct NodeLoss {
     /// The node ID.
     pub node: String,
     /// The node's name.
@@ -64,26 +64,26 @@ pub struct Loss {
     /// Why the task could not be rescheduled.
     pub reason: String,
     /// Whether the task is pinned to the node by its data.
-    pub is_bound: bool,
+    pub is_pinned: bool,
 }
 
-pub(super) fn spare(spare: wire::Spare) -> Spare {
-    let loss = Loss {
+pub(super) fn spare(spare: wire::Spare) -> SpareCapacity {
+    let loss = NodeLoss {
         node: spare.node_id,
         node_name: spare.hostname,
         task: spare.task_name,
         service: spare.service_name,
         reason: spare.reason,
-        is_bound: spare.bound,
+        is_pinned: spare.bound,
     };
-    Spare {
+    SpareCapacity {
         nodes: spare.nodes,
         checked: spare.checked,
         loss: (!loss.node.is_empty()).then_some(loss),
     }
 }
 
-impl Cluster {
+impl ClusterClient {
     /// Simulates the failure of the nodes in `kill` and a drain of those in `drain`.
     ///
     /// # Errors
@@ -93,13 +93,13 @@ impl Cluster {
             kill: kill.to_vec(),
             drain: drain.to_vec(),
         };
-        let answer = self.call(request, async |c, r| c.simulate(r).await).await?;
+        let response = self.call(request, async |c, r| c.simulate(r).await).await?;
         Ok(Simulation {
-            tasks: answer.tasks.into_iter().map(fate).collect(),
-            warnings: answer.warnings,
-            losses: answer.losses,
-            lasted_ms: answer.lasted_ms,
-            index: answer.index,
+            tasks: response.tasks.into_iter().map(task_outcome).collect(),
+            warnings: response.warnings,
+            unschedulable: response.losses,
+            duration_ms: response.lasted_ms,
+            index: response.index,
         })
     }
 
@@ -108,24 +108,24 @@ impl Cluster {
     ///
     /// # Errors
     /// Fails if there is no leader.
-    pub async fn rebalance(&mut self, dry_run: bool) -> anyhow::Result<(Vec<Fate>, bool)> {
+    pub async fn rebalance(&mut self, dry_run: bool) -> anyhow::Result<(Vec<TaskOutcome>, bool)> {
         let request = wire::RebalanceRequest {
             request_id: request_id(),
             dry_run,
         };
-        let answer = self.call(request, async |c, r| c.rebalance(r).await).await?;
-        Ok((answer.tasks.into_iter().map(fate).collect(), answer.more))
+        let response = self.call(request, async |c, r| c.rebalance(r).await).await?;
+        Ok((response.tasks.into_iter().map(task_outcome).collect(), response.more))
     }
 }
 
-fn fate(fate: wire::TaskFate) -> Fate {
-    Fate {
-        name: fate.name,
-        task: fate.task_id,
-        service: fate.service_id,
-        from: fate.node_name,
-        end: fate.end,
-        to: fate.to_node_name,
-        reason: fate.reason,
+fn task_outcome(task_outcome: wire::TaskFate) -> TaskOutcome {
+    TaskOutcome {
+        name: task_outcome.name,
+        task: task_outcome.task_id,
+        service: task_outcome.service_id,
+        from: task_outcome.node_name,
+        result: task_outcome.end,
+        to: task_outcome.to_node_name,
+        reason: task_outcome.reason,
     }
 }

@@ -4,30 +4,30 @@ use futures::{Stream, StreamExt as _};
 use shoal_proto::stack::{Stack, StackSpec};
 use shoal_proto::wire;
 
-use super::rows::{Created, StackRow, created, read, read_some};
-use super::service::Rollback;
-use super::stack_rows::{ImagePulled, StackDeployed, StackRevisionDetail, deployed, revision_detail};
-use super::{Cluster, Credential};
+use super::rows::{WriteResult, StackRow, write_result, decode, decode_required};
+use super::service::RollbackOptions;
+use super::stack_rows::{PullResult, DeployResult, StackRevisionDetail, decode_deploy_result, revision_detail};
+use super::{ClusterClient, RegistryCredential};
 use crate::clock::request_id;
 
 /// Whether a stack change is applied or only planned.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Extent {
+pub enum ApplyMode {
     /// Applies the change.
-    Full,
+    Apply,
     /// Returns a detailed plan without changing the cluster.
-    Plan,
+    DryRun,
 }
 
 /// Options for a stack deploy.
 #[derive(Clone)]
-pub struct DeployOrder {
+pub struct DeployOptions {
     /// Whether to remove services that are not in the spec.
     pub prune: bool,
     /// Credentials for the registries of the stack's images.
-    pub credentials: Vec<Credential>,
+    pub credentials: Vec<RegistryCredential>,
     /// Whether to apply the deploy or only plan it.
-    pub extent: Extent,
+    pub mode: ApplyMode,
     /// Precondition: the stack's latest revision must have this number. Zero requires that it has no revision
     /// yet.
     pub if_revision: Option<u64>,
@@ -37,14 +37,14 @@ pub struct DeployOrder {
 
 /// Whether a stack's services are stopped or started.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Presence {
+pub enum StackRunState {
     /// Scaled to zero, with the replica counts saved.
     Stopped,
     /// Restored to the saved replica counts.
     Started,
 }
 
-impl Cluster {
+impl ClusterClient {
     /// Deploys a stack atomically.
     ///
     /// # Errors
@@ -52,18 +52,18 @@ impl Cluster {
     pub async fn deploy_stack(
         &mut self,
         spec: &StackSpec,
-        order: DeployOrder,
-    ) -> anyhow::Result<StackDeployed> {
+        options: DeployOptions,
+    ) -> anyhow::Result<DeployResult> {
         let request = wire::DeployStackRequest {
             request_id: request_id(),
             spec: Some(spec.into()),
-            prune: order.prune,
-            credentials: order.credentials.into_iter().map(Into::into).collect(),
-            dry_run: order.extent == Extent::Plan,
-            if_revision: order.if_revision,
-            external_volumes: order.external_volumes,
+            prune: options.prune,
+            credentials: options.credentials.into_iter().map(Into::into).collect(),
+            dry_run: options.mode == ApplyMode::DryRun,
+            if_revision: options.if_revision,
+            external_volumes: options.external_volumes,
         };
-        deployed(self.call(request, async |c, r| c.deploy_stack(r).await).await?)
+        decode_deploy_result(self.call(request, async |c, r| c.deploy_stack(r).await).await?)
     }
 
     /// Rolls a stack back to an earlier revision.
@@ -72,18 +72,18 @@ impl Cluster {
     /// Fails if the revision does not exist or cannot be restored. The cluster is then unchanged.
     pub async fn rollback_stack(
         &mut self,
-        wanted: &str,
-        back: Rollback,
-        extent: Extent,
-    ) -> anyhow::Result<StackDeployed> {
+        name_or_id: &str,
+        options: RollbackOptions,
+        mode: ApplyMode,
+    ) -> anyhow::Result<DeployResult> {
         let request = wire::RollbackStackRequest {
             request_id: request_id(),
-            r#ref: wanted.to_owned(),
-            to_revision: back.to_revision,
-            settings: back.settings,
-            dry_run: extent == Extent::Plan,
+            r#ref: name_or_id.to_owned(),
+            to_revision: options.to_revision,
+            settings: options.settings,
+            dry_run: mode == ApplyMode::DryRun,
         };
-        deployed(self.call(request, async |c, r| c.rollback_stack(r).await).await?)
+        decode_deploy_result(self.call(request, async |c, r| c.rollback_stack(r).await).await?)
     }
 
     /// Replaces the tasks of a stack's services without changing their specs. An empty `services` selects
@@ -93,34 +93,34 @@ impl Cluster {
     /// Fails if the stack or a service does not exist.
     pub async fn restart_stack(
         &mut self,
-        wanted: &str,
+        name_or_id: &str,
         services: Vec<String>,
-    ) -> anyhow::Result<StackDeployed> {
+    ) -> anyhow::Result<DeployResult> {
         let request = wire::RestartStackRequest {
             request_id: request_id(),
-            r#ref: wanted.to_owned(),
+            r#ref: name_or_id.to_owned(),
             services,
         };
-        deployed(self.call(request, async |c, r| c.restart_stack(r).await).await?)
+        decode_deploy_result(self.call(request, async |c, r| c.restart_stack(r).await).await?)
     }
 
     /// Stops or starts a stack's services. An empty `services` selects all.
     ///
     /// # Errors
     /// Fails if the stack or a service does not exist.
-    pub async fn stop_stack(
+    pub async fn set_stack_run_state(
         &mut self,
-        wanted: &str,
+        name_or_id: &str,
         services: Vec<String>,
-        presence: Presence,
-    ) -> anyhow::Result<StackDeployed> {
+        state: StackRunState,
+    ) -> anyhow::Result<DeployResult> {
         let request = wire::StopStackRequest {
             request_id: request_id(),
-            r#ref: wanted.to_owned(),
+            r#ref: name_or_id.to_owned(),
             services,
-            start: presence == Presence::Started,
+            start: state == StackRunState::Started,
         };
-        deployed(self.call(request, async |c, r| c.stop_stack(r).await).await?)
+        decode_deploy_result(self.call(request, async |c, r| c.stop_stack(r).await).await?)
     }
 
     /// Pulls the images of `spec`, or of the deployed stack without one, onto the nodes. Streams one result
@@ -130,20 +130,20 @@ impl Cluster {
     /// Fails if the stack does not exist or no node can run it.
     pub async fn pull_stack(
         &mut self,
-        wanted: &str,
+        name_or_id: &str,
         spec: Option<&StackSpec>,
-        credentials: Vec<Credential>,
-    ) -> anyhow::Result<impl Stream<Item = anyhow::Result<ImagePulled>> + use<>> {
+        credentials: Vec<RegistryCredential>,
+    ) -> anyhow::Result<impl Stream<Item = anyhow::Result<PullResult>> + use<>> {
         let request = wire::PullStackRequest {
-            r#ref: wanted.to_owned(),
+            r#ref: name_or_id.to_owned(),
             spec: spec.map(Into::into),
             credentials: credentials.into_iter().map(Into::into).collect(),
             request_id: request_id(),
         };
         let pulled = self.call(request, async |c, r| c.pull_stack(r).await).await?;
         Ok(pulled.map(|pulled| {
-            let pulled = pulled.map_err(|status| super::explain(&status))?;
-            Ok(ImagePulled {
+            let pulled = pulled.map_err(|status| super::status_to_error(&status))?;
+            Ok(PullResult {
                 node: pulled.node_name,
                 image: pulled.image,
                 error: pulled.error,
@@ -156,14 +156,14 @@ impl Cluster {
     ///
     /// # Errors
     /// Fails if the stack or revision does not exist.
-    pub async fn stack_revision(&mut self, wanted: &str, number: u64) -> anyhow::Result<StackRevisionDetail> {
+    pub async fn stack_revision(&mut self, name_or_id: &str, number: u64) -> anyhow::Result<StackRevisionDetail> {
         let request = wire::GetStackRevisionRequest {
-            r#ref: wanted.to_owned(),
+            r#ref: name_or_id.to_owned(),
             stale: self.freshness.is_stale(),
             revision: number,
         };
-        let answer = self.call(request, async |c, r| c.get_stack_revision(r).await);
-        revision_detail(answer.await?)
+        let response = self.call(request, async |c, r| c.get_stack_revision(r).await);
+        revision_detail(response.await?)
     }
 
     /// Lists stacks.
@@ -175,39 +175,39 @@ impl Cluster {
             filters,
             stale: self.freshness.is_stale(),
         };
-        let answer = self.call(request, async |c, r| c.list_stacks(r).await).await?;
+        let response = self.call(request, async |c, r| c.list_stacks(r).await).await?;
         let row = |r: wire::StackRow| {
             Ok(StackRow {
-                stack: read_some(r.stack, "stack")?,
+                stack: decode_required(r.stack, "stack")?,
                 services: r.services,
                 health: r.health.unwrap_or_default().into(),
             })
         };
-        answer.stacks.into_iter().map(row).collect()
+        response.stacks.into_iter().map(row).collect()
     }
 
     /// Looks up a stack.
     ///
     /// # Errors
     /// Fails if the stack does not exist.
-    pub async fn stack(&mut self, wanted: &str) -> anyhow::Result<Stack> {
+    pub async fn stack(&mut self, name_or_id: &str) -> anyhow::Result<Stack> {
         let request = wire::GetRequest {
-            r#ref: wanted.to_owned(),
+            r#ref: name_or_id.to_owned(),
             stale: self.freshness.is_stale(),
         };
-        read(self.call(request, async |c, r| c.get_stack(r).await).await?)
+        decode(self.call(request, async |c, r| c.get_stack(r).await).await?)
     }
 
     /// Removes a stack with its services, networks, secrets and configs. Volumes are kept.
     ///
     /// # Errors
     /// Fails if the stack does not exist.
-    pub async fn remove_stack(&mut self, wanted: &str) -> anyhow::Result<Created> {
+    pub async fn remove_stack(&mut self, name_or_id: &str) -> anyhow::Result<WriteResult> {
         let request = wire::RemoveRequest {
             request_id: request_id(),
-            r#ref: wanted.to_owned(),
+            r#ref: name_or_id.to_owned(),
         };
-        let done = self.call(request, async |c, r| c.remove_stack(r).await).await?;
-        Ok(created(wanted.to_owned(), done.index, done.warnings))
+        let response = self.call(request, async |c, r| c.remove_stack(r).await).await?;
+        Ok(write_result(name_or_id.to_owned(), response.index, response.warnings))
     }
 }

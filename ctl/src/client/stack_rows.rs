@@ -8,11 +8,11 @@ use shoal_proto::stack::{Stack, StackRevision};
 use shoal_proto::time::Timestamp;
 use shoal_proto::wire;
 
-use super::rows::{read, read_some};
+use super::rows::{decode, decode_required};
 
 /// The result or dry-run plan of a stack deploy, rollback or restart.
 #[derive(Debug, Clone)]
-pub struct StackDeployed {
+pub struct DeployResult {
     /// The stack ID.
     pub id: String,
     /// The stack's revision number.
@@ -27,10 +27,10 @@ pub struct StackDeployed {
     pub names: SpecNames,
 }
 
-impl StackDeployed {
+impl DeployResult {
     /// Creates a result with no list of changes, for waiting on a revision that this process did not deploy.
     #[must_use]
-    pub fn of_revision(stack: &Stack, revision: u64) -> Self {
+    pub fn from_revision(stack: &Stack, revision: u64) -> Self {
         Self {
             id: stack.id.to_string(),
             revision,
@@ -53,39 +53,39 @@ pub struct StackChange {
     pub id: String,
     /// `created`, `updated`, `unchanged`, `removed`, `rolled back`, `restarted`, or `relabelled` for a secret
     /// or config with unchanged data.
-    pub what: String,
+    pub action: String,
     /// Dry run only: the service's current spec.
     pub before: Option<ServiceSpec>,
     /// Dry run only: the service's new spec.
     pub after: Option<ServiceSpec>,
     /// Dry run only: whether the service's tasks would be replaced.
-    pub rolls: bool,
+    pub replaces_tasks: bool,
     /// Who scaled the service since the last deploy, if that replica count is kept.
     pub scaled_by: Option<String>,
     /// Manually changed settings that the deploy resets to the file's values, each with who changed it and
     /// when.
-    pub set_back: BTreeMap<String, (String, Timestamp)>,
+    pub reset_settings: BTreeMap<String, (String, Timestamp)>,
     /// Applied changes only: the image's old and new digest, if it changed.
     pub digests: Option<(String, String)>,
     /// The cause and time of a change that made the service drift from the stack's latest revision.
     pub drift: Option<(Cause, Timestamp)>,
     /// Dry run only: the number of tasks that each node would run.
-    pub places: BTreeMap<String, u64>,
+    pub placements: BTreeMap<String, u64>,
     /// Dry run only: why the remaining tasks would stay pending.
-    pub waits: Vec<String>,
+    pub pending_reasons: Vec<String>,
 }
 
 impl StackChange {
     /// Returns a summary such as `created service shop_web`.
     #[must_use]
-    pub fn words(&self) -> String {
-        format!("{} {} {}", self.what, self.kind, self.name)
+    pub fn summary(&self) -> String {
+        format!("{} {} {}", self.action, self.kind, self.name)
     }
 }
 
 /// The result of pulling one image on one node.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ImagePulled {
+pub struct PullResult {
     /// The node's name.
     pub node: String,
     /// The image reference.
@@ -117,15 +117,15 @@ pub struct StackRevisionDetail {
     /// The service specs, sorted by name.
     pub services: Vec<ServiceSpec>,
     /// Services for which this revision's spec is no longer retained.
-    pub lost: Vec<String>,
+    pub pruned_services: Vec<String>,
     /// Display names for the IDs in the specs.
     pub names: SpecNames,
     /// The number of the stack's latest revision.
-    pub newest: u64,
+    pub latest: u64,
 }
 
 impl SpecNames {
-    fn read(names: Option<wire::SpecNames>) -> Self {
+    fn from_wire(names: Option<wire::SpecNames>) -> Self {
         let names = names.unwrap_or_default();
         Self {
             networks: names.networks,
@@ -134,55 +134,55 @@ impl SpecNames {
     }
 }
 
-pub(super) fn deployed(answer: wire::StackDeployed) -> anyhow::Result<StackDeployed> {
-    Ok(StackDeployed {
-        id: answer.id,
-        revision: answer.revision,
-        index: answer.index,
-        changes: answer
+pub(super) fn decode_deploy_result(response: wire::StackDeployed) -> anyhow::Result<DeployResult> {
+    Ok(DeployResult {
+        id: response.id,
+        revision: response.revision,
+        index: response.index,
+        changes: response
             .changes
             .into_iter()
             .map(change)
             .collect::<anyhow::Result<_>>()?,
-        warnings: answer.warnings,
-        names: SpecNames::read(answer.names),
+        warnings: response.warnings,
+        names: SpecNames::from_wire(response.names),
     })
 }
 
 fn change(change: wire::StackChange) -> anyhow::Result<StackChange> {
     let drifted_at = Timestamp::from_ms(change.drifted_at_ms);
-    let cause = change.drifted_by.map(read).transpose()?;
+    let cause = change.drifted_by.map(decode).transpose()?;
     let by_name =
-        |one: wire::SettingDrift| (one.setting, (one.writer, Timestamp::from_ms(one.changed_at_ms)));
+        |setting: wire::SettingDrift| (setting.setting, (setting.writer, Timestamp::from_ms(setting.changed_at_ms)));
     Ok(StackChange {
         kind: change.kind,
         name: change.name,
         id: change.id,
-        what: change.what,
-        before: change.before.map(read).transpose()?,
-        after: change.after.map(read).transpose()?,
-        rolls: change.rolls,
+        action: change.what,
+        before: change.before.map(decode).transpose()?,
+        after: change.after.map(decode).transpose()?,
+        replaces_tasks: change.rolls,
         scaled_by: change.scaled_by,
-        set_back: change.set_back.into_iter().map(by_name).collect(),
+        reset_settings: change.set_back.into_iter().map(by_name).collect(),
         digests: change.digest.map(|digest| (digest.before, digest.after)),
         drift: cause.map(|cause| (cause, drifted_at)),
-        places: change.places,
-        waits: change.waits,
+        placements: change.places,
+        pending_reasons: change.waits,
     })
 }
 
-pub(super) fn revision_detail(answer: wire::StackRevisionDetail) -> anyhow::Result<StackRevisionDetail> {
+pub(super) fn revision_detail(response: wire::StackRevisionDetail) -> anyhow::Result<StackRevisionDetail> {
     Ok(StackRevisionDetail {
-        name: answer.name,
-        id: answer.id,
-        revision: read_some(answer.revision, "revision")?,
-        services: answer
+        name: response.name,
+        id: response.id,
+        revision: decode_required(response.revision, "revision")?,
+        services: response
             .services
             .into_iter()
-            .map(read)
+            .map(decode)
             .collect::<anyhow::Result<_>>()?,
-        lost: answer.lost,
-        names: SpecNames::read(answer.names),
-        newest: answer.newest,
+        pruned_services: response.lost,
+        names: SpecNames::from_wire(response.names),
+        latest: response.newest,
     })
 }

@@ -3,11 +3,11 @@
 use shoal_proto::usage::Usage;
 use shoal_proto::wire;
 
-use super::Cluster;
+use super::ClusterClient;
 
 /// One sample of the resource usage of a set of tasks.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Look {
+pub struct UsageSnapshot {
     /// The usage of each running task.
     pub tasks: Vec<TaskUsage>,
     /// One message for each node that did not respond, with the reason.
@@ -27,18 +27,18 @@ pub struct TaskUsage {
     pub usage: Usage,
 }
 
-impl Cluster {
+impl ClusterClient {
     /// Measures the tasks selected by the given services, nodes and tasks. An empty list selects all tasks.
     ///
     /// # Errors
     /// Fails if a name is unknown or no manager responds. An unresponsive node is not an error, and is listed
     /// in the result.
-    pub async fn measure(&mut self, of: &[String]) -> anyhow::Result<Look> {
-        let request = wire::MeasureTasksRequest { refs: of.to_vec() };
-        let answer = self.call(request, async |c, r| c.measure_tasks(r).await).await?;
-        Ok(Look {
-            tasks: answer.tasks.into_iter().map(usage).collect(),
-            missing: answer.missing,
+    pub async fn measure(&mut self, targets: &[String]) -> anyhow::Result<UsageSnapshot> {
+        let request = wire::MeasureTasksRequest { refs: targets.to_vec() };
+        let response = self.call(request, async |c, r| c.measure_tasks(r).await).await?;
+        Ok(UsageSnapshot {
+            tasks: response.tasks.into_iter().map(usage).collect(),
+            missing: response.missing,
         })
     }
 }

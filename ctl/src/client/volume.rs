@@ -7,17 +7,17 @@ use shoal_proto::time::Timestamp;
 use shoal_proto::volume::Volume;
 use shoal_proto::wire::{self, restore_volume_up as up};
 
-use super::rows::{Created, created, read};
-use super::{Cluster, explain};
+use super::rows::{WriteResult, write_result, decode};
+use super::{ClusterClient, status_to_error};
 use crate::clock::request_id;
 
 /// The result of listing volumes.
 #[derive(Debug, Clone, Default)]
-pub struct Volumes {
+pub struct VolumeList {
     /// The volumes, sorted by name and then by node.
     pub rows: Vec<VolumeRow>,
     /// The name of each node that did not respond, with the reason.
-    pub silent: Vec<(String, String)>,
+    pub unresponsive: Vec<(String, String)>,
 }
 
 /// One volume on one node.
@@ -30,11 +30,11 @@ pub struct VolumeRow {
     /// The node's name, or empty if it has left the cluster.
     pub node: String,
     /// The cluster's record of the volume, if any.
-    pub known: Option<Volume>,
+    pub record: Option<Volume>,
     /// The volume as its node reported it, if it did.
-    pub seen: Option<VolumeSeen>,
+    pub observed: Option<EngineVolume>,
     /// Whether the node was queried and responded.
-    pub answered: bool,
+    pub node_responded: bool,
     /// The name of the service that owns the data, or empty if that service was removed.
     pub service: String,
     /// The name of the stack that created the volume, or empty.
@@ -43,7 +43,7 @@ pub struct VolumeRow {
 
 /// A volume as reported by the Engine on its node.
 #[derive(Debug, Clone, Default)]
-pub struct VolumeSeen {
+pub struct EngineVolume {
     /// `local`, or the name of a plugin.
     pub driver: String,
     /// The driver options.
@@ -62,16 +62,16 @@ pub struct VolumeSeen {
 
 /// Whether a listing includes the disk usage of each volume.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Sizes {
+pub enum VolumeSizes {
     /// Computes the sizes, which takes a few seconds.
-    Count,
+    Compute,
     /// Omits the sizes.
-    Leave,
+    Skip,
 }
 
 /// Options for a volume backup.
 #[derive(Debug, Clone, Default)]
-pub struct Backup {
+pub struct VolumeBackupOptions {
     /// The volume's name.
     pub name: String,
     /// The volume's node. May be empty if only one node has the volume.
@@ -86,7 +86,7 @@ pub struct Backup {
 
 /// Options for a volume restore.
 #[derive(Debug, Clone, Default)]
-pub struct Restore {
+pub struct VolumeRestoreOptions {
     /// The volume's name.
     pub name: String,
     /// The volume's node. May be empty if only one node has the volume.
@@ -97,7 +97,7 @@ pub struct Restore {
 
 /// A request to move volumes, or to cancel their move.
 #[derive(Debug, Clone, Default)]
-pub struct Move {
+pub struct VolumeMoveOptions {
     /// The volume names.
     pub names: Vec<String>,
     /// The source node. It may be empty if only one node has each volume.
@@ -117,19 +117,19 @@ pub struct StartedMove {
     pub services: Vec<String>,
 }
 
-impl Cluster {
+impl ClusterClient {
     /// Starts or cancels a volume move.
     ///
     /// # Errors
     /// Fails if the cluster rejects the request.
-    pub async fn move_volumes(&mut self, asked: Move) -> anyhow::Result<StartedMove> {
+    pub async fn move_volumes(&mut self, options: VolumeMoveOptions) -> anyhow::Result<StartedMove> {
         let request = wire::MoveVolumesRequest {
             request_id: request_id(),
-            names: asked.names,
-            from: asked.from,
-            cancel: asked.to.is_none(),
-            to: asked.to.unwrap_or_default(),
-            remove_source: asked.remove_source,
+            names: options.names,
+            from: options.from,
+            cancel: options.to.is_none(),
+            to: options.to.unwrap_or_default(),
+            remove_source: options.remove_source,
         };
         let response = self.call(request, async |c, r| c.move_volumes(r).await).await?;
         Ok(StartedMove {
@@ -157,13 +157,13 @@ impl Cluster {
         if response.index < started.index {
             return Ok(None);
         }
-        let known = response
+        let records = response
             .volumes
             .into_iter()
             .filter_map(|row| Some((row.known?, row.hostname)));
-        let moved = known.filter(|(volume, _)| started.volume_ids.contains(&volume.id));
+        let moved = records.filter(|(volume, _)| started.volume_ids.contains(&volume.id));
         moved
-            .map(|(volume, node)| Ok((read(volume)?, node)))
+            .map(|(volume, node)| Ok((decode(volume)?, node)))
             .collect::<anyhow::Result<_>>()
             .map(Some)
     }
@@ -172,18 +172,18 @@ impl Cluster {
     ///
     /// # Errors
     /// Fails if a filter is unknown or no manager responds.
-    pub async fn volumes(&mut self, filters: Vec<String>, sizes: Sizes) -> anyhow::Result<Volumes> {
+    pub async fn volumes(&mut self, filters: Vec<String>, sizes: VolumeSizes) -> anyhow::Result<VolumeList> {
         let request = wire::ListVolumesRequest {
             filters,
             stale: self.freshness.is_stale(),
-            sizes: sizes == Sizes::Count,
+            sizes: sizes == VolumeSizes::Compute,
         };
-        let answer = self.call(request, async |c, r| c.list_volumes(r).await).await?;
-        let rows = answer.volumes.into_iter().map(row);
-        let silent = answer.silent.into_iter().map(|node| (node.hostname, node.why));
-        Ok(Volumes {
+        let response = self.call(request, async |c, r| c.list_volumes(r).await).await?;
+        let rows = response.volumes.into_iter().map(row);
+        let unresponsive = response.silent.into_iter().map(|node| (node.hostname, node.why));
+        Ok(VolumeList {
             rows: rows.collect::<anyhow::Result<_>>()?,
-            silent: silent.collect(),
+            unresponsive: unresponsive.collect(),
         })
     }
 
@@ -191,14 +191,14 @@ impl Cluster {
     ///
     /// # Errors
     /// Fails if the volume is in use or its node does not respond.
-    pub async fn remove_volume(&mut self, name: &str, node: &str) -> anyhow::Result<Created> {
+    pub async fn remove_volume(&mut self, name: &str, node: &str) -> anyhow::Result<WriteResult> {
         let request = wire::RemoveVolumeRequest {
             request_id: request_id(),
             name: name.to_owned(),
             node: node.to_owned(),
         };
-        let done = self.call(request, async |c, r| c.remove_volume(r).await).await?;
-        Ok(created(name.to_owned(), done.index, done.warnings))
+        let response = self.call(request, async |c, r| c.remove_volume(r).await).await?;
+        Ok(write_result(name.to_owned(), response.index, response.warnings))
     }
 
     /// Streams an archive of a volume's files. The archive is complete only if it ends as
@@ -208,19 +208,19 @@ impl Cluster {
     /// Fails if the volume does not exist or is in use.
     pub async fn backup_volume(
         &mut self,
-        asked: &Backup,
+        options: &VolumeBackupOptions,
     ) -> anyhow::Result<impl Stream<Item = anyhow::Result<Vec<u8>>> + use<>> {
-        self.find_leader().await?;
+        self.wait_for_leader().await?;
         let request = wire::BackupVolumeRequest {
-            name: asked.name.clone(),
-            node: asked.node.clone(),
-            live: asked.live,
-            before: asked.before.clone(),
-            after: asked.after.clone(),
+            name: options.name.clone(),
+            node: options.node.clone(),
+            live: options.live,
+            before: options.before.clone(),
+            after: options.after.clone(),
         };
-        let pieces = self.control.backup_volume(request).await;
-        let pieces = pieces.map_err(|status| explain(&status))?.into_inner();
-        Ok(pieces.map(|piece| piece.map(|piece| piece.bytes).map_err(|status| explain(&status))))
+        let chunks = self.control.backup_volume(request).await;
+        let chunks = chunks.map_err(|status| status_to_error(&status))?.into_inner();
+        Ok(chunks.map(|chunk| chunk.map(|chunk| chunk.bytes).map_err(|status| status_to_error(&status))))
     }
 
     /// Restores a volume atomically from an archive, sent in chunks of at most 64 KiB.
@@ -230,24 +230,24 @@ impl Cluster {
     /// incomplete.
     pub async fn restore_volume(
         &mut self,
-        asked: &Restore,
-        pieces: impl Stream<Item = Vec<u8>> + Send + 'static,
-    ) -> anyhow::Result<Created> {
-        self.find_leader().await?;
+        options: &VolumeRestoreOptions,
+        chunks: impl Stream<Item = Vec<u8>> + Send + 'static,
+    ) -> anyhow::Result<WriteResult> {
+        self.wait_for_leader().await?;
         let start = wire::RestoreVolumeStart {
             request_id: request_id(),
-            name: asked.name.clone(),
-            node: asked.node.clone(),
-            replace: asked.replace,
+            name: options.name.clone(),
+            node: options.node.clone(),
+            replace: options.replace,
         };
         let start = futures::stream::iter([up::Message::Start(start)]);
-        let said = start.chain(pieces.map(up::Message::Piece));
-        let said = said.map(|message| wire::RestoreVolumeUp {
+        let requests = start.chain(chunks.map(up::Message::Piece));
+        let requests = requests.map(|message| wire::RestoreVolumeUp {
             message: Some(message),
         });
-        let done = self.control.restore_volume(said).await;
-        let done = done.map_err(|status| explain(&status))?.into_inner();
-        Ok(created(asked.name.clone(), done.index, done.warnings))
+        let response = self.control.restore_volume(requests).await;
+        let response = response.map_err(|status| status_to_error(&status))?.into_inner();
+        Ok(write_result(options.name.clone(), response.index, response.warnings))
     }
 }
 
@@ -256,23 +256,23 @@ fn row(row: wire::VolumeRow) -> anyhow::Result<VolumeRow> {
         name: row.name,
         node_id: row.node_id,
         node: row.hostname,
-        known: row.known.map(read).transpose()?,
-        seen: row.seen.map(seen),
-        answered: row.answered,
+        record: row.known.map(decode).transpose()?,
+        observed: row.seen.map(engine_volume),
+        node_responded: row.answered,
         service: row.service_name,
         stack: row.stack_name,
     })
 }
 
-fn seen(seen: wire::VolumeSeen) -> VolumeSeen {
-    let users = seen.users.into_iter().filter(|user| !user.ended);
-    VolumeSeen {
-        driver: seen.driver,
-        options: seen.options,
-        labels: seen.labels,
-        mountpoint: seen.mountpoint,
-        created_at: Timestamp::from_ms(seen.created_at_ms),
-        size_bytes: seen.size_bytes,
+fn engine_volume(engine_volume: wire::VolumeSeen) -> EngineVolume {
+    let users = engine_volume.users.into_iter().filter(|user| !user.ended);
+    EngineVolume {
+        driver: engine_volume.driver,
+        options: engine_volume.options,
+        labels: engine_volume.labels,
+        mountpoint: engine_volume.mountpoint,
+        created_at: Timestamp::from_ms(engine_volume.created_at_ms),
+        size_bytes: engine_volume.size_bytes,
         users: users.map(|user| user.container).collect(),
     }
 }

@@ -3,7 +3,7 @@
 use shoal_proto::time::Timestamp;
 use shoal_proto::wire;
 
-use super::Cluster;
+use super::ClusterClient;
 
 /// An explanation of the state of a task, service or node.
 #[derive(Debug, Clone, Default)]
@@ -19,28 +19,28 @@ pub struct Explanation {
     /// Other relevant facts, one line each.
     pub facts: Vec<String>,
     /// For a pending task, the scheduler's result for each node, closest to fitting first.
-    pub verdicts: Vec<Verdict>,
+    pub filter_results: Vec<NodeFilterResult>,
     /// The number of nodes omitted from that list.
-    pub verdicts_left_out: u64,
+    pub omitted_nodes: u64,
     /// Suggested fixes, closest first. Any one of them makes the task schedulable.
     pub fixes: Vec<Fix>,
     /// Deviations from the desired state.
-    pub matters: Vec<Matter>,
+    pub issues: Vec<Issue>,
     /// The events that led to this state, oldest first.
-    pub causes: Vec<Cause>,
+    pub causes: Vec<CausalLink>,
     /// The Raft index of the response.
     pub index: u64,
 }
 
 /// Whether one node can run a pending task, and why not.
 #[derive(Debug, Clone, Default)]
-pub struct Verdict {
+pub struct NodeFilterResult {
     /// The node ID.
     pub node: String,
     /// The node's hostname.
     pub name: String,
     /// Every reason why the node is unsuitable. Empty if it could run the task.
-    pub words: Vec<String>,
+    pub obstacles: Vec<String>,
     /// The resources of which the node has too little.
     pub shortfalls: Vec<Shortfall>,
 }
@@ -49,13 +49,13 @@ pub struct Verdict {
 #[derive(Debug, Clone, Default)]
 pub struct Shortfall {
     /// `cpus` (in billionths of a core), `memory` (in bytes) or `pids`.
-    pub what: String,
+    pub resource: String,
     /// The amount that the task requires.
-    pub needs: u64,
+    pub required: u64,
     /// The amount available on the node.
     pub free: u64,
     /// The node's total capacity.
-    pub has: u64,
+    pub capacity: u64,
     /// The amount by which the node falls short.
     pub missing: u64,
 }
@@ -64,14 +64,14 @@ pub struct Shortfall {
 #[derive(Debug, Clone, Default)]
 pub struct Fix {
     /// A description of the fix.
-    pub words: String,
+    pub description: String,
     /// The commands that apply it.
     pub commands: Vec<String>,
 }
 
 /// One deviation from the desired state.
 #[derive(Debug, Clone, Default)]
-pub struct Matter {
+pub struct Issue {
     /// The affected slot, such as `web.2`.
     pub name: String,
     /// The task ID, or empty if there is no task.
@@ -79,86 +79,86 @@ pub struct Matter {
     /// The node's name, or empty if there is no node.
     pub node: String,
     /// A one-word status.
-    pub stands: String,
+    pub status: String,
     /// The reason for that status.
     pub reason: String,
 }
 
 /// One event in the chain that led to the current state.
 #[derive(Debug, Clone)]
-pub struct Cause {
+pub struct CausalLink {
     /// When the event occurred.
     pub at: Timestamp,
     /// A description of the event.
-    pub what: String,
+    pub description: String,
 }
 
-impl Cluster {
+impl ClusterClient {
     /// Explains the state of a task, service or node. An empty `kind` matches any of the three.
     ///
     /// # Errors
-    /// Fails if `wanted` matches no object or is ambiguous.
-    pub async fn why(&mut self, wanted: &str, kind: &str) -> anyhow::Result<Explanation> {
+    /// Fails if `name_or_id` matches no object or is ambiguous.
+    pub async fn why(&mut self, name_or_id: &str, kind: &str) -> anyhow::Result<Explanation> {
         let request = wire::GetExplanationRequest {
-            r#ref: wanted.to_owned(),
+            r#ref: name_or_id.to_owned(),
             stale: self.freshness.is_stale(),
             kind: kind.to_owned(),
         };
-        let said = self
+        let response = self
             .call(request, async |c, r| c.get_explanation(r).await)
             .await?;
         Ok(Explanation {
-            kind: said.kind,
-            id: said.id,
-            name: said.name,
-            summary: said.summary,
-            facts: said.facts,
-            verdicts: said.verdicts.into_iter().map(verdict).collect(),
-            verdicts_left_out: said.verdicts_left_out,
-            fixes: said.fixes.into_iter().map(fix).collect(),
-            matters: said.matters.into_iter().map(matter).collect(),
-            causes: said.causes.into_iter().map(cause).collect(),
-            index: said.index,
+            kind: response.kind,
+            id: response.id,
+            name: response.name,
+            summary: response.summary,
+            facts: response.facts,
+            filter_results: response.verdicts.into_iter().map(filter_result).collect(),
+            omitted_nodes: response.verdicts_left_out,
+            fixes: response.fixes.into_iter().map(fix).collect(),
+            issues: response.matters.into_iter().map(issue).collect(),
+            causes: response.causes.into_iter().map(cause).collect(),
+            index: response.index,
         })
     }
 }
 
-fn verdict(said: wire::NodeVerdict) -> Verdict {
-    let short = |short: wire::Shortfall| Shortfall {
-        what: short.what,
-        needs: short.needs,
-        free: short.free,
-        has: short.has,
-        missing: short.missing,
+fn filter_result(message: wire::NodeVerdict) -> NodeFilterResult {
+    let shortfall = |shortfall: wire::Shortfall| Shortfall {
+        resource: shortfall.what,
+        required: shortfall.needs,
+        free: shortfall.free,
+        capacity: shortfall.has,
+        missing: shortfall.missing,
     };
-    Verdict {
-        node: said.node_id,
-        name: said.hostname,
-        words: said.words,
-        shortfalls: said.shortfalls.into_iter().map(short).collect(),
+    NodeFilterResult {
+        node: message.node_id,
+        name: message.hostname,
+        obstacles: message.words,
+        shortfalls: message.shortfalls.into_iter().map(shortfall).collect(),
     }
 }
 
 fn fix(fix: wire::Fix) -> Fix {
     Fix {
-        words: fix.words,
+        description: fix.words,
         commands: fix.commands,
     }
 }
 
-fn matter(matter: wire::Matter) -> Matter {
-    Matter {
-        name: matter.name,
-        task: matter.task_id,
-        node: matter.node_name,
-        stands: matter.stands,
-        reason: matter.reason,
+fn issue(issue: wire::Matter) -> Issue {
+    Issue {
+        name: issue.name,
+        task: issue.task_id,
+        node: issue.node_name,
+        status: issue.stands,
+        reason: issue.reason,
     }
 }
 
-fn cause(link: wire::CausalLink) -> Cause {
-    Cause {
+fn cause(link: wire::CausalLink) -> CausalLink {
+    CausalLink {
         at: Timestamp::from_ms(link.at_ms),
-        what: link.what,
+        description: link.what,
     }
 }

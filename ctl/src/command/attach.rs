@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 use clap::Args;
 use shoal_proto::reason::Reason;
 use shoal_proto::service::Service;
-use shoal_proto::stack::{OutcomeState, Stack, StackRevision};
-use shoal_proto::update::Direction;
+use shoal_proto::stack::{DeployState, Stack, StackRevision};
+use shoal_proto::update::RolloutDirection;
 
 use super::stack_outcome;
-use crate::client::StackDeployed;
-use crate::exit::{Ends, Exit};
+use crate::client::DeployResult;
+use crate::exit::{ExitError, Exit};
 use crate::session::Session;
 use crate::wait::{self, Goal, WaitArgs};
 
@@ -45,7 +45,7 @@ pub(super) async fn services(session: &Session, args: ServiceWaitArgs) -> anyhow
         }
         wait::all(&mut cluster, goals, args.wait).await
     };
-    args.wait.carry_out(attach).await
+    args.wait.run(attach).await
 }
 
 /// Selects the wait goal for a service. A rollback counts as a failure unless an operator requested it.
@@ -53,7 +53,7 @@ fn goal(service: &Service) -> Goal {
     let rollback = service
         .rollout
         .as_ref()
-        .filter(|rollout| rollout.direction == Direction::Rollback);
+        .filter(|rollout| rollout.direction == RolloutDirection::Rollback);
     match rollback.map(|rollback| &rollback.reason) {
         Some(None | Some(Reason::Operator(_))) => Goal::Settled,
         _ => Goal::Converged,
@@ -64,38 +64,38 @@ pub(super) async fn stack(session: &Session, args: StackWaitArgs) -> anyhow::Res
     let attach = async {
         let mut cluster = session.cluster().await?;
         let stack = cluster.stack(&args.stack).await?;
-        let Some(revision) = newest_deploy(&stack) else {
-            return Err(Ends::with(
-                Exit::Refused,
+        let Some(revision) = latest_deploy(&stack) else {
+            return Err(ExitError::with(
+                Exit::Failure,
                 format!("stack {} has no deploy to wait for", stack.name),
             ));
         };
         let state = revision.outcome.as_ref().map(|outcome| outcome.state);
         let rows = cluster.services(vec![format!("stack={}", stack.name)]).await?;
         let goals = rows.iter().map(|row| {
-            let goal = if state == Some(OutcomeState::Converged) {
-                Goal::Found
+            let goal = if state == Some(DeployState::Converged) {
+                Goal::Unchanged
             } else {
                 goal(&row.service)
             };
             (row.service.id.to_string(), goal)
         });
-        let deploy = StackDeployed::of_revision(&stack, revision.number);
-        stack_outcome::follow(&mut cluster, &deploy, goals.collect(), args.wait).await
+        let deploy = DeployResult::from_revision(&stack, revision.number);
+        stack_outcome::wait_and_report(&mut cluster, &deploy, goals.collect(), args.wait).await
     };
-    args.wait.carry_out(attach).await
+    args.wait.run(attach).await
 }
 
 /// Returns the latest revision, or the failed revision before it if the latest is its automatic rollback.
-fn newest_deploy(stack: &Stack) -> Option<&StackRevision> {
-    let was_undone = |revision: &StackRevision| {
+fn latest_deploy(stack: &Stack) -> Option<&StackRevision> {
+    let was_rolled_back = |revision: &StackRevision| {
         revision
             .outcome
             .as_ref()
-            .is_some_and(|outcome| outcome.state == OutcomeState::RolledBack)
+            .is_some_and(|outcome| outcome.state == DeployState::RolledBack)
     };
     match stack.revisions.as_slice() {
-        [.., failed, newest] if newest.restores.is_some() && was_undone(failed) => Some(failed),
+        [.., failed, newest] if newest.restores.is_some() && was_rolled_back(failed) => Some(failed),
         revisions => revisions.last(),
     }
 }

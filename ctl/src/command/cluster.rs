@@ -4,30 +4,30 @@ use clap::{Args, Subcommand, ValueEnum};
 use serde_json::json;
 use shoal_proto::limits::ONE_USE_TOKEN_MS;
 
-use super::timed::Timed;
-use super::{ShownArgs, cluster_backup, cluster_keys, cluster_status, cluster_update, version};
+use super::timed::WithTimeout;
+use super::{InspectFormatArgs, cluster_backup, cluster_keys, cluster_status, cluster_update, version};
 use crate::client::TokenKind;
 use crate::confirm::ConfirmArgs;
-use crate::exit::{Ends, Exit};
-use crate::render::output::say;
+use crate::exit::{ExitError, Exit};
+use crate::render::output::write_stdout;
 use crate::session::Session;
-use crate::values::{duration_ms, show_duration};
+use crate::values::{parse_duration_ms, format_duration};
 
 /// Subcommands of `shoal cluster`.
 #[derive(Debug, Subcommand)]
-pub enum Command {
+pub enum ClusterCommand {
     /// Show the health of the cluster and the state of its managers and nodes
     #[command(
         after_help = "Examples:\n  shoal cluster status --check\n  shoal cluster status --format json\n  shoal cluster status --stale"
     )]
-    Status(cluster_status::StatusArgs),
+    Status(cluster_status::ClusterStatusArgs),
     /// Display the cluster settings
-    Inspect(ShownArgs),
+    Inspect(InspectFormatArgs),
     /// Update the cluster settings
     #[command(
         after_help = "Examples:\n  shoal cluster update --dispatcher-heartbeat 1s\n  shoal cluster update --log-driver local --log-opt max-size=10m"
     )]
-    Update(Box<cluster_update::UpdateArgs>),
+    Update(Box<cluster_update::ClusterUpdateArgs>),
     /// Print the join token for a worker, manager or operator
     #[command(
         after_help = "Examples:\n  shoal cluster join-token worker --rotate\n  shoal cluster join-token worker --one-use --valid 30m"
@@ -49,7 +49,7 @@ pub enum Command {
     Upgrade(version::UpgradeArgs),
     /// Write an encrypted backup of the cluster state
     #[command(after_help = cluster_backup::HELP)]
-    Backup(Timed<cluster_backup::BackupArgs>),
+    Backup(WithTimeout<cluster_backup::ClusterBackupArgs>),
     /// Verify a backup offline and print its time, index, version and contents
     #[command(
         after_help = "Example:\n  shoal cluster inspect-backup --passphrase-file passphrase.txt cluster.age"
@@ -99,11 +99,11 @@ pub enum TokenRole {
     Operator,
 }
 
-impl Command {
+impl ClusterCommand {
     pub(crate) async fn run(self, session: &Session) -> anyhow::Result<Exit> {
         match self {
             Self::Status(args) => cluster_status::run(session, args).await,
-            Self::Inspect(shown) => inspect(session, &shown).await,
+            Self::Inspect(format) => inspect(session, &format).await,
             Self::Update(args) => cluster_update::run(session, *args).await,
             Self::JoinToken(args) => join_token(session, args).await,
             Self::Ca(args) => cluster_keys::ca(session, args).await,
@@ -120,24 +120,24 @@ impl Command {
 async fn resume(session: &Session, force: bool) -> anyhow::Result<Exit> {
     let mut cluster = session.cluster().await?;
     if cluster.status().await?.paused.is_none() {
-        say("Scheduling is not paused.\n");
-        return Ok(Exit::Done);
+        write_stdout("Scheduling is not paused.\n");
+        return Ok(Exit::Success);
     }
     cluster.resume(force).await?;
-    say("Scheduling is resumed.\n");
+    write_stdout("Scheduling is resumed.\n");
     super::warn(&cluster.status().await?.warnings);
-    Ok(Exit::Done)
+    Ok(Exit::Success)
 }
 
-async fn inspect(session: &Session, shown: &ShownArgs) -> anyhow::Result<Exit> {
+async fn inspect(session: &Session, format: &InspectFormatArgs) -> anyhow::Result<Exit> {
     let status = session.cluster().await?.status().await?;
-    let found = json!({
+    let data = json!({
         "ID": status.id,
         "Version": {"Index": status.version},
-        "Spec": cluster_update::as_data(&status.spec),
+        "Spec": cluster_update::to_json(&status.spec),
     });
-    say(&shown.text(vec![found])?);
-    Ok(Exit::Done)
+    write_stdout(&format.render(vec![data])?);
+    Ok(Exit::Success)
 }
 
 async fn purge(session: &Session, confirm: ConfirmArgs) -> anyhow::Result<Exit> {
@@ -145,8 +145,8 @@ async fn purge(session: &Session, confirm: ConfirmArgs) -> anyhow::Result<Exit> 
         .confirm("Containers that only the lost managers knew of are removed on all nodes")
         .await?;
     session.cluster().await?.purge().await?;
-    say("They are being removed; on a node that is away, when it is back.\n");
-    Ok(Exit::Done)
+    write_stdout("They are being removed; on a node that is away, when it is back.\n");
+    Ok(Exit::Success)
 }
 
 async fn join_token(session: &Session, args: JoinTokenArgs) -> anyhow::Result<Exit> {
@@ -158,11 +158,11 @@ async fn join_token(session: &Session, args: JoinTokenArgs) -> anyhow::Result<Ex
     let kind = args.kind()?;
     let token = session.cluster().await?.join_token(role, kind).await?;
     if args.quiet {
-        say(&format!("{}\n", token.token));
-        return Ok(Exit::Done);
+        write_stdout(&format!("{}\n", token.token));
+        return Ok(Exit::Success);
     }
     let manager = token.managers.first().map_or("ADDR", String::as_str);
-    let how = match args.role {
+    let join_command = match args.role {
         TokenRole::Worker => format!("shoal-agent join {manager} --token {}", token.token),
         TokenRole::Manager => format!("shoal-manager join {manager} --token {}", token.token),
         TokenRole::Operator => format!(
@@ -171,21 +171,21 @@ async fn join_token(session: &Session, args: JoinTokenArgs) -> anyhow::Result<Ex
         ),
     };
     if args.rotate {
-        say(&format!(
+        write_stdout(&format!(
             "The {role} token was replaced; the old one admits nobody any more.\n\n"
         ));
     }
-    let place = if matches!(args.role, TokenRole::Operator) {
+    let machine = if matches!(args.role, TokenRole::Operator) {
         "workstation"
     } else {
         "host"
     };
-    let once = match kind {
-        TokenKind::OneUse { good_ms } => format!(" within {}, once", show_duration(good_ms)),
+    let limit = match kind {
+        TokenKind::OneUse { lifetime_ms } => format!(" within {}, once", format_duration(lifetime_ms)),
         TokenKind::Current | TokenKind::Rotated => String::new(),
     };
-    say(&format!("To add a {place}, run there{once}:\n\n    {how}\n"));
-    Ok(Exit::Done)
+    write_stdout(&format!("To add a {machine}, run there{limit}:\n\n    {join_command}\n"));
+    Ok(Exit::Success)
 }
 
 impl JoinTokenArgs {
@@ -197,11 +197,11 @@ impl JoinTokenArgs {
                 TokenKind::Current
             });
         }
-        let good_ms = duration_ms(&self.valid)?;
-        if !ONE_USE_TOKEN_MS.contains(&good_ms) {
+        let lifetime_ms = parse_duration_ms(&self.valid)?;
+        if !ONE_USE_TOKEN_MS.contains(&lifetime_ms) {
             let message = format!("--valid {}: a one-use token is good for 1s to 720h", self.valid);
-            return Err(Ends::with(Exit::Usage, message));
+            return Err(ExitError::with(Exit::Usage, message));
         }
-        Ok(TokenKind::OneUse { good_ms })
+        Ok(TokenKind::OneUse { lifetime_ms })
     }
 }

@@ -13,11 +13,11 @@ use shoal_proto::cluster_backup::{self, Encryption, KeyFiles, Manifest, Passphra
 
 use super::output_file::OutputFile;
 use crate::clock;
-use crate::exit::{Ends, Exit};
+use crate::exit::{ExitError, Exit};
 use crate::render::inspect;
-use crate::render::output::{Format, FormatArgs, say};
+use crate::render::output::{Format, FormatArgs, write_stdout};
 use crate::session::Session;
-use crate::values::show_bytes;
+use crate::values::format_bytes;
 
 pub(super) const HELP: &str = "\
 The backup holds the whole state of the cluster, including its secrets and its CA key, and is always encrypted in the age
@@ -33,7 +33,7 @@ const NAME_FORMAT: &str = "shoal-%Y%m%dT%H%M%SZ.age";
 /// Arguments of `cluster backup`.
 #[derive(Debug, Args)]
 #[command(group(ArgGroup::new("destination").required(true)))]
-pub struct BackupArgs {
+pub struct ClusterBackupArgs {
     /// File to write, or - for standard output
     #[arg(short, long, value_name = "FILE", value_hint = ValueHint::FilePath, group = "destination")]
     output: Option<PathBuf>,
@@ -67,14 +67,14 @@ pub struct InspectBackupArgs {
     file: PathBuf,
 }
 
-pub(super) async fn backup(session: &Session, args: BackupArgs) -> anyhow::Result<Exit> {
-    let encryption = encryption(&args).map_err(|error| Ends::with(Exit::Usage, error.to_string()))?;
+pub(super) async fn backup(session: &Session, args: ClusterBackupArgs) -> anyhow::Result<Exit> {
+    let encryption = encryption(&args).map_err(|error| ExitError::with(Exit::Usage, error.to_string()))?;
     let path = args
         .output
-        .or_else(|| args.directory.as_deref().map(timestamped))
+        .or_else(|| args.directory.as_deref().map(timestamped_path))
         .expect("clap requires one");
     if path == Path::new("-") && io::stdout().is_terminal() {
-        return Err(Ends::with(
+        return Err(ExitError::with(
             Exit::Usage,
             "a backup is binary: redirect standard output, or name a file",
         ));
@@ -84,24 +84,24 @@ pub(super) async fn backup(session: &Session, args: BackupArgs) -> anyhow::Resul
     let saving = async { save(session.cluster().await?.backup().await?, encryption, output).await };
     let (manifest, size) = tokio::select! {
         saved = saving => saved.with_context(|| format!("no backup was written to {}", path.display()))?,
-        _ = tokio::signal::ctrl_c() => return Err(Ends::with(Exit::Interrupted, "interrupted; no backup was written")),
+        _ = tokio::signal::ctrl_c() => return Err(ExitError::with(Exit::Interrupted, "interrupted; no backup was written")),
     };
-    anstream::eprintln!("{manifest}Size:      {}", show_bytes(size));
+    anstream::eprintln!("{manifest}Size:      {}", format_bytes(size));
     if is_file {
-        say(&format!("{}\n", path.display()));
+        write_stdout(&format!("{}\n", path.display()));
     }
     if let Some((directory, keep)) = args.directory.zip(args.keep) {
         prune(&directory, &path, keep)
             .context("the backup is complete, but older ones could not be deleted")?;
     }
-    Ok(Exit::Done)
+    Ok(Exit::Success)
 }
 
 fn at_least_one(text: &str) -> Result<NonZero<usize>, &'static str> {
     text.parse().map_err(|_| "must be a whole number, 1 or more")
 }
 
-fn encryption(args: &BackupArgs) -> anyhow::Result<Encryption> {
+fn encryption(args: &ClusterBackupArgs) -> anyhow::Result<Encryption> {
     if !args.recipient.is_empty() {
         return Ok(Encryption::to_recipients(&args.recipient)?);
     }
@@ -129,7 +129,7 @@ fn prompt(label: &str) -> io::Result<String> {
     terminal.read_secure_line()
 }
 
-fn timestamped(directory: &Path) -> PathBuf {
+fn timestamped_path(directory: &Path) -> PathBuf {
     let now = i64::try_from(clock::now().as_ms())
         .ok()
         .and_then(|ms| jiff::Timestamp::from_millisecond(ms).ok());
@@ -190,8 +190,8 @@ pub(super) fn inspect(args: &InspectBackupArgs) -> anyhow::Result<Exit> {
     };
     let manifest = cluster_backup::read(&args.file, keys, || prompt("Passphrase"), &mut io::sink())?;
     if args.output.format == Format::Table {
-        say(&manifest.to_string());
-        return Ok(Exit::Done);
+        write_stdout(&manifest.to_string());
+        return Ok(Exit::Success);
     }
     let contents: serde_json::Map<_, _> = manifest
         .contents
@@ -207,8 +207,8 @@ pub(super) fn inspect(args: &InspectBackupArgs) -> anyhow::Result<Exit> {
         "Contents": contents,
         "Stacks": manifest.stacks,
     });
-    say(&format!("{data}\n"));
-    Ok(Exit::Done)
+    write_stdout(&format!("{data}\n"));
+    Ok(Exit::Success)
 }
 
 #[cfg(test)]

@@ -6,15 +6,15 @@ use anyhow::bail;
 use clap::Args;
 use tokio::time::{Instant, sleep};
 
-use crate::client::{Cluster, LockChange};
+use crate::client::{ClusterClient, AutolockChange};
 use crate::confirm::ConfirmArgs;
-use crate::exit::{Ends, Exit};
-use crate::render::output::say;
+use crate::exit::{ExitError, Exit};
+use crate::render::output::write_stdout;
 use crate::session::Session;
-use crate::values::duration_ms;
+use crate::values::parse_duration_ms;
 
 /// Poll interval while waiting for a CA rotation.
-const LOOK_AGAIN: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Arguments of `cluster ca`.
 #[derive(Debug, Args)]
@@ -26,7 +26,7 @@ pub struct CaArgs {
     #[arg(short, long, requires = "rotate")]
     detach: bool,
     /// Stop waiting after this long without progress
-    #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = duration_ms, requires = "rotate")]
+    #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = parse_duration_ms, requires = "rotate")]
     timeout: u64,
     #[command(flatten)]
     confirm: ConfirmArgs,
@@ -46,73 +46,73 @@ pub struct UnlockKeyArgs {
 pub(super) async fn ca(session: &Session, args: CaArgs) -> anyhow::Result<Exit> {
     let mut cluster = session.cluster().await?;
     if args.rotate && cluster.ca().await?.rotation.is_none() {
-        let will = "A new root ends all join tokens, and the contexts of all other workstations";
-        args.confirm.confirm(will).await?;
+        let consequence = "A new root ends all join tokens, and the contexts of all other workstations";
+        args.confirm.confirm(consequence).await?;
         cluster.rotate_ca().await?;
     }
     if args.rotate && !args.detach {
-        wait(&mut cluster, Duration::from_millis(args.timeout)).await?;
+        wait_for_rotation(&mut cluster, Duration::from_millis(args.timeout)).await?;
     }
     let status = cluster.ca().await?;
-    if let Some(words) = status.rotation {
-        anstream::eprintln!("the root is being rotated, {words}");
+    if let Some(progress) = status.rotation {
+        anstream::eprintln!("the root is being rotated, {progress}");
     }
-    say(&status.roots);
-    Ok(Exit::Done)
+    write_stdout(&status.roots);
+    Ok(Exit::Success)
 }
 
-async fn wait(cluster: &mut Cluster, patience: Duration) -> anyhow::Result<()> {
-    let (mut said, mut since) = (String::new(), Instant::now());
-    while let Some(words) = cluster.ca().await?.rotation {
-        if words != said {
-            anstream::eprintln!("{words}");
-            (said, since) = (words, Instant::now());
-        } else if since.elapsed() > patience {
-            let way_out = "it goes on when they are back, or removed with `shoal node rm --force`";
-            return Err(Ends::with(
+async fn wait_for_rotation(cluster: &mut ClusterClient, timeout: Duration) -> anyhow::Result<()> {
+    let (mut last_progress, mut since) = (String::new(), Instant::now());
+    while let Some(progress) = cluster.ca().await?.rotation {
+        if progress != last_progress {
+            anstream::eprintln!("{progress}");
+            (last_progress, since) = (progress, Instant::now());
+        } else if since.elapsed() > timeout {
+            let remedy = "it goes on when they are back, or removed with `shoal node rm --force`";
+            return Err(ExitError::with(
                 Exit::TimedOut,
-                format!("the rotation stands at {words}: {way_out}"),
+                format!("the rotation stands at {progress}: {remedy}"),
             ));
         }
-        sleep(LOOK_AGAIN).await;
+        sleep(POLL_INTERVAL).await;
     }
     Ok(())
 }
 
 pub(super) async fn unlock_key(session: &Session, args: UnlockKeyArgs) -> anyhow::Result<Exit> {
-    let how = if args.rotate {
-        LockChange::Rotate
+    let change = if args.rotate {
+        AutolockChange::Rotate
     } else {
-        LockChange::None
+        AutolockChange::None
     };
-    let (key, warnings) = session.cluster().await?.autolock(how).await?;
+    let (key, warnings) = session.cluster().await?.autolock(change).await?;
     let Some(key) = key else {
         bail!("there is no unlock key: `shoal cluster update --autolock` makes one");
     };
-    say(&if args.quiet {
+    write_stdout(&if args.quiet {
         format!("{key}\n")
     } else {
-        to_keep(&key)
+        unlock_key_notice(&key)
     });
     if args.rotate && !args.quiet {
-        say("Keep the key before, too, until each manager has been unlocked with this one.\n");
+        write_stdout("Keep the key before, too, until each manager has been unlocked with this one.\n");
     }
     super::warn(&warnings);
-    Ok(Exit::Done)
+    Ok(Exit::Success)
 }
 
 /// Enables or disables autolock, and prints the unlock key if there is one.
-pub(super) async fn set_autolock(cluster: &mut Cluster, how: LockChange) -> anyhow::Result<()> {
-    let (key, warnings) = cluster.autolock(how).await?;
-    say(&key.map_or_else(
+pub(super) async fn set_autolock(cluster: &mut ClusterClient, change: AutolockChange) -> anyhow::Result<()> {
+    let (key, warnings) = cluster.autolock(change).await?;
+    write_stdout(&key.map_or_else(
         || "Managers start without a key.\n".to_owned(),
-        |key| to_keep(&key),
+        |key| unlock_key_notice(&key),
     ));
     super::warn(&warnings);
     Ok(())
 }
 
-fn to_keep(key: &str) -> String {
+fn unlock_key_notice(key: &str) -> String {
     format!(
         "A manager that starts waits for `shoal-manager unlock` and this key:\n\n    {key}\n\nKeep it away from these \
          hosts. Once all managers have stopped, nothing else brings the cluster back.\n"

@@ -6,15 +6,15 @@ use shoal_proto::health::Problem;
 
 use super::{cluster_spare, warn};
 use crate::client::{ClusterStatus, ManagerRow, PausedRestore};
-use crate::exit::{Ends, Exit};
-use crate::render::output::{Format, FormatArgs, say};
-use crate::render::table::{Table, since};
+use crate::exit::{ExitError, Exit};
+use crate::render::output::{Format, FormatArgs, write_stdout};
+use crate::render::table::{Table, time_ago};
 use crate::render::{escape, inspect};
 use crate::session::Session;
 
 /// Arguments of `cluster status`.
 #[derive(Debug, Args)]
-pub struct StatusArgs {
+pub struct ClusterStatusArgs {
     /// Exit with code 8 if anything needs attention. Without quorum, the exit code is always 6
     #[arg(long)]
     check: bool,
@@ -22,28 +22,28 @@ pub struct StatusArgs {
     output: FormatArgs,
 }
 
-pub(super) async fn run(session: &Session, args: StatusArgs) -> anyhow::Result<Exit> {
+pub(super) async fn run(session: &Session, args: ClusterStatusArgs) -> anyhow::Result<Exit> {
     let status = session.cluster().await?.status().await?;
     if args.output.format == Format::Json {
-        say(&format!("{}\n", as_data(&status)));
+        write_stdout(&format!("{}\n", to_json(&status)));
     } else {
-        say(&[
+        write_stdout(&[
             health_report(&status),
             summary(&status),
             managers(&status.managers),
         ]
         .concat());
-        say(&status.paused.as_ref().map(pause_report).unwrap_or_default());
+        write_stdout(&status.paused.as_ref().map(pause_report).unwrap_or_default());
         warn(&status.warnings);
     }
     match status.health {
         _ if status.quorum_lost => Ok(Exit::NoManager),
-        Some(health) if args.check && health.state.is_problem() => Ok(Exit::Differs),
-        None if args.check => Err(Ends::with(
-            Exit::Refused,
+        Some(health) if args.check && health.state.is_problem() => Ok(Exit::CheckFailed),
+        None if args.check => Err(ExitError::with(
+            Exit::Failure,
             "the leader is too old to report health: upgrade every manager (`shoal version` lists them)",
         )),
-        _ => Ok(Exit::Done),
+        _ => Ok(Exit::Success),
     }
 }
 
@@ -60,7 +60,7 @@ fn health_report(status: &ClusterStatus) -> String {
         table.row(vec![
             format!("{kind} {name}"),
             health.state.to_string(),
-            since(health.since),
+            time_ago(health.since),
             health.reason.clone(),
         ]);
     }
@@ -69,8 +69,8 @@ fn health_report(status: &ClusterStatus) -> String {
 
 fn summary(status: &ClusterStatus) -> String {
     // Without quorum, the counts date from the last time there was one.
-    let then = if status.quorum_lost { " (last known)" } else { "" };
-    let margin = match status.managers_may_be_lost {
+    let suffix = if status.quorum_lost { " (last known)" } else { "" };
+    let fault_tolerance = match status.tolerated_manager_failures {
         _ if status.quorum_lost => "no quorum".to_owned(),
         count => format!("{count} more may be lost"),
     };
@@ -80,17 +80,17 @@ fn summary(status: &ClusterStatus) -> String {
         ("Cluster:", Some(status.id.clone())),
         (
             "Nodes:",
-            Some(format!("{} ready of {}{then}", status.nodes.0, status.nodes.1)),
+            Some(format!("{} ready of {}{suffix}", status.nodes.0, status.nodes.1)),
         ),
         (
             "Services:",
             Some(format!(
-                "{}, {} tasks running{then}",
+                "{}, {} tasks running{suffix}",
                 status.services, status.tasks_running
             )),
         ),
-        ("Managers:", Some(format!("{}; {margin}", status.managers.len()))),
-        ("Spare:", spare.map(cluster_spare::line)),
+        ("Managers:", Some(format!("{}; {fault_tolerance}", status.managers.len()))),
+        ("Spare:", spare.map(cluster_spare::format_line)),
         (
             "Autolock:",
             status
@@ -148,7 +148,7 @@ fn pause_report(paused: &PausedRestore) -> String {
     format!("{heading}\n{}", table.render())
 }
 
-fn pause_data(paused: &PausedRestore) -> serde_json::Value {
+fn pause_json(paused: &PausedRestore) -> serde_json::Value {
     let differences = paused
         .differences
         .iter()
@@ -160,10 +160,10 @@ fn pause_data(paused: &PausedRestore) -> serde_json::Value {
     })
 }
 
-fn as_data(status: &ClusterStatus) -> serde_json::Value {
+fn to_json(status: &ClusterStatus) -> serde_json::Value {
     let manager = |m: &ManagerRow| json!({"NodeID": m.node, "Hostname": m.hostname, "Addr": m.addr, "Leader": m.leader, "Reachable": m.reachable, "Voter": m.voter, "DiskFull": m.disk_full, "Version": m.version});
     let problem =
-        |one: &Problem| json!({"Kind": one.kind, "Name": one.name, "Health": inspect::health(&one.health)});
+        |entry: &Problem| json!({"Kind": entry.kind, "Name": entry.name, "Health": inspect::health(&entry.health)});
     json!({
         "ID": status.id,
         "Health": status.health.as_ref().map(inspect::health),
@@ -175,13 +175,13 @@ fn as_data(status: &ClusterStatus) -> serde_json::Value {
         "Nodes": status.nodes.1,
         "Services": status.services,
         "TasksRunning": status.tasks_running,
-        "ManagersMayBeLost": status.managers_may_be_lost,
+        "ManagersMayBeLost": status.tolerated_manager_failures,
         "Managers": status.managers.iter().map(manager).collect::<Vec<_>>(),
         "Level": status.level,
-        "Paused": status.paused.as_ref().map(pause_data),
+        "Paused": status.paused.as_ref().map(pause_json),
         "Autolock": status.autolock,
         "RootRotation": status.ca.rotation,
         "Warnings": status.warnings,
-        "Spare": status.spare.as_ref().map(cluster_spare::data),
+        "Spare": status.spare.as_ref().map(cluster_spare::to_json),
     })
 }

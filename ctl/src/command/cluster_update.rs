@@ -3,31 +3,31 @@
 use anyhow::{bail, ensure};
 use clap::{Args, ValueEnum};
 use serde_json::{Value, json};
-use shoal_proto::cluster::{ClusterSpec, Privileged};
+use shoal_proto::cluster::{ClusterSpec, PrivilegedPolicy};
 use shoal_proto::subnet::Subnet;
 
-use crate::client::LockChange;
+use crate::client::AutolockChange;
 use crate::exit::Exit;
-use crate::flags::pair;
-use crate::render::inspect::NS;
-use crate::render::output::say;
+use crate::flags::parse_key_value;
+use crate::render::inspect::NANOS_PER_MS;
+use crate::render::output::write_stdout;
 use crate::session::Session;
-use crate::values::{duration_ms, show_duration};
+use crate::values::{parse_duration_ms, format_duration};
 
 /// Arguments of `cluster update`. Omitted settings are left unchanged.
 #[derive(Debug, Args)]
-pub struct UpdateArgs {
+pub struct ClusterUpdateArgs {
     /// Interval between agent heartbeats
-    #[arg(long, value_name = "DURATION", value_parser = duration_ms)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration_ms)]
     dispatcher_heartbeat: Option<u64>,
     /// Number of missed heartbeats before a node is marked down
     #[arg(long, value_name = "N")]
     heartbeat_misses: Option<u32>,
     /// How long an Engine may be unresponsive before its node is marked down
-    #[arg(long, value_name = "DURATION", value_parser = duration_ms)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration_ms)]
     engine_grace: Option<u64>,
     /// How long an update waits for a node to acknowledge a network change
-    #[arg(long, value_name = "DURATION", value_parser = duration_ms)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration_ms)]
     ack_timeout: Option<u64>,
     /// Maximum tasks evicted from lost nodes per minute; 0 is unlimited, or 60 while over a third of the
     /// nodes are lost
@@ -44,7 +44,7 @@ pub struct UpdateArgs {
     content_history_limit: Option<u32>,
     /// Allow privileged containers, host namespaces and sensitive host mounts
     #[arg(long, value_enum)]
-    privileged: Option<Permission>,
+    privileged: Option<PrivilegedArg>,
     /// Address pool for networks without an explicit subnet, such as 10.128.0.0/9 (repeatable; replaces all
     /// pools)
     #[arg(long, value_name = "SUBNET")]
@@ -56,7 +56,7 @@ pub struct UpdateArgs {
     #[arg(long, value_name = "SUBNET")]
     overlay_subnet: Option<Subnet>,
     /// Validity period of newly issued certificates
-    #[arg(long, value_name = "DURATION", value_parser = duration_ms)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration_ms)]
     cert_expiry: Option<u64>,
     /// Require the unlock key to start a manager and decrypt its data
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
@@ -80,7 +80,7 @@ const ENGINE_DEFAULT: &str = "engine-default";
 
 /// The policy for services that request access to their host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-enum Permission {
+enum PrivilegedArg {
     /// Accept such services
     Allow,
     /// Reject such services on create and update
@@ -95,38 +95,38 @@ enum ResolveImages {
     Changed,
 }
 
-impl From<Permission> for Privileged {
-    fn from(permission: Permission) -> Self {
-        match permission {
-            Permission::Allow => Self::Allow,
-            Permission::Refuse => Self::Refuse,
+impl From<PrivilegedArg> for PrivilegedPolicy {
+    fn from(policy: PrivilegedArg) -> Self {
+        match policy {
+            PrivilegedArg::Allow => Self::Allow,
+            PrivilegedArg::Refuse => Self::Deny,
         }
     }
 }
 
-pub(super) async fn run(session: &Session, args: UpdateArgs) -> anyhow::Result<Exit> {
+pub(super) async fn run(session: &Session, args: ClusterUpdateArgs) -> anyhow::Result<Exit> {
     let mut cluster = session.cluster().await?;
     let status = cluster.status().await?;
     let mut spec = status.spec.clone();
     let lock = args
         .autolock
-        .map(|on| if on { LockChange::On } else { LockChange::Off });
+        .map(|on| if on { AutolockChange::On } else { AutolockChange::Off });
     if apply(&mut spec, args)? {
-        cluster.update_rules(&spec, status.version).await?;
-        say(&format!("{}\n", lines(&spec).trim_end()));
+        cluster.update_spec(&spec, status.version).await?;
+        write_stdout(&format!("{}\n", format_settings(&spec).trim_end()));
     } else if lock.is_none() {
         bail!("nothing to change: name a rule, such as --task-history-limit 10");
     }
-    if let Some(how) = lock {
-        super::cluster_keys::set_autolock(&mut cluster, how).await?;
+    if let Some(change) = lock {
+        super::cluster_keys::set_autolock(&mut cluster, change).await?;
     }
-    Ok(Exit::Done)
+    Ok(Exit::Success)
 }
 
 /// Applies the given flags to `spec`. Returns whether any setting was given.
-fn apply(spec: &mut ClusterSpec, args: UpdateArgs) -> anyhow::Result<bool> {
-    fn set<T>(rule: &mut T, given: Option<T>) -> bool {
-        given.map(|given| *rule = given).is_some()
+fn apply(spec: &mut ClusterSpec, args: ClusterUpdateArgs) -> anyhow::Result<bool> {
+    fn set<T>(setting: &mut T, given: Option<T>) -> bool {
+        given.map(|given| *setting = given).is_some()
     }
     let mut driver = None;
     if let Some(name) = args.log_driver {
@@ -137,7 +137,7 @@ fn apply(spec: &mut ClusterSpec, args: UpdateArgs) -> anyhow::Result<bool> {
         let options = args
             .log_opt
             .iter()
-            .map(|text| pair(text))
+            .map(|text| parse_key_value(text))
             .collect::<anyhow::Result<_>>()?;
         let name = if name == ENGINE_DEFAULT {
             String::new()
@@ -172,7 +172,7 @@ fn apply(spec: &mut ClusterSpec, args: UpdateArgs) -> anyhow::Result<bool> {
 }
 
 /// Formats the settings as human-readable text.
-pub(super) fn lines(spec: &ClusterSpec) -> String {
+pub(super) fn format_settings(spec: &ClusterSpec) -> String {
     let evictions = match spec.evictions_per_minute {
         0 => "no bound, but 60 a minute while more than a third of the nodes are lost".to_owned(),
         n => format!("at most {n} a minute"),
@@ -185,8 +185,8 @@ pub(super) fn lines(spec: &ClusterSpec) -> String {
         log.push_str(&format!(" {key}={value}"));
     }
     let privileged = match spec.privileged {
-        Privileged::Allow => "allowed",
-        Privileged::Refuse => "refused when services are made or changed",
+        PrivilegedPolicy::Allow => "allowed",
+        PrivilegedPolicy::Deny => "refused when services are made or changed",
     };
     let images = format!(
         "tags are resolved {}; unused images are {}",
@@ -203,14 +203,14 @@ pub(super) fn lines(spec: &ClusterSpec) -> String {
             "Heartbeat:",
             format!(
                 "every {}; a node is down after {} missed",
-                show_duration(spec.heartbeat_period_ms),
+                format_duration(spec.heartbeat_period_ms),
                 spec.heartbeat_misses
             ),
         ),
-        ("Engine grace:", show_duration(spec.engine_grace_ms)),
+        ("Engine grace:", format_duration(spec.engine_grace_ms)),
         (
             "Acknowledgement:",
-            format!("waited for {}", show_duration(spec.ack_timeout_ms)),
+            format!("waited for {}", format_duration(spec.ack_timeout_ms)),
         ),
         ("Evictions:", evictions),
         (
@@ -223,7 +223,7 @@ pub(super) fn lines(spec: &ClusterSpec) -> String {
         ("Privileged:", privileged.to_owned()),
         (
             "Certificates:",
-            format!("good for {}", show_duration(spec.certificate_lifetime_ms)),
+            format!("good for {}", format_duration(spec.certificate_lifetime_ms)),
         ),
         (
             "Addresses:",
@@ -243,13 +243,13 @@ pub(super) fn lines(spec: &ClusterSpec) -> String {
 }
 
 /// Formats the settings as JSON, using Docker's field names where they exist. Durations are in nanoseconds.
-pub(super) fn as_data(spec: &ClusterSpec) -> Value {
+pub(super) fn to_json(spec: &ClusterSpec) -> Value {
     json!({
         "Dispatcher": {
-            "HeartbeatPeriod": spec.heartbeat_period_ms * NS,
+            "HeartbeatPeriod": spec.heartbeat_period_ms * NANOS_PER_MS,
             "HeartbeatMisses": spec.heartbeat_misses,
-            "EngineGrace": spec.engine_grace_ms * NS,
-            "AckTimeout": spec.ack_timeout_ms * NS,
+            "EngineGrace": spec.engine_grace_ms * NANOS_PER_MS,
+            "AckTimeout": spec.ack_timeout_ms * NANOS_PER_MS,
         },
         "Orchestration": {
             "TaskHistoryRetentionLimit": spec.task_history_limit,
@@ -259,14 +259,14 @@ pub(super) fn as_data(spec: &ClusterSpec) -> Value {
         },
         "DefaultAddrPool": spec.address_pools.iter().map(ToString::to_string).collect::<Vec<_>>(),
         "Privileged": match spec.privileged {
-            Privileged::Allow => "allow",
-            Privileged::Refuse => "refuse",
+            PrivilegedPolicy::Allow => "allow",
+            PrivilegedPolicy::Deny => "refuse",
         },
         "ResolveImages": if spec.always_resolve_images { "always" } else { "changed" },
         "PruneImages": spec.prune_images,
         "SubnetSize": spec.address_pool_prefix,
         "OverlaySubnet": spec.overlay_subnet.to_string(),
-        "CAConfig": { "NodeCertExpiry": spec.certificate_lifetime_ms * NS },
+        "CAConfig": { "NodeCertExpiry": spec.certificate_lifetime_ms * NANOS_PER_MS },
         "TaskDefaults": { "LogDriver": { "Name": spec.log_driver.name, "Options": spec.log_driver.options } },
     })
 }
@@ -275,12 +275,12 @@ pub(super) fn as_data(spec: &ClusterSpec) -> Value {
 mod tests {
     use clap::Parser;
 
-    use super::{ClusterSpec, UpdateArgs, apply, lines};
+    use super::{ClusterSpec, ClusterUpdateArgs, apply, format_settings};
 
     #[derive(Debug, Parser)]
     struct Line {
         #[command(flatten)]
-        args: UpdateArgs,
+        args: ClusterUpdateArgs,
     }
 
     fn applied(line: &str) -> anyhow::Result<(ClusterSpec, bool)> {
@@ -291,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn each_rule_that_is_given_changes_and_no_other() {
+    fn each_flag_changes_only_its_setting() {
         let before = ClusterSpec::default();
         assert_eq!(applied("update").unwrap(), (before.clone(), false));
         type Change = fn(&mut ClusterSpec);
@@ -307,7 +307,7 @@ mod tests {
             ("--revision-history-limit 9", |s| s.revision_history_limit = 9),
             ("--content-history-limit 3", |s| s.content_history_limit = 3),
             ("--privileged refuse", |s| {
-                s.privileged = super::Privileged::Refuse
+                s.privileged = super::PrivilegedPolicy::Deny
             }),
             ("--cert-expiry 48h", |s| {
                 s.certificate_lifetime_ms = 48 * 3_600_000
@@ -327,19 +327,19 @@ mod tests {
             }),
         ];
         for (flags, change) in cases {
-            let mut wanted = before.clone();
-            change(&mut wanted);
+            let mut expected = before.clone();
+            change(&mut expected);
             assert_eq!(
                 applied(&format!("update {flags}")).unwrap(),
-                (wanted.clone(), true),
+                (expected.clone(), true),
                 "{flags}"
             );
-            assert_ne!(lines(&wanted), lines(&before), "{flags} shows");
+            assert_ne!(format_settings(&expected), format_settings(&before), "{flags} shows");
         }
     }
 
     #[test]
-    fn a_cluster_can_switch_to_the_engines_log_driver_which_new_clusters_use() {
+    fn engine_default_restores_the_default_log_driver() {
         let mut spec = ClusterSpec {
             log_driver: shoal_proto::container::LogDriver::bounded_default(),
             ..ClusterSpec::default()
@@ -347,11 +347,11 @@ mod tests {
         let line = Line::parse_from(["update", "--log-driver", "engine-default"]);
         apply(&mut spec, line.args).unwrap();
         assert_eq!(spec, ClusterSpec::default());
-        assert!(lines(&spec).contains("engine-default"));
+        assert!(format_settings(&spec).contains("engine-default"));
     }
 
     #[test]
-    fn an_option_without_its_driver_is_refused() {
+    fn log_opt_requires_log_driver() {
         assert!(applied("update --log-opt max-size=5m").is_err());
     }
 }

@@ -5,10 +5,10 @@ use std::ffi::OsString;
 
 use clap::{Args, Command};
 
-use crate::complete::{self, Patience, Shell, Surroundings};
-use crate::context::Contexts;
+use crate::complete::{self, CompletionTimeouts, Shell, CompletionEnv};
+use crate::context::ContextStore;
 use crate::exit::Exit;
-use crate::render::output::say;
+use crate::render::output::write_stdout;
 
 /// Help text shown after the options.
 pub const HELP: &str = "Where the script goes, for yourself (make the folder first):
@@ -41,21 +41,21 @@ pub struct CompleteArgs {
     words: Vec<OsString>,
 }
 
-pub(crate) fn script(args: &CompletionArgs) -> Exit {
-    say(args.shell.script());
-    Exit::Done
+pub(crate) fn print_script(args: &CompletionArgs) -> Exit {
+    write_stdout(args.shell.script());
+    Exit::Success
 }
 
 /// Prints the completion candidates for a partial command line. `host` is the manager to query if the line
 /// has no `--host`.
-pub(crate) async fn candidates(command: Command, host: Option<String>, args: CompleteArgs) -> Exit {
+pub(crate) async fn print_candidates(command: Command, host: Option<String>, args: CompleteArgs) -> Exit {
     let words = args.words.iter().map(|word| word.to_string_lossy().into_owned());
     let words: Vec<String> = words.collect();
-    let around = Surroundings {
-        contexts: Contexts::of_user().ok(),
+    let environment = CompletionEnv {
+        contexts: ContextStore::for_current_user().ok(),
         host: host.filter(|host| !host.is_empty()),
-        patience: Patience::default(),
+        timeouts: CompletionTimeouts::default(),
     };
-    say(&complete::answer(command, &words, &around).await);
-    Exit::Done
+    write_stdout(&complete::complete(command, &words, &environment).await);
+    Exit::Success
 }

@@ -12,23 +12,23 @@ use shoal_proto::secret::SECRET_BYTES_MAX;
 use shoal_proto::stack::ContentSpec;
 
 use super::{InspectArgs, NamesArgs, inspect_each, warn, write_each};
-use crate::client::{ContentKind, ContentRow, ContentUser, Holds};
+use crate::client::{ContentKind, ContentRow, ContentUser, ContentReference};
 use crate::content_template;
 use crate::exit::Exit;
 use crate::flags;
 use crate::render::inspect;
-use crate::render::output::{Item, ListArgs, print_list, say};
-use crate::render::table::{natural, since};
+use crate::render::output::{ListItem, ListArgs, print_list, write_stdout};
+use crate::render::table::{natural_cmp, time_ago};
 use crate::session::Session;
 
 /// Subcommands of `shoal secret` and `shoal config`.
 #[derive(Debug, Subcommand)]
-pub enum Command {
+pub enum ContentCommand {
     /// Create a secret or config from a file or standard input
     #[command(
         after_help = "Examples:\n  printf %s hunter2 | shoal secret create password -\n  shoal config create --template-driver golang site site.conf.tmpl"
     )]
-    Create(CreateArgs),
+    Create(ContentCreateArgs),
     /// List secrets or configs
     #[command(visible_alias = "list", after_help = "Filters: id, name, label")]
     Ls(ListArgs),
@@ -45,7 +45,7 @@ pub enum Command {
 
 /// Arguments of `secret create` and `config create`.
 #[derive(Debug, Args)]
-pub struct CreateArgs {
+pub struct ContentCreateArgs {
     /// Set a label
     #[arg(short, long = "label", value_name = "KEY=VALUE")]
     labels: Vec<String>,
@@ -59,9 +59,9 @@ pub struct CreateArgs {
     file: String,
 }
 
-impl CreateArgs {
+impl ContentCreateArgs {
     fn labels(&self) -> anyhow::Result<BTreeMap<String, String>> {
-        self.labels.iter().map(|l| flags::pair(l)).collect()
+        self.labels.iter().map(|l| flags::parse_key_value(l)).collect()
     }
 
     /// Reads the content. Fails if it is empty or larger than `bytes_max`.
@@ -96,7 +96,7 @@ impl CreateArgs {
     }
 }
 
-impl Command {
+impl ContentCommand {
     pub(crate) async fn run(self, session: &Session, kind: ContentKind) -> anyhow::Result<Exit> {
         match self {
             Self::Create(args) => create(session, kind, &args).await,
@@ -124,9 +124,9 @@ const fn bytes_max(kind: ContentKind) -> usize {
     }
 }
 
-async fn create(session: &Session, kind: ContentKind, args: &CreateArgs) -> anyhow::Result<Exit> {
+async fn create(session: &Session, kind: ContentKind, args: &ContentCreateArgs) -> anyhow::Result<Exit> {
     let (bytes, labels) = (args.read(bytes_max(kind))?, args.labels()?);
-    let form = content_template::form(args.template_driver.as_deref(), &bytes)?;
+    let form = content_template::validate(args.template_driver.as_deref(), &bytes)?;
     let mut cluster = session.cluster().await?;
     let digest = cluster.upload(&bytes).await?;
     let spec = ContentSpec {
@@ -137,28 +137,28 @@ async fn create(session: &Session, kind: ContentKind, args: &CreateArgs) -> anyh
     };
     let created = cluster.create_content(kind, &spec).await?;
     warn(&created.warnings);
-    say(&format!("{}\n", created.id));
-    Ok(Exit::Done)
+    write_stdout(&format!("{}\n", created.id));
+    Ok(Exit::Success)
 }
 
 async fn list(session: &Session, kind: ContentKind, args: ListArgs) -> anyhow::Result<Exit> {
-    let mut found = session.cluster().await?.contents(kind, args.filters).await?;
-    found.sort_by(|a, b| natural(&a.name, &b.name));
-    let head = ["ID", "NAME", "VERSIONS", "USED BY", "CREATED", "UPDATED"];
-    print_list(&args.print, &head, found.iter().map(item).collect())?;
-    Ok(Exit::Done)
+    let mut rows = session.cluster().await?.contents(kind, args.filters).await?;
+    rows.sort_by(|a, b| natural_cmp(&a.name, &b.name));
+    let headers = ["ID", "NAME", "VERSIONS", "USED BY", "CREATED", "UPDATED"];
+    print_list(&args.print, &headers, rows.iter().map(item).collect())?;
+    Ok(Exit::Success)
 }
 
-fn item(row: &ContentRow) -> Item {
-    Item {
+fn item(row: &ContentRow) -> ListItem {
+    ListItem {
         id: row.id.clone(),
         cells: vec![
             row.id.clone(),
             row.name.clone(),
-            ranges(row.versions.iter().map(|version| version.number)),
+            format_ranges(row.versions.iter().map(|version| version.number)),
             used_by(row),
-            since(row.meta.created_at),
-            since(row.meta.updated_at),
+            time_ago(row.meta.created_at),
+            time_ago(row.meta.updated_at),
         ],
         data: json!({
             "ID": row.id,
@@ -174,24 +174,24 @@ fn item(row: &ContentRow) -> Item {
 
 /// Returns the distinct services that currently use the secret or config.
 fn services(row: &ContentRow) -> impl Iterator<Item = &str> {
-    let now = row.users.iter().filter(|user| user.holds == Holds::Now);
-    let names: BTreeSet<&str> = now.map(|user| user.service.as_str()).collect();
+    let current = row.users.iter().filter(|user| user.reference == ContentReference::Current);
+    let names: BTreeSet<&str> = current.map(|user| user.service.as_str()).collect();
     names.into_iter()
 }
 
 /// Formats the USED BY column. Adds the version for services that are not on the latest one.
 fn used_by(row: &ContentRow) -> String {
     let newest = row.versions.last().map(|version| version.number);
-    let now = row.users.iter().filter(|user| user.holds == Holds::Now);
+    let current = row.users.iter().filter(|user| user.reference == ContentReference::Current);
     let name = |user: &ContentUser| match Some(user.version) == newest {
         true => user.service.clone(),
         false => format!("{} (version {})", user.service, user.version),
     };
-    now.map(name).collect::<Vec<_>>().join(", ")
+    current.map(name).collect::<Vec<_>>().join(", ")
 }
 
 /// Formats ascending numbers as ranges, such as `1-3, 7`.
-fn ranges(numbers: impl Iterator<Item = u64>) -> String {
+fn format_ranges(numbers: impl Iterator<Item = u64>) -> String {
     let mut runs: Vec<(u64, u64)> = Vec::new();
     for number in numbers {
         match runs.last_mut() {
@@ -199,20 +199,20 @@ fn ranges(numbers: impl Iterator<Item = u64>) -> String {
             _ => runs.push((number, number)),
         }
     }
-    let told = runs.iter().map(|(first, last)| match first == last {
+    let parts = runs.iter().map(|(first, last)| match first == last {
         true => first.to_string(),
         false => format!("{first}-{last}"),
     });
-    told.collect::<Vec<_>>().join(", ")
+    parts.collect::<Vec<_>>().join(", ")
 }
 
 #[cfg(test)]
 mod tests {
-    use super::ranges;
+    use super::format_ranges;
 
     #[test]
-    fn versions_that_follow_each_other_are_told_as_one() {
-        assert_eq!(ranges([1].into_iter()), "1");
-        assert_eq!(ranges([1, 2, 3, 7, 9, 10].into_iter()), "1-3, 7, 9-10");
+    fn formats_consecutive_versions_as_a_range() {
+        assert_eq!(format_ranges([1].into_iter()), "1");
+        assert_eq!(format_ranges([1, 2, 3, 7, 9, 10].into_iter()), "1-3, 7, 9-10");
     }
 }

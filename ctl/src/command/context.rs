@@ -4,21 +4,21 @@
 use anyhow::{Context as _, bail};
 use clap::{Args, Subcommand};
 use serde_json::json;
-use shoal_proto::identity::{Applicant, DialError, JoinError, JoinToken, Role, join, with_port};
+use shoal_proto::identity::{Applicant, DialError, JoinError, JoinToken, Role, join, with_default_port};
 
 use super::{for_each, warn};
-use crate::context::Contexts;
-use crate::exit::{Ends, Exit};
-use crate::render::output::{Item, PrintArgs, print_list, say};
+use crate::context::ContextStore;
+use crate::exit::{ExitError, Exit};
+use crate::render::output::{ListItem, PrintArgs, print_list, write_stdout};
 
 /// Subcommands of `shoal context`.
 #[derive(Debug, Subcommand)]
-pub enum Command {
+pub enum ContextCommand {
     /// Create a context: exchange a token for a certificate and store the managers' addresses
     #[command(
         after_help = "Example:\n  shoal context create prod --manager 10.0.0.11:4600 --token SHOAL-1-…"
     )]
-    Create(CreateArgs),
+    Create(ContextCreateArgs),
     /// List contexts
     #[command(visible_alias = "list")]
     Ls(PrintArgs),
@@ -41,7 +41,7 @@ pub enum Command {
 
 /// Arguments of `context create`.
 #[derive(Debug, Args)]
-pub struct CreateArgs {
+pub struct ContextCreateArgs {
     /// Name of the new context
     name: String,
     /// Address of a manager, as HOST[:PORT]
@@ -52,32 +52,32 @@ pub struct CreateArgs {
     token: String,
 }
 
-impl Command {
+impl ContextCommand {
     pub(crate) async fn run(self) -> anyhow::Result<Exit> {
-        let contexts = Contexts::of_user()?;
+        let contexts = ContextStore::for_current_user()?;
         match self {
             Self::Create(args) => create(&contexts, args).await?,
             Self::Ls(print) => list(&contexts, &print)?,
-            Self::Use { name } => contexts.choose(&name)?,
+            Self::Use { name } => contexts.set_current(&name)?,
             Self::Show => {
                 let name = contexts.current();
                 let name = name.context("no context is chosen: `shoal context use NAME` chooses one")?;
-                say(&format!("{name}\n"));
+                write_stdout(&format!("{name}\n"));
             }
             Self::Rm { names } => {
                 return for_each(&names, async |name| {
                     contexts.remove(name)?;
-                    say(&format!("{name}\n"));
+                    write_stdout(&format!("{name}\n"));
                     Ok(())
                 })
                 .await;
             }
         }
-        Ok(Exit::Done)
+        Ok(Exit::Success)
     }
 }
 
-async fn create(contexts: &Contexts, args: CreateArgs) -> anyhow::Result<()> {
+async fn create(contexts: &ContextStore, args: ContextCreateArgs) -> anyhow::Result<()> {
     let folder = contexts.folder(&args.name)?;
     if folder.path().exists() {
         bail!(
@@ -93,16 +93,16 @@ async fn create(contexts: &Contexts, args: CreateArgs) -> anyhow::Result<()> {
     };
     let token: JoinToken = text.trim().parse()?;
     let applicant = Applicant {
-        hostname: user(),
+        hostname: user_name(),
         ..Applicant::default()
     };
-    let manager = with_port(&args.manager);
+    let manager = with_default_port(&args.manager);
     let joined = join(&manager, &token, Role::Operator, applicant, None)
         .await
         .map_err(|error| match error {
-            JoinError::Dial(DialError::Unreachable { .. }) => Ends::with(Exit::NoManager, error.to_string()),
+            JoinError::Dial(DialError::Unreachable { .. }) => ExitError::with(Exit::NoManager, error.to_string()),
             // Drop the source chain, which only repeats the message.
-            other => Ends::with(Exit::Refused, other.to_string()),
+            other => ExitError::with(Exit::Failure, other.to_string()),
         })?;
     warn(&joined.warnings);
     let mut managers = joined.managers;
@@ -111,23 +111,23 @@ async fn create(contexts: &Contexts, args: CreateArgs) -> anyhow::Result<()> {
     }
     folder.write_identity(&joined.credentials, None, &managers)?;
     if contexts.current().is_none() {
-        contexts.choose(&args.name)?;
+        contexts.set_current(&args.name)?;
     }
-    say(&format!("{}\n", args.name));
+    write_stdout(&format!("{}\n", args.name));
     Ok(())
 }
 
 /// Returns the local user name, which becomes the operator's display name.
-fn user() -> String {
-    let named = ["USER", "LOGNAME", "USERNAME"]
+fn user_name() -> String {
+    let name = ["USER", "LOGNAME", "USERNAME"]
         .iter()
         .find_map(|n| std::env::var(n).ok());
-    named
+    name
         .filter(|n| !n.is_empty())
         .unwrap_or_else(|| "operator".to_owned())
 }
 
-fn list(contexts: &Contexts, print: &PrintArgs) -> anyhow::Result<()> {
+fn list(contexts: &ContextStore, print: &PrintArgs) -> anyhow::Result<()> {
     let current = contexts.current();
     let mut items = Vec::new();
     for name in contexts.names()? {
@@ -142,7 +142,7 @@ fn list(contexts: &Contexts, print: &PrintArgs) -> anyhow::Result<()> {
         } else {
             ""
         };
-        items.push(Item {
+        items.push(ListItem {
             id: name.clone(),
             cells: vec![format!("{name}{star}"), cluster.clone(), managers.clone()],
             data: json!({"Name": name, "Cluster": cluster, "Managers": managers, "Current": !star.is_empty()}),

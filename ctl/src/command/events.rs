@@ -10,18 +10,18 @@ use clap::Args;
 use serde_json::json;
 use shoal_proto::time::Timestamp;
 
-use super::log_choice::{Moment, moment_ns};
+use super::log_choice::{TimeArg, parse_time};
 use super::warn;
-use crate::client::{Begin, Cluster, News, Thing};
+use crate::client::{WatchStart, ClusterClient, WatchItem, WatchedObject};
 use crate::clock;
-use crate::exit::{Ends, Exit};
+use crate::exit::{ExitError, Exit};
 use crate::render::escape;
-use crate::render::format::{ListFormat, ReadsListFormat};
-use crate::render::output::{Heard, say};
+use crate::render::format::{ListFormat, ListFormatParser};
+use crate::render::output::{PipeState, write_stdout};
 use crate::render::table::local_time;
 use crate::session::Session;
-use crate::story::{self, Told};
-use shoal_proto::nearest::hint;
+use crate::story::{self, EventRow};
+use shoal_proto::nearest::did_you_mean;
 
 /// Help text shown after the options.
 pub const HELP: &str = "Filters: type (node, service, task, stack, secret, config, network, volume, cluster), name, service, node,\n\
@@ -30,19 +30,19 @@ pub const HELP: &str = "Filters: type (node, service, task, stack, secret, confi
                         # go on behind the last line";
 
 /// The valid filter keys.
-const KEYS: [&str; 5] = ["type", "name", "service", "node", "event"];
+const FILTER_KEYS: [&str; 5] = ["type", "name", "service", "node", "event"];
 /// Delay before reopening a watch that ended.
-const PAUSE: Duration = Duration::from_millis(500);
+const RECONNECT_DELAY: Duration = Duration::from_millis(500);
 
 /// Arguments of `events`.
 #[derive(Debug, Args)]
 pub struct EventsArgs {
     /// Show retained events since a relative time (2h) or a timestamp (2026-12-01T03:00)
-    #[arg(long, value_name = "TIME", value_parser = moment_ns)]
-    since: Option<Moment>,
+    #[arg(long, value_name = "TIME", value_parser = parse_time)]
+    since: Option<TimeArg>,
     /// Stop at this time, in the same format as --since; 0s prints past events and exits
-    #[arg(long, value_name = "TIME", value_parser = moment_ns)]
-    until: Option<Moment>,
+    #[arg(long, value_name = "TIME", value_parser = parse_time)]
+    until: Option<TimeArg>,
     /// Resume after this index, taken from a line of --format json; warns if events were missed
     #[arg(long, value_name = "INDEX", conflicts_with = "since")]
     after: Option<u64>,
@@ -50,12 +50,12 @@ pub struct EventsArgs {
     #[arg(short = 'f', long = "filter", value_name = "KEY=VALUE")]
     filters: Vec<String>,
     /// Output format: table, json (one object per line), or a template such as '{{.Name}} {{.Event}}'
-    #[arg(long, value_name = "FORMAT", default_value = "table", hide_possible_values = true, value_parser = ReadsListFormat)]
+    #[arg(long, value_name = "FORMAT", default_value = "table", hide_possible_values = true, value_parser = ListFormatParser)]
     format: ListFormat,
 }
 
 /// Filters, formats and prints events.
-struct Reader {
+struct EventPrinter {
     since: Option<Timestamp>,
     until: Option<Timestamp>,
     filters: BTreeMap<String, Vec<String>>,
@@ -67,124 +67,124 @@ struct Reader {
     /// The time of the last event, used for events without a timestamp.
     last_at: Timestamp,
     /// The cluster's Raft index when the command started.
-    newest: u64,
+    start_index: u64,
 }
 
 /// Whether to keep reading events.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Next {
-    More,
-    Enough,
+enum EventFlow {
+    Continue,
+    Stop,
 }
 
 pub(crate) async fn run(session: &Session, args: EventsArgs) -> anyhow::Result<Exit> {
     let now = clock::now();
-    let moment = |moment: Moment| Timestamp::from_ms(moment.ns(now.as_ms()) / 1_000_000);
+    let moment = |moment: TimeArg| Timestamp::from_ms(moment.to_unix_ns(now.as_ms()) / 1_000_000);
     let mut cluster = session.cluster().await?;
     let nodes = cluster.nodes(Vec::new()).await?.into_iter();
-    let mut reader = Reader {
+    let mut printer = EventPrinter {
         since: args.since.map(moment),
         until: args.until.map(moment),
-        filters: read_filters(&args.filters)?,
+        filters: parse_filters(&args.filters)?,
         format: args.format,
         nodes: nodes
             .map(|row| (row.node.id.to_string(), row.node.name().into_owned()))
             .collect(),
         services: BTreeMap::new(),
         last_at: now,
-        newest: cluster.newest_index().await?,
+        start_index: cluster.latest_index().await?,
     };
     let from = match (args.after, args.since) {
-        (Some(index), _) => Begin::After(index),
-        (None, Some(_)) => Begin::Oldest,
-        (None, None) => Begin::Now,
+        (Some(index), _) => WatchStart::After(index),
+        (None, Some(_)) => WatchStart::Oldest,
+        (None, None) => WatchStart::Now,
     };
     tokio::select! {
-        ended = follow(&mut cluster, from, &mut reader) => ended,
+        result = follow(&mut cluster, from, &mut printer) => result,
         // Ctrl-C is the normal way to stop and leaves no operation running, so no message is printed.
         _ = tokio::signal::ctrl_c() => Ok(Exit::Interrupted),
     }
 }
 
-async fn follow(cluster: &mut Cluster, mut from: Begin, reader: &mut Reader) -> anyhow::Result<Exit> {
+async fn follow(cluster: &mut ClusterClient, mut from: WatchStart, printer: &mut EventPrinter) -> anyhow::Result<Exit> {
     loop {
         let mut events = cluster.events(from).await?;
         // If the connection is lost, an incomplete transaction is dropped and read again from the next
         // manager.
-        let mut open = AtOnce::default();
-        while let Some((index, at, news)) = events.next().await? {
-            if let Some(whole) = open.whole_before(index, &news) {
-                from = Begin::After(whole.index);
-                if reader.tell_all(whole)? == Next::Enough {
-                    return Ok(Exit::Done);
+        let mut pending = EventBatch::default();
+        while let Some((index, at, item)) = events.next().await? {
+            if let Some(complete) = pending.take_if_complete(index, &item) {
+                from = WatchStart::After(complete.index);
+                if printer.print_batch(complete)? == EventFlow::Stop {
+                    return Ok(Exit::Success);
                 }
             }
-            match news {
-                News::Changed { before, after } => {
-                    (open.index, open.at) = (index, at);
-                    open.changes.push((before, after));
+            match item {
+                WatchItem::Changed { before, after } => {
+                    (pending.index, pending.at) = (index, at);
+                    pending.changes.push((before, after));
                 }
-                News::Notice {
+                WatchItem::Notice {
                     kind,
                     name,
                     event,
                     message,
                 } => {
                     let kind = if kind == "service" { "service" } else { "cluster" };
-                    if reader.tell(index, vec![story::told((kind, &name), at, &event, message)])?
-                        == Next::Enough
+                    if printer.print_rows(index, vec![story::new_event((kind, &name), at, &event, message)])?
+                        == EventFlow::Stop
                     {
-                        return Ok(Exit::Done);
+                        return Ok(Exit::Success);
                     }
                 }
-                News::Discarded(until) if reader.since.is_some_and(|since| since <= until) => {
-                    warn(&[format!("events up to {} are no longer kept", clock_time(until))]);
+                WatchItem::Discarded(until) if printer.since.is_some_and(|since| since <= until) => {
+                    warn(&[format!("events up to {} are no longer kept", format_time(until))]);
                 }
-                News::Discarded(_) => {}
-                News::Missed => {
-                    reader.missed(index);
+                WatchItem::Discarded(_) => {}
+                WatchItem::Missed => {
+                    printer.report_missed(index);
                     // The requested index is no longer retained, so every retained event is new.
-                    from = Begin::Oldest;
+                    from = WatchStart::Oldest;
                     break;
                 }
-                News::Current => {
-                    from = Begin::After(index);
-                    if reader.caught_up(index) == Next::Enough {
-                        return Ok(Exit::Done);
+                WatchItem::CaughtUp => {
+                    from = WatchStart::After(index);
+                    if printer.caught_up(index) == EventFlow::Stop {
+                        return Ok(Exit::Success);
                     }
                 }
             }
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(RECONNECT_DELAY).await;
     }
 }
 
 /// The changes of one transaction, which share a Raft index. They are buffered until the transaction is
 /// complete, because resuming after its index would skip the rest.
 #[derive(Debug, Default)]
-struct AtOnce {
+struct EventBatch {
     index: u64,
     at: Option<Timestamp>,
     /// The old and new state of each object.
-    changes: Vec<(Option<Thing>, Option<Thing>)>,
+    changes: Vec<(Option<WatchedObject>, Option<WatchedObject>)>,
 }
 
-impl AtOnce {
-    /// Takes the buffered transaction if the next item, `news` at `index`, does not belong to it.
-    fn whole_before(&mut self, index: u64, news: &News) -> Option<Self> {
-        let goes_on = index == self.index && matches!(news, News::Changed { .. });
-        (!goes_on && !self.changes.is_empty()).then(|| std::mem::take(self))
+impl EventBatch {
+    /// Takes the buffered transaction if the next item, `item` at `index`, does not belong to it.
+    fn take_if_complete(&mut self, index: u64, item: &WatchItem) -> Option<Self> {
+        let same_transaction = index == self.index && matches!(item, WatchItem::Changed { .. });
+        (!same_transaction && !self.changes.is_empty()).then(|| std::mem::take(self))
     }
 }
 
-impl Reader {
-    fn learn<'a>(&mut self, things: impl Iterator<Item = &'a Thing>) {
-        for thing in things {
-            match thing {
-                Thing::Service(service) => {
+impl EventPrinter {
+    fn cache_names<'a>(&mut self, objects: impl Iterator<Item = &'a WatchedObject>) {
+        for object in objects {
+            match object {
+                WatchedObject::Service(service) => {
                     drop(self.services.insert(service.id.to_string(), service.name.clone()))
                 }
-                Thing::Node(node) => drop(self.nodes.insert(node.id.to_string(), node.name().into_owned())),
+                WatchedObject::Node(node) => drop(self.nodes.insert(node.id.to_string(), node.name().into_owned())),
                 _ => {}
             }
         }
@@ -192,8 +192,8 @@ impl Reader {
 
     /// Fills in a task's service and node name from the caches. The manager omits the names of removed
     /// objects.
-    fn name(&self, thing: Option<&mut Thing>) {
-        let Some(Thing::Task(row)) = thing else {
+    fn fill_in_names(&self, object: Option<&mut WatchedObject>) {
+        let Some(WatchedObject::Task(row)) = object else {
             return;
         };
         if row.service.is_empty() {
@@ -209,53 +209,53 @@ impl Reader {
         }
     }
 
-    fn tell_all(&mut self, at_once: AtOnce) -> anyhow::Result<Next> {
-        for (before, mut after) in at_once.changes {
-            self.last_at = at_once.at.unwrap_or(self.last_at);
-            self.learn(before.iter().chain(&after));
-            self.name(after.as_mut());
-            let story = story::tell(before.as_ref(), after.as_ref());
-            if self.tell(at_once.index, story)? == Next::Enough {
-                return Ok(Next::Enough);
+    fn print_batch(&mut self, batch: EventBatch) -> anyhow::Result<EventFlow> {
+        for (before, mut after) in batch.changes {
+            self.last_at = batch.at.unwrap_or(self.last_at);
+            self.cache_names(before.iter().chain(&after));
+            self.fill_in_names(after.as_mut());
+            let rows = story::events_for_change(before.as_ref(), after.as_ref());
+            if self.print_rows(batch.index, rows)? == EventFlow::Stop {
+                return Ok(EventFlow::Stop);
             }
         }
-        Ok(Next::More)
+        Ok(EventFlow::Continue)
     }
 
-    fn tell(&mut self, index: u64, story: Vec<Told>) -> anyhow::Result<Next> {
-        for mut told in story {
-            let at = *told.at.get_or_insert(self.last_at);
+    fn print_rows(&mut self, index: u64, rows: Vec<EventRow>) -> anyhow::Result<EventFlow> {
+        for mut row in rows {
+            let at = *row.at.get_or_insert(self.last_at);
             self.last_at = at;
             if self.until.is_some_and(|until| at > until) {
-                return Ok(Next::Enough);
+                return Ok(EventFlow::Stop);
             }
             if self.since.is_some_and(|since| at < since) {
                 continue;
             }
-            for (id, name) in &self.nodes {
-                told.words = told.words.replace(id, name);
+            for (id, node_name) in &self.nodes {
+                row.message = row.message.replace(id, node_name);
             }
-            if self.is_wanted(&told) && say(&self.line(index, &told)?) == Heard::Nobody {
-                return Ok(Next::Enough);
+            if self.matches_filters(&row) && write_stdout(&self.line(index, &row)?) == PipeState::Closed {
+                return Ok(EventFlow::Stop);
             }
         }
-        Ok(Next::More)
+        Ok(EventFlow::Continue)
     }
 
-    fn line(&self, index: u64, told: &Told) -> anyhow::Result<String> {
+    fn line(&self, index: u64, row: &EventRow) -> anyhow::Result<String> {
         match &self.format {
-            ListFormat::Table => Ok(for_eyes(told)),
-            ListFormat::Json => Ok(format!("{}\n", told.as_data(index))),
+            ListFormat::Table => Ok(format_text(row)),
+            ListFormat::Json => Ok(format!("{}\n", row.to_json(index))),
             ListFormat::Rows(template) | ListFormat::Columns(template) => {
-                Ok(format!("{}\n", template.render(&told.as_data(index))?))
+                Ok(format!("{}\n", template.render(&row.to_json(index))?))
             }
         }
     }
 
-    fn missed(&self, index: u64) {
+    fn report_missed(&self, index: u64) {
         warn(&["events were missed: the manager does not keep them any more; it goes on with the oldest that it has".to_owned()]);
         if matches!(self.format, ListFormat::Json) {
-            say(&format!(
+            write_stdout(&format!(
                 "{}\n",
                 json!({"Index": index, "Type": "missed", "Event": "missed"})
             ));
@@ -263,47 +263,47 @@ impl Reader {
     }
 
     /// Decides whether to stop, given that all events up to `index` have been printed.
-    fn caught_up(&self, index: u64) -> Next {
+    fn caught_up(&self, index: u64) -> EventFlow {
         let is_over = self.until.is_some_and(|until| clock::now() >= until);
-        match is_over && index >= self.newest {
-            true => Next::Enough,
-            false => Next::More,
+        match is_over && index >= self.start_index {
+            true => EventFlow::Stop,
+            false => EventFlow::Continue,
         }
     }
 
-    fn is_wanted(&self, told: &Told) -> bool {
+    fn matches_filters(&self, row: &EventRow) -> bool {
         self.filters.iter().all(|(key, values)| {
             let value = match key.as_str() {
-                "type" => told.kind,
-                "name" => &told.name,
-                "service" => &told.service,
-                "node" => &told.node,
-                _ => &told.event,
+                "type" => row.kind,
+                "name" => &row.name,
+                "service" => &row.service,
+                "node" => &row.node,
+                _ => &row.event,
             };
             // Match by prefix, as the list commands do.
-            values.iter().any(|wanted| value.starts_with(wanted.as_str()))
+            values.iter().any(|prefix| value.starts_with(prefix.as_str()))
         })
     }
 }
 
-fn read_filters(filters: &[String]) -> anyhow::Result<BTreeMap<String, Vec<String>>> {
-    let mut read: BTreeMap<String, Vec<String>> = BTreeMap::new();
+fn parse_filters(filters: &[String]) -> anyhow::Result<BTreeMap<String, Vec<String>>> {
+    let mut parsed: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for filter in filters {
         let (key, value) = filter
             .split_once('=')
-            .ok_or_else(|| Ends::with(Exit::Usage, format!("filter {filter:?} is not KEY=VALUE")))?;
-        if !KEYS.contains(&key) {
-            let near = hint(key, KEYS.into_iter());
-            let message = format!("unknown filter {key:?}: known here are {}{near}", KEYS.join(", "));
-            return Err(Ends::with(Exit::Usage, message));
+            .ok_or_else(|| ExitError::with(Exit::Usage, format!("filter {filter:?} is not KEY=VALUE")))?;
+        if !FILTER_KEYS.contains(&key) {
+            let suggestion = did_you_mean(key, FILTER_KEYS.into_iter());
+            let message = format!("unknown filter {key:?}: known here are {}{suggestion}", FILTER_KEYS.join(", "));
+            return Err(ExitError::with(Exit::Usage, message));
         }
-        read.entry(key.to_owned()).or_default().push(value.to_owned());
+        parsed.entry(key.to_owned()).or_default().push(value.to_owned());
     }
-    Ok(read)
+    Ok(parsed)
 }
 
 /// Returns whether an event indicates a problem and is highlighted.
-fn is_bad(event: &str) -> bool {
+fn is_problem(event: &str) -> bool {
     [
         "failed",
         "rejected",
@@ -316,87 +316,87 @@ fn is_bad(event: &str) -> bool {
         "paused",
     ]
     .iter()
-    .any(|word| event.contains(word))
+    .any(|keyword| event.contains(keyword))
 }
 
-fn for_eyes(told: &Told) -> String {
-    let at = told.at.map(clock_time).unwrap_or_default();
-    let style = if is_bad(&told.event) {
+fn format_text(row: &EventRow) -> String {
+    let at = row.at.map(format_time).unwrap_or_default();
+    let style = if is_problem(&row.event) {
         AnsiColor::Red.on_default()
     } else {
         anstyle::Style::new()
     };
     format!(
         "{at}  {:<8} {:<24} {style}{}{style:#}\n",
-        told.kind,
-        escape::line(&told.name),
-        escape::line(&told.words)
+        row.kind,
+        escape::line(&row.name),
+        escape::line(&row.message)
     )
 }
 
-fn clock_time(at: Timestamp) -> String {
+fn format_time(at: Timestamp) -> String {
     local_time(at, "%Y-%m-%d %H:%M:%S")
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{AtOnce, Reader, read_filters};
-    use crate::client::News;
+    use super::{EventBatch, EventPrinter, parse_filters};
+    use crate::client::WatchItem;
     use crate::render::format::ListFormat;
-    use crate::story::Told;
+    use crate::story::EventRow;
 
     #[test]
-    fn one_goes_on_after_an_index_only_when_all_that_happened_at_it_was_told() {
-        let mut open = AtOnce::default();
-        let mut told = Vec::new();
-        let changed = || News::Changed {
+    fn emits_a_batch_only_when_its_transaction_is_complete() {
+        let mut pending = EventBatch::default();
+        let mut row = Vec::new();
+        let changed = || WatchItem::Changed {
             before: None,
             after: None,
         };
-        let news = [
+        let item = [
             (7, changed()),
             (7, changed()),
             (8, changed()),
-            (8, News::Current),
-            (8, News::Current),
+            (8, WatchItem::CaughtUp),
+            (8, WatchItem::CaughtUp),
         ];
-        for (index, news) in news {
-            let whole = open.whole_before(index, &news);
-            told.push(whole.map(|whole| (whole.index, whole.changes.len())));
-            if matches!(news, News::Changed { .. }) {
-                open.index = index;
-                open.changes.push((None, None));
+        for (index, item) in item {
+            let complete = pending.take_if_complete(index, &item);
+            row.push(complete.map(|complete| (complete.index, complete.changes.len())));
+            if matches!(item, WatchItem::Changed { .. }) {
+                pending.index = index;
+                pending.changes.push((None, None));
             }
         }
-        assert_eq!(told, [None, None, Some((7, 2)), Some((8, 1)), None]);
+        assert_eq!(row, [None, None, Some((7, 2)), Some((8, 1)), None]);
     }
 
     #[test]
-    fn filters_are_alternatives_within_a_key_and_all_hold_across_keys() {
+    fn filters_or_within_a_key_and_across_keys() {
         let filters = ["event=failed", "event=down", "service=shop_"].map(str::to_owned);
-        let reader = Reader {
+        let printer = EventPrinter {
             since: None,
             until: None,
-            filters: read_filters(&filters).unwrap(),
+            filters: parse_filters(&filters).unwrap(),
             format: ListFormat::Table,
             nodes: Default::default(),
             services: Default::default(),
             last_at: Default::default(),
-            newest: 0,
+            start_index: 0,
         };
-        let told = |service: &str, event: &str| Told {
+        let row = |service: &str, event: &str| EventRow {
             at: None,
             kind: "task",
             name: format!("{service}.1"),
             service: service.to_owned(),
             node: String::new(),
             event: event.to_owned(),
-            words: String::new(),
+            message: String::new(),
         };
-        assert!(reader.is_wanted(&told("shop_web", "failed")));
-        assert!(!reader.is_wanted(&told("shop_web", "running")));
-        assert!(!reader.is_wanted(&told("other_web", "failed")));
-        let wrong = read_filters(&["evnet=x".to_owned()]).unwrap_err().to_string();
-        assert!(wrong.contains("did you mean event?"), "{wrong}");
+        assert!(printer.matches_filters(&row("shop_web", "failed")));
+        assert!(!printer.matches_filters(&row("shop_web", "running")));
+        assert!(!printer.matches_filters(&row("other_web", "failed")));
+        let error = parse_filters(&["evnet=x".to_owned()]).unwrap_err().to_string();
+        assert!(error.contains("did you mean event?"), "{error}");
     }
 }

@@ -5,17 +5,17 @@ use std::io::IsTerminal as _;
 use anyhow::Context as _;
 use clap::Args;
 use futures::{Stream, StreamExt as _};
-use shoal_proto::command::{CommandSpec, Tie};
-use shoal_proto::limits::PIECE_BYTES_MAX;
+use shoal_proto::command::{CommandSpec, AttachMode};
+use shoal_proto::limits::CHUNK_BYTES_MAX;
 use tokio::io::{AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::sync::mpsc;
 
-use crate::client::exec::{Execution, Heard, Said};
-use crate::exit::{self, Ends, Exit};
-use crate::flags::{set_env, set_env_from};
+use crate::client::exec::{ExecSession, ExecResponse, ExecRequest};
+use crate::exit::{self, ExitError, Exit};
+use crate::flags::{set_env, set_env_from_file};
 use crate::render::output;
 use crate::session::Session;
-use crate::terminal::{self, Changes, Raw};
+use crate::terminal::{self, TerminalSignals, RawModeGuard};
 
 /// Help text shown after the options.
 pub const HELP: &str = "Examples:\n  shoal exec web nginx -t               # beside the first task of a service that runs\n  shoal exec -it web.2 sh               # a shell beside its second task\n  shoal exec -i db psql -U app < fix.sql\n  shoal exec db pg_dump app > app.sql\n\nThe exit code is the command's own; 125 where it could not be run, 126 and 127 as Docker's. The command ends with its\nconnection, unless it was detached.";
@@ -61,28 +61,28 @@ pub struct ExecArgs {
 }
 
 pub(crate) async fn run(session: &Session, args: ExecArgs) -> anyhow::Result<Exit> {
-    let command = command(&args).map_err(|error| Ends::with(Exit::Usage, format!("{error:#}")))?;
-    let ran = async {
+    let command = command(&args).map_err(|error| ExitError::with(Exit::Usage, format!("{error:#}")))?;
+    let execution = async {
         let mut cluster = session.cluster().await?;
-        let Execution { said, heard } = cluster.exec(&args.task, &command).await?;
-        let mut heard = std::pin::pin!(heard);
-        match (command.tie, command.terminal) {
-            (Tie::InputAndOutput, Some(_)) => in_terminal(said, heard).await,
-            (Tie::InputAndOutput, None) => {
-                tokio::spawn(pass_on(said));
-                print_all(heard).await
+        let ExecSession { requests, responses } = cluster.exec(&args.task, &command).await?;
+        let mut responses = std::pin::pin!(responses);
+        match (command.attach, command.terminal) {
+            (AttachMode::InputAndOutput, Some(_)) => attach_terminal(requests, responses).await,
+            (AttachMode::InputAndOutput, None) => {
+                tokio::spawn(forward_stdin(requests));
+                print_output(responses).await
             }
-            (Tie::Nothing, _) => heard.next().await.transpose().map(|_| Exit::Done),
-            (Tie::Output, _) => {
-                let ended = print_all(heard).await;
+            (AttachMode::Detached, _) => responses.next().await.transpose().map(|_| Exit::Success),
+            (AttachMode::Output, _) => {
+                let result = print_output(responses).await;
                 // Keep the sender alive until here, because dropping it signals the end of input.
-                drop(said);
-                ended
+                drop(requests);
+                result
             }
         }
     };
     tokio::select! {
-        ended = ran => ended.map_err(exit::not_run),
+        result = execution => result.map_err(exit::into_exec_failure),
         // Dropping the call terminates the remote command.
         _ = tokio::signal::ctrl_c() => Ok(Exit::Interrupted),
     }
@@ -94,86 +94,86 @@ fn command(args: &ExecArgs) -> anyhow::Result<CommandSpec> {
     }
     let mut env = Vec::new();
     for file in &args.env_file {
-        set_env_from(&mut env, file)?;
+        set_env_from_file(&mut env, file)?;
     }
     for entry in &args.env {
         set_env(&mut env, entry)?;
     }
-    let tie = match (args.detach, args.interactive) {
-        (true, _) => Tie::Nothing,
-        (false, true) => Tie::InputAndOutput,
-        (false, false) => Tie::Output,
+    let attach_mode = match (args.detach, args.interactive) {
+        (true, _) => AttachMode::Detached,
+        (false, true) => AttachMode::InputAndOutput,
+        (false, false) => AttachMode::Output,
     };
     Ok(CommandSpec {
-        words: args.command.clone(),
+        argv: args.command.clone(),
         env,
         user: args.user.clone(),
         directory: args.workdir.clone(),
         privileged: args.privileged,
-        tie,
+        attach: attach_mode,
         terminal: args.tty.then(terminal::size),
     })
 }
 
 /// Attaches the local terminal in raw mode, so that every key, including Ctrl-C, goes to the command.
-async fn in_terminal(
-    said: mpsc::Sender<Said>,
-    heard: impl Stream<Item = anyhow::Result<Heard>> + Unpin,
+async fn attach_terminal(
+    requests: mpsc::Sender<ExecRequest>,
+    responses: impl Stream<Item = anyhow::Result<ExecResponse>> + Unpin,
 ) -> anyhow::Result<Exit> {
-    let _raw = Raw::begin()?;
-    let mut changes = Changes::listen()?;
-    tokio::spawn(pass_on(said.clone()));
+    let _raw = RawModeGuard::enable()?;
+    let mut resizes = TerminalSignals::listen()?;
+    tokio::spawn(forward_stdin(requests.clone()));
     let resize = async {
-        while changes.next().await.is_some() {
+        while resizes.next().await.is_some() {
             // Sending fails only if the command has ended.
-            said.send(Said::Resize(terminal::size())).await.ok();
+            requests.send(ExecRequest::Resize(terminal::size())).await.ok();
         }
     };
     tokio::select! {
-        ended = print_all(heard) => ended,
+        result = print_output(responses) => result,
         () = resize => Ok(Exit::Interrupted),
     }
 }
 
 /// Forwards standard input until EOF or until the call ends.
-async fn pass_on(said: mpsc::Sender<Said>) {
-    let mut from = tokio::io::stdin();
-    let mut bytes = vec![0; PIECE_BYTES_MAX];
-    while let Ok(came @ 1..) = from.read(&mut bytes).await {
-        if said.send(Said::Input(bytes[..came].to_vec())).await.is_err() {
+async fn forward_stdin(requests: mpsc::Sender<ExecRequest>) {
+    let mut stdin = tokio::io::stdin();
+    let mut bytes = vec![0; CHUNK_BYTES_MAX];
+    while let Ok(len @ 1..) = stdin.read(&mut bytes).await {
+        if requests.send(ExecRequest::Stdin(bytes[..len].to_vec())).await.is_err() {
             return;
         }
     }
 }
 
-async fn print_all(heard: impl Stream<Item = anyhow::Result<Heard>> + Unpin) -> anyhow::Result<Exit> {
-    listen(heard, tokio::io::stdout(), tokio::io::stderr()).await
+async fn print_output(responses: impl Stream<Item = anyhow::Result<ExecResponse>> + Unpin) -> anyhow::Result<Exit> {
+    copy_output(responses, tokio::io::stdout(), tokio::io::stderr()).await
 }
 
 /// Writes the command's output to `out` and `err` until the command exits or the reader closes the pipe.
-async fn listen(
-    mut heard: impl Stream<Item = anyhow::Result<Heard>> + Unpin,
+async fn copy_output(
+    mut responses: impl Stream<Item = anyhow::Result<ExecResponse>> + Unpin,
     mut out: impl AsyncWrite + Unpin,
     mut err: impl AsyncWrite + Unpin,
 ) -> anyhow::Result<Exit> {
-    while let Some(heard) = heard.next().await {
-        let written = match heard? {
-            Heard::Started(..) => Ok(()),
-            Heard::Output(bytes) => write(&mut out, &bytes).await,
-            Heard::ErrorOutput(bytes) => write(&mut err, &bytes).await,
-            Heard::Ended(code) => return Ok(Exit::Command(code)),
+    while let Some(responses) = responses.next().await {
+        let written = match responses? {
+            ExecResponse::Started(..) => Ok(()),
+            ExecResponse::Stdout(bytes) => write(&mut out, &bytes).await,
+            ExecResponse::Stderr(bytes) => write(&mut err, &bytes).await,
+            ExecResponse::Exited(code) => return Ok(Exit::Command(code)),
         };
-        let reader = output::heard(written).context("its output cannot be written")?;
-        if reader == output::Heard::Nobody {
-            return Ok(Exit::Done);
+        let reader = output::pipe_state(written).context("its output cannot be written")?;
+        if reader == output::PipeState::Closed {
+            return Ok(Exit::Success);
         }
     }
     anyhow::bail!("the manager ended the call before the command had ended")
 }
 
-async fn write(to: &mut (impl AsyncWrite + Unpin), bytes: &[u8]) -> std::io::Result<()> {
-    to.write_all(bytes).await?;
-    to.flush().await
+async fn write(writer: &mut (impl AsyncWrite + Unpin), bytes: &[u8]) -> std::io::Result<()> {
+    writer.write_all(bytes).await?;
+    writer.flush().await
 }
 
 #[cfg(test)]
@@ -184,14 +184,14 @@ mod tests {
 
     use tokio::io::AsyncWrite;
 
-    use super::listen;
-    use crate::client::exec::Heard;
+    use super::copy_output;
+    use crate::client::exec::ExecResponse;
     use crate::exit::Exit;
 
     /// A writer that fails every write with this error.
-    struct Refuses(ErrorKind);
+    struct FailingWriter(ErrorKind);
 
-    impl AsyncWrite for Refuses {
+    impl AsyncWrite for FailingWriter {
         fn poll_write(self: Pin<&mut Self>, _: &mut Context<'_>, _: &[u8]) -> Poll<Result<usize>> {
             Poll::Ready(Err(Error::from(self.0)))
         }
@@ -206,13 +206,13 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_reader_that_went_away_is_fine_and_a_full_disk_is_an_error() {
-        let ended_by = async |kind| {
-            let said = [Heard::Output(b"a dump".to_vec()), Heard::Ended(0)].map(Ok);
-            listen(futures::stream::iter(said), Refuses(kind), tokio::io::sink()).await
+    async fn ignores_a_broken_pipe_but_reports_a_full_disk() {
+        let run_with_error = async |kind| {
+            let responses = [ExecResponse::Stdout(b"a dump".to_vec()), ExecResponse::Exited(0)].map(Ok);
+            copy_output(futures::stream::iter(responses), FailingWriter(kind), tokio::io::sink()).await
         };
-        assert_eq!(ended_by(ErrorKind::BrokenPipe).await.unwrap(), Exit::Done);
-        let error = ended_by(ErrorKind::StorageFull).await.unwrap_err();
+        assert_eq!(run_with_error(ErrorKind::BrokenPipe).await.unwrap(), Exit::Success);
+        let error = run_with_error(ErrorKind::StorageFull).await.unwrap_err();
         assert_eq!(
             format!("{error:#}"),
             "its output cannot be written: no storage space"

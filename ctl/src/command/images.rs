@@ -11,18 +11,18 @@ use shoal_proto::registry::registry_of;
 use shoal_proto::service::{Platform, ServiceSpec, TaskTemplate};
 
 use super::warn;
-use crate::client::{Cluster, Credential};
-use crate::compose::Converted;
-use crate::exit::{self, Ends, Exit};
+use crate::client::{ClusterClient, RegistryCredential};
+use crate::compose::ConvertedStack;
+use crate::exit::{self, ExitError, Exit};
 
 /// Timeout for listing the volumes that a deploy's images declare. A node that has just died never responds.
-const VOLUMES_WITHIN: Duration = Duration::from_millis(1_500);
+const INSPECT_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// Substrings of registry errors that mean that the image or tag does not exist.
-const MISSING: [&str; 3] = ["manifest unknown", "name unknown", ": not found"];
+const NOT_FOUND_ERRORS: [&str; 3] = ["manifest unknown", "name unknown", ": not found"];
 
 /// When an image tag is resolved to a digest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub(super) enum Resolve {
+pub(super) enum ResolvePolicy {
     /// On every deploy
     Always,
     /// When the image in the file differs from the running one
@@ -33,23 +33,23 @@ pub(super) enum Resolve {
 }
 
 /// An image's digest, if known, and the platforms it was built for.
-pub(super) type Resolved = (Option<String>, Vec<Platform>);
+pub(super) type ResolvedImage = (Option<String>, Vec<Platform>);
 
 /// Resolves image tags to digests, with one registry lookup per image.
-pub(super) struct Resolver<'a> {
-    cluster: &'a mut Cluster,
+pub(super) struct ImageResolver<'a> {
+    cluster: &'a mut ClusterClient,
     /// Credentials by registry host.
-    credentials: &'a BTreeMap<String, Credential>,
+    credentials: &'a BTreeMap<String, RegistryCredential>,
     /// Lookup results by image, each with an error message that is empty on success.
-    known: BTreeMap<String, (Resolved, String)>,
+    cache: BTreeMap<String, (ResolvedImage, String)>,
 }
 
-impl<'a> Resolver<'a> {
-    pub(super) const fn new(cluster: &'a mut Cluster, credentials: &'a BTreeMap<String, Credential>) -> Self {
+impl<'a> ImageResolver<'a> {
+    pub(super) const fn new(cluster: &'a mut ClusterClient, credentials: &'a BTreeMap<String, RegistryCredential>) -> Self {
         Self {
             cluster,
             credentials,
-            known: BTreeMap::new(),
+            cache: BTreeMap::new(),
         }
     }
 
@@ -59,7 +59,7 @@ impl<'a> Resolver<'a> {
         &mut self,
         services: impl Iterator<Item = &mut ServiceSpec>,
         running: &BTreeMap<String, ServiceSpec>,
-        flag: Option<Resolve>,
+        flag: Option<ResolvePolicy>,
     ) -> anyhow::Result<()> {
         let always =
             flag.is_none() && !running.is_empty() && self.cluster.spec().await?.always_resolve_images;
@@ -67,18 +67,18 @@ impl<'a> Resolver<'a> {
             let container = &service.template.container;
             let current = running.get(&service.name).map(|spec| &spec.template);
             let current = current.filter(|template| template.container.image == container.image);
-            let when = match (flag, container.pull) {
-                (Some(Resolve::Never), _) => Resolve::Never,
-                (_, PullPolicy::Always) => Resolve::Always,
-                (None, PullPolicy::Missing) if always => Resolve::Always,
-                (flag, _) => flag.unwrap_or(Resolve::Changed),
+            let policy = match (flag, container.pull) {
+                (Some(ResolvePolicy::Never), _) => ResolvePolicy::Never,
+                (_, PullPolicy::Always) => ResolvePolicy::Always,
+                (None, PullPolicy::Missing) if always => ResolvePolicy::Always,
+                (flag, _) => flag.unwrap_or(ResolvePolicy::Changed),
             };
             let is_default = flag.is_none() && container.pull == PullPolicy::Missing;
-            match (when, current) {
-                (Resolve::Never, None) => {}
-                (Resolve::Never, Some(current)) => set(service, resolved_for(current)),
-                (Resolve::Changed, Some(current)) => self.keep(service, current, is_default).await?,
-                (Resolve::Always | Resolve::Changed, _) => self.pin(service, current).await?,
+            match (policy, current) {
+                (ResolvePolicy::Never, None) => {}
+                (ResolvePolicy::Never, Some(current)) => set_resolved_image(service, resolved_image_of(current)),
+                (ResolvePolicy::Changed, Some(current)) => self.keep_digest(service, current, is_default).await?,
+                (ResolvePolicy::Always | ResolvePolicy::Changed, _) => self.pin(service, current).await?,
             }
         }
         Ok(())
@@ -91,16 +91,16 @@ impl<'a> Resolver<'a> {
         current: Option<&TaskTemplate>,
     ) -> anyhow::Result<()> {
         let image = service.template.container.image.clone();
-        let is_first = !self.known.contains_key(&image);
+        let is_first = !self.cache.contains_key(&image);
         let (mut resolved, failure) = self.look_up(&image).await?;
         if resolved.0.is_none() {
             let warning = if let Some(current) =
                 current.filter(|current| current.container.image_digest.is_some())
             {
-                resolved = resolved_for(current);
+                resolved = resolved_image_of(current);
                 format!("{image} keeps the digest that it runs, because the registry gave none: {failure}")
             } else {
-                if current.is_none() && MISSING.iter().any(|words| failure.contains(words)) {
+                if current.is_none() && NOT_FOUND_ERRORS.iter().any(|pattern| failure.contains(pattern)) {
                     self.require_on_a_node(service, &failure).await?;
                 }
                 format!("{image} has no digest, so nodes may run different contents of it: {failure}")
@@ -109,19 +109,19 @@ impl<'a> Resolver<'a> {
                 warn(&[warning]);
             }
         }
-        set(service, resolved);
+        set_resolved_image(service, resolved);
         Ok(())
     }
 
     /// Keeps the digest of `current`. With `compare`, warns if the tag now points to another digest.
-    async fn keep(
+    async fn keep_digest(
         &mut self,
         service: &mut ServiceSpec,
         current: &TaskTemplate,
         compare: bool,
     ) -> anyhow::Result<()> {
         let image = &current.container.image;
-        let (digest, mut platforms) = resolved_for(current);
+        let (digest, mut platforms) = resolved_image_of(current);
         if let Some(digest) = &digest {
             if compare
                 && self
@@ -137,7 +137,7 @@ impl<'a> Resolver<'a> {
                     service.name
                 )]);
             }
-            if platforms.is_empty() && !service.template.placement.platforms_asked {
+            if platforms.is_empty() && !service.template.placement.platforms_explicit {
                 let ((_, built_for), failure) = self.look_up(&format!("{image}@{digest}")).await?;
                 if !failure.is_empty() {
                     warn(&[format!(
@@ -147,21 +147,21 @@ impl<'a> Resolver<'a> {
                 platforms = built_for;
             }
         }
-        set(service, (digest, platforms));
+        set_resolved_image(service, (digest, platforms));
         Ok(())
     }
 
-    async fn look_up(&mut self, image: &str) -> anyhow::Result<(Resolved, String)> {
-        if !self.known.contains_key(image) {
+    async fn look_up(&mut self, image: &str) -> anyhow::Result<(ResolvedImage, String)> {
+        if !self.cache.contains_key(image) {
             let (digest, platforms, failure) =
                 self.cluster.resolve_image(image, self.credential(image)).await?;
-            self.known
+            self.cache
                 .insert(image.to_owned(), ((digest, platforms), failure));
         }
-        Ok(self.known[image].clone())
+        Ok(self.cache[image].clone())
     }
 
-    fn credential(&self, image: &str) -> Option<Credential> {
+    fn credential(&self, image: &str) -> Option<RegistryCredential> {
         self.credentials.get(registry_of(image)).cloned()
     }
 
@@ -169,23 +169,23 @@ impl<'a> Resolver<'a> {
     /// may have it.
     async fn require_on_a_node(&mut self, service: &ServiceSpec, failure: &str) -> anyhow::Result<()> {
         let image = &service.template.container.image;
-        let found = match self.cluster.inspect_image(image, false, None).await {
+        let local_image = match self.cluster.inspect_image(image, false, None).await {
             // The managers are too old for this RPC, so skip the check.
-            Err(error) if exit::of(&error) == Exit::Refused => return Ok(()),
-            found => found?,
+            Err(error) if exit::from_error(&error) == Exit::Failure => return Ok(()),
+            local_image => local_image?,
         };
         let constraints = constraint::parse_all(&service.template.placement.constraints)?;
         let nodes = self.cluster.nodes(Vec::new()).await?;
         let mut holders = nodes
             .iter()
             .map(|row| &row.node)
-            .filter(|node| found.possible_nodes.contains(&node.id.to_string()));
-        if holders.any(|node| constraints.iter().all(|constraint| constraint.holds(node))) {
+            .filter(|node| local_image.possible_nodes.contains(&node.id.to_string()));
+        if holders.any(|node| constraints.iter().all(|constraint| constraint.matches(node))) {
             return Ok(());
         }
         let name = &service.name;
-        Err(Ends::with(
-            Exit::Refused,
+        Err(ExitError::with(
+            Exit::Failure,
             format!(
                 "the registry has no image {image} ({failure}), and neither has any node that may run {name}: push it, or correct \
              the tag; nothing has changed"
@@ -195,7 +195,7 @@ impl<'a> Resolver<'a> {
 
     /// Rejects uploading a local directory that is mounted writable at a `VOLUME` path of the image, because
     /// such a directory holds data.
-    pub(super) async fn refuse_data_directories(&mut self, stack: &Converted) -> anyhow::Result<()> {
+    pub(super) async fn reject_data_directories(&mut self, stack: &ConvertedStack) -> anyhow::Result<()> {
         for directory in &stack.writable_directories {
             let Some(service) = stack
                 .spec
@@ -206,17 +206,17 @@ impl<'a> Resolver<'a> {
                 continue;
             };
             let image = service.template.container.image_reference();
-            let found = self
+            let local_image = self
                 .cluster
                 .inspect_image(&image, true, self.credential(&image))
                 .await;
-            if found
+            if local_image
                 .unwrap_or_default()
                 .volumes
                 .iter()
                 .any(|volume| is_same_path(volume, &directory.target))
             {
-                return Err(Ends::with(Exit::Usage, directory.refusal()));
+                return Err(ExitError::with(Exit::Usage, directory.error_message()));
             }
         }
         Ok(())
@@ -227,19 +227,19 @@ fn is_same_path(one: &str, other: &str) -> bool {
     std::path::Path::new(one) == std::path::Path::new(other)
 }
 
-pub(super) fn set(service: &mut ServiceSpec, (digest, platforms): Resolved) {
+pub(super) fn set_resolved_image(service: &mut ServiceSpec, (digest, platforms): ResolvedImage) {
     service.template.container.image_digest = digest;
     let placement = &mut service.template.placement;
-    if !placement.platforms_asked && !platforms.is_empty() {
+    if !placement.platforms_explicit && !platforms.is_empty() {
         placement.platforms = platforms;
     }
 }
 
 /// Returns the digest and platforms that a template's image was resolved to. Platforms set in the Compose
 /// file are omitted, because they do not describe the image.
-pub(super) fn resolved_for(template: &TaskTemplate) -> Resolved {
+pub(super) fn resolved_image_of(template: &TaskTemplate) -> ResolvedImage {
     let placement = &template.placement;
-    let platforms = if placement.platforms_asked {
+    let platforms = if placement.platforms_explicit {
         Vec::new()
     } else {
         placement.platforms.clone()
@@ -249,8 +249,8 @@ pub(super) fn resolved_for(template: &TaskTemplate) -> Resolved {
 
 /// Warns about each `VOLUME` of an image on which its service mounts no volume. Only inspects images that a
 /// node already has.
-pub(super) async fn warn_of_anonymous_volumes(
-    cluster: &mut Cluster,
+pub(super) async fn warn_about_anonymous_volumes(
+    cluster: &mut ClusterClient,
     services: impl Iterator<Item = &ServiceSpec>,
 ) {
     let mut declared: BTreeMap<String, Vec<String>> = BTreeMap::new();
@@ -282,5 +282,5 @@ pub(super) async fn warn_of_anonymous_volumes(
             }
         }
     };
-    tokio::time::timeout(VOLUMES_WITHIN, inspect).await.ok();
+    tokio::time::timeout(INSPECT_TIMEOUT, inspect).await.ok();
 }

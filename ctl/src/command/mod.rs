@@ -62,10 +62,10 @@ pub mod why;
 use clap::Args;
 use serde_json::Value;
 
-use crate::client::{Cluster, Created};
-use crate::exit::{Ends, Exit};
-use crate::render::format::{OneFormat, one_format};
-use crate::render::output::say;
+use crate::client::{ClusterClient, WriteResult};
+use crate::exit::{ExitError, Exit};
+use crate::render::format::{InspectFormat, parse_inspect_format};
+use crate::render::output::write_stdout;
 use crate::render::{escape, inspect, pretty};
 use crate::session::Session;
 
@@ -81,7 +81,7 @@ pub struct NamesArgs {
 #[derive(Debug, Args)]
 pub struct InspectArgs {
     #[command(flatten)]
-    shown: ShownArgs,
+    shown: InspectFormatArgs,
     /// Names, IDs or unique prefixes
     #[arg(required = true)]
     names: Vec<String>,
@@ -89,22 +89,22 @@ pub struct InspectArgs {
 
 /// Output flags of the `inspect` commands.
 #[derive(Debug, Clone, Args)]
-pub struct ShownArgs {
+pub struct InspectFormatArgs {
     /// Output format, one line per object: json, or a template such as '{{.ID}}'
-    #[arg(short, long, value_name = "FORMAT", value_parser = one_format)]
-    format: Option<OneFormat>,
+    #[arg(short, long, value_name = "FORMAT", value_parser = parse_inspect_format)]
+    format: Option<InspectFormat>,
     /// Print indented text without empty fields, instead of JSON
     #[arg(long, conflicts_with = "format")]
     pretty: bool,
 }
 
-impl ShownArgs {
+impl InspectFormatArgs {
     /// Renders the objects in the selected format.
-    fn text(&self, found: Vec<Value>) -> anyhow::Result<String> {
+    fn render(&self, objects: Vec<Value>) -> anyhow::Result<String> {
         match &self.format {
-            None if self.pretty => Ok(found.iter().map(pretty::text).collect::<Vec<_>>().join("\n")),
-            None => Ok(inspect::print(found)),
-            Some(format) => found.iter().map(|one| format.line(one)).collect(),
+            None if self.pretty => Ok(objects.iter().map(pretty::text).collect::<Vec<_>>().join("\n")),
+            None => Ok(inspect::print(objects)),
+            Some(format) => objects.iter().map(|object| format.line(object)).collect(),
         }
     }
 }
@@ -118,58 +118,58 @@ pub(crate) fn warn(warnings: &[String]) {
 
 /// Runs `one` for each name and continues after failures. Returns an error that lists the failed names and
 /// has the first failure's exit code.
-pub(crate) async fn for_each<F>(names: &[String], mut one: F) -> anyhow::Result<Exit>
+pub(crate) async fn for_each<F>(names: &[String], mut action: F) -> anyhow::Result<Exit>
 where
     F: AsyncFnMut(&str) -> anyhow::Result<()>,
 {
     if let [only] = names {
-        return one(only).await.map(|()| Exit::Done);
+        return action(only).await.map(|()| Exit::Success);
     }
     let mut failed = Vec::new();
     for name in names {
-        if let Err(error) = one(name).await {
+        if let Err(error) = action(name).await {
             anstream::eprintln!("error: {}", escape::paragraph(&format!("{error:#}")));
-            failed.push((name.as_str(), crate::exit::of(&error)));
+            failed.push((name.as_str(), crate::exit::from_error(&error)));
         }
     }
     let Some((_, exit)) = failed.first() else {
-        return Ok(Exit::Done);
+        return Ok(Exit::Success);
     };
-    let which: Vec<&str> = failed.iter().map(|(name, _)| *name).collect();
-    let message = format!("{} of {} failed: {}", failed.len(), names.len(), which.join(", "));
-    Err(Ends::with(*exit, message))
+    let failed_names: Vec<&str> = failed.iter().map(|(name, _)| *name).collect();
+    let message = format!("{} of {} failed: {}", failed.len(), names.len(), failed_names.join(", "));
+    Err(ExitError::with(*exit, message))
 }
 
 /// Fetches each named object with `one` and prints the results, even if some lookups fail.
 pub(crate) async fn inspect_each<F>(
     session: &Session,
     names: &[String],
-    shown: &ShownArgs,
-    one: F,
+    format: &InspectFormatArgs,
+    fetch: F,
 ) -> anyhow::Result<Exit>
 where
-    F: AsyncFn(&mut Cluster, &str) -> anyhow::Result<Value>,
+    F: AsyncFn(&mut ClusterClient, &str) -> anyhow::Result<Value>,
 {
     let mut cluster = session.cluster().await?;
-    let mut found = Vec::new();
+    let mut objects = Vec::new();
     let result = for_each(names, async |name| {
-        found.push(one(&mut cluster, name).await?);
+        objects.push(fetch(&mut cluster, name).await?);
         Ok(())
     })
     .await;
-    say(&shown.text(found)?);
+    write_stdout(&format.render(objects)?);
     result
 }
 
 /// Runs the write `one` for each name, and prints each name that succeeded.
-pub(crate) async fn write_each<F>(session: &Session, names: &[String], one: F) -> anyhow::Result<Exit>
+pub(crate) async fn write_each<F>(session: &Session, names: &[String], write: F) -> anyhow::Result<Exit>
 where
-    F: AsyncFn(&mut Cluster, &str) -> anyhow::Result<Created>,
+    F: AsyncFn(&mut ClusterClient, &str) -> anyhow::Result<WriteResult>,
 {
     let mut cluster = session.cluster().await?;
     for_each(names, async |name| {
-        warn(&one(&mut cluster, name).await?.warnings);
-        say(&format!("{name}\n"));
+        warn(&write(&mut cluster, name).await?.warnings);
+        write_stdout(&format!("{name}\n"));
         Ok(())
     })
     .await

@@ -12,16 +12,16 @@ use crate::client::NetworkRow;
 use crate::exit::Exit;
 use crate::flags;
 use crate::render::inspect;
-use crate::render::output::{Item, ListArgs, print_list, say};
-use crate::render::table::natural;
+use crate::render::output::{ListItem, ListArgs, print_list, write_stdout};
+use crate::render::table::natural_cmp;
 use crate::session::Session;
 
 /// Subcommands of `shoal network`.
 #[derive(Debug, Subcommand)]
-pub enum Command {
+pub enum NetworkCommand {
     /// Create a network
     #[command(after_help = "Example:\n  shoal network create --attachable back")]
-    Create(CreateArgs),
+    Create(NetworkCreateArgs),
     /// List networks
     #[command(visible_alias = "list", after_help = "Filters: id, name, label, driver")]
     Ls(ListArgs),
@@ -41,7 +41,7 @@ pub enum Command {
 
 /// Arguments of `network create`.
 #[derive(Debug, Args)]
-pub struct CreateArgs {
+pub struct NetworkCreateArgs {
     /// Network driver, overlay or bridge; both span the cluster
     #[arg(short, long, default_value = "overlay")]
     driver: String,
@@ -71,7 +71,7 @@ pub struct CreateArgs {
     name: String,
 }
 
-impl Command {
+impl NetworkCommand {
     pub(crate) async fn run(self, session: &Session) -> anyhow::Result<Exit> {
         match self {
             Self::Create(args) => create(session, args).await,
@@ -90,11 +90,11 @@ impl Command {
     }
 }
 
-async fn create(session: &Session, args: CreateArgs) -> anyhow::Result<Exit> {
+async fn create(session: &Session, args: NetworkCreateArgs) -> anyhow::Result<Exit> {
     let pairs = |texts: &[String]| {
         texts
             .iter()
-            .map(|t| flags::pair(t))
+            .map(|t| flags::parse_key_value(t))
             .collect::<anyhow::Result<BTreeMap<_, _>>>()
     };
     let spec = NetworkSpec {
@@ -110,22 +110,22 @@ async fn create(session: &Session, args: CreateArgs) -> anyhow::Result<Exit> {
     };
     let created = session.cluster().await?.create_network(&spec).await?;
     warn(&created.warnings);
-    say(&format!("{}\n", created.id));
-    Ok(Exit::Done)
+    write_stdout(&format!("{}\n", created.id));
+    Ok(Exit::Success)
 }
 
 async fn list(session: &Session, args: ListArgs) -> anyhow::Result<Exit> {
-    let mut found = session.cluster().await?.networks(args.filters).await?;
-    found.sort_by(|a, b| natural(&a.network.spec.name, &b.network.spec.name));
+    let mut rows = session.cluster().await?.networks(args.filters).await?;
+    rows.sort_by(|a, b| natural_cmp(&a.network.spec.name, &b.network.spec.name));
     print_list(
         &args.print,
         &["ID", "NAME", "DRIVER", "SCOPE", "SUBNET", "ADDRESSES"],
-        found.iter().map(item).collect(),
+        rows.iter().map(item).collect(),
     )?;
-    Ok(Exit::Done)
+    Ok(Exit::Success)
 }
 
-fn item(row: &NetworkRow) -> Item {
+fn item(row: &NetworkRow) -> ListItem {
     let (id, spec) = (row.network.id.to_string(), &row.network.spec);
     let subnet = row.network.subnet.map(|subnet| subnet.to_string());
     let subnet = subnet.unwrap_or_default();
@@ -135,7 +135,7 @@ fn item(row: &NetworkRow) -> Item {
     let usage = usage.unwrap_or_default();
     let data = json!({"ID": id, "Name": spec.name, "Driver": spec.driver, "Scope": "cluster", "Labels": spec.labels,
         "Encrypted": spec.is_encrypted(), "IPv6": spec.ipv6, "Subnet": subnet, "IPv6Subnet": ipv6_subnet, "Addresses": usage});
-    Item {
+    ListItem {
         id: id.clone(),
         cells: vec![
             id,

@@ -6,20 +6,20 @@ use anyhow::Context as _;
 use clap::{Args, Subcommand, ValueEnum};
 use tokio::time::{Instant, sleep};
 
-use super::timed::Timed;
-use super::{NamesArgs, ShownArgs, for_each, inspect_each, node_rm, node_rows, simulate, task, warn};
-use crate::client::{Cluster, NodeUpdate};
-use crate::exit::{Ends, Exit};
+use super::timed::WithTimeout;
+use super::{NamesArgs, InspectFormatArgs, for_each, inspect_each, node_rm, node_rows, simulate, task, warn};
+use crate::client::{ClusterClient, NodeUpdate};
+use crate::exit::{ExitError, Exit};
 use crate::flags;
 use crate::render::inspect;
-use crate::render::output::{ListArgs, say};
+use crate::render::output::{ListArgs, write_stdout};
 use crate::session::Session;
 use crate::values;
 use crate::wait::{self, Goal, WaitArgs};
 
 /// Subcommands of `shoal node`.
 #[derive(Debug, Subcommand)]
-pub enum Command {
+pub enum NodeCommand {
     /// List nodes
     #[command(
         visible_alias = "list",
@@ -36,7 +36,7 @@ pub enum Command {
         nodes: Vec<String>,
         #[command(flatten)]
         /// Output flags.
-        shown: ShownArgs,
+        shown: InspectFormatArgs,
     },
     /// Update a node
     ///
@@ -44,31 +44,31 @@ pub enum Command {
     #[command(
         after_help = "Examples:\n  shoal node update --availability drain --dry-run h3   # where would its tasks go?\n  shoal node update --availability drain h3\n  shoal node update --label-add zone=a h3"
     )]
-    Update(UpdateArgs),
+    Update(NodeUpdateArgs),
     /// List the tasks of one or more nodes
     #[command(after_help = format!("{}\n\nExample:\n  shoal node ps -f desired-state=running h2", task::FILTERS_HELP))]
     Ps(task::NodePsArgs),
     /// Promote one or more nodes to manager
     #[command(after_help = "Example:\n  shoal node promote h2 h3")]
-    Promote(Timed<NamesArgs>),
+    Promote(WithTimeout<NamesArgs>),
     /// Demote one or more managers to worker
     #[command(after_help = "Example:\n  shoal node demote h3")]
-    Demote(Timed<NamesArgs>),
+    Demote(WithTimeout<NamesArgs>),
     /// Remove one or more nodes: drain, wait for their tasks to move, demote and revoke
     #[command(after_help = node_rm::HELP)]
-    Rm(node_rm::RmArgs),
+    Rm(node_rm::NodeRmArgs),
 }
 
 /// Arguments of `node update`.
 #[derive(Debug, Args)]
-pub struct UpdateArgs {
+pub struct NodeUpdateArgs {
     /// Availability: active accepts tasks, pause accepts no new tasks, drain moves all tasks away and waits
     /// for that
     #[arg(long)]
-    availability: Option<Availability>,
+    availability: Option<AvailabilityArg>,
     /// Role of the node
     #[arg(long)]
-    role: Option<Role>,
+    role: Option<RoleArg>,
     /// Add or update a label
     #[arg(long, value_name = "KEY=VALUE")]
     label_add: Vec<String>,
@@ -94,26 +94,26 @@ pub struct UpdateArgs {
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
-enum Availability {
+enum AvailabilityArg {
     Active,
     Pause,
     Drain,
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
-enum Role {
+enum RoleArg {
     Worker,
     Manager,
 }
 
 /// How long to wait for a role change that continues under another leader.
-const ROLE_PATIENCE: Duration = Duration::from_secs(15);
-const ROLE_POLL: Duration = Duration::from_millis(200);
+const ROLE_CHANGE_TIMEOUT: Duration = Duration::from_secs(15);
+const ROLE_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 const WORKER: &str = "worker";
 const MANAGER: &str = "manager";
 
-impl Command {
+impl NodeCommand {
     pub(crate) async fn run(self, session: &Session) -> anyhow::Result<Exit> {
         match self {
             Self::Ls(args) => node_rows::list(session, args).await,
@@ -128,8 +128,8 @@ impl Command {
                 .await
             }
             Self::Update(args) => {
-                let wait = args.wait.only_planned_if(args.dry_run);
-                wait.carry_out(update(session, args)).await
+                let wait = args.wait.with_dry_run(args.dry_run);
+                wait.run(update(session, args)).await
             }
             Self::Ps(args) => task::node_ps(session, args).await,
             Self::Promote(timed) => timed.run(|args| set_role(session, args.names, MANAGER)).await,
@@ -140,78 +140,78 @@ impl Command {
 }
 
 /// Simulates draining the node and prints where its tasks would move.
-async fn rehearse(session: &Session, args: &UpdateArgs) -> anyhow::Result<Exit> {
+async fn dry_run_drain(session: &Session, args: &NodeUpdateArgs) -> anyhow::Result<Exit> {
     let reserves = args.reserve_cpu.is_some() || args.reserve_memory.is_some();
     let labels = !args.label_add.is_empty() || !args.label_rm.is_empty();
-    let others = args.role.is_some() || reserves || labels;
-    if others || !matches!(args.availability, Some(Availability::Drain)) {
+    let has_other_flags = args.role.is_some() || reserves || labels;
+    if has_other_flags || !matches!(args.availability, Some(AvailabilityArg::Drain)) {
         let message =
             "--dry-run goes with --availability drain and nothing else: it says where tasks would go";
-        return Err(Ends::with(Exit::Usage, message));
+        return Err(ExitError::with(Exit::Usage, message));
     }
     let drained = std::slice::from_ref(&args.node);
-    let found = session.cluster().await?.simulate(&[], drained).await?;
-    Ok(simulate::tell(&found, args.wait.format))
+    let simulation = session.cluster().await?.simulate(&[], drained).await?;
+    Ok(simulate::print_simulation(&simulation, args.wait.format))
 }
 
-async fn update(session: &Session, args: UpdateArgs) -> anyhow::Result<Exit> {
+async fn update(session: &Session, args: NodeUpdateArgs) -> anyhow::Result<Exit> {
     if args.dry_run {
-        return rehearse(session, &args).await;
+        return dry_run_drain(session, &args).await;
     }
     let mut labels_add = std::collections::BTreeMap::new();
     for label in &args.label_add {
-        let (key, value) = flags::pair(label)?;
+        let (key, value) = flags::parse_key_value(label)?;
         labels_add.insert(key, value);
     }
     let availability = args.availability.map(|a| match a {
-        Availability::Active => "active",
-        Availability::Pause => "pause",
-        Availability::Drain => "drain",
+        AvailabilityArg::Active => "active",
+        AvailabilityArg::Pause => "pause",
+        AvailabilityArg::Drain => "drain",
     });
     let role = args.role.map(|r| match r {
-        Role::Worker => WORKER,
-        Role::Manager => MANAGER,
+        RoleArg::Worker => WORKER,
+        RoleArg::Manager => MANAGER,
     });
     let update = NodeUpdate {
         availability: availability.unwrap_or_default().to_owned(),
         role: role.unwrap_or_default().to_owned(),
         labels_add,
         labels_rm: args.label_rm,
-        reserved_nano_cpus: args.reserve_cpu.as_deref().map(values::nano_cpus).transpose()?,
-        reserved_memory_bytes: args.reserve_memory.as_deref().map(values::bytes).transpose()?,
+        reserved_nano_cpus: args.reserve_cpu.as_deref().map(values::parse_nano_cpus).transpose()?,
+        reserved_memory_bytes: args.reserve_memory.as_deref().map(values::parse_bytes).transpose()?,
     };
     if update == NodeUpdate::default() {
-        return Err(Ends::with(
+        return Err(ExitError::with(
             Exit::Usage,
             "nothing to change: give --availability, --role, --label-add, --label-rm, --reserve-cpu or --reserve-memory",
         ));
     }
     let mut cluster = session.cluster().await?;
-    let done = cluster.update_node(&args.node, update).await?;
+    let result = cluster.update_node(&args.node, update).await?;
     if let Some(role) = role {
-        follow_role(&mut cluster, &args.node, role, &done.warnings).await?;
+        wait_for_role_change(&mut cluster, &args.node, role, &result.warnings).await?;
     } else {
-        warn(&done.warnings);
+        warn(&result.warnings);
     }
-    args.wait.say(&format!("{}\n", args.node));
-    if !matches!(args.availability, Some(Availability::Drain)) {
-        return Ok(Exit::Done);
+    args.wait.print_accepted(&format!("{}\n", args.node));
+    if !matches!(args.availability, Some(AvailabilityArg::Drain)) {
+        return Ok(Exit::Success);
     }
     let id = cluster.node(&args.node).await?.id.to_string();
     wait::services(&mut cluster, vec![id], Goal::Drained, args.wait).await
 }
 
 /// Polls until the node has `role`. Returns `false` on timeout.
-async fn has_role(cluster: &mut Cluster, node: &str, role: &str) -> anyhow::Result<bool> {
-    let until = Instant::now() + ROLE_PATIENCE;
+async fn poll_for_role(cluster: &mut ClusterClient, node: &str, role: &str) -> anyhow::Result<bool> {
+    let deadline = Instant::now() + ROLE_CHANGE_TIMEOUT;
     loop {
         if cluster.node(node).await?.plan.role.to_string() == role {
             return Ok(true);
         }
-        if Instant::now() >= until {
+        if Instant::now() >= deadline {
             return Ok(false);
         }
-        sleep(ROLE_POLL).await;
+        sleep(ROLE_POLL_INTERVAL).await;
     }
 }
 
@@ -222,15 +222,15 @@ async fn set_role(session: &Session, nodes: Vec<String>, role: &str) -> anyhow::
             role: role.to_owned(),
             ..NodeUpdate::default()
         };
-        let done = cluster.update_node(node, update).await?;
-        follow_role(&mut cluster, node, role, &done.warnings).await?;
-        say(&format!("node {node} {}\n", became(role)));
+        let result = cluster.update_node(node, update).await?;
+        wait_for_role_change(&mut cluster, node, role, &result.warnings).await?;
+        write_stdout(&format!("node {node} {}\n", describe_role_change(role)));
         Ok(())
     })
     .await
 }
 
-fn became(role: &str) -> &'static str {
+fn describe_role_change(role: &str) -> &'static str {
     if role == MANAGER {
         "promoted to a manager"
     } else {
@@ -240,15 +240,15 @@ fn became(role: &str) -> &'static str {
 
 /// Waits for a role change if the response had warnings. A warning means that the change is incomplete,
 /// because leadership moved or the change is blocked.
-async fn follow_role(
-    cluster: &mut Cluster,
+async fn wait_for_role_change(
+    cluster: &mut ClusterClient,
     node: &str,
     role: &str,
     warnings: &[String],
 ) -> anyhow::Result<()> {
-    if warnings.is_empty() || has_role(cluster, node, role).await? {
+    if warnings.is_empty() || poll_for_role(cluster, node, role).await? {
         return Ok(());
     }
-    let message = format!("node {node} is not {} yet: {}", became(role), warnings.join("; "));
-    Err(Ends::with(Exit::TimedOut, message))
+    let message = format!("node {node} is not {} yet: {}", describe_role_change(role), warnings.join("; "));
+    Err(ExitError::with(Exit::TimedOut, message))
 }

@@ -6,8 +6,8 @@ use clap::Args;
 use tokio::time::sleep;
 
 use super::{for_each, timed, warn};
-use crate::client::{Cluster, NodeUpdate};
-use crate::exit::{self, Ends, Exit};
+use crate::client::{ClusterClient, NodeUpdate};
+use crate::exit::{self, ExitError, Exit};
 use crate::session::Session;
 use crate::wait::{self, Goal, WaitArgs};
 
@@ -24,7 +24,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Arguments of `node rm`.
 #[derive(Debug, Args)]
-pub struct RmArgs {
+pub struct NodeRmArgs {
     /// Node names, IDs or unique prefixes
     #[arg(required = true)]
     nodes: Vec<String>,
@@ -38,8 +38,8 @@ pub struct RmArgs {
     wait: WaitArgs,
 }
 
-pub(super) async fn run(session: &Session, args: RmArgs) -> anyhow::Result<Exit> {
-    let each = async {
+pub(super) async fn run(session: &Session, args: NodeRmArgs) -> anyhow::Result<Exit> {
+    let remove_all = async {
         let mut cluster = session.cluster().await?;
         for_each(&args.nodes, async |node| {
             if args.cancel {
@@ -47,20 +47,20 @@ pub(super) async fn run(session: &Session, args: RmArgs) -> anyhow::Result<Exit>
             } else {
                 remove(&mut cluster, node, &args).await?;
             }
-            args.wait.say(&format!("{node}\n"));
+            args.wait.print_accepted(&format!("{node}\n"));
             Ok(())
         })
         .await
     };
-    args.wait.carry_out(each).await
+    args.wait.run(remove_all).await
 }
 
-async fn cancel(cluster: &mut Cluster, node: &str) -> anyhow::Result<()> {
+async fn cancel(cluster: &mut ClusterClient, node: &str) -> anyhow::Result<()> {
     if cluster.node(node).await?.plan.removing_since.is_none() {
         let message = format!(
             "node {node} is not being removed; `shoal node update --availability active {node}` ends a drain"
         );
-        return Err(Ends::with(Exit::Refused, message));
+        return Err(ExitError::with(Exit::Failure, message));
     }
     let update = NodeUpdate {
         availability: "active".to_owned(),
@@ -72,51 +72,51 @@ async fn cancel(cluster: &mut Cluster, node: &str) -> anyhow::Result<()> {
 
 /// Removes a node. The response to the request determines the result, because a manager that removes itself
 /// cannot be queried afterwards.
-async fn remove(cluster: &mut Cluster, node: &str, args: &RmArgs) -> anyhow::Result<()> {
+async fn remove(cluster: &mut ClusterClient, node: &str, args: &NodeRmArgs) -> anyhow::Result<()> {
     let id = cluster.node(node).await?.id.to_string();
     let mut observer = cluster.clone();
     let request = async {
         loop {
             match cluster.remove_node(&id, args.force, args.wait.detach).await {
                 // Retry after the manager's own timeout. The observer enforces `--timeout`.
-                Err(error) if exit::of(&error) == Exit::TimedOut => {}
-                Ok(done) if !args.force && !args.wait.detach => {
-                    return confirm(cluster, &id, &done.warnings).await;
+                Err(error) if exit::from_error(&error) == Exit::TimedOut => {}
+                Ok(response) if !args.force && !args.wait.detach => {
+                    return wait_until_removed(cluster, &id, &response.warnings).await;
                 }
-                done => return done.map(|done| warn(&done.warnings)),
+                response => return response.map(|response| warn(&response.warnings)),
             }
         }
     };
     tokio::select! {
         biased;
-        ended = request => ended,
-        Err(error) = observe(&mut observer, &id, args) => {
-            Err(Ends::with(exit::of(&error), format!("{error:#}; `shoal node rm --cancel {node}` cancels the removal")))
+        result = request => result,
+        Err(error) = show_drain_progress(&mut observer, &id, args) => {
+            Err(ExitError::with(exit::from_error(&error), format!("{error:#}; `shoal node rm --cancel {node}` cancels the removal")))
         }
     }
 }
 
 /// Prints the drain's progress, unless the removal is forced. Returns only on a timeout or an interruption.
-async fn observe(cluster: &mut Cluster, id: &str, args: &RmArgs) -> anyhow::Result<()> {
+async fn show_drain_progress(cluster: &mut ClusterClient, id: &str, args: &NodeRmArgs) -> anyhow::Result<()> {
     sleep(POLL_INTERVAL).await;
     if !args.force
         && let Err(error) = wait::services(cluster, vec![id.to_owned()], Goal::Drained, args.wait).await
-        && matches!(exit::of(&error), Exit::TimedOut | Exit::Interrupted)
+        && matches!(exit::from_error(&error), Exit::TimedOut | Exit::Interrupted)
     {
         return Err(error);
     }
-    timed::within(Some(args.wait.timeout_ms()), std::future::pending()).await
+    timed::with_timeout(Some(args.wait.timeout_ms()), std::future::pending()).await
 }
 
 /// Waits until the node is gone. A leader that is being removed responds early, with a warning.
-async fn confirm(cluster: &mut Cluster, id: &str, warnings: &[String]) -> anyhow::Result<()> {
+async fn wait_until_removed(cluster: &mut ClusterClient, id: &str, warnings: &[String]) -> anyhow::Result<()> {
     warn(warnings);
     while !warnings.is_empty()
         && let Ok(node) = cluster.node(id).await
     {
         if node.plan.removing_since.is_none() {
-            return Err(Ends::with(
-                Exit::Refused,
+            return Err(ExitError::with(
+                Exit::Failure,
                 format!("the removal of node {} was cancelled", node.name()),
             ));
         }

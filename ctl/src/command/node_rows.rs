@@ -7,14 +7,14 @@ use super::version;
 use crate::client::{ManagerRow, NodeRow};
 use crate::exit::Exit;
 use crate::render::inspect;
-use crate::render::output::{Item, ListArgs, print_list};
-use crate::render::table::{ago, natural, since};
+use crate::render::output::{ListItem, ListArgs, print_list};
+use crate::render::table::{format_age, natural_cmp, time_ago};
 use crate::session::Session;
 
 pub(super) async fn list(session: &Session, args: ListArgs) -> anyhow::Result<Exit> {
     let mut rows = session.cluster().await?.nodes(args.filters).await?;
-    rows.sort_by(|a, b| natural(&a.node.name(), &b.node.name()));
-    let mut head = vec![
+    rows.sort_by(|a, b| natural_cmp(&a.node.name(), &b.node.name()));
+    let mut headers = vec![
         "ID",
         "HOSTNAME",
         "STATUS",
@@ -27,36 +27,36 @@ pub(super) async fn list(session: &Session, args: ListArgs) -> anyhow::Result<Ex
         "MEMORY FREE",
         "LAST SEEN",
     ];
-    let mut items: Vec<Item> = rows.iter().map(item).collect();
+    let mut items: Vec<ListItem> = rows.iter().map(item).collect();
     // Most clusters have no generic resources, so hide the column when it is empty.
-    if rows.iter().any(|row| !lends(row).is_empty()) {
-        head.push("LENDS");
+    if rows.iter().any(|row| !generic_resources(row).is_empty()) {
+        headers.push("LENDS");
     } else {
         for item in &mut items {
             item.cells.pop();
         }
     }
-    print_list(&args.print, &head, items)?;
-    Ok(Exit::Done)
+    print_list(&args.print, &headers, items)?;
+    Ok(Exit::Success)
 }
 
 /// Formats the generic resources that the node advertises, such as `gpu=2 licence=4`.
-fn lends(row: &NodeRow) -> String {
-    let known = row.node.status.description.as_ref();
-    let things = known.and_then(|known| known.generic.as_ref());
-    let words = things
+fn generic_resources(row: &NodeRow) -> String {
+    let description = row.node.status.description.as_ref();
+    let resources = description.and_then(|description| description.generic.as_ref());
+    let pairs = resources
         .into_iter()
         .flatten()
-        .map(|(kind, portion)| format!("{kind}={}", portion.size()));
-    words.collect::<Vec<_>>().join(" ")
+        .map(|(kind, amount)| format!("{kind}={}", amount.size()));
+    pairs.collect::<Vec<_>>().join(" ")
 }
 
-fn item(row: &NodeRow) -> Item {
+fn item(row: &NodeRow) -> ListItem {
     let node = &row.node;
     let star = if row.is_self { " *" } else { "" };
     let manager = row.manager.as_ref().map_or("", manager_status);
-    let known = node.status.description.as_ref();
-    let engine = known.map_or("", |known| known.engine_version.as_str());
+    let description = node.status.description.as_ref();
+    let engine = description.map_or("", |description| description.engine_version.as_str());
     let availability = if node.plan.removing_since.is_some() {
         "removing".to_owned()
     } else {
@@ -66,10 +66,10 @@ fn item(row: &NodeRow) -> Item {
         NodeState::Unknown if node.plan.keys.agent.is_none() => "no agent".to_owned(),
         state => state.to_string(),
     };
-    let ready = known.filter(|_| node.status.state == NodeState::Ready);
-    let problems = ready.map_or(&[][..], |known| &known.network_problems);
+    let ready = description.filter(|_| node.status.state == NodeState::Ready);
+    let problems = ready.map_or(&[][..], |description| &description.network_problems);
     let note = match ready {
-        Some(known) if known.full_disk.is_some() => " (disk full)",
+        Some(description) if description.full_disk.is_some() => " (disk full)",
         _ if !problems.is_empty() => " (network problem)",
         _ => "",
     };
@@ -79,8 +79,8 @@ fn item(row: &NodeRow) -> Item {
         .map(|address| address.to_string())
         .unwrap_or_default();
     let (cpu, memory) = capacity(row);
-    let total = known.map(|known| known.resources);
-    Item {
+    let total = description.map(|description| description.resources);
+    ListItem {
         id: node.id.to_string(),
         cells: vec![
             format!("{}{star}", node.id),
@@ -89,12 +89,12 @@ fn item(row: &NodeRow) -> Item {
             availability.clone(),
             manager.to_owned(),
             engine.to_owned(),
-            version::of_node(row),
+            version::node_version(row),
             address.clone(),
             cpu,
             memory,
             last_seen(row),
-            lends(row),
+            generic_resources(row),
         ],
         data: json!({
             "ID": node.id.to_string(),
@@ -108,7 +108,7 @@ fn item(row: &NodeRow) -> Item {
             "NetworkProblems": problems,
             "Self": row.is_self,
             "TasksRunning": row.tasks_running,
-            "Lends": lends(row),
+            "Lends": generic_resources(row),
             "Labels": node.plan.labels,
             "Health": inspect::health(&row.health),
             "Addr": address,
@@ -116,7 +116,7 @@ fn item(row: &NodeRow) -> Item {
             "MemoryBytes": total.map(|total| total.memory_bytes),
             "FreeNanoCPUs": row.unreserved.map(|free| free.nano_cpus),
             "FreeMemoryBytes": row.unreserved.map(|free| free.memory_bytes),
-            "LastSeenMs": row.silent_ms,
+            "LastSeenMs": row.heartbeat_age_ms,
         }),
     }
 }
@@ -131,7 +131,7 @@ const fn manager_status(manager: &ManagerRow) -> &'static str {
 
 /// Formats the CPU FREE and MEMORY FREE columns as unreserved/total.
 fn capacity(row: &NodeRow) -> (String, String) {
-    let total = row.node.status.description.as_ref().map(|known| &known.resources);
+    let total = row.node.status.description.as_ref().map(|description| &description.resources);
     let Some((free, total)) = row.unreserved.as_ref().zip(total) else {
         return Default::default();
     };
@@ -144,10 +144,10 @@ fn capacity(row: &NodeRow) -> (String, String) {
 }
 
 fn last_seen(row: &NodeRow) -> String {
-    match row.silent_ms {
+    match row.heartbeat_age_ms {
         Some(0..1_000) => "now".to_owned(),
-        Some(silent_ms) => format!("{} ago", ago(silent_ms)),
-        None if row.node.status.state == NodeState::Down => since(row.node.status.since),
+        Some(age_ms) => format!("{} ago", format_age(age_ms)),
+        None if row.node.status.state == NodeState::Down => time_ago(row.node.status.since),
         None => String::new(),
     }
 }

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 
-use crate::exit::{Ends, Exit};
+use crate::exit::{ExitError, Exit};
 
 /// A file, pipe or device. Dropping it without [`OutputFile::commit`] leaves an existing file unchanged.
 pub(super) struct OutputFile {
@@ -31,7 +31,7 @@ impl OutputFile {
             Err(error) if error.kind() == ErrorKind::NotFound => {
                 return Self::temporary(path).with_context(cannot_write);
             }
-            found => found.with_context(cannot_write)?.file_type(),
+            metadata => metadata.with_context(cannot_write)?.file_type(),
         };
         if kind.is_file() {
             // Replace the target of a symbolic link, not the link itself.
@@ -51,7 +51,7 @@ impl OutputFile {
             "{} is not a regular file: name a new file, or one that may be replaced",
             path.display()
         );
-        Err(Ends::with(Exit::Usage, message))
+        Err(ExitError::with(Exit::Usage, message))
     }
 
     fn temporary(path: &Path) -> io::Result<Self> {

@@ -5,12 +5,12 @@ use std::collections::BTreeSet;
 use clap::Args;
 use serde_json::json;
 
-use super::simulate::{fates, table};
+use super::simulate::{outcomes_json, table};
 use super::warn;
-use crate::client::simulate::Fate;
-use crate::client::{Cluster, TaskRow};
-use crate::exit::{Ends, Exit};
-use crate::render::output::{Format, say};
+use crate::client::simulate::TaskOutcome;
+use crate::client::{ClusterClient, TaskRow};
+use crate::exit::{ExitError, Exit};
+use crate::render::output::{Format, write_stdout};
 use crate::session::Session;
 use crate::wait::{self, Goal, WaitArgs};
 
@@ -28,88 +28,88 @@ pub struct RebalanceArgs {
 }
 
 pub(crate) async fn run(session: &Session, args: RebalanceArgs) -> anyhow::Result<Exit> {
-    let wait = args.wait.only_planned_if(args.dry_run);
-    wait.carry_out(rebalance(session, args)).await
+    let wait = args.wait.with_dry_run(args.dry_run);
+    wait.run(rebalance(session, args)).await
 }
 
 async fn rebalance(session: &Session, args: RebalanceArgs) -> anyhow::Result<Exit> {
     let mut cluster = session.cluster().await?;
     let (moves, more) = cluster.rebalance(args.dry_run).await?;
     match args.wait.format {
-        Format::Json => say(&format!("{}\n", json!({"Type": "moves", "Tasks": fates(&moves)}))),
-        Format::Table => say(&text(&moves, args.dry_run)),
+        Format::Json => write_stdout(&format!("{}\n", json!({"Type": "moves", "Tasks": outcomes_json(&moves)}))),
+        Format::Table => write_stdout(&text(&moves, args.dry_run)),
     };
     if more {
         warn(&["there may be more to move: ask again when this is done".to_owned()]);
     }
     if args.dry_run {
-        return Ok(Exit::Done);
+        return Ok(Exit::Success);
     }
-    let services: BTreeSet<String> = moves.iter().map(|fate| fate.service.clone()).collect();
-    let goals = wait::each(services.into_iter().collect(), Goal::Moved);
+    let services: BTreeSet<String> = moves.iter().map(|task_move| task_move.service.clone()).collect();
+    let goals = wait::same_goal(services.into_iter().collect(), Goal::Moved);
     match wait::all(&mut cluster, goals, args.wait).await {
-        Ok(Exit::Done) if !args.wait.detach => arrived(&mut cluster, &moves).await,
-        ended => ended,
+        Ok(Exit::Success) if !args.wait.detach => verify_moves(&mut cluster, &moves).await,
+        result => result,
     }
 }
 
 /// Verifies that every task moved. A task stays on its old node if its replacement failed or could not be
 /// scheduled.
-async fn arrived(cluster: &mut Cluster, moves: &[Fate]) -> anyhow::Result<Exit> {
-    let services: BTreeSet<&str> = moves.iter().map(|fate| fate.service.as_str()).collect();
+async fn verify_moves(cluster: &mut ClusterClient, moves: &[TaskOutcome]) -> anyhow::Result<Exit> {
+    let services: BTreeSet<&str> = moves.iter().map(|task_move| task_move.service.as_str()).collect();
     let filters: Vec<String> = services.iter().map(|id| format!("service={id}")).collect();
     if filters.is_empty() {
-        return Ok(Exit::Done);
+        return Ok(Exit::Success);
     }
     let tasks = cluster.tasks(filters).await?;
-    let stayed = stayed(&tasks, moves);
-    if stayed.is_empty() {
-        return Ok(Exit::Done);
+    let unmoved = unmoved(&tasks, moves);
+    if unmoved.is_empty() {
+        return Ok(Exit::Success);
     }
     let message = format!(
         "{} could not move and runs on where it was: `shoal events --since 1h` says why",
-        stayed.join(", ")
+        unmoved.join(", ")
     );
-    Err(Ends::with(Exit::Failed, message))
+    Err(ExitError::with(Exit::RolloutFailed, message))
 }
 
-fn stayed<'m>(tasks: &[TaskRow], moves: &'m [Fate]) -> Vec<&'m str> {
-    let runs = |fate: &&Fate| {
+fn unmoved<'m>(tasks: &[TaskRow], moves: &'m [TaskOutcome]) -> Vec<&'m str> {
+    let still_runs = |task_move: &&TaskOutcome| {
         tasks.iter().any(|row| {
-            let old = row.task.id.to_string() == fate.task;
+            let old = row.task.id.to_string() == task_move.task;
             old && row.task.plan.desired.wants_to_run()
         })
     };
-    moves.iter().filter(runs).map(|fate| fate.name.as_str()).collect()
+    moves.iter().filter(still_runs).map(|task_move| task_move.name.as_str()).collect()
 }
 
-fn text(moves: &[Fate], dry_run: bool) -> String {
-    let would = if dry_run { "would move" } else { "to move" };
+fn text(moves: &[TaskOutcome], dry_run: bool) -> String {
+    let verb = if dry_run { "would move" } else { "to move" };
     match moves.len() {
         0 => "No task would be better off elsewhere.\n".to_owned(),
-        1 => format!("{}1 task {would}.\n", table(moves)),
-        many => format!("{}{many} tasks {would}.\n", table(moves)),
+        1 => format!("{}1 task {verb}.\n", table(moves)),
+        many => format!("{}{many} tasks {verb}.\n", table(moves)),
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::text;
-    use crate::client::simulate::Fate;
+    use crate::client::simulate::TaskOutcome;
 
     #[test]
-    fn each_move_is_told_with_its_goal() {
-        let fate = Fate {
+    fn prints_each_move_with_its_destination() {
+        let task_move = TaskOutcome {
             name: "web.3".to_owned(),
             from: "h1".to_owned(),
-            end: "moves".to_owned(),
+            result: "moves".to_owned(),
             to: "h3".to_owned(),
-            ..Fate::default()
+            ..TaskOutcome::default()
         };
-        let told = text(std::slice::from_ref(&fate), true);
-        assert!(told.starts_with("TASK    FROM   TO\nweb.3   h1     h3"), "{told}");
-        assert!(told.ends_with("\n1 task would move.\n"), "{told}");
-        assert!(text(&[fate.clone(), fate], false).ends_with("\n2 tasks to move.\n"));
+        let output = text(std::slice::from_ref(&task_move), true);
+        assert!(output.starts_with("TASK    FROM   TO\nweb.3   h1     h3"), "{output}");
+        assert!(output.ends_with("\n1 task would move.\n"), "{output}");
+        assert!(text(&[task_move.clone(), task_move], false).ends_with("\n2 tasks to move.\n"));
         assert_eq!(text(&[], false), "No task would be better off elsewhere.\n");
     }
 }

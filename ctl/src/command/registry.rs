@@ -7,16 +7,16 @@ use clap::{Args, Subcommand};
 use serde_json::json;
 
 use super::warn;
-use crate::client::Credential;
+use crate::client::RegistryCredential;
 use crate::exit::Exit;
 use crate::render::inspect;
-use crate::render::output::{Item, PrintArgs, print_list, say};
-use crate::render::table::since;
+use crate::render::output::{ListItem, PrintArgs, print_list, write_stdout};
+use crate::render::table::time_ago;
 use crate::session::Session;
 
 /// Subcommands of `shoal registry`.
 #[derive(Debug, Subcommand)]
-pub enum Command {
+pub enum RegistryCommand {
     /// Store credentials for a registry in the cluster, encrypted
     #[command(
         after_help = "Example:\n  shoal registry login --username ci --password-stdin registry.example:5000 < token"
@@ -47,7 +47,7 @@ pub struct LoginArgs {
     registry: String,
 }
 
-impl Command {
+impl RegistryCommand {
     pub(crate) async fn run(self, session: &Session) -> anyhow::Result<Exit> {
         match self {
             Self::Login(args) => login(session, args).await,
@@ -60,8 +60,8 @@ impl Command {
                         .await?
                         .warnings,
                 );
-                say(&format!("{registry}\n"));
-                Ok(Exit::Done)
+                write_stdout(&format!("{registry}\n"));
+                Ok(Exit::Success)
             }
             Self::Ls(print) => list(session, &print).await,
         }
@@ -81,7 +81,7 @@ async fn login(session: &Session, args: LoginArgs) -> anyhow::Result<Exit> {
     if password.is_empty() {
         bail!("the password on standard input is empty");
     }
-    let credential = Credential {
+    let credential = RegistryCredential {
         host: args.registry.clone(),
         username: args.username,
         password,
@@ -94,15 +94,15 @@ async fn login(session: &Session, args: LoginArgs) -> anyhow::Result<Exit> {
             .await?
             .warnings,
     );
-    say(&format!("{}\n", args.registry));
-    Ok(Exit::Done)
+    write_stdout(&format!("{}\n", args.registry));
+    Ok(Exit::Success)
 }
 
 async fn list(session: &Session, print: &PrintArgs) -> anyhow::Result<Exit> {
     let rows = session.cluster().await?.registries().await?;
-    let item = |r: &crate::client::RegistryRow| Item {
+    let item = |r: &crate::client::RegistryRow| ListItem {
         id: r.host.clone(),
-        cells: vec![r.host.clone(), r.username.clone(), since(r.updated_at)],
+        cells: vec![r.host.clone(), r.username.clone(), time_ago(r.updated_at)],
         data: json!({"Registry": r.host, "Username": r.username, "UpdatedAt": inspect::time(r.updated_at)}),
     };
     print_list(
@@ -110,5 +110,5 @@ async fn list(session: &Session, print: &PrintArgs) -> anyhow::Result<Exit> {
         &["REGISTRY", "USERNAME", "UPDATED"],
         rows.iter().map(item).collect(),
     )?;
-    Ok(Exit::Done)
+    Ok(Exit::Success)
 }

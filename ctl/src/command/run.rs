@@ -8,26 +8,26 @@ use clap::Args;
 use futures::StreamExt as _;
 use shoal_proto::hook::Hooks;
 use shoal_proto::job::JobState;
-use shoal_proto::service::{Mode, RestartCondition, ServiceSettings, ServiceSpec, TaskTemplate};
+use shoal_proto::service::{SchedulingMode, RestartCondition, ServiceSettings, ServiceSpec, TaskTemplate};
 use shoal_proto::task::TaskState;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use super::service_revise::{CreateFlags, ImageArgs, name_networks, prepare_image, usage};
+use super::service_revise::{CreateFlags, ImageArgs, replace_network_ids_with_names, prepare_image, usage_error};
 use super::{timed, warn};
-use crate::client::{Changes, Cluster, LogLine, LogOptions, TaskRow};
+use crate::client::{ChangeWatcher, ClusterClient, LogLine, LogOptions, TaskRow};
 use crate::clock::request_id;
-use crate::exit::{self, Ends, Exit};
-use crate::flags::{self, On};
+use crate::exit::{self, ExitError, Exit};
+use crate::flags::{self, FlagScope};
 use crate::image;
 use crate::progress::note;
-use crate::render::output::{Heard, pass_on};
+use crate::render::output::{PipeState, write_raw};
 use crate::session::Session;
 
 /// Help text shown after the options.
 pub const HELP: &str = "Examples:\n  shoal run alpine:3.20 uname -a\n  shoal run --network shop_db -e PGHOST=db postgres:16 psql -c 'reindex database shop'\n  shoal run --service shop_web ./manage.py migrate\n\nThe exit code is the command's own; 125 where it could not be run. What it prints is read from its task's log, which is\nbounded: for a dump, or other large or binary output, use `shoal exec`.";
 
 /// The only mode that `run` accepts: a job with one completion.
-const ONE: Mode = Mode::ReplicatedJob {
+const SINGLE_TASK_JOB: SchedulingMode = SchedulingMode::ReplicatedJob {
     max_concurrent: 0,
     total_completions: 1,
 };
@@ -45,7 +45,7 @@ pub struct RunArgs {
     #[arg(long)]
     keep: bool,
     /// Stop and remove the job after this long, and exit with code 125
-    #[arg(long, value_name = "DURATION", value_parser = crate::values::duration_ms)]
+    #[arg(long, value_name = "DURATION", value_parser = crate::values::parse_duration_ms)]
     timeout: Option<u64>,
     #[command(flatten)]
     flags: CreateFlags,
@@ -57,31 +57,31 @@ pub struct RunArgs {
 }
 
 pub(crate) async fn run(session: &Session, args: RunArgs) -> anyhow::Result<Exit> {
-    one_job(session, args).await.map_err(exit::not_run)
+    run_job(session, args).await.map_err(exit::into_exec_failure)
 }
 
-async fn one_job(session: &Session, args: RunArgs) -> anyhow::Result<Exit> {
+async fn run_job(session: &Session, args: RunArgs) -> anyhow::Result<Exit> {
     let mut cluster = session.cluster().await?;
     let mut spec = match &args.service {
-        Some(service) => like(&mut cluster, service, args.words).await?,
-        None => fresh(args.words)?,
+        Some(service) => job_from_service(&mut cluster, service, args.words).await?,
+        None => job_from_image(args.words)?,
     };
     spec.name = args
         .name
         .unwrap_or_else(|| format!("run-{}", &request_id()[15..]));
-    flags::apply(&mut spec, args.flags.matches(), On::Create).map_err(usage)?;
-    if spec.settings.mode != ONE {
-        let words = "run is for one task: `shoal service create --mode replicated-job` makes jobs of more";
-        return Err(Ends::with(Exit::Usage, words));
+    flags::apply(&mut spec, args.flags.matches(), FlagScope::Create).map_err(usage_error)?;
+    if spec.settings.mode != SINGLE_TASK_JOB {
+        let message = "run is for one task: `shoal service create --mode replicated-job` makes jobs of more";
+        return Err(ExitError::with(Exit::Usage, message));
     }
     let credential = prepare_image(&mut cluster, &mut spec, &args.image, None).await?;
     // Install the signal handlers first, so that a job interrupted during creation is still removed.
-    let mut interruption = Interruption::listen()?;
+    let mut interruption = InterruptListener::listen()?;
     let created = cluster.create_service(&spec, credential).await?;
     warn(&created.warnings);
-    let ended = tokio::select! {
-        ended = timed::within(args.timeout, follow(&mut cluster, &created.id)) => ended,
-        () = interruption.comes() => Ok(Exit::Interrupted),
+    let result = tokio::select! {
+        result = timed::with_timeout(args.timeout, follow(&mut cluster, &created.id)) => result,
+        () = interruption.recv() => Ok(Exit::Interrupted),
     };
     if args.keep {
         anstream::eprintln!(
@@ -89,40 +89,40 @@ async fn one_job(session: &Session, args: RunArgs) -> anyhow::Result<Exit> {
             spec.name,
             spec.name
         );
-        return ended;
+        return result;
     }
     match cluster.remove_service(&created.id).await {
-        Err(error) if exit::of(&error) != Exit::Refused => {
-            let left = format!(
+        Err(error) if exit::from_error(&error) != Exit::Failure => {
+            let hint = format!(
                 "job {} is left: `shoal service rm {}` removes it",
                 spec.name, spec.name
             );
-            warn(&[format!("{left}: {error:#}")]);
+            warn(&[format!("{hint}: {error:#}")]);
         }
         // A rejected removal means that the job is already gone.
         _ => {}
     }
-    ended
+    result
 }
 
 /// Builds a job spec from an image and an optional command.
-fn fresh(words: Vec<String>) -> anyhow::Result<ServiceSpec> {
-    let mut words = words.into_iter();
-    let image = words
+fn job_from_image(args: Vec<String>) -> anyhow::Result<ServiceSpec> {
+    let mut args = args.into_iter();
+    let image = args
         .next()
-        .ok_or_else(|| Ends::with(Exit::Usage, "name an image, or a service with --service"))?;
-    image::check(&image).map_err(|why| Ends::with(Exit::Usage, why))?;
+        .ok_or_else(|| ExitError::with(Exit::Usage, "name an image, or a service with --service"))?;
+    image::validate(&image).map_err(|reason| ExitError::with(Exit::Usage, reason))?;
     let mut template = TaskTemplate::default();
     template.container.image = image;
-    Ok(job(template, words.collect()))
+    Ok(job(template, args.collect()))
 }
 
 /// Builds a job spec from the task template of an existing service.
-async fn like(cluster: &mut Cluster, service: &str, command: Vec<String>) -> anyhow::Result<ServiceSpec> {
-    let found = cluster.service(service).await?;
-    let mut template = TaskTemplate::clone(&found.revision.template);
-    name_networks(cluster, &mut template).await?;
-    leave_out(&mut template);
+async fn job_from_service(cluster: &mut ClusterClient, service: &str, command: Vec<String>) -> anyhow::Result<ServiceSpec> {
+    let detail = cluster.service(service).await?;
+    let mut template = TaskTemplate::clone(&detail.revision.template);
+    replace_network_ids_with_names(cluster, &mut template).await?;
+    strip_service_settings(&mut template);
     if !command.is_empty() {
         // The health check tests the service's own process, which the command replaces.
         template.container.health = None;
@@ -132,11 +132,11 @@ async fn like(cluster: &mut Cluster, service: &str, command: Vec<String>) -> any
 
 /// Removes the settings that a job must not share with its service: host ports, network aliases, the per-node
 /// replica limit and lifecycle hooks.
-fn leave_out(template: &mut TaskTemplate) {
+fn strip_service_settings(template: &mut TaskTemplate) {
     template.host_ports.clear();
     template.placement.max_replicas_per_node = 0;
-    for used in &mut template.networks {
-        used.aliases.clear();
+    for attachment in &mut template.networks {
+        attachment.aliases.clear();
     }
     template.container.hooks = Hooks::default();
 }
@@ -146,7 +146,7 @@ fn job(mut template: TaskTemplate, command: Vec<String>) -> ServiceSpec {
         template.container.command = Some(command);
     }
     let mut settings = ServiceSettings {
-        mode: ONE,
+        mode: SINGLE_TASK_JOB,
         ..ServiceSettings::default()
     };
     settings.restart.condition = RestartCondition::None;
@@ -159,26 +159,26 @@ fn job(mut template: TaskTemplate, command: Vec<String>) -> ServiceSpec {
 
 /// Streams the task's output until the job ends, and returns the task's exit code. If the node is lost,
 /// continues with the replacement task.
-async fn follow(cluster: &mut Cluster, id: &str) -> anyhow::Result<Exit> {
-    let mut changes = Changes::of(vec![id.to_owned()]);
-    let mut output = Output::default();
-    let mut told = String::new();
+async fn follow(cluster: &mut ClusterClient, id: &str) -> anyhow::Result<Exit> {
+    let mut changes = ChangeWatcher::new(vec![id.to_owned()]);
+    let mut cursor = LogCursor::default();
+    let mut last_pending_reason = String::new();
     loop {
         let state = cluster.service(id).await?.row.service.job.map(|job| job.state);
         let tasks = cluster.tasks(vec![format!("service={id}")]).await?;
         let newest = tasks.iter().max_by_key(|row| row.task.id);
         if let Some(row) = newest {
-            output.read(cluster, row).await?;
-            let waits = row
+            cursor.print_new_lines(cluster, row).await?;
+            let pending_reason = row
                 .task
                 .plan
                 .pending
                 .as_deref()
                 .map(ToString::to_string)
                 .unwrap_or_default();
-            if !waits.is_empty() && waits != told {
-                anstream::eprintln!("waits for a place: {waits}");
-                told = waits;
+            if !pending_reason.is_empty() && pending_reason != last_pending_reason {
+                anstream::eprintln!("waits for a place: {pending_reason}");
+                last_pending_reason = pending_reason;
             }
         }
         if state.is_none_or(|state| state != JobState::Running) {
@@ -191,25 +191,25 @@ async fn follow(cluster: &mut Cluster, id: &str) -> anyhow::Result<Exit> {
 
 /// The read position in a task's log.
 #[derive(Debug, Default)]
-struct Output {
+struct LogCursor {
     task: String,
-    read_to_ns: u64,
+    next_ns: u64,
 }
 
-impl Output {
+impl LogCursor {
     /// Prints the task's unread log lines. Follows the log if the task is still running.
-    async fn read(&mut self, cluster: &mut Cluster, row: &TaskRow) -> anyhow::Result<()> {
+    async fn print_new_lines(&mut self, cluster: &mut ClusterClient, row: &TaskRow) -> anyhow::Result<()> {
         let (id, state) = (row.task.id.to_string(), row.task.status.state);
         if state < TaskState::Starting || row.task.status.container.is_none() {
             return Ok(());
         }
         if self.task != id {
-            (self.task, self.read_to_ns) = (id, 0);
+            (self.task, self.next_ns) = (id, 0);
         }
         let options = LogOptions {
             follow: !state.is_terminal(),
             tail: None,
-            since_ns: self.read_to_ns,
+            since_ns: self.next_ns,
             until_ns: 0,
         };
         let lines = cluster.logs(std::slice::from_ref(&self.task), options).await?;
@@ -224,7 +224,7 @@ impl Output {
                 }
                 Ok(line) => line,
             };
-            self.read_to_ns = line.time_ns + 1;
+            self.next_ns = line.time_ns + 1;
             print(line).context("its output cannot be written")?;
         }
         Ok(())
@@ -232,15 +232,15 @@ impl Output {
 }
 
 /// Writes a log line to the stream it came from. The job keeps running if the reader closes the pipe.
-fn print(line: LogLine) -> std::io::Result<Heard> {
+fn print(line: LogLine) -> std::io::Result<PipeState> {
     let mut bytes = line.line;
-    if !line.goes_on {
+    if !line.is_partial {
         bytes.push(b'\n');
     }
     if line.stderr {
-        pass_on(std::io::stderr(), &bytes)
+        write_raw(std::io::stderr(), &bytes)
     } else {
-        pass_on(std::io::stdout(), &bytes)
+        write_raw(std::io::stdout(), &bytes)
     }
 }
 
@@ -249,33 +249,33 @@ fn outcome(row: &TaskRow) -> anyhow::Result<Exit> {
     let status = &row.task.status;
     match status.exit_code {
         Some(code) => Ok(Exit::Command(u8::try_from(code).unwrap_or(u8::MAX))),
-        None if status.state == TaskState::Complete => Ok(Exit::Done),
-        None => Err(Ends::with(
-            Exit::Failed,
+        None if status.state == TaskState::Complete => Ok(Exit::Success),
+        None => Err(ExitError::with(
+            Exit::RolloutFailed,
             format!("{}: {}", status.state, note(row)),
         )),
     }
 }
 
 /// Listens for SIGINT and SIGTERM.
-struct Interruption {
-    typed: Signal,
-    told: Signal,
+struct InterruptListener {
+    sigint: Signal,
+    sigterm: Signal,
 }
 
-impl Interruption {
+impl InterruptListener {
     fn listen() -> std::io::Result<Self> {
         Ok(Self {
-            typed: signal(SignalKind::interrupt())?,
-            told: signal(SignalKind::terminate())?,
+            sigint: signal(SignalKind::interrupt())?,
+            sigterm: signal(SignalKind::terminate())?,
         })
     }
 
     /// Waits for either signal. Returns immediately if one has arrived since the handlers were installed.
-    async fn comes(&mut self) {
+    async fn recv(&mut self) {
         tokio::select! {
-            _ = self.typed.recv() => {}
-            _ = self.told.recv() => {}
+            _ = self.sigint.recv() => {}
+            _ = self.sigterm.recv() => {}
         }
     }
 }
@@ -288,26 +288,26 @@ mod tests {
     use shoal_proto::hook::Hook;
     use shoal_proto::service::TaskTemplate;
 
-    use super::{Interruption, leave_out};
+    use super::{InterruptListener, strip_service_settings};
 
     #[test]
-    fn a_job_beside_a_service_runs_none_of_its_hooks() {
+    fn a_job_does_not_inherit_service_hooks() {
         let mut template = TaskTemplate::default();
         template.container.image = "nginx".to_owned();
         let mut job = template.clone();
         job.container.hooks.post_start = vec![Hook::default()];
         job.container.hooks.pre_stop = vec![Hook::default()];
-        leave_out(&mut job);
+        strip_service_settings(&mut job);
         assert_eq!(job, template);
     }
 
     #[tokio::test]
-    async fn an_interruption_that_comes_while_a_job_is_made_is_heard_afterwards() {
-        let mut interruption = Interruption::listen().unwrap();
+    async fn a_signal_during_job_creation_is_not_lost() {
+        let mut interruption = InterruptListener::listen().unwrap();
         kill_process(getpid(), Signal::TERM).unwrap();
         // Stands in for the time that creating the job takes.
         tokio::task::yield_now().await;
-        let heard = tokio::time::timeout(Duration::from_secs(30), interruption.comes()).await;
-        heard.expect("it came before it was waited for");
+        let received = tokio::time::timeout(Duration::from_secs(30), interruption.recv()).await;
+        received.expect("it came before it was waited for");
     }
 }

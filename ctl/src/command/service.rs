@@ -3,9 +3,9 @@
 use clap::{Args, Subcommand};
 
 use super::{
-    ShownArgs, attach, for_each, inspect_each, service_logs, service_revise, service_rows, task, warn,
+    InspectFormatArgs, attach, for_each, inspect_each, service_logs, service_revise, service_rows, task, warn,
 };
-use crate::exit::{Ends, Exit};
+use crate::exit::{ExitError, Exit};
 use crate::render::inspect;
 use crate::render::output::ListArgs;
 use crate::session::Session;
@@ -13,12 +13,12 @@ use crate::wait::{self, Goal, WaitArgs};
 
 /// Subcommands of `shoal service`.
 #[derive(Debug, Subcommand)]
-pub enum Command {
+pub enum ServiceCommand {
     /// Create a service
     #[command(
         after_help = "Example:\n  shoal service create --name web --replicas 3 -p 8000:8000 nginx:1.27"
     )]
-    Create(Box<service_revise::CreateArgs>),
+    Create(Box<service_revise::ServiceCreateArgs>),
     /// List services
     #[command(visible_alias = "list", after_help = "Filters: id, name, label, mode, stack")]
     Ls(ListArgs),
@@ -35,7 +35,7 @@ pub enum Command {
         services: Vec<String>,
         #[command(flatten)]
         /// Output flags.
-        shown: ShownArgs,
+        shown: InspectFormatArgs,
     },
     /// Scale one or more services atomically
     #[command(after_help = "Example:\n  shoal service scale web=5 api=2")]
@@ -45,10 +45,10 @@ pub enum Command {
         after_help = "Examples:\n  shoal service update --image nginx:1.28 --update-parallelism 2 web\n  \
                       shoal service update --pause web"
     )]
-    Update(Box<service_revise::UpdateArgs>),
+    Update(Box<service_revise::ServiceUpdateArgs>),
     /// Roll a service back to an earlier revision
     #[command(after_help = "Example:\n  shoal service rollback --to 3 web")]
-    Rollback(service_revise::RollbackArgs),
+    Rollback(service_revise::ServiceRollbackArgs),
     /// Wait for the latest change to one or more services, and exit with its exit code
     #[command(
         after_help = "Example:\n  shoal service update --detach --image nginx:1.28 web\n  shoal service wait web"
@@ -58,13 +58,13 @@ pub enum Command {
     #[command(
         after_help = "Examples:\n  shoal service logs -f --tail 20 web\n  shoal service logs --since 10m --grep error web.2"
     )]
-    Logs(service_logs::LogsArgs),
+    Logs(service_logs::ServiceLogsArgs),
     /// Remove one or more services
     #[command(visible_alias = "remove", after_help = "Example:\n  shoal service rm web api")]
-    Rm(RmArgs),
+    Rm(ServiceRmArgs),
     /// List the revisions of a service
     #[command(after_help = "Example:\n  shoal service history web")]
-    History(service_rows::HistoryArgs),
+    History(service_rows::ServiceHistoryArgs),
 }
 
 /// Arguments of `service scale`.
@@ -79,7 +79,7 @@ pub struct ScaleArgs {
 
 /// Arguments of `service rm`.
 #[derive(Debug, Args)]
-pub struct RmArgs {
+pub struct ServiceRmArgs {
     /// Service names, IDs or unique prefixes
     #[arg(required = true)]
     services: Vec<String>,
@@ -87,7 +87,7 @@ pub struct RmArgs {
     wait: WaitArgs,
 }
 
-impl Command {
+impl ServiceCommand {
     pub(crate) async fn run(self, session: &Session) -> anyhow::Result<Exit> {
         match self {
             Self::Create(args) => service_revise::create(session, *args).await,
@@ -99,12 +99,12 @@ impl Command {
                 })
                 .await
             }
-            Self::Scale(args) => args.wait.carry_out(scale(session, args)).await,
+            Self::Scale(args) => args.wait.run(scale(session, args)).await,
             Self::Update(args) => service_revise::update(session, *args).await,
             Self::Rollback(args) => service_revise::rollback(session, args).await,
             Self::Wait(args) => attach::services(session, args).await,
             Self::Logs(args) => service_logs::run(session, args).await,
-            Self::Rm(args) => args.wait.carry_out(remove(session, args)).await,
+            Self::Rm(args) => args.wait.run(remove(session, args)).await,
             Self::History(args) => service_rows::history(session, args).await,
         }
     }
@@ -116,39 +116,39 @@ async fn scale(session: &Session, args: ScaleArgs) -> anyhow::Result<Exit> {
         let parsed = text
             .split_once('=')
             .and_then(|(s, n)| Some((s.to_owned(), n.parse::<u64>().ok()?)));
-        let wrong = || {
-            Ends::with(
+        let usage_error = || {
+            ExitError::with(
                 Exit::Usage,
                 format!("{text:?} is not a scale: write SERVICE=REPLICAS, such as web=5"),
             )
         };
-        scales.push(parsed.ok_or_else(wrong)?);
+        scales.push(parsed.ok_or_else(usage_error)?);
     }
     let mut cluster = session.cluster().await?;
     let mut ids = Vec::new();
     for (service, _) in &scales {
         ids.push(cluster.service(service).await?.row.service.id.to_string());
     }
-    let done = cluster.scale(&scales).await?;
-    warn(&done.warnings);
+    let response = cluster.scale(&scales).await?;
+    warn(&response.warnings);
     for (service, replicas) in &scales {
-        args.wait.say(&format!("{service} scaled to {replicas}\n"));
+        args.wait.print_accepted(&format!("{service} scaled to {replicas}\n"));
     }
     wait::services(&mut cluster, ids, Goal::Settled, args.wait).await
 }
 
-async fn remove(session: &Session, args: RmArgs) -> anyhow::Result<Exit> {
+async fn remove(session: &Session, args: ServiceRmArgs) -> anyhow::Result<Exit> {
     let mut cluster = session.cluster().await?;
     let mut ids = Vec::new();
     let result = for_each(&args.services, async |service| {
         let id = cluster.service(service).await?.row.service.id.to_string();
-        let done = cluster.remove_service(&id).await?;
-        warn(&done.warnings);
-        args.wait.say(&format!("{service}\n"));
+        let response = cluster.remove_service(&id).await?;
+        warn(&response.warnings);
+        args.wait.print_accepted(&format!("{service}\n"));
         ids.push(id);
         Ok(())
     })
     .await;
-    let gone = wait::services(&mut cluster, ids, Goal::Removed, args.wait).await;
-    gone.and(result)
+    let wait_result = wait::services(&mut cluster, ids, Goal::Removed, args.wait).await;
+    wait_result.and(result)
 }

@@ -10,16 +10,16 @@ use clap::Args;
 use futures::StreamExt as _;
 use shoal_proto::service::SlotKey;
 
-use super::log_choice::{LogChoice, Moment};
+use super::log_choice::{LogFilter, TimeArg};
 use super::warn;
-use crate::client::{Cluster, LogLine, LogOptions, TaskRow};
+use crate::client::{ClusterClient, LogLine, LogOptions, TaskRow};
 use crate::clock;
-use crate::exit::{self, Ends, Exit};
-use crate::render::output::{Heard, pass_on, say};
+use crate::exit::{self, ExitError, Exit};
+use crate::render::output::{PipeState, write_raw, write_stdout};
 use crate::session::Session;
 
 /// Grace period after `--until` for lines that are still in transit.
-const LAST_LINES: Duration = Duration::from_secs(1);
+const UNTIL_GRACE_PERIOD: Duration = Duration::from_secs(1);
 /// Colours for the task name prefixes. They appear only on a terminal.
 const COLOURS: [AnsiColor; 6] = [
     AnsiColor::Cyan,
@@ -40,7 +40,7 @@ pub struct LogFlags {
     #[arg(short = 'n', long, default_value = "all")]
     tail: String,
     #[command(flatten)]
-    choice: LogChoice,
+    choice: LogFilter,
     /// Show timestamps
     #[arg(short, long)]
     timestamps: bool,
@@ -51,7 +51,7 @@ pub struct LogFlags {
 
 /// Arguments of `service logs`.
 #[derive(Debug, Args)]
-pub struct LogsArgs {
+pub struct ServiceLogsArgs {
     #[command(flatten)]
     flags: LogFlags,
     /// Service or task, such as web, web.2 or an ID
@@ -69,9 +69,9 @@ pub struct StackLogsArgs {
     services: Vec<String>,
 }
 
-pub(crate) async fn run(session: &Session, args: LogsArgs) -> anyhow::Result<Exit> {
+pub(crate) async fn run(session: &Session, args: ServiceLogsArgs) -> anyhow::Result<Exit> {
     let cluster = session.cluster().await?;
-    read(cluster, vec![args.service], args.flags).await
+    print_logs(cluster, vec![args.service], args.flags).await
 }
 
 /// Prints the logs of all or some services of a stack.
@@ -83,48 +83,48 @@ pub(crate) async fn stack(session: &Session, args: StackLogsArgs) -> anyhow::Res
     let stack = cluster.stack(&args.stack).await?.name;
     let rows = cluster.services(vec![format!("stack={stack}")]).await?;
     let names: Vec<String> = rows.into_iter().map(|row| row.service.name).collect();
-    let meant = services_of(&stack, names, &args.services)?;
-    if meant.is_empty() {
-        return Ok(Exit::Done);
+    let selected = select_services(&stack, names, &args.services)?;
+    if selected.is_empty() {
+        return Ok(Exit::Success);
     }
-    read(cluster, meant, args.flags).await
+    print_logs(cluster, selected, args.flags).await
 }
 
-/// Resolves `wanted` to full service names. The stack prefix is optional, and an empty list selects all of
+/// Resolves `requested` to full service names. The stack prefix is optional, and an empty list selects all of
 /// `names`.
-pub(super) fn services_of(stack: &str, names: Vec<String>, wanted: &[String]) -> anyhow::Result<Vec<String>> {
-    if wanted.is_empty() {
+pub(super) fn select_services(stack: &str, names: Vec<String>, requested: &[String]) -> anyhow::Result<Vec<String>> {
+    if requested.is_empty() {
         return Ok(names);
     }
-    let one = |wanted: &String| {
-        let full = format!("{stack}_{wanted}");
-        let found = names.iter().find(|name| *name == wanted || **name == full);
-        found.cloned().ok_or_else(|| {
+    let resolve = |requested: &String| {
+        let full = format!("{stack}_{requested}");
+        let matched = names.iter().find(|name| *name == requested || **name == full);
+        matched.cloned().ok_or_else(|| {
             let message = format!(
-                "stack {stack} has no service {wanted:?}: it has {}",
+                "stack {stack} has no service {requested:?}: it has {}",
                 names.join(", ")
             );
-            Ends::with(Exit::Refused, message)
+            ExitError::with(Exit::Failure, message)
         })
     };
-    wanted.iter().map(one).collect()
+    requested.iter().map(resolve).collect()
 }
 
-async fn read(mut cluster: Cluster, wanted: Vec<String>, flags: LogFlags) -> anyhow::Result<Exit> {
+async fn print_logs(mut cluster: ClusterClient, requested: Vec<String>, flags: LogFlags) -> anyhow::Result<Exit> {
     let now_ms = clock::now().as_ms();
     let mut options =
-        options(&flags, now_ms).map_err(|error| Ends::with(Exit::Usage, format!("{error:#}")))?;
-    let until_ns = flags.choice.until.map(|until| until.ns(now_ms));
+        options(&flags, now_ms).map_err(|error| ExitError::with(Exit::Usage, format!("{error:#}")))?;
+    let until_ns = flags.choice.until.map(|until| until.to_unix_ns(now_ms));
     let reading = async {
-        let mut printer = Printer::new(&flags, until_ns);
-        while let Some(rest) = printer.print(&mut cluster, &wanted, options).await? {
-            options = rest;
+        let mut printer = LogPrinter::new(&flags, until_ns);
+        while let Some(resume) = printer.print(&mut cluster, &requested, options).await? {
+            options = resume;
         }
-        Ok(Exit::Done)
+        Ok(Exit::Success)
     };
     tokio::select! {
-        ended = reading => ended,
-        () = passed(flags.follow.then_some(until_ns).flatten(), now_ms) => Ok(Exit::Done),
+        result = reading => result,
+        () = sleep_until(flags.follow.then_some(until_ns).flatten(), now_ms) => Ok(Exit::Success),
         // Ctrl-C is the normal way to stop following and leaves no operation running, so no message is
         // printed.
         _ = tokio::signal::ctrl_c() => Ok(Exit::Interrupted),
@@ -132,11 +132,11 @@ async fn read(mut cluster: Cluster, wanted: Vec<String>, flags: LogFlags) -> any
 }
 
 /// Sleeps until `until_ns` plus a grace period for lines in transit, or forever if it is `None`.
-async fn passed(until_ns: Option<u64>, now_ms: u64) {
+async fn sleep_until(until_ns: Option<u64>, now_ms: u64) {
     match until_ns {
         Some(until_ns) => {
-            let left_ms = (until_ns / 1_000_000).saturating_sub(now_ms);
-            tokio::time::sleep(Duration::from_millis(left_ms) + LAST_LINES).await;
+            let remaining_ms = (until_ns / 1_000_000).saturating_sub(now_ms);
+            tokio::time::sleep(Duration::from_millis(remaining_ms) + UNTIL_GRACE_PERIOD).await;
         }
         None => std::future::pending().await,
     }
@@ -151,7 +151,7 @@ fn options(args: &LogFlags, now_ms: u64) -> anyhow::Result<LogOptions> {
                 .with_context(|| format!("--tail {number}: write a number or all"))?,
         ),
     };
-    let ns = |moment: Option<Moment>| moment.map_or(0, |moment| moment.ns(now_ms));
+    let ns = |moment: Option<TimeArg>| moment.map_or(0, |moment| moment.to_unix_ns(now_ms));
     Ok(LogOptions {
         follow: args.follow,
         tail,
@@ -161,25 +161,25 @@ fn options(args: &LogFlags, now_ms: u64) -> anyhow::Result<LogOptions> {
 }
 
 /// Prints log lines, each prefixed with its task's name.
-struct Printer<'a> {
+struct LogPrinter<'a> {
     flags: &'a LogFlags,
     until_ns: Option<u64>,
     /// Prefixes by task ID: `web.1@h2`, or `exporter.h2` for a global service.
     names: BTreeMap<String, String>,
     /// Whether each incomplete split line passed the filter, by task ID and `stderr` flag.
-    parts: BTreeMap<(String, bool), bool>,
+    split_line_matches: BTreeMap<(String, bool), bool>,
     /// The task with an unterminated line on each output stream, by `stderr` flag.
-    open: BTreeMap<bool, String>,
+    unterminated: BTreeMap<bool, String>,
 }
 
-impl<'a> Printer<'a> {
+impl<'a> LogPrinter<'a> {
     const fn new(flags: &'a LogFlags, until_ns: Option<u64>) -> Self {
         Self {
             flags,
             until_ns,
             names: BTreeMap::new(),
-            parts: BTreeMap::new(),
-            open: BTreeMap::new(),
+            split_line_matches: BTreeMap::new(),
+            unterminated: BTreeMap::new(),
         }
     }
 
@@ -187,35 +187,35 @@ impl<'a> Printer<'a> {
     /// resume.
     async fn print(
         &mut self,
-        cluster: &mut Cluster,
-        wanted: &[String],
+        cluster: &mut ClusterClient,
+        requested: &[String],
         options: LogOptions,
     ) -> anyhow::Result<Option<LogOptions>> {
-        let mut rest = options;
-        let mut lines = std::pin::pin!(cluster.logs(wanted, options).await?);
+        let mut resume = options;
+        let mut lines = std::pin::pin!(cluster.logs(requested, options).await?);
         while let Some(line) = lines.next().await {
             let line = match line {
                 // Part of the log is unavailable, for example from a removed container or an unreachable
                 // node.
-                Err(error) if exit::of(&error) == Exit::Refused => {
+                Err(error) if exit::from_error(&error) == Exit::Failure => {
                     warn(&[error.to_string()]);
                     continue;
                 }
-                Err(error) if options.follow && exit::of(&error) == Exit::NoManager => return Ok(Some(rest)),
+                Err(error) if options.follow && exit::from_error(&error) == Exit::NoManager => return Ok(Some(resume)),
                 line => line?,
             };
-            rest.since_ns = rest.since_ns.max(line.time_ns + 1);
-            rest.tail = None;
-            if !self.shows(&line) {
+            resume.since_ns = resume.since_ns.max(line.time_ns + 1);
+            resume.tail = None;
+            if !self.passes_filter(&line) {
                 continue;
             }
             if !self.flags.raw && !self.names.contains_key(&line.task) {
-                self.names.extend(named(cluster, wanted, &line.task).await);
+                self.names.extend(fetch_task_names(cluster, requested, &line.task).await);
                 let task = line.task.clone();
                 self.names.entry(task.clone()).or_insert(task);
             }
-            let text = self.text(&line);
-            if self.write(line.stderr, &text)? == Heard::Nobody {
+            let formatted = self.format_line(&line);
+            if self.write(line.stderr, &formatted)? == PipeState::Closed {
                 break;
             }
         }
@@ -223,37 +223,37 @@ impl<'a> Printer<'a> {
     }
 
     /// Returns whether a line passes the filter. The first part of a split line decides for all its parts.
-    fn shows(&mut self, line: &LogLine) -> bool {
-        let whose = (line.task.clone(), line.stderr);
-        let shown = self.parts.remove(&whose);
-        let shown = shown.unwrap_or_else(|| self.flags.choice.takes(line, self.until_ns));
-        if line.goes_on {
-            self.parts.insert(whose, shown);
+    fn passes_filter(&mut self, line: &LogLine) -> bool {
+        let key = (line.task.clone(), line.stderr);
+        let matches = self.split_line_matches.remove(&key);
+        let matches = matches.unwrap_or_else(|| self.flags.choice.matches(line, self.until_ns));
+        if line.is_partial {
+            self.split_line_matches.insert(key, matches);
         }
-        shown
+        matches
     }
 
     /// Formats a line, or the next part of a split line.
-    fn text(&mut self, line: &LogLine) -> Vec<u8> {
-        let open = self.open.remove(&line.stderr);
-        let mut text = Vec::new();
-        if open.as_ref() != Some(&line.task) {
-            if open.is_some() {
-                text.push(b'\n');
+    fn format_line(&mut self, line: &LogLine) -> Vec<u8> {
+        let unterminated = self.unterminated.remove(&line.stderr);
+        let mut formatted = Vec::new();
+        if unterminated.as_ref() != Some(&line.task) {
+            if unterminated.is_some() {
+                formatted.push(b'\n');
             }
-            text.extend(self.head(line).into_bytes());
+            formatted.extend(self.prefix(line).into_bytes());
         }
-        text.extend(&line.line);
-        if line.goes_on {
-            self.open.insert(line.stderr, line.task.clone());
+        formatted.extend(&line.line);
+        if line.is_partial {
+            self.unterminated.insert(line.stderr, line.task.clone());
         } else {
-            text.push(b'\n');
+            formatted.push(b'\n');
         }
-        text
+        formatted
     }
 
     /// Formats the prefix of a line: the task name and the optional timestamp.
-    fn head(&self, line: &LogLine) -> String {
+    fn prefix(&self, line: &LogLine) -> String {
         let stamp = jiff::Timestamp::from_nanosecond(i128::from(line.time_ns)).ok();
         let stamp = stamp.filter(|_| self.flags.timestamps);
         let stamp = stamp.map(|stamp| format!("{stamp} ")).unwrap_or_default();
@@ -262,20 +262,20 @@ impl<'a> Printer<'a> {
         }
         let name = self.names.get(&line.task).unwrap_or(&line.task);
         // Derive the colour from the task ID, so that it is the same in every run.
-        let digits = line.task.bytes().map(usize::from).sum::<usize>();
-        let style = COLOURS[digits % COLOURS.len()].on_default();
+        let hash = line.task.bytes().map(usize::from).sum::<usize>();
+        let style = COLOURS[hash % COLOURS.len()].on_default();
         format!("{style}{name}{style:#} | {stamp}")
     }
 
-    fn write(&self, stderr: bool, text: &[u8]) -> anyhow::Result<Heard> {
+    fn write(&self, stderr: bool, bytes: &[u8]) -> anyhow::Result<PipeState> {
         let written = match (self.flags.raw, stderr) {
-            (true, true) => pass_on(std::io::stderr(), text),
-            (true, false) => pass_on(std::io::stdout(), text),
+            (true, true) => write_raw(std::io::stderr(), bytes),
+            (true, false) => write_raw(std::io::stdout(), bytes),
             (false, true) => {
-                anstream::eprint!("{}", String::from_utf8_lossy(text));
-                Ok(Heard::Somebody)
+                anstream::eprint!("{}", String::from_utf8_lossy(bytes));
+                Ok(PipeState::Open)
             }
-            (false, false) => Ok(say(&String::from_utf8_lossy(text))),
+            (false, false) => Ok(write_stdout(&String::from_utf8_lossy(bytes))),
         };
         written.context("the lines cannot be written")
     }
@@ -283,7 +283,7 @@ impl<'a> Printer<'a> {
 
 /// Fetches the prefixes for all tasks of `services`, or for `task` alone if that fails. Returns an empty map
 /// on error, and the caller then prints task IDs.
-async fn named(cluster: &mut Cluster, services: &[String], task: &str) -> BTreeMap<String, String> {
+async fn fetch_task_names(cluster: &mut ClusterClient, services: &[String], task: &str) -> BTreeMap<String, String> {
     let of_services = services.iter().map(|service| format!("service={service}"));
     let tasks = match cluster.tasks(of_services.collect()).await {
         Ok(tasks) => Ok(tasks),
@@ -303,7 +303,7 @@ async fn named(cluster: &mut Cluster, services: &[String], task: &str) -> BTreeM
 mod tests {
     use clap::Parser;
 
-    use super::{LogFlags, Printer, services_of};
+    use super::{LogFlags, LogPrinter, select_services};
     use crate::client::LogLine;
 
     #[derive(Parser)]
@@ -312,48 +312,48 @@ mod tests {
         flags: LogFlags,
     }
 
-    fn printed(words: &str, lines: &[(&str, &str, bool)]) -> String {
-        let flags = Line::parse_from(format!("logs {words}").split_whitespace()).flags;
-        let mut printer = Printer::new(&flags, None);
+    fn printed(args: &str, lines: &[(&str, &str, bool)]) -> String {
+        let flags = Line::parse_from(format!("logs {args}").split_whitespace()).flags;
+        let mut printer = LogPrinter::new(&flags, None);
         let mut all = Vec::new();
-        for (task, text, goes_on) in lines {
+        for (task, text, is_partial) in lines {
             let line = LogLine {
                 task: (*task).to_owned(),
                 stderr: false,
                 time_ns: 1_000_000_000,
                 line: text.as_bytes().to_vec(),
-                goes_on: *goes_on,
+                is_partial: *is_partial,
             };
-            if printer.shows(&line) {
-                all.extend(printer.text(&line));
+            if printer.passes_filter(&line) {
+                all.extend(printer.format_line(&line));
             }
         }
         String::from_utf8(all).expect("text")
     }
 
     #[test]
-    fn a_long_line_that_comes_in_parts_is_printed_as_one() {
+    fn joins_the_parts_of_a_split_line() {
         let parts = [("a", "long ", true), ("a", "line", false), ("a", "next", false)];
         assert_eq!(printed("--raw", &parts), "long line\nnext\n");
         assert_eq!(
             printed("--raw -t", &parts[..2]),
             "1970-01-01T00:00:01Z long line\n"
         );
-        let shown = printed("", &parts[..2]);
+        let output = printed("", &parts[..2]);
         assert!(
-            shown.ends_with(" | long line\n") && shown.matches('|').count() == 1,
-            "{shown}"
+            output.ends_with(" | long line\n") && output.matches('|').count() == 1,
+            "{output}"
         );
     }
 
     #[test]
-    fn another_tasks_line_does_not_stand_in_the_middle_of_a_long_one() {
+    fn breaks_a_split_line_when_another_task_interleaves() {
         let parts = [("a", "long ", true), ("b", "other", false), ("a", "line", false)];
         assert_eq!(printed("--raw", &parts), "long \nother\nline\n");
     }
 
     #[test]
-    fn the_first_part_of_a_line_decides_whether_all_of_it_is_shown() {
+    fn filters_a_split_line_by_its_first_part() {
         let parts = [("a", "long ", true), ("a", "line", false)];
         assert_eq!(printed("--raw --grep long", &parts), "long line\n");
         assert_eq!(printed("--raw --grep line", &parts), "");
@@ -361,26 +361,26 @@ mod tests {
 
     #[test]
     fn a_line_has_the_colour_of_its_task() {
-        let shown = printed("", &[("a", "1", false), ("b", "2", false), ("a", "3", false)]);
+        let output = printed("", &[("a", "1", false), ("b", "2", false), ("a", "3", false)]);
         let colour = |line: &str| line.split_once('m').map(|(code, _)| code.to_owned());
-        let colours: Vec<_> = shown.lines().map(colour).collect();
-        assert!(shown.starts_with("\u{1b}["), "{shown:?}");
-        assert!(colours[0] == colours[2] && colours[0] != colours[1], "{shown:?}");
+        let colours: Vec<_> = output.lines().map(colour).collect();
+        assert!(output.starts_with("\u{1b}["), "{output:?}");
+        assert!(colours[0] == colours[2] && colours[0] != colours[1], "{output:?}");
     }
 
     #[test]
-    fn some_services_of_a_stack_are_read_by_either_name() {
+    fn selects_services_by_short_or_full_name() {
         let all = || ["shop_api", "shop_db", "shop_web"].map(str::to_owned).to_vec();
-        assert_eq!(services_of("shop", all(), &[]).unwrap(), all());
+        assert_eq!(select_services("shop", all(), &[]).unwrap(), all());
         let some = ["web", "shop_api"].map(str::to_owned);
         assert_eq!(
-            services_of("shop", all(), &some).unwrap(),
+            select_services("shop", all(), &some).unwrap(),
             ["shop_web", "shop_api"]
         );
-        let wrong = services_of("shop", all(), &["cache".to_owned()]).unwrap_err();
+        let error = select_services("shop", all(), &["cache".to_owned()]).unwrap_err();
         assert!(
-            wrong.to_string().ends_with("it has shop_api, shop_db, shop_web"),
-            "{wrong}"
+            error.to_string().ends_with("it has shop_api, shop_db, shop_web"),
+            "{error}"
         );
     }
 }

@@ -5,20 +5,20 @@ use clap::{Arg, ArgMatches, Args, FromArgMatches};
 use shoal_proto::network::ingress_network;
 use shoal_proto::registry::registry_of;
 use shoal_proto::service::{NetworkTarget, ServiceSettings, ServiceSpec, TaskTemplate};
-use shoal_proto::update::{Direction, Rollout, Steering};
+use shoal_proto::update::{RolloutDirection, Rollout, RolloutAction};
 
-use super::images::{self, Resolver};
+use super::images::{self, ImageResolver};
 use super::warn;
-use crate::client::{Cluster, Credential, Rollback, ServiceDetail};
-use crate::exit::{Ends, Exit};
-use crate::flags::{self, On};
+use crate::client::{ClusterClient, RegistryCredential, RollbackOptions, ServiceDetail};
+use crate::exit::{ExitError, Exit};
+use crate::flags::{self, FlagScope};
 use crate::session::Session;
 use crate::wait::{self, Goal, WaitArgs};
 use crate::{image, registry_auth};
 
 /// Arguments of `service create`.
 #[derive(Debug, Args)]
-pub struct CreateArgs {
+pub struct ServiceCreateArgs {
     /// Service name
     #[arg(long)]
     name: Option<String>,
@@ -35,7 +35,7 @@ pub struct CreateArgs {
 
 /// Arguments of `service update`.
 #[derive(Debug, Args)]
-pub struct UpdateArgs {
+pub struct ServiceUpdateArgs {
     #[command(flatten)]
     flags: UpdateFlags,
     #[command(flatten)]
@@ -46,14 +46,14 @@ pub struct UpdateArgs {
     #[arg(long, group = "word")]
     rollback: bool,
     #[command(flatten)]
-    word: WordArgs,
+    word: RolloutActionArgs,
     /// Service name, ID or unique prefix
     service: String,
 }
 
 /// Flags that control an update in progress.
 #[derive(Debug, Clone, Copy, Args)]
-struct WordArgs {
+struct RolloutActionArgs {
     /// Pause the update; replacements in progress finish, and the other old tasks keep running
     #[arg(long, group = "word")]
     pause: bool,
@@ -68,16 +68,16 @@ struct WordArgs {
     abort: bool,
 }
 
-impl WordArgs {
-    fn said(self) -> Option<Steering> {
-        let words = [
-            (self.pause, Steering::Pause),
-            (self.resume, Steering::Resume),
-            (self.go_on, Steering::Continue),
-            (self.abort, Steering::Abort),
+impl RolloutActionArgs {
+    fn action(self) -> Option<RolloutAction> {
+        let actions = [
+            (self.pause, RolloutAction::Pause),
+            (self.resume, RolloutAction::Resume),
+            (self.go_on, RolloutAction::Continue),
+            (self.abort, RolloutAction::Abort),
         ];
-        let mut words = words.into_iter();
-        words.find(|(said, _)| *said).map(|(_, word)| word)
+        let mut actions = actions.into_iter();
+        actions.find(|(is_set, _)| *is_set).map(|(_, action)| action)
     }
 }
 
@@ -94,7 +94,7 @@ pub struct ImageArgs {
 
 /// Arguments of `service rollback`.
 #[derive(Debug, Args)]
-pub struct RollbackArgs {
+pub struct ServiceRollbackArgs {
     /// Revision to roll back to; defaults to the previous one
     #[arg(long, value_name = "REVISION", default_value_t = 0, hide_default_value = true)]
     to: u64,
@@ -116,12 +116,12 @@ pub struct CreateFlags(ArgMatches);
 pub struct UpdateFlags(ArgMatches);
 
 impl CreateFlags {
-    pub(super) const fn matches(&self) -> &ArgMatches {
+    pub(crate) const fn matches(&self) -> &ArgMatches {
         &self.0
     }
 }
 
-macro_rules! flags_of_the_table {
+macro_rules! impl_spec_flags {
     ($name:ident, $on:expr) => {
         impl FromArgMatches for $name {
             fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
@@ -144,21 +144,21 @@ macro_rules! flags_of_the_table {
     };
 }
 
-flags_of_the_table!(CreateFlags, On::Create);
-flags_of_the_table!(UpdateFlags, On::Update);
+impl_spec_flags!(CreateFlags, FlagScope::Create);
+impl_spec_flags!(UpdateFlags, FlagScope::Update);
 
-pub(super) fn usage(error: anyhow::Error) -> anyhow::Error {
-    Ends::with(Exit::Usage, format!("{error:#}"))
+pub(crate) fn usage_error(error: anyhow::Error) -> anyhow::Error {
+    ExitError::with(Exit::Usage, format!("{error:#}"))
 }
 
-pub(super) async fn create(session: &Session, args: CreateArgs) -> anyhow::Result<Exit> {
-    args.wait.carry_out(make(session, args)).await
+pub(crate) async fn create(session: &Session, args: ServiceCreateArgs) -> anyhow::Result<Exit> {
+    args.wait.run(create_and_wait(session, args)).await
 }
 
-async fn make(session: &Session, args: CreateArgs) -> anyhow::Result<Exit> {
-    let mut words = args.words.into_iter();
-    let image = words.next().unwrap_or_default();
-    let command: Vec<String> = words.collect();
+async fn create_and_wait(session: &Session, args: ServiceCreateArgs) -> anyhow::Result<Exit> {
+    let mut positionals = args.words.into_iter();
+    let image = positionals.next().unwrap_or_default();
+    let command: Vec<String> = positionals.collect();
     let mut spec = ServiceSpec {
         name: args
             .name
@@ -166,29 +166,29 @@ async fn make(session: &Session, args: CreateArgs) -> anyhow::Result<Exit> {
         settings: ServiceSettings::default(),
         template: TaskTemplate::default(),
     };
-    image::check(&image).map_err(|why| Ends::with(Exit::Usage, why))?;
+    image::validate(&image).map_err(|reason| ExitError::with(Exit::Usage, reason))?;
     spec.template.container.image = image;
     spec.template.container.command = (!command.is_empty()).then_some(command);
-    flags::apply(&mut spec, &args.flags.0, On::Create).map_err(usage)?;
+    flags::apply(&mut spec, &args.flags.0, FlagScope::Create).map_err(usage_error)?;
     let mut cluster = session.cluster().await?;
     let credential = prepare_image(&mut cluster, &mut spec, &args.image, None).await?;
     let created = cluster.create_service(&spec, credential).await?;
     warn(&created.warnings);
-    args.wait.say(&format!("{}\n", created.id));
+    args.wait.print_accepted(&format!("{}\n", created.id));
     let exit = wait::services(&mut cluster, vec![created.id], Goal::Converged, args.wait).await?;
-    images::warn_of_anonymous_volumes(&mut cluster, [&spec].into_iter()).await;
+    images::warn_about_anonymous_volumes(&mut cluster, [&spec].into_iter()).await;
     Ok(exit)
 }
 
 /// Pins the image to a digest, and returns the registry credentials if `--with-registry-auth` is set.
 /// Validates the spec with a dry run first, so that an invalid spec fails without waiting for a slow
 /// registry.
-pub(super) async fn prepare_image(
-    cluster: &mut Cluster,
+pub(crate) async fn prepare_image(
+    cluster: &mut ClusterClient,
     spec: &mut ServiceSpec,
     args: &ImageArgs,
     existing: Option<&ServiceDetail>,
-) -> anyhow::Result<Option<Credential>> {
+) -> anyhow::Result<Option<RegistryCredential>> {
     let image = spec.template.container.image.clone();
     let credential = if args.with_registry_auth {
         Some(registry_auth::for_image(&image)?)
@@ -196,72 +196,72 @@ pub(super) async fn prepare_image(
         None
     };
     if !args.no_resolve_image && spec.template.container.image_digest.is_none() && !image.contains('@') {
-        let id = existing.map(|seen| (seen.row.service.id.to_string(), seen.row.service.meta.version));
+        let id = existing.map(|detail| (detail.row.service.id.to_string(), detail.row.service.meta.version));
         cluster
-            .check_service(spec, id.as_ref().map(|(id, version)| (id.as_str(), *version)))
+            .validate_service(spec, id.as_ref().map(|(id, version)| (id.as_str(), *version)))
             .await?;
         let credentials = credential
             .iter()
             .map(|credential| (registry_of(&image).to_owned(), credential.clone()))
             .collect();
         let current = existing
-            .map(|seen| &*seen.revision.template)
+            .map(|detail| &*detail.revision.template)
             .filter(|current| current.container.image == image);
-        Resolver::new(cluster, &credentials).pin(spec, current).await?;
+        ImageResolver::new(cluster, &credentials).pin(spec, current).await?;
     }
     Ok(credential)
 }
 
-pub(super) async fn update(session: &Session, args: UpdateArgs) -> anyhow::Result<Exit> {
-    args.wait.carry_out(change(session, args)).await
+pub(crate) async fn update(session: &Session, args: ServiceUpdateArgs) -> anyhow::Result<Exit> {
+    args.wait.run(update_and_wait(session, args)).await
 }
 
-async fn change(session: &Session, args: UpdateArgs) -> anyhow::Result<Exit> {
-    let word = args.word.said();
-    if (args.rollback || word.is_some()) && flags::any_given(&args.flags.0, On::Update) {
-        let words =
+async fn update_and_wait(session: &Session, args: ServiceUpdateArgs) -> anyhow::Result<Exit> {
+    let action = args.word.action();
+    if (args.rollback || action.is_some()) && flags::any_present(&args.flags.0, FlagScope::Update) {
+        let message =
             "--rollback, --pause, --resume, --continue and --abort change nothing else: give them alone";
-        return Err(Ends::with(Exit::Usage, words));
+        return Err(ExitError::with(Exit::Usage, message));
     }
     if args.rollback {
-        return go_back(session, args).await;
+        return update_rollback(session, args).await;
     }
-    if let Some(word) = word {
-        return steer(session, args, word).await;
+    if let Some(action) = action {
+        return control_rollout(session, args, action).await;
     }
-    if !flags::any_given(&args.flags.0, On::Update) {
-        let words = "nothing to change: give at least one flag; `shoal service update --help` lists them";
-        return Err(Ends::with(Exit::Usage, words));
+    if !flags::any_present(&args.flags.0, FlagScope::Update) {
+        let message = "nothing to change: give at least one flag; `shoal service update --help` lists them";
+        return Err(ExitError::with(Exit::Usage, message));
     }
     let mut cluster = session.cluster().await?;
-    let seen = cluster.service(&args.service).await?;
+    let detail = cluster.service(&args.service).await?;
     let mut spec = ServiceSpec {
-        name: seen.row.service.name.clone(),
-        settings: seen.row.service.settings.clone(),
-        template: (*seen.revision.template).clone(),
+        name: detail.row.service.name.clone(),
+        settings: detail.row.service.settings.clone(),
+        template: (*detail.revision.template).clone(),
     };
     if flags::any_of(&args.flags.0, &["network-add", "network-rm"]) {
-        name_networks(&mut cluster, &mut spec.template).await?;
+        replace_network_ids_with_names(&mut cluster, &mut spec.template).await?;
     }
-    flags::apply(&mut spec, &args.flags.0, On::Update).map_err(usage)?;
+    flags::apply(&mut spec, &args.flags.0, FlagScope::Update).map_err(usage_error)?;
     let image_given = flags::any_of(&args.flags.0, &["image"]);
     if image_given {
-        image::check(&spec.template.container.image).map_err(|why| Ends::with(Exit::Usage, why))?;
+        image::validate(&spec.template.container.image).map_err(|reason| ExitError::with(Exit::Usage, reason))?;
     }
-    let id = seen.row.service.id.to_string();
+    let id = detail.row.service.id.to_string();
     let credential = if image_given || args.image.with_registry_auth {
-        prepare_image(&mut cluster, &mut spec, &args.image, Some(&seen)).await?
+        prepare_image(&mut cluster, &mut spec, &args.image, Some(&detail)).await?
     } else {
         None
     };
-    let written = cluster
-        .update_service(&id, seen.row.service.meta.version, &spec, credential)
+    let response = cluster
+        .update_service(&id, detail.row.service.meta.version, &spec, credential)
         .await?;
-    warn(&written.warnings);
-    args.wait.say(&format!("{}\n", args.service));
+    warn(&response.warnings);
+    args.wait.print_accepted(&format!("{}\n", args.service));
     // A change to the settings alone starts no rollout, so an earlier rollback must not count as this
     // update's failure.
-    let goal = if spec.template == *seen.revision.template {
+    let goal = if spec.template == *detail.revision.template {
         Goal::Settled
     } else {
         Goal::Converged
@@ -271,60 +271,60 @@ async fn change(session: &Session, args: UpdateArgs) -> anyhow::Result<Exit> {
 
 /// Replaces the network IDs in a template with names, so that flags can match them. The cluster resolves the
 /// names again.
-pub(super) async fn name_networks(cluster: &mut Cluster, template: &mut TaskTemplate) -> anyhow::Result<()> {
+pub(crate) async fn replace_network_ids_with_names(cluster: &mut ClusterClient, template: &mut TaskTemplate) -> anyhow::Result<()> {
     // The cluster attaches the ingress network again if the service needs it.
     let ingress = NetworkTarget::Cluster(ingress_network());
-    template.networks.retain(|used| used.network != ingress);
-    for used in &mut template.networks {
-        if let NetworkTarget::Cluster(id) = &used.network {
+    template.networks.retain(|attachment| attachment.network != ingress);
+    for attachment in &mut template.networks {
+        if let NetworkTarget::Cluster(id) = &attachment.network {
             let network = cluster.network(&id.to_string()).await?;
-            used.network = NetworkTarget::Named(network.network.spec.name);
+            attachment.network = NetworkTarget::Named(network.network.spec.name);
         }
     }
     Ok(())
 }
 
-pub(super) async fn rollback(session: &Session, args: RollbackArgs) -> anyhow::Result<Exit> {
-    args.wait.carry_out(roll_back(session, args)).await
+pub(crate) async fn rollback(session: &Session, args: ServiceRollbackArgs) -> anyhow::Result<Exit> {
+    args.wait.run(roll_back(session, args)).await
 }
 
-async fn roll_back(session: &Session, args: RollbackArgs) -> anyhow::Result<Exit> {
+async fn roll_back(session: &Session, args: ServiceRollbackArgs) -> anyhow::Result<Exit> {
     let mut cluster = session.cluster().await?;
-    let back = Rollback {
+    let options = RollbackOptions {
         to_revision: args.to,
         settings: args.settings,
     };
-    let written = cluster.rollback_service(&args.service, back).await?;
-    warn(&written.warnings);
-    args.wait.say(&format!("{}\n", args.service));
-    wait::services(&mut cluster, vec![written.id], Goal::Settled, args.wait).await
+    let response = cluster.rollback_service(&args.service, options).await?;
+    warn(&response.warnings);
+    args.wait.print_accepted(&format!("{}\n", args.service));
+    wait::services(&mut cluster, vec![response.id], Goal::Settled, args.wait).await
 }
 
 /// Handles `service update --rollback`, which exists for compatibility with Swarm.
-async fn go_back(session: &Session, args: UpdateArgs) -> anyhow::Result<Exit> {
-    let back = RollbackArgs {
+async fn update_rollback(session: &Session, args: ServiceUpdateArgs) -> anyhow::Result<Exit> {
+    let options = ServiceRollbackArgs {
         to: 0,
         settings: false,
         wait: args.wait,
         service: args.service,
     };
-    roll_back(session, back).await
+    roll_back(session, options).await
 }
 
-async fn steer(session: &Session, args: UpdateArgs, word: Steering) -> anyhow::Result<Exit> {
+async fn control_rollout(session: &Session, args: ServiceUpdateArgs, action: RolloutAction) -> anyhow::Result<Exit> {
     let mut cluster = session.cluster().await?;
-    let seen = cluster.service(&args.service).await?;
-    let written = cluster.steer_service(&args.service, word).await?;
-    warn(&written.warnings);
-    args.wait.say(&format!("{}\n", args.service));
-    let leads_back = |rollout: &Rollout| rollout.direction == Direction::Rollback;
-    let goal = match word {
+    let detail = cluster.service(&args.service).await?;
+    let response = cluster.control_rollout(&args.service, action).await?;
+    warn(&response.warnings);
+    args.wait.print_accepted(&format!("{}\n", args.service));
+    let is_rollback = |rollout: &Rollout| rollout.direction == RolloutDirection::Rollback;
+    let goal = match action {
         // Replacements in progress finish on their own, so there is no goal to wait for.
-        Steering::Pause => return Ok(Exit::Done),
-        Steering::Abort => Goal::Settled,
+        RolloutAction::Pause => return Ok(Exit::Success),
+        RolloutAction::Abort => Goal::Settled,
         // When the resumed rollout is itself a rollback, completing it is not a failure.
-        _ if seen.row.service.rollout.as_ref().is_some_and(leads_back) => Goal::Settled,
+        _ if detail.row.service.rollout.as_ref().is_some_and(is_rollback) => Goal::Settled,
         _ => Goal::Converged,
     };
-    wait::services(&mut cluster, vec![written.id], goal, args.wait).await
+    wait::services(&mut cluster, vec![response.id], goal, args.wait).await
 }

@@ -2,20 +2,20 @@
 
 use clap::Args;
 use serde_json::json;
-use shoal_proto::service::{Mode, Revision};
-use shoal_proto::update::{Direction, RolloutState};
+use shoal_proto::service::{SchedulingMode, Revision};
+use shoal_proto::update::{RolloutDirection, RolloutState};
 
 use crate::client::ServiceRow;
 use crate::exit::Exit;
 use crate::render::inspect;
-use crate::render::output::{Item, ListArgs, PrintArgs, print_list};
+use crate::render::output::{ListItem, ListArgs, PrintArgs, print_list};
 use crate::render::ports;
-use crate::render::table::{natural, since};
+use crate::render::table::{natural_cmp, time_ago};
 use crate::session::Session;
 
 /// Arguments of `service history`.
 #[derive(Debug, Args)]
-pub struct HistoryArgs {
+pub struct ServiceHistoryArgs {
     #[command(flatten)]
     print: PrintArgs,
     /// Service name, ID or unique prefix
@@ -25,24 +25,24 @@ pub struct HistoryArgs {
 pub(super) async fn list(session: &Session, args: ListArgs) -> anyhow::Result<Exit> {
     let rows = session.cluster().await?.services(args.filters.clone()).await?;
     print_services(&args, rows)?;
-    Ok(Exit::Done)
+    Ok(Exit::Success)
 }
 
 /// Prints services in the format of `service ls`.
 pub(crate) fn print_services(args: &ListArgs, mut rows: Vec<ServiceRow>) -> anyhow::Result<()> {
-    rows.sort_by(|a, b| natural(&a.service.name, &b.service.name));
-    let head = [
+    rows.sort_by(|a, b| natural_cmp(&a.service.name, &b.service.name));
+    let headers = [
         "ID", "NAME", "MODE", "REPLICAS", "IMAGE", "PORTS", "HEALTH", "UPDATE",
     ];
-    print_list(&args.print, &head, rows.iter().map(item).collect())
+    print_list(&args.print, &headers, rows.iter().map(item).collect())
 }
 
-fn item(row: &ServiceRow) -> Item {
+fn item(row: &ServiceRow) -> ListItem {
     let service = &row.service;
     let (mode, replicas) = match service.settings.mode {
-        Mode::Replicated { .. } => ("replicated", format!("{}/{}", row.running, row.desired)),
-        Mode::Global => ("global", format!("{}/{}", row.running, row.desired)),
-        Mode::ReplicatedJob {
+        SchedulingMode::Replicated { .. } => ("replicated", format!("{}/{}", row.running, row.desired)),
+        SchedulingMode::Global => ("global", format!("{}/{}", row.running, row.desired)),
+        SchedulingMode::ReplicatedJob {
             total_completions, ..
         } => (
             "replicated-job",
@@ -51,7 +51,7 @@ fn item(row: &ServiceRow) -> Item {
                 row.running, row.desired, row.completed
             ),
         ),
-        Mode::GlobalJob => (
+        SchedulingMode::GlobalJob => (
             "global-job",
             format!(
                 "{}/{} ({}/{} completed)",
@@ -60,7 +60,7 @@ fn item(row: &ServiceRow) -> Item {
         ),
     };
     let published = ports::ingress(&service.settings.ingress_ports);
-    Item {
+    ListItem {
         id: service.id.to_string(),
         cells: vec![
             service.id.text()[13..].to_owned(),
@@ -70,7 +70,7 @@ fn item(row: &ServiceRow) -> Item {
             row.image.clone(),
             published.clone(),
             row.status.health.state.to_string(),
-            update(row),
+            update_status(row),
         ],
         data: json!({
             "ID": service.id.to_string(),
@@ -85,39 +85,39 @@ fn item(row: &ServiceRow) -> Item {
             "Stack": row.stack,
             "Labels": service.settings.labels,
             "Health": inspect::health(&row.status.health),
-            "Update": update(row),
+            "Update": update_status(row),
         }),
     }
 }
 
 /// Formats the state of the last update. Returns an empty string if it completed.
-fn update(row: &ServiceRow) -> String {
+fn update_status(row: &ServiceRow) -> String {
     let Some(rollout) = &row.service.rollout else {
         return String::new();
     };
     let count = format!("{}/{}", row.status.updated, row.desired);
     match (rollout.direction, rollout.state) {
-        (Direction::Update, RolloutState::Running) => format!("updating {count}"),
-        (Direction::Update, RolloutState::Paused) => format!("paused at {count}"),
-        (Direction::Update, RolloutState::Completed) => String::new(),
-        (Direction::Rollback, RolloutState::Running) => format!("rolling back {count}"),
-        (Direction::Rollback, RolloutState::Paused) => format!("rollback paused at {count}"),
-        (Direction::Rollback, RolloutState::Completed) => "rolled back".to_owned(),
+        (RolloutDirection::Update, RolloutState::Running) => format!("updating {count}"),
+        (RolloutDirection::Update, RolloutState::Paused) => format!("paused at {count}"),
+        (RolloutDirection::Update, RolloutState::Completed) => String::new(),
+        (RolloutDirection::Rollback, RolloutState::Running) => format!("rolling back {count}"),
+        (RolloutDirection::Rollback, RolloutState::Paused) => format!("rollback paused at {count}"),
+        (RolloutDirection::Rollback, RolloutState::Completed) => "rolled back".to_owned(),
     }
 }
 
-pub(super) async fn history(session: &Session, args: HistoryArgs) -> anyhow::Result<Exit> {
+pub(super) async fn history(session: &Session, args: ServiceHistoryArgs) -> anyhow::Result<Exit> {
     let mut cluster = session.cluster().await?;
     let current = cluster.service(&args.service).await?.row.service.revision;
     let item = |revision: &Revision| {
         let is_current = revision.id == current;
         let by = inspect::actor(&revision.meta.cause.actor);
         let image = revision.template.container.image.clone();
-        Item {
+        ListItem {
             id: revision.id.to_string(),
             cells: vec![
                 revision.number.to_string(),
-                since(revision.meta.created_at),
+                time_ago(revision.meta.created_at),
                 by.clone(),
                 image.clone(),
                 if is_current { "current" } else { "" }.to_owned(),
@@ -134,7 +134,7 @@ pub(super) async fn history(session: &Session, args: HistoryArgs) -> anyhow::Res
         }
     };
     let revisions = cluster.revisions(&args.service).await?;
-    let head = ["REVISION", "CREATED", "BY", "IMAGE", "STATE"];
-    print_list(&args.print, &head, revisions.iter().rev().map(item).collect())?;
-    Ok(Exit::Done)
+    let headers = ["REVISION", "CREATED", "BY", "IMAGE", "STATE"];
+    print_list(&args.print, &headers, revisions.iter().rev().map(item).collect())?;
+    Ok(Exit::Success)
 }

@@ -4,12 +4,12 @@
 use clap::Args;
 use serde_json::{Value, json};
 
-use crate::client::simulate::{Fate, Simulation};
-use crate::exit::{Ends, Exit};
-use crate::render::output::{Format, FormatArgs, say};
+use crate::client::simulate::{TaskOutcome, Simulation};
+use crate::exit::{ExitError, Exit};
+use crate::render::output::{Format, FormatArgs, write_stdout};
 use crate::render::table::Table;
 use crate::session::Session;
-use crate::values::show_duration;
+use crate::values::format_duration;
 
 /// Help text shown after the options.
 pub const HELP: &str = "Examples:\n  shoal simulate --kill h3                 # may h3 be lost?\n  shoal simulate --drain h2 --drain h3     # where would everything go?\n  shoal simulate --kill h1 --drain h2 --format json\n\nEnds with 1 where a task would be left without a place.";
@@ -30,133 +30,133 @@ pub struct SimulateArgs {
 pub(crate) async fn run(session: &Session, args: SimulateArgs) -> anyhow::Result<Exit> {
     if args.kill.is_empty() && args.drain.is_empty() {
         let message = "nothing to simulate: name nodes with --kill NODE or --drain NODE";
-        return Err(Ends::with(Exit::Usage, message));
+        return Err(ExitError::with(Exit::Usage, message));
     }
-    let found = session.cluster().await?.simulate(&args.kill, &args.drain).await?;
-    Ok(tell(&found, args.output.format))
+    let simulation = session.cluster().await?.simulate(&args.kill, &args.drain).await?;
+    Ok(print_simulation(&simulation, args.output.format))
 }
 
 /// Prints a simulation. Returns exit code 1 if any task could not be rescheduled.
-pub(super) fn tell(found: &Simulation, format: Format) -> Exit {
+pub(super) fn print_simulation(simulation: &Simulation, format: Format) -> Exit {
     match format {
-        Format::Json => say(&format!("{}\n", data(found))),
-        Format::Table => say(&text(found)),
+        Format::Json => write_stdout(&format!("{}\n", to_json(simulation))),
+        Format::Table => write_stdout(&text(simulation)),
     };
-    super::warn(&found.warnings);
-    if found.losses == 0 {
-        Exit::Done
+    super::warn(&simulation.warnings);
+    if simulation.unschedulable == 0 {
+        Exit::Success
     } else {
-        Exit::Refused
+        Exit::Failure
     }
 }
 
-fn text(found: &Simulation) -> String {
-    table(&found.tasks) + &verdict(found)
+fn text(simulation: &Simulation) -> String {
+    table(&simulation.tasks) + &summary(simulation)
 }
 
 /// Renders each task's destination, or its reason for not moving, followed by a blank line. Returns an empty
 /// string if there are no tasks.
-pub(super) fn table(fates: &[Fate]) -> String {
-    let tells_why = fates.iter().any(|fate| !fate.reason.is_empty());
-    let columns = if tells_why { 4 } else { 3 };
+pub(super) fn table(outcomes: &[TaskOutcome]) -> String {
+    let has_reasons = outcomes.iter().any(|outcome| !outcome.reason.is_empty());
+    let columns = if has_reasons { 4 } else { 3 };
     let mut table = Table::new(&["TASK", "FROM", "TO", "WHY"][..columns]);
-    for fate in fates {
-        let cells = [&fate.name, &fate.from, &place(fate), &fate.reason];
+    for outcome in outcomes {
+        let cells = [&outcome.name, &outcome.from, &destination(outcome), &outcome.reason];
         table.row(cells[..columns].iter().map(|cell| (*cell).clone()).collect());
     }
-    if fates.is_empty() {
+    if outcomes.is_empty() {
         String::new()
     } else {
         format!("{}\n", table.render())
     }
 }
 
-fn place(fate: &Fate) -> String {
-    match fate.end.as_str() {
-        "moves" => fate.to.clone(),
+fn destination(outcome: &TaskOutcome) -> String {
+    match outcome.result.as_str() {
+        "moves" => outcome.to.clone(),
         end => format!("({end})"),
     }
 }
 
-fn verdict(found: &Simulation) -> String {
-    let moves = found.tasks.iter().filter(|fate| fate.end == "moves").count();
+fn summary(simulation: &Simulation) -> String {
+    let moves = simulation.tasks.iter().filter(|outcome| outcome.result == "moves").count();
     let plural = |number: u64| if number == 1 { "task" } else { "tasks" };
     let moved = format!("{moves} {} would move", plural(moves as u64));
-    let time = match found.lasted_ms {
+    let time = match simulation.duration_ms {
         0 => String::new(),
-        ms => format!(", within {} beside pulls and starts", show_duration(ms)),
+        ms => format!(", within {} beside pulls and starts", format_duration(ms)),
     };
-    let rest = match found.losses {
+    let rest = match simulation.unschedulable {
         0 => "; every one has a place".to_owned(),
-        lost => format!("; {lost} {} would be WITHOUT A PLACE", plural(lost)),
+        count => format!("; {count} {} would be WITHOUT A PLACE", plural(count)),
     };
-    if found.tasks.is_empty() {
+    if simulation.tasks.is_empty() {
         return "No task would be touched.\n".to_owned();
     }
     format!("{moved}{time}{rest}.\n")
 }
 
 /// Converts the task outcomes to JSON.
-pub(super) fn fates(fates: &[Fate]) -> Vec<Value> {
-    let fate = |fate: &Fate| {
+pub(super) fn outcomes_json(outcomes: &[TaskOutcome]) -> Vec<Value> {
+    let outcome = |outcome: &TaskOutcome| {
         json!({
-            "Name": fate.name, "TaskID": fate.task, "Node": fate.from, "End": fate.end, "To": fate.to,
-            "Reason": fate.reason,
+            "Name": outcome.name, "TaskID": outcome.task, "Node": outcome.from, "End": outcome.result, "To": outcome.to,
+            "Reason": outcome.reason,
         })
     };
-    fates.iter().map(fate).collect()
+    outcomes.iter().map(outcome).collect()
 }
 
-fn data(found: &Simulation) -> Value {
+fn to_json(simulation: &Simulation) -> Value {
     json!({
         "Type": "simulation",
-        "Tasks": fates(&found.tasks),
-        "Losses": found.losses,
-        "LastedMs": found.lasted_ms,
-        "Warnings": found.warnings,
-        "Index": found.index,
+        "Tasks": outcomes_json(&simulation.tasks),
+        "Losses": simulation.unschedulable,
+        "LastedMs": simulation.duration_ms,
+        "Warnings": simulation.warnings,
+        "Index": simulation.index,
     })
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{data, text};
-    use crate::client::simulate::{Fate, Simulation};
+    use super::{to_json, text};
+    use crate::client::simulate::{TaskOutcome, Simulation};
 
-    fn fate(name: &str, end: &str, to: &str, reason: &str) -> Fate {
-        Fate {
+    fn outcome(name: &str, end: &str, to: &str, reason: &str) -> TaskOutcome {
+        TaskOutcome {
             name: name.to_owned(),
             from: "h1".to_owned(),
-            end: end.to_owned(),
+            result: end.to_owned(),
             to: to.to_owned(),
             reason: reason.to_owned(),
-            ..Fate::default()
+            ..TaskOutcome::default()
         }
     }
 
     #[test]
-    fn moves_and_losses_are_told_apart() {
-        let mut found = Simulation {
+    fn reports_moved_and_unschedulable_tasks() {
+        let mut simulation = Simulation {
             tasks: vec![
-                fate("web.1", "moves", "h2", ""),
-                fate("web.2", "waits", "", "no suitable node"),
+                outcome("web.1", "moves", "h2", ""),
+                outcome("web.2", "waits", "", "no suitable node"),
             ],
-            losses: 1,
-            lasted_ms: 2_000,
+            unschedulable: 1,
+            duration_ms: 2_000,
             ..Simulation::default()
         };
         let expected = "TASK    FROM   TO        WHY\n\
                         web.1   h1     h2\n\
                         web.2   h1     (waits)   no suitable node\n\n\
                         1 task would move, within 2s beside pulls and starts; 1 task would be WITHOUT A PLACE.\n";
-        assert_eq!(text(&found), expected);
-        assert_eq!(data(&found)["Tasks"][1]["End"], "waits");
-        found.tasks.pop();
-        (found.losses, found.lasted_ms) = (0, 0);
+        assert_eq!(text(&simulation), expected);
+        assert_eq!(to_json(&simulation)["Tasks"][1]["End"], "waits");
+        simulation.tasks.pop();
+        (simulation.unschedulable, simulation.duration_ms) = (0, 0);
         assert!(
-            text(&found).ends_with("1 task would move; every one has a place.\n"),
+            text(&simulation).ends_with("1 task would move; every one has a place.\n"),
             "{}",
-            text(&found)
+            text(&simulation)
         );
         assert_eq!(text(&Simulation::default()), "No task would be touched.\n");
     }

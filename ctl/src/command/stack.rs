@@ -4,27 +4,27 @@ use clap::{Args, Subcommand};
 use serde_json::json;
 
 use super::service_rows::print_services;
-use super::timed::Timed;
+use super::timed::WithTimeout;
 use super::{
     attach, service_logs, stack_config, stack_deploy, stack_diff, stack_files, stack_history, stack_outcome,
     stack_pull, stack_restart, stack_rm, task,
 };
-use crate::client::{Presence, StackRow};
+use crate::client::{StackRunState, StackRow};
 use crate::exit::Exit;
 use crate::render::inspect;
-use crate::render::output::{Item, ListArgs, print_list};
-use crate::render::table::natural;
+use crate::render::output::{ListItem, ListArgs, print_list};
+use crate::render::table::natural_cmp;
 use crate::session::Session;
 
 /// Subcommands of `shoal stack`.
 #[derive(Debug, Subcommand)]
-pub enum Command {
+pub enum StackCommand {
     /// Deploy a stack from Compose files and wait for the result
     #[command(
         visible_alias = "up",
         after_help = "Example:\n  shoal stack deploy -c compose.yaml shop"
     )]
-    Deploy(Box<stack_deploy::DeployArgs>),
+    Deploy(Box<stack_deploy::StackDeployArgs>),
     /// Wait for the latest deploy of a stack, and exit with its exit code
     #[command(
         after_help = "Example:\n  shoal stack deploy --detach -c compose.yaml shop\n  shoal stack wait shop"
@@ -32,12 +32,12 @@ pub enum Command {
     Wait(attach::StackWaitArgs),
     /// Validate Compose files offline
     #[command(after_help = "Example:\n  shoal stack check -c compose.yaml --strict")]
-    Check(stack_files::CheckArgs),
+    Check(stack_files::StackCheckArgs),
     /// Print the merged and interpolated Compose files, offline
     #[command(
         after_help = "Examples:\n  shoal stack config -c compose.yaml -c compose.prod.yaml\n  shoal stack config --lock-image-digests > images.yaml"
     )]
-    Config(stack_config::ConfigArgs),
+    Config(stack_config::StackConfigArgs),
     /// List stacks
     #[command(visible_alias = "list", after_help = "Filters: id, name")]
     Ls(ListArgs),
@@ -46,56 +46,56 @@ pub enum Command {
     Ps(task::StackPsArgs),
     /// List the services of a stack
     #[command(after_help = "Filters: id, name, label, mode\n\nExample:\n  shoal stack services shop")]
-    Services(ServicesArgs),
+    Services(StackServicesArgs),
     /// List the revisions of a stack
     #[command(after_help = "Example:\n  shoal stack history shop")]
-    History(stack_history::HistoryArgs),
+    History(stack_history::StackHistoryArgs),
     /// Display detailed information on a revision of a stack
     #[command(after_help = "Example:\n  shoal stack inspect --revision 3 shop")]
-    Inspect(stack_history::InspectArgs),
+    Inspect(stack_history::StackInspectArgs),
     /// Show the differences between two revisions, or between a file and the running stack
     #[command(
         after_help = "Examples:\n  shoal stack diff shop 3 5\n  shoal stack diff --exit-code -c compose.yaml shop"
     )]
-    Diff(Box<stack_diff::DiffArgs>),
+    Diff(Box<stack_diff::StackDiffArgs>),
     /// Roll a stack back to an earlier revision and wait for the result
     #[command(after_help = "Example:\n  shoal stack rollback --to 3 shop")]
-    Rollback(stack_history::RollbackArgs),
+    Rollback(stack_history::StackRollbackArgs),
     /// Fetch the logs of a stack's tasks, in time order
     #[command(after_help = "Example:\n  shoal stack logs -f --tail 20 shop web api")]
     Logs(service_logs::StackLogsArgs),
     /// Replace the tasks of a stack with a rolling update
     #[command(after_help = "Example:\n  shoal stack restart shop web")]
-    Restart(stack_restart::RestartArgs),
+    Restart(stack_restart::StackRestartArgs),
     /// Stop the replicas of a stack; keeps its settings, networks, volumes and replica counts
     #[command(after_help = "Examples:\n  shoal stack stop shop\n  shoal stack stop shop worker")]
-    Stop(stack_restart::StopArgs),
+    Stop(stack_restart::StackStopArgs),
     /// Start a stopped stack with its previous replica counts
     #[command(after_help = "Example:\n  shoal stack start shop")]
-    Start(stack_restart::StopArgs),
+    Start(stack_restart::StackStopArgs),
     /// Pull a stack's images on every node that could run it, ahead of a deploy
     #[command(
         after_help = "Examples:\n  shoal stack pull -c compose.yaml shop   # what the file would run\n  shoal stack pull shop                   # what runs, for nodes that came since"
     )]
-    Pull(Box<Timed<stack_pull::PullArgs>>),
+    Pull(Box<WithTimeout<stack_pull::StackPullArgs>>),
     /// Remove one or more stacks with their services, networks, secrets and configs; keeps volumes
     #[command(
         visible_aliases = ["remove", "down"],
         after_help = "Examples:\n  shoal stack rm shop\n  shoal stack rm --volumes shop    # with its data"
     )]
-    Rm(stack_rm::RmArgs),
+    Rm(stack_rm::StackRmArgs),
 }
 
 /// Arguments of `stack services`.
 #[derive(Debug, Args)]
-pub struct ServicesArgs {
+pub struct StackServicesArgs {
     #[command(flatten)]
     list: ListArgs,
     /// Stack name
     stack: String,
 }
 
-impl Command {
+impl StackCommand {
     pub(crate) async fn run(self, session: &Session) -> anyhow::Result<Exit> {
         match self {
             Self::Deploy(args) => stack_deploy::run(session, *args).await,
@@ -110,8 +110,8 @@ impl Command {
             Self::Rollback(args) => stack_history::rollback(session, args).await,
             Self::Logs(args) => service_logs::stack(session, args).await,
             Self::Restart(args) => stack_restart::run(session, args).await,
-            Self::Stop(args) => stack_restart::stop(session, args, Presence::Stopped).await,
-            Self::Start(args) => stack_restart::stop(session, args, Presence::Started).await,
+            Self::Stop(args) => stack_restart::stop_or_start(session, args, StackRunState::Stopped).await,
+            Self::Start(args) => stack_restart::stop_or_start(session, args, StackRunState::Started).await,
             Self::Pull(timed) => timed.run(|args| stack_pull::run(session, args)).await,
             Self::Wait(args) => attach::stack(session, args).await,
             Self::Rm(args) => stack_rm::run(session, args).await,
@@ -121,24 +121,24 @@ impl Command {
 
 async fn list(session: &Session, args: ListArgs) -> anyhow::Result<Exit> {
     let mut rows = session.cluster().await?.stacks(args.filters).await?;
-    rows.sort_by(|a, b| natural(&a.stack.name, &b.stack.name));
-    let newest = |row: &StackRow| {
-        let newest = row.stack.revisions.last();
-        newest.map_or_else(String::new, |newest| stack_outcome::word(&row.stack, newest))
+    rows.sort_by(|a, b| natural_cmp(&a.stack.name, &b.stack.name));
+    let latest = |row: &StackRow| {
+        let latest = row.stack.revisions.last();
+        latest.map_or_else(String::new, |latest| stack_outcome::status_label(&row.stack, latest))
     };
-    let item = |row: &StackRow| Item {
+    let item = |row: &StackRow| ListItem {
         id: row.stack.id.to_string(),
         cells: vec![
             row.stack.name.clone(),
             row.services.to_string(),
-            newest(row),
+            latest(row),
             row.health.state.to_string(),
         ],
         data: json!({
             "ID": row.stack.id.to_string(),
             "Name": row.stack.name,
             "Services": row.services,
-            "Outcome": newest(row),
+            "Outcome": latest(row),
             "Health": inspect::health(&row.health),
         }),
     };
@@ -147,14 +147,14 @@ async fn list(session: &Session, args: ListArgs) -> anyhow::Result<Exit> {
         &["NAME", "SERVICES", "OUTCOME", "HEALTH"],
         rows.iter().map(item).collect(),
     )?;
-    Ok(Exit::Done)
+    Ok(Exit::Success)
 }
 
-async fn services(session: &Session, mut args: ServicesArgs) -> anyhow::Result<Exit> {
+async fn services(session: &Session, mut args: StackServicesArgs) -> anyhow::Result<Exit> {
     let mut cluster = session.cluster().await?;
     cluster.stack(&args.stack).await?;
     args.list.filters.push(format!("stack={}", args.stack));
     let rows = cluster.services(args.list.filters.clone()).await?;
     print_services(&args.list, rows)?;
-    Ok(Exit::Done)
+    Ok(Exit::Success)
 }

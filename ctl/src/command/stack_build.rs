@@ -11,8 +11,8 @@ use shoal_proto::service::{Platform, ServiceSpec};
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::process::Command;
 
-use crate::compose::build::{self, Build};
-use crate::exit::{Ends, Exit};
+use crate::compose::build::{self, ImageBuild};
+use crate::exit::{ExitError, Exit};
 
 /// Container label with the ID of a locally built image that has no digest. A rebuild changes the label and
 /// so replaces the tasks.
@@ -31,20 +31,20 @@ const TAG_CHARS_MAX: usize = 128;
 
 /// Whether images are built, and how they reach the nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Make {
+pub(super) enum BuildMode {
     /// Skips the build. A dry run uses the existing images.
-    Nothing,
+    Skip,
     /// Builds the images and keeps them on this machine.
-    Here,
+    Local,
     /// Builds the images and pushes them to their registries.
-    Pushed,
+    Push,
     /// Builds the images and gives them a content-specific tag, for upload directly to the nodes.
-    Shipped,
+    Ship,
 }
 
 /// A built image.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Built {
+pub(super) struct BuiltImage {
     /// The registry digest, or `None` if the image was not pushed.
     digest: Option<String>,
     /// The image ID in the local Engine.
@@ -53,11 +53,11 @@ pub(super) struct Built {
 }
 
 /// A wrapper around the local `docker` CLI.
-pub(super) struct Docker {
+pub(super) struct DockerCli {
     program: OsString,
 }
 
-impl Default for Docker {
+impl Default for DockerCli {
     fn default() -> Self {
         Self {
             program: "docker".into(),
@@ -65,42 +65,42 @@ impl Default for Docker {
     }
 }
 
-impl Docker {
+impl DockerCli {
     /// Builds the images of all services with `build:` and updates their specs to reference the results.
     /// Returns the full names of those services.
     ///
     /// # Errors
     /// Fails if a build or push fails. The cluster is then unchanged.
-    pub(super) async fn make(
+    pub(super) async fn build_all(
         &self,
-        builds: &BTreeMap<String, Build>,
+        builds: &BTreeMap<String, ImageBuild>,
         services: &mut [ServiceSpec],
-        make: Make,
+        mode: BuildMode,
     ) -> anyhow::Result<Vec<String>> {
-        if make == Make::Pushed {
-            can_be_pushed(builds, services)?;
+        if mode == BuildMode::Push {
+            validate_push_targets(builds, services)?;
         }
-        let (mut done, mut made) = (Vec::new(), BTreeSet::new());
+        let (mut built_services, mut visited) = (Vec::new(), BTreeSet::new());
         for service in services {
             let Some((name, build)) = builds.get_key_value(&service.name) else {
                 continue;
             };
             let image = service.template.container.image.clone();
-            if make == Make::Nothing {
+            if mode == BuildMode::Skip {
                 anstream::eprintln!(
                     "note: {}: {image} is not built for a plan; it is shown as it is",
                     service.name
                 );
                 continue;
             }
-            for name in build::order(builds, name, &mut made).map_err(anyhow::Error::msg)? {
+            for name in build::build_order(builds, name, &mut visited).map_err(anyhow::Error::msg)? {
                 self.build(name, &builds[name]).await?;
             }
-            let built = self.one(&service.name, &image, build, make).await?;
-            if make == Make::Shipped {
-                let own = own_name(&image, &built.id);
-                self.tag(&image, &own).await?;
-                service.template.container.image = own;
+            let built = self.push_and_inspect(&service.name, &image, build, mode).await?;
+            if mode == BuildMode::Ship {
+                let tagged = content_tag(&image, &built.id);
+                self.tag(&image, &tagged).await?;
+                service.template.container.image = tagged;
                 // The image is in no registry, so the nodes must not try to pull it.
                 service.template.container.pull = PullPolicy::Never;
             } else if built.digest.is_none() {
@@ -116,41 +116,41 @@ impl Docker {
             if service.template.placement.platforms.is_empty() {
                 service.template.placement.platforms = built.platforms;
             }
-            done.push(service.name.clone());
+            built_services.push(service.name.clone());
         }
-        Ok(done)
+        Ok(built_services)
     }
 
-    /// Pushes a built image if `make` requires it, and returns its digest, ID and platforms.
-    async fn one(&self, service: &str, image: &str, build: &Build, make: Make) -> anyhow::Result<Built> {
-        let digest = match make {
-            Make::Pushed => {
+    /// Pushes a built image if `build_all` requires it, and returns its digest, ID and platforms.
+    async fn push_and_inspect(&self, service: &str, image: &str, build: &ImageBuild, mode: BuildMode) -> anyhow::Result<BuiltImage> {
+        let digest = match mode {
+            BuildMode::Push => {
                 let pushed = self.push(image).await;
                 Some(pushed.with_context(|| format!("{image} for {service} is not pushed"))?)
             }
-            Make::Nothing | Make::Here | Make::Shipped => None,
+            BuildMode::Skip | BuildMode::Local | BuildMode::Ship => None,
         };
-        let (id, own) = self.inspect(image).await?;
+        let (id, native_platform) = self.inspect(image).await?;
         let platforms = if build.platforms.is_empty() {
-            vec![own]
+            vec![native_platform]
         } else {
             build.platforms.clone()
         };
-        Ok(Built {
+        Ok(BuiltImage {
             digest,
             id,
             platforms,
         })
     }
 
-    async fn build(&self, service: &str, build: &Build) -> anyhow::Result<()> {
+    async fn build(&self, service: &str, build: &ImageBuild) -> anyhow::Result<()> {
         let image = build.image.as_deref().unwrap_or(service);
         anstream::eprintln!("building {image} for {service}");
         let built = self.run_build(image, build).await;
         built.with_context(|| format!("{image} for {service} is not built"))
     }
 
-    async fn run_build(&self, image: &str, build: &Build) -> anyhow::Result<()> {
+    async fn run_build(&self, image: &str, build: &ImageBuild) -> anyhow::Result<()> {
         let mut command = self.command(["build", "--tag", image]);
         command.args(&build.options).arg(&build.context);
         if std::env::var_os(NO_DEFAULT_ATTESTATIONS).is_none() {
@@ -159,15 +159,15 @@ impl Docker {
         command.envs(&build.environment);
         // Standard output is reserved for the command's results.
         command.stdout(std::io::stderr());
-        if build.dockerfile.is_some() {
+        if build.inline_dockerfile.is_some() {
             command.stdin(Stdio::piped());
         }
         let mut child = self.spawn(command)?;
-        if let Some((mut input, text)) = child.stdin.take().zip(build.dockerfile.as_ref()) {
+        if let Some((mut input, text)) = child.stdin.take().zip(build.inline_dockerfile.as_ref()) {
             // If `docker` exits early it prints its own error, so a failed write can be ignored.
             let _ = input.write_all(text.as_bytes()).await;
         }
-        ended(child.wait().await?, "build")
+        check_status(child.wait().await?, "build")
     }
 
     /// Pushes an image and returns its registry digest.
@@ -180,15 +180,15 @@ impl Docker {
         let mut digest = None;
         while let Some(line) = lines.next_line().await? {
             anstream::eprintln!("{line}");
-            digest = digest_in(&line).or(digest);
+            digest = parse_digest(&line).or(digest);
         }
-        ended(child.wait().await?, "push")?;
+        check_status(child.wait().await?, "push")?;
         digest.context("`docker push` named no digest")
     }
 
     async fn tag(&self, image: &str, name: &str) -> anyhow::Result<()> {
         let mut child = self.spawn(self.command(["tag", image, name]))?;
-        ended(child.wait().await?, "tag")
+        check_status(child.wait().await?, "tag")
     }
 
     /// Starts `docker save`, which writes the image archive to the child's standard output.
@@ -203,18 +203,18 @@ impl Docker {
         let mut command = self.command(["image", "inspect", "--format", format, image]);
         command.stdout(Stdio::piped());
         let output = self.spawn(command)?.wait_with_output().await?;
-        ended(output.status, "image inspect")?;
+        check_status(output.status, "image inspect")?;
         let text = String::from_utf8_lossy(&output.stdout);
-        let mut words = text.split_whitespace().map(str::to_owned);
-        let (Some(id), Some(os), Some(arch)) = (words.next(), words.next(), words.next()) else {
+        let mut fields = text.split_whitespace().map(str::to_owned);
+        let (Some(id), Some(os), Some(arch)) = (fields.next(), fields.next(), fields.next()) else {
             anyhow::bail!("`docker image inspect` does not say what {image} is: {text:?}");
         };
         Ok((id, Platform { os, arch }))
     }
 
-    fn command<const N: usize>(&self, words: [&str; N]) -> Command {
+    fn command<const N: usize>(&self, args: [&str; N]) -> Command {
         let mut command = Command::new(&self.program);
-        command.args(words).stdin(Stdio::null()).kill_on_drop(true);
+        command.args(args).stdin(Stdio::null()).kill_on_drop(true);
         command
     }
 
@@ -225,18 +225,18 @@ impl Docker {
                 "cannot run {program}: {error}; install Docker's command line here, or build elsewhere and name the image \
                  in image:"
             );
-            Ends::with(Exit::Refused, message)
+            ExitError::with(Exit::Failure, message)
         })
     }
 }
 
 /// Rejects image names without a `/`, which would be pushed to Docker Hub's official `library` namespace.
-fn can_be_pushed(builds: &BTreeMap<String, Build>, services: &[ServiceSpec]) -> anyhow::Result<()> {
+fn validate_push_targets(builds: &BTreeMap<String, ImageBuild>, services: &[ServiceSpec]) -> anyhow::Result<()> {
     let built = services
         .iter()
         .filter(|service| builds.contains_key(&service.name));
-    let nowhere = built.filter(|service| !service.template.container.image.contains('/'));
-    let names: Vec<&str> = nowhere.map(|service| service.name.as_str()).collect();
+    let unqualified = built.filter(|service| !service.template.container.image.contains('/'));
+    let names: Vec<&str> = unqualified.map(|service| service.name.as_str()).collect();
     if names.is_empty() {
         return Ok(());
     }
@@ -245,21 +245,21 @@ fn can_be_pushed(builds: &BTreeMap<String, Build>, services: &[ServiceSpec]) -> 
          registry.example/web",
         names.join(", ")
     );
-    Err(Ends::with(Exit::Usage, message))
+    Err(ExitError::with(Exit::Usage, message))
 }
 
-fn ended(status: std::process::ExitStatus, what: &str) -> anyhow::Result<()> {
+fn check_status(status: std::process::ExitStatus, subcommand: &str) -> anyhow::Result<()> {
     if status.success() {
         return Ok(());
     }
     Err(anyhow::anyhow!(
-        "`docker {what}` failed with {status}; nothing has changed in the cluster"
+        "`docker {subcommand}` failed with {status}; nothing has changed in the cluster"
     ))
 }
 
 /// Appends the start of the image ID to the tag, as in `shop-api:2-0123456789ab`. The name then changes, and
 /// tasks are replaced, only if the content changes.
-fn own_name(image: &str, id: &str) -> String {
+fn content_tag(image: &str, id: &str) -> String {
     let id = id.strip_prefix("sha256:").unwrap_or(id);
     let id = id.get(..ID_CHARS).unwrap_or(id);
     let (path, tag) = match image.rsplit_once(':') {
@@ -271,7 +271,7 @@ fn own_name(image: &str, id: &str) -> String {
 }
 
 /// Parses the digest from a line of `docker push` output, such as `1.2: digest: sha256:… size: 528`.
-fn digest_in(line: &str) -> Option<String> {
+fn parse_digest(line: &str) -> Option<String> {
     let (_, rest) = line.split_once("digest: ")?;
     let digest = rest.split_whitespace().next()?;
     let hex = digest.strip_prefix("sha256:")?;

@@ -7,9 +7,9 @@ use std::path::Path;
 
 use shoal_proto::service::ServiceSpec;
 
-use super::{BUILT_LABEL, Docker, Make, own_name};
-use crate::compose::build::Images;
-use crate::compose::{self, Input, Options};
+use super::{BUILT_LABEL, DockerCli, BuildMode, content_tag};
+use crate::compose::build::ImageSource;
+use crate::compose::{self, ComposeInput, LoadOptions};
 
 const FILE: &str = "
 services:
@@ -39,36 +39,36 @@ secrets:
 const DIGEST: &str = "sha256:0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef";
 
 /// Installs a fake `docker` that records its arguments and prints canned output.
-fn docker(folder: &Path, build_ends_with: i32) -> Docker {
+fn docker(folder: &Path, build_exit_code: i32) -> DockerCli {
     let script = format!(
         "#!/bin/sh\necho \"$@\" >> {0}/words\ncase \"$1\" in\n  build) cat >> {0}/dockerfile; echo \"$TOKEN$VERSION$PASSED\" >> {0}/token; \
          echo \"$BUILDX_NO_DEFAULT_ATTESTATIONS\" > {0}/no-attestations; \
-         exit {build_ends_with};;\n  push) echo 'latest: digest: {DIGEST} size: 528';;\n  image) echo sha256:abc linux \
+         exit {build_exit_code};;\n  push) echo 'latest: digest: {DIGEST} size: 528';;\n  image) echo sha256:abc linux \
          amd64;;\nesac\n",
         folder.display()
     );
     let program = folder.join("docker");
     fs::write(&program, script).unwrap();
     fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).unwrap();
-    Docker {
+    DockerCli {
         program: program.into(),
     }
 }
 
 /// Loads `FILE` and returns its builds and service specs.
-fn read(folder: &Path) -> (BTreeMap<String, compose::build::Build>, Vec<ServiceSpec>) {
+fn read(folder: &Path) -> (BTreeMap<String, compose::build::ImageBuild>, Vec<ServiceSpec>) {
     fs::write(folder.join("key.pem"), "k").unwrap();
     read_text(folder, FILE)
 }
 
-fn read_text(folder: &Path, text: &str) -> (BTreeMap<String, compose::build::Build>, Vec<ServiceSpec>) {
-    let options = Options {
-        files: vec![Input::Text("compose.yaml".to_owned(), text.to_owned())],
+fn read_text(folder: &Path, text: &str) -> (BTreeMap<String, compose::build::ImageBuild>, Vec<ServiceSpec>) {
+    let options = LoadOptions {
+        files: vec![ComposeInput::Text("compose.yaml".to_owned(), text.to_owned())],
         project_dir: Some(folder.to_path_buf()),
         env: BTreeMap::from([("TOKEN", "t"), ("PASSED", "on")].map(|(k, v)| (k.to_owned(), v.to_owned()))),
         stack_name: Some("st".to_owned()),
-        images: Images::Built,
-        ..Options::default()
+        images: ImageSource::Built,
+        ..LoadOptions::default()
     };
     let loaded = compose::load(&options).unwrap();
     let spec = compose::convert(&loaded.model, "st").spec;
@@ -76,24 +76,24 @@ fn read_text(folder: &Path, text: &str) -> (BTreeMap<String, compose::build::Bui
 }
 
 #[tokio::test]
-async fn images_are_built_with_the_keys_of_the_file_and_deployed_by_the_pushed_digest() {
+async fn passes_build_options_and_pins_the_pushed_digest() {
     let folder = tempfile::tempdir().unwrap();
     let docker = docker(folder.path(), 0);
     let (builds, mut services) = read(folder.path());
-    let done = docker.make(&builds, &mut services, Make::Pushed).await.unwrap();
-    assert_eq!(done, ["st_inline", "st_web"]);
-    let words = fs::read_to_string(folder.path().join("words")).unwrap();
-    let at = folder.path().display();
-    let wanted = format!(
-        "build --tag registry.example/inline --file - {at}\npush registry.example/inline\n\
+    let built = docker.build_all(&builds, &mut services, BuildMode::Push).await.unwrap();
+    assert_eq!(built, ["st_inline", "st_web"]);
+    let calls = fs::read_to_string(folder.path().join("words")).unwrap();
+    let dir = folder.path().display();
+    let expected = format!(
+        "build --tag registry.example/inline --file - {dir}\npush registry.example/inline\n\
          image inspect --format {{{{.Id}}}} {{{{.Os}}}} {{{{.Architecture}}}} registry.example/inline\n\
          build --tag registry.example/web:2 --target=slim --network=host --cache-from=registry.example/web:cache \
          --no-cache --build-arg=VERSION --build-arg=PASSED --build-arg=HOME=/srv --label=team=shop --add-host=db:10.0.0.9 \
-         --secret=id=token,env=TOKEN --secret=id=ssh,src={at}/key.pem --file {at}/web/Dockerfile.prod \
-         --platform linux/amd64,linux/arm64 {at}/web\npush registry.example/web:2\n\
+         --secret=id=token,env=TOKEN --secret=id=ssh,src={dir}/key.pem --file {dir}/web/Dockerfile.prod \
+         --platform linux/amd64,linux/arm64 {dir}/web\npush registry.example/web:2\n\
          image inspect --format {{{{.Id}}}} {{{{.Os}}}} {{{{.Architecture}}}} registry.example/web:2\n"
     );
-    assert_eq!(words.replace("/./", "/"), wanted);
+    assert_eq!(calls.replace("/./", "/"), expected);
     assert_eq!(
         fs::read_to_string(folder.path().join("dockerfile")).unwrap(),
         "FROM scratch\n"
@@ -102,10 +102,10 @@ async fn images_are_built_with_the_keys_of_the_file_and_deployed_by_the_pushed_d
         fs::read_to_string(folder.path().join("token")).unwrap(),
         "\nt3on\n"
     );
-    let shown = format!("{:?}", builds["st_web"]);
+    let text = format!("{:?}", builds["st_web"]);
     assert!(
-        !shown.contains("/srv") && shown.contains("--build-arg"),
-        "{shown}"
+        !text.contains("/srv") && text.contains("--build-arg"),
+        "{text}"
     );
     let web = services.iter().find(|service| service.name == "st_web").unwrap();
     assert_eq!(web.template.container.image_digest.as_deref(), Some(DIGEST));
@@ -113,11 +113,11 @@ async fn images_are_built_with_the_keys_of_the_file_and_deployed_by_the_pushed_d
 }
 
 #[tokio::test]
-async fn an_image_that_stays_here_is_known_by_its_id_so_that_a_new_one_makes_new_tasks() {
+async fn labels_an_unpushed_image_with_its_id() {
     let folder = tempfile::tempdir().unwrap();
     let (builds, mut services) = read(folder.path());
     let docker = docker(folder.path(), 0);
-    docker.make(&builds, &mut services, Make::Here).await.unwrap();
+    docker.build_all(&builds, &mut services, BuildMode::Local).await.unwrap();
     let web = services.iter().find(|service| service.name == "st_web").unwrap();
     assert_eq!(web.template.container.image_digest, None);
     assert_eq!(web.template.container.labels[BUILT_LABEL], "sha256:abc");
@@ -129,24 +129,24 @@ async fn an_image_that_stays_here_is_known_by_its_id_so_that_a_new_one_makes_new
 }
 
 #[tokio::test]
-async fn builds_have_no_default_attestation_which_would_change_the_image_id() {
+async fn disables_default_attestations() {
     let folder = tempfile::tempdir().unwrap();
     let (builds, mut services) = read(folder.path());
     let docker = docker(folder.path(), 0);
-    docker.make(&builds, &mut services, Make::Shipped).await.unwrap();
+    docker.build_all(&builds, &mut services, BuildMode::Ship).await.unwrap();
     let value = fs::read_to_string(folder.path().join("no-attestations")).unwrap();
     assert_eq!(value, "1\n");
 }
 
 #[tokio::test]
-async fn an_image_without_a_registry_is_not_pushed_and_nothing_is_built() {
+async fn rejects_a_push_without_a_registry_before_building() {
     let folder = tempfile::tempdir().unwrap();
     let text =
         "services: {web: {build: .}, api: {image: api:2, build: .}, good: {image: r.example/x, build: .}}";
     let (builds, mut services) = read_text(folder.path(), text);
     let docker = docker(folder.path(), 0);
-    let refused = docker.make(&builds, &mut services, Make::Pushed).await;
-    let message = refused.unwrap_err().to_string();
+    let result = docker.build_all(&builds, &mut services, BuildMode::Push).await;
+    let message = result.unwrap_err().to_string();
     assert!(
         message.contains("build: of st_api, st_web has no registry"),
         "{message}"
@@ -155,7 +155,7 @@ async fn an_image_without_a_registry_is_not_pushed_and_nothing_is_built() {
 }
 
 #[tokio::test]
-async fn an_image_is_built_after_those_it_is_built_upon() {
+async fn builds_base_images_first() {
     let folder = tempfile::tempdir().unwrap();
     let text = "
 services:
@@ -165,46 +165,46 @@ services:
 ";
     let (builds, mut services) = read_text(folder.path(), text);
     let docker = docker(folder.path(), 0);
-    let done = docker.make(&builds, &mut services, Make::Here).await.unwrap();
-    assert_eq!(done, ["st_app"]);
-    let words = fs::read_to_string(folder.path().join("words")).unwrap();
-    let lines: Vec<&str> = words.lines().collect();
-    assert!(lines[0].starts_with("build --tag st-zero "), "{words}");
-    let wanted = "build --tag st-app --build-context=tools=docker-image://r.example/tools \
+    let built = docker.build_all(&builds, &mut services, BuildMode::Local).await.unwrap();
+    assert_eq!(built, ["st_app"]);
+    let calls = fs::read_to_string(folder.path().join("words")).unwrap();
+    let lines: Vec<&str> = calls.lines().collect();
+    assert!(lines[0].starts_with("build --tag st-zero "), "{calls}");
+    let expected = "build --tag st-app --build-context=tools=docker-image://r.example/tools \
                   --build-context=base=docker-image://st-zero ";
-    assert!(lines[1].starts_with(wanted), "{words}");
+    assert!(lines[1].starts_with(expected), "{calls}");
 }
 
 #[tokio::test]
-async fn a_plan_builds_nothing_and_a_failure_names_service_and_image() {
+async fn dry_run_skips_builds_and_errors_name_the_service() {
     let folder = tempfile::tempdir().unwrap();
     let (builds, mut services) = read(folder.path());
     let docker = docker(folder.path(), 3);
     let before = services.clone();
-    docker.make(&builds, &mut services, Make::Nothing).await.unwrap();
+    docker.build_all(&builds, &mut services, BuildMode::Skip).await.unwrap();
     assert_eq!(services, before);
     let error = docker
-        .make(&builds, &mut services, Make::Pushed)
+        .build_all(&builds, &mut services, BuildMode::Push)
         .await
         .unwrap_err();
-    let shown = format!("{error:#}");
+    let text = format!("{error:#}");
     assert!(
-        shown.contains("registry.example/inline for st_inline is not built"),
-        "{shown}"
+        text.contains("registry.example/inline for st_inline is not built"),
+        "{text}"
     );
-    assert!(shown.contains("exit status: 3"), "{shown}");
-    let none = Docker {
+    assert!(text.contains("exit status: 3"), "{text}");
+    let none = DockerCli {
         program: folder.path().join("none").into(),
     };
-    let error = none.make(&builds, &mut services, Make::Here).await.unwrap_err();
+    let error = none.build_all(&builds, &mut services, BuildMode::Local).await.unwrap_err();
     assert!(format!("{error:#}").contains("install Docker's command line"));
 }
 
 #[test]
-fn another_content_has_another_name_and_the_repository_stays() {
+fn appends_the_image_id_to_the_tag() {
     let id = "sha256:0123456789abcdef0123";
     let long = format!("shop:{}", "t".repeat(128));
-    for (image, own) in [
+    for (image, expected) in [
         ("shop-api", "shop-api:latest-0123456789ab".to_owned()),
         (
             "r.example:5000/api",
@@ -216,6 +216,6 @@ fn another_content_has_another_name_and_the_repository_stays() {
         ),
         (&long, format!("shop:{}-0123456789ab", "t".repeat(115))),
     ] {
-        assert_eq!(own_name(image, id), own);
+        assert_eq!(content_tag(image, id), expected);
     }
 }

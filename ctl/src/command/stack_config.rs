@@ -5,18 +5,18 @@ use std::collections::BTreeMap;
 
 use clap::Args;
 
-use super::stack_files::FileArgs;
-use crate::compose::{Loaded, emit};
-use crate::exit::{Ends, Exit};
+use super::stack_files::ComposeFileArgs;
+use crate::compose::{LoadedStack, emit};
+use crate::exit::{ExitError, Exit};
 use crate::registry_auth;
-use crate::render::output::say;
+use crate::render::output::write_stdout;
 use crate::session::Session;
 
 /// Arguments of `stack config`.
 #[derive(Debug, Args)]
-pub struct ConfigArgs {
+pub struct StackConfigArgs {
     #[command(flatten)]
-    files: FileArgs,
+    files: ComposeFileArgs,
     /// Print an override file that pins each image to its tag's current digest
     #[arg(long)]
     lock_image_digests: bool,
@@ -30,40 +30,40 @@ pub struct ConfigArgs {
 ///
 /// # Errors
 /// Fails with [`Exit::Usage`] if the files are invalid. Also fails if a requested digest cannot be resolved.
-pub(crate) async fn run(session: &Session, args: ConfigArgs) -> anyhow::Result<Exit> {
+pub(crate) async fn run(session: &Session, args: StackConfigArgs) -> anyhow::Result<Exit> {
     let loaded = args.files.load(None)?;
     if !args.lock_image_digests && !args.resolve_image_digests {
-        say(&emit::yaml(&loaded.as_file()));
-        return Ok(Exit::Done);
+        write_stdout(&emit::to_yaml(&loaded.to_standalone_tree()));
+        return Ok(Exit::Success);
     }
     let images = pinned(session, &loaded).await?;
-    say(&if args.lock_image_digests {
+    write_stdout(&if args.lock_image_digests {
         emit::images(&images)
     } else {
-        emit::with_images(loaded.as_file(), &images)
+        emit::to_yaml_with_images(loaded.to_standalone_tree(), &images)
     });
-    Ok(Exit::Done)
+    Ok(Exit::Success)
 }
 
 /// Returns the image reference of each service, pinned to a digest, by service name.
-async fn pinned(session: &Session, loaded: &Loaded) -> anyhow::Result<BTreeMap<String, String>> {
+async fn pinned(session: &Session, loaded: &LoadedStack) -> anyhow::Result<BTreeMap<String, String>> {
     let mut cluster = session.cluster().await?;
-    let mut known: BTreeMap<&str, String> = BTreeMap::new();
+    let mut cache: BTreeMap<&str, String> = BTreeMap::new();
     let mut images = BTreeMap::new();
     for (name, service) in &loaded.model.services {
         let Some(image) = service.image.as_ref().map(|image| image.value.as_str()) else {
             continue;
         };
-        if !image.contains('@') && !known.contains_key(image) {
+        if !image.contains('@') && !cache.contains_key(image) {
             let credential = registry_auth::for_image(image).ok();
-            let (digest, _, why) = cluster.resolve_image(image, credential).await?;
+            let (digest, _, reason) = cluster.resolve_image(image, credential).await?;
             let Some(digest) = digest else {
-                let message = format!("services.{name}.image: {image} has no digest: {why}");
-                return Err(Ends::with(Exit::Refused, message));
+                let message = format!("services.{name}.image: {image} has no digest: {reason}");
+                return Err(ExitError::with(Exit::Failure, message));
             };
-            known.insert(image, format!("{image}@{digest}"));
+            cache.insert(image, format!("{image}@{digest}"));
         }
-        let pinned = known.get(image).cloned().unwrap_or_else(|| image.to_owned());
+        let pinned = cache.get(image).cloned().unwrap_or_else(|| image.to_owned());
         images.insert(name.clone(), pinned);
     }
     Ok(images)

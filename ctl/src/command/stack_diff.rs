@@ -2,22 +2,22 @@
 
 use clap::Args;
 
-use super::images::Resolve;
-use super::stack_build::Make;
-use super::stack_deploy::{FromFiles, Prepared, prepare, print_plan};
-use super::stack_files::FileArgs;
+use super::images::ResolvePolicy;
+use super::stack_build::BuildMode;
+use super::stack_deploy::{PrepareOptions, PreparedStack, prepare, print_plan};
+use super::stack_files::ComposeFileArgs;
 use super::stack_select::SelectArgs;
-use crate::client::{DeployOrder, Extent};
-use crate::exit::{Ends, Exit};
-use crate::plan::{self, Change, What};
+use crate::client::{DeployOptions, ApplyMode};
+use crate::exit::{ExitError, Exit};
+use crate::plan::{self, PlannedChange, ChangeKind};
 use crate::render::output::FormatArgs;
 use crate::session::Session;
 
 /// Arguments of `stack diff`.
 #[derive(Debug, Args)]
-pub struct DiffArgs {
+pub struct StackDiffArgs {
     #[command(flatten)]
-    files: FileArgs,
+    files: ComposeFileArgs,
     /// With -c, show services that are no longer in the file as removed
     #[arg(long, requires = "files")]
     prune: bool,
@@ -25,7 +25,7 @@ pub struct DiffArgs {
     select: SelectArgs,
     /// With -c, when to resolve image tags to digests, as in `stack deploy`
     #[arg(long, visible_alias = "pull", value_name = "WHEN", requires = "files")]
-    resolve_image: Option<Resolve>,
+    resolve_image: Option<ResolvePolicy>,
     /// Exit with code 8 if there are differences
     #[arg(long)]
     exit_code: bool,
@@ -41,76 +41,76 @@ pub struct DiffArgs {
     to: Option<u64>,
 }
 
-pub(super) async fn run(session: &Session, args: DiffArgs) -> anyhow::Result<Exit> {
-    let changes = if args.files.is_any_named() {
-        against_the_cluster(session, &args).await?
+pub(super) async fn run(session: &Session, args: StackDiffArgs) -> anyhow::Result<Exit> {
+    let changes = if args.files.has_files() {
+        diff_files(session, &args).await?
     } else {
-        between_revisions(session, &args).await?
+        diff_revisions(session, &args).await?
     };
     print_plan(&changes, args.output.format);
-    let differs = changes.iter().any(|change| change.what != What::Unchanged);
+    let differs = changes.iter().any(|change| change.change_kind != ChangeKind::Unchanged);
     Ok(if args.exit_code && differs {
-        Exit::Differs
+        Exit::CheckFailed
     } else {
-        Exit::Done
+        Exit::Success
     })
 }
 
-async fn against_the_cluster(session: &Session, args: &DiffArgs) -> anyhow::Result<Vec<Change>> {
+async fn diff_files(session: &Session, args: &StackDiffArgs) -> anyhow::Result<Vec<PlannedChange>> {
     if args.from.is_some() {
         let message = "-c compares a file with what runs: give revisions or a file, not both";
-        return Err(Ends::with(Exit::Usage, message));
+        return Err(ExitError::with(Exit::Usage, message));
     }
-    let from = FromFiles {
+    let options = PrepareOptions {
         files: &args.files,
         select: &args.select,
         stack: args.stack.clone(),
         prune: args.prune,
         resolve: args.resolve_image,
-        make: Make::Nothing,
+        build_mode: BuildMode::Skip,
         with_registry_auth: false,
         allow_unset: true,
     };
-    let Prepared {
+    let PreparedStack {
         mut cluster,
         converted,
         ..
-    } = prepare(session, &from).await?;
-    let order = DeployOrder {
+    } = prepare(session, &options).await?;
+    let deploy_options = DeployOptions {
         prune: args.prune,
         credentials: Vec::new(),
-        extent: Extent::Plan,
+        mode: ApplyMode::DryRun,
         if_revision: None,
         external_volumes: converted.external_volumes.clone(),
     };
-    let planned = cluster.deploy_stack(&converted.spec, order).await?;
-    Ok(plan::of(&planned))
+    let planned = cluster.deploy_stack(&converted.spec, deploy_options).await?;
+    Ok(plan::from_deployment(&planned))
 }
 
-async fn between_revisions(session: &Session, args: &DiffArgs) -> anyhow::Result<Vec<Change>> {
+async fn diff_revisions(session: &Session, args: &StackDiffArgs) -> anyhow::Result<Vec<PlannedChange>> {
     let Some(stack) = &args.stack else {
         let message = "which stack? Write `shoal stack diff STACK` for its revisions, or -c FILE for a file";
-        return Err(Ends::with(Exit::Usage, message));
+        return Err(ExitError::with(Exit::Usage, message));
     };
-    args.files.check_none_meant()?;
+    args.files.reject_file_flags()?;
     let mut cluster = session.cluster().await?;
     let to = cluster.stack_revision(stack, args.to.unwrap_or(0)).await?;
     let number = match args.from {
         Some(from) => from,
-        None => before_newest(&cluster.stack(stack).await?)?,
+        None => previous_revision(&cluster.stack(stack).await?)?,
     };
     let from = cluster.stack_revision(stack, number).await?;
     args.select
-        .of_revisions(&to.name, plan::between_revisions(&from, &to))
+        .filter_diff(&to.name, plan::between_revisions(&from, &to))
 }
 
-fn before_newest(stack: &shoal_proto::stack::Stack) -> anyhow::Result<u64> {
+fn previous_revision(stack: &shoal_proto::stack::Stack) -> anyhow::Result<u64> {
     let before = stack.revisions.iter().rev().nth(1);
     before.map(|revision| revision.number).ok_or_else(|| {
         let message = format!(
             "stack {} has one revision alone: there is none to compare it with",
             stack.name
         );
-        Ends::with(Exit::Refused, message)
+        ExitError::with(Exit::Failure, message)
     })
 }

@@ -6,21 +6,21 @@ use std::path::{Path, PathBuf};
 
 use clap::{Args, ValueHint};
 
-use crate::compose::build::Images;
-use crate::compose::finding::Level;
-use crate::compose::interpolate::Unset;
-use crate::compose::run::Outside;
-use crate::compose::{self, Input, Loaded, Options, Report};
-use crate::exit::{Ends, Exit};
-use crate::render::diagnostic::{self, Style};
-use crate::render::output::{Format, FormatArgs, say};
+use crate::compose::build::ImageSource;
+use crate::compose::finding::Severity;
+use crate::compose::interpolate::UnsetPolicy;
+use crate::compose::run::ExternalIncludes;
+use crate::compose::{self, ComposeInput, LoadedStack, LoadOptions, LoadReport};
+use crate::exit::{ExitError, Exit};
+use crate::render::diagnostic::{self, ColorMode};
+use crate::render::output::{Format, FormatArgs, write_stdout};
 
 /// Maximum number of bytes read from standard input.
 const STDIN_BYTES_MAX: u64 = 4 << 20;
 
 /// Flags that select and load Compose files.
 #[derive(Debug, Clone, Args)]
-pub struct FileArgs {
+pub struct ComposeFileArgs {
     /// Compose file, or - for standard input; multiple files are merged in order. Defaults to COMPOSE_FILE,
     /// or else compose.yaml, docker-compose.yml or docker-stack.yml in the current directory
     #[arg(
@@ -53,50 +53,50 @@ pub struct FileArgs {
 
 /// Arguments of `stack check`.
 #[derive(Debug, Args)]
-pub struct CheckArgs {
+pub struct StackCheckArgs {
     #[command(flatten)]
-    files: FileArgs,
+    files: ComposeFileArgs,
     #[command(flatten)]
     output: FormatArgs,
     /// Stack name, used to check the length of full object names
     stack: Option<String>,
 }
 
-impl FileArgs {
+impl ComposeFileArgs {
     /// Loads the files and prints their diagnostics to standard error.
     ///
     /// # Errors
     /// Fails if the files are invalid or standard input cannot be read.
-    pub(crate) fn load(&self, stack: Option<String>) -> anyhow::Result<Loaded> {
-        let outcome = self.outcome(stack)?;
-        let report = match &outcome {
+    pub(crate) fn load(&self, stack: Option<String>) -> anyhow::Result<LoadedStack> {
+        let result = self.try_load(stack)?;
+        let report = match &result {
             Ok(loaded) => &loaded.report,
             Err(report) => report,
         };
         anstream::eprint!("{}", diagnostic::text(&report.sources, &report.findings, style()));
-        outcome.map_err(|_| invalid("the file cannot be deployed; nothing has changed"))
+        result.map_err(|_| usage_error("the file cannot be deployed; nothing has changed"))
     }
 
     /// Loads the files without printing. With `--strict`, warnings become errors.
-    fn outcome(&self, stack: Option<String>) -> anyhow::Result<Result<Loaded, Box<Report>>> {
-        let outcome = compose::load(&self.options(stack)?);
+    fn try_load(&self, stack: Option<String>) -> anyhow::Result<Result<LoadedStack, Box<LoadReport>>> {
+        let result = compose::load(&self.options(stack)?);
         if !self.strict {
-            return Ok(outcome);
+            return Ok(result);
         }
-        let strict = |mut report: Box<Report>| {
-            report.findings.refuse_warnings();
+        let strict = |mut report: Box<LoadReport>| {
+            report.findings.promote_warnings();
             report
         };
-        Ok(match outcome {
-            Ok(loaded) if loaded.report.findings.count(Level::Warning) > 0 => {
+        Ok(match result {
+            Ok(loaded) if loaded.report.findings.count(Severity::Warning) > 0 => {
                 Err(strict(Box::new(loaded.report)))
             }
-            outcome => outcome.map_err(strict),
+            result => result.map_err(strict),
         })
     }
 
     /// Returns whether any file was given with `-c`.
-    pub(crate) fn is_any_named(&self) -> bool {
+    pub(crate) fn has_files(&self) -> bool {
         !self.files.is_empty()
     }
 
@@ -105,8 +105,8 @@ impl FileArgs {
     ///
     /// # Errors
     /// Returns a usage error that names the first such flag.
-    pub(crate) fn check_none_meant(&self) -> anyhow::Result<()> {
-        let said = [
+    pub(crate) fn reject_file_flags(&self) -> anyhow::Result<()> {
+        let flags = [
             ("--env-file", !self.env_files.is_empty()),
             ("--project-directory", self.project_directory.is_some()),
             ("--profile", !self.profiles.is_empty()),
@@ -114,17 +114,17 @@ impl FileArgs {
             ("--build", self.build),
             ("--strict", self.strict),
         ];
-        let first = said.into_iter().find(|(_, given)| *given);
-        first.map_or(Ok(()), |(option, _)| Err(needs_file(option)))
+        let first = flags.into_iter().find(|(_, given)| *given);
+        first.map_or(Ok(()), |(option, _)| Err(requires_file_error(option)))
     }
 
-    fn options(&self, stack: Option<String>) -> anyhow::Result<Options> {
+    fn options(&self, stack: Option<String>) -> anyhow::Result<LoadOptions> {
         let files = self.files.iter();
         if files.clone().filter(|file| file.as_os_str() == "-").count() > 1 {
-            return Err(invalid("standard input can be read once: give -c - one time"));
+            return Err(usage_error("standard input can be read once: give -c - one time"));
         }
         let files = files.map(|path| input(path)).collect::<anyhow::Result<_>>()?;
-        Ok(Options {
+        Ok(LoadOptions {
             files,
             project_dir: self.project_directory.clone(),
             // Skip variables that are not valid UTF-8, because they cannot be interpolated into the file.
@@ -134,29 +134,29 @@ impl FileArgs {
             env_files: self.env_files.clone(),
             stack_name: stack,
             profiles: self.profiles.clone(),
-            unset: if self.strict { Unset::Refuse } else { Unset::Warn },
-            images: if self.build { Images::Built } else { Images::Named },
+            unset: if self.strict { UnsetPolicy::Error } else { UnsetPolicy::Warn },
+            images: if self.build { ImageSource::Built } else { ImageSource::Registry },
             outside: if self.include_outside {
-                Outside::Allow
+                ExternalIncludes::Allow
             } else {
-                Outside::Refuse
+                ExternalIncludes::Deny
             },
         })
     }
 }
 
 /// Returns the usage error for a flag that requires `-c`.
-pub(super) fn needs_file(option: &str) -> anyhow::Error {
-    invalid(&format!("{option} is about a file: name one with -c"))
+pub(super) fn requires_file_error(option: &str) -> anyhow::Error {
+    usage_error(&format!("{option} is about a file: name one with -c"))
 }
 
-fn invalid(message: &str) -> anyhow::Error {
-    Ends::with(Exit::Usage, message)
+fn usage_error(message: &str) -> anyhow::Error {
+    ExitError::with(Exit::Usage, message)
 }
 
-fn input(path: &Path) -> anyhow::Result<Input> {
+fn input(path: &Path) -> anyhow::Result<ComposeInput> {
     if path.as_os_str() != "-" {
-        return Ok(Input::File(path.to_owned()));
+        return Ok(ComposeInput::File(path.to_owned()));
     }
     let mut text = String::new();
     let read = std::io::stdin()
@@ -164,18 +164,18 @@ fn input(path: &Path) -> anyhow::Result<Input> {
         .take(STDIN_BYTES_MAX)
         .read_to_string(&mut text);
     match read {
-        Ok(_) => Ok(Input::Text("<stdin>".to_owned(), text)),
-        Err(error) => Err(invalid(&format!(
+        Ok(_) => Ok(ComposeInput::Text("<stdin>".to_owned(), text)),
+        Err(error) => Err(usage_error(&format!(
             "cannot read a file from standard input: {error}"
         ))),
     }
 }
 
-fn style() -> Style {
+fn style() -> ColorMode {
     if std::io::stderr().is_terminal() {
-        Style::Colour
+        ColorMode::Colour
     } else {
-        Style::Plain
+        ColorMode::Plain
     }
 }
 
@@ -183,24 +183,24 @@ fn style() -> Style {
 ///
 /// # Errors
 /// Fails with [`Exit::Usage`] if the files are invalid.
-pub(crate) fn check(args: &CheckArgs) -> anyhow::Result<Exit> {
+pub(crate) fn check(args: &StackCheckArgs) -> anyhow::Result<Exit> {
     if args.output.format == Format::Table {
         let loaded = args.files.load(args.stack.clone())?;
         let services = match loaded.model.services.len() {
             1 => "1 service".to_owned(),
             count => format!("{count} services"),
         };
-        say(&format!("{} can be deployed: {services}\n", loaded.stack));
-        return Ok(Exit::Done);
+        write_stdout(&format!("{} can be deployed: {services}\n", loaded.stack));
+        return Ok(Exit::Success);
     }
-    let outcome = args.files.outcome(args.stack.clone())?;
+    let outcome = args.files.try_load(args.stack.clone())?;
     let valid = outcome.is_ok();
-    let report: Report = match outcome {
+    let report: LoadReport = match outcome {
         Ok(loaded) => loaded.report,
         Err(report) => *report,
     };
     for finding in diagnostic::json(&report.sources, &report.findings) {
-        say(&format!("{}\n", serde_json::to_string(&finding)?));
+        write_stdout(&format!("{}\n", serde_json::to_string(&finding)?));
     }
-    Ok(if valid { Exit::Done } else { Exit::Usage })
+    Ok(if valid { Exit::Success } else { Exit::Usage })
 }

@@ -7,20 +7,20 @@ use clap::Args;
 use serde_json::json;
 use shoal_proto::stack::StackRevision;
 
-use super::stack_deploy::{print_plan, tell};
-use super::{ShownArgs, stack_outcome, warn};
-use crate::client::{Extent, Rollback, StackDeployed};
+use super::stack_deploy::{print_plan, print_result};
+use super::{InspectFormatArgs, stack_outcome, warn};
+use crate::client::{ApplyMode, RollbackOptions, DeployResult};
 use crate::exit::Exit;
 use crate::plan;
 use crate::render::inspect;
-use crate::render::output::{Item, PrintArgs, print_list, say};
-use crate::render::table::since;
+use crate::render::output::{ListItem, PrintArgs, print_list, write_stdout};
+use crate::render::table::time_ago;
 use crate::session::Session;
 use crate::wait::{Goal, WaitArgs};
 
 /// Arguments of `stack history`.
 #[derive(Debug, Args)]
-pub struct HistoryArgs {
+pub struct StackHistoryArgs {
     #[command(flatten)]
     print: PrintArgs,
     /// Stack name
@@ -29,19 +29,19 @@ pub struct HistoryArgs {
 
 /// Arguments of `stack inspect`.
 #[derive(Debug, Args)]
-pub struct InspectArgs {
+pub struct StackInspectArgs {
     /// Revision to inspect; defaults to the latest
     #[arg(long, value_name = "REVISION", default_value_t = 0, hide_default_value = true)]
     revision: u64,
     #[command(flatten)]
-    shown: ShownArgs,
+    shown: InspectFormatArgs,
     /// Stack name
     stack: String,
 }
 
 /// Arguments of `stack rollback`.
 #[derive(Debug, Args)]
-pub struct RollbackArgs {
+pub struct StackRollbackArgs {
     /// Revision to roll back to; defaults to the most recent earlier revision that did not fail
     #[arg(long, value_name = "REVISION", default_value_t = 0, hide_default_value = true)]
     to: u64,
@@ -57,96 +57,96 @@ pub struct RollbackArgs {
     stack: String,
 }
 
-pub(super) async fn history(session: &Session, args: HistoryArgs) -> anyhow::Result<Exit> {
+pub(super) async fn history(session: &Session, args: StackHistoryArgs) -> anyhow::Result<Exit> {
     let stack = session.cluster().await?.stack(&args.stack).await?;
-    let newest = stack.revisions.last().map_or(0, |newest| newest.number);
+    let latest = stack.revisions.last().map_or(0, |latest| latest.number);
     let item = |revision: &StackRevision| {
-        let what = revision
+        let action = revision
             .restores
             .map_or_else(|| "deployed".to_owned(), |restored| format!("back to {restored}"));
-        let is_current = revision.number == newest;
-        Item {
+        let is_current = revision.number == latest;
+        ListItem {
             id: revision.number.to_string(),
             cells: vec![
                 revision.number.to_string(),
-                since(revision.created_at),
-                revision.by.clone(),
+                time_ago(revision.created_at),
+                revision.deployed_by.clone(),
                 revision.services.len().to_string(),
-                what,
+                action,
                 if is_current { "current" } else { "" }.to_owned(),
-                stack_outcome::word(&stack, revision),
+                stack_outcome::status_label(&stack, revision),
                 revision
                     .outcome
                     .as_ref()
-                    .map(stack_outcome::why)
+                    .map(stack_outcome::failure_message)
                     .unwrap_or_default(),
             ],
             data: json!({
                 "Revision": revision.number,
                 "CreatedAt": inspect::time(revision.created_at),
-                "By": revision.by,
+                "By": revision.deployed_by,
                 "Services": revision.services.len(),
                 "Restores": revision.restores,
                 "Current": is_current,
-                "Outcome": stack_outcome::word(&stack, revision),
-                "Failure": revision.outcome.as_ref().map(stack_outcome::why).unwrap_or_default(),
+                "Outcome": stack_outcome::status_label(&stack, revision),
+                "Failure": revision.outcome.as_ref().map(stack_outcome::failure_message).unwrap_or_default(),
             }),
         }
     };
-    let head = [
+    let headers = [
         "REVISION", "CREATED", "BY", "SERVICES", "HOW", "STATE", "OUTCOME", "FAILURE",
     ];
     print_list(
         &args.print,
-        &head,
+        &headers,
         stack.revisions.iter().rev().map(item).collect(),
     )?;
-    Ok(Exit::Done)
+    Ok(Exit::Success)
 }
 
-pub(super) async fn inspect(session: &Session, args: InspectArgs) -> anyhow::Result<Exit> {
+pub(super) async fn inspect(session: &Session, args: StackInspectArgs) -> anyhow::Result<Exit> {
     let mut cluster = session.cluster().await?;
     let detail = cluster.stack_revision(&args.stack, args.revision).await?;
-    say(&args.shown.text(vec![inspect::stack(&detail)])?);
-    Ok(Exit::Done)
+    write_stdout(&args.shown.render(vec![inspect::stack(&detail)])?);
+    Ok(Exit::Success)
 }
 
-pub(super) async fn rollback(session: &Session, args: RollbackArgs) -> anyhow::Result<Exit> {
-    let wait = args.wait.only_planned_if(args.dry_run);
-    wait.carry_out(roll_back(session, args)).await
+pub(super) async fn rollback(session: &Session, args: StackRollbackArgs) -> anyhow::Result<Exit> {
+    let wait = args.wait.with_dry_run(args.dry_run);
+    wait.run(roll_back(session, args)).await
 }
 
-async fn roll_back(session: &Session, args: RollbackArgs) -> anyhow::Result<Exit> {
+async fn roll_back(session: &Session, args: StackRollbackArgs) -> anyhow::Result<Exit> {
     let mut cluster = session.cluster().await?;
-    let back = Rollback {
+    let options = RollbackOptions {
         to_revision: args.to,
         settings: args.settings,
     };
-    let extent = if args.dry_run { Extent::Plan } else { Extent::Full };
-    let done = cluster.rollback_stack(&args.stack, back, extent).await?;
-    warn(&done.warnings);
+    let mode = if args.dry_run { ApplyMode::DryRun } else { ApplyMode::Apply };
+    let result = cluster.rollback_stack(&args.stack, options, mode).await?;
+    warn(&result.warnings);
     if args.dry_run {
-        print_plan(&plan::of(&done), args.wait.format);
-        return Ok(Exit::Done);
+        print_plan(&plan::from_deployment(&result), args.wait.format);
+        return Ok(Exit::Success);
     }
-    tell(&args.stack, &done, args.wait.format);
+    print_result(&args.stack, &result, args.wait.format);
     if args.wait.detach {
-        return Ok(Exit::Done);
+        return Ok(Exit::Success);
     }
-    stack_outcome::follow(&mut cluster, &done, goals(&done), args.wait).await
+    stack_outcome::wait_and_report(&mut cluster, &result, goals(&result), args.wait).await
 }
 
 /// Selects the wait goal for each service. A rollback is the requested result here, so it does not count as a
 /// failure.
-pub(super) fn goals(done: &StackDeployed) -> BTreeMap<String, Goal> {
-    let services = done.changes.iter().filter(|change| change.kind == "service");
-    let goal = |what: &str| match what {
+pub(super) fn goals(result: &DeployResult) -> BTreeMap<String, Goal> {
+    let services = result.changes.iter().filter(|change| change.kind == "service");
+    let goal = |action: &str| match action {
         "removed" => Goal::Removed,
         "created" | "restarted" => Goal::Converged,
-        "unchanged" => Goal::Found,
+        "unchanged" => Goal::Unchanged,
         _ => Goal::Settled,
     };
     services
-        .map(|change| (change.id.clone(), goal(&change.what)))
+        .map(|change| (change.id.clone(), goal(&change.action)))
         .collect()
 }

@@ -3,17 +3,17 @@
 
 use clap::Args;
 
-use super::stack_deploy::tell;
+use super::stack_deploy::print_result;
 use super::stack_history::goals;
 use super::warn;
-use crate::client::Presence;
+use crate::client::StackRunState;
 use crate::exit::Exit;
 use crate::session::Session;
 use crate::wait::{self, WaitArgs};
 
 /// Arguments of `stack restart`.
 #[derive(Debug, Args)]
-pub struct RestartArgs {
+pub struct StackRestartArgs {
     #[command(flatten)]
     wait: WaitArgs,
     /// Stack name
@@ -22,21 +22,21 @@ pub struct RestartArgs {
     services: Vec<String>,
 }
 
-pub(super) async fn run(session: &Session, args: RestartArgs) -> anyhow::Result<Exit> {
-    args.wait.carry_out(restart(session, args)).await
+pub(super) async fn run(session: &Session, args: StackRestartArgs) -> anyhow::Result<Exit> {
+    args.wait.run(restart(session, args)).await
 }
 
-async fn restart(session: &Session, args: RestartArgs) -> anyhow::Result<Exit> {
+async fn restart(session: &Session, args: StackRestartArgs) -> anyhow::Result<Exit> {
     let mut cluster = session.cluster().await?;
-    let done = cluster.restart_stack(&args.stack, args.services).await?;
-    warn(&done.warnings);
-    tell(&args.stack, &done, args.wait.format);
-    wait::all(&mut cluster, goals(&done), args.wait).await
+    let result = cluster.restart_stack(&args.stack, args.services).await?;
+    warn(&result.warnings);
+    print_result(&args.stack, &result, args.wait.format);
+    wait::all(&mut cluster, goals(&result), args.wait).await
 }
 
 /// Arguments of `stack stop` and `stack start`.
 #[derive(Debug, Args)]
-pub struct StopArgs {
+pub struct StackStopArgs {
     #[command(flatten)]
     wait: WaitArgs,
     /// Stack name
@@ -45,14 +45,14 @@ pub struct StopArgs {
     services: Vec<String>,
 }
 
-pub(super) async fn stop(session: &Session, args: StopArgs, presence: Presence) -> anyhow::Result<Exit> {
-    args.wait.carry_out(change(session, args, presence)).await
+pub(super) async fn stop_or_start(session: &Session, args: StackStopArgs, state: StackRunState) -> anyhow::Result<Exit> {
+    args.wait.run(set_run_state(session, args, state)).await
 }
 
-async fn change(session: &Session, args: StopArgs, presence: Presence) -> anyhow::Result<Exit> {
+async fn set_run_state(session: &Session, args: StackStopArgs, state: StackRunState) -> anyhow::Result<Exit> {
     let mut cluster = session.cluster().await?;
-    let done = cluster.stop_stack(&args.stack, args.services, presence).await?;
-    warn(&done.warnings);
-    tell(&args.stack, &done, args.wait.format);
-    wait::all(&mut cluster, goals(&done), args.wait).await
+    let result = cluster.set_stack_run_state(&args.stack, args.services, state).await?;
+    warn(&result.warnings);
+    print_result(&args.stack, &result, args.wait.format);
+    wait::all(&mut cluster, goals(&result), args.wait).await
 }

@@ -9,21 +9,21 @@ use tokio::time::{Instant, sleep};
 
 use super::stack_volumes::StackVolumes;
 use super::{for_each, warn};
-use crate::client::{Cluster, ContentKind};
+use crate::client::{ClusterClient, ContentKind};
 use crate::confirm::ConfirmArgs;
-use crate::exit::{self, Ends, Exit};
+use crate::exit::{self, ExitError, Exit};
 use crate::session::Session;
 use crate::wait::{self, Goal, WaitArgs};
 
 /// Poll interval while waiting for the remaining objects.
-const PAUSE: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// If the set of remaining networks, secrets and configs is unchanged for this long, they are assumed to be
 /// in use outside the stack.
-const IN_USE_AFTER: Duration = Duration::from_secs(15);
+const IN_USE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Arguments of `stack rm`.
 #[derive(Debug, Args)]
-pub struct RmArgs {
+pub struct StackRmArgs {
     /// Stack names
     #[arg(required = true)]
     stacks: Vec<String>,
@@ -40,16 +40,16 @@ pub struct RmArgs {
 ///
 /// # Errors
 /// Fails if a stack does not exist or some of its objects remain.
-pub(crate) async fn run(session: &Session, args: RmArgs) -> anyhow::Result<Exit> {
-    args.wait.carry_out(remove(session, args)).await
+pub(crate) async fn run(session: &Session, args: StackRmArgs) -> anyhow::Result<Exit> {
+    args.wait.run(remove(session, args)).await
 }
 
-async fn remove(session: &Session, args: RmArgs) -> anyhow::Result<Exit> {
+async fn remove(session: &Session, args: StackRmArgs) -> anyhow::Result<Exit> {
     let mut cluster = session.cluster().await?;
     let (mut ids, mut names) = (Vec::new(), Vec::new());
-    let volumes = look_at_volumes(&mut cluster, &args.stacks).await?;
-    if let Some(will) = volumes.will().filter(|_| args.volumes) {
-        args.confirm.confirm(&will).await?;
+    let volumes = find_volumes(&mut cluster, &args.stacks).await?;
+    if let Some(consequence) = volumes.deletion_prompt().filter(|_| args.volumes) {
+        args.confirm.confirm(&consequence).await?;
     }
     let result = for_each(&args.stacks, async |stack| {
         let found = find(&mut cluster, stack).await?;
@@ -57,34 +57,34 @@ async fn remove(session: &Session, args: RmArgs) -> anyhow::Result<Exit> {
             Some(id) => warn(&cluster.remove_stack(id).await?.warnings),
             None => anstream::eprintln!("stack {} was removed before, and is not gone yet", found.name),
         }
-        args.wait.say(&format!("{}\n", found.name));
+        args.wait.print_accepted(&format!("{}\n", found.name));
         ids.extend(found.services);
         names.push(found.name);
         Ok(())
     })
     .await;
     if args.wait.detach {
-        volumes.tell_kept(&[]);
+        volumes.print_kept(&[]);
         return result;
     }
     wait::services(&mut cluster, ids, Goal::Removed, args.wait).await?;
     tokio::select! {
-        gone = until_gone(&mut cluster, &names) => gone?,
+        gone = wait_until_gone(&mut cluster, &names) => gone?,
         _ = tokio::signal::ctrl_c() => {
-            return Err(Ends::with(Exit::Interrupted, "interrupted, the removal goes on in the cluster"));
+            return Err(ExitError::with(Exit::Interrupted, "interrupted, the removal goes on in the cluster"));
         }
     }
     if args.volumes {
-        volumes.tell_kept(volumes.own());
+        volumes.print_kept(volumes.owned());
         volumes.remove(&mut cluster).await?;
     } else {
-        volumes.tell_kept(&[]);
+        volumes.print_kept(&[]);
     }
     result
 }
 
 /// A stack to remove.
-struct Going {
+struct StackToRemove {
     name: String,
     /// `None` if the stack was already removed and some of its objects remain.
     id: Option<String>,
@@ -93,11 +93,11 @@ struct Going {
 }
 
 /// Looks up a stack. An already removed stack is found through the remaining objects that carry its name.
-async fn find(cluster: &mut Cluster, stack: &str) -> anyhow::Result<Going> {
-    let (name, unknown) = match cluster.stack(stack).await {
+async fn find(cluster: &mut ClusterClient, stack: &str) -> anyhow::Result<StackToRemove> {
+    let (name, not_found) = match cluster.stack(stack).await {
         Ok(found) if found.removed_at.is_none() => {
-            let rows = cluster.services(of_stack(&found.name)).await?;
-            return Ok(Going {
+            let rows = cluster.services(stack_filter(&found.name)).await?;
+            return Ok(StackToRemove {
                 name: found.name,
                 id: Some(found.id.to_string()),
                 services: rows.iter().map(|row| row.service.id.to_string()).collect(),
@@ -105,18 +105,18 @@ async fn find(cluster: &mut Cluster, stack: &str) -> anyhow::Result<Going> {
         }
         // A removed stack can still be looked up by ID.
         Ok(found) => (found.name, None),
-        Err(error) if exit::of(&error) == Exit::Refused => (stack.to_owned(), Some(error)),
+        Err(error) if exit::from_error(&error) == Exit::Failure => (stack.to_owned(), Some(error)),
         Err(error) => return Err(error),
     };
-    let tasks = cluster.tasks(of_stack(&name)).await?;
+    let tasks = cluster.tasks(stack_filter(&name)).await?;
     let services: BTreeSet<String> = tasks
         .iter()
         .map(|row| row.task.plan.service.to_string())
         .collect();
-    let is_left = !services.is_empty() || !left(cluster, &name).await?.is_empty();
-    match unknown {
-        Some(error) if !is_left => Err(error),
-        _ => Ok(Going {
+    let has_remains = !services.is_empty() || !remaining(cluster, &name).await?.is_empty();
+    match not_found {
+        Some(error) if !has_remains => Err(error),
+        _ => Ok(StackToRemove {
             name,
             id: None,
             services: services.into_iter().collect(),
@@ -124,12 +124,12 @@ async fn find(cluster: &mut Cluster, stack: &str) -> anyhow::Result<Going> {
     }
 }
 
-fn of_stack(name: &str) -> Vec<String> {
+fn stack_filter(name: &str) -> Vec<String> {
     vec![format!("stack={name}")]
 }
 
 /// Finds the volumes of the stacks, skipping stacks that do not exist.
-async fn look_at_volumes(cluster: &mut Cluster, stacks: &[String]) -> anyhow::Result<StackVolumes> {
+async fn find_volumes(cluster: &mut ClusterClient, stacks: &[String]) -> anyhow::Result<StackVolumes> {
     let (mut names, mut services) = (Vec::new(), Vec::new());
     for stack in stacks {
         // The removal loop reports a missing stack later.
@@ -143,10 +143,10 @@ async fn look_at_volumes(cluster: &mut Cluster, stacks: &[String]) -> anyhow::Re
 
 /// Waits until the stacks' networks, secrets and configs are gone. They are deleted after the last task that
 /// uses them.
-async fn until_gone(cluster: &mut Cluster, stacks: &[String]) -> anyhow::Result<()> {
+async fn wait_until_gone(cluster: &mut ClusterClient, stacks: &[String]) -> anyhow::Result<()> {
     let mut awaited = Vec::new();
     for stack in stacks {
-        let tasks = cluster.tasks(of_stack(stack)).await?;
+        let tasks = cluster.tasks(stack_filter(stack)).await?;
         match tasks.iter().find(|row| row.unknown_since.is_some()) {
             Some(row) => warn(&[format!(
                 "the networks, secrets and configs of stack {stack} stay until node {} returns or is removed",
@@ -156,45 +156,45 @@ async fn until_gone(cluster: &mut Cluster, stacks: &[String]) -> anyhow::Result<
         }
     }
     let mut last = Vec::new();
-    let mut changed = Instant::now();
+    let mut changed_at = Instant::now();
     loop {
-        let left = look(cluster, &awaited).await?;
-        if left.is_empty() {
+        let remaining = all_remaining(cluster, &awaited).await?;
+        if remaining.is_empty() {
             return Ok(());
         }
-        if left != last {
-            last = left;
-            changed = Instant::now();
+        if remaining != last {
+            last = remaining;
+            changed_at = Instant::now();
         }
-        if changed.elapsed() > IN_USE_AFTER {
+        if changed_at.elapsed() > IN_USE_TIMEOUT {
             let message = format!(
                 "still in use by others, and kept until they are gone: {}",
                 last.join(", ")
             );
-            return Err(Ends::with(Exit::Failed, message));
+            return Err(ExitError::with(Exit::RolloutFailed, message));
         }
-        sleep(PAUSE).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
-async fn look(cluster: &mut Cluster, stacks: &[String]) -> anyhow::Result<Vec<String>> {
+async fn all_remaining(cluster: &mut ClusterClient, stacks: &[String]) -> anyhow::Result<Vec<String>> {
     let mut all = Vec::new();
     for stack in stacks {
-        all.extend(left(cluster, stack).await?);
+        all.extend(remaining(cluster, stack).await?);
     }
     Ok(all)
 }
 
 /// Lists the remaining networks, secrets and configs of a stack.
-async fn left(cluster: &mut Cluster, stack: &str) -> anyhow::Result<Vec<String>> {
-    let networks = cluster.networks(of_stack(stack)).await?.into_iter();
-    let mut left: Vec<String> = networks
+async fn remaining(cluster: &mut ClusterClient, stack: &str) -> anyhow::Result<Vec<String>> {
+    let networks = cluster.networks(stack_filter(stack)).await?.into_iter();
+    let mut remaining: Vec<String> = networks
         .map(|network| format!("network {}", network.network.spec.name))
         .collect();
-    for (kind, word) in [(ContentKind::Secret, "secret"), (ContentKind::Config, "config")] {
-        for content in cluster.contents(kind, of_stack(stack)).await? {
-            left.push(format!("{word} {}", content.name));
+    for (kind, label) in [(ContentKind::Secret, "secret"), (ContentKind::Config, "config")] {
+        for content in cluster.contents(kind, stack_filter(stack)).await? {
+            remaining.push(format!("{label} {}", content.name));
         }
     }
-    Ok(left)
+    Ok(remaining)
 }

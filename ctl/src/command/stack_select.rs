@@ -5,13 +5,13 @@ use std::collections::BTreeSet;
 
 use clap::Args;
 use shoal_proto::container::MountKind;
-use shoal_proto::service::{Mode, NetworkTarget, ServiceSpec};
+use shoal_proto::service::{SchedulingMode, NetworkTarget, ServiceSpec};
 use shoal_proto::stack::StackSpec;
 
-use super::stack_files::needs_file;
-use crate::compose::Converted;
-use crate::exit::{Ends, Exit};
-use crate::plan::Change;
+use super::stack_files::requires_file_error;
+use crate::compose::ConvertedStack;
+use crate::exit::{ExitError, Exit};
+use crate::plan::PlannedChange;
 
 /// Flags of `stack deploy`, `diff` and `pull` that override the Compose file.
 #[derive(Debug, Clone, Default, Args)]
@@ -35,7 +35,7 @@ impl SelectArgs {
     ///
     /// # Errors
     /// Fails if a service is not in the file, or if a scaled service is not replicated.
-    pub(super) fn apply(&self, converted: &mut Converted) -> anyhow::Result<()> {
+    pub(super) fn apply(&self, converted: &mut ConvertedStack) -> anyhow::Result<()> {
         for scale in &self.scale {
             set_replicas(&mut converted.spec, scale)?;
         }
@@ -49,22 +49,22 @@ impl SelectArgs {
     ///
     /// # Errors
     /// Fails if neither revision has a selected service, or if `--scale` was given.
-    pub(super) fn of_revisions(&self, stack: &str, mut changes: Vec<Change>) -> anyhow::Result<Vec<Change>> {
+    pub(super) fn filter_diff(&self, stack: &str, mut changes: Vec<PlannedChange>) -> anyhow::Result<Vec<PlannedChange>> {
         if !self.scale.is_empty() {
-            return Err(needs_file("--scale"));
+            return Err(requires_file_error("--scale"));
         }
-        for wanted in &self.only {
-            if !changes.iter().any(|change| is_meant(wanted, stack, &change.name)) {
+        for requested in &self.only {
+            if !changes.iter().any(|change| matches_name(requested, stack, &change.name)) {
                 let names: Vec<&str> = changes.iter().map(|change| change.name.as_str()).collect();
                 let message = format!(
-                    "neither revision has a service {wanted:?}: there are {}",
+                    "neither revision has a service {requested:?}: there are {}",
                     names.join(", ")
                 );
-                return Err(Ends::with(Exit::Usage, message));
+                return Err(ExitError::with(Exit::Usage, message));
             }
         }
-        let is_wanted = |change: &Change| self.only.iter().any(|one| is_meant(one, stack, &change.name));
-        changes.retain(|change| !self.is_partial() || is_wanted(change));
+        let is_selected = |change: &PlannedChange| self.only.iter().any(|item| matches_name(item, stack, &change.name));
+        changes.retain(|change| !self.is_partial() || is_selected(change));
         Ok(changes)
     }
 
@@ -72,29 +72,29 @@ impl SelectArgs {
     ///
     /// # Errors
     /// Returns a usage error that names the first flag given.
-    pub(super) fn check_none(&self) -> anyhow::Result<()> {
+    pub(super) fn reject_flags(&self) -> anyhow::Result<()> {
         match (self.only.is_empty(), self.scale.is_empty()) {
-            (false, _) => Err(needs_file("--only")),
-            (true, false) => Err(needs_file("--scale")),
+            (false, _) => Err(requires_file_error("--only")),
+            (true, false) => Err(requires_file_error("--scale")),
             (true, true) => Ok(()),
         }
     }
 }
 
-/// Returns whether `wanted` is the service's name, with or without the stack prefix.
-fn is_meant(wanted: &str, stack: &str, name: &str) -> bool {
+/// Returns whether `requested` is the service's name, with or without the stack prefix.
+fn matches_name(requested: &str, stack: &str, name: &str) -> bool {
     let short = name.strip_prefix(stack).and_then(|rest| rest.strip_prefix('_'));
-    name == wanted || short == Some(wanted)
+    name == requested || short == Some(requested)
 }
 
 /// Returns the index of a service, given its short or full name.
-fn find(spec: &StackSpec, wanted: &str) -> anyhow::Result<usize> {
-    let is = |service: &ServiceSpec| is_meant(wanted, &spec.name, &service.name);
-    spec.services.iter().position(is).ok_or_else(|| {
+fn find(spec: &StackSpec, requested: &str) -> anyhow::Result<usize> {
+    let is_match = |service: &ServiceSpec| matches_name(requested, &spec.name, &service.name);
+    spec.services.iter().position(is_match).ok_or_else(|| {
         let names = spec.services.iter().map(|service| service.name.as_str());
         let names: Vec<&str> = names.collect();
-        let message = format!("the file has no service {wanted:?}: it has {}", names.join(", "));
-        Ends::with(Exit::Usage, message)
+        let message = format!("the file has no service {requested:?}: it has {}", names.join(", "));
+        ExitError::with(Exit::Usage, message)
     })
 }
 
@@ -104,27 +104,27 @@ fn set_replicas(spec: &mut StackSpec, text: &str) -> anyhow::Result<()> {
         .and_then(|(service, number)| Some((service, number.parse::<u64>().ok()?)));
     let Some((service, replicas)) = parsed else {
         let message = format!("{text:?} is not a scale: write SERVICE=N, such as web=5");
-        return Err(Ends::with(Exit::Usage, message));
+        return Err(ExitError::with(Exit::Usage, message));
     };
-    let at = find(spec, service)?;
-    let settings = &mut spec.services[at].settings;
-    if !matches!(settings.mode, Mode::Replicated { .. }) {
+    let index = find(spec, service)?;
+    let settings = &mut spec.services[index].settings;
+    if !matches!(settings.mode, SchedulingMode::Replicated { .. }) {
         let message = format!("service {service} is not replicated and cannot be scaled");
-        return Err(Ends::with(Exit::Usage, message));
+        return Err(ExitError::with(Exit::Usage, message));
     }
-    settings.mode = Mode::Replicated { replicas };
+    settings.mode = SchedulingMode::Replicated { replicas };
     Ok(())
 }
 
-fn keep_only(converted: &mut Converted, only: &[String]) -> anyhow::Result<()> {
+fn keep_only(converted: &mut ConvertedStack, only: &[String]) -> anyhow::Result<()> {
     let spec = &mut converted.spec;
     let kept = only
         .iter()
-        .map(|wanted| find(spec, wanted))
+        .map(|requested| find(spec, requested))
         .collect::<anyhow::Result<BTreeSet<usize>>>()?;
-    let mut at = 0..;
+    let mut index = 0..;
     spec.services
-        .retain(|_| at.next().is_some_and(|at| kept.contains(&at)));
+        .retain(|_| index.next().is_some_and(|index| kept.contains(&index)));
     let used = |names: fn(&ServiceSpec) -> Vec<String>| -> BTreeSet<String> {
         spec.services.iter().flat_map(names).collect()
     };
@@ -155,9 +155,9 @@ fn keep_only(converted: &mut Converted, only: &[String]) -> anyhow::Result<()> {
         });
         named.collect()
     });
-    spec.networks.retain(|one| networks.contains(&one.name));
-    spec.secrets.retain(|one| secrets.contains(&one.name));
-    spec.configs.retain(|one| configs.contains(&one.name));
+    spec.networks.retain(|item| networks.contains(&item.name));
+    spec.secrets.retain(|item| secrets.contains(&item.name));
+    spec.configs.retain(|item| configs.contains(&item.name));
     let contents = spec.secrets.iter().chain(&spec.configs);
     let digests: Vec<_> = contents.map(|content| content.digest).collect();
     converted.blobs.retain(|blob| digests.contains(&blob.digest));
@@ -169,11 +169,11 @@ fn keep_only(converted: &mut Converted, only: &[String]) -> anyhow::Result<()> {
 mod tests {
     use std::collections::BTreeMap;
 
-    use shoal_proto::service::Mode;
+    use shoal_proto::service::SchedulingMode;
 
     use super::SelectArgs;
-    use crate::compose::{self, Converted, Input, Options};
-    use crate::plan::{Change, What};
+    use crate::compose::{self, ConvertedStack, ComposeInput, LoadOptions};
+    use crate::plan::{PlannedChange, ChangeKind};
 
     const FILE: &str = "
 services:
@@ -194,18 +194,18 @@ secrets: { key: { environment: KEY } }
 configs: { conf: { content: x } }
 ";
 
-    fn converted() -> Converted {
-        let options = Options {
-            files: vec![Input::Text("compose.yaml".to_owned(), FILE.to_owned())],
+    fn converted() -> ConvertedStack {
+        let options = LoadOptions {
+            files: vec![ComposeInput::Text("compose.yaml".to_owned(), FILE.to_owned())],
             stack_name: Some("shop".to_owned()),
             env: BTreeMap::from([("KEY".to_owned(), "k".to_owned())]),
-            ..Options::default()
+            ..LoadOptions::default()
         };
         let loaded = compose::load(&options).expect("the file can be deployed");
         compose::convert(&loaded.model, &loaded.stack)
     }
 
-    fn select(only: &[&str], scale: &[&str]) -> Result<Converted, String> {
+    fn select(only: &[&str], scale: &[&str]) -> Result<ConvertedStack, String> {
         let texts = |texts: &[&str]| texts.iter().map(|text| (*text).to_owned()).collect();
         let args = SelectArgs {
             only: texts(only),
@@ -219,36 +219,36 @@ configs: { conf: { content: x } }
     }
 
     #[test]
-    fn only_a_service_and_what_it_uses_is_taken() {
-        let taken = select(&["web"], &[]).unwrap();
-        let spec = &taken.spec;
+    fn only_keeps_a_service_and_the_objects_it_uses() {
+        let selected = select(&["web"], &[]).unwrap();
+        let spec = &selected.spec;
         let names = (
             spec.services
                 .iter()
-                .map(|one| one.name.as_str())
+                .map(|item| item.name.as_str())
                 .collect::<Vec<_>>(),
             spec.networks
                 .iter()
-                .map(|one| one.name.as_str())
+                .map(|item| item.name.as_str())
                 .collect::<Vec<_>>(),
             spec.secrets
                 .iter()
-                .map(|one| one.name.as_str())
+                .map(|item| item.name.as_str())
                 .collect::<Vec<_>>(),
         );
         assert_eq!(names, (vec!["shop_web"], vec!["shop_front"], vec!["shop_key"]));
         assert!(spec.configs.is_empty());
-        assert_eq!(taken.blobs.len(), 1);
-        assert_eq!(taken.external_volumes, ["site"]);
+        assert_eq!(selected.blobs.len(), 1);
+        assert_eq!(selected.external_volumes, ["site"]);
         assert_eq!(select(&["shop_web", "db"], &[]).unwrap(), converted());
     }
 
     #[test]
-    fn some_services_of_two_revisions_are_compared() {
-        let change = |name: &str| Change {
+    fn only_filters_a_revision_diff() {
+        let change = |name: &str| PlannedChange {
             kind: "service".to_owned(),
             name: name.to_owned(),
-            what: What::Rolled,
+            change_kind: ChangeKind::Rolled,
             fields: Vec::new(),
             notes: Vec::new(),
         };
@@ -259,8 +259,8 @@ configs: { conf: { content: x } }
                 scale: texts(scale),
             };
             let changes = vec![change("shop_db"), change("shop_web")];
-            let taken = args.of_revisions("shop", changes);
-            let names = taken.map(|taken| taken.into_iter().map(|change| change.name).collect::<Vec<_>>());
+            let selected = args.filter_diff("shop", changes);
+            let names = selected.map(|selected| selected.into_iter().map(|change| change.name).collect::<Vec<_>>());
             names.map_err(|error| error.to_string())
         };
         assert_eq!(compare(&["web"], &[]).unwrap(), ["shop_web"]);
@@ -276,20 +276,20 @@ configs: { conf: { content: x } }
     }
 
     #[test]
-    fn replicas_go_before_what_the_file_says() {
-        let taken = select(&[], &["web=5"]).unwrap();
-        let web = taken
+    fn scale_overrides_the_file() {
+        let selected = select(&[], &["web=5"]).unwrap();
+        let web = selected
             .spec
             .services
             .iter()
-            .find(|one| one.name == "shop_web")
+            .find(|item| item.name == "shop_web")
             .unwrap();
-        assert_eq!(web.settings.mode, Mode::Replicated { replicas: 5 });
+        assert_eq!(web.settings.mode, SchedulingMode::Replicated { replicas: 5 });
     }
 
     #[test]
-    fn what_cannot_be_taken_is_refused_with_what_would_be_right() {
-        for (only, scale, wanted) in [
+    fn rejects_invalid_selections_with_a_hint() {
+        for (only, scale, expected) in [
             (
                 &["wbe"][..],
                 &[][..],
@@ -306,7 +306,7 @@ configs: { conf: { content: x } }
                 "service db is not replicated and cannot be scaled",
             ),
         ] {
-            assert_eq!(select(only, scale).unwrap_err(), wanted);
+            assert_eq!(select(only, scale).unwrap_err(), expected);
         }
     }
 }

@@ -6,24 +6,24 @@ use std::collections::BTreeSet;
 use anyhow::Context as _;
 use futures::Stream;
 use shoal_proto::constraint;
-use shoal_proto::limits::PIECE_BYTES_MAX;
+use shoal_proto::limits::CHUNK_BYTES_MAX;
 use shoal_proto::node::{Availability, Node, NodeState};
 use shoal_proto::service::{Placement, ServiceSpec};
 use tokio::io::AsyncReadExt as _;
 use tokio::process::ChildStdout;
 
-use super::stack_build::Docker;
+use super::stack_build::DockerCli;
 use super::warn;
-use crate::client::Cluster;
-use crate::exit::{Ends, Exit};
+use crate::client::ClusterClient;
+use crate::exit::{ExitError, Exit};
 
 /// Uploads the image of each service in `built` to the ready nodes that could run it.
 ///
 /// # Errors
 /// Fails if no ready node is eligible or an upload fails. The cluster's services are then unchanged.
 pub(super) async fn ship(
-    cluster: &mut Cluster,
-    docker: &Docker,
+    cluster: &mut ClusterClient,
+    docker: &DockerCli,
     services: &[ServiceSpec],
     built: &[String],
 ) -> anyhow::Result<()> {
@@ -32,21 +32,21 @@ pub(super) async fn ship(
     let mut sent = BTreeSet::new();
     for service in services.iter().filter(|service| built.contains(&service.name)) {
         let image = &service.template.container.image;
-        let (there, away): (Vec<&Node>, Vec<&Node>) = nodes
+        let (ready, not_ready): (Vec<&Node>, Vec<&Node>) = nodes
             .iter()
-            .filter(|node| may_run(&service.template.placement, node))
+            .filter(|node| is_eligible(&service.template.placement, node))
             .partition(|node| node.status.state == NodeState::Ready);
-        if there.is_empty() {
-            let message = no_node(image, &service.template.placement);
-            return Err(Ends::with(Exit::Refused, message));
+        if ready.is_empty() {
+            let message = no_eligible_node_message(image, &service.template.placement);
+            return Err(ExitError::with(Exit::Failure, message));
         }
-        for node in away.iter().filter(|node| sent.insert((node.id, image))) {
+        for node in not_ready.iter().filter(|node| sent.insert((node.id, image))) {
             warn(&[format!(
                 "node {} does not answer and is not sent {image}: deploy again when it is back, or its tasks fail there",
                 node.name()
             )]);
         }
-        for node in there {
+        for node in ready {
             if sent.insert((node.id, image)) {
                 send(cluster, docker, image, node).await?;
             }
@@ -56,24 +56,24 @@ pub(super) async fn ship(
 }
 
 /// Returns whether a node is eligible under `placement`, regardless of its current load.
-fn may_run(placement: &Placement, node: &Node) -> bool {
-    let holds = |text: &String| constraint::parse(text).is_ok_and(|constraint| constraint.holds(node));
-    let Some(known) = &node.status.description else {
+fn is_eligible(placement: &Placement, node: &Node) -> bool {
+    let satisfied = |text: &String| constraint::parse(text).is_ok_and(|constraint| constraint.matches(node));
+    let Some(description) = &node.status.description else {
         return false;
     };
     let platforms = &placement.platforms;
-    let fits = platforms.is_empty() || platforms.iter().any(|one| one.runs_on(&known.os, &known.arch));
-    let takes = node.plan.availability != Availability::Drain && node.plan.removing_since.is_none();
-    takes && fits && placement.constraints.iter().all(holds)
+    let fits = platforms.is_empty() || platforms.iter().any(|item| item.runs_on(&description.os, &description.arch));
+    let accepts_tasks = node.plan.availability != Availability::Drain && node.plan.removing_since.is_none();
+    accepts_tasks && fits && placement.constraints.iter().all(satisfied)
 }
 
-async fn send(cluster: &mut Cluster, docker: &Docker, image: &str, node: &Node) -> anyhow::Result<()> {
+async fn send(cluster: &mut ClusterClient, docker: &DockerCli, image: &str, node: &Node) -> anyhow::Result<()> {
     let name = node.name();
     anstream::eprintln!("sending {image} to {name}");
     // The child is killed on drop, so it also ends if the node stops the upload early.
     let mut saving = docker.save(image)?;
     let archive = saving.stdout.take().context("standard output is piped")?;
-    let sent = cluster.send_image(image, &node.id.text(), pieces(archive)).await;
+    let sent = cluster.send_image(image, &node.id.text(), chunks(archive)).await;
     let saved = saving.try_wait().ok().flatten();
     match (sent, saved.filter(|status| !status.success())) {
         (Err(_), Some(status)) => anyhow::bail!("`docker save {image}` failed with {status}"),
@@ -82,26 +82,26 @@ async fn send(cluster: &mut Cluster, docker: &Docker, image: &str, node: &Node) 
 }
 
 /// Formats the error for an image that no ready node can run.
-fn no_node(image: &str, placement: &Placement) -> String {
+fn no_eligible_node_message(image: &str, placement: &Placement) -> String {
     let platforms = placement.platforms.iter();
-    let platforms: Vec<String> = platforms.map(|one| format!("{}/{}", one.os, one.arch)).collect();
-    let mut asks = vec![platforms.join(" or ")];
-    asks.extend(placement.constraints.iter().cloned());
-    asks.retain(|one| !one.is_empty());
+    let platforms: Vec<String> = platforms.map(|item| format!("{}/{}", item.os, item.arch)).collect();
+    let mut requirements = vec![platforms.join(" or ")];
+    requirements.extend(placement.constraints.iter().cloned());
+    requirements.retain(|item| !item.is_empty());
     format!(
         "no node that answers could run {image} ({}): build for another with platform: in the file, or see `shoal node ls`",
-        asks.join(", ")
+        requirements.join(", ")
     )
 }
 
 /// Streams the output of `docker save` in chunks. A read error ends the stream, and the node's Engine rejects
 /// the truncated archive.
-fn pieces(archive: ChildStdout) -> impl Stream<Item = Vec<u8>> + Send + 'static {
+fn chunks(archive: ChildStdout) -> impl Stream<Item = Vec<u8>> + Send + 'static {
     futures::stream::unfold(archive, async |mut archive| {
-        let mut piece = vec![0; PIECE_BYTES_MAX];
-        let bytes = archive.read(&mut piece).await.unwrap_or_default();
-        piece.truncate(bytes);
-        (bytes > 0).then_some((piece, archive))
+        let mut chunk = vec![0; CHUNK_BYTES_MAX];
+        let bytes = archive.read(&mut chunk).await.unwrap_or_default();
+        chunk.truncate(bytes);
+        (bytes > 0).then_some((chunk, archive))
     })
 }
 
@@ -113,10 +113,10 @@ mod tests {
     use shoal_proto::service::{Placement, Platform};
     use shoal_proto::time::Timestamp;
 
-    use super::may_run;
+    use super::is_eligible;
 
     #[test]
-    fn an_image_goes_to_nodes_that_could_ever_run_it() {
+    fn eligibility_follows_platform_constraints_and_availability() {
         let mut node = Node {
             id: NodeId::new(Timestamp::ZERO, 1),
             meta: Meta::default(),
@@ -124,7 +124,7 @@ mod tests {
             status: NodeStatus::default(),
         };
         let mut placement = Placement::default();
-        assert!(!may_run(&placement, &node), "nothing is known of it yet");
+        assert!(!is_eligible(&placement, &node), "nothing is known of it yet");
         node.status.description = Some(NodeDescription {
             os: "linux".to_owned(),
             arch: "x86_64".to_owned(),
@@ -135,14 +135,14 @@ mod tests {
             arch: arch.to_owned(),
         };
         placement.platforms = vec![platform("arm64")];
-        assert!(!may_run(&placement, &node));
+        assert!(!is_eligible(&placement, &node));
         placement.platforms.push(platform("amd64"));
-        assert!(may_run(&placement, &node));
+        assert!(is_eligible(&placement, &node));
         placement.constraints = vec!["node.labels.zone==a".to_owned()];
-        assert!(!may_run(&placement, &node));
+        assert!(!is_eligible(&placement, &node));
         node.plan.labels.insert("zone".to_owned(), "a".to_owned());
-        assert!(may_run(&placement, &node));
+        assert!(is_eligible(&placement, &node));
         node.plan.availability = Availability::Drain;
-        assert!(!may_run(&placement, &node));
+        assert!(!is_eligible(&placement, &node));
     }
 }

@@ -4,18 +4,18 @@
 use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
-use shoal_proto::service::{Mode, ServiceSpec};
+use shoal_proto::service::{SchedulingMode, ServiceSpec};
 
-use crate::client::{Cluster, ContentKind};
-use crate::compose::Loaded;
+use crate::client::{ClusterClient, ContentKind};
+use crate::compose::LoadedStack;
 use crate::compose::unset::UnsetUse;
-use crate::exit::{Ends, Exit};
+use crate::exit::{ExitError, Exit};
 
 /// Maximum number of blanked values listed in the error.
-const NAMED_MAX: usize = 10;
+const LISTED_MAX: usize = 10;
 
 /// Rejects a config if an unset variable makes its `content` shorter than the deployed version.
-pub(super) async fn check_configs(loaded: &Loaded, cluster: &mut Cluster) -> anyhow::Result<()> {
+pub(super) async fn check_configs(loaded: &LoadedStack, cluster: &mut ClusterClient) -> anyhow::Result<()> {
     if loaded.unset_in_configs.is_empty() {
         return Ok(());
     }
@@ -30,36 +30,36 @@ pub(super) async fn check_configs(loaded: &Loaded, cluster: &mut Cluster) -> any
         let is_blanked = (config.bytes.as_ref()?.len() as u64) < current.size_bytes;
         is_blanked.then(|| format!("{variable} (for config {key})"))
     };
-    refuse(loaded.unset_in_configs.iter().filter_map(describe))
+    reject_if_any(loaded.unset_in_configs.iter().filter_map(describe))
 }
 
-/// Rejects the deploy if an unset variable blanks a value of a running service. `wanted` holds the services
+/// Rejects the deploy if an unset variable blanks a value of a running service. `desired` holds the services
 /// of the file, and `running` the current specs by name.
 pub(super) fn check(
-    loaded: &Loaded,
-    wanted: &[ServiceSpec],
+    loaded: &LoadedStack,
+    desired: &[ServiceSpec],
     running: &BTreeMap<String, ServiceSpec>,
 ) -> anyhow::Result<()> {
-    let blanks = |used: &&UnsetUse| {
-        let name = format!("{}_{}", loaded.stack, used.service);
-        let specs = wanted
+    let blanks = |usage: &&UnsetUse| {
+        let name = format!("{}_{}", loaded.stack, usage.service);
+        let specs = desired
             .iter()
             .find(|spec| spec.name == name)
             .zip(running.get(&name));
-        specs.is_some_and(|(wanted, running)| is_blanked(used, wanted, running))
+        specs.is_some_and(|(desired, running)| is_blanked(usage, desired, running))
     };
     let describe =
-        |used: &UnsetUse| format!("{} (for {} of service {})", used.variable, used.key, used.service);
-    refuse(loaded.unset.iter().filter(blanks).map(describe))
+        |usage: &UnsetUse| format!("{} (for {} of service {})", usage.variable, usage.key, usage.service);
+    reject_if_any(loaded.unset.iter().filter(blanks).map(describe))
 }
 
-fn refuse(blanked: impl Iterator<Item = String>) -> anyhow::Result<()> {
-    let blanked: Vec<String> = blanked.take(NAMED_MAX).collect();
+fn reject_if_any(blanked: impl Iterator<Item = String>) -> anyhow::Result<()> {
+    let blanked: Vec<String> = blanked.take(LISTED_MAX).collect();
     if blanked.is_empty() {
         return Ok(());
     }
-    Err(Ends::with(
-        Exit::Refused,
+    Err(ExitError::with(
+        Exit::Failure,
         format!(
             "these variables are not set, and the deploy would blank values that are in use: {}. Set them or pass --env-file. If that \
          is intended, write ${{NAME:-}} or pass --allow-unset. Nothing has changed",
@@ -68,8 +68,8 @@ fn refuse(blanked: impl Iterator<Item = String>) -> anyhow::Result<()> {
     ))
 }
 
-fn is_blanked(used: &UnsetUse, wanted: &ServiceSpec, running: &ServiceSpec) -> bool {
-    let (new, old) = (part(&used.key, wanted), part(&used.key, running));
+fn is_blanked(usage: &UnsetUse, desired: &ServiceSpec, running: &ServiceSpec) -> bool {
+    let (new, old) = (spec_value(&usage.key, desired), spec_value(&usage.key, running));
     match (new, old) {
         // A blanked number falls back to its default, so any difference counts.
         (new @ Value::Number(_), old) => new != old,
@@ -79,7 +79,7 @@ fn is_blanked(used: &UnsetUse, wanted: &ServiceSpec, running: &ServiceSpec) -> b
 
 /// Returns the part of a spec that a Compose key sets. Returns null for keys where a blank is harmless or
 /// already rejected elsewhere.
-fn part(key: &str, spec: &ServiceSpec) -> Value {
+fn spec_value(key: &str, spec: &ServiceSpec) -> Value {
     let (template, container) = (&spec.template, &spec.template.container);
     if let Some(name) = key.strip_prefix("environment.") {
         return json!(
@@ -109,7 +109,7 @@ fn part(key: &str, spec: &ServiceSpec) -> Value {
             )
         }
         "deploy.replicas" | "scale" => match spec.settings.mode {
-            Mode::Replicated { replicas } => json!(replicas),
+            SchedulingMode::Replicated { replicas } => json!(replicas),
             _ => Value::Null,
         },
         "deploy.labels" => json!(spec.settings.labels),
@@ -132,11 +132,11 @@ fn text_len(value: &Value) -> usize {
 #[cfg(test)]
 mod tests {
     use super::check;
-    use crate::compose::{Input, Loaded, Options, convert, load};
+    use crate::compose::{ComposeInput, LoadedStack, LoadOptions, convert, load};
 
-    fn loaded(body: &str, env: &[(&str, &str)]) -> Loaded {
-        let options = Options {
-            files: vec![Input::Text(
+    fn loaded(body: &str, env: &[(&str, &str)]) -> LoadedStack {
+        let options = LoadOptions {
+            files: vec![ComposeInput::Text(
                 "c.yml".to_owned(),
                 format!("services:\n  db:\n    image: x\n    {body}\n"),
             )],
@@ -145,7 +145,7 @@ mod tests {
                 .iter()
                 .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()))
                 .collect(),
-            ..Options::default()
+            ..LoadOptions::default()
         };
         load(&options).unwrap()
     }
@@ -165,7 +165,7 @@ mod tests {
                 false,
             ),
         ] {
-            let services = |loaded: &Loaded| convert(&loaded.model, "st").spec.services;
+            let services = |loaded: &LoadedStack| convert(&loaded.model, "st").spec.services;
             let running = services(&loaded(body, &[("PW", "8080")]))
                 .into_iter()
                 .map(|spec| (spec.name.clone(), spec));

@@ -1,51 +1,51 @@
 //! Volume handling for `stack rm`. Volumes are kept and listed by default, and deleted with `--volumes` after
 //! confirmation.
 
-use super::volume::tell_silent;
+use super::volume::warn_unresponsive_nodes;
 use super::warn;
-use crate::client::Cluster;
-use crate::client::volume::{Sizes, VolumeRow};
-use crate::exit::{Ends, Exit};
+use crate::client::ClusterClient;
+use crate::client::volume::{VolumeSizes, VolumeRow};
+use crate::exit::{ExitError, Exit};
 
 /// The volumes of stacks that are about to be removed.
 #[derive(Debug, Default)]
 pub(super) struct StackVolumes {
     /// Volumes that the stacks created. Only these may be deleted.
-    own: Vec<VolumeRow>,
+    owned: Vec<VolumeRow>,
     /// Volumes that the stacks use but did not create (`external` in the Compose file).
-    others: Vec<VolumeRow>,
+    external: Vec<VolumeRow>,
 }
 
 impl StackVolumes {
     /// Finds the stacks' volumes. Must run before the stacks are removed, because ownership cannot be
     /// determined afterwards.
     pub(super) async fn find(
-        cluster: &mut Cluster,
+        cluster: &mut ClusterClient,
         stacks: &[String],
         services: &[String],
     ) -> anyhow::Result<Self> {
-        let found = cluster.volumes(Vec::new(), Sizes::Leave).await?;
-        tell_silent(&found);
-        Ok(Self::of(found.rows, stacks, services))
+        let found = cluster.volumes(Vec::new(), VolumeSizes::Skip).await?;
+        warn_unresponsive_nodes(&found);
+        Ok(Self::classify(found.rows, stacks, services))
     }
 
-    fn of(rows: Vec<VolumeRow>, stacks: &[String], services: &[String]) -> Self {
+    fn classify(rows: Vec<VolumeRow>, stacks: &[String], services: &[String]) -> Self {
         let mut all = Self::default();
         for row in rows {
-            let known = row.known.as_ref();
-            let used = known.is_some_and(|volume| services.contains(&volume.service.to_string()));
+            let record = row.record.as_ref();
+            let used = record.is_some_and(|volume| services.contains(&volume.service.to_string()));
             if stacks.contains(&row.stack) {
-                all.own.push(row);
+                all.owned.push(row);
             } else if used {
-                all.others.push(row);
+                all.external.push(row);
             }
         }
         all
     }
 
     /// Returns the confirmation prompt that lists the volumes to delete, or `None` if there are none.
-    pub(super) fn will(&self) -> Option<String> {
-        let names = named(&self.own);
+    pub(super) fn deletion_prompt(&self) -> Option<String> {
+        let names = describe(&self.owned);
         (!names.is_empty()).then(|| {
             format!(
                 "the data of these volumes will be gone for good: {}",
@@ -54,35 +54,35 @@ impl StackVolumes {
         })
     }
 
-    /// Prints the volumes that are kept, which are all except `going`, with their nodes.
-    pub(super) fn tell_kept(&self, going: &[VolumeRow]) {
+    /// Prints the volumes that are kept, which are all except `deleted`, with their nodes.
+    pub(super) fn print_kept(&self, deleted: &[VolumeRow]) {
         let stays = |row: &&VolumeRow| {
-            !going
+            !deleted
                 .iter()
                 .any(|gone| (&gone.name, &gone.node_id) == (&row.name, &row.node_id))
         };
         let kept: Vec<VolumeRow> = self
-            .own
+            .owned
             .iter()
-            .chain(&self.others)
+            .chain(&self.external)
             .filter(stays)
             .cloned()
             .collect();
         if !kept.is_empty() {
-            let names = named(&kept).join(", ");
+            let names = describe(&kept).join(", ");
             anstream::eprintln!("kept with its data: {names} (`shoal volume rm` removes it)");
         }
     }
 
     /// Returns the volumes that the stacks created.
-    pub(super) fn own(&self) -> &[VolumeRow] {
-        &self.own
+    pub(super) fn owned(&self) -> &[VolumeRow] {
+        &self.owned
     }
 
     /// Removes the volumes that the stacks created, continuing after failures.
-    pub(super) async fn remove(&self, cluster: &mut Cluster) -> anyhow::Result<()> {
+    pub(super) async fn remove(&self, cluster: &mut ClusterClient) -> anyhow::Result<()> {
         let mut failed = Vec::new();
-        for row in &self.own {
+        for row in &self.owned {
             match cluster.remove_volume(&row.name, &row.node_id).await {
                 Ok(done) => warn(&done.warnings),
                 Err(error) => failed.push(format!("{error:#}")),
@@ -91,14 +91,14 @@ impl StackVolumes {
         if failed.is_empty() {
             return Ok(());
         }
-        Err(Ends::with(
-            Exit::Failed,
+        Err(ExitError::with(
+            Exit::RolloutFailed,
             format!("data is left: {}", failed.join("; ")),
         ))
     }
 }
 
-fn named(rows: &[VolumeRow]) -> Vec<String> {
+fn describe(rows: &[VolumeRow]) -> Vec<String> {
     let name = |row: &VolumeRow| format!("volume {} on node {}", row.name, row.node);
     rows.iter().map(name).collect()
 }
@@ -117,7 +117,7 @@ mod tests {
             name: name.to_owned(),
             node: "h1".to_owned(),
             stack: stack.to_owned(),
-            known: Some(Volume::new(
+            record: Some(Volume::new(
                 VolumeId::new(at, 1),
                 name,
                 NodeId::new(at, 1),
@@ -128,17 +128,17 @@ mod tests {
     }
 
     #[test]
-    fn only_what_a_stack_made_goes_with_it() {
+    fn deletes_only_volumes_that_the_stack_created() {
         let rows = vec![
             row("shop_data", "shop", 1),
             row("shared", "", 1),
             row("blog_data", "blog", 2),
         ];
         let service = ServiceId::new(Timestamp::from_ms(1), 1).to_string();
-        let found = StackVolumes::of(rows, &["shop".to_owned()], &[service]);
-        assert_eq!((found.own.len(), found.others.len()), (1, 1));
-        assert!(found.will().unwrap().ends_with(": volume shop_data on node h1"));
-        assert_eq!(found.others[0].name, "shared");
-        assert_eq!(StackVolumes::default().will(), None);
+        let found = StackVolumes::classify(rows, &["shop".to_owned()], &[service]);
+        assert_eq!((found.owned.len(), found.external.len()), (1, 1));
+        assert!(found.deletion_prompt().unwrap().ends_with(": volume shop_data on node h1"));
+        assert_eq!(found.external[0].name, "shared");
+        assert_eq!(StackVolumes::default().deletion_prompt(), None);
     }
 }

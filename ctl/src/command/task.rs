@@ -11,8 +11,8 @@ use crate::client::TaskRow;
 use crate::exit::Exit;
 use crate::progress::note;
 use crate::render::format::ListFormat;
-use crate::render::output::{Item, ListArgs, print_list};
-use crate::render::table::{cut, natural, since};
+use crate::render::output::{ListItem, ListArgs, print_list};
+use crate::render::table::{truncate, natural_cmp, time_ago};
 use crate::render::{inspect, ports};
 use crate::session::Session;
 
@@ -66,7 +66,7 @@ pub(crate) async fn service_ps(session: &Session, args: ServicePsArgs) -> anyhow
     print_tasks(
         session,
         args.list,
-        wanted("service", &args.services),
+        name_filters("service", &args.services),
         args.no_trunc,
     )
     .await
@@ -78,16 +78,16 @@ pub(crate) async fn node_ps(session: &Session, args: NodePsArgs) -> anyhow::Resu
     } else {
         args.nodes
     };
-    print_tasks(session, args.list, wanted("node", &nodes), args.no_trunc).await
+    print_tasks(session, args.list, name_filters("node", &nodes), args.no_trunc).await
 }
 
 pub(crate) async fn stack_ps(session: &Session, args: StackPsArgs) -> anyhow::Result<Exit> {
     // Fail if the stack does not exist. Otherwise a typo would print an empty list and look like an outage.
     session.cluster().await?.stack(&args.stack).await?;
-    print_tasks(session, args.list, wanted("stack", &[args.stack]), args.no_trunc).await
+    print_tasks(session, args.list, name_filters("stack", &[args.stack]), args.no_trunc).await
 }
 
-fn wanted(key: &str, names: &[String]) -> Vec<String> {
+fn name_filters(key: &str, names: &[String]) -> Vec<String> {
     names.iter().map(|n| format!("{key}={n}")).collect()
 }
 
@@ -99,11 +99,11 @@ async fn print_tasks(
 ) -> anyhow::Result<Exit> {
     list.filters.extend(filters);
     let has_data = !list.print.quiet && !matches!(list.print.format, ListFormat::Table);
-    let keep = |row: TaskRow| {
-        let item = Item {
+    let to_sortable_row = |row: TaskRow| {
+        let item = ListItem {
             id: row.task.id.to_string(),
             cells: cells(&row, no_trunc),
-            data: if has_data { data(&row) } else { Value::Null },
+            data: if has_data { to_json(&row) } else { Value::Null },
         };
         let (number, node) = match row.task.plan.slot {
             SlotKey::Number(number) => (number, String::new()),
@@ -111,13 +111,13 @@ async fn print_tasks(
         };
         (row.service, (number, node, row.task.plan.slot), item)
     };
-    let mut rows = session.cluster().await?.map_tasks(list.filters, keep).await?;
+    let mut rows = session.cluster().await?.map_tasks(list.filters, to_sortable_row).await?;
     // Sort by service and slot, with the newest task of a slot first. Task ids are ordered by creation time.
     rows.sort_unstable_by(|(service, slot, item), (other_service, other_slot, other)| {
         let by_service = if service == other_service {
             Ordering::Equal
         } else {
-            natural(service, other_service)
+            natural_cmp(service, other_service)
         };
         by_service.then_with(|| (slot, &other.id).cmp(&(other_slot, &item.id)))
     });
@@ -126,7 +126,7 @@ async fn print_tasks(
             older.cells[1].insert_str(0, " \\_ ");
         }
     }
-    let head = [
+    let headers = [
         "ID",
         "NAME",
         "IMAGE",
@@ -138,20 +138,20 @@ async fn print_tasks(
     ];
     print_list(
         &list.print,
-        &head,
+        &headers,
         rows.into_iter().map(|(_, _, item)| item).collect(),
     )?;
-    Ok(Exit::Done)
+    Ok(Exit::Success)
 }
 
 fn cells(row: &TaskRow, no_trunc: bool) -> Vec<String> {
     let task = &row.task;
-    let shortened = |text: &str, max: usize| {
-        if no_trunc { text.to_owned() } else { cut(text, max) }
+    let truncate = |text: &str, max: usize| {
+        if no_trunc { text.to_owned() } else { truncate(text, max) }
     };
     let state = match row.progress.as_str() {
         "" => task.status.state.to_string(),
-        progress => shortened(progress, PROGRESS_CHARACTERS_MAX),
+        progress => truncate(progress, PROGRESS_CHARACTERS_MAX),
     };
     vec![
         task.id.text()[if no_trunc { 0 } else { 13 }..].to_owned(),
@@ -160,15 +160,15 @@ fn cells(row: &TaskRow, no_trunc: bool) -> Vec<String> {
         row.node.clone(),
         task.plan.desired.to_string(),
         match row.unknown_since {
-            Some(lost) => format!("unknown, was {} {}", task.status.state, since(lost)),
-            None => format!("{state} {}", since(task.status.since)),
+            Some(lost) => format!("unknown, was {} {}", task.status.state, time_ago(lost)),
+            None => format!("{state} {}", time_ago(task.status.since)),
         },
-        shortened(&error_of(row), ERROR_CHARACTERS_MAX),
+        truncate(&error_text(row), ERROR_CHARACTERS_MAX),
         ports::host(&row.host_ports, &task.status.host_ports),
     ]
 }
 
-fn data(row: &TaskRow) -> Value {
+fn to_json(row: &TaskRow) -> Value {
     let task = &row.task;
     json!({
         "ID": task.id.to_string(),
@@ -180,14 +180,14 @@ fn data(row: &TaskRow) -> Value {
         "CurrentState": task.status.state.to_string(),
         "Since": inspect::time(task.status.since),
         "UnknownSince": row.unknown_since.map(inspect::time),
-        "Error": error_of(row),
-        "NotWaitedFor": row.unheard,
+        "Error": error_text(row),
+        "NotWaitedFor": row.unacked_nodes,
         "Replaces": task.plan.replaces().map(|(t, why)| json!({"ID": t.to_string(), "Reason": why.to_string()})),
         "Revision": row.revision,
         "ExitCode": task.status.exit_code,
         "ContainerID": task.status.container,
         "Ports": ports::host(&row.host_ports, &task.status.host_ports),
-        "AssignedGenericResources": inspect::things(&task.plan.given),
+        "AssignedGenericResources": inspect::generic_resources(&task.plan.generic_resources),
     })
 }
 
@@ -195,24 +195,24 @@ fn data(row: &TaskRow) -> Value {
 ///
 /// Progress and startup messages of an unfinished task are omitted, because the state column covers them. The
 /// status message of a running task is kept, because it reports a problem.
-fn error_of(row: &TaskRow) -> String {
+fn error_text(row: &TaskRow) -> String {
     let status = &row.task.status;
     let error = note(row);
-    let at_start = status.state != TaskState::Running && error == status.message;
-    let is_at = at_start || error == row.progress;
-    let error = if is_at && !status.state.is_terminal() {
+    let is_startup_message = status.state != TaskState::Running && error == status.message;
+    let is_progress = is_startup_message || error == row.progress;
+    let error = if is_progress && !status.state.is_terminal() {
         String::new()
     } else {
         error
     };
-    let unheard = unheard(&row.unheard);
-    let words = [error, unheard].into_iter().filter(|words| !words.is_empty());
-    words.collect::<Vec<_>>().join("; ")
+    let unacked_message = unacked_message(&row.unacked_nodes);
+    let messages = [error, unacked_message].into_iter().filter(|messages| !messages.is_empty());
+    messages.collect::<Vec<_>>().join("; ")
 }
 
 /// Lists the nodes that did not acknowledge the task's removal from load balancing in time. They may have
 /// routed connections to the task until it stopped.
-fn unheard(nodes: &[String]) -> String {
+fn unacked_message(nodes: &[String]) -> String {
     match nodes {
         [] => String::new(),
         [node] => format!("node {node} was not waited for"),

@@ -11,23 +11,23 @@ use clap::Args;
 use serde_json::{Value, json};
 
 use super::warn;
-use crate::client::Cluster;
-use crate::client::usage::{Look, TaskUsage};
+use crate::client::ClusterClient;
+use crate::client::usage::{UsageSnapshot, TaskUsage};
 use crate::exit::Exit;
-use crate::render::format::{ListFormat, ReadsListFormat};
-use crate::render::output::{Heard, Item, PrintArgs, print_list, say};
-use crate::render::table::{Table, cut, natural};
+use crate::render::format::{ListFormat, ListFormatParser};
+use crate::render::output::{PipeState, ListItem, PrintArgs, print_list, write_stdout};
+use crate::render::table::{Table, truncate, natural_cmp};
 use crate::session::Session;
-use crate::values::show_bytes;
+use crate::values::format_bytes;
 
 /// Text that `--help` prints after the options.
 pub const HELP: &str = "Examples:\n  shoal top                 # all tasks, live, until Ctrl-C\n  shoal top web db          # those of two services\n  shoal top h2              # those on a node\n  shoal top --no-stream --format json | jq -r 'select(.CPUPercent > 80).Name'\n\nA hundred percent of CPU is one core.";
 
 /// Interval between the first two samples.
-const FIRST_PAUSE: Duration = Duration::from_secs(1);
+const FIRST_SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 /// Refresh interval of the live display.
-const PAUSE: Duration = Duration::from_secs(2);
-const HEAD: [&str; 8] = [
+const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
+const HEADERS: [&str; 8] = [
     "NAME",
     "NODE",
     "CPU %",
@@ -50,7 +50,7 @@ pub struct TopArgs {
         value_name = "FORMAT",
         default_value = "table",
         hide_possible_values = true,
-        value_parser = ReadsListFormat
+        value_parser = ListFormatParser
     )]
     format: ListFormat,
     /// Services, nodes or tasks to show (default: all tasks)
@@ -60,21 +60,21 @@ pub struct TopArgs {
 
 /// A task's latest sample and its rates since the previous sample.
 #[derive(Debug, PartialEq)]
-struct Row {
-    now: TaskUsage,
+struct UsageRow {
+    latest: TaskUsage,
     cpu_percent: f64,
-    received_s: f64,
-    sent_s: f64,
+    received_bytes_per_s: f64,
+    sent_bytes_per_s: f64,
 }
 
 pub(crate) async fn run(session: &Session, args: TopArgs) -> anyhow::Result<Exit> {
     let mut cluster = session.cluster().await?;
     let live = !args.no_stream && matches!(args.format, ListFormat::Table) && std::io::stdout().is_terminal();
     let before = cluster.measure(&args.wanted).await?;
-    tokio::time::sleep(FIRST_PAUSE).await;
+    tokio::time::sleep(FIRST_SAMPLE_INTERVAL).await;
     if live {
         return tokio::select! {
-            ended = follow(&mut cluster, &args.wanted, before) => ended,
+            result = run_live(&mut cluster, &args.wanted, before) => result,
             // Ctrl-C is the normal way to quit, so print no error.
             _ = tokio::signal::ctrl_c() => Ok(Exit::Interrupted),
         };
@@ -84,121 +84,121 @@ pub(crate) async fn run(session: &Session, args: TopArgs) -> anyhow::Result<Exit
         format: args.format,
         quiet: false,
     };
-    print_list(&print, &HEAD, rows(&before, &now).iter().map(item).collect())?;
+    print_list(&print, &HEADERS, rows(&before, &now).iter().map(item).collect())?;
     warn(&now.missing);
-    Ok(Exit::Done)
+    Ok(Exit::Success)
 }
 
-async fn follow(cluster: &mut Cluster, wanted: &[String], mut before: Look) -> anyhow::Result<Exit> {
+async fn run_live(cluster: &mut ClusterClient, targets: &[String], mut before: UsageSnapshot) -> anyhow::Result<Exit> {
     let terminal = console::Term::stdout();
     let mut drawn = 0;
     loop {
-        let now = cluster.measure(wanted).await?;
+        let now = cluster.measure(targets).await?;
         let (height, width) = terminal.size();
-        let lines = screen(&before, &now, height.into(), width.into());
+        let lines = screen_lines(&before, &now, height.into(), width.into());
         // If clearing fails, the new table is printed below the old one.
         terminal.clear_last_lines(drawn).ok();
-        if say(&lines.iter().map(|line| format!("{line}\n")).collect::<String>()) == Heard::Nobody {
-            return Ok(Exit::Done);
+        if write_stdout(&lines.iter().map(|line| format!("{line}\n")).collect::<String>()) == PipeState::Closed {
+            return Ok(Exit::Success);
         }
         drawn = lines.len();
         before = now;
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(REFRESH_INTERVAL).await;
     }
 }
 
 /// Returns the lines that fit the terminal: the header, the busiest tasks, the number of omitted tasks, and
 /// warnings about missing data.
-fn screen(before: &Look, now: &Look, height: usize, width: usize) -> Vec<String> {
+fn screen_lines(before: &UsageSnapshot, now: &UsageSnapshot, height: usize, width: usize) -> Vec<String> {
     let rows = rows(before, now);
-    let missing = now.missing.iter().map(|words| format!("warning: {words}"));
-    let mut after: Vec<String> = missing.collect();
+    let missing = now.missing.iter().map(|message| format!("warning: {message}"));
+    let mut footer: Vec<String> = missing.collect();
     // Reserve one line for the header and one for the cursor.
-    let room = height.saturating_sub(2 + after.len()).max(1);
+    let max_rows = height.saturating_sub(2 + footer.len()).max(1);
     let mut shown = rows.len();
-    if shown > room {
-        shown = room.saturating_sub(1).max(1);
-        after.insert(0, format!("and {} more", rows.len() - shown));
+    if shown > max_rows {
+        shown = max_rows.saturating_sub(1).max(1);
+        footer.insert(0, format!("and {} more", rows.len() - shown));
     }
     let table = table(&rows[..shown]);
-    let lines = table.lines().map(str::to_owned).chain(after);
+    let lines = table.lines().map(str::to_owned).chain(footer);
     lines
-        .map(|line| cut(&line, width.saturating_sub(1).max(20)))
+        .map(|line| truncate(&line, width.saturating_sub(1).max(20)))
         .collect()
 }
 
 /// Computes one row per task, sorted by descending CPU usage. A task without a previous sample has rates of
 /// zero.
-fn rows(before: &Look, now: &Look) -> Vec<Row> {
-    let known: BTreeMap<&str, &TaskUsage> = before.tasks.iter().map(|one| (one.task.as_str(), one)).collect();
-    let mut rows: Vec<Row> = now
+fn rows(before: &UsageSnapshot, now: &UsageSnapshot) -> Vec<UsageRow> {
+    let previous_by_task: BTreeMap<&str, &TaskUsage> = before.tasks.iter().map(|one| (one.task.as_str(), one)).collect();
+    let mut rows: Vec<UsageRow> = now
         .tasks
         .iter()
-        .map(|one| row(known.get(one.task.as_str()).copied(), one))
+        .map(|one| row(previous_by_task.get(one.task.as_str()).copied(), one))
         .collect();
     rows.sort_by(|a, b| {
         let busier = b.cpu_percent.total_cmp(&a.cpu_percent);
-        busier.then_with(|| natural(&a.now.name, &b.now.name))
+        busier.then_with(|| natural_cmp(&a.latest.name, &b.latest.name))
     });
     rows
 }
 
-fn row(before: Option<&TaskUsage>, now: &TaskUsage) -> Row {
+fn row(before: Option<&TaskUsage>, now: &TaskUsage) -> UsageRow {
     let (before, used) = (&before.unwrap_or(now).usage, &now.usage);
-    let passed_ns = used.at_ns.saturating_sub(before.at_ns).max(1) as f64;
+    let elapsed_ns = used.at_ns.saturating_sub(before.at_ns).max(1) as f64;
     // Saturate, so that a counter reset gives a rate of zero.
-    let each_ns = |before: u64, now: u64| now.saturating_sub(before) as f64 / passed_ns;
-    Row {
-        now: now.clone(),
-        cpu_percent: each_ns(before.cpu_ns, used.cpu_ns) * 100.0,
-        received_s: each_ns(before.received_bytes, used.received_bytes) * 1e9,
-        sent_s: each_ns(before.sent_bytes, used.sent_bytes) * 1e9,
+    let rate_per_ns = |before: u64, now: u64| now.saturating_sub(before) as f64 / elapsed_ns;
+    UsageRow {
+        latest: now.clone(),
+        cpu_percent: rate_per_ns(before.cpu_ns, used.cpu_ns) * 100.0,
+        received_bytes_per_s: rate_per_ns(before.received_bytes, used.received_bytes) * 1e9,
+        sent_bytes_per_s: rate_per_ns(before.sent_bytes, used.sent_bytes) * 1e9,
     }
 }
 
-fn table(rows: &[Row]) -> String {
-    let mut table = Table::new(&HEAD);
+fn table(rows: &[UsageRow]) -> String {
+    let mut table = Table::new(&HEADERS);
     for row in rows {
         table.row(cells(row));
     }
     table.render()
 }
 
-fn item(row: &Row) -> Item {
-    Item {
-        id: row.now.task.clone(),
+fn item(row: &UsageRow) -> ListItem {
+    ListItem {
+        id: row.latest.task.clone(),
         cells: cells(row),
         data: data(row),
     }
 }
 
-fn cells(row: &Row) -> Vec<String> {
+fn cells(row: &UsageRow) -> Vec<String> {
     vec![
-        row.now.name.clone(),
-        row.now.node.clone(),
+        row.latest.name.clone(),
+        row.latest.node.clone(),
         format!("{:.1}", row.cpu_percent),
-        show_bytes(row.now.usage.memory_bytes),
-        show_bytes(row.now.usage.memory_limit_bytes),
-        show_bytes(row.received_s as u64),
-        show_bytes(row.sent_s as u64),
-        row.now.usage.processes.to_string(),
+        format_bytes(row.latest.usage.memory_bytes),
+        format_bytes(row.latest.usage.memory_limit_bytes),
+        format_bytes(row.received_bytes_per_s as u64),
+        format_bytes(row.sent_bytes_per_s as u64),
+        row.latest.usage.processes.to_string(),
     ]
 }
 
-fn data(row: &Row) -> Value {
-    let rounded = |number: f64| (number * 100.0).round() / 100.0;
+fn data(row: &UsageRow) -> Value {
+    let round = |number: f64| (number * 100.0).round() / 100.0;
     json!({
-        "ID": row.now.task,
-        "Name": row.now.name,
-        "Node": row.now.node,
-        "CPUPercent": rounded(row.cpu_percent),
-        "MemoryBytes": row.now.usage.memory_bytes,
-        "MemoryLimitBytes": row.now.usage.memory_limit_bytes,
-        "ReceivedBytes": row.now.usage.received_bytes,
-        "SentBytes": row.now.usage.sent_bytes,
-        "ReceivedBytesPerSecond": rounded(row.received_s),
-        "SentBytesPerSecond": rounded(row.sent_s),
-        "Processes": row.now.usage.processes,
+        "ID": row.latest.task,
+        "Name": row.latest.name,
+        "Node": row.latest.node,
+        "CPUPercent": round(row.cpu_percent),
+        "MemoryBytes": row.latest.usage.memory_bytes,
+        "MemoryLimitBytes": row.latest.usage.memory_limit_bytes,
+        "ReceivedBytes": row.latest.usage.received_bytes,
+        "SentBytes": row.latest.usage.sent_bytes,
+        "ReceivedBytesPerSecond": round(row.received_bytes_per_s),
+        "SentBytesPerSecond": round(row.sent_bytes_per_s),
+        "Processes": row.latest.usage.processes,
     })
 }
 
@@ -207,12 +207,12 @@ mod tests {
     use clap::Parser;
     use shoal_proto::usage::Usage;
 
-    use super::{TopArgs, data, rows, screen, table};
-    use crate::client::usage::{Look, TaskUsage};
+    use super::{TopArgs, data, rows, screen_lines, table};
+    use crate::client::usage::{UsageSnapshot, TaskUsage};
     use crate::render::format::ListFormat;
 
     #[derive(Parser)]
-    struct Line {
+    struct TestCli {
         #[command(flatten)]
         args: TopArgs,
     }
@@ -234,17 +234,17 @@ mod tests {
         }
     }
 
-    fn look(tasks: Vec<TaskUsage>) -> Look {
-        Look {
+    fn sample(tasks: Vec<TaskUsage>) -> UsageSnapshot {
+        UsageSnapshot {
             tasks,
             missing: Vec::new(),
         }
     }
 
     #[test]
-    fn what_was_used_between_two_looks_is_shown_the_busiest_first() {
-        let before = look(vec![task(1, 10, 500), task(2, 10, 0)]);
-        let now = look(vec![task(1, 12, 600), task(2, 12, 3_000), task(3, 12, 900)]);
+    fn shows_rates_sorted_by_cpu() {
+        let before = sample(vec![task(1, 10, 500), task(2, 10, 0)]);
+        let now = sample(vec![task(1, 12, 600), task(2, 12, 3_000), task(3, 12, 900)]);
         let rows = rows(&before, &now);
         let shown = table(&rows);
         let expected = "NAME    NODE   CPU %   MEMORY   LIMIT   RECEIVED/S   SENT/S   PROCESSES\n\
@@ -257,7 +257,7 @@ mod tests {
             (&data["Name"], &data["CPUPercent"]),
             (&"web.2".into(), &150.0.into())
         );
-        let line = Line::parse_from(["top", "--format", "{{.Name}} {{.Processes}}", "web"]);
+        let line = TestCli::parse_from(["top", "--format", "{{.Name}} {{.Processes}}", "web"]);
         let ListFormat::Rows(template) = line.args.format else {
             panic!("it is a template");
         };
@@ -265,16 +265,16 @@ mod tests {
     }
 
     #[test]
-    fn a_small_window_has_the_busiest_tasks_the_number_of_the_others_and_who_is_missing() {
-        let mut now = look((1..=20).map(|number| task(number, 12, number)).collect());
+    fn truncates_the_table_to_fit_the_terminal() {
+        let mut now = sample((1..=20).map(|number| task(number, 12, number)).collect());
         now.missing = vec!["node h3 is out of touch".to_owned()];
-        let before = look((1..=20).map(|number| task(number, 10, 0)).collect());
-        let lines = screen(&before, &now, 8, 80);
+        let before = sample((1..=20).map(|number| task(number, 10, 0)).collect());
+        let lines = screen_lines(&before, &now, 8, 80);
         assert_eq!(lines.len(), 7, "{lines:?}");
         assert!(lines[1].starts_with("web.20 "), "{lines:?}");
         assert_eq!(lines[5..], ["and 16 more", "warning: node h3 is out of touch"]);
         assert!(
-            screen(&before, &now, 40, 30)
+            screen_lines(&before, &now, 40, 30)
                 .iter()
                 .all(|line| line.chars().count() < 30)
         );

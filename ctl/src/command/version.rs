@@ -7,7 +7,7 @@ use shoal_proto::level;
 use super::warn;
 use crate::client::{ClusterStatus, NodeRow};
 use crate::exit::Exit;
-use crate::render::output::{Format, FormatArgs, say};
+use crate::render::output::{Format, FormatArgs, write_stdout};
 use crate::render::table::Table;
 use crate::session::Session;
 
@@ -29,24 +29,24 @@ pub struct UpgradeArgs {
 /// Prints the client's version even if no manager responds.
 pub(crate) async fn run(session: &Session, args: &VersionArgs) -> anyhow::Result<Exit> {
     let status = async { session.cluster().await?.status().await }.await;
-    let known = status.as_ref().ok();
+    let cluster_status = status.as_ref().ok();
     if args.output.format == Format::Json {
-        let managers = known.iter().flat_map(|status| &status.managers);
+        let managers = cluster_status.iter().flat_map(|status| &status.managers);
         let managers: Vec<_> = managers
             .map(|one| json!({"Hostname": one.hostname, "Version": one.version}))
             .collect();
         let client = json!({"Version": level::VERSION, "Level": level::CURRENT});
-        let cluster = known.map(|status| json!({"Level": status.level, "Managers": managers}));
-        say(&format!("{}\n", json!({"Client": client, "Cluster": cluster})));
+        let cluster = cluster_status.map(|status| json!({"Level": status.level, "Managers": managers}));
+        write_stdout(&format!("{}\n", json!({"Client": client, "Cluster": cluster})));
     } else {
-        say(&format!(
+        write_stdout(&format!(
             "Client:    {} (level {})\n",
             level::VERSION,
             level::CURRENT
         ));
-        say(&known.map(cluster_versions).unwrap_or_default());
+        write_stdout(&cluster_status.map(cluster_versions).unwrap_or_default());
     }
-    status.map(|_| Exit::Done)
+    status.map(|_| Exit::Success)
 }
 
 fn cluster_versions(status: &ClusterStatus) -> String {
@@ -62,7 +62,7 @@ fn cluster_versions(status: &ClusterStatus) -> String {
 }
 
 /// Returns the version of a node's agent, followed by the version of its manager if the two differ.
-pub(super) fn of_node(row: &NodeRow) -> String {
+pub(super) fn node_version(row: &NodeRow) -> String {
     match (
         agent_version(row),
         row.manager.as_ref().map(|manager| manager.version.as_str()),
@@ -78,7 +78,7 @@ pub(super) fn agent_version(row: &NodeRow) -> &str {
         .status
         .description
         .as_ref()
-        .map_or("", |known| &known.agent_version)
+        .map_or("", |description| &description.agent_version)
 }
 
 pub(super) async fn upgrade(session: &Session, args: &UpgradeArgs) -> anyhow::Result<Exit> {
@@ -87,20 +87,20 @@ pub(super) async fn upgrade(session: &Session, args: &UpgradeArgs) -> anyhow::Re
         cluster.finish_upgrade().await?;
     }
     let status = cluster.status().await?;
-    say(&cluster_versions(&status));
-    say(if status.level < level::CURRENT.into() {
+    write_stdout(&cluster_versions(&status));
+    write_stdout(if status.level < level::CURRENT.into() {
         "\nThe upgrade is not finished. When every manager runs the new version, run `shoal cluster upgrade --finish`.\n"
     } else {
         "\nThe upgrade is finished.\n"
     });
     let nodes = cluster.nodes(Vec::new()).await?;
-    let other = nodes
+    let mismatched = nodes
         .iter()
         .filter(|row| !["", level::VERSION].contains(&agent_version(row)));
     warn(
-        &other
+        &mismatched
             .map(|row| format!("the agent on {} runs {}", row.node.name(), agent_version(row)))
             .collect::<Vec<_>>(),
     );
-    Ok(Exit::Done)
+    Ok(Exit::Success)
 }

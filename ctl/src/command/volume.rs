@@ -4,48 +4,48 @@ use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 use shoal_proto::volume::{RelocationState, Volume};
 
-use super::timed::Timed;
+use super::timed::WithTimeout;
 use super::volume_copy::{self, BackupArgs, RestoreArgs};
 use super::volume_move::{self, MoveArgs};
-use super::{ShownArgs, for_each, warn};
-use crate::client::volume::{Sizes, VolumeRow, Volumes};
+use super::{InspectFormatArgs, for_each, warn};
+use crate::client::volume::{VolumeSizes, VolumeRow, VolumeList};
 use crate::confirm::ConfirmArgs;
-use crate::exit::{Ends, Exit};
+use crate::exit::{ExitError, Exit};
 use crate::render::inspect;
-use crate::render::output::{Item, ListArgs, print_list, say};
+use crate::render::output::{ListItem, ListArgs, print_list, write_stdout};
 use crate::session::Session;
-use crate::values::show_bytes;
+use crate::values::format_bytes;
 
 /// Subcommands of `shoal volume`.
 #[derive(Debug, Subcommand)]
-pub enum Command {
+pub enum VolumeCommand {
     /// List volumes on all nodes
     #[command(
         visible_alias = "list",
         after_help = "Filters: name, node, service, stack, label, driver\n\nExample:\n  shoal volume ls --size -f stack=shop"
     )]
-    Ls(LsArgs),
+    Ls(VolumeLsArgs),
     /// Display detailed information on one or more volumes, for each node that has them
     #[command(
         after_help = "Examples:\n  shoal volume inspect shop_data\n  shoal volume inspect -f '{{.Node}} {{.Mountpoint}}' shop_data"
     )]
-    Inspect(InspectArgs),
+    Inspect(VolumeInspectArgs),
     /// Remove unused volumes and their data
     #[command(
         visible_alias = "remove",
         after_help = "Example:\n  shoal volume rm --node h2 shop_data"
     )]
-    Rm(Timed<RmArgs>),
+    Rm(WithTimeout<VolumeRmArgs>),
     /// Back up a volume to a local file
     #[command(
         after_help = "The file is a tar archive packed with gzip, which any tar reads, and ends with its checksum. It has its name \
                       only when it is whole.\n\nExamples:\n  shoal volume backup -o data.tar.gz shop_data\n  \
                       shoal volume backup --before 'pg_dump -U shop -f /data/dump.sql' -o db.tar.gz shop_db"
     )]
-    Backup(Timed<BackupArgs>),
+    Backup(WithTimeout<BackupArgs>),
     /// Restore a volume atomically from a backup file
     #[command(after_help = "Example:\n  shoal volume restore shop_data data.tar.gz")]
-    Restore(Timed<RestoreArgs>),
+    Restore(WithTimeout<RestoreArgs>),
     /// Move local volumes to another node, with the tasks that use them
     #[command(after_help = volume_move::HELP)]
     Move(MoveArgs),
@@ -53,7 +53,7 @@ pub enum Command {
 
 /// Arguments of `volume ls`.
 #[derive(Debug, Args)]
-pub struct LsArgs {
+pub struct VolumeLsArgs {
     #[command(flatten)]
     list: ListArgs,
     /// Show disk usage (may take several seconds)
@@ -63,9 +63,9 @@ pub struct LsArgs {
 
 /// Arguments of `volume inspect`.
 #[derive(Debug, Args)]
-pub struct InspectArgs {
+pub struct VolumeInspectArgs {
     #[command(flatten)]
-    shown: ShownArgs,
+    shown: InspectFormatArgs,
     /// Volume names
     #[arg(required = true, value_name = "VOLUME")]
     volumes: Vec<String>,
@@ -73,7 +73,7 @@ pub struct InspectArgs {
 
 /// Arguments of `volume rm`.
 #[derive(Debug, Args)]
-pub struct RmArgs {
+pub struct VolumeRmArgs {
     /// Node to remove the volume from, if several nodes have a volume of that name
     #[arg(long, default_value = "", hide_default_value = true)]
     node: String,
@@ -84,11 +84,11 @@ pub struct RmArgs {
     volumes: Vec<String>,
 }
 
-impl Command {
+impl VolumeCommand {
     pub(crate) async fn run(self, session: &Session) -> anyhow::Result<Exit> {
         match self {
             Self::Ls(args) => list(session, args).await,
-            Self::Inspect(args) => look(session, &args).await,
+            Self::Inspect(args) => inspect_volumes(session, &args).await,
             Self::Rm(timed) => timed.run(|args| remove(session, args)).await,
             Self::Backup(timed) => timed.run(|args| volume_copy::backup(session, args)).await,
             Self::Restore(timed) => timed.run(|args| volume_copy::restore(session, args)).await,
@@ -97,27 +97,27 @@ impl Command {
     }
 }
 
-async fn list(session: &Session, args: LsArgs) -> anyhow::Result<Exit> {
-    let sizes = if args.size { Sizes::Count } else { Sizes::Leave };
-    let found = session.cluster().await?.volumes(args.list.filters, sizes).await?;
-    tell_silent(&found);
-    let mut head = vec!["VOLUME NAME", "NODE", "DRIVER", "SERVICE", "USED BY", "NOTE"];
+async fn list(session: &Session, args: VolumeLsArgs) -> anyhow::Result<Exit> {
+    let sizes = if args.size { VolumeSizes::Compute } else { VolumeSizes::Skip };
+    let listing = session.cluster().await?.volumes(args.list.filters, sizes).await?;
+    warn_unresponsive_nodes(&listing);
+    let mut headers = vec!["VOLUME NAME", "NODE", "DRIVER", "SERVICE", "USED BY", "NOTE"];
     if args.size {
-        head.insert(3, "SIZE");
+        headers.insert(3, "SIZE");
     }
-    let items = found.rows.iter().map(|row| item(row, sizes)).collect();
-    print_list(&args.list.print, &head, items)?;
-    Ok(Exit::Done)
+    let items = listing.rows.iter().map(|row| item(row, sizes)).collect();
+    print_list(&args.list.print, &headers, items)?;
+    Ok(Exit::Success)
 }
 
 /// Prints a warning for each node that did not report its volumes.
-pub(super) fn tell_silent(found: &Volumes) {
-    let missing = |(node, why): &(String, String)| format!("the volumes of node {node} are not known: {why}");
-    warn(&found.silent.iter().map(missing).collect::<Vec<_>>());
+pub(super) fn warn_unresponsive_nodes(listing: &VolumeList) {
+    let missing = |(node, reason): &(String, String)| format!("the volumes of node {node} are not known: {reason}");
+    warn(&listing.unresponsive.iter().map(missing).collect::<Vec<_>>());
 }
 
-fn item(row: &VolumeRow, sizes: Sizes) -> Item {
-    let seen = row.seen.clone().unwrap_or_default();
+fn item(row: &VolumeRow, sizes: VolumeSizes) -> ListItem {
+    let seen = row.observed.clone().unwrap_or_default();
     let or_dash = |text: &str| if text.is_empty() { "-" } else { text }.to_owned();
     let mut cells = vec![
         row.name.clone(),
@@ -127,33 +127,33 @@ fn item(row: &VolumeRow, sizes: Sizes) -> Item {
         or_dash(&seen.users.join(", ")),
         note(row).to_owned(),
     ];
-    if sizes == Sizes::Count {
-        cells.insert(3, seen.size_bytes.map_or_else(|| "-".to_owned(), show_bytes));
+    if sizes == VolumeSizes::Compute {
+        cells.insert(3, seen.size_bytes.map_or_else(|| "-".to_owned(), format_bytes));
     }
-    Item {
+    ListItem {
         id: row.name.clone(),
         cells,
-        data: data(row),
+        data: to_json(row),
     }
 }
 
 /// Returns the `NOTE` column: a move in progress, or a mismatch between the cluster's record and the node's
 /// report.
 fn note(row: &VolumeRow) -> &'static str {
-    let local = row.seen.as_ref().is_some_and(|seen| seen.driver == "local");
-    match (&row.known, &row.seen) {
+    let local = row.observed.as_ref().is_some_and(|seen| seen.driver == "local");
+    match (&row.record, &row.observed) {
         (Some(known), _) if known.copying().is_some() => "being moved",
         (Some(_), _) if row.node.is_empty() => "its node has left the cluster",
-        (Some(_), None) if row.answered => "gone from its node",
+        (Some(_), None) if row.node_responded => "gone from its node",
         (Some(_), None) => "its node was not heard",
         (None, _) if local => "not placed by the cluster",
         _ => "",
     }
 }
 
-fn data(row: &VolumeRow) -> Value {
-    let seen = row.seen.clone().unwrap_or_default();
-    let known = row.known.as_ref();
+fn to_json(row: &VolumeRow) -> Value {
+    let seen = row.observed.clone().unwrap_or_default();
+    let known = row.record.as_ref();
     json!({
         "Name": row.name, "Node": row.node, "NodeID": row.node_id, "Driver": seen.driver, "Service": row.service,
         "Stack": row.stack, "Labels": seen.labels, "Options": seen.options, "Mountpoint": seen.mountpoint,
@@ -170,60 +170,60 @@ fn move_error(volume: &Volume) -> Option<&str> {
     }
 }
 
-async fn look(session: &Session, args: &InspectArgs) -> anyhow::Result<Exit> {
+async fn inspect_volumes(session: &Session, args: &VolumeInspectArgs) -> anyhow::Result<Exit> {
     let mut cluster = session.cluster().await?;
-    let mut shown = Vec::new();
+    let mut objects = Vec::new();
     let result = for_each(&args.volumes, async |name| {
-        let found = cluster
-            .volumes(vec![format!("name={name}")], Sizes::Count)
+        let listing = cluster
+            .volumes(vec![format!("name={name}")], VolumeSizes::Compute)
             .await?;
-        tell_silent(&found);
-        shown.extend(named(&found, name)?.into_iter().map(data));
+        warn_unresponsive_nodes(&listing);
+        objects.extend(find_by_name(&listing, name)?.into_iter().map(to_json));
         Ok(())
     })
     .await;
-    say(&args.shown.text(shown)?);
+    write_stdout(&args.shown.render(objects)?);
     result
 }
 
 /// Returns the volumes with exactly this name, or an error if there are none.
-fn named<'a>(found: &'a Volumes, name: &str) -> anyhow::Result<Vec<&'a VolumeRow>> {
-    let rows: Vec<&VolumeRow> = found.rows.iter().filter(|row| row.name == name).collect();
+fn find_by_name<'a>(listing: &'a VolumeList, name: &str) -> anyhow::Result<Vec<&'a VolumeRow>> {
+    let rows: Vec<&VolumeRow> = listing.rows.iter().filter(|row| row.name == name).collect();
     if rows.is_empty() {
         let message = format!("no volume {name:?} is known: `shoal volume ls` lists them");
-        return Err(Ends::with(Exit::Refused, message));
+        return Err(ExitError::with(Exit::Failure, message));
     }
     Ok(rows)
 }
 
 /// Builds the list filters for `volume rm`. The manager resolves `--node`, so the listing and the removal
 /// select the same node.
-fn filters(args: &RmArgs) -> Vec<String> {
+fn filters(args: &VolumeRmArgs) -> Vec<String> {
     let names = args.volumes.iter().map(|name| format!("name={name}"));
     let node = (!args.node.is_empty()).then(|| format!("node={}", args.node));
     names.chain(node).collect()
 }
 
-async fn remove(session: &Session, args: RmArgs) -> anyhow::Result<Exit> {
+async fn remove(session: &Session, args: VolumeRmArgs) -> anyhow::Result<Exit> {
     let mut cluster = session.cluster().await?;
-    let found = cluster.volumes(filters(&args), Sizes::Leave).await?;
-    tell_silent(&found);
-    let mut going = Vec::new();
+    let listing = cluster.volumes(filters(&args), VolumeSizes::Skip).await?;
+    warn_unresponsive_nodes(&listing);
+    let mut targets = Vec::new();
     for name in &args.volumes {
-        let rows = named(&found, name)?;
-        going.extend(
+        let rows = find_by_name(&listing, name)?;
+        targets.extend(
             rows.iter()
                 .map(|row| format!("{} on node {}", row.name, row.node)),
         );
     }
-    let will = format!(
+    let consequence = format!(
         "the data of these volumes will be gone for good: {}",
-        going.join(", ")
+        targets.join(", ")
     );
-    args.confirm.confirm(&will).await?;
+    args.confirm.confirm(&consequence).await?;
     for_each(&args.volumes, async |name| {
         warn(&cluster.remove_volume(name, &args.node).await?.warnings);
-        say(&format!("{name}\n"));
+        write_stdout(&format!("{name}\n"));
         Ok(())
     })
     .await
@@ -233,45 +233,45 @@ async fn remove(session: &Session, args: RmArgs) -> anyhow::Result<Exit> {
 mod tests {
     use clap::Parser;
 
-    use super::{InspectArgs, VolumeRow, data, note};
-    use crate::client::volume::VolumeSeen;
+    use super::{VolumeInspectArgs, VolumeRow, to_json, note};
+    use crate::client::volume::EngineVolume;
 
     #[derive(Parser)]
-    struct Line {
+    struct TestCli {
         #[command(flatten)]
-        args: InspectArgs,
+        args: VolumeInspectArgs,
     }
 
     #[test]
-    fn one_field_of_a_volume_can_be_asked_for() {
+    fn format_template_selects_one_field() {
         let row = VolumeRow {
-            seen: Some(VolumeSeen {
+            observed: Some(EngineVolume {
                 mountpoint: "/var/lib/db".to_owned(),
-                ..VolumeSeen::default()
+                ..EngineVolume::default()
             }),
             ..VolumeRow::default()
         };
-        let line = Line::parse_from(["inspect", "-f", "{{.Mountpoint}}", "db"]);
-        assert_eq!(line.args.shown.text(vec![data(&row)]).unwrap(), "/var/lib/db\n");
+        let line = TestCli::parse_from(["inspect", "-f", "{{.Mountpoint}}", "db"]);
+        assert_eq!(line.args.shown.render(vec![to_json(&row)]).unwrap(), "/var/lib/db\n");
     }
 
     #[test]
-    fn what_only_one_side_knows_is_told() {
-        let seen = VolumeSeen {
+    fn notes_only_unmanaged_local_volumes() {
+        let seen = EngineVolume {
             driver: "local".to_owned(),
-            ..VolumeSeen::default()
+            ..EngineVolume::default()
         };
-        let by_hand = VolumeRow {
+        let unmanaged = VolumeRow {
             node: "h1".to_owned(),
-            answered: true,
-            seen: Some(seen),
+            node_responded: true,
+            observed: Some(seen),
             ..VolumeRow::default()
         };
-        assert_eq!(note(&by_hand), "not placed by the cluster");
-        let mut elsewhere = by_hand.clone();
-        elsewhere.seen.as_mut().unwrap().driver = "nfs".to_owned();
+        assert_eq!(note(&unmanaged), "not placed by the cluster");
+        let mut remote = unmanaged.clone();
+        remote.observed.as_mut().unwrap().driver = "nfs".to_owned();
         assert_eq!(
-            note(&elsewhere),
+            note(&remote),
             "",
             "the cluster keeps no account of what lies on no node"
         );

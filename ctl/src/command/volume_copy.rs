@@ -11,16 +11,16 @@ use anyhow::Context as _;
 use clap::{Args, ValueHint};
 use futures::{Stream, StreamExt as _};
 use indicatif::{ProgressBar, ProgressStyle};
-use shoal_proto::backup::{Broken, Check};
-use shoal_proto::limits::PIECE_BYTES_MAX;
+use shoal_proto::backup::{TrailerError, BackupVerifier};
+use shoal_proto::limits::CHUNK_BYTES_MAX;
 
 use super::output_file::OutputFile;
 use super::warn;
-use crate::client::volume::{Backup, Restore};
-use crate::exit::{Ends, Exit};
-use crate::render::output::say;
+use crate::client::volume::{VolumeBackupOptions, VolumeRestoreOptions};
+use crate::exit::{ExitError, Exit};
+use crate::render::output::write_stdout;
 use crate::session::Session;
-use crate::values::show_bytes;
+use crate::values::format_bytes;
 
 /// Arguments of `volume backup`.
 #[derive(Debug, Args)]
@@ -64,41 +64,41 @@ pub(super) async fn backup(session: &Session, args: BackupArgs) -> anyhow::Resul
     let output = OutputFile::create(&args.output)?;
     let is_file = output.is_file();
     let mut cluster = session.cluster().await?;
-    let asked = Backup {
+    let request = VolumeBackupOptions {
         live: args.live || !args.before.is_empty(),
         name: args.volume,
         node: args.node,
         before: args.before,
         after: args.after,
     };
-    let pieces = cluster.backup_volume(&asked).await?;
+    let chunks = cluster.backup_volume(&request).await?;
     let bytes = tokio::select! {
-        bytes = write(pieces, output) => bytes?,
+        bytes = write_verified(chunks, output) => bytes?,
         _ = tokio::signal::ctrl_c() => {
-            return Err(Ends::with(Exit::Interrupted, "interrupted, nothing was kept"));
+            return Err(ExitError::with(Exit::Interrupted, "interrupted, nothing was kept"));
         }
     };
     if is_file {
-        say(&format!("{}\n", args.output.display()));
+        write_stdout(&format!("{}\n", args.output.display()));
     }
-    anstream::eprintln!("volume {}: {}, whole and checked", asked.name, show_bytes(bytes));
-    Ok(Exit::Done)
+    anstream::eprintln!("volume {}: {}, whole and checked", request.name, format_bytes(bytes));
+    Ok(Exit::Success)
 }
 
-async fn write<S>(pieces: S, mut output: OutputFile) -> anyhow::Result<u64>
+async fn write_verified<S>(chunks: S, mut output: OutputFile) -> anyhow::Result<u64>
 where
     S: Stream<Item = anyhow::Result<Vec<u8>>>,
 {
-    let (mut check, progress) = (Check::default(), progress());
-    let mut pieces = std::pin::pin!(pieces);
-    while let Some(piece) = pieces.next().await {
-        let piece = piece?;
-        check.add(&piece);
-        output.write_all(&piece).context("the backup cannot be written")?;
-        progress.inc(piece.len() as u64);
+    let (mut check, progress) = (BackupVerifier::default(), progress());
+    let mut chunks = std::pin::pin!(chunks);
+    while let Some(chunk) = chunks.next().await {
+        let chunk = chunk?;
+        check.update(&chunk);
+        output.write_all(&chunk).context("the backup cannot be written")?;
+        progress.inc(chunk.len() as u64);
     }
     check
-        .end()
+        .finish()
         .map_err(|broken| anyhow::anyhow!("what arrived is no whole backup: {broken}"))?;
     let bytes = progress.position();
     output.commit().context("the backup cannot be written")?;
@@ -113,39 +113,39 @@ fn progress() -> ProgressBar {
 }
 
 pub(super) async fn restore(session: &Session, args: RestoreArgs) -> anyhow::Result<Exit> {
-    let cannot = || format!("cannot read {}", args.file.display());
-    let mut file = File::open(&args.file).with_context(cannot)?;
+    let read_error = || format!("cannot read {}", args.file.display());
+    let mut file = File::open(&args.file).with_context(read_error)?;
     // Verify the checksum before contacting the cluster.
-    if let Err(broken) = check(&mut file).with_context(cannot)? {
+    if let Err(broken) = check(&mut file).with_context(read_error)? {
         let message = format!("{} is no backup: {broken}", args.file.display());
-        return Err(Ends::with(Exit::Usage, message));
+        return Err(ExitError::with(Exit::Usage, message));
     }
-    let length = file.stream_position().with_context(cannot)?;
-    file.rewind().with_context(cannot)?;
+    let length = file.stream_position().with_context(read_error)?;
+    file.rewind().with_context(read_error)?;
     let mut cluster = session.cluster().await?;
-    let asked = Restore {
+    let request = VolumeRestoreOptions {
         name: args.volume,
         node: args.node,
         replace: args.replace,
     };
     let progress = progress();
-    let sending = cluster.restore_volume(&asked, pieces(file, progress.clone()));
+    let upload = cluster.restore_volume(&request, chunks(file, progress.clone()));
     let done = tokio::select! {
-        done = sending => done?,
+        done = upload => done?,
         _ = tokio::signal::ctrl_c() => {
-            let message = interrupted(&asked.name, progress.position() < length);
-            return Err(Ends::with(Exit::Interrupted, message));
+            let message = interrupted_message(&request.name, progress.position() < length);
+            return Err(ExitError::with(Exit::Interrupted, message));
         }
     };
     warn(&done.warnings);
-    say(&format!("{}\n", asked.name));
-    Ok(Exit::Done)
+    write_stdout(&format!("{}\n", request.name));
+    Ok(Exit::Success)
 }
 
 /// Returns the message for an interrupted restore. Only a complete upload replaces the volume, so the volume
 /// is unchanged if bytes were still unsent.
-fn interrupted(volume: &str, lacks_some: bool) -> String {
-    if lacks_some {
+fn interrupted_message(volume: &str, is_incomplete: bool) -> String {
+    if is_incomplete {
         return "interrupted, the volume is as it was".to_owned();
     }
     format!(
@@ -154,118 +154,118 @@ fn interrupted(volume: &str, lacks_some: bool) -> String {
     )
 }
 
-fn check(file: &mut File) -> std::io::Result<Result<(), Broken>> {
-    let mut check = Check::default();
-    let mut piece = vec![0; PIECE_BYTES_MAX];
+fn check(file: &mut File) -> std::io::Result<Result<(), TrailerError>> {
+    let mut check = BackupVerifier::default();
+    let mut chunk = vec![0; CHUNK_BYTES_MAX];
     loop {
-        match file.read(&mut piece)? {
-            0 => return Ok(check.end()),
-            bytes => check.add(&piece[..bytes]),
+        match file.read(&mut chunk)? {
+            0 => return Ok(check.finish()),
+            bytes => check.update(&chunk[..bytes]),
         }
     }
 }
 
 /// Streams the file in chunks. A read error ends the stream early, and the receiver then rejects the
 /// truncated backup.
-fn pieces(file: File, progress: ProgressBar) -> impl Stream<Item = Vec<u8>> + Send + 'static {
+fn chunks(file: File, progress: ProgressBar) -> impl Stream<Item = Vec<u8>> + Send + 'static {
     futures::stream::unfold((file, progress), async |(mut file, progress)| {
-        let mut piece = vec![0; PIECE_BYTES_MAX];
-        let bytes = match file.read(&mut piece) {
+        let mut chunk = vec![0; CHUNK_BYTES_MAX];
+        let bytes = match file.read(&mut chunk) {
             Ok(bytes) => bytes,
             Err(error) => {
                 warn(&[format!("the file cannot be read to its end: {error}")]);
                 0
             }
         };
-        piece.truncate(bytes);
+        chunk.truncate(bytes);
         progress.inc(bytes as u64);
-        (bytes > 0).then_some((piece, (file, progress)))
+        (bytes > 0).then_some((chunk, (file, progress)))
     })
 }
 
 #[cfg(test)]
 mod tests {
     use futures::stream::iter;
-    use shoal_proto::backup::Sum;
+    use shoal_proto::backup::Checksum;
 
-    use super::{OutputFile, check, interrupted, pieces as sent, progress, write};
+    use super::{OutputFile, check, interrupted_message, chunks as sent, progress, write_verified};
 
-    fn pieces(bytes: &[u8]) -> Vec<anyhow::Result<Vec<u8>>> {
-        bytes.chunks(10).map(|piece| Ok(piece.to_vec())).collect()
+    fn chunks(bytes: &[u8]) -> Vec<anyhow::Result<Vec<u8>>> {
+        bytes.chunks(10).map(|chunk| Ok(chunk.to_vec())).collect()
     }
 
     #[tokio::test]
-    async fn only_a_whole_backup_gets_its_name_and_an_older_one_stays_until_then() {
-        let place = tempfile::tempdir().unwrap();
-        let name = place.path().join("db.tar.gz");
+    async fn failed_backup_keeps_the_existing_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let name = dir.path().join("db.tar.gz");
         std::fs::write(&name, "older").unwrap();
-        let mut sum = Sum::default();
-        sum.add(b"the files of a volume");
-        let whole = [b"the files of a volume".as_slice(), &sum.end()].concat();
-        let mut lost = pieces(&whole);
+        let mut sum = Checksum::default();
+        sum.update(b"the files of a volume");
+        let complete = [b"the files of a volume".as_slice(), &sum.finish()].concat();
+        let mut lost = chunks(&complete);
         lost.truncate(3);
         lost.push(Err(anyhow::anyhow!("the node went away")));
-        for broken in [pieces(&whole[..30]), lost] {
-            write(iter(broken), OutputFile::create(&name).unwrap())
+        for broken in [chunks(&complete[..30]), lost] {
+            write_verified(iter(broken), OutputFile::create(&name).unwrap())
                 .await
                 .unwrap_err();
             assert_eq!(std::fs::read(&name).unwrap(), b"older");
             assert_eq!(
-                std::fs::read_dir(place.path()).unwrap().count(),
+                std::fs::read_dir(dir.path()).unwrap().count(),
                 1,
                 "no half file is left"
             );
         }
-        let bytes = write(iter(pieces(&whole)), OutputFile::create(&name).unwrap())
+        let bytes = write_verified(iter(chunks(&complete)), OutputFile::create(&name).unwrap())
             .await
             .unwrap();
-        assert_eq!(bytes, whole.len() as u64);
-        assert_eq!(std::fs::read(&name).unwrap(), whole);
-        assert_eq!(std::fs::read_dir(place.path()).unwrap().count(), 1);
+        assert_eq!(bytes, complete.len() as u64);
+        assert_eq!(std::fs::read(&name).unwrap(), complete);
+        assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1);
         let mut file = std::fs::File::open(&name).unwrap();
         assert_eq!(check(&mut file).unwrap(), Ok(()));
     }
 
     #[tokio::test]
-    async fn only_files_are_replaced() {
-        let mut sum = Sum::default();
-        sum.add(b"files");
-        let whole = [b"files".as_slice(), &sum.end()].concat();
+    async fn replaces_only_regular_files() {
+        let mut sum = Checksum::default();
+        sum.update(b"files");
+        let complete = [b"files".as_slice(), &sum.finish()].concat();
         let null = std::path::Path::new("/dev/null");
-        write(iter(pieces(&whole)), OutputFile::create(null).unwrap())
+        write_verified(iter(chunks(&complete)), OutputFile::create(null).unwrap())
             .await
             .unwrap();
         assert!(!std::fs::metadata(null).unwrap().is_file(), "it is what it was");
 
-        let place = tempfile::tempdir().unwrap();
-        let (name, link) = (place.path().join("db.tar.gz"), place.path().join("newest"));
+        let dir = tempfile::tempdir().unwrap();
+        let (name, link) = (dir.path().join("db.tar.gz"), dir.path().join("newest"));
         std::fs::write(&name, "older").unwrap();
         std::os::unix::fs::symlink(&name, &link).unwrap();
-        write(iter(pieces(&whole)), OutputFile::create(&link).unwrap())
+        write_verified(iter(chunks(&complete)), OutputFile::create(&link).unwrap())
             .await
             .unwrap();
-        assert_eq!(std::fs::read(&name).unwrap(), whole);
+        assert_eq!(std::fs::read(&name).unwrap(), complete);
         assert!(std::fs::symlink_metadata(&link).unwrap().is_symlink());
 
-        let refused = OutputFile::create(place.path())
+        let error = OutputFile::create(dir.path())
             .err()
             .expect("a folder is no file");
-        assert!(refused.to_string().contains("is not a regular file"), "{refused}");
+        assert!(error.to_string().contains("is not a regular file"), "{error}");
     }
 
     #[tokio::test]
-    async fn an_interrupted_restore_claims_that_nothing_changed_only_while_some_is_missing() {
+    async fn interrupted_restore_reports_no_change_only_if_bytes_are_unsent() {
         use futures::StreamExt as _;
         let mut file = tempfile::tempfile().unwrap();
         std::io::Write::write_all(&mut file, &[1; 100_000]).unwrap();
         std::io::Seek::rewind(&mut file).unwrap();
         let progress = progress();
-        let mut pieces = std::pin::pin!(sent(file, progress.clone()));
-        let mut told = Vec::new();
-        while pieces.next().await.is_some() {
-            told.push(interrupted("db", progress.position() < 100_000));
+        let mut chunks = std::pin::pin!(sent(file, progress.clone()));
+        let mut messages = Vec::new();
+        while chunks.next().await.is_some() {
+            messages.push(interrupted_message("db", progress.position() < 100_000));
         }
-        assert_eq!(told[0], "interrupted, the volume is as it was");
-        assert!(told[1].contains("or replaced") && told.len() == 2, "{told:?}");
+        assert_eq!(messages[0], "interrupted, the volume is as it was");
+        assert!(messages[1].contains("or replaced") && messages.len() == 2, "{messages:?}");
     }
 }

@@ -7,9 +7,9 @@ use clap::Args;
 use shoal_proto::volume::{Relocation, RelocationState, Volume};
 
 use super::timed;
-use crate::client::Cluster;
-use crate::client::volume::{Move, StartedMove};
-use crate::exit::{Ends, Exit};
+use crate::client::ClusterClient;
+use crate::client::volume::{VolumeMoveOptions, StartedMove};
+use crate::exit::{ExitError, Exit};
 use crate::session::Session;
 use crate::wait::{self, Goal, WaitArgs};
 
@@ -49,18 +49,18 @@ pub struct MoveArgs {
 
 pub(super) async fn run(session: &Session, args: MoveArgs) -> anyhow::Result<Exit> {
     let wait = args.wait;
-    wait.carry_out(async {
+    wait.run(async {
         let mut cluster = session.cluster().await?;
-        let asked = Move {
+        let request = VolumeMoveOptions {
             names: args.volumes.clone(),
             from: args.from.unwrap_or_default(),
             to: args.to,
             remove_source: args.remove_source,
         };
-        let started = cluster.move_volumes(asked).await?;
-        wait.say(&format!("{}\n", args.volumes.join("\n")));
+        let started = cluster.move_volumes(request).await?;
+        wait.print_accepted(&format!("{}\n", args.volumes.join("\n")));
         if !args.cancel && !wait.detach {
-            timed::within(wait.given_timeout_ms(), follow(&mut cluster, &started, wait)).await?;
+            timed::with_timeout(wait.explicit_timeout_ms(), wait_for_move(&mut cluster, &started, wait)).await?;
         }
         wait::services(&mut cluster, started.services, Goal::Settled, wait).await
     })
@@ -69,12 +69,12 @@ pub(super) async fn run(session: &Session, args: MoveArgs) -> anyhow::Result<Exi
 
 /// Waits until every volume has moved. There is no default timeout, because the leader ends a move if it
 /// loses one of the nodes involved.
-async fn follow(cluster: &mut Cluster, started: &StartedMove, wait: WaitArgs) -> anyhow::Result<()> {
+async fn wait_for_move(cluster: &mut ClusterClient, started: &StartedMove, wait: WaitArgs) -> anyhow::Result<()> {
     let mut printed = BTreeSet::new();
     loop {
         if let Some(volumes) = cluster.moved_volumes(started).await? {
             for (volume, node) in &volumes {
-                let line = progress(volume, node)?;
+                let line = progress_line(volume, node)?;
                 if !wait.quiet && printed.insert(line.clone()) {
                     anstream::eprintln!("{line}");
                 }
@@ -87,7 +87,7 @@ async fn follow(cluster: &mut Cluster, started: &StartedMove, wait: WaitArgs) ->
     }
 }
 
-fn progress(volume: &Volume, node: &str) -> anyhow::Result<String> {
+fn progress_line(volume: &Volume, node: &str) -> anyhow::Result<String> {
     let name = &volume.name;
     let Some(Relocation { state, to, .. }) = &volume.relocation else {
         return Ok(format!("{name}: is on {node}"));
@@ -95,13 +95,13 @@ fn progress(volume: &Volume, node: &str) -> anyhow::Result<String> {
     match state {
         RelocationState::Copying => Ok(format!("{name}: stopping its tasks and copying it from {node}")),
         RelocationState::RemovingSource => Ok(format!("{name}: copied to {node}; deleting the source")),
-        RelocationState::Failed(error) if volume.node == *to => Err(Ends::with(
-            Exit::Failed,
+        RelocationState::Failed(error) if volume.node == *to => Err(ExitError::with(
+            Exit::RolloutFailed,
             format!(
                 "volume {name} is on {node}, but its source was not deleted ({error}): use `shoal volume rm --node`"
             ),
         )),
-        RelocationState::Failed(error) => Err(Ends::with(
+        RelocationState::Failed(error) => Err(ExitError::with(
             Exit::RolledBack,
             format!(
                 "volume {name} was not moved ({error}); it stays on {node}, and its tasks start there again"

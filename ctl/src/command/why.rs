@@ -6,9 +6,9 @@
 use clap::{Args, ValueEnum};
 use serde_json::{Value, json};
 
-use crate::client::why::{Cause, Explanation, Fix, Matter, Shortfall, Verdict};
+use crate::client::why::{CausalLink, Explanation, Fix, Issue, Shortfall, NodeFilterResult};
 use crate::exit::Exit;
-use crate::render::output::{Format, FormatArgs, say};
+use crate::render::output::{Format, FormatArgs, write_stdout};
 use crate::render::table::Table;
 use crate::render::{escape, inspect};
 use crate::session::Session;
@@ -24,14 +24,14 @@ pub struct WhyArgs {
     wanted: String,
     /// Object type, if the name is ambiguous: task, service or node
     #[arg(long, value_name = "KIND", hide_possible_values = true)]
-    kind: Option<KindOf>,
+    kind: Option<WhyKind>,
     #[command(flatten)]
     output: FormatArgs,
 }
 
 /// The type of object to explain.
 #[derive(Debug, Clone, Copy, ValueEnum)]
-pub enum KindOf {
+pub enum WhyKind {
     /// A task.
     Task,
     /// A service.
@@ -43,52 +43,52 @@ pub enum KindOf {
 pub(crate) async fn run(session: &Session, args: WhyArgs) -> anyhow::Result<Exit> {
     let kind = match args.kind {
         None => "",
-        Some(KindOf::Task) => "task",
-        Some(KindOf::Service) => "service",
-        Some(KindOf::Node) => "node",
+        Some(WhyKind::Task) => "task",
+        Some(WhyKind::Service) => "service",
+        Some(WhyKind::Node) => "node",
     };
-    let said = session.cluster().await?.why(&args.wanted, kind).await?;
+    let explanation = session.cluster().await?.why(&args.wanted, kind).await?;
     match args.output.format {
-        Format::Json => say(&format!("{}\n", data(&said))),
-        Format::Table => say(&text(&said)),
+        Format::Json => write_stdout(&format!("{}\n", to_json(&explanation))),
+        Format::Table => write_stdout(&render_text(&explanation)),
     };
-    Ok(Exit::Done)
+    Ok(Exit::Success)
 }
 
-fn text(said: &Explanation) -> String {
-    let mut out = format!("{} {}: {}\n", said.kind, said.name, escape::line(&said.summary));
-    for fact in &said.facts {
+fn render_text(explanation: &Explanation) -> String {
+    let mut out = format!("{} {}: {}\n", explanation.kind, explanation.name, escape::line(&explanation.summary));
+    for fact in &explanation.facts {
         out.push_str(&format!("  {}\n", escape::line(fact)));
     }
-    if !said.matters.is_empty() {
-        out.push_str(&format!("\n{}", matters(&said.matters)));
+    if !explanation.issues.is_empty() {
+        out.push_str(&format!("\n{}", issues_table(&explanation.issues)));
     }
-    if !said.verdicts.is_empty() {
-        out.push_str(&format!("\n{}", verdicts(&said.verdicts)));
+    if !explanation.filter_results.is_empty() {
+        out.push_str(&format!("\n{}", node_results_table(&explanation.filter_results)));
     }
-    if said.verdicts_left_out > 0 {
+    if explanation.omitted_nodes > 0 {
         out.push_str(&format!(
             "and {} more nodes that are no nearer\n",
-            said.verdicts_left_out
+            explanation.omitted_nodes
         ));
     }
-    out.push_str(&fixes(&said.fixes));
-    if !said.causes.is_empty() {
+    out.push_str(&render_fixes(&explanation.fixes));
+    if !explanation.causes.is_empty() {
         out.push_str("\nHow it came to this:\n");
     }
-    for Cause { at, what } in &said.causes {
-        out.push_str(&format!("  {}  {}\n", inspect::time(*at), escape::line(what)));
+    for CausalLink { at: index, description: what } in &explanation.causes {
+        out.push_str(&format!("  {}  {}\n", inspect::time(*index), escape::line(what)));
     }
     out
 }
 
-fn matters(all: &[Matter]) -> String {
+fn issues_table(all: &[Issue]) -> String {
     let mut table = Table::new(&["TASK", "NODE", "STATE", "WHY"]);
     for one in all {
         table.row(vec![
             one.name.clone(),
-            dash(&one.node),
-            one.stands.clone(),
+            or_dash(&one.node),
+            one.status.clone(),
             one.reason.clone(),
         ]);
     }
@@ -97,29 +97,29 @@ fn matters(all: &[Matter]) -> String {
 
 /// Renders the per-node scheduling results. Each obstacle gets its own row, so that a second one is not
 /// overlooked.
-fn verdicts(all: &[Verdict]) -> String {
+fn node_results_table(all: &[NodeFilterResult]) -> String {
     let mut table = Table::new(&["NODE", "VERDICT"]);
     for one in all {
         let mut name = one.name.clone();
-        if one.words.is_empty() {
+        if one.obstacles.is_empty() {
             table.row(vec![name.clone(), "could take it".to_owned()]);
         }
-        for words in &one.words {
-            table.row(vec![std::mem::take(&mut name), words.clone()]);
+        for obstacle in &one.obstacles {
+            table.row(vec![std::mem::take(&mut name), obstacle.clone()]);
         }
     }
     table.render()
 }
 
-fn fixes(all: &[Fix]) -> String {
-    let head = match all {
+fn render_fixes(all: &[Fix]) -> String {
+    let heading = match all {
         [] => return String::new(),
         [_] => "\nWhat would help:\n",
         _ => "\nWhat would help, the nearest first; one of them is enough:\n",
     };
-    let mut out = head.to_owned();
-    for (at, fix) in all.iter().enumerate() {
-        out.push_str(&format!("  {}. {}\n", at + 1, escape::line(&fix.words)));
+    let mut out = heading.to_owned();
+    for (index, fix) in all.iter().enumerate() {
+        out.push_str(&format!("  {}. {}\n", index + 1, escape::line(&fix.description)));
         for command in &fix.commands {
             out.push_str(&format!("       {}\n", escape::line(command)));
         }
@@ -127,43 +127,43 @@ fn fixes(all: &[Fix]) -> String {
     out
 }
 
-fn dash(text: &str) -> String {
-    if text.is_empty() {
+fn or_dash(value: &str) -> String {
+    if value.is_empty() {
         "-".to_owned()
     } else {
-        text.to_owned()
+        value.to_owned()
     }
 }
 
-fn data(said: &Explanation) -> Value {
+fn to_json(explanation: &Explanation) -> Value {
     let short = |short: &Shortfall| {
         json!({
-            "What": short.what, "Needs": short.needs, "Free": short.free, "Has": short.has, "Missing": short.missing,
+            "What": short.resource, "Needs": short.required, "Free": short.free, "Has": short.capacity, "Missing": short.missing,
         })
     };
-    let verdict = |one: &Verdict| {
+    let verdict = |one: &NodeFilterResult| {
         let short: Vec<Value> = one.shortfalls.iter().map(short).collect();
-        json!({"NodeID": one.node, "Hostname": one.name, "Obstacles": one.words, "Shortfalls": short})
+        json!({"NodeID": one.node, "Hostname": one.name, "Obstacles": one.obstacles, "Shortfalls": short})
     };
-    let fix = |one: &Fix| json!({"What": one.words, "Commands": one.commands});
-    let matter = |one: &Matter| {
+    let fix = |one: &Fix| json!({"What": one.description, "Commands": one.commands});
+    let issue = |one: &Issue| {
         json!({
-            "Name": one.name, "TaskID": one.task, "Node": one.node, "State": one.stands, "Reason": one.reason,
+            "Name": one.name, "TaskID": one.task, "Node": one.node, "State": one.status, "Reason": one.reason,
         })
     };
-    let cause = |one: &Cause| json!({"At": inspect::time(one.at), "What": one.what});
+    let cause = |one: &CausalLink| json!({"At": inspect::time(one.at), "What": one.description});
     json!({
-        "Kind": said.kind,
-        "ID": said.id,
-        "Name": said.name,
-        "Summary": said.summary,
-        "Facts": said.facts,
-        "Verdicts": said.verdicts.iter().map(verdict).collect::<Vec<_>>(),
-        "VerdictsLeftOut": said.verdicts_left_out,
-        "Fixes": said.fixes.iter().map(fix).collect::<Vec<_>>(),
-        "Matters": said.matters.iter().map(matter).collect::<Vec<_>>(),
-        "Causes": said.causes.iter().map(cause).collect::<Vec<_>>(),
-        "Index": said.index,
+        "Kind": explanation.kind,
+        "ID": explanation.id,
+        "Name": explanation.name,
+        "Summary": explanation.summary,
+        "Facts": explanation.facts,
+        "Verdicts": explanation.filter_results.iter().map(verdict).collect::<Vec<_>>(),
+        "VerdictsLeftOut": explanation.omitted_nodes,
+        "Fixes": explanation.fixes.iter().map(fix).collect::<Vec<_>>(),
+        "Matters": explanation.issues.iter().map(issue).collect::<Vec<_>>(),
+        "Causes": explanation.causes.iter().map(cause).collect::<Vec<_>>(),
+        "Index": explanation.index,
     })
 }
 
@@ -171,38 +171,38 @@ fn data(said: &Explanation) -> Value {
 mod tests {
     use shoal_proto::time::Timestamp;
 
-    use super::{data, text};
-    use crate::client::why::{Cause, Explanation, Fix, Matter, Verdict};
+    use super::{to_json, render_text};
+    use crate::client::why::{CausalLink, Explanation, Fix, Issue, NodeFilterResult};
 
-    fn said() -> Explanation {
-        let verdict = |name: &str, words: &[&str]| Verdict {
+    fn explanation() -> Explanation {
+        let verdict = |name: &str, obstacles: &[&str]| NodeFilterResult {
             name: name.to_owned(),
-            words: words.iter().map(|word| (*word).to_owned()).collect(),
-            ..Verdict::default()
+            obstacles: obstacles.iter().map(|word| (*word).to_owned()).collect(),
+            ..NodeFilterResult::default()
         };
         Explanation {
             kind: "task".to_owned(),
             name: "web.2".to_owned(),
             summary: "waits for a place".to_owned(),
-            verdicts: vec![
+            filter_results: vec![
                 verdict("h1", &["paused", "platform is not linux/arm64"]),
                 verdict("h2", &[]),
             ],
             fixes: vec![Fix {
-                words: "make node h1 active".to_owned(),
+                description: "make node h1 active".to_owned(),
                 commands: vec!["shoal node update --availability active h1".to_owned()],
             }],
-            causes: vec![Cause {
+            causes: vec![CausalLink {
                 at: Timestamp::from_ms(1_000),
-                what: "revision 1".to_owned(),
+                description: "revision 1".to_owned(),
             }],
             ..Explanation::default()
         }
     }
 
     #[test]
-    fn a_waiting_task_shows_every_obstacle_the_fix_and_the_causes() {
-        let shown = text(&said());
+    fn pending_task_shows_obstacles_fixes_and_causes() {
+        let shown = render_text(&explanation());
         let expected = "task web.2: waits for a place\n\n\
                         NODE   VERDICT\n\
                         h1     paused\n\
@@ -214,23 +214,23 @@ mod tests {
                         How it came to this:\n  \
                         1970-01-01T00:00:01Z  revision 1\n";
         assert_eq!(shown, expected);
-        assert_eq!(data(&said())["Verdicts"][0]["Obstacles"][0], "paused");
-        assert_eq!(data(&said())["Causes"][0]["At"], "1970-01-01T00:00:01Z");
+        assert_eq!(to_json(&explanation())["Verdicts"][0]["Obstacles"][0], "paused");
+        assert_eq!(to_json(&explanation())["Causes"][0]["At"], "1970-01-01T00:00:01Z");
     }
 
     #[test]
-    fn what_is_not_as_wanted_is_a_table_and_the_rest_is_counted() {
-        let said = Explanation {
-            matters: vec![Matter {
+    fn shows_issues_as_a_table_and_counts_omitted_nodes() {
+        let explanation = Explanation {
+            issues: vec![Issue {
                 name: "web.1".to_owned(),
-                stands: "pending".to_owned(),
+                status: "pending".to_owned(),
                 reason: "waits\nlong".to_owned(),
-                ..Matter::default()
+                ..Issue::default()
             }],
-            verdicts_left_out: 7,
-            ..said()
+            omitted_nodes: 7,
+            ..explanation()
         };
-        let shown = text(&said);
+        let shown = render_text(&explanation);
         assert!(shown.contains("web.1   -      pending   waits long\n"), "{shown}");
         assert!(shown.contains("and 7 more nodes"), "{shown}");
     }

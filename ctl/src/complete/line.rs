@@ -6,47 +6,47 @@ use std::collections::BTreeSet;
 use clap::{Arg, ArgAction, Command};
 
 use super::Candidate;
-use super::wants::{self, Want};
+use super::wants::{self, ValueSource};
 
 /// The kind of argument that is expected at the cursor.
-enum Place<'a> {
+enum CursorContext<'a> {
     /// A subcommand, an option or a positional argument.
-    Word,
+    Argument,
     /// The value of an option.
-    Value(&'a Arg),
+    OptionValue(&'a Arg),
 }
 
 /// Parser state of a command line, up to the cursor.
-pub(super) struct Line<'a> {
+pub(super) struct PartialCommandLine<'a> {
     command: &'a Command,
     /// Subcommand names so far, without the program name.
     path: Vec<&'a str>,
-    place: Place<'a>,
+    cursor: CursorContext<'a>,
     /// The option prefix when the value at the cursor is attached to its option, such as `--context=`.
-    before: String,
+    value_prefix: String,
     typed: String,
     /// Ids of the options given so far.
     options: BTreeSet<String>,
     /// Positional arguments of the innermost subcommand.
     values: Vec<String>,
     /// Set after `--`, and within trailing arguments such as a container's command.
-    only_values: bool,
+    positional_only: bool,
     host: Option<String>,
     context: Option<String>,
 }
 
-impl<'a> Line<'a> {
+impl<'a> PartialCommandLine<'a> {
     /// Parses the arguments after the program name. The last one is the partial argument at the cursor.
-    pub(super) fn read(command: &'a Command, words: &[String]) -> Self {
+    pub(super) fn parse(command: &'a Command, words: &[String]) -> Self {
         let mut line = Self {
             command,
             path: Vec::new(),
-            place: Place::Word,
-            before: String::new(),
+            cursor: CursorContext::Argument,
+            value_prefix: String::new(),
             typed: String::new(),
             options: BTreeSet::new(),
             values: Vec::new(),
-            only_values: false,
+            positional_only: false,
             host: None,
             context: None,
         };
@@ -54,49 +54,49 @@ impl<'a> Line<'a> {
             return line;
         };
         for word in complete {
-            line.take(word);
+            line.consume(word);
         }
-        line.stop_at(last);
+        line.consume_partial(last);
         line
     }
 
     /// Consumes a complete argument.
-    fn take(&mut self, word: &str) {
-        if let Place::Value(option) = self.place {
-            self.place = Place::Word;
-            self.give(option, word);
-        } else if !self.only_values && word == "--" {
-            self.only_values = true;
-        } else if !self.only_values && word.starts_with("--") {
-            self.take_long(word);
-        } else if !self.only_values && word.starts_with('-') && word != "-" {
-            self.take_short(word);
-        } else if let Some(verb) = self.verb(word) {
-            self.command = verb;
-            self.path.push(verb.get_name());
+    fn consume(&mut self, word: &str) {
+        if let CursorContext::OptionValue(option) = self.cursor {
+            self.cursor = CursorContext::Argument;
+            self.record_option_value(option, word);
+        } else if !self.positional_only && word == "--" {
+            self.positional_only = true;
+        } else if !self.positional_only && word.starts_with("--") {
+            self.consume_long(word);
+        } else if !self.positional_only && word.starts_with('-') && word != "-" {
+            self.consume_short(word);
+        } else if let Some(subcommand) = self.subcommand(word) {
+            self.command = subcommand;
+            self.path.push(subcommand.get_name());
             self.values.clear();
         } else {
             self.values.push(word.to_owned());
-            let belongs_to_others = self.by_place().is_some_and(Arg::is_trailing_var_arg_set);
-            self.only_values |= belongs_to_others;
+            let is_trailing = self.next_positional().is_some_and(Arg::is_trailing_var_arg_set);
+            self.positional_only |= is_trailing;
         }
     }
 
-    fn take_long(&mut self, word: &str) {
+    fn consume_long(&mut self, word: &str) {
         let (name, value) = word.split_once('=').map_or((word, None), |(n, v)| (n, Some(v)));
-        let Some(option) = self.long(name) else {
+        let Some(option) = self.find_long_option(name) else {
             return;
         };
         self.options.insert(option.get_id().to_string());
         match value {
-            Some(value) => self.give(option, value),
-            None if takes_next(option) => self.place = Place::Value(option),
+            Some(value) => self.record_option_value(option, value),
+            None if takes_next(option) => self.cursor = CursorContext::OptionValue(option),
             None => {}
         }
     }
 
     /// Consumes a group of short options. The last may have a value, either attached or in the next argument.
-    fn take_short(&mut self, word: &str) {
+    fn consume_short(&mut self, word: &str) {
         let mut letters = word.chars().skip(1);
         while let Some(letter) = letters.next() {
             let has = |arg: &&Arg| arg.get_short() == Some(letter);
@@ -108,13 +108,13 @@ impl<'a> Line<'a> {
                 continue;
             }
             if letters.next().is_none() {
-                self.place = Place::Value(option);
+                self.cursor = CursorContext::OptionValue(option);
             }
             return;
         }
     }
 
-    fn give(&mut self, option: &Arg, value: &str) {
+    fn record_option_value(&mut self, option: &Arg, value: &str) {
         match option.get_id().as_str() {
             "context" => self.context = Some(value.to_owned()),
             // After a subcommand, `--host` is an `/etc/hosts` entry and not the manager's address.
@@ -124,33 +124,33 @@ impl<'a> Line<'a> {
     }
 
     /// Consumes the partial argument at the cursor.
-    fn stop_at(&mut self, word: &str) {
+    fn consume_partial(&mut self, word: &str) {
         word.clone_into(&mut self.typed);
         let option = word.split_once('=').filter(|_| word.starts_with("--"));
-        if matches!(self.place, Place::Value(_)) || self.only_values {
+        if matches!(self.cursor, CursorContext::OptionValue(_)) || self.positional_only {
             return;
         }
         let Some((name, value)) = option else {
             return;
         };
-        if let Some(option) = self.long(name).filter(|option| takes_value(option)) {
-            self.place = Place::Value(option);
-            self.before = format!("{name}=");
+        if let Some(option) = self.find_long_option(name).filter(|option| takes_value(option)) {
+            self.cursor = CursorContext::OptionValue(option);
+            self.value_prefix = format!("{name}=");
             value.clone_into(&mut self.typed);
         }
     }
 
-    fn verb(&self, word: &str) -> Option<&'a Command> {
-        if self.only_values {
+    fn subcommand(&self, word: &str) -> Option<&'a Command> {
+        if self.positional_only {
             return None;
         }
-        let verbs = self.command.get_subcommands();
+        let subcommands = self.command.get_subcommands();
         let mut named =
-            verbs.filter(|verb| verb.get_name() == word || verb.get_all_aliases().any(|a| a == word));
+            subcommands.filter(|subcommand| subcommand.get_name() == word || subcommand.get_all_aliases().any(|a| a == word));
         named.next()
     }
 
-    fn long(&self, name: &str) -> Option<&'a Arg> {
+    fn find_long_option(&self, name: &str) -> Option<&'a Arg> {
         let name = name.strip_prefix("--")?;
         self.command
             .get_arguments()
@@ -158,7 +158,7 @@ impl<'a> Line<'a> {
     }
 
     /// Returns the positional argument that the next value belongs to.
-    fn by_place(&self) -> Option<&'a Arg> {
+    fn next_positional(&self) -> Option<&'a Arg> {
         let args: Vec<&Arg> = self.command.get_positionals().collect();
         let repeated = args.last().filter(|last| takes_many(last));
         args.get(self.values.len()).or(repeated).copied()
@@ -166,28 +166,28 @@ impl<'a> Line<'a> {
 
     /// Returns the option or positional argument that takes the value at the cursor.
     fn arg(&self) -> Option<&'a Arg> {
-        match self.place {
-            Place::Value(option) => Some(option),
-            Place::Word if self.is_option() => None,
-            Place::Word => self.by_place(),
+        match self.cursor {
+            CursorContext::OptionValue(option) => Some(option),
+            CursorContext::Argument if self.is_option() => None,
+            CursorContext::Argument => self.next_positional(),
         }
     }
 
     fn is_option(&self) -> bool {
-        !self.only_values && self.typed.starts_with('-')
+        !self.positional_only && self.typed.starts_with('-')
     }
 
-    /// Returns the source of any candidates in addition to those from [`Line::offers`].
-    pub(super) fn want(&self) -> Want {
+    /// Returns the source of any candidates in addition to those from [`PartialCommandLine::static_candidates`].
+    pub(super) fn value_source(&self) -> ValueSource {
         // Only `stack` subcommands use this value. Their first positional argument is the stack name.
         let stack = self.values.first().map(String::as_str);
         self.arg()
-            .map_or(Want::Nothing, |arg| wants::of(&self.path, arg, stack))
+            .map_or(ValueSource::None, |arg| wants::for_arg(&self.path, arg, stack))
     }
 
     /// Returns the option prefix of the value at the cursor, such as `--context=`, or an empty string.
-    pub(super) fn before(&self) -> &str {
-        &self.before
+    pub(super) fn value_prefix(&self) -> &str {
+        &self.value_prefix
     }
 
     /// Returns the partial text at the cursor, without the option prefix.
@@ -197,10 +197,10 @@ impl<'a> Line<'a> {
 
     /// Returns whether `name` has already been given for the repeatable positional argument.
     pub(super) fn is_given(&self, name: &str) -> bool {
-        let own = matches!(self.place, Place::Word);
-        let is_it = |value: &String| value == name || value.split_once('=').is_some_and(|(n, _)| n == name);
+        let is_positional = matches!(self.cursor, CursorContext::Argument);
+        let matches_name = |value: &String| value == name || value.split_once('=').is_some_and(|(n, _)| n == name);
         let first = self.command.get_positionals().count().saturating_sub(1);
-        own && self.values.iter().skip(first).any(is_it)
+        is_positional && self.values.iter().skip(first).any(matches_name)
     }
 
     /// Returns the value of the global `--host` option.
@@ -214,57 +214,57 @@ impl<'a> Line<'a> {
     }
 
     /// Returns the subcommands, options and enumerated values that start with the typed text.
-    pub(super) fn offers(&self) -> Vec<Candidate> {
-        if matches!(self.place, Place::Word) && self.is_option() {
+    pub(super) fn static_candidates(&self) -> Vec<Candidate> {
+        if matches!(self.cursor, CursorContext::Argument) && self.is_option() {
             return self.options();
         }
-        let mut found = self.listed_values();
-        if matches!(self.place, Place::Word) && !self.only_values {
-            found.extend(self.verbs());
+        let mut candidates = self.possible_values();
+        if matches!(self.cursor, CursorContext::Argument) && !self.positional_only {
+            candidates.extend(self.subcommands());
         }
-        found
+        candidates
     }
 
-    fn verbs(&self) -> impl Iterator<Item = Candidate> {
-        let shown = self.command.get_subcommands().filter(|verb| !verb.is_hide_set());
-        let fits = shown.filter(|verb| verb.get_name().starts_with(&self.typed));
-        fits.map(|verb| Candidate {
-            word: verb.get_name().to_owned(),
-            about: verb.get_about().map(ToString::to_string).unwrap_or_default(),
+    fn subcommands(&self) -> impl Iterator<Item = Candidate> {
+        let visible = self.command.get_subcommands().filter(|subcommand| !subcommand.is_hide_set());
+        let matching = visible.filter(|subcommand| subcommand.get_name().starts_with(&self.typed));
+        matching.map(|subcommand| Candidate {
+            word: subcommand.get_name().to_owned(),
+            description: subcommand.get_about().map(ToString::to_string).unwrap_or_default(),
         })
     }
 
     /// Returns the matching options that are repeatable or have not been given yet.
     fn options(&self) -> Vec<Candidate> {
-        let again = |arg: &Arg| matches!(arg.get_action(), ArgAction::Append | ArgAction::Count);
-        let open = |arg: &&Arg| {
+        let is_repeatable = |arg: &Arg| matches!(arg.get_action(), ArgAction::Append | ArgAction::Count);
+        let is_available = |arg: &&Arg| {
             !arg.is_positional()
                 && !arg.is_hide_set()
-                && (again(arg) || !self.options.contains(arg.get_id().as_str()))
+                && (is_repeatable(arg) || !self.options.contains(arg.get_id().as_str()))
         };
-        let mut found = Vec::new();
-        for arg in self.command.get_arguments().filter(open) {
-            let about = arg.get_help().map(ToString::to_string).unwrap_or_default();
-            let long = arg.get_long().map(|name| format!("--{name}"));
+        let mut candidates = Vec::new();
+        for arg in self.command.get_arguments().filter(is_available) {
+            let description = arg.get_help().map(ToString::to_string).unwrap_or_default();
+            let find_long_option = arg.get_long().map(|name| format!("--{name}"));
             let short = arg.get_short().map(|letter| format!("-{letter}"));
-            for word in [long, short].into_iter().flatten() {
-                let about = about.clone();
-                found.push(Candidate { word, about });
+            for word in [find_long_option, short].into_iter().flatten() {
+                let description = description.clone();
+                candidates.push(Candidate { word, description });
             }
         }
-        found.retain(|candidate| candidate.word.starts_with(&self.typed));
-        found
+        candidates.retain(|candidate| candidate.word.starts_with(&self.typed));
+        candidates
     }
 
     /// Returns the matching possible values that clap defines for the argument.
-    fn listed_values(&self) -> Vec<Candidate> {
+    fn possible_values(&self) -> Vec<Candidate> {
         let listed = self.arg().map(Arg::get_possible_values).unwrap_or_default();
-        let fits = listed
+        let matching = listed
             .iter()
             .filter(|value| !value.is_hide_set() && value.get_name().starts_with(&self.typed));
-        let candidate = fits.map(|value| Candidate {
-            word: format!("{}{}", self.before, value.get_name()),
-            about: value.get_help().map(ToString::to_string).unwrap_or_default(),
+        let candidate = matching.map(|value| Candidate {
+            word: format!("{}{}", self.value_prefix, value.get_name()),
+            description: value.get_help().map(ToString::to_string).unwrap_or_default(),
         });
         candidate.collect()
     }

@@ -4,46 +4,46 @@ use std::path::Path;
 use std::time::Duration;
 
 use clap::CommandFactory as _;
-use shoal_proto::identity::{AcceptLimits, Folder, LiveCredentials, PrivateKey, accept};
+use shoal_proto::identity::{AcceptLimits, IdentityDir, LiveCredentials, PrivateKey, accept};
 use tokio::net::TcpListener;
 use tonic::transport::Server;
 
-use super::manager_test::Manager;
-use super::{Patience, Surroundings, answer};
+use super::manager_test::FakeManager;
+use super::{CompletionTimeouts, CompletionEnv, complete};
 use crate::cli::Cli;
-use crate::client::house_test::{DAY_MS, House, manager, operator};
+use crate::client::house_test::{DAY_MS, TestCa, manager, operator};
 use crate::clock;
-use crate::context::Contexts;
+use crate::context::ContextStore;
 
 /// Timeouts that no test reaches.
-const LONG: Patience = Patience {
+const LONG_TIMEOUTS: CompletionTimeouts = CompletionTimeouts {
     connect: Duration::from_secs(60),
-    all: Duration::from_secs(60),
+    total: Duration::from_secs(60),
 };
 
-/// Returns an environment with its contexts in `folder` and `host` as the default manager socket.
-fn workstation(folder: &Path, host: Option<&Path>) -> Surroundings {
-    Surroundings {
-        contexts: Some(Contexts::in_dir(folder)),
+/// Returns an environment with its contexts in `dir` and `host` as the default manager socket.
+fn workstation(dir: &Path, host: Option<&Path>) -> CompletionEnv {
+    CompletionEnv {
+        contexts: Some(ContextStore::in_dir(dir)),
         host: host.map(|socket| format!("unix://{}", socket.display())),
-        patience: LONG,
+        timeouts: LONG_TIMEOUTS,
     }
 }
 
 /// Returns the candidates for a command line, without their descriptions.
-async fn offered(around: &Surroundings, line: &[&str]) -> Vec<String> {
+async fn candidates(env: &CompletionEnv, line: &[&str]) -> Vec<String> {
     let words: Vec<String> = line.iter().map(|word| (*word).to_owned()).collect();
-    let answer = answer(Cli::command(), &words, around).await;
+    let answer = complete(Cli::command(), &words, env).await;
     let word = |line: &str| line.split('\t').next().unwrap_or_default().to_owned();
     answer.lines().map(word).collect()
 }
 
 #[tokio::test]
-async fn each_argument_takes_names_of_its_own_kind() {
-    let folder = tempfile::tempdir().unwrap();
-    let socket = folder.path().join("sock");
-    Manager::Full.listen(&socket);
-    let here = workstation(folder.path(), Some(&socket));
+async fn each_argument_completes_the_right_object_type() {
+    let dir = tempfile::tempdir().unwrap();
+    let socket = dir.path().join("sock");
+    FakeManager::Populated.listen(&socket);
+    let env = workstation(dir.path(), Some(&socket));
     let services: &[&str] = &["shop_api", "shop_web", "web"];
     let nodes: &[&str] = &["h1", "h2"];
     let cases: &[(&[&str], &[&str])] = &[
@@ -106,58 +106,58 @@ async fn each_argument_takes_names_of_its_own_kind() {
         // If no name matches, completion falls back to short ids.
         (&["why", "yy"], &["yyyyyyyyyyyy"]),
     ];
-    for (line, wanted) in cases {
-        assert_eq!(offered(&here, line).await, *wanted, "{line:?}");
+    for (line, expected) in cases {
+        assert_eq!(candidates(&env, line).await, *expected, "{line:?}");
     }
 }
 
 #[tokio::test]
-async fn a_few_words_stand_beside_a_name() {
-    let folder = tempfile::tempdir().unwrap();
-    let socket = folder.path().join("sock");
-    Manager::Full.listen(&socket);
-    let here = workstation(folder.path(), Some(&socket));
+async fn candidates_have_a_description() {
+    let dir = tempfile::tempdir().unwrap();
+    let socket = dir.path().join("sock");
+    FakeManager::Populated.listen(&socket);
+    let env = workstation(dir.path(), Some(&socket));
     let words = ["service", "inspect", "web"].map(str::to_owned);
-    let said = answer(Cli::command(), &words, &here).await;
-    assert_eq!(said, "web\t2/3 nginx:1.27\n");
+    let output = complete(Cli::command(), &words, &env).await;
+    assert_eq!(output, "web\t2/3 nginx:1.27\n");
 }
 
 #[tokio::test]
-async fn a_manager_that_never_answers_is_given_up() {
-    let folder = tempfile::tempdir().unwrap();
-    let socket = folder.path().join("sock");
+async fn times_out_on_an_unresponsive_manager() {
+    let dir = tempfile::tempdir().unwrap();
+    let socket = dir.path().join("sock");
     // The connection stays open, so only the completion timeout can end the call.
-    Manager::Silent.listen(&socket);
-    let soon = Duration::from_millis(50);
-    let here = Surroundings {
-        patience: Patience {
-            connect: soon,
-            all: soon,
+    FakeManager::Unresponsive.listen(&socket);
+    let short_timeout = Duration::from_millis(50);
+    let env = CompletionEnv {
+        timeouts: CompletionTimeouts {
+            connect: short_timeout,
+            total: short_timeout,
         },
-        ..workstation(folder.path(), Some(&socket))
+        ..workstation(dir.path(), Some(&socket))
     };
-    assert!(offered(&here, &["service", "inspect", ""]).await.is_empty());
+    assert!(candidates(&env, &["service", "inspect", ""]).await.is_empty());
 }
 
 #[tokio::test]
-async fn without_a_manager_commands_and_options_are_offered_all_the_same() {
-    let folder = tempfile::tempdir().unwrap();
-    let gone = folder.path().join("gone");
-    let here = workstation(folder.path(), Some(&gone));
-    assert!(offered(&here, &["why", ""]).await.is_empty());
-    assert_eq!(offered(&here, &["why", "--k"]).await, ["--kind"]);
+async fn completes_options_without_a_manager() {
+    let dir = tempfile::tempdir().unwrap();
+    let missing = dir.path().join("gone");
+    let env = workstation(dir.path(), Some(&missing));
+    assert!(candidates(&env, &["why", ""]).await.is_empty());
+    assert_eq!(candidates(&env, &["why", "--k"]).await, ["--kind"]);
     // An unknown context gives no candidates and no error.
     let line = ["--context", "gone", "service", "inspect", ""];
-    assert!(offered(&here, &line).await.is_empty());
+    assert!(candidates(&env, &line).await.is_empty());
 }
 
 /// Starts a fake manager with one service, and saves a context for it under `name`.
-async fn context(folder: &Path, name: &str, service: &'static str) {
-    let house = House::new();
+async fn context(dir: &Path, name: &str, service: &'static str) {
+    let fixture = TestCa::new();
     let now = clock::now().as_ms();
     let issue = |subject| {
         let key = PrivateKey::generate().unwrap();
-        house.issue(subject, key, now - 60 * DAY_MS, now + 30 * DAY_MS)
+        fixture.issue(subject, key, now - 60 * DAY_MS, now + 30 * DAY_MS)
     };
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
@@ -169,21 +169,21 @@ async fn context(folder: &Path, name: &str, service: &'static str) {
         std::sync::Arc::new(drop),
         std::future::pending(),
     );
-    let serving = Server::builder().add_service(Manager::Holds(service));
+    let serving = Server::builder().add_service(FakeManager::OneService(service));
     tokio::spawn(serving.serve_with_incoming(incoming));
-    let context = Folder::new(folder.join("contexts").join(name));
-    std::fs::create_dir_all(folder.join("contexts")).unwrap();
-    context
+    let context_dir = IdentityDir::new(dir.join("contexts").join(name));
+    std::fs::create_dir_all(dir.join("contexts")).unwrap();
+    context_dir
         .write_identity(&issue(operator()), None, &[address])
         .unwrap();
 }
 
 #[tokio::test]
-async fn the_line_says_which_cluster_is_asked() {
-    let folder = tempfile::tempdir().unwrap();
-    context(folder.path(), "prod", "billing").await;
-    context(folder.path(), "staging", "canary").await;
-    let here = workstation(folder.path(), None);
+async fn command_line_selects_the_cluster() {
+    let dir = tempfile::tempdir().unwrap();
+    context(dir.path(), "prod", "billing").await;
+    context(dir.path(), "staging", "canary").await;
+    let env = workstation(dir.path(), None);
     let billing: &[&str] = &["billing"];
     let cases: &[(&[&str], &[&str])] = &[
         (&["--context", "prod", "service", "ps", ""], billing),
@@ -195,45 +195,45 @@ async fn the_line_says_which_cluster_is_asked() {
         (&["context", "use", "s"], &["staging"]),
         (&["context", "rm", "prod", ""], &["staging"]),
     ];
-    for (line, wanted) in cases {
-        assert_eq!(offered(&here, line).await, *wanted, "{line:?}");
+    for (line, expected) in cases {
+        assert_eq!(candidates(&env, line).await, *expected, "{line:?}");
     }
     // `--host` on the command line takes precedence over the environment.
-    let socket = folder.path().join("sock");
-    Manager::Holds("local").listen(&socket);
+    let socket = dir.path().join("sock");
+    FakeManager::OneService("local").listen(&socket);
     let host = format!("unix://{}", socket.display());
-    let elsewhere = workstation(folder.path(), Some(&folder.path().join("gone")));
+    let other_env = workstation(dir.path(), Some(&dir.path().join("gone")));
     let line = ["--host", &host, "service", "ps", ""];
-    assert_eq!(offered(&elsewhere, &line).await, ["local"]);
+    assert_eq!(candidates(&other_env, &line).await, ["local"]);
     // After a subcommand, the `--host` options add `/etc/hosts` entries and do not select a manager.
     let line = ["service", "update", "--host-add", "a:10.0.0.1", ""];
     assert_eq!(
-        offered(&workstation(folder.path(), Some(&socket)), &line).await,
+        candidates(&workstation(dir.path(), Some(&socket)), &line).await,
         ["local"]
     );
 }
 
 #[tokio::test]
-async fn looking_leaves_the_context_as_it_is() {
-    let folder = tempfile::tempdir().unwrap();
+async fn completion_does_not_modify_the_context() {
+    let dir = tempfile::tempdir().unwrap();
     // The certificate is past half its lifetime, so any other command would renew it.
-    context(folder.path(), "prod", "billing").await;
-    let kept = |name: &str| {
-        let file = folder.path().join("contexts/prod").join(name);
+    context(dir.path(), "prod", "billing").await;
+    let read_file = |name: &str| {
+        let file = dir.path().join("contexts/prod").join(name);
         std::fs::read(file).unwrap_or_default()
     };
     let files = || -> Vec<String> {
-        let entries = std::fs::read_dir(folder.path().join("contexts/prod")).unwrap();
+        let entries = std::fs::read_dir(dir.path().join("contexts/prod")).unwrap();
         let name =
             |entry: std::io::Result<std::fs::DirEntry>| entry.unwrap().file_name().into_string().unwrap();
         let mut files: Vec<String> = entries.map(name).collect();
         files.sort();
         files
     };
-    let all = || -> Vec<(String, Vec<u8>)> { files().into_iter().map(|f| (f.clone(), kept(&f))).collect() };
-    let before = all();
-    let here = workstation(folder.path(), None);
+    let snapshot = || -> Vec<(String, Vec<u8>)> { files().into_iter().map(|f| (f.clone(), read_file(&f))).collect() };
+    let before = snapshot();
+    let env = workstation(dir.path(), None);
     let line = ["--context", "prod", "service", "ps", ""];
-    assert_eq!(offered(&here, &line).await, ["billing"]);
-    assert_eq!(all(), before);
+    assert_eq!(candidates(&env, &line).await, ["billing"]);
+    assert_eq!(snapshot(), before);
 }

@@ -17,17 +17,17 @@ use tonic_prost::ProstCodec;
 
 /// The behaviour of the fake manager.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Manager {
+pub(crate) enum FakeManager {
     /// Serves a stack `shop` with two services, a standalone service `web`, three tasks, two nodes, and one
     /// object of every other type.
-    Full,
+    Populated,
     /// Serves one service with this name.
-    Holds(&'static str),
+    OneService(&'static str),
     /// Accepts requests and never responds.
-    Silent,
+    Unresponsive,
 }
 
-impl Manager {
+impl FakeManager {
     /// Serves on a Unix socket until the runtime shuts down.
     pub(crate) fn listen(self, socket: &Path) {
         let listener = UnixListener::bind(socket).expect("the socket is free");
@@ -36,11 +36,11 @@ impl Manager {
     }
 }
 
-impl NamedService for Manager {
+impl NamedService for FakeManager {
     const NAME: &'static str = "shoal.v1.Control";
 }
 
-impl tower::Service<http::Request<Body>> for Manager {
+impl tower::Service<http::Request<Body>> for FakeManager {
     type Response = http::Response<Body>;
     type Error = Infallible;
     type Future = BoxFuture<'static, Result<Self::Response, Self::Error>>;
@@ -53,25 +53,25 @@ impl tower::Service<http::Request<Body>> for Manager {
         let manager = *self;
         Box::pin(async move {
             match manager {
-                Self::Full => Ok(full(request).await),
-                Self::Holds(name) => {
+                Self::Populated => Ok(serve_populated(request).await),
+                Self::OneService(name) => {
                     let services = vec![service("s", name)];
-                    Ok(answer(request, wire::ListServicesResponse { services, index: 1 }).await)
+                    Ok(respond(request, wire::ListServicesResponse { services, index: 1 }).await)
                 }
-                Self::Silent => std::future::pending().await,
+                Self::Unresponsive => std::future::pending().await,
             }
         })
     }
 }
 
-async fn full(request: http::Request<Body>) -> http::Response<Body> {
+async fn serve_populated(request: http::Request<Body>) -> http::Response<Body> {
     let method = request.uri().path().rsplit('/').next().unwrap_or_default();
     match method {
         "ListServices" => services(request).await,
-        "ListTasks" => answer(request, tasks()).await,
-        "ListNodes" => answer(request, nodes()).await,
-        "ListStacks" => answer(request, stacks()).await,
-        "ListNetworks" => answer(request, networks()).await,
+        "ListTasks" => respond(request, tasks()).await,
+        "ListNodes" => respond(request, nodes()).await,
+        "ListStacks" => respond(request, stacks()).await,
+        "ListNetworks" => respond(request, networks()).await,
         "ListSecrets" => {
             let (id, name) = (id("c"), "password".to_owned());
             let secret = wire::Secret {
@@ -80,7 +80,7 @@ async fn full(request: http::Request<Body>) -> http::Response<Body> {
                 ..wire::Secret::default()
             };
             let secrets = vec![secret];
-            answer(
+            respond(
                 request,
                 wire::ListSecretsResponse {
                     secrets,
@@ -98,7 +98,7 @@ async fn full(request: http::Request<Body>) -> http::Response<Body> {
                 ..wire::Config::default()
             };
             let configs = vec![config];
-            answer(
+            respond(
                 request,
                 wire::ListConfigsResponse {
                     configs,
@@ -115,7 +115,7 @@ async fn full(request: http::Request<Body>) -> http::Response<Body> {
                 updated_at_ms: 1,
             };
             let registries = vec![registry];
-            answer(request, wire::ListRegistriesResponse { registries }).await
+            respond(request, wire::ListRegistriesResponse { registries }).await
         }
         "ListVolumes" => {
             let volume = wire::VolumeRow {
@@ -124,25 +124,25 @@ async fn full(request: http::Request<Body>) -> http::Response<Body> {
                 ..wire::VolumeRow::default()
             };
             let volumes = vec![volume];
-            let found = wire::ListVolumesResponse {
+            let response = wire::ListVolumesResponse {
                 volumes,
                 ..wire::ListVolumesResponse::default()
             };
-            answer(request, found).await
+            respond(request, response).await
         }
         other => Status::unimplemented(other.to_owned()).into_http(),
     }
 }
 
 /// Returns a fixed response, ignoring the request's content.
-async fn answer<A>(request: http::Request<Body>, answer: A) -> http::Response<Body>
+async fn respond<A>(request: http::Request<Body>, response: A) -> http::Response<Body>
 where
     A: Message + Clone + Default + Send + Sync + 'static,
 {
     let codec: ProstCodec<A, wire::ListRequest> = ProstCodec::default();
     let fixed = tower::service_fn(move |_: Request<wire::ListRequest>| {
-        let answer = answer.clone();
-        async move { Ok::<_, Status>(Response::new(answer)) }
+        let response = response.clone();
+        async move { Ok::<_, Status>(Response::new(response)) }
     });
     Grpc::new(codec).unary(fixed, request).await
 }
@@ -150,8 +150,8 @@ where
 /// Handles `ListServices`, including the filter `stack=shop`.
 async fn services(request: http::Request<Body>) -> http::Response<Body> {
     let codec: ProstCodec<wire::ListServicesResponse, wire::ListRequest> = ProstCodec::default();
-    let listed = tower::service_fn(|asked: Request<wire::ListRequest>| async move {
-        let filters = &asked.get_ref().filters;
+    let handler = tower::service_fn(|list_request: Request<wire::ListRequest>| async move {
+        let filters = &list_request.get_ref().filters;
         let mut services = vec![
             service("a", "shop_web"),
             service("b", "shop_api"),
@@ -162,7 +162,7 @@ async fn services(request: http::Request<Body>) -> http::Response<Body> {
         }
         Ok::<_, Status>(Response::new(wire::ListServicesResponse { services, index: 1 }))
     });
-    Grpc::new(codec).unary(listed, request).await
+    Grpc::new(codec).unary(handler, request).await
 }
 
 /// Returns an id that has `letter` repeated twelve times as its short form.

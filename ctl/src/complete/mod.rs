@@ -29,40 +29,40 @@ use clap::Command;
 pub use script::Shell;
 use tokio::time::timeout;
 
-use self::line::Line;
-use self::wants::{Kind, Want};
-use crate::client::{Cluster, Freshness, Name, Named, Target};
-use crate::context::Contexts;
-use crate::render::table::natural;
+use self::line::PartialCommandLine;
+use self::wants::{NameSet, ValueSource};
+use crate::client::{ClusterClient, Freshness, ObjectName, NameQuery, ConnectTarget};
+use crate::context::ContextStore;
+use crate::render::table::natural_cmp;
 
 /// Timeouts for fetching names from a manager.
 #[derive(Debug, Clone, Copy)]
-pub struct Patience {
+pub struct CompletionTimeouts {
     /// Timeout for connecting.
     pub connect: Duration,
     /// Timeout for the whole lookup, including the connection.
-    pub all: Duration,
+    pub total: Duration,
 }
 
-impl Default for Patience {
+impl Default for CompletionTimeouts {
     /// The defaults are short, so that the shell does not appear to hang.
     fn default() -> Self {
         Self {
             connect: Duration::from_millis(300),
-            all: Duration::from_secs(1),
+            total: Duration::from_secs(1),
         }
     }
 }
 
 /// The settings that completion uses to reach a manager.
 #[derive(Debug, Clone)]
-pub struct Surroundings {
+pub struct CompletionEnv {
     /// The saved contexts, or `None` if the user has no home directory.
-    pub contexts: Option<Contexts>,
+    pub contexts: Option<ContextStore>,
     /// The value of `SHOAL_HOST`, used if the command line has no `--host`.
     pub host: Option<String>,
     /// Timeouts for the requests to the manager.
-    pub patience: Patience,
+    pub timeouts: CompletionTimeouts,
 }
 
 /// A completion candidate.
@@ -71,20 +71,20 @@ struct Candidate {
     /// The full text of the completed argument.
     word: String,
     /// A short description; may be empty.
-    about: String,
+    description: String,
 }
 
 /// An instruction to the shell that accompanies the candidates.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Manner {
+enum Directive {
     /// Append a space after the completed argument, as usual.
-    Plain,
+    None,
     /// Append no space, because the argument continues.
-    Open,
+    NoSpace,
     /// Use the shell's own file completion.
     Files,
     /// Use the shell's own directory completion.
-    Folders,
+    Directories,
 }
 
 /// Returns the output of `shoal __complete`.
@@ -94,42 +94,42 @@ enum Manner {
 ///
 /// The output has one line per candidate: `WORD` or `WORD<tab>DESCRIPTION`. A line that starts with a colon
 /// is a directive to the shell: `:files`, `:folders` or `:nospace`.
-pub async fn answer(command: Command, words: &[String], around: &Surroundings) -> String {
+pub async fn complete(command: Command, words: &[String], env: &CompletionEnv) -> String {
     let mut command = command;
     command.build();
-    let line = Line::read(&command, words);
-    let (mut found, mut manner) = (line.offers(), Manner::Plain);
-    match line.want() {
-        Want::Nothing => {}
-        Want::Files => manner = Manner::Files,
-        Want::Folders => manner = Manner::Folders,
-        Want::Live(kind) => {
-            if matches!(kind, Kind::Scales(_)) {
-                manner = Manner::Open;
+    let line = PartialCommandLine::parse(&command, words);
+    let (mut candidates, mut directive) = (line.static_candidates(), Directive::None);
+    match line.value_source() {
+        ValueSource::None => {}
+        ValueSource::Files => directive = Directive::Files,
+        ValueSource::Directories => directive = Directive::Directories,
+        ValueSource::Names(kind) => {
+            if matches!(kind, NameSet::ScaleSpecs(_)) {
+                directive = Directive::NoSpace;
             }
-            found.extend(live(&kind, &line, around).await);
+            candidates.extend(name_candidates(&kind, &line, env).await);
         }
     }
-    print(&found, manner)
+    render(&candidates, directive)
 }
 
-fn print(found: &[Candidate], manner: Manner) -> String {
-    let mut out = match manner {
-        Manner::Plain => String::new(),
-        Manner::Open => ":nospace\n".to_owned(),
-        Manner::Files => ":files\n".to_owned(),
-        Manner::Folders => ":folders\n".to_owned(),
+fn render(candidates: &[Candidate], directive: Directive) -> String {
+    let mut out = match directive {
+        Directive::None => String::new(),
+        Directive::NoSpace => ":nospace\n".to_owned(),
+        Directive::Files => ":files\n".to_owned(),
+        Directive::Directories => ":folders\n".to_owned(),
     };
-    for Candidate { word, about } in found {
+    for Candidate { word, description } in candidates {
         // Skip candidates that would break the line format or look like a directive.
         if word.contains(char::is_control) || word.starts_with(':') {
             continue;
         }
-        let about = about.lines().next().unwrap_or_default().replace('\t', " ");
+        let description = description.lines().next().unwrap_or_default().replace('\t', " ");
         out.push_str(word);
-        if !about.is_empty() {
+        if !description.is_empty() {
             out.push('\t');
-            out.push_str(&about);
+            out.push_str(&description);
         }
         out.push('\n');
     }
@@ -137,65 +137,65 @@ fn print(found: &[Candidate], manner: Manner) -> String {
 }
 
 /// Returns the object names that start with the typed text. Falls back to ids if no name matches.
-async fn live(kind: &Kind, line: &Line<'_>, around: &Surroundings) -> Vec<Candidate> {
-    let mut names = names(kind, line, around).await;
-    names.retain(|known| !line.is_given(&known.name) && !line.is_given(&known.id));
-    let candidate = |word: &str, about: String| Candidate {
-        word: format!("{}{word}{}", line.before(), kind.after()),
-        about,
+async fn name_candidates(kind: &NameSet, line: &PartialCommandLine<'_>, env: &CompletionEnv) -> Vec<Candidate> {
+    let mut names = names(kind, line, env).await;
+    names.retain(|entry| !line.is_given(&entry.name) && !line.is_given(&entry.id));
+    let candidate = |word: &str, description: String| Candidate {
+        word: format!("{}{word}{}", line.value_prefix(), kind.suffix()),
+        description,
     };
-    let fits = |word: &str| !word.is_empty() && word.starts_with(line.typed());
-    let by_name = names.iter().filter(|known| fits(&known.name));
-    let mut found: Vec<Candidate> = by_name
-        .map(|known| candidate(&known.name, known.about.clone()))
+    let has_prefix = |word: &str| !word.is_empty() && word.starts_with(line.typed());
+    let by_name = names.iter().filter(|entry| has_prefix(&entry.name));
+    let mut candidates: Vec<Candidate> = by_name
+        .map(|entry| candidate(&entry.name, entry.description.clone()))
         .collect();
-    if found.is_empty() && !line.typed().is_empty() {
-        let by_id = names.iter().filter(|known| fits(&known.id));
-        let about = |known: &Name| format!("{} {}", known.name, known.about);
-        found.extend(by_id.map(|known| candidate(&known.id, about(known))));
+    if candidates.is_empty() && !line.typed().is_empty() {
+        let by_id = names.iter().filter(|entry| has_prefix(&entry.id));
+        let description = |entry: &ObjectName| format!("{} {}", entry.name, entry.description);
+        candidates.extend(by_id.map(|entry| candidate(&entry.id, description(entry))));
     }
-    found.sort_by(|a, b| natural(&a.word, &b.word));
-    found.dedup_by(|a, b| a.word == b.word);
-    found
+    candidates.sort_by(|a, b| natural_cmp(&a.word, &b.word));
+    candidates.dedup_by(|a, b| a.word == b.word);
+    candidates
 }
 
-async fn names(kind: &Kind, line: &Line<'_>, around: &Surroundings) -> Vec<Name> {
-    let wanted = kind.named();
-    if wanted.is_empty() {
-        return context_names(around.contexts.as_ref());
+async fn names(kind: &NameSet, line: &PartialCommandLine<'_>, env: &CompletionEnv) -> Vec<ObjectName> {
+    let kinds = kind.object_types();
+    if kinds.is_empty() {
+        return context_names(env.contexts.as_ref());
     }
-    let mut found = Vec::new();
+    let mut fetched = Vec::new();
     // On timeout, use the names received so far.
-    let asked = ask(&wanted, line, around, &mut found);
-    timeout(around.patience.all, asked).await.ok();
-    found
+    let fetch = fetch_names(&kinds, line, env, &mut fetched);
+    timeout(env.timeouts.total, fetch).await.ok();
+    fetched
 }
 
 /// Connects to a manager and appends its object names to `found`. Errors are ignored, because completion
 /// cannot display them.
-async fn ask(wanted: &[Named], line: &Line<'_>, around: &Surroundings, found: &mut Vec<Name>) -> Option<()> {
-    let host = line.host().or(around.host.as_deref());
-    let target = match &around.contexts {
-        Some(contexts) => Target::find_in(contexts, host, line.context()).ok()?,
-        None => Target::Socket(PathBuf::from(host?.strip_prefix("unix://")?)),
+async fn fetch_names(kinds: &[NameQuery], line: &PartialCommandLine<'_>, env: &CompletionEnv, fetched: &mut Vec<ObjectName>) -> Option<()> {
+    let host = line.host().or(env.host.as_deref());
+    let target = match &env.contexts {
+        Some(contexts) => ConnectTarget::find_in(contexts, host, line.context()).ok()?,
+        None => ConnectTarget::Socket(PathBuf::from(host?.strip_prefix("unix://")?)),
     };
-    let reached = Cluster::connect(target, Freshness::Glimpse);
-    let mut cluster = timeout(around.patience.connect, reached).await.ok()?.ok()?;
-    for of in wanted {
-        found.extend(cluster.names(of).await.unwrap_or_default());
+    let connecting = ClusterClient::connect(target, Freshness::BestEffort);
+    let mut cluster = timeout(env.timeouts.connect, connecting).await.ok()?.ok()?;
+    for kind in kinds {
+        fetched.extend(cluster.names(kind).await.unwrap_or_default());
     }
     Some(())
 }
 
-fn context_names(contexts: Option<&Contexts>) -> Vec<Name> {
+fn context_names(contexts: Option<&ContextStore>) -> Vec<ObjectName> {
     let Some(contexts) = contexts else {
         return Vec::new();
     };
     let current = contexts.current();
     let name = |name: String| {
         let is_current = current.as_deref() == Some(name.as_str());
-        Name {
-            about: if is_current { "current" } else { "" }.to_owned(),
+        ObjectName {
+            description: if is_current { "current" } else { "" }.to_owned(),
             id: String::new(),
             name,
         }

@@ -3,51 +3,51 @@
 
 use clap::{Arg, ValueHint};
 
-use crate::client::Named;
+use crate::client::NameQuery;
 
 /// The source of an argument's candidates, in addition to the possible values that clap defines.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Want {
+pub(super) enum ValueSource {
     /// No further candidates.
-    Nothing,
+    None,
     /// File paths.
     Files,
     /// Directory paths.
-    Folders,
+    Directories,
     /// Names of cluster objects or contexts.
-    Live(Kind),
+    Names(NameSet),
 }
 
 /// The set of names that an argument accepts.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(super) enum NameSet {
     /// Locally saved contexts.
     Contexts,
     /// Cluster objects of one type.
-    One(Named),
+    Objects(NameQuery),
     /// Services in the form `NAME=REPLICAS`.
-    Scales(Named),
+    ScaleSpecs(NameQuery),
     /// Services and tasks.
     ServicesAndTasks,
     /// Services, nodes and tasks.
     All,
 }
 
-impl Kind {
+impl NameSet {
     /// Returns the object types to fetch from the cluster. Empty for contexts, which are local.
-    pub(super) fn named(&self) -> Vec<Named> {
+    pub(super) fn object_types(&self) -> Vec<NameQuery> {
         match self {
             Self::Contexts => Vec::new(),
-            Self::One(named) | Self::Scales(named) => vec![named.clone()],
-            Self::ServicesAndTasks => vec![Named::Services, Named::Tasks],
-            Self::All => vec![Named::Services, Named::Nodes, Named::Tasks],
+            Self::Objects(object_types) | Self::ScaleSpecs(object_types) => vec![object_types.clone()],
+            Self::ServicesAndTasks => vec![NameQuery::Services, NameQuery::Tasks],
+            Self::All => vec![NameQuery::Services, NameQuery::Nodes, NameQuery::Tasks],
         }
     }
 
     /// Returns the text to append to each completed name.
-    pub(super) const fn after(&self) -> &'static str {
+    pub(super) const fn suffix(&self) -> &'static str {
         match self {
-            Self::Scales(_) => "=",
+            Self::ScaleSpecs(_) => "=",
             _ => "",
         }
     }
@@ -55,62 +55,62 @@ impl Kind {
 
 /// Returns the source of candidates for `arg` of the subcommand at `path`. `stack` is the stack name that
 /// precedes the argument on the command line, if any.
-pub(super) fn of(path: &[&str], arg: &Arg, stack: Option<&str>) -> Want {
+pub(super) fn for_arg(path: &[&str], arg: &Arg, stack: Option<&str>) -> ValueSource {
     match arg.get_value_hint() {
-        ValueHint::AnyPath | ValueHint::FilePath => return Want::Files,
-        ValueHint::DirPath => return Want::Folders,
+        ValueHint::AnyPath | ValueHint::FilePath => return ValueSource::Files,
+        ValueHint::DirPath => return ValueSource::Directories,
         _ => {}
     }
     let noun = path.first().copied().unwrap_or_default();
     let verb = path.get(1).copied().unwrap_or_default();
     let id = arg.get_id().as_str();
     if id == "context" {
-        return Want::Live(Kind::Contexts);
+        return ValueSource::Names(NameSet::Contexts);
     }
     match noun {
-        "context" if ["use", "rm"].contains(&verb) => Want::Live(Kind::Contexts),
-        "service" => of_service(verb, id),
-        "stack" => of_stack(verb, id, stack),
-        "node" if ["node", "nodes", "names"].contains(&id) => one(Named::Nodes),
-        "simulate" if ["kill", "drain"].contains(&id) => one(Named::Nodes),
-        "exec" if id == "task" => Want::Live(Kind::ServicesAndTasks),
-        "why" | "top" if id == "wanted" => Want::Live(Kind::All),
-        "run" => of_service("create", id),
-        "network" if id == "names" => one(Named::Networks),
-        "secret" if id == "names" => one(Named::Secrets),
-        "config" if id == "names" => one(Named::Configs),
-        "volume" if id == "volumes" || id == "volume" => one(Named::Volumes),
-        "volume" if id == "node" => one(Named::Nodes),
-        "registry" if id == "registry" => one(Named::Registries),
-        _ => Want::Nothing,
+        "context" if ["use", "rm"].contains(&verb) => ValueSource::Names(NameSet::Contexts),
+        "service" => for_service_arg(verb, id),
+        "stack" => for_stack_arg(verb, id, stack),
+        "node" if ["node", "nodes", "names"].contains(&id) => names_of(NameQuery::Nodes),
+        "simulate" if ["kill", "drain"].contains(&id) => names_of(NameQuery::Nodes),
+        "exec" if id == "task" => ValueSource::Names(NameSet::ServicesAndTasks),
+        "why" | "top" if id == "wanted" => ValueSource::Names(NameSet::All),
+        "run" => for_service_arg("create", id),
+        "network" if id == "names" => names_of(NameQuery::Networks),
+        "secret" if id == "names" => names_of(NameQuery::Secrets),
+        "config" if id == "names" => names_of(NameQuery::Configs),
+        "volume" if id == "volumes" || id == "volume" => names_of(NameQuery::Volumes),
+        "volume" if id == "node" => names_of(NameQuery::Nodes),
+        "registry" if id == "registry" => names_of(NameQuery::Registries),
+        _ => ValueSource::None,
     }
 }
 
-fn of_service(verb: &str, id: &str) -> Want {
+fn for_service_arg(verb: &str, id: &str) -> ValueSource {
     match id {
-        "service" if verb == "logs" => Want::Live(Kind::ServicesAndTasks),
-        "service" | "services" => one(Named::Services),
-        "scales" => Want::Live(Kind::Scales(Named::Services)),
-        "network" | "network-add" | "network-rm" => one(Named::Networks),
-        "secret" | "secret-add" | "secret-rm" => one(Named::Secrets),
-        "config" | "config-add" | "config-rm" => one(Named::Configs),
-        "env-file" => Want::Files,
-        _ => Want::Nothing,
+        "service" if verb == "logs" => ValueSource::Names(NameSet::ServicesAndTasks),
+        "service" | "services" => names_of(NameQuery::Services),
+        "scales" => ValueSource::Names(NameSet::ScaleSpecs(NameQuery::Services)),
+        "network" | "network-add" | "network-rm" => names_of(NameQuery::Networks),
+        "secret" | "secret-add" | "secret-rm" => names_of(NameQuery::Secrets),
+        "config" | "config-add" | "config-rm" => names_of(NameQuery::Configs),
+        "env-file" => ValueSource::Files,
+        _ => ValueSource::None,
     }
 }
 
-fn of_stack(verb: &str, id: &str, stack: Option<&str>) -> Want {
+fn for_stack_arg(verb: &str, id: &str, stack: Option<&str>) -> ValueSource {
     // Without a stack name on the command line, complete full service names.
-    let services = || stack.map_or(Named::Services, |stack| Named::ServicesOf(stack.to_owned()));
+    let services = || stack.map_or(NameQuery::Services, |stack| NameQuery::ServicesOf(stack.to_owned()));
     match (id, stack) {
-        ("only", _) => one(services()),
-        ("scale", _) => Want::Live(Kind::Scales(services())),
-        ("stack" | "stacks", _) => one(Named::Stacks),
-        ("services", Some(_)) if verb != "services" => one(services()),
-        _ => Want::Nothing,
+        ("only", _) => names_of(services()),
+        ("scale", _) => ValueSource::Names(NameSet::ScaleSpecs(services())),
+        ("stack" | "stacks", _) => names_of(NameQuery::Stacks),
+        ("services", Some(_)) if verb != "services" => names_of(services()),
+        _ => ValueSource::None,
     }
 }
 
-const fn one(named: Named) -> Want {
-    Want::Live(Kind::One(named))
+const fn names_of(named: NameQuery) -> ValueSource {
+    ValueSource::Names(NameSet::Objects(named))
 }

@@ -6,32 +6,32 @@ use std::collections::{BTreeMap, BTreeSet};
 use shoal_proto::service::Platform;
 
 use super::finding::{Finding, Findings};
-use super::model::{At, Model};
-use super::source::Place;
+use super::model::{Spanned, ComposeModel};
+use super::source::SourceSpan;
 
 /// Whether service images are built before the deploy.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum Images {
+pub enum ImageSource {
     /// Every service refers to an existing image in a registry.
     #[default]
-    Named,
+    Registry,
     /// The images of services with a `build:` section are built first.
     Built,
 }
 
 /// The `docker build` invocation for one service's image.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Build {
+pub struct ImageBuild {
     /// Location of the `build:` key.
-    pub place: Place,
+    pub span: SourceSpan,
     /// The image name. Always set once the stack name is known.
     pub image: Option<String>,
     /// The services that provide base images for this build, keyed by build context name.
-    pub bases: BTreeMap<String, String>,
+    pub base_services: BTreeMap<String, String>,
     /// The build context: a local directory, or a URL that `docker build` fetches.
     pub context: String,
     /// The contents of `dockerfile_inline:`.
-    pub dockerfile: Option<String>,
+    pub inline_dockerfile: Option<String>,
     /// Command-line options for `docker build`.
     pub options: Vec<String>,
     /// Environment variables for `docker build`. The options refer to secrets and build arguments by these
@@ -42,7 +42,7 @@ pub struct Build {
 }
 
 /// Omits the values of options and variables, because both may contain secrets.
-impl std::fmt::Debug for Build {
+impl std::fmt::Debug for ImageBuild {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let names = self
             .options
@@ -60,49 +60,49 @@ impl std::fmt::Debug for Build {
 /// references to the images of other services. Reports dependency cycles.
 ///
 /// Returns the builds keyed by full service name.
-pub(super) fn named(
-    model: &mut Model,
-    builds: BTreeMap<String, Build>,
+pub(super) fn assign_image_names(
+    model: &mut ComposeModel,
+    builds: BTreeMap<String, ImageBuild>,
     stack: &str,
     findings: &mut Findings,
-) -> BTreeMap<String, Build> {
-    let usual = |name: &str| format!("{stack}-{name}").to_lowercase();
+) -> BTreeMap<String, ImageBuild> {
+    let default_name = |name: &str| format!("{stack}-{name}").to_lowercase();
     for (name, service) in &mut model.services {
-        let Some(place) = service.build.take() else {
+        let Some(span) = service.build.take() else {
             continue;
         };
-        service.image.get_or_insert_with(|| At {
-            value: usual(name),
-            place,
+        service.image.get_or_insert_with(|| Spanned {
+            value: default_name(name),
+            span,
         });
     }
-    let image = |(name, build): (&String, &Build)| {
-        let image = build.image.clone().unwrap_or_else(|| usual(name));
+    let image = |(name, build): (&String, &ImageBuild)| {
+        let image = build.image.clone().unwrap_or_else(|| default_name(name));
         (name.clone(), image)
     };
     let images: BTreeMap<String, String> = builds.iter().map(image).collect();
-    let full = |name: &str| format!("{stack}_{name}");
+    let full_name = |name: &str| format!("{stack}_{name}");
     let builds = builds.into_iter().map(|(name, mut build)| {
-        for (context, base) in &mut build.bases {
+        for (context, base) in &mut build.base_services {
             if let Some(image) = images.get(base.as_str()) {
                 let option = format!("--build-context={context}=docker-image://{image}");
                 build.options.push(option);
             }
-            *base = full(base);
+            *base = full_name(base);
         }
         build.image = images.get(&name).cloned();
-        (full(&name), build)
+        (full_name(&name), build)
     });
-    let builds: BTreeMap<String, Build> = builds.collect();
-    refuse_circles(&builds, findings);
+    let builds: BTreeMap<String, ImageBuild> = builds.collect();
+    reject_cycles(&builds, findings);
     builds
 }
 
-fn refuse_circles(builds: &BTreeMap<String, Build>, findings: &mut Findings) {
+fn reject_cycles(builds: &BTreeMap<String, ImageBuild>, findings: &mut Findings) {
     let mut done = BTreeSet::new();
     for (name, build) in builds {
-        if let Err(message) = order(builds, name, &mut done) {
-            findings.push(Finding::error("services", message).at(build.place));
+        if let Err(message) = build_order(builds, name, &mut done) {
+            findings.push(Finding::error("services", message).at(build.span));
             return;
         }
     }
@@ -113,34 +113,34 @@ fn refuse_circles(builds: &BTreeMap<String, Build>, findings: &mut Findings) {
 ///
 /// # Errors
 /// Fails if the base images form a cycle.
-pub fn order<'b>(
-    builds: &'b BTreeMap<String, Build>,
+pub fn build_order<'b>(
+    builds: &'b BTreeMap<String, ImageBuild>,
     name: &'b str,
     done: &mut BTreeSet<&'b str>,
 ) -> Result<Vec<&'b str>, String> {
-    let bases = |name: &str| {
+    let base_services = |name: &str| {
         let build = builds.get(name).into_iter();
-        build.flat_map(|build| build.bases.values())
+        build.flat_map(|build| build.base_services.values())
     };
-    let mut order = Vec::new();
-    let mut open = vec![(name, bases(name))];
-    while let Some((name, rest)) = open.last_mut() {
+    let mut ordered = Vec::new();
+    let mut path = vec![(name, base_services(name))];
+    while let Some((name, rest)) = path.last_mut() {
         let (name, next) = (*name, rest.next());
         match next {
             None => {
-                open.pop();
-                order.extend(done.insert(name).then_some(name));
+                path.pop();
+                ordered.extend(done.insert(name).then_some(name));
             }
             Some(base) if done.contains(base.as_str()) => {}
-            Some(base) if open.iter().any(|(one, _)| *one == base.as_str()) => {
+            Some(base) if path.iter().any(|(one, _)| *one == base.as_str()) => {
                 return Err(format!(
                     "the images of {name} and {base} are built upon each other"
                 ));
             }
-            Some(base) => open.push((base.as_str(), bases(base))),
+            Some(base) => path.push((base.as_str(), base_services(base))),
         }
     }
-    Ok(order)
+    Ok(ordered)
 }
 
 #[cfg(test)]

@@ -1,10 +1,10 @@
 //! Offline validation of a Compose project. It runs in three passes and never contacts the cluster:
 //!
-//! 1. `every_key` looks up each key of the merged YAML tree in the `keys` table, and reports unknown and
+//! 1. `check_keys` looks up each key of the merged YAML tree in the `keys` table, and reports unknown and
 //!    unsupported keys.
 //! 2. `model` validates the typed model: names, references, ports and other rules that involve several keys.
 //!    It first adjusts settings that Swarm or Compose accept but the managers would reject.
-//! 3. `specs` runs the managers' own spec validation on the converted services.
+//! 3. `check_specs` runs the managers' own spec validation on the converted services.
 
 mod adjust;
 mod names;
@@ -21,18 +21,18 @@ use shoal_proto::stack::StackSpec;
 use shoal_proto::validate;
 
 use super::finding::{Finding, Findings};
-use super::keys::{self, Verdict};
-use super::model::Model;
+use super::keys::{self, KeySupport};
+use super::model::ComposeModel;
 use super::normal::child_pattern;
-use super::path::Path;
+use super::path::KeyPath;
 use super::tree::{Node, Value};
 
-pub use names::{InvalidName, check_stack_name};
+pub use names::{InvalidStackName, check_stack_name};
 
 /// The support status of each key, indexed by key pattern.
-static TABLE: LazyLock<HashMap<&'static str, Verdict>> = LazyLock::new(|| keys::all().collect());
+static KEY_SUPPORT: LazyLock<HashMap<&'static str, KeySupport>> = LazyLock::new(|| keys::all().collect());
 /// The known child keys of each pattern that has any.
-static CHILDREN: LazyLock<BTreeMap<&'static str, Vec<&'static str>>> = LazyLock::new(|| {
+static CHILD_KEYS: LazyLock<BTreeMap<&'static str, Vec<&'static str>>> = LazyLock::new(|| {
     let mut children: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for (pattern, _) in keys::all() {
         let (parent, key) = pattern.rsplit_once('.').unwrap_or(("", pattern));
@@ -42,17 +42,17 @@ static CHILDREN: LazyLock<BTreeMap<&'static str, Vec<&'static str>>> = LazyLock:
 });
 
 /// Reports every unknown, unsupported or partly supported key in the tree.
-pub fn every_key(tree: &Node, findings: &mut Findings) {
-    walk(tree, "", Path::Root, findings);
+pub fn check_keys(tree: &Node, findings: &mut Findings) {
+    walk(tree, "", KeyPath::Root, findings);
 }
 
 /// Checks the keys of a subtree at `pattern`. Used for `include:` and `extends:`, which are expanded and
 /// removed before the whole tree is checked.
-pub fn below(node: &Node, pattern: &str, path: Path<'_>, findings: &mut Findings) {
+pub fn check_subtree_keys(node: &Node, pattern: &str, path: KeyPath<'_>, findings: &mut Findings) {
     walk(node, pattern, path, findings);
 }
 
-fn walk(node: &Node, pattern: &str, path: Path<'_>, findings: &mut Findings) {
+fn walk(node: &Node, pattern: &str, path: KeyPath<'_>, findings: &mut Findings) {
     match &node.value {
         Value::Scalar(_) => {}
         Value::List(items) => {
@@ -62,28 +62,28 @@ fn walk(node: &Node, pattern: &str, path: Path<'_>, findings: &mut Findings) {
             }
         }
         Value::Map(map) => {
-            let Some(known) = CHILDREN.get(pattern) else {
+            let Some(known_keys) = CHILD_KEYS.get(pattern) else {
                 return;
             };
             for entry in &map.entries {
                 let child = child_pattern(pattern, &entry.key);
                 let path = path.key(&entry.key);
-                let free = entry.key.starts_with("x-") && !TABLE.contains_key(child.as_str());
-                let finding = match TABLE.get(child.as_str()) {
-                    _ if free => continue,
+                let is_extension = entry.key.starts_with("x-") && !KEY_SUPPORT.contains_key(child.as_str());
+                let finding = match KEY_SUPPORT.get(child.as_str()) {
+                    _ if is_extension => continue,
                     Some(_) if unknown::is_workflow(&child, entry) => {
-                        Some(unknown::finding(pattern, known, entry, path))
+                        Some(unknown::unknown_key_error(pattern, known_keys, entry, path))
                     }
                     // The error limit is reached, so skip the expensive search for a suggestion.
-                    None if findings.is_full() => Some(Finding::error("", "unknown key").at(entry.place)),
-                    None => Some(unknown::finding(pattern, known, entry, path)),
-                    Some(Verdict::Honoured | Verdict::NoEffect(_) | Verdict::ByValue(_)) => None,
-                    Some(Verdict::Warned(_)) if entry.value.is_null() => None,
-                    Some(Verdict::Warned(why)) => {
-                        Some(Finding::warning(path.to_string(), *why).at(entry.place))
+                    None if findings.is_full() => Some(Finding::error("", "unknown key").at(entry.span)),
+                    None => Some(unknown::unknown_key_error(pattern, known_keys, entry, path)),
+                    Some(KeySupport::Supported | KeySupport::NoEffect(_) | KeySupport::DependsOnValue(_)) => None,
+                    Some(KeySupport::Warning(_)) if entry.value.is_null() => None,
+                    Some(KeySupport::Warning(reason)) => {
+                        Some(Finding::warning(path.to_string(), *reason).at(entry.span))
                     }
-                    Some(Verdict::Refused(why)) => {
-                        Some(Finding::error(path.to_string(), *why).at(entry.place))
+                    Some(KeySupport::Rejected(reason)) => {
+                        Some(Finding::error(path.to_string(), *reason).at(entry.span))
                     }
                 };
                 if let Some(finding) = finding {
@@ -97,7 +97,7 @@ fn walk(node: &Node, pattern: &str, path: Path<'_>, findings: &mut Findings) {
 
 /// Adjusts and validates the model as a whole. `stack` is the stack name, which counts towards the length of
 /// full names.
-pub fn model(model: &mut Model, stack: &str, findings: &mut Findings) {
+pub fn model(model: &mut ComposeModel, stack: &str, findings: &mut Findings) {
     if is_too_large(model, findings) {
         return;
     }
@@ -109,10 +109,10 @@ pub fn model(model: &mut Model, stack: &str, findings: &mut Findings) {
 }
 
 /// Runs the manager-side validation that needs no cluster state. `spec` must be the conversion of `model`.
-pub fn specs(model: &Model, spec: &StackSpec, findings: &mut Findings) {
+pub fn check_specs(model: &ComposeModel, spec: &StackSpec, findings: &mut Findings) {
     for ((name, service), spec) in model.services.iter().zip(&spec.services) {
-        if let Err(message) = validate::as_request(spec) {
-            findings.push(Finding::error(format!("services.{name}"), message).at(service.place));
+        if let Err(message) = validate::validate_request(spec) {
+            findings.push(Finding::error(format!("services.{name}"), message).at(service.span));
         }
     }
     // This is only a warning: the limit applies to the objects that one deploy changes, so an existing stack
@@ -128,7 +128,7 @@ pub fn specs(model: &Model, spec: &StackSpec, findings: &mut Findings) {
 
 /// Reports each object type that alone exceeds the transaction limit, and returns whether there is one. The
 /// caller then skips the cross-object checks.
-fn is_too_large(model: &Model, findings: &mut Findings) -> bool {
+fn is_too_large(model: &ComposeModel, findings: &mut Findings) -> bool {
     let kinds = [
         ("services", model.services.len()),
         ("networks", model.networks.len()),
@@ -136,15 +136,15 @@ fn is_too_large(model: &Model, findings: &mut Findings) -> bool {
         ("secrets", model.secrets.len()),
         ("configs", model.configs.len()),
     ];
-    let mut large = false;
+    let mut too_large = false;
     for (kind, count) in kinds {
         if count > TRANSACTION_OBJECTS_MAX {
             let message = format!("{count} {kind} in one stack, the limit is {TRANSACTION_OBJECTS_MAX}");
             findings.push(Finding::error(kind, message));
-            large = true;
+            too_large = true;
         }
     }
-    large
+    too_large
 }
 
 #[cfg(test)]

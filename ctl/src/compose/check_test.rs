@@ -1,7 +1,7 @@
 //! Tests of the key table's consistency and of the diagnostics that it produces.
 
 use super::*;
-use crate::compose::finding::Level;
+use crate::compose::finding::Severity;
 use crate::compose::parse::parse;
 use crate::compose::source::Sources;
 
@@ -17,29 +17,29 @@ fn file_with(pattern: &str) -> String {
 }
 
 #[test]
-fn each_key_that_is_refused_or_warned_about_is_met_with_its_own_reason() {
+fn unsupported_keys_report_their_reason() {
     for (pattern, verdict) in keys::all() {
-        let (level, why) = match verdict {
-            Verdict::Refused(why) => (Level::Error, why),
-            Verdict::Warned(why) => (Level::Warning, why),
-            Verdict::Honoured | Verdict::NoEffect(_) | Verdict::ByValue(_) => continue,
+        let (level, reason_text) = match verdict {
+            KeySupport::Rejected(reason_text) => (Severity::Error, reason_text),
+            KeySupport::Warning(reason_text) => (Severity::Warning, reason_text),
+            KeySupport::Supported | KeySupport::NoEffect(_) | KeySupport::DependsOnValue(_) => continue,
         };
         let (mut sources, mut findings) = (Sources::default(), Findings::default());
         let file = sources.add("compose.yaml", file_with(pattern));
         let tree = parse(&sources, file, &mut findings).expect("it is a mapping");
-        every_key(&tree, &mut findings);
-        let told: Vec<_> = findings
+        check_keys(&tree, &mut findings);
+        let reported: Vec<_> = findings
             .sorted()
             .into_iter()
-            .map(|found| (found.level, found.key.clone(), found.message.as_str()))
+            .map(|finding| (finding.level, finding.key.clone(), finding.message.as_str()))
             .collect();
         let key = pattern.replace('*', "a").replace("[]", "[0]");
-        assert_eq!(told, [(level, key, why)]);
+        assert_eq!(reported, [(level, key, reason_text)]);
     }
 }
 
 #[test]
-fn the_table_names_each_key_once_and_every_parent() {
+fn table_has_no_duplicates_or_missing_parents() {
     let mut seen = std::collections::HashSet::new();
     for (pattern, _) in keys::all() {
         assert!(seen.insert(pattern), "{pattern} is given twice");
@@ -47,19 +47,19 @@ fn the_table_names_each_key_once_and_every_parent() {
             .rsplit_once('.')
             .map(|(parent, _)| parent.trim_end_matches("[]"));
         assert!(
-            parent.is_none_or(|parent| TABLE.contains_key(parent)),
+            parent.is_none_or(|parent| KEY_SUPPORT.contains_key(parent)),
             "{pattern} has no parent in the table"
         );
     }
 }
 
 #[test]
-fn reasons_say_what_to_do_in_one_line() {
+fn reasons_are_well_formed() {
     for (pattern, verdict) in keys::all() {
         let reason = match verdict {
-            Verdict::Honoured => continue,
-            Verdict::NoEffect(why) | Verdict::Warned(why) | Verdict::Refused(why) | Verdict::ByValue(why) => {
-                why
+            KeySupport::Supported => continue,
+            KeySupport::NoEffect(reason_text) | KeySupport::Warning(reason_text) | KeySupport::Rejected(reason_text) | KeySupport::DependsOnValue(reason_text) => {
+                reason_text
             }
         };
         assert!(

@@ -15,13 +15,13 @@ use shoal_proto::digest::Digest;
 use shoal_proto::network::NetworkSpec;
 use shoal_proto::resources::ResourceSpec;
 use shoal_proto::service::{
-    NetworkTarget, NetworkUse, Placement, RestartCondition, RestartPolicy, ServiceSettings, ServiceSpec,
+    NetworkTarget, TaskNetwork, Placement, RestartCondition, RestartPolicy, ServiceSettings, ServiceSpec,
     TaskTemplate,
 };
 use shoal_proto::stack::{NAMESPACE_LABEL, StackSpec};
 
 use super::model::{
-    Attachment, Model, MountSource, Need, Network, NetworkMode, Owner, Service, Volume, entries,
+    NetworkAttachment, ComposeModel, MountSource, Requirement, Network, NetworkMode, Ownership, Service, Volume, env_entries,
 };
 
 /// The service label that records the image name as written in the Compose file.
@@ -50,7 +50,7 @@ impl std::fmt::Debug for Blob {
 
 /// A stack that is ready to deploy.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Converted {
+pub struct ConvertedStack {
     /// The stack's objects, applied in one transaction.
     pub spec: StackSpec,
     /// The contents that `spec` refers to, deduplicated by digest.
@@ -81,7 +81,7 @@ pub struct WritableDirectory {
 impl WritableDirectory {
     /// Returns the error message for an image that declares a volume at the target path.
     #[must_use]
-    pub fn refusal(&self) -> String {
+    pub fn error_message(&self) -> String {
         let Self {
             service,
             source,
@@ -96,32 +96,32 @@ impl WritableDirectory {
 
 /// Converts a model into the specs of the stack named `stack`.
 #[must_use]
-pub fn convert(model: &Model, stack: &str) -> Converted {
-    let names = Names { model, stack };
-    let mut out = Converted::default();
+pub fn convert(model: &ComposeModel, stack: &str) -> ConvertedStack {
+    let converter = Converter { model, stack };
+    let mut out = ConvertedStack::default();
     out.spec.name = stack.to_owned();
     out.spec.on_failure = model.on_failure;
     out.spec.services = model
         .services
         .iter()
-        .map(|(name, service)| names.service(name, service))
+        .map(|(name, service)| converter.service(name, service))
         .collect();
     for name in used_networks(model) {
         match model.networks.get(name) {
-            Some(network) if network.owner == Owner::External => {
-                if predefined(&names.network(name)).is_none() {
-                    out.external_networks.push(names.network(name));
+            Some(network) if network.owner == Ownership::External => {
+                if predefined_network(&converter.network(name)).is_none() {
+                    out.external_networks.push(converter.network(name));
                 }
             }
-            network => out.spec.networks.push(names.network_spec(name, network)),
+            network => out.spec.networks.push(converter.network_spec(name, network)),
         }
     }
     let mut blobs = BTreeMap::new();
-    (out.spec.secrets, out.external_secrets) = names.contents(&model.secrets, &mut blobs);
-    (out.spec.configs, out.external_configs) = names.contents(&model.configs, &mut blobs);
-    names.local_files(&mut out.spec, &mut blobs);
-    out.external_volumes = names.external_volumes();
-    out.writable_directories = names.writable_directories();
+    (out.spec.secrets, out.external_secrets) = converter.contents(&model.secrets, &mut blobs);
+    (out.spec.configs, out.external_configs) = converter.contents(&model.configs, &mut blobs);
+    converter.add_local_files(&mut out.spec, &mut blobs);
+    out.external_volumes = converter.external_volumes();
+    out.writable_directories = converter.writable_directories();
     out.blobs = blobs
         .into_iter()
         .map(|(digest, bytes)| Blob { digest, bytes })
@@ -130,7 +130,7 @@ pub fn convert(model: &Model, stack: &str) -> Converted {
 }
 
 /// Returns the networks that at least one service uses, including the implicit default network.
-fn used_networks(model: &Model) -> BTreeSet<&str> {
+fn used_networks(model: &ComposeModel) -> BTreeSet<&str> {
     let mut used = BTreeSet::new();
     for service in model
         .services
@@ -146,7 +146,7 @@ fn used_networks(model: &Model) -> BTreeSet<&str> {
 }
 
 /// Recognises the Engine's predefined networks `host` and `none`.
-fn predefined(name: &str) -> Option<NetworkTarget> {
+fn predefined_network(name: &str) -> Option<NetworkTarget> {
     match name {
         "host" => Some(NetworkTarget::Host),
         "none" => Some(NetworkTarget::None),
@@ -154,30 +154,30 @@ fn predefined(name: &str) -> Option<NetworkTarget> {
     }
 }
 
-struct Names<'a> {
-    model: &'a Model,
+struct Converter<'a> {
+    model: &'a ComposeModel,
     stack: &'a str,
 }
 
-impl Names<'_> {
+impl Converter<'_> {
     /// Returns an object's name in the cluster: its `name:` if set, its key if it is external, and
     /// `STACK_KEY` otherwise.
-    fn full(&self, key: &str, name: Option<&String>, owner: Owner) -> String {
+    fn full_name(&self, key: &str, name: Option<&String>, owner: Ownership) -> String {
         match (name, owner) {
             (Some(name), _) => name.clone(),
-            (None, Owner::External) => key.to_owned(),
-            (None, Owner::Stack) => format!("{}_{key}", self.stack),
+            (None, Ownership::External) => key.to_owned(),
+            (None, Ownership::Stack) => format!("{}_{key}", self.stack),
         }
     }
 
     fn network(&self, key: &str) -> String {
         match self.model.networks.get(key) {
-            Some(network) => self.full(key, network.name.as_ref(), network.owner),
-            None => self.full(key, None, Owner::Stack),
+            Some(network) => self.full_name(key, network.name.as_ref(), network.owner),
+            None => self.full_name(key, None, Ownership::Stack),
         }
     }
 
-    fn labelled(&self, labels: &BTreeMap<String, String>) -> BTreeMap<String, String> {
+    fn with_stack_label(&self, labels: &BTreeMap<String, String>) -> BTreeMap<String, String> {
         let mut labels = labels.clone();
         labels.insert(NAMESPACE_LABEL.to_owned(), self.stack.to_owned());
         labels
@@ -186,7 +186,7 @@ impl Names<'_> {
     fn network_spec(&self, key: &str, network: Option<&Network>) -> NetworkSpec {
         let name = self.network(key);
         let Some(network) = network else {
-            let labels = self.labelled(&BTreeMap::new());
+            let labels = self.with_stack_label(&BTreeMap::new());
             return NetworkSpec {
                 name,
                 labels,
@@ -201,7 +201,7 @@ impl Names<'_> {
         };
         NetworkSpec {
             name,
-            labels: self.labelled(&network.labels),
+            labels: self.with_stack_label(&network.labels),
             driver,
             driver_options: network.driver_options.clone(),
             internal: network.internal,
@@ -219,7 +219,7 @@ impl Names<'_> {
             .as_ref()
             .map(|image| image.value.clone())
             .unwrap_or_default();
-        let mut labels = self.labelled(&deploy.labels);
+        let mut labels = self.with_stack_label(&deploy.labels);
         labels.insert(IMAGE_LABEL.to_owned(), image.clone());
         let (ingress_ports, host_ports) = parts::ports(service);
         ServiceSpec {
@@ -237,7 +237,7 @@ impl Names<'_> {
                     .as_ref()
                     .map(|at| at.value.clone())
                     .unwrap_or_default(),
-                restart: deploy.restart.clone().unwrap_or_else(|| self.restart(key)),
+                restart: deploy.restart.clone().unwrap_or_else(|| self.default_restart_policy(key)),
                 endpoint: deploy.endpoint.as_ref().map(|at| at.value).unwrap_or_default(),
                 ingress_ports,
                 drain_ms: None,
@@ -256,7 +256,7 @@ impl Names<'_> {
                     max_replicas_per_node: deploy.max_per_node,
                     max_skew: deploy.max_skew,
                     platforms: service.platform.clone().into_iter().collect(),
-                    platforms_asked: service.platform.is_some(),
+                    platforms_explicit: service.platform.is_some(),
                 },
                 networks: self.networks(key, service),
                 host_ports,
@@ -269,7 +269,7 @@ impl Names<'_> {
 
     /// Returns the default restart policy. As in Compose, a service is not restarted if another service waits
     /// for it to complete.
-    fn restart(&self, key: &str) -> RestartPolicy {
+    fn default_restart_policy(&self, key: &str) -> RestartPolicy {
         let condition = if self.model.runs_once(key) {
             RestartCondition::None
         } else {
@@ -285,13 +285,13 @@ impl Names<'_> {
     /// already reported them.
     fn dependencies(&self, service: &Service) -> Vec<Dependency> {
         let all = service.depends_on.iter();
-        let there = all.filter(|(key, _)| self.model.services.contains_key(*key));
-        there
-            .map(|(key, wanted)| Dependency {
+        let deployed = all.filter(|(key, _)| self.model.services.contains_key(*key));
+        deployed
+            .map(|(key, dependency)| Dependency {
                 service: format!("{}_{key}", self.stack),
-                condition: parts::condition(wanted.value.condition),
-                required: wanted.value.need == Need::Required,
-                restart: wanted.value.restart,
+                condition: parts::condition(dependency.value.condition),
+                required: dependency.value.requirement == Requirement::Required,
+                restart: dependency.value.restart,
             })
             .collect()
     }
@@ -308,16 +308,16 @@ impl Names<'_> {
             image_digest: None,
             entrypoint: service.entrypoint.clone(),
             command: service.command.clone(),
-            env: entries(&service.environment),
-            labels: self.labelled(&service.labels),
+            env: env_entries(&service.environment),
+            labels: self.with_stack_label(&service.labels),
             hostname: service.hostname.clone(),
             dir: service.working_dir.clone(),
             user: service.user.clone(),
             groups: service.groups.clone(),
-            tty: service.switches.tty,
-            open_stdin: service.switches.stdin_open,
-            read_only: service.switches.read_only,
-            init: service.switches.init,
+            tty: service.flags.tty,
+            open_stdin: service.flags.stdin_open,
+            read_only: service.flags.read_only,
+            init: service.flags.init,
             stop_signal: service.stop_signal.clone(),
             stop_grace_ms: service.stop_grace_ms,
             health: service.health.clone(),
@@ -332,7 +332,7 @@ impl Names<'_> {
             dns: service.dns.clone(),
             cap_add,
             cap_drop,
-            privileged: service.switches.privileged,
+            privileged: service.flags.privileged,
             security_opt: service.security_opt.clone(),
             sysctls: service.sysctls.clone(),
             ulimits: service.ulimits.clone(),
@@ -394,7 +394,7 @@ impl Names<'_> {
                         String::new(),
                         String::new(),
                         BTreeMap::new(),
-                        self.labelled(labels),
+                        self.with_stack_label(labels),
                     ),
                 };
                 let (no_copy, subpath) = (*no_copy, subpath.clone());
@@ -424,7 +424,7 @@ impl Names<'_> {
         let used: BTreeSet<&String> = named.collect();
         let external = used.into_iter().filter_map(|key| {
             let volume = self.model.volumes.get(key)?;
-            (volume.owner == Owner::External).then(|| self.full(key, volume.name.as_ref(), volume.owner))
+            (volume.owner == Ownership::External).then(|| self.full_name(key, volume.name.as_ref(), volume.owner))
         });
         external.collect()
     }
@@ -437,60 +437,60 @@ impl Names<'_> {
         volume: &Volume,
         labels: &BTreeMap<String, String>,
     ) -> (String, String, BTreeMap<String, String>, BTreeMap<String, String>) {
-        let name = self.full(key, volume.name.as_ref(), volume.owner);
+        let name = self.full_name(key, volume.name.as_ref(), volume.owner);
         match volume.owner {
-            Owner::External => (name, String::new(), BTreeMap::new(), BTreeMap::new()),
-            Owner::Stack => {
+            Ownership::External => (name, String::new(), BTreeMap::new(), BTreeMap::new()),
+            Ownership::Stack => {
                 let mut labels = labels.clone();
                 labels.extend(volume.labels.clone());
                 let (driver, options) = (volume.driver.clone(), volume.driver_options.clone());
-                (name, driver, options, self.labelled(&labels))
+                (name, driver, options, self.with_stack_label(&labels))
             }
         }
     }
 
-    fn networks(&self, key: &str, service: &Service) -> Vec<NetworkUse> {
-        let instead = service.network_mode.as_ref().map(|mode| match mode.value {
+    fn networks(&self, key: &str, service: &Service) -> Vec<TaskNetwork> {
+        let special_network = service.network_mode.as_ref().map(|mode| match mode.value {
             NetworkMode::Host => NetworkTarget::Host,
             NetworkMode::None => NetworkTarget::None,
         });
-        if let Some(network) = instead {
-            return vec![NetworkUse {
+        if let Some(network) = special_network {
+            return vec![TaskNetwork {
                 network,
                 aliases: Vec::new(),
                 driver_options: Default::default(),
             }];
         }
-        let attached = |network: &str, attachment: &Attachment| {
+        let to_network_use = |network: &str, attachment: &NetworkAttachment| {
             let name = self.network(network);
-            if let Some(network) = predefined(&name) {
-                return NetworkUse {
+            if let Some(network) = predefined_network(&name) {
+                return TaskNetwork {
                     network,
                     aliases: Vec::new(),
                     driver_options: Default::default(),
                 };
             }
             let mut seen = BTreeSet::new();
-            let own = attachment.aliases.iter().chain(&service.container_name);
-            let first = (!attachment.aliases_alone).then_some(key).into_iter();
-            let all = first.chain(own.map(String::as_str));
+            let extra_aliases = attachment.aliases.iter().chain(&service.container_name);
+            let service_alias = (!attachment.aliases_only).then_some(key).into_iter();
+            let all = service_alias.chain(extra_aliases.map(String::as_str));
             let all = all
                 .filter(|alias| seen.insert(*alias))
                 .map(str::to_owned)
                 .collect();
-            NetworkUse {
+            TaskNetwork {
                 network: NetworkTarget::Named(name),
                 aliases: all,
                 driver_options: attachment.driver_options.clone(),
             }
         };
         if service.networks.is_empty() {
-            return vec![attached(DEFAULT_NETWORK, &Attachment::default())];
+            return vec![to_network_use(DEFAULT_NETWORK, &NetworkAttachment::default())];
         }
         service
             .networks
             .iter()
-            .map(|(name, attachment)| attached(name, &attachment.value))
+            .map(|(name, attachment)| to_network_use(name, &attachment.value))
             .collect()
     }
 }

@@ -6,16 +6,16 @@
 use std::collections::HashMap;
 
 use super::finding::{Finding, Findings};
-use super::interpolate::{Lookup, MAX_ALL_BYTES, Problem, expand};
-use super::source::{FileId, Place, Sources};
+use super::interpolate::{Lookup, MAX_TOTAL_BYTES, InterpolationError, expand};
+use super::source::{FileId, SourceSpan, Sources};
 
 /// Error message for a value with a malformed variable reference.
-const OWN_DOLLAR: &str =
+const STRAY_DOLLAR_MESSAGE: &str =
     "the value has a $ that begins no variable; put a value with a $ of its own in single quotes";
 
 /// One entry of an environment file.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Variable {
+pub struct EnvEntry {
     /// The variable's name.
     pub name: String,
     /// The value, or `None` if the line has only a name and the value comes from the caller's environment.
@@ -23,43 +23,43 @@ pub struct Variable {
     /// The first variable referenced in the value that is unset and has no default.
     pub unset: Option<String>,
     /// Location of the name.
-    pub place: Place,
+    pub span: SourceSpan,
 }
 
 /// Parses a file in Compose syntax. Variables from `lookup` take precedence over those from earlier lines.
-pub fn parse(sources: &Sources, file: FileId, lookup: Lookup<'_>, findings: &mut Findings) -> Vec<Variable> {
+pub fn parse(sources: &Sources, file: FileId, lookup: Lookup<'_>, findings: &mut Findings) -> Vec<EnvEntry> {
     let text = &sources.get(file).text;
     let text = text.strip_prefix('\u{feff}').unwrap_or(text);
-    let mut reader = Reader {
+    let mut parser = DotenvParser {
         chars: text.chars().collect(),
-        at: 0,
+        offset: 0,
         line: 1,
         column: 1,
         file,
     };
-    let mut out: Vec<Variable> = Vec::new();
-    let (mut known, mut bytes) = (HashMap::new(), 0);
-    while reader.find_next_line() {
-        match reader.variable(&known, lookup, findings) {
+    let mut out: Vec<EnvEntry> = Vec::new();
+    let (mut defined, mut bytes) = (HashMap::new(), 0);
+    while parser.find_next_line() {
+        match parser.variable(&defined, lookup, findings) {
             Ok(variable) => {
                 bytes += variable.value.as_ref().map_or(0, String::len);
-                if bytes > MAX_ALL_BYTES {
-                    let message = format!("the values of this file have more than {MAX_ALL_BYTES} bytes");
-                    findings.push(Finding::error("", message).at(variable.place));
+                if bytes > MAX_TOTAL_BYTES {
+                    let message = format!("the values of this file have more than {MAX_TOTAL_BYTES} bytes");
+                    findings.push(Finding::error("", message).at(variable.span));
                     break;
                 }
-                known.insert(variable.name.clone(), variable.value.clone());
+                defined.insert(variable.name.clone(), variable.value.clone());
                 out.push(variable);
             }
             Err(finding) => findings.push(finding),
         }
-        reader.skip_line();
+        parser.skip_line();
     }
     out
 }
 
 /// Parses a file in `docker run --env-file` syntax: no quoting, trailing comments or interpolation.
-pub fn parse_raw(sources: &Sources, file: FileId, findings: &mut Findings) -> Vec<Variable> {
+pub fn parse_raw(sources: &Sources, file: FileId, findings: &mut Findings) -> Vec<EnvEntry> {
     let text = &sources.get(file).text;
     let text = text.strip_prefix('\u{feff}').unwrap_or(text);
     let mut out = Vec::new();
@@ -73,7 +73,7 @@ pub fn parse_raw(sources: &Sources, file: FileId, findings: &mut Findings) -> Ve
             Some((name, value)) => (name, Some(value.to_owned())),
             None => (content.trim_end(), None),
         };
-        let place = Place {
+        let span = SourceSpan {
             file,
             line: index + 1,
             column,
@@ -81,28 +81,28 @@ pub fn parse_raw(sources: &Sources, file: FileId, findings: &mut Findings) -> Ve
         };
         if name.is_empty() || name.contains(char::is_whitespace) {
             let message = "expected NAME=value, without blanks in the name";
-            findings.push(Finding::error("", message).at(place));
+            findings.push(Finding::error("", message).at(span));
             continue;
         }
-        out.push(Variable {
+        out.push(EnvEntry {
             name: name.to_owned(),
             value,
             unset: None,
-            place,
+            span,
         });
     }
     out
 }
 
-struct Reader {
+struct DotenvParser {
     chars: Vec<char>,
-    at: usize,
+    offset: usize,
     line: usize,
     column: usize,
     file: FileId,
 }
 
-impl Reader {
+impl DotenvParser {
     /// Skips whitespace and comment lines. Returns `false` at the end of the input.
     fn find_next_line(&mut self) -> bool {
         while let Some(c) = self.peek() {
@@ -119,58 +119,58 @@ impl Reader {
 
     fn variable(
         &mut self,
-        before: &HashMap<String, Option<String>>,
+        defined: &HashMap<String, Option<String>>,
         lookup: Lookup<'_>,
         findings: &mut Findings,
-    ) -> Result<Variable, Finding> {
-        let mut place = self.place(1);
+    ) -> Result<EnvEntry, Finding> {
+        let mut span = self.span(1);
         let mut name = self.name();
         if name == "export" && self.peek().is_some_and(is_blank) {
             self.skip_blanks();
-            place = self.place(1);
+            span = self.span(1);
             name = self.name();
         }
-        place.width = name.chars().count().max(1);
+        span.width = name.chars().count().max(1);
         self.skip_blanks();
         match self.peek() {
             Some('=' | ':') if !name.is_empty() => self.next(),
             None | Some('\n' | '\r' | '#') => {
-                return Ok(Variable {
+                return Ok(EnvEntry {
                     name,
                     value: None,
                     unset: None,
-                    place,
+                    span,
                 });
             }
             Some(c) => {
                 let message = format!("unexpected {c:?} in the name of a variable; expected NAME=value");
-                return Err(Finding::error("", message).at(self.place(1)));
+                return Err(Finding::error("", message).at(self.span(1)));
             }
         };
         let template = self.value()?;
-        let earlier = |wanted: &str| lookup(wanted).or_else(|| before.get(wanted).cloned().flatten());
-        let Template::Variables(template) = template else {
-            return Ok(Variable {
+        let resolve = |key: &str| lookup(key).or_else(|| defined.get(key).cloned().flatten());
+        let DotenvValue::Interpolated(template) = template else {
+            return Ok(EnvEntry {
                 name,
-                value: Some(template.text()),
+                value: Some(template.into_text()),
                 unset: None,
-                place,
+                span,
             });
         };
-        let expanded = expand(&template, &earlier).map_err(|problem| match problem {
-            Problem::Required { .. } => Finding::error("", problem.to_string()).at(place),
+        let expanded = expand(&template, &resolve).map_err(|error| match error {
+            InterpolationError::Required { .. } => Finding::error("", error.to_string()).at(span),
             // Use a fixed message, because the original one would reveal part of a possibly secret value.
-            Problem::Malformed(_) => Finding::error("", OWN_DOLLAR).at(place),
+            InterpolationError::Malformed(_) => Finding::error("", STRAY_DOLLAR_MESSAGE).at(span),
         })?;
         for unset in &expanded.unset {
             let message = format!("variable {unset} is not set and counts as empty");
-            findings.push(Finding::warning("", message).at(place));
+            findings.push(Finding::warning("", message).at(span));
         }
-        Ok(Variable {
+        Ok(EnvEntry {
             name,
             value: Some(expanded.text),
             unset: expanded.unset.into_iter().next(),
-            place,
+            span,
         })
     }
 
@@ -178,26 +178,26 @@ impl Reader {
         self.take_while(|c| c.is_ascii_alphanumeric() || matches!(c, '_' | '.' | '-' | '[' | ']'))
     }
 
-    fn value(&mut self) -> Result<Template, Finding> {
+    fn value(&mut self) -> Result<DotenvValue, Finding> {
         let blanks = self.skip_blanks();
         match self.peek() {
-            Some('\'') => self.quoted('\'').map(Template::Literal),
-            Some('"') => self.quoted('"').map(Template::Variables),
-            Some('#') if blanks > 0 => Ok(Template::Literal(String::new())),
+            Some('\'') => self.quoted('\'').map(DotenvValue::Literal),
+            Some('"') => self.quoted('"').map(DotenvValue::Interpolated),
+            Some('#') if blanks > 0 => Ok(DotenvValue::Literal(String::new())),
             _ => {
                 let line = self.take_while(|c| c != '\n');
                 let end = line
                     .char_indices()
-                    .find(|(at, c)| *c == '#' && line[..*at].ends_with(is_blank));
-                let value = end.map_or(line.as_str(), |(at, _)| &line[..at]);
-                Ok(Template::Variables(value.trim_end().to_owned()))
+                    .find(|(offset, c)| *c == '#' && line[..*offset].ends_with(is_blank));
+                let value = end.map_or(line.as_str(), |(offset, _)| &line[..offset]);
+                Ok(DotenvValue::Interpolated(value.trim_end().to_owned()))
             }
         }
     }
 
     /// Parses a quoted value, which may span several lines.
     fn quoted(&mut self, quote: char) -> Result<String, Finding> {
-        let opened = self.place(1);
+        let opened = self.span(1);
         self.next();
         let mut out = String::new();
         loop {
@@ -213,11 +213,11 @@ impl Reader {
             None | Some('\n' | '\r' | '#') => Ok(out),
             Some(c) => {
                 let message = format!("unexpected {c:?} after the closing quote");
-                let here = self.place(1);
+                let here = self.span(1);
                 // For a multi-line value, point at the opening quote. An excerpt of a later line would reveal
                 // the value.
-                let place = if here.line == opened.line { here } else { opened };
-                Err(Finding::error("", message).at(place))
+                let span = if here.line == opened.line { here } else { opened };
+                Err(Finding::error("", message).at(span))
             }
         }
     }
@@ -230,7 +230,7 @@ impl Reader {
             return "\\".to_owned();
         };
         self.next();
-        let known = match c {
+        let decoded = match c {
             'a' => "\u{7}",
             'b' => "\u{8}",
             'f' => "\u{c}",
@@ -243,17 +243,17 @@ impl Reader {
             c if c == quote || c == '\\' => return c.to_string(),
             c => return format!("\\{c}"),
         };
-        known.to_owned()
+        decoded.to_owned()
     }
 
     /// Decodes an octal escape such as `\0101`. The leading `\0` has already been consumed.
     fn octal(&mut self) -> String {
-        let digits: String = self.chars[self.at..].iter().take(3).collect();
-        let is_whole = digits.len() == 3 && digits.bytes().all(|b| b.is_ascii_digit());
+        let digits: String = self.chars[self.offset..].iter().take(3).collect();
+        let has_three_digits = digits.len() == 3 && digits.bytes().all(|b| b.is_ascii_digit());
         match u8::from_str_radix(&digits, 8) {
             // An environment variable cannot contain a NUL byte.
-            Ok(code) if is_whole && code > 0 => {
-                self.at += digits.len();
+            Ok(code) if has_three_digits && code > 0 => {
+                self.offset += digits.len();
                 self.column += digits.len();
                 char::from(code).to_string()
             }
@@ -262,12 +262,12 @@ impl Reader {
     }
 
     fn peek(&self) -> Option<char> {
-        self.chars.get(self.at).copied()
+        self.chars.get(self.offset).copied()
     }
 
     fn next(&mut self) -> Option<char> {
         let c = self.peek()?;
-        self.at += 1;
+        self.offset += 1;
         if c == '\n' {
             self.line += 1;
             self.column = 1;
@@ -277,9 +277,9 @@ impl Reader {
         Some(c)
     }
 
-    fn take_while(&mut self, wanted: impl Fn(char) -> bool) -> String {
+    fn take_while(&mut self, predicate: impl Fn(char) -> bool) -> String {
         let mut out = String::new();
-        while let Some(c) = self.peek().filter(|c| wanted(*c)) {
+        while let Some(c) = self.peek().filter(|c| predicate(*c)) {
             out.push(c);
             self.next();
         }
@@ -294,8 +294,8 @@ impl Reader {
         self.take_while(|c| c != '\n');
     }
 
-    fn place(&self, width: usize) -> Place {
-        Place {
+    fn span(&self, width: usize) -> SourceSpan {
+        SourceSpan {
             file: self.file,
             line: self.line,
             column: self.column,
@@ -305,15 +305,15 @@ impl Reader {
 }
 
 /// An unquoted or double-quoted value, which is interpolated, or a literal one.
-enum Template {
-    Variables(String),
+enum DotenvValue {
+    Interpolated(String),
     Literal(String),
 }
 
-impl Template {
-    fn text(self) -> String {
+impl DotenvValue {
+    fn into_text(self) -> String {
         match self {
-            Self::Variables(text) | Self::Literal(text) => text,
+            Self::Interpolated(into_text) | Self::Literal(into_text) => into_text,
         }
     }
 }

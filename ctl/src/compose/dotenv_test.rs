@@ -14,21 +14,21 @@ fn read(text: &str) -> (Vec<(String, Option<String>)>, Vec<String>) {
     let mut findings = Findings::default();
     let list = parse(&sources, file, &lookup, &mut findings);
     let sorted = findings.sorted();
-    let shown = sorted
+    let messages = sorted
         .iter()
-        .map(|f| format!("{}: {}", sources.show(f.place.unwrap()), f.message))
+        .map(|f| format!("{}: {}", sources.location(f.span.unwrap()), f.message))
         .collect();
-    (list.into_iter().map(|v| (v.name, v.value)).collect(), shown)
+    (list.into_iter().map(|v| (v.name, v.value)).collect(), messages)
 }
 
 fn value(line: &str) -> String {
-    let (list, shown) = read(line);
-    assert!(shown.is_empty(), "{shown:?}");
+    let (list, messages) = read(line);
+    assert!(messages.is_empty(), "{messages:?}");
     list.last().unwrap().1.clone().unwrap()
 }
 
 #[test]
-fn values_lose_quotes_comments_and_blanks_around_them() {
+fn strips_quotes_comments_and_whitespace() {
     let cases = [
         ("A=1", "1"),
         ("A = 1  ", "1"),
@@ -50,42 +50,42 @@ fn values_lose_quotes_comments_and_blanks_around_them() {
         ("A=1\r\n", "1"),
         ("\u{feff}A=1", "1"),
     ];
-    for (text, wanted) in cases {
-        assert_eq!(value(text), wanted, "{text:?}");
+    for (text, expected) in cases {
+        assert_eq!(value(text), expected, "{text:?}");
     }
 }
 
 #[test]
-fn variables_of_the_caller_go_before_those_of_earlier_lines() {
+fn caller_variables_override_earlier_lines() {
     assert_eq!(value("B=1\nA=${B}-$HOME-${NOPE:-d}"), "1-/root-d");
     assert_eq!(value("HOME=/mine\nA=$HOME"), "/root");
 }
 
 #[test]
-fn a_name_alone_is_taken_from_the_caller() {
-    let (list, shown) = read("A\nB # c\n");
-    assert!(shown.is_empty());
+fn bare_name_has_no_value() {
+    let (list, messages) = read("A\nB # c\n");
+    assert!(messages.is_empty());
     assert_eq!(list, [("A".into(), None), ("B".into(), None)]);
 }
 
 #[test]
-fn mistakes_have_a_place_and_the_rest_is_read() {
-    let (list, shown) = read("A B=1\nC=\"x\" y\nD=${NOPE}\nE=2\nF='open\n");
+fn reports_error_locations_and_continues() {
+    let (list, messages) = read("A B=1\nC=\"x\" y\nD=${NOPE}\nE=2\nF='open\n");
     assert_eq!(
         list,
         [("D".into(), Some(String::new())), ("E".into(), Some("2".into()))]
     );
     assert_eq!(
-        shown[0],
+        messages[0],
         ".env:1:3: unexpected 'B' in the name of a variable; expected NAME=value"
     );
-    assert!(shown[1].starts_with(".env:2:7: unexpected 'y'"));
-    assert!(shown[2].starts_with(".env:3:1: variable NOPE"));
-    assert!(shown[3].starts_with(".env:5:3: this quote"));
+    assert!(messages[1].starts_with(".env:2:7: unexpected 'y'"));
+    assert!(messages[2].starts_with(".env:3:1: variable NOPE"));
+    assert!(messages[3].starts_with(".env:5:3: this quote"));
 }
 
 #[test]
-fn the_raw_format_keeps_everything_behind_the_sign() {
+fn raw_format_keeps_values_verbatim() {
     let mut sources = Sources::default();
     let file = sources.add("app.env", "# c\nQ=\"q\"\n  I=x # no\nT=v  \nP\nbad name=1\n");
     let mut findings = Findings::default();
@@ -105,12 +105,12 @@ fn the_raw_format_keeps_everything_behind_the_sign() {
 
 proptest! {
     #[test]
-    fn nothing_makes_it_panic(text in "[A-C=: '\"\\\\#$\\{\\}\n\t-]{0,80}") {
+    fn never_panics(text in "[A-C=: '\"\\\\#$\\{\\}\n\t-]{0,80}") {
         read(&text);
     }
 
     #[test]
-    fn a_single_quoted_value_comes_back(value_text in "[a-zA-Z0-9 $#\"=\n]{0,30}") {
+    fn single_quoted_values_round_trip(value_text in "[a-zA-Z0-9 $#\"=\n]{0,30}") {
         prop_assert_eq!(value(&format!("A='{value_text}'")), value_text);
     }
 }

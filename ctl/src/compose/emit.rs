@@ -4,17 +4,17 @@
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
-use super::tree::{Map, Node, Scalar, Style, Value};
+use super::tree::{Map, Node, Scalar, QuoteStyle, Value};
 
 /// Serialises a tree to YAML.
 #[must_use]
-pub fn yaml(tree: &Node) -> String {
+pub fn to_yaml(tree: &Node) -> String {
     let mut out = String::new();
     match &tree.value {
-        Value::Map(map) if !map.entries.is_empty() => map_lines(map, 0, &mut out),
-        Value::List(items) if !items.is_empty() => list_lines(items, 0, &mut out),
+        Value::Map(map) if !map.entries.is_empty() => write_map(map, 0, &mut out),
+        Value::List(items) if !items.is_empty() => write_list(items, 0, &mut out),
         _ => {
-            inline(tree, &mut out);
+            write_inline(tree, &mut out);
             out.push('\n');
         }
     }
@@ -35,67 +35,67 @@ pub fn images(images: &BTreeMap<String, String>) -> String {
 
 /// Serialises a tree to YAML, replacing the `image:` of each service in `images`.
 #[must_use]
-pub fn with_images(mut tree: Node, images: &BTreeMap<String, String>) -> String {
+pub fn to_yaml_with_images(mut tree: Node, images: &BTreeMap<String, String>) -> String {
     let Value::Map(map) = &mut tree.value else {
-        return yaml(&tree);
+        return to_yaml(&tree);
     };
     let Some(Value::Map(services)) = map.get_mut("services").map(|node| &mut node.value) else {
-        return yaml(&tree);
+        return to_yaml(&tree);
     };
     for (service, image) in images {
         if let Some(Value::Map(body)) = services.get_mut(service).map(|node| &mut node.value)
-            && let Some(known) = body.get_mut("image")
+            && let Some(current) = body.get_mut("image")
         {
-            *known = Node::text_at(known.place, image);
+            *current = Node::text_at(current.span, image);
         }
     }
-    yaml(&tree)
+    to_yaml(&tree)
 }
 
-fn map_lines(map: &Map, indent: usize, out: &mut String) {
+fn write_map(map: &Map, indent: usize, out: &mut String) {
     for entry in &map.entries {
         write!(out, "{:indent$}{}:", "", quoted_if_needed(&entry.key)).expect("a string takes any text");
-        below(&entry.value, indent, out);
+        write_value(&entry.value, indent, out);
     }
 }
 
-fn list_lines(items: &[Node], indent: usize, out: &mut String) {
+fn write_list(items: &[Node], indent: usize, out: &mut String) {
     for item in items {
         write!(out, "{:indent$}-", "").expect("a string takes any text");
         match &item.value {
             // The first key of a mapping goes on the same line as the dash.
             Value::Map(map) if !map.entries.is_empty() => {
                 let mut lines = String::new();
-                map_lines(map, indent + 2, &mut lines);
+                write_map(map, indent + 2, &mut lines);
                 out.push(' ');
                 out.push_str(lines.trim_start());
             }
-            _ => below(item, indent, out),
+            _ => write_value(item, indent, out),
         }
     }
 }
 
 /// Writes the value after a key or dash. Scalars and empty collections stay on the same line, and other
 /// collections are indented below it.
-fn below(node: &Node, indent: usize, out: &mut String) {
+fn write_value(node: &Node, indent: usize, out: &mut String) {
     match &node.value {
         Value::Map(map) if !map.entries.is_empty() => {
             out.push('\n');
-            map_lines(map, indent + 2, out);
+            write_map(map, indent + 2, out);
         }
         Value::List(items) if !items.is_empty() => {
             out.push('\n');
-            list_lines(items, indent + 2, out);
+            write_list(items, indent + 2, out);
         }
         _ => {
             out.push(' ');
-            inline(node, out);
+            write_inline(node, out);
             out.push('\n');
         }
     }
 }
 
-fn inline(node: &Node, out: &mut String) {
+fn write_inline(node: &Node, out: &mut String) {
     match &node.value {
         Value::Map(_) => out.push_str("{}"),
         Value::List(_) => out.push_str("[]"),
@@ -110,7 +110,7 @@ fn scalar_text(scalar: &Scalar) -> String {
     let text = scalar.text.replace('$', "$$");
     // Keep single-line plain scalars unquoted. A leading `|` or `>` is allowed in flow style, but would start
     // a block scalar here.
-    if scalar.style == Style::Plain && !text.contains('\n') && !text.starts_with(['|', '>']) {
+    if scalar.style == QuoteStyle::Plain && !text.contains('\n') && !text.starts_with(['|', '>']) {
         text
     } else {
         quoted_if_needed(&text)
@@ -121,8 +121,8 @@ fn scalar_text(scalar: &Scalar) -> String {
 fn quoted_if_needed(text: &str) -> String {
     let simple = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | '/' | '.' | '-' | '+' | '@' | '=');
     let starts = text.starts_with(|c: char| c.is_ascii_alphabetic() || matches!(c, '/' | '_'));
-    let words = ["true", "false", "yes", "no", "on", "off", "null", "y", "n"];
-    if starts && text.chars().all(simple) && !words.contains(&text.to_ascii_lowercase().as_str()) {
+    let keywords = ["true", "false", "yes", "no", "on", "off", "null", "y", "n"];
+    if starts && text.chars().all(simple) && !keywords.contains(&text.to_ascii_lowercase().as_str()) {
         return text.to_owned();
     }
     let mut out = String::from("\"");
@@ -149,7 +149,7 @@ mod tests {
 
     use super::*;
     use crate::compose::finding::Findings;
-    use crate::compose::interpolate::{Unset, interpolate};
+    use crate::compose::interpolate::{UnsetPolicy, interpolate};
     use crate::compose::parse::parse;
     use crate::compose::source::Sources;
     use crate::compose::tree::Entry;
@@ -159,23 +159,23 @@ mod tests {
         let file = sources.add("x", text);
         let mut findings = Findings::default();
         let mut tree = parse(&sources, file, &mut findings).unwrap();
-        interpolate(&mut tree, &|_| None, Unset::Refuse, &mut findings);
+        interpolate(&mut tree, &|_| None, UnsetPolicy::Error, &mut findings);
         assert!(findings.sorted().is_empty(), "{text}\n{findings:?}");
         tree
     }
 
     /// Formats a tree's structure and text for comparison, ignoring quoting and source locations.
-    fn bare(node: &Node) -> String {
+    fn canonical(node: &Node) -> String {
         match &node.value {
             Value::Scalar(scalar) if scalar.is_null() => "~".to_owned(),
             Value::Scalar(scalar) => format!("{:?}", scalar.text),
-            Value::List(items) => format!("{:?}", items.iter().map(bare).collect::<Vec<_>>()),
+            Value::List(items) => format!("{:?}", items.iter().map(canonical).collect::<Vec<_>>()),
             Value::Map(map) => {
                 format!(
                     "{:?}",
                     map.entries
                         .iter()
-                        .map(|e| (e.key.clone(), bare(&e.value)))
+                        .map(|e| (e.key.clone(), canonical(&e.value)))
                         .collect::<Vec<_>>()
                 )
             }
@@ -183,11 +183,11 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_is_short_and_reads_the_same() {
+    fn output_is_compact_and_round_trips() {
         let tree =
             read("a: {b: [x, {c: 1, d: [e]}, []], \"y\": 'no', z: ~}\nm: |\n  two\n  lines $$x\np: 0440\n");
-        let text = yaml(&tree);
-        let wanted = "\
+        let text = to_yaml(&tree);
+        let expected = "\
 a:
   b:
     - x
@@ -200,36 +200,36 @@ a:
 m: \"two\\nlines $$x\\n\"
 p: 0440
 ";
-        assert_eq!(text, wanted);
-        assert_eq!(bare(&read(&text)), bare(&tree));
+        assert_eq!(text, expected);
+        assert_eq!(canonical(&read(&text)), canonical(&tree));
     }
 
     #[test]
-    fn a_plain_text_that_would_begin_a_block_is_quoted() {
-        assert_eq!(yaml(&read("a: {b: |5}")), "a:\n  b: \"|5\"\n");
+    fn quotes_a_leading_block_indicator() {
+        assert_eq!(to_yaml(&read("a: {b: |5}")), "a:\n  b: \"|5\"\n");
     }
 
     #[test]
-    fn images_with_their_digests_stand_alone_or_in_their_place() {
+    fn emits_pinned_images_as_override_or_in_place() {
         let pinned = BTreeMap::from([("web".to_owned(), "nginx:1@sha256:ab".to_owned())]);
-        let alone = "services:\n  web:\n    image: \"nginx:1@sha256:ab\"\n";
-        assert_eq!(images(&pinned), alone);
+        let override_file = "services:\n  web:\n    image: \"nginx:1@sha256:ab\"\n";
+        assert_eq!(images(&pinned), override_file);
         let tree = read("services: {web: {image: nginx:1, tty: true}, db: {image: pg}}");
-        let text = with_images(tree, &pinned);
-        let wanted =
+        let text = to_yaml_with_images(tree, &pinned);
+        let expected =
             "services:\n  web:\n    image: \"nginx:1@sha256:ab\"\n    tty: true\n  db:\n    image: pg\n";
-        assert_eq!(text, wanted);
+        assert_eq!(text, expected);
     }
 
     fn tree() -> impl Strategy<Value = Node> {
-        let place = read("a").place;
-        let leaf = "\\PC{0,12}".prop_map(move |text| Node::text_at(place, text));
+        let span = read("a").span;
+        let leaf = "\\PC{0,12}".prop_map(move |text| Node::text_at(span, text));
         leaf.prop_recursive(4, 40, 4, move |inner| {
             let map =
                 prop::collection::btree_map("\\PC{1,6}", inner.clone(), 1..4).prop_map(move |entries| {
-                    let entry = |(key, value)| Entry { key, place, value };
+                    let entry = |(key, value)| Entry { key, span, value };
                     Node::map_at(
-                        place,
+                        span,
                         entries
                             .into_iter()
                             .filter(|(key, _)| key != "<<")
@@ -239,18 +239,18 @@ p: 0440
                 });
             prop_oneof![
                 map,
-                prop::collection::vec(inner, 0..4).prop_map(move |items| Node::list_at(place, items))
+                prop::collection::vec(inner, 0..4).prop_map(move |items| Node::list_at(span, items))
             ]
         })
     }
 
     proptest! {
         #[test]
-        fn every_tree_reads_back_as_itself(tree in tree()) {
-            let keyed = Node::map_at(tree.place, vec![Entry { key: "k".into(), place: tree.place, value: tree.clone() }]);
-            let text = yaml(&keyed);
+        fn any_tree_round_trips(tree in tree()) {
+            let keyed = Node::map_at(tree.span, vec![Entry { key: "k".into(), span: tree.span, value: tree.clone() }]);
+            let text = to_yaml(&keyed);
             if !text.contains("${") {
-                prop_assert_eq!(bare(&read(&text)), bare(&keyed), "{}", text);
+                prop_assert_eq!(canonical(&read(&text)), canonical(&keyed), "{}", text);
             }
         }
     }

@@ -8,10 +8,10 @@ use std::collections::HashMap;
 use std::path::PathBuf;
 
 use super::finding::Finding;
-use super::path::Path;
+use super::path::KeyPath;
 use super::project::{self, Project};
 use super::relocate::relocate;
-use super::run::Run;
+use super::run::LoadState;
 use super::source::FileId;
 use super::tree::{Entry, Map, Node, Value};
 use super::{check, include, merge};
@@ -20,28 +20,28 @@ use super::{check, include, merge};
 pub const MAX_CHAIN: usize = 32;
 
 /// Identifies a service by file index and name. Index 0 is the file being expanded.
-type Id = (usize, String);
+type ServiceRef = (usize, String);
 
 /// A file that provides base services.
-struct Book {
+struct ExtendsFile {
     /// Service definitions by name.
     services: HashMap<String, Entry>,
     path: PathBuf,
     /// The id and directory of a referenced file. `None` for the file being expanded, which is already
     /// interpolated.
-    other: Option<(FileId, PathBuf)>,
+    external: Option<(FileId, PathBuf)>,
 }
 
 /// Resolves `extends:` chains, and caches parsed files and expanded services.
-struct Books<'r, 'a> {
-    run: &'r mut Run<'a>,
+struct ExtendsResolver<'r, 'a> {
+    run: &'r mut LoadState<'a>,
     project: &'r Project,
-    books: Vec<Book>,
-    done: HashMap<Id, Node>,
+    files: Vec<ExtendsFile>,
+    expanded: HashMap<ServiceRef, Node>,
 }
 
 /// Expands every `extends:` in a file's tree.
-pub(super) fn write_out(run: &mut Run<'_>, project: &Project, tree: &mut Node) {
+pub(super) fn expand(run: &mut LoadState<'_>, project: &Project, tree: &mut Node) {
     let extending = |entry: &&Entry| {
         entry
             .value
@@ -58,20 +58,20 @@ pub(super) fn write_out(run: &mut Run<'_>, project: &Project, tree: &mut Node) {
     if names.is_empty() {
         return;
     }
-    let own = Book {
+    let current_file = ExtendsFile {
         services: by_name(tree),
         path: PathBuf::new(),
-        other: None,
+        external: None,
     };
-    let mut books = Books {
+    let mut resolver = ExtendsResolver {
         run,
         project,
-        books: vec![own],
-        done: HashMap::new(),
+        files: vec![current_file],
+        expanded: HashMap::new(),
     };
     let bodies: HashMap<String, Node> = names
         .into_iter()
-        .filter_map(|name| Some((name.clone(), books.service((0, name), &mut Vec::new())?)))
+        .filter_map(|name| Some((name.clone(), resolver.service((0, name), &mut Vec::new())?)))
         .collect();
     let Value::Map(map) = &mut tree.value else { return };
     let Some(Value::Map(services)) = map.get_mut("services").map(|node| &mut node.value) else {
@@ -93,15 +93,15 @@ fn by_name(tree: &Node) -> HashMap<String, Entry> {
     services.map(|entry| (entry.key.clone(), entry.clone())).collect()
 }
 
-impl Books<'_, '_> {
+impl ExtendsResolver<'_, '_> {
     /// Returns a service merged with its chain of base services. `chain` holds the services being expanded,
     /// for cycle detection.
-    fn service(&mut self, id: Id, chain: &mut Vec<Id>) -> Option<Node> {
-        if self.run.is_full() {
+    fn service(&mut self, id: ServiceRef, chain: &mut Vec<ServiceRef>) -> Option<Node> {
+        if self.run.is_over_limit() {
             return None;
         }
-        if let Some(done) = self.done.get(&id) {
-            return Some(done.clone());
+        if let Some(expanded) = self.expanded.get(&id) {
+            return Some(expanded.clone());
         }
         let mut body = self.body(&id)?;
         let extends = match &mut body.value {
@@ -111,55 +111,55 @@ impl Books<'_, '_> {
         if let Some(extends) = extends.filter(|extends| !extends.value.is_null()) {
             let base = self.base(&id, &extends, chain);
             if let Some(base) = base {
-                let path = Path::Root.key("services");
-                body = merge::service(base, body, path.key(&id.1), self.run.findings);
+                let path = KeyPath::Root.key("services");
+                body = merge::merge_service(base, body, path.key(&id.1), self.run.findings);
             }
             if !self.run.count(&body) {
                 return None;
             }
         }
-        self.done.insert(id, body.clone());
+        self.expanded.insert(id, body.clone());
         Some(body)
     }
 
     /// Returns a service's own definition, interpolated and normalised.
-    fn body(&mut self, (book, name): &Id) -> Option<Node> {
-        let book = &self.books[*book];
-        let entry = book.services.get(name)?;
-        let Some((file, folder)) = &book.other else {
+    fn body(&mut self, (extends_file, name): &ServiceRef) -> Option<Node> {
+        let extends_file = &self.files[*extends_file];
+        let entry = extends_file.services.get(name)?;
+        let Some((file, folder)) = &extends_file.external else {
             return Some(entry.value.clone());
         };
         // Interpolate only this service. Other services in its file may require variables that this project
         // does not set.
-        let place = entry.place;
+        let span = entry.span;
         let services = Entry {
             key: "services".to_owned(),
-            place,
-            value: Node::map_at(place, vec![entry.clone()]),
+            span,
+            value: Node::map_at(span, vec![entry.clone()]),
         };
-        let mut alone = Node::map_at(place, vec![services]);
-        project::fill(self.run, self.project, *file, &mut alone);
-        relocate(&mut alone, folder, &self.project.folder);
-        let body = self::services(&alone)?.get(name);
+        let mut single_service_tree = Node::map_at(span, vec![services]);
+        project::interpolate_and_normalise(self.run, self.project, *file, &mut single_service_tree);
+        relocate(&mut single_service_tree, folder, &self.project.dir);
+        let body = self::services(&single_service_tree)?.get(name);
         body.cloned()
     }
 
     /// Returns the fully expanded base of a service, or reports why it cannot be resolved.
-    fn base(&mut self, id: &Id, extends: &Entry, chain: &mut Vec<Id>) -> Option<Node> {
-        let path = Path::Root.key("services");
+    fn base(&mut self, id: &ServiceRef, extends: &Entry, chain: &mut Vec<ServiceRef>) -> Option<Node> {
+        let path = KeyPath::Root.key("services");
         let path = path.key(&id.1);
         let path = path.key("extends");
-        check::below(&extends.value, "services.*.extends", path, self.run.findings);
-        let outcome = self.named(id, &extends.value).and_then(|base| {
+        check::check_subtree_keys(&extends.value, "services.*.extends", path, self.run.findings);
+        let result = self.resolve_reference(id, &extends.value).and_then(|base| {
             if base == *id || chain.contains(&base) {
-                return Err(format!("{} extends itself{}", base.1, through(id, &base)));
+                return Err(format!("{} extends itself{}", base.1, via_suffix(id, &base)));
             }
             if chain.len() >= MAX_CHAIN {
                 return Err(format!("more than {MAX_CHAIN} services extend one another"));
             }
             Ok(base)
         });
-        match outcome {
+        match result {
             Ok(base) => {
                 chain.push(id.clone());
                 let body = self.service(base, chain);
@@ -168,11 +168,11 @@ impl Books<'_, '_> {
             }
             Err(message) => {
                 let finding = Finding::error(path.to_string(), message);
-                self.run.findings.push(finding.at(extends.value.place));
+                self.run.findings.push(finding.at(extends.value.span));
                 // Suppress follow-up errors about keys that the services in the chain would have inherited.
-                for (book, name) in chain.iter().chain([id]) {
-                    if let Some(entry) = self.books[*book].services.get(name) {
-                        self.run.findings.pass_over(entry.place);
+                for (extends_file, name) in chain.iter().chain([id]) {
+                    if let Some(entry) = self.files[*extends_file].services.get(name) {
+                        self.run.findings.suppress(entry.span);
                     }
                 }
                 None
@@ -181,7 +181,7 @@ impl Books<'_, '_> {
     }
 
     /// Resolves the value of `extends:` to a service, loading its file if necessary.
-    fn named(&mut self, id: &Id, extends: &Node) -> Result<Id, String> {
+    fn resolve_reference(&mut self, id: &ServiceRef, extends: &Node) -> Result<ServiceRef, String> {
         let expected = "expected the name of a service, or service: and file:";
         let map = extends.as_map().ok_or(expected)?;
         let text = |key: &str| {
@@ -190,48 +190,48 @@ impl Books<'_, '_> {
                 .map(|scalar| scalar.text.as_str())
         };
         let service = text("service").ok_or(expected)?;
-        let book = match text("file") {
+        let extends_file = match text("file") {
             Some(file) => self.open(id.0, file)?,
             None => id.0,
         };
-        let known = &self.books[book].services;
-        if known.contains_key(service) {
-            return Ok((book, service.to_owned()));
+        let services = &self.files[extends_file].services;
+        if services.contains_key(service) {
+            return Ok((extends_file, service.to_owned()));
         }
         // Once the error limit is reached, skip the expensive search for a suggestion.
-        let names = known.keys().filter(|_| !self.run.findings.is_full());
+        let names = services.keys().filter(|_| !self.run.findings.is_full());
         let near = shoal_proto::nearest::nearest(service, names.map(String::as_str));
         let near = near.map_or_else(String::new, |near| format!("; did you mean {near}?"));
-        let place = text("file").unwrap_or("this file");
-        Err(format!("there is no service {service} in {place}{near}"))
+        let file_name = text("file").unwrap_or("this file");
+        Err(format!("there is no service {service} in {file_name}{near}"))
     }
 
     /// Loads `file`, relative to the file with index `from`, unless it is cached. Returns its index.
     fn open(&mut self, from: usize, file: &str) -> Result<usize, String> {
-        include::local(file)?;
-        let folder = match &self.books[from].other {
+        include::require_local(file)?;
+        let folder = match &self.files[from].external {
             Some((_, folder)) => folder,
-            None => &self.project.folder,
+            None => &self.project.dir,
         };
-        let shown = folder.join(file);
-        let path = project::same_file(&shown);
-        if let Some(known) = self.books.iter().position(|book| book.path == path) {
-            return Ok(known);
+        let display_path = folder.join(file);
+        let path = project::canonical_path(&display_path);
+        if let Some(index) = self.files.iter().position(|extends_file| extends_file.path == path) {
+            return Ok(index);
         }
-        let id = self.run.open_named(&shown)?;
-        let broken = || format!("{file} cannot be read as a Compose file");
-        let tree = self.run.tree(id).ok_or_else(broken)?;
-        let folder = shown.parent().map(PathBuf::from).unwrap_or_default();
-        self.books.push(Book {
+        let id = self.run.open_referenced(&display_path)?;
+        let parse_error = || format!("{file} cannot be read as a Compose file");
+        let tree = self.run.tree(id).ok_or_else(parse_error)?;
+        let folder = display_path.parent().map(PathBuf::from).unwrap_or_default();
+        self.files.push(ExtendsFile {
             services: by_name(&tree),
             path,
-            other: Some((id, folder)),
+            external: Some((id, folder)),
         });
-        Ok(self.books.len() - 1)
+        Ok(self.files.len() - 1)
     }
 }
 
-fn through(id: &Id, base: &Id) -> String {
+fn via_suffix(id: &ServiceRef, base: &ServiceRef) -> String {
     if id == base {
         String::new()
     } else {

@@ -5,47 +5,47 @@ use std::fmt::Write as _;
 use std::fs;
 use std::time::{Duration, Instant};
 
-use crate::compose::{Input, Loaded, Options, Report, load};
+use crate::compose::{ComposeInput, LoadedStack, LoadOptions, LoadReport, load};
 
-fn load_text(text: &str) -> Result<Loaded, Box<Report>> {
-    load(&Options {
-        files: vec![Input::Text("compose.yaml".to_owned(), text.to_owned())],
+fn load_text(text: &str) -> Result<LoadedStack, Box<LoadReport>> {
+    load(&LoadOptions {
+        files: vec![ComposeInput::Text("compose.yaml".to_owned(), text.to_owned())],
         stack_name: Some("st".to_owned()),
-        ..Options::default()
+        ..LoadOptions::default()
     })
 }
 
 /// Returns a file in which `s0` extends `s1`, `s1` extends `s2`, and so on. Each service adds one variable.
 fn chain(length: usize) -> String {
     let mut text = String::from("services:\n");
-    for at in 0..length {
-        let next = at + 1;
-        writeln!(text, "  s{at}: {{extends: s{next}, environment: [V{at}=x]}}").unwrap();
+    for index in 0..length {
+        let next = index + 1;
+        writeln!(text, "  s{index}: {{extends: s{next}, environment: [V{index}=x]}}").unwrap();
     }
     writeln!(text, "  s{length}: {{image: x}}").unwrap();
     text
 }
 
 #[test]
-fn a_chain_is_followed_up_to_its_bound() {
+fn limits_the_chain_length() {
     let loaded = load_text(&chain(20)).unwrap();
     assert_eq!(loaded.model.services["s0"].environment.len(), 20);
     let report = load_text(&chain(200)).unwrap_err();
-    let found = report.findings.sorted();
+    let findings = report.findings.sorted();
     assert!(
-        found
+        findings
             .iter()
             .all(|finding| finding.message.contains("services extend one another")),
-        "{found:?}"
+        "{findings:?}"
     );
 }
 
 #[test]
-fn what_is_written_out_has_a_bound() {
-    let variables: String = (0..2_000).map(|at| format!("V{at}: x, ")).collect();
+fn limits_the_expanded_size() {
+    let variables: String = (0..2_000).map(|index| format!("V{index}: x, ")).collect();
     let mut text = format!("services:\n  base: {{image: x, environment: {{{variables}}}}}\n");
-    for at in 0..20_000 {
-        writeln!(text, "  s{at}: {{extends: base}}").unwrap();
+    for index in 0..20_000 {
+        writeln!(text, "  s{index}: {{extends: base}}").unwrap();
     }
     let started = Instant::now();
     let report = load_text(&text).unwrap_err();
@@ -61,18 +61,18 @@ fn what_is_written_out_has_a_bound() {
 }
 
 #[test]
-fn a_file_that_many_services_name_is_read_once() {
+fn reads_a_shared_file_once() {
     let folder = tempfile::tempdir().unwrap();
     fs::write(folder.path().join("common.yaml"), "services: {base: {image: x}}").unwrap();
     let mut text = String::from("services:\n");
-    for at in 0..300 {
-        writeln!(text, "  s{at}: {{extends: {{file: common.yaml, service: base}}}}").unwrap();
+    for index in 0..300 {
+        writeln!(text, "  s{index}: {{extends: {{file: common.yaml, service: base}}}}").unwrap();
     }
     fs::write(folder.path().join("compose.yaml"), text).unwrap();
-    let options = Options {
-        files: vec![Input::File(folder.path().join("compose.yaml"))],
+    let options = LoadOptions {
+        files: vec![ComposeInput::File(folder.path().join("compose.yaml"))],
         stack_name: Some("st".to_owned()),
-        ..Options::default()
+        ..LoadOptions::default()
     };
     let loaded = load(&options).unwrap();
     assert_eq!(loaded.model.services.len(), 300);

@@ -3,21 +3,21 @@
 
 use std::collections::HashSet;
 
-use super::source::Place;
+use super::source::SourceSpan;
 
 /// Maximum number of findings kept per severity. Further ones are only counted.
 pub const MAX_FINDINGS: usize = 500;
 
 /// The severity of a finding.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Level {
+pub enum Severity {
     /// The stack can be deployed, but may not behave as intended.
     Warning,
     /// The stack cannot be deployed.
     Error,
 }
 
-impl Level {
+impl Severity {
     /// Returns `warning` or `error`, for machine-readable output.
     #[must_use]
     pub fn as_str(self) -> &'static str {
@@ -32,49 +32,49 @@ impl Level {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Finding {
     /// The severity.
-    pub level: Level,
+    pub level: Severity,
     /// Key path, such as `services.web.ports[0]`. Empty if the finding concerns the whole file.
     pub key: String,
     /// A description of the problem and how to fix it.
     pub message: String,
     /// The primary source location, if any.
-    pub place: Option<Place>,
+    pub span: Option<SourceSpan>,
     /// Secondary source locations, each with a label.
-    pub related: Vec<(Place, String)>,
+    pub related: Vec<(SourceSpan, String)>,
 }
 
 impl Finding {
     /// Creates an error about the key path `key`.
     pub fn error(key: impl Into<String>, message: impl Into<String>) -> Self {
-        Self::new(Level::Error, key.into(), message.into())
+        Self::new(Severity::Error, key.into(), message.into())
     }
 
     /// Creates a warning about the key path `key`.
     pub fn warning(key: impl Into<String>, message: impl Into<String>) -> Self {
-        Self::new(Level::Warning, key.into(), message.into())
+        Self::new(Severity::Warning, key.into(), message.into())
     }
 
-    fn new(level: Level, key: String, message: String) -> Self {
+    fn new(level: Severity, key: String, message: String) -> Self {
         Self {
             level,
             key,
             message,
-            place: None,
+            span: None,
             related: Vec::new(),
         }
     }
 
     /// Sets the primary source location.
     #[must_use]
-    pub fn at(mut self, place: Place) -> Self {
-        self.place = Some(place);
+    pub fn at(mut self, span: SourceSpan) -> Self {
+        self.span = Some(span);
         self
     }
 
     /// Adds a labelled secondary source location.
     #[must_use]
-    pub fn and(mut self, place: Place, what: impl Into<String>) -> Self {
-        self.related.push((place, what.into()));
+    pub fn with_related(mut self, span: SourceSpan, label: impl Into<String>) -> Self {
+        self.related.push((span, label.into()));
         self
     }
 }
@@ -83,24 +83,24 @@ impl Finding {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Findings {
     list: Vec<Finding>,
-    seen: HashSet<(Option<Place>, String)>,
+    seen: HashSet<(Option<SourceSpan>, String)>,
     dropped: usize,
     errors: usize,
     /// Locations of invalid values. Later findings at these locations are suppressed as follow-up errors.
-    broken: HashSet<Place>,
+    suppressed: HashSet<SourceSpan>,
 }
 
 impl Findings {
     /// Adds a finding about an invalid value, and suppresses later findings at the same location.
-    pub fn push_broken(&mut self, finding: Finding) {
-        let place = finding.place;
+    pub fn push_and_suppress(&mut self, finding: Finding) {
+        let span = finding.span;
         self.push(finding);
-        self.broken.extend(place);
+        self.suppressed.extend(span);
     }
 
-    /// Suppresses later findings at `place`, because their cause has been reported elsewhere.
-    pub fn pass_over(&mut self, place: Place) {
-        self.broken.insert(place);
+    /// Suppresses later findings at `span`, because their cause has been reported elsewhere.
+    pub fn suppress(&mut self, span: SourceSpan) {
+        self.suppressed.insert(span);
     }
 
     /// Returns whether the error limit is reached, so that further errors are only counted.
@@ -112,24 +112,24 @@ impl Findings {
     /// Adds a finding. Duplicates with the same message and location are ignored; they arise when a YAML
     /// anchor is used many times.
     pub fn push(&mut self, finding: Finding) {
-        if finding.place.is_some_and(|place| self.broken.contains(&place)) {
+        if finding.span.is_some_and(|span| self.suppressed.contains(&span)) {
             return;
         }
-        if finding.place.is_some() && !self.seen.insert((finding.place, finding.message.clone())) {
+        if finding.span.is_some() && !self.seen.insert((finding.span, finding.message.clone())) {
             return;
         }
         if self.count(finding.level) >= MAX_FINDINGS {
             self.dropped += 1;
             return;
         }
-        self.errors += usize::from(finding.level == Level::Error);
+        self.errors += usize::from(finding.level == Severity::Error);
         self.list.push(finding);
     }
 
     /// Promotes all warnings to errors.
-    pub fn refuse_warnings(&mut self) {
+    pub fn promote_warnings(&mut self) {
         for finding in &mut self.list {
-            finding.level = Level::Error;
+            finding.level = Severity::Error;
         }
         self.errors = self.list.len();
     }
@@ -144,16 +144,16 @@ impl Findings {
     #[must_use]
     pub fn sorted(&self) -> Vec<&Finding> {
         let mut list: Vec<&Finding> = self.list.iter().collect();
-        list.sort_by(|a, b| (a.place, &a.key, &a.message).cmp(&(b.place, &b.key, &b.message)));
+        list.sort_by(|a, b| (a.span, &a.key, &a.message).cmp(&(b.span, &b.key, &b.message)));
         list
     }
 
     /// Returns the number of stored findings of a severity.
     #[must_use]
-    pub fn count(&self, level: Level) -> usize {
+    pub fn count(&self, level: Severity) -> usize {
         match level {
-            Level::Error => self.errors,
-            Level::Warning => self.list.len() - self.errors,
+            Severity::Error => self.errors,
+            Severity::Warning => self.list.len() - self.errors,
         }
     }
 

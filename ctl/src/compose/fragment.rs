@@ -14,12 +14,12 @@ pub const MERGE_KEY: &str = "<<";
 /// # Errors
 /// Fails if the value is neither a mapping nor a list of mappings.
 pub fn merge_values(node: Node) -> Result<Vec<Node>, Finding> {
-    let place = node.place;
-    let wrong = || Err(Finding::error("", "<<: takes a mapping, or a list of mappings").at(place));
+    let span = node.span;
+    let invalid = || Err(Finding::error("", "<<: takes a mapping, or a list of mappings").at(span));
     match node.value {
         Value::Map(_) => Ok(vec![node]),
         Value::List(items) if items.iter().all(|item| item.as_map().is_some()) => Ok(items),
-        Value::List(_) | Value::Scalar(_) => wrong(),
+        Value::List(_) | Value::Scalar(_) => invalid(),
     }
 }
 
@@ -29,11 +29,11 @@ pub fn with_merge_keys(mut map: Map, merged: Vec<Node>) -> Map {
     if merged.is_empty() {
         return map;
     }
-    let mut has: HashSet<String> = map.entries.iter().map(|entry| entry.key.clone()).collect();
+    let mut present: HashSet<String> = map.entries.iter().map(|entry| entry.key.clone()).collect();
     for node in merged {
         let Value::Map(other) = node.value else { continue };
         for entry in other.entries {
-            if has.insert(entry.key.clone()) {
+            if present.insert(entry.key.clone()) {
                 map.entries.push(entry);
             }
         }

@@ -9,52 +9,52 @@ use std::rc::Rc;
 
 use super::check;
 use super::finding::Finding;
-use super::load::Input;
-use super::path::Path;
+use super::load::ComposeInput;
+use super::path::KeyPath;
 use super::project::{self, Project};
-use super::relocate::{each, get, relocate};
-use super::run::{Outside, Run, Variables};
-use super::source::Place;
+use super::relocate::{mapping_values, get, relocate};
+use super::run::{ExternalIncludes, LoadState, Variables};
+use super::source::SourceSpan;
 use super::tree::{Map, Node, Value};
 
 /// Maximum nesting depth of included files.
 pub const MAX_DEPTH: usize = 16;
 
 /// One item of the `include:` list.
-struct Item {
+struct IncludeItem {
     paths: Vec<String>,
-    folder: Option<String>,
+    dir: Option<String>,
     env_files: Vec<String>,
 }
 
 /// Replaces a file's `include:` with the definitions from the included files.
-pub(super) fn take_in(run: &mut Run<'_>, project: &Project, tree: &mut Node) {
+pub(super) fn expand(run: &mut LoadState<'_>, project: &Project, tree: &mut Node) {
     let Value::Map(map) = &mut tree.value else { return };
     let Some(include) = map.take("include").filter(|include| !include.value.is_null()) else {
         return;
     };
-    let path = Path::Root.key("include");
+    let path = KeyPath::Root.key("include");
     let pattern = if include.value.as_list().is_some() {
         "include"
     } else {
         "include[]"
     };
-    check::below(&include.value, pattern, path, run.findings);
+    check::check_subtree_keys(&include.value, pattern, path, run.findings);
     let single = std::slice::from_ref(&include.value);
     for (index, node) in include.value.as_list().unwrap_or(single).iter().enumerate() {
         let path = path.item(index);
-        match item(node).and_then(|item| read(run, project, &item)) {
+        match item(node).and_then(|item| load_item(run, project, &item)) {
             Ok(Some(included)) => import(run, map, included, node),
             // The errors in the included file have already been reported.
             Ok(None) => {}
             Err(message) => run
                 .findings
-                .push(Finding::error(path.to_string(), message).at(node.place)),
+                .push(Finding::error(path.to_string(), message).at(node.span)),
         }
     }
 }
 
-fn item(node: &Node) -> Result<Item, String> {
+fn item(node: &Node) -> Result<IncludeItem, String> {
     let expected = || "expected the path of a Compose file, or path: and more".to_owned();
     let texts = |node: &Node| -> Option<Vec<String>> {
         let single = std::slice::from_ref(node);
@@ -68,9 +68,9 @@ fn item(node: &Node) -> Result<Item, String> {
             .as_scalar()
             .map(|scalar| vec![scalar.text.clone()])
             .ok_or_else(expected)?;
-        return Ok(Item {
+        return Ok(IncludeItem {
             paths,
-            folder: None,
+            dir: None,
             env_files: Vec::new(),
         });
     };
@@ -82,61 +82,61 @@ fn item(node: &Node) -> Result<Item, String> {
     if paths.is_empty() {
         return Err(expected());
     }
-    Ok(Item {
+    Ok(IncludeItem {
         paths,
-        folder: list("project_directory")?.pop(),
+        dir: list("project_directory")?.pop(),
         env_files: list("env_file")?,
     })
 }
 
 /// Loads an item's files as one tree, and rebases its relative paths onto the including project's directory.
-fn read(run: &mut Run<'_>, project: &Project, item: &Item) -> Result<Option<Node>, String> {
-    if project.open.len() > MAX_DEPTH {
+fn load_item(run: &mut LoadState<'_>, project: &Project, item: &IncludeItem) -> Result<Option<Node>, String> {
+    if project.include_stack.len() > MAX_DEPTH {
         return Err(format!("files include files more than {MAX_DEPTH} deep"));
     }
     let mut files = Vec::new();
     for path in &item.paths {
-        local(path)?;
-        files.push(project.folder.join(path));
+        require_local(path)?;
+        files.push(project.dir.join(path));
     }
-    for (path, shown) in files.iter().zip(&item.paths) {
-        allowed(run, project, path, shown)?;
+    for (path, display_path) in files.iter().zip(&item.paths) {
+        check_includable(run, project, path, display_path)?;
     }
-    let beside = files[0].parent().map(PathBuf::from).unwrap_or_default();
-    let folder = item
-        .folder
+    let first_file_dir = files[0].parent().map(PathBuf::from).unwrap_or_default();
+    let dir = item
+        .dir
         .as_ref()
-        .map_or(beside, |folder| project.folder.join(folder));
-    if !folder.as_os_str().is_empty() && !folder.is_dir() {
-        return Err(format!("{} is not a folder of this machine", folder.display()));
+        .map_or(first_file_dir, |dir| project.dir.join(dir));
+    if !dir.as_os_str().is_empty() && !dir.is_dir() {
+        return Err(format!("{} is not a folder of this machine", dir.display()));
     }
     let env_files: Vec<PathBuf> = match item.env_files.as_slice() {
-        [] => Some(folder.join(".env"))
-            .filter(|usual| usual.is_file())
+        [] => Some(dir.join(".env"))
+            .filter(|default_file| default_file.is_file())
             .into_iter()
             .collect(),
-        named => named.iter().map(|path| project.folder.join(path)).collect(),
+        named => named.iter().map(|path| project.dir.join(path)).collect(),
     };
     // The including project's variables take precedence over the included project's environment files.
     let variables = project::variables(run, &project.variables, &env_files);
     let inner = Project {
         variables: Rc::new(variables),
-        folder,
+        dir,
         ..project.clone()
     };
-    let files: Vec<Input> = files.into_iter().map(Input::File).collect();
+    let files: Vec<ComposeInput> = files.into_iter().map(ComposeInput::File).collect();
     let tree = project::tree(run, &inner, &files);
     Ok(tree.map(|mut tree| {
-        pass_on(&mut tree, &inner.variables);
-        relocate(&mut tree, &inner.folder, &project.folder);
+        resolve_inherited_variables(&mut tree, &inner.variables);
+        relocate(&mut tree, &inner.dir, &project.dir);
         tree
     }))
 }
 
 /// Resolves `environment: [NAME]` entries early, because the included project's variables are not visible
 /// outside it.
-fn pass_on(tree: &mut Node, variables: &Variables) {
-    for service in each(tree, "services") {
+fn resolve_inherited_variables(tree: &mut Node, variables: &Variables) {
+    for service in mapping_values(tree, "services") {
         let Some(Value::Map(environment)) = get(service, "environment").map(|node| &mut node.value) else {
             continue;
         };
@@ -146,7 +146,7 @@ fn pass_on(tree: &mut Node, variables: &Variables) {
             .filter(|entry| entry.value.is_null())
         {
             if let Some(value) = variables.get(&entry.key) {
-                entry.value = Node::text_at(entry.value.place, value);
+                entry.value = Node::text_at(entry.value.span, value);
             }
         }
     }
@@ -154,24 +154,24 @@ fn pass_on(tree: &mut Node, variables: &Variables) {
 
 /// Checks that a file may be included: it exists, does not form a cycle, and is inside the project directory
 /// unless `--include-outside` is set.
-fn allowed(run: &mut Run<'_>, project: &Project, path: &std::path::Path, shown: &str) -> Result<(), String> {
-    run.one_more_file()?;
-    let real = path
+fn check_includable(run: &mut LoadState<'_>, project: &Project, path: &std::path::Path, display_path: &str) -> Result<(), String> {
+    run.count_file()?;
+    let canonical = path
         .canonicalize()
         .map_err(|error| format!("cannot read {}: {error}", path.display()))?;
-    if project.open.contains(&real) {
-        return Err(format!("{shown} includes itself, perhaps by way of others"));
+    if project.include_stack.contains(&canonical) {
+        return Err(format!("{display_path} includes itself, perhaps by way of others"));
     }
-    let root = match project.root.as_os_str().is_empty() {
+    let root = match project.root_dir.as_os_str().is_empty() {
         true => PathBuf::from("."),
-        false => project.root.clone(),
+        false => project.root_dir.clone(),
     };
-    let inside = root.canonicalize().is_ok_and(|root| real.starts_with(root));
-    if inside || run.outside == Outside::Allow {
+    let inside = root.canonicalize().is_ok_and(|root| canonical.starts_with(root));
+    if inside || run.external_includes == ExternalIncludes::Allow {
         return Ok(());
     }
     Err(format!(
-        "{shown} lies outside the project's folder; allow that with --include-outside"
+        "{display_path} lies outside the project's folder; allow that with --include-outside"
     ))
 }
 
@@ -179,7 +179,7 @@ fn allowed(run: &mut Run<'_>, project: &Project, path: &std::path::Path, shown: 
 ///
 /// # Errors
 /// Fails for URLs and for Git and OCI references, which are never fetched.
-pub(super) fn local(path: &str) -> Result<(), String> {
+pub(super) fn require_local(path: &str) -> Result<(), String> {
     let remote = path.contains("://") || path.starts_with("git@") || path.starts_with("oci:");
     if remote {
         return Err(format!(
@@ -190,7 +190,7 @@ pub(super) fn local(path: &str) -> Result<(), String> {
 }
 
 /// Copies the included definitions into `map`, and reports conflicts.
-fn import(run: &mut Run<'_>, map: &mut Map, included: Node, item: &Node) {
+fn import(run: &mut LoadState<'_>, map: &mut Map, included: Node, item: &Node) {
     let Value::Map(included) = included.value else {
         return;
     };
@@ -198,8 +198,8 @@ fn import(run: &mut Run<'_>, map: &mut Map, included: Node, item: &Node) {
         if section.key == "x-shoal" && !section.value.is_null() {
             let message =
                 "in an included file it counts for nothing: say it in the file that includes this one";
-            let finding = Finding::warning(section.key.as_str(), message).at(section.place);
-            run.findings.push(finding.and(item.place, "included here"));
+            let finding = Finding::warning(section.key.as_str(), message).at(section.span);
+            run.findings.push(finding.with_related(item.span, "included here"));
         }
         // `name`, `version` and extension keys apply only to the file that contains them.
         if matches!(section.key.as_str(), "name" | "version") || section.key.starts_with("x-") {
@@ -214,33 +214,33 @@ fn import(run: &mut Run<'_>, map: &mut Map, included: Node, item: &Node) {
             continue;
         }
         // Later validation reports sections that are unknown or are not mappings.
-        let (Value::Map(own), Value::Map(theirs)) = (&mut own.value, section.value.value) else {
+        let (Value::Map(own), Value::Map(included_section)) = (&mut own.value, section.value.value) else {
             continue;
         };
-        for (name, place, other) in join(own, theirs) {
+        for (name, span, other) in merge_sections(own, included_section) {
             let message = format!(
                 "{name} is defined differently in an included file; rename one, or change the included one in a further \
                  file given with -c"
             );
-            let finding = Finding::error(format!("{}.{name}", section.key), message).at(place);
-            let finding = finding.and(other, "defined here as well");
-            run.findings.push(finding.and(item.place, "included here"));
+            let finding = Finding::error(format!("{}.{name}", section.key), message).at(span);
+            let finding = finding.with_related(other, "defined here as well");
+            run.findings.push(finding.with_related(item.span, "included here"));
         }
     }
 }
 
 /// A name that both files define differently, with the location of each definition.
-type Conflict = (String, Place, Place);
+type IncludeConflict = (String, SourceSpan, SourceSpan);
 
-fn join(own: &mut Map, theirs: Map) -> Vec<Conflict> {
+fn merge_sections(own: &mut Map, included_section: Map) -> Vec<IncludeConflict> {
     let entries = own.entries.iter().enumerate();
-    let index: HashMap<String, usize> = entries.map(|(at, entry)| (entry.key.clone(), at)).collect();
+    let index: HashMap<String, usize> = entries.map(|(position, entry)| (entry.key.clone(), position)).collect();
     let mut conflicts = Vec::new();
-    for entry in theirs.entries {
-        match index.get(&entry.key).map(|at| &own.entries[*at]) {
+    for entry in included_section.entries {
+        match index.get(&entry.key).map(|position| &own.entries[*position]) {
             None => own.entries.push(entry),
-            Some(known) if known.value.says_the_same(&entry.value) => {}
-            Some(known) => conflicts.push((entry.key, known.place, entry.place)),
+            Some(existing) if existing.value.is_equivalent(&entry.value) => {}
+            Some(existing) => conflicts.push((entry.key, existing.span, entry.span)),
         }
     }
     conflicts

@@ -4,20 +4,20 @@
 use std::fs;
 use std::path::Path;
 
-use crate::compose::build::Images;
-use crate::compose::run::Outside;
-use crate::compose::{Input, Loaded, Options, Report, load};
+use crate::compose::build::ImageSource;
+use crate::compose::run::ExternalIncludes;
+use crate::compose::{ComposeInput, LoadedStack, LoadOptions, LoadReport, load};
 
-fn load_in(folder: &Path, outside: Outside) -> Result<Loaded, Box<Report>> {
-    load(&Options {
-        files: vec![Input::File(folder.join("compose.yaml"))],
+fn load_in(folder: &Path, outside: ExternalIncludes) -> Result<LoadedStack, Box<LoadReport>> {
+    load(&LoadOptions {
+        files: vec![ComposeInput::File(folder.join("compose.yaml"))],
         stack_name: Some("st".to_owned()),
         outside,
-        ..Options::default()
+        ..LoadOptions::default()
     })
 }
 
-fn messages(report: &Report) -> Vec<String> {
+fn messages(report: &LoadReport) -> Vec<String> {
     report
         .findings
         .sorted()
@@ -27,7 +27,7 @@ fn messages(report: &Report) -> Vec<String> {
 }
 
 #[test]
-fn files_that_include_two_files_each_are_bounded_in_number() {
+fn limits_the_number_of_included_files() {
     let folder = tempfile::tempdir().unwrap();
     for level in 0..12 {
         let next = level + 1;
@@ -40,29 +40,29 @@ fn files_that_include_two_files_each_are_bounded_in_number() {
         fs::write(folder.path().join(name), "services: {s: {image: x}}").unwrap();
     }
     fs::write(folder.path().join("compose.yaml"), "include: [a0.yaml, b0.yaml]").unwrap();
-    let found = messages(&load_in(folder.path(), Outside::Refuse).unwrap_err());
+    let errors = messages(&load_in(folder.path(), ExternalIncludes::Deny).unwrap_err());
     assert!(
-        found
+        errors
             .iter()
             .any(|message| message.contains("files are named by other files")),
-        "{found:?}"
+        "{errors:?}"
     );
 }
 
 #[test]
-fn files_are_included_to_a_bounded_depth() {
+fn limits_the_include_depth() {
     let folder = tempfile::tempdir().unwrap();
     for level in 0..40 {
         let text = format!("include: [{}.yaml]\n", level + 1);
         fs::write(folder.path().join(format!("{level}.yaml")), text).unwrap();
     }
     fs::write(folder.path().join("compose.yaml"), "include: [0.yaml]").unwrap();
-    let found = messages(&load_in(folder.path(), Outside::Refuse).unwrap_err());
-    assert!(found.iter().any(|message| message.contains("deep")), "{found:?}");
+    let errors = messages(&load_in(folder.path(), ExternalIncludes::Deny).unwrap_err());
+    assert!(errors.iter().any(|message| message.contains("deep")), "{errors:?}");
 }
 
 #[test]
-fn what_lies_outside_is_read_only_when_that_is_allowed() {
+fn files_outside_the_project_require_opt_in() {
     let folder = tempfile::tempdir().unwrap();
     let inside = folder.path().join("shop");
     fs::create_dir(&inside).unwrap();
@@ -73,17 +73,17 @@ fn what_lies_outside_is_read_only_when_that_is_allowed() {
     .unwrap();
     fs::write(folder.path().join("e.env"), "A=1").unwrap();
     fs::write(inside.join("compose.yaml"), "include: [../common.yaml]").unwrap();
-    let found = messages(&load_in(&inside, Outside::Refuse).unwrap_err());
+    let errors = messages(&load_in(&inside, ExternalIncludes::Deny).unwrap_err());
     assert!(
-        found.iter().any(|message| message.contains("--include-outside")),
-        "{found:?}"
+        errors.iter().any(|message| message.contains("--include-outside")),
+        "{errors:?}"
     );
-    let loaded = load_in(&inside, Outside::Allow).unwrap();
+    let loaded = load_in(&inside, ExternalIncludes::Allow).unwrap();
     assert_eq!(loaded.model.services["s"].environment["A"].as_deref(), Some("1"));
 }
 
 #[test]
-fn a_secret_of_an_included_file_may_come_from_the_variables_beside_it() {
+fn included_secret_uses_its_own_env_file() {
     let folder = tempfile::tempdir().unwrap();
     let inner = folder.path().join("inner");
     fs::create_dir(&inner).unwrap();
@@ -95,7 +95,7 @@ fn a_secret_of_an_included_file_may_come_from_the_variables_beside_it() {
     .unwrap();
     let outer = "include: [inner/compose.yaml]\nservices: {s: {image: x, secrets: [token]}}";
     fs::write(folder.path().join("compose.yaml"), outer).unwrap();
-    let loaded = load_in(folder.path(), Outside::Refuse).unwrap();
+    let loaded = load_in(folder.path(), ExternalIncludes::Deny).unwrap();
     assert_eq!(
         loaded.model.secrets["token"].bytes.as_deref(),
         Some(b"t".as_slice())
@@ -103,7 +103,7 @@ fn a_secret_of_an_included_file_may_come_from_the_variables_beside_it() {
 }
 
 #[test]
-fn images_of_an_included_file_are_built_in_its_own_folder() {
+fn included_build_paths_are_relative_to_the_included_file() {
     let folder = tempfile::tempdir().unwrap();
     let inner = folder.path().join("inner");
     fs::create_dir(&inner).unwrap();
@@ -115,22 +115,22 @@ fn images_of_an_included_file_are_built_in_its_own_folder() {
         "include: [inner/compose.yaml]",
     )
     .unwrap();
-    let loaded = load(&Options {
-        files: vec![Input::File(folder.path().join("compose.yaml"))],
+    let loaded = load(&LoadOptions {
+        files: vec![ComposeInput::File(folder.path().join("compose.yaml"))],
         stack_name: Some("st".to_owned()),
-        images: Images::Built,
-        ..Options::default()
+        images: ImageSource::Built,
+        ..LoadOptions::default()
     });
     let loaded = loaded.unwrap();
     let build = &loaded.builds["st_web"];
     assert_eq!(build.context, inner.display().to_string());
     let inner = inner.display();
-    let wanted = [
+    let expected = [
         format!("--build-context=assets={inner}/assets"),
         "--build-context=base=docker-image://alpine".to_owned(),
         "--build-context=other=docker-image://caddy".to_owned(),
         "--file".to_owned(),
         format!("{inner}/Dockerfile.prod"),
     ];
-    assert_eq!(build.options, wanted);
+    assert_eq!(build.options, expected);
 }

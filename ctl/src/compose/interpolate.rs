@@ -7,8 +7,8 @@
 use std::fmt;
 
 use super::finding::{Finding, Findings};
-use super::path::Path;
-use super::tree::{Node, Style, Value};
+use super::path::KeyPath;
+use super::tree::{Node, QuoteStyle, Value};
 
 /// Maximum nesting depth of `${A:-${B:-…}}`.
 pub const MAX_NESTING: usize = 32;
@@ -16,19 +16,19 @@ pub const MAX_NESTING: usize = 32;
 pub const MAX_TEXT_BYTES: usize = 1024 * 1024;
 
 /// Maximum total size of the interpolated values in one file.
-pub const MAX_ALL_BYTES: usize = 8 * 1024 * 1024;
+pub const MAX_TOTAL_BYTES: usize = 8 * 1024 * 1024;
 
 /// A function that returns a variable's value, or `None` if it is unset.
 pub type Lookup<'a> = &'a dyn Fn(&str) -> Option<String>;
 
 /// The policy for a variable that is unset and has no default.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum Unset {
+pub enum UnsetPolicy {
     /// Substitute an empty string and emit a warning.
     #[default]
     Warn,
     /// Emit an error.
-    Refuse,
+    Error,
 }
 
 /// The result of interpolating one string.
@@ -42,26 +42,26 @@ pub struct Expanded {
 
 /// An interpolation error.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Problem {
+pub enum InterpolationError {
     /// The variable in `${NAME:?message}` or `${NAME?message}` has no value.
     Required {
         /// The variable's name.
         name: String,
         /// The message after the operator; may be empty.
-        why: String,
+        message: String,
     },
     /// The template has invalid syntax or exceeds a limit.
     Malformed(String),
 }
 
-impl fmt::Display for Problem {
+impl fmt::Display for InterpolationError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Required { name, why } if why.is_empty() => {
+            Self::Required { name, message } if message.is_empty() => {
                 write!(f, "required variable {name} is missing")
             }
-            Self::Required { name, why } => write!(f, "required variable {name} is missing: {why}"),
-            Self::Malformed(what) => f.write_str(what),
+            Self::Required { name, message } => write!(f, "required variable {name} is missing: {message}"),
+            Self::Malformed(message) => f.write_str(message),
         }
     }
 }
@@ -70,12 +70,12 @@ impl fmt::Display for Problem {
 ///
 /// # Errors
 /// Fails if a required variable is missing or the template is malformed.
-pub fn expand(template: &str, lookup: Lookup<'_>) -> Result<Expanded, Problem> {
+pub fn expand(template: &str, lookup: Lookup<'_>) -> Result<Expanded, InterpolationError> {
     let mut expander = Expander {
         rest: template,
         lookup,
         unset: Vec::new(),
-        quiet: 0,
+        skip_depth: 0,
     };
     let text = expander.text(0)?;
     Ok(Expanded {
@@ -85,11 +85,11 @@ pub fn expand(template: &str, lookup: Lookup<'_>) -> Result<Expanded, Problem> {
 }
 
 /// Interpolates every scalar value in a tree.
-pub fn interpolate(tree: &mut Node, lookup: Lookup<'_>, unset: Unset, findings: &mut Findings) {
+pub fn interpolate(tree: &mut Node, lookup: Lookup<'_>, unset: UnsetPolicy, findings: &mut Findings) {
     walk(
         tree,
-        Path::Root,
-        &mut Context {
+        KeyPath::Root,
+        &mut InterpolationContext {
             lookup,
             unset,
             findings,
@@ -98,15 +98,15 @@ pub fn interpolate(tree: &mut Node, lookup: Lookup<'_>, unset: Unset, findings: 
     );
 }
 
-struct Context<'a> {
+struct InterpolationContext<'a> {
     lookup: Lookup<'a>,
-    unset: Unset,
+    unset: UnsetPolicy,
     findings: &'a mut Findings,
     /// Total size of the values interpolated so far.
     bytes: usize,
 }
 
-fn walk(node: &mut Node, path: Path<'_>, context: &mut Context<'_>) {
+fn walk(node: &mut Node, path: KeyPath<'_>, context: &mut InterpolationContext<'_>) {
     match &mut node.value {
         Value::Scalar(_) => scalar(node, path, context),
         Value::List(items) => {
@@ -120,7 +120,7 @@ fn walk(node: &mut Node, path: Path<'_>, context: &mut Context<'_>) {
                     let message =
                         "variables in keys are not replaced; write the entry as a list item instead";
                     let finding = Finding::warning(path.key(&entry.key).to_string(), message);
-                    context.findings.push(finding.at(entry.place));
+                    context.findings.push(finding.at(entry.span));
                 }
                 walk(&mut entry.value, path.key(&entry.key), context);
             }
@@ -128,40 +128,40 @@ fn walk(node: &mut Node, path: Path<'_>, context: &mut Context<'_>) {
     }
 }
 
-fn scalar(node: &mut Node, path: Path<'_>, context: &mut Context<'_>) {
+fn scalar(node: &mut Node, path: KeyPath<'_>, context: &mut InterpolationContext<'_>) {
     let Value::Scalar(scalar) = &mut node.value else {
         return;
     };
-    if !scalar.text.contains('$') || context.bytes > MAX_ALL_BYTES {
+    if !scalar.text.contains('$') || context.bytes > MAX_TOTAL_BYTES {
         return;
     }
     match expand(&scalar.text, context.lookup) {
         Ok(expanded) => {
             context.bytes += expanded.text.len();
-            if context.bytes > MAX_ALL_BYTES {
+            if context.bytes > MAX_TOTAL_BYTES {
                 let message = format!(
-                    "with their variables the values of this file have more than {MAX_ALL_BYTES} bytes"
+                    "with their variables the values of this file have more than {MAX_TOTAL_BYTES} bytes"
                 );
-                let finding = Finding::error(path.to_string(), message).at(node.place);
-                return context.findings.push_broken(finding);
+                let finding = Finding::error(path.to_string(), message).at(node.span);
+                return context.findings.push_and_suppress(finding);
             }
             for name in &expanded.unset {
                 let finding = match context.unset {
-                    Unset::Warn => Finding::warning(
+                    UnsetPolicy::Warn => Finding::warning(
                         path.to_string(),
                         format!("variable {name} is not set and counts as empty"),
                     ),
-                    Unset::Refuse => Finding::error(path.to_string(), format!("variable {name} is not set")),
+                    UnsetPolicy::Error => Finding::error(path.to_string(), format!("variable {name} is not set")),
                 };
-                context.findings.push(finding.at(node.place));
+                context.findings.push(finding.at(node.span));
             }
             scalar.template = Some(std::mem::replace(&mut scalar.text, expanded.text));
-            scalar.style = Style::Text;
+            scalar.style = QuoteStyle::Text;
         }
-        Err(problem) => {
+        Err(error) => {
             context
                 .findings
-                .push_broken(Finding::error(path.to_string(), problem.to_string()).at(node.place));
+                .push_and_suppress(Finding::error(path.to_string(), error.to_string()).at(node.span));
         }
     }
 }
@@ -180,14 +180,14 @@ struct Expander<'t, 'l> {
     unset: Vec<String>,
     /// Nesting depth of branches that are not taken. While it is positive, variables are neither looked up
     /// nor reported as unset.
-    quiet: usize,
+    skip_depth: usize,
 }
 
 impl Expander<'_, '_> {
     /// Expands the input up to its end, or up to the brace that closes the enclosing `${`.
-    fn text(&mut self, depth: usize) -> Result<String, Problem> {
+    fn text(&mut self, depth: usize) -> Result<String, InterpolationError> {
         if depth > MAX_NESTING {
-            return Err(Problem::Malformed(format!(
+            return Err(InterpolationError::Malformed(format!(
                 "variables nested more than {MAX_NESTING} deep"
             )));
         }
@@ -208,20 +208,20 @@ impl Expander<'_, '_> {
                 }
             }
             if out.len() > MAX_TEXT_BYTES {
-                return Err(Problem::Malformed(format!(
+                return Err(InterpolationError::Malformed(format!(
                     "the text grows beyond {MAX_TEXT_BYTES} bytes"
                 )));
             }
         }
         if depth > 0 {
-            return Err(Problem::Malformed(
+            return Err(InterpolationError::Malformed(
                 "${ is not closed; write $${ for a literal one".to_owned(),
             ));
         }
         Ok(out)
     }
 
-    fn dollar(&mut self, out: &mut String, depth: usize) -> Result<(), Problem> {
+    fn dollar(&mut self, out: &mut String, depth: usize) -> Result<(), InterpolationError> {
         let after = &self.rest[1..];
         if let Some(rest) = after.strip_prefix('$') {
             self.rest = rest;
@@ -237,7 +237,7 @@ impl Expander<'_, '_> {
             match self.name() {
                 Some(name) => {
                     let value = self.value(&name);
-                    out.push_str(&self.or_unset(&name, value));
+                    out.push_str(&self.value_or_record_unset(&name, value));
                 }
                 None => out.push('$'),
             }
@@ -246,59 +246,59 @@ impl Expander<'_, '_> {
     }
 
     /// Expands the expression after `${`, and consumes its closing brace.
-    fn braced(&mut self, depth: usize) -> Result<String, Problem> {
+    fn braced(&mut self, depth: usize) -> Result<String, InterpolationError> {
         let Some(name) = self.name() else {
-            let shown: String = self.rest.chars().take(8).collect();
+            let excerpt: String = self.rest.chars().take(8).collect();
             let message =
-                format!("expected a variable name after ${{, found {shown:?}; write $${{ for a literal one");
-            return Err(Problem::Malformed(message));
+                format!("expected a variable name after ${{, found {excerpt:?}; write $${{ for a literal one");
+            return Err(InterpolationError::Malformed(message));
         };
         let value = self.value(&name);
-        if self.take("}") {
-            return Ok(self.or_unset(&name, value));
+        if self.consume("}") {
+            return Ok(self.value_or_record_unset(&name, value));
         }
-        let present = if self.take(":") {
+        let present = if self.consume(":") {
             value.filter(|value| !value.is_empty())
         } else {
             value
         };
         let operator = self.operator(&name)?;
-        let word_counts = match operator {
+        let is_word_used = match operator {
             Operator::Default | Operator::Required => present.is_none(),
             Operator::Alternative => present.is_some(),
         };
-        let word = self.word(depth, word_counts)?;
+        let word = self.word(depth, is_word_used)?;
         match (operator, present) {
             (Operator::Default | Operator::Required, Some(value)) => Ok(value),
-            (Operator::Required, None) if self.quiet == 0 => Err(Problem::Required { name, why: word }),
+            (Operator::Required, None) if self.skip_depth == 0 => Err(InterpolationError::Required { name, message: word }),
             (Operator::Alternative, None) => Ok(String::new()),
             (Operator::Default | Operator::Required, None) | (Operator::Alternative, Some(_)) => Ok(word),
         }
     }
 
-    fn operator(&mut self, name: &str) -> Result<Operator, Problem> {
-        for (sign, operator) in [
+    fn operator(&mut self, name: &str) -> Result<Operator, InterpolationError> {
+        for (token, operator) in [
             ("-", Operator::Default),
             ("?", Operator::Required),
             ("+", Operator::Alternative),
         ] {
-            if self.take(sign) {
+            if self.consume(token) {
                 return Ok(operator);
             }
         }
-        let shown: String = self.rest.chars().take(8).collect();
-        let message = match shown.is_empty() {
+        let excerpt: String = self.rest.chars().take(8).collect();
+        let message = match excerpt.is_empty() {
             true => "${ is not closed; write $${ for a literal one".to_owned(),
-            false => format!("expected }} or one of :- - :? ? :+ + after ${{{name}, found {shown:?}"),
+            false => format!("expected }} or one of :- - :? ? :+ + after ${{{name}, found {excerpt:?}"),
         };
-        Err(Problem::Malformed(message))
+        Err(InterpolationError::Malformed(message))
     }
 
-    fn word(&mut self, depth: usize, counts: bool) -> Result<String, Problem> {
-        let skipped = usize::from(!counts);
-        self.quiet += skipped;
+    fn word(&mut self, depth: usize, is_used: bool) -> Result<String, InterpolationError> {
+        let skipped = usize::from(!is_used);
+        self.skip_depth += skipped;
         let word = self.text(depth + 1);
-        self.quiet -= skipped;
+        self.skip_depth -= skipped;
         let word = word?;
         self.rest = &self.rest[1..];
         Ok(word)
@@ -317,8 +317,8 @@ impl Expander<'_, '_> {
         Some(name.to_owned())
     }
 
-    fn take(&mut self, sign: &str) -> bool {
-        let Some(rest) = self.rest.strip_prefix(sign) else {
+    fn consume(&mut self, token: &str) -> bool {
+        let Some(rest) = self.rest.strip_prefix(token) else {
             return false;
         };
         self.rest = rest;
@@ -326,11 +326,11 @@ impl Expander<'_, '_> {
     }
 
     fn value(&self, name: &str) -> Option<String> {
-        if self.quiet > 0 { None } else { (self.lookup)(name) }
+        if self.skip_depth > 0 { None } else { (self.lookup)(name) }
     }
 
-    fn or_unset(&mut self, name: &str, value: Option<String>) -> String {
-        if value.is_none() && self.quiet == 0 && !self.unset.iter().any(|known| known == name) {
+    fn value_or_record_unset(&mut self, name: &str, value: Option<String>) -> String {
+        if value.is_none() && self.skip_depth == 0 && !self.unset.iter().any(|recorded| recorded == name) {
             self.unset.push(name.to_owned());
         }
         value.unwrap_or_default()

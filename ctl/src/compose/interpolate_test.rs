@@ -17,12 +17,12 @@ fn text(template: &str) -> String {
     expand(template, &lookup).unwrap().text
 }
 
-fn problem(template: &str) -> String {
+fn error_message(template: &str) -> String {
     expand(template, &lookup).unwrap_err().to_string()
 }
 
 #[test]
-fn every_operator_sees_set_empty_and_unset_apart() {
+fn operators_distinguish_set_empty_and_unset() {
     let cases = [
         ("$SET ${SET}", "value value"),
         ("${EMPTY}", ""),
@@ -32,23 +32,23 @@ fn every_operator_sees_set_empty_and_unset_apart() {
         ("${SET+r} ${EMPTY+r} ${NOPE+r}", "r r "),
         ("${SET:?m} ${SET?m} ${EMPTY?m}", "value value "),
     ];
-    for (template, wanted) in cases {
-        assert_eq!(text(template), wanted, "{template}");
+    for (template, expected) in cases {
+        assert_eq!(text(template), expected, "{template}");
     }
 }
 
 #[test]
 fn the_operator_is_the_first_after_the_name() {
     assert_eq!(
-        problem("${NOPE:?must-be-set}"),
+        error_message("${NOPE:?must-be-set}"),
         "required variable NOPE is missing: must-be-set"
     );
-    assert_eq!(problem("${EMPTY:?}"), "required variable EMPTY is missing");
+    assert_eq!(error_message("${EMPTY:?}"), "required variable EMPTY is missing");
     assert_eq!(text("${NOPE:-a?b+c-d}"), "a?b+c-d");
 }
 
 #[test]
-fn words_nest_and_only_the_branch_taken_is_asked() {
+fn evaluates_only_the_taken_branch() {
     assert_eq!(text("${NOPE:-${ALSO:-${SET}}}"), "value");
     assert_eq!(text("${NOPE:-a${EMPTY:-b}c}"), "abc");
     assert_eq!(text("${SET:-${NOPE:?never}}"), "value");
@@ -58,13 +58,13 @@ fn words_nest_and_only_the_branch_taken_is_asked() {
     );
     assert_eq!(text("${NOPE:-{\"a\": {}}}"), "{\"a\": {}}");
     assert_eq!(
-        problem("${NOPE:?see ${SET}}"),
+        error_message("${NOPE:?see ${SET}}"),
         "required variable NOPE is missing: see value"
     );
 }
 
 #[test]
-fn dollars_that_start_nothing_stay() {
+fn keeps_literal_dollar_signs() {
     let cases = [
         ("$$", "$"),
         ("$$SET", "$SET"),
@@ -72,8 +72,8 @@ fn dollars_that_start_nothing_stay() {
         ("cost $5 $", "cost $5 $"),
         ("${}", "${}"),
     ];
-    for (template, wanted) in cases {
-        assert_eq!(text(template), wanted, "{template}");
+    for (template, expected) in cases {
+        assert_eq!(text(template), expected, "{template}");
     }
     assert_eq!(text("^/(sys|proc)($$|/)"), "^/(sys|proc)($|/)");
 }
@@ -92,27 +92,27 @@ fn unset_variables_are_listed_once() {
 }
 
 #[test]
-fn malformed_templates_say_what_would_be_right() {
-    assert!(problem("${SET").contains("not closed"));
-    assert!(problem("${NOPE:-x").contains("not closed"));
-    assert!(problem("${{ github.ref }}").contains("variable name"));
-    assert!(problem("${SET!x}").contains(":- - :? ? :+ +"));
-    assert!(problem(&format!("{}x{}", "${A:-".repeat(100), "}".repeat(100))).contains("nested"));
+fn malformed_templates_have_helpful_errors() {
+    assert!(error_message("${SET").contains("not closed"));
+    assert!(error_message("${NOPE:-x").contains("not closed"));
+    assert!(error_message("${{ github.ref }}").contains("variable name"));
+    assert!(error_message("${SET!x}").contains(":- - :? ? :+ +"));
+    assert!(error_message(&format!("{}x{}", "${A:-".repeat(100), "}".repeat(100))).contains("nested"));
 }
 
 proptest! {
     #[test]
-    fn nothing_makes_it_panic(template in "[${}:?+A-C -]{0,60}") {
+    fn never_panics(template in "[${}:?+A-C -]{0,60}") {
         let _ = expand(&template, &lookup);
     }
 
     #[test]
-    fn escaped_text_comes_back_as_it_was(plain in "\\PC{0,60}") {
+    fn escaped_text_round_trips(plain in "\\PC{0,60}") {
         prop_assert_eq!(text(&plain.replace('$', "$$")), plain);
     }
 
     #[test]
-    fn a_default_is_what_stands_there(word in "[a-z0-9 ./:?+-]{0,20}") {
+    fn defaults_are_used_verbatim(word in "[a-z0-9 ./:?+-]{0,20}") {
         prop_assert_eq!(text(&format!("${{NOPE-{word}}}")), word.clone());
         prop_assert_eq!(text(&format!("${{SET+{word}}}")), word);
     }

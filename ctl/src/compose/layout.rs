@@ -17,24 +17,24 @@ pub(super) struct Indented {
 /// the text grows too large.
 pub(super) fn indent(text: &str) -> Option<Indented> {
     let mut out = Indented::default();
-    let mut open = Open::default();
+    let mut scanner = FlowScanner::default();
     // `parent` is the indentation of the collection that contains the last value. While `in_scalar` is set,
     // deeper lines continue a plain or block scalar.
     let (mut parent, mut in_scalar) = (0, false);
     for (index, line) in text.split_inclusive('\n').enumerate() {
         let content = line.trim_start_matches(' ');
         let depth = line.len() - content.len();
-        if open.is_open() {
+        if scanner.is_open() {
             out.text.extend(std::iter::repeat_n(' ', parent + 1));
             out.added.insert(index + 1, parent + 1);
-            open.scan(line);
+            scanner.scan(line);
         } else if !(content.trim().is_empty() || content.starts_with('#') || (in_scalar && depth > parent)) {
-            let (column, value) = value_of(line);
+            let (column, value) = split_value(line);
             parent = column.unwrap_or(parent);
             in_scalar = !value.is_empty() && !value.starts_with(['[', '{', '"', '\'', '#']);
             if !in_scalar {
-                open = Open::default();
-                open.scan(value);
+                scanner = FlowScanner::default();
+                scanner.scan(value);
             }
         }
         out.text.push_str(line);
@@ -46,7 +46,7 @@ pub(super) fn indent(text: &str) -> Option<Indented> {
 }
 
 /// Returns the column of a line's key or last dash, and the value that follows it, without anchors and tags.
-fn value_of(line: &str) -> (Option<usize>, &str) {
+fn split_value(line: &str) -> (Option<usize>, &str) {
     let (mut column, mut rest) = (None, line.trim_start());
     let column_of = |rest: &str| Some(line.len() - rest.len());
     while let Some(after) = rest
@@ -70,7 +70,7 @@ fn after_key(text: &str) -> Option<&str> {
         quote @ ('"' | '\'') => text[1..].split_once(quote)?.1.trim_start().strip_prefix(':'),
         _ => {
             let code = text.find(" #").unwrap_or(text.len());
-            let mut after_colons = text[..code].match_indices(':').map(|(at, _)| &text[at + 1..]);
+            let mut after_colons = text[..code].match_indices(':').map(|(index, _)| &text[index + 1..]);
             after_colons.find(|after| after.starts_with(char::is_whitespace))
         }
     }
@@ -78,14 +78,14 @@ fn after_key(text: &str) -> Option<&str> {
 
 /// Scanner state that tracks unclosed brackets and quotes across lines.
 #[derive(Debug, Default)]
-struct Open {
+struct FlowScanner {
     brackets: usize,
     quote: Option<char>,
     /// Whether the scanner is inside a plain scalar, where a quote is an ordinary character.
     in_plain: bool,
 }
 
-impl Open {
+impl FlowScanner {
     const fn is_open(&self) -> bool {
         self.brackets > 0 || self.quote.is_some()
     }

@@ -3,19 +3,19 @@
 //!
 //! Loading locates the Compose files and the `.env` file, determines the stack name, merges the files into
 //! one tree, and then reads and validates the services in the active profiles. It also reads the files that
-//! they reference. The caller passes the process environment in `Options`.
+//! they reference. The caller passes the process environment in `LoadOptions`.
 
 use std::collections::BTreeMap;
 use std::path::{Path as FilePath, PathBuf};
 use std::rc::Rc;
 
-use super::build::{self, Build, Images};
+use super::build::{self, ImageBuild, ImageSource};
 use super::finding::{Finding, Findings};
-use super::interpolate::Unset;
-use super::model::Model;
-use super::project::{self, Project, same_file};
-use super::relocate::{each, relocate};
-use super::run::{Outside, Run, Variables};
+use super::interpolate::UnsetPolicy;
+use super::model::ComposeModel;
+use super::project::{self, Project, canonical_path};
+use super::relocate::{mapping_values, relocate};
+use super::run::{ExternalIncludes, LoadState, Variables};
 use super::source::Sources;
 use super::tree::{Entry, Node, Value};
 use super::unset::{self, UnsetUse};
@@ -23,11 +23,11 @@ use super::{check, convert, read, usual};
 
 /// The variable that holds the stack name. The caller may set it, and it is always defined during
 /// interpolation.
-const STACK_NAME: &str = "COMPOSE_PROJECT_NAME";
+const PROJECT_NAME_VAR: &str = "COMPOSE_PROJECT_NAME";
 
 /// The source of a Compose file.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Input {
+pub enum ComposeInput {
     /// A path on the local file system.
     File(PathBuf),
     /// A display name and the file's contents, as used for standard input (`-c -`).
@@ -36,10 +36,10 @@ pub enum Input {
 
 /// Options for loading a Compose project.
 #[derive(Debug, Clone, Default)]
-pub struct Options {
+pub struct LoadOptions {
     /// The Compose files; later ones override earlier ones. If empty, the default files for the current
     /// directory are used.
-    pub files: Vec<Input>,
+    pub files: Vec<ComposeInput>,
     /// The base directory for relative paths. Defaults to the directory of the first file.
     pub project_dir: Option<PathBuf>,
     /// The caller's environment. It takes precedence over `.env`.
@@ -52,16 +52,16 @@ pub struct Options {
     /// Profiles to activate in addition to those in `COMPOSE_PROFILES`.
     pub profiles: Vec<String>,
     /// The policy for unset variables.
-    pub unset: Unset,
+    pub unset: UnsetPolicy,
     /// Whether `include:` may refer to files outside the project directory.
-    pub outside: Outside,
+    pub outside: ExternalIncludes,
     /// Whether the images of services with `build:` will be built.
-    pub images: Images,
+    pub images: ImageSource,
 }
 
 /// The errors and warnings from loading, with the source text needed to display them.
 #[derive(Debug, Clone, Default)]
-pub struct Report {
+pub struct LoadReport {
     /// The files that the findings refer to.
     pub sources: Sources,
     /// The errors and warnings.
@@ -70,19 +70,19 @@ pub struct Report {
 
 /// A Compose project that loaded without errors.
 #[derive(Debug, Clone)]
-pub struct Loaded {
+pub struct LoadedStack {
     /// The validated model.
-    pub model: Model,
+    pub model: ComposeModel,
     /// The stack name.
     pub stack: String,
     /// The name that the stack would have without an override: `name:` from the files, or the directory name.
-    pub own_name: String,
+    pub default_name: String,
     /// The merged YAML tree, including inactive services.
     pub tree: Node,
     /// The base directory for the relative paths in `tree`.
-    pub folder: PathBuf,
+    pub project_dir: PathBuf,
     /// Image builds by full service name. Empty unless building is enabled.
-    pub builds: BTreeMap<String, Build>,
+    pub builds: BTreeMap<String, ImageBuild>,
     /// Paths of the project's environment files that were read.
     pub env_files: Vec<String>,
     /// References to unset variables in active services.
@@ -90,26 +90,26 @@ pub struct Loaded {
     /// `(config, variable)` pairs for configs that reference an unset variable in `content:`.
     pub unset_in_configs: Vec<(String, String)>,
     /// The warnings.
-    pub report: Report,
+    pub report: LoadReport,
 }
 
-impl Loaded {
+impl LoadedStack {
     /// Returns the merged tree as a standalone Compose file, with `name:` set to the stack name and paths
     /// relative to the current directory.
     #[must_use]
-    pub fn as_file(&self) -> Node {
+    pub fn to_standalone_tree(&self) -> Node {
         let mut tree = self.tree.clone();
-        relocate(&mut tree, &self.folder, FilePath::new(""));
-        each(&mut tree, "services")
-            .flat_map(|service| each(service, "depends_on"))
-            .for_each(name_condition);
-        let place = tree.place;
+        relocate(&mut tree, &self.project_dir, FilePath::new(""));
+        mapping_values(&mut tree, "services")
+            .flat_map(|service| mapping_values(service, "depends_on"))
+            .for_each(add_default_condition);
+        let span = tree.span;
         if let Value::Map(map) = &mut tree.value {
             map.remove("name");
             let name = Entry {
                 key: "name".to_owned(),
-                place,
-                value: Node::text_at(place, &self.stack),
+                span,
+                value: Node::text_at(span, &self.stack),
             };
             map.entries.insert(0, name);
         }
@@ -118,18 +118,18 @@ impl Loaded {
 }
 
 /// Adds the default `condition`, which Compose requires in the long syntax of `depends_on`.
-fn name_condition(dependency: &mut Node) {
-    let place = dependency.place;
+fn add_default_condition(dependency: &mut Node) {
+    let span = dependency.span;
     if dependency.is_null() {
-        *dependency = Node::map_at(place, Vec::new());
+        *dependency = Node::map_at(span, Vec::new());
     }
     if let Value::Map(details) = &mut dependency.value
         && details.get("condition").is_none()
     {
         details.entries.push(Entry {
             key: "condition".to_owned(),
-            place,
-            value: Node::text_at(place, "service_started"),
+            span,
+            value: Node::text_at(span, "service_started"),
         });
     }
 }
@@ -138,44 +138,44 @@ fn name_condition(dependency: &mut Node) {
 ///
 /// # Errors
 /// Returns the report if it contains at least one error.
-pub fn load(options: &Options) -> Result<Loaded, Box<Report>> {
-    let mut report = Report::default();
+pub fn load(options: &LoadOptions) -> Result<LoadedStack, Box<LoadReport>> {
+    let mut report = LoadReport::default();
     match load_into(options, &mut report) {
-        Some(loaded) if report.findings.can_deploy() => Ok(Loaded { report, ..loaded }),
+        Some(loaded) if report.findings.can_deploy() => Ok(LoadedStack { report, ..loaded }),
         _ => Err(Box::new(report)),
     }
 }
 
 /// Runs the pipeline and collects findings in `report`. The result has an empty report, which the caller
 /// replaces.
-fn load_into(options: &Options, report: &mut Report) -> Option<Loaded> {
-    let mut run = Run::new(&mut report.sources, &mut report.findings);
-    (run.unset, run.outside) = (options.unset, options.outside);
-    let found = find(options, &mut run);
-    let Merged {
+fn load_into(options: &LoadOptions, report: &mut LoadReport) -> Option<LoadedStack> {
+    let mut run = LoadState::new(&mut report.sources, &mut report.findings);
+    (run.unset, run.external_includes) = (options.unset, options.outside);
+    let inputs = find_inputs(options, &mut run);
+    let MergedProject {
         tree,
         variables,
-        own_name,
-    } = merged(options, &found, &mut run);
-    let Found { base, env_files, .. } = found;
+        default_name,
+    } = merge_project(options, &inputs, &mut run);
+    let ProjectInputs { base, env_files, .. } = inputs;
     let scopes = run.scopes;
     let (sources, findings) = (&mut report.sources, &mut report.findings);
     let lookup = |name: &str| variables.get(name).cloned();
     let tree = tree?;
-    if let Some(finding) = first_layout(&tree) {
+    if let Some(finding) = reject_v1_format(&tree) {
         findings.push(finding);
         return None;
     }
     let profiles = profiles(options, &variables);
     let active = without_inactive(tree.clone(), &profiles);
-    check::every_key(&active, findings);
-    let mut reader = read::Reader {
+    check::check_keys(&active, findings);
+    let mut reader = read::ModelReader {
         findings: &mut *findings,
         sources,
         lookup: &lookup,
         scopes: &scopes,
-        files: read::Files::default(),
-        env_files: read::EnvFiles::default(),
+        files: read::FileCache::default(),
+        env_files: read::EnvFileCache::default(),
         base: &base,
         images: options.images,
         profiles: &profiles,
@@ -186,29 +186,29 @@ fn load_into(options: &Options, report: &mut Report) -> Option<Loaded> {
     unset.append(&mut reader.env_files.unset);
     let unset_in_configs = unset::find_in_configs(&active, &reader);
     let stack = stack_name(&variables, &model, findings);
-    if options.images == Images::Built {
-        builds = build::named(&mut model, builds, &stack, findings);
+    if options.images == ImageSource::Built {
+        builds = build::assign_image_names(&mut model, builds, &stack, findings);
     }
     check::model(&mut model, &stack, findings);
     if findings.can_deploy() {
-        check::specs(&model, &convert(&model, &stack).spec, findings);
+        check::check_specs(&model, &convert(&model, &stack).spec, findings);
     }
-    Some(Loaded {
+    Some(LoadedStack {
         unset,
         unset_in_configs,
         builds,
         model,
         stack,
-        own_name,
+        default_name,
         tree,
-        folder: base,
+        project_dir: base,
         env_files: env_files.iter().map(|path| path.display().to_string()).collect(),
-        report: Report::default(),
+        report: LoadReport::default(),
     })
 }
 
 /// Returns the active profiles, from the options and from `COMPOSE_PROFILES`.
-fn profiles(options: &Options, variables: &Variables) -> Vec<String> {
+fn profiles(options: &LoadOptions, variables: &Variables) -> Vec<String> {
     let from_env = variables.get("COMPOSE_PROFILES").map_or("", String::as_str);
     let from_env = from_env.split(',').map(str::trim).filter(|name| !name.is_empty());
     options
@@ -221,7 +221,7 @@ fn profiles(options: &Options, variables: &Variables) -> Vec<String> {
 
 /// Removes every key except `profiles:` from inactive services, so that they are not validated.
 fn without_inactive(mut tree: Node, active: &[String]) -> Node {
-    for service in each(&mut tree, "services") {
+    for service in mapping_values(&mut tree, "services") {
         let Value::Map(body) = &mut service.value else {
             continue;
         };
@@ -238,8 +238,8 @@ fn without_inactive(mut tree: Node, active: &[String]) -> Node {
 }
 
 /// The files and variables of the top-level project.
-struct Found {
-    files: Vec<Input>,
+struct ProjectInputs {
+    files: Vec<ComposeInput>,
     /// The base directory for relative paths.
     base: PathBuf,
     env_files: Vec<PathBuf>,
@@ -250,24 +250,24 @@ struct Found {
 /// `COMPOSE_FILE` may select them.
 ///
 /// Each environment file is read only once, because it may be a pipe.
-fn find(options: &Options, run: &mut Run<'_>) -> Found {
+fn find_inputs(options: &LoadOptions, run: &mut LoadState<'_>) -> ProjectInputs {
     let folder = project_dir(options, &options.files);
-    let mut env_files = env_files_of(options, &folder);
+    let mut env_files = select_env_files(options, &folder);
     let mut variables = project::variables(run, &options.env, &env_files);
     let files = if options.files.is_empty() {
-        let meant = usual::files(FilePath::new(""), &variables, run.findings);
-        meant.into_iter().map(Input::File).collect()
+        let default_files = usual::files(FilePath::new(""), &variables, run.findings);
+        default_files.into_iter().map(ComposeInput::File).collect()
     } else {
         options.files.clone()
     };
     let base = project_dir(options, &files);
     // Files selected by a variable may be in another directory, which has its own `.env`.
-    let is_read = |path: &PathBuf| env_files.iter().any(|read| same_file(read) == same_file(path));
-    let mut further = env_files_of(options, &base);
-    further.retain(|path| !is_read(path));
-    variables = project::variables(run, &variables, &further);
-    env_files.append(&mut further);
-    Found {
+    let is_read = |path: &PathBuf| env_files.iter().any(|read| canonical_path(read) == canonical_path(path));
+    let mut extra_files = select_env_files(options, &base);
+    extra_files.retain(|path| !is_read(path));
+    variables = project::variables(run, &variables, &extra_files);
+    env_files.append(&mut extra_files);
+    ProjectInputs {
         files,
         base,
         env_files,
@@ -275,59 +275,59 @@ fn find(options: &Options, run: &mut Run<'_>) -> Found {
     }
 }
 
-fn project_dir(options: &Options, files: &[Input]) -> PathBuf {
+fn project_dir(options: &LoadOptions, files: &[ComposeInput]) -> PathBuf {
     let first = files.iter().find_map(|input| match input {
-        Input::File(path) => path.parent().map(FilePath::to_path_buf),
-        Input::Text(..) => None,
+        ComposeInput::File(path) => path.parent().map(FilePath::to_path_buf),
+        ComposeInput::Text(..) => None,
     });
     options.project_dir.clone().or(first).unwrap_or_default()
 }
 
 /// Returns the environment files from the options, or else the `.env` in `base` if it exists.
-fn env_files_of(options: &Options, base: &FilePath) -> Vec<PathBuf> {
-    let usual = base.join(".env");
+fn select_env_files(options: &LoadOptions, base: &FilePath) -> Vec<PathBuf> {
+    let default_file = base.join(".env");
     match options.env_files.as_slice() {
-        [] if usual.is_file() => vec![usual],
+        [] if default_file.is_file() => vec![default_file],
         files => files.to_vec(),
     }
 }
 
 /// The result of merging the project's files.
-struct Merged {
+struct MergedProject {
     tree: Option<Node>,
     /// The project's variables, including `COMPOSE_PROJECT_NAME`.
     variables: Rc<Variables>,
-    own_name: String,
+    default_name: String,
 }
 
-fn merged(options: &Options, found: &Found, run: &mut Run<'_>) -> Merged {
-    let mut variables = found.variables.clone();
-    let written = project::read(run, &found.files);
-    let own_name = project::name(&written, &variables).unwrap_or_else(|| folder_name(&found.base));
-    let name = given_name(options, &variables).unwrap_or_else(|| own_name.clone());
-    variables.insert(STACK_NAME.to_owned(), name);
+fn merge_project(options: &LoadOptions, inputs: &ProjectInputs, run: &mut LoadState<'_>) -> MergedProject {
+    let mut variables = inputs.variables.clone();
+    let documents = project::parse_files(run, &inputs.files);
+    let default_name = project::name(&documents, &variables).unwrap_or_else(|| name_from_dir(&inputs.base));
+    let name = explicit_name(options, &variables).unwrap_or_else(|| default_name.clone());
+    variables.insert(PROJECT_NAME_VAR.to_owned(), name);
     let project = Project {
-        folder: found.base.clone(),
-        root: found.base.clone(),
+        dir: inputs.base.clone(),
+        root_dir: inputs.base.clone(),
         variables: Rc::new(variables),
-        open: Vec::new(),
+        include_stack: Vec::new(),
     };
-    if found.files.is_empty() {
+    if inputs.files.is_empty() {
         let message = format!(
             "no file was named and none of {} is there; use -c FILE",
-            usual::NAMES.join(", ")
+            usual::DEFAULT_NAMES.join(", ")
         );
         run.findings.push(Finding::error("", message));
     }
-    Merged {
-        tree: project::merged(run, &project, written),
+    MergedProject {
+        tree: project::expand_and_merge(run, &project, documents),
         variables: project.variables,
-        own_name,
+        default_name,
     }
 }
 
 /// Returns an error if the file uses the version 1 format, which has services at the top level.
-fn first_layout(tree: &Node) -> Option<Finding> {
+fn reject_v1_format(tree: &Node) -> Option<Finding> {
     let map = tree.as_map()?;
     if map.get("services").is_some() {
         return None;
@@ -344,23 +344,23 @@ fn first_layout(tree: &Node) -> Option<Finding> {
         "{} is a service at the top level, as in the first layout; indent all services under services:",
         entry.key
     );
-    Some(Finding::error(&entry.key, message).at(entry.place))
+    Some(Finding::error(&entry.key, message).at(entry.span))
 }
 
 /// Returns the stack name from the options or from `COMPOSE_PROJECT_NAME`, if set.
-fn given_name(options: &Options, variables: &Variables) -> Option<String> {
-    let given = options.stack_name.as_ref().or_else(|| variables.get(STACK_NAME));
+fn explicit_name(options: &LoadOptions, variables: &Variables) -> Option<String> {
+    let given = options.stack_name.as_ref().or_else(|| variables.get(PROJECT_NAME_VAR));
     given.filter(|name| !name.is_empty()).cloned()
 }
 
 /// Validates and returns the stack name that was used during interpolation.
-fn stack_name(variables: &Variables, model: &Model, findings: &mut Findings) -> String {
-    let name = variables.get(STACK_NAME).cloned().unwrap_or_default();
+fn stack_name(variables: &Variables, model: &ComposeModel, findings: &mut Findings) -> String {
+    let name = variables.get(PROJECT_NAME_VAR).cloned().unwrap_or_default();
     if let Err(error) = check::check_stack_name(&name) {
         let finding = Finding::error("name", error.to_string());
-        let written = model.name.as_ref().filter(|written| written.value == name);
-        findings.push(match written {
-            Some(written) => finding.at(written.place),
+        let declared = model.name.as_ref().filter(|declared| declared.value == name);
+        findings.push(match declared {
+            Some(declared) => finding.at(declared.span),
             None => finding,
         });
     }
@@ -368,7 +368,7 @@ fn stack_name(variables: &Variables, model: &Model, findings: &mut Findings) -> 
 }
 
 /// Derives a stack name from the directory name: lower case, with invalid characters removed.
-fn folder_name(base: &FilePath) -> String {
+fn name_from_dir(base: &FilePath) -> String {
     let base = if base.as_os_str().is_empty() {
         FilePath::new(".")
     } else {

@@ -6,8 +6,8 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::compose::convert::convert;
-use crate::compose::source::{MAX_FILE_BYTES, Place};
-use crate::render::diagnostic::{self, Style};
+use crate::compose::source::{MAX_FILE_BYTES, SourceSpan};
+use crate::render::diagnostic::{self, ColorMode};
 
 /// A valid file that uses a wide range of keys.
 const LARGE: &str = r#"name: shop
@@ -42,47 +42,47 @@ secrets: {key: {environment: KEY}}
 configs: {site: {content: "x ${B:-b}"}}
 "#;
 
-fn load_text(files: &[&str]) -> Result<Loaded, Box<Report>> {
-    let input = |(index, text): (usize, &&str)| Input::Text(format!("{index}.yml"), (*text).to_owned());
-    load(&Options {
+fn load_text(files: &[&str]) -> Result<LoadedStack, Box<LoadReport>> {
+    let input = |(index, text): (usize, &&str)| ComposeInput::Text(format!("{index}.yml"), (*text).to_owned());
+    load(&LoadOptions {
         files: files.iter().enumerate().map(input).collect(),
         project_dir: Some(PathBuf::from("/nonexistent/shop")),
         env: BTreeMap::from([("KEY".to_owned(), "k".to_owned())]),
         stack_name: Some("st".to_owned()),
-        ..Options::default()
+        ..LoadOptions::default()
     })
 }
 
 /// Loads and converts the files, and renders the findings. Asserts that a failure has an error and that every
 /// location is within its file.
-fn survive(files: &[&str]) {
-    let outcome = load_text(files);
-    let report = match &outcome {
+fn assert_loads_or_fails_cleanly(files: &[&str]) {
+    let result = load_text(files);
+    let report = match &result {
         Ok(loaded) => &loaded.report,
         Err(report) => report,
     };
-    if let Ok(loaded) = &outcome {
+    if let Ok(loaded) = &result {
         assert_eq!(
             convert(&loaded.model, &loaded.stack).spec.services.len(),
             loaded.model.services.len()
         );
     } else {
         assert!(
-            report.findings.count(crate::compose::Level::Error) > 0,
+            report.findings.count(crate::compose::Severity::Error) > 0,
             "refused without a reason"
         );
     }
     for finding in report.findings.sorted() {
-        if let Some(place) = finding.place {
-            let lines = report.sources.get(place.file).text.lines().count();
+        if let Some(span) = finding.span {
+            let lines = report.sources.get(span.file).text.lines().count();
             assert!(
-                place.line >= 1 && place.line <= lines + 1,
+                span.line >= 1 && span.line <= lines + 1,
                 "{finding:?} of {lines} lines"
             );
         }
     }
-    let shown = diagnostic::text(&report.sources, &report.findings, Style::Plain);
-    assert_eq!(shown.is_empty(), report.findings.sorted().is_empty());
+    let rendered = diagnostic::text(&report.sources, &report.findings, ColorMode::Plain);
+    assert_eq!(rendered.is_empty(), report.findings.sorted().is_empty());
 }
 
 #[test]
@@ -90,7 +90,7 @@ fn the_large_file_loads() {
     let loaded = load_text(&[LARGE]).unwrap_or_else(|report| {
         panic!(
             "{}",
-            diagnostic::text(&report.sources, &report.findings, Style::Plain)
+            diagnostic::text(&report.sources, &report.findings, ColorMode::Plain)
         );
     });
     assert_eq!(loaded.stack, "st");
@@ -98,28 +98,28 @@ fn the_large_file_loads() {
 }
 
 #[test]
-fn what_two_files_say_against_each_other_is_shown_in_both() {
+fn conflict_between_files_reports_both_locations() {
     let base = "services: {a: {image: x, deploy: {replicas: 3}}}";
     let report = load_text(&[base, "services: {a: {deploy: {mode: global}}}"]).unwrap_err();
     let findings = report.findings.sorted();
-    let file = |place: Place| report.sources.get(place.file).name.as_str();
+    let file = |span: SourceSpan| report.sources.get(span.file).name.as_str();
     assert_eq!(findings.len(), 1, "{findings:?}");
-    assert_eq!(findings[0].place.map(file), Some("0.yml"));
+    assert_eq!(findings[0].span.map(file), Some("0.yml"));
     let related = findings[0].related.iter();
     let related: Vec<_> = related
-        .map(|(place, what)| (file(*place), what.as_str()))
+        .map(|(span, label)| (file(*span), label.as_str()))
         .collect();
     assert_eq!(related, [("1.yml", "set to global here")]);
 }
 
 #[test]
-fn the_name_of_a_stack_comes_from_the_caller_then_the_file_then_the_folder() {
+fn stack_name_prefers_caller_then_file_then_directory() {
     let name = |text: &str, given: Option<&str>| {
-        let options = Options {
-            files: vec![Input::Text("x".to_owned(), text.to_owned())],
+        let options = LoadOptions {
+            files: vec![ComposeInput::Text("x".to_owned(), text.to_owned())],
             project_dir: Some(PathBuf::from("/srv/My Shop.2")),
             stack_name: given.map(str::to_owned),
-            ..Options::default()
+            ..LoadOptions::default()
         };
         load(&options).unwrap().stack
     };
@@ -132,16 +132,16 @@ fn the_name_of_a_stack_comes_from_the_caller_then_the_file_then_the_folder() {
 }
 
 #[test]
-fn the_variable_with_the_stacks_name_is_obeyed_and_there_for_every_file() {
+fn compose_project_name_is_honoured_and_always_defined() {
     let named = |env: &[(&str, &str)], text: &str| {
-        let loaded = load(&Options {
-            files: vec![Input::Text("x".to_owned(), text.to_owned())],
+        let loaded = load(&LoadOptions {
+            files: vec![ComposeInput::Text("x".to_owned(), text.to_owned())],
             project_dir: Some(PathBuf::from("/srv/shop")),
             env: env
                 .iter()
                 .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()))
                 .collect(),
-            ..Options::default()
+            ..LoadOptions::default()
         });
         let loaded = loaded.unwrap();
         let image = loaded.model.services["a"].image.clone().unwrap().value;
@@ -159,62 +159,62 @@ fn the_variable_with_the_stacks_name_is_obeyed_and_there_for_every_file() {
 }
 
 #[test]
-fn the_files_as_one_read_the_same_from_another_folder() {
+fn merged_output_loads_the_same_from_another_directory() {
     let folder = tempfile::tempdir().unwrap();
     let text =
         "services: {web: {image: x, env_file: app.env, secrets: [key]}}\nsecrets: {key: {file: ./key}}\n";
     for (name, text) in [("app.env", "A=1\n"), ("key", "k"), ("compose.yaml", text)] {
         std::fs::write(folder.path().join(name), text).unwrap();
     }
-    let from = |input: Input| {
-        let options = Options {
+    let from = |input: ComposeInput| {
+        let options = LoadOptions {
             files: vec![input],
-            ..Options::default()
+            ..LoadOptions::default()
         };
         load(&options).unwrap()
     };
-    let loaded = from(Input::File(folder.path().join("compose.yaml")));
-    let printed = crate::compose::emit::yaml(&loaded.as_file());
-    let again = from(Input::Text("printed".to_owned(), printed));
-    assert_eq!(again.stack, loaded.stack);
-    let spec = |loaded: &Loaded| convert(&loaded.model, &loaded.stack);
-    assert_eq!(spec(&again), spec(&loaded));
+    let loaded = from(ComposeInput::File(folder.path().join("compose.yaml")));
+    let printed = crate::compose::emit::to_yaml(&loaded.to_standalone_tree());
+    let reloaded = from(ComposeInput::Text("printed".to_owned(), printed));
+    assert_eq!(reloaded.stack, loaded.stack);
+    let spec = |loaded: &LoadedStack| convert(&loaded.model, &loaded.stack);
+    assert_eq!(spec(&reloaded), spec(&loaded));
 }
 
 #[test]
-fn files_that_are_not_there_or_not_text_are_findings() {
+fn reports_unreadable_files() {
     let folder = tempfile::tempdir().unwrap();
     std::fs::write(folder.path().join("binary.yml"), [0xff, 0xfe, 0, 1]).unwrap();
     std::fs::write(folder.path().join("large.yml"), vec![b' '; MAX_FILE_BYTES + 1]).unwrap();
-    for (name, wanted) in [
+    for (name, expected) in [
         ("none.yml", "No such file"),
         ("binary.yml", "not UTF-8"),
         ("large.yml", "the limit is"),
         (".", "directory"),
     ] {
-        let files = vec![Input::File(folder.path().join(name))];
-        let report = load(&Options {
+        let files = vec![ComposeInput::File(folder.path().join(name))];
+        let report = load(&LoadOptions {
             files,
-            ..Options::default()
+            ..LoadOptions::default()
         })
         .unwrap_err();
         let message = report.findings.sorted()[0].message.clone();
-        assert!(message.contains(wanted), "{message}");
+        assert!(message.contains(expected), "{message}");
     }
 }
 
 #[test]
-fn an_environment_file_of_many_services_is_read_once_and_warned_about_once() {
+fn shared_env_file_is_read_and_reported_once() {
     let folder = tempfile::tempdir().unwrap();
     std::fs::write(folder.path().join("app.env"), "A=${NOPE}\n").unwrap();
     let services: String = (0..50)
         .map(|n| format!(" s{n}: {{image: x, env_file: app.env}}\n"))
         .collect();
-    let loaded = load(&Options {
-        files: vec![Input::Text("c.yml".to_owned(), format!("services:\n{services}"))],
+    let loaded = load(&LoadOptions {
+        files: vec![ComposeInput::Text("c.yml".to_owned(), format!("services:\n{services}"))],
         project_dir: Some(folder.path().to_path_buf()),
         stack_name: Some("st".to_owned()),
-        ..Options::default()
+        ..LoadOptions::default()
     });
     let loaded = loaded.unwrap();
     assert_eq!(loaded.report.sources.names().count(), 2);
@@ -223,7 +223,7 @@ fn an_environment_file_of_many_services_is_read_once_and_warned_about_once() {
 }
 
 #[test]
-fn values_that_grow_with_their_variables_stay_within_bounds() {
+fn limits_the_interpolated_size() {
     let folder = tempfile::tempdir().unwrap();
     let lines: String = (0..10_000).map(|n| format!("V{n}=$LONG\n")).collect();
     std::fs::write(folder.path().join("many.env"), lines).unwrap();
@@ -232,24 +232,24 @@ fn values_that_grow_with_their_variables_stay_within_bounds() {
         format!("services: {{a: {{image: x, labels: {{{labels}}}}}}}"),
         "services: {a: {image: x, env_file: many.env}}".to_owned(),
     ] {
-        let refused = load(&Options {
-            files: vec![Input::Text("c.yml".to_owned(), text)],
+        let result = load(&LoadOptions {
+            files: vec![ComposeInput::Text("c.yml".to_owned(), text)],
             project_dir: Some(folder.path().to_path_buf()),
             env: BTreeMap::from([("LONG".to_owned(), "x".repeat(1_000_000))]),
             stack_name: Some("st".to_owned()),
-            ..Options::default()
+            ..LoadOptions::default()
         });
-        let report = refused.unwrap_err();
-        let said = report.findings.sorted();
+        let report = result.unwrap_err();
+        let findings = report.findings.sorted();
         assert!(
-            said.iter()
+            findings.iter()
                 .any(|finding| finding.message.contains("have more than"))
         );
     }
 }
 
 #[test]
-fn hostile_files_are_refused_soon() {
+fn rejects_pathological_files_quickly() {
     let mut bomb = String::from("a0: &a0 {x: 1, y: 2}\n");
     for level in 1..40 {
         bomb.push_str(&format!("a{level}: &a{level} [*a{0}, *a{0}, *a{0}]\n", level - 1));
@@ -279,14 +279,14 @@ fn hostile_files_are_refused_soon() {
 }
 
 #[test]
-fn malformed_pieces_at_every_place_of_the_large_file_are_survived() {
-    let pieces = [
+fn inserted_syntax_errors_never_panic() {
+    let fragments = [
         "\t", "{", "]", "*nope", "&a", "<<: 1", "${", "\u{0}", "!reset", "- ", ": ", "'", "\n---\n", "~", "é",
     ];
-    let starts: Vec<usize> = LARGE.char_indices().map(|(at, _)| at).step_by(7).collect();
-    for (index, at) in starts.into_iter().enumerate() {
-        let piece = pieces[index % pieces.len()];
-        survive(&[&format!("{}{piece}{}", &LARGE[..at], &LARGE[at..])]);
+    let starts: Vec<usize> = LARGE.char_indices().map(|(offset, _)| offset).step_by(7).collect();
+    for (index, offset) in starts.into_iter().enumerate() {
+        let fragment = fragments[index % fragments.len()];
+        assert_loads_or_fails_cleanly(&[&format!("{}{fragment}{}", &LARGE[..offset], &LARGE[offset..])]);
     }
 }
 
@@ -314,12 +314,12 @@ proptest! {
     fn cutting_and_pasting_never_panics(from in 0..LARGE.len(), length in 0..80_usize, to in 0..LARGE.len()) {
         let cut: String = LARGE.chars().skip(from).take(length).collect();
         let text: String = LARGE.chars().take(to).chain(cut.chars()).chain(LARGE.chars().skip(to)).collect();
-        survive(&[&text]);
+        assert_loads_or_fails_cleanly(&[&text]);
     }
 
     #[test]
     fn bytes_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..300)) {
-        survive(&[&String::from_utf8_lossy(&bytes)]);
+        assert_loads_or_fails_cleanly(&[&String::from_utf8_lossy(&bytes)]);
     }
 
     #[test]
@@ -331,7 +331,7 @@ proptest! {
         ])
     ) {
         let text = nested(key, value);
-        survive(&[&text]);
-        survive(&[LARGE, &text]);
+        assert_loads_or_fails_cleanly(&[&text]);
+        assert_loads_or_fails_cleanly(&[LARGE, &text]);
     }
 }

@@ -8,19 +8,19 @@ use std::collections::HashMap;
 
 use super::finding::{Finding, Findings};
 use super::normal::child_pattern;
-use super::path::Path;
+use super::path::KeyPath;
 use super::short;
-use super::tree::{Map, Node, Tag, Value};
+use super::tree::{Map, Node, MergeTag, Value};
 
 /// The strategy for merging a later value into an earlier one.
 #[derive(Debug, Clone, Copy)]
-enum Rule {
+enum MergeRule {
     /// Merge mappings by key, append lists and replace scalars.
-    ByShape,
+    Default,
     /// Replace the earlier value.
     Replace,
     /// Replace list items for which this function returns the same key, and append the others.
-    Items(fn(&Node) -> Option<String>),
+    ByItemKey(fn(&Node) -> Option<String>),
     /// Match ports by published port, or by target port if none is published.
     Ports,
     /// Drop the earlier options if the driver changes.
@@ -31,18 +31,18 @@ enum Rule {
     Source,
 }
 
-fn rule(pattern: &str) -> Rule {
+fn rule(pattern: &str) -> MergeRule {
     match pattern {
-        "services.*.command" | "services.*.entrypoint" | "services.*.healthcheck.test" => Rule::Replace,
-        "services.*.ulimits.*" | "services.*.credential_spec" => Rule::Replace,
-        "services.*.logging" => Rule::Logging,
-        "services.*.healthcheck" => Rule::HealthCheck,
-        "services.*.ports" => Rule::Ports,
-        "services.*.volumes" => Rule::Items(mount_key),
-        "services.*.secrets" | "services.*.configs" => Rule::Items(reference_key),
-        "services.*.devices" => Rule::Items(device_key),
-        "services.*.tmpfs" => Rule::Items(tmpfs_key),
-        "services.*.env_file" | "services.*.label_file" => Rule::Items(file_key),
+        "services.*.command" | "services.*.entrypoint" | "services.*.healthcheck.test" => MergeRule::Replace,
+        "services.*.ulimits.*" | "services.*.credential_spec" => MergeRule::Replace,
+        "services.*.logging" => MergeRule::Logging,
+        "services.*.healthcheck" => MergeRule::HealthCheck,
+        "services.*.ports" => MergeRule::Ports,
+        "services.*.volumes" => MergeRule::ByItemKey(mount_key),
+        "services.*.secrets" | "services.*.configs" => MergeRule::ByItemKey(reference_key),
+        "services.*.devices" => MergeRule::ByItemKey(device_key),
+        "services.*.tmpfs" => MergeRule::ByItemKey(tmpfs_key),
+        "services.*.env_file" | "services.*.label_file" => MergeRule::ByItemKey(file_key),
         "services.*.dns"
         | "services.*.dns_search"
         | "services.*.dns_opt"
@@ -53,11 +53,11 @@ fn rule(pattern: &str) -> Rule {
         | "services.*.security_opt"
         | "services.*.profiles"
         | "services.*.networks.*.aliases"
-        | "services.*.deploy.placement.constraints" => Rule::Items(text_key),
-        "networks.*.ipam.config" => Rule::Items(|node| field(node, "subnet")),
-        "secrets.*" | "configs.*" => Rule::Source,
-        _ if pattern.starts_with("services.*.extra_hosts.") => Rule::Replace,
-        _ => Rule::ByShape,
+        | "services.*.deploy.placement.constraints" => MergeRule::ByItemKey(text_key),
+        "networks.*.ipam.config" => MergeRule::ByItemKey(|node| field(node, "subnet")),
+        "secrets.*" | "configs.*" => MergeRule::Source,
+        _ if pattern.starts_with("services.*.extra_hosts.") => MergeRule::Replace,
+        _ => MergeRule::Default,
     }
 }
 
@@ -65,87 +65,87 @@ fn rule(pattern: &str) -> Rule {
 pub fn merge(trees: Vec<Node>, findings: &mut Findings) -> Option<Node> {
     let merged = trees
         .into_iter()
-        .reduce(|base, over| node(base, over, "", Path::Root, findings))?;
-    Some(settled(merged))
+        .reduce(|base, over| node(base, over, "", KeyPath::Root, findings))?;
+    Some(apply_resets(merged))
 }
 
 /// Merges a service over the service that it extends, by the same rules as for files.
-pub fn service(base: Node, over: Node, path: Path<'_>, findings: &mut Findings) -> Node {
+pub fn merge_service(base: Node, over: Node, path: KeyPath<'_>, findings: &mut Findings) -> Node {
     node(base, over, "services.*", path, findings)
 }
 
 /// Removes the values tagged `!reset`, and clears all tags.
-fn settled(mut node: Node) -> Node {
-    node.tag = Tag::None;
+fn apply_resets(mut node: Node) -> Node {
+    node.tag = MergeTag::None;
     match &mut node.value {
         Value::Scalar(_) => {}
         Value::List(items) => {
             let kept = std::mem::take(items)
                 .into_iter()
-                .filter(|item| item.tag != Tag::Reset);
-            *items = kept.map(settled).collect();
+                .filter(|item| item.tag != MergeTag::Reset);
+            *items = kept.map(apply_resets).collect();
         }
         Value::Map(map) => {
-            map.entries.retain(|entry| entry.value.tag != Tag::Reset);
+            map.entries.retain(|entry| entry.value.tag != MergeTag::Reset);
             for entry in &mut map.entries {
-                let place = entry.value.place;
-                entry.value = settled(std::mem::replace(&mut entry.value, Node::null_at(place)));
+                let span = entry.value.span;
+                entry.value = apply_resets(std::mem::replace(&mut entry.value, Node::null_at(span)));
             }
         }
     }
     node
 }
 
-fn node(base: Node, over: Node, pattern: &str, path: Path<'_>, findings: &mut Findings) -> Node {
-    let replaced = matches!(over.tag, Tag::Override | Tag::Reset) || base.tag == Tag::Reset;
-    if replaced || matches!(rule(pattern), Rule::Replace) || base.is_null() {
+fn node(base: Node, over: Node, pattern: &str, path: KeyPath<'_>, findings: &mut Findings) -> Node {
+    let replaced = matches!(over.tag, MergeTag::Override | MergeTag::Reset) || base.tag == MergeTag::Reset;
+    if replaced || matches!(rule(pattern), MergeRule::Replace) || base.is_null() {
         return over;
     }
-    let place = base.place;
+    let span = base.span;
     match (base.value, over.value) {
         (Value::Map(base), Value::Map(over)) => {
-            let merged = maps(prepared(base, &over, pattern), over, pattern, path, findings);
+            let merged = merge_maps(remove_overridden(base, &over, pattern), over, pattern, path, findings);
             Node {
-                place,
-                tag: Tag::None,
+                span,
+                tag: MergeTag::None,
                 value: Value::Map(merged),
             }
         }
         (Value::List(base), Value::List(over)) => Node {
-            place,
-            tag: Tag::None,
-            value: Value::List(lists(base, over, rule(pattern))),
+            span,
+            tag: MergeTag::None,
+            value: Value::List(merge_lists(base, over, rule(pattern))),
         },
         (Value::Scalar(_), value @ Value::Scalar(_)) => Node {
-            place: over.place,
-            tag: Tag::None,
+            span: over.span,
+            tag: MergeTag::None,
             value,
         },
         // A later null leaves a mapping or list unchanged, as in `networks: {default: }`.
         (value, Value::Scalar(scalar)) if scalar.is_null() => Node {
-            place,
+            span,
             tag: base.tag,
             value,
         },
         (earlier, later) => {
             let over = Node {
-                place: over.place,
-                tag: Tag::None,
+                span: over.span,
+                tag: MergeTag::None,
                 value: later,
             };
             let base = Node {
-                place,
-                tag: Tag::None,
+                span,
+                tag: MergeTag::None,
                 value: earlier,
             };
             let message = format!(
                 "{} here cannot be merged with {} in the earlier file; use !override to replace it",
-                over.shape(),
-                base.shape()
+                over.type_name(),
+                base.type_name()
             );
             let finding = Finding::error(path.to_string(), message)
-                .at(over.place)
-                .and(base.place, "earlier value");
+                .at(over.span)
+                .with_related(base.span, "earlier value");
             findings.push(finding);
             over
         }
@@ -153,9 +153,9 @@ fn node(base: Node, over: Node, pattern: &str, path: Path<'_>, findings: &mut Fi
 }
 
 /// Removes the keys of `base` that are incompatible with `over`.
-fn prepared(mut base: Map, over: &Map, pattern: &str) -> Map {
+fn remove_overridden(mut base: Map, over: &Map, pattern: &str) -> Map {
     match rule(pattern) {
-        Rule::Logging => {
+        MergeRule::Logging => {
             let driver = |map: &Map| {
                 map.get("driver")
                     .and_then(Node::as_scalar)
@@ -165,7 +165,7 @@ fn prepared(mut base: Map, over: &Map, pattern: &str) -> Map {
                 base.remove("options");
             }
         }
-        Rule::HealthCheck => {
+        MergeRule::HealthCheck => {
             if over.get("disable").is_some() {
                 base.remove("test");
             }
@@ -173,7 +173,7 @@ fn prepared(mut base: Map, over: &Map, pattern: &str) -> Map {
                 base.remove("disable");
             }
         }
-        Rule::Source => {
+        MergeRule::Source => {
             let sources = ["file", "environment", "content", "external", "driver"];
             if sources.iter().any(|source| over.get(source).is_some()) {
                 for source in sources {
@@ -181,49 +181,49 @@ fn prepared(mut base: Map, over: &Map, pattern: &str) -> Map {
                 }
             }
         }
-        Rule::ByShape | Rule::Replace | Rule::Items(_) | Rule::Ports => {}
+        MergeRule::Default | MergeRule::Replace | MergeRule::ByItemKey(_) | MergeRule::Ports => {}
     }
     base
 }
 
-fn maps(base: Map, over: Map, pattern: &str, path: Path<'_>, findings: &mut Findings) -> Map {
+fn merge_maps(base: Map, over: Map, pattern: &str, path: KeyPath<'_>, findings: &mut Findings) -> Map {
     let mut merged = base;
     let index: HashMap<String, usize> = merged
         .entries
         .iter()
         .enumerate()
-        .map(|(at, entry)| (entry.key.clone(), at))
+        .map(|(position, entry)| (entry.key.clone(), position))
         .collect();
     for entry in over.entries {
-        let Some(at) = index.get(&entry.key) else {
+        let Some(position) = index.get(&entry.key) else {
             merged.entries.push(entry);
             continue;
         };
-        let slot = &mut merged.entries[*at];
-        let earlier = std::mem::replace(&mut slot.value, Node::null_at(entry.place));
+        let slot = &mut merged.entries[*position];
+        let earlier = std::mem::replace(&mut slot.value, Node::null_at(entry.span));
         let pattern = child_pattern(pattern, &entry.key);
         slot.value = node(earlier, entry.value, &pattern, path.key(&entry.key), findings);
-        slot.place = entry.place;
+        slot.span = entry.span;
     }
     merged
 }
 
-fn lists(base: Vec<Node>, over: Vec<Node>, rule: Rule) -> Vec<Node> {
+fn merge_lists(base: Vec<Node>, over: Vec<Node>, rule: MergeRule) -> Vec<Node> {
     let key: fn(&Node) -> Option<String> = match rule {
-        Rule::Items(key) => key,
-        Rule::Ports => port_key,
-        Rule::ByShape | Rule::Replace | Rule::Logging | Rule::HealthCheck | Rule::Source => |_| None,
+        MergeRule::ByItemKey(key) => key,
+        MergeRule::Ports => port_key,
+        MergeRule::Default | MergeRule::Replace | MergeRule::Logging | MergeRule::HealthCheck | MergeRule::Source => |_| None,
     };
     let mut merged = base;
     let mut earlier: HashMap<String, usize> = HashMap::new();
-    for (at, item) in merged.iter().enumerate() {
+    for (position, item) in merged.iter().enumerate() {
         if let Some(key) = key(item) {
-            earlier.entry(key).or_insert(at);
+            earlier.entry(key).or_insert(position);
         }
     }
     for item in over {
         match key(&item).and_then(|key| earlier.get(&key)) {
-            Some(at) => merged[*at] = item,
+            Some(position) => merged[*position] = item,
             None => merged.push(item),
         }
     }

@@ -8,16 +8,16 @@ use crate::compose::parse::parse;
 use crate::compose::source::Sources;
 
 /// Formats a tree on one line, such as `{a: [1, 2]}`. Null is written as `~`.
-fn shown(node: &Node) -> String {
+fn one_line(node: &Node) -> String {
     match &node.value {
         Value::Scalar(scalar) if scalar.is_null() => "~".to_owned(),
         Value::Scalar(scalar) => scalar.text.clone(),
-        Value::List(items) => format!("[{}]", items.iter().map(shown).collect::<Vec<_>>().join(", ")),
+        Value::List(items) => format!("[{}]", items.iter().map(one_line).collect::<Vec<_>>().join(", ")),
         Value::Map(map) => {
             let entries = map
                 .entries
                 .iter()
-                .map(|entry| format!("{}: {}", entry.key, shown(&entry.value)));
+                .map(|entry| format!("{}: {}", entry.key, one_line(&entry.value)));
             format!("{{{}}}", entries.collect::<Vec<_>>().join(", "))
         }
     }
@@ -35,7 +35,7 @@ fn merged(files: &[&str]) -> (String, Vec<String>) {
     }
     let tree = merge(trees, &mut findings).unwrap();
     (
-        shown(&tree),
+        one_line(&tree),
         findings
             .sorted()
             .iter()
@@ -44,8 +44,8 @@ fn merged(files: &[&str]) -> (String, Vec<String>) {
     )
 }
 
-/// Merges two definitions of the service `web` and returns the resulting body.
-fn web(base: &str, over: &str) -> String {
+/// Merges two definitions of the service `merge_web` and returns the resulting body.
+fn merge_web(base: &str, over: &str) -> String {
     let file = |body: &str| format!("services: {{web: {{{body}}}}}");
     let (text, findings) = merged(&[&file(base), &file(over)]);
     assert!(findings.is_empty(), "{findings:?}");
@@ -57,74 +57,74 @@ fn web(base: &str, over: &str) -> String {
 }
 
 #[test]
-fn single_values_are_replaced_also_by_false_zero_and_nothing() {
+fn false_zero_and_null_replace_scalars() {
     assert_eq!(
-        web("read_only: true, init: true", "read_only: false, init: false"),
+        merge_web("read_only: true, init: true", "read_only: false, init: false"),
         "read_only: false, init: false"
     );
-    assert_eq!(web("user: base", "user: ''"), "user: ");
-    assert_eq!(web("user: base", "user: "), "user: ~");
+    assert_eq!(merge_web("user: base", "user: ''"), "user: ");
+    assert_eq!(merge_web("user: base", "user: "), "user: ~");
     assert_eq!(
-        web("deploy: {replicas: 3}", "deploy: {replicas: 0}"),
+        merge_web("deploy: {replicas: 3}", "deploy: {replicas: 0}"),
         "deploy: {replicas: 0}"
     );
 }
 
 #[test]
 fn commands_are_replaced_and_other_lists_appended() {
-    assert_eq!(web("command: [a, b]", "command: [c]"), "command: [c]");
-    assert_eq!(web("command: [a, b]", "command: c d"), "command: c d");
+    assert_eq!(merge_web("command: [a, b]", "command: [c]"), "command: [c]");
+    assert_eq!(merge_web("command: [a, b]", "command: c d"), "command: c d");
     assert_eq!(
-        web("dns: 1.1.1.1", "dns: [8.8.8.8, 1.1.1.1]"),
+        merge_web("dns: 1.1.1.1", "dns: [8.8.8.8, 1.1.1.1]"),
         "dns: [1.1.1.1, 8.8.8.8]"
     );
-    assert_eq!(web("cap_add: [A]", "cap_add: [B]"), "cap_add: [A, B]");
+    assert_eq!(merge_web("cap_add: [A]", "cap_add: [B]"), "cap_add: [A, B]");
 }
 
 #[test]
 fn environment_and_labels_merge_by_name_in_either_form() {
     assert_eq!(
-        web("environment: [A=1, B=2]", "environment: {B: 3, C: }"),
+        merge_web("environment: [A=1, B=2]", "environment: {B: 3, C: }"),
         "environment: {A: 1, B: 3, C: ~}"
     );
     assert_eq!(
-        web("environment: {A: 1}", "environment: [A]"),
+        merge_web("environment: {A: 1}", "environment: [A]"),
         "environment: {A: ~}"
     );
-    assert_eq!(web("labels: [a, b=1]", "labels: {b: 2}"), "labels: {a: , b: 2}");
+    assert_eq!(merge_web("labels: [a, b=1]", "labels: {b: 2}"), "labels: {a: , b: 2}");
 }
 
 #[test]
-fn ports_keep_tcp_and_udp_apart_and_replace_what_publishes_the_same() {
+fn ports_merge_by_published_port_and_protocol() {
     let base = "ports: ['53:53/tcp', '53:53/udp', '9153', '8080']";
     assert_eq!(
-        web(base, "image: x"),
+        merge_web(base, "image: x"),
         "ports: [53:53/tcp, 53:53/udp, 9153, 8080], image: x"
     );
     assert_eq!(
-        web("ports: ['8080:80', '9000:90']", "ports: ['8080:81']"),
+        merge_web("ports: ['8080:80', '9000:90']", "ports: ['8080:81']"),
         "ports: [8080:81, 9000:90]"
     );
-    assert_eq!(web("ports: ['80']", "ports: ['80', '81']"), "ports: [80, 81]");
+    assert_eq!(merge_web("ports: ['80']", "ports: ['80', '81']"), "ports: [80, 81]");
     assert_eq!(
-        web("ports: ['8080:80']", "ports: [{published: 8080, target: 81}]"),
+        merge_web("ports: ['8080:80']", "ports: [{published: 8080, target: 81}]"),
         "ports: [{published: 8080, target: 81}]"
     );
 }
 
 #[test]
-fn mounts_merge_by_target_and_references_by_where_they_are_seen() {
+fn mounts_and_references_merge_by_target() {
     assert_eq!(
-        web("volumes: ['data:/d', '/h:/e:ro']", "volumes: ['/new:/d/']"),
+        merge_web("volumes: ['data:/d', '/h:/e:ro']", "volumes: ['/new:/d/']"),
         "volumes: [/new:/d/, /h:/e:ro]"
     );
     let base = "secrets: [tok, {source: tok, target: b}]";
     assert_eq!(
-        web(base, "secrets: [{source: other, target: b}]"),
+        merge_web(base, "secrets: [{source: other, target: b}]"),
         "secrets: [tok, {source: other, target: b}]"
     );
     assert_eq!(
-        web(
+        merge_web(
             "extra_hosts: ['a:1.1.1.1', 'b:1.1.1.1']",
             "extra_hosts: {a: 2.2.2.2}"
         ),
@@ -135,15 +135,15 @@ fn mounts_merge_by_target_and_references_by_where_they_are_seen() {
 #[test]
 fn networks_and_dependencies_merge_in_either_form() {
     assert_eq!(
-        web("networks: [a, b]", "networks: {b: {aliases: [x]}}"),
+        merge_web("networks: [a, b]", "networks: {b: {aliases: [x]}}"),
         "networks: {a: ~, b: {aliases: [x]}}"
     );
     assert_eq!(
-        web("networks: {a: {aliases: [x]}}", "networks: [a]"),
+        merge_web("networks: {a: {aliases: [x]}}", "networks: [a]"),
         "networks: {a: {aliases: [x]}}"
     );
     assert_eq!(
-        web(
+        merge_web(
             "depends_on: [db]",
             "depends_on: {db: {condition: service_healthy}}"
         ),
@@ -152,14 +152,14 @@ fn networks_and_dependencies_merge_in_either_form() {
 }
 
 #[test]
-fn logging_options_stay_only_with_their_driver() {
+fn changing_the_log_driver_drops_its_options() {
     let base = "logging: {driver: json-file, options: {max-size: 10m}}";
     assert_eq!(
-        web(base, "logging: {options: {max-file: 3}}"),
+        merge_web(base, "logging: {options: {max-file: 3}}"),
         "logging: {driver: json-file, options: {max-size: 10m, max-file: 3}}"
     );
     assert_eq!(
-        web(base, "logging: {driver: syslog}"),
+        merge_web(base, "logging: {driver: syslog}"),
         "logging: {driver: syslog}"
     );
 }
@@ -167,37 +167,37 @@ fn logging_options_stay_only_with_their_driver() {
 #[test]
 fn a_disabled_health_check_drops_the_test_and_a_test_enables_it_again() {
     assert_eq!(
-        web(
+        merge_web(
             "healthcheck: {test: [CMD, a], retries: 2}",
             "healthcheck: {disable: true}"
         ),
         "healthcheck: {retries: 2, disable: true}"
     );
     assert_eq!(
-        web("healthcheck: {disable: true}", "healthcheck: {test: a}"),
+        merge_web("healthcheck: {disable: true}", "healthcheck: {test: a}"),
         "healthcheck: {test: a}"
     );
 }
 
 #[test]
-fn reset_takes_away_and_override_replaces() {
+fn reset_removes_and_override_replaces() {
     assert_eq!(
-        web("ports: ['8080:80']", "ports: !override ['8443:443']"),
+        merge_web("ports: ['8080:80']", "ports: !override ['8443:443']"),
         "ports: [8443:443]"
     );
     assert_eq!(
-        web("environment: {A: 1, B: 2}", "environment: {B: !reset null}"),
+        merge_web("environment: {A: 1, B: 2}", "environment: {B: !reset null}"),
         "environment: {A: 1}"
     );
-    assert_eq!(web("image: x, ports: ['1:1']", "ports: !reset []"), "image: x");
+    assert_eq!(merge_web("image: x, ports: ['1:1']", "ports: !reset []"), "image: x");
     assert_eq!(
-        web("image: x, user: !reset u", "tty: true"),
+        merge_web("image: x, user: !reset u", "tty: true"),
         "image: x, tty: true"
     );
 }
 
 #[test]
-fn objects_of_the_top_level_merge_deeply() {
+fn top_level_objects_merge_deeply() {
     let (text, _) = merged(&[
         "networks: {n: {attachable: true, driver_opts: {a: 1}}}\nsecrets: {s: {file: a, labels: {x: 1}}}",
         "networks: {n: {labels: [l=1]}}\nsecrets: {s: {environment: S}}\nx-a: 1",
@@ -210,7 +210,7 @@ fn objects_of_the_top_level_merge_deeply() {
 }
 
 #[test]
-fn shapes_that_do_not_fit_name_both_places() {
+fn rejects_mismatched_types() {
     let (_, findings) = merged(&[
         "services: {web: {deploy: {mode: global}}}",
         "services: {web: {deploy: [x]}}",
@@ -222,7 +222,7 @@ fn shapes_that_do_not_fit_name_both_places() {
 }
 
 #[test]
-fn a_name_given_twice_in_one_list_is_said() {
+fn warns_about_a_duplicate_name_in_a_list() {
     let (text, findings) = merged(&["services: {web: {environment: [A=1, A=2]}}"]);
     assert_eq!(text, "{services: {web: {environment: {A: 2}}}}");
     assert_eq!(findings, ["A is given twice; this one counts"]);
@@ -274,6 +274,6 @@ proptest! {
         let left = merge(vec![left, c.clone()], &mut findings).unwrap();
         let right = merge(vec![b, c], &mut findings).unwrap();
         let right = merge(vec![a, right], &mut findings).unwrap();
-        prop_assert_eq!(shown(&left), shown(&right));
+        prop_assert_eq!(one_line(&left), one_line(&right));
     }
 }

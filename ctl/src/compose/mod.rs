@@ -49,6 +49,6 @@ pub mod unset;
 mod usual;
 pub mod yaml_help;
 
-pub use convert::{Blob, Converted, convert};
-pub use finding::{Finding, Findings, Level};
-pub use load::{Input, Loaded, Options, Report, load};
+pub use convert::{Blob, ConvertedStack, convert};
+pub use finding::{Finding, Findings, Severity};
+pub use load::{ComposeInput, LoadedStack, LoadOptions, LoadReport, load};

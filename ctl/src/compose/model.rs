@@ -7,34 +7,34 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use shoal_proto::container::{Device, HealthCheck, LogDriver, PullPolicy, Recursion, Ulimit};
+use shoal_proto::container::{Device, HealthCheck, LogDriver, PullPolicy, BindRecursion, Ulimit};
 use shoal_proto::content::ContentForm;
 use shoal_proto::engine::EngineOptions;
-use shoal_proto::generic::Wishes;
+use shoal_proto::generic::ResourceRequests;
 use shoal_proto::hook::Hooks;
 use shoal_proto::resources::Resources;
-use shoal_proto::service::{EndpointMode, Platform, Prefer, Protocol, RestartPolicy};
-use shoal_proto::stack::OnFailure;
+use shoal_proto::service::{EndpointMode, Platform, RoutingPreference, Protocol, RestartPolicy};
+use shoal_proto::stack::StackFailureAction;
 use shoal_proto::update::UpdatePolicy;
 
-use super::source::Place;
+use super::source::SourceSpan;
 
 /// A value with its source location.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct At<T> {
+pub struct Spanned<T> {
     /// The parsed value.
     pub value: T,
     /// Location of the value in its file.
-    pub place: Place,
+    pub span: SourceSpan,
 }
 
 /// A Compose project, independent of the stack name that it is deployed under.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Model {
+pub struct ComposeModel {
     /// The top-level `name:`.
-    pub name: Option<At<String>>,
+    pub name: Option<Spanned<String>>,
     /// The action on a failed deploy, from `x-shoal.on_failure`.
-    pub on_failure: Option<OnFailure>,
+    pub on_failure: Option<StackFailureAction>,
     /// Active services, by key.
     pub services: BTreeMap<String, Service>,
     /// Declared networks, by key.
@@ -49,24 +49,24 @@ pub struct Model {
     pub inactive: BTreeMap<String, Vec<String>>,
 }
 
-impl Model {
+impl ComposeModel {
     /// Returns whether a service is a one-off task by default: it has no restart policy, and another service
     /// waits for it to complete.
     #[must_use]
     pub fn runs_once(&self, name: &str) -> bool {
         let policy = self.services.get(name).map(|service| &service.deploy.restart);
-        let ends = |service: &Service| {
-            let wanted = service.depends_on.get(name);
-            wanted.is_some_and(|wanted| wanted.value.condition == Condition::Completed)
+        let awaits_completion = |service: &Service| {
+            let dependency = service.depends_on.get(name);
+            dependency.is_some_and(|dependency| dependency.value.condition == DependencyCondition::Completed)
         };
-        policy.is_some_and(Option::is_none) && self.services.values().any(ends)
+        policy.is_some_and(Option::is_none) && self.services.values().any(awaits_completion)
     }
 }
 
 /// Formats variables for the Engine as `NAME=value`. A variable without a value becomes `NAME`, which unsets
 /// the image's variable.
 #[must_use]
-pub fn entries(variables: &BTreeMap<String, Option<String>>) -> Vec<String> {
+pub fn env_entries(variables: &BTreeMap<String, Option<String>>) -> Vec<String> {
     let entry = |(name, value): (&String, &Option<String>)| match value {
         Some(value) => format!("{name}={value}"),
         None => name.clone(),
@@ -78,11 +78,11 @@ pub fn entries(variables: &BTreeMap<String, Option<String>>) -> Vec<String> {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Service {
     /// Location of the service's key.
-    pub place: Place,
+    pub span: SourceSpan,
     /// The image. May be absent in a partial definition or when `build:` is set.
-    pub image: Option<At<String>>,
+    pub image: Option<Spanned<String>>,
     /// Location of `build:`, if present.
-    pub build: Option<Place>,
+    pub build: Option<SourceSpan>,
     /// Overrides the image's command.
     pub command: Option<Vec<String>>,
     /// Overrides the image's entrypoint.
@@ -100,7 +100,7 @@ pub struct Service {
     /// Supplementary groups, from `group_add:`.
     pub groups: Vec<String>,
     /// The boolean container options.
-    pub switches: Switches,
+    pub flags: ContainerFlags,
     /// The signal that stops the container.
     pub stop_signal: Option<String>,
     /// Time between the stop signal and `SIGKILL`.
@@ -108,11 +108,11 @@ pub struct Service {
     /// Overrides the image's health check.
     pub health: Option<HealthCheck>,
     /// Mounts from `volumes:` and `tmpfs:`.
-    pub mounts: Vec<At<Mount>>,
+    pub mounts: Vec<Spanned<Mount>>,
     /// Secrets mounted in the container.
-    pub secrets: Vec<At<Reference>>,
+    pub secrets: Vec<Spanned<ContentReference>>,
     /// Configs mounted in the container.
-    pub configs: Vec<At<Reference>>,
+    pub configs: Vec<Spanned<ContentReference>>,
     /// Extra `/etc/hosts` entries, as `(name, address)` pairs.
     pub extra_hosts: Vec<(String, String)>,
     /// Resolver settings from `dns:`, `dns_search:` and `dns_opt:`.
@@ -144,24 +144,24 @@ pub struct Service {
     /// Log driver and its options.
     pub logging: Option<LogDriver>,
     /// Published ports, with ranges expanded.
-    pub ports: Vec<At<Port>>,
+    pub ports: Vec<Spanned<Port>>,
     /// Network attachments, by network key. Empty means the `default` network.
-    pub networks: BTreeMap<String, At<Attachment>>,
+    pub networks: BTreeMap<String, Spanned<NetworkAttachment>>,
     /// The `host` or `none` mode, which replaces `networks`.
-    pub network_mode: Option<At<NetworkMode>>,
+    pub network_mode: Option<Spanned<NetworkMode>>,
     /// Dependencies, by service key.
-    pub depends_on: BTreeMap<String, At<Dependency>>,
+    pub depends_on: BTreeMap<String, Spanned<Dependency>>,
     /// The `container_name:`, which is used only as a network alias.
     pub container_name: Option<String>,
     /// The profiles that enable the service. Empty means always active.
     pub profiles: Vec<String>,
     /// Scaling, placement, resources and update policies.
-    pub deploy: Deploy,
+    pub deploy: DeployConfig,
 }
 
 /// The boolean options of a container.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Switches {
+pub struct ContainerFlags {
     /// Allocate a terminal.
     pub tty: bool,
     /// Keep standard input open.
@@ -197,7 +197,7 @@ pub enum MountSource {
         /// Whether to create the path if it is missing.
         create: bool,
         /// How submounts of the path are handled.
-        recursion: Recursion,
+        recursion: BindRecursion,
     },
     /// A named or anonymous volume.
     Volume {
@@ -268,7 +268,7 @@ impl std::fmt::Debug for LocalFile {
 
 /// A service's reference to a secret or config.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Reference {
+pub struct ContentReference {
     /// The key under the top-level `secrets:` or `configs:`.
     pub source: String,
     /// Path or file name in the container. Defaults to `source`.
@@ -297,7 +297,7 @@ pub struct Port {
     /// Ingress or host mode.
     pub mode: PortMode,
     /// Which ready tasks the load balancer prefers. `None` treats all equally.
-    pub prefer: Option<Prefer>,
+    pub prefer: Option<RoutingPreference>,
 }
 
 /// The publish mode of a port.
@@ -312,11 +312,11 @@ pub enum PortMode {
 
 /// A service's settings for one network.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Attachment {
+pub struct NetworkAttachment {
     /// Additional DNS names on the network.
     pub aliases: Vec<String>,
     /// Whether to register only the aliases, and not the service name.
-    pub aliases_alone: bool,
+    pub aliases_only: bool,
     /// Driver options for the task's interface on the network.
     pub driver_options: BTreeMap<String, String>,
 }
@@ -334,16 +334,16 @@ pub enum NetworkMode {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Dependency {
     /// The state that the other service must reach.
-    pub condition: Condition,
+    pub condition: DependencyCondition,
     /// Whether the other service must be part of the deploy.
-    pub need: Need,
+    pub requirement: Requirement,
     /// Whether this service is restarted when the other service's tasks are replaced.
     pub restart: bool,
 }
 
 /// The `condition:` of a dependency.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum Condition {
+pub enum DependencyCondition {
     /// `service_started`: the service is running.
     #[default]
     Started,
@@ -355,7 +355,7 @@ pub enum Condition {
 
 /// The `required:` setting of a dependency.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum Need {
+pub enum Requirement {
     /// The dependency must be active.
     #[default]
     Required,
@@ -365,21 +365,21 @@ pub enum Need {
 
 /// A service's `deploy:` section, combined with the equivalent service-level keys.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Deploy {
+pub struct DeployConfig {
     /// The service mode.
-    pub mode: Option<At<ModeName>>,
+    pub mode: Option<Spanned<ServiceMode>>,
     /// The replica count, from `deploy.replicas` or `scale`.
-    pub replicas: Option<At<u64>>,
+    pub replicas: Option<Spanned<u64>>,
     /// Maximum number of concurrent tasks of a replicated job.
-    pub max_concurrent: Option<At<u64>>,
+    pub max_concurrent: Option<Spanned<u64>>,
     /// Service labels.
     pub labels: BTreeMap<String, String>,
     /// Whether the service name resolves to a virtual IP or to the task addresses.
-    pub endpoint: Option<At<EndpointMode>>,
+    pub endpoint: Option<Spanned<EndpointMode>>,
     /// Placement constraints, unparsed.
-    pub constraints: Vec<At<String>>,
+    pub constraints: Vec<Spanned<String>>,
     /// Node attributes to spread tasks over, from `placement.preferences`.
-    pub spread: Vec<At<String>>,
+    pub spread: Vec<Spanned<String>>,
     /// Maximum replicas per node; zero means unlimited.
     pub max_per_node: u64,
     /// Resource limits, which the Engine enforces.
@@ -387,13 +387,13 @@ pub struct Deploy {
     /// Resource reservations, which the scheduler accounts for.
     pub reservations: Resources,
     /// Generic resources, such as GPUs, that each task reserves exclusively.
-    pub generic: Wishes,
+    pub generic: ResourceRequests,
     /// The restart policy from `deploy.restart_policy`, or else from `restart`.
     pub restart: Option<RestartPolicy>,
     /// The policy from `update_config:`.
-    pub update: Option<At<UpdatePolicy>>,
+    pub update: Option<Spanned<UpdatePolicy>>,
     /// The policy from `rollback_config:`.
-    pub rollback: Option<At<UpdatePolicy>>,
+    pub rollback: Option<Spanned<UpdatePolicy>>,
     /// Maximum difference in task count between two values of the first spread attribute; zero means
     /// unlimited.
     pub max_skew: u64,
@@ -403,7 +403,7 @@ pub struct Deploy {
 
 /// The value of `deploy.mode`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum ModeName {
+pub enum ServiceMode {
     /// A fixed number of tasks.
     #[default]
     Replicated,
@@ -419,11 +419,11 @@ pub enum ModeName {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Network {
     /// Location of the network's key. `None` for the implicit default network.
-    pub place: Option<Place>,
+    pub span: Option<SourceSpan>,
     /// The explicit `name:`, which gets no stack prefix.
     pub name: Option<String>,
     /// Whether the network is created by the stack or is external.
-    pub owner: Owner,
+    pub owner: Ownership,
     /// `overlay` or `bridge`; empty if unspecified.
     pub driver: String,
     /// Options from `driver_opts:`.
@@ -444,7 +444,7 @@ pub struct Network {
 
 /// Whether an object belongs to the stack or is external.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum Owner {
+pub enum Ownership {
     /// The stack creates the object.
     #[default]
     Stack,
@@ -456,11 +456,11 @@ pub enum Owner {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Volume {
     /// Location of the volume's key.
-    pub place: Place,
+    pub span: SourceSpan,
     /// The explicit `name:`, which gets no stack prefix.
     pub name: Option<String>,
     /// Whether the volume is created by the stack or is external.
-    pub owner: Owner,
+    pub owner: Ownership,
     /// Volume driver; empty means `local`.
     pub driver: String,
     /// Options from `driver_opts:`.
@@ -473,7 +473,7 @@ pub struct Volume {
 #[derive(Clone, PartialEq, Eq)]
 pub struct Content {
     /// Location of the entry's key.
-    pub place: Place,
+    pub span: SourceSpan,
     /// The explicit `name:`, which gets no stack prefix.
     pub name: Option<String>,
     /// Labels of the secret or config.
@@ -483,7 +483,7 @@ pub struct Content {
     /// Whether the contents are plain or a template.
     pub form: ContentForm,
     /// Whether the object is created by the stack or is external.
-    pub owner: Owner,
+    pub owner: Ownership,
 }
 
 /// Omits the contents, which may be secret.

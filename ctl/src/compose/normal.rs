@@ -6,16 +6,16 @@
 use std::collections::HashMap;
 
 use super::finding::{Finding, Findings};
-use super::path::Path;
+use super::path::KeyPath;
 use super::short;
 use super::tree::{Entry, Node, Value};
 
 /// A conversion from short syntax to long syntax.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Shape {
+pub enum LongForm {
     /// `[A=1, B]` → `{A: 1, B: }`
     KeyValue,
-    /// Like [`Shape::KeyValue`], but an item without `=` gets an empty string.
+    /// Like [`LongForm::KeyValue`], but an item without `=` gets an empty string.
     Labels,
     /// `[a, b]` → `{a: , b: }`
     Names,
@@ -24,7 +24,7 @@ pub enum Shape {
     /// `["a:1.1.1.1"]` → `{a: [1.1.1.1]}`
     Hosts,
     /// `x` → `{KEY: x}`
-    Under(&'static str),
+    Nested(&'static str),
 }
 
 /// Patterns of the mappings that have user-defined names as keys.
@@ -52,7 +52,7 @@ pub fn child_pattern(parent: &str, key: &str) -> String {
 
 /// Returns the conversion for a key pattern, if it has one.
 #[must_use]
-pub fn shape_of(pattern: &str) -> Option<Shape> {
+pub fn long_form_of(pattern: &str) -> Option<LongForm> {
     let shape = match pattern {
         "services.*.environment"
         | "services.*.sysctls"
@@ -60,18 +60,18 @@ pub fn shape_of(pattern: &str) -> Option<Shape> {
         | "services.*.build.additional_contexts"
         | "services.*.annotations"
         | "services.*.post_start[].environment"
-        | "services.*.pre_stop[].environment" => Shape::KeyValue,
+        | "services.*.pre_stop[].environment" => LongForm::KeyValue,
         "services.*.labels"
         | "services.*.deploy.labels"
         | "networks.*.labels"
         | "volumes.*.labels"
         | "secrets.*.labels"
         | "configs.*.labels"
-        | "services.*.build.labels" => Shape::Labels,
-        "services.*.networks" | "services.*.depends_on" => Shape::Names,
-        "services.*.extra_hosts" | "services.*.build.extra_hosts" => Shape::Hosts,
-        "services.*.build" => Shape::Under("context"),
-        "services.*.extends" => Shape::Under("service"),
+        | "services.*.build.labels" => LongForm::Labels,
+        "services.*.networks" | "services.*.depends_on" => LongForm::Names,
+        "services.*.extra_hosts" | "services.*.build.extra_hosts" => LongForm::Hosts,
+        "services.*.build" => LongForm::Nested("context"),
+        "services.*.extends" => LongForm::Nested("service"),
         "services.*.env_file"
         | "services.*.label_file"
         | "services.*.dns"
@@ -98,7 +98,7 @@ pub fn shape_of(pattern: &str) -> Option<Shape> {
         | "services.*.group_add"
         | "services.*.security_opt"
         | "services.*.networks.*.aliases"
-        | "services.*.deploy.placement.constraints" => Shape::List,
+        | "services.*.deploy.placement.constraints" => LongForm::List,
         _ => return None,
     };
     Some(shape)
@@ -106,19 +106,19 @@ pub fn shape_of(pattern: &str) -> Option<Shape> {
 
 /// Converts a whole file to long syntax.
 pub fn normalise(tree: &mut Node, findings: &mut Findings) {
-    walk(tree, "", Path::Root, findings);
+    walk(tree, "", KeyPath::Root, findings);
 }
 
-fn walk(node: &mut Node, pattern: &str, path: Path<'_>, findings: &mut Findings) {
-    if let Some(shape) = shape_of(pattern) {
+fn walk(node: &mut Node, pattern: &str, path: KeyPath<'_>, findings: &mut Findings) {
+    if let Some(shape) = long_form_of(pattern) {
         reshape(node, shape, path, findings);
     }
     match &mut node.value {
         Value::Scalar(_) => {}
         Value::List(items) => {
             let pattern = format!("{pattern}[]");
-            for (at, item) in items.iter_mut().enumerate() {
-                walk(item, &pattern, path.item(at), findings);
+            for (position, item) in items.iter_mut().enumerate() {
+                walk(item, &pattern, path.item(position), findings);
             }
         }
         Value::Map(map) => {
@@ -130,77 +130,77 @@ fn walk(node: &mut Node, pattern: &str, path: Path<'_>, findings: &mut Findings)
     }
 }
 
-fn reshape(node: &mut Node, shape: Shape, path: Path<'_>, findings: &mut Findings) {
-    let place = node.place;
+fn reshape(node: &mut Node, shape: LongForm, path: KeyPath<'_>, findings: &mut Findings) {
+    let span = node.span;
     let scalar = node.as_scalar().is_some();
     match shape {
-        Shape::List if scalar => *node = retagged(node, Node::list_at(place, vec![node.clone()])),
-        Shape::Under(key) if scalar => {
+        LongForm::List if scalar => *node = with_tag_of(node, Node::list_at(span, vec![node.clone()])),
+        LongForm::Nested(key) if scalar => {
             let entry = Entry {
                 key: key.to_owned(),
-                place,
+                span,
                 value: node.clone(),
             };
-            *node = retagged(node, Node::map_at(place, vec![entry]));
+            *node = with_tag_of(node, Node::map_at(span, vec![entry]));
         }
-        Shape::KeyValue | Shape::Labels | Shape::Names => pairs(node, shape, path, findings),
-        Shape::Hosts => hosts(node, path, findings),
-        Shape::List | Shape::Under(_) => {}
+        LongForm::KeyValue | LongForm::Labels | LongForm::Names => list_to_map(node, shape, path, findings),
+        LongForm::Hosts => normalise_hosts(node, path, findings),
+        LongForm::List | LongForm::Nested(_) => {}
     }
 }
 
 /// Returns `new` with the merge tag of `old`.
-fn retagged(old: &Node, mut new: Node) -> Node {
+fn with_tag_of(old: &Node, mut new: Node) -> Node {
     new.tag = old.tag;
     new
 }
 
-fn pairs(node: &mut Node, shape: Shape, path: Path<'_>, findings: &mut Findings) {
+fn list_to_map(node: &mut Node, shape: LongForm, path: KeyPath<'_>, findings: &mut Findings) {
     let Value::List(items) = &node.value else { return };
     let mut entries: Vec<Entry> = Vec::new();
-    let mut known: HashMap<&str, usize> = HashMap::new();
+    let mut index_by_key: HashMap<&str, usize> = HashMap::new();
     for (index, item) in items.iter().enumerate() {
         let Some(scalar) = item.as_scalar() else {
-            let message = format!("expected a text, found {}", item.shape());
-            findings.push(Finding::error(path.item(index).to_string(), message).at(item.place));
+            let message = format!("expected a text, found {}", item.type_name());
+            findings.push(Finding::error(path.item(index).to_string(), message).at(item.span));
             continue;
         };
         let (key, mut value) = match scalar.text.split_once('=') {
-            Some((key, value)) if shape != Shape::Names => (key, Node::text_at(item.place, value)),
-            _ if shape == Shape::Labels => (&*scalar.text, Node::text_at(item.place, "")),
-            _ => (&*scalar.text, Node::null_at(item.place)),
+            Some((key, value)) if shape != LongForm::Names => (key, Node::text_at(item.span, value)),
+            _ if shape == LongForm::Labels => (&*scalar.text, Node::text_at(item.span, "")),
+            _ => (&*scalar.text, Node::null_at(item.span)),
         };
         value.tag = item.tag;
         if let (Value::Scalar(value), Some(template)) = (&mut value.value, &scalar.template) {
             value.template = Some(template.clone());
         }
-        match known.get(key) {
+        match index_by_key.get(key) {
             None => {
-                known.insert(key, entries.len());
+                index_by_key.insert(key, entries.len());
                 entries.push(Entry {
                     key: key.to_owned(),
-                    place: item.place,
+                    span: item.span,
                     value,
                 });
             }
-            Some(at) => {
-                let entry = &mut entries[*at];
+            Some(position) => {
+                let entry = &mut entries[*position];
                 let finding = Finding::warning(
                     path.item(index).to_string(),
                     format!("{key} is given twice; this one counts"),
                 );
-                findings.push(finding.at(item.place).and(entry.place, "first given here"));
+                findings.push(finding.at(item.span).with_related(entry.span, "first given here"));
                 entry.value = value;
             }
         }
     }
-    *node = retagged(node, Node::map_at(node.place, entries));
+    *node = with_tag_of(node, Node::map_at(node.span, entries));
 }
 
-fn hosts(node: &mut Node, path: Path<'_>, findings: &mut Findings) {
+fn normalise_hosts(node: &mut Node, path: KeyPath<'_>, findings: &mut Findings) {
     if let Value::Map(map) = &mut node.value {
         for entry in &mut map.entries {
-            reshape(&mut entry.value, Shape::List, path, findings);
+            reshape(&mut entry.value, LongForm::List, path, findings);
         }
         return;
     }
@@ -209,25 +209,25 @@ fn hosts(node: &mut Node, path: Path<'_>, findings: &mut Findings) {
         .as_list()
         .unwrap_or(if node.is_null() { &[] } else { scalar });
     let mut entries: Vec<Entry> = Vec::new();
-    let mut known: HashMap<&str, usize> = HashMap::new();
+    let mut index_by_key: HashMap<&str, usize> = HashMap::new();
     for (index, item) in items.iter().enumerate() {
         let Some((name, address)) = item.as_scalar().and_then(|scalar| short::host(&scalar.text)) else {
             let message = "expected name:address or name=address";
-            findings.push(Finding::error(path.item(index).to_string(), message).at(item.place));
+            findings.push(Finding::error(path.item(index).to_string(), message).at(item.span));
             continue;
         };
-        let address = retagged(item, Node::text_at(item.place, address));
-        let at = *known.entry(name).or_insert_with(|| {
+        let address = with_tag_of(item, Node::text_at(item.span, address));
+        let position = *index_by_key.entry(name).or_insert_with(|| {
             entries.push(Entry {
                 key: name.to_owned(),
-                place: item.place,
-                value: Node::list_at(item.place, Vec::new()),
+                span: item.span,
+                value: Node::list_at(item.span, Vec::new()),
             });
             entries.len() - 1
         });
-        if let Value::List(addresses) = &mut entries[at].value.value {
+        if let Value::List(addresses) = &mut entries[position].value.value {
             addresses.push(address);
         }
     }
-    *node = retagged(node, Node::map_at(node.place, entries));
+    *node = with_tag_of(node, Node::map_at(node.span, entries));
 }

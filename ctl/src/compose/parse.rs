@@ -10,8 +10,8 @@ use saphyr_parser::{Event, Parser, ScalarStyle, Span, Tag as YamlTag};
 
 use super::finding::{Finding, Findings};
 use super::fragment;
-use super::source::{FileId, Place, Sources};
-use super::tree::{Entry, Map, Node, Scalar, Style, Tag, Value};
+use super::source::{FileId, SourceSpan, Sources};
+use super::tree::{Entry, Map, Node, Scalar, QuoteStyle, MergeTag, Value};
 use super::{layout, yaml_help};
 
 /// Maximum nesting depth after alias expansion.
@@ -36,7 +36,7 @@ pub fn parse(sources: &Sources, file: FileId, findings: &mut Findings) -> Option
             "",
             "a second YAML document begins here; this file must have only one",
         )
-        .at(second.place),
+        .at(second.span),
     );
     None
 }
@@ -44,14 +44,14 @@ pub fn parse(sources: &Sources, file: FileId, findings: &mut Findings) -> Option
 /// Parses all non-empty documents of a file. Returns an empty list if the file is not valid YAML.
 pub fn documents(sources: &Sources, file: FileId, findings: &mut Findings) -> Vec<Node> {
     let text = &sources.get(file).text;
-    let built = yaml_help::unreadable(text, file)
+    let built = yaml_help::check_input(text, file)
         .map_or(Ok(()), Err)
         .and_then(|()| {
             let text = text.strip_prefix('\u{feff}').unwrap_or(text);
-            build(text, Builder::new(file, BTreeMap::new())).or_else(|finding| match layout::indent(text) {
+            build(text, TreeBuilder::new(file, BTreeMap::new())).or_else(|finding| match layout::indent(text) {
                 // If both attempts fail, report the error on the later line, as Docker would.
                 Some(indented) => {
-                    build(&indented.text, Builder::new(file, indented.added)).map_err(|later| {
+                    build(&indented.text, TreeBuilder::new(file, indented.added)).map_err(|later| {
                         if line_of(&later) > line_of(&finding) {
                             later
                         } else {
@@ -65,25 +65,25 @@ pub fn documents(sources: &Sources, file: FileId, findings: &mut Findings) -> Ve
     match built {
         Ok(builder) => {
             builder
-                .repeated
+                .duplicate_keys
                 .into_iter()
                 .for_each(|finding| findings.push(finding));
             builder.documents
         }
         Err(finding) => {
-            findings.push(yaml_help::explain(finding, text));
+            findings.push(yaml_help::add_hint(finding, text));
             Vec::new()
         }
     }
 }
 
-fn build(text: &str, mut builder: Builder) -> Result<Builder, Finding> {
-    let outcome = builder.run(text);
-    let tab = yaml_help::tab_indentation(text, builder.file, &builder.multiline, &builder.added);
-    match (outcome, tab) {
+fn build(text: &str, mut builder: TreeBuilder) -> Result<TreeBuilder, Finding> {
+    let result = builder.run(text);
+    let tab = yaml_help::check_tab_indentation(text, builder.file, &builder.multiline, &builder.added_indent);
+    match (result, tab) {
         (Err(finding), Some(tab)) if line_of(&tab) <= line_of(&finding) + 1 => Err(tab),
         (Err(finding), _) | (Ok(()), Some(finding)) => Err(finding),
-        (Ok(()), None) if builder.documents.is_empty() => Err(yaml_help::empty(builder.file)),
+        (Ok(()), None) if builder.documents.is_empty() => Err(yaml_help::empty_file_error(builder.file)),
         (Ok(()), None) => Ok(builder),
     }
 }
@@ -91,7 +91,7 @@ fn build(text: &str, mut builder: Builder) -> Result<Builder, Finding> {
 /// Returns a finding's line number, or 0 if it has none. The YAML parser may report an error one line before
 /// or after the offending line.
 fn line_of(finding: &Finding) -> usize {
-    finding.place.map_or(0, |place| place.line)
+    finding.span.map_or(0, |span| span.line)
 }
 
 /// An anchored value, with the node count and depth that each alias of it adds.
@@ -102,55 +102,55 @@ struct Anchor {
 }
 
 /// A list or mapping that is still being parsed.
-struct Open {
-    place: Place,
+struct OpenCollection {
+    span: SourceSpan,
     anchor: usize,
-    tag: Tag,
-    inside: Inside,
+    tag: MergeTag,
+    contents: CollectionContents,
     /// Number of values so far, including the collection itself.
     nodes: usize,
     /// Nesting depth so far, including the collection itself.
     height: usize,
 }
 
-enum Inside {
+enum CollectionContents {
     List(Vec<Node>),
     Map {
         entries: Vec<Entry>,
-        key: Option<(String, Place)>,
-        seen: HashMap<String, Place>,
+        key: Option<(String, SourceSpan)>,
+        seen: HashMap<String, SourceSpan>,
         merged: Vec<Node>,
     },
 }
 
 /// Builds trees from the YAML parser's events, and enforces the limits.
-struct Builder {
+struct TreeBuilder {
     file: FileId,
-    open: Vec<Open>,
+    open: Vec<OpenCollection>,
     anchors: HashMap<usize, Anchor>,
     documents: Vec<Node>,
     nodes: usize,
     bytes: usize,
     /// The number of spaces that reindenting added, by line number. Used to map columns back to the original
     /// text.
-    added: BTreeMap<usize, usize>,
-    repeated: Vec<Finding>,
+    added_indent: BTreeMap<usize, usize>,
+    duplicate_keys: Vec<Finding>,
     /// First and last line of each block scalar and multi-line quoted scalar. Tabs on these lines are
     /// content, not indentation.
     multiline: Vec<(usize, usize)>,
 }
 
-impl Builder {
-    fn new(file: FileId, added: BTreeMap<usize, usize>) -> Self {
+impl TreeBuilder {
+    fn new(file: FileId, added_indent: BTreeMap<usize, usize>) -> Self {
         Self {
             file,
             open: Vec::new(),
             anchors: HashMap::new(),
             documents: Vec::new(),
-            added,
+            added_indent,
             bytes: 0,
             nodes: 0,
-            repeated: Vec::new(),
+            duplicate_keys: Vec::new(),
             multiline: Vec::new(),
         }
     }
@@ -158,21 +158,21 @@ impl Builder {
     fn run(&mut self, text: &str) -> Result<(), Finding> {
         let mut parser = Parser::new_from_str(text);
         while let Some(event) = parser.next_event() {
-            let (event, span) = event.map_err(|error| {
+            let (event, yaml_span) = event.map_err(|error| {
                 let mark = error.marker();
-                let place = self.place(mark.line(), mark.col(), 1);
+                let span = self.span(mark.line(), mark.col(), 1);
                 if error.info().contains("recursion limit") {
-                    return too_deep(place);
+                    return too_deep(span);
                 }
-                Finding::error("", format!("not valid YAML: {}", error.info())).at(place)
+                Finding::error("", format!("not valid YAML: {}", error.info())).at(span)
             })?;
-            self.on_event(event, span)?;
+            self.on_event(event, yaml_span)?;
         }
         Ok(())
     }
 
-    fn on_event(&mut self, event: Event<'_>, span: Span) -> Result<(), Finding> {
-        let place = self.span_place(span);
+    fn on_event(&mut self, event: Event<'_>, yaml_span: Span) -> Result<(), Finding> {
+        let span = self.convert_span(yaml_span);
         match event {
             Event::Nothing
             | Event::StreamStart
@@ -180,30 +180,30 @@ impl Builder {
             | Event::DocumentStart(_)
             | Event::DocumentEnd => Ok(()),
             Event::SequenceStart(anchor, tag) => {
-                self.start(place, anchor, tag.as_deref(), Inside::List(Vec::new()))
+                self.start(span, anchor, tag.as_deref(), CollectionContents::List(Vec::new()))
             }
             Event::MappingStart(anchor, tag) => {
-                let inside = Inside::Map {
+                let contents = CollectionContents::Map {
                     entries: Vec::new(),
                     key: None,
                     seen: HashMap::new(),
                     merged: Vec::new(),
                 };
-                self.start(place, anchor, tag.as_deref(), inside)
+                self.start(span, anchor, tag.as_deref(), contents)
             }
             Event::SequenceEnd | Event::MappingEnd => self.end(),
-            Event::Alias(id) => self.alias(id, place),
+            Event::Alias(id) => self.alias(id, span),
             Event::Scalar(text, style, anchor, tag) => {
-                self.note_lines(style, span);
-                self.count(1, text.len(), place)?;
-                let node = scalar(place, text.into_owned(), style, tag.as_deref())?;
+                self.record_multiline(style, yaml_span);
+                self.charge_limits(1, text.len(), span)?;
+                let node = scalar(span, text.into_owned(), style, tag.as_deref())?;
                 self.finish(node, anchor, 1, 1)
             }
         }
     }
 
-    fn note_lines(&mut self, style: ScalarStyle, span: Span) {
-        let (first, last) = (span.start.line(), span.end.line());
+    fn record_multiline(&mut self, style: ScalarStyle, yaml_span: Span) {
+        let (first, last) = (yaml_span.start.line(), yaml_span.end.line());
         match style {
             ScalarStyle::Plain => {}
             // The span of a block scalar starts at its content, on the line after the `|` or `>`.
@@ -219,21 +219,21 @@ impl Builder {
 
     fn start(
         &mut self,
-        place: Place,
+        span: SourceSpan,
         anchor: usize,
         tag: Option<&YamlTag>,
-        inside: Inside,
+        contents: CollectionContents,
     ) -> Result<(), Finding> {
         if self.open.len() >= MAX_DEPTH {
-            return Err(too_deep(place));
+            return Err(too_deep(span));
         }
-        self.count(1, 0, place)?;
-        let tag = read_tag(place, tag)?.0;
-        self.open.push(Open {
-            place,
+        self.charge_limits(1, 0, span)?;
+        let tag = parse_tag(span, tag)?.0;
+        self.open.push(OpenCollection {
+            span,
             anchor,
             tag,
-            inside,
+            contents,
             nodes: 1,
             height: 1,
         });
@@ -242,34 +242,34 @@ impl Builder {
 
     fn end(&mut self) -> Result<(), Finding> {
         let open = self.open.pop().expect("the parser closes only what it opened");
-        let value = match open.inside {
-            Inside::List(items) => Value::List(items),
-            Inside::Map { entries, merged, .. } => {
+        let value = match open.contents {
+            CollectionContents::List(items) => Value::List(items),
+            CollectionContents::Map { entries, merged, .. } => {
                 Value::Map(fragment::with_merge_keys(Map { entries }, merged))
             }
         };
         let node = Node {
-            place: open.place,
+            span: open.span,
             tag: open.tag,
             value,
         };
         self.finish(node, open.anchor, open.nodes, open.height)
     }
 
-    fn alias(&mut self, id: usize, place: Place) -> Result<(), Finding> {
+    fn alias(&mut self, id: usize, span: SourceSpan) -> Result<(), Finding> {
         let Some(anchor) = self.anchors.get(&id) else {
-            return Err(Finding::error("", "this alias stands inside the value it repeats").at(place));
+            return Err(Finding::error("", "this alias stands inside the value it repeats").at(span));
         };
         let (nodes, bytes, height) = (anchor.nodes, anchor.node.text_bytes(), anchor.height);
         if self.open.len() + height > MAX_DEPTH {
-            return Err(too_deep(place));
+            return Err(too_deep(span));
         }
         // Check the limits before cloning the value.
-        self.count(nodes, bytes, place)?;
+        self.charge_limits(nodes, bytes, span)?;
         self.finish(self.anchors[&id].node.clone(), 0, nodes, height)
     }
 
-    fn count(&mut self, nodes: usize, bytes: usize, place: Place) -> Result<(), Finding> {
+    fn charge_limits(&mut self, nodes: usize, bytes: usize, span: SourceSpan) -> Result<(), Finding> {
         self.nodes += nodes;
         self.bytes += bytes;
         let excess = if self.nodes > MAX_NODES {
@@ -279,14 +279,14 @@ impl Builder {
         } else {
             return Ok(());
         };
-        Err(Finding::error("", format!("more than {excess} once aliases are written out")).at(place))
+        Err(Finding::error("", format!("more than {excess} once aliases are written out")).at(span))
     }
 
     /// Records the anchor of a completed value, if any, and adds the value to its parent collection.
     fn finish(&mut self, node: Node, anchor: usize, nodes: usize, height: usize) -> Result<(), Finding> {
         if anchor > 0 {
             // The stored copy also counts towards the limits, because nested anchors multiply the memory use.
-            self.count(nodes, node.text_bytes(), node.place)?;
+            self.charge_limits(nodes, node.text_bytes(), node.span)?;
             self.anchors.insert(
                 anchor,
                 Anchor {
@@ -296,11 +296,11 @@ impl Builder {
                 },
             );
         }
-        let repeated = self.repeated.len();
-        self.put(node, nodes, height)?;
-        if let Some(finding) = self.repeated.get(repeated) {
+        let previous_count = self.duplicate_keys.len();
+        self.add_to_parent(node, nodes, height)?;
+        if let Some(finding) = self.duplicate_keys.get(previous_count) {
             let path = self.path(&finding.key);
-            self.repeated[repeated].key = path;
+            self.duplicate_keys[previous_count].key = path;
         }
         Ok(())
     }
@@ -309,9 +309,9 @@ impl Builder {
     fn path(&self, key: &str) -> String {
         let mut path = String::new();
         for open in self.open.iter().rev().skip(1).rev() {
-            match &open.inside {
-                Inside::List(items) => path.push_str(&format!("[{}]", items.len())),
-                Inside::Map { key, .. } => {
+            match &open.contents {
+                CollectionContents::List(items) => path.push_str(&format!("[{}]", items.len())),
+                CollectionContents::Map { key, .. } => {
                     let key = key.as_ref().map_or("", |(key, _)| key);
                     path.push_str(&format!(".{key}"));
                 }
@@ -320,11 +320,11 @@ impl Builder {
         format!("{path}.{key}").trim_start_matches('.').to_owned()
     }
 
-    fn put(&mut self, node: Node, nodes: usize, height: usize) -> Result<(), Finding> {
+    fn add_to_parent(&mut self, node: Node, nodes: usize, height: usize) -> Result<(), Finding> {
         let Some(open) = self.open.last_mut() else {
             if self.documents.len() >= MAX_DOCUMENTS {
                 return Err(
-                    Finding::error("", format!("more than {MAX_DOCUMENTS} YAML documents")).at(node.place),
+                    Finding::error("", format!("more than {MAX_DOCUMENTS} YAML documents")).at(node.span),
                 );
             }
             self.documents.extend((!node.is_null()).then_some(node));
@@ -332,9 +332,9 @@ impl Builder {
         };
         open.nodes += nodes;
         open.height = open.height.max(height + 1);
-        match &mut open.inside {
-            Inside::List(items) => items.push(node),
-            Inside::Map {
+        match &mut open.contents {
+            CollectionContents::List(items) => items.push(node),
+            CollectionContents::Map {
                 entries,
                 key,
                 seen,
@@ -344,19 +344,19 @@ impl Builder {
                 Some((text, _)) if text == fragment::MERGE_KEY => {
                     merged.extend(fragment::merge_values(node)?);
                 }
-                Some((text, at)) => match seen.insert(text.clone(), at) {
+                Some((text, key_span)) => match seen.insert(text.clone(), key_span) {
                     None => entries.push(Entry {
                         key: text,
-                        place: at,
+                        span: key_span,
                         value: node,
                     }),
-                    Some(first) => self.repeated.push(
+                    Some(first) => self.duplicate_keys.push(
                         Finding::error(
                             text.clone(),
                             format!("the key {text:?} is given twice in one mapping"),
                         )
-                        .at(at)
-                        .and(first, "first given here"),
+                        .at(key_span)
+                        .with_related(first, "first given here"),
                     ),
                 },
             },
@@ -364,48 +364,48 @@ impl Builder {
         Ok(())
     }
 
-    fn span_place(&self, span: Span) -> Place {
-        let width = if span.start.line() == span.end.line() {
-            span.end.col().saturating_sub(span.start.col())
+    fn convert_span(&self, yaml_span: Span) -> SourceSpan {
+        let width = if yaml_span.start.line() == yaml_span.end.line() {
+            yaml_span.end.col().saturating_sub(yaml_span.start.col())
         } else {
             1
         };
-        self.place(span.start.line(), span.start.col(), width)
+        self.span(yaml_span.start.line(), yaml_span.start.col(), width)
     }
 
-    fn place(&self, line: usize, column: usize, width: usize) -> Place {
-        Place {
+    fn span(&self, line: usize, column: usize, width: usize) -> SourceSpan {
+        SourceSpan {
             file: self.file,
             line: line.max(1),
-            column: column.saturating_sub(self.added.get(&line).copied().unwrap_or(0)) + 1,
+            column: column.saturating_sub(self.added_indent.get(&line).copied().unwrap_or(0)) + 1,
             width: width.max(1),
         }
     }
 }
 
-fn too_deep(place: Place) -> Finding {
-    Finding::error("", format!("nested more than {MAX_DEPTH} levels deep")).at(place)
+fn too_deep(span: SourceSpan) -> Finding {
+    Finding::error("", format!("nested more than {MAX_DEPTH} levels deep")).at(span)
 }
 
-fn key_text(node: Node) -> Result<(String, Place), Finding> {
+fn key_text(node: Node) -> Result<(String, SourceSpan), Finding> {
     match node.value {
-        Value::Scalar(scalar) if !scalar.is_null() => Ok((scalar.text, node.place)),
-        Value::Scalar(_) => Err(Finding::error("", "a key is missing before the colon").at(node.place)),
+        Value::Scalar(scalar) if !scalar.is_null() => Ok((scalar.text, node.span)),
+        Value::Scalar(_) => Err(Finding::error("", "a key is missing before the colon").at(node.span)),
         Value::List(_) | Value::Map(_) => {
-            Err(Finding::error("", "a key must be a single value, not a list or a mapping").at(node.place))
+            Err(Finding::error("", "a key must be a single value, not a list or a mapping").at(node.span))
         }
     }
 }
 
-fn scalar(place: Place, text: String, style: ScalarStyle, tag: Option<&YamlTag>) -> Result<Node, Finding> {
-    let (tag, forced) = read_tag(place, tag)?;
+fn scalar(span: SourceSpan, text: String, style: ScalarStyle, tag: Option<&YamlTag>) -> Result<Node, Finding> {
+    let (tag, forced) = parse_tag(span, tag)?;
     let style = match (style, forced) {
         (_, Some(style)) => style,
-        (ScalarStyle::Plain, None) => Style::Plain,
-        (_, None) => Style::Text,
+        (ScalarStyle::Plain, None) => QuoteStyle::Plain,
+        (_, None) => QuoteStyle::Text,
     };
     Ok(Node {
-        place,
+        span,
         tag,
         value: Value::Scalar(Scalar {
             text,
@@ -416,25 +416,25 @@ fn scalar(place: Place, text: String, style: ScalarStyle, tag: Option<&YamlTag>)
 }
 
 /// Interprets a YAML tag as a merge tag (`!reset` or `!override`) or as a forced scalar style.
-fn read_tag(place: Place, tag: Option<&YamlTag>) -> Result<(Tag, Option<Style>), Finding> {
+fn parse_tag(span: SourceSpan, tag: Option<&YamlTag>) -> Result<(MergeTag, Option<QuoteStyle>), Finding> {
     let Some(tag) = tag else {
-        return Ok((Tag::None, None));
+        return Ok((MergeTag::None, None));
     };
     if tag.is_yaml_core_schema() {
         let style = if tag.suffix == "str" {
-            Some(Style::Text)
+            Some(QuoteStyle::Text)
         } else {
             None
         };
-        return Ok((Tag::None, style));
+        return Ok((MergeTag::None, style));
     }
     match tag.suffix.as_str() {
-        "reset" => Ok((Tag::Reset, None)),
-        "override" => Ok((Tag::Override, None)),
-        "" => Ok((Tag::None, Some(Style::Text))),
+        "reset" => Ok((MergeTag::Reset, None)),
+        "override" => Ok((MergeTag::Override, None)),
+        "" => Ok((MergeTag::None, Some(QuoteStyle::Text))),
         other => {
             let message = format!("unknown tag !{other}; Compose knows !reset and !override");
-            Err(Finding::error("", message).at(place))
+            Err(Finding::error("", message).at(span))
         }
     }
 }

@@ -5,16 +5,16 @@ use std::fmt;
 
 /// The path of a value in a YAML tree, such as `services.web.ports[0]`.
 #[derive(Debug, Clone, Copy)]
-pub enum Path<'a> {
+pub enum KeyPath<'a> {
     /// The root of the document.
     Root,
     /// A key in the mapping at the parent path.
-    Key(&'a Path<'a>, &'a str),
+    Key(&'a KeyPath<'a>, &'a str),
     /// A zero-based index into the list at the parent path.
-    Item(&'a Path<'a>, usize),
+    Item(&'a KeyPath<'a>, usize),
 }
 
-impl<'a> Path<'a> {
+impl<'a> KeyPath<'a> {
     /// Returns the path of a key under this path.
     #[must_use]
     pub fn key(&'a self, key: &'a str) -> Self {
@@ -28,7 +28,7 @@ impl<'a> Path<'a> {
     }
 }
 
-impl fmt::Display for Path<'_> {
+impl fmt::Display for KeyPath<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Root => Ok(()),

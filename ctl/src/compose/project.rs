@@ -8,27 +8,27 @@ use std::path::{Path as FilePath, PathBuf};
 use std::rc::Rc;
 
 use super::finding::Finding;
-use super::load::Input;
-use super::run::{Run, Variables};
+use super::load::ComposeInput;
+use super::run::{LoadState, Variables};
 use super::source::FileId;
 use super::tree::Node;
 use super::{dotenv, extends, include, interpolate, merge, normal};
 
 /// The directory and variables that a project's files share.
 #[derive(Debug, Clone)]
-pub(super) struct Project {
+pub(crate) struct Project {
     /// The base directory for relative paths.
-    pub(super) folder: PathBuf,
+    pub(crate) dir: PathBuf,
     /// The directory of the top-level project.
-    pub(super) root: PathBuf,
+    pub(crate) root_dir: PathBuf,
     /// The variables available for interpolation.
-    pub(super) variables: Rc<Variables>,
+    pub(crate) variables: Rc<Variables>,
     /// Canonical paths of the including files, outermost first. Used to detect cycles and to limit the depth.
-    pub(super) open: Vec<PathBuf>,
+    pub(crate) include_stack: Vec<PathBuf>,
 }
 
 /// A parsed YAML document before interpolation.
-pub(super) struct Written {
+pub(crate) struct RawDocument {
     file: FileId,
     /// The canonical path, or `None` if the input was passed as text.
     path: Option<PathBuf>,
@@ -36,31 +36,31 @@ pub(super) struct Written {
 }
 
 /// Parses and merges `files`. Returns `None` if none of them could be parsed.
-pub(super) fn tree(run: &mut Run<'_>, project: &Project, files: &[Input]) -> Option<Node> {
-    let written = read(run, files);
-    merged(run, project, written)
+pub(crate) fn tree(run: &mut LoadState<'_>, project: &Project, files: &[ComposeInput]) -> Option<Node> {
+    let raw_documents = parse_files(run, files);
+    expand_and_merge(run, project, raw_documents)
 }
 
 /// Parses `files`. Files that cannot be read are reported and skipped.
-pub(super) fn read(run: &mut Run<'_>, files: &[Input]) -> Vec<Written> {
+pub(crate) fn parse_files(run: &mut LoadState<'_>, files: &[ComposeInput]) -> Vec<RawDocument> {
     files.iter().flat_map(|input| documents(run, input)).collect()
 }
 
 /// Parses one file. Its YAML documents are later merged as if they were separate files.
-fn documents(run: &mut Run<'_>, input: &Input) -> Vec<Written> {
+fn documents(run: &mut LoadState<'_>, input: &ComposeInput) -> Vec<RawDocument> {
     let (file, path) = match input {
-        Input::File(path) => match run.open(path) {
-            Ok(file) => (file, Some(same_file(path))),
+        ComposeInput::File(path) => match run.open(path) {
+            Ok(file) => (file, Some(canonical_path(path))),
             Err(message) => {
                 run.findings.push(Finding::error("", message));
                 return Vec::new();
             }
         },
-        Input::Text(name, text) => (run.sources.add(name, text), None),
+        ComposeInput::Text(name, text) => (run.sources.add(name, text), None),
     };
     run.trees(file)
         .into_iter()
-        .map(|tree| Written {
+        .map(|tree| RawDocument {
             file,
             path: path.clone(),
             tree,
@@ -69,9 +69,9 @@ fn documents(run: &mut Run<'_>, input: &Input) -> Vec<Written> {
 }
 
 /// Returns the interpolated `name:` of the last document that has a non-empty one.
-pub(super) fn name(written: &[Written], variables: &Variables) -> Option<String> {
+pub(crate) fn name(raw_documents: &[RawDocument], variables: &Variables) -> Option<String> {
     let lookup = |name: &str| variables.get(name).cloned();
-    let names = written
+    let names = raw_documents
         .iter()
         .rev()
         .filter_map(|file| file.tree.as_map()?.get("name")?.as_scalar());
@@ -83,21 +83,21 @@ pub(super) fn name(written: &[Written], variables: &Variables) -> Option<String>
 }
 
 /// Interpolates and expands each document, and merges the results.
-pub(super) fn merged(run: &mut Run<'_>, project: &Project, written: Vec<Written>) -> Option<Node> {
+pub(crate) fn expand_and_merge(run: &mut LoadState<'_>, project: &Project, raw_documents: Vec<RawDocument>) -> Option<Node> {
     let mut trees = Vec::new();
-    for Written { file, path, mut tree } in written {
+    for RawDocument { file, path, mut tree } in raw_documents {
         let mut inner = project.clone();
-        inner.open.extend(path);
-        fill(run, project, file, &mut tree);
-        include::take_in(run, &inner, &mut tree);
-        extends::write_out(run, project, &mut tree);
+        inner.include_stack.extend(path);
+        interpolate_and_normalise(run, project, file, &mut tree);
+        include::expand(run, &inner, &mut tree);
+        extends::expand(run, project, &mut tree);
         trees.push(tree);
     }
     merge::merge(trees, run.findings)
 }
 
 /// Interpolates and normalises a tree, and records the project's variables as the scope of its file.
-pub(super) fn fill(run: &mut Run<'_>, project: &Project, file: FileId, tree: &mut Node) {
+pub(crate) fn interpolate_and_normalise(run: &mut LoadState<'_>, project: &Project, file: FileId, tree: &mut Node) {
     run.scopes.insert(file, Rc::clone(&project.variables));
     let lookup = |name: &str| project.variables.get(name).cloned();
     interpolate::interpolate(tree, &lookup, run.unset, run.findings);
@@ -105,28 +105,28 @@ pub(super) fn fill(run: &mut Run<'_>, project: &Project, file: FileId, tree: &mu
 }
 
 /// Reads the environment files and returns their variables combined with `outer`, which takes precedence.
-pub(super) fn variables(run: &mut Run<'_>, outer: &Variables, files: &[PathBuf]) -> Variables {
+pub(crate) fn variables(run: &mut LoadState<'_>, outer: &Variables, files: &[PathBuf]) -> Variables {
     let mut variables = Variables::new();
     for path in files {
-        let file = match run.open_variables(path) {
+        let file = match run.open_env_file(path) {
             Ok(file) => file,
             Err(message) => {
                 run.findings.push(Finding::error("", message));
                 continue;
             }
         };
-        let own = |name: &str| outer.get(name).or_else(|| variables.get(name)).cloned();
-        let lines = dotenv::parse(run.sources, file, &own, run.findings);
-        let given = lines
+        let lookup = |name: &str| outer.get(name).or_else(|| variables.get(name)).cloned();
+        let lines = dotenv::parse(run.sources, file, &lookup, run.findings);
+        let assigned = lines
             .into_iter()
             .filter_map(|line| Some((line.name, line.value?)));
-        variables.extend(given.collect::<Vec<_>>());
+        variables.extend(assigned.collect::<Vec<_>>());
     }
     variables.extend(outer.clone());
     variables
 }
 
 /// Returns the canonical path of a file, or `path` unchanged if it cannot be resolved.
-pub(super) fn same_file(path: &FilePath) -> PathBuf {
+pub(crate) fn canonical_path(path: &FilePath) -> PathBuf {
     path.canonicalize().unwrap_or_else(|_| path.to_path_buf())
 }

@@ -10,14 +10,14 @@ use super::tree::{Entry, Node, Value};
 
 /// Rewrites all paths in `tree` that are relative to `from` so that they are relative to `to`.
 pub(super) fn relocate(tree: &mut Node, from: &FilePath, to: &FilePath) {
-    let Some(prefix) = between(to, from) else { return };
-    for service in each(tree, "services") {
+    let Some(prefix) = relative_path(to, from) else { return };
+    for service in mapping_values(tree, "services") {
         for key in ["env_file", "label_file"] {
             for item in items(service, key) {
                 if item.as_map().is_some() {
                     path(item, "path", &prefix);
                 } else {
-                    text(item, |text| moved(text, &prefix));
+                    text(item, |text| prefix_path(text, &prefix));
                 }
             }
         }
@@ -29,27 +29,27 @@ pub(super) fn relocate(tree: &mut Node, from: &FilePath, to: &FilePath) {
             }
         }
         for option in items(service, "security_opt") {
-            text(option, |text| security(text, &prefix));
+            text(option, |text| relocate_security_opt(text, &prefix));
         }
         if let Some(build) = get(service, "build") {
-            name_context(build);
+            set_default_context(build);
             path(build, "context", &prefix);
-            for context in each(build, "additional_contexts") {
+            for context in mapping_values(build, "additional_contexts") {
                 let is_image = |text: &str| text.starts_with("service:");
-                text(context, |text| moved(text, &prefix).filter(|_| !is_image(text)));
+                text(context, |text| prefix_path(text, &prefix).filter(|_| !is_image(text)));
             }
         }
     }
     for kind in ["secrets", "configs"] {
-        for content in each(tree, kind) {
+        for content in mapping_values(tree, kind) {
             path(content, "file", &prefix);
         }
     }
 }
 
 /// Makes the default build context `.` explicit, so that it is relocated like any other path.
-fn name_context(build: &mut Node) {
-    let place = build.place;
+fn set_default_context(build: &mut Node) {
+    let place = build.span;
     let Value::Map(build) = &mut build.value else {
         return;
     };
@@ -57,24 +57,24 @@ fn name_context(build: &mut Node) {
         build.remove("context");
         build.entries.push(Entry {
             key: "context".to_owned(),
-            place,
+            span: place,
             value: Node::text_at(place, "."),
         });
     }
 }
 
 /// Returns the relative path from one directory to another, or `None` if they are the same.
-fn between(from: &FilePath, to: &FilePath) -> Option<String> {
-    let below = to.strip_prefix(from).ok().filter(|way| !way.is_absolute());
-    let way = match below {
-        Some(way) => way.to_path_buf(),
-        None => around(&real(from), &real(to)),
+fn relative_path(from: &FilePath, to: &FilePath) -> Option<String> {
+    let below = to.strip_prefix(from).ok().filter(|relative| !relative.is_absolute());
+    let relative = match below {
+        Some(relative) => relative.to_path_buf(),
+        None => via_common_ancestor(&canonical(from), &canonical(to)),
     };
-    let text = way.to_string_lossy().replace('\\', "/");
+    let text = relative.to_string_lossy().replace('\\', "/");
     (!matches!(text.as_str(), "" | ".")).then_some(text)
 }
 
-fn real(folder: &FilePath) -> PathBuf {
+fn canonical(folder: &FilePath) -> PathBuf {
     let folder = if folder.as_os_str().is_empty() {
         FilePath::new(".")
     } else {
@@ -84,7 +84,7 @@ fn real(folder: &FilePath) -> PathBuf {
 }
 
 /// Builds a relative path that goes up to the common ancestor and then down to `to`.
-fn around(from: &FilePath, to: &FilePath) -> PathBuf {
+fn via_common_ancestor(from: &FilePath, to: &FilePath) -> PathBuf {
     let common = from
         .components()
         .zip(to.components())
@@ -94,9 +94,9 @@ fn around(from: &FilePath, to: &FilePath) -> PathBuf {
     up.chain(to.components().skip(common)).collect()
 }
 
-fn moved(path: &str, prefix: &str) -> Option<String> {
-    let elsewhere = path.contains("://") || path.starts_with("git@");
-    if path.is_empty() || elsewhere || path.starts_with(['/', '~']) || FilePath::new(path).is_absolute() {
+fn prefix_path(path: &str, prefix: &str) -> Option<String> {
+    let is_remote = path.contains("://") || path.starts_with("git@");
+    if path.is_empty() || is_remote || path.starts_with(['/', '~']) || FilePath::new(path).is_absolute() {
         return None;
     }
     let path = path.strip_prefix("./").unwrap_or(path);
@@ -110,14 +110,14 @@ fn mount(text: &str, prefix: &str) -> Option<String> {
     let source = short::mount(text)?
         .source
         .filter(|source| source.starts_with('.'))?;
-    Some(format!("{}{}", moved(&source, prefix)?, &text[source.len()..]))
+    Some(format!("{}{}", prefix_path(&source, prefix)?, &text[source.len()..]))
 }
 
 /// Relocates the path in an option such as `seccomp=./profile.json`.
-fn security(text: &str, prefix: &str) -> Option<String> {
+fn relocate_security_opt(text: &str, prefix: &str) -> Option<String> {
     let path = short::seccomp_profile(text)?;
     let option = &text[..text.len() - path.len()];
-    Some(format!("{option}{}", moved(path, prefix)?))
+    Some(format!("{option}{}", prefix_path(path, prefix)?))
 }
 
 fn is_bind(mount: &Node) -> bool {
@@ -130,7 +130,7 @@ fn is_bind(mount: &Node) -> bool {
 
 fn path(node: &mut Node, key: &str, prefix: &str) {
     if let Some(value) = get(node, key) {
-        text(value, |text| moved(text, prefix));
+        text(value, |text| prefix_path(text, prefix));
     }
 }
 
@@ -151,7 +151,7 @@ pub(super) fn get<'t>(node: &'t mut Node, key: &str) -> Option<&'t mut Node> {
 }
 
 /// Iterates over the values of the mapping under `key`, such as all services.
-pub(super) fn each<'t>(tree: &'t mut Node, key: &str) -> impl Iterator<Item = &'t mut Node> {
+pub(super) fn mapping_values<'t>(tree: &'t mut Node, key: &str) -> impl Iterator<Item = &'t mut Node> {
     let entries = match get(tree, key).map(|node| &mut node.value) {
         Some(Value::Map(map)) => map.entries.as_mut_slice(),
         _ => &mut [],
@@ -168,33 +168,33 @@ fn items<'t>(node: &'t mut Node, key: &str) -> &'t mut [Node] {
 
 #[cfg(test)]
 mod tests {
-    use super::{around, between, mount, moved, security};
+    use super::{via_common_ancestor, relative_path, mount, prefix_path, relocate_security_opt};
     use std::path::Path;
 
     #[test]
-    fn the_way_between_folders_is_short_and_relative() {
-        assert_eq!(between(Path::new(""), Path::new("sub")).as_deref(), Some("sub"));
+    fn computes_the_shortest_relative_path() {
+        assert_eq!(relative_path(Path::new(""), Path::new("sub")).as_deref(), Some("sub"));
         assert_eq!(
-            between(Path::new("/a"), Path::new("/a/b/c")).as_deref(),
+            relative_path(Path::new("/a"), Path::new("/a/b/c")).as_deref(),
             Some("b/c")
         );
-        assert_eq!(between(Path::new("/a"), Path::new("/a")), None);
-        let around = around(Path::new("/a/b"), Path::new("/a/c/d"));
-        assert_eq!(around, Path::new("../c/d"));
+        assert_eq!(relative_path(Path::new("/a"), Path::new("/a")), None);
+        let relative = via_common_ancestor(Path::new("/a/b"), Path::new("/a/c/d"));
+        assert_eq!(relative, Path::new("../c/d"));
     }
 
     #[test]
-    fn only_relative_paths_are_moved_and_volumes_keep_their_names() {
-        assert_eq!(moved("./x", "sub").as_deref(), Some("./sub/x"));
-        assert_eq!(moved("x", "../sub").as_deref(), Some("../sub/x"));
-        assert_eq!(moved("/x", "sub"), None);
-        assert_eq!(moved("~/x", "sub"), None);
+    fn relocates_only_relative_paths() {
+        assert_eq!(prefix_path("./x", "sub").as_deref(), Some("./sub/x"));
+        assert_eq!(prefix_path("x", "../sub").as_deref(), Some("../sub/x"));
+        assert_eq!(prefix_path("/x", "sub"), None);
+        assert_eq!(prefix_path("~/x", "sub"), None);
         assert_eq!(mount("./x:/y:ro", "sub").as_deref(), Some("./sub/x:/y:ro"));
         assert_eq!(mount("../x:/y", "sub").as_deref(), Some("./sub/../x:/y"));
         assert_eq!(mount("data:/y", "sub"), None);
         assert_eq!(mount("/y", "sub"), None);
-        let moved = security("seccomp:profile.json", "sub");
-        assert_eq!(moved.as_deref(), Some("seccomp:./sub/profile.json"));
-        assert_eq!(security("seccomp=unconfined", "sub"), None);
+        let relocated = relocate_security_opt("seccomp:profile.json", "sub");
+        assert_eq!(relocated.as_deref(), Some("seccomp:./sub/profile.json"));
+        assert_eq!(relocate_security_opt("seccomp=unconfined", "sub"), None);
     }
 }

@@ -8,7 +8,7 @@ use std::path::Path as FilePath;
 use std::rc::Rc;
 
 use super::finding::{Finding, Findings};
-use super::interpolate::Unset;
+use super::interpolate::UnsetPolicy;
 use super::source::{FileId, MAX_FILE_BYTES, Sources};
 use super::tree::Node;
 use super::{bounded, parse};
@@ -28,33 +28,33 @@ pub type Scopes = BTreeMap<FileId, Rc<Variables>>;
 
 /// Whether `include:` may reference files outside the project directory.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum Outside {
+pub enum ExternalIncludes {
     /// Report such files as errors.
     #[default]
-    Refuse,
+    Deny,
     /// Read such files normally.
     Allow,
 }
 
 /// State of one load, including the running totals for the size limits.
-pub(super) struct Run<'a> {
+pub(super) struct LoadState<'a> {
     pub(super) sources: &'a mut Sources,
     pub(super) findings: &'a mut Findings,
-    pub(super) unset: Unset,
-    pub(super) outside: Outside,
+    pub(super) unset: UnsetPolicy,
+    pub(super) external_includes: ExternalIncludes,
     pub(super) scopes: Scopes,
     files: usize,
     values: usize,
     bytes: usize,
 }
 
-impl<'a> Run<'a> {
+impl<'a> LoadState<'a> {
     pub(super) fn new(sources: &'a mut Sources, findings: &'a mut Findings) -> Self {
         Self {
             sources,
             findings,
-            unset: Unset::default(),
-            outside: Outside::default(),
+            unset: UnsetPolicy::default(),
+            external_includes: ExternalIncludes::default(),
             scopes: Scopes::new(),
             files: 0,
             values: 0,
@@ -67,25 +67,25 @@ impl<'a> Run<'a> {
     /// # Errors
     /// If the file cannot be read. The message includes its path.
     pub(super) fn open(&mut self, path: &FilePath) -> Result<FileId, String> {
-        let text = bounded::text(path, MAX_FILE_BYTES)?;
+        let text = bounded::read_to_string(path, MAX_FILE_BYTES)?;
         Ok(self.sources.add(path.display().to_string(), text))
     }
 
     /// Reads an environment file of the caller or of a project.
     ///
     /// # Errors
-    /// Same as [`Run::open`].
-    pub(super) fn open_variables(&mut self, path: &FilePath) -> Result<FileId, String> {
-        let text = bounded::text(path, MAX_FILE_BYTES)?;
-        Ok(self.sources.add_variables(path.display().to_string(), text))
+    /// Same as [`LoadState::open`].
+    pub(super) fn open_env_file(&mut self, path: &FilePath) -> Result<FileId, String> {
+        let text = bounded::read_to_string(path, MAX_FILE_BYTES)?;
+        Ok(self.sources.add_env_file(path.display().to_string(), text))
     }
 
     /// Reads a file that another file references, and counts it towards `MAX_FILES`.
     ///
     /// # Errors
-    /// Same as [`Run::open`], or if the limit is exceeded.
-    pub(super) fn open_named(&mut self, path: &FilePath) -> Result<FileId, String> {
-        self.one_more_file()?;
+    /// Same as [`LoadState::open`], or if the limit is exceeded.
+    pub(super) fn open_referenced(&mut self, path: &FilePath) -> Result<FileId, String> {
+        self.count_file()?;
         self.open(path)
     }
 
@@ -93,7 +93,7 @@ impl<'a> Run<'a> {
     ///
     /// # Errors
     /// If the count exceeds [`MAX_FILES`].
-    pub(super) fn one_more_file(&mut self) -> Result<(), String> {
+    pub(super) fn count_file(&mut self) -> Result<(), String> {
         self.files += 1;
         if self.files > MAX_FILES {
             return Err(format!("more than {MAX_FILES} files are named by other files"));
@@ -107,7 +107,7 @@ impl<'a> Run<'a> {
         self.accept(tree)
     }
 
-    /// Like [`Run::tree`], but returns a tree for each YAML document in the file.
+    /// Like [`LoadState::tree`], but returns a tree for each YAML document in the file.
     pub(super) fn trees(&mut self, file: FileId) -> Vec<Node> {
         let documents = parse::documents(self.sources, file, self.findings);
         documents
@@ -118,32 +118,32 @@ impl<'a> Run<'a> {
 
     fn accept(&mut self, tree: Node) -> Option<Node> {
         if tree.as_map().is_none() {
-            let message = format!("expected a mapping with services:, found {}", tree.shape());
-            self.findings.push(Finding::error("", message).at(tree.place));
+            let message = format!("expected a mapping with services:, found {}", tree.type_name());
+            self.findings.push(Finding::error("", message).at(tree.span));
             return None;
         }
         self.count(&tree).then_some(tree)
     }
 
     /// Returns true if the files together exceed the value or byte limit.
-    pub(super) fn is_full(&self) -> bool {
+    pub(super) fn is_over_limit(&self) -> bool {
         self.values > MAX_VALUES || self.bytes > MAX_BYTES
     }
 
     /// Adds a tree to the totals. Returns false if they exceed a limit, and reports that error only once.
     pub(super) fn count(&mut self, tree: &Node) -> bool {
-        let was_full = self.is_full();
-        self.values += tree.size();
+        let was_over_limit = self.is_over_limit();
+        self.values += tree.node_count();
         self.bytes += tree.text_bytes();
-        let fits = !self.is_full();
-        if !fits && !was_full {
+        let fits = !self.is_over_limit();
+        if !fits && !was_over_limit {
             let excess = if self.values > MAX_VALUES {
                 format!("{MAX_VALUES} values")
             } else {
                 format!("{MAX_BYTES} bytes")
             };
             let message = format!("more than {excess} in all files together");
-            self.findings.push(Finding::error("", message).at(tree.place));
+            self.findings.push(Finding::error("", message).at(tree.span));
         }
         fits
     }

@@ -13,7 +13,7 @@ pub struct FileId(usize);
 
 /// A range of characters on one line of a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Place {
+pub struct SourceSpan {
     /// File that contains the span.
     pub file: FileId,
     /// Line number, starting at 1.
@@ -32,16 +32,16 @@ pub struct Source {
     /// Full content of the file.
     pub text: String,
     /// How lines are redacted in diagnostics.
-    pub shows: Shows,
+    pub redaction: Redaction,
 }
 
 /// How a file's lines are redacted in diagnostics.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Shows {
+pub enum Redaction {
     /// Show lines in full.
-    Lines,
+    Off,
     /// Show only variable names, because the values in an environment file are often passwords.
-    Names,
+    HideValues,
 }
 
 /// All files of one load, in the order they were read.
@@ -53,16 +53,16 @@ pub struct Sources {
 impl Sources {
     /// Registers a file and returns its id.
     pub fn add(&mut self, name: impl Into<String>, text: impl Into<String>) -> FileId {
-        self.push(name.into(), text.into(), Shows::Lines)
+        self.push(name.into(), text.into(), Redaction::Off)
     }
 
     /// Like [`Sources::add`], but for an environment file. Its values are redacted in diagnostics.
-    pub fn add_variables(&mut self, name: impl Into<String>, text: impl Into<String>) -> FileId {
-        self.push(name.into(), text.into(), Shows::Names)
+    pub fn add_env_file(&mut self, name: impl Into<String>, text: impl Into<String>) -> FileId {
+        self.push(name.into(), text.into(), Redaction::HideValues)
     }
 
-    fn push(&mut self, name: String, text: String, shows: Shows) -> FileId {
-        self.files.push(Source { name, text, shows });
+    fn push(&mut self, name: String, text: String, redaction: Redaction) -> FileId {
+        self.files.push(Source { name, text, redaction });
         FileId(self.files.len() - 1)
     }
 
@@ -79,28 +79,28 @@ impl Sources {
 
     /// Returns the line that contains a span, without its line break and redacted if necessary.
     #[must_use]
-    pub fn line(&self, place: Place) -> Cow<'_, str> {
-        let source = self.get(place.file);
-        let line = source.text.lines().nth(place.line.saturating_sub(1));
+    pub fn line(&self, span: SourceSpan) -> Cow<'_, str> {
+        let source = self.get(span.file);
+        let line = source.text.lines().nth(span.line.saturating_sub(1));
         let line = line.unwrap_or_default();
-        match source.shows {
-            Shows::Lines => Cow::Borrowed(line),
-            Shows::Names => Cow::Owned(without_value(line)),
+        match source.redaction {
+            Redaction::Off => Cow::Borrowed(line),
+            Redaction::HideValues => Cow::Owned(redact_value(line)),
         }
     }
 
     /// Formats a span as `file:line:column`.
     #[must_use]
-    pub fn show(&self, place: Place) -> String {
-        format!("{}:{}:{}", self.get(place.file).name, place.line, place.column)
+    pub fn location(&self, span: SourceSpan) -> String {
+        format!("{}:{}:{}", self.get(span.file).name, span.line, span.column)
     }
 }
 
 /// Redacts a line to `NAME=…`. Any other line is hidden entirely, because it may continue a multi-line value.
-fn without_value(line: &str) -> String {
-    let plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | '.' | '-' | ' ');
+fn redact_value(line: &str) -> String {
+    let is_name_char = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | '.' | '-' | ' ');
     match line.split_once('=') {
-        Some((name, _)) if name.chars().all(plain) => format!("{name}=…"),
+        Some((name, _)) if name.chars().all(is_name_char) => format!("{name}=…"),
         _ => "…".to_owned(),
     }
 }

@@ -5,22 +5,22 @@
 
 use std::collections::HashMap;
 
-use super::source::Place;
+use super::source::SourceSpan;
 
 /// A YAML value with its source span.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Node {
     /// Start of the value in the source.
-    pub place: Place,
+    pub span: SourceSpan,
     /// How the value is merged with the same key of an earlier file.
-    pub tag: Tag,
+    pub tag: MergeTag,
     /// The scalar, list or mapping.
     pub value: Value,
 }
 
 /// The YAML tags that the Compose Specification defines to control merging.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum Tag {
+pub enum MergeTag {
     /// No tag: the key's default merge rule applies.
     #[default]
     None,
@@ -47,14 +47,14 @@ pub struct Scalar {
     /// The text. Interpolation substitutes variables in place.
     pub text: String,
     /// Determines whether the text can mean null.
-    pub style: Style,
+    pub style: QuoteStyle,
     /// The original text, if interpolation changed it.
     pub template: Option<String>,
 }
 
 /// Quoting style of a scalar.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Style {
+pub enum QuoteStyle {
     /// Unquoted. `null` and the empty string mean no value.
     Plain,
     /// Quoted, a block scalar, or the result of interpolation. Never null.
@@ -74,7 +74,7 @@ pub struct Entry {
     /// Text of the key.
     pub key: String,
     /// Span of the key.
-    pub place: Place,
+    pub span: SourceSpan,
     /// The value, which has its own span.
     pub value: Node,
 }
@@ -107,8 +107,8 @@ impl Map {
 
     /// Removes `key` and returns its entry.
     pub fn take(&mut self, key: &str) -> Option<Entry> {
-        let at = self.entries.iter().position(|entry| entry.key == key)?;
-        Some(self.entries.remove(at))
+        let index = self.entries.iter().position(|entry| entry.key == key)?;
+        Some(self.entries.remove(index))
     }
 }
 
@@ -116,47 +116,47 @@ impl Scalar {
     /// Returns true for an unquoted `null`, `~` or empty value.
     #[must_use]
     pub fn is_null(&self) -> bool {
-        self.style == Style::Plain && matches!(self.text.as_str(), "" | "~" | "null" | "Null" | "NULL")
+        self.style == QuoteStyle::Plain && matches!(self.text.as_str(), "" | "~" | "null" | "Null" | "NULL")
     }
 }
 
 impl Node {
     /// Creates a string node with the given span.
     #[must_use]
-    pub fn text_at(place: Place, text: impl Into<String>) -> Self {
-        Self::scalar_at(place, text.into(), Style::Text)
+    pub fn text_at(span: SourceSpan, text: impl Into<String>) -> Self {
+        Self::scalar_at(span, text.into(), QuoteStyle::Text)
     }
 
     /// Creates a null node with the given span.
     #[must_use]
-    pub fn null_at(place: Place) -> Self {
-        Self::scalar_at(place, String::new(), Style::Plain)
+    pub fn null_at(span: SourceSpan) -> Self {
+        Self::scalar_at(span, String::new(), QuoteStyle::Plain)
     }
 
     /// Creates a list node with the given span.
     #[must_use]
-    pub fn list_at(place: Place, items: Vec<Self>) -> Self {
+    pub fn list_at(span: SourceSpan, items: Vec<Self>) -> Self {
         Self {
-            place,
-            tag: Tag::None,
+            span,
+            tag: MergeTag::None,
             value: Value::List(items),
         }
     }
 
     /// Creates a mapping node with the given span.
     #[must_use]
-    pub fn map_at(place: Place, entries: Vec<Entry>) -> Self {
+    pub fn map_at(span: SourceSpan, entries: Vec<Entry>) -> Self {
         Self {
-            place,
-            tag: Tag::None,
+            span,
+            tag: MergeTag::None,
             value: Value::Map(Map { entries }),
         }
     }
 
-    fn scalar_at(place: Place, text: String, style: Style) -> Self {
+    fn scalar_at(span: SourceSpan, text: String, style: QuoteStyle) -> Self {
         Self {
-            place,
-            tag: Tag::None,
+            span,
+            tag: MergeTag::None,
             value: Value::Scalar(Scalar {
                 text,
                 style,
@@ -194,13 +194,13 @@ impl Node {
 
     /// Returns the number of nodes in this subtree, including the root.
     #[must_use]
-    pub fn size(&self) -> usize {
-        let below: usize = match &self.value {
+    pub fn node_count(&self) -> usize {
+        let descendants: usize = match &self.value {
             Value::Scalar(_) => 0,
-            Value::List(items) => items.iter().map(Self::size).sum(),
-            Value::Map(map) => map.entries.iter().map(|entry| entry.value.size()).sum(),
+            Value::List(items) => items.iter().map(Self::node_count).sum(),
+            Value::Map(map) => map.entries.iter().map(|entry| entry.value.node_count()).sum(),
         };
-        below + 1
+        descendants + 1
     }
 
     /// Returns the total length of all keys and scalars in this subtree.
@@ -219,22 +219,22 @@ impl Node {
 
     /// Compares two nodes by content, ignoring spans, tags and key order.
     #[must_use]
-    pub fn says_the_same(&self, other: &Self) -> bool {
+    pub fn is_equivalent(&self, other: &Self) -> bool {
         match (&self.value, &other.value) {
             (Value::Scalar(a), Value::Scalar(b)) => a.text == b.text && a.is_null() == b.is_null(),
             (Value::List(a), Value::List(b)) => {
-                a.len() == b.len() && a.iter().zip(b).all(|(a, b)| a.says_the_same(b))
+                a.len() == b.len() && a.iter().zip(b).all(|(a, b)| a.is_equivalent(b))
             }
             (Value::Map(a), Value::Map(b)) => {
-                let known: HashMap<&str, &Self> = b
+                let other_values: HashMap<&str, &Self> = b
                     .entries
                     .iter()
                     .map(|entry| (entry.key.as_str(), &entry.value))
                     .collect();
                 let same = |entry: &Entry| {
-                    known
+                    other_values
                         .get(entry.key.as_str())
-                        .is_some_and(|value| entry.value.says_the_same(value))
+                        .is_some_and(|value| entry.value.is_equivalent(value))
                 };
                 a.entries.len() == b.entries.len() && a.entries.iter().all(same)
             }
@@ -250,7 +250,7 @@ impl Node {
 
     /// Describes the node's type for error messages.
     #[must_use]
-    pub fn shape(&self) -> &'static str {
+    pub fn type_name(&self) -> &'static str {
         match &self.value {
             Value::Scalar(scalar) if scalar.is_null() => "nothing",
             Value::Scalar(_) => "a single value",

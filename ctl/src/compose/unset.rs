@@ -1,7 +1,7 @@
 //! Finds uses of variables that are unset and have no default.
 
 use super::interpolate::expand;
-use super::read::Reader;
+use super::read::ModelReader;
 use super::tree::{Node, Value};
 
 /// A use of an unset variable in a service.
@@ -16,7 +16,7 @@ pub struct UnsetUse {
 }
 
 /// Returns the first unset variable under each service key of the merged tree.
-pub(super) fn find(tree: &Node, reader: &Reader<'_>) -> Vec<UnsetUse> {
+pub(super) fn find(tree: &Node, reader: &ModelReader<'_>) -> Vec<UnsetUse> {
     let mut uses = Vec::new();
     let services = tree.as_map().and_then(|root| root.get("services"));
     for (service, body) in services.into_iter().flat_map(entries) {
@@ -24,12 +24,12 @@ pub(super) fn find(tree: &Node, reader: &Reader<'_>) -> Vec<UnsetUse> {
             let parts: Vec<(String, Option<String>)> = match key {
                 "environment" | "deploy" => entries(value)
                     .map(|(name, inner)| {
-                        let is_passed_on = key == "environment"
+                        let is_unset_passthrough = key == "environment"
                             && inner.is_null()
-                            && reader.variable(inner.place, name).is_none();
+                            && reader.variable(inner.span, name).is_none();
                         (
                             format!("{key}.{name}"),
-                            is_passed_on
+                            is_unset_passthrough
                                 .then(|| name.to_owned())
                                 .or_else(|| first_unset(inner, reader)),
                         )
@@ -50,7 +50,7 @@ pub(super) fn find(tree: &Node, reader: &Reader<'_>) -> Vec<UnsetUse> {
 }
 
 /// Returns `(config key, variable)` for each config that uses an unset variable in its `content`.
-pub(super) fn find_in_configs(tree: &Node, reader: &Reader<'_>) -> Vec<(String, String)> {
+pub(super) fn find_in_configs(tree: &Node, reader: &ModelReader<'_>) -> Vec<(String, String)> {
     let configs = tree.as_map().and_then(|root| root.get("configs"));
     let unset = |(key, body): (&str, &Node)| {
         Some((
@@ -68,11 +68,11 @@ fn entries(node: &Node) -> impl Iterator<Item = (&str, &Node)> {
         .map(|entry| (entry.key.as_str(), &entry.value))
 }
 
-fn first_unset(node: &Node, reader: &Reader<'_>) -> Option<String> {
+fn first_unset(node: &Node, reader: &ModelReader<'_>) -> Option<String> {
     match &node.value {
         Value::Scalar(scalar) => {
             let expanded = expand(scalar.template.as_ref()?, &|name| {
-                reader.variable(node.place, name)
+                reader.variable(node.span, name)
             });
             expanded.ok()?.unset.into_iter().next()
         }

@@ -7,7 +7,7 @@ use super::finding::{Finding, Findings};
 use super::run::Variables;
 
 /// Default file names, in order of preference.
-pub(super) const NAMES: [&str; 6] = [
+pub(super) const DEFAULT_NAMES: [&str; 6] = [
     "compose.yaml",
     "compose.yml",
     "docker-compose.yaml",
@@ -16,7 +16,7 @@ pub(super) const NAMES: [&str; 6] = [
     "docker-stack.yml",
 ];
 /// Override files that `docker compose` merges automatically. Shoal only warns that they are unused.
-const OVERRIDES: [&str; 4] = [
+const OVERRIDE_NAMES: [&str; 4] = [
     "compose.override.yaml",
     "compose.override.yml",
     "docker-compose.override.yaml",
@@ -33,15 +33,15 @@ pub(super) fn files(folder: &FilePath, variables: &Variables, findings: &mut Fin
         let paths = list.split(separator).filter(|path| !path.is_empty());
         return paths.map(|path| folder.join(path)).collect();
     }
-    let there = |name: &&str| folder.join(name).is_file();
-    let Some(usual) = NAMES.iter().find(|name| there(name)) else {
+    let exists = |name: &&str| folder.join(name).is_file();
+    let Some(default_name) = DEFAULT_NAMES.iter().find(|name| exists(name)) else {
         return Vec::new();
     };
-    for other in OVERRIDES.iter().filter(|name| there(name)) {
-        let message = format!("{other} is not used unless it is named: -c {usual} -c {other}");
+    for other in OVERRIDE_NAMES.iter().filter(|name| exists(name)) {
+        let message = format!("{other} is not used unless it is named: -c {default_name} -c {other}");
         findings.push(Finding::warning("", message));
     }
-    vec![folder.join(usual)]
+    vec![folder.join(default_name)]
 }
 
 #[cfg(test)]
@@ -49,29 +49,29 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_variable_names_the_files_and_without_it_the_usual_name_does() {
+    fn compose_file_variable_overrides_default_names() {
         let folder = tempfile::tempdir().unwrap();
-        let found = |variables: &[(&str, &str)]| {
+        let resolve = |variables: &[(&str, &str)]| {
             let variables = variables.iter().map(|(k, v)| ((*k).to_owned(), (*v).to_owned()));
             let mut findings = Findings::default();
             let files = files(folder.path(), &variables.collect(), &mut findings);
             let names = files.iter().map(|file| file.strip_prefix(folder.path()).unwrap());
             let names: Vec<String> = names.map(|name| name.display().to_string()).collect();
-            let said: Vec<String> = findings.sorted().iter().map(|f| f.message.clone()).collect();
-            (names.join(" "), said.join("\n"))
+            let warnings: Vec<String> = findings.sorted().iter().map(|f| f.message.clone()).collect();
+            (names.join(" "), warnings.join("\n"))
         };
-        assert_eq!(found(&[]), (String::new(), String::new()));
+        assert_eq!(resolve(&[]), (String::new(), String::new()));
         for name in ["docker-stack.yml", "compose.yml", "docker-compose.override.yml"] {
             std::fs::write(folder.path().join(name), "x").unwrap();
         }
-        let (names, said) = found(&[]);
+        let (names, warnings) = resolve(&[]);
         assert_eq!(names, "compose.yml");
         assert!(
-            said.ends_with("-c compose.yml -c docker-compose.override.yml"),
-            "{said}"
+            warnings.ends_with("-c compose.yml -c docker-compose.override.yml"),
+            "{warnings}"
         );
         let two = ("COMPOSE_FILE", "a.yml,b.yml");
-        assert_eq!(found(&[two, ("COMPOSE_PATH_SEPARATOR", ",")]).0, "a.yml b.yml");
-        assert_eq!(found(&[two]), ("a.yml,b.yml".to_owned(), String::new()));
+        assert_eq!(resolve(&[two, ("COMPOSE_PATH_SEPARATOR", ",")]).0, "a.yml b.yml");
+        assert_eq!(resolve(&[two]), ("a.yml,b.yml".to_owned(), String::new()));
     }
 }

@@ -4,12 +4,12 @@
 use std::collections::BTreeMap;
 
 use super::finding::Finding;
-use super::source::{FileId, MAX_FILE_BYTES, Place};
+use super::source::{FileId, MAX_FILE_BYTES, SourceSpan};
 
 /// Returns an error if the input is empty, too large or not text. Call this before parsing.
 #[must_use]
-pub fn unreadable(text: &str, file: FileId) -> Option<Finding> {
-    let start = Place {
+pub fn check_input(text: &str, file: FileId) -> Option<Finding> {
+    let start = SourceSpan {
         file,
         line: 1,
         column: 1,
@@ -20,7 +20,7 @@ pub fn unreadable(text: &str, file: FileId) -> Option<Finding> {
         return Some(Finding::error("", message).at(start));
     }
     if text.trim().is_empty() {
-        return Some(empty(file));
+        return Some(empty_file_error(file));
     }
     for (number, line) in text.lines().enumerate() {
         let bad = line
@@ -28,7 +28,7 @@ pub fn unreadable(text: &str, file: FileId) -> Option<Finding> {
             .enumerate()
             .find(|(_, c)| c.is_control() && *c != '\t' && *c != '\r');
         if let Some((column, c)) = bad {
-            let place = Place {
+            let span = SourceSpan {
                 file,
                 line: number + 1,
                 column: column + 1,
@@ -38,7 +38,7 @@ pub fn unreadable(text: &str, file: FileId) -> Option<Finding> {
                 "control character U+{:04X}: this is not a text file",
                 u32::from(c)
             );
-            return Some(Finding::error("", message).at(place));
+            return Some(Finding::error("", message).at(span));
         }
     }
     None
@@ -46,8 +46,8 @@ pub fn unreadable(text: &str, file: FileId) -> Option<Finding> {
 
 /// Returns the error for a file that is empty or contains only comments.
 #[must_use]
-pub fn empty(file: FileId) -> Finding {
-    let start = Place {
+pub fn empty_file_error(file: FileId) -> Finding {
+    let start = SourceSpan {
         file,
         line: 1,
         column: 1,
@@ -59,7 +59,7 @@ pub fn empty(file: FileId) -> Finding {
 /// Returns an error for the first line indented with a tab. Lines inside brackets, block scalars and quoted
 /// strings are exempt.
 #[must_use]
-pub fn tab_indentation(
+pub fn check_tab_indentation(
     text: &str,
     file: FileId,
     multiline: &[(usize, usize)],
@@ -75,13 +75,13 @@ pub fn tab_indentation(
             continue;
         }
         if let Some(column) = indent.find('\t') {
-            let place = Place {
+            let span = SourceSpan {
                 file,
                 line: number,
                 column: column + 1,
                 width: 1,
             };
-            return Some(Finding::error("", "tab used for indentation; YAML wants blanks").at(place));
+            return Some(Finding::error("", "tab used for indentation; YAML wants blanks").at(span));
         }
     }
     None
@@ -89,21 +89,21 @@ pub fn tab_indentation(
 
 /// Adds the likely cause to a parser error.
 #[must_use]
-pub fn explain(mut finding: Finding, text: &str) -> Finding {
-    let Some(place) = finding.place else {
+pub fn add_hint(mut finding: Finding, text: &str) -> Finding {
+    let Some(span) = finding.span else {
         return finding;
     };
-    let line = text.lines().nth(place.line - 1).unwrap_or_default();
-    let before: String = line.chars().take(place.column - 1).collect();
-    let after: String = line.chars().skip(place.column - 1).collect();
+    let line = text.lines().nth(span.line - 1).unwrap_or_default();
+    let before: String = line.chars().take(span.column - 1).collect();
+    let after: String = line.chars().skip(span.column - 1).collect();
     if before.ends_with('$') && after.starts_with('{') {
         finding.message = "a ${…} inside [ ] or { } needs quotes around the whole value".to_owned();
         return finding;
     }
     // The parser detects a broken line only at the next token, which is often on the following line.
-    let from = place.line.saturating_sub(2);
+    let from = span.line.saturating_sub(2);
     for (number, line) in text.lines().enumerate().skip(from).take(2) {
-        let Some(key) = glued_key(line) else { continue };
+        let Some(key) = key_without_space(line) else { continue };
         finding.message = format!(
             "{}; line {}: write a blank after {key:?}",
             finding.message,
@@ -115,14 +115,14 @@ pub fn explain(mut finding: Finding, text: &str) -> Finding {
 }
 
 /// Returns the key and its colon if the line lacks a space after the colon, as in `image:nginx`.
-fn glued_key(line: &str) -> Option<&str> {
+fn key_without_space(line: &str) -> Option<&str> {
     let content = line.trim().trim_start_matches("- ");
     let colon = content.find(':')?;
     let key = &content[..colon];
     let is_key = !key.is_empty() && key.chars().all(|c| c.is_ascii_lowercase() || c == '_');
-    let glued = content[colon + 1..]
+    let lacks_space = content[colon + 1..]
         .chars()
         .next()
         .is_some_and(|c| !c.is_whitespace() && c != '/');
-    (is_key && glued).then_some(&content[..=colon])
+    (is_key && lacks_space).then_some(&content[..=colon])
 }

@@ -4,16 +4,16 @@ use anyhow::{Context as _, anyhow, bail};
 use shoal_proto::container::{ContainerSpec, Ulimit};
 use shoal_proto::service::ServiceSpec;
 
-use super::Effect::{Refused, Set, Switch as Toggle};
-use super::On::{Both, Create, Update};
-use super::{Flag, Switch, pair, remove_from};
+use super::FlagAction::{Unsupported, Set, Switch as Toggle};
+use super::FlagScope::{Both, Create, Update};
+use super::{Flag, Switch, parse_key_value, remove_from};
 use crate::values;
 
 pub(super) fn container(spec: &mut ServiceSpec) -> &mut ContainerSpec {
     &mut spec.template.container
 }
 
-pub(super) static ROWS: &[&[Flag]] = &[PROCESS, ENVIRONMENT, RIGHTS];
+pub(super) static FLAGS: &[&[Flag]] = &[PROCESS, ENVIRONMENT, PRIVILEGES];
 
 static PROCESS: &[Flag] = &[
     Flag::new(
@@ -75,7 +75,7 @@ static PROCESS: &[Flag] = &[
         Create,
         "audio",
         "Add a further group",
-        Set(|s, v| push(&mut container(s).groups, v)),
+        Set(|s, v| push_unique(&mut container(s).groups, v)),
     ),
     Flag::new(
         "group-rm",
@@ -89,14 +89,14 @@ static PROCESS: &[Flag] = &[
         Update,
         "audio",
         "Add a further group",
-        Set(|s, v| push(&mut container(s).groups, v)),
+        Set(|s, v| push_unique(&mut container(s).groups, v)),
     ),
     Flag::new(
         "tty",
         Both,
         "true",
         "Allocate a terminal",
-        Toggle(|s, v| container(s).tty = v == Switch::On),
+        Toggle(|s, v| container(s).tty = v == Switch::True),
     )
     .short('t'),
     Flag::new(
@@ -104,14 +104,14 @@ static PROCESS: &[Flag] = &[
         Both,
         "true",
         "Make the root file system read-only",
-        Toggle(|s, v| container(s).read_only = v == Switch::On),
+        Toggle(|s, v| container(s).read_only = v == Switch::True),
     ),
     Flag::new(
         "init",
         Both,
         "true",
         "Run an init as PID 1",
-        Toggle(|s, v| container(s).init = Some(v == Switch::On)),
+        Toggle(|s, v| container(s).init = Some(v == Switch::True)),
     ),
     Flag::new(
         "stop-signal",
@@ -126,7 +126,7 @@ static PROCESS: &[Flag] = &[
         "30s",
         "Time to stop before it is killed (10s)",
         Set(|s, v| {
-            container(s).stop_grace_ms = Some(values::duration_ms(v)?);
+            container(s).stop_grace_ms = Some(values::parse_duration_ms(v)?);
             Ok(())
         }),
     ),
@@ -145,14 +145,14 @@ static PROCESS: &[Flag] = &[
         Both,
         "default",
         "Isolation technology",
-        Refused("isolation is for Windows containers, which Shoal does not run: leave it out"),
+        Unsupported("isolation is for Windows containers, which Shoal does not run: leave it out"),
     ),
     Flag::new(
         "credential-spec",
         Both,
         "file://x",
         "Windows credential spec",
-        Refused("credential specs are for Windows containers, which Shoal does not run: leave it out"),
+        Unsupported("credential specs are for Windows containers, which Shoal does not run: leave it out"),
     ),
     Flag::new(
         "force",
@@ -160,7 +160,7 @@ static PROCESS: &[Flag] = &[
         "true",
         "Replace all tasks even if nothing changed",
         Toggle(|s, v| {
-            s.template.force_update += u64::from(v == Switch::On);
+            s.template.force_update += u64::from(v == Switch::True);
         }),
     ),
 ];
@@ -228,15 +228,15 @@ static ENVIRONMENT: &[Flag] = &[
     ),
 ];
 
-static RIGHTS: &[Flag] = &[
+static PRIVILEGES: &[Flag] = &[
     Flag::new(
         "cap-add",
         Both,
         "CAP_NET_ADMIN",
         "Add a capability",
         Set(|s, v| {
-            container(s).cap_drop.retain(|c| c != &capability(v));
-            push(&mut container(s).cap_add, &capability(v))
+            container(s).cap_drop.retain(|c| c != &normalize_capability(v));
+            push_unique(&mut container(s).cap_add, &normalize_capability(v))
         }),
     ),
     Flag::new(
@@ -245,8 +245,8 @@ static RIGHTS: &[Flag] = &[
         "CAP_CHOWN",
         "Drop a capability",
         Set(|s, v| {
-            container(s).cap_add.retain(|c| c != &capability(v));
-            push(&mut container(s).cap_drop, &capability(v))
+            container(s).cap_add.retain(|c| c != &normalize_capability(v));
+            push_unique(&mut container(s).cap_drop, &normalize_capability(v))
         }),
     ),
     Flag::new(
@@ -304,18 +304,18 @@ fn text(field: &mut Option<String>, value: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn push(list: &mut Vec<String>, value: &str) -> anyhow::Result<()> {
+fn push_unique(list: &mut Vec<String>, value: &str) -> anyhow::Result<()> {
     if !list.iter().any(|v| v == value) {
         list.push(value.to_owned());
     }
     Ok(())
 }
 
-fn remove(list: &mut Vec<String>, what: &str, value: &str) -> anyhow::Result<()> {
-    remove_from(list, &format!("{what} {value}"), |v| v == value)
+fn remove(list: &mut Vec<String>, label: &str, value: &str) -> anyhow::Result<()> {
+    remove_from(list, &format!("{label} {value}"), |v| v == value)
 }
 
-fn capability(name: &str) -> String {
+fn normalize_capability(name: &str) -> String {
     let upper = name.to_ascii_uppercase();
     if upper.starts_with("CAP_") || upper == "ALL" || upper == "RESET" {
         upper
@@ -333,7 +333,7 @@ fn env_add(spec: &mut ServiceSpec, entry: &str) -> anyhow::Result<()> {
 }
 
 fn env_file(spec: &mut ServiceSpec, path: &str) -> anyhow::Result<()> {
-    set_env_from(&mut container(spec).env, path)
+    set_env_from_file(&mut container(spec).env, path)
 }
 
 /// Sets `NAME=value` in `list`, replacing any existing entry. A bare `NAME` takes its value from the CLI's
@@ -349,16 +349,16 @@ pub(crate) fn set_env(list: &mut Vec<String>, entry: &str) -> anyhow::Result<()>
         std::env::var(&key).ok().map(|v| format!("{key}={v}"))
     };
     match (list.iter().position(|e| key_of(e) == key), entry) {
-        (Some(place), Some(entry)) => list[place] = entry,
+        (Some(index), Some(entry)) => list[index] = entry,
         (None, Some(entry)) => list.push(entry),
-        (Some(place), None) => drop(list.remove(place)),
+        (Some(index), None) => drop(list.remove(index)),
         (None, None) => {}
     }
     Ok(())
 }
 
 /// Applies [`set_env`] to each line of a file, skipping blank lines and comments.
-pub(crate) fn set_env_from(list: &mut Vec<String>, path: &str) -> anyhow::Result<()> {
+pub(crate) fn set_env_from_file(list: &mut Vec<String>, path: &str) -> anyhow::Result<()> {
     let text = std::fs::read_to_string(path).with_context(|| format!("cannot read {path}"))?;
     for line in text
         .lines()
@@ -371,19 +371,19 @@ pub(crate) fn set_env_from(list: &mut Vec<String>, path: &str) -> anyhow::Result
 }
 
 fn container_label_add(spec: &mut ServiceSpec, entry: &str) -> anyhow::Result<()> {
-    let (key, value) = pair(entry)?;
+    let (key, value) = parse_key_value(entry)?;
     container(spec).labels.insert(key, value);
     Ok(())
 }
 
 fn sysctl_add(spec: &mut ServiceSpec, entry: &str) -> anyhow::Result<()> {
-    let (key, value) = pair(entry)?;
+    let (key, value) = parse_key_value(entry)?;
     container(spec).sysctls.insert(key, value);
     Ok(())
 }
 
 fn ulimit_add(spec: &mut ServiceSpec, entry: &str) -> anyhow::Result<()> {
-    let (name, limits) = pair(entry)?;
+    let (name, limits) = parse_key_value(entry)?;
     let (soft, hard) = limits.split_once(':').unwrap_or((&limits, &limits));
     let number = |n: &str| {
         if n == "unlimited" {
@@ -408,11 +408,11 @@ pub(super) fn shell_words(text: &str) -> anyhow::Result<Vec<String>> {
     let mut words = Vec::new();
     let mut word: Option<String> = None;
     let mut quote: Option<char> = None;
-    let mut letters = text.chars();
-    while let Some(letter) = letters.next() {
-        match (quote, letter) {
+    let mut chars = text.chars();
+    while let Some(character) = chars.next() {
+        match (quote, character) {
             (Some(open), close) if open == close => quote = None,
-            (Some('"') | None, '\\') => word.get_or_insert_default().extend(letters.next()),
+            (Some('"') | None, '\\') => word.get_or_insert_default().extend(chars.next()),
             (None, open @ ('"' | '\'')) => {
                 quote = Some(open);
                 word.get_or_insert_default();

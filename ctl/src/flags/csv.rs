@@ -4,45 +4,45 @@
 use anyhow::{anyhow, bail};
 
 /// The fields of one flag value, in order. Callers take the fields they know, and `finish` rejects the rest.
-pub(crate) struct Fields {
-    left: Vec<(String, String)>,
+pub(crate) struct CsvFields {
+    remaining: Vec<(String, String)>,
 }
 
-impl Fields {
+impl CsvFields {
     /// Splits `text` at commas outside double quotes. A field without `=` has an empty value.
     pub(crate) fn parse(text: &str) -> anyhow::Result<Self> {
-        let mut left = Vec::new();
+        let mut remaining = Vec::new();
         for field in split(text)? {
             let (key, value) = field.split_once('=').unwrap_or((&field, ""));
             if key.is_empty() {
                 bail!("{text:?} has an empty field: write key=value,key=value");
             }
-            left.push((key.trim().to_ascii_lowercase(), value.to_owned()));
+            remaining.push((key.trim().to_ascii_lowercase(), value.to_owned()));
         }
-        Ok(Self { left })
+        Ok(Self { remaining })
     }
 
     /// Removes and returns the field that matches one of `names`. Fails if more than one matches.
     pub(crate) fn take(&mut self, names: &[&str]) -> anyhow::Result<Option<String>> {
-        let mut found = self.take_all(names);
-        match found.len() {
+        let mut values = self.take_all(names);
+        match values.len() {
             0 => Ok(None),
-            1 => Ok(found.pop()),
+            1 => Ok(values.pop()),
             _ => Err(anyhow!("{} is given twice", names[0])),
         }
     }
 
     /// Removes and returns all fields that match one of `names`.
     pub(crate) fn take_all(&mut self, names: &[&str]) -> Vec<String> {
-        let mut found = Vec::new();
-        self.left.retain(|(key, value)| {
-            let hit = names.contains(&key.as_str());
-            if hit {
-                found.push(value.clone());
+        let mut values = Vec::new();
+        self.remaining.retain(|(key, value)| {
+            let is_match = names.contains(&key.as_str());
+            if is_match {
+                values.push(value.clone());
             }
-            !hit
+            !is_match
         });
-        found
+        values
     }
 
     /// Removes and parses a boolean field. A bare key means true, and a missing one false.
@@ -56,7 +56,7 @@ impl Fields {
 
     /// Fails if any field was not taken. `known` lists the valid keys for the error message.
     pub(crate) fn finish(self, known: &str) -> anyhow::Result<()> {
-        match self.left.first() {
+        match self.remaining.first() {
             None => Ok(()),
             Some((key, _)) => Err(anyhow!("{key:?} is not a field here: known are {known}")),
         }
@@ -66,8 +66,8 @@ impl Fields {
 fn split(text: &str) -> anyhow::Result<Vec<String>> {
     let mut fields = vec![String::new()];
     let mut quoted = false;
-    for letter in text.chars() {
-        match letter {
+    for character in text.chars() {
+        match character {
             '"' => quoted = !quoted,
             ',' if !quoted => fields.push(String::new()),
             other => fields

@@ -1,27 +1,27 @@
 //! Flags for mounts, secrets and configs.
 
 use anyhow::{Context as _, anyhow, bail};
-use shoal_proto::container::{ConfigUse, FileTarget, Mount, MountKind, Recursion, SecretUse};
+use shoal_proto::container::{ConfigUse, FileTarget, Mount, MountKind, BindRecursion, SecretUse};
 use shoal_proto::service::ServiceSpec;
 
-use super::Effect::Set;
-use super::On::{Create, Update};
-use super::csv::Fields;
-use super::{Flag, pair, remove_from};
+use super::FlagAction::Set;
+use super::FlagScope::{Create, Update};
+use super::csv::CsvFields;
+use super::{Flag, parse_key_value, remove_from};
 use crate::values;
 
 /// Default mode of secret and config files.
-const FILE_MODE: u32 = 0o444;
+const DEFAULT_FILE_MODE: u32 = 0o444;
 
-const MOUNT: &str = "type=volume,source=data,target=/data";
+const MOUNT_EXAMPLE: &str = "type=volume,source=data,target=/data";
 const MOUNT_HELP: &str = "Mount a volume, a path of the host, memory or an image";
 const SECRET_HELP: &str = "Give the tasks a secret as a file";
 const CONFIG_HELP: &str = "Give the tasks a config as a file";
 
-pub(super) static ROWS: &[&[Flag]] = &[FILES];
+pub(super) static FLAGS: &[&[Flag]] = &[FILES];
 
 static FILES: &[Flag] = &[
-    Flag::new("mount", Create, MOUNT, MOUNT_HELP, Set(mount_add)),
+    Flag::new("mount", Create, MOUNT_EXAMPLE, MOUNT_HELP, Set(mount_add)),
     Flag::new(
         "mount-rm",
         Update,
@@ -33,7 +33,7 @@ static FILES: &[Flag] = &[
             })
         }),
     ),
-    Flag::new("mount-add", Update, MOUNT, MOUNT_HELP, Set(mount_add)),
+    Flag::new("mount-add", Update, MOUNT_EXAMPLE, MOUNT_HELP, Set(mount_add)),
     Flag::new(
         "secret",
         Create,
@@ -87,7 +87,7 @@ static FILES: &[Flag] = &[
 ];
 
 fn mount_add(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<()> {
-    let mut fields = Fields::parse(text)?;
+    let mut fields = CsvFields::parse(text)?;
     let kind = fields.take(&["type"])?.unwrap_or_else(|| "volume".to_owned());
     let destination = fields
         .take(&["target", "destination", "dst"])?
@@ -115,7 +115,7 @@ fn mount_add(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn bind(fields: &mut Fields, source: String) -> anyhow::Result<MountKind> {
+fn bind(fields: &mut CsvFields, source: String) -> anyhow::Result<MountKind> {
     if !source.starts_with('/') {
         bail!("source={source} is not an absolute path of the host");
     }
@@ -125,15 +125,15 @@ fn bind(fields: &mut Fields, source: String) -> anyhow::Result<MountKind> {
         propagation,
         create: fields.take_flag(&["bind-create-src"])?,
         recursion: match fields.take(&["bind-recursive"])? {
-            Some(text) => values::recursion(&text).map_err(|why| anyhow!("bind-recursive: {why}"))?,
-            None => Recursion::Enabled,
+            Some(text) => values::parse_bind_recursion(&text).map_err(|reason| anyhow!("bind-recursive: {reason}"))?,
+            None => BindRecursion::Enabled,
         },
     })
 }
 
-fn volume(fields: &mut Fields, name: String) -> anyhow::Result<MountKind> {
+fn volume(fields: &mut CsvFields, name: String) -> anyhow::Result<MountKind> {
     fn pairs<T: FromIterator<(String, String)>>(texts: Vec<String>) -> anyhow::Result<T> {
-        texts.iter().map(|t| pair(t)).collect()
+        texts.iter().map(|t| parse_key_value(t)).collect()
     }
     Ok(MountKind::Volume {
         name,
@@ -145,16 +145,16 @@ fn volume(fields: &mut Fields, name: String) -> anyhow::Result<MountKind> {
     })
 }
 
-fn image(fields: &mut Fields, image: String) -> anyhow::Result<MountKind> {
-    crate::image::check(&image).map_err(|why| anyhow!("source: {why}"))?;
+fn image(fields: &mut CsvFields, image: String) -> anyhow::Result<MountKind> {
+    crate::image::validate(&image).map_err(|reason| anyhow!("source: {reason}"))?;
     let subpath = fields.take(&["image-subpath"])?.unwrap_or_default();
     Ok(MountKind::Image { image, subpath })
 }
 
-fn tmpfs(fields: &mut Fields) -> anyhow::Result<MountKind> {
+fn tmpfs(fields: &mut CsvFields) -> anyhow::Result<MountKind> {
     let size_bytes = fields
         .take(&["tmpfs-size"])?
-        .map_or(Ok(0), |t| values::bytes(&t))?;
+        .map_or(Ok(0), |t| values::parse_bytes(&t))?;
     let mode = fields.take(&["tmpfs-mode"])?.map_or(Ok(0), |t| mode(&t))?;
     Ok(MountKind::Tmpfs {
         size_bytes,
@@ -174,17 +174,17 @@ fn mode(text: &str) -> anyhow::Result<u32> {
 }
 
 /// Parses a secret or config reference: either a bare name or `source=,target=,uid=,gid=,mode=`.
-fn file_use(text: &str, default_path: impl Fn(&str) -> String) -> anyhow::Result<(String, FileTarget)> {
+fn parse_file_reference(text: &str, default_path: impl Fn(&str) -> String) -> anyhow::Result<(String, FileTarget)> {
     if !text.contains('=') {
         let file = FileTarget {
             path: default_path(text),
             uid: String::new(),
             gid: String::new(),
-            mode: FILE_MODE,
+            mode: DEFAULT_FILE_MODE,
         };
         return Ok((text.to_owned(), file));
     }
-    let mut fields = Fields::parse(text)?;
+    let mut fields = CsvFields::parse(text)?;
     let name = fields
         .take(&["source", "src"])?
         .ok_or_else(|| anyhow!("source= is missing: the name"))?;
@@ -192,14 +192,14 @@ fn file_use(text: &str, default_path: impl Fn(&str) -> String) -> anyhow::Result
         path: fields.take(&["target"])?.unwrap_or_else(|| default_path(&name)),
         uid: fields.take(&["uid"])?.unwrap_or_default(),
         gid: fields.take(&["gid"])?.unwrap_or_default(),
-        mode: fields.take(&["mode"])?.map_or(Ok(FILE_MODE), |t| mode(&t))?,
+        mode: fields.take(&["mode"])?.map_or(Ok(DEFAULT_FILE_MODE), |t| mode(&t))?,
     };
     fields.finish("source, target, uid, gid, mode")?;
     Ok((name, file))
 }
 
 fn secret_add(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<()> {
-    let (name, file) = file_use(text, str::to_owned)?;
+    let (name, file) = parse_file_reference(text, str::to_owned)?;
     let list = &mut spec.template.container.secrets;
     if list.iter().any(|u| u.file.path == file.path) {
         bail!("two secrets at {}: give each target once", file.path);
@@ -214,7 +214,7 @@ fn secret_add(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<()> {
 }
 
 fn config_add(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<()> {
-    let (name, file) = file_use(text, |name| format!("/{name}"))?;
+    let (name, file) = parse_file_reference(text, |name| format!("/{name}"))?;
     let list = &mut spec.template.container.configs;
     if list.iter().any(|u| u.file.path == file.path) {
         bail!("two configs at {}: give each target once", file.path);

@@ -4,13 +4,13 @@ use anyhow::{Context as _, bail};
 use shoal_proto::container::{HealthCheck, LogDriver};
 use shoal_proto::service::ServiceSpec;
 
-use super::Effect::{Set, Switch as Toggle};
-use super::On::Both;
+use super::FlagAction::{Set, Switch as Toggle};
+use super::FlagScope::Both;
 use super::container::container;
-use super::{Flag, Switch, pair};
+use super::{Flag, Switch, parse_key_value};
 use crate::values;
 
-pub(super) static ROWS: &[&[Flag]] = &[HEALTH, LOG];
+pub(super) static FLAGS: &[&[Flag]] = &[HEALTH, LOG];
 
 static HEALTH: &[Flag] = &[
     Flag::new(
@@ -67,7 +67,7 @@ static HEALTH: &[Flag] = &[
         "true",
         "Switch the image's health check off",
         Toggle(|s, v| {
-            container(s).health = (v == Switch::On).then(|| HealthCheck {
+            container(s).health = (v == Switch::True).then(|| HealthCheck {
                 test: vec!["NONE".to_owned()],
                 ..HealthCheck::default()
             });
@@ -95,7 +95,7 @@ static LOG: &[Flag] = &[
             let Some(driver) = s.template.log_driver.as_mut() else {
                 bail!("an option needs its driver: add --log-driver");
             };
-            let (key, value) = pair(v)?;
+            let (key, value) = parse_key_value(v)?;
             driver.options.insert(key, value);
             Ok(())
         }),
@@ -103,7 +103,7 @@ static LOG: &[Flag] = &[
 ];
 
 fn duration(field: &mut u64, value: &str) -> anyhow::Result<()> {
-    *field = values::duration_ms(value)?;
+    *field = values::parse_duration_ms(value)?;
     Ok(())
 }
 

@@ -20,14 +20,14 @@ mod things;
 
 use anyhow::{Context as _, anyhow, bail};
 use clap::{Arg, ArgAction, ArgMatches, Command};
-pub(crate) use container::{set_env, set_env_from};
+pub(crate) use container::{set_env, set_env_from_file};
 use shoal_proto::service::ServiceSpec;
 
-use crate::exit::{Ends, Exit};
+use crate::exit::{ExitError, Exit};
 
 /// The commands that accept a flag.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum On {
+pub enum FlagScope {
     /// `service create`.
     Create,
     /// `service update`.
@@ -37,22 +37,22 @@ pub enum On {
 }
 
 /// The action that a flag performs on a spec.
-pub(crate) enum Effect {
+pub(crate) enum FlagAction {
     /// Edits the spec. Called once per value, in command-line order.
     Set(fn(&mut ServiceSpec, &str) -> anyhow::Result<()>),
     /// A boolean flag, given bare or with `=true` or `=false`.
     Switch(fn(&mut ServiceSpec, Switch)),
     /// An unsupported flag. The message gives the reason and an alternative.
-    Refused(&'static str),
+    Unsupported(&'static str),
 }
 
 /// The value of a boolean flag.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Switch {
     /// `--flag` or `--flag=true`.
-    On,
+    True,
     /// `--flag=false`.
-    Off,
+    False,
 }
 
 /// An entry of the flag table.
@@ -61,29 +61,29 @@ pub(crate) struct Flag {
     pub(crate) name: &'static str,
     /// Short name, if Docker has one.
     pub(crate) short: Option<char>,
-    pub(crate) on: On,
+    pub(crate) scope: FlagScope,
     /// A valid value, shown in the help and used by the tests.
     pub(crate) example: &'static str,
     /// One line of help text.
     pub(crate) help: &'static str,
-    pub(crate) effect: Effect,
+    pub(crate) action: FlagAction,
 }
 
 impl Flag {
     pub(crate) const fn new(
         name: &'static str,
-        on: On,
+        scope: FlagScope,
         example: &'static str,
         help: &'static str,
-        effect: Effect,
+        action: FlagAction,
     ) -> Self {
         Self {
             name,
             short: None,
-            on,
+            scope,
             example,
             help,
-            effect,
+            action,
         }
     }
 
@@ -94,15 +94,15 @@ impl Flag {
 }
 
 /// Returns all flags in the order they are applied. Removals come before additions of the same kind.
-pub(crate) fn table() -> impl Iterator<Item = &'static Flag> {
+pub(crate) fn all_flags() -> impl Iterator<Item = &'static Flag> {
     [
-        container::ROWS,
-        health::ROWS,
-        files::ROWS,
-        network::ROWS,
-        placement::ROWS,
-        things::ROWS,
-        policy::ROWS,
+        container::FLAGS,
+        health::FLAGS,
+        files::FLAGS,
+        network::FLAGS,
+        placement::FLAGS,
+        things::FLAGS,
+        policy::FLAGS,
     ]
     .into_iter()
     .flatten()
@@ -111,20 +111,20 @@ pub(crate) fn table() -> impl Iterator<Item = &'static Flag> {
 }
 
 /// Returns the name and scope of each supported flag, for end-to-end tests.
-pub fn honoured() -> impl Iterator<Item = (&'static str, On)> {
-    table()
-        .filter(|f| !matches!(f.effect, Effect::Refused(_)))
-        .map(|f| (f.name, f.on))
+pub fn supported() -> impl Iterator<Item = (&'static str, FlagScope)> {
+    all_flags()
+        .filter(|f| !matches!(f.action, FlagAction::Unsupported(_)))
+        .map(|f| (f.name, f.scope))
 }
 
-fn taken(flag: &Flag, on: On) -> bool {
-    flag.on == on || flag.on == On::Both
+fn applies_to(flag: &Flag, scope: FlagScope) -> bool {
+    flag.scope == scope || flag.scope == FlagScope::Both
 }
 
 /// Adds the flags for `service create` or `service update` to a clap command.
 #[must_use]
-pub fn add_to(mut command: Command, on: On) -> Command {
-    for flag in table().filter(|f| taken(f, on)) {
+pub fn add_to(mut command: Command, scope: FlagScope) -> Command {
+    for flag in all_flags().filter(|f| applies_to(f, scope)) {
         let mut arg = Arg::new(flag.name)
             .long(flag.name)
             .help(flag.help)
@@ -132,17 +132,17 @@ pub fn add_to(mut command: Command, on: On) -> Command {
         if let Some(letter) = flag.short {
             arg = arg.short(letter);
         }
-        arg = match flag.effect {
-            Effect::Switch(_) => arg
+        arg = match flag.action {
+            FlagAction::Switch(_) => arg
                 .num_args(0..=1)
                 .require_equals(true)
                 .default_missing_value("true")
                 .value_name("BOOL"),
-            Effect::Set(_) | Effect::Refused(_) => {
+            FlagAction::Set(_) | FlagAction::Unsupported(_) => {
                 arg.num_args(1).value_name(flag.example).allow_hyphen_values(true)
             }
         };
-        if matches!(flag.effect, Effect::Refused(_)) {
+        if matches!(flag.action, FlagAction::Unsupported(_)) {
             arg = arg.hide(true);
         }
         command = command.arg(arg);
@@ -154,9 +154,9 @@ pub fn add_to(mut command: Command, on: On) -> Command {
 ///
 /// # Errors
 /// If a value is invalid or a flag is unsupported. The error names the flag.
-pub fn apply(spec: &mut ServiceSpec, given: &ArgMatches, on: On) -> anyhow::Result<()> {
-    for flag in table().filter(|f| taken(f, on)) {
-        let Some(values) = given.get_many::<String>(flag.name) else {
+pub fn apply(spec: &mut ServiceSpec, matches: &ArgMatches, scope: FlagScope) -> anyhow::Result<()> {
+    for flag in all_flags().filter(|f| applies_to(f, scope)) {
+        let Some(values) = matches.get_many::<String>(flag.name) else {
             continue;
         };
         for value in values {
@@ -168,39 +168,39 @@ pub fn apply(spec: &mut ServiceSpec, given: &ArgMatches, on: On) -> anyhow::Resu
 
 /// Returns true if any flag that edits the spec is present.
 #[must_use]
-pub fn any_given(given: &ArgMatches, on: On) -> bool {
-    table().any(|f| taken(f, on) && given.contains_id(f.name))
+pub fn any_present(matches: &ArgMatches, scope: FlagScope) -> bool {
+    all_flags().any(|f| applies_to(f, scope) && matches.contains_id(f.name))
 }
 
 /// Returns true if any of the named flags is present.
 #[must_use]
-pub fn any_of(given: &ArgMatches, names: &[&str]) -> bool {
-    names.iter().any(|name| given.contains_id(name))
+pub fn any_of(matches: &ArgMatches, names: &[&str]) -> bool {
+    names.iter().any(|name| matches.contains_id(name))
 }
 
 fn apply_one(spec: &mut ServiceSpec, flag: &Flag, value: &str) -> anyhow::Result<()> {
-    match flag.effect {
-        Effect::Set(set) => set(spec, value),
-        Effect::Switch(set) => match value {
+    match flag.action {
+        FlagAction::Set(set) => set(spec, value),
+        FlagAction::Switch(set) => match value {
             "true" | "1" | "yes" => {
-                set(spec, Switch::On);
+                set(spec, Switch::True);
                 Ok(())
             }
             "false" | "0" | "no" => {
-                set(spec, Switch::Off);
+                set(spec, Switch::False);
                 Ok(())
             }
             other => bail!("{other:?} is neither true nor false"),
         },
-        Effect::Refused(why) => bail!("{why}"),
+        FlagAction::Unsupported(reason) => bail!("{reason}"),
     }
 }
 
 /// Splits `KEY=VALUE`. The value may be empty, but the key may not.
-pub(crate) fn pair(text: &str) -> anyhow::Result<(String, String)> {
+pub(crate) fn parse_key_value(text: &str) -> anyhow::Result<(String, String)> {
     let (key, value) = text.split_once('=').unwrap_or((text, ""));
     if key.is_empty() {
-        return Err(Ends::with(
+        return Err(ExitError::with(
             Exit::Usage,
             format!("{text:?}: a key must stand before the =, as in zone=a"),
         ));
@@ -208,16 +208,16 @@ pub(crate) fn pair(text: &str) -> anyhow::Result<(String, String)> {
     Ok((key.to_owned(), value.to_owned()))
 }
 
-/// Removes all matching items from `list`. If there are none, returns an error that names `what`.
+/// Removes all matching items from `list`. If there are none, returns an error that names `label`.
 pub(crate) fn remove_from<T>(
     list: &mut Vec<T>,
-    what: &str,
+    label: &str,
     matches: impl Fn(&T) -> bool,
 ) -> anyhow::Result<()> {
     let before = list.len();
     list.retain(|item| !matches(item));
     if list.len() == before {
-        Err(anyhow!("the service has no {what}"))
+        Err(anyhow!("the service has no {label}"))
     } else {
         Ok(())
     }

@@ -5,22 +5,22 @@ use std::net::IpAddr;
 
 use anyhow::{Context as _, anyhow, bail};
 use shoal_proto::service::{
-    EndpointMode, HostPort, IngressPort, NetworkTarget, NetworkUse, Prefer, Protocol, ServiceSpec,
+    EndpointMode, HostPort, IngressPort, NetworkTarget, TaskNetwork, RoutingPreference, Protocol, ServiceSpec,
 };
 
-use super::Effect::Set;
-use super::On::{Both, Create, Update};
-use super::csv::Fields;
-use super::{Flag, pair, remove_from};
+use super::FlagAction::Set;
+use super::FlagScope::{Both, Create, Update};
+use super::csv::CsvFields;
+use super::{Flag, parse_key_value, remove_from};
 use crate::compose::short;
 
 const NETWORK_HELP: &str = "Put the tasks on a network";
 const PUBLISH_HELP: &str = "Publish a port: [[ADDRESS:]PUBLISHED:]PORT[/PROTOCOL], or published=,target=,protocol=,mode=ingress|host,\
      host_ip=,prefer=local (a node that has ready tasks itself sends to no others)";
 
-pub(super) static ROWS: &[&[Flag]] = &[REACH, DNS];
+pub(super) static FLAGS: &[&[Flag]] = &[NETWORKING, DNS];
 
-static REACH: &[Flag] = &[
+static NETWORKING: &[Flag] = &[
     Flag::new(
         "network",
         Create,
@@ -98,7 +98,7 @@ static REACH: &[Flag] = &[
 ];
 
 static DNS: &[Flag] = &[
-    Flag::new("dns", Create, "10.0.0.2", "Ask this resolver", Set(nameserver)),
+    Flag::new("dns", Create, "10.0.0.2", "Ask this resolver", Set(nameserver_add)),
     Flag::new(
         "dns-rm",
         Update,
@@ -117,14 +117,14 @@ static DNS: &[Flag] = &[
         Update,
         "10.0.0.2",
         "Ask this resolver",
-        Set(nameserver),
+        Set(nameserver_add),
     ),
     Flag::new(
         "dns-search",
         Create,
         "example.org",
         "Search this domain",
-        Set(search_domain),
+        Set(search_domain_add),
     ),
     Flag::new(
         "dns-search-rm",
@@ -144,14 +144,14 @@ static DNS: &[Flag] = &[
         Update,
         "example.org",
         "Search this domain",
-        Set(search_domain),
+        Set(search_domain_add),
     ),
     Flag::new(
         "dns-option",
         Create,
         "ndots:2",
         "Option of the resolver",
-        Set(resolver_option),
+        Set(resolver_option_add),
     ),
     Flag::new(
         "dns-option-rm",
@@ -171,11 +171,11 @@ static DNS: &[Flag] = &[
         Update,
         "ndots:2",
         "Option of the resolver",
-        Set(resolver_option),
+        Set(resolver_option_add),
     ),
 ];
 
-fn nameserver(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<()> {
+fn nameserver_add(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<()> {
     let _: IpAddr = text
         .parse()
         .with_context(|| format!("{text:?} is not an IP address"))?;
@@ -183,12 +183,12 @@ fn nameserver(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn search_domain(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<()> {
+fn search_domain_add(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<()> {
     spec.template.container.dns.search.push(text.to_owned());
     Ok(())
 }
 
-fn resolver_option(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<()> {
+fn resolver_option_add(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<()> {
     spec.template.container.dns.options.push(text.to_owned());
     Ok(())
 }
@@ -204,13 +204,13 @@ fn network_target(name: &str) -> NetworkTarget {
 fn network_add(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<()> {
     let mut driver_options = BTreeMap::new();
     let (name, aliases) = if text.contains('=') {
-        let mut fields = Fields::parse(text)?;
+        let mut fields = CsvFields::parse(text)?;
         let name = fields
             .take(&["name"])?
             .ok_or_else(|| anyhow!("name= is missing: the network's name"))?;
         let aliases = fields.take_all(&["alias"]);
         for option in fields.take_all(&["driver-opt"]) {
-            driver_options.extend([pair(&option)?]);
+            driver_options.extend([parse_key_value(&option)?]);
         }
         fields.finish("name, alias, driver-opt")?;
         (name, aliases)
@@ -221,7 +221,7 @@ fn network_add(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<()> {
     if spec.template.networks.iter().any(|n| n.network == network) {
         bail!("the service is on network {name} already");
     }
-    spec.template.networks.push(NetworkUse {
+    spec.template.networks.push(TaskNetwork {
         network,
         aliases,
         driver_options,
@@ -255,7 +255,7 @@ fn protocol(text: &str) -> anyhow::Result<Protocol> {
 }
 
 /// Parses a port or a range into its first and last port.
-fn ports(text: &str) -> anyhow::Result<(u16, u16)> {
+fn parse_port_range(text: &str) -> anyhow::Result<(u16, u16)> {
     let (first, last) = text.split_once('-').unwrap_or((text, text));
     let number = |n: &str| {
         n.parse::<u16>()
@@ -275,7 +275,7 @@ fn ports(text: &str) -> anyhow::Result<(u16, u16)> {
 
 fn publish_add(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<()> {
     if text.contains('=') {
-        let mut fields = Fields::parse(text)?;
+        let mut fields = CsvFields::parse(text)?;
         let target = fields
             .take(&["target"])?
             .ok_or_else(|| anyhow!("target= is missing: the container's port"))?;
@@ -285,35 +285,35 @@ fn publish_add(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<()> {
         let host_ip = address(&fields.take(&["host_ip", "host-ip"])?.unwrap_or_default())?;
         let prefer = match fields.take(&["prefer"])?.as_deref() {
             None => None,
-            Some("local") if mode == "ingress" => Some(Prefer::Local),
+            Some("local") if mode == "ingress" => Some(RoutingPreference::Local),
             Some("local") => bail!("prefer=local is for mode=ingress: other ports are their node's alone"),
             Some(other) => bail!("prefer={other} is not a preference: use local, or leave it out"),
         };
         fields.finish("target, published, protocol, mode, host_ip, prefer")?;
-        let how = How {
+        let options = PublishOptions {
             protocol,
             mode: &mode,
             host_ip,
             prefer,
         };
-        return publish(spec, (&published, &target), &how);
+        return publish(spec, (&published, &target), &options);
     }
     let short = short::port(text);
-    let how = How {
+    let options = PublishOptions {
         protocol: protocol(&short.protocol)?,
         mode: "ingress",
         host_ip: address(&short.host_ip)?,
         prefer: None,
     };
-    publish(spec, (&short.published, &short.target), &how)
+    publish(spec, (&short.published, &short.target), &options)
 }
 
 /// Settings shared by all ports of one `--publish` value.
-struct How<'a> {
+struct PublishOptions<'a> {
     protocol: Protocol,
     mode: &'a str,
     host_ip: Option<IpAddr>,
-    prefer: Option<Prefer>,
+    prefer: Option<RoutingPreference>,
 }
 
 /// Parses the node address to publish on. `0.0.0.0` and `::` bind all addresses of one family. An empty
@@ -328,27 +328,27 @@ fn address(text: &str) -> anyhow::Result<Option<IpAddr>> {
     Ok(Some(address))
 }
 
-fn publish(spec: &mut ServiceSpec, (published, target): (&str, &str), how: &How<'_>) -> anyhow::Result<()> {
-    let (protocol, host_ip) = (how.protocol, how.host_ip);
-    let target = ports(target)?;
+fn publish(spec: &mut ServiceSpec, (published, target): (&str, &str), options: &PublishOptions<'_>) -> anyhow::Result<()> {
+    let (protocol, host_ip) = (options.protocol, options.host_ip);
+    let target = parse_port_range(target)?;
     let published = match published {
         "" | "0" => None,
-        text => Some(ports(text)?),
+        text => Some(parse_port_range(text)?),
     };
     if published.is_some_and(|p| p.1 - p.0 != target.1 - target.0) {
         bail!("the two ranges have different lengths");
     }
-    for step in 0..=(target.1 - target.0) {
-        let container_port = target.0 + step;
-        let published_port = published.map_or(0, |p| p.0 + step);
-        match how.mode {
+    for offset in 0..=(target.1 - target.0) {
+        let container_port = target.0 + offset;
+        let published_port = published.map_or(0, |p| p.0 + offset);
+        match options.mode {
             "ingress" => spec.settings.ingress_ports.push(IngressPort {
                 name: String::new(),
                 protocol,
                 container_port,
                 published_port,
                 host_ip,
-                prefer: how.prefer,
+                prefer: options.prefer,
             }),
             "host" => spec.template.host_ports.push(HostPort {
                 protocol,
@@ -364,7 +364,7 @@ fn publish(spec: &mut ServiceSpec, (published, target): (&str, &str), how: &How<
 
 pub(super) fn publish_rm(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<()> {
     let short = short::port(text);
-    let ((first, last), wanted) = (ports(&short.target)?, protocol(&short.protocol)?);
+    let ((first, last), wanted) = (parse_port_range(&short.target)?, protocol(&short.protocol)?);
     for port in first..=last {
         let before = spec.settings.ingress_ports.len() + spec.template.host_ports.len();
         spec.settings

@@ -1,17 +1,17 @@
 //! Flags for task placement, resource limits and reservations.
 
 use anyhow::{Context as _, anyhow, bail};
-use shoal_proto::service::{Mode, ServiceSpec};
+use shoal_proto::service::{SchedulingMode, ServiceSpec};
 
-use super::Effect::{Refused, Set};
-use super::On::{Both, Create, Update};
+use super::FlagAction::{Unsupported, Set};
+use super::FlagScope::{Both, Create, Update};
 use super::{Flag, remove_from};
 use crate::values;
 
 const CONSTRAINT_HELP: &str = "Run only where this holds";
 const PREF_HELP: &str = "Spread over the values of a label";
 
-pub(super) static ROWS: &[&[Flag]] = &[PLACEMENT];
+pub(super) static FLAGS: &[&[Flag]] = &[PLACEMENT];
 
 static PLACEMENT: &[Flag] = &[
     Flag::new(
@@ -30,7 +30,7 @@ static PLACEMENT: &[Flag] = &[
             remove_from(
                 &mut s.template.placement.constraints,
                 &format!("constraint {v}"),
-                |c| squeeze(c) == squeeze(v),
+                |c| strip_whitespace(c) == strip_whitespace(v),
             )
         }),
     ),
@@ -54,11 +54,11 @@ static PLACEMENT: &[Flag] = &[
         "spread=node.labels.zone",
         "Do not spread over a label",
         Set(|s, v| {
-            let over = spread(v)?;
+            let label = parse_spread(v)?;
             remove_from(
                 &mut s.template.placement.spread,
                 &format!("placement preference {v}"),
-                |p| *p == over,
+                |p| *p == label,
             )
         }),
     ),
@@ -77,11 +77,11 @@ static PLACEMENT: &[Flag] = &[
         Set(|s, v| {
             if !matches!(
                 s.settings.mode,
-                Mode::Replicated { .. } | Mode::ReplicatedJob { .. }
+                SchedulingMode::Replicated { .. } | SchedulingMode::ReplicatedJob { .. }
             ) {
                 bail!("it goes with replicated services only: a global one has one task per node");
             }
-            number(&mut s.template.placement.max_replicas_per_node, v)
+            set_number(&mut s.template.placement.max_replicas_per_node, v)
         }),
     ),
     Flag::new(
@@ -89,60 +89,60 @@ static PLACEMENT: &[Flag] = &[
         Both,
         "1",
         "Tasks by which two values of the first label to spread over may differ (0: no bound)",
-        Set(|s, v| number(&mut s.template.placement.max_skew, v)),
+        Set(|s, v| set_number(&mut s.template.placement.max_skew, v)),
     ),
     Flag::new(
         "limit-cpu",
         Both,
         "0.5",
         "Processors the task may use",
-        Set(|s, v| cpus(&mut s.template.resources.limits.nano_cpus, v)),
+        Set(|s, v| set_cpus(&mut s.template.resources.limits.nano_cpus, v)),
     ),
     Flag::new(
         "limit-memory",
         Both,
         "64m",
         "Memory the task may use",
-        Set(|s, v| memory(&mut s.template.resources.limits.memory_bytes, v)),
+        Set(|s, v| set_memory(&mut s.template.resources.limits.memory_bytes, v)),
     ),
     Flag::new(
         "limit-pids",
         Both,
         "100",
         "Processes the task may have (0: no bound)",
-        Set(|s, v| number(&mut s.template.resources.limits.pids, v)),
+        Set(|s, v| set_number(&mut s.template.resources.limits.pids, v)),
     ),
     Flag::new(
         "reserve-cpu",
         Both,
         "0.25",
         "Processors the node must have free",
-        Set(|s, v| cpus(&mut s.template.resources.reservations.nano_cpus, v)),
+        Set(|s, v| set_cpus(&mut s.template.resources.reservations.nano_cpus, v)),
     ),
     Flag::new(
         "reserve-memory",
         Both,
         "32m",
         "Memory the node must have free",
-        Set(|s, v| memory(&mut s.template.resources.reservations.memory_bytes, v)),
+        Set(|s, v| set_memory(&mut s.template.resources.reservations.memory_bytes, v)),
     ),
     Flag::new(
         "memory-swap",
         Both,
         "1g",
         "Swap",
-        Refused("swap is not set per task: use --limit-memory"),
+        Unsupported("swap is not set per task: use --limit-memory"),
     ),
     Flag::new(
         "memory-swappiness",
         Both,
         "0",
         "Swappiness",
-        Refused("swappiness is not set per task: use --limit-memory"),
+        Unsupported("swappiness is not set per task: use --limit-memory"),
     ),
 ];
 
-fn squeeze(text: &str) -> String {
+fn strip_whitespace(text: &str) -> String {
     text.chars().filter(|c| !c.is_whitespace()).collect()
 }
 
@@ -153,35 +153,35 @@ fn constraint_add(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<()> {
         bail!("write KEY==VALUE or KEY!=VALUE, such as node.role==worker");
     }
     let list = &mut spec.template.placement.constraints;
-    if !list.iter().any(|c| squeeze(c) == squeeze(text)) {
+    if !list.iter().any(|c| strip_whitespace(c) == strip_whitespace(text)) {
         list.push(text.to_owned());
     }
     Ok(())
 }
 
-fn spread(text: &str) -> anyhow::Result<String> {
-    let over = text
+fn parse_spread(text: &str) -> anyhow::Result<String> {
+    let label = text
         .strip_prefix("spread=")
         .ok_or_else(|| anyhow!("write spread=KEY, such as spread=node.labels.zone"))?;
-    Ok(over.trim().to_owned())
+    Ok(label.trim().to_owned())
 }
 
 fn pref_add(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<()> {
-    spec.template.placement.spread.push(spread(text)?);
+    spec.template.placement.spread.push(parse_spread(text)?);
     Ok(())
 }
 
-fn number(field: &mut u64, text: &str) -> anyhow::Result<()> {
+fn set_number(field: &mut u64, text: &str) -> anyhow::Result<()> {
     *field = text.parse().context("write a whole number")?;
     Ok(())
 }
 
-fn cpus(field: &mut u64, text: &str) -> anyhow::Result<()> {
-    *field = values::nano_cpus(text)?;
+fn set_cpus(field: &mut u64, text: &str) -> anyhow::Result<()> {
+    *field = values::parse_nano_cpus(text)?;
     Ok(())
 }
 
-fn memory(field: &mut u64, text: &str) -> anyhow::Result<()> {
-    *field = values::bytes(text)?;
+fn set_memory(field: &mut u64, text: &str) -> anyhow::Result<()> {
+    *field = values::parse_bytes(text)?;
     Ok(())
 }

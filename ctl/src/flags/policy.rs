@@ -3,15 +3,15 @@
 
 use anyhow::{Context as _, anyhow, bail};
 use shoal_proto::dependency::{Condition, Dependency};
-use shoal_proto::service::{Mode, RestartCondition, ServiceSpec};
+use shoal_proto::service::{SchedulingMode, RestartCondition, ServiceSpec};
 use shoal_proto::update::{FailureAction, UpdateOrder, UpdatePolicy};
 
-use super::Effect::Set;
-use super::On::{Both, Create, Update};
-use super::{Flag, pair, remove_from};
+use super::FlagAction::Set;
+use super::FlagScope::{Both, Create, Update};
+use super::{Flag, parse_key_value, remove_from};
 use crate::values;
 
-pub(super) static ROWS: &[&[Flag]] = &[SCALE, DEPENDS, RESTART, UPDATE, ROLLBACK];
+pub(super) static FLAGS: &[&[Flag]] = &[SCALE, DEPENDS, RESTART, UPDATE, ROLLBACK];
 
 static SCALE: &[Flag] = &[
     Flag::new(
@@ -35,7 +35,7 @@ static SCALE: &[Flag] = &[
         "How long a task that is to stop has to end its connections (2s)",
         Set(|s, v| {
             let mut drain_ms = 0;
-            duration(&mut drain_ms, v)?;
+            set_duration(&mut drain_ms, v)?;
             s.settings.drain_ms = Some(drain_ms);
             Ok(())
         }),
@@ -92,8 +92,8 @@ static DEPENDS: &[Flag] = &[
         "db",
         "No longer wait for a service",
         Set(|s, v| {
-            remove_from(&mut s.settings.depends_on, &format!("dependency on {v}"), |one| {
-                one.service == v
+            remove_from(&mut s.settings.depends_on, &format!("dependency on {v}"), |dependency| {
+                dependency.service == v
             })
         }),
     ),
@@ -129,7 +129,7 @@ static RESTART: &[Flag] = &[
         Both,
         "1s",
         "Wait before a task is replaced (5s)",
-        Set(|s, v| duration(&mut s.settings.restart.delay_ms, v)),
+        Set(|s, v| set_duration(&mut s.settings.restart.delay_ms, v)),
     ),
     Flag::new(
         "restart-max-attempts",
@@ -143,7 +143,7 @@ static RESTART: &[Flag] = &[
         Both,
         "60s",
         "Window in which replacements count (0: for ever)",
-        Set(|s, v| duration(&mut s.settings.restart.window_ms, v)),
+        Set(|s, v| set_duration(&mut s.settings.restart.window_ms, v)),
     ),
 ];
 
@@ -160,14 +160,14 @@ static UPDATE: &[Flag] = &[
         Both,
         "1s",
         "Wait between two batches (0s)",
-        Set(|s, v| duration(&mut s.settings.update.delay_ms, v)),
+        Set(|s, v| set_duration(&mut s.settings.update.delay_ms, v)),
     ),
     Flag::new(
         "update-monitor",
         Both,
         "3s",
         "How long a new task is watched (5s)",
-        Set(|s, v| duration(&mut s.settings.update.monitor_ms, v)),
+        Set(|s, v| set_duration(&mut s.settings.update.monitor_ms, v)),
     ),
     Flag::new(
         "update-failure-action",
@@ -175,7 +175,7 @@ static UPDATE: &[Flag] = &[
         "rollback",
         "When too many tasks fail: pause, continue or rollback (pause)",
         Set(|s, v| {
-            s.settings.update.failure_action = failure_action(v)?;
+            s.settings.update.failure_action = parse_failure_action(v)?;
             Ok(())
         }),
     ),
@@ -184,21 +184,21 @@ static UPDATE: &[Flag] = &[
         Both,
         "0.25",
         "Share of failed tasks that is accepted (0)",
-        Set(|s, v| ratio(&mut s.settings.update, v)),
+        Set(|s, v| set_failure_ratio(&mut s.settings.update, v)),
     ),
     Flag::new(
         "update-order",
         Both,
         "start-first",
         "stop-first or start-first (stop-first)",
-        Set(|s, v| order(&mut s.settings.update, v)),
+        Set(|s, v| set_order(&mut s.settings.update, v)),
     ),
     Flag::new(
         "update-progress-deadline",
         Both,
         "20m",
         "How long a new task may take until it runs (10m; 0: for ever)",
-        Set(|s, v| duration(&mut s.settings.update.progress_deadline_ms, v)),
+        Set(|s, v| set_duration(&mut s.settings.update.progress_deadline_ms, v)),
     ),
     Flag::new(
         "update-pause-after",
@@ -225,14 +225,14 @@ static ROLLBACK: &[Flag] = &[
         Both,
         "1s",
         "Wait between two batches (0s)",
-        Set(|s, v| duration(&mut s.settings.rollback.delay_ms, v)),
+        Set(|s, v| set_duration(&mut s.settings.rollback.delay_ms, v)),
     ),
     Flag::new(
         "rollback-monitor",
         Both,
         "3s",
         "How long a new task is watched (5s)",
-        Set(|s, v| duration(&mut s.settings.rollback.monitor_ms, v)),
+        Set(|s, v| set_duration(&mut s.settings.rollback.monitor_ms, v)),
     ),
     Flag::new(
         "rollback-failure-action",
@@ -240,7 +240,7 @@ static ROLLBACK: &[Flag] = &[
         "continue",
         "When too many tasks fail: pause or continue (pause)",
         Set(|s, v| {
-            s.settings.rollback.failure_action = match failure_action(v)? {
+            s.settings.rollback.failure_action = match parse_failure_action(v)? {
                 FailureAction::Rollback => {
                     bail!("a rollback cannot be rolled back by itself: use pause or continue")
                 }
@@ -254,33 +254,33 @@ static ROLLBACK: &[Flag] = &[
         Both,
         "0.25",
         "Share of failed tasks that is accepted (0)",
-        Set(|s, v| ratio(&mut s.settings.rollback, v)),
+        Set(|s, v| set_failure_ratio(&mut s.settings.rollback, v)),
     ),
     Flag::new(
         "rollback-order",
         Both,
         "start-first",
         "stop-first or start-first (stop-first)",
-        Set(|s, v| order(&mut s.settings.rollback, v)),
+        Set(|s, v| set_order(&mut s.settings.rollback, v)),
     ),
     Flag::new(
         "rollback-progress-deadline",
         Both,
         "20m",
         "How long a new task may take until it runs (10m; 0: for ever)",
-        Set(|s, v| duration(&mut s.settings.rollback.progress_deadline_ms, v)),
+        Set(|s, v| set_duration(&mut s.settings.rollback.progress_deadline_ms, v)),
     ),
 ];
 
 fn mode(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<()> {
     spec.settings.mode = match text {
-        "replicated" => Mode::Replicated { replicas: 1 },
-        "global" => Mode::Global,
-        "replicated-job" => Mode::ReplicatedJob {
+        "replicated" => SchedulingMode::Replicated { replicas: 1 },
+        "global" => SchedulingMode::Global,
+        "replicated-job" => SchedulingMode::ReplicatedJob {
             max_concurrent: 0,
             total_completions: 1,
         },
-        "global-job" => Mode::GlobalJob,
+        "global-job" => SchedulingMode::GlobalJob,
         other => bail!("{other:?} is not a mode: use replicated, global, replicated-job or global-job"),
     };
     Ok(())
@@ -289,12 +289,12 @@ fn mode(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<()> {
 fn replicas(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<()> {
     let wanted: u64 = text.parse().context("write a whole number")?;
     match &mut spec.settings.mode {
-        Mode::Replicated { replicas: number }
-        | Mode::ReplicatedJob {
+        SchedulingMode::Replicated { replicas: number }
+        | SchedulingMode::ReplicatedJob {
             total_completions: number,
             ..
         } => *number = wanted,
-        Mode::Global | Mode::GlobalJob => {
+        SchedulingMode::Global | SchedulingMode::GlobalJob => {
             bail!("replicas go with replicated services and jobs only: a global one has one task per node")
         }
     }
@@ -303,7 +303,7 @@ fn replicas(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<()> {
 
 fn max_concurrent(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<()> {
     match &mut spec.settings.mode {
-        Mode::ReplicatedJob { max_concurrent, .. } => {
+        SchedulingMode::ReplicatedJob { max_concurrent, .. } => {
             *max_concurrent = text.parse().context("write a whole number")?
         }
         _ => bail!("it goes with replicated jobs only"),
@@ -320,15 +320,15 @@ fn depends_on(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<()> {
         Some((_, other)) => bail!("{other:?} is not a condition: use started, healthy or completed"),
     };
     let list = &mut spec.settings.depends_on;
-    match list.iter_mut().find(|one| one.service == service) {
-        Some(known) => known.condition = condition,
+    match list.iter_mut().find(|dependency| dependency.service == service) {
+        Some(existing) => existing.condition = condition,
         None => list.push(Dependency::on(service, condition)),
     }
     Ok(())
 }
 
 fn label_add(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<()> {
-    let (key, value) = pair(text)?;
+    let (key, value) = parse_key_value(text)?;
     spec.settings.labels.insert(key, value);
     Ok(())
 }
@@ -338,12 +338,12 @@ fn number(field: &mut u64, text: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn duration(field: &mut u64, text: &str) -> anyhow::Result<()> {
-    *field = values::duration_ms(text)?;
+fn set_duration(field: &mut u64, text: &str) -> anyhow::Result<()> {
+    *field = values::parse_duration_ms(text)?;
     Ok(())
 }
 
-fn failure_action(text: &str) -> anyhow::Result<FailureAction> {
+fn parse_failure_action(text: &str) -> anyhow::Result<FailureAction> {
     Ok(match text {
         "pause" => FailureAction::Pause,
         "continue" => FailureAction::Continue,
@@ -352,7 +352,7 @@ fn failure_action(text: &str) -> anyhow::Result<FailureAction> {
     })
 }
 
-fn ratio(policy: &mut UpdatePolicy, text: &str) -> anyhow::Result<()> {
+fn set_failure_ratio(policy: &mut UpdatePolicy, text: &str) -> anyhow::Result<()> {
     let share: f64 = text.parse().context("write a number from 0 to 1")?;
     if !(0.0..=1.0).contains(&share) {
         bail!("{text} is not a share: write a number from 0 to 1");
@@ -361,7 +361,7 @@ fn ratio(policy: &mut UpdatePolicy, text: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn order(policy: &mut UpdatePolicy, text: &str) -> anyhow::Result<()> {
+fn set_order(policy: &mut UpdatePolicy, text: &str) -> anyhow::Result<()> {
     policy.order = match text {
         "stop-first" => UpdateOrder::StopFirst,
         "start-first" => UpdateOrder::StartFirst,

@@ -1,20 +1,20 @@
 //! Flags for generic resources, such as GPUs, that each task uses exclusively.
 
 use anyhow::{anyhow, bail};
-use shoal_proto::generic::{self, Quantity, Wish};
+use shoal_proto::generic::{self, Quantity, ResourceRequest};
 use shoal_proto::service::ServiceSpec;
 
-use super::Effect::Set;
+use super::FlagAction::Set;
 use super::Flag;
-use super::On::{Both, Create, Update};
-use super::csv::Fields;
+use super::FlagScope::{Both, Create, Update};
+use super::csv::CsvFields;
 
 const HELP: &str = "Things of the node that each task gets for itself: KIND=COUNT, all, or names";
 const GPU: &str = "gpu";
 
-pub(super) static ROWS: &[&[Flag]] = &[THINGS];
+pub(super) static FLAGS: &[&[Flag]] = &[GENERIC_RESOURCES];
 
-static THINGS: &[Flag] = &[
+static GENERIC_RESOURCES: &[Flag] = &[
     Flag::new("generic-resource", Create, "gpu=1", HELP, Set(add)),
     Flag::new(
         "generic-resource-rm",
@@ -34,12 +34,12 @@ static THINGS: &[Flag] = &[
 ];
 
 fn add(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<()> {
-    let (kind, quantity) = generic::wish(text)?;
-    let wishes = &mut spec.template.generic;
-    match wishes.get_mut(&kind) {
+    let (kind, quantity) = generic::parse_request(text)?;
+    let requests = &mut spec.template.generic;
+    match requests.get_mut(&kind) {
         // Keep the existing driver settings and change only the quantity.
-        Some(wish) => wish.quantity = quantity,
-        None => drop(wishes.insert(kind, Wish::of(quantity))),
+        Some(request) => request.quantity = quantity,
+        None => drop(requests.insert(kind, ResourceRequest::new(quantity))),
     }
     Ok(())
 }
@@ -68,32 +68,32 @@ fn gpus(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<()> {
     let list = text.trim_matches('"').strip_prefix("device=");
     if let Some(names) = list.filter(|names| !names.contains('=')) {
         let names = names.split(',').map(|name| name.trim().to_owned());
-        let quantity = Quantity::These(names.collect());
-        quantity.check(GPU)?;
-        spec.template.generic.insert(GPU.to_owned(), Wish::of(quantity));
+        let quantity = Quantity::Specific(names.collect());
+        quantity.validate(GPU)?;
+        spec.template.generic.insert(GPU.to_owned(), ResourceRequest::new(quantity));
         return Ok(());
     }
-    let mut fields = Fields::parse(text)?;
+    let mut fields = CsvFields::parse(text)?;
     let (count, devices) = (fields.take(&["count"])?, fields.take(&["device"])?);
     let driver = fields.take(&["driver"])?.unwrap_or_default();
     let capabilities = fields.take(&["capabilities"])?.unwrap_or_default();
     fields.finish("count, device, driver and capabilities")?;
     let quantity = match (count, devices) {
         (Some(_), Some(_)) => bail!("count and device exclude each other"),
-        (Some(count), None) => generic::wish(&format!("{GPU}={count}"))?.1,
-        (None, Some(names)) => Quantity::These(names.split(',').map(str::to_owned).collect()),
+        (Some(count), None) => generic::parse_request(&format!("{GPU}={count}"))?.1,
+        (None, Some(names)) => Quantity::Specific(names.split(',').map(str::to_owned).collect()),
         (None, None) => Quantity::All,
     };
-    quantity.check(GPU)?;
-    let named = capabilities
+    quantity.validate(GPU)?;
+    let extra_capabilities = capabilities
         .split(',')
-        .filter(|one| !one.is_empty() && *one != GPU);
-    let wish = Wish {
+        .filter(|capability| !capability.is_empty() && *capability != GPU);
+    let request = ResourceRequest {
         quantity,
         driver,
-        capabilities: named.map(str::to_owned).collect(),
+        capabilities: extra_capabilities.map(str::to_owned).collect(),
         options: Default::default(),
     };
-    spec.template.generic.insert(GPU.to_owned(), wish);
+    spec.template.generic.insert(GPU.to_owned(), request);
     Ok(())
 }

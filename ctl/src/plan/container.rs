@@ -4,36 +4,36 @@
 use std::fmt::Write as _;
 
 use shoal_proto::container::{
-    ContainerSpec, FileTarget, HealthCheck, Mount, MountKind, PullPolicy, Recursion,
+    ContainerSpec, FileTarget, HealthCheck, Mount, MountKind, PullPolicy, BindRecursion,
 };
 use shoal_proto::hook::Hook;
 use shoal_proto::id::VersionId;
 
 use super::engine;
-use super::fields::Fields;
+use super::fields::SpecFields;
 use crate::client::SpecNames;
-use crate::values::show_duration;
+use crate::values::format_duration;
 
-pub(super) fn add(fields: &mut Fields, container: &ContainerSpec, names: &SpecNames) {
+pub(super) fn add(fields: &mut SpecFields, container: &ContainerSpec, names: &SpecNames) {
     process(fields, container);
     for mount in &container.mounts {
         fields.entry("volumes", &mount.destination, self::mount(mount));
     }
-    for used in &container.secrets {
-        content(fields, ("secrets", &used.name), (used.version, &used.file), names);
+    for reference in &container.secrets {
+        content(fields, ("secrets", &reference.name), (reference.version, &reference.file), names);
     }
-    for used in &container.configs {
-        content(fields, ("configs", &used.name), (used.version, &used.file), names);
+    for reference in &container.configs {
+        content(fields, ("configs", &reference.name), (reference.version, &reference.file), names);
     }
-    rights(fields, container);
-    surroundings(fields, container);
+    privileges(fields, container);
+    dns_and_devices(fields, container);
     engine::add(fields, &container.engine);
     hooks(fields, "post_start", &container.hooks.post_start);
     hooks(fields, "pre_stop", &container.hooks.pre_stop);
     match container.pull {
         PullPolicy::Missing => {}
-        PullPolicy::Always => fields.one("pull_policy", "always"),
-        PullPolicy::Never => fields.one("pull_policy", "never"),
+        PullPolicy::Always => fields.scalar("pull_policy", "always"),
+        PullPolicy::Never => fields.scalar("pull_policy", "never"),
     }
     // Destructure exhaustively, so that a new field fails to compile until it is handled above.
     let ContainerSpec {
@@ -75,59 +75,59 @@ pub(super) fn add(fields: &mut Fields, container: &ContainerSpec, names: &SpecNa
 }
 
 /// Adds the image, command, environment and other process settings.
-fn process(fields: &mut Fields, container: &ContainerSpec) {
+fn process(fields: &mut SpecFields, container: &ContainerSpec) {
     let image = &container.image;
     let digest = container.image_digest.as_ref();
     let pinned = digest.map(|digest| format!("{image}@{digest}"));
-    fields.one("image", pinned.as_ref().unwrap_or(image));
-    fields.some("entrypoint", container.entrypoint.as_ref().map(words));
-    fields.some("command", container.command.as_ref().map(words));
+    fields.scalar("image", pinned.as_ref().unwrap_or(image));
+    fields.optional("entrypoint", container.entrypoint.as_ref().map(format_args_json));
+    fields.optional("command", container.command.as_ref().map(format_args_json));
     for variable in &container.env {
         let (name, value) = variable.split_once('=').unwrap_or((variable, "(taken out)"));
-        fields.one(&format!("environment.{name}"), value);
+        fields.scalar(&format!("environment.{name}"), value);
     }
     fields.map("labels", &container.labels);
-    fields.some("hostname", container.hostname.as_ref());
-    fields.some("working_dir", container.dir.as_ref());
-    fields.some("user", container.user.as_ref());
+    fields.optional("hostname", container.hostname.as_ref());
+    fields.optional("working_dir", container.dir.as_ref());
+    fields.optional("user", container.user.as_ref());
     fields.list("group_add", &container.groups);
     fields.flag("tty", container.tty);
     fields.flag("stdin_open", container.open_stdin);
     fields.flag("read_only", container.read_only);
-    fields.some("init", container.init);
-    fields.some("stop_signal", container.stop_signal.as_ref());
-    fields.some("stop_grace_period", container.stop_grace_ms.map(show_duration));
+    fields.optional("init", container.init);
+    fields.optional("stop_signal", container.stop_signal.as_ref());
+    fields.optional("stop_grace_period", container.stop_grace_ms.map(format_duration));
     if let Some(health) = &container.health {
         healthcheck(fields, health);
     }
 }
 
 /// Adds one field for each lifecycle hook, such as `post_start.1`.
-fn hooks(fields: &mut Fields, turn: &str, hooks: &[Hook]) {
-    for (at, hook) in hooks.iter().enumerate() {
+fn hooks(fields: &mut SpecFields, phase: &str, hooks: &[Hook]) {
+    for (index, hook) in hooks.iter().enumerate() {
         let Hook {
-            words: command,
+            argv: command,
             env,
             user,
             directory,
             privileged,
         } = hook;
-        let mut text = words(command);
-        for (word, value) in [("user", user), ("in", directory)] {
+        let mut text = format_args_json(command);
+        for (label, value) in [("user", user), ("in", directory)] {
             if !value.is_empty() {
-                write!(text, ", {word} {value}").expect("a string takes any text");
+                write!(text, ", {label} {value}").expect("a string takes any text");
             }
         }
         for variable in env {
             write!(text, ", {variable}").expect("a string takes any text");
         }
         text.push_str(if *privileged { ", privileged" } else { "" });
-        fields.one(&format!("{turn}.{}", at + 1), text);
+        fields.scalar(&format!("{phase}.{}", index + 1), text);
     }
 }
 
 /// Adds capabilities, security options and kernel limits.
-fn rights(fields: &mut Fields, container: &ContainerSpec) {
+fn privileges(fields: &mut SpecFields, container: &ContainerSpec) {
     fields.list("cap_add", &container.cap_add);
     fields.list("cap_drop", &container.cap_drop);
     fields.flag("privileged", container.privileged);
@@ -135,13 +135,13 @@ fn rights(fields: &mut Fields, container: &ContainerSpec) {
     fields.map("sysctls", &container.sysctls);
     for limit in &container.ulimits {
         let values = format!("{}:{}", limit.soft, limit.hard);
-        fields.one(&format!("ulimits.{}", limit.name), values);
+        fields.scalar(&format!("ulimits.{}", limit.name), values);
     }
-    fields.some("oom_score_adj", container.oom_score_adj);
+    fields.optional("oom_score_adj", container.oom_score_adj);
 }
 
 /// Adds extra hosts, DNS settings, devices and the shared memory size.
-fn surroundings(fields: &mut Fields, container: &ContainerSpec) {
+fn dns_and_devices(fields: &mut SpecFields, container: &ContainerSpec) {
     fields.list("extra_hosts", &container.hosts);
     fields.list("dns", &container.dns.nameservers);
     fields.list("dns_search", &container.dns.search);
@@ -151,10 +151,10 @@ fn surroundings(fields: &mut Fields, container: &ContainerSpec) {
         let value = format!("{host}:{inside}:{}", device.permissions);
         fields.entry("devices", inside, value);
     }
-    fields.some("shm_size", container.shm_bytes.map(size));
+    fields.optional("shm_size", container.shm_bytes.map(format_size));
 }
 
-fn healthcheck(fields: &mut Fields, check: &HealthCheck) {
+fn healthcheck(fields: &mut SpecFields, check: &HealthCheck) {
     let HealthCheck {
         test,
         interval_ms,
@@ -163,22 +163,22 @@ fn healthcheck(fields: &mut Fields, check: &HealthCheck) {
         start_interval_ms,
         retries,
     } = check;
-    fields.some("healthcheck.test", (!test.is_empty()).then(|| words(test)));
-    let waits = [
+    fields.optional("healthcheck.test", (!test.is_empty()).then(|| format_args_json(test)));
+    let durations = [
         ("healthcheck.interval", interval_ms),
         ("healthcheck.timeout", timeout_ms),
         ("healthcheck.start_period", start_period_ms),
         ("healthcheck.start_interval", start_interval_ms),
     ];
-    for (field, wait_ms) in waits {
-        fields.some(field, (*wait_ms != 0).then(|| show_duration(*wait_ms)));
+    for (field, duration_ms) in durations {
+        fields.optional(field, (*duration_ms != 0).then(|| format_duration(*duration_ms)));
     }
     fields.number("healthcheck.retries", u64::from(*retries));
 }
 
 /// Adds a secret or config with its version, target path, mode and owner.
 fn content(
-    fields: &mut Fields,
+    fields: &mut SpecFields,
     (kind, name): (&str, &str),
     (version, file): (Option<VersionId>, &FileTarget),
     names: &SpecNames,
@@ -192,9 +192,9 @@ fn content(
         },
     };
     let mut text = format!("{version} at {path}, mode {mode:o}");
-    for (word, owner) in [("uid", uid), ("gid", gid)] {
+    for (label, owner) in [("uid", uid), ("gid", gid)] {
         if !owner.is_empty() && owner != "0" {
-            write!(text, ", {word} {owner}").expect("a string takes any text");
+            write!(text, ", {label} {owner}").expect("a string takes any text");
         }
     }
     fields.entry(&format!("{kind}.{name}"), path, text);
@@ -208,16 +208,16 @@ fn mount(mount: &Mount) -> String {
             create,
             recursion,
         } => {
-            let below = match recursion {
-                Recursion::Enabled => "",
-                Recursion::Disabled => ", without mounts below",
-                Recursion::Writable => ", mounts below writable",
-                Recursion::ReadOnly => ", mounts below read-only",
+            let recursion_note = match recursion {
+                BindRecursion::Enabled => "",
+                BindRecursion::Disabled => ", without mounts below",
+                BindRecursion::Writable => ", mounts below writable",
+                BindRecursion::ReadOnly => ", mounts below read-only",
             };
-            let made = if *create { ", made when missing" } else { "" };
-            let spread = if propagation.is_empty() { "" } else { ", " };
+            let create_note = if *create { ", made when missing" } else { "" };
+            let separator = if propagation.is_empty() { "" } else { ", " };
             format!(
-                "bind {source}:{}{spread}{propagation}{made}{below}",
+                "bind {source}:{}{separator}{propagation}{create_note}{recursion_note}",
                 mount.destination
             )
         }
@@ -230,14 +230,14 @@ fn mount(mount: &Mount) -> String {
             subpath,
         } => {
             let mut text = format!("volume {name}:{}", mount.destination);
-            for (word, value) in [("driver", driver), ("subpath", subpath)] {
+            for (label, value) in [("driver", driver), ("subpath", subpath)] {
                 if !value.is_empty() {
-                    write!(text, ", {word} {value}").expect("a string takes any text");
+                    write!(text, ", {label} {value}").expect("a string takes any text");
                 }
             }
-            for (word, map) in [("option", driver_options), ("label", labels)] {
+            for (label, map) in [("option", driver_options), ("label", labels)] {
                 for (key, value) in map {
-                    write!(text, ", {word} {key}={value}").expect("a string takes any text");
+                    write!(text, ", {label} {key}={value}").expect("a string takes any text");
                 }
             }
             text + if *no_copy { ", nocopy" } else { "" }
@@ -252,7 +252,7 @@ fn mount(mount: &Mount) -> String {
         } => {
             let mut text = format!("tmpfs {}", mount.destination);
             if *size_bytes != 0 {
-                write!(text, ", size {}", size(*size_bytes)).expect("a string takes any text");
+                write!(text, ", size {}", format_size(*size_bytes)).expect("a string takes any text");
             }
             if *mode != 0 {
                 write!(text, ", mode {mode:o}").expect("a string takes any text");
@@ -269,12 +269,12 @@ fn mount(mount: &Mount) -> String {
     text
 }
 
-fn words(words: impl AsRef<[String]>) -> String {
-    serde_json::to_string(words.as_ref()).expect("texts always print")
+fn format_args_json(args: impl AsRef<[String]>) -> String {
+    serde_json::to_string(args.as_ref()).expect("texts always print")
 }
 
 /// Formats a size in the largest unit that divides it exactly.
-pub(super) fn size(bytes: u64) -> String {
+pub(super) fn format_size(bytes: u64) -> String {
     for (unit, power) in [("g", 30), ("m", 20), ("k", 10)] {
         if bytes != 0 && bytes.is_multiple_of(1 << power) {
             return format!("{}{unit}", bytes >> power);

@@ -2,10 +2,10 @@
 
 use shoal_proto::engine::{BlockIo, DeviceRate, EngineOptions};
 
-use super::container::size;
-use super::fields::Fields;
+use super::container::format_size;
+use super::fields::SpecFields;
 
-pub(super) fn add(fields: &mut Fields, options: &EngineOptions) {
+pub(super) fn add(fields: &mut SpecFields, options: &EngineOptions) {
     // Destructure exhaustively, so that a new field fails to compile until it is handled.
     let EngineOptions {
         ipc,
@@ -26,14 +26,14 @@ pub(super) fn add(fields: &mut Fields, options: &EngineOptions) {
         annotations,
         domain_name,
     } = options;
-    fields.some("ipc", ipc.word());
-    for (field, space) in [
+    fields.optional("ipc", ipc.as_str());
+    for (field, namespace) in [
         ("pid", pid),
         ("uts", uts),
         ("userns_mode", users),
         ("cgroup", cgroup),
     ] {
-        fields.some(field, space.word());
+        fields.optional(field, namespace.as_str());
     }
     for (field, text) in [
         ("cgroup_parent", cgroup_parent),
@@ -41,12 +41,12 @@ pub(super) fn add(fields: &mut Fields, options: &EngineOptions) {
         ("domainname", domain_name),
         ("runtime", runtime),
     ] {
-        fields.some(field, (!text.is_empty()).then_some(text));
+        fields.optional(field, (!text.is_empty()).then_some(text));
     }
     fields.number("cpu_shares", *cpu_shares);
-    let swap = memory_swap_bytes.map(|bytes| u64::try_from(bytes).map_or("-1".to_owned(), size));
-    fields.some("memswap_limit", swap);
-    fields.some("mem_swappiness", *swappiness);
+    let swap = memory_swap_bytes.map(|bytes| u64::try_from(bytes).map_or("-1".to_owned(), format_size));
+    fields.optional("memswap_limit", swap);
+    fields.optional("mem_swappiness", *swappiness);
     fields.flag("oom_kill_disable", *oom_kill_disable);
     self::block_io(fields, block_io);
     fields.list("device_cgroup_rules", device_rules);
@@ -54,7 +54,7 @@ pub(super) fn add(fields: &mut Fields, options: &EngineOptions) {
     fields.map("annotations", annotations);
 }
 
-fn block_io(fields: &mut Fields, io: &BlockIo) {
+fn block_io(fields: &mut SpecFields, io: &BlockIo) {
     let BlockIo {
         weight,
         device_weights,

@@ -5,41 +5,41 @@
 use std::collections::BTreeMap;
 use std::fmt::Display;
 
-use shoal_proto::generic::Wish;
+use shoal_proto::generic::ResourceRequest;
 use shoal_proto::resources::Resources;
 use shoal_proto::service::{
-    EndpointMode, HostPort, IngressPort, Mode, NetworkTarget, NetworkUse, Placement, Prefer,
+    EndpointMode, HostPort, IngressPort, SchedulingMode, NetworkTarget, TaskNetwork, Placement, RoutingPreference,
     RestartCondition, RestartPolicy, ServiceSettings, ServiceSpec, TaskTemplate,
 };
 use shoal_proto::update::{FailureAction, UpdateOrder, UpdatePolicy};
 
 use super::container;
 use crate::client::SpecNames;
-use crate::values::show_duration;
+use crate::values::format_duration;
 
 /// The effect that changing a field has on the service's tasks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Effect {
+pub enum TaskImpact {
     /// Tasks keep running.
     InPlace,
     /// Only tasks that violate the new placement rules are replaced.
-    Misfits,
+    ReplacesMisplaced,
     /// All tasks are replaced.
-    Rolls,
+    ReplacesAll,
 }
 
 /// A field name and, for list fields, the identity of the entry.
-pub(super) type Key = (String, String);
+pub(super) type FieldKey = (String, String);
 
 /// The flattened fields of a spec. Unset and empty fields are omitted.
 #[derive(Debug, Default)]
-pub(super) struct Fields {
-    effect: Option<Effect>,
-    pub(super) found: BTreeMap<Key, (String, Effect)>,
+pub(super) struct SpecFields {
+    effect: Option<TaskImpact>,
+    pub(super) values: BTreeMap<FieldKey, (String, TaskImpact)>,
 }
 
-impl Fields {
-    pub(super) fn of(spec: &ServiceSpec, names: &SpecNames) -> Self {
+impl SpecFields {
+    pub(super) fn from_spec(spec: &ServiceSpec, names: &SpecNames) -> Self {
         // The name is skipped because a service cannot be renamed.
         let ServiceSpec {
             name: _,
@@ -53,32 +53,32 @@ impl Fields {
     }
 
     /// Adds a single-valued field.
-    pub(super) fn one(&mut self, field: &str, value: impl Display) {
+    pub(super) fn scalar(&mut self, field: &str, value: impl Display) {
         self.entry(field, "", value);
     }
 
     /// Adds a field if it is set.
-    pub(super) fn some(&mut self, field: &str, value: Option<impl Display>) {
+    pub(super) fn optional(&mut self, field: &str, value: Option<impl Display>) {
         if let Some(value) = value {
-            self.one(field, value);
+            self.scalar(field, value);
         }
     }
 
     /// Adds a boolean field if it is true.
     pub(super) fn flag(&mut self, field: &str, is_on: bool) {
-        self.some(field, is_on.then_some("true"));
+        self.optional(field, is_on.then_some("true"));
     }
 
     /// Adds a numeric field unless it is zero, which means unset.
     pub(super) fn number(&mut self, field: &str, number: u64) {
-        self.some(field, (number != 0).then_some(number));
+        self.optional(field, (number != 0).then_some(number));
     }
 
     /// Adds a list entry. `entry` identifies it across specs, and `value` is compared.
     pub(super) fn entry(&mut self, field: &str, entry: &str, value: impl Display) {
-        let effect = self.effect.unwrap_or(Effect::InPlace);
+        let effect = self.effect.unwrap_or(TaskImpact::InPlace);
         let key = (field.to_owned(), entry.to_owned());
-        self.found.insert(key, (value.to_string(), effect));
+        self.values.insert(key, (value.to_string(), effect));
     }
 
     /// Adds a list of entries that are identified by their full text.
@@ -92,7 +92,7 @@ impl Fields {
     /// Adds one field for each key of a map.
     pub(super) fn map(&mut self, field: &str, map: &BTreeMap<String, String>) {
         for (key, value) in map {
-            self.one(&format!("{field}.{key}"), value);
+            self.scalar(&format!("{field}.{key}"), value);
         }
     }
 
@@ -109,43 +109,43 @@ impl Fields {
             depends_on,
             min_available,
         } = settings;
-        self.effect = Some(Effect::InPlace);
+        self.effect = Some(TaskImpact::InPlace);
         self.mode(mode);
         self.map("deploy.labels", labels);
         self.policy("deploy.update_config", update);
         self.policy("deploy.rollback_config", rollback);
         self.restart(restart);
         match endpoint {
-            EndpointMode::Vip => self.one("deploy.endpoint_mode", "vip"),
-            EndpointMode::DnsRoundRobin => self.one("deploy.endpoint_mode", "dnsrr"),
+            EndpointMode::Vip => self.scalar("deploy.endpoint_mode", "vip"),
+            EndpointMode::DnsRoundRobin => self.scalar("deploy.endpoint_mode", "dnsrr"),
         }
         self.list("ports", ingress_ports.iter().map(ingress_port));
-        self.some("drain", drain_ms.map(show_duration));
+        self.optional("drain", drain_ms.map(format_duration));
         self.number("deploy.x-shoal.min_available", *min_available);
-        for one in depends_on {
-            self.entry("depends_on", &one.service, one);
+        for dependency in depends_on {
+            self.entry("depends_on", &dependency.service, dependency);
         }
     }
 
-    fn mode(&mut self, mode: &Mode) {
+    fn mode(&mut self, mode: &SchedulingMode) {
         match mode {
-            Mode::Replicated { replicas } => {
-                self.one("deploy.mode", "replicated");
-                self.one("deploy.replicas", replicas);
+            SchedulingMode::Replicated { replicas } => {
+                self.scalar("deploy.mode", "replicated");
+                self.scalar("deploy.replicas", replicas);
             }
-            Mode::Global => self.one("deploy.mode", "global"),
-            Mode::ReplicatedJob {
+            SchedulingMode::Global => self.scalar("deploy.mode", "global"),
+            SchedulingMode::ReplicatedJob {
                 max_concurrent,
                 total_completions,
             } => {
-                self.one("deploy.mode", "replicated-job");
-                self.one("deploy.replicas", total_completions);
-                self.some(
+                self.scalar("deploy.mode", "replicated-job");
+                self.scalar("deploy.replicas", total_completions);
+                self.optional(
                     "deploy.max_concurrent",
                     (*max_concurrent > 0).then_some(max_concurrent),
                 );
             }
-            Mode::GlobalJob => self.one("deploy.mode", "global-job"),
+            SchedulingMode::GlobalJob => self.scalar("deploy.mode", "global-job"),
         }
     }
 
@@ -169,16 +169,16 @@ impl Fields {
             UpdateOrder::StopFirst => "stop-first",
             UpdateOrder::StartFirst => "start-first",
         };
-        self.one(&format!("{field}.parallelism"), parallelism);
-        self.one(&format!("{field}.delay"), show_duration(*delay_ms));
-        self.one(&format!("{field}.failure_action"), action);
-        self.one(&format!("{field}.monitor"), show_duration(*monitor_ms));
+        self.scalar(&format!("{field}.parallelism"), parallelism);
+        self.scalar(&format!("{field}.delay"), format_duration(*delay_ms));
+        self.scalar(&format!("{field}.failure_action"), action);
+        self.scalar(&format!("{field}.monitor"), format_duration(*monitor_ms));
         let ratio = f64::from(*max_failure_ratio_ppm) / 1e6;
-        self.one(&format!("{field}.max_failure_ratio"), ratio);
-        self.one(&format!("{field}.order"), order);
+        self.scalar(&format!("{field}.max_failure_ratio"), ratio);
+        self.scalar(&format!("{field}.order"), order);
         let deadline = format!("{field}.x-shoal.progress_deadline");
-        self.one(&deadline, show_duration(*progress_deadline_ms));
-        self.one(&format!("{field}.x-shoal.pause_after"), pause_after.as_str());
+        self.scalar(&deadline, format_duration(*progress_deadline_ms));
+        self.scalar(&format!("{field}.x-shoal.pause_after"), pause_after.as_str());
     }
 
     fn restart(&mut self, restart: &RestartPolicy) {
@@ -193,11 +193,11 @@ impl Fields {
             RestartCondition::OnFailure => "on-failure",
             RestartCondition::Any => "any",
         };
-        self.one("deploy.restart_policy.condition", condition);
-        self.one("deploy.restart_policy.delay", show_duration(*delay_ms));
+        self.scalar("deploy.restart_policy.condition", condition);
+        self.scalar("deploy.restart_policy.delay", format_duration(*delay_ms));
         self.number("deploy.restart_policy.max_attempts", *max_attempts);
-        let window = (*window_ms != 0).then(|| show_duration(*window_ms));
-        self.some("deploy.restart_policy.window", window);
+        let window = (*window_ms != 0).then(|| format_duration(*window_ms));
+        self.optional("deploy.restart_policy.window", window);
     }
 
     fn template(&mut self, template: &TaskTemplate, names: &SpecNames) {
@@ -211,22 +211,22 @@ impl Fields {
             force_update,
             generic,
         } = template;
-        self.effect = Some(Effect::Rolls);
+        self.effect = Some(TaskImpact::ReplacesAll);
         container::add(self, container, names);
         self.resources("deploy.resources.limits", &resources.limits);
         self.resources("deploy.resources.reservations", &resources.reservations);
-        for (kind, wish) in generic {
-            self.entry("deploy.resources.reservations.devices", kind, thing(wish));
+        for (kind, request) in generic {
+            self.entry("deploy.resources.reservations.devices", kind, format_resource_request(request));
         }
-        self.effect = Some(Effect::Misfits);
+        self.effect = Some(TaskImpact::ReplacesMisplaced);
         self.placement(placement);
-        self.effect = Some(Effect::Rolls);
-        for used in networks {
-            self.network(used, names);
+        self.effect = Some(TaskImpact::ReplacesAll);
+        for attachment in networks {
+            self.network(attachment, names);
         }
         self.list("ports", host_ports.iter().map(host_port));
         if let Some(log) = log_driver {
-            self.some("logging.driver", (!log.name.is_empty()).then_some(&log.name));
+            self.optional("logging.driver", (!log.name.is_empty()).then_some(&log.name));
             self.map("logging.options", &log.options);
         }
         self.number("restarts asked for", *force_update);
@@ -239,9 +239,9 @@ impl Fields {
             pids,
         } = resources;
         let cpus = (*nano_cpus != 0).then(|| *nano_cpus as f64 / 1e9);
-        self.some(&format!("{field}.cpus"), cpus);
-        let memory = (*memory_bytes != 0).then(|| container::size(*memory_bytes));
-        self.some(&format!("{field}.memory"), memory);
+        self.optional(&format!("{field}.cpus"), cpus);
+        let memory = (*memory_bytes != 0).then(|| container::format_size(*memory_bytes));
+        self.optional(&format!("{field}.memory"), memory);
         self.number(&format!("{field}.pids"), *pids);
     }
 
@@ -252,7 +252,7 @@ impl Fields {
             max_replicas_per_node,
             platforms,
             max_skew,
-            platforms_asked,
+            platforms_explicit: platforms_asked,
         } = placement;
         self.list("deploy.placement.constraints", constraints);
         self.list(
@@ -261,17 +261,17 @@ impl Fields {
         );
         self.number("deploy.placement.max_replicas_per_node", *max_replicas_per_node);
         self.number("deploy.placement.x-shoal.max_skew", *max_skew);
-        let whose = if *platforms_asked { "" } else { " (the image's)" };
+        let origin = if *platforms_asked { "" } else { " (the image's)" };
         self.list(
             "platform",
             platforms
                 .iter()
-                .map(|one| format!("{}/{}{whose}", one.os, one.arch)),
+                .map(|platform| format!("{}/{}{origin}", platform.os, platform.arch)),
         );
     }
 
-    fn network(&mut self, used: &NetworkUse, names: &SpecNames) {
-        let name = match &used.network {
+    fn network(&mut self, attachment: &TaskNetwork, names: &SpecNames) {
+        let name = match &attachment.network {
             NetworkTarget::Named(name) => name.clone(),
             NetworkTarget::Cluster(id) => {
                 let id = id.to_string();
@@ -280,24 +280,24 @@ impl Fields {
             NetworkTarget::Host => "host".to_owned(),
             NetworkTarget::None => "none".to_owned(),
         };
-        let mut value = match used.aliases.as_slice() {
+        let mut value = match attachment.aliases.as_slice() {
             [] => name.clone(),
             aliases => format!("{name} as {}", aliases.join(", ")),
         };
-        for (option, setting) in &used.driver_options {
+        for (option, setting) in &attachment.driver_options {
             value.push_str(&format!(" {option}={setting}"));
         }
         self.entry("networks", &name, value);
     }
 }
 
-fn thing(wish: &Wish) -> String {
-    let Wish {
+fn format_resource_request(request: &ResourceRequest) -> String {
+    let ResourceRequest {
         quantity,
         driver,
         capabilities,
         options,
-    } = wish;
+    } = request;
     let mut text = quantity.to_string();
     if !driver.is_empty() {
         text.push_str(&format!(" by {driver}"));
@@ -326,7 +326,7 @@ fn ingress_port(port: &IngressPort) -> String {
     };
     let ip = host_ip.map(|ip| format!("{ip}:")).unwrap_or_default();
     let mut text = format!("{ip}{published}:{container_port}/{protocol}");
-    if *prefer == Some(Prefer::Local) {
+    if *prefer == Some(RoutingPreference::Local) {
         text.push_str(" preferring local tasks");
     }
     if !name.is_empty() {

@@ -1,7 +1,7 @@
 //! Computes a plan: the changes that a deployment would make, or the differences between two revisions of a
 //! stack.
 //!
-//! A plan has one `Change` per service, network, secret or config. To compare two service specs, both are
+//! A plan has one `PlannedChange` per service, network, secret or config. To compare two service specs, both are
 //! flattened into maps from Compose key to formatted value, and the maps are diffed. Each differing field
 //! records whether it replaces tasks.
 //!
@@ -15,21 +15,21 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use shoal_proto::service::{ServiceSettings, ServiceSpec, TaskTemplate};
 
-pub use self::fields::Effect;
-use self::fields::Fields;
-use crate::client::{SpecNames, StackChange, StackDeployed, StackRevisionDetail};
+pub use self::fields::TaskImpact;
+use self::fields::SpecFields;
+use crate::client::{SpecNames, StackChange, DeployResult, StackRevisionDetail};
 use crate::render::inspect;
-use crate::render::table::since;
+use crate::render::table::time_ago;
 
 /// The change to one object of a stack.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Change {
+pub struct PlannedChange {
     /// `service`, `network`, `secret` or `config`.
     pub kind: String,
     /// Full name of the object.
     pub name: String,
     /// Overall outcome for the object.
-    pub what: What,
+    pub change_kind: ChangeKind,
     /// The fields that differ.
     pub fields: Vec<FieldChange>,
     /// Remarks for the operator, such as reverted drift or predicted placement.
@@ -38,7 +38,7 @@ pub struct Change {
 
 /// The overall outcome for an object in a plan.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum What {
+pub enum ChangeKind {
     /// The object is created.
     Created,
     /// The object changes without affecting any task.
@@ -63,13 +63,13 @@ pub struct FieldChange {
     /// New value. `None` if the field becomes unset.
     pub after: Option<String>,
     /// Effect on the service's tasks.
-    pub effect: Effect,
+    pub effect: TaskImpact,
 }
 
-impl What {
+impl ChangeKind {
     /// Returns the label used in plan output.
     #[must_use]
-    pub const fn word(self) -> &'static str {
+    pub const fn as_str(self) -> &'static str {
         match self {
             Self::Created => "created",
             Self::InPlace => "changed in place",
@@ -86,35 +86,35 @@ const RELABELLED: &str = "relabelled";
 
 /// Builds a plan from the managers' response to a deployment or dry run.
 #[must_use]
-pub fn of(deployed: &StackDeployed) -> Vec<Change> {
+pub fn from_deployment(deployed: &DeployResult) -> Vec<PlannedChange> {
     let change = |change: &StackChange| {
         let (before, after) = (change.before.as_ref(), change.after.as_ref());
-        let what = match change.what.as_str() {
-            "created" => What::Created,
-            "removed" => What::Removed,
-            "unchanged" => What::Unchanged,
-            RELABELLED => What::InPlace,
-            _ if change.kind != "service" => What::NewVersion,
-            _ if change.rolls => What::Rolled,
-            _ => What::InPlace,
+        let change_kind = match change.action.as_str() {
+            "created" => ChangeKind::Created,
+            "removed" => ChangeKind::Removed,
+            "unchanged" => ChangeKind::Unchanged,
+            RELABELLED => ChangeKind::InPlace,
+            _ if change.kind != "service" => ChangeKind::NewVersion,
+            _ if change.replaces_tasks => ChangeKind::Rolled,
+            _ => ChangeKind::InPlace,
         };
-        let mut fields = between((before, after), (&deployed.names, &deployed.names));
-        if change.what == RELABELLED {
+        let mut fields = diff_specs((before, after), (&deployed.names, &deployed.names));
+        if change.action == RELABELLED {
             fields.push(FieldChange {
                 field: "labels".to_owned(),
                 before: None,
                 after: None,
-                effect: Effect::InPlace,
+                effect: TaskImpact::InPlace,
             });
         }
         let mut notes = notes(change);
-        if what == What::Rolled && fields.iter().all(|field| field.effect == Effect::InPlace) {
+        if change_kind == ChangeKind::Rolled && fields.iter().all(|field| field.effect == TaskImpact::InPlace) {
             notes.insert(0, "its paused update goes on".to_owned());
         }
-        Change {
+        PlannedChange {
             kind: change.kind.clone(),
             name: change.name.clone(),
-            what,
+            change_kind,
             fields,
             notes,
         }
@@ -128,14 +128,14 @@ fn notes(change: &StackChange) -> Vec<String> {
         notes.push(format!(
             "{} changed its content {} ({}): that is set back",
             inspect::actor(&cause.actor),
-            since(*at),
+            time_ago(*at),
             cause.action
         ));
     }
-    for (setting, (writer, at)) in &change.set_back {
+    for (setting, (writer, at)) in &change.reset_settings {
         notes.push(format!(
             "{writer} changed {setting} {}: that is set to what the file says",
-            since(*at)
+            time_ago(*at)
         ));
     }
     if let Some(writer) = &change.scaled_by {
@@ -146,28 +146,28 @@ fn notes(change: &StackChange) -> Vec<String> {
     if let Some((before, after)) = &change.digests {
         notes.push(format!("image {before} → {after}"));
     }
-    if !change.places.is_empty() {
-        let places = change.places.iter().map(|(node, tasks)| match tasks {
+    if !change.placements.is_empty() {
+        let placements = change.placements.iter().map(|(node, tasks)| match tasks {
             1 => node.clone(),
             tasks => format!("{node} ({tasks})"),
         });
         notes.push(format!(
             "its tasks would be on {}",
-            places.collect::<Vec<_>>().join(", ")
+            placements.collect::<Vec<_>>().join(", ")
         ));
     }
     notes.extend(
         change
-            .waits
+            .pending_reasons
             .iter()
-            .map(|why| format!("DOES NOT FIT, tasks would wait: {why}")),
+            .map(|reason| format!("DOES NOT FIT, tasks would wait: {reason}")),
     );
     notes
 }
 
 /// Builds the plan that turns one stack revision into another.
 #[must_use]
-pub fn between_revisions(from: &StackRevisionDetail, to: &StackRevisionDetail) -> Vec<Change> {
+pub fn between_revisions(from: &StackRevisionDetail, to: &StackRevisionDetail) -> Vec<PlannedChange> {
     let by_name = |detail: &StackRevisionDetail| -> BTreeMap<String, ServiceSpec> {
         let services = detail.services.iter();
         services
@@ -175,34 +175,34 @@ pub fn between_revisions(from: &StackRevisionDetail, to: &StackRevisionDetail) -
             .collect()
     };
     let (before, after) = (by_name(from), by_name(to));
-    let lost: BTreeSet<&String> = from.lost.iter().chain(&to.lost).collect();
+    let pruned: BTreeSet<&String> = from.pruned_services.iter().chain(&to.pruned_services).collect();
     let names: BTreeSet<&String> = before
         .keys()
         .chain(after.keys())
-        .chain(lost.iter().copied())
+        .chain(pruned.iter().copied())
         .collect();
     let change = |name: &String| {
         let (old, new) = (before.get(name), after.get(name));
         let mut notes = Vec::new();
         let mut fields = Vec::new();
-        if lost.contains(name) {
+        if pruned.contains(name) {
             notes.push("what it was made of is not kept any more".to_owned());
         } else {
-            fields = between((old, new), (&from.names, &to.names));
+            fields = diff_specs((old, new), (&from.names, &to.names));
         }
-        let rolls = fields.iter().any(|field| field.effect != Effect::InPlace);
-        let is_in = |detail: &StackRevisionDetail, found: bool| found || detail.lost.contains(name);
-        let what = match (is_in(from, old.is_some()), is_in(to, new.is_some())) {
-            (false, _) => What::Created,
-            (true, false) => What::Removed,
-            (true, true) if rolls || lost.contains(name) => What::Rolled,
-            (true, true) if fields.is_empty() => What::Unchanged,
-            (true, true) => What::InPlace,
+        let replaces_tasks = fields.iter().any(|field| field.effect != TaskImpact::InPlace);
+        let is_in = |detail: &StackRevisionDetail, changes: bool| changes || detail.pruned_services.contains(name);
+        let change_kind = match (is_in(from, old.is_some()), is_in(to, new.is_some())) {
+            (false, _) => ChangeKind::Created,
+            (true, false) => ChangeKind::Removed,
+            (true, true) if replaces_tasks || pruned.contains(name) => ChangeKind::Rolled,
+            (true, true) if fields.is_empty() => ChangeKind::Unchanged,
+            (true, true) => ChangeKind::InPlace,
         };
-        Change {
+        PlannedChange {
             kind: "service".to_owned(),
             name: name.clone(),
-            what,
+            change_kind,
             fields,
             notes,
         }
@@ -212,54 +212,54 @@ pub fn between_revisions(from: &StackRevisionDetail, to: &StackRevisionDetail) -
 
 /// Returns the differing fields, sorted by name. For a new service, these are its non-default fields. For a
 /// removed service, there are none.
-fn between(
+fn diff_specs(
     (before, after): (Option<&ServiceSpec>, Option<&ServiceSpec>),
     (names_before, names_after): (&SpecNames, &SpecNames),
 ) -> Vec<FieldChange> {
     let Some(after) = after else {
         return Vec::new();
     };
-    let plain = ServiceSpec {
+    let default_spec = ServiceSpec {
         name: after.name.clone(),
         settings: ServiceSettings::default(),
         template: TaskTemplate::default(),
     };
-    let old = Fields::of(before.unwrap_or(&plain), names_before).found;
-    let new = Fields::of(after, names_after).found;
+    let old = SpecFields::from_spec(before.unwrap_or(&default_spec), names_before).values;
+    let new = SpecFields::from_spec(after, names_after).values;
     let keys: BTreeSet<_> = old.keys().chain(new.keys()).collect();
-    let mut found = Vec::new();
+    let mut changes = Vec::new();
     for key in keys {
-        let (was, is) = (old.get(key), new.get(key));
+        let (old_value, new_value) = (old.get(key), new.get(key));
         // Skip equal fields, and default values that a new service does not have.
-        if was == is || (before.is_none() && is.is_none()) {
+        if old_value == new_value || (before.is_none() && new_value.is_none()) {
             continue;
         }
-        let effect = is.or(was).map_or(Effect::InPlace, |(_, effect)| *effect);
-        let text = |value: Option<&(String, Effect)>| value.map(|(text, _)| text.clone());
-        found.push(FieldChange {
+        let effect = new_value.or(old_value).map_or(TaskImpact::InPlace, |(_, effect)| *effect);
+        let text = |value: Option<&(String, TaskImpact)>| value.map(|(text, _)| text.clone());
+        changes.push(FieldChange {
             field: key.0.clone(),
-            before: before.and(text(was)),
-            after: text(is),
+            before: before.and(text(old_value)),
+            after: text(new_value),
             effect,
         });
     }
     if let Some(before) = before {
-        found.extend(reordered(before, after, &found));
+        changes.extend(order_change(before, after, &changes));
     }
-    found
+    changes
 }
 
 /// Returns a synthetic `order` change if the task templates differ but no field explains why, for example
 /// after a list was reordered.
-fn reordered(before: &ServiceSpec, after: &ServiceSpec, found: &[FieldChange]) -> Option<FieldChange> {
-    let rolls = found.iter().any(|field| field.effect != Effect::InPlace);
-    (before.template != after.template && !rolls).then(|| FieldChange {
+fn order_change(before: &ServiceSpec, after: &ServiceSpec, changes: &[FieldChange]) -> Option<FieldChange> {
+    let replaces_tasks = changes.iter().any(|field| field.effect != TaskImpact::InPlace);
+    (before.template != after.template && !replaces_tasks).then(|| FieldChange {
         field: "order".to_owned(),
         before: None,
         after: Some(
             "entries of a list stand in another order, or the same name means another thing".to_owned(),
         ),
-        effect: Effect::Rolls,
+        effect: TaskImpact::ReplacesAll,
     })
 }
 

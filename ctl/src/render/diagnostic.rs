@@ -6,19 +6,19 @@ use annotate_snippets::{AnnotationKind, Group, Level as Heading, Renderer, Snipp
 use serde::Serialize;
 
 use super::escape;
-use crate::compose::finding::{Finding, Findings, Level};
-use crate::compose::source::{Place, Sources};
+use crate::compose::finding::{Finding, Findings, Severity};
+use crate::compose::source::{SourceSpan, Sources};
 
 /// Maximum length of a displayed source line. Longer lines are cropped around the span.
 const MAX_LINE: usize = 200;
 /// Minimum number of warnings about the same key that are collapsed into a group.
-const GROUP_MIN: usize = 3;
+const MIN_GROUP_SIZE: usize = 3;
 /// Maximum number of warnings that a group lists after its first.
-const LISTED_MAX: usize = 10;
+const MAX_LISTED: usize = 10;
 
 /// Whether diagnostics use colour.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Style {
+pub enum ColorMode {
     /// ANSI colours, for a terminal.
     Colour,
     /// No colours, for a file or a pipe.
@@ -28,19 +28,19 @@ pub enum Style {
 /// Renders all findings in order, followed by the totals. In a group of similar warnings, only the first
 /// shows its source line.
 #[must_use]
-pub fn text(sources: &Sources, findings: &Findings, style: Style) -> String {
+pub fn text(sources: &Sources, findings: &Findings, style: ColorMode) -> String {
     let mut out = String::new();
     for group in groups(findings) {
-        out.push_str(&one(sources, group[0], style));
-        out.push_str(&others(sources, &group));
+        out.push_str(&render_finding(sources, group[0], style));
+        out.push_str(&render_group_rest(sources, &group));
         out.push_str("\n\n");
     }
-    let count = |level: Level| match findings.count(level) {
+    let count = |level: Severity| match findings.count(level) {
         1 => format!("1 {}", level.as_str()),
         number => format!("{number} {}s", level.as_str()),
     };
     if !findings.sorted().is_empty() {
-        out.push_str(&format!("{}, {}\n", count(Level::Error), count(Level::Warning)));
+        out.push_str(&format!("{}, {}\n", count(Severity::Error), count(Severity::Warning)));
     }
     if findings.dropped() > 0 {
         out.push_str(&format!("{} more are not shown\n", findings.dropped()));
@@ -49,7 +49,7 @@ pub fn text(sources: &Sources, findings: &Findings, style: Style) -> String {
 }
 
 /// Returns a finding's key without names and indexes, such as `services.*.ports`.
-fn kind(finding: &Finding) -> String {
+fn group_key(finding: &Finding) -> String {
     let mut parts: Vec<&str> = finding.key.split(['.', '[']).take(3).collect();
     if let Some(name) = parts.get_mut(1) {
         *name = "*";
@@ -63,12 +63,12 @@ fn groups(findings: &Findings) -> Vec<Vec<&Finding>> {
     for finding in findings
         .sorted()
         .into_iter()
-        .filter(|finding| finding.level == Level::Warning)
+        .filter(|finding| finding.level == Severity::Warning)
     {
-        kinds.entry(kind(finding)).or_default().push(finding);
+        kinds.entry(group_key(finding)).or_default().push(finding);
     }
-    let group = |finding| match kinds.get(&kind(finding)) {
-        Some(group) if finding.level == Level::Warning && group.len() >= GROUP_MIN => {
+    let group = |finding| match kinds.get(&group_key(finding)) {
+        Some(group) if finding.level == Severity::Warning && group.len() >= MIN_GROUP_SIZE => {
             std::ptr::eq(group[0], finding).then(|| group.clone())
         }
         _ => Some(vec![finding]),
@@ -77,18 +77,18 @@ fn groups(findings: &Findings) -> Vec<Vec<&Finding>> {
 }
 
 /// Renders one line for each finding of a group after the first.
-fn others(sources: &Sources, group: &[&Finding]) -> String {
+fn render_group_rest(sources: &Sources, group: &[&Finding]) -> String {
     let mut out = String::new();
-    for finding in group.iter().skip(1).take(LISTED_MAX) {
-        let place = finding
-            .place
-            .map_or_else(|| finding.key.clone(), |place| sources.show(place));
+    for finding in group.iter().skip(1).take(MAX_LISTED) {
+        let span = finding
+            .span
+            .map_or_else(|| finding.key.clone(), |span| sources.location(span));
         out.push_str(&format!(
             "\n  also {}",
-            escape::line(&format!("{place}: {}", finding.message))
+            escape::line(&format!("{span}: {}", finding.message))
         ));
     }
-    if let Some(more @ 1..) = group.len().checked_sub(LISTED_MAX + 1) {
+    if let Some(more @ 1..) = group.len().checked_sub(MAX_LISTED + 1) {
         out.push_str(&format!(
             "\n  and {more} more of this kind; `shoal stack check --format json` lists them"
         ));
@@ -98,10 +98,10 @@ fn others(sources: &Sources, group: &[&Finding]) -> String {
 
 /// Renders one finding with its source lines.
 #[must_use]
-pub fn one(sources: &Sources, finding: &Finding, style: Style) -> String {
+pub fn render_finding(sources: &Sources, finding: &Finding, style: ColorMode) -> String {
     let heading = match finding.level {
-        Level::Error => Heading::ERROR,
-        Level::Warning => Heading::WARNING,
+        Severity::Error => Heading::ERROR,
+        Severity::Warning => Heading::WARNING,
     };
     let title = if finding.key.is_empty() || finding.key == finding.message {
         finding.message.clone()
@@ -109,18 +109,18 @@ pub fn one(sources: &Sources, finding: &Finding, style: Style) -> String {
         format!("{}: {}", finding.key, finding.message)
     };
     let renderer = match style {
-        Style::Colour => Renderer::styled(),
-        Style::Plain => Renderer::plain(),
+        ColorMode::Colour => Renderer::styled(),
+        ColorMode::Plain => Renderer::plain(),
     };
-    let Some(place) = finding.place else {
+    let Some(span) = finding.span else {
         return renderer.render(&[Group::with_title(heading.primary_title(title))]);
     };
     let mut group =
         heading
             .primary_title(title)
-            .element(snippet(sources, place, AnnotationKind::Primary, ""));
-    for (place, what) in &finding.related {
-        group = group.element(snippet(sources, *place, AnnotationKind::Context, what));
+            .element(snippet(sources, span, AnnotationKind::Primary, ""));
+    for (span, label) in &finding.related {
+        group = group.element(snippet(sources, *span, AnnotationKind::Context, label));
     }
     renderer.render(&[group])
 }
@@ -128,39 +128,39 @@ pub fn one(sources: &Sources, finding: &Finding, style: Style) -> String {
 /// Builds the snippet for a span, cropping a long line around it.
 fn snippet<'a>(
     sources: &'a Sources,
-    place: Place,
-    kind: AnnotationKind,
+    span: SourceSpan,
+    annotation_kind: AnnotationKind,
     label: &'a str,
 ) -> Snippet<'a, annotate_snippets::Annotation<'a>> {
-    let line = sources.line(place);
-    let start = byte_of(&line, place.column - 1);
-    let end = byte_of(&line, place.column - 1 + place.width).max(start);
+    let line = sources.line(span);
+    let start = byte_offset(&line, span.column - 1);
+    let end = byte_offset(&line, span.column - 1 + span.width).max(start);
     // Choose a window of at most `MAX_LINE` characters that contains the start of the span.
     let from = if line.len() > MAX_LINE {
-        byte_of(&line, (place.column - 1).saturating_sub(MAX_LINE / 2))
+        byte_offset(&line, (span.column - 1).saturating_sub(MAX_LINE / 2))
     } else {
         0
     };
     let window = &line[from..];
-    let window = &window[..byte_of(window, MAX_LINE)];
-    let span = (start - from).min(window.len())..(end - from).min(window.len());
-    let annotation = kind.span(span);
+    let window = &window[..byte_offset(window, MAX_LINE)];
+    let range = (start - from).min(window.len())..(end - from).min(window.len());
+    let annotation = annotation_kind.span(range);
     let annotation = if label.is_empty() {
         annotation
     } else {
         annotation.label(label)
     };
     Snippet::source(window.to_owned())
-        .line_start(place.line)
-        .path(sources.get(place.file).name.as_str())
+        .line_start(span.line)
+        .path(sources.get(span.file).name.as_str())
         .annotation(annotation)
 }
 
 /// Converts a character index to a byte offset, clamped to the end of the line.
-fn byte_of(line: &str, character: usize) -> usize {
+fn byte_offset(line: &str, character: usize) -> usize {
     line.char_indices()
         .nth(character)
-        .map_or(line.len(), |(at, _)| at)
+        .map_or(line.len(), |(offset, _)| offset)
 }
 
 /// The JSON form of a finding.
@@ -183,15 +183,15 @@ pub struct JsonFinding<'a> {
 /// Converts all findings to their JSON form, in the same order as the text output.
 #[must_use]
 pub fn json<'a>(sources: &'a Sources, findings: &'a Findings) -> Vec<JsonFinding<'a>> {
-    let one = |finding: &'a Finding| JsonFinding {
+    let convert = |finding: &'a Finding| JsonFinding {
         level: finding.level.as_str(),
         key: &finding.key,
         message: &finding.message,
-        file: finding.place.map(|place| sources.get(place.file).name.as_str()),
-        line: finding.place.map(|place| place.line),
-        column: finding.place.map(|place| place.column),
+        file: finding.span.map(|span| sources.get(span.file).name.as_str()),
+        line: finding.span.map(|span| span.line),
+        column: finding.span.map(|span| span.column),
     };
-    findings.sorted().into_iter().map(one).collect()
+    findings.sorted().into_iter().map(convert).collect()
 }
 
 #[cfg(test)]

@@ -3,10 +3,10 @@
 use super::*;
 
 #[test]
-fn a_finding_shows_its_line_and_what_belongs_to_it() {
+fn shows_the_source_line_and_related_spans() {
     let mut sources = Sources::default();
     let file = sources.add("c.yml", "services:\n  web:\n    imäge: nginx\n    image: redis\n");
-    let place = |line, column, width| Place {
+    let span = |line, column, width| SourceSpan {
         file,
         line,
         column,
@@ -15,12 +15,12 @@ fn a_finding_shows_its_line_and_what_belongs_to_it() {
     let mut findings = Findings::default();
     findings.push(
         Finding::error("a.b", "is wrong")
-            .at(place(3, 5, 5))
-            .and(place(4, 5, 5), "see here"),
+            .at(span(3, 5, 5))
+            .with_related(span(4, 5, 5), "see here"),
     );
     findings.push(Finding::warning("", "nothing to point at"));
-    let shown = text(&sources, &findings, Style::Plain);
-    let wanted = "\
+    let output = text(&sources, &findings, ColorMode::Plain);
+    let expected = "\
 warning: nothing to point at
 
 error: a.b: is wrong
@@ -36,55 +36,55 @@ error: a.b: is wrong
 
 1 error, 1 warning
 ";
-    assert_eq!(shown, wanted);
+    assert_eq!(output, expected);
 }
 
 #[test]
 fn values_of_environment_files_are_never_shown() {
     let mut sources = Sources::default();
     let lines = "DB_PASSWORD=abc$xyz\n-----BEGIN KEY-----\nab+cd==\nexport A=\"b\nsecret\" x\nB=geheim${1\n";
-    let file = sources.add_variables(".env", lines);
+    let file = sources.add_env_file(".env", lines);
     let mut findings = Findings::default();
     crate::compose::dotenv::parse(&sources, file, &|_| None, &mut findings);
-    let shown = text(&sources, &findings, Style::Plain);
-    assert!(findings.sorted().len() >= 5, "{shown}");
+    let output = text(&sources, &findings, ColorMode::Plain);
+    assert!(findings.sorted().len() >= 5, "{output}");
     for value in ["abc", "BEGIN", "cd", "secret", "geheim", "{1"] {
-        assert!(!shown.contains(value), "{shown}");
+        assert!(!output.contains(value), "{output}");
     }
-    assert!(shown.contains("1 | DB_PASSWORD=…\n"), "{shown}");
+    assert!(output.contains("1 | DB_PASSWORD=…\n"), "{output}");
 }
 
 #[test]
-fn long_lines_are_cut_around_the_place() {
+fn crops_long_lines_around_the_span() {
     let mut sources = Sources::default();
     let file = sources.add(
         "c.yml",
         format!("a: [{}x{}]", "é, ".repeat(400), ", b".repeat(400)),
     );
     let mut findings = Findings::default();
-    findings.push(Finding::error("a", "wrong").at(Place {
+    findings.push(Finding::error("a", "wrong").at(SourceSpan {
         file,
         line: 1,
         column: 1205,
         width: 1,
     }));
-    findings.push(Finding::error("a", "past the end").at(Place {
+    findings.push(Finding::error("a", "past the end").at(SourceSpan {
         file,
         line: 9,
         column: 99_999,
         width: 9,
     }));
-    let shown = text(&sources, &findings, Style::Plain);
-    assert!(shown.lines().all(|line| line.chars().count() < 250), "{shown}");
-    assert!(shown.contains(" x, b"), "{shown}");
+    let output = text(&sources, &findings, ColorMode::Plain);
+    assert!(output.lines().all(|line| line.chars().count() < 250), "{output}");
+    assert!(output.contains(" x, b"), "{output}");
 }
 
 #[test]
-fn machines_get_the_same_in_the_same_order() {
+fn json_includes_level_and_location() {
     let mut sources = Sources::default();
     let file = sources.add("c.yml", "a: 1\n");
     let mut findings = Findings::default();
-    findings.push(Finding::error("a", "wrong").at(Place {
+    findings.push(Finding::error("a", "wrong").at(SourceSpan {
         file,
         line: 1,
         column: 4,
@@ -98,17 +98,17 @@ fn machines_get_the_same_in_the_same_order() {
 }
 
 #[test]
-fn any_number_of_warnings_is_grouped_and_refuses_nothing() {
+fn many_warnings_are_grouped_and_do_not_block_deploy() {
     let mut findings = Findings::default();
     for index in 0..600 {
         findings.push(Finding::warning(format!("services.s{index}.ports[0]"), "is odd"));
     }
     assert!(findings.can_deploy());
     findings.push(Finding::error("services.z.image", "is missing"));
-    let shown = text(&Sources::default(), &findings, Style::Plain);
-    assert!(!findings.can_deploy() && shown.contains("is missing"), "{shown}");
+    let output = text(&Sources::default(), &findings, ColorMode::Plain);
+    assert!(!findings.can_deploy() && output.contains("is missing"), "{output}");
     assert!(
-        shown.contains("and 489 more of this kind") && shown.lines().count() < 20,
-        "{shown}"
+        output.contains("and 489 more of this kind") && output.lines().count() < 20,
+        "{output}"
     );
 }

@@ -7,10 +7,10 @@ use clap::error::ErrorKind;
 use clap::{Arg, Command};
 use serde_json::Value;
 
-use super::output::Item;
+use super::output::ListItem;
 use super::table::Table;
-use super::template::Template;
-use shoal_proto::nearest::hint;
+use super::template::FormatTemplate;
+use shoal_proto::nearest::did_you_mean;
 
 /// Output format of a list command.
 #[derive(Debug, Clone)]
@@ -20,25 +20,25 @@ pub enum ListFormat {
     /// One JSON object per line.
     Json,
     /// One line per row, rendered by the template.
-    Rows(Template),
+    Rows(FormatTemplate),
     /// A table with columns defined by the template and headers derived from its field names.
-    Columns(Template),
+    Columns(FormatTemplate),
 }
 
 /// Output format of an inspect command.
 #[derive(Debug, Clone)]
-pub enum OneFormat {
+pub enum InspectFormat {
     /// One line of JSON.
     Json,
     /// One line rendered by the template.
-    Template(Template),
+    Template(FormatTemplate),
 }
 
 /// clap value parser for [`ListFormat`]. Also provides the keywords for shell completion.
 #[derive(Debug, Clone, Copy)]
-pub struct ReadsListFormat;
+pub struct ListFormatParser;
 
-impl TypedValueParser for ReadsListFormat {
+impl TypedValueParser for ListFormatParser {
     type Value = ListFormat;
 
     fn parse_ref(
@@ -48,9 +48,9 @@ impl TypedValueParser for ReadsListFormat {
         value: &OsStr,
     ) -> Result<ListFormat, clap::Error> {
         let text = value.to_string_lossy();
-        list_format(&text).map_err(|words| {
-            let words = format!("--format {text:?}: {words}\n");
-            clap::Error::raw(ErrorKind::InvalidValue, words).with_cmd(command)
+        parse_list_format(&text).map_err(|message| {
+            let message = format!("--format {text:?}: {message}\n");
+            clap::Error::raw(ErrorKind::InvalidValue, message).with_cmd(command)
         })
     }
 
@@ -59,7 +59,7 @@ impl TypedValueParser for ReadsListFormat {
     }
 }
 
-fn list_format(text: &str) -> Result<ListFormat, String> {
+fn parse_list_format(text: &str) -> Result<ListFormat, String> {
     match text {
         "table" => Ok(ListFormat::Table),
         "json" => Ok(ListFormat::Json),
@@ -70,25 +70,25 @@ fn list_format(text: &str) -> Result<ListFormat, String> {
     }
 }
 
-/// Parses a [`OneFormat`].
-pub fn one_format(text: &str) -> Result<OneFormat, String> {
+/// Parses a [`InspectFormat`].
+pub fn parse_inspect_format(text: &str) -> Result<InspectFormat, String> {
     match text {
-        "json" => Ok(OneFormat::Json),
-        _ => template(text).map(OneFormat::Template),
+        "json" => Ok(InspectFormat::Json),
+        _ => template(text).map(InspectFormat::Template),
     }
 }
 
-fn template(text: &str) -> Result<Template, String> {
+fn template(text: &str) -> Result<FormatTemplate, String> {
     if !text.contains("{{") {
-        let near = hint(text, ["json", "table"].into_iter());
+        let suggestion = did_you_mean(text, ["json", "table"].into_iter());
         return Err(format!(
-            "neither table, nor json, nor a template such as '{{{{.Name}}}}'{near}"
+            "neither table, nor json, nor a template such as '{{{{.Name}}}}'{suggestion}"
         ));
     }
-    Template::parse(text)
+    FormatTemplate::parse(text)
 }
 
-impl OneFormat {
+impl InspectFormat {
     /// Formats one object, with a trailing newline.
     ///
     /// # Errors
@@ -103,43 +103,43 @@ impl OneFormat {
 }
 
 /// Renders a table from a template with tab-separated columns.
-pub(super) fn columns(template: &Template, items: &[Item]) -> anyhow::Result<String> {
+pub(super) fn columns(template: &FormatTemplate, items: &[ListItem]) -> anyhow::Result<String> {
     let Some(first) = items.first() else {
         return Ok(String::new());
     };
-    let head = template
-        .render(&names(&first.data))
+    let header = template
+        .render(&header_values(&first.data))
         .or_else(|_| template.render(&first.data))?;
-    let head: Vec<&str> = head.split('\t').collect();
-    let mut table = Table::new(&head);
+    let header: Vec<&str> = header.split('\t').collect();
+    let mut table = Table::new(&header);
     for item in items {
         let line = template.render(&item.data)?;
         let mut cells: Vec<String> = line.split('\t').map(str::to_owned).collect();
-        cells.resize(head.len(), String::new());
+        cells.resize(header.len(), String::new());
         table.row(cells);
     }
     Ok(table.render())
 }
 
 /// Replaces each field's value with its column header, such as `CURRENT STATE` for `CurrentState`.
-fn names(data: &Value) -> Value {
+fn header_values(data: &Value) -> Value {
     let Value::Object(fields) = data else {
         return data.clone();
     };
-    let told = fields
+    let headers = fields
         .keys()
         .map(|name| (name.clone(), Value::from(heading(name))));
-    Value::Object(told.collect())
+    Value::Object(headers.collect())
 }
 
 fn heading(name: &str) -> String {
     let mut out = String::new();
-    let mut was_small = false;
+    let mut was_lowercase = false;
     for letter in name.chars() {
-        if letter.is_uppercase() && was_small {
+        if letter.is_uppercase() && was_lowercase {
             out.push(' ');
         }
-        was_small = letter.is_lowercase();
+        was_lowercase = letter.is_lowercase();
         out.extend(letter.to_uppercase());
     }
     out
@@ -149,11 +149,11 @@ fn heading(name: &str) -> String {
 mod tests {
     use serde_json::json;
 
-    use super::{ListFormat, columns, heading, list_format, one_format};
-    use crate::render::output::Item;
+    use super::{ListFormat, columns, heading, parse_list_format, parse_inspect_format};
+    use crate::render::output::ListItem;
 
-    fn items() -> Vec<Item> {
-        let item = |id: &str, state: &str| Item {
+    fn items() -> Vec<ListItem> {
+        let item = |id: &str, state: &str| ListItem {
             id: id.to_owned(),
             cells: Vec::new(),
             data: json!({"ID": id, "CurrentState": state}),
@@ -162,8 +162,8 @@ mod tests {
     }
 
     #[test]
-    fn a_table_of_a_template_has_a_head_of_its_fields() {
-        let Ok(ListFormat::Columns(template)) = list_format("table {{.ID}}\\t{{upper .CurrentState}}") else {
+    fn table_template_derives_headers_from_fields() {
+        let Ok(ListFormat::Columns(template)) = parse_list_format("table {{.ID}}\\t{{upper .CurrentState}}") else {
             panic!("it is a table");
         };
         assert_eq!(
@@ -175,12 +175,12 @@ mod tests {
     }
 
     #[test]
-    fn a_word_that_is_no_format_is_answered_with_the_right_one() {
-        let told = list_format("jsno").unwrap_err();
-        assert!(told.contains("did you mean json?"), "{told}");
-        assert!(one_format("{{.ID").unwrap_err().starts_with("line 1"));
+    fn unknown_format_suggests_a_correction() {
+        let error = parse_list_format("jsno").unwrap_err();
+        assert!(error.contains("did you mean json?"), "{error}");
+        assert!(parse_inspect_format("{{.ID").unwrap_err().starts_with("line 1"));
         assert_eq!(
-            one_format("json").unwrap().line(&json!({"ID": 1})).unwrap(),
+            parse_inspect_format("json").unwrap().line(&json!({"ID": 1})).unwrap(),
             "{\"ID\":1}\n"
         );
     }

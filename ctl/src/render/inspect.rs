@@ -11,19 +11,19 @@ use shoal_proto::health::Health;
 use shoal_proto::id::NetworkId;
 use shoal_proto::node::NodeState;
 use shoal_proto::object::{Actor, Meta};
-use shoal_proto::service::{DRAIN_MS, EndpointMode, Mode, ServiceSettings, ServiceSpec};
-use shoal_proto::stack::OnFailure;
-use shoal_proto::update::{Direction, FailureAction, Rollout, RolloutState, UpdateOrder, UpdatePolicy};
+use shoal_proto::service::{DEFAULT_DRAIN_MS, EndpointMode, SchedulingMode, ServiceSettings, ServiceSpec};
+use shoal_proto::stack::StackFailureAction;
+use shoal_proto::update::{RolloutDirection, FailureAction, Rollout, RolloutState, UpdateOrder, UpdatePolicy};
 
-use crate::client::{ContentRow, Holds, NetworkRow, NodeRow, ServiceDetail, StackRevisionDetail};
-use crate::content_template::DRIVER;
+use crate::client::{ContentRow, ContentReference, NetworkRow, NodeRow, ServiceDetail, StackRevisionDetail};
+use crate::content_template::TEMPLATE_DRIVER;
 use crate::render::inspect_template as template;
-pub(crate) use crate::render::inspect_template::{NS, things};
+pub(crate) use crate::render::inspect_template::{NANOS_PER_MS, generic_resources};
 
 /// Formats objects as a pretty-printed JSON array, as Docker does.
 #[must_use]
-pub fn print(found: Vec<Value>) -> String {
-    let text = serde_json::to_string_pretty(&Value::Array(found)).expect("JSON values always print");
+pub fn print(objects: Vec<Value>) -> String {
+    let text = serde_json::to_string_pretty(&Value::Array(objects)).expect("JSON values always print");
     format!("{text}\n")
 }
 
@@ -52,7 +52,7 @@ pub fn health(health: &Health) -> Value {
     json!({"State": health.state.as_str(), "Reason": health.reason, "Since": time(health.since)})
 }
 
-fn head(id: String, meta: &Meta) -> Value {
+fn common_fields(id: String, meta: &Meta) -> Value {
     json!({
         "ID": id,
         "Version": {"Index": meta.version},
@@ -62,7 +62,7 @@ fn head(id: String, meta: &Meta) -> Value {
     })
 }
 
-fn with(mut base: Value, more: Value) -> Value {
+fn merge(mut base: Value, more: Value) -> Value {
     if let (Value::Object(base), Value::Object(more)) = (&mut base, more) {
         base.extend(more);
     }
@@ -84,11 +84,11 @@ pub fn service(detail: &ServiceDetail) -> Value {
     let service = &detail.row.service;
     let settings = &service.settings;
     let virtual_ip = |(network, address): &(NetworkId, Ipv4Addr)| {
-        let mut told = json!({"NetworkID": network.to_string(), "Addr": address.to_string()});
+        let mut entry = json!({"NetworkID": network.to_string(), "Addr": address.to_string()});
         if let Some(ipv6) = detail.row.ipv6_addresses.get(&network.to_string()) {
-            told["IPv6Addr"] = json!(ipv6);
+            entry["IPv6Addr"] = json!(ipv6);
         }
-        told
+        entry
     };
     let virtual_ips: Vec<Value> = service.addresses.iter().map(virtual_ip).collect();
     let spec = json!({
@@ -99,12 +99,12 @@ pub fn service(detail: &ServiceDetail) -> Value {
         "UpdateConfig": policy(&settings.update),
         "RollbackConfig": policy(&settings.rollback),
         "MinAvailable": settings.min_available,
-        "Drain": settings.drain_ms.unwrap_or(DRAIN_MS) * NS,
+        "Drain": settings.drain_ms.unwrap_or(DEFAULT_DRAIN_MS) * NANOS_PER_MS,
         "DependsOn": settings.depends_on.iter().map(dependency).collect::<Vec<_>>(),
         "EndpointSpec": {"Mode": endpoint(settings), "Ports": template::ports(&detail.revision.template, settings)},
     });
-    with(
-        head(service.id.to_string(), &service.meta),
+    merge(
+        common_fields(service.id.to_string(), &service.meta),
         json!({
             "Spec": spec,
             "PreviousSpec": detail.previous.as_ref().map(|p| json!({"TaskTemplate": template::task(&p.template, settings)})),
@@ -140,22 +140,22 @@ pub fn stack(detail: &StackRevisionDetail) -> Value {
         "ID": detail.id,
         "Name": detail.name,
         "Revision": revision.number,
-        "Newest": detail.newest,
+        "Newest": detail.latest,
         "CreatedAt": time(revision.created_at),
-        "By": revision.by,
+        "By": revision.deployed_by,
         "Restores": revision.restores,
         "OnFailure": match revision.on_failure {
-            OnFailure::Pause => "pause",
-            OnFailure::Rollback => "rollback",
+            StackFailureAction::Pause => "pause",
+            StackFailureAction::Rollback => "rollback",
         },
         "Outcome": revision.outcome.as_ref().map(|outcome| json!({
             "State": outcome.state.to_string(),
             "Since": time(outcome.since),
             "Service": outcome.failure.as_ref().map(|(service, _)| service),
-            "Reason": outcome.failure.as_ref().map(|(_, why)| why.to_string()),
+            "Reason": outcome.failure.as_ref().map(|(_, reason)| reason.to_string()),
         })),
         "Services": detail.services.iter().map(spec).collect::<Vec<_>>(),
-        "Lost": detail.lost,
+        "Lost": detail.pruned_services,
         "Networks": detail.names.networks,
         "ContentVersions": detail.names.versions,
     })
@@ -168,17 +168,17 @@ fn endpoint(settings: &ServiceSettings) -> &'static str {
     }
 }
 
-fn mode(mode: &Mode) -> Value {
+fn mode(mode: &SchedulingMode) -> Value {
     match mode {
-        Mode::Replicated { replicas } => json!({"Replicated": {"Replicas": replicas}}),
-        Mode::Global => json!({"Global": {}}),
-        Mode::ReplicatedJob {
+        SchedulingMode::Replicated { replicas } => json!({"Replicated": {"Replicas": replicas}}),
+        SchedulingMode::Global => json!({"Global": {}}),
+        SchedulingMode::ReplicatedJob {
             max_concurrent,
             total_completions,
         } => {
             json!({"ReplicatedJob": {"MaxConcurrent": max_concurrent, "TotalCompletions": total_completions}})
         }
-        Mode::GlobalJob => json!({"GlobalJob": {}}),
+        SchedulingMode::GlobalJob => json!({"GlobalJob": {}}),
     }
 }
 
@@ -194,24 +194,24 @@ fn policy(policy: &UpdatePolicy) -> Value {
     };
     json!({
         "Parallelism": policy.parallelism,
-        "Delay": policy.delay_ms * NS,
+        "Delay": policy.delay_ms * NANOS_PER_MS,
         "FailureAction": action,
-        "Monitor": policy.monitor_ms * NS,
+        "Monitor": policy.monitor_ms * NANOS_PER_MS,
         "MaxFailureRatio": f64::from(policy.max_failure_ratio_ppm) / 1e6,
         "Order": order,
-        "ProgressDeadline": policy.progress_deadline_ms * NS,
+        "ProgressDeadline": policy.progress_deadline_ms * NANOS_PER_MS,
         "PauseAfter": policy.pause_after.as_str(),
     })
 }
 
 fn rollout(rollout: &Rollout) -> Value {
     let state = match (rollout.direction, rollout.state) {
-        (Direction::Update, RolloutState::Running) => "updating",
-        (Direction::Update, RolloutState::Paused) => "paused",
-        (Direction::Update, RolloutState::Completed) => "completed",
-        (Direction::Rollback, RolloutState::Running) => "rollback_started",
-        (Direction::Rollback, RolloutState::Paused) => "rollback_paused",
-        (Direction::Rollback, RolloutState::Completed) => "rollback_completed",
+        (RolloutDirection::Update, RolloutState::Running) => "updating",
+        (RolloutDirection::Update, RolloutState::Paused) => "paused",
+        (RolloutDirection::Update, RolloutState::Completed) => "completed",
+        (RolloutDirection::Rollback, RolloutState::Running) => "rollback_started",
+        (RolloutDirection::Rollback, RolloutState::Paused) => "rollback_paused",
+        (RolloutDirection::Rollback, RolloutState::Completed) => "rollback_completed",
     };
     json!({
         "State": state,
@@ -237,7 +237,7 @@ pub fn node(row: &NodeRow) -> Value {
             "Platform": {"Architecture": d.arch, "OS": d.os},
             "Resources": {
                 "NanoCPUs": d.resources.nano_cpus, "MemoryBytes": d.resources.memory_bytes, "Pids": d.resources.pids,
-                "GenericResources": d.generic.as_ref().map(things),
+                "GenericResources": d.generic.as_ref().map(generic_resources),
             },
             "Engine": {"EngineVersion": d.engine_version, "Labels": d.engine_labels, "Plugins": d.plugins, "LiveRestore": d.live_restore},
             "AgentVersion": d.agent_version,
@@ -247,8 +247,8 @@ pub fn node(row: &NodeRow) -> Value {
     let (leader, reachable) = row.manager.as_ref().map_or((false, false), |seen| (seen.leader, seen.reachable));
     json!({"Addr": planned.addr, "Leader": leader, "Reachability": if reachable { "reachable" } else { "unreachable" }})
 });
-    with(
-        head(node.id.to_string(), &node.meta),
+    merge(
+        common_fields(node.id.to_string(), &node.meta),
         json!({
             "Spec": {"Labels": node.plan.labels, "Role": node.plan.role.to_string(), "Availability": node.plan.availability.to_string(),
                 "Reserved": {"NanoCPUs": node.plan.reserved.nano_cpus, "MemoryBytes": node.plan.reserved.memory_bytes}},
@@ -267,11 +267,11 @@ pub fn node(row: &NodeRow) -> Value {
 
 fn version(row: &ContentRow, version: &ContentVersion) -> Value {
     let users = |holds| -> Vec<&str> {
-        let these = row
+        let matching = row
             .users
             .iter()
-            .filter(|user| (user.version, user.holds) == (version.number, holds));
-        these.map(|user| user.service.as_str()).collect()
+            .filter(|user| (user.version, user.reference) == (version.number, holds));
+        matching.map(|user| user.service.as_str()).collect()
     };
     json!({
         "ID": version.id.to_string(),
@@ -279,8 +279,8 @@ fn version(row: &ContentRow, version: &ContentVersion) -> Value {
         "Size": version.size_bytes,
         "CreatedAt": time(version.created_at),
         "Template": version.form.is_template(),
-        "UsedBy": users(Holds::Now),
-        "KeptFor": users(Holds::ForRollback),
+        "UsedBy": users(ContentReference::Current),
+        "KeptFor": users(ContentReference::ForRollback),
     })
 }
 
@@ -294,14 +294,14 @@ pub fn content(row: &ContentRow) -> Value {
         .last()
         .is_some_and(|newest| newest.form.is_template())
     {
-        spec["Templating"] = json!({"Name": DRIVER});
+        spec["Templating"] = json!({"Name": TEMPLATE_DRIVER});
     }
     if let Some(data) = &row.data {
         spec["Data"] = json!(data_encoding::BASE64.encode(data));
     }
-    with(
-        head(row.id.clone(), &row.meta),
-        json!({"Spec": spec, "Versions": row.versions.iter().map(|one| version(row, one)).collect::<Vec<_>>()}),
+    merge(
+        common_fields(row.id.clone(), &row.meta),
+        json!({"Spec": spec, "Versions": row.versions.iter().map(|item| version(row, item)).collect::<Vec<_>>()}),
     )
 }
 
@@ -316,19 +316,19 @@ pub fn network(row: &NetworkRow) -> Value {
         .iter()
         .map(|(node, block)| (node.to_string(), block.subnet.to_string()))
         .collect();
-    let given = network.subnet.map(|subnet| subnet.to_string());
-    let subnet = given.unwrap_or_else(|| spec.subnet.clone());
+    let allocated = network.subnet.map(|subnet| subnet.to_string());
+    let subnet = allocated.unwrap_or_else(|| spec.subnet.clone());
     let mut ipam: Vec<Value> = Vec::new();
     if !subnet.is_empty() {
         ipam.push(json!({"Subnet": subnet, "Gateway": spec.gateway}));
     }
     if let Some(subnet) = row.ipv6_subnet() {
-        let beside = |gateway| row.prefix.map(|prefix| prefix.address(gateway).to_string());
-        let gateway = spec.gateway.parse().ok().and_then(beside).unwrap_or_default();
+        let to_ipv6 = |gateway| row.prefix.map(|prefix| prefix.address(gateway).to_string());
+        let gateway = spec.gateway.parse().ok().and_then(to_ipv6).unwrap_or_default();
         ipam.push(json!({"Subnet": subnet, "Gateway": gateway}));
     }
-    with(
-        head(network.id.to_string(), &network.meta),
+    merge(
+        common_fields(network.id.to_string(), &network.meta),
         json!({
             "Name": spec.name,
             "Id": network.id.to_string(),

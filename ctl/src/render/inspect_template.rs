@@ -1,15 +1,15 @@
 //! Converts a task template to JSON with Docker's field names.
 
 use serde_json::{Map, Value, json};
-use shoal_proto::container::{ContainerSpec, FileTarget, HealthCheck, Mount, MountKind, Recursion};
+use shoal_proto::container::{ContainerSpec, FileTarget, HealthCheck, Mount, MountKind, BindRecursion};
 use shoal_proto::engine::{DeviceRate, EngineOptions};
-use shoal_proto::generic::{Portion, Quantity, Things};
+use shoal_proto::generic::{ResourceAmount, Quantity, GenericResources};
 use shoal_proto::hook::Hook;
 use shoal_proto::resources::Resources;
-use shoal_proto::service::{NetworkTarget, Prefer, RestartCondition, ServiceSettings, TaskTemplate};
+use shoal_proto::service::{NetworkTarget, RoutingPreference, RestartCondition, ServiceSettings, TaskTemplate};
 
 /// Nanoseconds per millisecond. Docker reports durations in nanoseconds.
-pub(crate) const NS: u64 = 1_000_000;
+pub(crate) const NANOS_PER_MS: u64 = 1_000_000;
 
 /// Builds a service's `Spec.TaskTemplate`.
 pub(super) fn task(template: &TaskTemplate, settings: &ServiceSettings) -> Value {
@@ -50,7 +50,7 @@ pub(super) fn task(template: &TaskTemplate, settings: &ServiceSettings) -> Value
 pub(super) fn ports(template: &TaskTemplate, settings: &ServiceSettings) -> Vec<Value> {
     let ingress = settings.ingress_ports.iter().map(|p| {
         json!({"Name": p.name, "Protocol": p.protocol.to_string(), "TargetPort": p.container_port, "PublishedPort": p.published_port,
-            "PublishMode": "ingress", "HostIP": p.host_ip, "PreferLocal": p.prefer == Some(Prefer::Local)})
+            "PublishMode": "ingress", "HostIP": p.host_ip, "PreferLocal": p.prefer == Some(RoutingPreference::Local)})
     });
     let host = template.host_ports.iter().map(|p| {
         json!({"Protocol": p.protocol.to_string(), "TargetPort": p.container_port, "PublishedPort": p.published_port,
@@ -68,9 +68,9 @@ fn restart(settings: &ServiceSettings) -> Value {
     };
     json!({
         "Condition": condition,
-        "Delay": settings.restart.delay_ms * NS,
+        "Delay": settings.restart.delay_ms * NANOS_PER_MS,
         "MaxAttempts": settings.restart.max_attempts,
-        "Window": settings.restart.window_ms * NS,
+        "Window": settings.restart.window_ms * NANOS_PER_MS,
     })
 }
 
@@ -85,26 +85,26 @@ fn reservations(template: &TaskTemplate) -> Value {
     if template.generic.is_empty() {
         return value;
     }
-    let things = template.generic.iter().map(|(kind, wish)| match &wish.quantity {
+    let requests = template.generic.iter().map(|(kind, request)| match &request.quantity {
         Quantity::Count(count) => json!({"DiscreteResourceSpec": {"Kind": kind, "Value": count}}),
         Quantity::All => json!({"AllOfKind": kind}),
-        Quantity::These(names) => json!({"NamedResourceSpec": {"Kind": kind, "Value": names.join(",")}}),
+        Quantity::Specific(names) => json!({"NamedResourceSpec": {"Kind": kind, "Value": names.join(",")}}),
     });
-    value["GenericResources"] = things.collect();
+    value["GenericResources"] = requests.collect();
     value
 }
 
 /// Converts the generic resources that a node advertises or a task holds to Docker's format, with one entry
 /// per named resource.
-pub(crate) fn things(things: &Things) -> Value {
-    let one = |(kind, portion): (&String, &Portion)| match portion {
-        Portion::Count(count) => vec![json!({"DiscreteResourceSpec": {"Kind": kind, "Value": count}})],
-        Portion::Named(names) => names
+pub(crate) fn generic_resources(resources: &GenericResources) -> Value {
+    let convert = |(kind, amount_of_kind): (&String, &ResourceAmount)| match amount_of_kind {
+        ResourceAmount::Count(count) => vec![json!({"DiscreteResourceSpec": {"Kind": kind, "Value": count}})],
+        ResourceAmount::Named(names) => names
             .iter()
             .map(|name| json!({"NamedResourceSpec": {"Kind": kind, "Value": name}}))
             .collect(),
     };
-    things.iter().flat_map(one).collect()
+    resources.iter().flat_map(convert).collect()
 }
 
 /// Builds `ContainerSpec`. Docker calls the entrypoint `Command` and the command `Args`.
@@ -128,7 +128,7 @@ fn container(spec: &ContainerSpec) -> Value {
         "ReadOnly": spec.read_only,
         "Init": spec.init,
         "StopSignal": spec.stop_signal,
-        "StopGracePeriod": spec.stop_grace_ms.map(|ms| ms * NS),
+        "StopGracePeriod": spec.stop_grace_ms.map(|ms| ms * NANOS_PER_MS),
         "Healthcheck": spec.health.as_ref().map(health),
         "Mounts": spec.mounts.iter().map(mount).collect::<Vec<_>>(),
         "Secrets": files("Secret", spec.secrets.iter().map(|s| (s.secret.map(|i| i.to_string()), &s.name, &s.file))),
@@ -156,7 +156,7 @@ fn container(spec: &ContainerSpec) -> Value {
 /// Converts a lifecycle hook, using the field names of a Docker exec.
 fn hook(hook: &Hook) -> Value {
     without_empty(json!({
-        "Cmd": hook.words,
+        "Cmd": hook.argv,
         "Env": hook.env,
         "User": (!hook.user.is_empty()).then_some(&hook.user),
         "WorkingDir": (!hook.directory.is_empty()).then_some(&hook.directory),
@@ -167,18 +167,18 @@ fn hook(hook: &Hook) -> Value {
 /// Converts the options that Swarm services lack, using the field names of Docker containers.
 fn engine(options: &EngineOptions) -> Value {
     let rates = |of: &[DeviceRate], amount: &str| {
-        let one = |of: &DeviceRate| json!({"Path": of.path, amount: of.rate});
-        of.iter().map(one).collect::<Vec<_>>()
+        let convert = |of: &DeviceRate| json!({"Path": of.path, amount: of.rate});
+        of.iter().map(convert).collect::<Vec<_>>()
     };
     let text = |text: &String| (!text.is_empty()).then(|| text.clone());
     let number = |number: u64| (number != 0).then_some(number);
     let io = &options.block_io;
     let all = json!({
-        "IpcMode": options.ipc.word(),
-        "PidMode": options.pid.word(),
-        "UTSMode": options.uts.word(),
-        "UsernsMode": options.users.word(),
-        "CgroupnsMode": options.cgroup.word(),
+        "IpcMode": options.ipc.as_str(),
+        "PidMode": options.pid.as_str(),
+        "UTSMode": options.uts.as_str(),
+        "UsernsMode": options.users.as_str(),
+        "CgroupnsMode": options.cgroup.as_str(),
         "CgroupParent": text(&options.cgroup_parent),
         "Domainname": text(&options.domain_name),
         "CpusetCpus": text(&options.cpuset),
@@ -203,10 +203,10 @@ fn engine(options: &EngineOptions) -> Value {
 fn health(check: &HealthCheck) -> Value {
     json!({
         "Test": check.test,
-        "Interval": check.interval_ms * NS,
-        "Timeout": check.timeout_ms * NS,
-        "StartPeriod": check.start_period_ms * NS,
-        "StartInterval": check.start_interval_ms * NS,
+        "Interval": check.interval_ms * NANOS_PER_MS,
+        "Timeout": check.timeout_ms * NANOS_PER_MS,
+        "StartPeriod": check.start_period_ms * NANOS_PER_MS,
+        "StartInterval": check.start_interval_ms * NANOS_PER_MS,
         "Retries": check.retries,
     })
 }
@@ -223,9 +223,9 @@ fn mount(mount: &Mount) -> Value {
             base("bind", source),
             "BindOptions",
             json!({"Propagation": propagation, "CreateMountpoint": create,
-                "NonRecursive": *recursion == Recursion::Disabled,
-                "ReadOnlyNonRecursive": *recursion == Recursion::Writable,
-                "ReadOnlyForceRecursive": *recursion == Recursion::ReadOnly}),
+                "NonRecursive": *recursion == BindRecursion::Disabled,
+                "ReadOnlyNonRecursive": *recursion == BindRecursion::Writable,
+                "ReadOnlyForceRecursive": *recursion == BindRecursion::ReadOnly}),
         ),
         MountKind::Volume {
             name,
@@ -260,14 +260,14 @@ fn files<'a>(
     kind: &str,
     uses: impl Iterator<Item = (Option<String>, &'a String, &'a FileTarget)>,
 ) -> Vec<Value> {
-    let one = |(id, name, file): (Option<String>, &String, &FileTarget)| {
+    let convert = |(id, name, file): (Option<String>, &String, &FileTarget)| {
         let mut value =
             json!({"File": {"Name": file.path, "UID": file.uid, "GID": file.gid, "Mode": file.mode}});
         value[format!("{kind}ID")] = json!(id);
         value[format!("{kind}Name")] = json!(name);
         value
     };
-    uses.map(one).collect()
+    uses.map(convert).collect()
 }
 
 /// Removes null, false and empty collection fields, since Docker omits unset fields.

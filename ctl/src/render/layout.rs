@@ -2,13 +2,13 @@
 
 use shoal_proto::task::TaskState;
 
-use crate::progress::{Progress, SlotLine, Verdict};
-use crate::render::table::cut;
+use crate::progress::{Progress, SlotStatus, ProgressState};
+use crate::render::table::truncate;
 
 /// Maximum number of slot lines per service.
-const SLOTS_MAX: usize = 20;
+const MAX_SLOTS: usize = 20;
 /// Fallback when the terminal size is unavailable.
-const USUAL: Screen = Screen {
+const DEFAULT_SIZE: Screen = Screen {
     columns: 80,
     rows: 24,
 };
@@ -24,10 +24,10 @@ impl Screen {
     /// Returns the current size of the terminal on standard error. Not cached, because the window can be
     /// resized.
     #[must_use]
-    pub(super) fn of_terminal() -> Self {
+    pub(super) fn current() -> Self {
         console::Term::stderr()
             .size_checked()
-            .map_or(USUAL, |(rows, columns)| Self {
+            .map_or(DEFAULT_SIZE, |(rows, columns)| Self {
                 columns: columns.into(),
                 rows: rows.into(),
             })
@@ -36,7 +36,7 @@ impl Screen {
 
 /// Level of detail, from most to least. The first level that fits is used.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Detail {
+enum DetailLevel {
     /// One line per slot.
     Slots,
     /// One line per unsettled slot.
@@ -44,7 +44,7 @@ enum Detail {
     /// One line per service.
     Services,
     /// One line per unconverged service, and a count of the converged ones.
-    Going,
+    UnconvergedServices,
 }
 
 /// Returns the display lines. They fit the screen and leave one row free for the cursor.
@@ -53,14 +53,14 @@ pub(super) fn lines(services: &[Progress], screen: Screen) -> Vec<String> {
     // Also leave the last column free, because some terminals wrap a line that reaches it.
     let columns = screen.columns.saturating_sub(1).max(20);
     let rows = screen.rows.saturating_sub(1).max(3);
-    let fit = |lines: Vec<String>| lines.iter().map(|line| cut(line, columns)).collect();
-    for detail in [Detail::Slots, Detail::Unsettled, Detail::Services] {
-        let lines = in_detail(services, detail);
+    let fit = |lines: Vec<String>| lines.iter().map(|line| truncate(line, columns)).collect();
+    for detail in [DetailLevel::Slots, DetailLevel::Unsettled, DetailLevel::Services] {
+        let lines = lines_at_level(services, detail);
         if lines.len() <= rows {
             return fit(lines);
         }
     }
-    let mut lines = in_detail(services, Detail::Going);
+    let mut lines = lines_at_level(services, DetailLevel::UnconvergedServices);
     if lines.len() > rows {
         let more = lines.len() - rows + 1;
         lines.truncate(rows - 1);
@@ -69,60 +69,60 @@ pub(super) fn lines(services: &[Progress], screen: Screen) -> Vec<String> {
     fit(lines)
 }
 
-fn in_detail(services: &[Progress], detail: Detail) -> Vec<String> {
+fn lines_at_level(services: &[Progress], detail: DetailLevel) -> Vec<String> {
     let name = services.iter().map(|p| p.service.chars().count()).max();
-    let count = services.iter().map(|p| p.count().chars().count()).max();
+    let count = services.iter().map(|p| p.count_text().chars().count()).max();
     let (name, count) = (name.unwrap_or(0), count.unwrap_or(0));
-    let head = |p: &Progress| {
-        let watched = p
-            .watched()
-            .map_or_else(String::new, |watched| format!("  {watched}"));
-        format!("{:<name$}  {:<count$}{watched}", p.service, p.count())
+    let header = |p: &Progress| {
+        let monitored = p
+            .monitor_countdown()
+            .map_or_else(String::new, |monitored| format!("  {monitored}"));
+        format!("{:<name$}  {:<count$}{monitored}", p.service, p.count_text())
     };
     let mut out = Vec::new();
     match detail {
-        Detail::Slots | Detail::Unsettled => {
+        DetailLevel::Slots | DetailLevel::Unsettled => {
             for progress in services {
-                out.push(head(progress).trim_end().to_owned());
-                let slots: Vec<&SlotLine> = match detail {
-                    Detail::Slots => progress.slots.iter().collect(),
+                out.push(header(progress).trim_end().to_owned());
+                let slots: Vec<&SlotStatus> = match detail {
+                    DetailLevel::Slots => progress.slots.iter().collect(),
                     _ => progress.unsettled().collect(),
                 };
-                let shown = slots.iter().take(SLOTS_MAX);
-                out.extend(shown.map(|slot| format!("  {}: {}", slot.slot, slot.what())));
-                if slots.len() > SLOTS_MAX {
-                    out.push(format!("  … and {} more", slots.len() - SLOTS_MAX));
+                let shown = slots.iter().take(MAX_SLOTS);
+                out.extend(shown.map(|slot| format!("  {}: {}", slot.slot, slot.describe())));
+                if slots.len() > MAX_SLOTS {
+                    out.push(format!("  … and {} more", slots.len() - MAX_SLOTS));
                 }
             }
         }
-        Detail::Services => out.extend(services.iter().map(|p| with_first(&head(p), p))),
-        Detail::Going => {
-            let (mut going, done): (Vec<&Progress>, Vec<&Progress>) =
-                services.iter().partition(|p| p.verdict != Verdict::Converged);
+        DetailLevel::Services => out.extend(services.iter().map(|p| with_slot_status(&header(p), p))),
+        DetailLevel::UnconvergedServices => {
+            let (mut unconverged, done): (Vec<&Progress>, Vec<&Progress>) =
+                services.iter().partition(|p| p.state != ProgressState::Converged);
             // List failing services first.
-            going.sort_by_key(|p| !is_trouble(p));
+            unconverged.sort_by_key(|p| !is_failing(p));
             out.push(format!("{} of {} services are done", done.len(), services.len()));
-            out.extend(going.iter().map(|p| with_first(&head(p), p)));
+            out.extend(unconverged.iter().map(|p| with_slot_status(&header(p), p)));
         }
     }
     out
 }
 
 /// Appends the status of one unsettled slot to a service's line, preferring a failed slot.
-fn with_first(head: &str, progress: &Progress) -> String {
+fn with_slot_status(header: &str, progress: &Progress) -> String {
     let failed = progress.unsettled().find(|slot| has_failed(slot));
     match failed.or_else(|| progress.unsettled().next()) {
-        None => head.trim_end().to_owned(),
-        Some(slot) => format!("{head}  {}: {}", slot.slot, slot.what()),
+        None => header.trim_end().to_owned(),
+        Some(slot) => format!("{header}  {}: {}", slot.slot, slot.describe()),
     }
 }
 
-fn is_trouble(progress: &Progress) -> bool {
-    let ended = matches!(progress.verdict, Verdict::Paused(_) | Verdict::GivenUp(_));
+fn is_failing(progress: &Progress) -> bool {
+    let ended = matches!(progress.state, ProgressState::Paused(_) | ProgressState::Failed(_));
     ended || progress.slots.iter().any(has_failed)
 }
 
-fn has_failed(slot: &SlotLine) -> bool {
+fn has_failed(slot: &SlotStatus) -> bool {
     matches!(slot.state, TaskState::Failed | TaskState::Rejected)
 }
 
@@ -131,19 +131,19 @@ mod tests {
     use shoal_proto::task::TaskState;
 
     use super::{Screen, lines};
-    use crate::progress::{Progress, SlotLine, Verdict};
+    use crate::progress::{Progress, SlotStatus, ProgressState};
 
     fn service(number: usize, state: TaskState) -> Progress {
-        let slot = |slot: u64| SlotLine {
+        let slot = |slot: u64| SlotStatus {
             slot: format!("svc{number}.{slot}"),
             state,
-            stops: false,
+            is_stopping: false,
             note: if state == TaskState::Failed {
                 "exit code 3".to_owned()
             } else {
                 String::new()
             },
-            is_heard: false,
+            is_live: false,
             task: String::new(),
         };
         let running = state == TaskState::Running;
@@ -152,17 +152,17 @@ mod tests {
             service: format!("svc{number}"),
             done: if running { 2 } else { 0 },
             total: 2,
-            word: "running",
-            watched_ms: None,
+            label: "running",
+            monitor_ms: None,
             down_nodes: Default::default(),
             failed: None,
             is_crashing: false,
             decision: None,
             slots: vec![slot(1), slot(2)],
-            verdict: if running {
-                Verdict::Converged
+            state: if running {
+                ProgressState::Converged
             } else {
-                Verdict::Going
+                ProgressState::InProgress
             },
         }
     }
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn with_room_every_slot_has_a_line() {
+    fn shows_every_slot_when_it_fits() {
         let services = [service(1, TaskState::Running), service(10, TaskState::Starting)];
         assert_eq!(
             lines(&services, screen(80, 24)),
@@ -188,17 +188,17 @@ mod tests {
     }
 
     #[test]
-    fn an_update_that_only_watches_counts_down() {
-        let mut watched = service(1, TaskState::Running);
-        watched.watched_ms = Some(3_200);
+    fn shows_the_monitor_countdown() {
+        let mut monitored = service(1, TaskState::Running);
+        monitored.monitor_ms = Some(3_200);
         assert_eq!(
-            lines(&[watched], screen(80, 3))[0],
+            lines(&[monitored], screen(80, 3))[0],
             "svc1  2/2 running  watched for 4 s more"
         );
     }
 
     #[test]
-    fn with_less_room_only_slots_on_their_way_have_one() {
+    fn shows_only_unsettled_slots_on_a_small_screen() {
         let services = [service(1, TaskState::Running), service(2, TaskState::Failed)];
         assert_eq!(
             lines(&services, screen(80, 5)),
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn without_room_those_in_trouble_come_first_and_the_rest_is_counted() {
+    fn shows_failing_services_first_when_truncated() {
         let mut services: Vec<Progress> = (1..=20).map(|n| service(n, TaskState::Starting)).collect();
         services[0] = service(1, TaskState::Running);
         services[18] = service(19, TaskState::Failed);

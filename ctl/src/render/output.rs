@@ -7,7 +7,7 @@ use std::sync::OnceLock;
 use clap::{Args, ValueEnum};
 use serde_json::Value;
 
-use super::format::{ListFormat, ReadsListFormat};
+use super::format::{ListFormat, ListFormatParser};
 use super::table::Table;
 
 /// Options shared by all list commands.
@@ -31,7 +31,7 @@ pub struct PrintArgs {
         value_name = "FORMAT",
         default_value = "table",
         hide_possible_values = true,
-        value_parser = ReadsListFormat
+        value_parser = ListFormatParser
     )]
     pub format: ListFormat,
     /// Only display IDs
@@ -64,7 +64,7 @@ pub enum Format {
 
 /// One row of a listing.
 #[derive(Debug, Clone)]
-pub struct Item {
+pub struct ListItem {
     /// Id that `--quiet` prints.
     pub id: String,
     /// Cells for the default table.
@@ -77,12 +77,12 @@ pub struct Item {
 ///
 /// # Errors
 /// If a template refers to an unknown field.
-pub fn print_list(print: &PrintArgs, head: &[&str], items: Vec<Item>) -> anyhow::Result<()> {
-    say(&listing(print, head, items)?);
+pub fn print_list(print: &PrintArgs, header: &[&str], items: Vec<ListItem>) -> anyhow::Result<()> {
+    write_stdout(&format_list(print, header, items)?);
     Ok(())
 }
 
-fn listing(print: &PrintArgs, head: &[&str], items: Vec<Item>) -> anyhow::Result<String> {
+fn format_list(print: &PrintArgs, header: &[&str], items: Vec<ListItem>) -> anyhow::Result<String> {
     let line = |text: String| format!("{text}\n");
     if print.quiet {
         return Ok(items.into_iter().map(|item| line(item.id)).collect());
@@ -95,7 +95,7 @@ fn listing(print: &PrintArgs, head: &[&str], items: Vec<Item>) -> anyhow::Result
             .collect(),
         ListFormat::Columns(template) => super::format::columns(template, &items),
         ListFormat::Table => {
-            let mut table = Table::new(head);
+            let mut table = Table::new(header);
             for item in items {
                 table.row(item.cells);
             }
@@ -106,50 +106,50 @@ fn listing(print: &PrintArgs, head: &[&str], items: Vec<Item>) -> anyhow::Result
 
 /// Whether an output stream still accepts writes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Heard {
+pub enum PipeState {
     /// The write succeeded.
-    Somebody,
+    Open,
     /// The stream is closed, for example because `head` exited.
-    Nobody,
+    Closed,
 }
 
 /// The first write error on standard output, other than a broken pipe. `main` reports it and exits with a
 /// failure.
-static LOST: OnceLock<String> = OnceLock::new();
+static STDOUT_ERROR: OnceLock<String> = OnceLock::new();
 
 /// Writes to standard output and returns whether the caller should keep writing. A broken pipe is not an
-/// error. Other failures, such as a full disk, are recorded for [`lost`].
-pub fn say(text: &str) -> Heard {
+/// error. Other failures, such as a full disk, are recorded for [`stdout_error`].
+pub fn write_stdout(text: &str) -> PipeState {
     let mut out = anstream::stdout().lock();
     let written = out.write_all(text.as_bytes()).and_then(|()| out.flush());
-    heard(written).unwrap_or_else(|error| {
-        LOST.get_or_init(|| error.to_string());
-        Heard::Nobody
+    pipe_state(written).unwrap_or_else(|error| {
+        STDOUT_ERROR.get_or_init(|| error.to_string());
+        PipeState::Closed
     })
 }
 
 /// Returns the first write error on standard output, ignoring broken pipes.
 #[must_use]
-pub fn lost() -> Option<&'static str> {
-    LOST.get().map(String::as_str)
+pub fn stdout_error() -> Option<&'static str> {
+    STDOUT_ERROR.get().map(String::as_str)
 }
 
 /// Writes raw bytes and flushes them.
 ///
 /// # Errors
 /// If the write fails for any reason other than a broken pipe.
-pub fn pass_on(mut to: impl Write, bytes: &[u8]) -> io::Result<Heard> {
-    heard(to.write_all(bytes).and_then(|()| to.flush()))
+pub fn write_raw(mut writer: impl Write, bytes: &[u8]) -> io::Result<PipeState> {
+    pipe_state(writer.write_all(bytes).and_then(|()| writer.flush()))
 }
 
 /// Converts the result of a write, treating a broken pipe as a closed stream.
 ///
 /// # Errors
 /// If the write failed for any other reason.
-pub fn heard(written: io::Result<()>) -> io::Result<Heard> {
+pub fn pipe_state(written: io::Result<()>) -> io::Result<PipeState> {
     match written {
-        Ok(()) => Ok(Heard::Somebody),
-        Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(Heard::Nobody),
+        Ok(()) => Ok(PipeState::Open),
+        Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(PipeState::Closed),
         Err(error) => Err(error),
     }
 }

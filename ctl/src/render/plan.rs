@@ -2,76 +2,76 @@
 
 use serde_json::{Value, json};
 
-use super::table::cut;
-use crate::client::{StackChange, StackDeployed};
-use crate::plan::{Change, Effect, FieldChange, What};
+use super::table::truncate;
+use crate::client::{StackChange, DeployResult};
+use crate::plan::{PlannedChange, TaskImpact, FieldChange, ChangeKind};
 
 /// Maximum length of a value in text output. JSON output is not truncated.
-const VALUE_CHARACTERS_MAX: usize = 200;
+const MAX_VALUE_CHARS: usize = 200;
 
 /// Renders one line per changed object with its fields below it, followed by a summary.
 #[must_use]
-pub fn text(changes: &[Change]) -> String {
+pub fn text(changes: &[PlannedChange]) -> String {
     let mut out = String::new();
     for change in changes {
-        if change.what == What::Unchanged && change.notes.is_empty() {
+        if change.change_kind == ChangeKind::Unchanged && change.notes.is_empty() {
             continue;
         }
-        let (kind, name, word) = (&change.kind, &change.name, change.what.word());
-        out.push_str(&format!("{} {kind} {name}: {word}\n", sign(change.what)));
+        let (kind, name, label) = (&change.kind, &change.name, change.change_kind.as_str());
+        out.push_str(&format!("{} {kind} {name}: {label}\n", sign(change.change_kind)));
         for field in &change.fields {
-            out.push_str(&format!("    {}\n", line(field, change.what)));
+            out.push_str(&format!("    {}\n", line(field, change.change_kind)));
         }
         for note in &change.notes {
             out.push_str(&format!("    note: {note}\n"));
         }
     }
-    out.push_str(&sum(changes));
+    out.push_str(&summary(changes));
     out
 }
 
-const fn sign(what: What) -> char {
-    match what {
-        What::Created => '+',
-        What::Removed => '-',
-        What::InPlace | What::Rolled | What::NewVersion => '~',
-        What::Unchanged => '=',
+const fn sign(change_kind: ChangeKind) -> char {
+    match change_kind {
+        ChangeKind::Created => '+',
+        ChangeKind::Removed => '-',
+        ChangeKind::InPlace | ChangeKind::Rolled | ChangeKind::NewVersion => '~',
+        ChangeKind::Unchanged => '=',
     }
 }
 
 /// Formats a field change. For a rolling update, marks the fields that cause tasks to be replaced.
-fn line(field: &FieldChange, what: What) -> String {
-    let shown = |value: &String| cut(&value.escape_debug().to_string(), VALUE_CHARACTERS_MAX);
+fn line(field: &FieldChange, change_kind: ChangeKind) -> String {
+    let format_value = |value: &String| truncate(&value.escape_debug().to_string(), MAX_VALUE_CHARS);
     let name = &field.field;
     let text = match (&field.before, &field.after) {
-        (Some(before), Some(after)) => format!("{name}: {} → {}", shown(before), shown(after)),
-        (None, Some(after)) if what == What::Created => format!("{name}: {}", shown(after)),
-        (None, Some(after)) => format!("{name}: added {}", shown(after)),
-        (Some(before), None) => format!("{name}: removed {}", shown(before)),
+        (Some(before), Some(after)) => format!("{name}: {} → {}", format_value(before), format_value(after)),
+        (None, Some(after)) if change_kind == ChangeKind::Created => format!("{name}: {}", format_value(after)),
+        (None, Some(after)) => format!("{name}: added {}", format_value(after)),
+        (Some(before), None) => format!("{name}: removed {}", format_value(before)),
         (None, None) => name.clone(),
     };
-    match (what, field.effect) {
-        (What::Rolled, Effect::Rolls) => format!("{text} (replaces tasks)"),
-        (What::Rolled, Effect::Misfits) => format!("{text} (replaces tasks that no longer fit)"),
+    match (change_kind, field.effect) {
+        (ChangeKind::Rolled, TaskImpact::ReplacesAll) => format!("{text} (replaces tasks)"),
+        (ChangeKind::Rolled, TaskImpact::ReplacesMisplaced) => format!("{text} (replaces tasks that no longer fit)"),
         _ => text,
     }
 }
 
 /// Formats a summary such as `1 created, 2 rolled, 4 unchanged`, omitting zero counts.
-fn sum(changes: &[Change]) -> String {
+fn summary(changes: &[PlannedChange]) -> String {
     let order = [
-        What::Created,
-        What::Rolled,
-        What::InPlace,
-        What::NewVersion,
-        What::Removed,
-        What::Unchanged,
+        ChangeKind::Created,
+        ChangeKind::Rolled,
+        ChangeKind::InPlace,
+        ChangeKind::NewVersion,
+        ChangeKind::Removed,
+        ChangeKind::Unchanged,
     ];
-    let count = |what: What| changes.iter().filter(|change| change.what == what).count();
+    let count = |change_kind: ChangeKind| changes.iter().filter(|change| change.change_kind == change_kind).count();
     let parts: Vec<String> = order
         .into_iter()
-        .filter(|what| count(*what) > 0)
-        .map(|what| format!("{} {}", count(what), what.word()))
+        .filter(|change_kind| count(*change_kind) > 0)
+        .map(|change_kind| format!("{} {}", count(change_kind), change_kind.as_str()))
         .collect();
     if parts.is_empty() {
         return "nothing\n".to_owned();
@@ -81,21 +81,21 @@ fn sum(changes: &[Change]) -> String {
 
 /// Converts a plan to JSON, one object per change.
 #[must_use]
-pub fn json(changes: &[Change]) -> Vec<Value> {
+pub fn json(changes: &[PlannedChange]) -> Vec<Value> {
     let field = |field: &FieldChange| {
         json!({
             "Field": field.field,
             "Before": field.before,
             "After": field.after,
-            "ReplacesTasks": field.effect != Effect::InPlace,
+            "ReplacesTasks": field.effect != TaskImpact::InPlace,
         })
     };
-    let change = |change: &Change| {
+    let change = |change: &PlannedChange| {
         json!({
             "Type": "change",
             "Kind": change.kind,
             "Name": change.name,
-            "Change": change.what.word(),
+            "Change": change.change_kind.as_str(),
             "Fields": change.fields.iter().map(field).collect::<Vec<_>>(),
             "Notes": change.notes,
         })
@@ -106,16 +106,16 @@ pub fn json(changes: &[Change]) -> Vec<Value> {
 /// Converts a completed deployment to JSON: one object per change, with its notes from `changes`, and a last
 /// object with the stack's revision.
 #[must_use]
-pub fn done(stack: &str, deployed: &StackDeployed, changes: &[Change]) -> Vec<Value> {
-    let line = |(done, change): (&StackChange, &Change)| {
+pub fn deployment_json(stack: &str, deployed: &DeployResult, changes: &[PlannedChange]) -> Vec<Value> {
+    let line = |(applied, change): (&StackChange, &PlannedChange)| {
         json!({
             "Type": "change",
-            "Kind": done.kind,
-            "Name": done.name,
-            "ID": done.id,
-            "Change": done.what,
+            "Kind": applied.kind,
+            "Name": applied.name,
+            "ID": applied.id,
+            "Change": applied.action,
             "Notes": change.notes,
-            "Message": done.words(),
+            "Message": applied.summary(),
         })
     };
     let accepted = json!({

@@ -5,8 +5,8 @@ use std::net::IpAddr;
 use shoal_proto::service::{HostPort, IngressPort};
 
 /// Formats a bind address, with `*` for all addresses and brackets around IPv6.
-fn address(of: Option<IpAddr>) -> String {
-    match of {
+fn address(host_ip: Option<IpAddr>) -> String {
+    match host_ip {
         None => "*".to_owned(),
         Some(IpAddr::V4(address)) => address.to_string(),
         Some(IpAddr::V6(address)) => format!("[{address}]"),
@@ -17,28 +17,28 @@ fn address(of: Option<IpAddr>) -> String {
 #[must_use]
 pub fn ingress(ports: &[IngressPort]) -> String {
     let show = |p: &IngressPort| {
-        let on = address(p.host_ip);
-        format!("{on}:{}->{}/{}", p.published_port, p.container_port, p.protocol)
+        let bind_address = address(p.host_ip);
+        format!("{bind_address}:{}->{}/{}", p.published_port, p.container_port, p.protocol)
     };
     ports.iter().map(show).collect::<Vec<_>>().join(",")
 }
 
-/// Formats a task's host-mode ports. `chosen` lists the ports that the Engine assigned, as `(container port,
+/// Formats a task's host-mode ports. `assigned` lists the ports that the Engine assigned, as `(container port,
 /// node port)`.
 #[must_use]
-pub fn host(ports: &[HostPort], chosen: &[(u16, u16)]) -> String {
+pub fn host(ports: &[HostPort], assigned: &[(u16, u16)]) -> String {
     let show = |p: &HostPort| {
-        let on = address(p.host_ip);
-        let engine = chosen
+        let bind_address = address(p.host_ip);
+        let assigned_port = assigned
             .iter()
             .find(|(container, _)| *container == p.container_port)
             .map(|(_, node)| *node);
         let published = if p.published_port == 0 {
-            engine.unwrap_or(0)
+            assigned_port.unwrap_or(0)
         } else {
             p.published_port
         };
-        format!("{on}:{published}->{}/{}", p.container_port, p.protocol)
+        format!("{bind_address}:{published}->{}/{}", p.container_port, p.protocol)
     };
     ports.iter().map(show).collect::<Vec<_>>().join(",")
 }

@@ -7,17 +7,17 @@ use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use serde_json::{Value, json};
 
 use crate::clock;
-use crate::progress::{Progress, SlotLine, WATCHED};
+use crate::progress::{Progress, SlotStatus, MONITOR_PREFIX};
 use crate::render::layout::{Screen, lines};
-use crate::render::output::say;
+use crate::render::output::write_stdout;
 use crate::render::table::local_time;
 
 /// Maximum number of lines remembered per service for deduplication.
-const LINES_MAX: usize = 1_000;
+const MAX_LINES: usize = 1_000;
 
 /// How progress is displayed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Loudness {
+pub enum ProgressMode {
     /// No progress output.
     Quiet,
     /// One line per change, for pipes and logs.
@@ -25,13 +25,13 @@ pub enum Loudness {
     /// All services and slots, redrawn in place.
     Live,
     /// One JSON object per change, on standard output.
-    Data,
+    Json,
 }
 
-impl Loudness {
+impl ProgressMode {
     /// Returns the live mode if standard error is a terminal, and the line mode otherwise.
     #[must_use]
-    pub fn of_terminal() -> Self {
+    pub fn detect() -> Self {
         use std::io::IsTerminal as _;
         if std::io::stderr().is_terminal() {
             Self::Live
@@ -42,24 +42,24 @@ impl Loudness {
 }
 
 /// The progress display. Text goes to standard error, which keeps standard output free for data.
-pub struct Display {
-    loudness: Loudness,
+pub struct ProgressDisplay {
+    mode: ProgressMode,
     bar: ProgressBar,
-    told: BTreeMap<String, Told>,
+    printed: BTreeMap<String, PrintedLines>,
 }
 
 /// The lines printed for a service since its slot count last changed. Used to suppress repeats, such as
 /// identical failures.
 #[derive(Debug, Default)]
-struct Told {
+struct PrintedLines {
     count: String,
     lines: BTreeSet<String>,
 }
 
-impl Told {
-    fn is_news(&mut self, progress: &Progress, line: &str) -> bool {
-        let count = progress.count();
-        if count != self.count || self.lines.len() >= LINES_MAX {
+impl PrintedLines {
+    fn record(&mut self, progress: &Progress, line: &str) -> bool {
+        let count = progress.count_text();
+        if count != self.count || self.lines.len() >= MAX_LINES {
             self.count = count;
             self.lines.clear();
         }
@@ -70,52 +70,52 @@ impl Told {
 /// Strips the restart and monitor countdowns, so that a timer tick does not count as a change.
 fn without_countdown(line: &str) -> String {
     const COUNTDOWN: &str = ", next start in ";
-    let parts = line.split("; ").filter(|part| !part.starts_with(WATCHED));
+    let parts = line.split("; ").filter(|part| !part.starts_with(MONITOR_PREFIX));
     let kept = parts.map(|part| part.split(COUNTDOWN).next());
     kept.flatten().collect::<Vec<_>>().join("; ")
 }
 
-impl Display {
+impl ProgressDisplay {
     /// Creates an empty display.
     #[must_use]
-    pub fn new(loudness: Loudness) -> Self {
-        let target = match loudness {
-            Loudness::Live => ProgressDrawTarget::stderr(),
-            Loudness::Lines | Loudness::Quiet | Loudness::Data => ProgressDrawTarget::hidden(),
+    pub fn new(mode: ProgressMode) -> Self {
+        let target = match mode {
+            ProgressMode::Live => ProgressDrawTarget::stderr(),
+            ProgressMode::Lines | ProgressMode::Quiet | ProgressMode::Json => ProgressDrawTarget::hidden(),
         };
         // Fall back to line mode if the terminal cannot move its cursor (`TERM` is `dumb` or unset).
-        let loudness = match loudness {
-            Loudness::Live if target.is_hidden() => Loudness::Lines,
+        let mode = match mode {
+            ProgressMode::Live if target.is_hidden() => ProgressMode::Lines,
             other => other,
         };
         let bar = ProgressBar::with_draw_target(None, target);
         bar.set_style(ProgressStyle::with_template("{msg}").expect("the template is constant"));
         Self {
-            loudness,
+            mode,
             bar,
-            told: BTreeMap::new(),
+            printed: BTreeMap::new(),
         }
     }
 
     /// Updates the display with the current progress of all services.
     pub fn show(&mut self, services: &[Progress]) {
-        match self.loudness {
-            Loudness::Quiet => {}
-            Loudness::Live => {
+        match self.mode {
+            ProgressMode::Quiet => {}
+            ProgressMode::Live => {
                 self.bar
-                    .set_message(lines(services, Screen::of_terminal()).join("\n"));
+                    .set_message(lines(services, Screen::current()).join("\n"));
                 self.bar.tick();
             }
-            Loudness::Lines | Loudness::Data => self.show_lines(services),
+            ProgressMode::Lines | ProgressMode::Json => self.show_lines(services),
         }
     }
 
     fn show_lines(&mut self, services: &[Progress]) {
         for progress in services {
             let line = progress.summary();
-            let told = self.told.entry(progress.id.clone()).or_default();
-            match told.is_news(progress, &line) {
-                true if self.loudness == Loudness::Data => drop(say(&format!("{}\n", as_data(progress)))),
+            let printed = self.printed.entry(progress.id.clone()).or_default();
+            match printed.record(progress, &line) {
+                true if self.mode == ProgressMode::Json => drop(write_stdout(&format!("{}\n", to_json(progress)))),
                 true => self.print(&line),
                 false => {}
             }
@@ -123,13 +123,13 @@ impl Display {
     }
 
     /// Prints a "still waiting" line for each unfinished service.
-    pub fn tell_waiting(&self, services: &[Progress]) {
+    pub fn print_still_waiting(&self, services: &[Progress]) {
         if !self.is_text() {
             return;
         }
         // Filter by state rather than by count, because all slots can be up to date while old tasks are still
         // stopping.
-        for progress in services.iter().filter(|p| p.verdict.is_open()) {
+        for progress in services.iter().filter(|p| p.state.is_pending()) {
             self.print(&format!("still waiting for {}", progress.summary()));
         }
     }
@@ -146,8 +146,8 @@ impl Display {
 
     /// Prints a line above the live display. In other modes, the line is prefixed with the time.
     pub fn print(&self, line: &str) {
-        let stamp = match self.loudness {
-            Loudness::Live => String::new(),
+        let stamp = match self.mode {
+            ProgressMode::Live => String::new(),
             _ => format!("{} ", local_time(clock::now(), "%H:%M:%S")),
         };
         self.bar.suspend(|| anstream::eprintln!("{stamp}{line}"));
@@ -156,15 +156,15 @@ impl Display {
     /// Returns true if progress is shown as text.
     #[must_use]
     pub const fn is_text(&self) -> bool {
-        matches!(self.loudness, Loudness::Lines | Loudness::Live)
+        matches!(self.mode, ProgressMode::Lines | ProgressMode::Live)
     }
 }
 
 /// Converts a progress snapshot to JSON.
-fn as_data(progress: &Progress) -> Value {
-    let slot = |slot: &SlotLine| {
+fn to_json(progress: &Progress) -> Value {
+    let slot = |slot: &SlotStatus| {
         json!({
-            "Name": slot.slot, "TaskID": slot.task, "State": slot.state.to_string(), "Stops": slot.stops,
+            "Name": slot.slot, "TaskID": slot.task, "State": slot.state.to_string(), "Stops": slot.is_stopping,
             "Message": slot.note,
         })
     };
@@ -174,8 +174,8 @@ fn as_data(progress: &Progress) -> Value {
         "Name": progress.service,
         "Done": progress.done,
         "Total": progress.total,
-        "What": progress.word,
-        "WatchedMs": progress.watched_ms,
+        "What": progress.label,
+        "WatchedMs": progress.monitor_ms,
         "Slots": progress.slots.iter().map(slot).collect::<Vec<_>>(),
     })
 }
@@ -184,68 +184,68 @@ fn as_data(progress: &Progress) -> Value {
 mod tests {
     use shoal_proto::task::TaskState;
 
-    use super::{Told, as_data};
-    use crate::progress::{Progress, SlotLine, Verdict};
+    use super::{PrintedLines, to_json};
+    use crate::progress::{Progress, SlotStatus, ProgressState};
 
     #[test]
-    fn an_attempt_that_fails_like_the_one_before_is_told_once() {
-        let mut told = Told::default();
-        let mut tell = |progress: Progress| told.is_news(&progress, &progress.summary());
-        assert!(tell(at(0, TaskState::Starting)) && tell(at(0, TaskState::Failed)));
-        assert!(!tell(at(0, TaskState::Starting)) && !tell(at(0, TaskState::Failed)));
-        assert!(tell(at(1, TaskState::Starting)), "a slot more is news");
-        assert!(tell(at(0, TaskState::Starting)), "and so is one less");
+    fn repeated_failure_is_printed_once() {
+        let mut printed = PrintedLines::default();
+        let mut should_print = |progress: Progress| printed.record(&progress, &progress.summary());
+        assert!(should_print(snapshot(0, TaskState::Starting)) && should_print(snapshot(0, TaskState::Failed)));
+        assert!(!should_print(snapshot(0, TaskState::Starting)) && !should_print(snapshot(0, TaskState::Failed)));
+        assert!(should_print(snapshot(1, TaskState::Starting)), "a slot more is news");
+        assert!(should_print(snapshot(0, TaskState::Starting)), "and so is one less");
     }
 
     #[test]
-    fn a_countdown_is_told_once_per_failure() {
-        let mut told = Told::default();
-        let mut tell = |ends: u64, left: u64| {
-            let mut progress = at(0, TaskState::Ready);
+    fn restart_countdown_is_printed_once_per_failure() {
+        let mut printed = PrintedLines::default();
+        let mut should_print = |ends: u64, left: u64| {
+            let mut progress = snapshot(0, TaskState::Ready);
             let slot = &mut progress.slots[0];
             slot.note = format!("crash loop: {ends} ends in 40 s, next start in {left} s");
-            slot.is_heard = true;
-            told.is_news(&progress, &progress.summary())
+            slot.is_live = true;
+            printed.record(&progress, &progress.summary())
         };
-        assert!(tell(3, 10) && !tell(3, 9) && tell(4, 20) && !tell(4, 19));
+        assert!(should_print(3, 10) && !should_print(3, 9) && should_print(4, 20) && !should_print(4, 19));
     }
 
     #[test]
-    fn that_tasks_are_watched_is_told_once_and_for_how_long() {
-        let mut told = Told::default();
-        let mut watched = at(2, TaskState::Running);
-        let mut tell = |left_ms: Option<u64>| {
-            watched.watched_ms = left_ms;
-            let line = watched.summary();
-            told.is_news(&watched, &line).then_some(line)
+    fn monitor_period_is_printed_once() {
+        let mut printed = PrintedLines::default();
+        let mut monitored = snapshot(2, TaskState::Running);
+        let mut should_print = |left_ms: Option<u64>| {
+            monitored.monitor_ms = left_ms;
+            let line = monitored.summary();
+            printed.record(&monitored, &line).then_some(line)
         };
-        let first = tell(Some(5_000));
+        let first = should_print(Some(5_000));
         assert_eq!(first.as_deref(), Some("web: 2/2 running; watched for 5 s more"));
-        assert_eq!((tell(Some(4_000)), tell(None)), (None, None));
-        assert_eq!(as_data(&watched)["WatchedMs"], serde_json::Value::Null);
+        assert_eq!((should_print(Some(4_000)), should_print(None)), (None, None));
+        assert_eq!(to_json(&monitored)["WatchedMs"], serde_json::Value::Null);
     }
 
-    fn at(done: u64, state: TaskState) -> Progress {
+    fn snapshot(done: u64, state: TaskState) -> Progress {
         Progress {
             id: "1".to_owned(),
             service: "web".to_owned(),
             done,
             total: 2,
-            word: "running",
-            watched_ms: None,
+            label: "running",
+            monitor_ms: None,
             down_nodes: Default::default(),
             failed: None,
             is_crashing: false,
             decision: None,
-            slots: vec![SlotLine {
+            slots: vec![SlotStatus {
                 slot: "web.1".to_owned(),
                 state,
-                stops: false,
+                is_stopping: false,
                 note: String::new(),
-                is_heard: false,
+                is_live: false,
                 task: String::new(),
             }],
-            verdict: Verdict::Going,
+            state: ProgressState::InProgress,
         }
     }
 }

@@ -13,9 +13,9 @@ pub struct Table {
 impl Table {
     /// Creates a table with the given column headers.
     #[must_use]
-    pub fn new(head: &[&str]) -> Self {
+    pub fn new(header: &[&str]) -> Self {
         Self {
-            rows: vec![head.iter().map(|h| (*h).to_owned()).collect()],
+            rows: vec![header.iter().map(|h| (*h).to_owned()).collect()],
         }
     }
 
@@ -58,8 +58,8 @@ impl Table {
 
 /// Formats the time elapsed since `at`, such as `3 minutes ago`.
 #[must_use]
-pub fn since(at: Timestamp) -> String {
-    format!("{} ago", ago(crate::clock::now().ms_since(at)))
+pub fn time_ago(at: Timestamp) -> String {
+    format!("{} ago", format_age(crate::clock::now().ms_since(at)))
 }
 
 /// Formats a timestamp in the local time zone with a `strftime` format.
@@ -74,7 +74,7 @@ pub fn local_time(at: Timestamp, format: &str) -> String {
 
 /// Formats a duration in its largest whole unit, such as `3 minutes`.
 #[must_use]
-pub fn ago(ms: u64) -> String {
+pub fn format_age(ms: u64) -> String {
     const UNITS: [(u64, &str); 5] = [
         (86_400_000 * 7, "week"),
         (86_400_000, "day"),
@@ -94,8 +94,8 @@ pub fn ago(ms: u64) -> String {
 
 /// Compares names in natural order, so that `web2` sorts before `web10`.
 #[must_use]
-pub fn natural(a: &str, b: &str) -> Ordering {
-    let (mut left, mut right) = (parts(a), parts(b));
+pub fn natural_cmp(a: &str, b: &str) -> Ordering {
+    let (mut left, mut right) = (sort_keys(a), sort_keys(b));
     loop {
         match (left.next(), right.next()) {
             (None, None) => return a.cmp(b),
@@ -108,7 +108,7 @@ pub fn natural(a: &str, b: &str) -> Ordering {
 }
 
 /// Splits a name into sort keys for its runs of digits and of other characters. Leading zeros are dropped.
-fn parts(name: &str) -> impl Iterator<Item = (usize, &str)> {
+fn sort_keys(name: &str) -> impl Iterator<Item = (usize, &str)> {
     let is_digit = |c: char| c.is_ascii_digit();
     let same = move |a: &char, b: &char| is_digit(*a) == is_digit(*b);
     let mut rest = name;
@@ -126,19 +126,19 @@ fn parts(name: &str) -> impl Iterator<Item = (usize, &str)> {
     })
 }
 
-/// Truncates text to `characters_max` characters, including a trailing `…` if it was shortened.
+/// Truncates text to `max_chars` characters, including a trailing `…` if it was shortened.
 #[must_use]
-pub fn cut(text: &str, characters_max: usize) -> String {
-    if text.chars().count() <= characters_max {
+pub fn truncate(text: &str, max_chars: usize) -> String {
+    if text.chars().count() <= max_chars {
         return text.to_owned();
     }
-    let kept: String = text.chars().take(characters_max.saturating_sub(1)).collect();
+    let kept: String = text.chars().take(max_chars.saturating_sub(1)).collect();
     format!("{kept}…")
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{Table, ago, cut, natural};
+    use super::{Table, format_age, truncate, natural_cmp};
 
     #[test]
     fn columns_are_as_wide_as_their_widest_cell() {
@@ -148,21 +148,21 @@ mod tests {
     }
 
     #[test]
-    fn ages_are_told_in_the_largest_whole_unit() {
+    fn formats_ages_in_the_largest_whole_unit() {
         for (ms, text) in [
             (0, "less than a second"),
             (1_000, "1 second"),
             (119_000, "1 minute"),
             (7_200_000, "2 hours"),
         ] {
-            assert_eq!(ago(ms), text);
+            assert_eq!(format_age(ms), text);
         }
     }
 
     #[test]
     fn names_are_ordered_by_the_numbers_in_them() {
         let mut names = ["web10", "web2", "web", "api", "web2.10", "web2.9", "web007"];
-        names.sort_by(|a, b| natural(a, b));
+        names.sort_by(|a, b| natural_cmp(a, b));
         assert_eq!(
             names,
             ["api", "web", "web2", "web2.9", "web2.10", "web007", "web10"]
@@ -170,8 +170,8 @@ mod tests {
     }
 
     #[test]
-    fn a_cut_text_shows_that_it_was_cut() {
-        assert_eq!(cut("no such image", 8), "no such…");
-        assert_eq!(cut("short", 8), "short");
+    fn truncated_text_ends_with_an_ellipsis() {
+        assert_eq!(truncate("no such image", 8), "no such…");
+        assert_eq!(truncate("short", 8), "short");
     }
 }

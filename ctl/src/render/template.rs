@@ -9,25 +9,25 @@ use anyhow::anyhow;
 use gotmpl::{MissingKey, TemplateError, Value};
 use serde_json::Value as Json;
 
-use shoal_proto::nearest::hint;
+use shoal_proto::nearest::did_you_mean;
 
 /// Maximum number of field names listed in an error message.
-const FIELDS_TOLD_MAX: usize = 20;
+const MAX_LISTED_FIELDS: usize = 20;
 
 /// A parsed `--format` template.
 #[derive(Clone)]
-pub struct Template {
+pub struct FormatTemplate {
     text: String,
     parsed: Arc<gotmpl::Template>,
 }
 
-impl fmt::Debug for Template {
+impl fmt::Debug for FormatTemplate {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("Template").field(&self.text).finish()
     }
 }
 
-impl Template {
+impl FormatTemplate {
     /// Parses a template. The escapes `\t` and `\n`, which shells pass through literally, become a tab and a
     /// newline.
     ///
@@ -40,7 +40,7 @@ impl Template {
             .iter()
             .fold(empty, |template, (name, function)| template.func(name, function))
             .parse(&text)
-            .map_err(|error| not_read(&error))?;
+            .map_err(|error| parse_error_message(&error))?;
         Ok(Self {
             text,
             parsed: Arc::new(parsed),
@@ -62,20 +62,20 @@ impl Template {
             .execute_to_string(&from_json(data))
             .or_else(with_zero_values)
             .map_err(|error| match error {
-                TemplateError::MissingKey { key } => anyhow!("{}", no_field(&key, data)),
+                TemplateError::MissingKey { key } => anyhow!("{}", missing_field_message(&key, data)),
                 TemplateError::UndefinedFunction(name) => {
-                    let near = hint(&name, FUNCTIONS.iter().map(|(name, _)| *name));
-                    anyhow!("there is no function {name}{near}")
+                    let suggestion = did_you_mean(&name, FUNCTIONS.iter().map(|(name, _)| *name));
+                    anyhow!("there is no function {name}{suggestion}")
                 }
-                TemplateError::Exec(words) => {
-                    anyhow!("the template {:?} cannot be filled in: {words}", self.text)
+                TemplateError::Exec(message) => {
+                    anyhow!("the template {:?} cannot be filled in: {message}", self.text)
                 }
                 error => anyhow!("the template {:?} cannot be filled in: {error}", self.text),
             })
     }
 }
 
-fn not_read(error: &TemplateError) -> String {
+fn parse_error_message(error: &TemplateError) -> String {
     match error {
         TemplateError::Parse {
             line, col, message, ..
@@ -89,63 +89,63 @@ fn not_read(error: &TemplateError) -> String {
     }
 }
 
-fn no_field(key: &str, data: &Json) -> String {
+fn missing_field_message(key: &str, data: &Json) -> String {
     let mut names = BTreeSet::new();
-    collect(data, &mut names);
-    let near = hint(key, names.into_iter());
+    collect_field_names(data, &mut names);
+    let suggestion = did_you_mean(key, names.into_iter());
     let top: Vec<&str> = match data {
-        Json::Object(fields) => fields.keys().take(FIELDS_TOLD_MAX).map(String::as_str).collect(),
+        Json::Object(fields) => fields.keys().take(MAX_LISTED_FIELDS).map(String::as_str).collect(),
         _ => Vec::new(),
     };
-    format!("there is no field .{key}{near} (fields are {})", top.join(", "))
+    format!("there is no field .{key}{suggestion} (fields are {})", top.join(", "))
 }
 
 /// Collects the field names at every depth.
-fn collect<'a>(data: &'a Json, names: &mut BTreeSet<&'a str>) {
+fn collect_field_names<'a>(data: &'a Json, names: &mut BTreeSet<&'a str>) {
     match data {
         Json::Object(fields) => {
             for (name, value) in fields {
                 names.insert(name);
-                collect(value, names);
+                collect_field_names(value, names);
             }
         }
-        Json::Array(values) => values.iter().for_each(|value| collect(value, names)),
+        Json::Array(values) => values.iter().for_each(|value| collect_field_names(value, names)),
         _ => {}
     }
 }
 
-type Function = fn(&[Value]) -> Result<Value, TemplateError>;
+type TemplateFunction = fn(&[Value]) -> Result<Value, TemplateError>;
 
 /// The functions that Docker adds to Go's built-in ones.
-const FUNCTIONS: [(&str, Function); 8] = [
+const FUNCTIONS: [(&str, TemplateFunction); 8] = [
     ("json", |arguments| match arguments {
         [value] => Ok(text(as_json(value).to_string())),
-        _ => wrong("json wants one value"),
+        _ => exec_error("json wants one value"),
     }),
     ("join", |arguments| match arguments {
         [Value::List(parts), Value::String(separator)] => {
             let parts: Vec<String> = parts.iter().map(ToString::to_string).collect();
             Ok(text(parts.join(separator)))
         }
-        _ => wrong("join wants a list and a separator: {{join .List \", \"}}"),
+        _ => exec_error("join wants a list and a separator: {{join .List \", \"}}"),
     }),
     ("split", |arguments| match arguments {
         [Value::String(whole), Value::String(separator)] => {
             let parts: Vec<Value> = whole.split(&**separator).map(Value::from).collect();
             Ok(Value::from(parts))
         }
-        _ => wrong("split wants a text and a separator: {{split .Image \":\"}}"),
+        _ => exec_error("split wants a text and a separator: {{split .Image \":\"}}"),
     }),
     ("lower", |arguments| {
-        one_text(arguments, "lower", str::to_lowercase)
+        map_string(arguments, "lower", str::to_lowercase)
     }),
     ("upper", |arguments| {
-        one_text(arguments, "upper", str::to_uppercase)
+        map_string(arguments, "upper", str::to_uppercase)
     }),
-    ("title", |arguments| one_text(arguments, "title", title)),
+    ("title", |arguments| map_string(arguments, "title", title)),
     ("pad", |arguments| match arguments {
         [Value::String(inner), before, after] => {
-            let blanks = |count: &Value| {
+            let spaces = |count: &Value| {
                 " ".repeat(
                     count
                         .as_int()
@@ -154,53 +154,53 @@ const FUNCTIONS: [(&str, Function); 8] = [
                         .min(1_000),
                 )
             };
-            Ok(text(format!("{}{inner}{}", blanks(before), blanks(after))))
+            Ok(text(format!("{}{inner}{}", spaces(before), spaces(after))))
         }
-        _ => wrong("pad wants a text and two numbers: {{pad .Name 1 1}}"),
+        _ => exec_error("pad wants a text and two numbers: {{pad .Name 1 1}}"),
     }),
     ("truncate", |arguments| match arguments {
-        [Value::String(whole), most] => {
-            let most = most
+        [Value::String(whole), max_chars] => {
+            let max_chars = max_chars
                 .as_int()
-                .and_then(|most| usize::try_from(most).ok())
+                .and_then(|max_chars| usize::try_from(max_chars).ok())
                 .unwrap_or(usize::MAX);
-            Ok(text(whole.chars().take(most).collect()))
+            Ok(text(whole.chars().take(max_chars).collect()))
         }
-        _ => wrong("truncate wants a text and a number: {{truncate .ID 8}}"),
+        _ => exec_error("truncate wants a text and a number: {{truncate .ID 8}}"),
     }),
 ];
 
-fn wrong(words: &str) -> Result<Value, TemplateError> {
-    Err(TemplateError::Exec(words.to_owned()))
+fn exec_error(message: &str) -> Result<Value, TemplateError> {
+    Err(TemplateError::Exec(message.to_owned()))
 }
 
 fn text(text: String) -> Value {
     Value::String(text.into())
 }
 
-fn one_text(
+fn map_string(
     arguments: &[Value],
     name: &str,
     change: impl Fn(&str) -> String,
 ) -> Result<Value, TemplateError> {
     match arguments {
         [value] => Ok(text(change(&value.to_string()))),
-        _ => wrong(&format!("{name} wants one text")),
+        _ => exec_error(&format!("{name} wants one text")),
     }
 }
 
-fn title(words: &str) -> String {
-    let mut begins = true;
+fn title(input: &str) -> String {
+    let mut at_word_start = true;
     let letter = |c: char| {
-        let out: String = if begins {
+        let out: String = if at_word_start {
             c.to_uppercase().collect()
         } else {
             c.to_string()
         };
-        begins = !c.is_alphanumeric();
+        at_word_start = !c.is_alphanumeric();
         out
     };
-    words.chars().map(letter).collect()
+    input.chars().map(letter).collect()
 }
 
 fn from_json(data: &Json) -> Value {
@@ -243,19 +243,19 @@ fn as_json(value: &Value) -> Json {
 mod tests {
     use serde_json::json;
 
-    use super::Template;
+    use super::FormatTemplate;
 
     fn render(text: &str) -> anyhow::Result<String> {
         let data = json!({
             "ID": "abcdef", "Name": "web", "Image": "nginx:1.27", "Ports": ["80", "443"], "Replicas": 3,
             "Spec": {"Labels": {"tier": "front"}, "Mode": null},
         });
-        Template::parse(text).map_err(anyhow::Error::msg)?.render(&data)
+        FormatTemplate::parse(text).map_err(anyhow::Error::msg)?.render(&data)
     }
 
     #[test]
-    fn dockers_functions_do_what_they_do_there() {
-        for (text, wanted) in [
+    fn functions_match_docker() {
+        for (text, expected) in [
             ("{{.Name}}\\t{{.ID}}", "web\tabcdef"),
             (
                 "{{json .Spec.Labels}} {{json .Replicas}}",
@@ -273,14 +273,14 @@ mod tests {
             ("{{with .Spec.Mode}}some{{else}}none{{end}}", "none"),
             ("{{index .Spec.Labels \"tier\"}}", "front"),
         ] {
-            assert_eq!(render(text).unwrap(), wanted, "{text}");
+            assert_eq!(render(text).unwrap(), expected, "{text}");
         }
     }
 
     #[test]
-    fn a_field_of_docker_exists_although_it_is_empty() {
+    fn omitted_docker_fields_have_zero_values() {
         let data = json!({"ContainerSpec": {"Image": "x"}});
-        let render = |text| Template::parse(text).unwrap().render(&data);
+        let render = |text| FormatTemplate::parse(text).unwrap().render(&data);
         assert_eq!(
             render("{{range .ContainerSpec.Env}}{{.}}{{end}}{{.ContainerSpec.User}}.").unwrap(),
             "."
@@ -290,18 +290,18 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_said_with_what_is_right() {
-        let told = |text| render(text).unwrap_err().to_string();
-        let wanted =
+    fn errors_suggest_a_correction() {
+        let error_for = |text| render(text).unwrap_err().to_string();
+        let expected =
             "there is no field .Nmae; did you mean Name? (fields are ID, Image, Name, Ports, Replicas, Spec)";
-        assert_eq!(told("{{.Nmae}}"), wanted);
-        assert!(told("{{.Spec.Label}}").contains("did you mean Labels?"));
+        assert_eq!(error_for("{{.Nmae}}"), expected);
+        assert!(error_for("{{.Spec.Label}}").contains("did you mean Labels?"));
         assert!(
-            told("{{jsno .}}").contains("did you mean json?"),
+            error_for("{{jsno .}}").contains("did you mean json?"),
             "{}",
-            told("{{jsno .}}")
+            error_for("{{jsno .}}")
         );
-        assert!(told("{{.Name").starts_with("line 1, column "));
-        assert!(told("{{split .Ports}}").contains("split wants a text and a separator"));
+        assert!(error_for("{{.Name").starts_with("line 1, column "));
+        assert!(error_for("{{split .Ports}}").contains("split wants a text and a separator"));
     }
 }

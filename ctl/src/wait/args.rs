@@ -6,8 +6,8 @@ use clap::Args;
 use serde_json::{Value, json};
 
 use crate::exit::{self, Exit};
-use crate::render::output::{Format, say};
-use crate::values::duration_ms;
+use crate::render::output::{Format, write_stdout};
+use crate::values::parse_duration_ms;
 
 const DEFAULT_TIMEOUT_MS: u64 = 10 * 60 * 1_000;
 
@@ -29,10 +29,10 @@ pub struct WaitArgs {
     )]
     pub format: Format,
     /// Stop waiting after this long without progress; the operation continues in the cluster [default: 10m]
-    #[arg(long, value_name = "DURATION", value_parser = duration_ms)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration_ms)]
     timeout: Option<u64>,
     /// Fail if tasks keep crashing for this long once all other services have settled
-    #[arg(long, value_name = "DURATION", default_value = "60s", value_parser = duration_ms)]
+    #[arg(long, value_name = "DURATION", default_value = "60s", value_parser = parse_duration_ms)]
     crash_timeout: u64,
 }
 
@@ -45,7 +45,7 @@ impl WaitArgs {
 
     /// Like [`Self::timeout_ms`], but returns `None` if `--timeout` was not given.
     #[must_use]
-    pub const fn given_timeout_ms(&self) -> Option<u64> {
+    pub const fn explicit_timeout_ms(&self) -> Option<u64> {
         self.timeout
     }
 
@@ -54,20 +54,20 @@ impl WaitArgs {
     }
 
     /// Prints the final status of a successful wait, such as `converged`.
-    pub fn print_done(&self, word: Option<&str>) {
-        if let Some(word) = word.filter(|_| !self.detach && !self.quiet && self.format == Format::Table) {
-            anstream::eprintln!("{word}");
+    pub fn print_done(&self, label: Option<&str>) {
+        if let Some(label) = label.filter(|_| !self.detach && !self.quiet && self.format == Format::Table) {
+            anstream::eprintln!("{label}");
         }
     }
 
     /// Prints an acknowledgement, such as an id. With `--format json`, each line becomes an `accepted`
     /// object.
-    pub fn say(&self, text: &str) {
+    pub fn print_accepted(&self, text: &str) {
         match self.format {
-            Format::Table => drop(say(text)),
+            Format::Table => drop(write_stdout(text)),
             Format::Json => {
                 for line in text.lines() {
-                    say(&format!("{}\n", json!({"Type": "accepted", "Message": line})));
+                    write_stdout(&format!("{}\n", json!({"Type": "accepted", "Message": line})));
                 }
             }
         }
@@ -75,7 +75,7 @@ impl WaitArgs {
 
     /// Clears `--detach` in a dry run, which never waits.
     #[must_use]
-    pub const fn only_planned_if(mut self, dry_run: bool) -> Self {
+    pub const fn with_dry_run(mut self, dry_run: bool) -> Self {
         self.detach = self.detach && !dry_run;
         self
     }
@@ -85,29 +85,29 @@ impl WaitArgs {
     ///
     /// # Errors
     /// If the command fails or is interrupted.
-    pub async fn carry_out(
+    pub async fn run(
         self,
         command: impl Future<Output = anyhow::Result<Exit>>,
     ) -> anyhow::Result<Exit> {
-        let ended = tokio::select! {
+        let result = tokio::select! {
             // Poll the command first, so that its own Ctrl-C message takes precedence.
             biased;
-            ended = command => ended,
+            result = command => result,
             _ = tokio::signal::ctrl_c() => Err(exit::interrupted()),
         };
         if self.format == Format::Json {
-            say(&format!("{}\n", outcome(&ended, self.detach)));
+            write_stdout(&format!("{}\n", outcome_json(&result, self.detach)));
         }
-        ended
+        result
     }
 }
 
 /// Builds the final `outcome` object of the JSON output.
-pub(super) fn outcome(ended: &anyhow::Result<Exit>, is_detached: bool) -> Value {
-    let (exit, message) = match ended {
+pub(super) fn outcome_json(result: &anyhow::Result<Exit>, is_detached: bool) -> Value {
+    let (exit, message) = match result {
         Ok(exit) if is_detached => (*exit, "accepted, and not waited for".to_owned()),
         Ok(exit) => (*exit, String::new()),
-        Err(error) => (exit::of(error), format!("{error:#}")),
+        Err(error) => (exit::from_error(error), format!("{error:#}")),
     };
     json!({"Type": "outcome", "ExitCode": exit.code(), "Message": message})
 }

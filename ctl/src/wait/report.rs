@@ -4,20 +4,20 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 
-use super::{End, Waiting};
-use crate::client::{Cluster, LogOptions};
-use crate::exit::{Ends, Exit};
-use crate::progress::{Failure, Progress};
+use super::{WaitOutcome, WaitState};
+use crate::client::{ClusterClient, LogOptions};
+use crate::exit::{ExitError, Exit};
+use crate::progress::{TaskFailure, Progress};
 use crate::render::escape;
-use crate::render::progress::Display;
-use crate::values::show_duration;
+use crate::render::progress::ProgressDisplay;
+use crate::values::format_duration;
 
 /// Number of log lines printed for a failed task.
 const LOG_LINES: u64 = 20;
 /// Timeout for fetching those log lines.
-const LOG_WITHIN: Duration = Duration::from_secs(5);
+const LOG_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of services for which one wait prints a failure.
-const FAILURES_MAX: usize = 5;
+const MAX_FAILURES: usize = 5;
 
 /// Error context that marks a wait as ended by a crash loop.
 #[derive(Debug, thiserror::Error)]
@@ -25,25 +25,25 @@ const FAILURES_MAX: usize = 5;
 pub struct CrashLoop;
 
 /// Prints the first failed task of each service, and any rollback or pause that the cluster has started.
-pub(super) async fn news(cluster: &mut Cluster, waiting: &mut Waiting) {
+pub(super) async fn print_new_failures(cluster: &mut ClusterClient, waiting: &mut WaitState) {
     if !waiting.display.is_text() {
         return;
     }
-    let open = waiting.last.iter().filter(|progress| progress.verdict.is_open());
-    let failures = open.filter_map(|progress| Some((progress, progress.failed.as_ref()?)));
-    let failures = owned(failures.filter(|(_, failure)| !failure.is_overcome));
+    let pending = waiting.last.iter().filter(|progress| progress.state.is_pending());
+    let failures = pending.filter_map(|progress| Some((progress, progress.failed.as_ref()?)));
+    let failures = clone_failures(failures.filter(|(_, failure)| !failure.is_recovered));
     report(cluster, waiting, failures).await;
 }
 
-fn owned<'a>(failures: impl Iterator<Item = (&'a Progress, &'a Failure)>) -> Vec<(String, Failure)> {
+fn clone_failures<'a>(failures: impl Iterator<Item = (&'a Progress, &'a TaskFailure)>) -> Vec<(String, TaskFailure)> {
     failures
         .map(|(progress, failure)| (progress.id.clone(), failure.clone()))
         .collect()
 }
 
-async fn report(cluster: &mut Cluster, waiting: &mut Waiting, failures: Vec<(String, Failure)>) {
+async fn report(cluster: &mut ClusterClient, waiting: &mut WaitState, failures: Vec<(String, TaskFailure)>) {
     for (service, failure) in failures {
-        if waiting.failures.len() < FAILURES_MAX && waiting.failures.insert(service) {
+        if waiting.failures.len() < MAX_FAILURES && waiting.failures.insert(service) {
             print_failure(cluster, &waiting.display, &failure).await;
         }
     }
@@ -58,7 +58,7 @@ async fn report(cluster: &mut Cluster, waiting: &mut Waiting, failures: Vec<(Str
     }
 }
 
-async fn print_failure(cluster: &mut Cluster, display: &Display, failure: &Failure) {
+async fn print_failure(cluster: &mut ClusterClient, display: &ProgressDisplay, failure: &TaskFailure) {
     display.print(&failure.message);
     let options = LogOptions {
         tail: Some(LOG_LINES),
@@ -68,7 +68,7 @@ async fn print_failure(cluster: &mut Cluster, display: &Display, failure: &Failu
         let lines = cluster.logs(std::slice::from_ref(&failure.task), options).await?;
         anyhow::Ok(lines.take(LOG_LINES as usize).collect::<Vec<_>>().await)
     };
-    if let Ok(Ok(lines)) = tokio::time::timeout(LOG_WITHIN, read).await {
+    if let Ok(Ok(lines)) = tokio::time::timeout(LOG_TIMEOUT, read).await {
         for line in lines.into_iter().flatten() {
             display.print(&format!(
                 "{} | {}",
@@ -79,12 +79,12 @@ async fn print_failure(cluster: &mut Cluster, display: &Display, failure: &Failu
     }
 }
 
-pub(super) async fn finish(cluster: &mut Cluster, waiting: &mut Waiting, end: End) -> anyhow::Result<Exit> {
+pub(super) async fn finish(cluster: &mut ClusterClient, waiting: &mut WaitState, end: WaitOutcome) -> anyhow::Result<Exit> {
     waiting.display.finish();
-    if matches!(end, End::RolledBack(_) | End::Failed(_) | End::Crashing(_)) {
-        let failures = owned(waiting.blamed());
+    if matches!(end, WaitOutcome::RolledBack(_) | WaitOutcome::Failed(_) | WaitOutcome::Crashing(_)) {
+        let failures = clone_failures(waiting.failed_services());
         report(cluster, waiting, failures).await;
-        if let Some((progress, failure)) = waiting.blamed().next() {
+        if let Some((progress, failure)) = waiting.failed_services().next() {
             let log = format!(
                 ", or `shoal service logs {}` for the failed task's whole log",
                 failure.task
@@ -95,29 +95,29 @@ pub(super) async fn finish(cluster: &mut Cluster, waiting: &mut Waiting, end: En
                 .print(&format!("next: `shoal why {}`{log}", progress.service));
         }
     }
-    let see = waiting
-        .unfinished()
+    let hint = waiting
+        .ps_command()
         .map_or(String::new(), |command| format!("; `{command}` shows it"));
     let (exit, message) = match end {
-        End::Done => return Ok(Exit::Done),
-        End::Crashing(why) => return Err(Ends::with(Exit::Failed, why).context(CrashLoop)),
-        End::RolledBack(why) => (Exit::RolledBack, why),
-        End::Failed(why) => (Exit::Failed, why),
-        End::Gone(what) => (
-            Exit::Refused,
-            format!("{what} was removed by somebody else meanwhile"),
+        WaitOutcome::Done => return Ok(Exit::Success),
+        WaitOutcome::Crashing(reason) => return Err(ExitError::with(Exit::RolloutFailed, reason).context(CrashLoop)),
+        WaitOutcome::RolledBack(reason) => (Exit::RolledBack, reason),
+        WaitOutcome::Failed(reason) => (Exit::RolloutFailed, reason),
+        WaitOutcome::Deleted(subject) => (
+            Exit::Failure,
+            format!("{subject} was removed by somebody else meanwhile"),
         ),
-        End::NoProgress => {
-            let waited = show_duration(waiting.give_up_after.as_millis() as u64);
+        WaitOutcome::TimedOut => {
+            let waited = format_duration(waiting.timeout.as_millis() as u64);
             (
                 Exit::TimedOut,
-                format!("no progress for {waited}, it goes on in the cluster{see}"),
+                format!("no progress for {waited}, it goes on in the cluster{hint}"),
             )
         }
-        End::Interrupted => (
+        WaitOutcome::Interrupted => (
             Exit::Interrupted,
-            format!("interrupted, it goes on in the cluster{see}"),
+            format!("interrupted, it goes on in the cluster{hint}"),
         ),
     };
-    Err(Ends::with(exit, escape::line(&message)))
+    Err(ExitError::with(exit, escape::line(&message)))
 }

@@ -7,10 +7,10 @@ pub(crate) fn files() -> Vec<(&'static str, Vec<u8>, &'static str)> {
         ("merge-bomb", merge_bomb(), "once aliases are written out"),
         (
             "anchors",
-            many(100_000, |n| format!("x-{n}: &a{n} x\n")),
+            repeat_lines(100_000, |n| format!("x-{n}: &a{n} x\n")),
             "once aliases are written out",
         ),
-        ("keys", many(50_000, |n| format!("k{n}: x\n")), "unknown key"),
+        ("keys", repeat_lines(50_000, |n| format!("k{n}: x\n")), "unknown key"),
         ("services", many_services(40_000), "values"),
         (
             "flow",
@@ -35,7 +35,7 @@ pub(crate) fn files() -> Vec<(&'static str, Vec<u8>, &'static str)> {
         ("deep-maps", "{a: ".repeat(100_000), "levels deep"),
         (
             "deep-blocks",
-            many(1_500, |n| format!("{}a:\n", " ".repeat(n))),
+            repeat_lines(1_500, |n| format!("{}a:\n", " ".repeat(n))),
             "levels deep",
         ),
         ("deep-lists", "- ".repeat(100_000), "levels deep"),
@@ -65,7 +65,7 @@ pub(crate) fn files() -> Vec<(&'static str, Vec<u8>, &'static str)> {
     let texts = texts
         .into_iter()
         .chain(lists())
-        .map(|(name, text, wanted)| (name, text.into_bytes(), wanted));
+        .map(|(name, text, expected)| (name, text.into_bytes(), expected));
     texts.chain(binary()).collect()
 }
 
@@ -97,7 +97,7 @@ fn lists() -> Vec<(&'static str, String, &'static str)> {
             long_list("depends_on", 100_000, |n| format!("d{n}")),
             "is not true or false",
         ),
-        ("guesses", guesses(), "is not declared under networks:"),
+        ("guesses", misspelled_networks(), "is not declared under networks:"),
         ("merged-lists", merged_lists(40_000), "not true or false"),
     ]
 }
@@ -123,20 +123,20 @@ fn binary() -> Vec<(&'static str, Vec<u8>, &'static str)> {
     ]
 }
 
-fn many(count: usize, line: impl Fn(usize) -> String) -> String {
+fn repeat_lines(count: usize, line: impl Fn(usize) -> String) -> String {
     (0..count).map(line).collect()
 }
 
 /// Builds an invalid service with a long list under `key`.
 fn long_list(key: &str, count: usize, item: impl Fn(usize) -> String) -> String {
-    let items = many(count, |n| format!("   - {}\n", item(n)));
+    let items = repeat_lines(count, |n| format!("   - {}\n", item(n)));
     format!("services:\n a:\n  image: x\n  tty: maybe\n  {key}:\n{items}")
 }
 
 /// Builds a file with many unknown network names that resemble all declared ones, to stress "did you mean"
 /// suggestions.
-fn guesses() -> String {
-    let known = many(300, |n| format!(" network-{n}:\n"));
+fn misspelled_networks() -> String {
+    let known = repeat_lines(300, |n| format!(" network-{n}:\n"));
     let service = long_list("networks", 100_000, |n| format!("netwrok_{n}"));
     format!("{service}networks:\n{known}")
 }
@@ -144,7 +144,7 @@ fn guesses() -> String {
 /// Builds a long list that `extends` merges into another, item by item.
 fn merged_lists(count: usize) -> String {
     let base = long_list("dns_opt", count, |n| format!("a{n}"));
-    let items = many(count, |n| format!("   - b{n}\n"));
+    let items = repeat_lines(count, |n| format!("   - b{n}\n"));
     format!("{base} b:\n  extends: a\n  dns_opt:\n{items}")
 }
 
@@ -156,7 +156,7 @@ fn alias_bomb() -> String {
 /// Builds mappings that merge earlier mappings, each adding a key.
 fn merge_bomb() -> String {
     let lines = |n: usize| {
-        let merged: Vec<String> = (n.saturating_sub(8)..n).map(|at| format!("*a{at}")).collect();
+        let merged: Vec<String> = (n.saturating_sub(8)..n).map(|index| format!("*a{index}")).collect();
         format!(
             "x-{n}: &a{n} {{<<: [{}], k{n}: [*a{}, *a{}]}}\n",
             merged.join(", "),
@@ -170,15 +170,15 @@ fn merge_bomb() -> String {
 fn many_services(count: usize) -> String {
     format!(
         "services:\n{}",
-        many(count, |n| format!(
+        repeat_lines(count, |n| format!(
             " s{n}: {{image: x, tty: 1, init: 1, user: 1}}\n"
         ))
     )
 }
 
 fn extending(count: usize) -> String {
-    let variables = many(50, |n| format!("V{n}: x, "));
-    let services = many(count, |n| format!(" s{n}: {{extends: b}}\n"));
+    let variables = repeat_lines(50, |n| format!("V{n}: x, "));
+    let services = repeat_lines(count, |n| format!(" s{n}: {{extends: b}}\n"));
     format!("services:\n b: {{image: x, environment: {{{variables}}}}}\n{services}")
 }
 

@@ -12,23 +12,23 @@ use shoal_proto::node::{Node, NodeDescription, NodePlan, NodeState, NodeStatus};
 use shoal_proto::object::{Cause, Meta};
 use shoal_proto::resources::Resources;
 use shoal_proto::service::{
-    Mode, NetworkTarget, NetworkUse, Revision, Service, ServiceSettings, Slot, SlotKey, TaskTemplate,
+    SchedulingMode, NetworkTarget, TaskNetwork, Revision, Service, ServiceSettings, Slot, SlotKey, TaskTemplate,
 };
 use shoal_proto::task::{DesiredState, Task, TaskPlan, TaskState, TaskStatus};
 use shoal_proto::time::Timestamp;
-use shoal_proto::update::{Approval, Direction, Rollout, RolloutState};
+use shoal_proto::update::{Approval, RolloutDirection, Rollout, RolloutState};
 
 use crate::allocator::subnet;
 use crate::dispatcher::seen::Seen;
 use crate::ids::IdSource;
 use crate::invariants::{self, Transition};
 use crate::leader::Leader;
-use crate::service::revise::Request;
-use crate::service::{Effect, Planned};
-use crate::state::{Applied, Change, Event, Group, Object, Proposal, State};
+use crate::service::revise::ReviseRequest;
+use crate::service::{ServiceEffect, ServicePlan};
+use crate::state::{Applied, Change, StateEvent, Group, Object, Proposal, State};
 
 /// Returns a mount of the local volume `name` at `/data`.
-pub(crate) fn data(name: &str) -> Mount {
+pub(crate) fn volume_mount(name: &str) -> Mount {
     Mount {
         destination: "/data".to_owned(),
         read_only: false,
@@ -49,9 +49,9 @@ pub(crate) struct Fixture {
     pub(crate) ids: IdSource,
     pub(crate) now: Timestamp,
     /// The state before the last entry, and that entry's events.
-    last: (State, Vec<Event>),
+    last: (State, Vec<StateEvent>),
     /// Events since the last call to `take_events`.
-    events: Vec<Event>,
+    events: Vec<StateEvent>,
 }
 
 impl Fixture {
@@ -64,7 +64,7 @@ impl Fixture {
             last: Default::default(),
             events: Vec::new(),
         };
-        let cluster = Cluster::founded(
+        let cluster = Cluster::new(
             fixture.ids.cluster(fixture.now),
             shoal_proto::level::CURRENT,
             RootCa::default(),
@@ -74,7 +74,7 @@ impl Fixture {
     }
 
     /// Returns a copy of a stored task.
-    pub(crate) fn read(&self, id: TaskId) -> Task {
+    pub(crate) fn get_task(&self, id: TaskId) -> Task {
         Task::clone(self.state.task(id).unwrap())
     }
 
@@ -88,17 +88,17 @@ impl Fixture {
     }
 
     /// Returns the events since the previous call.
-    pub(crate) fn take_events(&mut self) -> Vec<Event> {
+    pub(crate) fn take_events(&mut self) -> Vec<StateEvent> {
         std::mem::take(&mut self.events)
     }
 
     /// Returns the events of the last entry.
-    pub(crate) fn last_events(&self) -> &[Event] {
+    pub(crate) fn last_events(&self) -> &[StateEvent] {
         &self.last.1
     }
 
     /// Returns the names of the invariants that the last entry violated.
-    pub(crate) fn violated(&self) -> Vec<&'static str> {
+    pub(crate) fn violations(&self) -> Vec<&'static str> {
         let (before, events) = (&self.last.0, self.last.1.as_slice());
         let found = invariants::check(&Transition {
             before,
@@ -109,9 +109,9 @@ impl Fixture {
     }
 
     /// Treats the last entry as a leader step, and returns the names of the decision rules that it violated.
-    pub(crate) fn chosen_badly(&self) -> Vec<&'static str> {
+    pub(crate) fn decision_violations(&self) -> Vec<&'static str> {
         let (before, events) = (&self.last.0, self.last.1.as_slice());
-        let found = invariants::check_choice(&Transition {
+        let found = invariants::check_decisions(&Transition {
             before,
             after: &self.state,
             events,
@@ -126,19 +126,19 @@ impl Fixture {
 
     /// Plans and applies a service request by the operator `writer`. Returns the stored service and the
     /// request's effect.
-    pub(crate) fn asked<E>(
+    pub(crate) fn submit<E>(
         &mut self,
         writer: &str,
-        ask: impl FnOnce(&mut Request<'_>) -> Result<Planned, E>,
-    ) -> Result<(Service, Effect), E> {
+        build: impl FnOnce(&mut ReviseRequest<'_>) -> Result<ServicePlan, E>,
+    ) -> Result<(Service, ServiceEffect), E> {
         let state = self.state.clone();
-        let mut request = Request {
+        let mut request = ReviseRequest {
             state: &state,
             ids: &mut self.ids,
             now: self.now,
             writer,
         };
-        let planned = ask(&mut request)?;
+        let planned = build(&mut request)?;
         if !planned.group.is_empty() {
             self.groups(vec![planned.group]);
         }
@@ -201,7 +201,7 @@ impl Fixture {
     }
 
     /// Advances the clock by a second and marks the node down.
-    pub(crate) fn lose(&mut self, node: NodeId) {
+    pub(crate) fn mark_down(&mut self, node: NodeId) {
         self.now = self.now + 1_000;
         let mut status = self.state.node(node).unwrap().status.clone();
         (status.state, status.since) = (NodeState::Down, self.now);
@@ -212,9 +212,9 @@ impl Fixture {
     }
 
     /// Sets the generic resources that a node advertises, such as `gpu=a,b,licence=2`.
-    pub(crate) fn lend(&mut self, node: NodeId, things: &str) {
+    pub(crate) fn advertise(&mut self, node: NodeId, resources: &str) {
         let mut status = self.state.node(node).unwrap().status.clone();
-        status.description.as_mut().unwrap().generic = Some(generic::parse(things).unwrap());
+        status.description.as_mut().unwrap().generic = Some(generic::parse(resources).unwrap());
         self.change(Change::NodeStatus {
             node,
             status: Box::new(status),
@@ -240,7 +240,7 @@ impl Fixture {
             ..NetworkSpec::default()
         };
         edit(&mut spec);
-        let subnet = subnet::choose(&self.state, &spec).unwrap();
+        let subnet = subnet::allocate(&self.state, &spec).unwrap();
         self.put(Network {
             subnet: Some(subnet),
             ..Network::new(id, None, spec)
@@ -255,7 +255,7 @@ impl Fixture {
         replicas: u64,
         networks: &[NetworkId],
     ) -> (ServiceId, RevisionId) {
-        let on = |id: &NetworkId| NetworkUse {
+        let on = |id: &NetworkId| TaskNetwork {
             network: NetworkTarget::Cluster(*id),
             aliases: vec![],
             driver_options: Default::default(),
@@ -264,19 +264,19 @@ impl Fixture {
             networks: networks.iter().map(on).collect(),
             ..TaskTemplate::default()
         };
-        self.service_with(name, Mode::Replicated { replicas }, template)
+        self.service_with(name, SchedulingMode::Replicated { replicas }, template)
     }
 
     /// Adds a replicated service with its first revision.
     pub(crate) fn service(&mut self, name: &str, replicas: u64) -> (ServiceId, RevisionId) {
-        self.service_with(name, Mode::Replicated { replicas }, TaskTemplate::default())
+        self.service_with(name, SchedulingMode::Replicated { replicas }, TaskTemplate::default())
     }
 
     /// Adds a service with its first revision.
     pub(crate) fn service_with(
         &mut self,
         name: &str,
-        mode: Mode,
+        mode: SchedulingMode,
         template: TaskTemplate,
     ) -> (ServiceId, RevisionId) {
         let id = self.ids.service(self.now);
@@ -366,7 +366,7 @@ impl Fixture {
     }
 
     /// Pins a slot of a replicated service to the node that holds its volumes.
-    pub(crate) fn home(&mut self, service: (ServiceId, RevisionId), slot: u64, node: NodeId) {
+    pub(crate) fn pin_slot(&mut self, service: (ServiceId, RevisionId), slot: u64, node: NodeId) {
         self.put(Slot {
             service: service.0,
             key: SlotKey::Number(slot),
@@ -374,8 +374,8 @@ impl Fixture {
             revision: service.1,
             attempts: Vec::new(),
             attempts_total: 0,
-            spent: None,
-            home: Some(node),
+            exhausted: None,
+            volume_node: Some(node),
             update_failed_at: None,
             crashes: None,
         });
@@ -388,7 +388,7 @@ impl Fixture {
             let from = std::mem::replace(&mut service.revision, to);
             service.previous_revision = Some(from);
             service.rollout = Some(Rollout {
-                direction: Direction::Update,
+                direction: RolloutDirection::Update,
                 state: RolloutState::Running,
                 from,
                 to,
@@ -399,7 +399,7 @@ impl Fixture {
                 reason: None,
                 reason_before_pause: None,
                 resumed_at: None,
-                approval: Approval::NotAsked,
+                approval: Approval::NotRequested,
                 stop_first: None,
             });
         });
@@ -438,8 +438,8 @@ impl Fixture {
             if !step.groups.is_empty() {
                 self.groups(step.groups);
             }
-            let open = self.state.tasks().filter(|task| !task.status.state.is_terminal());
-            for task in open.cloned().collect::<Vec<_>>() {
+            let active = self.state.tasks().filter(|task| !task.status.state.is_terminal());
+            for task in active.cloned().collect::<Vec<_>>() {
                 let reached = match task.plan.desired {
                     DesiredState::Ready => TaskState::Ready,
                     DesiredState::Running | DesiredState::Complete => TaskState::Running,

@@ -11,10 +11,10 @@ use shoal_proto::time::Timestamp;
 
 /// Range of the counter. It fills the first four of the 16 base-36 digits after the timestamp, and counts the
 /// ids generated in one millisecond.
-const COUNTS: u64 = 36_u64.pow(4);
+const COUNTER_RANGE: u64 = 36_u64.pow(4);
 
 /// Range of the random part. It fills the other twelve digits, which users see as the short id.
-const RANDOMS: u64 = 36_u64.pow(12);
+const RANDOM_RANGE: u64 = 36_u64.pow(12);
 
 /// An id generator. Two sources with the same seed generate the same sequence.
 ///
@@ -27,7 +27,7 @@ pub struct IdSource {
     /// Timestamp of the last id.
     last: Timestamp,
     /// Number of ids generated at that timestamp.
-    made: u64,
+    counter: u64,
 }
 
 impl IdSource {
@@ -47,19 +47,19 @@ impl IdSource {
         Self {
             random,
             last: Timestamp::ZERO,
-            made: 0,
+            counter: 0,
         }
     }
 
     /// Returns the part of the next id that follows the timestamp.
-    fn rest(&mut self, now: Timestamp) -> u128 {
+    fn next_suffix(&mut self, now: Timestamp) -> u128 {
         if self.last != now {
-            (self.last, self.made) = (now, 0);
+            (self.last, self.counter) = (now, 0);
         }
-        let count = self.made % COUNTS;
-        self.made += 1;
-        let random = self.random.random_range(0..RANDOMS);
-        u128::from(count) * u128::from(RANDOMS) + u128::from(random)
+        let count = self.counter % COUNTER_RANGE;
+        self.counter += 1;
+        let random = self.random.random_range(0..RANDOM_RANGE);
+        u128::from(count) * u128::from(RANDOM_RANGE) + u128::from(random)
     }
 }
 
@@ -98,7 +98,7 @@ mod tests {
     use super::{IdSource, Timestamp};
 
     #[test]
-    fn one_seed_makes_the_same_ids_and_never_the_same_id_twice() {
+    fn ids_are_reproducible_and_distinct() {
         let now = Timestamp::from_ms(7);
         let (mut one, mut other) = (IdSource::from_seed(3), IdSource::from_seed(3));
         let first = one.task(now);
@@ -107,12 +107,12 @@ mod tests {
     }
 
     #[test]
-    fn ids_of_one_moment_are_in_the_order_of_their_making() {
+    fn ids_of_one_millisecond_sort_in_creation_order() {
         let mut ids = IdSource::from_seed(3);
         for now in [7, 8].map(Timestamp::from_ms) {
-            let made: Vec<_> = (0..100).map(|_| ids.task(now)).collect();
-            assert!(made.is_sorted_by(|one, next| one < next));
-            assert_eq!(&made[0].text()[9..13], "0000", "each moment is counted anew");
+            let generated: Vec<_> = (0..100).map(|_| ids.task(now)).collect();
+            assert!(generated.is_sorted_by(|one, next| one < next));
+            assert_eq!(&generated[0].text()[9..13], "0000", "each moment is counted anew");
         }
     }
 }

@@ -20,7 +20,7 @@ use std::sync::Arc;
 use shoal_proto::id::{NetworkId, NodeId, ServiceId, TaskId};
 use shoal_proto::node::Node;
 use shoal_proto::reason::Reason;
-use shoal_proto::service::Mode;
+use shoal_proto::service::SchedulingMode;
 use shoal_proto::task::{Task, TaskStatus};
 use shoal_proto::time::Timestamp;
 
@@ -31,72 +31,72 @@ use crate::ids::IdSource;
 use crate::orchestrator::draft::Draft;
 use crate::orchestrator::evict::is_lost;
 use crate::orchestrator::{promote_placed, reconcile, traffic};
-use crate::scheduler::waiting::{self, News};
-use crate::scheduler::{self, Nodes};
+use crate::scheduler::waiting::{self, RetryTriggers};
+use crate::scheduler::{self, NodeCache};
 use crate::state::{ObjectKey, State};
-use crate::step::Step;
+use crate::step::ReconcileStep;
 
 /// The reconciler for the whole cluster. It holds only caches, so dropping it loses no information.
 #[derive(Debug)]
 pub struct Leader {
     ids: IdSource,
     /// The state that the previous step read.
-    looked_at: State,
+    last_state: State,
     liveness: LivenessCache,
     /// Dirty services.
-    services: BTreeSet<ServiceId>,
+    dirty_services: BTreeSet<ServiceId>,
     /// Whether an assigned task changed, or the last step proposed such a change.
-    has_news: bool,
+    tasks_changed: bool,
     /// Nodes with an outdated entry in the scheduler's cache.
-    stale: BTreeSet<NodeId>,
+    stale_nodes: BTreeSet<NodeId>,
     /// Nodes on which a task released capacity.
-    gained: BTreeSet<NodeId>,
+    freed_nodes: BTreeSet<NodeId>,
     unplaced: BTreeSet<TaskId>,
     newly_unplaced: BTreeSet<TaskId>,
     /// Placements and stops that the last step proposed. The scheduler's cache already includes them.
-    decided: Vec<(TaskId, NodeId)>,
+    in_flight: Vec<(TaskId, NodeId)>,
     /// Whether a node or a volume changed, which may unblock any pending task.
-    tries_all: bool,
-    tried_all_at: Timestamp,
-    waits: BTreeMap<ServiceId, Timestamp>,
+    retry_all: bool,
+    retried_all_at: Timestamp,
+    service_timers: BTreeMap<ServiceId, Timestamp>,
     /// Services that wait for dependencies. They become dirty whenever any service does.
     dependent: BTreeSet<ServiceId>,
-    nodes: Nodes,
+    nodes: NodeCache,
     /// Nodes without an overlay number.
     unnumbered: BTreeSet<NodeId>,
     /// Dirty networks.
-    networks: BTreeSet<NetworkId>,
-    network_waits: BTreeMap<NetworkId, Timestamp>,
+    dirty_networks: BTreeSet<NetworkId>,
+    network_timers: BTreeMap<NetworkId, Timestamp>,
     /// Draining tasks that some node has not yet acknowledged, with their services.
-    unheard: BTreeMap<TaskId, ServiceId>,
+    unacked: BTreeMap<TaskId, ServiceId>,
     /// When an address that a pending task needs leaves quarantine.
-    addresses_at: Option<Timestamp>,
+    address_free_at: Option<Timestamp>,
 }
 
 /// Retry interval for all pending tasks, in case a wake-up was missed.
-const TRY_ALL_MS: u64 = 60_000;
+const RETRY_ALL_INTERVAL_MS: u64 = 60_000;
 
 /// The pending tasks that a step tries to schedule.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Tries {
+enum RetryScope {
     /// Only new tasks.
     New,
     /// New tasks, and those that changes to other tasks may have unblocked.
-    Helped,
+    Unblocked,
     /// All pending tasks.
     All,
 }
 
 /// Whether a step left dirty services for the next step.
 #[derive(Debug, PartialEq, Eq)]
-enum Left {
-    Nothing,
-    Some,
+enum Backlog {
+    Empty,
+    Remaining,
 }
 
 /// Returns whether a node is unchanged in every field that affects placement or eviction. A new session, for
 /// example, changes only the epoch.
-fn is_same_to_tasks(was: Option<&Arc<Node>>, is: Option<&Arc<Node>>) -> bool {
+fn is_same_for_scheduling(was: Option<&Arc<Node>>, is: Option<&Arc<Node>>) -> bool {
     let (Some(was), Some(is)) = (was, is) else {
         return false;
     };
@@ -108,19 +108,19 @@ fn is_same_to_tasks(was: Option<&Arc<Node>>, is: Option<&Arc<Node>>) -> bool {
 
 /// Returns whether a task was only reported again, unchanged, in a new epoch. This happens to all tasks of a
 /// node when it reconnects, and to all tasks in the cluster after a leader change.
-fn is_reported_anew(was: Option<&Arc<Task>>, is: Option<&Arc<Task>>) -> bool {
+fn is_repeated_report(was: Option<&Arc<Task>>, is: Option<&Arc<Task>>) -> bool {
     let (Some(was), Some(is)) = (was, is) else {
         return false;
     };
     if was.status.epoch == is.status.epoch || was.plan != is.plan {
         return false;
     }
-    let known = TaskStatus {
+    let expected = TaskStatus {
         epoch: is.status.epoch,
         version: is.status.version,
         ..was.status.clone()
     };
-    known == is.status
+    expected == is.status
 }
 
 impl Leader {
@@ -129,25 +129,25 @@ impl Leader {
     pub fn new(ids: IdSource) -> Self {
         Self {
             ids,
-            looked_at: State::default(),
+            last_state: State::default(),
             liveness: LivenessCache::default(),
-            services: BTreeSet::new(),
-            has_news: false,
-            stale: BTreeSet::new(),
-            gained: BTreeSet::new(),
+            dirty_services: BTreeSet::new(),
+            tasks_changed: false,
+            stale_nodes: BTreeSet::new(),
+            freed_nodes: BTreeSet::new(),
             unplaced: BTreeSet::new(),
             newly_unplaced: BTreeSet::new(),
-            decided: Vec::new(),
-            tries_all: false,
-            tried_all_at: Timestamp::default(),
-            waits: BTreeMap::new(),
+            in_flight: Vec::new(),
+            retry_all: false,
+            retried_all_at: Timestamp::default(),
+            service_timers: BTreeMap::new(),
             dependent: BTreeSet::new(),
-            nodes: Nodes::default(),
+            nodes: NodeCache::default(),
             unnumbered: BTreeSet::new(),
-            networks: BTreeSet::new(),
-            network_waits: BTreeMap::new(),
-            unheard: BTreeMap::new(),
-            addresses_at: None,
+            dirty_networks: BTreeSet::new(),
+            network_timers: BTreeMap::new(),
+            unacked: BTreeMap::new(),
+            address_free_at: None,
         }
     }
 
@@ -155,9 +155,9 @@ impl Leader {
     ///
     /// Only one step may be in flight. The next call must pass a state in which each of this step's groups
     /// was either applied or rejected with a conflict. Rejected groups are then recomputed.
-    pub fn step(&mut self, state: &State, seen: &Seen, now: Timestamp) -> Step {
-        self.notice(state);
-        self.wake(now);
+    pub fn step(&mut self, state: &State, seen: &Seen, now: Timestamp) -> ReconcileStep {
+        self.mark_changes(state);
+        self.mark_expired_timers(now);
         let mut step = self.liveness.decide(state, seen, now);
         if !step.groups.is_empty() {
             // Commit the node state changes first. The next step handles their consequences.
@@ -166,65 +166,65 @@ impl Leader {
         }
         if state.is_paused() {
             // Reconnecting nodes need their overlay number. Everything else stays dirty until the pause ends.
-            self.number_nodes(state, &mut step);
+            self.assign_overlay_numbers(state, &mut step);
             return step;
         }
-        self.hear(state, seen);
-        let tries = self.tries(now);
+        self.mark_acked_drains(state, seen);
+        let retry_scope = self.retry_scope(now);
         // Most wake-ups from heartbeats and timers find no change.
-        if tries != Tries::New || !self.is_idle() {
-            self.decide((state, seen, now), tries, &mut step);
+        if retry_scope != RetryScope::New || !self.is_idle() {
+            self.decide((state, seen, now), retry_scope, &mut step);
         }
-        if let Some(at) = self.next_look(now) {
+        if let Some(at) = self.next_wake(now) {
             step.wake_by(at);
         }
-        step.awaits_acks = !self.unheard.is_empty();
+        step.awaits_acks = !self.unacked.is_empty();
         step
     }
 
-    /// Reconciles the dirty objects and schedules the pending tasks that `tries` selects.
-    fn decide(&mut self, (state, seen, now): (&State, &Seen, Timestamp), tries: Tries, step: &mut Step) {
+    /// Reconciles the dirty objects and schedules the pending tasks that `retry_scope` selects.
+    fn decide(&mut self, (state, seen, now): (&State, &Seen, Timestamp), retry_scope: RetryScope, step: &mut ReconcileStep) {
         let mut ids = std::mem::replace(&mut self.ids, IdSource::from_seed(0));
         let mut draft = Draft::new(state, &mut ids, now);
         draft.seen = Some(seen);
-        draft.retries_waiting = tries != Tries::New || !self.newly_unplaced.is_empty();
-        let looked_at = self.services.clone();
-        draft.lend(std::mem::take(&mut self.nodes));
-        if self.orchestrate(&mut draft) == Left::Some {
+        draft.retries_pending = retry_scope != RetryScope::New || !self.newly_unplaced.is_empty();
+        let reconciled = self.dirty_services.clone();
+        draft.attach_nodes(std::mem::take(&mut self.nodes));
+        if self.orchestrate(&mut draft) == Backlog::Remaining {
             step.wake_by(now);
         }
-        self.nodes = draft.give_back();
-        self.schedule(&mut draft, tries, &looked_at);
+        self.nodes = draft.detach_nodes();
+        self.schedule(&mut draft, retry_scope, &reconciled);
         promote_placed(&mut draft);
-        self.keep_blocks(&mut draft);
-        self.remember(&mut draft);
+        self.reconcile_blocks(&mut draft);
+        self.keep_dirty(&mut draft);
         for group in draft.into_groups() {
             step.push(group);
         }
         self.ids = ids;
-        self.number_nodes(state, step);
+        self.assign_overlay_numbers(state, step);
     }
 
     /// Diffs `state` against the previous step's state and marks the changes as dirty.
-    fn notice(&mut self, state: &State) {
-        let older = std::mem::replace(&mut self.looked_at, state.clone());
-        for (task, node) in std::mem::take(&mut self.decided) {
+    fn mark_changes(&mut self, state: &State) {
+        let older = std::mem::replace(&mut self.last_state, state.clone());
+        for (task, node) in std::mem::take(&mut self.in_flight) {
             let task = state.task(task).filter(|task| task.plan.node == Some(node));
-            if !task.is_some_and(|task| self.nodes.shows(task)) {
+            if !task.is_some_and(|task| self.nodes.reflects(task)) {
                 // The proposal hit a conflict, or the task has changed since. Offer any freed capacity to the
                 // pending tasks.
-                self.stale.insert(node);
-                self.gained.insert(node);
+                self.stale_nodes.insert(node);
+                self.freed_nodes.insert(node);
             }
         }
         if state.cluster_spec() != older.cluster_spec() {
             // Cluster settings, such as the task history limit, affect every service.
-            self.services.extend(state.services().map(|service| service.id));
+            self.dirty_services.extend(state.services().map(|service| service.id));
         }
-        self.notice_nodes(state, &older);
+        self.mark_node_changes(state, &older);
         for (was, is) in state.services_since(&older) {
             let id = was.or(is).map(|service| service.id);
-            self.services.extend(id);
+            self.dirty_services.extend(id);
             if is.is_some_and(|service| !service.waits_for.is_empty()) {
                 self.dependent.extend(id);
             } else if let Some(id) = id {
@@ -232,92 +232,92 @@ impl Leader {
             }
         }
         for (was, is) in state.revisions_since(&older) {
-            self.services.extend(was.or(is).map(|revision| revision.service));
+            self.dirty_services.extend(was.or(is).map(|revision| revision.service));
         }
         for (was, is) in state.slots_since(&older) {
-            self.services.extend(was.or(is).map(|slot| slot.service));
+            self.dirty_services.extend(was.or(is).map(|slot| slot.service));
         }
         for (was, is) in state.tasks_since(&older) {
-            if !is_reported_anew(was, is) {
-                self.notice_task(was.map(|task| &**task), is.map(|task| &**task));
+            if !is_repeated_report(was, is) {
+                self.mark_task(was.map(|task| &**task), is.map(|task| &**task));
             }
         }
         for (was, is) in state.networks_since(&older) {
-            self.networks.extend(was.or(is).map(|network| network.id));
+            self.dirty_networks.extend(was.or(is).map(|network| network.id));
         }
-        self.notice_volumes(state, &older);
-        self.nodes.renew(state, &std::mem::take(&mut self.stale));
-        if !self.services.is_empty() {
-            self.services.extend(&self.dependent);
+        self.mark_volume_changes(state, &older);
+        self.nodes.refresh(state, &std::mem::take(&mut self.stale_nodes));
+        if !self.dirty_services.is_empty() {
+            self.dirty_services.extend(&self.dependent);
         }
     }
 
-    fn notice_volumes(&mut self, state: &State, older: &State) {
+    fn mark_volume_changes(&mut self, state: &State, older: &State) {
         if state.volumes_since(older).next().is_none() {
             return;
         }
-        self.tries_all = true;
+        self.retry_all = true;
         // A lost node's data may have been restored elsewhere, and a move stops the tasks on its source.
         let lost = state.nodes().filter(|node| is_lost(node)).map(|node| node.id);
         let sources = state
             .volumes_since(older)
             .filter_map(|(_, is)| Some(is?.copying()?.from));
         let tasks = lost.chain(sources).flat_map(|node| state.tasks_on_node(node));
-        self.services.extend(tasks.map(|task| task.plan.service));
+        self.dirty_services.extend(tasks.map(|task| task.plan.service));
     }
 
-    fn notice_nodes(&mut self, state: &State, older: &State) {
+    fn mark_node_changes(&mut self, state: &State, older: &State) {
         let changed = state.nodes_since(older);
-        let changed = changed.filter(|(was, is)| !is_same_to_tasks(*was, *is));
+        let changed = changed.filter(|(was, is)| !is_same_for_scheduling(*was, *is));
         let changed: Vec<NodeId> = changed.filter_map(|(was, is)| Some(was.or(is)?.id)).collect();
         if changed.is_empty() {
             return;
         }
-        self.tries_all = true;
+        self.retry_all = true;
         // Do this once rather than per node, because a new leader sees every node as changed.
         let global = state
             .services()
-            .filter(|service| matches!(service.settings.mode, Mode::Global | Mode::GlobalJob));
-        self.services.extend(global.map(|service| service.id));
+            .filter(|service| matches!(service.settings.mode, SchedulingMode::Global | SchedulingMode::GlobalJob));
+        self.dirty_services.extend(global.map(|service| service.id));
         for node in changed {
-            self.notice_node(state, node);
+            self.mark_node(state, node);
         }
     }
 
-    fn notice_node(&mut self, state: &State, id: NodeId) {
-        self.stale.insert(id);
+    fn mark_node(&mut self, state: &State, id: NodeId) {
+        self.stale_nodes.insert(id);
         match state.node(id) {
             Some(node) if node.plan.overlay.is_none() => self.unnumbered.insert(id),
             Some(_) => self.unnumbered.remove(&id),
             None => {
-                self.networks.extend(state.networks().map(|network| network.id));
+                self.dirty_networks.extend(state.networks().map(|network| network.id));
                 self.unnumbered.remove(&id)
             }
         };
-        self.services
+        self.dirty_services
             .extend(state.tasks_on_node(id).map(|task| task.plan.service));
     }
 
-    fn notice_task(&mut self, was: Option<&Task>, is: Option<&Task>) {
+    fn mark_task(&mut self, was: Option<&Task>, is: Option<&Task>) {
         for task in [was, is].into_iter().flatten() {
-            self.services.insert(task.plan.service);
-            self.has_news |= task.plan.node.is_some();
+            self.dirty_services.insert(task.plan.service);
+            self.tasks_changed |= task.plan.node.is_some();
         }
         // Most reports do not change a node's free capacity. A deleted task always invalidates the node,
         // because it may have counted as a failure there.
-        if !is.is_some_and(|task| self.nodes.shows(task)) {
+        if !is.is_some_and(|task| self.nodes.reflects(task)) {
             let sides = [was, is].into_iter().flatten();
-            self.stale.extend(sides.filter_map(|task| task.plan.node));
+            self.stale_nodes.extend(sides.filter_map(|task| task.plan.node));
         }
-        let carried = |task: &Task| !task.status.state.is_terminal() && task.plan.node.is_some();
-        let counted = |task: &Task| carried(task) && task.plan.desired.wants_to_run();
-        let ended = was.is_some_and(carried) && !is.is_some_and(carried);
+        let is_active = |task: &Task| !task.status.state.is_terminal() && task.plan.node.is_some();
+        let counted = |task: &Task| is_active(task) && task.plan.desired.wants_to_run();
+        let ended = was.is_some_and(is_active) && !is.is_some_and(is_active);
         if ended || (was.is_some_and(counted) && !is.is_some_and(counted)) {
-            self.gained.extend(was.and_then(|task| task.plan.node));
+            self.freed_nodes.extend(was.and_then(|task| task.plan.node));
         }
-        if was.is_some_and(carried) != is.is_some_and(carried) {
+        if was.is_some_and(is_active) != is.is_some_and(is_active) {
             let addresses = was.into_iter().chain(is).flat_map(|task| &task.plan.addresses);
-            self.networks.extend(addresses.map(|(network, _)| *network));
+            self.dirty_networks.extend(addresses.map(|(network, _)| *network));
         }
         let Some(id) = was.or(is).map(|task| task.id) else {
             return;
@@ -333,130 +333,130 @@ impl Leader {
 
     /// Returns whether there is no work left, apart from tasks that were already pending.
     fn is_idle(&self) -> bool {
-        self.services.is_empty()
-            && self.networks.is_empty()
+        self.dirty_services.is_empty()
+            && self.dirty_networks.is_empty()
             && self.unnumbered.is_empty()
             && self.newly_unplaced.is_empty()
-            && self.gained.is_empty()
+            && self.freed_nodes.is_empty()
     }
 
     /// Marks the services and networks with expired timers as dirty.
-    fn wake(&mut self, now: Timestamp) {
+    fn mark_expired_timers(&mut self, now: Timestamp) {
         let due = self
-            .waits
+            .service_timers
             .iter()
             .filter(|(_, at)| **at <= now)
             .map(|(service, _)| *service);
-        self.services.extend(due);
-        let due = self.network_waits.iter().filter(|(_, at)| **at <= now);
-        self.networks.extend(due.map(|(network, _)| *network));
+        self.dirty_services.extend(due);
+        let due = self.network_timers.iter().filter(|(_, at)| **at <= now);
+        self.dirty_networks.extend(due.map(|(network, _)| *network));
     }
 
     /// Marks a service as dirty once every node that could route to one of its draining tasks has
     /// acknowledged the drain.
-    fn hear(&mut self, state: &State, seen: &Seen) {
-        let known = |id: &TaskId| {
+    fn mark_acked_drains(&mut self, state: &State, seen: &Seen) {
+        let is_acked = |id: &TaskId| {
             state
                 .task(*id)
-                .is_none_or(|task| traffic::is_known(state, seen, task))
+                .is_none_or(|task| traffic::is_drain_acked(state, seen, task))
         };
-        let heard = self.unheard.extract_if(.., |id, _| known(id));
-        self.services.extend(heard.map(|(_, service)| service));
+        let acked = self.unacked.extract_if(.., |id, _| is_acked(id));
+        self.dirty_services.extend(acked.map(|(_, service)| service));
     }
 
-    fn orchestrate(&mut self, draft: &mut Draft<'_>) -> Left {
-        while let Some(service) = self.services.pop_first() {
+    fn orchestrate(&mut self, draft: &mut Draft<'_>) -> Backlog {
+        while let Some(service) = self.dirty_services.pop_first() {
             if draft.is_full() {
-                self.services.insert(service);
-                return Left::Some;
+                self.dirty_services.insert(service);
+                return Backlog::Remaining;
             }
             reconcile(draft, service);
-            match draft.take_wake() {
-                Some(at) => self.waits.insert(service, at),
-                None => self.waits.remove(&service),
+            match draft.take_wake_time() {
+                Some(at) => self.service_timers.insert(service, at),
+                None => self.service_timers.remove(&service),
             };
         }
-        Left::Nothing
+        Backlog::Empty
     }
 
     /// Returns which pending tasks this step should retry.
-    fn tries(&self, now: Timestamp) -> Tries {
-        let address = self.addresses_at.is_some_and(|at| at <= now);
-        if self.tries_all || address || self.tried_all_at + TRY_ALL_MS <= now {
-            Tries::All
-        } else if self.has_news {
-            Tries::Helped
+    fn retry_scope(&self, now: Timestamp) -> RetryScope {
+        let address = self.address_free_at.is_some_and(|at| at <= now);
+        if self.retry_all || address || self.retried_all_at + RETRY_ALL_INTERVAL_MS <= now {
+            RetryScope::All
+        } else if self.tasks_changed {
+            RetryScope::Unblocked
         } else {
-            Tries::New
+            RetryScope::New
         }
     }
 
-    /// Schedules the new tasks and the pending tasks that `tries` selects.
-    fn schedule(&mut self, draft: &mut Draft<'_>, tries: Tries, looked_at: &BTreeSet<ServiceId>) {
+    /// Schedules the new tasks and the pending tasks that `retry_scope` selects.
+    fn schedule(&mut self, draft: &mut Draft<'_>, retry_scope: RetryScope, reconciled: &BTreeSet<ServiceId>) {
         for (task, node) in draft.take_stopped() {
-            self.nodes.change(node, |view| view.stop_wanting(task));
-            self.gained.insert(node);
-            self.decided.push((task, node));
+            self.nodes.change(node, |view| view.mark_stopping(task));
+            self.freed_nodes.insert(node);
+            self.in_flight.push((task, node));
         }
-        let news = News {
-            services: looked_at,
-            gained: &self.gained,
+        let changes = RetryTriggers {
+            services: reconciled,
+            freed_nodes: &self.freed_nodes,
         };
-        let mut tasks = match tries {
-            Tries::New => BTreeSet::new(),
-            Tries::Helped => waiting::worth_trying(draft, &self.nodes, &self.unplaced, &news),
-            Tries::All => self.unplaced.clone(),
+        let mut tasks = match retry_scope {
+            RetryScope::New => BTreeSet::new(),
+            RetryScope::Unblocked => waiting::tasks_to_retry(draft, &self.nodes, &self.unplaced, &changes),
+            RetryScope::All => self.unplaced.clone(),
         };
         tasks.append(&mut self.newly_unplaced);
         tasks.extend(draft.created());
         let tasks: Vec<TaskId> = tasks.into_iter().collect();
         scheduler::place(draft, &mut self.nodes, &tasks);
-        let place = |id: &TaskId| Some((*id, draft.task(*id)?.plan.node?));
-        self.decided.extend(tasks.iter().filter_map(place));
-        if tries == Tries::All {
-            (self.tries_all, self.tried_all_at) = (false, draft.now);
+        let placement = |id: &TaskId| Some((*id, draft.task(*id)?.plan.node?));
+        self.in_flight.extend(tasks.iter().filter_map(placement));
+        if retry_scope == RetryScope::All {
+            (self.retry_all, self.retried_all_at) = (false, draft.now);
         }
-        self.gained.clear();
+        self.freed_nodes.clear();
         // Tasks that lack an address were retried unless only new tasks were tried. In that case, keep the
         // old timer.
-        let before = self.addresses_at.filter(|_| tries == Tries::New);
-        self.addresses_at = before.into_iter().chain(draft.pools.frees_at()).min();
+        let before = self.address_free_at.filter(|_| retry_scope == RetryScope::New);
+        self.address_free_at = before.into_iter().chain(draft.pools.frees_at()).min();
     }
 
     /// Allocates and releases the address blocks of the dirty networks.
-    fn keep_blocks(&mut self, draft: &mut Draft<'_>) {
-        for network in std::mem::take(&mut self.networks) {
-            match draft.pools.keep_blocks(draft.state, draft.now, network) {
-                Some(at) => self.network_waits.insert(network, at),
-                None => self.network_waits.remove(&network),
+    fn reconcile_blocks(&mut self, draft: &mut Draft<'_>) {
+        for network in std::mem::take(&mut self.dirty_networks) {
+            match draft.pools.reconcile_blocks(draft.state, draft.now, network) {
+                Some(at) => self.network_timers.insert(network, at),
+                None => self.network_timers.remove(&network),
             };
         }
     }
 
     /// Assigns overlay numbers. Must come last, so that groups guarded by a node's old version are applied
     /// first.
-    fn number_nodes(&self, state: &State, step: &mut Step) {
-        match overlay::give(state, &self.unnumbered) {
+    fn assign_overlay_numbers(&self, state: &State, step: &mut ReconcileStep) {
+        match overlay::allocate(state, &self.unnumbered) {
             Ok(group) => step.push(group),
             Err(full) => step.note(ObjectKey::Node(full.node), Reason::Other(full.to_string())),
         }
     }
 
     /// Keeps the objects that this step changes dirty, because their groups may hit a conflict.
-    fn remember(&mut self, draft: &mut Draft<'_>) {
-        self.has_news = draft.touched_nodes().next().is_some();
-        self.services.extend(draft.touched_services());
-        self.networks.extend(draft.pools.changed());
-        let unheard = std::mem::take(&mut draft.unheard).into_iter();
-        self.unheard
-            .extend(unheard.filter_map(|id| Some((id, draft.state.task(id)?.plan.service))));
+    fn keep_dirty(&mut self, draft: &mut Draft<'_>) {
+        self.tasks_changed = draft.touched_nodes().next().is_some();
+        self.dirty_services.extend(draft.touched_services());
+        self.dirty_networks.extend(draft.pools.changed());
+        let unacked = std::mem::take(&mut draft.unacked).into_iter();
+        self.unacked
+            .extend(unacked.filter_map(|id| Some((id, draft.state.task(id)?.plan.service))));
     }
 
     /// Returns the earliest timer of a service, network or quarantined address. Liveness deadlines are not
     /// included.
-    pub(crate) fn next_look(&self, now: Timestamp) -> Option<Timestamp> {
-        let waits = self.waits.values().chain(self.network_waits.values());
-        let wait = waits.copied().chain(self.addresses_at).min();
+    pub(crate) fn next_wake(&self, now: Timestamp) -> Option<Timestamp> {
+        let timers = self.service_timers.values().chain(self.network_timers.values());
+        let wait = timers.copied().chain(self.address_free_at).min();
         // This step has already handled the expired timers.
         wait.map(|at| at.max(now))
     }

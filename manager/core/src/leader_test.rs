@@ -6,26 +6,26 @@ use shoal_proto::digest::Digest;
 use shoal_proto::id::{NodeId, ServiceId};
 use shoal_proto::node::Availability;
 use shoal_proto::resources::Resources;
-use shoal_proto::service::{Mode, RestartCondition, TaskTemplate};
+use shoal_proto::service::{SchedulingMode, RestartCondition, TaskTemplate};
 use shoal_proto::task::{DesiredState, Fault, Task, TaskState, TaskStatus};
 
 use super::Leader;
 use crate::dispatcher::seen::Seen;
 use crate::fixture::Fixture;
 use crate::ids::IdSource;
-use crate::scheduler::filter::Request;
+use crate::scheduler::filter::PlacementRequest;
 use crate::scheduler::node_view::NodeView;
-use crate::scheduler::{Nodes, Suits};
+use crate::scheduler::{NodeCache, SuitabilityCache};
 use crate::state::Change;
-use crate::step::Step;
+use crate::step::ReconcileStep;
 
 /// Returns the nodes that can take a task of `template`, least loaded first.
-fn in_order(nodes: &Nodes, service: ServiceId, template: &TaskTemplate) -> Vec<NodeId> {
-    let request = Request::of(service, Digest::of(&[]), template);
+fn in_order(nodes: &NodeCache, service: ServiceId, template: &TaskTemplate) -> Vec<NodeId> {
+    let request = PlacementRequest::new(service, Digest::of(&[]), template);
     let mut order: Vec<NodeId> = Vec::new();
     loop {
         let mut is_next = |view: &NodeView| !order.contains(&view.id());
-        let Some(node) = nodes.emptiest(&request, &mut Suits::default(), &mut is_next) else {
+        let Some(node) = nodes.least_loaded(&request, &mut SuitabilityCache::default(), &mut is_next) else {
             return order;
         };
         order.push(node);
@@ -33,25 +33,25 @@ fn in_order(nodes: &Nodes, service: ServiceId, template: &TaskTemplate) -> Vec<N
 }
 
 /// Returns, for each node, its task counts (all services and `service`), its failures and its free resources.
-fn told(nodes: &Nodes, service: ServiceId, fixture: &Fixture) -> Vec<(NodeId, [u32; 2], usize, Resources)> {
-    let content = Digest::of(&1_u64.to_be_bytes());
+fn summary(nodes: &NodeCache, service: ServiceId, fixture: &Fixture) -> Vec<(NodeId, [u32; 2], usize, Resources)> {
+    let digest = Digest::of(&1_u64.to_be_bytes());
     let views = nodes.iter();
-    let told = views.map(|view| {
-        let failures = view.many_failures(service, content, fixture.now);
-        let copies = [view.copies_of_all(), view.copies(service)];
+    let summary = views.map(|view| {
+        let failures = view.failure_penalty(service, digest, fixture.now);
+        let copies = [view.total_replicas(), view.replicas(service)];
         (view.id(), copies, failures, view.free(None))
     });
-    told.collect()
+    summary.collect()
 }
 
 /// Simulates the agents: moves every assigned task to its desired state.
-fn work(fixture: &mut Fixture) {
-    let open = fixture
+fn run_agents(fixture: &mut Fixture) {
+    let active = fixture
         .state
         .tasks()
         .filter(|task| !task.status.state.is_terminal());
-    let open: Vec<Task> = open.map(|task| Task::clone(task)).collect();
-    for task in open {
+    let active: Vec<Task> = active.map(|task| Task::clone(task)).collect();
+    for task in active {
         let next = match task.plan.desired {
             DesiredState::Ready => TaskState::Ready,
             DesiredState::Running => TaskState::Running,
@@ -88,7 +88,7 @@ fn fail(fixture: &mut Fixture, nth: usize) {
 }
 
 /// Runs leader steps until one is empty, and returns that step.
-fn settle(leader: &mut Leader, fixture: &mut Fixture, seen: &Seen) -> Step {
+fn settle(leader: &mut Leader, fixture: &mut Fixture, seen: &Seen) -> ReconcileStep {
     for _ in 0..20 {
         let step = leader.step(&fixture.state, seen, fixture.now);
         if step.groups.is_empty() {
@@ -100,7 +100,7 @@ fn settle(leader: &mut Leader, fixture: &mut Fixture, seen: &Seen) -> Step {
 }
 
 #[test]
-fn a_leader_waits_for_the_word_of_nodes_while_they_may_send_to_a_task_that_goes() {
+fn awaits_acks_while_a_task_drains() {
     let mut fixture = Fixture::new();
     let (node, network) = (fixture.node(), fixture.network("net", "10.1.0.0/24"));
     let web = fixture.service_on("web", 2, &[network]);
@@ -114,60 +114,60 @@ fn a_leader_waits_for_the_word_of_nodes_while_they_may_send_to_a_task_that_goes(
     let session = fixture.ids.session(fixture.now);
     seen.session_opened(node, session, 1, fixture.now);
     assert!(!settle(&mut leader, &mut fixture, &seen).awaits_acks);
-    fixture.edit_service(web.0, |web| web.settings.mode = Mode::Replicated { replicas: 1 });
+    fixture.edit_service(web.0, |web| web.settings.mode = SchedulingMode::Replicated { replicas: 1 });
     assert!(settle(&mut leader, &mut fixture, &seen).awaits_acks);
-    let told = fixture.state.index();
-    seen.heartbeat(node, session, told, fixture.now).unwrap();
+    let index = fixture.state.index();
+    seen.heartbeat(node, session, index, fixture.now).unwrap();
     assert!(!settle(&mut leader, &mut fixture, &seen).awaits_acks);
 }
 
 #[test]
-fn a_session_that_begins_anew_gives_a_leader_nothing_to_decide() {
+fn a_repeated_report_marks_no_service_dirty() {
     let mut fixture = Fixture::new();
     let node = fixture.node();
     let web = fixture.service("web", 1);
     let task = fixture.task(web, 1, Some(node), TaskState::Assigned);
     fixture.report(task, node, TaskState::Running, 1);
     let mut leader = Leader::new(IdSource::from_seed(5));
-    leader.notice(&fixture.state);
-    leader.services.clear();
+    leader.mark_changes(&fixture.state);
+    leader.dirty_services.clear();
     fixture.report(task, node, TaskState::Running, 2);
-    assert_eq!(fixture.read(task).status.epoch, 2);
-    leader.notice(&fixture.state);
-    assert!(leader.services.is_empty());
+    assert_eq!(fixture.get_task(task).status.epoch, 2);
+    leader.mark_changes(&fixture.state);
+    assert!(leader.dirty_services.is_empty());
     fixture.report(task, node, TaskState::Failed, 2);
-    leader.notice(&fixture.state);
-    assert!(leader.services.contains(&web.0));
+    leader.mark_changes(&fixture.state);
+    assert!(leader.dirty_services.contains(&web.0));
 }
 
 /// Runs the leader and the agents until they are idle, without advancing the clock.
-fn go_on(fixture: &mut Fixture, leader: &mut Leader) {
+fn run_until_idle(fixture: &mut Fixture, leader: &mut Leader) {
     let seen = Seen::new(fixture.now);
     for _ in 0..20 {
         let groups = leader.step(&fixture.state, &seen, fixture.now).groups;
         fixture.groups(groups);
-        work(fixture);
+        run_agents(fixture);
     }
 }
 
 #[test]
-fn a_slot_that_was_empty_before_an_update_and_finds_no_place_holds_up_no_other() {
+fn an_unschedulable_empty_slot_does_not_block_an_update() {
     let mut fixture = Fixture::new();
     fixture.node();
     // The node has capacity for one task.
     let mut template = TaskTemplate::default();
     template.resources.reservations.memory_bytes = 5 << 30;
-    let (web, _) = fixture.service_with("web", Mode::Replicated { replicas: 2 }, template.clone());
+    let (web, _) = fixture.service_with("web", SchedulingMode::Replicated { replicas: 2 }, template.clone());
     fixture.edit_service(web, |web| web.settings.restart.condition = RestartCondition::None);
     let mut leader = Leader::new(IdSource::from_seed(5));
-    go_on(&mut fixture, &mut leader);
+    run_until_idle(&mut fixture, &mut leader);
     // The failed task's slot stays empty, and the other slot gets the capacity.
     fail(&mut fixture, 0);
-    go_on(&mut fixture, &mut leader);
+    run_until_idle(&mut fixture, &mut leader);
     "app:2".clone_into(&mut template.container.image);
     let newer = fixture.revision(web, 2, template);
     fixture.begin_rollout(web, newer);
-    go_on(&mut fixture, &mut leader);
+    run_until_idle(&mut fixture, &mut leader);
     let tasks = fixture.state.tasks();
     let running = tasks.filter(|task| task.status.state == TaskState::Running);
     let revisions: Vec<_> = running.map(|task| task.plan.revision).collect();
@@ -175,40 +175,40 @@ fn a_slot_that_was_empty_before_an_update_and_finds_no_place_holds_up_no_other()
 }
 
 #[test]
-fn another_rule_of_the_cluster_concerns_every_service() {
+fn a_cluster_spec_change_marks_every_service_dirty() {
     let mut fixture = Fixture::new();
     let web = fixture.service("web", 1);
     let mut leader = Leader::new(IdSource::from_seed(5));
-    leader.notice(&fixture.state);
-    leader.services.clear();
+    leader.mark_changes(&fixture.state);
+    leader.dirty_services.clear();
     let mut cluster = Cluster::clone(fixture.state.cluster().unwrap());
     cluster.spec.task_history_limit = 1;
     fixture.put(cluster);
-    leader.notice(&fixture.state);
-    assert!(leader.services.contains(&web.0));
+    leader.mark_changes(&fixture.state);
+    assert!(leader.dirty_services.contains(&web.0));
 }
 
 proptest! {
     #![proptest_config(ProptestConfig { cases: 64, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn the_nodes_are_counted_as_the_state_says(events in prop::collection::vec((0_u8..8, 0_usize..8), 1..60)) {
+    fn node_cache_matches_the_state(events in prop::collection::vec((0_u8..8, 0_usize..8), 1..60)) {
         let mut fixture = Fixture::new();
         let nodes = [fixture.node(), fixture.node(), fixture.node()];
         let mut template = TaskTemplate::default();
         template.resources.reservations.memory_bytes = 3 << 30;
-        let (web, _) = fixture.service_with("web", Mode::Replicated { replicas: 4 }, template.clone());
+        let (web, _) = fixture.service_with("web", SchedulingMode::Replicated { replicas: 4 }, template.clone());
         fixture.edit_service(web, |web| web.settings.restart.delay_ms = 0);
         let mut leader = Leader::new(IdSource::from_seed(5));
         let seen = Seen::new(fixture.now);
-        for (what, which) in events {
-            match what {
-                0 => fixture.edit_service(web, |web| web.settings.mode = Mode::Replicated { replicas: which as u64 }),
+        for (action, which) in events {
+            match action {
+                0 => fixture.edit_service(web, |web| web.settings.mode = SchedulingMode::Replicated { replicas: which as u64 }),
                 1 | 2 => fail(&mut fixture, which),
                 3 => fixture.edit_node(nodes[which % 3], |node| {
                     node.plan.availability = if which < 3 { Availability::Drain } else { Availability::Active };
                 }),
-                _ => work(&mut fixture),
+                _ => run_agents(&mut fixture),
             }
             let mut groups = leader.step(&fixture.state, &seen, fixture.now).groups;
             if which % 3 == 0 && !groups.is_empty() {
@@ -216,9 +216,9 @@ proptest! {
                 groups.remove(which % groups.len());
             }
             fixture.groups(groups);
-            leader.notice(&fixture.state);
-            let fresh = Nodes::of(&fixture.state);
-            prop_assert_eq!(told(&leader.nodes, web, &fixture), told(&fresh, web, &fixture));
+            leader.mark_changes(&fixture.state);
+            let fresh = NodeCache::new(&fixture.state);
+            prop_assert_eq!(summary(&leader.nodes, web, &fixture), summary(&fresh, web, &fixture));
             for template in [&template, &TaskTemplate::default()] {
                 prop_assert_eq!(in_order(&leader.nodes, web, template), in_order(&fresh, web, template));
             }
@@ -262,7 +262,7 @@ fn a_task_is_placed_only_on_an_agent_that_understands_its_spec() {
     set_level(&mut fixture, 0);
     let mut template = TaskTemplate::default();
     template.container.engine.domain_name = "example.com".to_owned();
-    fixture.service_with("newer", Mode::default(), template);
+    fixture.service_with("newer", SchedulingMode::default(), template);
     fixture.service("plain", 1);
     fixture.settle(&mut leader);
     assert_eq!(fixture.running_on(), [node]);

@@ -5,7 +5,7 @@ use shoal_proto::id::{NetworkId, StackId};
 use shoal_proto::network::{INGRESS_NAME, Network, NetworkSpec};
 
 use crate::allocator::{overlay, subnet};
-use crate::plan::{Ground, Refused};
+use crate::plan::{ErrorKind, PlanError};
 use crate::state::{State, fold_name};
 
 /// Validates `spec` and builds a new network with its subnet.
@@ -13,22 +13,22 @@ use crate::state::{State, fold_name};
 /// # Errors
 /// Fails if the name is reserved, if no suitable subnet is available, or if the network is encrypted and the
 /// overlay subnet is too small.
-pub fn made(
+pub fn create(
     state: &State,
     id: NetworkId,
     stack: Option<StackId>,
     spec: NetworkSpec,
-) -> Result<Network, Refused> {
+) -> Result<Network, PlanError> {
     if fold_name(&spec.name) == INGRESS_NAME {
-        return Err(Ground::Invalid.refuse(format!(
+        return Err(ErrorKind::Invalid.error(format!(
             "network name {INGRESS_NAME} is the cluster's own: choose another"
         )));
     }
     if let (true, Some(cluster)) = (spec.is_encrypted(), state.cluster()) {
-        overlay::check_sealed(cluster.spec.overlay_subnet, &spec.name)
-            .map_err(|error| Ground::Unfit.refuse(error.to_string()))?;
+        overlay::validate_encrypted(cluster.spec.overlay_subnet, &spec.name)
+            .map_err(|error| ErrorKind::FailedPrecondition.error(error.to_string()))?;
     }
-    let subnet = subnet::choose(state, &spec)?;
+    let subnet = subnet::allocate(state, &spec)?;
     Ok(Network {
         subnet: Some(subnet),
         ..Network::new(id, stack, spec)

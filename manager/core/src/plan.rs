@@ -12,12 +12,12 @@ use crate::allocator::port::PortError;
 use crate::allocator::subnet::SubnetError;
 use crate::ids::IdSource;
 use crate::service::resolve::ResolveError;
-use crate::service::revise::{Request, ReviseError};
+use crate::service::revise::{ReviseRequest, ReviseError};
 use crate::state::{Conflict, State};
 
 /// The inputs for planning a write.
 #[derive(Debug)]
-pub struct Plan<'a> {
+pub struct PlanContext<'a> {
     /// The state to plan against.
     pub state: &'a State,
     /// Source of ids for new objects.
@@ -28,7 +28,7 @@ pub struct Plan<'a> {
 
 /// The effect of a request on one object.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Done {
+pub enum ChangeKind {
     /// The object already matched the request.
     Unchanged,
     /// The object was created.
@@ -51,37 +51,37 @@ pub enum Done {
 
 /// A rejected request. No part of it is applied.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{words}")]
-pub struct Refused {
+#[error("{message}")]
+pub struct PlanError {
     /// The error category, for programs.
-    pub ground: Ground,
+    pub kind: ErrorKind,
     /// The problem and its remedy, for the operator.
-    pub words: String,
+    pub message: String,
 }
 
 /// The category of a rejected request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Ground {
+pub enum ErrorKind {
     /// The request is invalid.
     Invalid,
     /// The request refers to an object that does not exist.
-    Missing,
+    NotFound,
     /// A name, port or address is already in use.
-    Taken,
+    AlreadyInUse,
     /// The current state does not allow the request.
-    Unfit,
+    FailedPrecondition,
     /// The request conflicts with a concurrent change and can be retried.
-    Passing,
+    Transient,
     /// A limit would be exceeded.
-    Limit,
+    LimitExceeded,
     /// The stored state is inconsistent.
-    Broken,
+    Internal,
 }
 
-impl Plan<'_> {
+impl PlanContext<'_> {
     /// Returns a request context for changing one service on behalf of `writer`.
-    pub const fn by<'p>(&'p mut self, writer: &'p str) -> Request<'p> {
-        Request {
+    pub const fn revise_as<'p>(&'p mut self, writer: &'p str) -> ReviseRequest<'p> {
+        ReviseRequest {
             state: self.state,
             ids: self.ids,
             now: self.now,
@@ -90,13 +90,13 @@ impl Plan<'_> {
     }
 }
 
-impl Ground {
-    pub(crate) const fn refuse(self, words: String) -> Refused {
-        Refused { ground: self, words }
+impl ErrorKind {
+    pub(crate) const fn error(self, message: String) -> PlanError {
+        PlanError { kind: self, message }
     }
 }
 
-impl fmt::Display for Done {
+impl fmt::Display for ChangeKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Unchanged => "unchanged",
@@ -112,59 +112,59 @@ impl fmt::Display for Done {
     }
 }
 
-impl From<&Conflict> for Refused {
+impl From<&Conflict> for PlanError {
     fn from(conflict: &Conflict) -> Self {
-        let ground = match conflict {
-            Conflict::Version { .. } | Conflict::Status { .. } | Conflict::BlobGap { .. } => Ground::Passing,
-            Conflict::Missing(_) => Ground::Missing,
+        let kind = match conflict {
+            Conflict::Version { .. } | Conflict::Status { .. } | Conflict::BlobGap { .. } => ErrorKind::Transient,
+            Conflict::Missing(_) => ErrorKind::NotFound,
             Conflict::Exists(_)
             | Conflict::NameTaken { .. }
             | Conflict::PortTaken { .. }
             | Conflict::AddressTaken { .. }
-            | Conflict::SubnetTaken { .. } => Ground::Taken,
+            | Conflict::SubnetTaken { .. } => ErrorKind::AlreadyInUse,
             Conflict::Referenced { .. } | Conflict::BlobMissing(_) | Conflict::BlobUsed { .. } => {
-                Ground::Unfit
+                ErrorKind::FailedPrecondition
             }
-            Conflict::BlobDigest(_) | Conflict::ChangedTwice(_) => Ground::Invalid,
-            Conflict::Limit { .. } => Ground::Limit,
+            Conflict::BlobDigest(_) | Conflict::ChangedTwice(_) => ErrorKind::Invalid,
+            Conflict::Limit { .. } => ErrorKind::LimitExceeded,
         };
-        ground.refuse(conflict.to_string())
+        kind.error(conflict.to_string())
     }
 }
 
-impl From<ReviseError> for Refused {
+impl From<ReviseError> for PlanError {
     fn from(error: ReviseError) -> Self {
-        let ground = match error {
+        let kind = match error {
             ReviseError::Spec(_)
             | ReviseError::Dependency(_)
-            | ReviseError::Resolve(ResolveError::Ingress) => Ground::Invalid,
-            ReviseError::Resolve(_) | ReviseError::Gone(_) | ReviseError::NoRevision { .. } => {
-                Ground::Missing
+            | ReviseError::Resolve(ResolveError::Ingress) => ErrorKind::Invalid,
+            ReviseError::Resolve(_) | ReviseError::NotFound(_) | ReviseError::RevisionNotFound { .. } => {
+                ErrorKind::NotFound
             }
-            ReviseError::NameUsed(_)
-            | ReviseError::Port(PortError::Taken { .. } | PortError::OnNodes { .. }) => Ground::Taken,
-            ReviseError::Port(_) | ReviseError::Network(_) => Ground::Limit,
+            ReviseError::NameInUse(_)
+            | ReviseError::Port(PortError::InUse { .. } | PortError::ModeConflict { .. }) => ErrorKind::AlreadyInUse,
+            ReviseError::Port(_) | ReviseError::Network(_) => ErrorKind::LimitExceeded,
             ReviseError::Privileged { .. }
-            | ReviseError::NoPrevious(_)
-            | ReviseError::SameContent { .. }
-            | ReviseError::Steer(_)
-            | ReviseError::NotReplicated(_) => Ground::Unfit,
+            | ReviseError::NoPreviousRevision(_)
+            | ReviseError::SameTemplate { .. }
+            | ReviseError::RolloutAction(_)
+            | ReviseError::NotReplicated(_) => ErrorKind::FailedPrecondition,
         };
-        ground.refuse(error.to_string())
+        kind.error(error.to_string())
     }
 }
 
-impl From<SubnetError> for Refused {
+impl From<SubnetError> for PlanError {
     fn from(error: SubnetError) -> Self {
-        let ground = match error {
-            SubnetError::Taken { .. } => Ground::Taken,
-            SubnetError::Exhausted { .. } => Ground::Limit,
+        let kind = match error {
+            SubnetError::Overlap { .. } => ErrorKind::AlreadyInUse,
+            SubnetError::Exhausted { .. } => ErrorKind::LimitExceeded,
             SubnetError::Invalid { .. }
-            | SubnetError::Six { .. }
-            | SubnetError::Size { .. }
-            | SubnetError::Gateway { .. }
-            | SubnetError::GatewayAlone { .. } => Ground::Invalid,
+            | SubnetError::Ipv6 { .. }
+            | SubnetError::OutOfRange { .. }
+            | SubnetError::GatewayOutsideSubnet { .. }
+            | SubnetError::GatewayWithoutSubnet { .. } => ErrorKind::Invalid,
         };
-        ground.refuse(error.to_string())
+        kind.error(error.to_string())
     }
 }

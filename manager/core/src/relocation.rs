@@ -14,13 +14,13 @@ use std::sync::Arc;
 use shoal_proto::constraint;
 use shoal_proto::id::NodeId;
 use shoal_proto::node::Node;
-use shoal_proto::service::{Mode, Service, Slot, TaskTemplate};
+use shoal_proto::service::{SchedulingMode, Service, Slot, TaskTemplate};
 use shoal_proto::task::Task;
 use shoal_proto::volume::{Relocation, RelocationState, Volume};
 
-use crate::plan::{Ground, Refused};
+use crate::plan::{ErrorKind, PlanError};
 use crate::scheduler::filter;
-use crate::scheduler::filter::{Request, availability};
+use crate::scheduler::filter::{PlacementRequest, availability};
 use crate::scheduler::volumes::node_bound;
 use crate::state::{Group, State};
 use crate::text;
@@ -59,20 +59,20 @@ pub fn begin(
     volumes: &[Arc<Volume>],
     to: &Node,
     remove_source: bool,
-) -> Result<Group, Refused> {
-    let refuse = |message| Err(Ground::Unfit.refuse(message));
+) -> Result<Group, PlanError> {
+    let reject = |message| Err(ErrorKind::FailedPrecondition.error(message));
     if state.is_paused() {
-        return refuse("scheduling is paused after a restore: run `shoal cluster resume` first".to_owned());
+        return reject("scheduling is paused after a restore: run `shoal cluster resume` first".to_owned());
     }
     if let Some(obstacle) = availability(to) {
-        return refuse(format!("node {} cannot take tasks: {obstacle}", to.name()));
+        return reject(format!("node {} cannot take tasks: {obstacle}", to.name()));
     }
     let mut group = Group::new();
     for volume in volumes {
         match volume.copying() {
             Some(current) if current.to == to.id => continue,
             Some(_) => {
-                return refuse(format!(
+                return reject(format!(
                     "volume {0} is being moved to another node: wait, or run `shoal volume move --cancel {0}`",
                     volume.name
                 ));
@@ -80,8 +80,8 @@ pub fn begin(
             None => {}
         }
         for user in services(state, volume) {
-            check_service(state, user, (volume, volumes), to)
-                .map_err(|message| Ground::Unfit.refuse(message))?;
+            validate_service(state, user, (volume, volumes), to)
+                .map_err(|message| ErrorKind::FailedPrecondition.error(message))?;
         }
         let relocation = Relocation {
             from: volume.node,
@@ -123,26 +123,26 @@ pub(crate) fn unpin_command(state: &State, service: &Service, node: &Node) -> Op
     let constraints = &state.revision(service.revision)?.template.placement.constraints;
     let failing = constraints
         .iter()
-        .filter(|text| constraint::parse(text).is_ok_and(|parsed| !parsed.holds(node)));
+        .filter(|text| constraint::parse(text).is_ok_and(|parsed| !parsed.matches(node)));
     let flags: String = failing
-        .map(|constraint| format!(" --constraint-rm {}", text::quoted(constraint)))
+        .map(|constraint| format!(" --constraint-rm {}", text::shell_quote(constraint)))
         .collect();
     (!flags.is_empty()).then(|| format!("shoal service update --detach{flags} {}", service.name))
 }
 
-fn check_service(
+fn validate_service(
     state: &State,
     (service, template): (&Service, &TaskTemplate),
     (volume, moved): (&Volume, &[Arc<Volume>]),
     to: &Node,
 ) -> Result<(), String> {
     let (service_name, volume_name) = (&service.name, &volume.name);
-    if matches!(service.settings.mode, Mode::Global | Mode::GlobalJob) {
+    if matches!(service.settings.mode, SchedulingMode::Global | SchedulingMode::GlobalJob) {
         return Err(format!(
             "the global service {service_name} has its own volume {volume_name} on every node, so it cannot be moved"
         ));
     }
-    if let Some(obstacle) = Request::of_anyone(template).suitability(to) {
+    if let Some(obstacle) = PlacementRequest::for_template(template).suitability(to) {
         let remedy = unpin_command(state, service, to).map_or_else(
             || "update the service with --detach".to_owned(),
             |command| format!("run `{command}`"),
@@ -168,9 +168,9 @@ fn check_service(
 pub fn complete(state: &State, volume: &Volume, relocation: &Relocation) -> Group {
     let mut group = Group::new();
     let slots = services(state, volume).flat_map(|(service, _)| state.slots_of(service.id));
-    for slot in slots.filter(|slot| slot.home == Some(relocation.from)) {
+    for slot in slots.filter(|slot| slot.volume_node == Some(relocation.from)) {
         group.put(Slot {
-            home: Some(relocation.to),
+            volume_node: Some(relocation.to),
             ..Slot::clone(slot)
         });
     }
@@ -207,14 +207,14 @@ mod tests {
     use std::sync::Arc;
 
     use shoal_proto::id::NodeId;
-    use shoal_proto::service::{Mode, TaskTemplate};
+    use shoal_proto::service::{SchedulingMode, TaskTemplate};
     use shoal_proto::volume::Volume;
 
     use super::{begin, complete, fail, users};
-    use crate::fixture::{Fixture, data};
+    use crate::fixture::{Fixture, volume_mount};
     use crate::ids::IdSource;
     use crate::leader::Leader;
-    use crate::plan::Refused;
+    use crate::plan::PlanError;
     use crate::state::Group;
 
     struct Scenario {
@@ -225,11 +225,11 @@ mod tests {
     }
 
     impl Scenario {
-        fn new(mode: Mode, edit: impl FnOnce(&mut TaskTemplate)) -> Self {
+        fn new(mode: SchedulingMode, edit: impl FnOnce(&mut TaskTemplate)) -> Self {
             let (mut fixture, mut leader) = (Fixture::new(), Leader::new(IdSource::from_seed(7)));
             let source = fixture.node();
             let mut template = TaskTemplate::default();
-            template.container.mounts.push(data("data"));
+            template.container.mounts.push(volume_mount("data"));
             edit(&mut template);
             fixture.service_with("db", mode, template);
             fixture.settle(&mut leader);
@@ -246,7 +246,7 @@ mod tests {
             self.fixture.state.volumes_named("data").next().unwrap().clone()
         }
 
-        fn begin(&self) -> Result<Group, Refused> {
+        fn begin(&self) -> Result<Group, PlanError> {
             let state = &self.fixture.state;
             begin(
                 state,
@@ -257,7 +257,7 @@ mod tests {
         }
 
         fn copying() -> Self {
-            let mut scenario = Self::new(Mode::default(), |_| {});
+            let mut scenario = Self::new(SchedulingMode::default(), |_| {});
             let group = scenario.begin().unwrap();
             scenario.fixture.groups(vec![group]);
             scenario.fixture.settle(&mut scenario.leader);
@@ -298,21 +298,21 @@ mod tests {
     }
 
     #[test]
-    fn a_move_that_would_strand_a_service_is_refused() {
-        let refusal =
-            |mode, edit: fn(&mut TaskTemplate)| Scenario::new(mode, edit).begin().unwrap_err().words;
-        let pinned = refusal(Mode::default(), |template| {
+    fn rejects_a_move_that_would_strand_a_service() {
+        let error_for =
+            |mode, edit: fn(&mut TaskTemplate)| Scenario::new(mode, edit).begin().unwrap_err().message;
+        let pinned = error_for(SchedulingMode::default(), |template| {
             template
                 .placement
                 .constraints
                 .push("node.hostname==n1".to_owned())
         });
         assert!(pinned.contains("cannot run on n2"), "{pinned}");
-        let partial = refusal(Mode::default(), |template| {
-            template.container.mounts.push(data("logs"))
+        let partial = error_for(SchedulingMode::default(), |template| {
+            template.container.mounts.push(volume_mount("logs"))
         });
         assert!(partial.contains("also mounts volume logs"), "{partial}");
-        let global = refusal(Mode::Global, |_| {});
+        let global = error_for(SchedulingMode::Global, |_| {});
         assert!(global.contains("on every node"), "{global}");
     }
 }

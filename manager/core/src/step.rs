@@ -8,7 +8,7 @@ use crate::state::{Group, ObjectKey};
 
 /// The result of one reconcile pass.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Step {
+pub struct ReconcileStep {
     /// The changes to propose. Each group is applied atomically.
     pub groups: Vec<Group>,
     /// The time of the next pass if the state does not change. `None` if no timer is needed.
@@ -16,19 +16,19 @@ pub struct Step {
     /// Whether to also run a pass as soon as a node acknowledges newer assignments.
     pub awaits_acks: bool,
     /// Diagnostics for operators. Reasons that must persist are stored on the objects instead.
-    pub notes: Vec<Note>,
+    pub notes: Vec<StepNote>,
 }
 
 /// A diagnostic about an object.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Note {
+pub struct StepNote {
     /// The affected object.
-    pub about: ObjectKey,
+    pub object: ObjectKey,
     /// The reason to report.
     pub reason: Reason,
 }
 
-impl Step {
+impl ReconcileStep {
     /// Adds a group unless it has no changes.
     pub fn push(&mut self, group: Group) {
         if !group.is_empty() {
@@ -42,7 +42,7 @@ impl Step {
     }
 
     /// Adds a diagnostic.
-    pub fn note(&mut self, about: ObjectKey, reason: Reason) {
-        self.notes.push(Note { about, reason });
+    pub fn note(&mut self, object: ObjectKey, reason: Reason) {
+        self.notes.push(StepNote { object, reason });
     }
 }

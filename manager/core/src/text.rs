@@ -22,7 +22,7 @@ pub(crate) fn node_for_command(state: &State, id: NodeId) -> String {
 }
 
 /// Returns the suffix of a task id that tables display.
-pub(crate) fn short(id: TaskId) -> String {
+pub(crate) fn short_id(id: TaskId) -> String {
     id.text()[13..].to_owned()
 }
 
@@ -33,11 +33,11 @@ pub(crate) fn reason(state: &State, reason: &Reason) -> String {
             vec![*id]
         }
         Reason::NodeUnsuitable(id, obstacle) => {
-            [Some(*id), elsewhere(obstacle)].into_iter().flatten().collect()
+            [Some(*id), volume_node(obstacle)].into_iter().flatten().collect()
         }
         Reason::NoSuitableNode(all) => all
             .iter()
-            .filter_map(|(obstacle, _)| elsewhere(obstacle))
+            .filter_map(|(obstacle, _)| volume_node(obstacle))
             .collect(),
         // Free-form messages from managers refer to nodes by id.
         Reason::Other(text) => text
@@ -46,11 +46,11 @@ pub(crate) fn reason(state: &State, reason: &Reason) -> String {
             .collect(),
         _ => Vec::new(),
     };
-    let named = |text: String, id: NodeId| text.replace(&*id.text(), &node_name(state, id));
-    ids.into_iter().fold(reason.to_string(), named)
+    let replace_id = |text: String, id: NodeId| text.replace(&*id.text(), &node_name(state, id));
+    ids.into_iter().fold(reason.to_string(), replace_id)
 }
 
-fn elsewhere(obstacle: &Obstacle) -> Option<NodeId> {
+fn volume_node(obstacle: &Obstacle) -> Option<NodeId> {
     match obstacle {
         Obstacle::VolumeElsewhere { node, .. } => Some(*node),
         _ => None,
@@ -59,24 +59,24 @@ fn elsewhere(obstacle: &Obstacle) -> Option<NodeId> {
 
 /// Formats an action and its actor, such as `stack deploy shop by ann`.
 pub(crate) fn cause(cause: &Cause) -> String {
-    let what = cause.action.as_str();
+    let action = cause.action.as_str();
     let by = match &cause.actor {
         Actor::Leader => String::new(),
         Actor::Operator(name) => format!("by {name}"),
         Actor::Node(id) => format!("by node {id}"),
     };
-    let words = [what, &by].into_iter().filter(|word| !word.is_empty());
-    words.collect::<Vec<_>>().join(" ")
+    let parts = [action, &by].into_iter().filter(|word| !word.is_empty());
+    parts.collect::<Vec<_>>().join(" ")
 }
 
 /// Formats the time elapsed since `at`.
 pub(crate) fn since(now: Timestamp, at: Timestamp) -> String {
-    span(now.ms_since(at))
+    duration(now.ms_since(at))
 }
 
 /// Formats a duration as `35 s`, `4 min`, `2 h` or `3 d`. Rounds up to whole seconds, so that a remaining
 /// wait never shows as zero.
-pub(crate) fn span(ms: u64) -> String {
+pub(crate) fn duration(ms: u64) -> String {
     let seconds = ms.div_ceil(1_000);
     match seconds {
         0..120 => format!("{seconds} s"),
@@ -87,7 +87,7 @@ pub(crate) fn span(ms: u64) -> String {
 }
 
 /// Quotes a command-line argument if it is empty or contains shell metacharacters.
-pub(crate) fn quoted(word: &str) -> String {
+pub(crate) fn shell_quote(word: &str) -> String {
     let plain = |c: char| c.is_ascii_alphanumeric() || "-_./:=@,%+".contains(c);
     if !word.is_empty() && word.chars().all(plain) {
         return word.to_owned();
@@ -97,10 +97,10 @@ pub(crate) fn quoted(word: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::{quoted, span};
+    use super::{shell_quote, duration};
 
     #[test]
-    fn spans_are_told_in_one_unit() {
+    fn formats_durations_in_one_unit() {
         for (ms, text) in [
             (0, "0 s"),
             (1, "1 s"),
@@ -108,16 +108,16 @@ mod tests {
             (120_000, "2 min"),
             (7_200_000, "2 h"),
         ] {
-            assert_eq!(span(ms), text);
+            assert_eq!(duration(ms), text);
         }
-        assert_eq!(span(86_400_000 * 3), "3 d");
+        assert_eq!(duration(86_400_000 * 3), "3 d");
     }
 
     #[test]
-    fn what_a_shell_would_read_is_quoted() {
-        assert_eq!(quoted("node.labels.zone==a"), "node.labels.zone==a");
-        assert_eq!(quoted("node.role!=manager"), "'node.role!=manager'");
-        assert_eq!(quoted("it's"), r"'it'\''s'");
-        assert_eq!(quoted(""), "''");
+    fn quotes_shell_metacharacters() {
+        assert_eq!(shell_quote("node.labels.zone==a"), "node.labels.zone==a");
+        assert_eq!(shell_quote("node.role!=manager"), "'node.role!=manager'");
+        assert_eq!(shell_quote("it's"), r"'it'\''s'");
+        assert_eq!(shell_quote(""), "''");
     }
 }

@@ -11,21 +11,21 @@ pub(crate) struct VecMap<K, V> {
 
 impl<K: Ord + Copy, V> VecMap<K, V> {
     pub(crate) fn get(&self, key: &K) -> Option<&V> {
-        self.find(key).ok().map(|at| &self.entries[at].1)
+        self.find(key).ok().map(|index| &self.entries[index].1)
     }
 
     pub(crate) fn get_mut(&mut self, key: &K) -> Option<&mut V> {
-        self.find(key).ok().map(|at| &mut self.entries[at].1)
+        self.find(key).ok().map(|index| &mut self.entries[index].1)
     }
 
     /// Returns the value of `key`, inserting `new` if the key is absent.
     pub(crate) fn or_insert(&mut self, key: K, new: V) -> &mut V {
-        let at = self.find(&key).unwrap_or_else(|at| {
-            insert_tightly(&mut self.entries, at, (key, new));
+        let index = self.find(&key).unwrap_or_else(|index| {
+            insert_compact(&mut self.entries, index, (key, new));
             self.last = self.last.max(Some(key));
-            at
+            index
         });
-        &mut self.entries[at].1
+        &mut self.entries[index].1
     }
 
     pub(crate) fn values(&self) -> impl Iterator<Item = &V> {
@@ -54,11 +54,11 @@ impl<K, V> Default for VecMap<K, V> {
 
 /// Inserts into a vector and grows a full one by an eighth instead of doubling it. This saves memory, because
 /// there are many such vectors.
-pub(crate) fn insert_tightly<T>(list: &mut Vec<T>, at: usize, value: T) {
+pub(crate) fn insert_compact<T>(list: &mut Vec<T>, index: usize, value: T) {
     if list.len() == list.capacity() {
         list.reserve_exact((list.len() / 8).max(4));
     }
-    list.insert(at, value);
+    list.insert(index, value);
 }
 
 #[cfg(test)]
@@ -71,7 +71,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn it_holds_what_a_tree_holds(edits in prop::collection::vec((0..40_u8, any::<u8>()), 0..200)) {
+        fn behaves_like_a_btree_map(edits in prop::collection::vec((0..40_u8, any::<u8>()), 0..200)) {
             let (mut list, mut tree) = (VecMap::default(), BTreeMap::new());
             for (key, value) in edits {
                 prop_assert_eq!(list.get(&key), tree.get(&key));

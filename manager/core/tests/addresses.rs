@@ -7,13 +7,13 @@ use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
 use proptest::prelude::*;
-use shoal_core::allocator::{REST_MS, address};
+use shoal_core::allocator::{QUARANTINE_MS, address};
 use shoal_core::service::revise;
 use shoal_core::state::State;
 use shoal_proto::id::ServiceId;
 use shoal_proto::reason::Reason;
 use shoal_proto::resources::Resources;
-use shoal_proto::service::{Mode, ServiceSpec, TaskTemplate};
+use shoal_proto::service::{SchedulingMode, ServiceSpec, TaskTemplate};
 use shoal_proto::task::{Fault, Task, TaskState};
 
 use world::{World, net};
@@ -21,13 +21,13 @@ use world::{World, net};
 fn spec(name: &str, replicas: u64, networks: &[&str]) -> ServiceSpec {
     let mut template = TaskTemplate::default();
     "app:1".clone_into(&mut template.container.image);
-    template.networks = networks.iter().map(|name| net::on(name)).collect();
+    template.networks = networks.iter().map(|name| net::attachment(name)).collect();
     let mut spec = ServiceSpec {
         name: name.to_owned(),
         settings: Default::default(),
         template,
     };
-    spec.settings.mode = Mode::Replicated { replicas };
+    spec.settings.mode = SchedulingMode::Replicated { replicas };
     spec.settings.restart.delay_ms = 0;
     spec
 }
@@ -59,7 +59,7 @@ fn addresses(state: &State, service: ServiceId) -> Vec<Ipv4Addr> {
 }
 
 #[test]
-fn a_task_has_an_address_from_the_moment_it_has_a_node() {
+fn assigned_task_has_an_address() {
     let mut world = World::new(1);
     nodes(&mut world, 2);
     let net = world.add_network("net", "10.1.0.0/24");
@@ -69,13 +69,13 @@ fn a_task_has_an_address_from_the_moment_it_has_a_node() {
     let vip = &world.state.service(web).unwrap().addresses;
     assert_eq!(vip.len(), 1);
     let network = world.state.network(net).unwrap();
-    let carriers: BTreeSet<_> = world.state.carriers(net).collect();
+    let carriers: BTreeSet<_> = world.state.nodes_on_network(net).collect();
     assert_eq!(network.blocks.keys().copied().collect::<BTreeSet<_>>(), carriers);
     assert_eq!(address::usage(&world.state, network).unwrap().used, 4);
 }
 
 #[test]
-fn a_slot_that_fails_over_and_over_gets_every_address_before_one_comes_again() {
+fn failing_slot_uses_every_address_before_reusing_one() {
     let mut world = World::new(1);
     nodes(&mut world, 1);
     world.add_network("net", "10.1.0.0/26");
@@ -95,7 +95,7 @@ fn a_slot_that_fails_over_and_over_gets_every_address_before_one_comes_again() {
 }
 
 #[test]
-fn tasks_beyond_the_network_wait_and_say_so_and_run_when_addresses_have_rested() {
+fn tasks_on_a_full_network_wait_until_quarantine_ends() {
     let mut world = World::new(1);
     nodes(&mut world, 2);
     world.add_network("net", "10.1.0.0/26");
@@ -104,20 +104,20 @@ fn tasks_beyond_the_network_wait_and_say_so_and_run_when_addresses_have_rested()
     world.advance(10_000);
     // 31 addresses, minus two virtual IPs.
     assert_eq!(world.running(web).len() + world.running(api).len(), 29);
-    let waits = world
+    let pending = world
         .state
         .tasks()
         .filter(|task| matches!(task.plan.pending.as_deref(), Some(Reason::NetworkFull { .. })));
-    assert_eq!(waits.count(), 11);
+    assert_eq!(pending.count(), 11);
     world.operator(|request| revise::remove(request, web));
     world.advance(30_000);
     let before = world.running(api).len();
-    world.advance(REST_MS);
+    world.advance(QUARANTINE_MS);
     assert_eq!(world.running(api).len(), 20, "{before} before");
 }
 
 #[derive(Debug, Clone)]
-enum Deed {
+enum Action {
     Scale(usize, u64),
     Fail(usize),
     Wait(u64),
@@ -125,28 +125,28 @@ enum Deed {
     ChangeLeader,
 }
 
-fn deed() -> impl Strategy<Value = Deed> {
+fn action() -> impl Strategy<Value = Action> {
     prop_oneof![
-        (0_usize..3, 0_u64..16).prop_map(|(service, replicas)| Deed::Scale(service, replicas)),
-        (0_usize..50).prop_map(Deed::Fail),
-        (0_u64..90_000).prop_map(Deed::Wait),
-        (0_usize..3).prop_map(Deed::Remove),
-        Just(Deed::ChangeLeader),
+        (0_usize..3, 0_u64..16).prop_map(|(service, replicas)| Action::Scale(service, replicas)),
+        (0_usize..50).prop_map(Action::Fail),
+        (0_u64..90_000).prop_map(Action::Wait),
+        (0_usize..3).prop_map(Action::Remove),
+        Just(Action::ChangeLeader),
     ]
 }
 
-fn carry_out(world: &mut World, deed: &Deed) {
+fn perform(world: &mut World, action: &Action) {
     let name = |service: &usize| format!("s{service}");
-    match deed {
-        Deed::Scale(of, replicas) => match world.state.service_named(&name(of)).map(|found| found.id) {
+    match action {
+        Action::Scale(service_index, replicas) => match world.state.service_named(&name(service_index)).map(|found| found.id) {
             Some(id) => drop(world.operator(|request| revise::scale(request, id, *replicas))),
             None => {
-                let networks: &[&str] = if *of == 2 { &["one", "two"] } else { &["one"] };
-                let spec = spec(&name(of), *replicas, networks);
+                let networks: &[&str] = if *service_index == 2 { &["one", "two"] } else { &["one"] };
+                let spec = spec(&name(service_index), *replicas, networks);
                 world.operator(|request| revise::create(request, spec, None));
             }
         },
-        Deed::Fail(which) => {
+        Action::Fail(which) => {
             let running: Vec<Task> = world
                 .state
                 .tasks()
@@ -157,13 +157,13 @@ fn carry_out(world: &mut World, deed: &Deed) {
                 fail(world, task);
             }
         }
-        Deed::Wait(ms) => world.advance(*ms),
-        Deed::Remove(of) => {
-            if let Some(id) = world.state.service_named(&name(of)).map(|found| found.id) {
+        Action::Wait(ms) => world.advance(*ms),
+        Action::Remove(service_index) => {
+            if let Some(id) = world.state.service_named(&name(service_index)).map(|found| found.id) {
                 world.operator(|request| revise::remove(request, id));
             }
         }
-        Deed::ChangeLeader => world.change_leader(),
+        Action::ChangeLeader => world.change_leader(),
     }
     world.settle();
 }
@@ -172,23 +172,23 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
 
     #[test]
-    fn all_addresses_and_blocks_come_back(deeds in prop::collection::vec(deed(), 1..25)) {
+    fn all_addresses_and_blocks_are_released(actions in prop::collection::vec(action(), 1..25)) {
         let mut world = World::new(7);
         nodes(&mut world, 3);
         let networks = [world.add_network("one", "10.1.0.0/26"), world.add_network("two", "10.2.0.0/24")];
-        for deed in &deeds {
-            carry_out(&mut world, deed);
+        for action in &actions {
+            perform(&mut world, action);
         }
         for service in 0..3 {
-            carry_out(&mut world, &Deed::Remove(service));
+            perform(&mut world, &Action::Remove(service));
         }
-        world.advance(3 * REST_MS);
+        world.advance(3 * QUARANTINE_MS);
         for id in networks {
             let network = world.state.network(id).unwrap().clone();
             prop_assert_eq!(world.state.held_addresses(id).count(), 0);
             prop_assert!(network.blocks.is_empty(), "{:?}", network.blocks);
-            let (resting, _) = address::resting(&world.state, &network, world.now);
-            prop_assert!(resting.is_empty());
+            let (quarantined, _) = address::quarantined(&world.state, &network, world.now);
+            prop_assert!(quarantined.is_empty());
         }
     }
 }

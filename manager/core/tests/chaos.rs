@@ -12,18 +12,18 @@ use shoal_proto::job::JobState;
 use shoal_proto::node::Availability;
 use shoal_proto::reason::Reason;
 use shoal_proto::resources::Resources;
-use shoal_proto::service::{HostPort, Mode, Service, ServiceSpec, TaskTemplate};
+use shoal_proto::service::{HostPort, SchedulingMode, Service, ServiceSpec, TaskTemplate};
 use shoal_proto::task::{Fault, Task, TaskState};
 use shoal_proto::update::{FailureAction, RolloutState, UpdateOrder};
 
 use world::World;
-use world::agent::{Habit, Rebooted};
+use world::agent::{ImageBehavior, Rebooted};
 
 const NODES: usize = 4;
 /// The CPU reservation of a `web` task. Each node has four cores.
-const LIGHT: u64 = 900_000_000;
+const LIGHT_NANO_CPUS: u64 = 900_000_000;
 /// A larger CPU reservation, for updates that may not fit.
-const HEAVY: u64 = 2_500_000_000;
+const HEAVY_NANO_CPUS: u64 = 2_500_000_000;
 
 const SERVICES: [&str; 5] = ["web", "api", "agent", "db", "batch"];
 
@@ -41,7 +41,7 @@ enum Event {
     Label(usize, bool),
     Fail(usize),
     EngineRestart(usize),
-    Habit(u8, u8),
+    ImageBehavior(u8, u8),
     LeaderChange,
     Step,
     Work,
@@ -90,7 +90,7 @@ fn event() -> impl Strategy<Value = Event> {
         1 => (node, any::<bool>()).prop_map(|(node, on)| Event::Label(node, on)),
         1 => (0_usize..20).prop_map(Event::Fail),
         1 => (0_usize..20).prop_map(Event::EngineRestart),
-        1 => (1_u8..5, 0_u8..5).prop_map(|(image, habit)| Event::Habit(image, habit)),
+        1 => (1_u8..5, 0_u8..5).prop_map(|(image, behavior)| Event::ImageBehavior(image, behavior)),
         2 => Just(Event::LeaderChange),
         4 => Just(Event::Step),
         4 => Just(Event::Work),
@@ -118,17 +118,17 @@ fn cluster(seed: u64) -> World {
         "app:0".clone_into(&mut spec.template.container.image);
         spec.settings.restart.delay_ms = 1_000;
         match name {
-            "agent" => spec.settings.mode = Mode::Global,
+            "agent" => spec.settings.mode = SchedulingMode::Global,
             "db" => spec.template.container.mounts.push(data()),
             "batch" => {
-                spec.settings.mode = Mode::ReplicatedJob {
+                spec.settings.mode = SchedulingMode::ReplicatedJob {
                     max_concurrent: 2,
                     total_completions: 5,
                 };
                 "batch:0".clone_into(&mut spec.template.container.image);
             }
             "api" => {
-                spec.settings.mode = Mode::Replicated { replicas: 3 };
+                spec.settings.mode = SchedulingMode::Replicated { replicas: 3 };
                 spec.template.host_ports.push(HostPort {
                     protocol: Default::default(),
                     container_port: 80,
@@ -137,22 +137,22 @@ fn cluster(seed: u64) -> World {
                 });
             }
             _ => {
-                spec.settings.mode = Mode::Replicated { replicas: 4 };
-                spec.template.resources.reservations.nano_cpus = LIGHT;
+                spec.settings.mode = SchedulingMode::Replicated { replicas: 4 };
+                spec.template.resources.reservations.nano_cpus = LIGHT_NANO_CPUS;
             }
         }
         world.operator(|request| revise::create(request, spec, None));
     }
-    work_ends(&mut world);
+    make_jobs_complete(&mut world);
     world
 }
 
 /// Makes all job images exit successfully after three seconds.
-fn work_ends(world: &mut World) {
+fn make_jobs_complete(world: &mut World) {
     for image in 0..5 {
         world
-            .habits
-            .insert(format!("batch:{image}"), Habit::CompleteAfter(3_000));
+            .image_behaviors
+            .insert(format!("batch:{image}"), ImageBehavior::CompleteAfter(3_000));
     }
 }
 
@@ -171,7 +171,7 @@ fn data() -> Mount {
     }
 }
 
-fn happen(world: &mut World, event: &Event) {
+fn apply_event(world: &mut World, event: &Event) {
     let node = |number: &usize| format!("n{number}");
     let alive = |world: &World, number: &usize| world.agents[&world.node_named(&node(number)).id].alive;
     match event {
@@ -185,34 +185,34 @@ fn happen(world: &mut World, event: &Event) {
         Event::Update(service, image, policy) => update(world, SERVICES[*service], *image, policy),
         Event::Rollback(service) => {
             let id = world.service_named(SERVICES[*service]).id;
-            world.operator(|request| revise::rollback(request, id, None, RollbackScope::Content));
+            world.operator(|request| revise::rollback(request, id, None, RollbackScope::Template));
         }
-        Event::Drain(number) => set(world, &node(number), Availability::Drain),
-        Event::Pause(number) => set(world, &node(number), Availability::Pause),
-        Event::Activate(number) => set(world, &node(number), Availability::Active),
-        Event::Lose(number) => world.lose(&node(number)),
-        Event::Return(number) if !alive(world, number) => world.bring_back(&node(number), Rebooted::No),
-        Event::Reboot(number) => world.bring_back(&node(number), Rebooted::Yes),
+        Event::Drain(number) => set_availability(world, &node(number), Availability::Drain),
+        Event::Pause(number) => set_availability(world, &node(number), Availability::Pause),
+        Event::Activate(number) => set_availability(world, &node(number), Availability::Active),
+        Event::Lose(number) => world.disconnect(&node(number)),
+        Event::Return(number) if !alive(world, number) => world.reconnect(&node(number), Rebooted::No),
+        Event::Reboot(number) => world.reconnect(&node(number), Rebooted::Yes),
         Event::Label(number, on) => {
             let skip = if *on { "yes" } else { "no" };
             world.change_node(&node(number), |node| {
                 node.plan.labels.insert("skip".to_owned(), skip.to_owned());
             });
         }
-        Event::Fail(nth) => end(world, *nth, Fault::Own, None),
-        Event::EngineRestart(nth) => end(world, *nth, Fault::None, Some(Reason::EngineRestarted)),
-        Event::Habit(image, habit) => {
-            let habit = match habit {
-                0 => Some(Habit::NoPull),
-                1 => Some(Habit::Crash),
-                2 => Some(Habit::FailAfter(2_000)),
-                3 => Some(Habit::SlowPull),
+        Event::Fail(nth) => fail_task(world, *nth, Fault::Own, None),
+        Event::EngineRestart(nth) => fail_task(world, *nth, Fault::None, Some(Reason::EngineRestarted)),
+        Event::ImageBehavior(image, behavior) => {
+            let behavior = match behavior {
+                0 => Some(ImageBehavior::PullFails),
+                1 => Some(ImageBehavior::Crash),
+                2 => Some(ImageBehavior::FailAfter(2_000)),
+                3 => Some(ImageBehavior::SlowPull),
                 _ => None,
             };
             let image = format!("app:{image}");
-            match habit {
-                Some(habit) => world.habits.insert(image, habit),
-                None => world.habits.remove(&image),
+            match behavior {
+                Some(behavior) => world.image_behaviors.insert(image, behavior),
+                None => world.image_behaviors.remove(&image),
             };
         }
         Event::LeaderChange => world.change_leader(),
@@ -228,16 +228,16 @@ fn happen(world: &mut World, event: &Event) {
     }
 }
 
-fn set(world: &mut World, name: &str, availability: Availability) {
+fn set_availability(world: &mut World, name: &str, availability: Availability) {
     world.change_node(name, |node| node.plan.availability = availability);
 }
 
-fn end(world: &mut World, nth: usize, fault: Fault, reason: Option<Reason>) {
-    let hears = |task: &Task| task.plan.node.is_some_and(|node| world.agents[&node].alive);
+fn fail_task(world: &mut World, nth: usize, fault: Fault, reason: Option<Reason>) {
+    let is_reachable = |task: &Task| task.plan.node.is_some_and(|node| world.agents[&node].alive);
     let running: Vec<Task> = world
         .state
         .tasks()
-        .filter(|task| task.status.state == TaskState::Running && hears(task))
+        .filter(|task| task.status.state == TaskState::Running && is_reachable(task))
         .map(|task| Task::clone(task))
         .collect();
     if let Some(task) = running.get(nth) {
@@ -254,8 +254,8 @@ fn update(world: &mut World, name: &str, image: u8, policy: &Policy) {
         template: TaskTemplate::clone(&revision.template),
     };
     let is_job = spec.settings.mode.is_job();
-    let what = if is_job { "batch" } else { "app" };
-    spec.template.container.image = format!("{what}:{image}");
+    let repository = if is_job { "batch" } else { "app" };
+    spec.template.container.image = format!("{repository}:{image}");
     spec.template.placement.constraints.clear();
     if policy.constrained {
         spec.template
@@ -264,7 +264,7 @@ fn update(world: &mut World, name: &str, image: u8, policy: &Policy) {
             .push("node.labels.skip!=yes".to_owned());
     }
     if name == "web" {
-        spec.template.resources.reservations.nano_cpus = if policy.heavy { HEAVY } else { LIGHT };
+        spec.template.resources.reservations.nano_cpus = if policy.heavy { HEAVY_NANO_CPUS } else { LIGHT_NANO_CPUS };
     }
     // Each service keeps one update order. A task started under one order would violate the invariants of the
     // other.
@@ -293,15 +293,15 @@ fn update(world: &mut World, name: &str, image: u8, policy: &Policy) {
 
 /// Clears all failures and restarts paused rollouts.
 fn heal(world: &mut World) {
-    world.habits.clear();
-    work_ends(world);
+    world.image_behaviors.clear();
+    make_jobs_complete(world);
     for number in 0..NODES {
         let name = format!("n{number}");
         let id = world.node_named(&name).id;
         if !world.agents[&id].alive {
-            world.bring_back(&name, Rebooted::No);
+            world.reconnect(&name, Rebooted::No);
         }
-        set(world, &name, Availability::Active);
+        set_availability(world, &name, Availability::Active);
         world.change_node(&name, |node| {
             node.plan.labels.clear();
         });
@@ -338,8 +338,8 @@ fn make_light(world: &mut World) {
     let web = world.service_named("web");
     let wanted = world.state.revision(web.revision).expect("its revision");
     let mut template = TaskTemplate::clone(&wanted.template);
-    if template.resources.reservations.nano_cpus == HEAVY {
-        template.resources.reservations.nano_cpus = LIGHT;
+    if template.resources.reservations.nano_cpus == HEAVY_NANO_CPUS {
+        template.resources.reservations.nano_cpus = LIGHT_NANO_CPUS;
         let spec = ServiceSpec {
             name: web.name,
             settings: web.settings,
@@ -357,9 +357,9 @@ fn check_content(world: &World, service: &Service, task: &Task) {
         .revision(service.revision)
         .expect("its revision")
         .template;
-    let has = world.state.template_of(task).expect("its template");
-    let (name, story) = (&service.name, world.story());
-    assert_eq!(has.container, wanted.container, "{name}\n{story}");
+    let actual = world.state.template_of(task).expect("its template");
+    let (name, log) = (&service.name, world.log_text());
+    assert_eq!(actual.container, wanted.container, "{name}\n{log}");
     let node = task
         .plan
         .node
@@ -367,8 +367,8 @@ fn check_content(world: &World, service: &Service, task: &Task) {
         .expect("a node");
     let constraints = constraint::parse_all(&wanted.placement.constraints).expect("valid constraints");
     assert!(
-        constraints.iter().all(|constraint| constraint.holds(node)),
-        "{name} runs where it may not\n{story}"
+        constraints.iter().all(|constraint| constraint.matches(node)),
+        "{name} runs where it may not\n{log}"
     );
 }
 
@@ -376,33 +376,33 @@ fn check_healed(world: &mut World) {
     for name in SERVICES {
         let service = world.service_named(name);
         if let Some(job) = &service.job {
-            assert_eq!(job.state, JobState::Complete, "{name}\n{}", world.story());
+            assert_eq!(job.state, JobState::Complete, "{name}\n{}", world.log_text());
             continue;
         }
         let wanted = match service.settings.mode {
-            Mode::Replicated { replicas } => replicas as usize,
+            SchedulingMode::Replicated { replicas } => replicas as usize,
             _ => NODES,
         };
         let running = world.running(service.id);
-        let story = world.story();
-        assert_eq!(running.len(), wanted, "{name} runs\n{story}");
+        let log = world.log_text();
+        assert_eq!(running.len(), wanted, "{name} runs\n{log}");
         for task in &running {
             check_content(world, &service, task);
         }
     }
     let unsettled = invariants::check_settled(&world.state);
-    assert!(unsettled.is_empty(), "{unsettled:?}\n{}", world.story());
+    assert!(unsettled.is_empty(), "{unsettled:?}\n{}", world.log_text());
     world.change_leader();
     assert!(
         !world.step(),
         "a new leader finds nothing to do\n{}",
-        world.story()
+        world.log_text()
     );
 }
 
 /// Regression test from the property below: the update advances in the same transaction as the scale-down.
 #[test]
-fn a_service_shrinks_while_its_update_steps_on() {
+fn scale_down_during_an_update_step() {
     let policy = Policy {
         parallelism: 0,
         delay_ms: 0,
@@ -426,11 +426,11 @@ fn a_service_shrinks_while_its_update_steps_on() {
 fn heals_from(seed: u64, events: &[Event]) {
     let mut world = cluster(seed);
     for event in events {
-        let words = format!("-- {event:?}");
-        world.told.push(words);
-        happen(&mut world, event);
+        let line = format!("-- {event:?}");
+        world.log.push(line);
+        apply_event(&mut world, event);
     }
-    world.told.push("-- heal".to_owned());
+    world.log.push("-- heal".to_owned());
     heal(&mut world);
     check_healed(&mut world);
 }

@@ -7,7 +7,7 @@ use proptest::prelude::*;
 use shoal_core::service::revise;
 use shoal_proto::node::Availability;
 use shoal_proto::resources::Resources;
-use shoal_proto::service::{Mode, ServiceSpec, TaskTemplate};
+use shoal_proto::service::{SchedulingMode, ServiceSpec, TaskTemplate};
 use shoal_proto::update::RolloutState;
 
 use world::World;
@@ -19,7 +19,7 @@ fn spec(image: &str, replicas: u64) -> ServiceSpec {
         template: TaskTemplate::default(),
     };
     image.clone_into(&mut spec.template.container.image);
-    spec.settings.mode = Mode::Replicated { replicas };
+    spec.settings.mode = SchedulingMode::Replicated { replicas };
     spec.settings.update.monitor_ms = 0;
     spec.settings.update.parallelism = 2;
     spec
@@ -50,7 +50,7 @@ fn outcome(world: &World) -> (usize, usize, Option<RolloutState>) {
 
 /// A scale-down leaves no surplus tasks even if every second group is rejected.
 #[test]
-fn a_scale_down_that_meets_conflicts_is_carried_out_all_the_same() {
+fn scale_down_completes_despite_conflicts() {
     let mut world = cluster(1);
     let id = world
         .operator(|request| revise::create(request, spec("app:1", 12), None))
@@ -59,14 +59,14 @@ fn a_scale_down_that_meets_conflicts_is_carried_out_all_the_same() {
     world.contention = 2;
     world.operator(|request| revise::scale(request, id, 3));
     world.settle();
-    assert_eq!(outcome(&world), (3, 3, None), "{}", world.story());
+    assert_eq!(outcome(&world), (3, 3, None), "{}", world.log_text());
 }
 
 proptest! {
     #![proptest_config(ProptestConfig { cases: 48, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn what_met_a_conflict_is_decided_anew(
+    fn conflicting_groups_are_retried(
         seed in any::<u64>(),
         contention in 2_usize..6,
         first in 0_u64..8,
@@ -78,18 +78,18 @@ proptest! {
         world.contention = contention;
         let id = world.operator(|request| revise::create(request, spec("app:1", first), None)).expect("created");
         world.settle();
-        prop_assert_eq!(outcome(&world).0 as u64, first, "{}", world.story());
+        prop_assert_eq!(outcome(&world).0 as u64, first, "{}", world.log_text());
         world.operator(|request| revise::update(request, id, spec("app:2", then)));
         if drained {
             world.change_node("n1", |node| node.plan.availability = Availability::Drain);
         }
         if lost {
-            world.lose("n2");
+            world.disconnect("n2");
         }
         world.advance(120_000);
         let running = world.running(id).iter().filter(|task| task.plan.desired.wants_to_run()).count();
-        prop_assert_eq!(running as u64, then, "{}", world.story());
+        prop_assert_eq!(running as u64, then, "{}", world.log_text());
         let done = outcome(&world).2;
-        prop_assert!(done != Some(RolloutState::Running), "{done:?}\n{}", world.story());
+        prop_assert!(done != Some(RolloutState::Running), "{done:?}\n{}", world.log_text());
     }
 }

@@ -15,23 +15,23 @@ use shoal_proto::id::NodeId;
 use shoal_proto::node::Availability;
 use shoal_proto::reason::Reason;
 use shoal_proto::resources::Resources;
-use shoal_proto::service::{HostPort, Mode, ServiceSpec, SlotKey, TaskTemplate};
+use shoal_proto::service::{HostPort, SchedulingMode, ServiceSpec, SlotKey, TaskTemplate};
 use shoal_proto::task::{Task, TaskState};
 use shoal_proto::update::{FailureAction, RolloutState, UpdateOrder};
 
-use world::agent::Habit;
-use world::{World, lent, needs};
+use world::agent::ImageBehavior;
+use world::{World, parse_generic_resources, parse_generic_request};
 
 #[derive(Debug, Clone)]
 struct Host {
     cores: u64,
     zone: u8,
     availability: u8,
-    lends: &'static str,
+    generic_resources: &'static str,
 }
 
 #[derive(Debug, Clone)]
-struct Wish {
+struct ServiceParams {
     replicas: u64,
     half_cores: u64,
     zone: Option<u8>,
@@ -39,26 +39,26 @@ struct Wish {
     max_per_node: u64,
     host_port: Option<u16>,
     spread: bool,
-    needs: &'static str,
+    generic_request: &'static str,
 }
 
 fn host() -> impl Strategy<Value = Host> {
-    let lends = prop::sample::select(&["", "gpu=1", "gpu=a,b,c"][..]);
-    (1_u64..6, 0_u8..3, 0_u8..6, lends).prop_map(|(cores, zone, availability, lends)| Host {
+    let generic_resources = prop::sample::select(&["", "gpu=1", "gpu=a,b,c"][..]);
+    (1_u64..6, 0_u8..3, 0_u8..6, generic_resources).prop_map(|(cores, zone, availability, generic_resources)| Host {
         cores,
         zone,
         availability,
-        lends,
+        generic_resources,
     })
 }
 
-fn wish() -> impl Strategy<Value = Wish> {
-    let place = (prop::option::of(0_u8..3), any::<bool>(), 0_u64..4, any::<bool>());
+fn service_params() -> impl Strategy<Value = ServiceParams> {
+    let placement = (prop::option::of(0_u8..3), any::<bool>(), 0_u64..4, any::<bool>());
     let port = prop::option::weighted(0.3, 80_u16..83);
-    let needs = prop::sample::select(&["", "", "gpu=1", "gpu=2"][..]);
-    (0_u64..12, 0_u64..5, place, port, needs).prop_map(|(replicas, half_cores, place, host_port, needs)| {
-        let (zone, not_zone, max_per_node, spread) = place;
-        Wish {
+    let generic_request = prop::sample::select(&["", "", "gpu=1", "gpu=2"][..]);
+    (0_u64..12, 0_u64..5, placement, port, generic_request).prop_map(|(replicas, half_cores, placement, host_port, generic_request)| {
+        let (zone, not_zone, max_per_node, spread) = placement;
+        ServiceParams {
             replicas,
             half_cores,
             zone,
@@ -66,7 +66,7 @@ fn wish() -> impl Strategy<Value = Wish> {
             max_per_node,
             host_port,
             spread,
-            needs,
+            generic_request,
         }
     })
 }
@@ -78,27 +78,27 @@ fn spec(name: String, replicas: u64) -> ServiceSpec {
         template: TaskTemplate::default(),
     };
     "app:1".clone_into(&mut spec.template.container.image);
-    spec.settings.mode = Mode::Replicated { replicas };
+    spec.settings.mode = SchedulingMode::Replicated { replicas };
     spec
 }
 
-fn wished(number: usize, wish: &Wish) -> ServiceSpec {
-    let mut spec = spec(format!("s{number}"), wish.replicas);
+fn build_spec(number: usize, params: &ServiceParams) -> ServiceSpec {
+    let mut spec = spec(format!("s{number}"), params.replicas);
     let template = &mut spec.template;
-    template.resources.reservations.nano_cpus = wish.half_cores * 500_000_000;
-    template.placement.max_replicas_per_node = wish.max_per_node;
-    template.generic = needs(wish.needs);
-    if let Some(zone) = wish.zone {
-        let operator = if wish.not_zone { "!=" } else { "==" };
+    template.resources.reservations.nano_cpus = params.half_cores * 500_000_000;
+    template.placement.max_replicas_per_node = params.max_per_node;
+    template.generic = parse_generic_request(params.generic_request);
+    if let Some(zone) = params.zone {
+        let operator = if params.not_zone { "!=" } else { "==" };
         template
             .placement
             .constraints
             .push(format!("node.labels.zone{operator}{zone}"));
     }
-    if wish.spread {
+    if params.spread {
         template.placement.spread.push("node.labels.zone".to_owned());
     }
-    if let Some(port) = wish.host_port {
+    if let Some(port) = params.host_port {
         template.host_ports.push(HostPort {
             protocol: Default::default(),
             container_port: 80,
@@ -117,7 +117,7 @@ fn hosts(world: &mut World, hosts: &[Host]) {
             ..Resources::default()
         };
         world.add_node(&name, resources);
-        world.change_description(&name, |known| known.generic = Some(lent(host.lends)));
+        world.change_description(&name, |known| known.generic = Some(parse_generic_resources(host.generic_resources)));
         world.change_node(&name, |node| {
             node.plan.labels.insert("zone".to_owned(), host.zone.to_string());
             node.plan.availability = match host.availability {
@@ -143,23 +143,23 @@ fn differ_by_at_most_one(counts: &[usize]) -> bool {
 }
 
 /// Checks the invariants of a settled cluster, including that no node fits any pending task.
-fn settled(world: &World) -> Result<(), TestCaseError> {
+fn check_settled(world: &World) -> Result<(), TestCaseError> {
     let unsettled = invariants::check_settled(&world.state);
-    prop_assert!(unsettled.is_empty(), "{unsettled:?}\n{}", world.story());
+    prop_assert!(unsettled.is_empty(), "{unsettled:?}\n{}", world.log_text());
     Ok(())
 }
 
 /// Returns the largest difference in running tasks between nodes, or between zones.
-fn widest_gap(world: &World, running: &[Task], over_zones: bool) -> usize {
+fn max_skew(world: &World, running: &[Task], over_zones: bool) -> usize {
     let mut counts: BTreeMap<String, usize> = BTreeMap::new();
     for node in world.state.nodes() {
-        let place = if over_zones {
+        let domain = if over_zones {
             node.plan.labels["zone"].clone()
         } else {
             node.id.to_string()
         };
         let here = running.iter().filter(|task| task.plan.node == Some(node.id));
-        *counts.entry(place).or_default() += here.count();
+        *counts.entry(domain).or_default() += here.count();
     }
     counts.values().max().unwrap_or(&0) - counts.values().min().unwrap_or(&0)
 }
@@ -172,12 +172,12 @@ proptest! {
     fn a_task_waits_only_where_no_node_can_take_it(
         seed in any::<u64>(),
         nodes in prop::collection::vec(host(), 1..8),
-        wishes in prop::collection::vec(wish(), 1..6),
+        services in prop::collection::vec(service_params(), 1..6),
     ) {
         let mut world = World::new(seed);
         hosts(&mut world, &nodes);
-        for (number, wish) in wishes.iter().enumerate() {
-            let spec = wished(number, wish);
+        for (number, params) in services.iter().enumerate() {
+            let spec = build_spec(number, params);
             world.operator(|request| revise::create(request, spec, None));
             if number % 2 == 0 {
                 world.settle();
@@ -188,18 +188,18 @@ proptest! {
         for task in &waiting {
             prop_assert!(matches!(task.plan.pending.as_deref(), Some(Reason::NoSuitableNode(_))), "{task:?} does not say why");
         }
-        settled(&world)?;
-        let asked: u64 = wishes.iter().map(|wish| wish.replicas).sum();
-        prop_assert_eq!(world.state.tasks().count() as u64, asked);
+        check_settled(&world)?;
+        let total_replicas: u64 = services.iter().map(|params| params.replicas).sum();
+        prop_assert_eq!(world.state.tasks().count() as u64, total_replicas);
         // Capacity released by one service must go to the others without any further event.
         let first = world.service_named("s0").id;
         world.operator(|request| revise::remove(request, first));
         world.settle();
-        settled(&world)?;
+        check_settled(&world)?;
     }
 
     #[test]
-    fn copies_are_even_over_the_nodes_or_over_the_zones(
+    fn replicas_spread_evenly_over_nodes_or_zones(
         seed in any::<u64>(),
         zones in prop::collection::vec(0_u8..3, 1..8),
         first in 0_u64..15,
@@ -207,7 +207,7 @@ proptest! {
         spread in any::<bool>(),
     ) {
         let mut world = World::new(seed);
-        let hosts_of: Vec<Host> = zones.iter().map(|zone| Host { cores: 8, zone: *zone, availability: 5, lends: "" }).collect();
+        let hosts_of: Vec<Host> = zones.iter().map(|zone| Host { cores: 8, zone: *zone, availability: 5, generic_resources: "" }).collect();
         hosts(&mut world, &hosts_of);
         let mut spec = spec("web".to_owned(), first);
         if spread {
@@ -241,13 +241,13 @@ proptest! {
     }
 
     #[test]
-    fn an_update_leaves_copies_as_even_as_they_were(
+    fn update_keeps_replicas_evenly_spread(
         rollout in update(),
         zones in prop::collection::vec(0_u8..3, 1..6),
         spread in any::<bool>(),
     ) {
         let mut world = World::new(rollout.seed);
-        let roomy = |zone: &u8| Host { cores: 8, zone: *zone, availability: 5, lends: "" };
+        let roomy = |zone: &u8| Host { cores: 8, zone: *zone, availability: 5, generic_resources: "" };
         hosts(&mut world, &zones.iter().map(roomy).collect::<Vec<_>>());
         let mut spec = spec("web".to_owned(), rollout.replicas);
         spec.settings.update.parallelism = rollout.parallelism;
@@ -262,12 +262,12 @@ proptest! {
         world.advance(60_000);
         let running = world.running(id);
         prop_assert_eq!(running.len() as u64, rollout.replicas);
-        prop_assert!(widest_gap(&world, &running, spread) <= 1, "{}", world.story());
+        prop_assert!(max_skew(&world, &running, spread) <= 1, "{}", world.log_text());
     }
 
     #[test]
     fn an_update_keeps_its_bounds_at_every_moment(rollout in update()) {
-        let mut world = began(&rollout, None);
+        let mut world = start_update(&rollout, None);
         let least = Rc::new(RefCell::new((usize::MAX, 0_usize)));
         let seen = Rc::clone(&least);
         world.watcher = Some(Box::new(move |state| {
@@ -281,12 +281,12 @@ proptest! {
         let at_once = if rollout.parallelism == 0 { replicas } else { rollout.parallelism as usize };
         match rollout.order {
             UpdateOrder::StopFirst => {
-                prop_assert!(fewest + at_once >= replicas, "{fewest} of {replicas} ran\n{}", world.story());
-                prop_assert!(most <= replicas, "{most} ran\n{}", world.story());
+                prop_assert!(fewest + at_once >= replicas, "{fewest} of {replicas} ran\n{}", world.log_text());
+                prop_assert!(most <= replicas, "{most} ran\n{}", world.log_text());
             }
             UpdateOrder::StartFirst => {
-                prop_assert!(fewest >= replicas, "{fewest} of {replicas} ran\n{}", world.story());
-                prop_assert!(most <= replicas + at_once, "{most} ran\n{}", world.story());
+                prop_assert!(fewest >= replicas, "{fewest} of {replicas} ran\n{}", world.log_text());
+                prop_assert!(most <= replicas + at_once, "{most} ran\n{}", world.log_text());
             }
         }
         prop_assert_eq!(outcome(&world), Some((RolloutState::Completed, replicas, replicas)));
@@ -295,20 +295,20 @@ proptest! {
     /// The outcome of an update, successful or not, does not depend on when the leader changes.
     #[test]
     fn a_leader_change_at_any_step_changes_nothing(rollout in update(), fails in 0_u8..4, action in 0_u8..3) {
-        let habit = match fails {
-            0 => Some(Habit::Crash),
-            1 => Some(Habit::NoPull),
-            2 => Some(Habit::FailAfter(1_500)),
+        let behavior = match fails {
+            0 => Some(ImageBehavior::Crash),
+            1 => Some(ImageBehavior::PullFails),
+            2 => Some(ImageBehavior::FailAfter(1_500)),
             _ => None,
         };
         let rollout = Update { action, ..rollout };
-        let mut quiet = began(&rollout, habit);
-        let steps = steps_to_rest(&mut quiet, None);
+        let mut quiet = start_update(&rollout, behavior);
+        let steps = run_steps(&mut quiet, None);
         let expected = outcome(&quiet);
-        for cut in (0..steps).step_by(1 + steps / 12) {
-            let mut world = began(&rollout, habit);
-            steps_to_rest(&mut world, Some(cut));
-            prop_assert_eq!(outcome(&world), expected, "cut at step {}\n{}", cut, world.story());
+        for failover_step in (0..steps).step_by(1 + steps / 12) {
+            let mut world = start_update(&rollout, behavior);
+            run_steps(&mut world, Some(failover_step));
+            prop_assert_eq!(outcome(&world), expected, "cut at step {}\n{}", failover_step, world.log_text());
         }
     }
 }
@@ -346,7 +346,7 @@ fn update() -> impl Strategy<Value = Update> {
 }
 
 /// Creates a converged service and submits an update of it.
-fn began(update: &Update, habit: Option<Habit>) -> World {
+fn start_update(update: &Update, behavior: Option<ImageBehavior>) -> World {
     let mut world = World::new(update.seed);
     for number in 0..update.nodes {
         world.add_node(
@@ -376,22 +376,22 @@ fn began(update: &Update, habit: Option<Habit>) -> World {
         .operator(|request| revise::create(request, before, None))
         .expect("created");
     world.advance(10_000);
-    world.told.clear();
+    world.log.clear();
     world
-        .habits
-        .extend(habit.map(|habit| ("app:2".to_owned(), habit)));
+        .image_behaviors
+        .extend(behavior.map(|behavior| ("app:2".to_owned(), behavior)));
     "app:2".clone_into(&mut after.template.container.image);
     world.operator(|request| revise::update(request, id, after));
     world
 }
 
 /// Runs the cluster for five simulated minutes and returns the number of steps. Changes the leader before
-/// step `cut`.
-fn steps_to_rest(world: &mut World, cut: Option<usize>) -> usize {
+/// step `failover_step`.
+fn run_steps(world: &mut World, failover_step: Option<usize>) -> usize {
     let mut steps = 0;
     let end = world.now + 300_000;
     while world.now < end {
-        if cut == Some(steps) {
+        if failover_step == Some(steps) {
             world.change_leader();
         }
         steps += 1;
@@ -419,7 +419,7 @@ fn outcome(world: &World) -> Option<(RolloutState, usize, usize)> {
         slots.len(),
         running.len(),
         "two tasks run in one slot\n{}",
-        world.story()
+        world.log_text()
     );
     let new = running.iter().filter(image).count();
     Some((service.rollout?.state, running.len(), new))

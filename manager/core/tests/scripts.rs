@@ -10,10 +10,10 @@ mod world;
 
 use std::path::{Path, PathBuf};
 
-use language::Story;
-use world::Patience;
+use language::Scenario;
+use world::FailoverTimeouts;
 
-const OUTPUT: &str = "    ";
+const OUTPUT_INDENT: &str = "    ";
 
 fn scripts() -> Vec<PathBuf> {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/scripts");
@@ -25,18 +25,18 @@ fn scripts() -> Vec<PathBuf> {
 }
 
 /// Runs a script and returns its text with regenerated output.
-fn play(text: &str) -> String {
-    let mut story = Story::new();
+fn run_script(text: &str) -> String {
+    let mut scenario = Scenario::new();
     let mut written = String::new();
-    for line in text.lines().filter(|line| !line.starts_with(OUTPUT)) {
+    for line in text.lines().filter(|line| !line.starts_with(OUTPUT_INDENT)) {
         written += line;
         written += "\n";
         if line.trim().is_empty() || line.starts_with('#') {
             continue;
         }
-        for told in story.play(line) {
-            written += OUTPUT;
-            written += told.trim_end();
+        for output in scenario.run_line(line) {
+            written += OUTPUT_INDENT;
+            written += output.trim_end();
             written += "\n";
         }
     }
@@ -44,10 +44,10 @@ fn play(text: &str) -> String {
 }
 
 #[test]
-fn every_script_is_decided_as_written() {
+fn scripts_match_their_golden_output() {
     let only = std::env::var("SHOAL_SCRIPT").unwrap_or_default();
     let bless = std::env::var("SHOAL_BLESS").is_ok();
-    let mut wrong = Vec::new();
+    let mut failures = Vec::new();
     let all = scripts();
     assert!(all.len() > 1, "no scripts found");
     for path in all.iter().filter(|path| path.to_string_lossy().contains(&only)) {
@@ -57,11 +57,11 @@ fn every_script_is_decided_as_written() {
             .unwrap_or_default()
             .to_string_lossy()
             .into_owned();
-        let Ok(played) = std::panic::catch_unwind(|| play(&text)) else {
-            wrong.push(format!("{name} cannot be played to its end: see above"));
+        let Ok(actual) = std::panic::catch_unwind(|| run_script(&text)) else {
+            failures.push(format!("{name} cannot be played to its end: see above"));
             continue;
         };
-        if played == text {
+        if actual == text {
             continue;
         }
         if bless {
@@ -69,15 +69,15 @@ fn every_script_is_decided_as_written() {
                 clippy::disallowed_methods,
                 reason = "the test writes its own expectations when told to"
             )]
-            std::fs::write(path, &played).expect("a writable script");
+            std::fs::write(path, &actual).expect("a writable script");
             continue;
         }
-        wrong.push(difference(path, &text, &played));
+        failures.push(difference(path, &text, &actual));
     }
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
 }
 
-fn difference(path: &Path, text: &str, played: &str) -> String {
+fn difference(path: &Path, text: &str, actual: &str) -> String {
     let name = path
         .file_name()
         .unwrap_or_default()
@@ -85,66 +85,66 @@ fn difference(path: &Path, text: &str, played: &str) -> String {
         .into_owned();
     let first = text
         .lines()
-        .zip(played.lines())
+        .zip(actual.lines())
         .position(|(one, other)| one != other);
-    let from = first.unwrap_or_else(|| text.lines().count().min(played.lines().count()));
+    let from = first.unwrap_or_else(|| text.lines().count().min(actual.lines().count()));
     let some = |all: &str| all.lines().skip(from).take(12).collect::<Vec<_>>().join("\n");
     format!(
         "{name}, line {}:\nwritten:\n{}\ndecided:\n{}",
         from + 1,
         some(text),
-        some(played)
+        some(actual)
     )
 }
 
 /// Commands that mark a script as replacing tasks step by step.
-const REPLACES: [&str; 6] = ["update", "deploy", "rollback", "drain", "rebalance", "image"];
+const REPLACING_COMMANDS: [&str; 6] = ["update", "deploy", "rollback", "drain", "rebalance", "image"];
 
 /// Scripts that are too slow to rerun for every step. Smaller scripts cover the same steps.
-const LARGE: [&str; 2] = ["many.script", "rebalance_budget.script"];
+const LARGE_SCRIPTS: [&str; 2] = ["many.script", "rebalance_budget.script"];
 
-fn setting(variable: &str, default: usize) -> usize {
+fn env_number(variable: &str, default: usize) -> usize {
     std::env::var(variable).map_or(default, |text| text.parse().expect("a number"))
 }
 
 /// Tests a failover at every `SHOAL_CUT_STRIDE`th step. `SHOAL_TEST_SAMPLE` sets the offset, and
 /// `deploy/test` derives it from the commit.
 #[test]
-fn at_whichever_step_a_leader_is_lost_the_next_one_brings_the_story_to_the_same_end() {
-    let (mut cuts, mut wrong) = (0, Vec::new());
-    let stride = setting("SHOAL_CUT_STRIDE", 8);
-    let offset = setting("SHOAL_TEST_SAMPLE", 0) % stride;
+fn failover_at_any_step_gives_the_same_outcome() {
+    let (mut step_count, mut failures) = (0, Vec::new());
+    let stride = env_number("SHOAL_CUT_STRIDE", 8);
+    let offset = env_number("SHOAL_TEST_SAMPLE", 0) % stride;
     for path in scripts() {
         let text = std::fs::read_to_string(&path).expect("a script");
-        let says = |word: &str| text.contains(&format!("\n{word} "));
-        if !REPLACES.into_iter().any(says) || LARGE.iter().any(|name| path.ends_with(name)) {
+        let has_command = |command: &str| text.contains(&format!("\n{command} "));
+        if !REPLACING_COMMANDS.into_iter().any(has_command) || LARGE_SCRIPTS.iter().any(|name| path.ends_with(name)) {
             continue;
         }
-        let whole = play_with(&text, Story::new());
+        let baseline = run_scenario(&text, Scenario::new());
         // A new leader restarts its timeouts for unresponsive nodes and slow tasks, so later commands of the
         // script may come too early. A different outcome is accepted only if it disappears when the old
         // timeouts are kept. The invariants are checked in both runs.
-        let is_timed = says("lose") || text.contains(" deadline=");
-        for &look in whole.steps() {
-            cuts += 1;
-            if cuts % stride != offset {
+        let is_timed = has_command("lose") || text.contains(" deadline=");
+        for &pass in baseline.steps() {
+            step_count += 1;
+            if step_count % stride != offset {
                 continue;
             }
-            let ends_alike =
-                |patience| play_with(&text, Story::cut_at(look, patience)).outcome() == whole.outcome();
-            if !(ends_alike(Patience::Anew) || (is_timed && ends_alike(Patience::AsBefore))) {
-                wrong.push(format!("{}, cut before look {look}", path.display()));
+            let has_same_outcome =
+                |timeouts| run_scenario(&text, Scenario::with_failover_at(pass, timeouts)).outcome() == baseline.outcome();
+            if !(has_same_outcome(FailoverTimeouts::Restart) || (is_timed && has_same_outcome(FailoverTimeouts::Keep))) {
+                failures.push(format!("{}, cut before look {pass}", path.display()));
             }
         }
     }
-    assert!(wrong.is_empty(), "with SHOAL_TEST_SAMPLE={offset}: {wrong:#?}");
-    assert!(cuts > 2_000, "the scripts have only {cuts} steps");
+    assert!(failures.is_empty(), "with SHOAL_TEST_SAMPLE={offset}: {failures:#?}");
+    assert!(step_count > 2_000, "the scripts have only {step_count} steps");
 }
 
-fn play_with(text: &str, mut story: Story) -> Story {
-    let lines = text.lines().filter(|line| !line.starts_with(OUTPUT));
+fn run_scenario(text: &str, mut scenario: Scenario) -> Scenario {
+    let lines = text.lines().filter(|line| !line.starts_with(OUTPUT_INDENT));
     for line in lines.filter(|line| !line.trim().is_empty() && !line.starts_with('#')) {
-        story.play(line);
+        scenario.run_line(line);
     }
-    story
+    scenario
 }

@@ -8,18 +8,18 @@ use std::sync::Arc;
 use proptest::prelude::*;
 use shoal_core::ids::IdSource;
 use shoal_core::orchestrator::draft::Draft;
-use shoal_core::scheduler::filter::{Binding, Request};
-use shoal_core::scheduler::{self, Nodes};
+use shoal_core::scheduler::filter::{VolumeBinding, PlacementRequest};
+use shoal_core::scheduler::{self, NodeCache};
 use shoal_core::service::revise;
 use shoal_core::state::{Change, Group, Proposal, State};
-use shoal_core::why::remedy::{Newcomer, Remedy};
-use shoal_core::why::{Fix, Look};
+use shoal_core::why::remedy::{SuggestedNode, Remedy};
+use shoal_core::why::{Fix, ExplainContext};
 use shoal_proto::container::LogDriver;
 use shoal_proto::id::{NodeId, TaskId};
 use shoal_proto::node::{Availability, Node, NodeDescription, NodePlan, NodeState, NodeStatus};
 use shoal_proto::object::{Cause, Meta};
 use shoal_proto::resources::Resources;
-use shoal_proto::service::{HostPort, Mode, Platform, ServiceSpec, TaskTemplate};
+use shoal_proto::service::{HostPort, SchedulingMode, Platform, ServiceSpec, TaskTemplate};
 use shoal_proto::task::Task;
 
 use world::World;
@@ -33,17 +33,17 @@ struct Host {
     is_down: bool,
     is_arm: bool,
     has_plugins: bool,
-    lends: &'static str,
+    generic_resources: &'static str,
 }
 
 /// Generic resources that a host may advertise.
-const LENT: [&str; 5] = ["", "", "gpu=a", "gpu=a,b,licence=2", "gpu=2"];
+const ADVERTISED: [&str; 5] = ["", "", "gpu=a", "gpu=a,b,licence=2", "gpu=2"];
 
 /// Generic resources that a service may request.
-const NEEDED: [&str; 8] = ["", "", "", "gpu=1", "gpu=2", "gpu=all", "gpu=b", "licence=1"];
+const REQUESTED: [&str; 8] = ["", "", "", "gpu=1", "gpu=2", "gpu=all", "gpu=b", "licence=1"];
 
 #[derive(Debug, Clone)]
-struct Wish {
+struct ServiceParams {
     replicas: u64,
     half_cores: u64,
     mib: u64,
@@ -52,7 +52,7 @@ struct Wish {
     host_port: Option<u16>,
     platform: bool,
     plugin: bool,
-    needs: &'static str,
+    generic_request: &'static str,
     /// Whether to spread over zones with a `max_skew` of 1.
     even: bool,
 }
@@ -68,16 +68,16 @@ const CONSTRAINTS: [&str; 7] = [
 ];
 
 fn host() -> impl Strategy<Value = Host> {
-    let what = (1_u64..5, 1_u64..5, prop::option::of(0_u8..3));
-    let how = (
+    let sizes = (1_u64..5, 1_u64..5, prop::option::of(0_u8..3));
+    let flags = (
         0_u8..6,
         prop::bool::weighted(0.2),
         prop::bool::weighted(0.2),
         any::<bool>(),
-        prop::sample::select(&LENT[..]),
+        prop::sample::select(&ADVERTISED[..]),
     );
-    (what, how).prop_map(
-        |((cores, gib, zone), (availability, is_down, is_arm, has_plugins, lends))| Host {
+    (sizes, flags).prop_map(
+        |((cores, gib, zone), (availability, is_down, is_arm, has_plugins, generic_resources))| Host {
             cores,
             gib,
             zone,
@@ -85,23 +85,23 @@ fn host() -> impl Strategy<Value = Host> {
             is_down,
             is_arm,
             has_plugins,
-            lends,
+            generic_resources,
         },
     )
 }
 
-fn wish() -> impl Strategy<Value = Wish> {
+fn service_params() -> impl Strategy<Value = ServiceParams> {
     let amounts = (0_u64..8, 0_u64..6, 0_u64..5_000);
     let constraints = prop::collection::vec(0_u8..7, 0..3);
     let port = prop::option::weighted(0.3, 80_u16..83);
     let kinds = (
         prop::bool::weighted(0.2),
         prop::bool::weighted(0.2),
-        prop::sample::select(&NEEDED[..]),
+        prop::sample::select(&REQUESTED[..]),
         prop::bool::weighted(0.2),
     );
     (amounts, constraints, 0_u64..3, port, kinds).prop_map(
-        |(amounts, constraints, max_per_node, host_port, kinds)| Wish {
+        |(amounts, constraints, max_per_node, host_port, kinds)| ServiceParams {
             replicas: amounts.0,
             half_cores: amounts.1,
             mib: amounts.2,
@@ -110,36 +110,36 @@ fn wish() -> impl Strategy<Value = Wish> {
             host_port,
             platform: kinds.0,
             plugin: kinds.1,
-            needs: kinds.2,
+            generic_request: kinds.2,
             even: kinds.3,
         },
     )
 }
 
-fn spec(number: usize, wish: &Wish) -> ServiceSpec {
+fn spec(number: usize, params: &ServiceParams) -> ServiceSpec {
     let mut template = TaskTemplate::default();
     "app:1".clone_into(&mut template.container.image);
-    template.resources.reservations.nano_cpus = wish.half_cores * 500_000_000;
-    template.resources.reservations.memory_bytes = wish.mib << 20;
+    template.resources.reservations.nano_cpus = params.half_cores * 500_000_000;
+    template.resources.reservations.memory_bytes = params.mib << 20;
     let placement = &mut template.placement;
-    placement.max_replicas_per_node = wish.max_per_node;
-    let constraints = wish
+    placement.max_replicas_per_node = params.max_per_node;
+    let constraints = params
         .constraints
         .iter()
-        .map(|at| CONSTRAINTS[usize::from(*at)].to_owned());
+        .map(|index| CONSTRAINTS[usize::from(*index)].to_owned());
     placement.constraints = constraints.collect();
-    if wish.even {
+    if params.even {
         placement.spread.push("node.labels.zone".to_owned());
         placement.max_skew = 1;
     }
-    template.generic.extend(world::needs(wish.needs));
-    if wish.platform {
+    template.generic.extend(world::parse_generic_request(params.generic_request));
+    if params.platform {
         placement.platforms.push(Platform {
             os: "linux".to_owned(),
             arch: "arm64".to_owned(),
         });
     }
-    if wish.plugin {
+    if params.plugin {
         template.log_driver = Some(LogDriver {
             name: "fancy".to_owned(),
             options: Default::default(),
@@ -147,7 +147,7 @@ fn spec(number: usize, wish: &Wish) -> ServiceSpec {
     }
     template
         .host_ports
-        .extend(wish.host_port.map(|published_port| HostPort {
+        .extend(params.host_port.map(|published_port| HostPort {
             protocol: Default::default(),
             container_port: 80,
             published_port,
@@ -158,14 +158,14 @@ fn spec(number: usize, wish: &Wish) -> ServiceSpec {
         settings: Default::default(),
         template,
     };
-    spec.settings.mode = Mode::Replicated {
-        replicas: wish.replicas,
+    spec.settings.mode = SchedulingMode::Replicated {
+        replicas: params.replicas,
     };
     spec
 }
 
 /// Builds a cluster with services. Partway through creating them, some nodes are lost, paused or drained.
-fn cluster(seed: u64, hosts: &[Host], wishes: &[Wish]) -> World {
+fn cluster(seed: u64, hosts: &[Host], services: &[ServiceParams]) -> World {
     let mut world = World::new(seed);
     for (number, host) in hosts.iter().enumerate() {
         let name = format!("n{number}");
@@ -175,36 +175,36 @@ fn cluster(seed: u64, hosts: &[Host], wishes: &[Wish]) -> World {
             pids: 0,
         };
         world.add_node(&name, resources);
-        world.change_description(&name, |known| {
+        world.change_description(&name, |description| {
             if host.is_arm {
-                "aarch64".clone_into(&mut known.arch);
+                "aarch64".clone_into(&mut description.arch);
             }
             let log = if host.has_plugins {
                 "log/fancy"
             } else {
                 "log/plain"
             };
-            known.plugins.push(log.to_owned());
-            known.generic = Some(world::lent(host.lends));
+            description.plugins.push(log.to_owned());
+            description.generic = Some(world::parse_generic_resources(host.generic_resources));
         });
         world.change_node(&name, |node| {
             let zone = host.zone.map(|zone| ("zone".to_owned(), zone.to_string()));
             node.plan.labels.extend(zone);
         });
     }
-    for (number, wish) in wishes.iter().enumerate() {
-        let spec = spec(number, wish);
+    for (number, params) in services.iter().enumerate() {
+        let spec = spec(number, params);
         world.operator(|request| revise::create(request, spec, None));
-        if number == wishes.len() / 2 {
+        if number == services.len() / 2 {
             world.settle();
-            unsettle(&mut world, hosts);
+            disrupt_nodes(&mut world, hosts);
         }
     }
     world.settle();
     world
 }
 
-fn unsettle(world: &mut World, hosts: &[Host]) {
+fn disrupt_nodes(world: &mut World, hosts: &[Host]) {
     for (number, host) in hosts.iter().enumerate() {
         let name = format!("n{number}");
         world.change_node(&name, |node| {
@@ -215,7 +215,7 @@ fn unsettle(world: &mut World, hosts: &[Host]) {
             };
         });
         if host.is_down {
-            world.lose(&name);
+            world.disconnect(&name);
         }
     }
     // Wait out the heartbeat timeout.
@@ -257,29 +257,29 @@ fn apply(world: &World, task: TaskId, fix: &Fix) -> State {
                     group.put(revision).put(task);
                 });
             }
-            Remedy::Return(node) => come_back(&mut state, now, *node, |_| {}),
-            Remedy::Plugins { node, names } => come_back(&mut state, now, *node, |known| {
-                known.plugins.extend(names.iter().cloned());
+            Remedy::RecoverNode(node) => recover_node(&mut state, now, *node, |_| {}),
+            Remedy::InstallPlugins { node, names } => recover_node(&mut state, now, *node, |description| {
+                description.plugins.extend(names.iter().cloned());
             }),
             // Delete only other services' tasks. The service's own tasks still need their capacity.
-            Remedy::Room { node, .. } => clear(&mut state, now, *node, |id| service(id) != service(task)),
-            Remedy::Ports { node, taken } => {
-                clear(&mut state, now, *node, |id| {
+            Remedy::FreeCapacity { node, .. } => delete_tasks(&mut state, now, *node, |id| service(id) != service(task)),
+            Remedy::FreePorts { node, taken } => {
+                delete_tasks(&mut state, now, *node, |id| {
                     taken.iter().any(|(_, holder)| *holder == id)
                 });
             }
-            Remedy::Things { node, held } => {
-                clear(&mut state, now, *node, |id| {
+            Remedy::FreeGenericResources { node, held } => {
+                delete_tasks(&mut state, now, *node, |id| {
                     held.iter().any(|(_, holders)| holders.contains(&id))
                 });
             }
-            Remedy::NewNode(newcomer) => join(&mut state, now, newcomer),
+            Remedy::NewNode(suggested) => join(&mut state, now, suggested),
         }
     }
     state
 }
 
-fn come_back(
+fn recover_node(
     state: &mut State,
     now: shoal_proto::time::Timestamp,
     id: NodeId,
@@ -297,10 +297,10 @@ fn come_back(
 }
 
 /// Deletes the node's tasks that match the predicate.
-fn clear(state: &mut State, now: shoal_proto::time::Timestamp, node: NodeId, goes: impl Fn(TaskId) -> bool) {
+fn delete_tasks(state: &mut State, now: shoal_proto::time::Timestamp, node: NodeId, should_delete: impl Fn(TaskId) -> bool) {
     let tasks: Vec<Arc<Task>> = state
         .tasks_on_node(node)
-        .filter(|task| goes(task.id))
+        .filter(|task| should_delete(task.id))
         .cloned()
         .collect();
     for task in tasks {
@@ -310,21 +310,21 @@ fn clear(state: &mut State, now: shoal_proto::time::Timestamp, node: NodeId, goe
     }
 }
 
-fn join(state: &mut State, now: shoal_proto::time::Timestamp, newcomer: &Newcomer) {
-    let platform = newcomer.platform.clone().unwrap_or_default();
+fn join(state: &mut State, now: shoal_proto::time::Timestamp, suggested: &SuggestedNode) {
+    let platform = suggested.platform.clone().unwrap_or_default();
     let description = NodeDescription {
         hostname: "new".to_owned(),
         os: platform.os,
         arch: platform.arch,
-        resources: newcomer.resources,
-        generic: Some(newcomer.things.clone()),
+        resources: suggested.resources,
+        generic: Some(suggested.generic_resources.clone()),
         ..NodeDescription::default()
     };
     let node = Node {
         id: IdSource::from_seed(78).node(now),
         meta: Meta::default(),
         plan: NodePlan {
-            labels: newcomer.labels.clone(),
+            labels: suggested.labels.clone(),
             ..NodePlan::default()
         },
         status: NodeStatus {
@@ -342,13 +342,13 @@ fn join(state: &mut State, now: shoal_proto::time::Timestamp, newcomer: &Newcome
 fn can_be_placed(state: &State, now: shoal_proto::time::Timestamp, task: TaskId) -> bool {
     let mut ids = IdSource::from_seed(1);
     let mut draft = Draft::new(state, &mut ids, now);
-    scheduler::place(&mut draft, &mut Nodes::of(state), &[task]);
+    scheduler::place(&mut draft, &mut NodeCache::new(state), &[task]);
     draft.task(task).is_some_and(|task| task.plan.node.is_some())
 }
 
 /// Checks that no node fits any pending task, and that each suggested fix makes the task schedulable.
-fn fixes_help(world: &World) -> Result<(), TestCaseError> {
-    let look = Look::at(&world.state, world.now);
+fn check_fixes(world: &World) -> Result<(), TestCaseError> {
+    let ctx = ExplainContext::new(&world.state, world.now);
     let waiting = world.state.tasks().filter(|task| scheduler::needs_node(task));
     for task in waiting {
         let id = task.id;
@@ -356,10 +356,10 @@ fn fixes_help(world: &World) -> Result<(), TestCaseError> {
             !can_be_placed(&world.state, world.now, id),
             "a task waits that has a place"
         );
-        let said = look.why_task(id).expect("the task");
+        let explanation = ctx.explain_task(id).expect("the task");
         prop_assert!(
-            said.verdicts.iter().all(|verdict| !verdict.obstacles.is_empty()),
-            "{said:?}"
+            explanation.node_results.iter().all(|result| !result.obstacles.is_empty()),
+            "{explanation:?}"
         );
         let constraints = &world
             .state
@@ -368,14 +368,14 @@ fn fixes_help(world: &World) -> Result<(), TestCaseError> {
             .placement
             .constraints;
         prop_assert!(
-            !said.fixes.is_empty() || !constraints.is_empty(),
-            "no fix: {said:?}"
+            !explanation.fixes.is_empty() || !constraints.is_empty(),
+            "no fix: {explanation:?}"
         );
-        for fix in &said.fixes {
+        for fix in &explanation.fixes {
             let state = apply(world, id, fix);
             prop_assert!(
                 can_be_placed(&state, world.now, id),
-                "does not help: {fix:?} of {said:?}"
+                "does not help: {fix:?} of {explanation:?}"
             );
         }
     }
@@ -385,8 +385,8 @@ fn fixes_help(world: &World) -> Result<(), TestCaseError> {
 /// Regression test from the property below. The zone of the unlabelled node already has a task, and the other
 /// zone has no GPUs.
 #[test]
-fn one_more_node_is_named_with_the_zone_in_which_it_is_of_use() {
-    let host = |zone, availability, lends| Host {
+fn suggested_node_names_a_usable_zone() {
+    let host = |zone, availability, generic_resources| Host {
         cores: 2,
         gib: 1,
         zone,
@@ -394,9 +394,9 @@ fn one_more_node_is_named_with_the_zone_in_which_it_is_of_use() {
         is_down: false,
         is_arm: false,
         has_plugins: false,
-        lends,
+        generic_resources,
     };
-    let wish = Wish {
+    let params = ServiceParams {
         replicas: 2,
         half_cores: 0,
         mib: 0,
@@ -405,11 +405,11 @@ fn one_more_node_is_named_with_the_zone_in_which_it_is_of_use() {
         host_port: None,
         platform: false,
         plugin: false,
-        needs: "gpu=2",
+        generic_request: "gpu=2",
         even: true,
     };
     let hosts = [host(None, 0, "gpu=a,b,licence=2"), host(Some(0), 2, "")];
-    fixes_help(&cluster(0, &hosts, &[wish])).unwrap();
+    check_fixes(&cluster(0, &hosts, &[params])).unwrap();
 }
 
 proptest! {
@@ -419,23 +419,23 @@ proptest! {
     fn a_task_can_be_placed_after_any_one_of_its_fixes(
         seed in any::<u64>(),
         hosts in prop::collection::vec(host(), 1..6),
-        wishes in prop::collection::vec(wish(), 1..6),
+        services in prop::collection::vec(service_params(), 1..6),
     ) {
-        fixes_help(&cluster(seed, &hosts, &wishes))?;
+        check_fixes(&cluster(seed, &hosts, &services))?;
     }
 
     #[test]
-    fn what_the_scheduler_finds_first_is_the_first_of_all_obstacles(
+    fn scheduler_obstacle_is_the_first_in_the_full_list(
         seed in any::<u64>(),
         hosts in prop::collection::vec(host(), 1..6),
-        wishes in prop::collection::vec(wish(), 1..6),
+        services in prop::collection::vec(service_params(), 1..6),
     ) {
-        let world = cluster(seed, &hosts, &wishes);
+        let world = cluster(seed, &hosts, &services);
         for revision in world.state.services().filter_map(|service| world.state.revision(service.revision)) {
-            let request = Request::of(revision.service, revision.digest, &revision.template);
-            for view in Nodes::of(&world.state).iter() {
-                let all = request.obstacles(view, &Binding::Free, None);
-                prop_assert_eq!(request.obstacle(view, &Binding::Free, None), all.first().cloned());
+            let request = PlacementRequest::new(revision.service, revision.digest, &revision.template);
+            for view in NodeCache::new(&world.state).iter() {
+                let all = request.obstacles(view, &VolumeBinding::Free, None);
+                prop_assert_eq!(request.obstacle(view, &VolumeBinding::Free, None), all.first().cloned());
             }
         }
     }

@@ -1,7 +1,7 @@
 //! Handles `UploadBlob`. Clients upload the content of a secret or config first, and refer to it by digest in
 //! a later request. The content never appears in log output.
 
-use shoal_core::state::blob::{BLOB_BYTES_MAX, BLOB_CHUNK_BYTES_MAX, Bytes, Chunk};
+use shoal_core::state::blob::{BLOB_BYTES_MAX, BLOB_CHUNK_BYTES_MAX, BlobBytes, Chunk};
 use shoal_core::state::limit::PROPOSAL_GROUPS_MAX;
 use shoal_core::state::{Change, Group, Guard, Proposal};
 use shoal_proto::digest::Digest;
@@ -17,19 +17,19 @@ pub(super) async fn upload(
     request: Request<Streaming<wire::BlobChunk>>,
 ) -> Result<Response<wire::BlobUploaded>, Status> {
     let caller = Caller::from_request(&request)?.clone();
-    let bytes = collect(request.into_inner()).await?;
+    let bytes = read_content(request.into_inner()).await?;
     let digest = Digest::of(&bytes);
     let cause = Cause {
         actor: caller.actor(),
         action: "upload".to_owned(),
     };
     evict_unused(api, digest, bytes.len() as u64, &cause).await?;
-    for change in pieces(api, digest, &bytes) {
+    for change in chunks_to_write(api, digest, &bytes) {
         let mut group = Group::new();
         group.change(Change::BlobChunk(change));
         let proposal = Proposal::new(api.inner.leader.now(), cause.clone(), vec![group]);
         for result in &api.propose(proposal).await?.results {
-            result.as_ref().map_err(fault::refused)?;
+            result.as_ref().map_err(fault::from_rejection)?;
         }
     }
     Ok(Response::new(wire::BlobUploaded {
@@ -63,7 +63,7 @@ async fn evict_unused(api: &Api, digest: Digest, size: u64, cause: &Cause) -> Re
     Ok(())
 }
 
-async fn collect(mut chunks: Streaming<wire::BlobChunk>) -> Result<Vec<u8>, Status> {
+async fn read_content(mut chunks: Streaming<wire::BlobChunk>) -> Result<Vec<u8>, Status> {
     let mut bytes = Vec::new();
     while let Some(chunk) = chunks.message().await? {
         if bytes.len() + chunk.bytes.len() > BLOB_BYTES_MAX {
@@ -78,22 +78,22 @@ async fn collect(mut chunks: Streaming<wire::BlobChunk>) -> Result<Vec<u8>, Stat
 
 /// Splits the content into the chunks to propose. For a blob that is empty or already stored, returns one
 /// empty chunk, which marks the blob as recently used.
-fn pieces(api: &Api, digest: Digest, bytes: &[u8]) -> Vec<Chunk> {
+fn chunks_to_write(api: &Api, digest: Digest, bytes: &[u8]) -> Vec<Chunk> {
     let total_bytes = bytes.len() as u64;
-    let piece = |offset: usize, bytes: &[u8]| Chunk {
+    let chunk = |offset: usize, bytes: &[u8]| Chunk {
         digest,
         total_bytes,
         offset: offset as u64,
-        bytes: Bytes::from(bytes.to_vec()),
+        bytes: BlobBytes::from(bytes.to_vec()),
     };
     let state = api.inner.machine.state();
     if bytes.is_empty() || state.blob(&digest).is_some_and(|blob| blob.is_complete()) {
-        return vec![piece(bytes.len(), &[])];
+        return vec![chunk(bytes.len(), &[])];
     }
     let offsets = (0..bytes.len()).step_by(BLOB_CHUNK_BYTES_MAX);
     offsets
         .map(|offset| {
-            piece(
+            chunk(
                 offset,
                 &bytes[offset..bytes.len().min(offset + BLOB_CHUNK_BYTES_MAX)],
             )

@@ -21,29 +21,29 @@ use shoal_proto::wire::ca_server::{Ca, CaServer};
 use tonic::{Code, Request, Response, Status};
 
 use super::fault;
-use crate::ca::{Authority, RateLimit, Refusal};
+use crate::ca::{Authority, RateLimiter, AdmissionError};
 use crate::clock::system_now;
-use crate::machine::{Reply, StateMachine};
+use crate::machine::{ApplyReply, StateMachine};
 use crate::peers::Peers;
 use crate::raft::RaftHandle;
 
 /// Maximum number of attempts for a write that conflicts with concurrent changes.
-const ATTEMPTS: usize = 5;
+const ATTEMPTS_MAX: usize = 5;
 /// Maximum request size. Larger requests are rejected without being decoded.
 const MESSAGE_MAX_BYTES: usize = 64 * 1_024;
 
 /// Implements the `shoal.v1.Ca` gRPC service.
 #[derive(Clone)]
 pub struct CaService {
-    inner: Arc<Inner>,
+    inner: Arc<CaServiceInner>,
 }
 
-struct Inner {
+struct CaServiceInner {
     identity: Identity,
     raft: RaftHandle,
     machine: Arc<StateMachine>,
     peers: Peers,
-    limit: RateLimit,
+    limit: RateLimiter,
     ids: Mutex<IdSource>,
 }
 
@@ -63,10 +63,10 @@ impl CaService {
         peers: Peers,
         join_rate: u32,
     ) -> Self {
-        let limit = RateLimit::new(join_rate, Instant::now());
+        let limit = RateLimiter::new(join_rate, Instant::now());
         let ids = Mutex::new(IdSource::from_entropy(rand::random()));
         Self {
-            inner: Arc::new(Inner {
+            inner: Arc::new(CaServiceInner {
                 identity,
                 raft,
                 machine,
@@ -84,7 +84,7 @@ impl CaService {
     }
 
     fn authority(state: &State) -> Result<Authority, Status> {
-        let cluster = state.cluster().ok_or_else(|| refused(&Refusal::NoCluster))?;
+        let cluster = state.cluster().ok_or_else(|| refusal_status(&AdmissionError::NoCluster))?;
         Authority::from_state(&cluster.ca).map_err(|error| Status::internal(error.to_string()))
     }
 
@@ -93,18 +93,18 @@ impl CaService {
         let mut proposal = Proposal::new(now(&state), cause.clone(), vec![group]);
         let bytes = state
             .encode_entry(&mut proposal)
-            .map_err(|error| fault::encode(&error))?;
+            .map_err(|error| fault::from_encode_error(&error))?;
         let (_, reply) = self
             .inner
             .raft
             .propose(bytes)
             .await
-            .map_err(|error| fault::propose(&error))?;
-        let reply: Reply = rmp_serde::from_slice(&reply)
+            .map_err(|error| fault::from_propose_error(&error))?;
+        let reply: ApplyReply = rmp_serde::from_slice(&reply)
             .map_err(|error| Status::internal(format!("the log's answer cannot be read: {error}")))?;
         for result in &reply.results {
             if let Err(conflict) = result {
-                return Err(fault::refused(conflict));
+                return Err(fault::from_rejection(conflict));
             }
         }
         Ok(())
@@ -150,9 +150,9 @@ impl Ca for CaService {
         request: Request<wire::JoinRaftRequest>,
     ) -> Result<Response<wire::JoinRaftResponse>, Status> {
         let caller = Caller::from_request(&request)?.clone();
-        self.take_in(&caller, request.get_ref()).await?;
+        self.admit_manager(&caller, request.get_ref()).await?;
         Ok(Response::new(wire::JoinRaftResponse {
-            managers: managers(&self.inner.machine.state()),
+            managers: manager_addresses(&self.inner.machine.state()),
         }))
     }
 
@@ -161,7 +161,7 @@ impl Ca for CaService {
         request: Request<wire::LeaveRaftRequest>,
     ) -> Result<Response<wire::LeaveRaftResponse>, Status> {
         let caller = Caller::from_request(&request)?.clone();
-        self.let_go(&caller).await?;
+        self.release_manager(&caller).await?;
         Ok(Response::new(wire::LeaveRaftResponse {}))
     }
 }
@@ -176,24 +176,24 @@ fn is_conflict(status: &Status) -> bool {
     matches!(status.code(), Code::Aborted | Code::AlreadyExists)
 }
 
-fn refused(refusal: &Refusal) -> Status {
+fn refusal_status(refusal: &AdmissionError) -> Status {
     let text = refusal.to_string();
     match refusal {
-        Refusal::NoCluster => Status::unavailable(text),
-        Refusal::TokenNeeded | Refusal::Token(_) | Refusal::OtherNode(_) => Status::permission_denied(text),
-        Refusal::Gone(_)
-        | Refusal::Stale(_)
-        | Refusal::Clock { .. }
-        | Refusal::ManagerTooOld { .. }
-        | Refusal::NotReconnectable(_)
-        | Refusal::Clone(_)
-        | Refusal::FormerManager => Status::failed_precondition(text),
-        Refusal::TooMany { .. } => Status::resource_exhausted(text),
+        AdmissionError::NoCluster => Status::unavailable(text),
+        AdmissionError::TokenRequired | AdmissionError::Token(_) | AdmissionError::OtherNode(_) => Status::permission_denied(text),
+        AdmissionError::NodeRemoved(_)
+        | AdmissionError::StaleKey(_)
+        | AdmissionError::ClockBehind { .. }
+        | AdmissionError::ManagerTooOld { .. }
+        | AdmissionError::NotReconnectable(_)
+        | AdmissionError::ClonedHost(_)
+        | AdmissionError::FormerManager => Status::failed_precondition(text),
+        AdmissionError::LimitExceeded { .. } => Status::resource_exhausted(text),
     }
 }
 
 /// Returns the `host:port` address of every manager.
-fn managers(state: &State) -> Vec<String> {
+fn manager_addresses(state: &State) -> Vec<String> {
     state
         .nodes()
         .filter_map(|node| node.plan.manager.as_ref())

@@ -12,8 +12,8 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Code;
 use tonic::transport::Channel;
 
-use super::api_test::{Agent, SOON, create, operator, request_id, web};
-use crate::testing::House;
+use super::api_test::{FakeAgent, TEST_TIMEOUT, create_request, operator, request_id, web_spec};
+use crate::testing::TestManager;
 
 async fn upload(control: &mut ControlClient<Channel>, bytes: &[u8]) -> String {
     let chunks: Vec<_> = bytes
@@ -40,7 +40,7 @@ fn content(name: &str, digest: &str) -> wire::ContentSpec {
 }
 
 fn web_with_secret(name: &str) -> wire::ServiceSpec {
-    let mut spec = web();
+    let mut spec = web_spec();
     let file = wire::FileTarget {
         path: "key".to_owned(),
         mode: 0o400,
@@ -62,7 +62,7 @@ fn web_with_secret(name: &str) -> wire::ServiceSpec {
     spec
 }
 
-async fn fetch(agent: &mut Agent, version: &str) -> Result<Vec<u8>, tonic::Status> {
+async fn fetch(agent: &mut FakeAgent, version: &str) -> Result<Vec<u8>, tonic::Status> {
     let request = wire::FetchContentRequest {
         version_id: version.to_owned(),
     };
@@ -75,10 +75,10 @@ async fn fetch(agent: &mut Agent, version: &str) -> Result<Vec<u8>, tonic::Statu
 }
 
 #[tokio::test]
-async fn only_the_node_whose_task_uses_a_secret_gets_its_bytes() {
-    let house = House::found().await;
-    let mut control = operator(&house).await;
-    let mut agents = [Agent::come(&house, "one").await, Agent::come(&house, "two").await];
+async fn only_a_node_that_uses_a_secret_can_fetch_it() {
+    let fixture = TestManager::init().await;
+    let mut control = operator(&fixture).await;
+    let mut agents = [FakeAgent::join(&fixture, "one").await, FakeAgent::join(&fixture, "two").await];
     let bytes = vec![7; 450_000];
     let digest = upload(&mut control, &bytes).await;
     let secret = wire::CreateContentRequest {
@@ -87,7 +87,7 @@ async fn only_the_node_whose_task_uses_a_secret_gets_its_bytes() {
     };
     control.create_secret(secret).await.unwrap();
     let written = control
-        .create_service(create(2, web_with_secret("key")))
+        .create_service(create_request(2, web_with_secret("key")))
         .await
         .unwrap()
         .into_inner();
@@ -108,8 +108,8 @@ async fn only_the_node_whose_task_uses_a_secret_gets_its_bytes() {
     let version = used.version.clone().unwrap();
     let [one, two] = &mut agents;
     let (user, other) = tokio::select! {
-        _ = one.assigned() => (0, 1),
-        _ = two.assigned() => (1, 0),
+        _ = one.next_assignments() => (0, 1),
+        _ = two.next_assignments() => (1, 0),
     };
     assert_eq!(fetch(&mut agents[user], &version).await.unwrap(), bytes);
     let error = fetch(&mut agents[other], &version).await.unwrap_err();
@@ -126,13 +126,13 @@ async fn only_the_node_whose_task_uses_a_secret_gets_its_bytes() {
         error.message().ends_with("remove or change that first"),
         "{error}"
     );
-    house.manager.stop().await;
+    fixture.manager.stop().await;
 }
 
 #[tokio::test]
-async fn content_over_the_limit_is_refused_with_the_limit() {
-    let house = House::found().await;
-    let mut control = operator(&house).await;
+async fn rejects_oversized_content() {
+    let fixture = TestManager::init().await;
+    let mut control = operator(&fixture).await;
     let digest = upload(&mut control, &vec![1; 600_000]).await;
     let secret = wire::CreateContentRequest {
         request_id: request_id(1),
@@ -154,13 +154,13 @@ async fn content_over_the_limit_is_refused_with_the_limit() {
         .await
         .unwrap_err();
     assert_eq!(error.code(), Code::ResourceExhausted, "{error}");
-    house.manager.stop().await;
+    fixture.manager.stop().await;
 }
 
 #[tokio::test]
-async fn a_stack_is_deployed_listed_and_taken_down_with_all_that_is_its_own() {
-    let house = House::found().await;
-    let mut control = operator(&house).await;
+async fn deploys_lists_and_removes_a_stack() {
+    let fixture = TestManager::init().await;
+    let mut control = operator(&fixture).await;
     let digest = upload(&mut control, b"bytes").await;
     let mut service = web_with_secret("shop_key");
     service.name = "shop_web".to_owned();
@@ -206,15 +206,15 @@ async fn a_stack_is_deployed_listed_and_taken_down_with_all_that_is_its_own() {
         r#ref: "shop".to_owned(),
     };
     control.remove_stack(remove).await.unwrap();
-    let machine = house.manager.machine.clone();
+    let machine = fixture.manager.machine.clone();
     let mut applied = machine.applied();
     let empty = applied.wait_for(|_| {
         let state = machine.state();
         state.stacks().count() + state.services().count() + state.secrets().count() + state.networks().count()
             == 1 // The ingress network remains.
     });
-    tokio::time::timeout(SOON, empty).await.unwrap().unwrap();
-    house.manager.stop().await;
+    tokio::time::timeout(TEST_TIMEOUT, empty).await.unwrap().unwrap();
+    fixture.manager.stop().await;
 }
 
 /// Returns the image of the first service in a stack revision.
@@ -224,9 +224,9 @@ fn image_of(detail: &wire::StackRevisionDetail) -> String {
 }
 
 #[tokio::test]
-async fn a_stack_is_planned_changed_looked_at_and_brought_back() {
-    let house = House::found().await;
-    let mut control = operator(&house).await;
+async fn plans_updates_rolls_back_and_restarts_a_stack() {
+    let fixture = TestManager::init().await;
+    let mut control = operator(&fixture).await;
     let spec = |image: &str| {
         let mut service = wire::ServiceSpec {
             name: "shop_web".to_owned(),
@@ -262,14 +262,14 @@ async fn a_stack_is_planned_changed_looked_at_and_brought_back() {
 
     control.deploy_stack(deploy(2, "a:1", false)).await.unwrap();
     control.deploy_stack(deploy(3, "a:2", false)).await.unwrap();
-    let ask = |revision| wire::GetStackRevisionRequest {
+    let revision_request = |revision| wire::GetStackRevisionRequest {
         r#ref: "shop".to_owned(),
         stale: false,
         revision,
     };
-    let first = control.get_stack_revision(ask(1)).await.unwrap().into_inner();
+    let first = control.get_stack_revision(revision_request(1)).await.unwrap().into_inner();
     assert_eq!((image_of(&first), first.newest), ("a:1".to_owned(), 2));
-    let missing = control.get_stack_revision(ask(9)).await.unwrap_err();
+    let missing = control.get_stack_revision(revision_request(9)).await.unwrap_err();
     assert_eq!(missing.code(), Code::NotFound);
     assert!(
         missing.message().contains("revisions 1 to 2 are kept"),
@@ -283,7 +283,7 @@ async fn a_stack_is_planned_changed_looked_at_and_brought_back() {
     };
     let done = control.rollback_stack(back).await.unwrap().into_inner();
     assert_eq!((done.revision, done.changes[0].what.as_str()), (3, "rolled back"));
-    let newest = control.get_stack_revision(ask(0)).await.unwrap().into_inner();
+    let newest = control.get_stack_revision(revision_request(0)).await.unwrap().into_inner();
     assert_eq!(image_of(&newest), "a:1");
     assert_eq!(newest.revision.unwrap().restores, Some(1));
 
@@ -294,7 +294,7 @@ async fn a_stack_is_planned_changed_looked_at_and_brought_back() {
     };
     let done = control.restart_stack(restart).await.unwrap().into_inner();
     assert_eq!((done.revision, done.changes[0].what.as_str()), (3, "restarted"));
-    house.manager.stop().await;
+    fixture.manager.stop().await;
 }
 
 async fn keep_two_versions(control: &mut ControlClient<Channel>) {
@@ -314,9 +314,9 @@ async fn keep_two_versions(control: &mut ControlClient<Channel>) {
 }
 
 #[tokio::test]
-async fn a_secret_tells_its_versions_and_who_uses_which() {
-    let house = House::found().await;
-    let mut control = operator(&house).await;
+async fn lists_secret_versions_and_their_users() {
+    let fixture = TestManager::init().await;
+    let mut control = operator(&fixture).await;
     keep_two_versions(&mut control).await;
     let mut service = web_with_secret("shop_key");
     service.name = "shop_web".to_owned();
@@ -375,48 +375,48 @@ async fn a_secret_tells_its_versions_and_who_uses_which() {
         refused.message().contains("which is at revision 5 now"),
         "{refused}"
     );
-    house.manager.stop().await;
+    fixture.manager.stop().await;
 }
 
 /// Opens the bulk connection on request and responds to image pulls. Pulls fail for image names that start
 /// with `broken`.
-async fn answer_pulls(mut agent: Agent) {
+async fn serve_pulls(mut agent: FakeAgent) {
     let open = agent
-        .told(|word| match word {
+        .next_matching(|message| match message {
             Message::OpenBulk(open) => Some(open.bulk_id),
             _ => None,
         })
         .await;
-    let (up, waiting) = mpsc::channel(16);
-    let piece = |message| wire::BulkUp {
+    let (up, outbound) = mpsc::channel(16);
+    let wrap = |message| wire::BulkUp {
         message: Some(message),
     };
-    up.send(piece(Up::Attach(open))).await.unwrap();
-    let answered = agent.client.bulk(ReceiverStream::new(waiting)).await;
-    let mut down = answered.unwrap().into_inner();
-    while let Some(question) = down.message().await.unwrap() {
-        let (request, Some(Down::Pull(asked))) = (question.request, question.message) else {
+    up.send(wrap(Up::Attach(open))).await.unwrap();
+    let response = agent.client.bulk(ReceiverStream::new(outbound)).await;
+    let mut down = response.unwrap().into_inner();
+    while let Some(received) = down.message().await.unwrap() {
+        let (request, Some(Down::Pull(pull))) = (received.request, received.message) else {
             continue;
         };
-        let error = if asked.image.starts_with("broken") {
+        let error = if pull.image.starts_with("broken") {
             "manifest unknown".to_owned()
         } else {
             String::new()
         };
-        up.send(piece(Up::End(wire::BulkEnd { request, error })))
+        up.send(wrap(Up::End(wire::BulkEnd { request, error })))
             .await
             .unwrap();
     }
 }
 
 #[tokio::test]
-async fn nodes_pull_what_a_file_would_run_before_it_is_deployed() {
-    let house = House::found().await;
-    let mut control = operator(&house).await;
-    let agent = Agent::come(&house, "one").await;
-    tokio::spawn(answer_pulls(agent));
+async fn pulls_stack_images_without_deploying() {
+    let fixture = TestManager::init().await;
+    let mut control = operator(&fixture).await;
+    let agent = FakeAgent::join(&fixture, "one").await;
+    tokio::spawn(serve_pulls(agent));
     let service = |name: &str, image: &str| {
-        let mut service = web();
+        let mut service = web_spec();
         service.name = format!("shop_{name}");
         let container = service.template.as_mut().unwrap().container.as_mut().unwrap();
         image.clone_into(&mut container.image);
@@ -433,23 +433,23 @@ async fn nodes_pull_what_a_file_would_run_before_it_is_deployed() {
         ..wire::PullStackRequest::default()
     };
     let mut pulled = control.pull_stack(pull).await.unwrap().into_inner();
-    let mut told = Vec::new();
+    let mut results = Vec::new();
     while let Some(one) = pulled.message().await.unwrap() {
         assert_eq!((one.node_name.as_str(), one.total), ("one", 2));
-        told.push((one.image, one.error));
+        results.push((one.image, one.error));
     }
-    let own = |(image, error): (&str, &str)| (image.to_owned(), error.to_owned());
-    assert_eq!(told, [("broken:1", "manifest unknown"), ("nginx:2", "")].map(own));
+    let to_owned = |(image, error): (&str, &str)| (image.to_owned(), error.to_owned());
+    assert_eq!(results, [("broken:1", "manifest unknown"), ("nginx:2", "")].map(to_owned));
     let stacks = control.list_stacks(wire::ListRequest::default()).await.unwrap();
     assert!(stacks.into_inner().stacks.is_empty(), "nothing is deployed");
-    house.manager.stop().await;
+    fixture.manager.stop().await;
 }
 
 #[tokio::test]
-async fn a_watch_from_the_oldest_event_tells_how_things_were() {
-    let house = House::found().await;
-    let mut control = operator(&house).await;
-    control.create_service(create(1, web())).await.unwrap();
+async fn watch_replays_events_with_previous_values() {
+    let fixture = TestManager::init().await;
+    let mut control = operator(&fixture).await;
+    control.create_service(create_request(1, web_spec())).await.unwrap();
     let scale = wire::ScaleServicesRequest {
         request_id: request_id(2),
         scales: vec![wire::Scale {
@@ -465,7 +465,7 @@ async fn a_watch_from_the_oldest_event_tells_how_things_were() {
         ..wire::WatchRequest::default()
     };
     let mut events = control.watch(request).await.unwrap().into_inner();
-    let replicas = |what: &Option<wire::watch_event::What>| match what {
+    let replicas = |object: &Option<wire::watch_event::What>| match object {
         Some(wire::watch_event::What::Service(service)) => {
             let mode = service.settings.as_ref()?.mode.as_ref()?.kind.as_ref()?;
             match mode {
@@ -483,9 +483,9 @@ async fn a_watch_from_the_oldest_event_tells_how_things_were() {
             }
         }
     };
-    let was = tokio::time::timeout(SOON, scaled)
+    let previous = tokio::time::timeout(TEST_TIMEOUT, scaled)
         .await
         .expect("the change is kept");
-    assert!(was.is_some_and(|was| was != 7), "{was:?}");
-    house.manager.stop().await;
+    assert!(previous.is_some_and(|previous| previous != 7), "{previous:?}");
+    fixture.manager.stop().await;
 }

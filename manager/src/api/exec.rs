@@ -1,46 +1,46 @@
-//! Handles `Exec`: resolves the task and its node, logs the operator and the command, and relays the streams
+//! Handles `ExecProtocol`: resolves the task and its node, logs the operator and the command, and relays the streams
 //! between the client and the node's agent.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use shoal_core::state::State;
-use shoal_proto::command::{CommandSpec, TerminalSize, Tie};
+use shoal_proto::command::{CommandSpec, TerminalSize, AttachMode};
 use shoal_proto::identity::Caller;
 use shoal_proto::node::Node;
 use shoal_proto::object::Actor;
 use shoal_proto::task::{Task, TaskState};
-use shoal_proto::wire::{self, Invalid, bulk_down, bulk_up, exec_down, exec_up};
+use shoal_proto::wire::{self, InvalidField, bulk_down, bulk_up, exec_down, exec_up};
 use tonic::{Request, Response, Status, Streaming};
 
 use super::Api;
-use super::control::{Answers, Runs, service_or_task};
-use super::dispatcher::{Pipe, Talk};
-use super::read::Freshness;
+use super::control::{ResponseStream, ServiceOrTask, service_or_task};
+use super::dispatcher::{Pipe, PipeProtocol};
+use super::read::ReadConsistency;
 
 /// Time limit for the client's start message.
-const START_WAIT: Duration = Duration::from_secs(10);
+const START_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) async fn exec(
     api: &Api,
     request: Request<Streaming<wire::ExecUp>>,
-) -> Result<Response<Answers<wire::ExecDown>>, Status> {
+) -> Result<Response<ResponseStream<wire::ExecDown>>, Status> {
     let operator = match Caller::from_request(&request)?.actor() {
         Actor::Operator(name) => name,
         other => return Err(Status::permission_denied(format!("{other:?} is no operator"))),
     };
-    let mut said = request.into_inner();
-    let start = start(&mut said).await?;
+    let mut requests = request.into_inner();
+    let start = start(&mut requests).await?;
     let command: CommandSpec = start
         .command
         .unwrap_or_default()
         .try_into()
-        .map_err(|error: Invalid| error.within("command"))?;
-    let view = api.view(Freshness::of(false)).await?;
-    let task = task_meant(&view.state, &start.r#ref)?;
-    let node = node_of(api, &view.state, &task)?;
+        .map_err(|error: InvalidField| error.within("command"))?;
+    let view = api.view(ReadConsistency::from_stale_flag(false)).await?;
+    let task = resolve_task(&view.state, &start.r#ref)?;
+    let node = connected_node(api, &view.state, &task)?;
     tracing::info!(
-        operator, task = %task.id, node = &*node.name(), command = ?command.words, user = command.user,
+        operator, task = %task.id, node = &*node.name(), command = ?command.argv, user = command.user,
         privileged = command.privileged, "runs a command beside a task"
     );
     let run = wire::RunInTask {
@@ -56,16 +56,16 @@ pub(super) async fn exec(
     let first = wire::ExecDown {
         message: Some(exec_down::Message::Started(started)),
     };
-    if command.tie == Tie::Nothing {
+    if command.attach == AttachMode::Detached {
         return Ok(Response::new(Box::pin(futures::stream::iter([Ok(first)]))));
     }
-    Ok(Response::new(pipe.join::<Exec>(first, said)))
+    Ok(Response::new(pipe.relay::<ExecProtocol>(first, requests)))
 }
 
-async fn start(said: &mut Streaming<wire::ExecUp>) -> Result<wire::ExecStart, Status> {
-    let first = tokio::time::timeout(START_WAIT, said.message()).await;
+async fn start(requests: &mut Streaming<wire::ExecUp>) -> Result<wire::ExecStart, Status> {
+    let first = tokio::time::timeout(START_TIMEOUT, requests.message()).await;
     let first =
-        first.map_err(|_| Status::deadline_exceeded(format!("nothing to run within {START_WAIT:?}")))??;
+        first.map_err(|_| Status::deadline_exceeded(format!("nothing to run within {START_TIMEOUT:?}")))??;
     match first.and_then(|up| up.message) {
         Some(exec_up::Message::Start(start)) => Ok(start),
         _ => Err(Status::invalid_argument("the first message says what to run")),
@@ -73,14 +73,14 @@ async fn start(said: &mut Streaming<wire::ExecUp>) -> Result<wire::ExecStart, St
 }
 
 /// Pipe protocol for an exec call.
-struct Exec;
+struct ExecProtocol;
 
-impl Talk for Exec {
-    type Said = wire::ExecUp;
-    type Heard = wire::ExecDown;
+impl PipeProtocol for ExecProtocol {
+    type Request = wire::ExecUp;
+    type Response = wire::ExecDown;
 
-    fn to_node(said: wire::ExecUp) -> Result<bulk_down::Message, Status> {
-        match said.message {
+    fn to_node(request: wire::ExecUp) -> Result<bulk_down::Message, Status> {
+        match request.message {
             Some(exec_up::Message::Input(bytes)) => Ok(bulk_down::Message::Input(bytes)),
             Some(exec_up::Message::Resize(size)) => {
                 let size = TerminalSize::try_from(size)?;
@@ -93,10 +93,10 @@ impl Talk for Exec {
         }
     }
 
-    fn to_operator(up: bulk_up::Message) -> Option<wire::ExecDown> {
+    fn to_client(up: bulk_up::Message) -> Option<wire::ExecDown> {
         let message = match up {
-            bulk_up::Message::Piece(piece) if piece.stderr => exec_down::Message::ErrorOutput(piece.bytes),
-            bulk_up::Message::Piece(piece) => exec_down::Message::Output(piece.bytes),
+            bulk_up::Message::Piece(chunk) if chunk.stderr => exec_down::Message::ErrorOutput(chunk.bytes),
+            bulk_up::Message::Piece(chunk) => exec_down::Message::Output(chunk.bytes),
             bulk_up::Message::CommandEnd(end) => exec_down::Message::ExitCode(end.exit_code),
             _ => return None,
         };
@@ -108,9 +108,9 @@ impl Talk for Exec {
 
 /// Resolves a reference to a live task. For a service, prefers running tasks, and among those the lowest
 /// slot.
-fn task_meant(state: &State, wanted: &str) -> Result<Arc<Task>, Status> {
-    match service_or_task(state, wanted)? {
-        Runs::Service(service) => {
+fn resolve_task(state: &State, reference: &str) -> Result<Arc<Task>, Status> {
+    match service_or_task(state, reference)? {
+        ServiceOrTask::Service(service) => {
             let live = state.tasks_of_service(service.id).filter(|task| is_live(task));
             let first =
                 live.min_by_key(|task| (!is_running(task), task.plan.slot, std::cmp::Reverse(task.id)));
@@ -121,9 +121,9 @@ fn task_meant(state: &State, wanted: &str) -> Result<Arc<Task>, Status> {
                 ))
             })
         }
-        Runs::Task(task) if is_live(&task) => Ok(task),
-        Runs::Task(task) => Err(Status::failed_precondition(format!(
-            "task {wanted} does not run, it is {}: `shoal why {wanted}` says more",
+        ServiceOrTask::Task(task) if is_live(&task) => Ok(task),
+        ServiceOrTask::Task(task) => Err(Status::failed_precondition(format!(
+            "task {reference} does not run, it is {}: `shoal why {reference}` says more",
             task.status.state
         ))),
     }
@@ -139,7 +139,7 @@ fn is_running(task: &Task) -> bool {
     task.status.state == TaskState::Running
 }
 
-fn node_of(api: &Api, state: &State, task: &Task) -> Result<Arc<Node>, Status> {
+fn connected_node(api: &Api, state: &State, task: &Task) -> Result<Arc<Node>, Status> {
     let node = task.plan.node.and_then(|id| state.node(id)).cloned();
     let node = node.ok_or_else(|| Status::failed_precondition(format!("task {} is on no node", task.id)))?;
     if api.inner.sessions.is_open(node.id) {

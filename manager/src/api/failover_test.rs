@@ -4,34 +4,34 @@ use shoal_proto::identity::Role;
 use shoal_proto::wire;
 use shoal_proto::wire::control_client::ControlClient;
 
-use super::api_test::{Agent, SOON, channel, create, web};
-use crate::testing::House;
+use super::api_test::{FakeAgent, TEST_TIMEOUT, channel, create_request, web_spec};
+use crate::testing::TestManager;
 
-async fn leader_of(houses: &[House]) -> usize {
-    let deadline = tokio::time::Instant::now() + SOON;
+async fn wait_for_leader(fixtures: &[TestManager]) -> usize {
+    let deadline = tokio::time::Instant::now() + TEST_TIMEOUT;
     loop {
-        let leads = houses
+        let leader_index = fixtures
             .iter()
-            .position(|house| house.manager.raft.leadership().borrow().may_decide());
-        if let Some(at) = leads {
-            return at;
+            .position(|fixture| fixture.manager.raft.leadership().borrow().is_ready_leader());
+        if let Some(index) = leader_index {
+            return index;
         }
         assert!(tokio::time::Instant::now() < deadline, "nobody leads");
         tokio::time::sleep(std::time::Duration::from_millis(20)).await;
     }
 }
 
-fn named(name: &str) -> wire::ServiceSpec {
+fn spec_named(name: &str) -> wire::ServiceSpec {
     wire::ServiceSpec {
         name: name.to_owned(),
-        ..web()
+        ..web_spec()
     }
 }
 
 #[tokio::test]
-async fn a_new_leader_goes_on_with_what_runs_and_answers_through_any_manager() {
-    let first = House::found().await;
-    let (second, third) = (first.joined("second").await, first.joined("third").await);
+async fn failover_keeps_tasks_running_and_any_manager_serves_requests() {
+    let first = TestManager::init().await;
+    let (second, third) = (first.add_manager("second").await, first.add_manager("third").await);
     let operator = first
         .join(&first.token(Role::Operator), Role::Operator)
         .await
@@ -42,22 +42,22 @@ async fn a_new_leader_goes_on_with_what_runs_and_answers_through_any_manager() {
         .unwrap();
     let mut control = ControlClient::new(channel(&third, &operator).await);
 
-    let mut agent = Agent::session(&first, &worker, "one", "boot").await.unwrap();
-    control.create_service(create(1, named("web"))).await.unwrap();
-    let task = agent.assigned().await.tasks[0].task.clone().unwrap().id;
+    let mut agent = FakeAgent::session(&first, &worker, "one", "boot").await.unwrap();
+    control.create_service(create_request(1, spec_named("web"))).await.unwrap();
+    let task = agent.next_assignments().await.tasks[0].task.clone().unwrap().id;
     agent.report(&task, wire::TaskState::Running).await;
-    let listed = |control: &mut ControlClient<tonic::transport::Channel>| {
+    let list_tasks = |control: &mut ControlClient<tonic::transport::Channel>| {
         let mut control = control.clone();
         async move {
             control
                 .list_tasks(wire::ListTasksRequest::default())
                 .await
-                .map(|answer| answer.into_inner().tasks)
+                .map(|response| response.into_inner().tasks)
         }
     };
     let running = i32::from(wire::TaskState::Running);
-    let deadline = tokio::time::Instant::now() + SOON;
-    while listed(&mut control).await.unwrap()[0]
+    let deadline = tokio::time::Instant::now() + TEST_TIMEOUT;
+    while list_tasks(&mut control).await.unwrap()[0]
         .task
         .clone()
         .unwrap()
@@ -73,40 +73,40 @@ async fn a_new_leader_goes_on_with_what_runs_and_answers_through_any_manager() {
     }
 
     first.manager.stop().await;
-    let houses = [second, third];
-    let leader = leader_of(&houses).await;
-    let again = Agent::session(&houses[leader], &worker, "one", "boot").await;
-    let mut agent = again.unwrap();
+    let fixtures = [second, third];
+    let leader = wait_for_leader(&fixtures).await;
+    let reconnected = FakeAgent::session(&fixtures[leader], &worker, "one", "boot").await;
+    let mut agent = reconnected.unwrap();
     assert_eq!(agent.welcome.epoch, 2);
     agent.report(&task, wire::TaskState::Running).await;
-    assert_eq!(agent.assigned().await.tasks[0].task.clone().unwrap().id, task);
+    assert_eq!(agent.next_assignments().await.tasks[0].task.clone().unwrap().id, task);
 
     // The client switches to the remaining follower. A retry with the same request id is executed only once.
-    let mut other = ControlClient::new(channel(&houses[1 - leader], &operator).await);
+    let mut other = ControlClient::new(channel(&fixtures[1 - leader], &operator).await);
     let one = other
-        .create_service(create(2, named("api")))
+        .create_service(create_request(2, spec_named("api")))
         .await
         .unwrap()
         .into_inner();
     let same = other
-        .create_service(create(2, named("api")))
+        .create_service(create_request(2, spec_named("api")))
         .await
         .unwrap()
         .into_inner();
     assert_eq!(one.id, same.id);
-    let tasks = listed(&mut other).await.unwrap();
-    let of_web: Vec<_> = tasks.iter().filter(|row| row.service_name == "web").collect();
-    assert_eq!(of_web.len(), 1, "nothing was restarted");
-    assert_eq!(of_web[0].task.clone().unwrap().id, task);
-    for house in houses {
-        house.manager.stop().await;
+    let tasks = list_tasks(&mut other).await.unwrap();
+    let web_tasks: Vec<_> = tasks.iter().filter(|row| row.service_name == "web").collect();
+    assert_eq!(web_tasks.len(), 1, "nothing was restarted");
+    assert_eq!(web_tasks[0].task.clone().unwrap().id, task);
+    for fixture in fixtures {
+        fixture.manager.stop().await;
     }
 }
 
 #[tokio::test]
-async fn without_a_quorum_writes_and_fresh_reads_are_refused_and_stale_ones_answered() {
-    let first = House::found().await;
-    let second = first.joined("second").await;
+async fn only_stale_reads_succeed_without_quorum() {
+    let first = TestManager::init().await;
+    let second = first.add_manager("second").await;
     let operator = first
         .join(&first.token(Role::Operator), Role::Operator)
         .await
@@ -119,10 +119,10 @@ async fn without_a_quorum_writes_and_fresh_reads_are_refused_and_stale_ones_answ
         })
         .take(3);
     control.upload_blob(futures::stream::iter(chunks)).await.unwrap();
-    control.create_service(create(1, named("web"))).await.unwrap();
+    control.create_service(create_request(1, spec_named("web"))).await.unwrap();
     first.manager.stop().await;
 
-    let error = control.create_service(create(2, named("api"))).await.unwrap_err();
+    let error = control.create_service(create_request(2, spec_named("api"))).await.unwrap_err();
     assert_eq!(error.code(), tonic::Code::Unavailable, "{error}");
     let error = control
         .list_services(wire::ListRequest::default())
@@ -133,8 +133,8 @@ async fn without_a_quorum_writes_and_fresh_reads_are_refused_and_stale_ones_answ
         filters: vec![],
         stale: true,
     };
-    let answer = control.list_services(stale).await.unwrap();
-    assert!(answer.metadata().contains_key("shoal-age-ms"));
-    assert_eq!(answer.into_inner().services.len(), 1);
+    let response = control.list_services(stale).await.unwrap();
+    assert!(response.metadata().contains_key("shoal-age-ms"));
+    assert_eq!(response.into_inner().services.len(), 1);
     second.manager.stop().await;
 }

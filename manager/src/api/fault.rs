@@ -10,7 +10,7 @@
 //! | `ResourceExhausted` | A limit is exceeded, or a disk is full. |
 //! | `Unavailable` | There is no leader. The client should retry. |
 
-use shoal_core::plan::{Ground, Refused};
+use shoal_core::plan::{ErrorKind, PlanError};
 use shoal_core::state::{Conflict, EncodeError, ObjectKey, State};
 use shoal_proto::level::{self, Addition};
 use tonic::Status;
@@ -18,39 +18,39 @@ use tonic::Status;
 use crate::raft::{MembershipError, ProposeError, ReadError};
 
 /// Converts the error of a request that the core rejected.
-pub(crate) fn refused(error: impl Into<Refused>) -> Status {
-    let Refused { ground, words } = error.into();
+pub(crate) fn from_rejection(error: impl Into<PlanError>) -> Status {
+    let PlanError { kind: ground, message } = error.into();
     match ground {
-        Ground::Invalid => Status::invalid_argument(words),
-        Ground::Missing => Status::not_found(words),
-        Ground::Taken => Status::already_exists(words),
-        Ground::Unfit => Status::failed_precondition(words),
-        Ground::Passing => Status::aborted(words),
-        Ground::Limit => Status::resource_exhausted(words),
-        Ground::Broken => Status::internal(words),
+        ErrorKind::Invalid => Status::invalid_argument(message),
+        ErrorKind::NotFound => Status::not_found(message),
+        ErrorKind::AlreadyInUse => Status::already_exists(message),
+        ErrorKind::FailedPrecondition => Status::failed_precondition(message),
+        ErrorKind::Transient => Status::aborted(message),
+        ErrorKind::LimitExceeded => Status::resource_exhausted(message),
+        ErrorKind::Internal => Status::internal(message),
     }
 }
 
 /// Converts a failed guard. The message of an in-use conflict includes the objects' names as well as their
 /// ids.
-pub(crate) fn conflict_in(state: &State, found: &Conflict) -> Status {
-    match found {
+pub(crate) fn from_conflict(state: &State, conflict: &Conflict) -> Status {
+    match conflict {
         Conflict::Referenced { key, by } => Status::failed_precondition(format!(
             "{} is in use by {}: remove or change that first",
-            named(state, key),
-            named(state, by)
+            describe_object(state, key),
+            describe_object(state, by)
         )),
         Conflict::NameTaken { name, holder, .. } => {
             let text =
                 format!("name {name:?} is used already by {holder}: choose another, or remove that first");
             Status::already_exists(text)
         }
-        other => refused(other),
+        other => from_rejection(other),
     }
 }
 
 /// Formats an object as `service web (ID)`, or as `service ID` if it has no known name.
-fn named(state: &State, key: &ObjectKey) -> String {
+fn describe_object(state: &State, key: &ObjectKey) -> String {
     let name = match key {
         ObjectKey::Node(id) => state.node(*id).map(|node| node.name().into_owned()),
         ObjectKey::Service(id) => state.service(*id).map(|service| service.name.clone()),
@@ -72,7 +72,7 @@ fn named(state: &State, key: &ObjectKey) -> String {
 }
 
 /// Converts the error of a failed Raft proposal.
-pub(crate) fn propose(error: &ProposeError) -> Status {
+pub(crate) fn from_propose_error(error: &ProposeError) -> Status {
     let text = error.to_string();
     match error {
         ProposeError::NotLeader { .. }
@@ -100,26 +100,26 @@ pub(crate) fn quorum_lost(error: &ProposeError) -> Status {
 }
 
 /// Converts the error of a failed linearizable read.
-pub(crate) fn read(error: &ReadError) -> Status {
+pub(crate) fn from_read_error(error: &ReadError) -> Status {
     Status::unavailable(error.to_string())
 }
 
 /// Converts the error of a proposal that cannot be encoded as a log entry.
-pub(crate) fn encode(error: &EncodeError) -> Status {
+pub(crate) fn from_encode_error(error: &EncodeError) -> Status {
     match error {
         EncodeError::Limit(limit) => Status::resource_exhausted(limit.to_string()),
-        EncodeError::Content(level::EncodeError::Level(addition)) => self::level(addition),
+        EncodeError::Content(level::EncodeError::Level(addition)) => self::upgrade_required(addition),
         EncodeError::Content(_) | EncodeError::Io(_) => Status::internal(error.to_string()),
     }
 }
 
 /// Returns the status for a request that needs a feature above the cluster's level.
-pub(crate) fn level(addition: &Addition) -> Status {
+pub(crate) fn upgrade_required(addition: &Addition) -> Status {
     Status::failed_precondition(level::upgrade_needed(addition.feature, addition.level))
 }
 
 /// Converts the error of a Raft membership change.
-pub(crate) fn membership(error: &MembershipError) -> Status {
+pub(crate) fn from_membership_error(error: &MembershipError) -> Status {
     let text = error.to_string();
     match error {
         MembershipError::NotLeader { .. } | MembershipError::Failed(_) => Status::unavailable(text),

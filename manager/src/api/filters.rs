@@ -4,10 +4,10 @@
 use std::collections::BTreeMap;
 
 use shoal_core::state::fold_name;
-use shoal_proto::nearest::hint;
+use shoal_proto::nearest::did_you_mean;
 use tonic::Status;
 
-use super::refs::is_part;
+use super::refs::is_partial_id;
 
 /// Maximum number of filters in a request.
 const FILTERS_MAX: usize = 100;
@@ -31,8 +31,8 @@ impl Filters {
                 )));
             };
             let Some(known) = keys.iter().find(|known| **known == key) else {
-                let near = hint(key, keys.iter().copied());
-                let text = format!("unknown filter {key:?}: known here are {}{near}", keys.join(", "));
+                let suggestion = did_you_mean(key, keys.iter().copied());
+                let text = format!("unknown filter {key:?}: known here are {}{suggestion}", keys.join(", "));
                 return Err(Status::invalid_argument(text));
             };
             by_key.entry(known).or_default().push(value.to_owned());
@@ -40,31 +40,31 @@ impl Filters {
         Ok(Self(by_key))
     }
 
-    /// Returns whether there is no filter on `key`, or `fits` accepts one of its values.
-    pub(crate) fn holds(&self, key: &str, fits: impl FnMut(&str) -> bool) -> bool {
+    /// Returns whether there is no filter on `key`, or `predicate` accepts one of its values.
+    pub(crate) fn matches(&self, key: &str, predicate: impl FnMut(&str) -> bool) -> bool {
         match self.0.get(key) {
             None => true,
-            Some(values) => values.iter().map(String::as_str).any(fits),
+            Some(values) => values.iter().map(String::as_str).any(predicate),
         }
     }
 
-    /// Like [`Self::holds`], for a name. Matches a case-insensitive prefix, as Swarm does.
-    pub(crate) fn holds_name(&self, key: &str, name: &str) -> bool {
+    /// Like [`Self::matches`], for a name. Matches a case-insensitive prefix, as Swarm does.
+    pub(crate) fn matches_name(&self, key: &str, name: &str) -> bool {
         let folded = fold_name(name);
-        self.holds(key, |value| folded.starts_with(&fold_name(value)))
+        self.matches(key, |value| folded.starts_with(&fold_name(value)))
     }
 
-    /// Like [`Self::holds`], for an id. Matches a prefix or a suffix.
-    pub(crate) fn holds_id(&self, id: &str) -> bool {
-        self.holds("id", |value| is_part(id, value))
+    /// Like [`Self::matches`], for an id. Matches a prefix or a suffix.
+    pub(crate) fn matches_id(&self, id: &str) -> bool {
+        self.matches("id", |value| is_partial_id(id, value))
     }
 
-    /// Like [`Self::holds`], for `label=key` and `label=key=value`. Unlike other filters, all label filters
+    /// Like [`Self::matches`], for `label=key` and `label=key=value`. Unlike other filters, all label filters
     /// must match.
-    pub(crate) fn holds_labels(&self, key: &str, labels: &BTreeMap<String, String>) -> bool {
-        let wanted = self.0.get(key).map(Vec::as_slice).unwrap_or_default();
-        wanted.iter().all(|filter| match filter.split_once('=') {
-            Some((name, value)) => labels.get(name).is_some_and(|found| found == value),
+    pub(crate) fn matches_labels(&self, key: &str, labels: &BTreeMap<String, String>) -> bool {
+        let required = self.0.get(key).map(Vec::as_slice).unwrap_or_default();
+        required.iter().all(|filter| match filter.split_once('=') {
+            Some((name, value)) => labels.get(name).is_some_and(|actual| actual == value),
             None => labels.contains_key(filter),
         })
     }
@@ -75,7 +75,7 @@ impl Filters {
     }
 
     /// Rejects any value of `key` that is not in `known`, because it could never match.
-    pub(crate) fn only(&self, key: &str, known: &[&str]) -> Result<(), Status> {
+    pub(crate) fn validate_values(&self, key: &str, known: &[&str]) -> Result<(), Status> {
         match self
             .values(key)
             .iter()
@@ -102,21 +102,21 @@ mod tests {
     }
 
     #[test]
-    fn values_of_one_key_are_alternatives_and_keys_must_all_hold() {
-        let asked = filters(&["name=web", "name=DATA", "id=x"]);
-        assert!(asked.holds_name("name", "Database") && asked.holds_name("name", "web1"));
-        assert!(!asked.holds_name("name", "cache") && !asked.holds_id("y1"));
+    fn values_are_ored_and_keys_are_anded() {
+        let parsed = filters(&["name=web", "name=DATA", "id=x"]);
+        assert!(parsed.matches_name("name", "Database") && parsed.matches_name("name", "web1"));
+        assert!(!parsed.matches_name("name", "cache") && !parsed.matches_id("y1"));
     }
 
     #[test]
-    fn all_labels_must_hold() {
+    fn all_labels_must_match() {
         let labels = BTreeMap::from([("a".to_owned(), "1".to_owned()), ("b".to_owned(), "2".to_owned())]);
-        assert!(filters(&["label=a", "label=b=2"]).holds_labels("label", &labels));
-        assert!(!filters(&["label=a", "label=b=3"]).holds_labels("label", &labels));
+        assert!(filters(&["label=a", "label=b=2"]).matches_labels("label", &labels));
+        assert!(!filters(&["label=a", "label=b=3"]).matches_labels("label", &labels));
     }
 
     #[test]
-    fn an_unknown_key_is_refused_with_the_known_ones() {
+    fn unknown_key_error_lists_the_valid_keys() {
         let error = Filters::parse(&["colour=red".to_owned()], &["id", "name"]).unwrap_err();
         assert!(
             error.message().contains("known here are id, name"),

@@ -24,7 +24,7 @@ use tower::{Layer, Service, ServiceExt as _};
 use super::fault;
 use super::metrics::REQUEST_DURATION;
 use crate::machine::StateMachine;
-use crate::raft::{Dial, Leadership, Manager, RaftHandle};
+use crate::raft::{Dial, Leadership, RaftMember, RaftHandle};
 
 /// How long a request waits for a leader to be known. Longer than an election takes.
 const LEADER_WAIT: Duration = Duration::from_secs(4);
@@ -32,19 +32,19 @@ const LEADER_WAIT: Duration = Duration::from_secs(4);
 const READ_BYTES_MAX: usize = 64 * 1024;
 /// Response metadata key for the comma-separated `host:port` of all managers. It lets a client find the
 /// cluster after the manager that it knew is gone.
-const MANAGERS: &str = "shoal-managers";
+const MANAGERS_METADATA: &str = "shoal-managers";
 /// Length of the gRPC frame header: a compression flag and the message length.
-const FRAME_HEAD_BYTES: usize = 5;
+const FRAME_HEADER_BYTES: usize = 5;
 
 /// Forwards requests to the leader. Clones share their state.
 #[derive(Clone)]
-pub struct Forwarding(Arc<Shared>);
+pub struct Forwarder(Arc<ForwarderState>);
 
-struct Shared {
+struct ForwarderState {
     raft: RaftHandle,
     machine: Arc<StateMachine>,
     dial: Arc<dyn Dial>,
-    channel: Mutex<Option<(Manager, Option<Digest>, Channel)>>,
+    channel: Mutex<Option<(RaftMember, Option<Digest>, Channel)>>,
     /// The time since which this manager may be missing log entries, because it knows no leader or its disk
     /// is full. `None` if neither is the case.
     behind_since: Mutex<Option<Instant>>,
@@ -52,67 +52,67 @@ struct Shared {
 
 /// How a follower handles a gRPC method.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Rule {
+enum ForwardRule {
     /// Handle locally.
-    Here,
+    Local,
     /// Forward to the leader over the shared connection.
     Leader,
     /// Forward over a dedicated connection. These methods stream data indefinitely, and a slow reader must
     /// not block other requests.
-    Apart,
+    LeaderDedicated,
     /// Forward unless `stale`, field 1 of the request, is set.
-    UnlessField1,
+    LeaderUnlessStaleField1,
     /// Forward unless `stale`, field 2 of the request, is set.
-    UnlessField2,
+    LeaderUnlessStaleField2,
 }
 
-fn rule(method: &str) -> Rule {
+fn rule(method: &str) -> ForwardRule {
     match method {
         // A watch is served from the local event buffer, so it survives a leader change.
-        "/shoal.v1.Control/Watch" | "/shoal.v1.Ca/GetRootCa" => Rule::Here,
+        "/shoal.v1.Control/Watch" | "/shoal.v1.Ca/GetRootCa" => ForwardRule::Local,
         "/shoal.v1.Control/Exec"
         | "/shoal.v1.Control/BackupCluster"
         | "/shoal.v1.Control/BackupVolume"
         | "/shoal.v1.Control/RestoreVolume"
         | "/shoal.v1.Control/ReadServiceLogs"
-        | "/shoal.v1.Control/SendImage" => Rule::Apart,
-        "/shoal.v1.Control/GetClusterStatus" => Rule::UnlessField1,
-        "/shoal.v1.Control/GetJoinToken" => Rule::Leader,
-        _ if method.starts_with("/shoal.v1.Control/List") => Rule::UnlessField2,
-        _ if method.starts_with("/shoal.v1.Control/Get") => Rule::UnlessField2,
-        _ if method.starts_with("/shoal.v1.Control/") || method.starts_with("/shoal.v1.Ca/") => Rule::Leader,
-        _ => Rule::Here,
+        | "/shoal.v1.Control/SendImage" => ForwardRule::LeaderDedicated,
+        "/shoal.v1.Control/GetClusterStatus" => ForwardRule::LeaderUnlessStaleField1,
+        "/shoal.v1.Control/GetJoinToken" => ForwardRule::Leader,
+        _ if method.starts_with("/shoal.v1.Control/List") => ForwardRule::LeaderUnlessStaleField2,
+        _ if method.starts_with("/shoal.v1.Control/Get") => ForwardRule::LeaderUnlessStaleField2,
+        _ if method.starts_with("/shoal.v1.Control/") || method.starts_with("/shoal.v1.Ca/") => ForwardRule::Leader,
+        _ => ForwardRule::Local,
     }
 }
 
 /// Returns whether the request in `frame` allows a stale read. A malformed request counts as not stale, and
 /// the handler rejects it later.
-fn says_stale(rule: Rule, frame: &[u8]) -> bool {
-    let plain = frame.first() == Some(&0);
-    let Some(message) = frame.get(FRAME_HEAD_BYTES..).filter(|_| plain) else {
+fn allows_stale(rule: ForwardRule, frame: &[u8]) -> bool {
+    let uncompressed = frame.first() == Some(&0);
+    let Some(message) = frame.get(FRAME_HEADER_BYTES..).filter(|_| uncompressed) else {
         return false;
     };
     match rule {
-        Rule::UnlessField1 => {
+        ForwardRule::LeaderUnlessStaleField1 => {
             wire::GetClusterStatusRequest::decode(message).is_ok_and(|request| request.stale)
         }
-        Rule::UnlessField2 => wire::ListRequest::decode(message).is_ok_and(|request| request.stale),
-        Rule::Here | Rule::Leader | Rule::Apart => false,
+        ForwardRule::LeaderUnlessStaleField2 => wire::ListRequest::decode(message).is_ok_and(|request| request.stale),
+        ForwardRule::Local | ForwardRule::Leader | ForwardRule::LeaderDedicated => false,
     }
 }
 
-impl Forwarding {
+impl Forwarder {
     /// Must be called within a tokio runtime, because it spawns a task that tracks leadership and disk space.
     pub(super) fn new(raft: RaftHandle, machine: Arc<StateMachine>, dial: Arc<dyn Dial>) -> Self {
         let leadership = raft.leadership();
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(ForwarderState {
             raft,
             machine,
             dial,
             channel: Mutex::new(None),
             behind_since: Mutex::new(Some(Instant::now())),
         });
-        tokio::spawn(follow(Arc::downgrade(&shared), leadership));
+        tokio::spawn(track_lag(Arc::downgrade(&shared), leadership));
         Self(shared)
     }
 
@@ -123,20 +123,20 @@ impl Forwarding {
         let behind = since
             .map(|since| since.elapsed())
             .unwrap_or_default()
-            .max(self.0.raft.isolation());
+            .max(self.0.raft.isolated_for());
         u64::try_from(behind.as_millis()).unwrap_or(u64::MAX)
     }
 
     /// Returns the leader, or `None` if this manager is the leader. Waits up to `LEADER_WAIT` for an
     /// election.
-    async fn elsewhere(&self) -> Result<Option<Manager>, Status> {
+    async fn remote_leader(&self) -> Result<Option<RaftMember>, Status> {
         if self.0.raft.is_quorum_lost() {
-            return Err(fault::quorum_lost(&self.0.raft.no_quorum()));
+            return Err(fault::quorum_lost(&self.0.raft.no_quorum_error()));
         }
         let mut leadership = self.0.raft.leadership();
-        let known = leadership.wait_for(|now| now.am_leader() || now.leader.is_some());
+        let known = leadership.wait_for(|now| now.is_leader() || now.leader.is_some());
         match tokio::time::timeout(LEADER_WAIT, known).await {
-            Ok(Ok(now)) if now.am_leader() => Ok(None),
+            Ok(Ok(now)) if now.is_leader() => Ok(None),
             Ok(Ok(now)) => Ok(now
                 .leader
                 .clone()
@@ -144,64 +144,64 @@ impl Forwarding {
             Ok(Err(_)) => Err(Status::unavailable("this manager shuts down")),
             Err(_) => Err(Status::unavailable(format!(
                 "no manager leads: {}",
-                self.0.raft.no_quorum()
+                self.0.raft.no_quorum_error()
             ))),
         }
     }
 
     /// Adds the addresses of all managers to a response. The leader also marks the response if scheduling is
     /// paused.
-    fn add_metadata(&self, answer: &mut http::Response<Body>) {
-        if self.0.raft.leadership().borrow().am_leader() && self.0.machine.state().is_paused() {
-            answer
+    fn add_metadata(&self, response: &mut http::Response<Body>) {
+        if self.0.raft.leadership().borrow().is_leader() && self.0.machine.state().is_paused() {
+            response
                 .headers_mut()
                 .insert(wire::PAUSED_METADATA, http::HeaderValue::from_static("true"));
         }
         let addresses = self.0.raft.members().addresses();
         match http::HeaderValue::from_str(&addresses.join(",")) {
-            Ok(value) => drop(answer.headers_mut().insert(MANAGERS, value)),
+            Ok(value) => drop(response.headers_mut().insert(MANAGERS_METADATA, value)),
             Err(error) => tracing::warn!(%error, ?addresses, "the managers' addresses cannot be told"),
         }
     }
 
-    async fn channel(&self, leader: &Manager, rule: Rule) -> Result<Channel, Status> {
-        if rule == Rule::Apart {
-            return self.dialled(leader).await;
+    async fn channel(&self, leader: &RaftMember, rule: ForwardRule) -> Result<Channel, Status> {
+        if rule == ForwardRule::LeaderDedicated {
+            return self.connect(leader).await;
         }
-        let kept = self
+        let cached = self
             .0
             .channel
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
             .clone();
         let own_key = self.0.dial.own_key();
-        if let Some((known, shown, channel)) = kept
-            && shown == own_key
-            && known == *leader
+        if let Some((cached_leader, cached_key, channel)) = cached
+            && cached_key == own_key
+            && cached_leader == *leader
         {
             return Ok(channel);
         }
-        let channel = self.dialled(leader).await?;
-        let mut kept = self.0.channel.lock().unwrap_or_else(PoisonError::into_inner);
-        *kept = Some((leader.clone(), own_key, channel.clone()));
+        let channel = self.connect(leader).await?;
+        let mut cached = self.0.channel.lock().unwrap_or_else(PoisonError::into_inner);
+        *cached = Some((leader.clone(), own_key, channel.clone()));
         Ok(channel)
     }
 
-    async fn dialled(&self, leader: &Manager) -> Result<Channel, Status> {
-        let dialled = self.0.dial.channel(leader).await;
-        dialled.map_err(|error| Status::unavailable(error.to_string()))
+    async fn connect(&self, leader: &RaftMember) -> Result<Channel, Status> {
+        let result = self.0.dial.channel(leader).await;
+        result.map_err(|error| Status::unavailable(error.to_string()))
     }
 
     /// Forwards a request to the leader, with the caller's identity in a header.
-    async fn pass_on(
+    async fn forward(
         &self,
-        leader: &Manager,
-        rule: Rule,
-        mut call: http::Request<Body>,
+        leader: &RaftMember,
+        rule: ForwardRule,
+        mut request: http::Request<Body>,
     ) -> Result<http::Response<Body>, Status> {
-        let caller = call.extensions().get::<Caller>().cloned();
+        let caller = request.extensions().get::<Caller>().cloned();
         let caller = caller.ok_or_else(|| Status::internal("the call did not pass the call table"))?;
-        if caller.via.is_some() {
+        if caller.forwarded_by.is_some() {
             return Err(Status::unavailable(format!(
                 "the leader has changed to {leader}: try again"
             )));
@@ -209,43 +209,43 @@ impl Forwarding {
         let forwarded = caller.to_forwarded();
         let value = http::HeaderValue::from_bytes(forwarded.as_encoded_bytes())
             .map_err(|_| Status::internal("the caller cannot be written as a header"))?;
-        call.headers_mut().insert(FORWARDED_FOR, value);
-        *call.version_mut() = http::Version::HTTP_2;
+        request.headers_mut().insert(FORWARDED_FOR, value);
+        *request.version_mut() = http::Version::HTTP_2;
         let mut leadership = self.0.raft.leadership();
-        let moved_on = leadership.wait_for(|now| now.leader.as_ref().is_some_and(|now| now != leader));
-        let answered = async {
+        let leader_changed = leadership.wait_for(|now| now.leader.as_ref().is_some_and(|now| now != leader));
+        let exchange = async {
             let mut channel = self.channel(leader, rule).await?;
             let ready = channel.ready().await;
-            let channel = ready.map_err(|error| unreachable(leader, &error))?;
+            let channel = ready.map_err(|error| leader_unreachable(leader, &error))?;
             channel
-                .call(call)
+                .call(request)
                 .await
-                .map_err(|error| unreachable(leader, &error))
+                .map_err(|error| leader_unreachable(leader, &error))
         };
         // A leader that lost power never responds, and its connection takes long to time out. Stop waiting
         // once another leader is elected.
         tokio::select! {
-            answer = answered => answer,
-            _ = moved_on => Err(Status::unavailable(format!(
+            response = exchange => response,
+            _ = leader_changed => Err(Status::unavailable(format!(
                 "another manager leads now, and {leader} has not answered: try again"
             ))),
         }
     }
 }
 
-fn unreachable(leader: &Manager, error: &tonic::transport::Error) -> Status {
+fn leader_unreachable(leader: &RaftMember, error: &tonic::transport::Error) -> Status {
     let cause = std::error::Error::source(error).map_or_else(|| error.to_string(), ToString::to_string);
     Status::unavailable(format!("the leader, {leader}, is not reached: {cause}"))
 }
 
-async fn follow(shared: std::sync::Weak<Shared>, mut leadership: tokio::sync::watch::Receiver<Leadership>) {
+async fn track_lag(shared: std::sync::Weak<ForwarderState>, mut leadership: tokio::sync::watch::Receiver<Leadership>) {
     let Some(mut disk) = shared.upgrade().map(|shared| shared.raft.disk()) else {
         return;
     };
     loop {
-        let follows = leadership.borrow_and_update().leader.is_some() && disk.borrow_and_update().is_none();
+        let is_current = leadership.borrow_and_update().leader.is_some() && disk.borrow_and_update().is_none();
         match shared.upgrade() {
-            Some(shared) => shared.note(follows),
+            Some(shared) => shared.set_current(is_current),
             None => return,
         }
         let changed = tokio::select! {
@@ -258,10 +258,10 @@ async fn follow(shared: std::sync::Weak<Shared>, mut leadership: tokio::sync::wa
     }
 }
 
-impl Shared {
-    fn note(&self, follows: bool) {
+impl ForwarderState {
+    fn set_current(&self, is_current: bool) {
         let mut since = self.behind_since.lock().unwrap_or_else(PoisonError::into_inner);
-        *since = if follows {
+        *since = if is_current {
             None
         } else {
             since.or_else(|| Some(Instant::now()))
@@ -269,37 +269,37 @@ impl Shared {
     }
 }
 
-/// A tower layer that applies [`Forwarding`] to a service.
+/// A tower layer that applies [`Forwarder`] to a service.
 #[derive(Clone)]
-pub struct ForwardLayer(Forwarding);
+pub struct ForwardLayer(Forwarder);
 
 impl ForwardLayer {
-    pub(super) fn new(forwarding: Forwarding) -> Self {
-        Self(forwarding)
+    pub(super) fn new(forwarder: Forwarder) -> Self {
+        Self(forwarder)
     }
 }
 
 impl<S> Layer<S> for ForwardLayer {
-    type Service = Forwarded<S>;
+    type Service = ForwardService<S>;
 
-    fn layer(&self, inner: S) -> Forwarded<S> {
-        Forwarded {
+    fn layer(&self, inner: S) -> ForwardService<S> {
+        ForwardService {
             inner,
-            forwarding: self.0.clone(),
+            forwarder: self.0.clone(),
         }
     }
 }
 
 /// A service that forwards leader-only requests to the leader.
 #[derive(Clone)]
-pub struct Forwarded<S> {
+pub struct ForwardService<S> {
     inner: S,
-    forwarding: Forwarding,
+    forwarder: Forwarder,
 }
 
-type Answer = Pin<Box<dyn Future<Output = Result<http::Response<Body>, Infallible>> + Send>>;
+type ResponseFuture = Pin<Box<dyn Future<Output = Result<http::Response<Body>, Infallible>> + Send>>;
 
-impl<S> Service<http::Request<Body>> for Forwarded<S>
+impl<S> Service<http::Request<Body>> for ForwardService<S>
 where
     S: Service<http::Request<Body>, Response = http::Response<Body>, Error = Infallible>
         + Clone
@@ -309,21 +309,21 @@ where
 {
     type Response = http::Response<Body>;
     type Error = Infallible;
-    type Future = Answer;
+    type Future = ResponseFuture;
 
     fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
         self.inner.poll_ready(cx)
     }
 
-    fn call(&mut self, request: http::Request<Body>) -> Answer {
+    fn call(&mut self, request: http::Request<Body>) -> ResponseFuture {
         // Use the instance that `poll_ready` was called on, and leave the clone in its place.
         let clone = self.inner.clone();
         let mut inner = std::mem::replace(&mut self.inner, clone);
         let rule = rule(request.uri().path());
-        if rule == Rule::Here {
+        if rule == ForwardRule::Local {
             return Box::pin(inner.call(request));
         }
-        let forwarding = self.forwarding.clone();
+        let forwarder = self.forwarder.clone();
         // The authorization layer has checked the path, so the label has a bounded set of values.
         let method = request
             .uri()
@@ -332,57 +332,57 @@ where
             .next()
             .unwrap_or_default()
             .to_owned();
-        let began = Instant::now();
+        let started = Instant::now();
         Box::pin(async move {
-            let mut answer = match route(&forwarding, rule, request).await {
-                Ok(Route::Here(request)) => inner.call(request).await?,
-                Ok(Route::Answered(answer)) => answer,
+            let mut response = match route(&forwarder, rule, request).await {
+                Ok(Route::Local(request)) => inner.call(request).await?,
+                Ok(Route::Forwarded(response)) => response,
                 Err(status) => status.into_http(),
             };
-            forwarding.add_metadata(&mut answer);
-            metrics::histogram!(REQUEST_DURATION, "method" => method).record(began.elapsed());
-            Ok(answer)
+            forwarder.add_metadata(&mut response);
+            metrics::histogram!(REQUEST_DURATION, "method" => method).record(started.elapsed());
+            Ok(response)
         })
     }
 }
 
 enum Route {
-    Here(http::Request<Body>),
-    Answered(http::Response<Body>),
+    Local(http::Request<Body>),
+    Forwarded(http::Response<Body>),
 }
 
-async fn route(forwarding: &Forwarding, rule: Rule, request: http::Request<Body>) -> Result<Route, Status> {
+async fn route(forwarder: &Forwarder, rule: ForwardRule, request: http::Request<Body>) -> Result<Route, Status> {
     let request = match rule {
-        Rule::UnlessField1 | Rule::UnlessField2 => {
+        ForwardRule::LeaderUnlessStaleField1 | ForwardRule::LeaderUnlessStaleField2 => {
             let (head, body) = request.into_parts();
             let frame = axum::body::to_bytes(axum::body::Body::new(body), READ_BYTES_MAX).await;
             let frame = frame.map_err(|_| {
                 Status::invalid_argument(format!("a read of more than {READ_BYTES_MAX} bytes"))
             })?;
-            let stale = says_stale(rule, &frame);
+            let stale = allows_stale(rule, &frame);
             let request = http::Request::from_parts(head, Body::new(axum::body::Body::from(frame)));
             if stale {
-                return Ok(Route::Here(request));
+                return Ok(Route::Local(request));
             }
             request
         }
-        Rule::Leader | Rule::Apart | Rule::Here => request,
+        ForwardRule::Leader | ForwardRule::LeaderDedicated | ForwardRule::Local => request,
     };
-    match forwarding.elsewhere().await? {
-        None => Ok(Route::Here(request)),
-        Some(leader) => forwarding
-            .pass_on(&leader, rule, request)
+    match forwarder.remote_leader().await? {
+        None => Ok(Route::Local(request)),
+        Some(leader) => forwarder
+            .forward(&leader, rule, request)
             .await
-            .map(Route::Answered),
+            .map(Route::Forwarded),
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use shoal_proto::identity::TABLE;
+    use shoal_proto::identity::ACCESS_RULES;
     use shoal_proto::wire;
 
-    use super::{Rule, rule, says_stale};
+    use super::{ForwardRule, rule, allows_stale};
 
     fn frame(message: &impl prost::Message) -> Vec<u8> {
         let bytes = message.encode_to_vec();
@@ -393,7 +393,7 @@ mod tests {
     }
 
     /// Streaming methods that need a dedicated connection, so that a slow reader cannot block other requests.
-    const APART: [&str; 6] = [
+    const DEDICATED: [&str; 6] = [
         "BackupCluster",
         "BackupVolume",
         "Exec",
@@ -403,41 +403,41 @@ mod tests {
     ];
 
     #[test]
-    fn every_method_that_writes_goes_to_the_leader_and_none_of_an_agent_or_raft_does() {
-        for row in TABLE {
+    fn writes_are_forwarded_but_agent_and_raft_methods_are_not() {
+        for row in ACCESS_RULES {
             let (service, name) = row.method.rsplit_once('/').unwrap();
             let rule = rule(row.method);
             let reads = name.starts_with("Get") || name.starts_with("List") || name == "Watch";
             match service {
-                "/shoal.v1.Control" if APART.contains(&name) => assert_eq!(rule, Rule::Apart, "{name}"),
+                "/shoal.v1.Control" if DEDICATED.contains(&name) => assert_eq!(rule, ForwardRule::LeaderDedicated, "{name}"),
                 "/shoal.v1.Control" | "/shoal.v1.Ca" if !reads => {
-                    assert_eq!(rule, Rule::Leader, "{}", row.method)
+                    assert_eq!(rule, ForwardRule::Leader, "{}", row.method)
                 }
                 "/shoal.v1.Control" | "/shoal.v1.Ca" => {}
-                _ => assert_eq!(rule, Rule::Here, "{}", row.method),
+                _ => assert_eq!(rule, ForwardRule::Local, "{}", row.method),
             }
         }
     }
 
     #[test]
-    fn a_stale_read_is_told_from_a_fresh_one_by_its_own_field() {
+    fn detects_the_stale_field_of_each_request_type() {
         let get = |stale| {
             frame(&wire::GetRequest {
                 r#ref: "web".to_owned(),
                 stale,
             })
         };
-        assert!(says_stale(Rule::UnlessField2, &get(true)) && !says_stale(Rule::UnlessField2, &get(false)));
+        assert!(allows_stale(ForwardRule::LeaderUnlessStaleField2, &get(true)) && !allows_stale(ForwardRule::LeaderUnlessStaleField2, &get(false)));
         let status = frame(&wire::GetClusterStatusRequest {
             stale: true,
             brief: false,
         });
-        assert!(says_stale(Rule::UnlessField1, &status));
+        assert!(allows_stale(ForwardRule::LeaderUnlessStaleField1, &status));
         let tasks = frame(&wire::ListTasksRequest {
             filters: vec!["node=x".to_owned()],
             stale: true,
         });
-        assert!(says_stale(Rule::UnlessField2, &tasks));
-        assert!(!says_stale(Rule::UnlessField2, &[]) && !says_stale(Rule::UnlessField1, &[0, 0]));
+        assert!(allows_stale(ForwardRule::LeaderUnlessStaleField2, &tasks));
+        assert!(!allows_stale(ForwardRule::LeaderUnlessStaleField2, &[]) && !allows_stale(ForwardRule::LeaderUnlessStaleField1, &[0, 0]));
     }
 }

@@ -3,18 +3,18 @@
 use shoal_proto::wire;
 use tonic::Code;
 
-use super::api_test::{Agent, SOON, operator, request_id};
-use super::volume_test::{answer, disk, web_with};
-use crate::testing::House;
+use super::api_test::{FakeAgent, TEST_TIMEOUT, operator, request_id};
+use super::volume_test::{run_fake_agent, disk, web_with};
+use crate::testing::TestManager;
 
 #[tokio::test]
-async fn what_hosts_lack_of_the_folders_that_tasks_are_to_see_is_told_when_a_stack_is_deployed() {
-    let house = House::found().await;
-    let mut control = operator(&house).await;
+async fn deploy_warns_about_missing_bind_mount_paths() {
+    let fixture = TestManager::init().await;
+    let mut control = operator(&fixture).await;
     let hosts = [("one", disk(&["/srv/a"])), ("two", disk(&[]))];
-    let mut answering = Vec::new();
+    let mut agent_tasks = Vec::new();
     for (name, disk) in hosts {
-        answering.push(tokio::spawn(answer(Agent::come(&house, name).await, disk)));
+        agent_tasks.push(tokio::spawn(run_fake_agent(FakeAgent::join(&fixture, name).await, disk)));
     }
     let mut number = 0;
     let mut warnings = async |path: &str, create| {
@@ -47,47 +47,47 @@ async fn what_hosts_lack_of_the_folders_that_tasks_are_to_see_is_told_when_a_sta
         "{none:?}"
     );
     assert_eq!(warnings("/srv/b", true).await, [""; 0], "it is made there");
-    answering.iter().for_each(tokio::task::JoinHandle::abort);
-    house.manager.stop().await;
+    agent_tasks.iter().for_each(tokio::task::JoinHandle::abort);
+    fixture.manager.stop().await;
 }
 
 #[tokio::test]
-async fn an_image_reaches_the_node_it_is_sent_to_and_is_not_waited_for_where_it_is() {
-    let house = House::found().await;
-    let mut control = operator(&house).await;
-    let there = disk(&[]);
-    let answering = tokio::spawn(answer(Agent::come(&house, "one").await, there.clone()));
-    let mut send = async |node: &str, pieces: &[&str]| {
+async fn sends_an_image_unless_the_node_already_has_it() {
+    let fixture = TestManager::init().await;
+    let mut control = operator(&fixture).await;
+    let node_disk = disk(&[]);
+    let agent_tasks = tokio::spawn(run_fake_agent(FakeAgent::join(&fixture, "one").await, node_disk.clone()));
+    let mut send = async |node: &str, chunks: &[&str]| {
         use wire::send_image_up::Message as Part;
         let start = wire::SendImageStart {
             image: "web:1".to_owned(),
             node: node.to_owned(),
         };
-        let pieces = pieces.iter().map(|piece| Part::Piece(piece.as_bytes().to_vec()));
-        let said = std::iter::once(Part::Start(start)).chain(pieces);
-        let said: Vec<_> = said
+        let chunks = chunks.iter().map(|piece| Part::Piece(piece.as_bytes().to_vec()));
+        let messages = std::iter::once(Part::Start(start)).chain(chunks);
+        let messages: Vec<_> = messages
             .map(|message| wire::SendImageUp {
                 message: Some(message),
             })
             .collect();
         // If the node already has the image, keep the client stream open, so that only the node's response
         // can end the call.
-        let endless = node == "one" && there.lock().unwrap().contains_key("web:1");
-        let said = futures::stream::iter(said);
+        let endless = node == "one" && node_disk.lock().unwrap().contains_key("web:1");
+        let messages = futures::stream::iter(messages);
         if endless {
-            let said = futures::StreamExt::chain(said, futures::stream::pending());
-            return control.send_image(said).await.map(drop);
+            let messages = futures::StreamExt::chain(messages, futures::stream::pending());
+            return control.send_image(messages).await.map(drop);
         }
-        control.send_image(said).await.map(drop)
+        control.send_image(messages).await.map(drop)
     };
     assert_eq!(send("none", &[]).await.unwrap_err().code(), Code::NotFound);
     send("one", &["lay", "ers"]).await.unwrap();
-    assert_eq!(there.lock().unwrap()["web:1"].mountpoint, "layers");
-    tokio::time::timeout(SOON, send("one", &["again"]))
+    assert_eq!(node_disk.lock().unwrap()["web:1"].mountpoint, "layers");
+    tokio::time::timeout(TEST_TIMEOUT, send("one", &["again"]))
         .await
         .unwrap()
         .unwrap();
-    assert_eq!(there.lock().unwrap()["web:1"].mountpoint, "layers");
-    answering.abort();
-    house.manager.stop().await;
+    assert_eq!(node_disk.lock().unwrap()["web:1"].mountpoint, "layers");
+    agent_tasks.abort();
+    fixture.manager.stop().await;
 }

@@ -5,11 +5,11 @@ use shoal_proto::wire::control_client::ControlClient;
 use shoal_proto::wire::mode::Kind;
 use tonic::transport::Channel;
 
-use super::api_test::{Agent, SOON, create, operator, request_id, web};
-use crate::testing::House;
+use super::api_test::{FakeAgent, TEST_TIMEOUT, create_request, operator, request_id, web_spec};
+use crate::testing::TestManager;
 
 fn batch() -> wire::ServiceSpec {
-    let mut spec = web();
+    let mut spec = web_spec();
     "batch".clone_into(&mut spec.name);
     let mode = wire::Mode {
         kind: Some(Kind::ReplicatedJob(wire::ReplicatedJob {
@@ -28,10 +28,10 @@ async fn row(control: &mut ControlClient<Channel>) -> wire::ServiceRow {
 
 /// Waits until the agent is assigned `count` tasks that are not in `known`, reports them as running, and
 /// returns their ids.
-async fn begins(agent: &mut Agent, known: &mut Vec<String>, count: usize) -> Vec<String> {
+async fn start_new_tasks(agent: &mut FakeAgent, known: &mut Vec<String>, count: usize) -> Vec<String> {
     let mut new = Vec::new();
     while new.len() < count {
-        for assigned in agent.assigned().await.tasks {
+        for assigned in agent.next_assignments().await.tasks {
             let task = assigned.task.unwrap().id;
             if !known.contains(&task) {
                 agent.report(&task, wire::TaskState::Running).await;
@@ -44,30 +44,30 @@ async fn begins(agent: &mut Agent, known: &mut Vec<String>, count: usize) -> Vec
 }
 
 #[tokio::test]
-async fn a_job_runs_as_many_tasks_at_once_as_it_may_and_says_when_it_is_complete() {
-    let house = House::found().await;
-    let mut control = operator(&house).await;
-    let mut agent = Agent::come(&house, "one").await;
-    control.create_service(create(1, batch())).await.unwrap();
+async fn job_respects_max_concurrent_and_completes() {
+    let fixture = TestManager::init().await;
+    let mut control = operator(&fixture).await;
+    let mut agent = FakeAgent::join(&fixture, "one").await;
+    control.create_service(create_request(1, batch())).await.unwrap();
     let mut known = Vec::new();
-    let first = begins(&mut agent, &mut known, 2).await;
-    let seen = row(&mut control).await;
-    assert_eq!((seen.desired_tasks, seen.completed_tasks), (2, 0));
+    let first = start_new_tasks(&mut agent, &mut known, 2).await;
+    let current = row(&mut control).await;
+    assert_eq!((current.desired_tasks, current.completed_tasks), (2, 0));
     agent.report(&first[0], wire::TaskState::Complete).await;
-    let last = begins(&mut agent, &mut known, 1).await;
+    let last = start_new_tasks(&mut agent, &mut known, 1).await;
     for task in [&first[1], &last[0]] {
         agent.report(task, wire::TaskState::Complete).await;
     }
     let complete = async {
         loop {
-            let seen = row(&mut control).await;
-            if seen.service.unwrap().job.unwrap().state == i32::from(wire::JobState::Complete) {
-                return (seen.running_tasks, seen.completed_tasks);
+            let current = row(&mut control).await;
+            if current.service.unwrap().job.unwrap().state == i32::from(wire::JobState::Complete) {
+                return (current.running_tasks, current.completed_tasks);
             }
             tokio::task::yield_now().await;
         }
     };
-    assert_eq!(tokio::time::timeout(SOON, complete).await.unwrap(), (0, 3));
+    assert_eq!(tokio::time::timeout(TEST_TIMEOUT, complete).await.unwrap(), (0, 3));
     assert_eq!(known.len(), 3, "nothing runs twice");
     let more = wire::ScaleServicesRequest {
         request_id: request_id(2),
@@ -78,9 +78,9 @@ async fn a_job_runs_as_many_tasks_at_once_as_it_may_and_says_when_it_is_complete
     };
     control.scale_services(more).await.unwrap();
     assert_eq!(
-        begins(&mut agent, &mut known, 1).await.len(),
+        start_new_tasks(&mut agent, &mut known, 1).await.len(),
         1,
         "one more is one more"
     );
-    house.manager.stop().await;
+    fixture.manager.stop().await;
 }

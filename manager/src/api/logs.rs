@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use futures::{FutureExt, StreamExt, stream};
 use shoal_core::state::State;
-use shoal_daemon::merge::{Merge, Timed};
+use shoal_daemon::merge::{Merge, TimedStream};
 use shoal_proto::id::{NodeId, ServiceId, TaskId};
 use shoal_proto::task::{Task, TaskState};
 use shoal_proto::wire::{self, bulk_down, bulk_up};
@@ -22,11 +22,11 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 use super::Api;
-use super::control::{Answers, Runs, service_or_task};
+use super::control::{ResponseStream, ServiceOrTask, service_or_task};
 use super::dispatcher::Pipe;
 
 /// Number of lines buffered for a slow client.
-const WAITING_MAX: usize = 256;
+const BUFFERED_LINES_MAX: usize = 256;
 /// Maximum number of concurrent log requests.
 pub(super) const READERS_MAX: usize = 200;
 /// Maximum number of services and tasks that a request may name.
@@ -35,140 +35,140 @@ const REFS_MAX: usize = 1_000;
 const TASKS_MAX: usize = 500;
 /// In follow mode, a node that sends no line for this long is assumed to have sent its backlog. The agent's
 /// own timeout for its containers is a fraction of this.
-const PATIENCE: Duration = Duration::from_millis(300);
+const BACKLOG_TIMEOUT: Duration = Duration::from_millis(300);
 /// In follow mode, the interval between polls for new tasks and retries of lost nodes.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 pub(super) async fn read(
     api: &Api,
     request: Request<wire::ReadServiceLogsRequest>,
-) -> Result<Response<Answers<wire::LogLine>>, Status> {
-    let place = super::one_of(&api.inner.readers, "calls for output", READERS_MAX)?;
-    let asked = request.into_inner();
-    let options = asked.options.unwrap_or_default();
-    let wanted = Wanted::read(&api.inner.machine.state(), asked)?;
-    let (out, lines) = mpsc::channel(WAITING_MAX);
-    let reader = Reader {
+) -> Result<Response<ResponseStream<wire::LogLine>>, Status> {
+    let permit = super::try_acquire(&api.inner.log_readers, "calls for output", READERS_MAX)?;
+    let request = request.into_inner();
+    let options = request.options.unwrap_or_default();
+    let selection = LogSelection::from_request(&api.inner.machine.state(), request)?;
+    let (out, lines) = mpsc::channel(BUFFERED_LINES_MAX);
+    let reader = ServiceLogReader {
         api: api.clone(),
-        wanted,
+        selection,
         options,
-        merge: Merge::new(options.follow.then_some(PATIENCE)),
-        parts: BTreeMap::new(),
-        stands: BTreeMap::new(),
-        lost: BTreeSet::new(),
-        opened: 0,
+        merge: Merge::new(options.follow.then_some(BACKLOG_TIMEOUT)),
+        streams: BTreeMap::new(),
+        read_states: BTreeMap::new(),
+        lost_nodes: BTreeSet::new(),
+        streams_opened: 0,
         out,
     };
     tokio::spawn(async move {
         reader.run().await;
-        drop(place);
+        drop(permit);
     });
     Ok(Response::new(Box::pin(ReceiverStream::new(lines))))
 }
 
 /// The services and tasks that a request names.
 #[derive(Debug, Default)]
-struct Wanted {
+struct LogSelection {
     /// All tasks of these services are read, including future ones.
     services: Vec<ServiceId>,
     tasks: Vec<TaskId>,
 }
 
-impl Wanted {
-    fn read(state: &State, asked: wire::ReadServiceLogsRequest) -> Result<Self, Status> {
-        let mut refs = asked.refs;
-        if !asked.r#ref.is_empty() || refs.is_empty() {
-            refs.push(asked.r#ref);
+impl LogSelection {
+    fn from_request(state: &State, request: wire::ReadServiceLogsRequest) -> Result<Self, Status> {
+        let mut refs = request.refs;
+        if !request.r#ref.is_empty() || refs.is_empty() {
+            refs.push(request.r#ref);
         }
         if refs.len() > REFS_MAX {
             let text = format!("{} things are named: at most {REFS_MAX} are taken", refs.len());
             return Err(Status::invalid_argument(text));
         }
-        let mut wanted = Self::default();
+        let mut selection = Self::default();
         for name in &refs {
             match service_or_task(state, name)? {
-                Runs::Service(service) => wanted.services.push(service.id),
-                Runs::Task(task) => wanted.tasks.push(task.id),
+                ServiceOrTask::Service(service) => selection.services.push(service.id),
+                ServiceOrTask::Task(task) => selection.tasks.push(task.id),
             }
         }
-        Ok(wanted)
+        Ok(selection)
     }
 
     /// Returns the selected tasks that may have output, newest first.
     fn tasks(&self, api: &Api, state: &State) -> Vec<Arc<Task>> {
-        let of_services = self.services.iter().flat_map(|id| state.tasks_of_service(*id));
+        let service_tasks = self.services.iter().flat_map(|id| state.tasks_of_service(*id));
         let named = self.tasks.iter().filter_map(|id| state.task(*id));
-        let all = of_services.chain(named);
-        let mut found: Vec<Arc<Task>> = all.filter(|task| has_container(api, task)).cloned().collect();
-        found.sort_by_key(|task| Reverse(task.id));
-        found.dedup_by_key(|task| task.id);
-        found
+        let all = service_tasks.chain(named);
+        let mut tasks: Vec<Arc<Task>> = all.filter(|task| has_container(api, task)).cloned().collect();
+        tasks.sort_by_key(|task| Reverse(task.id));
+        tasks.dedup_by_key(|task| task.id);
+        tasks
     }
 }
 
 /// Returns whether the task has or had a container. The `Starting` state is not replicated, so it comes from
 /// the leader's memory. The output of a task that is not healthy yet is the most useful.
 fn has_container(api: &Api, task: &Task) -> bool {
-    let begins = || {
-        let heard = api
+    let is_starting = || {
+        let progress = api
             .inner
             .leader
-            .hear(|seen, _| seen.progress(task.id).map(|heard| heard.state));
-        heard.flatten() == Some(TaskState::Starting)
+            .with_seen(|seen, _| seen.progress(task.id).map(|progress| progress.state));
+        progress.flatten() == Some(TaskState::Starting)
     };
-    task.plan.node.is_some() && (task.status.container.is_some() || begins())
+    task.plan.node.is_some() && (task.status.container.is_some() || is_starting())
 }
 
 /// The position at which to start reading a task's log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct Begin {
+struct ReadStart {
     since_ns: u64,
     tail: Option<u64>,
 }
 
 /// The read state of one task.
 #[derive(Debug)]
-enum Stand {
+enum ReadState {
     /// The log has yet to be requested from the node.
-    Due(Begin),
+    Pending(ReadStart),
     /// The node is streaming the log, or has finished.
-    Asked,
+    Requested,
 }
 
 /// One log stream from a node, which covers several of its tasks.
 #[derive(Debug)]
-struct Part {
+struct NodeLogStream {
     node: NodeId,
-    begin: Begin,
+    start: ReadStart,
     /// The tasks, each with the timestamp of its newest line, or `None` before the first line.
     tasks: BTreeMap<TaskId, Option<u64>>,
 }
 
 /// An item of a node's log stream, tagged with the stream's number.
 #[derive(Debug)]
-enum Heard {
+enum LogItem {
     Line(u64, wire::LogLine),
     End(u64, Result<(), Status>),
 }
 
-struct Reader {
+struct ServiceLogReader {
     api: Api,
-    wanted: Wanted,
+    selection: LogSelection,
     options: wire::LogOptions,
-    merge: Merge<Heard>,
-    parts: BTreeMap<u64, Part>,
-    stands: BTreeMap<TaskId, Stand>,
+    merge: Merge<LogItem>,
+    streams: BTreeMap<u64, NodeLogStream>,
+    read_states: BTreeMap<TaskId, ReadState>,
     /// Nodes already reported to the client as lost. A node is removed when it sends a line again.
-    lost: BTreeSet<NodeId>,
-    opened: u64,
+    lost_nodes: BTreeSet<NodeId>,
+    streams_opened: u64,
     out: mpsc::Sender<Result<wire::LogLine, Status>>,
 }
 
-impl Reader {
+impl ServiceLogReader {
     async fn run(mut self) {
         let (out, stop) = (self.out.clone(), self.api.inner.stop.clone());
         let ended = tokio::select! {
-            ended = self.pass_on() => ended,
+            ended = self.stream_lines() => ended,
             () = out.closed() => return,
             () = stop.cancelled() => Err(Status::unavailable("this manager stops: ask another")),
         };
@@ -178,33 +178,33 @@ impl Reader {
         }
     }
 
-    async fn pass_on(&mut self) -> Result<(), Status> {
-        let mut looks = interval_at(Instant::now() + LOOK_EVERY, LOOK_EVERY);
-        looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        self.look(self.options.tail).await;
-        if self.parts.is_empty() && !self.options.follow && !self.wanted.tasks.is_empty() {
-            let nothing =
+    async fn stream_lines(&mut self) -> Result<(), Status> {
+        let mut poll_timer = interval_at(Instant::now() + POLL_INTERVAL, POLL_INTERVAL);
+        poll_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        self.poll_tasks(self.options.tail).await;
+        if self.streams.is_empty() && !self.options.follow && !self.selection.tasks.is_empty() {
+            let notice =
                 "nothing was written yet: what was named has no container; `shoal why TASK` says why";
-            self.say(nothing.to_owned()).await;
+            self.send_notice(notice.to_owned()).await;
         }
         loop {
-            let heard = tokio::select! {
-                Some(heard) = self.merge.next() => heard,
-                _ = looks.tick(), if self.options.follow => {
+            let item = tokio::select! {
+                Some(item) = self.merge.next() => item,
+                _ = poll_timer.tick(), if self.options.follow => {
                     self.check_leadership()?;
-                    self.look(None).await;
-                    if self.is_over() {
+                    self.poll_tasks(None).await;
+                    if self.is_finished() {
                         return Ok(());
                     }
                     continue;
                 }
                 else => return Ok(()),
             };
-            match heard {
-                Heard::Line(part, line) => self.tell(part, line).await,
-                Heard::End(part, end) => {
-                    self.end(part, end).await;
-                    if self.is_over() {
+            match item {
+                LogItem::Line(part, line) => self.send_line(part, line).await,
+                LogItem::End(part, on_stream_end) => {
+                    self.on_stream_end(part, on_stream_end).await;
+                    if self.is_finished() {
                         return Ok(());
                     }
                 }
@@ -214,67 +214,67 @@ impl Reader {
 
     /// Requests the logs of all pending tasks from their nodes. `tail` applies to tasks that are new to this
     /// reader.
-    async fn look(&mut self, tail: Option<u64>) {
+    async fn poll_tasks(&mut self, tail: Option<u64>) {
         let state = self.api.inner.machine.state();
         let since_ns = self.options.since_ns;
-        let mut due: BTreeMap<(NodeId, Begin), Vec<TaskId>> = BTreeMap::new();
-        let (mut asked, mut left_out) = (0, 0);
-        for task in self.wanted.tasks(&self.api, &state) {
-            let fresh = Stand::Due(Begin { since_ns, tail });
-            let stand = self.stands.entry(task.id).or_insert(fresh);
-            let (Some(node), Stand::Due(begin)) = (task.plan.node, &*stand) else {
+        let mut pending: BTreeMap<(NodeId, ReadStart), Vec<TaskId>> = BTreeMap::new();
+        let (mut requested, mut skipped) = (0, 0);
+        for task in self.selection.tasks(&self.api, &state) {
+            let fresh = ReadState::Pending(ReadStart { since_ns, tail });
+            let read_state = self.read_states.entry(task.id).or_insert(fresh);
+            let (Some(node), ReadState::Pending(start)) = (task.plan.node, &*read_state) else {
                 continue;
             };
-            if asked < TASKS_MAX {
-                asked += 1;
-                due.entry((node, *begin)).or_default().push(task.id);
+            if requested < TASKS_MAX {
+                requested += 1;
+                pending.entry((node, *start)).or_default().push(task.id);
             } else {
-                left_out += 1;
+                skipped += 1;
             }
-            *stand = Stand::Asked;
+            *read_state = ReadState::Requested;
         }
-        for ((node, begin), tasks) in due {
-            self.ask(node, begin, tasks);
+        for ((node, start), tasks) in pending {
+            self.open_stream(node, start, tasks);
         }
-        if left_out > 0 {
+        if skipped > 0 {
             let text = format!(
-                "the output of {left_out} older tasks is left out: {TASKS_MAX} are read at once; name a task to read it"
+                "the output of {skipped} older tasks is left out: {TASKS_MAX} are read at once; name a task to read it"
             );
-            self.say(text).await;
+            self.send_notice(text).await;
         }
     }
 
-    fn ask(&mut self, node: NodeId, begin: Begin, tasks: Vec<TaskId>) {
+    fn open_stream(&mut self, node: NodeId, start: ReadStart, tasks: Vec<TaskId>) {
         let options = wire::LogOptions {
-            since_ns: begin.since_ns,
-            tail: begin.tail,
+            since_ns: start.since_ns,
+            tail: start.tail,
             ..self.options
         };
         let logs = wire::ReadLogs {
             task_ids: tasks.iter().map(ToString::to_string).collect(),
             options: Some(options),
         };
-        self.opened += 1;
-        self.merge.add(told(self.api.clone(), node, logs, self.opened));
+        self.streams_opened += 1;
+        self.merge.add(node_log_stream(self.api.clone(), node, logs, self.streams_opened));
         let tasks = tasks.into_iter().map(|task| (task, None)).collect();
-        let part = Part { node, begin, tasks };
-        self.parts.insert(self.opened, part);
+        let part = NodeLogStream { node, start, tasks };
+        self.streams.insert(self.streams_opened, part);
     }
 
-    async fn tell(&mut self, number: u64, line: wire::LogLine) {
-        if let Some(part) = self.parts.get_mut(&number)
+    async fn send_line(&mut self, number: u64, line: wire::LogLine) {
+        if let Some(part) = self.streams.get_mut(&number)
             && line.missing.is_empty()
         {
             if let Some(read_to_ns) = line.task_id.parse().ok().and_then(|id| part.tasks.get_mut(&id)) {
                 *read_to_ns = Some(line.time_ns).max(*read_to_ns);
             }
-            self.lost.remove(&part.node);
+            self.lost_nodes.remove(&part.node);
         }
         // `run` detects a disconnected client.
         self.out.send(Ok(line)).await.ok();
     }
 
-    async fn say(&mut self, missing: String) {
+    async fn send_notice(&mut self, missing: String) {
         let line = wire::LogLine {
             missing,
             ..wire::LogLine::default()
@@ -284,8 +284,8 @@ impl Reader {
 
     /// Handles the end of a node's stream. If the stream failed, notifies the client and, in follow mode,
     /// schedules a retry from the last line received.
-    async fn end(&mut self, number: u64, end: Result<(), Status>) {
-        let (Some(part), Err(status)) = (self.parts.remove(&number), end) else {
+    async fn on_stream_end(&mut self, number: u64, on_stream_end: Result<(), Status>) {
+        let (Some(part), Err(status)) = (self.streams.remove(&number), on_stream_end) else {
             return;
         };
         let state = self.api.inner.machine.state();
@@ -303,27 +303,27 @@ impl Reader {
         };
         let mut text = format!("the output of {tasks} on node {name} {how}: {}", status.message());
         if self.options.follow {
-            let again = part.tasks.into_iter().map(|(task, read_to_ns)| {
-                let begin = read_to_ns.map_or(part.begin, |read_to_ns| Begin {
+            let retries = part.tasks.into_iter().map(|(task, read_to_ns)| {
+                let start = read_to_ns.map_or(part.start, |read_to_ns| ReadStart {
                     since_ns: read_to_ns + 1,
                     tail: None,
                 });
-                (task, Stand::Due(begin))
+                (task, ReadState::Pending(start))
             });
-            self.stands.extend(again);
-            if !self.lost.insert(part.node) {
+            self.read_states.extend(retries);
+            if !self.lost_nodes.insert(part.node) {
                 return;
             }
             text.push_str("; it goes on when the node answers");
         }
-        self.say(text).await;
+        self.send_notice(text).await;
     }
 
     /// Fails if this manager has lost leadership, because agents keep sessions only with the leader. Open
     /// streams of individually named tasks continue without leadership.
     fn check_leadership(&self) -> Result<(), Status> {
-        let leads = self.api.inner.leader.leads().borrow().is_some();
-        if leads || (self.wanted.services.is_empty() && !self.parts.is_empty()) {
+        let is_leader = self.api.inner.leader.watch_term().borrow().is_some();
+        if is_leader || (self.selection.services.is_empty() && !self.streams.is_empty()) {
             return Ok(());
         }
         Err(Status::unavailable("another manager leads now: ask again"))
@@ -331,36 +331,36 @@ impl Reader {
 
     /// Returns whether no more output can arrive. Never true if a service is selected, because it can start
     /// new tasks.
-    fn is_over(&self) -> bool {
+    fn is_finished(&self) -> bool {
         let state = self.api.inner.machine.state();
-        let may_tell = |id: &TaskId| {
+        let may_have_output = |id: &TaskId| {
             let has_ended = state.task(*id).is_none_or(|task| task.status.state.is_terminal());
-            !has_ended && !matches!(self.stands.get(id), Some(Stand::Asked))
+            !has_ended && !matches!(self.read_states.get(id), Some(ReadState::Requested))
         };
-        self.wanted.services.is_empty() && self.parts.is_empty() && !self.wanted.tasks.iter().any(may_tell)
+        self.selection.services.is_empty() && self.streams.is_empty() && !self.selection.tasks.iter().any(may_have_output)
     }
 }
 
 /// Requests logs from a node. Returns a stream of its lines, followed by one `End` item.
-fn told(api: Api, node: NodeId, logs: wire::ReadLogs, part: u64) -> Timed<Heard> {
-    let asked = async move {
+fn node_log_stream(api: Api, node: NodeId, logs: wire::ReadLogs, part: u64) -> TimedStream<LogItem> {
+    let opening = async move {
         match Pipe::open(&api, node, bulk_down::Message::Logs(logs)).await {
-            Ok(pipe) => stream::unfold(Some(pipe), move |pipe| next(pipe, part)).boxed(),
-            Err(status) => stream::once(ready((0, Heard::End(part, Err(status))))).boxed(),
+            Ok(pipe) => stream::unfold(Some(pipe), move |pipe| next_item(pipe, part)).boxed(),
+            Err(status) => stream::once(ready((0, LogItem::End(part, Err(status))))).boxed(),
         }
     };
-    asked.flatten_stream().boxed()
+    opening.flatten_stream().boxed()
 }
 
-async fn next(pipe: Option<Pipe>, part: u64) -> Option<((u64, Heard), Option<Pipe>)> {
+async fn next_item(pipe: Option<Pipe>, part: u64) -> Option<((u64, LogItem), Option<Pipe>)> {
     let mut pipe = pipe?;
-    let end = match pipe.hear().await {
+    let end = match pipe.recv().await {
         Ok(Some(bulk_up::Message::Log(line))) => {
-            return Some(((line.time_ns, Heard::Line(part, line)), Some(pipe)));
+            return Some(((line.time_ns, LogItem::Line(part, line)), Some(pipe)));
         }
         Ok(Some(_)) => Err(Status::internal("its agent answers something else")),
         Ok(None) => Ok(()),
         Err(status) => Err(status),
     };
-    Some(((0, Heard::End(part, end)), None))
+    Some(((0, LogItem::End(part, end)), None))
 }

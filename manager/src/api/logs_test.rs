@@ -12,31 +12,31 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 use tonic::transport::Channel;
 
-use super::api_test::{Agent, SOON, create, operator, request_id, web};
-use super::volume_test::beat;
-use crate::testing::House;
+use super::api_test::{FakeAgent, TEST_TIMEOUT, create_request, operator, request_id, web_spec};
+use super::volume_test::send_heartbeats;
+use crate::testing::TestManager;
 
 /// The behaviour of a fake agent after it has sent its lines.
 #[derive(Clone, Copy)]
-enum Then {
+enum AfterLines {
     /// End the stream normally.
     End,
     /// Keep the stream open.
-    Stay,
+    StayOpen,
     /// Drop the connection.
-    Break,
+    Disconnect,
 }
 
 /// Produces a fake agent's response to a log request: timestamped lines, and the action after them.
-type Answer = fn(&wire::ReadLogs) -> (Vec<(u64, String)>, Then);
+type LogResponder = fn(&wire::ReadLogs) -> (Vec<(u64, String)>, AfterLines);
 
 /// Runs a fake agent that reports its assigned tasks as running and serves log requests with `answer`.
-async fn run(mut agent: Agent, answer: Answer) {
-    tokio::spawn(beat(agent.client.clone(), agent.welcome.clone()));
+async fn run_agent(mut agent: FakeAgent, responder: LogResponder) {
+    tokio::spawn(send_heartbeats(agent.client.clone(), agent.welcome.clone()));
     while let Ok(Some(down)) = agent.down.message().await {
         match down.message {
             Some(Message::OpenBulk(open)) => {
-                tokio::spawn(talk(agent.client.clone(), open.bulk_id, answer));
+                tokio::spawn(serve_bulk(agent.client.clone(), open.bulk_id, responder));
             }
             Some(Message::Assignments(set)) => {
                 for one in set.tasks {
@@ -50,40 +50,40 @@ async fn run(mut agent: Agent, answer: Answer) {
     }
 }
 
-async fn talk(mut client: DispatcherClient<Channel>, bulk_id: u64, answer: Answer) {
-    let (up, waiting) = mpsc::channel(16);
-    let say = async |message| {
+async fn serve_bulk(mut client: DispatcherClient<Channel>, bulk_id: u64, responder: LogResponder) {
+    let (up, outgoing) = mpsc::channel(16);
+    let send = async |message| {
         let up = up.send(wire::BulkUp {
             message: Some(message),
         });
         up.await.is_ok()
     };
-    say(Up::Attach(bulk_id)).await;
-    let down = client.bulk(ReceiverStream::new(waiting)).await;
+    send(Up::Attach(bulk_id)).await;
+    let down = client.bulk(ReceiverStream::new(outgoing)).await;
     let mut down = down.unwrap().into_inner();
-    let question = down.message().await.unwrap().unwrap();
-    let (request, Some(Down::Logs(asked))) = (question.request, question.message) else {
+    let command = down.message().await.unwrap().unwrap();
+    let (request, Some(Down::Logs(read_logs))) = (command.request, command.message) else {
         panic!("asked for something else");
     };
-    say(Up::Open(wire::PipeOpen { request })).await;
-    let (lines, then) = answer(&asked);
+    send(Up::Open(wire::PipeOpen { request })).await;
+    let (lines, then) = responder(&read_logs);
     for (time_ns, line) in lines {
         let line = wire::LogLine {
             request,
-            task_id: asked.task_ids[0].clone(),
+            task_id: read_logs.task_ids[0].clone(),
             time_ns,
             line: line.into_bytes(),
             ..wire::LogLine::default()
         };
-        if !say(Up::Log(line)).await {
+        if !send(Up::Log(line)).await {
             return;
         }
     }
     let error = String::new();
-    if matches!(then, Then::End) {
-        say(Up::End(wire::BulkEnd { request, error })).await;
+    if matches!(then, AfterLines::End) {
+        send(Up::End(wire::BulkEnd { request, error })).await;
     }
-    if matches!(then, Then::Break) {
+    if matches!(then, AfterLines::Disconnect) {
         drop(up);
     }
     // Wait for the manager to close the stream. Dropping this end first would discard lines that are still in
@@ -91,7 +91,7 @@ async fn talk(mut client: DispatcherClient<Channel>, bulk_id: u64, answer: Answe
     while let Ok(Some(_)) = down.message().await {}
 }
 
-fn said(lines: &[(u64, &str)]) -> Vec<(u64, String)> {
+fn timed_lines(lines: &[(u64, &str)]) -> Vec<(u64, String)> {
     lines
         .iter()
         .map(|(time, line)| (*time, (*line).to_owned()))
@@ -99,20 +99,20 @@ fn said(lines: &[(u64, &str)]) -> Vec<(u64, String)> {
 }
 
 /// Waits until at least `wanted` tasks are running.
-async fn running(control: &mut ControlClient<Channel>, wanted: usize) {
+async fn running(control: &mut ControlClient<Channel>, count: usize) {
     let all = async {
         loop {
             let listed = control.list_tasks(wire::ListTasksRequest::default()).await;
             let rows = listed.unwrap().into_inner().tasks.into_iter();
             let state = |row: wire::TaskRow| row.task.unwrap().status.unwrap().state;
             let running = i32::from(wire::TaskState::Running);
-            if rows.map(state).filter(|state| *state == running).count() >= wanted {
+            if rows.map(state).filter(|state| *state == running).count() >= count {
                 return;
             }
             tokio::task::yield_now().await;
         }
     };
-    tokio::time::timeout(SOON, all).await.unwrap();
+    tokio::time::timeout(TEST_TIMEOUT, all).await.unwrap();
 }
 
 async fn read(
@@ -137,7 +137,7 @@ const FOLLOW: wire::LogOptions = wire::LogOptions {
 
 /// Returns the next log line or missing-output notice.
 async fn next(lines: &mut Streaming<wire::LogLine>) -> Option<String> {
-    let next = tokio::time::timeout(SOON, lines.message()).await;
+    let next = tokio::time::timeout(TEST_TIMEOUT, lines.message()).await;
     let line = next.expect("a line").unwrap()?;
     Some(if line.missing.is_empty() {
         String::from_utf8(line.line).unwrap()
@@ -155,60 +155,60 @@ async fn all(mut lines: Streaming<wire::LogLine>) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn the_output_of_several_nodes_comes_in_the_order_of_its_time() {
-    let house = House::found().await;
-    let mut control = operator(&house).await;
-    let answers: [(&str, Answer); 2] = [
-        ("one", |_| (said(&[(1, "a"), (4, "d"), (5, "e")]), Then::End)),
-        ("two", |_| (said(&[(2, "b"), (3, "c"), (6, "f")]), Then::End)),
+async fn merges_the_logs_of_several_nodes_by_time() {
+    let fixture = TestManager::init().await;
+    let mut control = operator(&fixture).await;
+    let responders: [(&str, LogResponder); 2] = [
+        ("one", |_| (timed_lines(&[(1, "a"), (4, "d"), (5, "e")]), AfterLines::End)),
+        ("two", |_| (timed_lines(&[(2, "b"), (3, "c"), (6, "f")]), AfterLines::End)),
     ];
-    for (name, answer) in answers {
-        tokio::spawn(run(Agent::come(&house, name).await, answer));
+    for (name, responder) in responders {
+        tokio::spawn(run_agent(FakeAgent::join(&fixture, name).await, responder));
     }
-    let mut spec = web();
+    let mut spec = web_spec();
     let mode = wire::mode::Kind::Global(wire::Nothing {});
     spec.settings.as_mut().unwrap().mode = Some(wire::Mode { kind: Some(mode) });
-    control.create_service(create(1, spec)).await.unwrap();
+    control.create_service(create_request(1, spec)).await.unwrap();
     running(&mut control, 2).await;
     let lines = read(&mut control, &["web"], wire::LogOptions::default()).await;
     assert_eq!(all(lines).await.concat(), "abcdef");
-    house.manager.stop().await;
+    fixture.manager.stop().await;
 }
 
 #[tokio::test]
-async fn several_services_are_read_as_one_and_each_node_is_asked_once() {
-    let house = House::found().await;
-    let mut control = operator(&house).await;
-    let answer: Answer = |asked| {
-        let lines = (0..6_000).map(|time| (time, asked.task_ids.len().to_string()));
-        (lines.collect(), Then::End)
+async fn reads_several_services_with_one_request_per_node() {
+    let fixture = TestManager::init().await;
+    let mut control = operator(&fixture).await;
+    let responder: LogResponder = |read_logs| {
+        let lines = (0..6_000).map(|time| (time, read_logs.task_ids.len().to_string()));
+        (lines.collect(), AfterLines::End)
     };
-    tokio::spawn(run(Agent::come(&house, "one").await, answer));
+    tokio::spawn(run_agent(FakeAgent::join(&fixture, "one").await, responder));
     for (number, name) in [(1, "web"), (2, "api")] {
         let spec = wire::ServiceSpec {
             name: name.to_owned(),
-            ..web()
+            ..web_spec()
         };
-        control.create_service(create(number, spec)).await.unwrap();
+        control.create_service(create_request(number, spec)).await.unwrap();
     }
     running(&mut control, 2).await;
     let lines = read(&mut control, &["web", "api"], wire::LogOptions::default()).await;
     let lines = all(lines).await;
     assert_eq!(lines.len(), 6_000, "{:?}", lines.last());
     assert!(lines.iter().all(|line| line == "2"), "both tasks in one question");
-    house.manager.stop().await;
+    fixture.manager.stop().await;
 }
 
 #[tokio::test]
-async fn followed_output_goes_on_with_tasks_that_come_later() {
-    let house = House::found().await;
-    let mut control = operator(&house).await;
-    let answer: Answer = |asked| {
-        let lines = asked.task_ids.iter().map(|task| (1, task.clone()));
-        (lines.collect(), Then::Stay)
+async fn follow_picks_up_new_tasks() {
+    let fixture = TestManager::init().await;
+    let mut control = operator(&fixture).await;
+    let responder: LogResponder = |read_logs| {
+        let lines = read_logs.task_ids.iter().map(|task| (1, task.clone()));
+        (lines.collect(), AfterLines::StayOpen)
     };
-    tokio::spawn(run(Agent::come(&house, "one").await, answer));
-    control.create_service(create(1, web())).await.unwrap();
+    tokio::spawn(run_agent(FakeAgent::join(&fixture, "one").await, responder));
+    control.create_service(create_request(1, web_spec())).await.unwrap();
     let mut lines = read(&mut control, &["web"], FOLLOW).await;
     let first = next(&mut lines).await.unwrap();
     let scale = wire::Scale {
@@ -225,39 +225,39 @@ async fn followed_output_goes_on_with_tasks_that_come_later() {
     let tasks = listed.unwrap().into_inner().tasks;
     let mut known: Vec<String> = tasks.into_iter().map(|row| row.task.unwrap().id).collect();
     known.sort();
-    let mut heard = vec![first, second];
-    heard.sort();
-    assert_eq!(heard, known);
-    house.manager.stop().await;
+    let mut received = vec![first, second];
+    received.sort();
+    assert_eq!(received, known);
+    fixture.manager.stop().await;
 }
 
 #[tokio::test]
-async fn output_that_is_followed_from_before_the_container_is_there_comes_with_it() {
-    let house = House::found().await;
-    let mut control = operator(&house).await;
-    let mut agent = Agent::come(&house, "one").await;
-    control.create_service(create(1, web())).await.unwrap();
-    let task = agent.assigned().await.tasks[0].task.clone().unwrap().id;
-    let mut of_service = read(&mut control, &["web"], FOLLOW).await;
-    let mut of_task = read(&mut control, &["web.1"], FOLLOW).await;
+async fn follow_waits_for_the_container() {
+    let fixture = TestManager::init().await;
+    let mut control = operator(&fixture).await;
+    let mut agent = FakeAgent::join(&fixture, "one").await;
+    control.create_service(create_request(1, web_spec())).await.unwrap();
+    let task = agent.next_assignments().await.tasks[0].task.clone().unwrap().id;
+    let mut service_lines = read(&mut control, &["web"], FOLLOW).await;
+    let mut task_lines = read(&mut control, &["web.1"], FOLLOW).await;
     agent.report(&task, wire::TaskState::Running).await;
-    tokio::spawn(run(agent, |_| (said(&[(1, "hello")]), Then::End)));
-    assert_eq!(next(&mut of_service).await.as_deref(), Some("hello"));
-    assert_eq!(next(&mut of_task).await.as_deref(), Some("hello"));
-    assert_eq!(next(&mut of_task).await, None, "one task ends, a service goes on");
-    house.manager.stop().await;
+    tokio::spawn(run_agent(agent, |_| (timed_lines(&[(1, "hello")]), AfterLines::End)));
+    assert_eq!(next(&mut service_lines).await.as_deref(), Some("hello"));
+    assert_eq!(next(&mut task_lines).await.as_deref(), Some("hello"));
+    assert_eq!(next(&mut task_lines).await, None, "one task ends, a service goes on");
+    fixture.manager.stop().await;
 }
 
 #[tokio::test]
-async fn followed_output_goes_on_where_it_was_when_a_node_is_back() {
-    let house = House::found().await;
-    let mut control = operator(&house).await;
-    let answer: Answer = |asked| match asked.options.unwrap().since_ns {
-        0 => (said(&[(6, "a"), (7, "b")]), Then::Break),
-        since => (vec![(since, format!("from {since}"))], Then::Stay),
+async fn follow_resumes_after_a_node_reconnects() {
+    let fixture = TestManager::init().await;
+    let mut control = operator(&fixture).await;
+    let responder: LogResponder = |read_logs| match read_logs.options.unwrap().since_ns {
+        0 => (timed_lines(&[(6, "a"), (7, "b")]), AfterLines::Disconnect),
+        since => (vec![(since, format!("from {since}"))], AfterLines::StayOpen),
     };
-    tokio::spawn(run(Agent::come(&house, "one").await, answer));
-    control.create_service(create(1, web())).await.unwrap();
+    tokio::spawn(run_agent(FakeAgent::join(&fixture, "one").await, responder));
+    control.create_service(create_request(1, web_spec())).await.unwrap();
     let mut lines = read(&mut control, &["web"], FOLLOW).await;
     assert_eq!(next(&mut lines).await.as_deref(), Some("a"));
     assert_eq!(next(&mut lines).await.as_deref(), Some("b"));
@@ -267,34 +267,34 @@ async fn followed_output_goes_on_where_it_was_when_a_node_is_back() {
         "{lost}"
     );
     assert_eq!(next(&mut lines).await.as_deref(), Some("from 8"));
-    house.manager.stop().await;
+    fixture.manager.stop().await;
 }
 
 #[tokio::test]
-async fn a_node_that_cannot_be_asked_for_output_is_named() {
-    let house = House::found().await;
-    let mut control = operator(&house).await;
-    let mut agent = Agent::come(&house, "gone").await;
-    control.create_service(create(1, web())).await.unwrap();
-    let task = agent.assigned().await.tasks[0].task.clone().unwrap().id;
+async fn reports_an_unreachable_node() {
+    let fixture = TestManager::init().await;
+    let mut control = operator(&fixture).await;
+    let mut agent = FakeAgent::join(&fixture, "gone").await;
+    control.create_service(create_request(1, web_spec())).await.unwrap();
+    let task = agent.next_assignments().await.tasks[0].task.clone().unwrap().id;
     agent.report(&task, wire::TaskState::Running).await;
     running(&mut control, 1).await;
     drop(agent);
     let lines = read(&mut control, &["web"], wire::LogOptions::default()).await;
-    let told = all(lines).await;
-    assert_eq!(told.len(), 1, "{told:?}");
+    let output = all(lines).await;
+    assert_eq!(output.len(), 1, "{output:?}");
     assert!(
-        told[0].contains(&format!("the output of task {task} on node gone is missing")),
-        "{told:?}"
+        output[0].contains(&format!("the output of task {task} on node gone is missing")),
+        "{output:?}"
     );
-    house.manager.stop().await;
+    fixture.manager.stop().await;
 }
 
 #[tokio::test]
-async fn a_name_that_is_nearly_right_is_answered_with_the_right_one() {
-    let house = House::found().await;
-    let mut control = operator(&house).await;
-    control.create_service(create(1, web())).await.unwrap();
+async fn suggests_a_similar_service_name() {
+    let fixture = TestManager::init().await;
+    let mut control = operator(&fixture).await;
+    control.create_service(create_request(1, web_spec())).await.unwrap();
     let request = wire::ReadServiceLogsRequest {
         refs: vec!["wbe".to_owned()],
         ..wire::ReadServiceLogsRequest::default()
@@ -304,5 +304,5 @@ async fn a_name_that_is_nearly_right_is_answered_with_the_right_one() {
         error.message().ends_with("list them; did you mean web?"),
         "{error}"
     );
-    house.manager.stop().await;
+    fixture.manager.stop().await;
 }

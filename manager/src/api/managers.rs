@@ -10,10 +10,10 @@ use shoal_proto::time::Timestamp;
 use shoal_proto::wire;
 
 use super::Api;
-use super::read::View;
-use crate::raft::Manager;
+use super::read::ReadView;
+use crate::raft::RaftMember;
 
-fn node_of<'s>(state: &'s State, manager: &Manager) -> Option<&'s Node> {
+fn node_of<'s>(state: &'s State, manager: &RaftMember) -> Option<&'s Node> {
     state.node(manager.node.parse().ok()?).map(AsRef::as_ref)
 }
 
@@ -22,8 +22,8 @@ pub(super) fn rows(api: &Api, state: &State) -> Vec<wire::ManagerStatus> {
     let raft = &api.inner.raft;
     let (members, metrics) = (raft.members(), raft.metrics());
     // Raft keeps reporting the last leader until an election succeeds, so ignore it once quorum is lost.
-    let leader = raft.leadership_now().leader.filter(|_| !raft.is_quorum_lost());
-    let row = |manager: &Manager, voter: bool| {
+    let leader = raft.current_leadership().leader.filter(|_| !raft.is_quorum_lost());
+    let row = |manager: &RaftMember, voter: bool| {
         let id = manager.raft_id;
         let applied = if id == raft.id() {
             metrics.applied_index
@@ -54,18 +54,18 @@ pub(super) fn rows(api: &Api, state: &State) -> Vec<wire::ManagerStatus> {
 }
 
 /// Returns a health report for each voter. A voter that cannot store log entries has the reason in `failure`.
-pub(super) fn reports(api: &Api, view: &View) -> Vec<ManagerReport> {
+pub(super) fn reports(api: &Api, view: &ReadView) -> Vec<ManagerReport> {
     let raft = &api.inner.raft;
-    let report = |manager: &Manager| {
+    let report = |manager: &RaftMember| {
         let (id, node) = (manager.raft_id, node_of(&view.state, manager));
         let failure = if raft.is_reachable(id) {
             raft.is_disk_full(id).then(|| {
-                HealthState::Down.because("its disk is full, so it accepts no log entries", view.now)
+                HealthState::Down.with_reason("its disk is full, so it accepts no log entries", view.now)
             })
         } else {
-            let silent_ms = u64::try_from(raft.silence_of(id).as_millis()).unwrap_or(u64::MAX);
-            let since = Timestamp::from_ms(view.now.as_ms().saturating_sub(silent_ms));
-            Some(HealthState::Down.because(unreachable(manager, node, raft.is_greeted_by(id)), since))
+            let unresponsive_ms = u64::try_from(raft.time_since_response(id).as_millis()).unwrap_or(u64::MAX);
+            let since = Timestamp::from_ms(view.now.as_ms().saturating_sub(unresponsive_ms));
+            Some(HealthState::Down.with_reason(unreachable_message(manager, node, raft.is_greeted_by(id)), since))
         };
         ManagerReport {
             name: node.map_or_else(|| manager.node.clone(), |node| node.name().into_owned()),
@@ -75,9 +75,9 @@ pub(super) fn reports(api: &Api, view: &View) -> Vec<ManagerReport> {
     raft.members().voters.iter().map(report).collect()
 }
 
-fn unreachable(manager: &Manager, node: Option<&Node>, connects_here: bool) -> String {
+fn unreachable_message(manager: &RaftMember, node: Option<&Node>, has_inbound_connection: bool) -> String {
     let address = &manager.address;
-    if !connects_here {
+    if !has_inbound_connection {
         return format!("it is not reachable at {address}");
     }
     let port = address

@@ -8,84 +8,84 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Code;
 
-use super::api_test::{Agent, create, operator, web};
-use crate::testing::House;
+use super::api_test::{FakeAgent, create_request, operator, web_spec};
+use crate::testing::TestManager;
 
 /// Responds to each measure request with the usage of `task` and of one unknown task.
-async fn answer(mut agent: Agent, task: String) {
+async fn serve_usage(mut agent: FakeAgent, task: String) {
     let open = agent
-        .told(|word| match word {
+        .next_matching(|message| match message {
             Message::OpenBulk(open) => Some(open.bulk_id),
             _ => None,
         })
         .await;
-    let (up, waiting) = mpsc::channel(4);
-    let say = async |message| {
-        let said = up
+    let (up, outgoing) = mpsc::channel(4);
+    let send = async |message| {
+        let sent = up
             .send(wire::BulkUp {
                 message: Some(message),
             })
             .await;
-        said.unwrap();
+        sent.unwrap();
     };
-    say(Up::Attach(open)).await;
-    let bulk = agent.client.bulk(ReceiverStream::new(waiting)).await;
+    send(Up::Attach(open)).await;
+    let bulk = agent.client.bulk(ReceiverStream::new(outgoing)).await;
     let mut down = bulk.unwrap().into_inner();
-    while let Ok(Some(asked)) = down.message().await {
-        assert_eq!(asked.message, Some(Down::Measure(true)));
+    while let Ok(Some(command)) = down.message().await {
+        assert_eq!(command.message, Some(Down::Measure(true)));
         let usage = |task: &str| wire::TaskUsage {
             task_id: task.to_owned(),
             cpu_ns: 7,
             ..wire::TaskUsage::default()
         };
-        let (request, error) = (asked.request, String::new());
+        let (request, error) = (command.request, String::new());
         let tasks = vec![usage(&task), usage("0000000000000000000000000")];
-        say(Up::Usage(wire::NodeUsage { request, tasks })).await;
-        say(Up::End(wire::BulkEnd { request, error })).await;
+        send(Up::Usage(wire::NodeUsage { request, tasks })).await;
+        send(Up::End(wire::BulkEnd { request, error })).await;
     }
 }
 
 #[tokio::test]
-async fn tasks_are_measured_where_they_are_and_a_silent_node_is_named() {
-    let house = House::found().await;
-    let mut control = operator(&house).await;
-    let mut agents = [Agent::come(&house, "one").await, Agent::come(&house, "two").await];
-    let mut spec = web();
+async fn measures_tasks_and_reports_unreachable_nodes() {
+    let fixture = TestManager::init().await;
+    let mut control = operator(&fixture).await;
+    let mut agents = [FakeAgent::join(&fixture, "one").await, FakeAgent::join(&fixture, "two").await];
+    let mut spec = web_spec();
     let mode = wire::mode::Kind::Global(wire::Nothing {});
     spec.settings.as_mut().unwrap().mode = Some(wire::Mode { kind: Some(mode) });
-    control.create_service(create(1, spec)).await.unwrap();
+    control.create_service(create_request(1, spec)).await.unwrap();
     let mut tasks = Vec::new();
     for agent in &mut agents {
-        let task = agent.assigned().await.tasks[0].task.clone().unwrap().id;
+        let task = agent.next_assignments().await.tasks[0].task.clone().unwrap().id;
         agent.report(&task, wire::TaskState::Running).await;
         tasks.push(task);
     }
     let [one, two] = agents;
-    let answering = tokio::spawn(answer(one, tasks[0].clone()));
+    let agent_task = tokio::spawn(serve_usage(one, tasks[0].clone()));
     drop(two);
-    let ask = |wanted: &str| wire::MeasureTasksRequest {
-        refs: vec![wanted.to_owned()],
+    let measure_request = |reference: &str| wire::MeasureTasksRequest {
+        refs: vec![reference.to_owned()],
     };
-    let seen = control.measure_tasks(ask("web")).await.unwrap().into_inner();
-    assert_eq!(seen.tasks.len(), 1, "{seen:?}");
+    let response = control.measure_tasks(measure_request("web")).await.unwrap().into_inner();
+    assert_eq!(response.tasks.len(), 1, "{response:?}");
     assert_eq!(
-        (seen.tasks[0].name.as_str(), seen.tasks[0].node_name.as_str()),
+        (response.tasks[0].name.as_str(), response.tasks[0].node_name.as_str()),
         ("web.one", "one")
     );
-    assert_eq!(seen.tasks[0].usage.as_ref().unwrap().cpu_ns, 7);
-    assert_eq!(seen.missing.len(), 1);
+    assert_eq!(response.tasks[0].usage.as_ref().unwrap().cpu_ns, 7);
+    assert_eq!(response.missing.len(), 1);
     assert!(
-        seen.missing[0].starts_with("the tasks of node two are missing: "),
-        "{seen:?}"
+        response.missing[0].starts_with("the tasks of node two are missing: "),
+        "{response:?}"
     );
     // A reference can be a node name or a task's display name, in any letter case.
-    for wanted in ["one", "web.one", "WEB.ONE"] {
-        let seen = control.measure_tasks(ask(wanted)).await.unwrap().into_inner();
-        assert_eq!((seen.tasks.len(), seen.missing.len()), (1, 0), "{wanted}");
+    for reference in ["one", "web.one", "WEB.ONE"] {
+        let response = control.measure_tasks(measure_request(reference)).await.unwrap().into_inner();
+        assert_eq!((response.tasks.len(), response.missing.len()), (1, 0), "{reference}");
     }
-    let error = control.measure_tasks(ask("wbe")).await.unwrap_err();
+    let error = control.measure_tasks(measure_request("wbe")).await.unwrap_err();
     assert_eq!(error.code(), Code::NotFound);
     assert!(error.message().ends_with("did you mean web?"), "{error}");
-    answering.abort();
-    house.manager.stop().await;
+    agent_task.abort();
+    fixture.manager.stop().await;
 }

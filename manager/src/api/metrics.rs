@@ -3,12 +3,12 @@
 
 use shoal_core::scheduler::node_view::NodeView;
 use shoal_core::state::State;
-use shoal_core::status::{ManagerReport, Quorum, ServiceStatus, Status};
+use shoal_core::status::{ManagerReport, Quorum, ServiceStatus, StatusEvaluator};
 use shoal_daemon::exposition::Exposition;
 use shoal_proto::health::HealthState;
 use shoal_proto::resources::Resources;
 use shoal_proto::service::Service;
-use shoal_proto::update::{Direction, RolloutState};
+use shoal_proto::update::{RolloutDirection, RolloutState};
 
 use super::{Api, managers, refs};
 use crate::raft::COMMIT_DURATION;
@@ -17,7 +17,7 @@ use crate::raft::COMMIT_DURATION;
 pub(super) const REQUEST_DURATION: &str = "shoal_api_request_duration_seconds";
 
 type Labels<'a> = [(&'static str, &'a str); 2];
-type Family<T, V> = (&'static str, &'static str, fn(&T) -> V);
+type MetricFamily<T, V> = (&'static str, &'static str, fn(&T) -> V);
 
 pub(super) fn describe_histograms() {
     metrics::describe_histogram!(REQUEST_DURATION, "Time until an API request is answered.");
@@ -40,7 +40,7 @@ impl Api {
 
 /// Renders the metrics of a state. `elections` counts the leader changes that this manager has seen.
 #[must_use]
-pub fn render(state: &State, status: &Status<'_>, managers: &[ManagerReport], elections: u64) -> String {
+pub fn render(state: &State, status: &StatusEvaluator<'_>, managers: &[ManagerReport], elections: u64) -> String {
     let mut page = Exposition::default();
     let quorum = Quorum::of(managers);
     page.family(
@@ -88,29 +88,29 @@ fn health_states(page: &mut Exposition, labels: &[(&str, &str)], current: Health
     }
 }
 
-fn nodes(page: &mut Exposition, state: &State, status: &Status<'_>) {
+fn nodes(page: &mut Exposition, state: &State, status: &StatusEvaluator<'_>) {
     fn cores(resources: Resources) -> f64 {
         resources.nano_cpus as f64 / 1e9
     }
-    const AMOUNTS: [Family<NodeView, f64>; 4] = [
+    const AMOUNTS: [MetricFamily<NodeView, f64>; 4] = [
         ("shoal_node_cpu_cores", "CPU that tasks may reserve.", |view| {
-            cores(view.has())
+            cores(view.capacity())
         }),
         (
             "shoal_node_cpu_reserved_cores",
             "CPU that tasks have reserved.",
-            |view| cores(view.has()) - cores(view.free(None)),
+            |view| cores(view.capacity()) - cores(view.free(None)),
         ),
         (
             "shoal_node_memory_bytes",
             "Memory that tasks may reserve.",
-            |view| view.has().memory_bytes as f64,
+            |view| view.capacity().memory_bytes as f64,
         ),
         (
             "shoal_node_memory_reserved_bytes",
             "Memory that tasks have reserved.",
             |view| {
-                view.has()
+                view.capacity()
                     .memory_bytes
                     .saturating_sub(view.free(None).memory_bytes) as f64
             },
@@ -118,7 +118,7 @@ fn nodes(page: &mut Exposition, state: &State, status: &Status<'_>) {
     ];
     let all: Vec<_> = state
         .nodes()
-        .map(|node| (node, node.name(), node.id.to_string(), NodeView::of(state, node)))
+        .map(|node| (node, node.name(), node.id.to_string(), NodeView::new(state, node)))
         .collect();
     page.family("shoal_node_health", "1 for the current health state of a node.");
     for (node, name, id, _) in &all {
@@ -151,34 +151,34 @@ impl ServiceSample<'_> {
             .as_ref()
             .map(|rollout| (rollout.state, rollout.direction))
         {
-            None | Some((RolloutState::Completed, Direction::Update)) => "completed",
-            Some((RolloutState::Completed, Direction::Rollback)) => "rolled_back",
-            Some((RolloutState::Running, Direction::Update)) => "updating",
-            Some((RolloutState::Running, Direction::Rollback)) => "rolling_back",
+            None | Some((RolloutState::Completed, RolloutDirection::Update)) => "completed",
+            Some((RolloutState::Completed, RolloutDirection::Rollback)) => "rolled_back",
+            Some((RolloutState::Running, RolloutDirection::Update)) => "updating",
+            Some((RolloutState::Running, RolloutDirection::Rollback)) => "rolling_back",
             Some((RolloutState::Paused, _)) => "paused",
         }
     }
 }
 
-fn services(page: &mut Exposition, state: &State, status: &Status<'_>) {
-    let counts: [Family<ServiceSample<'_>, u64>; 4] = [
-        ("shoal_service_tasks_desired", "Tasks that should run.", |one| {
-            one.status.desired
+fn services(page: &mut Exposition, state: &State, status: &StatusEvaluator<'_>) {
+    let counts: [MetricFamily<ServiceSample<'_>, u64>; 4] = [
+        ("shoal_service_tasks_desired", "Tasks that should run.", |sample| {
+            sample.status.desired
         }),
         (
             "shoal_service_tasks_running",
             "Tasks that run on nodes that are up.",
-            |one| one.status.running,
+            |sample| sample.status.running,
         ),
         (
             "shoal_service_tasks_healthy",
             "Slots with a healthy task.",
-            |one| one.status.health.available,
+            |sample| sample.status.health.available,
         ),
         (
             "shoal_service_restarts_total",
             "Tasks of the current revision that ended by themselves.",
-            |one| one.restarts,
+            |sample| sample.restarts,
         ),
     ];
     let live = state.services().filter(|service| service.removed_at.is_none());
@@ -192,18 +192,18 @@ fn services(page: &mut Exposition, state: &State, status: &Status<'_>) {
         .collect();
     for (family, help, count) in counts {
         page.family(family, help);
-        all.iter().for_each(|one| page.sample(&one.labels(), count(one)));
+        all.iter().for_each(|sample| page.sample(&sample.labels(), count(sample)));
     }
     page.family(
         "shoal_service_health",
         "1 for the current health state of a service.",
     );
     all.iter()
-        .for_each(|one| health_states(page, &one.labels(), one.status.health.health.state));
+        .for_each(|sample| health_states(page, &sample.labels(), sample.status.health.health.state));
     page.family(
         "shoal_service_update",
         "1, with the state of the service's last update as a label.",
     );
     all.iter()
-        .for_each(|one| page.sample(&[&one.labels()[..], &[("state", one.update_state())]].concat(), 1));
+        .for_each(|sample| page.sample(&[&sample.labels()[..], &[("state", sample.update_state())]].concat(), 1));
 }

@@ -89,7 +89,7 @@ use crate::leader::LeaderHandle;
 use crate::machine::StateMachine;
 use crate::raft::{Dial, RaftHandle};
 
-pub use forward::{ForwardLayer, Forwarding};
+pub use forward::{ForwardLayer, Forwarder};
 
 /// The dependencies of the API.
 #[derive(Clone)]
@@ -113,10 +113,10 @@ pub struct ApiConfig {
 /// The state shared by the gRPC handlers. Clones are cheap and refer to the same state.
 #[derive(Clone)]
 pub struct Api {
-    pub(crate) inner: Arc<Inner>,
+    pub(crate) inner: Arc<ApiState>,
 }
 
-pub(crate) struct Inner {
+pub(crate) struct ApiState {
     pub(crate) cluster: ClusterId,
     pub(crate) node: NodeId,
     pub(crate) machine: Arc<StateMachine>,
@@ -125,28 +125,28 @@ pub(crate) struct Inner {
     pub(crate) ids: Mutex<IdSource>,
     pub(crate) sessions: dispatcher::Sessions,
     pub(crate) reports: dispatcher::ReportQueue,
-    pub(crate) bulk: dispatcher::Bulk,
+    pub(crate) bulk: dispatcher::BulkConnections,
     notices: notices::Notices,
-    /// Limits on concurrent streams to operators: watches here, logs in `readers`.
+    /// Limits on concurrent streams to operators: watches here, logs in `log_readers`.
     pub(crate) watchers: Arc<Semaphore>,
-    pub(crate) readers: Arc<Semaphore>,
+    pub(crate) log_readers: Arc<Semaphore>,
     /// Limits on concurrent pipes to nodes. Log pipes are counted separately, in `log_pipes`.
     pub(crate) pipes: Arc<Semaphore>,
     pub(crate) log_pipes: Arc<Semaphore>,
     pub(crate) simulations: Arc<Semaphore>,
     pub(crate) backups: Arc<Semaphore>,
     pub(crate) stop: CancellationToken,
-    forwarding: Forwarding,
+    forwarder: Forwarder,
 }
 
 impl Api {
     /// Creates the API. Must be called within a tokio runtime, because it spawns background tasks.
     #[must_use]
     pub fn new(config: ApiConfig) -> Self {
-        let forwarding = Forwarding::new(config.raft.clone(), config.machine.clone(), config.dial);
+        let forwarder = Forwarder::new(config.raft.clone(), config.machine.clone(), config.dial);
         let reports =
             dispatcher::ReportQueue::start(config.raft.clone(), config.leader.clone(), config.stop.clone());
-        let inner = Inner {
+        let inner = ApiState {
             cluster: config.cluster,
             node: config.node,
             machine: config.machine,
@@ -155,16 +155,16 @@ impl Api {
             ids: Mutex::new(IdSource::from_entropy(rand::random())),
             sessions: dispatcher::Sessions::default(),
             reports,
-            bulk: dispatcher::Bulk::default(),
+            bulk: dispatcher::BulkConnections::default(),
             notices: notices::Notices::default(),
             watchers: Arc::new(Semaphore::new(watch::WATCHERS_MAX)),
-            readers: Arc::new(Semaphore::new(logs::READERS_MAX)),
+            log_readers: Arc::new(Semaphore::new(logs::READERS_MAX)),
             pipes: Arc::new(Semaphore::new(dispatcher::PIPES_MAX)),
             log_pipes: Arc::new(Semaphore::new(dispatcher::LOG_PIPES_MAX)),
             simulations: Arc::new(Semaphore::new(control::SIMULATIONS_MAX)),
             backups: Arc::new(Semaphore::new(control::BACKUPS_MAX)),
             stop: config.stop,
-            forwarding,
+            forwarder,
         };
         let api = Self {
             inner: Arc::new(inner),
@@ -181,7 +181,7 @@ impl Api {
     pub fn control(&self) -> ControlServer<control::ControlService> {
         ControlServer::new(control::ControlService(self.clone()))
             .max_decoding_message_size(CALL_BYTES_MAX)
-            .max_encoding_message_size(ANSWER_BYTES_MAX)
+            .max_encoding_message_size(RESPONSE_BYTES_MAX)
     }
 
     /// Returns the `shoal.v1.Dispatcher` server.
@@ -196,20 +196,20 @@ impl Api {
     /// authorization layer.
     #[must_use]
     pub fn forward_layer(&self) -> ForwardLayer {
-        ForwardLayer::new(self.inner.forwarding.clone())
+        ForwardLayer::new(self.inner.forwarder.clone())
     }
 }
 
 /// Acquires a permit without waiting, or fails with `ResourceExhausted`. The permit is released on drop.
-fn one_of(places: &Arc<Semaphore>, what: &str, limit: usize) -> Result<OwnedSemaphorePermit, Status> {
-    let taken = places.clone().try_acquire_owned();
-    taken.map_err(|_| {
+fn try_acquire(semaphore: &Arc<Semaphore>, kind: &str, limit: usize) -> Result<OwnedSemaphorePermit, Status> {
+    let permit = semaphore.clone().try_acquire_owned();
+    permit.map_err(|_| {
         Status::resource_exhausted(format!(
-            "{limit} {what} are open at this manager, which is the limit: try another"
+            "{limit} {kind} are open at this manager, which is the limit: try another"
         ))
     })
 }
 
 /// Maximum response size. It exceeds the request limit, because a list of all objects can be larger than any
 /// request.
-const ANSWER_BYTES_MAX: usize = 64 * 1024 * 1024;
+const RESPONSE_BYTES_MAX: usize = 64 * 1024 * 1024;

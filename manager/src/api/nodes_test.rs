@@ -10,8 +10,8 @@ use shoal_proto::wire::session_down::Message;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Code;
 
-use super::api_test::{Agent, ManagerThere, SOON, channel, create, operator, request_id, web};
-use crate::testing::House;
+use super::api_test::{FakeAgent, StandbyManager, TEST_TIMEOUT, channel, create_request, operator, request_id, web_spec};
+use crate::testing::TestManager;
 
 fn update_role(number: u128, node: &str, role: &str) -> wire::UpdateNodeRequest {
     wire::UpdateNodeRequest {
@@ -23,9 +23,9 @@ fn update_role(number: u128, node: &str, role: &str) -> wire::UpdateNodeRequest 
 }
 
 #[tokio::test]
-async fn a_manager_that_does_not_lead_passes_calls_on_with_their_caller() {
-    let first = House::found().await;
-    let second = first.joined("second").await;
+async fn follower_forwards_requests_with_the_original_caller() {
+    let first = TestManager::init().await;
+    let second = first.add_manager("second").await;
     let credentials = first
         .join(&first.token(Role::Operator), Role::Operator)
         .await
@@ -33,7 +33,7 @@ async fn a_manager_that_does_not_lead_passes_calls_on_with_their_caller() {
     let mut control = wire::control_client::ControlClient::new(channel(&second, &credentials).await);
 
     let written = control
-        .create_service(create(1, web()))
+        .create_service(create_request(1, web_spec()))
         .await
         .unwrap()
         .into_inner();
@@ -76,7 +76,7 @@ async fn a_manager_that_does_not_lead_passes_calls_on_with_their_caller() {
         ..wire::WatchRequest::default()
     };
     let mut watch = control.watch(request).await.unwrap().into_inner();
-    let seen = async {
+    let service_event = async {
         loop {
             if let Some(wire::watch_event::What::Service(service)) =
                 watch.message().await.unwrap().unwrap().what
@@ -85,38 +85,38 @@ async fn a_manager_that_does_not_lead_passes_calls_on_with_their_caller() {
             }
         }
     };
-    assert_eq!(tokio::time::timeout(SOON, seen).await.unwrap(), "web");
+    assert_eq!(tokio::time::timeout(TEST_TIMEOUT, service_event).await.unwrap(), "web");
     second.manager.stop().await;
     first.manager.stop().await;
 }
 
 #[tokio::test]
-async fn an_agent_that_asks_another_manager_is_told_where_the_leader_is() {
-    let first = House::found().await;
-    let second = first.joined("second").await;
+async fn follower_redirects_agents_to_the_leader() {
+    let first = TestManager::init().await;
+    let second = first.add_manager("second").await;
     let credentials = first
         .join(&first.token(Role::Worker), Role::Worker)
         .await
         .unwrap();
     let mut client = DispatcherClient::new(channel(&second, &credentials).await);
-    let (_up, waiting) = tokio::sync::mpsc::channel(1);
+    let (_up, outgoing) = tokio::sync::mpsc::channel(1);
     let mut down = client
-        .session(ReceiverStream::new(waiting))
+        .session(ReceiverStream::new(outgoing))
         .await
         .unwrap()
         .into_inner();
-    let word = down.message().await.unwrap().unwrap().message;
+    let message = down.message().await.unwrap().unwrap().message;
     let leader = first.address.to_string();
-    assert_eq!(word, Some(Message::Redirect(wire::Redirect { leader })));
+    assert_eq!(message, Some(Message::Redirect(wire::Redirect { leader })));
     assert!(down.message().await.unwrap().is_none());
     second.manager.stop().await;
     first.manager.stop().await;
 }
 
 #[tokio::test]
-async fn a_manager_is_demoted_and_the_last_one_is_not() {
-    let first = House::found().await;
-    let second = first.joined("second").await;
+async fn demotes_any_manager_but_the_last() {
+    let first = TestManager::init().await;
+    let second = first.add_manager("second").await;
     let mut control = operator(&first).await;
     let (one, two) = (
         first.manager.identity.node().unwrap(),
@@ -144,10 +144,10 @@ async fn a_manager_is_demoted_and_the_last_one_is_not() {
 }
 
 #[tokio::test]
-async fn a_promotion_without_a_waiting_manager_is_refused_with_what_to_install() {
-    let house = House::found().await;
-    let mut control = operator(&house).await;
-    let agent = Agent::come(&house, "one").await;
+async fn promotion_fails_without_a_manager_daemon_on_the_node() {
+    let fixture = TestManager::init().await;
+    let mut control = operator(&fixture).await;
+    let agent = FakeAgent::join(&fixture, "one").await;
     let error = control
         .update_node(update_role(1, &agent.node, "manager"))
         .await
@@ -158,48 +158,48 @@ async fn a_promotion_without_a_waiting_manager_is_refused_with_what_to_install()
         "{error}"
     );
     assert!(error.message().contains("systemctl enable --now"), "{error}");
-    house.manager.stop().await;
+    fixture.manager.stop().await;
 }
 
 #[tokio::test]
-async fn a_promotion_hands_a_one_use_token_through_the_agent() {
-    let house = House::found().await;
-    let mut control = operator(&house).await;
-    let credentials = house
-        .join(&house.token(Role::Worker), Role::Worker)
+async fn promotion_sends_a_one_use_token_to_the_agent() {
+    let fixture = TestManager::init().await;
+    let mut control = operator(&fixture).await;
+    let credentials = fixture
+        .join(&fixture.token(Role::Worker), Role::Worker)
         .await
         .unwrap();
-    let mut agent = Agent::with_manager(&house, &credentials, ("one", "boot"), ManagerThere::Waits)
+    let mut agent = FakeAgent::with_manager(&fixture, &credentials, ("one", "boot"), StandbyManager::Waiting)
         .await
         .unwrap();
     let node = agent.node.clone();
     let promoting = tokio::spawn(async move { control.update_node(update_role(1, &node, "manager")).await });
     let promote = agent
-        .told(|word| match word {
+        .next_matching(|message| match message {
             Message::Promote(promote) => Some(promote),
             _ => None,
         })
         .await;
-    assert_eq!(promote.managers, vec![house.address.to_string()]);
+    assert_eq!(promote.managers, vec![fixture.address.to_string()]);
     let token: JoinToken = promote.token.parse().unwrap();
     assert_eq!(token.role(), Role::Manager);
-    let kept = house.cluster().one_use_tokens;
-    assert_eq!(kept.len(), 1);
+    let stored_tokens = fixture.cluster().one_use_tokens;
+    assert_eq!(stored_tokens.len(), 1);
     assert_eq!(
-        kept[0].node.map(|node| node.to_string()),
+        stored_tokens[0].node.map(|node| node.to_string()),
         Some(agent.node.clone())
     );
     promoting.abort();
-    house.manager.stop().await;
+    fixture.manager.stop().await;
 }
 
 #[tokio::test]
-async fn a_removed_node_is_drained_first_and_its_agent_is_told() {
-    let house = House::found().await;
-    let mut control = operator(&house).await;
-    let mut agent = Agent::come(&house, "one").await;
-    control.create_service(create(1, web())).await.unwrap();
-    let task = agent.assigned().await.tasks[0].task.clone().unwrap().id;
+async fn removal_drains_the_node_and_notifies_its_agent() {
+    let fixture = TestManager::init().await;
+    let mut control = operator(&fixture).await;
+    let mut agent = FakeAgent::join(&fixture, "one").await;
+    control.create_service(create_request(1, web_spec())).await.unwrap();
+    let task = agent.next_assignments().await.tasks[0].task.clone().unwrap().id;
     agent.report(&task, wire::TaskState::Running).await;
 
     let (mut second, node) = (control.clone(), agent.node.clone());
@@ -216,10 +216,10 @@ async fn a_removed_node_is_drained_first_and_its_agent_is_told() {
         r#ref: "web".to_owned(),
     };
     control.remove_service(remove).await.unwrap();
-    agent.told(asked_to_end).await;
+    agent.next_matching(match_stop_assignment).await;
     agent.report(&task, wire::TaskState::Shutdown).await;
     let message = agent
-        .told(|word| match word {
+        .next_matching(|message| match message {
             Message::Removed(removed) => Some(removed.message),
             _ => None,
         })
@@ -227,33 +227,33 @@ async fn a_removed_node_is_drained_first_and_its_agent_is_told() {
     assert!(message.contains("was removed from the cluster"), "{message}");
     removing.await.unwrap().unwrap();
     assert!(
-        house
+        fixture
             .cluster()
             .removed_nodes
             .iter()
             .any(|(gone, _)| gone.to_string() == node)
     );
-    house.manager.stop().await;
+    fixture.manager.stop().await;
 }
 
 /// Matches an assignment that stops a task, with the desired state `Shutdown` or `Remove`.
-fn asked_to_end(word: Message) -> Option<()> {
-    let Message::Assignments(set) = word else {
+fn match_stop_assignment(message: Message) -> Option<()> {
+    let Message::Assignments(set) = message else {
         return None;
     };
-    let ends = [wire::DesiredState::Shutdown, wire::DesiredState::Remove].map(i32::from);
+    let stop_states = [wire::DesiredState::Shutdown, wire::DesiredState::Remove].map(i32::from);
     let plans = set.tasks.into_iter().filter_map(|one| one.task?.plan);
     plans
         .into_iter()
-        .any(|plan| ends.contains(&plan.desired))
+        .any(|plan| stop_states.contains(&plan.desired))
         .then_some(())
 }
 
 #[tokio::test]
-async fn a_dead_node_is_removed_by_force_at_once() {
-    let house = House::found().await;
-    let mut control = operator(&house).await;
-    let agent = Agent::come(&house, "one").await;
+async fn force_removes_a_dead_node_immediately() {
+    let fixture = TestManager::init().await;
+    let mut control = operator(&fixture).await;
+    let agent = FakeAgent::join(&fixture, "one").await;
     let node = agent.node.clone();
     drop(agent);
     let request = wire::RemoveNodeRequest {
@@ -264,17 +264,17 @@ async fn a_dead_node_is_removed_by_force_at_once() {
     };
     control.remove_node(request).await.unwrap();
     assert!(
-        house
+        fixture
             .manager
             .machine
             .state()
             .nodes()
             .all(|known| known.id.to_string() != node)
     );
-    house.manager.stop().await;
+    fixture.manager.stop().await;
 }
 
-async fn state_of(
+async fn node_state(
     control: &mut wire::control_client::ControlClient<tonic::transport::Channel>,
     node: &str,
 ) -> i32 {
@@ -293,9 +293,9 @@ async fn state_of(
 }
 
 #[tokio::test]
-async fn a_silent_node_is_down_within_the_clusters_rules_and_ready_with_its_next_heartbeat() {
-    let house = House::found().await;
-    let mut control = operator(&house).await;
+async fn node_is_down_after_missed_heartbeats_and_ready_after_the_next() {
+    let fixture = TestManager::init().await;
+    let mut control = operator(&fixture).await;
     let status = control
         .get_cluster_status(wire::GetClusterStatusRequest::default())
         .await
@@ -312,29 +312,29 @@ async fn a_silent_node_is_down_within_the_clusters_rules_and_ready_with_its_next
         version: 0,
     };
     control.update_cluster(update).await.unwrap();
-    let mut agent = Agent::come(&house, "one").await;
+    let mut agent = FakeAgent::join(&fixture, "one").await;
     assert_eq!(agent.welcome.heartbeat_period_ms, 100);
     let (ready, down) = (
         i32::from(wire::NodeState::Ready),
         i32::from(wire::NodeState::Down),
     );
-    let deadline = tokio::time::Instant::now() + SOON;
-    while state_of(&mut control, "one").await != down {
+    let deadline = tokio::time::Instant::now() + TEST_TIMEOUT;
+    while node_state(&mut control, "one").await != down {
         assert!(
             tokio::time::Instant::now() < deadline,
             "a silent node is never down"
         );
     }
-    let beat = wire::HeartbeatRequest {
+    let heartbeat = wire::HeartbeatRequest {
         session_id: agent.welcome.session_id.clone(),
         epoch: 1,
         applied_index: 0,
     };
-    while state_of(&mut control, "one").await != ready {
+    while node_state(&mut control, "one").await != ready {
         assert!(
             agent
                 .client
-                .heartbeat(beat.clone())
+                .heartbeat(heartbeat.clone())
                 .await
                 .unwrap()
                 .into_inner()
@@ -345,19 +345,19 @@ async fn a_silent_node_is_down_within_the_clusters_rules_and_ready_with_its_next
             "a node that is heard is never ready"
         );
     }
-    house.manager.stop().await;
+    fixture.manager.stop().await;
 }
 
 #[tokio::test]
-async fn progress_that_is_not_stored_is_shown_and_costs_no_entry() {
-    let house = House::found().await;
-    let mut control = operator(&house).await;
-    let mut agent = Agent::come(&house, "one").await;
-    control.create_service(create(1, web())).await.unwrap();
-    let task = agent.assigned().await.tasks[0].task.clone().unwrap().id;
-    let before = house.manager.machine.state().index();
+async fn transient_progress_is_listed_without_a_log_entry() {
+    let fixture = TestManager::init().await;
+    let mut control = operator(&fixture).await;
+    let mut agent = FakeAgent::join(&fixture, "one").await;
+    control.create_service(create_request(1, web_spec())).await.unwrap();
+    let task = agent.next_assignments().await.tasks[0].task.clone().unwrap().id;
+    let before = fixture.manager.machine.state().index();
     agent.report(&task, wire::TaskState::Preparing).await;
-    let deadline = tokio::time::Instant::now() + SOON;
+    let deadline = tokio::time::Instant::now() + TEST_TIMEOUT;
     loop {
         let tasks = control
             .list_tasks(wire::ListTasksRequest::default())
@@ -377,21 +377,21 @@ async fn progress_that_is_not_stored_is_shown_and_costs_no_entry() {
             "the progress is never shown"
         );
     }
-    assert_eq!(house.manager.machine.state().index(), before);
-    house.manager.stop().await;
+    assert_eq!(fixture.manager.machine.state().index(), before);
+    fixture.manager.stop().await;
 }
 
 #[tokio::test]
-async fn tasks_that_fail_one_after_the_other_are_shown_as_a_crash_loop() {
-    let house = House::found().await;
-    let mut control = operator(&house).await;
-    let mut agent = Agent::come(&house, "one").await;
-    let mut spec = web();
+async fn repeated_failures_are_shown_as_a_crash_loop() {
+    let fixture = TestManager::init().await;
+    let mut control = operator(&fixture).await;
+    let mut agent = FakeAgent::join(&fixture, "one").await;
+    let mut spec = web_spec();
     spec.settings.as_mut().unwrap().restart = Some(wire::RestartPolicy::default());
-    control.create_service(create(1, spec)).await.unwrap();
+    control.create_service(create_request(1, spec)).await.unwrap();
     let mut failed = BTreeSet::new();
-    let told = loop {
-        let assigned = agent.assigned().await;
+    let progress = loop {
+        let assigned = agent.next_assignments().await;
         let listed = control.list_tasks(wire::ListTasksRequest::default()).await;
         let mut rows = listed.unwrap().into_inner().tasks.into_iter();
         if let Some(row) = rows.find(|row| row.progress.starts_with("crash loop: ")) {
@@ -405,8 +405,8 @@ async fn tasks_that_fail_one_after_the_other_are_shown_as_a_crash_loop() {
         assert!(failed.len() < 10, "the loop is never told");
     };
     assert!(
-        told.contains(" ends in ") && told.contains(", next start in "),
-        "{told}"
+        progress.contains(" ends in ") && progress.contains(", next start in "),
+        "{progress}"
     );
-    house.manager.stop().await;
+    fixture.manager.stop().await;
 }

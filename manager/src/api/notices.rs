@@ -8,7 +8,7 @@ use std::time::Duration;
 use shoal_proto::health::{HealthState, Problem};
 use shoal_proto::wire;
 
-use super::read::View;
+use super::read::ReadView;
 use super::{Api, managers};
 
 /// Interval between two evaluations of the cluster's health.
@@ -18,21 +18,21 @@ const NOTICES_MAX: usize = 2_000;
 
 /// A bounded queue of the newest notices, numbered from zero.
 #[derive(Debug, Default)]
-pub(crate) struct Notices(Mutex<Queue>);
+pub(crate) struct Notices(Mutex<NoticeQueue>);
 
 #[derive(Debug, Default)]
-struct Queue {
+struct NoticeQueue {
     discarded: usize,
     events: VecDeque<wire::WatchEvent>,
     leader_changes: u64,
 }
 
 impl Notices {
-    fn lock(&self) -> MutexGuard<'_, Queue> {
+    fn lock(&self) -> MutexGuard<'_, NoticeQueue> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn push(&self, view: &View, (kind, name): (&str, &str), event: &str, message: String) {
+    fn push(&self, view: &ReadView, (kind, name): (&str, &str), event: &str, message: String) {
         let notice = wire::Notice {
             kind: kind.to_owned(),
             name: name.to_owned(),
@@ -82,7 +82,7 @@ impl Notices {
 
 /// The results of the previous evaluation, for detecting changes.
 #[derive(Default)]
-struct Observed {
+struct LastObservation {
     /// The term and the leader's Raft id.
     leader: Option<(u64, u64)>,
     quorum_lost: bool,
@@ -95,16 +95,16 @@ struct Observed {
 /// Records notices until the API stops.
 pub(super) async fn observe(api: Api) {
     let mut leadership = api.inner.raft.leadership();
-    let mut observed = Observed::default();
+    let mut observed = LastObservation::default();
     loop {
         let view = api.local_view();
-        observed.note_leader(&api, &view);
+        observed.record_leader(&api, &view);
         // Without a state change, health changes only while a problem exists. Skip the evaluation otherwise.
         if view.age_ms == Some(0) && (view.index() != observed.index || !observed.problems.is_empty()) {
             let reports = managers::reports(&api, &view);
             let evaluate = move || (view.status().cluster(&reports).problems, view);
             if let Ok((problems, view)) = tokio::task::spawn_blocking(evaluate).await {
-                observed.note_problems(&api, &view, problems);
+                observed.record_problems(&api, &view, problems);
             }
         }
         tokio::select! {
@@ -115,21 +115,21 @@ pub(super) async fn observe(api: Api) {
     }
 }
 
-impl Observed {
-    fn note_leader(&mut self, api: &Api, view: &View) {
+impl LastObservation {
+    fn record_leader(&mut self, api: &Api, view: &ReadView) {
         let (raft, notices) = (&api.inner.raft, &api.inner.notices);
         let quorum_lost = raft.is_quorum_lost();
         if quorum_lost && !self.quorum_lost {
-            tracing::warn!("{}", raft.no_quorum());
+            tracing::warn!("{}", raft.no_quorum_error());
             notices.push(
                 view,
                 ("cluster", "quorum"),
                 "no quorum",
-                raft.no_quorum().to_string(),
+                raft.no_quorum_error().to_string(),
             );
         }
         self.quorum_lost = quorum_lost;
-        let leadership = raft.leadership_now();
+        let leadership = raft.current_leadership();
         let Some(leader) = leadership
             .leader
             .filter(|leader| self.leader != Some((leadership.term, leader.raft_id)))
@@ -150,13 +150,13 @@ impl Observed {
         }
     }
 
-    fn note_problems(&mut self, api: &Api, view: &View, problems: Vec<Problem>) {
-        let mut before = std::mem::take(&mut self.problems);
+    fn record_problems(&mut self, api: &Api, view: &ReadView, problems: Vec<Problem>) {
+        let mut previous = std::mem::take(&mut self.problems);
         self.index = view.index();
         for Problem { kind, name, health } in problems {
             let key = (kind, name);
-            if before.remove(&key) != Some(health.state) {
-                if health.state > HealthState::Unknown && api.inner.raft.leadership_now().am_leader() {
+            if previous.remove(&key) != Some(health.state) {
+                if health.state > HealthState::Unknown && api.inner.raft.current_leadership().is_leader() {
                     tracing::warn!("{} {} is {health}", key.0, key.1);
                 }
                 if key.0 == "service" {
@@ -170,7 +170,7 @@ impl Observed {
             }
             self.problems.insert(key, health.state);
         }
-        for (kind, name) in before
+        for (kind, name) in previous
             .into_keys()
             .filter(|(kind, name)| kind == "service" && view.state.service_named(name).is_some())
         {

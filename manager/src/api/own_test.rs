@@ -1,37 +1,37 @@
 //! Tests that a node can act only for itself: one node calls every node method on behalf of another.
 
-use shoal_proto::identity::{Allow, TABLE};
+use shoal_proto::identity::{AllowedCallers, ACCESS_RULES};
 use shoal_proto::wire;
 use shoal_proto::wire::bulk_up;
 use tonic::{Code, Status};
 
-use super::api_test::{Agent, create, operator, request_id, web};
-use crate::testing::House;
+use super::api_test::{FakeAgent, create_request, operator, request_id, web_spec};
+use crate::testing::TestManager;
 
 /// A cluster with two agents. `owner` is assigned `task`.
-struct Neighbours {
-    house: House,
-    owner: Agent,
-    other: Agent,
+struct TwoAgents {
+    fixture: TestManager,
+    owner: FakeAgent,
+    other: FakeAgent,
     task: String,
 }
 
-impl Neighbours {
-    async fn meet() -> Self {
-        let house = House::found().await;
-        let mut agents = [Agent::come(&house, "one").await, Agent::come(&house, "two").await];
-        let mut control = operator(&house).await;
-        control.create_service(create(1, web())).await.unwrap();
+impl TwoAgents {
+    async fn start() -> Self {
+        let fixture = TestManager::init().await;
+        let mut agents = [FakeAgent::join(&fixture, "one").await, FakeAgent::join(&fixture, "two").await];
+        let mut control = operator(&fixture).await;
+        control.create_service(create_request(1, web_spec())).await.unwrap();
         let [one, two] = &mut agents;
         let (set, first) = tokio::select! {
-            set = one.assigned() => (set, true),
-            set = two.assigned() => (set, false),
+            set = one.next_assignments() => (set, true),
+            set = two.next_assignments() => (set, false),
         };
         let [one, two] = agents;
         let (owner, other) = if first { (one, two) } else { (two, one) };
         let task = set.tasks[0].task.clone().unwrap().id;
         Self {
-            house,
+            fixture,
             owner,
             other,
             task,
@@ -39,7 +39,7 @@ impl Neighbours {
     }
 
     async fn task(&self) -> wire::TaskRow {
-        let mut control = operator(&self.house).await;
+        let mut control = operator(&self.fixture).await;
         let listed = control
             .list_tasks(wire::ListTasksRequest::default())
             .await
@@ -48,7 +48,7 @@ impl Neighbours {
     }
 
     /// Checks that the manager ignores the other node's status reports for the owner's task.
-    async fn session(&mut self) {
+    async fn check_session(&mut self) {
         let before = self.task().await;
         for state in [wire::TaskState::Failed, wire::TaskState::Preparing] {
             self.other.report(&self.task, state).await;
@@ -62,7 +62,7 @@ impl Neighbours {
         let message = Some(wire::session_up::Message::Unknown(unknown));
         self.other.up.send(wire::SessionUp { message }).await.unwrap();
         self.other
-            .told(|word| matches!(word, wire::session_down::Message::Verdicts(_)).then_some(()))
+            .next_matching(|message| matches!(message, wire::session_down::Message::Verdicts(_)).then_some(()))
             .await;
         // Reports are written in order: an accepted report from the other node would show up before the
         // owner's.
@@ -82,51 +82,51 @@ impl Neighbours {
                 tokio::task::yield_now().await;
             }
         };
-        tokio::time::timeout(super::api_test::SOON, running)
+        tokio::time::timeout(super::api_test::TEST_TIMEOUT, running)
             .await
             .unwrap();
     }
 
-    async fn heartbeat(&mut self) {
-        let beat = wire::HeartbeatRequest {
+    async fn check_heartbeat(&mut self) {
+        let request = wire::HeartbeatRequest {
             session_id: self.owner.welcome.session_id.clone(),
             epoch: self.owner.welcome.epoch,
             applied_index: 0,
         };
-        let answer = self.other.client.heartbeat(beat).await.unwrap().into_inner();
-        assert!(!answer.known, "a node gave a sign of life for another");
+        let response = self.other.client.heartbeat(request).await.unwrap().into_inner();
+        assert!(!response.known, "a node gave a sign of life for another");
     }
 
-    async fn fetch(&mut self) {
+    async fn check_fetch_content(&mut self) {
         let request = wire::FetchContentRequest {
             version_id: request_id(7),
         };
-        let refused: Status = self.other.client.fetch_content(request).await.unwrap_err();
+        let rejected: Status = self.other.client.fetch_content(request).await.unwrap_err();
         assert!(
-            matches!(refused.code(), Code::PermissionDenied | Code::InvalidArgument),
-            "{refused}"
+            matches!(rejected.code(), Code::PermissionDenied | Code::InvalidArgument),
+            "{rejected}"
         );
     }
 
     /// Checks that the other node cannot attach a bulk connection that the manager did not request from it.
-    async fn bulk(&mut self) {
+    async fn check_bulk(&mut self) {
         let attach = wire::BulkUp {
             message: Some(bulk_up::Message::Attach(1)),
         };
-        let refused = self.other.client.bulk(futures::stream::iter([attach])).await;
-        assert_eq!(refused.unwrap_err().code(), Code::FailedPrecondition);
+        let rejected = self.other.client.bulk(futures::stream::iter([attach])).await;
+        assert_eq!(rejected.unwrap_err().code(), Code::FailedPrecondition);
     }
 }
 
 #[tokio::test]
-async fn every_call_of_a_node_is_about_itself_only() {
-    let mut neighbours = Neighbours::meet().await;
-    for row in TABLE.iter().filter(|row| row.allow.has(Allow::OWN)) {
+async fn a_node_cannot_act_for_another_node() {
+    let mut agents = TwoAgents::start().await;
+    for row in ACCESS_RULES.iter().filter(|row| row.allow.contains(AllowedCallers::AGENT)) {
         match row.method {
-            "/shoal.v1.Dispatcher/Session" => neighbours.session().await,
-            "/shoal.v1.Dispatcher/Heartbeat" => neighbours.heartbeat().await,
-            "/shoal.v1.Dispatcher/FetchContent" => neighbours.fetch().await,
-            "/shoal.v1.Dispatcher/Bulk" => neighbours.bulk().await,
+            "/shoal.v1.Dispatcher/Session" => agents.check_session().await,
+            "/shoal.v1.Dispatcher/Heartbeat" => agents.check_heartbeat().await,
+            "/shoal.v1.Dispatcher/FetchContent" => agents.check_fetch_content().await,
+            "/shoal.v1.Dispatcher/Bulk" => agents.check_bulk().await,
             // The request names no node. The identity comes from the certificate, and the call table requires
             // its recorded key.
             "/shoal.v1.Ca/RenewCertificate" => {}
@@ -135,5 +135,5 @@ async fn every_call_of_a_node_is_about_itself_only() {
             }
         }
     }
-    neighbours.house.manager.stop().await;
+    agents.fixture.manager.stop().await;
 }

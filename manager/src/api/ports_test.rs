@@ -2,29 +2,29 @@
 
 use shoal_proto::wire;
 
-use super::api_test::{Agent, create, operator, request_id, web};
-use super::volume_test::{answer, disk};
-use crate::testing::House;
+use super::api_test::{FakeAgent, create_request, operator, request_id, web_spec};
+use super::volume_test::{run_fake_agent, disk};
+use crate::testing::TestManager;
 
 #[tokio::test]
-async fn who_publishes_a_port_hears_on_which_node_it_is_taken_and_nobody_does_later() {
-    let house = House::found().await;
-    let mut control = operator(&house).await;
-    let mut answering = Vec::new();
+async fn warns_about_a_taken_port_only_when_first_published() {
+    let fixture = TestManager::init().await;
+    let mut control = operator(&fixture).await;
+    let mut agent_tasks = Vec::new();
     for (name, disk) in [("one", disk(&[])), ("two", disk(&["8000"]))] {
-        answering.push(tokio::spawn(answer(Agent::come(&house, name).await, disk)));
+        agent_tasks.push(tokio::spawn(run_fake_agent(FakeAgent::join(&fixture, name).await, disk)));
     }
-    let mut spec = web();
+    let mut spec = web_spec();
     spec.settings.as_mut().unwrap().ingress_ports = vec![wire::IngressPort {
         container_port: 80,
         published_port: 8000,
         ..wire::IngressPort::default()
     }];
-    let created = control.create_service(create(1, spec.clone())).await.unwrap();
+    let created = control.create_service(create_request(1, spec.clone())).await.unwrap();
     let warnings = created.into_inner().warnings;
-    let begins = "node two: port 8000 is taken; ";
+    let prefix = "node two: port 8000 is taken; ";
     assert!(
-        warnings.len() == 1 && warnings[0].starts_with(begins),
+        warnings.len() == 1 && warnings[0].starts_with(prefix),
         "{warnings:?}"
     );
     // The agents already bind this port themselves, so an update does not check it again.
@@ -39,8 +39,8 @@ async fn who_publishes_a_port_hears_on_which_node_it_is_taken_and_nobody_does_la
     // A stack deploy returns the same warning.
     "shop_api".clone_into(&mut spec.name);
     spec.settings.as_mut().unwrap().ingress_ports[0].published_port = 8001;
-    answering.push(tokio::spawn(answer(
-        Agent::come(&house, "three").await,
+    agent_tasks.push(tokio::spawn(run_fake_agent(
+        FakeAgent::join(&fixture, "three").await,
         disk(&["8001"]),
     )));
     let stack = wire::StackSpec {
@@ -57,9 +57,9 @@ async fn who_publishes_a_port_hears_on_which_node_it_is_taken_and_nobody_does_la
     assert!(
         warnings
             .iter()
-            .any(|words| words.starts_with("node three: port 8001")),
+            .any(|warning| warning.starts_with("node three: port 8001")),
         "{warnings:?}"
     );
-    answering.iter().for_each(tokio::task::JoinHandle::abort);
-    house.manager.stop().await;
+    agent_tasks.iter().for_each(tokio::task::JoinHandle::abort);
+    fixture.manager.stop().await;
 }

@@ -4,39 +4,39 @@
 use shoal_proto::wire;
 use tonic::Code;
 
-use super::api_test::{create, operator, request_id, web};
-use crate::testing::House;
+use super::api_test::{create_request, operator, request_id, web_spec};
+use crate::testing::TestManager;
 
 #[tokio::test]
-async fn what_gives_away_its_node_is_refused_at_each_door_once_the_cluster_says_so() {
-    let house = House::found().await;
-    let mut control = operator(&house).await;
-    let asked = wire::GetClusterStatusRequest::default();
-    let rules = control.get_cluster_status(asked).await.unwrap().into_inner();
-    let mut spec = rules.spec.unwrap();
+async fn rejects_privileged_services_when_the_policy_forbids_them() {
+    let fixture = TestManager::init().await;
+    let mut control = operator(&fixture).await;
+    let request = wire::GetClusterStatusRequest::default();
+    let status = control.get_cluster_status(request).await.unwrap().into_inner();
+    let mut spec = status.spec.unwrap();
     assert_eq!(spec.privileged(), wire::Privileged::Allow);
     spec.set_privileged(wire::Privileged::Refuse);
     let change = wire::UpdateClusterRequest {
         request_id: request_id(1),
         spec: Some(spec),
-        version: rules.version,
+        version: status.version,
     };
     control.update_cluster(change).await.unwrap();
 
-    let mut near = web();
-    let container = near.template.as_mut().unwrap().container.as_mut().unwrap();
+    let mut privileged = web_spec();
+    let container = privileged.template.as_mut().unwrap().container.as_mut().unwrap();
     container.engine.as_mut().unwrap().set_pid(wire::Space::Host);
     let plain = control
-        .create_service(create(2, web()))
+        .create_service(create_request(2, web_spec()))
         .await
         .unwrap()
         .into_inner();
     let created = control
-        .create_service(create(
+        .create_service(create_request(
             3,
             wire::ServiceSpec {
                 name: "other".to_owned(),
-                ..near.clone()
+                ..privileged.clone()
             },
         ))
         .await;
@@ -44,16 +44,16 @@ async fn what_gives_away_its_node_is_refused_at_each_door_once_the_cluster_says_
         request_id: request_id(4),
         r#ref: plain.id,
         version: plain.version,
-        spec: Some(near.clone()),
+        spec: Some(privileged.clone()),
         ..Default::default()
     };
     let updated = control.update_service(update).await;
-    near.name = "shop_web".to_owned();
+    privileged.name = "shop_web".to_owned();
     let deploy = wire::DeployStackRequest {
         request_id: request_id(5),
         spec: Some(wire::StackSpec {
             name: "shop".to_owned(),
-            services: vec![near],
+            services: vec![privileged],
             ..wire::StackSpec::default()
         }),
         ..wire::DeployStackRequest::default()
@@ -65,9 +65,9 @@ async fn what_gives_away_its_node_is_refused_at_each_door_once_the_cluster_says_
         ("shop_web", deployed.unwrap_err()),
     ] {
         assert_eq!(error.code(), Code::FailedPrecondition, "{error}");
-        for word in [name, "pid: host", "shoal cluster update --privileged allow"] {
-            assert!(error.message().contains(word), "{word}: {error}");
+        for expected in [name, "pid: host", "shoal cluster update --privileged allow"] {
+            assert!(error.message().contains(expected), "{expected}: {error}");
         }
     }
-    house.manager.stop().await;
+    fixture.manager.stop().await;
 }

@@ -11,7 +11,7 @@ use shoal_core::content::ContentId;
 use shoal_core::state::{State, fold_name};
 use shoal_proto::content::Content;
 use shoal_proto::id::StackId;
-use shoal_proto::nearest::hint;
+use shoal_proto::nearest::did_you_mean;
 use shoal_proto::network::Network;
 use shoal_proto::node::Node;
 use shoal_proto::service::Service;
@@ -29,43 +29,43 @@ struct Candidate<'a, T, I> {
     object: &'a Arc<T>,
 }
 
-fn find<T, I: AsRef<str>>(kind: &str, wanted: &str, all: &[Candidate<'_, T, I>]) -> Result<Arc<T>, Status> {
-    if wanted.is_empty() {
+fn find<T, I: AsRef<str>>(kind: &str, reference: &str, all: &[Candidate<'_, T, I>]) -> Result<Arc<T>, Status> {
+    if reference.is_empty() {
         return Err(Status::invalid_argument(format!(
             "no {kind} named: give a name, an id, or a part of the id"
         )));
     }
-    let folded = fold_name(wanted);
+    let folded = fold_name(reference);
     let is_named = |name: &Cow<'_, str>| fold_name(name) == folded;
     let named = all.iter().filter(|one| one.name.as_ref().is_some_and(is_named));
-    if let Some(found) = only(kind, wanted, named.collect())? {
+    if let Some(found) = unique_match(kind, reference, named.collect())? {
         return Ok(found);
     }
-    if let Some(exact) = all.iter().find(|one| one.id.as_ref() == wanted) {
+    if let Some(exact) = all.iter().find(|one| one.id.as_ref() == reference) {
         return Ok(exact.object.clone());
     }
-    let near = hint(wanted, all.iter().filter_map(|one| one.name.as_deref()));
-    let parts = all.iter().filter(|one| is_part(one.id.as_ref(), wanted));
-    only(kind, wanted, parts.collect())?.ok_or_else(|| {
+    let suggestion = did_you_mean(reference, all.iter().filter_map(|one| one.name.as_deref()));
+    let partial_matches = all.iter().filter(|one| is_partial_id(one.id.as_ref(), reference));
+    unique_match(kind, reference, partial_matches.collect())?.ok_or_else(|| {
         let list = match kind {
             "task" => "service ps SERVICE".to_owned(),
             other => format!("{other} ls"),
         };
         Status::not_found(format!(
-            "no {kind} {wanted:?} is known: `shoal {list}` lists them{near}"
+            "no {kind} {reference:?} is known: `shoal {list}` lists them{suggestion}"
         ))
     })
 }
 
-/// Returns whether `typed` is a prefix or suffix of `id`.
-pub(crate) fn is_part(id: &str, typed: &str) -> bool {
-    id.starts_with(typed) || id.ends_with(typed)
+/// Returns whether `partial` is a prefix or suffix of `id`.
+pub(crate) fn is_partial_id(id: &str, partial: &str) -> bool {
+    id.starts_with(partial) || id.ends_with(partial)
 }
 
 /// Returns the single match, `None` if there is no match, or an error that lists the ambiguous matches.
-fn only<T, I: AsRef<str>>(
+fn unique_match<T, I: AsRef<str>>(
     kind: &str,
-    wanted: &str,
+    reference: &str,
     matches: Vec<&Candidate<'_, T, I>>,
 ) -> Result<Option<Arc<T>>, Status> {
     match matches.as_slice() {
@@ -79,7 +79,7 @@ fn only<T, I: AsRef<str>>(
             let listed: Vec<String> = many.iter().take(LISTED_MAX).map(show).collect();
             let more = if many.len() > LISTED_MAX { ", …" } else { "" };
             Err(Status::invalid_argument(format!(
-                "{kind} {wanted:?} is ambiguous: it may mean {}{more}; use more of the id",
+                "{kind} {reference:?} is ambiguous: it may mean {}{more}; use more of the id",
                 listed.join(", ")
             )))
         }
@@ -106,18 +106,18 @@ finders! {
 }
 
 /// Resolves a reference to a secret or config.
-pub(crate) fn content<I: ContentId>(state: &State, wanted: &str) -> Result<Arc<Content<I>>, Status> {
+pub(crate) fn content<I: ContentId>(state: &State, reference: &str) -> Result<Arc<Content<I>>, Status> {
     let all = I::all(state).map(|object| Candidate {
         id: object.id.to_string(),
         name: Some(object.name.as_str().into()),
         object,
     });
-    find(I::NAME, wanted, &all.collect::<Vec<_>>())
+    find(I::NAME, reference, &all.collect::<Vec<_>>())
 }
 
 /// Resolves a reference to a service. Fails with `NotFound` if the service was removed.
-pub(crate) fn service(state: &State, wanted: &str) -> Result<Arc<Service>, Status> {
-    let service = service_or_removed(state, wanted)?;
+pub(crate) fn service(state: &State, reference: &str) -> Result<Arc<Service>, Status> {
+    let service = service_or_removed(state, reference)?;
     match service.removed_at {
         None => Ok(service),
         Some(_) => Err(Status::not_found(format!(
@@ -129,15 +129,15 @@ pub(crate) fn service(state: &State, wanted: &str) -> Result<Arc<Service>, Statu
 
 /// Returns a "did you mean" suffix for an unknown service or task name, or an empty string if no service name
 /// is similar.
-pub(crate) fn near_service(state: &State, wanted: &str) -> String {
-    let name = wanted.split_once('.').map_or(wanted, |(service, _)| service);
-    let there = state.services().filter(|service| service.removed_at.is_none());
-    hint(name, there.map(|service| service.name.as_str()))
+pub(crate) fn suggest_service(state: &State, reference: &str) -> String {
+    let name = reference.split_once('.').map_or(reference, |(service, _)| service);
+    let live = state.services().filter(|service| service.removed_at.is_none());
+    did_you_mean(name, live.map(|service| service.name.as_str()))
 }
 
 /// Resolves a reference to a stack. Fails with `NotFound` if the stack was removed.
-pub(crate) fn stack(state: &State, wanted: &str) -> Result<Arc<Stack>, Status> {
-    let stack = stack_or_removed(state, wanted)?;
+pub(crate) fn stack(state: &State, reference: &str) -> Result<Arc<Stack>, Status> {
+    let stack = stack_or_removed(state, reference)?;
     match stack.removed_at {
         None => Ok(stack),
         Some(_) => Err(Status::not_found(format!(
@@ -160,14 +160,14 @@ mod tests {
 
     use super::{Candidate, find};
 
-    fn ask(wanted: &str, all: &[(&str, Option<&str>)]) -> Result<String, String> {
+    fn resolve(reference: &str, all: &[(&str, Option<&str>)]) -> Result<String, String> {
         let objects: Vec<Arc<String>> = all.iter().map(|(id, _)| Arc::new((*id).to_owned())).collect();
         let candidates = all.iter().zip(&objects).map(|((id, name), object)| Candidate {
             id: *id,
             name: name.map(Cow::Borrowed),
             object,
         });
-        find("service", wanted, &candidates.collect::<Vec<_>>())
+        find("service", reference, &candidates.collect::<Vec<_>>())
             .map(|found| found.to_string())
             .map_err(|error| error.message().to_owned())
     }
@@ -175,36 +175,36 @@ mod tests {
     const ALL: &[(&str, Option<&str>)] = &[("abc1", Some("web")), ("abc2", Some("abc1")), ("xyz", None)];
 
     #[test]
-    fn a_name_goes_before_an_id_and_an_id_before_a_prefix() {
-        assert_eq!(ask("WEB", ALL).unwrap(), "abc1");
-        assert_eq!(ask("abc1", ALL).unwrap(), "abc2");
-        assert_eq!(ask("abc2", ALL).unwrap(), "abc2");
-        assert_eq!(ask("x", ALL).unwrap(), "xyz");
+    fn prefers_name_then_id_then_prefix() {
+        assert_eq!(resolve("WEB", ALL).unwrap(), "abc1");
+        assert_eq!(resolve("abc1", ALL).unwrap(), "abc2");
+        assert_eq!(resolve("abc2", ALL).unwrap(), "abc2");
+        assert_eq!(resolve("x", ALL).unwrap(), "xyz");
     }
 
     #[test]
-    fn the_end_of_an_id_as_tables_show_it_is_enough() {
-        assert_eq!(ask("yz", ALL).unwrap(), "xyz");
-        assert_eq!(ask("c2", ALL).unwrap(), "abc2");
+    fn matches_an_id_suffix() {
+        assert_eq!(resolve("yz", ALL).unwrap(), "xyz");
+        assert_eq!(resolve("c2", ALL).unwrap(), "abc2");
     }
 
     #[test]
-    fn an_ambiguous_prefix_lists_what_it_may_mean() {
-        let error = ask("abc", ALL).unwrap_err();
+    fn ambiguous_prefix_lists_the_matches() {
+        let error = resolve("abc", ALL).unwrap_err();
         assert!(error.contains("abc1 (web), abc2 (abc1)"), "{error}");
     }
 
     #[test]
-    fn what_is_not_there_is_named() {
+    fn not_found_error_names_the_reference() {
         assert_eq!(
-            ask("nothing", ALL).unwrap_err(),
+            resolve("nothing", ALL).unwrap_err(),
             "no service \"nothing\" is known: `shoal service ls` lists them"
         );
         assert!(
-            ask("wbe", ALL)
+            resolve("wbe", ALL)
                 .unwrap_err()
                 .ends_with("lists them; did you mean web?")
         );
-        assert!(ask("", ALL).unwrap_err().contains("give a name"));
+        assert!(resolve("", ALL).unwrap_err().contains("give a name"));
     }
 }

@@ -7,8 +7,8 @@ use std::time::Duration;
 use shoal_proto::wire;
 use tonic::Code;
 
-use super::api_test::{Agent, SOON, create, operator, request_id, web};
-use crate::testing::House;
+use super::api_test::{FakeAgent, TEST_TIMEOUT, create_request, operator, request_id, web_spec};
+use crate::testing::TestManager;
 
 fn kill(nodes: &[&str]) -> wire::SimulateRequest {
     wire::SimulateRequest {
@@ -18,12 +18,12 @@ fn kill(nodes: &[&str]) -> wire::SimulateRequest {
 }
 
 #[tokio::test]
-async fn the_loss_of_a_node_is_played_through_and_nothing_is_written() {
-    let house = House::found().await;
-    let mut control = operator(&house).await;
-    let mut one = Agent::come(&house, "one").await;
-    control.create_service(create(1, web())).await.unwrap();
-    one.assigned().await;
+async fn simulates_a_node_failure_without_writing() {
+    let fixture = TestManager::init().await;
+    let mut control = operator(&fixture).await;
+    let mut one = FakeAgent::join(&fixture, "one").await;
+    control.create_service(create_request(1, web_spec())).await.unwrap();
+    one.next_assignments().await;
     let alone = control.simulate(kill(&["one"])).await.unwrap().into_inner();
     assert_eq!(
         (alone.losses, alone.tasks[0].end.as_str()),
@@ -54,8 +54,8 @@ async fn the_loss_of_a_node_is_played_through_and_nothing_is_written() {
     let status = control.get_cluster_status(brief).await.unwrap();
     assert_eq!(status.into_inner().spare, None, "nobody asked for it");
 
-    let _two = Agent::come(&house, "two").await;
-    let index = house.manager.machine.state().index();
+    let _two = FakeAgent::join(&fixture, "two").await;
+    let index = fixture.manager.machine.state().index();
     let both = control.simulate(kill(&["one"])).await.unwrap().into_inner();
     assert_eq!(
         (both.losses, both.tasks[0].to_node_name.as_str()),
@@ -85,33 +85,33 @@ async fn the_loss_of_a_node_is_played_through_and_nothing_is_written() {
             .tasks
             .is_empty()
     );
-    let state = house.manager.machine.state();
+    let state = fixture.manager.machine.state();
     let task = state.tasks().next().unwrap();
     assert_eq!((state.tasks().count(), task.plan.node.is_some()), (1, true));
     assert!(state.index() >= index);
-    house.manager.stop().await;
+    fixture.manager.stop().await;
 }
 
 #[tokio::test]
-async fn a_new_node_gets_its_share_when_somebody_asks_for_it() {
-    let house = House::found().await;
-    let mut control = operator(&house).await;
-    let mut one = Agent::come(&house, "one").await;
-    let mut four = web();
+async fn rebalance_moves_tasks_to_a_new_node() {
+    let fixture = TestManager::init().await;
+    let mut control = operator(&fixture).await;
+    let mut one = FakeAgent::join(&fixture, "one").await;
+    let mut four = web_spec();
     let mode = wire::mode::Kind::Replicated(wire::Replicated { replicas: 4 });
     four.settings.as_mut().unwrap().mode = Some(wire::Mode { kind: Some(mode) });
-    control.create_service(create(1, four)).await.unwrap();
+    control.create_service(create_request(1, four)).await.unwrap();
     let mut tasks = BTreeSet::new();
     while tasks.len() < 4 {
-        let assigned = one.assigned().await.tasks.into_iter();
+        let assigned = one.next_assignments().await.tasks.into_iter();
         tasks.extend(assigned.map(|one| one.task.unwrap().id));
     }
     for task in &tasks {
         one.report(task, wire::TaskState::Running).await;
     }
-    let mut two = Agent::come(&house, "two").await;
+    let mut two = FakeAgent::join(&fixture, "two").await;
     let mut number = 1;
-    let mut ask = async |dry_run| {
+    let mut rebalance = async |dry_run| {
         number += 1;
         let request = wire::RebalanceRequest {
             request_id: request_id(number),
@@ -120,9 +120,9 @@ async fn a_new_node_gets_its_share_when_somebody_asks_for_it() {
         control.rebalance(request).await.unwrap().into_inner().tasks
     };
     // Poll, because the status reports may not have been applied yet.
-    let planned = tokio::time::timeout(SOON, async {
+    let planned = tokio::time::timeout(TEST_TIMEOUT, async {
         loop {
-            let planned = ask(true).await;
+            let planned = rebalance(true).await;
             if planned.len() == 2 {
                 return planned;
             }
@@ -130,30 +130,30 @@ async fn a_new_node_gets_its_share_when_somebody_asks_for_it() {
         }
     });
     let planned = planned.await.unwrap();
-    let goals: Vec<_> = planned
+    let destinations: Vec<_> = planned
         .iter()
-        .map(|fate| (fate.name.as_str(), fate.to_node_name.as_str()))
+        .map(|planned_task| (planned_task.name.as_str(), planned_task.to_node_name.as_str()))
         .collect();
-    assert_eq!(goals, [("web.3", "two"), ("web.4", "two")]);
-    let stays = house
+    assert_eq!(destinations, [("web.3", "two"), ("web.4", "two")]);
+    let stays = fixture
         .manager
         .machine
         .state()
         .tasks()
         .all(|task| task.plan.moves_to.is_none());
     assert!(stays, "a dry run writes nothing");
-    assert_eq!(ask(false).await, planned);
-    assert_eq!(two.assigned().await.tasks.len(), 2);
-    house.manager.stop().await;
+    assert_eq!(rebalance(false).await, planned);
+    assert_eq!(two.next_assignments().await.tasks.len(), 2);
+    fixture.manager.stop().await;
 }
 
 #[tokio::test]
-async fn what_cannot_be_simulated_is_refused_with_what_would_be_right() {
-    let house = House::found().await;
-    let mut control = operator(&house).await;
-    let _one = Agent::come(&house, "one").await;
-    let nothing = control.simulate(kill(&[])).await.unwrap_err();
-    assert_eq!(nothing.code(), Code::InvalidArgument);
+async fn rejects_invalid_simulations() {
+    let fixture = TestManager::init().await;
+    let mut control = operator(&fixture).await;
+    let _one = FakeAgent::join(&fixture, "one").await;
+    let empty = control.simulate(kill(&[])).await.unwrap_err();
+    assert_eq!(empty.code(), Code::InvalidArgument);
     let unknown = control.simulate(kill(&["none"])).await.unwrap_err();
     assert_eq!(unknown.code(), Code::NotFound);
     let twice = wire::SimulateRequest {
@@ -162,5 +162,5 @@ async fn what_cannot_be_simulated_is_refused_with_what_would_be_right() {
     };
     let twice = control.simulate(twice).await.unwrap_err();
     assert!(twice.message().contains("say one of the two"), "{twice:?}");
-    house.manager.stop().await;
+    fixture.manager.stop().await;
 }

@@ -4,31 +4,31 @@
 use shoal_proto::wire;
 use tonic::Code;
 
-use super::api_test::{Agent, create, operator, request_id};
-use super::volume_test::{answer, disk, placed, web_with_volume};
-use crate::testing::House;
+use super::api_test::{FakeAgent, create_request, operator, request_id};
+use super::volume_test::{run_fake_agent, disk, wait_for_placement, web_with_volume};
+use crate::testing::TestManager;
 
 #[tokio::test]
-async fn a_task_goes_to_the_node_that_had_its_volume_before_the_cluster() {
-    let house = House::found().await;
-    let mut control = operator(&house).await;
+async fn places_a_task_on_the_node_with_its_existing_volume() {
+    let fixture = TestManager::init().await;
+    let mut control = operator(&fixture).await;
     let hosts = [("one", disk(&[])), ("two", disk(&["db"])), ("three", disk(&[]))];
-    let mut answering = Vec::new();
+    let mut agent_tasks = Vec::new();
     for (name, disk) in hosts {
-        answering.push(tokio::spawn(answer(Agent::come(&house, name).await, disk)));
+        agent_tasks.push(tokio::spawn(run_fake_agent(FakeAgent::join(&fixture, name).await, disk)));
     }
-    let service = create(1, web_with_volume("db"));
+    let service = create_request(1, web_with_volume("db"));
     control.create_service(service).await.unwrap();
-    assert_eq!(placed(&mut control).await, "two");
-    answering.iter().for_each(tokio::task::JoinHandle::abort);
-    house.manager.stop().await;
+    assert_eq!(wait_for_placement(&mut control).await, "two");
+    agent_tasks.iter().for_each(tokio::task::JoinHandle::abort);
+    fixture.manager.stop().await;
 }
 
 #[tokio::test]
-async fn an_external_volume_that_no_node_has_is_refused_before_anything_is_written() {
-    let house = House::found().await;
-    let mut control = operator(&house).await;
-    let answering = tokio::spawn(answer(Agent::come(&house, "one").await, disk(&["db"])));
+async fn rejects_an_external_volume_that_no_node_has() {
+    let fixture = TestManager::init().await;
+    let mut control = operator(&fixture).await;
+    let agent_tasks = tokio::spawn(run_fake_agent(FakeAgent::join(&fixture, "one").await, disk(&["db"])));
     let mut deploy = async |number, volume: &str| {
         let mut service = web_with_volume(volume);
         "shop_web".clone_into(&mut service.name);
@@ -45,11 +45,11 @@ async fn an_external_volume_that_no_node_has_is_refused_before_anything_is_writt
         };
         control.deploy_stack(request).await
     };
-    let refused = deploy(1, "dbb").await.unwrap_err();
-    assert_eq!(refused.code(), Code::FailedPrecondition);
-    let words = "volume dbb is external and no node has it: ";
-    assert!(refused.message().starts_with(words), "{}", refused.message());
+    let error = deploy(1, "dbb").await.unwrap_err();
+    assert_eq!(error.code(), Code::FailedPrecondition);
+    let prefix = "volume dbb is external and no node has it: ";
+    assert!(error.message().starts_with(prefix), "{}", error.message());
     deploy(2, "db").await.unwrap();
-    answering.abort();
-    house.manager.stop().await;
+    agent_tasks.abort();
+    fixture.manager.stop().await;
 }

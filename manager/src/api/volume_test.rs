@@ -17,13 +17,13 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 use tonic::{Code, Status, Streaming};
 
-use super::api_test::{Agent, SOON, create, operator, request_id, web};
-use crate::testing::House;
+use super::api_test::{FakeAgent, TEST_TIMEOUT, create_request, operator, request_id, web_spec};
+use crate::testing::TestManager;
 
 /// The volumes of a fake host, by name.
-type Disk = Arc<Mutex<BTreeMap<String, wire::VolumeSeen>>>;
+type FakeDisk = Arc<Mutex<BTreeMap<String, wire::VolumeSeen>>>;
 
-pub(super) fn disk(names: &[&str]) -> Disk {
+pub(super) fn disk(names: &[&str]) -> FakeDisk {
     let seen = |name: &&str| {
         let volume = wire::VolumeSeen {
             name: (*name).to_owned(),
@@ -36,123 +36,123 @@ pub(super) fn disk(names: &[&str]) -> Disk {
 }
 
 /// Sends heartbeats until the session ends.
-pub(super) async fn beat(mut client: DispatcherClient<Channel>, welcome: wire::Welcome) {
-    let sign = wire::HeartbeatRequest {
+pub(super) async fn send_heartbeats(mut client: DispatcherClient<Channel>, welcome: wire::Welcome) {
+    let request = wire::HeartbeatRequest {
         session_id: welcome.session_id,
         epoch: welcome.epoch,
         applied_index: 0,
     };
     while client
-        .heartbeat(sign.clone())
+        .heartbeat(request.clone())
         .await
-        .is_ok_and(|answer| answer.into_inner().known)
+        .is_ok_and(|response| response.into_inner().known)
     {
         tokio::time::sleep(Duration::from_millis(500)).await;
     }
 }
 
 /// Runs a fake agent that opens each requested bulk connection and serves it from `disk`.
-pub(super) async fn answer(mut agent: Agent, disk: Disk) {
-    tokio::spawn(beat(agent.client.clone(), agent.welcome.clone()));
+pub(super) async fn run_fake_agent(mut agent: FakeAgent, disk: FakeDisk) {
+    tokio::spawn(send_heartbeats(agent.client.clone(), agent.welcome.clone()));
     loop {
         let open = agent.down.message().await.unwrap().unwrap();
         if let Some(Message::OpenBulk(open)) = open.message {
-            tokio::spawn(talk(agent.client.clone(), open.bulk_id, disk.clone()));
+            tokio::spawn(serve_bulk(agent.client.clone(), open.bulk_id, disk.clone()));
         }
     }
 }
 
-async fn talk(mut client: DispatcherClient<Channel>, bulk_id: u64, disk: Disk) {
-    let (up, waiting) = mpsc::channel(16);
-    let say = async |message| {
+async fn serve_bulk(mut client: DispatcherClient<Channel>, bulk_id: u64, disk: FakeDisk) {
+    let (up, outgoing) = mpsc::channel(16);
+    let send = async |message| {
         up.send(wire::BulkUp {
             message: Some(message),
         })
         .await
         .unwrap()
     };
-    say(Up::Attach(bulk_id)).await;
-    let down = client.bulk(ReceiverStream::new(waiting)).await;
+    send(Up::Attach(bulk_id)).await;
+    let down = client.bulk(ReceiverStream::new(outgoing)).await;
     let mut down = down.unwrap().into_inner();
-    while let Ok(Some(question)) = down.message().await {
-        let request = question.request;
+    while let Ok(Some(command)) = down.message().await {
+        let request = command.request;
         let mut error = String::new();
-        match question.message {
+        match command.message {
             Some(Down::LookAtVolumes(_)) => {
                 let volumes = disk.lock().unwrap().values().cloned().collect();
-                say(Up::Volumes(wire::VolumeReport { request, volumes })).await;
+                send(Up::Volumes(wire::VolumeReport { request, volumes })).await;
             }
-            Some(Down::RemoveVolume(asked)) if asked.name == "stuck" => "device busy".clone_into(&mut error),
-            Some(Down::RemoveVolume(asked)) => drop(disk.lock().unwrap().remove(&asked.name)),
-            Some(Down::SaveVolume(asked)) => {
-                say(Up::Open(wire::PipeOpen { request })).await;
-                let bytes = disk.lock().unwrap()[&asked.name].mountpoint.clone().into_bytes();
+            Some(Down::RemoveVolume(args)) if args.name == "stuck" => "device busy".clone_into(&mut error),
+            Some(Down::RemoveVolume(args)) => drop(disk.lock().unwrap().remove(&args.name)),
+            Some(Down::SaveVolume(args)) => {
+                send(Up::Open(wire::PipeOpen { request })).await;
+                let bytes = disk.lock().unwrap()[&args.name].mountpoint.clone().into_bytes();
                 let piece = wire::Piece {
                     request,
                     stderr: false,
                     bytes,
                 };
-                say(Up::Piece(piece)).await;
+                send(Up::Piece(piece)).await;
             }
-            Some(Down::FillVolume(asked)) => {
-                say(Up::Open(wire::PipeOpen { request })).await;
+            Some(Down::FillVolume(args)) => {
+                send(Up::Open(wire::PipeOpen { request })).await;
                 let mut files = String::new();
                 while let Some(Down::Input(bytes)) = down.message().await.unwrap().unwrap().message {
                     files.push_str(std::str::from_utf8(&bytes).unwrap());
                 }
-                error = fill(&disk, asked, files);
+                error = fill_volume(&disk, args, files);
             }
             // The names in `disk` also stand for existing paths, loaded images and ports in use.
-            Some(Down::LookForPaths(asked)) => {
-                let there = disk.lock().unwrap().clone();
-                let missing = asked.paths.into_iter();
-                let missing = missing.filter(|path| !there.contains_key(path)).collect();
-                say(Up::Paths(wire::PathsSeen { request, missing })).await;
+            Some(Down::LookForPaths(args)) => {
+                let contents = disk.lock().unwrap().clone();
+                let missing = args.paths.into_iter();
+                let missing = missing.filter(|path| !contents.contains_key(path)).collect();
+                send(Up::Paths(wire::PathsSeen { request, missing })).await;
             }
-            Some(Down::LookForPorts(asked)) => {
-                let taken = taken(&disk, &asked);
-                say(Up::Ports(wire::PortsSeen { request, taken })).await;
+            Some(Down::LookForPorts(args)) => {
+                let taken = taken(&disk, &args);
+                send(Up::Ports(wire::PortsSeen { request, taken })).await;
             }
-            Some(Down::LoadImage(asked)) => {
-                say(Up::Open(wire::PipeOpen { request })).await;
-                take_image(&mut down, &disk, asked.image).await;
+            Some(Down::LoadImage(args)) => {
+                send(Up::Open(wire::PipeOpen { request })).await;
+                load_image(&mut down, &disk, args.image).await;
             }
             other => panic!("not asked here: {other:?}"),
         }
-        say(Up::End(wire::BulkEnd { request, error })).await;
+        send(Up::End(wire::BulkEnd { request, error })).await;
     }
 }
 
 /// Restores a volume from `files`. Returns an error message, or an empty string on success.
-fn fill(disk: &Disk, asked: wire::FillVolumeOnNode, files: String) -> String {
+fn fill_volume(disk: &FakeDisk, args: wire::FillVolumeOnNode, files: String) -> String {
     let mut disk = disk.lock().unwrap();
     // An aborted upload ends its stream just like a complete one, so only the archive's own end marker shows
     // that it is complete.
     if !files.ends_with("two") {
         return "it is not whole".to_owned();
     }
-    if disk.contains_key(&asked.name) && !asked.replace {
+    if disk.contains_key(&args.name) && !args.replace {
         return "it is not empty".to_owned();
     }
     let volume = wire::VolumeSeen {
-        name: asked.name.clone(),
+        name: args.name.clone(),
         driver: "local".to_owned(),
         mountpoint: files,
         ..wire::VolumeSeen::default()
     };
-    disk.insert(asked.name, volume);
+    disk.insert(args.name, volume);
     String::new()
 }
 
-fn taken(disk: &Disk, asked: &wire::LookForPorts) -> Vec<String> {
-    let there = disk.lock().unwrap();
-    let ports = asked.ports.iter().map(|port| port.published_port.to_string());
-    let taken = ports.filter(|port| there.contains_key(port));
+fn taken(disk: &FakeDisk, args: &wire::LookForPorts) -> Vec<String> {
+    let contents = disk.lock().unwrap();
+    let ports = args.ports.iter().map(|port| port.published_port.to_string());
+    let taken = ports.filter(|port| contents.contains_key(port));
     taken.map(|port| format!("port {port} is taken")).collect()
 }
 
 /// Stores an uploaded image. Reads no data if the image already exists.
-async fn take_image(down: &mut Streaming<wire::BulkDown>, disk: &Disk, name: String) {
+async fn load_image(down: &mut Streaming<wire::BulkDown>, disk: &FakeDisk, name: String) {
     let known = disk.lock().unwrap().contains_key(&name);
     let mut archive = String::new();
     while !known && let Some(Down::Input(bytes)) = down.message().await.unwrap().unwrap().message {
@@ -167,7 +167,7 @@ async fn take_image(down: &mut Streaming<wire::BulkDown>, disk: &Disk, name: Str
 
 /// Returns the `web` service with a mount of the given kind at `/data`.
 pub(super) fn web_with(kind: wire::mount::Kind) -> wire::ServiceSpec {
-    let mut spec = web();
+    let mut spec = web_spec();
     let mount = wire::Mount {
         destination: "/data".to_owned(),
         read_only: false,
@@ -186,8 +186,8 @@ pub(super) fn web_with_volume(name: &str) -> wire::ServiceSpec {
 }
 
 /// Waits until a task is assigned, and returns its node's name.
-pub(super) async fn placed(control: &mut ControlClient<Channel>) -> String {
-    let placed = async {
+pub(super) async fn wait_for_placement(control: &mut ControlClient<Channel>) -> String {
+    let placement = async {
         loop {
             let tasks = control.list_tasks(wire::ListTasksRequest::default()).await;
             let mut nodes = tasks
@@ -201,12 +201,12 @@ pub(super) async fn placed(control: &mut ControlClient<Channel>) -> String {
             }
         }
     };
-    tokio::time::timeout(SOON, placed).await.unwrap()
+    tokio::time::timeout(TEST_TIMEOUT, placement).await.unwrap()
 }
 
 async fn list(control: &mut ControlClient<Channel>) -> wire::ListVolumesResponse {
-    let asked = control.list_volumes(wire::ListVolumesRequest::default());
-    tokio::time::timeout(SOON, asked)
+    let call = control.list_volumes(wire::ListVolumesRequest::default());
+    tokio::time::timeout(TEST_TIMEOUT, call)
         .await
         .unwrap()
         .unwrap()
@@ -215,7 +215,7 @@ async fn list(control: &mut ControlClient<Channel>) -> wire::ListVolumesResponse
 
 /// Returns the name, the hostname, whether the cluster has a record of the volume, and whether the node
 /// reports it.
-fn told(row: &wire::VolumeRow) -> (&str, &str, bool, bool) {
+fn summarize(row: &wire::VolumeRow) -> (&str, &str, bool, bool) {
     (&row.name, &row.hostname, row.known.is_some(), row.seen.is_some())
 }
 
@@ -237,38 +237,38 @@ async fn remove(
 }
 
 #[tokio::test]
-async fn a_list_shows_what_only_the_node_or_only_the_cluster_knows_and_who_was_not_heard() {
-    let house = House::found().await;
-    let mut control = operator(&house).await;
+async fn list_merges_node_and_cluster_volumes_and_names_unreachable_nodes() {
+    let fixture = TestManager::init().await;
+    let mut control = operator(&fixture).await;
     control
-        .create_service(create(1, web_with_volume("db")))
+        .create_service(create_request(1, web_with_volume("db")))
         .await
         .unwrap();
-    let mut one = Agent::come(&house, "one").await;
-    one.assigned().await;
-    let answering = tokio::spawn(answer(one, disk(&["by-hand"])));
-    let found = list(&mut control).await;
-    let rows: Vec<_> = found.volumes.iter().map(told).collect();
+    let mut one = FakeAgent::join(&fixture, "one").await;
+    one.next_assignments().await;
+    let agent_tasks = tokio::spawn(run_fake_agent(one, disk(&["by-hand"])));
+    let listing = list(&mut control).await;
+    let rows: Vec<_> = listing.volumes.iter().map(summarize).collect();
     assert_eq!(
         rows,
         [("by-hand", "one", false, true), ("db", "one", true, false)]
     );
-    assert_eq!(found.volumes[1].service_name, "web");
-    assert!(found.silent.is_empty(), "{:?}", found.silent);
+    assert_eq!(listing.volumes[1].service_name, "web");
+    assert!(listing.silent.is_empty(), "{:?}", listing.silent);
 
-    answering.abort();
+    agent_tasks.abort();
     let gone = async {
         loop {
-            let found = list(&mut control).await;
-            if let Some(node) = found.silent.first() {
+            let listing = list(&mut control).await;
+            if let Some(node) = listing.silent.first() {
                 assert_eq!(node.hostname, "one");
-                let rows: Vec<_> = found.volumes.iter().map(told).collect();
+                let rows: Vec<_> = listing.volumes.iter().map(summarize).collect();
                 assert_eq!(rows, [("db", "one", true, false)]);
                 return;
             }
         }
     };
-    tokio::time::timeout(SOON, gone).await.unwrap();
+    tokio::time::timeout(TEST_TIMEOUT, gone).await.unwrap();
     let stale = wire::ListVolumesRequest {
         stale: true,
         ..wire::ListVolumesRequest::default()
@@ -279,11 +279,11 @@ async fn a_list_shows_what_only_the_node_or_only_the_cluster_knows_and_who_was_n
         (1, 0),
         "nobody is asked"
     );
-    house.manager.stop().await;
+    fixture.manager.stop().await;
 }
 
 /// Returns an agent's report that a task has shut down.
-fn ended(task_id: String) -> wire::SessionUp {
+fn shutdown_report(task_id: String) -> wire::SessionUp {
     let status = wire::TaskStatus {
         state: wire::TaskState::Shutdown.into(),
         ..wire::TaskStatus::default()
@@ -296,42 +296,42 @@ fn ended(task_id: String) -> wire::SessionUp {
 }
 
 #[tokio::test]
-async fn a_volume_goes_when_no_task_uses_it_and_its_node_is_named_where_several_have_one() {
-    let house = House::found().await;
-    let mut control = operator(&house).await;
+async fn removes_only_unused_and_unambiguous_volumes() {
+    let fixture = TestManager::init().await;
+    let mut control = operator(&fixture).await;
     // No agent is connected yet, so the manager cannot check whether the volume exists.
     control
-        .create_service(create(1, web_with_volume("db")))
+        .create_service(create_request(1, web_with_volume("db")))
         .await
         .unwrap();
-    let mut one = Agent::come(&house, "one").await;
-    let task = one.assigned().await.tasks[0].task.clone().unwrap().id;
+    let mut one = FakeAgent::join(&fixture, "one").await;
+    let task = one.next_assignments().await.tasks[0].task.clone().unwrap().id;
     one.report(&task, wire::TaskState::Running).await;
     let (first, second) = (disk(&["db", "both", "stuck"]), disk(&["both"]));
-    let two = Agent::come(&house, "two").await;
+    let two = FakeAgent::join(&fixture, "two").await;
     let up = one.up.clone();
-    let answering = [
-        tokio::spawn(answer(one, first.clone())),
-        tokio::spawn(answer(two, second.clone())),
+    let agent_tasks = [
+        tokio::spawn(run_fake_agent(one, first.clone())),
+        tokio::spawn(run_fake_agent(two, second.clone())),
     ];
 
-    let (code, words) = remove(&mut control, 2, "db", "").await.unwrap_err();
+    let (code, message) = remove(&mut control, 2, "db", "").await.unwrap_err();
     assert_eq!(code, Code::FailedPrecondition);
     assert!(
-        words.contains("db on node one is in use by task web.1"),
-        "{words}"
+        message.contains("db on node one is in use by task web.1"),
+        "{message}"
     );
-    let (_, words) = remove(&mut control, 3, "both", "").await.unwrap_err();
-    assert!(words.contains("one, two; say --node"), "{words}");
-    let (code, words) = remove(&mut control, 4, "stukc", "").await.unwrap_err();
+    let (_, message) = remove(&mut control, 3, "both", "").await.unwrap_err();
+    assert!(message.contains("one, two; say --node"), "{message}");
+    let (code, message) = remove(&mut control, 4, "stukc", "").await.unwrap_err();
     assert!(
-        code == Code::NotFound && words.ends_with("did you mean stuck?"),
-        "{words}"
+        code == Code::NotFound && message.ends_with("did you mean stuck?"),
+        "{message}"
     );
-    let (_, words) = remove(&mut control, 5, "stuck", "").await.unwrap_err();
+    let (_, message) = remove(&mut control, 5, "stuck", "").await.unwrap_err();
     assert!(
-        words.contains("node one keeps volume stuck: device busy"),
-        "{words}"
+        message.contains("node one keeps volume stuck: device busy"),
+        "{message}"
     );
     remove(&mut control, 6, "both", "two").await.unwrap();
     assert!(second.lock().unwrap().is_empty() && first.lock().unwrap().len() == 3);
@@ -341,18 +341,18 @@ async fn a_volume_goes_when_no_task_uses_it_and_its_node_is_named_where_several_
         r#ref: "web".to_owned(),
     };
     control.remove_service(service).await.unwrap();
-    up.send(ended(task)).await.unwrap();
+    up.send(shutdown_report(task)).await.unwrap();
     let removed = async {
         let mut number = 8;
-        while let Err((code, words)) = remove(&mut control, number, "db", "").await {
+        while let Err((code, message)) = remove(&mut control, number, "db", "").await {
             assert!(
-                code == Code::FailedPrecondition && words.contains("in use by task"),
-                "{words}"
+                code == Code::FailedPrecondition && message.contains("in use by task"),
+                "{message}"
             );
             number += 1;
         }
     };
-    tokio::time::timeout(SOON, removed).await.unwrap();
+    tokio::time::timeout(TEST_TIMEOUT, removed).await.unwrap();
     assert!(!first.lock().unwrap().contains_key("db"));
     assert!(
         list(&mut control)
@@ -361,8 +361,8 @@ async fn a_volume_goes_when_no_task_uses_it_and_its_node_is_named_where_several_
             .iter()
             .all(|row| row.known.is_none())
     );
-    answering.iter().for_each(tokio::task::JoinHandle::abort);
-    house.manager.stop().await;
+    agent_tasks.iter().for_each(tokio::task::JoinHandle::abort);
+    fixture.manager.stop().await;
 }
 
 async fn restore(
@@ -377,25 +377,25 @@ async fn restore(
         node: String::new(),
         replace,
     };
-    let pieces = [b"one ".to_vec(), b"two".to_vec()].map(Part::Piece);
-    let said = std::iter::once(Part::Start(start)).chain(pieces);
-    let said: Vec<_> = said
+    let chunks = [b"one ".to_vec(), b"two".to_vec()].map(Part::Piece);
+    let messages = std::iter::once(Part::Start(start)).chain(chunks);
+    let messages: Vec<_> = messages
         .map(|message| wire::RestoreVolumeUp {
             message: Some(message),
         })
         .collect();
     control
-        .restore_volume(futures::stream::iter(said))
+        .restore_volume(futures::stream::iter(messages))
         .await
         .map(drop)
 }
 
 #[tokio::test]
-async fn files_pass_both_ways_and_what_was_restored_binds_tasks_to_its_node() {
-    let house = House::found().await;
-    let mut control = operator(&house).await;
-    let there = disk(&[]);
-    let answering = tokio::spawn(answer(Agent::come(&house, "one").await, there.clone()));
+async fn backup_round_trips_and_a_restored_volume_pins_tasks() {
+    let fixture = TestManager::init().await;
+    let mut control = operator(&fixture).await;
+    let contents = disk(&[]);
+    let agent_tasks = tokio::spawn(run_fake_agent(FakeAgent::join(&fixture, "one").await, contents.clone()));
     let backup = wire::BackupVolumeRequest {
         name: "db".to_owned(),
         ..wire::BackupVolumeRequest::default()
@@ -404,58 +404,58 @@ async fn files_pass_both_ways_and_what_was_restored_binds_tasks_to_its_node() {
     assert_eq!(missing.code(), Code::NotFound, "{missing}");
 
     restore(&mut control, 1, "db", false).await.unwrap();
-    let found = list(&mut control).await;
+    let listing = list(&mut control).await;
     assert_eq!(
-        found.volumes.iter().map(told).collect::<Vec<_>>(),
+        listing.volumes.iter().map(summarize).collect::<Vec<_>>(),
         [("db", "one", true, true)]
     );
-    let known = found.volumes[0].known.as_ref().unwrap();
+    let known = listing.volumes[0].known.as_ref().unwrap();
     assert!(known.restored_at_ms.is_some(), "who lost it elsewhere follows it");
-    let held = restore(&mut control, 2, "db", false).await.unwrap_err();
+    let rejected = restore(&mut control, 2, "db", false).await.unwrap_err();
     assert_eq!(
-        (held.code(), held.message()),
+        (rejected.code(), rejected.message()),
         (Code::FailedPrecondition, "it is not empty")
     );
     restore(&mut control, 3, "db", true).await.unwrap();
     assert_eq!(list(&mut control).await.volumes.len(), 1, "known once");
 
-    let mut pieces = control.backup_volume(backup).await.unwrap().into_inner();
+    let mut chunks = control.backup_volume(backup).await.unwrap().into_inner();
     let mut files = Vec::new();
-    while let Some(piece) = pieces.message().await.unwrap() {
+    while let Some(piece) = chunks.message().await.unwrap() {
         files.extend(piece.bytes);
     }
     assert_eq!(files, b"one two");
 
     // With a second node available, the task is still placed on the node that has its volume.
-    let _two = Agent::come(&house, "two").await;
+    let _two = FakeAgent::join(&fixture, "two").await;
     control
-        .create_service(create(4, web_with_volume("db")))
+        .create_service(create_request(4, web_with_volume("db")))
         .await
         .unwrap();
-    assert_eq!(placed(&mut control).await, "one");
+    assert_eq!(wait_for_placement(&mut control).await, "one");
     restore(&mut control, 5, "new", false)
         .await
         .expect_err("on which of the two");
-    answering.abort();
-    house.manager.stop().await;
+    agent_tasks.abort();
+    fixture.manager.stop().await;
 }
 
 #[tokio::test]
-async fn a_restore_whose_operator_goes_away_leaves_no_volume_that_is_known_and_not_there() {
-    let house = House::found().await;
-    let mut control = operator(&house).await;
-    let answering = tokio::spawn(answer(Agent::come(&house, "one").await, disk(&[])));
+async fn aborted_restore_leaves_no_volume_record() {
+    let fixture = TestManager::init().await;
+    let mut control = operator(&fixture).await;
+    let agent_tasks = tokio::spawn(run_fake_agent(FakeAgent::join(&fixture, "one").await, disk(&[])));
     let start = wire::RestoreVolumeStart {
         request_id: request_id(1),
         name: "db".to_owned(),
         ..wire::RestoreVolumeStart::default()
     };
-    let said = [Part::Start(start), Part::Piece(b"one ".to_vec())].map(|message| wire::RestoreVolumeUp {
+    let messages = [Part::Start(start), Part::Piece(b"one ".to_vec())].map(|message| wire::RestoreVolumeUp {
         message: Some(message),
     });
-    let said = futures::StreamExt::chain(futures::stream::iter(said), futures::stream::pending());
+    let messages = futures::StreamExt::chain(futures::stream::iter(messages), futures::stream::pending());
     let mut other = control.clone();
-    let restoring = tokio::spawn(async move { other.restore_volume(said).await.map(drop) });
+    let restoring = tokio::spawn(async move { other.restore_volume(messages).await.map(drop) });
     assert_eq!(
         list(&mut control).await.volumes.len(),
         0,
@@ -463,6 +463,6 @@ async fn a_restore_whose_operator_goes_away_leaves_no_volume_that_is_known_and_n
     );
     restoring.abort();
     assert_eq!(list(&mut control).await.volumes.len(), 0);
-    answering.abort();
-    house.manager.stop().await;
+    agent_tasks.abort();
+    fixture.manager.stop().await;
 }

@@ -6,82 +6,82 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use shoal_core::state::watch::{Interest, Since};
-use shoal_core::state::{Event, Object, State};
+use shoal_core::state::watch::{WatchFilter, WatchResult};
+use shoal_core::state::{StateEvent, Object, State};
 use shoal_proto::id::ServiceId;
-use shoal_proto::object::Kind;
-use shoal_proto::wire::{self, Invalid, watch_event::What};
+use shoal_proto::object::ObjectKind;
+use shoal_proto::wire::{self, InvalidField, watch_event::What};
 use tokio::sync::{mpsc, watch as channel};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 use super::Api;
-use super::control::{Answers, Progress, progress, task_row};
+use super::control::{ResponseStream, TaskProgress, progress, task_row};
 use super::write::id_of;
 
 /// Maximum interval between two `Current` messages, which serve as keep-alives.
-const CURRENT_EVERY: Duration = Duration::from_secs(2);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
 /// Poll interval for task progress that is not in the log. Applies only to watches that name services.
-const PROGRESS_EVERY: Duration = Duration::from_millis(300);
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(300);
 /// Number of events buffered for a slow client.
-const WAITING_MAX: usize = 256;
+const BUFFERED_EVENTS_MAX: usize = 256;
 /// How long to wait for this manager to apply the requested index.
-const CATCH_UP: Duration = Duration::from_secs(10);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of services that a watch may name.
 const SERVICES_MAX: usize = 1_000;
 
 /// Maximum number of concurrent watches.
 pub(super) const WATCHERS_MAX: usize = 1_000;
 
-const KINDS: &[Kind] = &[
-    Kind::Node,
-    Kind::Service,
-    Kind::Revision,
-    Kind::Task,
-    Kind::Network,
-    Kind::Secret,
-    Kind::Config,
-    Kind::Volume,
-    Kind::Stack,
-    Kind::Cluster,
+const KINDS: &[ObjectKind] = &[
+    ObjectKind::Node,
+    ObjectKind::Service,
+    ObjectKind::Revision,
+    ObjectKind::Task,
+    ObjectKind::Network,
+    ObjectKind::Secret,
+    ObjectKind::Config,
+    ObjectKind::Volume,
+    ObjectKind::Stack,
+    ObjectKind::Cluster,
 ];
 
 pub(super) async fn watch(
     api: &Api,
     request: Request<wire::WatchRequest>,
-) -> Result<Response<Answers<wire::WatchEvent>>, Status> {
-    let asked = request.into_inner();
-    let kinds = kinds(&asked.kinds)?;
-    let services = services(&asked.service_ids)?;
+) -> Result<Response<ResponseStream<wire::WatchEvent>>, Status> {
+    let request = request.into_inner();
+    let kinds = kinds(&request.kinds)?;
+    let services = services(&request.service_ids)?;
     let mut applied = api.inner.machine.applied();
-    let from = match asked.since {
-        _ if asked.oldest => api.inner.machine.oldest(),
+    let from = match request.since {
+        _ if request.oldest => api.inner.machine.oldest_index(),
         0 => *applied.borrow(),
         since => since,
     };
-    let reached = tokio::time::timeout(CATCH_UP, applied.wait_for(|index| *index >= from)).await;
+    let reached = tokio::time::timeout(CATCH_UP_TIMEOUT, applied.wait_for(|index| *index >= from)).await;
     let reached = reached.is_ok_and(|reached| reached.is_ok());
     if !reached {
-        let here = *applied.borrow();
+        let applied_index = *applied.borrow();
         return Err(Status::unavailable(format!(
-            "this manager is at index {here} and does not reach {from}: try another"
+            "this manager is at index {applied_index} and does not reach {from}: try another"
         )));
     }
-    let place = super::one_of(&api.inner.watchers, "watches", WATCHERS_MAX)?;
-    let (out, events) = mpsc::channel(WAITING_MAX);
+    let permit = super::try_acquire(&api.inner.watchers, "watches", WATCHERS_MAX)?;
+    let (out, events) = mpsc::channel(BUFFERED_EVENTS_MAX);
     let watcher = Watcher {
         api: api.clone(),
         kinds,
         services,
-        telling: if asked.before {
-            Telling::Both
+        detail: if request.before {
+            EventDetail::BeforeAndAfter
         } else {
-            Telling::After
+            EventDetail::After
         },
         upto: from,
-        told: Progress::new(),
-        next_notice: asked.notices.then(|| {
-            if asked.oldest {
+        sent_progress: TaskProgress::new(),
+        next_notice: request.notices.then(|| {
+            if request.oldest {
                 0
             } else {
                 api.inner.notices.first_after(from)
@@ -89,7 +89,7 @@ pub(super) async fn watch(
         }),
         out,
     };
-    if asked.oldest {
+    if request.oldest {
         let discarded_until_ms = api.inner.machine.discarded_until().as_ms();
         let first = wire::WatchEvent {
             index: from,
@@ -102,64 +102,64 @@ pub(super) async fn watch(
     }
     tokio::spawn(async move {
         watcher.run(applied).await;
-        drop(place);
+        drop(permit);
     });
     Ok(Response::new(Box::pin(ReceiverStream::new(events))))
 }
 
-fn kinds(asked: &[String]) -> Result<BTreeSet<Kind>, Invalid> {
-    if asked.is_empty() {
+fn kinds(names: &[String]) -> Result<BTreeSet<ObjectKind>, InvalidField> {
+    if names.is_empty() {
         return Ok(KINDS.iter().copied().collect());
     }
     let known = |name: &String| {
         let found = KINDS.iter().find(|kind| kind.to_string() == *name).copied();
         found.ok_or_else(|| {
-            let all: Vec<String> = KINDS.iter().map(Kind::to_string).collect();
-            Invalid::new(
+            let all: Vec<String> = KINDS.iter().map(ObjectKind::to_string).collect();
+            InvalidField::new(
                 "kinds",
                 format!("{name:?} is not a kind: expected {}", all.join(", ")),
             )
         })
     };
-    asked.iter().map(known).collect()
+    names.iter().map(known).collect()
 }
 
-fn services(asked: &[String]) -> Result<BTreeSet<ServiceId>, Invalid> {
-    if asked.len() > SERVICES_MAX {
-        return Err(Invalid::new(
+fn services(ids: &[String]) -> Result<BTreeSet<ServiceId>, InvalidField> {
+    if ids.len() > SERVICES_MAX {
+        return Err(InvalidField::new(
             "service_ids",
-            format!("{} services: at most {SERVICES_MAX}", asked.len()),
+            format!("{} services: at most {SERVICES_MAX}", ids.len()),
         ));
     }
-    asked
+    ids
         .iter()
         .map(|id| {
             id.parse()
-                .map_err(|error| Invalid::new("service_ids", format!("{error}")))
+                .map_err(|error| InvalidField::new("service_ids", format!("{error}")))
         })
         .collect()
 }
 
 /// The watch has ended, because the client disconnected or the manager is stopping.
-struct Gone;
+struct WatchClosed;
 
 /// The versions of a changed object that an event includes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Telling {
+enum EventDetail {
     /// Only the new version.
     After,
     /// The previous version and the new one.
-    Both,
+    BeforeAndAfter,
 }
 
 struct Watcher {
     api: Api,
-    kinds: BTreeSet<Kind>,
+    kinds: BTreeSet<ObjectKind>,
     /// The services to watch. Empty means no filter.
     services: BTreeSet<ServiceId>,
-    telling: Telling,
+    detail: EventDetail,
     upto: u64,
-    told: Progress,
+    sent_progress: TaskProgress,
     /// The number of the next notice to send. `None` if the client wants no notices.
     next_notice: Option<usize>,
     out: mpsc::Sender<Result<wire::WatchEvent, Status>>,
@@ -168,22 +168,22 @@ struct Watcher {
 impl Watcher {
     async fn run(mut self, mut applied: channel::Receiver<u64>) {
         let stop = self.api.inner.stop.clone();
-        let mut current = tokio::time::interval(CURRENT_EVERY);
-        let mut progress = tokio::time::interval(PROGRESS_EVERY);
+        let mut current = tokio::time::interval(KEEPALIVE_INTERVAL);
+        let mut progress = tokio::time::interval(PROGRESS_INTERVAL);
         applied.mark_changed();
         loop {
             let done = tokio::select! {
                 changed = applied.changed() => match changed {
-                    Ok(()) => self.follow().await,
-                    Err(_) => Err(Gone),
+                    Ok(()) => self.send_changes().await,
+                    Err(_) => Err(WatchClosed),
                 },
                 _ = current.tick() => self.send_current().await,
-                _ = progress.tick(), if !self.services.is_empty() => self.tell_progress().await,
-                () = self.out.closed() => Err(Gone),
+                _ = progress.tick(), if !self.services.is_empty() => self.send_progress().await,
+                () = self.out.closed() => Err(WatchClosed),
                 () = stop.cancelled() => {
                     // Make a client that is still connected switch to another manager.
                     let _gone = self.out.send(Err(Status::unavailable("this manager shuts down: watch another"))).await;
-                    Err(Gone)
+                    Err(WatchClosed)
                 }
             };
             if done.is_err() {
@@ -192,28 +192,28 @@ impl Watcher {
         }
     }
 
-    async fn follow(&mut self) -> Result<(), Gone> {
-        let interest = Interest {
+    async fn send_changes(&mut self) -> Result<(), WatchClosed> {
+        let interest = WatchFilter {
             kinds: self.kinds.clone(),
-            ..Interest::default()
+            ..WatchFilter::default()
         };
-        match self.api.inner.machine.since(self.upto, &interest) {
-            Since::Resync { newest } => {
+        match self.api.inner.machine.events_since(self.upto, &interest) {
+            WatchResult::Resync { newest } => {
                 self.upto = newest;
                 self.send(newest, What::Resync(true)).await
             }
-            Since::Events { upto, events } => {
+            WatchResult::Events { upto, events } => {
                 let state = self.api.inner.machine.state();
-                let wanted: Vec<_> = events
+                let matching: Vec<_> = events
                     .into_iter()
-                    .filter(|(_, event)| self.concerns(event))
+                    .filter(|(_, event)| self.matches_services(event))
                     .collect();
-                let sent_any = !wanted.is_empty();
-                for (index, event) in wanted {
+                let sent_any = !matching.is_empty();
+                for (index, event) in matching {
                     if let Some(what) = self.message(&state, &event) {
                         self.send_notices(index - 1).await?;
-                        let before = self.before(&state, &event, index);
-                        self.send_with(index, what, before).await?;
+                        let previous_version = self.previous_version(&state, &event, index);
+                        self.send_with(index, what, previous_version).await?;
                     }
                 }
                 self.upto = upto;
@@ -226,23 +226,23 @@ impl Watcher {
         }
     }
 
-    async fn send_current(&mut self) -> Result<(), Gone> {
+    async fn send_current(&mut self) -> Result<(), WatchClosed> {
         self.send_notices(self.upto).await?;
         self.send(self.upto, What::Current(true)).await
     }
 
-    async fn send_notices(&mut self, upto: u64) -> Result<(), Gone> {
+    async fn send_notices(&mut self, upto: u64) -> Result<(), WatchClosed> {
         let due = self
             .next_notice
             .as_mut()
             .map(|next| self.api.inner.notices.take(next, upto));
         for event in due.unwrap_or_default() {
-            self.out.send(Ok(event)).await.map_err(|_| Gone)?;
+            self.out.send(Ok(event)).await.map_err(|_| WatchClosed)?;
         }
         Ok(())
     }
 
-    fn concerns(&self, event: &Event) -> bool {
+    fn matches_services(&self, event: &StateEvent) -> bool {
         self.services.is_empty()
             || event
                 .object()
@@ -250,7 +250,7 @@ impl Watcher {
                 .is_some_and(|service| self.services.contains(&service))
     }
 
-    fn message(&self, state: &State, event: &Event) -> Option<What> {
+    fn message(&self, state: &State, event: &StateEvent) -> Option<What> {
         let Some(object) = event.after() else {
             let key = event.key();
             return Some(What::Deleted(wire::Deleted {
@@ -258,13 +258,13 @@ impl Watcher {
                 id: id_of(&key),
             }));
         };
-        self.as_it_is(state, object)
+        self.object_message(state, object)
     }
 
     /// Returns the object's previous version, if the client requested it.
-    fn before(&self, state: &State, event: &Event, index: u64) -> Option<Box<wire::WatchEvent>> {
-        let object = event.before().filter(|_| self.telling == Telling::Both)?;
-        let what = self.as_it_is(state, object);
+    fn previous_version(&self, state: &State, event: &StateEvent, index: u64) -> Option<Box<wire::WatchEvent>> {
+        let object = event.before().filter(|_| self.detail == EventDetail::BeforeAndAfter)?;
+        let what = self.object_message(state, object);
         Some(Box::new(wire::WatchEvent {
             index,
             what,
@@ -272,7 +272,7 @@ impl Watcher {
         }))
     }
 
-    fn as_it_is(&self, state: &State, object: &Object) -> Option<What> {
+    fn object_message(&self, state: &State, object: &Object) -> Option<What> {
         Some(match object {
             Object::Cluster(cluster) => What::Cluster((&cluster.spec).into()),
             Object::Node(node) => What::Node(node.as_ref().into()),
@@ -290,7 +290,7 @@ impl Watcher {
 
     /// Sends changes in task progress, such as image pulls and container creation. Only the leader has this
     /// information, because it is not replicated.
-    async fn tell_progress(&mut self) -> Result<(), Gone> {
+    async fn send_progress(&mut self) -> Result<(), WatchClosed> {
         let state = self.api.inner.machine.state();
         let tasks: Vec<_> = self
             .services
@@ -298,18 +298,18 @@ impl Watcher {
             .flat_map(|service| state.tasks_of_service(*service))
             .cloned()
             .collect();
-        let heard = progress(&self.api, tasks.iter().map(|task| task.id));
+        let latest = progress(&self.api, tasks.iter().map(|task| task.id));
         for task in &tasks {
-            if heard.contains_key(&task.id) && heard.get(&task.id) != self.told.get(&task.id) {
-                self.send(self.upto, What::Task(task_row(&state, task, &heard)))
+            if latest.contains_key(&task.id) && latest.get(&task.id) != self.sent_progress.get(&task.id) {
+                self.send(self.upto, What::Task(task_row(&state, task, &latest)))
                     .await?;
             }
         }
-        self.told = heard;
+        self.sent_progress = latest;
         Ok(())
     }
 
-    async fn send(&self, index: u64, what: What) -> Result<(), Gone> {
+    async fn send(&self, index: u64, what: What) -> Result<(), WatchClosed> {
         self.send_with(index, what, None).await
     }
 
@@ -317,17 +317,17 @@ impl Watcher {
         &self,
         index: u64,
         what: What,
-        before: Option<Box<wire::WatchEvent>>,
-    ) -> Result<(), Gone> {
+        previous_version: Option<Box<wire::WatchEvent>>,
+    ) -> Result<(), WatchClosed> {
         self.out
             .send(Ok(wire::WatchEvent {
                 index,
                 at_ms: self.api.inner.machine.time_of(index).unwrap_or_default().as_ms(),
                 what: Some(what),
-                before,
+                before: previous_version,
                 ..Default::default()
             }))
             .await
-            .map_err(|_| Gone)
+            .map_err(|_| WatchClosed)
     }
 }

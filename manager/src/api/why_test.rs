@@ -5,28 +5,28 @@ use shoal_proto::wire::control_client::ControlClient;
 use tonic::Code;
 use tonic::transport::Channel;
 
-use super::api_test::{Agent, create, operator, request_id, web};
-use crate::testing::House;
+use super::api_test::{FakeAgent, create_request, operator, request_id, web_spec};
+use crate::testing::TestManager;
 
-fn ask(wanted: &str, kind: &str) -> wire::GetExplanationRequest {
+fn explain_request(reference: &str, kind: &str) -> wire::GetExplanationRequest {
     wire::GetExplanationRequest {
-        r#ref: wanted.to_owned(),
+        r#ref: reference.to_owned(),
         stale: false,
         kind: kind.to_owned(),
     }
 }
 
-async fn why(control: &mut ControlClient<Channel>, wanted: &str) -> wire::Explanation {
+async fn why(control: &mut ControlClient<Channel>, reference: &str) -> wire::Explanation {
     control
-        .get_explanation(ask(wanted, ""))
+        .get_explanation(explain_request(reference, ""))
         .await
         .unwrap()
         .into_inner()
 }
 
 /// Returns a service that is constrained to nodes with the label `zone=a`.
-fn picky() -> wire::ServiceSpec {
-    let mut spec = web();
+fn constrained_service() -> wire::ServiceSpec {
+    let mut spec = web_spec();
     let placement = wire::Placement {
         constraints: vec!["node.labels.zone==a".to_owned()],
         ..wire::Placement::default()
@@ -36,17 +36,17 @@ fn picky() -> wire::ServiceSpec {
 }
 
 #[tokio::test]
-async fn the_fix_that_is_suggested_places_the_task() {
-    let house = House::found().await;
-    let mut control = operator(&house).await;
-    let mut agent = Agent::come(&house, "one").await;
-    control.create_service(create(1, picky())).await.unwrap();
+async fn suggested_fix_places_the_task() {
+    let fixture = TestManager::init().await;
+    let mut control = operator(&fixture).await;
+    let mut agent = FakeAgent::join(&fixture, "one").await;
+    control.create_service(create_request(1, constrained_service())).await.unwrap();
     let mut watch = control
         .watch(wire::WatchRequest::default())
         .await
         .unwrap()
         .into_inner();
-    let said = loop {
+    let explanation = loop {
         let tasks = control
             .list_tasks(wire::ListTasksRequest::default())
             .await
@@ -56,16 +56,16 @@ async fn the_fix_that_is_suggested_places_the_task() {
         }
         watch.message().await.unwrap();
     };
-    assert_eq!(said.kind, "task");
-    assert!(said.summary.contains("no suitable node"), "{said:?}");
-    let verdict = said
+    assert_eq!(explanation.kind, "task");
+    assert!(explanation.summary.contains("no suitable node"), "{explanation:?}");
+    let verdict = explanation
         .verdicts
         .iter()
         .find(|verdict| verdict.hostname == "one")
         .unwrap();
     assert_eq!(verdict.words, ["constraint node.labels.zone==a does not hold"]);
     assert_eq!(
-        said.fixes[0].commands,
+        explanation.fixes[0].commands,
         ["shoal node update --label-add zone=a one"]
     );
 
@@ -89,41 +89,41 @@ async fn the_fix_that_is_suggested_places_the_task() {
         ..wire::UpdateNodeRequest::default()
     };
     control.update_node(update).await.unwrap();
-    let set = agent.assigned().await;
+    let set = agent.next_assignments().await;
     assert_eq!(set.tasks.len(), 1);
-    house.manager.stop().await;
+    fixture.manager.stop().await;
 }
 
 #[tokio::test]
-async fn a_name_that_means_two_things_asks_which() {
-    let house = House::found().await;
-    let mut control = operator(&house).await;
-    let _agent = Agent::come(&house, "web").await;
-    control.create_service(create(1, web())).await.unwrap();
-    let refused = control.get_explanation(ask("web", "")).await.unwrap_err();
-    assert_eq!(refused.code(), Code::InvalidArgument);
+async fn ambiguous_name_requires_a_kind() {
+    let fixture = TestManager::init().await;
+    let mut control = operator(&fixture).await;
+    let _agent = FakeAgent::join(&fixture, "web").await;
+    control.create_service(create_request(1, web_spec())).await.unwrap();
+    let error = control.get_explanation(explain_request("web", "")).await.unwrap_err();
+    assert_eq!(error.code(), Code::InvalidArgument);
     assert!(
-        refused
+        error
             .message()
             .contains("a service or a node; say which with --kind"),
-        "{refused:?}"
+        "{error:?}"
     );
     let node = control
-        .get_explanation(ask("web", "node"))
+        .get_explanation(explain_request("web", "node"))
         .await
         .unwrap()
         .into_inner();
     assert_eq!((node.kind.as_str(), node.name.as_str()), ("node", "web"));
-    for (wanted, kind, code) in [
+    for (reference, kind, code) in [
         ("nothing", "", Code::NotFound),
         ("", "", Code::InvalidArgument),
         ("web", "stack", Code::InvalidArgument),
         ("web.7", "task", Code::NotFound),
     ] {
-        let refused = control.get_explanation(ask(wanted, kind)).await.unwrap_err();
-        assert_eq!(refused.code(), code, "{wanted} {kind}: {refused:?}");
+        let error = control.get_explanation(explain_request(reference, kind)).await.unwrap_err();
+        assert_eq!(error.code(), code, "{reference} {kind}: {error:?}");
     }
-    let refused = control.get_explanation(ask("wbe", "")).await.unwrap_err();
-    assert!(refused.message().ends_with("did you mean web?"), "{refused:?}");
-    house.manager.stop().await;
+    let error = control.get_explanation(explain_request("wbe", "")).await.unwrap_err();
+    assert!(error.message().ends_with("did you mean web?"), "{error:?}");
+    fixture.manager.stop().await;
 }

@@ -6,45 +6,45 @@
 use std::sync::{Arc, PoisonError};
 
 use shoal_core::ids::IdSource;
-use shoal_core::plan::Plan;
-use shoal_core::state::{Conflict, Group, GroupResult, ObjectKey, Proposal, State, Written};
+use shoal_core::plan::PlanContext;
+use shoal_core::state::{Conflict, Group, GroupResult, ObjectKey, Proposal, State, WriteResult};
 use shoal_proto::id::RequestId;
 use shoal_proto::identity::Caller;
 use shoal_proto::level;
-use shoal_proto::object::{Cause, Kind};
+use shoal_proto::object::{Cause, ObjectKind};
 use shoal_proto::time::Timestamp;
-use shoal_proto::wire::{self, Invalid};
+use shoal_proto::wire::{self, InvalidField};
 use tonic::{Request, Status};
 
 use super::{Api, fault};
-use crate::machine::Reply;
+use crate::machine::ApplyReply;
 
 /// Maximum number of times that a write is planned when it keeps conflicting with concurrent changes.
 const ATTEMPTS_MAX: usize = 8;
 
 /// The context of a write: its request id, its caller and action, and whether it is a dry run.
 #[derive(Debug, Clone)]
-pub(crate) struct Intent {
+pub(crate) struct WriteContext {
     pub(crate) request: RequestId,
     pub(crate) cause: Cause,
-    extent: Extent,
+    mode: WriteMode,
 }
 
 /// Whether a write is committed or only validated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Extent {
-    Full,
+enum WriteMode {
+    Commit,
     /// Dry run: fails as the real write would, but proposes no entry.
-    Plan,
+    DryRun,
 }
 
-impl Intent {
+impl WriteContext {
     /// Creates the context for a caller's request. `action` is phrased as a CLI command, such as `service
     /// update web`.
     pub(crate) fn new(caller: &Caller, request_id: &str, action: String) -> Result<Self, Status> {
         let request = request_id.parse().map_err(|error| match request_id {
-            "" => Invalid::new("request_id", "is missing: every writing call carries one"),
-            _ => Invalid::new("request_id", format!("{error}")),
+            "" => InvalidField::new("request_id", "is missing: every writing call carries one"),
+            _ => InvalidField::new("request_id", format!("{error}")),
         })?;
         Ok(Self {
             request,
@@ -52,26 +52,26 @@ impl Intent {
                 actor: caller.actor(),
                 action,
             },
-            extent: Extent::Full,
+            mode: WriteMode::Commit,
         })
     }
 
     /// Creates the context for a write that the leader initiates, with a new request id.
-    pub(crate) fn of_leader(api: &Api, action: String) -> Self {
+    pub(crate) fn for_leader(api: &Api, action: String) -> Self {
         Self {
             request: api.with_ids(|ids| ids.request(api.inner.leader.now())),
             cause: Cause {
                 action,
                 ..Cause::default()
             },
-            extent: Extent::Full,
+            mode: WriteMode::Commit,
         }
     }
 
     /// Makes the write a dry run if `dry_run` is set.
-    pub(crate) const fn only_planned_if(mut self, dry_run: bool) -> Self {
+    pub(crate) const fn with_dry_run(mut self, dry_run: bool) -> Self {
         if dry_run {
-            self.extent = Extent::Plan;
+            self.mode = WriteMode::DryRun;
         }
         self
     }
@@ -109,22 +109,22 @@ pub(crate) fn keep_newer_fields<M: prost::Name>(stored: &M, requested: M, level:
 }
 
 /// Splits a request into its authenticated caller and its message.
-pub(crate) fn open<T>(request: Request<T>) -> Result<(Caller, T), Status> {
+pub(crate) fn split_request<T>(request: Request<T>) -> Result<(Caller, T), Status> {
     let caller = Caller::from_request(&request)?.clone();
     Ok((caller, request.into_inner()))
 }
 
 /// Whether a read barrier has confirmed that the local state is up to date.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Newest {
+enum StateFreshness {
     Assumed,
     Confirmed,
 }
 
 /// The result of a successful write. `written` is empty for a no-op or a dry run.
-pub(crate) struct Outcome {
+pub(crate) struct WriteOutcome {
     pub(crate) index: u64,
-    pub(crate) written: Vec<Written>,
+    pub(crate) written: Vec<WriteResult>,
     /// The state at or after the write.
     pub(crate) state: Arc<State>,
 }
@@ -134,62 +134,62 @@ impl Api {
     /// without a log entry.
     pub(crate) async fn write(
         &self,
-        intent: &Intent,
-        mut plan: impl FnMut(&mut Plan<'_>) -> Result<Group, Status> + Send,
-    ) -> Result<Outcome, Status> {
-        let mut last = None;
-        let mut newest = Newest::Assumed;
+        context: &WriteContext,
+        mut plan: impl FnMut(&mut PlanContext<'_>) -> Result<Group, Status> + Send,
+    ) -> Result<WriteOutcome, Status> {
+        let mut last_conflict = None;
+        let mut freshness = StateFreshness::Assumed;
         for _ in 0..ATTEMPTS_MAX {
             let state = self.inner.machine.state();
-            if let Some(answer) = state.answer(intent.request) {
-                return self.outcome(answer.index, &answer.results);
+            if let Some(record) = state.idempotency_record(context.request) {
+                return self.outcome(record.index, &record.results);
             }
             let now = self.inner.leader.now();
-            let planned = self.planned(&mut plan, &state, now);
-            let carried_out = intent.extent == Extent::Full;
-            let writes = carried_out && planned.as_ref().is_ok_and(|group| !group.is_empty());
-            if !writes && newest == Newest::Assumed {
+            let run_plan = self.run_plan(&mut plan, &state, now);
+            let commits = context.mode == WriteMode::Commit;
+            let writes = commits && run_plan.as_ref().is_ok_and(|group| !group.is_empty());
+            if !writes && freshness == StateFreshness::Assumed {
                 // Guards protect a write from stale state. An error, a no-op or a dry run has no guards, so
                 // plan it again after a read barrier.
                 self.inner
                     .raft
                     .read_barrier()
                     .await
-                    .map_err(|error| fault::read(&error))?;
-                newest = Newest::Confirmed;
+                    .map_err(|error| fault::from_read_error(&error))?;
+                freshness = StateFreshness::Confirmed;
                 continue;
             }
-            let group = planned?;
-            if !carried_out && let Some(addition) = level::missing_at(state.level(), &group) {
-                return Err(fault::level(addition));
+            let group = run_plan?;
+            if !commits && let Some(addition) = level::missing_at(state.level(), &group) {
+                return Err(fault::upgrade_required(addition));
             }
-            if group.is_empty() || !carried_out {
+            if group.is_empty() || !commits {
                 let (index, written) = (state.index(), Vec::new());
-                return Ok(Outcome {
+                return Ok(WriteOutcome {
                     index,
                     written,
                     state,
                 });
             }
-            let proposal = Proposal::new(now, intent.cause.clone(), vec![group]).with_request(intent.request);
+            let proposal = Proposal::new(now, context.cause.clone(), vec![group]).with_request(context.request);
             let reply = self.propose(proposal).await?;
             match reply.results.first() {
-                Some(Err(conflict)) if is_passing(conflict) => last = Some(conflict.clone()),
+                Some(Err(conflict)) if is_transient(conflict) => last_conflict = Some(conflict.clone()),
                 _ => return self.outcome(reply.index, &reply.results),
             }
         }
-        let conflict = last.expect("a write is planned again eight times only for conflicts");
-        Err(fault::conflict_in(&self.inner.machine.state(), &conflict))
+        let conflict = last_conflict.expect("a write is planned again eight times only for conflicts");
+        Err(fault::from_conflict(&self.inner.machine.state(), &conflict))
     }
 
-    fn planned(
+    fn run_plan(
         &self,
-        plan: &mut (impl FnMut(&mut Plan<'_>) -> Result<Group, Status> + Send),
+        plan: &mut (impl FnMut(&mut PlanContext<'_>) -> Result<Group, Status> + Send),
         state: &State,
         now: Timestamp,
     ) -> Result<Group, Status> {
         let mut ids = self.inner.ids.lock().unwrap_or_else(PoisonError::into_inner);
-        plan(&mut Plan {
+        plan(&mut PlanContext {
             state,
             ids: &mut ids,
             now,
@@ -197,32 +197,32 @@ impl Api {
     }
 
     /// Proposes one log entry and decodes the state machine's reply.
-    pub(crate) async fn propose(&self, mut proposal: Proposal) -> Result<Reply, Status> {
+    pub(crate) async fn propose(&self, mut proposal: Proposal) -> Result<ApplyReply, Status> {
         let entry = self.inner.machine.state().encode_entry(&mut proposal);
-        let entry = entry.map_err(|error| fault::encode(&error))?;
-        let (_, answer) = self
+        let entry = entry.map_err(|error| fault::from_encode_error(&error))?;
+        let (_, reply) = self
             .inner
             .raft
             .propose(entry)
             .await
-            .map_err(|error| fault::propose(&error))?;
-        rmp_serde::from_slice(&answer)
+            .map_err(|error| fault::from_propose_error(&error))?;
+        rmp_serde::from_slice(&reply)
             .map_err(|error| Status::internal(format!("the machine's answer cannot be read: {error}")))
     }
 
-    fn outcome(&self, index: u64, results: &[GroupResult]) -> Result<Outcome, Status> {
+    fn outcome(&self, index: u64, results: &[GroupResult]) -> Result<WriteOutcome, Status> {
         let state = self.inner.machine.state();
         let mut written = Vec::new();
         for result in results {
             let result = result.as_ref();
             written.extend(
                 result
-                    .map_err(|found| fault::conflict_in(&state, found))?
+                    .map_err(|conflict| fault::from_conflict(&state, conflict))?
                     .iter()
                     .cloned(),
             );
         }
-        Ok(Outcome {
+        Ok(WriteOutcome {
             index,
             written,
             state,
@@ -235,13 +235,13 @@ impl Api {
     }
 }
 
-impl Outcome {
+impl WriteOutcome {
     /// Returns the first written object of the given kind.
-    pub(crate) fn first(&self, kind: Kind) -> Option<&Written> {
+    pub(crate) fn first(&self, kind: ObjectKind) -> Option<&WriteResult> {
         self.written.iter().find(|written| written.key.kind() == kind)
     }
 
-    pub(crate) fn done(&self) -> wire::Done {
+    pub(crate) fn to_done(&self) -> wire::Done {
         wire::Done {
             index: self.index,
             warnings: Vec::new(),
@@ -249,7 +249,7 @@ impl Outcome {
     }
 
     /// Builds the response to a create request.
-    pub(crate) fn created(&self, kind: Kind) -> Result<wire::Created, Status> {
+    pub(crate) fn to_created(&self, kind: ObjectKind) -> Result<wire::Created, Status> {
         let written = self
             .first(kind)
             .ok_or_else(|| Status::internal("the creation wrote nothing"))?;
@@ -281,7 +281,7 @@ pub(crate) fn id_of(key: &ObjectKey) -> String {
 
 /// Returns whether planning again may resolve the conflict: an object changed, or a concurrent write took an
 /// automatically allocated port, address or subnet.
-const fn is_passing(conflict: &Conflict) -> bool {
+const fn is_transient(conflict: &Conflict) -> bool {
     matches!(
         conflict,
         Conflict::Version { .. }
@@ -293,11 +293,11 @@ const fn is_passing(conflict: &Conflict) -> bool {
 }
 
 /// Fails with `Aborted` unless the version that the caller read is still current. Zero matches any version.
-pub(crate) fn check_version(what: &str, seen: u64, found: u64) -> Result<(), Status> {
-    if seen == 0 || seen == found {
+pub(crate) fn check_version(object: &str, expected: u64, actual: u64) -> Result<(), Status> {
+    if expected == 0 || expected == actual {
         return Ok(());
     }
     Err(Status::aborted(format!(
-        "{what} is at version {found}, not {seen}: read it again"
+        "{object} is at version {actual}, not {expected}: read it again"
     )))
 }

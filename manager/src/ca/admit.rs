@@ -13,13 +13,13 @@ use shoal_core::state::{Group, State};
 use shoal_proto::cluster::Cluster;
 use shoal_proto::digest::Digest;
 use shoal_proto::id::NodeId;
-use shoal_proto::identity::{Identity, JoinToken, Role, Standing, Subject};
-use shoal_proto::node::{Node, NodeDescription, NodeKeys, NodePlan, NodeState, NodeStatus, Role as NodeRole};
+use shoal_proto::identity::{Identity, JoinToken, Role, MembershipState, Subject};
+use shoal_proto::node::{Node, NodeDescription, NodeKeys, NodePlan, NodeState, NodeStatus, NodeRole as NodeRole};
 use shoal_proto::object::Meta;
 use shoal_proto::time::Timestamp;
 
 use super::authority::Authority;
-use super::token::{Admitted, TokenRefused, check_token, use_token};
+use super::token::{TokenGrant, TokenError, validate_token, mark_used};
 
 /// Maximum number of nodes in a cluster.
 pub const NODES_MAX: usize = 2_000;
@@ -27,7 +27,7 @@ pub const NODES_MAX: usize = 2_000;
 const SKEW_WARN_MS: u64 = 5_000;
 /// A requester is rejected if its clock is further behind than this. Certificates are backdated by only one
 /// hour, so it could not use its certificate.
-const SKEW_REFUSE_MS: u64 = 55 * 60 * 1_000;
+const SKEW_REJECT_MS: u64 = 55 * 60 * 1_000;
 /// Maximum length of a hostname, in bytes.
 const HOSTNAME_MAX: usize = 253;
 /// Maximum number of labels in a join request. `LABEL_LEN_MAX` limits each key and value, in bytes.
@@ -36,7 +36,7 @@ const LABEL_LEN_MAX: usize = 256;
 
 /// A request for a first certificate, with the requester's credentials and host details.
 #[derive(Debug, Clone)]
-pub struct Application {
+pub struct AdmissionRequest {
     /// The join token. `None` if a manager requests the certificate for the agent on its own host.
     pub token: Option<JoinToken>,
     /// SHA-256 of the public key to certify.
@@ -81,28 +81,28 @@ pub struct Admission {
 
 /// The reason why a certificate request is rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Refusal {
+pub enum AdmissionError {
     /// The state has no cluster object yet.
     #[error("this manager holds no cluster yet")]
     NoCluster,
     /// The request needs a join token and has none.
     #[error("a join token is needed: print one with `shoal cluster join-token worker` on a manager")]
-    TokenNeeded,
+    TokenRequired,
     /// The join token is invalid.
     #[error(transparent)]
-    Token(#[from] TokenRefused),
+    Token(#[from] TokenError),
     /// The token is bound to a different node.
     #[error("the join token is for node {0} only")]
     OtherNode(NodeId),
     /// The node has been removed.
     #[error("node {0} is not a member any more: join again with --reset")]
-    Gone(NodeId),
+    NodeRemoved(NodeId),
     /// The caller's key was replaced or revoked while the request was in flight.
     #[error("the key that asks for this renewal is not that of node {0} any more")]
-    Stale(NodeId),
+    StaleKey(NodeId),
     /// The requester's clock is too far behind the cluster's.
     #[error("this host's clock is {behind_s} s behind the cluster's: set it, then join again")]
-    Clock {
+    ClockBehind {
         /// The difference, in seconds.
         behind_s: u64,
     },
@@ -131,10 +131,10 @@ pub enum Refusal {
         "this host has the machine id of node {0}, so it is a clone. Give it its own with `rm -f /etc/machine-id \
          /var/lib/dbus/machine-id && systemd-machine-id-setup && systemctl try-restart shoal-agent shoal-manager`, then join again"
     )]
-    Clone(String),
+    ClonedHost(String),
     /// A size or count limit is exceeded.
     #[error("{what}: at most {max}")]
-    TooMany {
+    LimitExceeded {
         /// The quantity that is limited.
         what: &'static str,
         /// The limit.
@@ -149,42 +149,42 @@ pub enum Refusal {
 pub fn admit(
     state: &State,
     authority: &Authority,
-    application: &Application,
+    request: &AdmissionRequest,
     ids: &mut IdSource,
     now: Timestamp,
-) -> Result<Admission, Refusal> {
-    let cluster = state.cluster().ok_or(Refusal::NoCluster)?;
-    check_sizes(application)?;
-    let mut warnings = check_clock(application.clock, now)?;
-    let admitted = who(authority, cluster, application, now)?;
-    if admitted.role == Role::Manager && application.level < cluster.level {
-        return Err(Refusal::ManagerTooOld { level: cluster.level });
+) -> Result<Admission, AdmissionError> {
+    let cluster = state.cluster().ok_or(AdmissionError::NoCluster)?;
+    check_sizes(request)?;
+    let mut warnings = check_clock(request.clock, now)?;
+    let grant = authenticate(authority, cluster, request, now)?;
+    if grant.role == Role::Manager && request.level < cluster.level {
+        return Err(AdmissionError::ManagerTooOld { level: cluster.level });
     }
     let mut group = Group::new();
-    strike_off(&mut group, cluster, &admitted, application.key, now);
-    let subject = match admitted.role {
+    consume_token(&mut group, cluster, &grant, request.key, now);
+    let subject = match grant.role {
         Role::Operator => Subject::Operator(ids.operator(now)),
         Role::Worker | Role::Manager => {
-            let node = place(state, application, &admitted, ids, now)?;
-            warnings.extend(look_alikes(state, &node, application));
+            let node = resolve_node(state, request, &grant, ids, now)?;
+            warnings.extend(duplicate_warnings(state, &node, request));
             let id = node.id;
             if node.meta.version == 0
-                || application.reconnection.is_some()
-                || recorded(&node.plan.keys, admitted.role) != Some(application.key)
+                || request.reconnection.is_some()
+                || recorded_key(&node.plan.keys, grant.role) != Some(request.key)
             {
-                let held = Held {
-                    key: application.key,
-                    roots: Some(super::rotation::wanted(cluster)),
-                    shown: None,
+                let held = HeldCredentials {
+                    key: request.key,
+                    roots: Some(super::rotation::roots_digest(cluster)),
+                    presented_key: None,
                 };
-                let mut node = with(node, admitted.role, held);
-                if admitted.role == Role::Manager {
+                let mut node = with_key(node, grant.role, held);
+                if grant.role == Role::Manager {
                     node.plan.keys.manager_next = None;
                     node.plan.desired_role = NodeRole::Manager;
                 }
                 group.put(node);
             }
-            Subject::new(admitted.role, &id.text()).expect("a node's id is an id")
+            Subject::new(grant.role, &id.text()).expect("a node's id is an id")
         }
     };
     Ok(Admission {
@@ -199,13 +199,13 @@ pub fn admit(
 
 /// The key and the trust roots that a daemon has on disk.
 #[derive(Debug, Clone, Copy)]
-pub struct Held {
+pub struct HeldCredentials {
     /// SHA-256 of the public key to certify.
     pub key: Digest,
     /// SHA-256 of the root certificates that the daemon trusts. `None` if its build does not report them.
     pub roots: Option<Digest>,
     /// SHA-256 of the public key that the daemon authenticated with.
-    pub shown: Option<Digest>,
+    pub presented_key: Option<Digest>,
 }
 
 /// Validates a certificate renewal by `caller`, and plans the changes that record its key and roots.
@@ -215,23 +215,23 @@ pub struct Held {
 pub fn renew(
     state: &State,
     caller: &Identity,
-    held: Held,
+    held: HeldCredentials,
     clock: Timestamp,
     now: Timestamp,
-) -> Result<Admission, Refusal> {
+) -> Result<Admission, AdmissionError> {
     let warnings = check_clock(clock, now)?;
     let mut group = Group::new();
     if let Some(id) = caller.node() {
-        let node = state.node(id).ok_or(Refusal::Gone(id))?;
+        let node = state.node(id).ok_or(AdmissionError::NodeRemoved(id))?;
         if held
-            .shown
-            .is_none_or(|key| super::standing(state, caller, &key) != Standing::Current)
+            .presented_key
+            .is_none_or(|key| super::membership_state(state, caller, &key) != MembershipState::Current)
         {
-            return Err(Refusal::Stale(id));
+            return Err(AdmissionError::StaleKey(id));
         }
         let next = match caller.role() {
-            Role::Manager => with_next(Node::clone(node), held),
-            role => with(Node::clone(node), role, held),
+            Role::Manager => with_manager_key(Node::clone(node), held),
+            role => with_key(Node::clone(node), role, held),
         };
         if next.plan.keys != node.plan.keys {
             group.put(next);
@@ -244,22 +244,22 @@ pub fn renew(
     })
 }
 
-fn who(
+fn authenticate(
     authority: &Authority,
     cluster: &Cluster,
-    application: &Application,
+    request: &AdmissionRequest,
     now: Timestamp,
-) -> Result<Admitted, Refusal> {
-    if let Some(token) = &application.token {
-        return Ok(check_token(authority, cluster, token, application.key, now)?);
+) -> Result<TokenGrant, AdmissionError> {
+    if let Some(token) = &request.token {
+        return Ok(validate_token(authority, cluster, token, request.key, now)?);
     }
-    match application.caller.map(|caller| caller.subject) {
-        Some(Subject::Manager(node)) => Ok(Admitted {
+    match request.caller.map(|caller| caller.subject) {
+        Some(Subject::Manager(node)) => Ok(TokenGrant {
             role: Role::Worker,
             node: Some(node),
             one_use: None,
         }),
-        _ => Err(Refusal::TokenNeeded),
+        _ => Err(AdmissionError::TokenRequired),
     }
 }
 
@@ -270,76 +270,76 @@ fn who(
 /// 2. The node that a reconnecting agent claims.
 /// 3. The node that already has this key, which means that the response to an earlier request was lost.
 /// 4. A new node.
-fn place(
+fn resolve_node(
     state: &State,
-    application: &Application,
-    admitted: &Admitted,
+    request: &AdmissionRequest,
+    grant: &TokenGrant,
     ids: &mut IdSource,
     now: Timestamp,
-) -> Result<Node, Refusal> {
-    let sibling = application.caller.and_then(|caller| caller.node());
-    if let (Some(meant), Some(found)) = (admitted.node, sibling)
-        && meant != found
+) -> Result<Node, AdmissionError> {
+    let sibling = request.caller.and_then(|caller| caller.node());
+    if let (Some(token_node), Some(caller_node)) = (grant.node, sibling)
+        && token_node != caller_node
     {
-        return Err(Refusal::OtherNode(meant));
+        return Err(AdmissionError::OtherNode(token_node));
     }
-    if let Some(id) = sibling.or(admitted.node) {
+    if let Some(id) = sibling.or(grant.node) {
         return state
             .node(id)
             .map(|node| Node::clone(node))
-            .ok_or(Refusal::Gone(id));
+            .ok_or(AdmissionError::NodeRemoved(id));
     }
     let mut id = None;
-    if let Some(reconnection) = application.reconnection.filter(|_| admitted.role == Role::Worker) {
-        match reconnect(state, reconnection, application.key)? {
+    if let Some(reconnection) = request.reconnection.filter(|_| grant.role == Role::Worker) {
+        match reconnect(state, reconnection, request.key)? {
             Some(known) => return Ok(known),
             None => id = Some(reconnection.node),
         }
     }
-    let same_key = |node: &&Arc<Node>| recorded(&node.plan.keys, admitted.role) == Some(application.key);
+    let same_key = |node: &&Arc<Node>| recorded_key(&node.plan.keys, grant.role) == Some(request.key);
     if let Some(node) = state.nodes().find(same_key) {
         return Ok(Node::clone(node));
     }
     if let Some(original) = state
         .nodes()
-        .find(|node| id.is_none() && is_clone_of(application, node))
+        .find(|node| id.is_none() && is_clone_of(request, node))
     {
-        return Err(Refusal::Clone(original.name().into_owned()));
+        return Err(AdmissionError::ClonedHost(original.name().into_owned()));
     }
     if state.nodes().count() >= NODES_MAX {
-        return Err(Refusal::TooMany {
+        return Err(AdmissionError::LimitExceeded {
             what: "nodes in a cluster",
             max: NODES_MAX,
         });
     }
-    Ok(new_node(id.unwrap_or_else(|| ids.node(now)), application, now))
+    Ok(new_node(id.unwrap_or_else(|| ids.node(now)), request, now))
 }
 
 /// Returns whether `node` is live, has the requester's machine id and is at another address. The same host
 /// may join again under a new id.
-fn is_clone_of(application: &Application, node: &Node) -> bool {
+fn is_clone_of(request: &AdmissionRequest, node: &Node) -> bool {
     let machine = node.status.description.as_ref().map(|known| known.machine);
     let is_live = node.status.state == NodeState::Ready
         || (node.status.state == NodeState::Unknown && node.plan.manager.is_some());
     is_live
-        && application.machine.is_some()
-        && application.machine == machine
-        && application.address != node.status.addr
+        && request.machine.is_some()
+        && request.machine == machine
+        && request.address != node.status.addr
 }
 
 /// Returns the node of a reconnecting agent, or `None` if the node joined after the backup and must be
 /// created. A join token alone can never take over an existing node: the agent must also have the recorded
 /// key.
-fn reconnect(state: &State, claim: Reconnection, key: Digest) -> Result<Option<Node>, Refusal> {
-    let cluster = state.cluster().ok_or(Refusal::NoCluster)?;
+fn reconnect(state: &State, claim: Reconnection, key: Digest) -> Result<Option<Node>, AdmissionError> {
+    let cluster = state.cluster().ok_or(AdmissionError::NoCluster)?;
     let known = state.node(claim.node);
     let is_allowed = match known {
         Some(node) => node.plan.keys.agent == Some(key),
         None => {
-            let is_later = cluster
+            let joined_after_backup = cluster
                 .restore
                 .is_some_and(|restore| claim.node.created_at() >= restore.backup_at);
-            is_later
+            joined_after_backup
                 && !cluster
                     .removed_nodes
                     .iter()
@@ -347,44 +347,44 @@ fn reconnect(state: &State, claim: Reconnection, key: Digest) -> Result<Option<N
         }
     };
     if !is_allowed {
-        return Err(Refusal::NotReconnectable(claim.node));
+        return Err(AdmissionError::NotReconnectable(claim.node));
     }
     if claim.has_manager && known.is_none_or(|node| node.plan.keys.manager.is_none()) {
-        return Err(Refusal::FormerManager);
+        return Err(AdmissionError::FormerManager);
     }
     Ok(known.map(|node| Node::clone(node)))
 }
 
-fn new_node(id: NodeId, application: &Application, now: Timestamp) -> Node {
+fn new_node(id: NodeId, request: &AdmissionRequest, now: Timestamp) -> Node {
     let description = NodeDescription {
-        hostname: application.hostname.clone(),
-        machine: application.machine.unwrap_or_default(),
+        hostname: request.hostname.clone(),
+        machine: request.machine.unwrap_or_default(),
         ..NodeDescription::default()
     };
     Node {
         id,
         meta: Meta::default(),
         plan: NodePlan {
-            labels: application.labels.clone(),
+            labels: request.labels.clone(),
             ..NodePlan::default()
         },
         status: NodeStatus {
             since: now,
-            addr: application.address,
+            addr: request.address,
             description: Some(description),
             ..NodeStatus::default()
         },
     }
 }
 
-const fn recorded(keys: &NodeKeys, role: Role) -> Option<Digest> {
+const fn recorded_key(keys: &NodeKeys, role: Role) -> Option<Digest> {
     match role {
         Role::Manager => keys.manager,
         _ => keys.agent,
     }
 }
 
-fn with(mut node: Node, role: Role, held: Held) -> Node {
+fn with_key(mut node: Node, role: Role, held: HeldCredentials) -> Node {
     let keys = &mut node.plan.keys;
     let (key, roots) = match role {
         Role::Manager => (&mut keys.manager, &mut keys.manager_roots),
@@ -397,15 +397,15 @@ fn with(mut node: Node, role: Role, held: Held) -> Node {
 /// Records a manager's key in two steps. A new key is stored as `manager_next`, and replaces the current key
 /// only once the manager authenticates with it. Otherwise a lost response would leave the manager with a
 /// superseded key, and it would wipe its log.
-fn with_next(mut node: Node, held: Held) -> Node {
+fn with_manager_key(mut node: Node, held: HeldCredentials) -> Node {
     let keys = &mut node.plan.keys;
     keys.manager = keys
         .manager_next
-        .take_if(|next| Some(*next) == held.shown)
+        .take_if(|next| Some(*next) == held.presented_key)
         .or(keys.manager);
     if keys
         .manager
-        .is_some_and(|key| Some(key) == held.shown && key != held.key)
+        .is_some_and(|key| Some(key) == held.presented_key && key != held.key)
     {
         keys.manager_next = Some(held.key);
     }
@@ -413,35 +413,35 @@ fn with_next(mut node: Node, held: Held) -> Node {
     node
 }
 
-fn strike_off(group: &mut Group, cluster: &Arc<Cluster>, admitted: &Admitted, key: Digest, now: Timestamp) {
-    if let Some(secret) = &admitted.one_use {
+fn consume_token(group: &mut Group, cluster: &Arc<Cluster>, grant: &TokenGrant, key: Digest, now: Timestamp) {
+    if let Some(secret) = &grant.one_use {
         let mut next = Cluster::clone(cluster);
-        use_token(&mut next, secret, key, now);
+        mark_used(&mut next, secret, key, now);
         if next.one_use_tokens != cluster.one_use_tokens {
             group.put(next);
         }
     }
 }
 
-fn check_sizes(application: &Application) -> Result<(), Refusal> {
-    if application.hostname.len() > HOSTNAME_MAX {
-        return Err(Refusal::TooMany {
+fn check_sizes(request: &AdmissionRequest) -> Result<(), AdmissionError> {
+    if request.hostname.len() > HOSTNAME_MAX {
+        return Err(AdmissionError::LimitExceeded {
             what: "bytes of a hostname",
             max: HOSTNAME_MAX,
         });
     }
-    if application.labels.len() > LABELS_MAX {
-        return Err(Refusal::TooMany {
+    if request.labels.len() > LABELS_MAX {
+        return Err(AdmissionError::LimitExceeded {
             what: "node labels given at join",
             max: LABELS_MAX,
         });
     }
-    if application
+    if request
         .labels
         .iter()
         .any(|(key, value)| key.len().max(value.len()) > LABEL_LEN_MAX)
     {
-        return Err(Refusal::TooMany {
+        return Err(AdmissionError::LimitExceeded {
             what: "bytes of a label's key or value",
             max: LABEL_LEN_MAX,
         });
@@ -449,15 +449,15 @@ fn check_sizes(application: &Application) -> Result<(), Refusal> {
     Ok(())
 }
 
-fn check_clock(theirs: Timestamp, now: Timestamp) -> Result<Vec<String>, Refusal> {
-    let behind_ms = now.ms_since(theirs);
-    let ahead_ms = theirs.ms_since(now);
-    if behind_ms > SKEW_REFUSE_MS {
-        return Err(Refusal::Clock {
+fn check_clock(remote: Timestamp, now: Timestamp) -> Result<Vec<String>, AdmissionError> {
+    let behind_ms = now.ms_since(remote);
+    let ahead_ms = remote.ms_since(now);
+    if behind_ms > SKEW_REJECT_MS {
+        return Err(AdmissionError::ClockBehind {
             behind_s: behind_ms / 1_000,
         });
     }
-    let (ms, word) = if behind_ms > ahead_ms {
+    let (ms, direction) = if behind_ms > ahead_ms {
         (behind_ms, "behind")
     } else {
         (ahead_ms, "ahead of")
@@ -467,24 +467,24 @@ fn check_clock(theirs: Timestamp, now: Timestamp) -> Result<Vec<String>, Refusal
     }
     let seconds = ms / 1_000;
     Ok(vec![format!(
-        "this host's clock is {seconds} s {word} the cluster's: logs and certificates go by it"
+        "this host's clock is {seconds} s {direction} the cluster's: logs and certificates go by it"
     )])
 }
 
 /// Returns warnings about other nodes with the same hostname or machine id.
-fn look_alikes(state: &State, node: &Node, application: &Application) -> Vec<String> {
+fn duplicate_warnings(state: &State, node: &Node, request: &AdmissionRequest) -> Vec<String> {
     let mut warnings = Vec::new();
     for other in state.nodes().filter(|other| other.id != node.id) {
         let Some(description) = &other.status.description else {
             continue;
         };
-        if description.hostname == application.hostname {
+        if description.hostname == request.hostname {
             warnings.push(format!(
                 "node {} has the hostname {} too: `node.hostname` constraints will match both",
-                other.id, application.hostname
+                other.id, request.hostname
             ));
         }
-        if application.machine == Some(description.machine) {
+        if request.machine == Some(description.machine) {
             warnings.push(format!(
                 "node {} has the same machine-id; if it is a former membership of this host, remove it with `shoal node rm {0}`",
                 other.id

@@ -11,7 +11,7 @@ use rcgen::{
 use shoal_proto::cluster::RootCa;
 use shoal_proto::id::ClusterId;
 use shoal_proto::identity::{
-    BACK_DATED_MS, Certificate, Identity, KeyError, MalformedCertificate, PrivateKey, Root, SignedAt,
+    BACK_DATED_MS, Certificate, Identity, KeyError, MalformedCertificate, PrivateKey, RootCertificate, SignedAt,
 };
 use shoal_proto::time::Timestamp;
 
@@ -39,9 +39,9 @@ pub enum AuthorityError {
 /// The root certificate and its private key.
 #[derive(Debug)]
 pub struct Authority {
-    root: Root,
+    root: RootCertificate,
     key: PrivateKey,
-    at: SignedAt,
+    signed_at: SignedAt,
 }
 
 impl Authority {
@@ -62,9 +62,9 @@ impl Authority {
         set_validity(&mut params, now, ROOT_LIFETIME_MS);
         let certificate = params.self_signed(key.signer())?;
         Ok(Self {
-            root: Root::from_der(certificate.der())?,
+            root: RootCertificate::from_der(certificate.der())?,
             key,
-            at: SignedAt::default(),
+            signed_at: SignedAt::default(),
         })
     }
 
@@ -74,16 +74,16 @@ impl Authority {
     /// Fails if the stored certificate or key cannot be parsed.
     pub fn from_state(stored: &RootCa) -> Result<Self, AuthorityError> {
         Ok(Self {
-            root: Root::from_pem(&stored.certificate_pem)?,
+            root: RootCertificate::from_pem(&stored.certificate_pem)?,
             key: PrivateKey::from_pem(&stored.key_pem)?,
-            at: SignedAt::default(),
+            signed_at: SignedAt::default(),
         })
     }
 
     /// Sets the log position that is embedded in the certificates that this authority signs.
     #[must_use]
-    pub fn at(self, at: SignedAt) -> Self {
-        Self { at, ..self }
+    pub fn signed_at(self, signed_at: SignedAt) -> Self {
+        Self { signed_at, ..self }
     }
 
     /// Returns the form that is stored in the cluster state.
@@ -97,7 +97,7 @@ impl Authority {
 
     /// Returns the root certificate.
     #[must_use]
-    pub const fn root(&self) -> &Root {
+    pub const fn root(&self) -> &RootCertificate {
         &self.root
     }
 
@@ -130,7 +130,7 @@ impl Authority {
             .push(DnType::CommonName, identity.subject.id().to_string());
         params
             .distinguished_name
-            .push(DnType::from_oid(&SignedAt::ATTRIBUTE), self.at.to_string());
+            .push(DnType::from_oid(&SignedAt::ATTRIBUTE), self.signed_at.to_string());
         params.is_ca = IsCa::ExplicitNoCa;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         // Daemons use the same certificate as TLS server and as TLS client.
@@ -151,7 +151,7 @@ impl Authority {
 
 fn set_validity(params: &mut CertificateParams, now: Timestamp, lifetime_ms: u64) {
     let epoch = date_time_ymd(1970, 1, 1);
-    let at = |ms: u64| epoch + Duration::from_secs(ms / 1_000);
-    params.not_before = at(now.as_ms().saturating_sub(BACK_DATED_MS));
-    params.not_after = at(now.as_ms().saturating_add(lifetime_ms));
+    let to_date_time = |ms: u64| epoch + Duration::from_secs(ms / 1_000);
+    params.not_before = to_date_time(now.as_ms().saturating_sub(BACK_DATED_MS));
+    params.not_after = to_date_time(now.as_ms().saturating_add(lifetime_ms));
 }

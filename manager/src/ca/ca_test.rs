@@ -10,37 +10,37 @@ use shoal_core::state::{Change, Group, Proposal, State};
 use shoal_proto::cluster::{Cluster, Restore};
 use shoal_proto::digest::Digest;
 use shoal_proto::id::{NodeId, RequestId};
-use shoal_proto::identity::{Identity, JoinToken, PrivateKey, Role, Standing, Subject};
-use shoal_proto::node::Role as NodeRole;
+use shoal_proto::identity::{Identity, JoinToken, PrivateKey, Role, MembershipState, Subject};
+use shoal_proto::node::NodeRole as NodeRole;
 use shoal_proto::object::Cause;
 use shoal_proto::time::Timestamp;
 
 use super::{
-    Application, Authority, CSR_MAX_BYTES, CsrError, PublicKey, RateLimit, Reconnection, Refusal,
-    TokenRefused, TooManyTokens, admit, one_use_token, open_token, renew, requested_token, reusable_token,
-    rotate_token, standing,
+    AdmissionRequest, Authority, CSR_MAX_BYTES, CsrError, PublicKey, RateLimiter, Reconnection, AdmissionError,
+    TokenError, TooManyTokens, admit, one_use_token, add_one_use_token, renew, token_for_request, reusable_token,
+    rotate_token, membership_state,
 };
 
 const NOW: Timestamp = Timestamp::from_ms(1_800_000_000_000);
 const DAY_MS: u64 = 24 * 3_600_000;
 
-struct House {
+struct CaFixture {
     state: State,
     authority: Authority,
     ids: IdSource,
     index: u64,
 }
 
-impl House {
+impl CaFixture {
     fn new() -> Self {
         let mut ids = IdSource::from_seed(1);
         let id = ids.cluster(NOW);
         let authority = Authority::create(id, NOW).unwrap();
         let cluster = Cluster {
             last_raft_id: 1,
-            ..Cluster::founded(id, 1, authority.to_state())
+            ..Cluster::new(id, 1, authority.to_state())
         };
-        let mut house = Self {
+        let mut fixture = Self {
             state: State::default(),
             authority,
             ids,
@@ -48,8 +48,8 @@ impl House {
         };
         let mut group = Group::new();
         group.put(cluster);
-        house.write(group);
-        house
+        fixture.write(group);
+        fixture
     }
 
     fn write(&mut self, group: Group) {
@@ -80,8 +80,8 @@ impl House {
         reusable_token(&self.authority, &self.cluster(), role)
     }
 
-    fn admit(&mut self, application: &Application, now: Timestamp) -> Result<Identity, Refusal> {
-        let admission = admit(&self.state, &self.authority, application, &mut self.ids, now)?;
+    fn admit(&mut self, request: &AdmissionRequest, now: Timestamp) -> Result<Identity, AdmissionError> {
+        let admission = admit(&self.state, &self.authority, request, &mut self.ids, now)?;
         if !admission.group.is_empty() {
             self.write(admission.group);
         }
@@ -89,8 +89,8 @@ impl House {
     }
 }
 
-fn application(token: Option<JoinToken>, key: &str) -> Application {
-    Application {
+fn admission_request(token: Option<JoinToken>, key: &str) -> AdmissionRequest {
+    AdmissionRequest {
         token,
         key: Digest::of(key.as_bytes()),
         caller: None,
@@ -106,77 +106,77 @@ fn application(token: Option<JoinToken>, key: &str) -> Application {
 
 #[test]
 fn each_token_admits_its_own_role_and_no_other() {
-    let mut house = House::new();
+    let mut fixture = CaFixture::new();
     for role in Role::ALL {
-        let token = house.token(role);
-        let identity = house
-            .admit(&application(Some(token), role.as_str()), NOW)
+        let token = fixture.token(role);
+        let identity = fixture
+            .admit(&admission_request(Some(token), role.as_str()), NOW)
             .unwrap();
         assert_eq!(identity.role(), role);
     }
     // The worker secret is not valid in a token that claims the manager role.
-    let worker = house.token(Role::Worker);
+    let worker = fixture.token(Role::Worker);
     let forged = JoinToken::new(worker.root(), Role::Manager, *worker.secret());
-    let refused = house
-        .admit(&application(Some(forged), "forged"), NOW)
+    let error = fixture
+        .admit(&admission_request(Some(forged), "forged"), NOW)
         .unwrap_err();
-    assert_eq!(refused, Refusal::Token(TokenRefused::Wrong(Role::Manager)));
+    assert_eq!(error, AdmissionError::Token(TokenError::Invalid(Role::Manager)));
 }
 
 #[test]
-fn a_worker_that_asks_for_more_with_leftover_manager_files_stays_a_worker() {
-    let mut house = House::new();
-    let manager = house.token(Role::Manager);
-    let was = house
-        .admit(&application(Some(manager), "manager key"), NOW)
+fn worker_token_with_a_manager_certificate_admits_a_worker() {
+    let mut fixture = CaFixture::new();
+    let manager = fixture.token(Role::Manager);
+    let previous = fixture
+        .admit(&admission_request(Some(manager), "manager key"), NOW)
         .unwrap();
-    let worker = house.token(Role::Worker);
-    let again = Application {
-        caller: Some(was),
-        ..application(Some(worker), "agent key")
+    let worker = fixture.token(Role::Worker);
+    let again = AdmissionRequest {
+        caller: Some(previous),
+        ..admission_request(Some(worker), "agent key")
     };
-    let got = house.admit(&again, NOW).unwrap();
-    assert_eq!(got.subject, Subject::Worker(was.node().unwrap()));
+    let got = fixture.admit(&again, NOW).unwrap();
+    assert_eq!(got.subject, Subject::Worker(previous.node().unwrap()));
 }
 
 #[test]
-fn a_rotated_token_admits_nobody_and_its_successor_does() {
-    let mut house = House::new();
-    let old = house.token(Role::Worker);
-    house.change(|cluster| cluster.tokens.worker += 1);
-    let refused = house.admit(&application(Some(old), "a"), NOW).unwrap_err();
-    assert_eq!(refused, Refusal::Token(TokenRefused::Wrong(Role::Worker)));
+fn rotation_invalidates_the_old_token() {
+    let mut fixture = CaFixture::new();
+    let old = fixture.token(Role::Worker);
+    fixture.change(|cluster| cluster.tokens.worker += 1);
+    let error = fixture.admit(&admission_request(Some(old), "a"), NOW).unwrap_err();
+    assert_eq!(error, AdmissionError::Token(TokenError::Invalid(Role::Worker)));
     assert!(
-        refused.to_string().contains("shoal cluster join-token worker"),
-        "{refused}"
+        error.to_string().contains("shoal cluster join-token worker"),
+        "{error}"
     );
-    let new = house.token(Role::Worker);
-    house.admit(&application(Some(new), "a"), NOW).unwrap();
+    let new = fixture.token(Role::Worker);
+    fixture.admit(&admission_request(Some(new), "a"), NOW).unwrap();
 }
 
 #[test]
-fn a_token_of_another_cluster_is_named_as_such() {
-    let mut house = House::new();
-    let foreign = House::new().token(Role::Worker);
-    let refused = house.admit(&application(Some(foreign), "a"), NOW).unwrap_err();
-    assert_eq!(refused, Refusal::Token(TokenRefused::OtherCluster(Role::Worker)));
+fn rejects_a_token_of_another_cluster() {
+    let mut fixture = CaFixture::new();
+    let foreign = CaFixture::new().token(Role::Worker);
+    let error = fixture.admit(&admission_request(Some(foreign), "a"), NOW).unwrap_err();
+    assert_eq!(error, AdmissionError::Token(TokenError::OtherCluster(Role::Worker)));
 }
 
 #[test]
 fn a_one_use_token_admits_one_key_and_the_same_key_again() {
-    let mut house = House::new();
-    let (token, kept) = one_use_token(&house.authority, Role::Manager, None, NOW + DAY_MS);
-    house.change(|cluster| cluster.one_use_tokens.push(kept));
-    let first = house.admit(&application(Some(token.clone()), "a"), NOW).unwrap();
+    let mut fixture = CaFixture::new();
+    let (token, stored) = one_use_token(&fixture.authority, Role::Manager, None, NOW + DAY_MS);
+    fixture.change(|cluster| cluster.one_use_tokens.push(stored));
+    let first = fixture.admit(&admission_request(Some(token.clone()), "a"), NOW).unwrap();
     assert_eq!(
-        house.admit(&application(Some(token.clone()), "a"), NOW),
+        fixture.admit(&admission_request(Some(token.clone()), "a"), NOW),
         Ok(first)
     );
-    let reused = house
-        .admit(&application(Some(token), "b"), NOW + 2_000)
+    let reused = fixture
+        .admit(&admission_request(Some(token), "b"), NOW + 2_000)
         .unwrap_err();
     let (role, ago_s) = (Role::Manager, 2);
-    assert_eq!(reused, Refusal::Token(TokenRefused::Used { role, ago_s }));
+    assert_eq!(reused, AdmissionError::Token(TokenError::Used { role, ago_s }));
     assert!(
         reused.to_string().contains("join-token manager --one-use"),
         "{reused}"
@@ -184,62 +184,62 @@ fn a_one_use_token_admits_one_key_and_the_same_key_again() {
 }
 
 #[test]
-fn a_rotation_ends_the_one_use_tokens_that_operators_made_for_the_role() {
-    let mut house = House::new();
+fn rotation_revokes_the_roles_one_use_tokens() {
+    let mut fixture = CaFixture::new();
     let tokens = [Role::Worker, Role::Operator].map(|role| {
-        let (token, fresh) = one_use_token(&house.authority, role, None, NOW + DAY_MS);
-        house.change(|cluster| open_token(cluster, fresh, NOW).unwrap());
+        let (token, fresh) = one_use_token(&fixture.authority, role, None, NOW + DAY_MS);
+        fixture.change(|cluster| add_one_use_token(cluster, fresh, NOW).unwrap());
         token
     });
-    house.change(|cluster| rotate_token(cluster, Role::Worker));
+    fixture.change(|cluster| rotate_token(cluster, Role::Worker));
     let [worker, operator] = tokens;
-    let refused = house.admit(&application(Some(worker), "a"), NOW).unwrap_err();
-    assert_eq!(refused, Refusal::Token(TokenRefused::Wrong(Role::Worker)));
-    house.admit(&application(Some(operator), "b"), NOW).unwrap();
+    let error = fixture.admit(&admission_request(Some(worker), "a"), NOW).unwrap_err();
+    assert_eq!(error, AdmissionError::Token(TokenError::Invalid(Role::Worker)));
+    fixture.admit(&admission_request(Some(operator), "b"), NOW).unwrap();
 }
 
 #[test]
-fn open_one_use_tokens_and_those_that_ended_are_bounded() {
-    let mut house = House::new();
-    let open = |house: &mut House, until: Timestamp, now: Timestamp| {
-        let (_, fresh) = one_use_token(&house.authority, Role::Worker, None, until);
-        let mut cluster = house.cluster();
-        let opened = open_token(&mut cluster, fresh, now);
-        house.change(|kept| kept.one_use_tokens = cluster.one_use_tokens);
+fn one_use_tokens_are_bounded() {
+    let mut fixture = CaFixture::new();
+    let open = |fixture: &mut CaFixture, until: Timestamp, now: Timestamp| {
+        let (_, fresh) = one_use_token(&fixture.authority, Role::Worker, None, until);
+        let mut cluster = fixture.cluster();
+        let opened = add_one_use_token(&mut cluster, fresh, now);
+        fixture.change(|stored| stored.one_use_tokens = cluster.one_use_tokens);
         opened
     };
     for round in 0..3 {
         let now = NOW + round * DAY_MS;
         for _ in 0..100 {
-            open(&mut house, now + 1_000, now).unwrap();
+            open(&mut fixture, now + 1_000, now).unwrap();
         }
-        assert_eq!(open(&mut house, now + 1_000, now), Err(TooManyTokens));
+        assert_eq!(open(&mut fixture, now + 1_000, now), Err(TooManyTokens));
     }
-    assert!(house.cluster().one_use_tokens.len() <= 200);
+    assert!(fixture.cluster().one_use_tokens.len() <= 200);
 }
 
 #[test]
 fn a_repeated_request_gets_the_same_one_use_token() {
-    let house = House::new();
+    let fixture = CaFixture::new();
     let request = |number: u128| RequestId::new(NOW, number);
-    let token = |number| requested_token(&house.authority, Role::Worker, request(number));
+    let token = |number| token_for_request(&fixture.authority, Role::Worker, request(number));
     assert_eq!(token(1), token(1));
     assert_ne!(token(1), token(2));
 }
 
 #[test]
-fn an_expired_one_use_token_says_for_how_long() {
-    let mut house = House::new();
-    let (token, kept) = one_use_token(&house.authority, Role::Worker, None, NOW);
-    house.change(|cluster| cluster.one_use_tokens.push(kept));
-    let late = Application {
+fn expired_token_error_includes_its_age() {
+    let mut fixture = CaFixture::new();
+    let (token, stored) = one_use_token(&fixture.authority, Role::Worker, None, NOW);
+    fixture.change(|cluster| cluster.one_use_tokens.push(stored));
+    let late = AdmissionRequest {
         clock: NOW + 5_000,
-        ..application(Some(token), "a")
+        ..admission_request(Some(token), "a")
     };
-    let refused = house.admit(&late, NOW + 5_000).unwrap_err();
+    let error = fixture.admit(&late, NOW + 5_000).unwrap_err();
     assert_eq!(
-        refused,
-        Refusal::Token(TokenRefused::Expired {
+        error,
+        AdmissionError::Token(TokenError::Expired {
             role: Role::Worker,
             ago_s: 5
         })
@@ -248,87 +248,87 @@ fn an_expired_one_use_token_says_for_how_long() {
 
 #[test]
 fn a_promotion_token_is_for_its_node_only() {
-    let mut house = House::new();
-    let worker = house.token(Role::Worker);
-    let meant = house.admit(&application(Some(worker.clone()), "a"), NOW).unwrap();
-    let other = house.admit(&application(Some(worker), "b"), NOW).unwrap();
-    let (token, kept) = one_use_token(&house.authority, Role::Manager, meant.node(), NOW + DAY_MS);
-    house.change(|cluster| cluster.one_use_tokens.push(kept));
-    let stolen = Application {
+    let mut fixture = CaFixture::new();
+    let worker = fixture.token(Role::Worker);
+    let intended = fixture.admit(&admission_request(Some(worker.clone()), "a"), NOW).unwrap();
+    let other = fixture.admit(&admission_request(Some(worker), "b"), NOW).unwrap();
+    let (token, stored) = one_use_token(&fixture.authority, Role::Manager, intended.node(), NOW + DAY_MS);
+    fixture.change(|cluster| cluster.one_use_tokens.push(stored));
+    let stolen = AdmissionRequest {
         caller: Some(other),
-        ..application(Some(token.clone()), "c")
+        ..admission_request(Some(token.clone()), "c")
     };
     assert_eq!(
-        house.admit(&stolen, NOW).unwrap_err(),
-        Refusal::OtherNode(meant.node().unwrap())
+        fixture.admit(&stolen, NOW).unwrap_err(),
+        AdmissionError::OtherNode(intended.node().unwrap())
     );
-    let right = Application {
-        caller: Some(meant),
-        ..application(Some(token), "d")
+    let right = AdmissionRequest {
+        caller: Some(intended),
+        ..admission_request(Some(token), "d")
     };
-    let got = house.admit(&right, NOW).unwrap();
-    assert_eq!(got.subject, Subject::Manager(meant.node().unwrap()));
+    let got = fixture.admit(&right, NOW).unwrap();
+    assert_eq!(got.subject, Subject::Manager(intended.node().unwrap()));
     assert_eq!(
-        house.state.node(meant.node().unwrap()).unwrap().plan.role,
+        fixture.state.node(intended.node().unwrap()).unwrap().plan.role,
         NodeRole::Worker
     );
 }
 
 #[test]
-fn a_repeated_request_is_the_same_node_and_another_key_is_another() {
-    let mut house = House::new();
-    let token = house.token(Role::Worker);
-    let first = house.admit(&application(Some(token.clone()), "a"), NOW).unwrap();
+fn retry_with_the_same_key_returns_the_same_node() {
+    let mut fixture = CaFixture::new();
+    let token = fixture.token(Role::Worker);
+    let first = fixture.admit(&admission_request(Some(token.clone()), "a"), NOW).unwrap();
     assert_eq!(
-        house.admit(&application(Some(token.clone()), "a"), NOW).unwrap(),
+        fixture.admit(&admission_request(Some(token.clone()), "a"), NOW).unwrap(),
         first
     );
-    assert_ne!(house.admit(&application(Some(token), "b"), NOW).unwrap(), first);
-    assert_eq!(house.state.nodes().count(), 2);
+    assert_ne!(fixture.admit(&admission_request(Some(token), "b"), NOW).unwrap(), first);
+    assert_eq!(fixture.state.nodes().count(), 2);
 }
 
 #[test]
-fn nobody_is_admitted_without_a_token_but_a_managers_own_agent() {
-    let mut house = House::new();
+fn only_a_managers_own_agent_joins_without_a_token() {
+    let mut fixture = CaFixture::new();
     assert_eq!(
-        house.admit(&application(None, "a"), NOW).unwrap_err(),
-        Refusal::TokenNeeded
+        fixture.admit(&admission_request(None, "a"), NOW).unwrap_err(),
+        AdmissionError::TokenRequired
     );
-    let manager = house.token(Role::Manager);
-    let manager = house.admit(&application(Some(manager), "m"), NOW).unwrap();
-    let agent = house
+    let manager = fixture.token(Role::Manager);
+    let manager = fixture.admit(&admission_request(Some(manager), "m"), NOW).unwrap();
+    let agent = fixture
         .admit(
-            &Application {
+            &AdmissionRequest {
                 caller: Some(manager),
-                ..application(None, "a")
+                ..admission_request(None, "a")
             },
             NOW,
         )
         .unwrap();
     assert_eq!(agent.subject, Subject::Worker(manager.node().unwrap()));
-    let more = Application {
+    let more = AdmissionRequest {
         caller: Some(agent),
-        ..application(None, "x")
+        ..admission_request(None, "x")
     };
-    assert_eq!(house.admit(&more, NOW).unwrap_err(), Refusal::TokenNeeded);
+    assert_eq!(fixture.admit(&more, NOW).unwrap_err(), AdmissionError::TokenRequired);
 }
 
 #[test]
-fn clones_twins_and_clocks_are_warned_about_with_names_and_sizes() {
-    let mut house = House::new();
-    let token = house.token(Role::Worker);
+fn warns_about_duplicate_hosts_and_clock_skew() {
+    let mut fixture = CaFixture::new();
+    let token = fixture.token(Role::Worker);
     let machine = Some(Digest::of(b"machine"));
-    let first = Application {
+    let first = AdmissionRequest {
         machine,
-        ..application(Some(token.clone()), "a")
+        ..admission_request(Some(token.clone()), "a")
     };
-    let first = house.admit(&first, NOW).unwrap();
-    let twin = Application {
+    let first = fixture.admit(&first, NOW).unwrap();
+    let twin = AdmissionRequest {
         machine,
         clock: NOW + 61_000,
-        ..application(Some(token.clone()), "b")
+        ..admission_request(Some(token.clone()), "b")
     };
-    let admission = admit(&house.state, &house.authority, &twin, &mut house.ids, NOW).unwrap();
+    let admission = admit(&fixture.state, &fixture.authority, &twin, &mut fixture.ids, NOW).unwrap();
     let text = admission.warnings.join("\n");
     assert!(
         text.contains(&*first.subject.id()) && text.contains("hostname host"),
@@ -338,39 +338,39 @@ fn clones_twins_and_clocks_are_warned_about_with_names_and_sizes() {
         text.contains("machine-id") && text.contains("61 s ahead"),
         "{text}"
     );
-    let far = Application {
+    let far = AdmissionRequest {
         clock: Timestamp::from_ms(NOW.as_ms() - 2 * 3_600_000),
-        ..application(Some(token), "c")
+        ..admission_request(Some(token), "c")
     };
     assert_eq!(
-        house.admit(&far, NOW).unwrap_err(),
-        Refusal::Clock { behind_s: 7_200 }
+        fixture.admit(&far, NOW).unwrap_err(),
+        AdmissionError::ClockBehind { behind_s: 7_200 }
     );
 }
 
 #[test]
-fn a_wild_request_yields_its_key_and_nothing_else() {
-    let house = House::new();
+fn ignores_all_csr_fields_but_the_key() {
+    let fixture = CaFixture::new();
     let pair = KeyPair::generate().unwrap();
-    let mut wild = CertificateParams::new(vec!["*".to_owned(), "manager.example".to_owned()]).unwrap();
-    wild.distinguished_name = DistinguishedName::new();
-    wild.distinguished_name
+    let mut hostile = CertificateParams::new(vec!["*".to_owned(), "manager.example".to_owned()]).unwrap();
+    hostile.distinguished_name = DistinguishedName::new();
+    hostile.distinguished_name
         .push(DnType::OrganizationName, "another cluster");
-    wild.distinguished_name
+    hostile.distinguished_name
         .push(DnType::OrganizationalUnitName, "manager");
-    wild.distinguished_name
+    hostile.distinguished_name
         .push(DnType::CommonName, "n0000000000000000000000000");
-    wild.subject_alt_names
+    hostile.subject_alt_names
         .push(SanType::IpAddress("0.0.0.0".parse().unwrap()));
-    wild.extended_key_usages = vec![ExtendedKeyUsagePurpose::CodeSigning];
-    wild.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    let request = wild.serialize_request(&pair).unwrap();
-    let key = PublicKey::from_request(request.der()).unwrap();
+    hostile.extended_key_usages = vec![ExtendedKeyUsagePurpose::CodeSigning];
+    hostile.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    let request = hostile.serialize_request(&pair).unwrap();
+    let key = PublicKey::from_csr(request.der()).unwrap();
     let identity = Identity {
-        cluster: house.cluster().id,
+        cluster: fixture.cluster().id,
         subject: Subject::Worker(IdSource::from_seed(5).node(NOW)),
     };
-    let signed = house.authority.sign(&key, &identity, NOW, DAY_MS).unwrap();
+    let signed = fixture.authority.sign(&key, &identity, NOW, DAY_MS).unwrap();
     assert_eq!(signed.identity(), identity);
     assert_eq!(signed.key(), key.digest());
     let text = String::from_utf8_lossy(signed.der()).into_owned();
@@ -382,126 +382,126 @@ fn a_wild_request_yields_its_key_and_nothing_else() {
 }
 
 #[test]
-fn requests_that_prove_nothing_are_refused() {
-    let good = PrivateKey::generate().unwrap().request().unwrap();
+fn rejects_invalid_csrs() {
+    let good = PrivateKey::generate().unwrap().signing_request().unwrap();
     let mut broken = good.clone();
     *broken.last_mut().unwrap() ^= 1;
     assert_eq!(
-        PublicKey::from_request(&broken).unwrap_err(),
-        CsrError::Possession
+        PublicKey::from_csr(&broken).unwrap_err(),
+        CsrError::BadSignature
     );
     assert_eq!(
-        PublicKey::from_request(&good[1..]).unwrap_err(),
+        PublicKey::from_csr(&good[1..]).unwrap_err(),
         CsrError::Encoding
     );
     assert_eq!(
-        PublicKey::from_request(&vec![0; CSR_MAX_BYTES + 1]).unwrap_err(),
+        PublicKey::from_csr(&vec![0; CSR_MAX_BYTES + 1]).unwrap_err(),
         CsrError::TooLong(4_097)
     );
     let other = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P384_SHA384).unwrap();
     let other = CertificateParams::default().serialize_request(&other).unwrap();
-    assert_eq!(PublicKey::from_request(other.der()).unwrap_err(), CsrError::Kind);
+    assert_eq!(PublicKey::from_csr(other.der()).unwrap_err(), CsrError::KeyType);
     let edwards = KeyPair::generate_for(&rcgen::PKCS_ED25519).unwrap();
     let edwards = CertificateParams::default().serialize_request(&edwards).unwrap();
     assert_eq!(
-        PublicKey::from_request(edwards.der()).unwrap_err(),
-        CsrError::Kind
+        PublicKey::from_csr(edwards.der()).unwrap_err(),
+        CsrError::KeyType
     );
 }
 
 #[test]
-fn the_state_holds_no_token_and_a_stored_authority_makes_the_same_ones() {
-    let house = House::new();
-    let token = house.token(Role::Worker).reveal();
+fn tokens_are_derived_and_not_stored() {
+    let fixture = CaFixture::new();
+    let token = fixture.token(Role::Worker).reveal();
     let secret = token.rsplit('-').next().unwrap();
-    let snapshot = house.state.to_snapshot().unwrap();
+    let snapshot = fixture.state.to_snapshot().unwrap();
     assert!(
         !snapshot
             .windows(secret.len())
             .any(|window| window == secret.as_bytes())
     );
-    let again = Authority::from_state(&house.cluster().ca).unwrap();
+    let again = Authority::from_state(&fixture.cluster().ca).unwrap();
     assert_eq!(
-        *reusable_token(&again, &house.cluster(), Role::Worker).reveal(),
+        *reusable_token(&again, &fixture.cluster(), Role::Worker).reveal(),
         *token
     );
 }
 
 #[test]
-fn a_stored_authority_that_is_damaged_is_refused() {
-    let whole = House::new().cluster().ca.clone();
-    let (mut root, mut key) = (whole.clone(), whole);
+fn rejects_a_corrupt_stored_authority() {
+    let intact = CaFixture::new().cluster().ca.clone();
+    let (mut root, mut key) = (intact.clone(), intact);
     root.certificate_pem.truncate(100);
     key.key_pem.truncate(100);
     assert!(Authority::from_state(&root).is_err() && Authority::from_state(&key).is_err());
 }
 
 #[test]
-fn standing_follows_the_recorded_key() {
-    let mut house = House::new();
-    let token = house.token(Role::Manager);
-    let manager = house.admit(&application(Some(token), "a"), NOW).unwrap();
+fn membership_follows_the_recorded_key() {
+    let mut fixture = CaFixture::new();
+    let token = fixture.token(Role::Manager);
+    let manager = fixture.admit(&admission_request(Some(token), "a"), NOW).unwrap();
     let key = Digest::of(b"a");
-    assert_eq!(standing(&house.state, &manager, &key), Standing::Current);
+    assert_eq!(membership_state(&fixture.state, &manager, &key), MembershipState::Current);
     assert_eq!(
-        standing(&house.state, &manager, &Digest::of(b"b")),
-        Standing::Superseded
+        membership_state(&fixture.state, &manager, &Digest::of(b"b")),
+        MembershipState::Superseded
     );
-    let node = house.state.node(manager.node().unwrap()).unwrap().clone();
+    let node = fixture.state.node(manager.node().unwrap()).unwrap().clone();
     // The manager's key is not valid for the worker identity of the same node.
     let as_worker = Identity {
         subject: Subject::Worker(node.id),
         ..manager
     };
-    assert_eq!(standing(&house.state, &as_worker, &key), Standing::Superseded);
+    assert_eq!(membership_state(&fixture.state, &as_worker, &key), MembershipState::Superseded);
     let mut group = Group::new();
     group.delete(node.clone());
-    let mut cluster = house.cluster();
+    let mut cluster = fixture.cluster();
     cluster.removed_nodes.push((node.id, NOW));
     group.change(Change::Put(cluster.into()));
-    house.write(group);
-    assert_eq!(standing(&house.state, &manager, &key), Standing::Removed);
+    fixture.write(group);
+    assert_eq!(membership_state(&fixture.state, &manager, &key), MembershipState::Removed);
 }
 
 #[test]
-fn a_renewal_records_a_new_key_and_changes_nothing_for_the_old_one() {
-    let mut house = House::new();
-    let token = house.token(Role::Worker);
-    let worker = house.admit(&application(Some(token), "a"), NOW).unwrap();
-    let held = |key: &[u8]| super::Held {
+fn renewal_writes_only_when_the_key_changes() {
+    let mut fixture = CaFixture::new();
+    let token = fixture.token(Role::Worker);
+    let worker = fixture.admit(&admission_request(Some(token), "a"), NOW).unwrap();
+    let held = |key: &[u8]| super::HeldCredentials {
         key: Digest::of(key),
         roots: None,
-        shown: Some(Digest::of(b"a")),
+        presented_key: Some(Digest::of(b"a")),
     };
-    let same = renew(&house.state, &worker, held(b"a"), NOW, NOW).unwrap();
+    let same = renew(&fixture.state, &worker, held(b"a"), NOW, NOW).unwrap();
     assert!(same.group.is_empty());
-    let new = renew(&house.state, &worker, held(b"b"), NOW, NOW).unwrap();
-    house.write(new.group);
-    let late = renew(&house.state, &worker, held(b"c"), NOW, NOW).unwrap_err();
-    assert_eq!(late, Refusal::Stale(worker.node().unwrap()));
+    let new = renew(&fixture.state, &worker, held(b"b"), NOW, NOW).unwrap();
+    fixture.write(new.group);
+    let late = renew(&fixture.state, &worker, held(b"c"), NOW, NOW).unwrap_err();
+    assert_eq!(late, AdmissionError::StaleKey(worker.node().unwrap()));
     assert_eq!(
-        standing(&house.state, &worker, &Digest::of(b"b")),
-        Standing::Current
+        membership_state(&fixture.state, &worker, &Digest::of(b"b")),
+        MembershipState::Current
     );
     assert_eq!(
-        standing(&house.state, &worker, &Digest::of(b"a")),
-        Standing::Superseded
+        membership_state(&fixture.state, &worker, &Digest::of(b"a")),
+        MembershipState::Superseded
     );
 }
 
 #[test]
-fn one_source_runs_dry_before_the_cluster_does_and_recovers() {
+fn rate_limits_per_source_and_globally() {
     let start = Instant::now();
-    let limit = RateLimit::new(10, start);
+    let limit = RateLimiter::new(10, start);
     let source = Some("10.0.0.1".parse().unwrap());
-    let admitted = (0..100).filter(|_| limit.take(source, start).is_ok()).count();
+    let admitted = (0..100).filter(|_| limit.try_acquire(source, start).is_ok()).count();
     assert_eq!(admitted, 30);
-    limit.take(Some("10.0.0.2".parse().unwrap()), start).unwrap();
-    limit.take(source, start + Duration::from_secs(2)).unwrap();
+    limit.try_acquire(Some("10.0.0.2".parse().unwrap()), start).unwrap();
+    limit.try_acquire(source, start + Duration::from_secs(2)).unwrap();
     let many = (0..10_000_u32)
         .filter(|n| {
             limit
-                .take(Some(std::net::Ipv4Addr::from(*n).into()), start)
+                .try_acquire(Some(std::net::Ipv4Addr::from(*n).into()), start)
                 .is_ok()
         })
         .count();
@@ -510,23 +510,23 @@ fn one_source_runs_dry_before_the_cluster_does_and_recovers() {
 
 #[test]
 fn a_manager_below_the_clusters_level_is_refused_and_an_agent_is_not() {
-    let mut house = House::new();
-    house.change(|cluster| cluster.level = 2);
-    let old = |house: &House, role| Application {
+    let mut fixture = CaFixture::new();
+    fixture.change(|cluster| cluster.level = 2);
+    let old = |fixture: &CaFixture, role| AdmissionRequest {
         level: 1,
-        ..application(Some(house.token(role)), "old")
+        ..admission_request(Some(fixture.token(role)), "old")
     };
-    let refused = house.admit(&old(&house, Role::Manager), NOW);
-    assert_eq!(refused, Err(Refusal::ManagerTooOld { level: 2 }));
-    house.admit(&old(&house, Role::Worker), NOW).unwrap();
+    let error = fixture.admit(&old(&fixture, Role::Manager), NOW);
+    assert_eq!(error, Err(AdmissionError::ManagerTooOld { level: 2 }));
+    fixture.admit(&old(&fixture, Role::Worker), NOW).unwrap();
 }
 
 #[test]
 fn a_reconnecting_agent_keeps_its_node_and_cannot_take_another() {
-    let mut house = House::new();
-    let token = house.token(Role::Worker);
-    let known = house
-        .admit(&application(Some(token.clone()), "known"), NOW)
+    let mut fixture = CaFixture::new();
+    let token = fixture.token(Role::Worker);
+    let known = fixture
+        .admit(&admission_request(Some(token.clone()), "known"), NOW)
         .unwrap()
         .node()
         .unwrap();
@@ -535,28 +535,28 @@ fn a_reconnecting_agent_keeps_its_node_and_cannot_take_another() {
         NodeId::new(NOW + 5, 2),
         NodeId::new(NOW + 5, 3),
     );
-    let reconnect = |house: &mut House, node, key, has_manager| {
-        let application = Application {
+    let reconnect = |fixture: &mut CaFixture, node, key, has_manager| {
+        let request = AdmissionRequest {
             reconnection: Some(Reconnection { node, has_manager }),
-            ..application(Some(token.clone()), key)
+            ..admission_request(Some(token.clone()), key)
         };
-        house.admit(&application, NOW).map(|identity| identity.node())
+        fixture.admit(&request, NOW).map(|identity| identity.node())
     };
-    assert_eq!(reconnect(&mut house, known, "known", false), Ok(Some(known)));
+    assert_eq!(reconnect(&mut fixture, known, "known", false), Ok(Some(known)));
     assert_eq!(
-        reconnect(&mut house, known, "thief", false),
-        Err(Refusal::NotReconnectable(known))
+        reconnect(&mut fixture, known, "thief", false),
+        Err(AdmissionError::NotReconnectable(known))
     );
     assert_eq!(
-        reconnect(&mut house, known, "known", true),
-        Err(Refusal::FormerManager)
+        reconnect(&mut fixture, known, "known", true),
+        Err(AdmissionError::FormerManager)
     );
     assert_eq!(
-        reconnect(&mut house, later, "later", false),
-        Err(Refusal::NotReconnectable(later))
+        reconnect(&mut fixture, later, "later", false),
+        Err(AdmissionError::NotReconnectable(later))
     );
 
-    house.change(|cluster| {
+    fixture.change(|cluster| {
         cluster.removed_nodes.push((removed, NOW));
         cluster.restore = Some(Restore {
             backup_at: NOW + 1,
@@ -564,34 +564,34 @@ fn a_reconnecting_agent_keeps_its_node_and_cannot_take_another() {
             paused: true,
         });
     });
-    assert_eq!(reconnect(&mut house, later, "later", false), Ok(Some(later)));
+    assert_eq!(reconnect(&mut fixture, later, "later", false), Ok(Some(later)));
     for node in [earlier, removed] {
         assert_eq!(
-            reconnect(&mut house, node, "other", false),
-            Err(Refusal::NotReconnectable(node))
+            reconnect(&mut fixture, node, "other", false),
+            Err(AdmissionError::NotReconnectable(node))
         );
     }
 }
 
 #[test]
 fn a_clone_of_a_live_node_gets_no_identity_until_it_has_its_own_machine_id() {
-    let mut house = House::new();
-    let token = house.token(Role::Manager);
-    let host = |key: &str, address: [u8; 4], machine: &[u8]| Application {
+    let mut fixture = CaFixture::new();
+    let token = fixture.token(Role::Manager);
+    let host = |key: &str, address: [u8; 4], machine: &[u8]| AdmissionRequest {
         address: Some(address.into()),
         machine: Some(Digest::of(machine)),
-        ..application(Some(token.clone()), key)
+        ..admission_request(Some(token.clone()), key)
     };
-    house.admit(&host("a", [10, 0, 0, 1], b"one"), NOW).unwrap();
-    let mut original = shoal_proto::node::Node::clone(house.state.nodes().next().unwrap());
+    fixture.admit(&host("a", [10, 0, 0, 1], b"one"), NOW).unwrap();
+    let mut original = shoal_proto::node::Node::clone(fixture.state.nodes().next().unwrap());
     original.status.state = shoal_proto::node::NodeState::Ready;
     let mut group = Group::new();
     group.change(shoal_core::state::Change::NodeStatus {
         node: original.id,
         status: original.status.into(),
     });
-    house.write(group);
-    let refused = house.admit(&host("b", [10, 0, 0, 2], b"one"), NOW).unwrap_err();
-    assert!(matches!(refused, Refusal::Clone(_)), "{refused}");
-    house.admit(&host("b", [10, 0, 0, 2], b"two"), NOW).unwrap();
+    fixture.write(group);
+    let error = fixture.admit(&host("b", [10, 0, 0, 2], b"one"), NOW).unwrap_err();
+    assert!(matches!(error, AdmissionError::ClonedHost(_)), "{error}");
+    fixture.admit(&host("b", [10, 0, 0, 2], b"two"), NOW).unwrap();
 }

@@ -19,43 +19,43 @@ const SOURCES_MAX: usize = 4_096;
 /// The rate limit is exceeded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("too many certificate requests {0}: wait a moment and try again")]
-pub struct Limited(&'static str);
+pub struct RateLimited(&'static str);
 
 /// A token-bucket rate limiter with a global and a per-address limit.
 #[derive(Debug)]
-pub struct RateLimit {
+pub struct RateLimiter {
     buckets: Mutex<Buckets>,
 }
 
 #[derive(Debug)]
 struct Buckets {
     per_s: f64,
-    global: Bucket,
-    sources: HashMap<IpAddr, Bucket>,
+    global: TokenBucket,
+    sources: HashMap<IpAddr, TokenBucket>,
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Bucket {
-    left: f64,
-    at: Instant,
+struct TokenBucket {
+    tokens: f64,
+    refilled_at: Instant,
 }
 
-impl Bucket {
+impl TokenBucket {
     fn refill(&mut self, now: Instant, burst_s: f64, per_s: f64) {
-        let gained = now.saturating_duration_since(self.at).as_secs_f64() * per_s;
-        self.left = (self.left + gained).min(burst_s * per_s);
-        self.at = now;
+        let gained = now.saturating_duration_since(self.refilled_at).as_secs_f64() * per_s;
+        self.tokens = (self.tokens + gained).min(burst_s * per_s);
+        self.refilled_at = now;
     }
 }
 
-impl RateLimit {
+impl RateLimiter {
     /// Creates a limiter that allows `per_s` requests per second in total. The buckets start full.
     #[must_use]
     pub fn new(per_s: u32, now: Instant) -> Self {
         let per_s = f64::from(per_s);
-        let global = Bucket {
-            left: GLOBAL_BURST_S * per_s,
-            at: now,
+        let global = TokenBucket {
+            tokens: GLOBAL_BURST_S * per_s,
+            refilled_at: now,
         };
         Self {
             buckets: Mutex::new(Buckets {
@@ -70,42 +70,42 @@ impl RateLimit {
     ///
     /// # Errors
     /// Fails if either limit is exceeded. A rejected request consumes no token.
-    pub fn take(&self, source: Option<IpAddr>, now: Instant) -> Result<(), Limited> {
+    pub fn try_acquire(&self, source: Option<IpAddr>, now: Instant) -> Result<(), RateLimited> {
         let mut buckets = self.buckets.lock().unwrap_or_else(PoisonError::into_inner);
         let per_s = buckets.per_s;
         buckets.global.refill(now, GLOBAL_BURST_S, per_s);
-        if buckets.global.left < 1.0 {
-            return Err(Limited("in the cluster"));
+        if buckets.global.tokens < 1.0 {
+            return Err(RateLimited("in the cluster"));
         }
         if let Some(source) = source {
-            buckets.take_source(source, now)?;
+            buckets.try_acquire_source(source, now)?;
         }
-        buckets.global.left -= 1.0;
+        buckets.global.tokens -= 1.0;
         Ok(())
     }
 }
 
 impl Buckets {
-    fn take_source(&mut self, source: IpAddr, now: Instant) -> Result<(), Limited> {
+    fn try_acquire_source(&mut self, source: IpAddr, now: Instant) -> Result<(), RateLimited> {
         let per_s = self.per_s * SOURCE_SHARE;
         if self.sources.len() >= SOURCES_MAX {
             self.sources.retain(|_, bucket| {
                 bucket.refill(now, SOURCE_BURST_S, per_s);
-                bucket.left < SOURCE_BURST_S * per_s
+                bucket.tokens < SOURCE_BURST_S * per_s
             });
         }
         if self.sources.len() >= SOURCES_MAX && !self.sources.contains_key(&source) {
-            return Err(Limited("in the cluster"));
+            return Err(RateLimited("in the cluster"));
         }
-        let bucket = self.sources.entry(source).or_insert(Bucket {
-            left: SOURCE_BURST_S * per_s,
-            at: now,
+        let bucket = self.sources.entry(source).or_insert(TokenBucket {
+            tokens: SOURCE_BURST_S * per_s,
+            refilled_at: now,
         });
         bucket.refill(now, SOURCE_BURST_S, per_s);
-        if bucket.left < 1.0 {
-            return Err(Limited("from this address"));
+        if bucket.tokens < 1.0 {
+            return Err(RateLimited("from this address"));
         }
-        bucket.left -= 1.0;
+        bucket.tokens -= 1.0;
         Ok(())
     }
 }

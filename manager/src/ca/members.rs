@@ -6,34 +6,34 @@ use std::sync::Arc;
 
 use shoal_core::state::State;
 use shoal_proto::digest::Digest;
-use shoal_proto::identity::{Identity, Members, SignedAt, Standing, Subject};
+use shoal_proto::identity::{Identity, MembershipLookup, SignedAt, MembershipState, Subject};
 
 /// Returns the membership state of `identity`, which authenticated with the key that has the digest `key`.
 ///
 /// The state does not record operators, so an operator's certificate is trusted until a root rotation begins.
 #[must_use]
-pub fn standing(state: &State, identity: &Identity, key: &Digest) -> Standing {
+pub fn membership_state(state: &State, identity: &Identity, key: &Digest) -> MembershipState {
     let Some(cluster) = state.cluster() else {
-        return Standing::Unknown;
+        return MembershipState::Unknown;
     };
     if cluster.id != identity.cluster {
-        return Standing::Removed;
+        return MembershipState::Removed;
     }
-    if let (Subject::Operator(id), Some(shut_out)) = (identity.subject, cluster.shut_out)
-        && id.created_at() < shut_out.before
-        && shut_out.but != Some(*key)
+    if let (Subject::Operator(id), Some(revocation)) = (identity.subject, cluster.revoked_operators)
+        && id.created_at() < revocation.before
+        && revocation.except != Some(*key)
     {
-        return Standing::Removed;
+        return MembershipState::Removed;
     }
     let Some(id) = identity.node() else {
-        return Standing::Current;
+        return MembershipState::Current;
     };
     let Some(node) = state.node(id) else {
-        let removed = cluster.removed_nodes.iter().any(|(gone, _)| *gone == id);
+        let removed = cluster.removed_nodes.iter().any(|(removed_id, _)| *removed_id == id);
         return if removed {
-            Standing::Removed
+            MembershipState::Removed
         } else {
-            Standing::Unknown
+            MembershipState::Unknown
         };
     };
     let keys = &node.plan.keys;
@@ -42,9 +42,9 @@ pub fn standing(state: &State, identity: &Identity, key: &Digest) -> Standing {
         _ => [keys.agent, None],
     };
     if recorded.contains(&Some(*key)) {
-        Standing::Current
+        MembershipState::Current
     } else {
-        Standing::Superseded
+        MembershipState::Superseded
     }
 }
 
@@ -52,33 +52,33 @@ pub fn standing(state: &State, identity: &Identity, key: &Digest) -> Standing {
 /// `Superseded` if its certificate is newer than the state. Otherwise a follower would reject a leader that
 /// has a new key, and would never receive the entry that records the key.
 #[must_use]
-pub fn standing_so_far(state: &State, identity: &Identity, key: &Digest, signed_at: SignedAt) -> Standing {
-    match standing(state, identity, key) {
-        Standing::Superseded if moment(state) < signed_at => Standing::Unknown,
+pub fn local_membership_state(state: &State, identity: &Identity, key: &Digest, signed_at: SignedAt) -> MembershipState {
+    match membership_state(state, identity, key) {
+        MembershipState::Superseded if log_position(state) < signed_at => MembershipState::Unknown,
         known => known,
     }
 }
 
 /// Returns the log position of a state: the cluster's incarnation and the applied index.
 #[must_use]
-pub fn moment(state: &State) -> SignedAt {
+pub fn log_position(state: &State) -> SignedAt {
     SignedAt {
         incarnation: state.cluster().map_or(0, |cluster| cluster.incarnation),
         index: state.index(),
     }
 }
 
-/// A membership lookup that applies [`standing_so_far`] to the current state, which the closure returns.
-pub struct StateMembers<F>(pub F);
+/// A membership lookup that applies [`local_membership_state`] to the current state, which the closure returns.
+pub struct StateMembership<F>(pub F);
 
-impl<F> fmt::Debug for StateMembers<F> {
+impl<F> fmt::Debug for StateMembership<F> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("StateMembers")
     }
 }
 
-impl<F: Fn() -> Arc<State> + Send + Sync + 'static> Members for StateMembers<F> {
-    fn standing(&self, identity: &Identity, key: &Digest, signed_at: SignedAt) -> Standing {
-        standing_so_far(&(self.0)(), identity, key, signed_at)
+impl<F: Fn() -> Arc<State> + Send + Sync + 'static> MembershipLookup for StateMembership<F> {
+    fn membership_status(&self, identity: &Identity, key: &Digest, signed_at: SignedAt) -> MembershipState {
+        local_membership_state(&(self.0)(), identity, key, signed_at)
     }
 }

@@ -25,13 +25,13 @@ mod request;
 pub mod rotation;
 mod token;
 
-pub use admit::{Admission, Application, Held, NODES_MAX, Reconnection, Refusal, admit, renew};
+pub use admit::{Admission, AdmissionRequest, HeldCredentials, NODES_MAX, Reconnection, AdmissionError, admit, renew};
 pub use authority::{Authority, AuthorityError, ROOT_LIFETIME_MS};
-pub use limit::{Limited, RateLimit};
-pub use members::{StateMembers, moment, standing, standing_so_far};
+pub use limit::{RateLimited, RateLimiter};
+pub use members::{StateMembership, log_position, membership_state, local_membership_state};
 pub use request::{CSR_MAX_BYTES, CsrError, PublicKey};
 pub use token::{
-    Admitted, TokenRefused, TooManyTokens, check_token, kept, one_use_token, open_token, requested_token,
+    TokenGrant, TokenError, TooManyTokens, validate_token, token_record, one_use_token, add_one_use_token, token_for_request,
     reusable_token, rotate_token,
 };
 

@@ -22,10 +22,10 @@ pub enum CsrError {
     Encoding,
     /// The key is not an ECDSA P-256 key.
     #[error("the certificate request's key is not ECDSA P-256, the only kind accepted")]
-    Kind,
+    KeyType,
     /// The signature does not match the CSR's own key.
     #[error("the certificate request is not signed by its own key")]
-    Possession,
+    BadSignature,
 }
 
 /// A public key from a CSR with a verified proof of possession.
@@ -40,7 +40,7 @@ impl PublicKey {
     ///
     /// # Errors
     /// Fails unless the CSR is for a P-256 key and is signed by that key.
-    pub fn from_request(der: &[u8]) -> Result<Self, CsrError> {
+    pub fn from_csr(der: &[u8]) -> Result<Self, CsrError> {
         if der.len() > CSR_MAX_BYTES {
             return Err(CsrError::TooLong(der.len()));
         }
@@ -51,11 +51,11 @@ impl PublicKey {
         let info = &request.certification_request_info.subject_pki;
         // Check the key type before the signature. Verifying a huge key of another type would let a sender
         // waste the manager's CPU.
-        let spki = SubjectPublicKeyInfo::from_der(info.raw).map_err(|_| CsrError::Kind)?;
+        let spki = SubjectPublicKeyInfo::from_der(info.raw).map_err(|_| CsrError::KeyType)?;
         if spki.algorithm() != &rcgen::PKCS_ECDSA_P256_SHA256 || spki.der_bytes().len() != POINT_LEN {
-            return Err(CsrError::Kind);
+            return Err(CsrError::KeyType);
         }
-        request.verify_signature().map_err(|_| CsrError::Possession)?;
+        request.verify_signature().map_err(|_| CsrError::BadSignature)?;
         Ok(Self {
             digest: Digest::of(info.raw),
             spki,

@@ -9,7 +9,7 @@
 //! out.
 
 use shoal_core::state::State;
-use shoal_proto::cluster::{Cluster, RootCa, RootRotation, ShutOut};
+use shoal_proto::cluster::{Cluster, RootCa, RootRotation, OperatorRevocation};
 use shoal_proto::digest::Digest;
 use shoal_proto::identity::Role;
 use shoal_proto::node::Node;
@@ -21,12 +21,12 @@ const NAMED_MAX: usize = 5;
 
 /// Starts a rotation to the root `next`, unless one is in progress. Join tokens and operator certificates are
 /// revoked immediately, because they could otherwise be exchanged for certificates of the new root.
-pub fn begin(cluster: &mut Cluster, next: RootCa, shut_out: ShutOut) {
+pub fn begin(cluster: &mut Cluster, next: RootCa, revocation: OperatorRevocation) {
     if cluster.rotation.is_some() {
         return;
     }
     cluster.rotation = Some(RootRotation::Announced(next));
-    cluster.shut_out = Some(shut_out);
+    cluster.revoked_operators = Some(revocation);
     for role in [Role::Worker, Role::Manager, Role::Operator] {
         rotate_token(cluster, role);
     }
@@ -34,23 +34,23 @@ pub fn begin(cluster: &mut Cluster, next: RootCa, shut_out: ShutOut) {
 
 /// Returns the digest of the root bundle that every daemon must have.
 #[must_use]
-pub fn wanted(cluster: &Cluster) -> Digest {
+pub fn roots_digest(cluster: &Cluster) -> Digest {
     Digest::of(cluster.roots_pem().as_bytes())
 }
 
 /// Returns whether the node's daemon for `role` must renew its certificate to get the current roots.
 #[must_use]
-pub fn is_behind(cluster: &Cluster, node: &Node, role: Role) -> bool {
-    lacks(cluster, wanted(cluster), node, role)
+pub fn needs_renewal(cluster: &Cluster, node: &Node, role: Role) -> bool {
+    has_outdated_roots(cluster, roots_digest(cluster), node, role)
 }
 
-fn lacks(cluster: &Cluster, wanted: Digest, node: &Node, role: Role) -> bool {
+fn has_outdated_roots(cluster: &Cluster, expected: Digest, node: &Node, role: Role) -> bool {
     let keys = &node.plan.keys;
     let (key, held) = match role {
         Role::Manager => (keys.manager, keys.manager_roots),
         _ => (keys.agent, keys.agent_roots),
     };
-    key.is_some() && held.map_or(cluster.rotation.is_some(), |held| held != wanted)
+    key.is_some() && held.map_or(cluster.rotation.is_some(), |held| held != expected)
 }
 
 /// Returns the root that signs certificates for `role`. A rotation does not wait for operators, so they get
@@ -69,7 +69,7 @@ pub const fn signer(cluster: &Cluster, role: Role) -> &RootCa {
 pub fn advance(state: &State) -> Option<Cluster> {
     let cluster = state.cluster()?;
     let stage = cluster.rotation.as_ref()?;
-    if waited_for(state, cluster).next().is_some() {
+    if pending_nodes(state, cluster).next().is_some() {
         return None;
     }
     let mut next = Cluster::clone(cluster);
@@ -87,13 +87,13 @@ pub fn advance(state: &State) -> Option<Cluster> {
 #[must_use]
 pub fn progress(state: &State) -> Option<String> {
     let cluster = state.cluster()?;
-    let (step, what) = match cluster.rotation.as_ref()? {
+    let (step, goal) = match cluster.rotation.as_ref()? {
         RootRotation::Announced(_) => (1, "believe the new root"),
         RootRotation::Retiring { .. } => (2, "have certificates of the new root"),
     };
-    let mut names: Vec<_> = waited_for(state, cluster).map(Node::name).collect();
+    let mut names: Vec<_> = pending_nodes(state, cluster).map(Node::name).collect();
     let all = state.nodes().count();
-    let done = format!("step {step} of 2: {} of {all} nodes {what}", all - names.len());
+    let done = format!("step {step} of 2: {} of {all} nodes {goal}", all - names.len());
     if names.is_empty() {
         return Some(done);
     }
@@ -102,10 +102,10 @@ pub fn progress(state: &State) -> Option<String> {
     Some(format!("{done}; waiting for {}{more}", names.join(", ")))
 }
 
-fn waited_for<'a>(state: &'a State, cluster: &'a Cluster) -> impl Iterator<Item = &'a Node> {
-    let wanted = wanted(cluster);
+fn pending_nodes<'a>(state: &'a State, cluster: &'a Cluster) -> impl Iterator<Item = &'a Node> {
+    let expected = roots_digest(cluster);
     let behind = move |node: &&Node| {
-        lacks(cluster, wanted, node, Role::Worker) || lacks(cluster, wanted, node, Role::Manager)
+        has_outdated_roots(cluster, expected, node, Role::Worker) || has_outdated_roots(cluster, expected, node, Role::Manager)
     };
     state.nodes().map(AsRef::as_ref).filter(behind)
 }

@@ -21,7 +21,7 @@ const ENDED_TOKENS_MAX: usize = 100;
 
 /// The access that a valid token grants.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Admitted {
+pub struct TokenGrant {
     /// The role to join as.
     pub role: Role,
     /// The node that the token is bound to, if any.
@@ -33,7 +33,7 @@ pub struct Admitted {
 /// The reason why a join token is rejected. The messages give a remedy, but no detail that would help to
 /// guess a token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum TokenRefused {
+pub enum TokenError {
     /// The token is for another cluster's root CA.
     #[error("the join token is of another cluster: print this one's with `shoal cluster join-token {0}`")]
     OtherCluster(Role),
@@ -42,7 +42,7 @@ pub enum TokenRefused {
         "the join token is not valid: it was rotated, or never was this cluster's; print the current one with \
          `shoal cluster join-token {0}`"
     )]
-    Wrong(Role),
+    Invalid(Role),
     /// The one-use token has already been used with a different key.
     #[error(
         "the join token was for one use and was used {ago_s} s ago: make another with `shoal cluster join-token {role} \
@@ -82,7 +82,7 @@ pub fn reusable_token(authority: &Authority, cluster: &Cluster, role: Role) -> J
     JoinToken::new(
         authority.root().digest(),
         role,
-        derive(authority, &format!("shoal join token 1 {role} {generation}")),
+        derive_secret(authority, &format!("shoal join token 1 {role} {generation}")),
     )
 }
 
@@ -95,23 +95,23 @@ pub fn one_use_token(
     expires_at: Timestamp,
 ) -> (JoinToken, OneUseToken) {
     let token = JoinToken::new(authority.root().digest(), role, rand::random());
-    let kept = kept(&token, node, expires_at);
-    (token, kept)
+    let record = token_record(&token, node, expires_at);
+    (token, record)
 }
 
 /// Derives a one-use token from an operator's request id, so that a retry returns the same token.
 #[must_use]
-pub fn requested_token(authority: &Authority, role: Role, request: RequestId) -> JoinToken {
-    let secret = derive(authority, &format!("shoal one-use token 1 {role} {request}"));
+pub fn token_for_request(authority: &Authority, role: Role, request: RequestId) -> JoinToken {
+    let secret = derive_secret(authority, &format!("shoal one-use token 1 {role} {request}"));
     JoinToken::new(authority.root().digest(), role, secret)
 }
 
 /// Returns the record that the state stores for a one-use token.
 #[must_use]
-pub fn kept(token: &JoinToken, node: Option<NodeId>, expires_at: Timestamp) -> OneUseToken {
+pub fn token_record(token: &JoinToken, node: Option<NodeId>, expires_at: Timestamp) -> OneUseToken {
     OneUseToken {
         secret: Digest::of(token.secret()),
-        admits: to_stored(token.role()),
+        role: to_stored(token.role()),
         node,
         expires_at,
         used: None,
@@ -122,9 +122,9 @@ pub fn kept(token: &JoinToken, node: Option<NodeId>, expires_at: Timestamp) -> O
 ///
 /// # Errors
 /// Fails if too many tokens are outstanding.
-pub fn open_token(cluster: &mut Cluster, fresh: OneUseToken, now: Timestamp) -> Result<(), TooManyTokens> {
+pub fn add_one_use_token(cluster: &mut Cluster, new_token: OneUseToken, now: Timestamp) -> Result<(), TooManyTokens> {
     let tokens = &mut cluster.one_use_tokens;
-    tokens.retain(|token| token.node.is_none() || token.node != fresh.node);
+    tokens.retain(|token| token.node.is_none() || token.node != new_token.node);
     let is_open = |token: &OneUseToken| token.used.is_none() && token.expires_at > now;
     let open = tokens.iter().filter(|token| is_open(token)).count();
     if open >= OPEN_TOKENS_MAX {
@@ -132,11 +132,11 @@ pub fn open_token(cluster: &mut Cluster, fresh: OneUseToken, now: Timestamp) -> 
     }
     let mut surplus = (tokens.len() - open).saturating_sub(ENDED_TOKENS_MAX);
     tokens.retain(|token| {
-        let goes = surplus > 0 && !is_open(token);
-        surplus -= usize::from(goes);
-        !goes
+        let is_evicted = surplus > 0 && !is_open(token);
+        surplus -= usize::from(is_evicted);
+        !is_evicted
     });
-    tokens.push(fresh);
+    tokens.push(new_token);
     Ok(())
 }
 
@@ -151,11 +151,11 @@ pub fn rotate_token(cluster: &mut Cluster, role: Role) {
     *generation += 1;
     cluster
         .one_use_tokens
-        .retain(|token| token.admits != to_stored(role) || token.node.is_some());
+        .retain(|token| token.role != to_stored(role) || token.node.is_some());
 }
 
 /// Marks a one-use token as used. Only `key` may present it again, to retry after a lost response.
-pub(super) fn use_token(cluster: &mut Cluster, secret: &Digest, key: Digest, now: Timestamp) {
+pub(super) fn mark_used(cluster: &mut Cluster, secret: &Digest, key: Digest, now: Timestamp) {
     let tokens = cluster.one_use_tokens.iter_mut();
     for token in tokens.filter(|token| token.secret == *secret && token.used.is_none()) {
         token.used = Some(TokenUse { key, at: now });
@@ -166,55 +166,55 @@ pub(super) fn use_token(cluster: &mut Cluster, secret: &Digest, key: Digest, now
 ///
 /// # Errors
 /// Returns the reason for rejecting the token.
-pub fn check_token(
+pub fn validate_token(
     authority: &Authority,
     cluster: &Cluster,
     token: &JoinToken,
     key: Digest,
     now: Timestamp,
-) -> Result<Admitted, TokenRefused> {
+) -> Result<TokenGrant, TokenError> {
     let role = token.role();
     if token.root() != authority.root().digest() {
-        return Err(TokenRefused::OtherCluster(role));
+        return Err(TokenError::OtherCluster(role));
     }
     let current = reusable_token(authority, cluster, role);
     if verify_slices_are_equal(current.secret(), token.secret()).is_ok() {
-        return Ok(Admitted {
+        return Ok(TokenGrant {
             role,
             node: None,
             one_use: None,
         });
     }
     let digest = Digest::of(token.secret());
-    let kept = cluster
+    let record = cluster
         .one_use_tokens
         .iter()
-        .find(|kept| kept.admits == to_stored(role) && same(&kept.secret, &digest))
-        .ok_or(TokenRefused::Wrong(role))?;
-    if let Some(used) = kept.used.filter(|used| used.key != key) {
+        .find(|record| record.role == to_stored(role) && constant_time_eq(&record.secret, &digest))
+        .ok_or(TokenError::Invalid(role))?;
+    if let Some(used) = record.used.filter(|used| used.key != key) {
         let ago_s = now.ms_since(used.at).div_ceil(1_000);
-        return Err(TokenRefused::Used { role, ago_s });
+        return Err(TokenError::Used { role, ago_s });
     }
-    match now.ms_since(kept.expires_at) {
-        0 => Ok(Admitted {
+    match now.ms_since(record.expires_at) {
+        0 => Ok(TokenGrant {
             role,
-            node: kept.node,
-            one_use: Some(kept.secret),
+            node: record.node,
+            one_use: Some(record.secret),
         }),
-        ago_ms => Err(TokenRefused::Expired {
+        ago_ms => Err(TokenError::Expired {
             role,
             ago_s: ago_ms.div_ceil(1_000),
         }),
     }
 }
 
-fn same(one: &Digest, other: &Digest) -> bool {
+fn constant_time_eq(one: &Digest, other: &Digest) -> bool {
     verify_slices_are_equal(one.as_bytes(), other.as_bytes()).is_ok()
 }
 
-fn derive(authority: &Authority, from: &str) -> [u8; SECRET_LEN] {
+fn derive_secret(authority: &Authority, context: &str) -> [u8; SECRET_LEN] {
     let key = hmac::Key::new(hmac::HMAC_SHA256, &authority.key().to_der());
-    let tag = hmac::sign(&key, from.as_bytes());
+    let tag = hmac::sign(&key, context.as_bytes());
     let mut secret = [0; SECRET_LEN];
     secret.copy_from_slice(&tag.as_ref()[..SECRET_LEN]);
     secret

@@ -14,7 +14,7 @@ use tonic::transport::{Channel, Endpoint};
 
 use super::*;
 
-pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
+pub(crate) const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A state machine that records every entry and replies with the entry count.
 #[derive(Default)]
@@ -53,7 +53,7 @@ impl Machine for Ledger {
         Ok(entries.len().to_string().into_bytes())
     }
 
-    fn snapshot(&self) -> Frozen {
+    fn snapshot(&self) -> SnapshotEncoder {
         let entries = self.entries.lock().unwrap().clone();
         Box::new(move |out| Ok(serde_json::to_writer(out, &entries)?))
     }
@@ -70,7 +70,7 @@ impl Machine for Ledger {
 }
 
 /// The network faults of a group, shared by all its connections.
-pub(crate) type Cuts = Arc<Mutex<NetworkFaults>>;
+pub(crate) type SharedFaults = Arc<Mutex<NetworkFaults>>;
 
 #[derive(Default)]
 pub(crate) struct NetworkFaults {
@@ -83,23 +83,23 @@ pub(crate) struct NetworkFaults {
 /// Dials over plaintext loopback. A partitioned pair cannot open connections, and its open connections stall.
 struct Loopback {
     from: String,
-    cuts: Cuts,
+    faults: SharedFaults,
 }
 
 #[async_trait::async_trait]
 impl Dial for Loopback {
-    async fn channel(&self, to: &Manager) -> Result<Channel, DialError> {
-        let (from, to, cuts) = (self.from.clone(), to.address.clone(), self.cuts.clone());
+    async fn channel(&self, to: &RaftMember) -> Result<Channel, DialError> {
+        let (from, to, faults) = (self.from.clone(), to.address.clone(), self.faults.clone());
         let connect = tower::service_fn(move |_: http::Uri| {
-            let (from, to, cuts) = (from.clone(), to.clone(), cuts.clone());
+            let (from, to, faults) = (from.clone(), to.clone(), faults.clone());
             async move {
-                if is_cut(&cuts, &from, &to) {
+                if is_partitioned(&faults, &from, &to) {
                     return Err(std::io::Error::other("cut"));
                 }
                 let far = tokio::net::TcpStream::connect(&to).await?;
                 far.set_nodelay(true)?;
                 let (near, relayed) = tokio::io::duplex(256 * 1024);
-                tokio::spawn(relay(relayed, far, from, to, cuts));
+                tokio::spawn(relay(relayed, far, from, to, faults));
                 Ok(hyper_util::rt::TokioIo::new(near))
             }
         });
@@ -107,9 +107,9 @@ impl Dial for Loopback {
     }
 }
 
-fn is_cut(cuts: &Cuts, a: &str, b: &str) -> bool {
-    let cuts = &cuts.lock().unwrap().partitions;
-    cuts.contains(&(a.to_owned(), b.to_owned())) || cuts.contains(&(b.to_owned(), a.to_owned()))
+fn is_partitioned(faults: &SharedFaults, a: &str, b: &str) -> bool {
+    let faults = &faults.lock().unwrap().partitions;
+    faults.contains(&(a.to_owned(), b.to_owned())) || faults.contains(&(b.to_owned(), a.to_owned()))
 }
 
 // Relays bytes until the pair is partitioned. The connection then stalls without closing, as if the cable
@@ -119,22 +119,22 @@ async fn relay(
     far: tokio::net::TcpStream,
     from: String,
     to: String,
-    cuts: Cuts,
+    faults: SharedFaults,
 ) {
     let (mut near_in, mut near_out) = tokio::io::split(near);
     let (mut far_in, mut far_out) = far.into_split();
     let copy = futures::future::try_join(
-        copy_delayed(&mut near_in, &mut far_out, &cuts),
-        copy_delayed(&mut far_in, &mut near_out, &cuts),
+        copy_delayed(&mut near_in, &mut far_out, &faults),
+        copy_delayed(&mut far_in, &mut near_out, &faults),
     );
-    let cut = async {
-        while !is_cut(&cuts, &from, &to) {
+    let partitioned = async {
+        while !is_partitioned(&faults, &from, &to) {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
     tokio::select! {
         _ = copy => {}
-        () = cut => {
+        () = partitioned => {
             // Keep the connection open until pending requests have timed out.
             tokio::time::sleep(Duration::from_secs(30)).await;
         }
@@ -145,13 +145,13 @@ async fn relay(
 async fn copy_delayed(
     from: &mut (impl AsyncRead + Unpin),
     to: &mut (impl AsyncWrite + Unpin),
-    cuts: &Cuts,
+    faults: &SharedFaults,
 ) -> std::io::Result<()> {
     let (queue, mut queued) = tokio::sync::mpsc::channel(64);
     let read = async move {
         let mut buffer = vec![0; 64 * 1024];
         while let count @ 1.. = from.read(&mut buffer).await? {
-            let due = Instant::now() + cuts.lock().unwrap().round_trip / 2;
+            let due = Instant::now() + faults.lock().unwrap().round_trip / 2;
             queue.send((due, buffer[..count].to_vec())).await.unwrap();
         }
         Ok(())
@@ -169,38 +169,38 @@ async fn copy_delayed(
 }
 
 /// One manager with its data directory and gRPC server.
-pub(crate) struct Host {
+pub(crate) struct TestManager {
     pub(crate) name: String,
     pub(crate) address: String,
     pub(crate) dir: tempfile::TempDir,
     pub(crate) config: RaftConfig,
-    cuts: Cuts,
-    running: Option<Running>,
+    faults: SharedFaults,
+    running: Option<RunningRaft>,
 }
 
-struct Running {
+struct RunningRaft {
     raft: RaftHandle,
     ledger: Arc<Ledger>,
-    serving: tokio::task::JoinHandle<()>,
+    server_task: tokio::task::JoinHandle<()>,
 }
 
-impl Host {
-    pub(crate) async fn new(name: &str, cuts: &Cuts, adjust: impl FnOnce(&mut RaftConfig)) -> Self {
+impl TestManager {
+    pub(crate) async fn new(name: &str, faults: &SharedFaults, adjust: impl FnOnce(&mut RaftConfig)) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let mut config = RaftConfig::new(dir.path().join("raft"));
-        config.room = Room {
+        config.disk_reserve = DiskReserve {
             reserve_bytes: 1024 * 1024,
             floor_bytes: 64 * 1024,
         };
         adjust(&mut config);
-        let mut host = Host {
+        let mut host = TestManager {
             name: name.into(),
             address,
             dir,
             config,
-            cuts: cuts.clone(),
+            faults: faults.clone(),
             running: None,
         };
         host.start_on(listener).await.unwrap();
@@ -209,11 +209,11 @@ impl Host {
 
     pub(crate) async fn start(&mut self) -> Result<(), OpenError> {
         let address: SocketAddr = self.address.parse().unwrap();
-        let until = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TEST_TIMEOUT;
         let listener = loop {
             match TcpListener::bind(address).await {
                 Ok(listener) => break listener,
-                Err(e) if Instant::now() > until => panic!("{address}: {e}"),
+                Err(e) if Instant::now() > deadline => panic!("{address}: {e}"),
                 Err(_) => tokio::time::sleep(Duration::from_millis(20)).await,
             }
         };
@@ -224,33 +224,33 @@ impl Host {
         let ledger = Arc::new(Ledger::default());
         let dial = Arc::new(Loopback {
             from: self.address.clone(),
-            cuts: self.cuts.clone(),
+            faults: self.faults.clone(),
         });
         let raft = super::start(self.config.clone(), ledger.clone(), dial).await?;
         let server = tonic::transport::Server::builder().add_service(raft.service().into_server());
-        let serving = tokio::spawn(async move {
+        let server_task = tokio::spawn(async move {
             server
                 .serve_with_incoming(TcpIncoming::from(listener).with_nodelay(Some(true)))
                 .await
                 .unwrap();
         });
-        self.running = Some(Running {
+        self.running = Some(RunningRaft {
             raft,
             ledger,
-            serving,
+            server_task,
         });
         Ok(())
     }
 
     /// Stops the gRPC server and shuts Raft down.
     pub(crate) async fn stop(&mut self) {
-        self.fall().await;
+        self.kill().await;
     }
 
     /// Stops the gRPC server immediately. The returned future shuts Raft down.
-    pub(crate) fn fall(&mut self) -> impl Future<Output = ()> + use<> {
+    pub(crate) fn kill(&mut self) -> impl Future<Output = ()> + use<> {
         let running = self.running.take();
-        running.iter().for_each(|r| r.serving.abort());
+        running.iter().for_each(|r| r.server_task.abort());
         async move {
             if let Some(running) = running {
                 running.raft.shutdown().await;
@@ -270,8 +270,8 @@ impl Host {
         &self.running.as_ref().expect("the host runs").ledger
     }
 
-    pub(crate) fn manager(&self) -> Manager {
-        Manager {
+    pub(crate) fn manager(&self) -> RaftMember {
+        RaftMember {
             raft_id: self.raft().id(),
             node: self.name.clone(),
             address: self.address.clone(),
@@ -280,22 +280,22 @@ impl Host {
 }
 
 /// A Raft group and its simulated network.
-pub(crate) struct Group {
-    pub(crate) hosts: Vec<Host>,
-    pub(crate) cuts: Cuts,
+pub(crate) struct TestGroup {
+    pub(crate) hosts: Vec<TestManager>,
+    pub(crate) faults: SharedFaults,
 }
 
-impl Group {
+impl TestGroup {
     /// Starts `count` managers, initializes the group on the first and adds the others.
-    pub(crate) async fn of(count: usize, adjust: impl Fn(&mut RaftConfig)) -> Self {
-        let mut group = Group {
+    pub(crate) async fn start(count: usize, adjust: impl Fn(&mut RaftConfig)) -> Self {
+        let mut group = TestGroup {
             hosts: Vec::new(),
-            cuts: Cuts::default(),
+            faults: SharedFaults::default(),
         };
         for n in 0..count {
             group
                 .hosts
-                .push(Host::new(&format!("host{n}"), &group.cuts, &adjust).await);
+                .push(TestManager::new(&format!("host{n}"), &group.faults, &adjust).await);
         }
         let first = &group.hosts[0];
         first
@@ -304,14 +304,14 @@ impl Group {
             .await
             .unwrap();
         eventually("the first manager leads", || {
-            group.hosts[0].raft().leadership().borrow().may_decide()
+            group.hosts[0].raft().leadership().borrow().is_ready_leader()
         })
         .await;
         for n in 1..count {
             let manager = group.hosts[n].manager();
             group.hosts[0]
                 .raft()
-                .add_manager(manager, PATIENCE)
+                .add_manager(manager, TEST_TIMEOUT)
                 .await
                 .unwrap();
         }
@@ -320,25 +320,25 @@ impl Group {
 
     /// Waits until exactly one running manager is a ready leader in the highest term, and returns its index.
     pub(crate) async fn leader(&self) -> usize {
-        let until = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TEST_TIMEOUT;
         loop {
             // A partitioned leader stays in its old term for a while.
-            let term = self.running().map(|n| self.now(n).term).max();
-            let decides = |n: &usize| self.now(*n).may_decide() && Some(self.now(*n).term) == term;
-            let deciding: Vec<usize> = self.running().filter(decides).collect();
-            if let [leader] = deciding[..] {
+            let term = self.running().map(|n| self.leadership(n).term).max();
+            let is_leader = |n: &usize| self.leadership(*n).is_ready_leader() && Some(self.leadership(*n).term) == term;
+            let leaders: Vec<usize> = self.running().filter(is_leader).collect();
+            if let [leader] = leaders[..] {
                 return leader;
             }
             assert!(
-                Instant::now() < until,
+                Instant::now() < deadline,
                 "no single leader: {:?}",
-                self.running().map(|n| self.now(n)).collect::<Vec<_>>()
+                self.running().map(|n| self.leadership(n)).collect::<Vec<_>>()
             );
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     }
 
-    pub(crate) fn now(&self, n: usize) -> Leadership {
+    pub(crate) fn leadership(&self, n: usize) -> Leadership {
         self.hosts[n].raft().leadership().borrow().clone()
     }
 
@@ -348,7 +348,7 @@ impl Group {
 
     /// Proposes `text` to each running manager in turn until one commits it. Returns the log index.
     pub(crate) async fn write(&self, text: &str) -> u64 {
-        let until = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TEST_TIMEOUT;
         loop {
             for n in self.running() {
                 match self.hosts[n].raft().propose(text.as_bytes().to_vec()).await {
@@ -357,40 +357,40 @@ impl Group {
                     Err(e) => panic!("{text}: {e}"),
                 }
             }
-            assert!(Instant::now() < until, "{text} was never accepted");
+            assert!(Instant::now() < deadline, "{text} was never accepted");
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     }
 
     /// Waits until every running manager holds the same entries as the leader, and returns them.
-    pub(crate) async fn agreed(&self) -> Vec<String> {
+    pub(crate) async fn converged(&self) -> Vec<String> {
         let leader = self.leader().await;
         self.hosts[leader].raft().read_barrier().await.unwrap();
-        let wanted = self.hosts[leader].ledger().texts();
+        let expected = self.hosts[leader].ledger().texts();
         for n in self.running() {
             eventually(&format!("host{n} has everything"), || {
-                self.hosts[n].ledger().count() >= wanted.len()
+                self.hosts[n].ledger().count() >= expected.len()
             })
             .await;
-            assert_eq!(self.hosts[n].ledger().texts(), wanted, "host{n} differs");
+            assert_eq!(self.hosts[n].ledger().texts(), expected, "host{n} differs");
         }
-        wanted
+        expected
     }
 
-    pub(crate) fn cut_off(&self, n: usize) {
-        let cuts = &mut self.cuts.lock().unwrap().partitions;
+    pub(crate) fn isolate(&self, n: usize) {
+        let faults = &mut self.faults.lock().unwrap().partitions;
         for other in self.hosts.iter().filter(|h| h.address != self.hosts[n].address) {
-            cuts.insert((self.hosts[n].address.clone(), other.address.clone()));
+            faults.insert((self.hosts[n].address.clone(), other.address.clone()));
         }
     }
 
     pub(crate) fn reconnect(&self) {
-        self.cuts.lock().unwrap().partitions.clear();
+        self.faults.lock().unwrap().partitions.clear();
     }
 
     /// Adds latency to all connections, including open ones.
     pub(crate) fn set_round_trip(&self, round_trip: Duration) {
-        self.cuts.lock().unwrap().round_trip = round_trip;
+        self.faults.lock().unwrap().round_trip = round_trip;
     }
 
     pub(crate) async fn stop(&mut self) {
@@ -400,11 +400,11 @@ impl Group {
     }
 }
 
-/// Polls until the condition holds. Panics after `PATIENCE`.
-pub(crate) async fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
-    let until = Instant::now() + PATIENCE;
-    while !holds() {
-        assert!(Instant::now() < until, "it never happened: {what}");
+/// Polls until the condition holds. Panics after `TEST_TIMEOUT`.
+pub(crate) async fn eventually(description: &str, mut condition: impl FnMut() -> bool) {
+    let deadline = Instant::now() + TEST_TIMEOUT;
+    while !condition() {
+        assert!(Instant::now() < deadline, "it never happened: {description}");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }

@@ -7,10 +7,10 @@ use std::time::Duration;
 use openraft::{Config, SnapshotPolicy};
 use shoal_proto::unlock_key::UnlockKey;
 
-use super::disk::{Probe, Room};
+use super::disk::{FreeSpaceProbe, DiskReserve};
 use super::error::OpenError;
-use super::file::Layer;
-use super::types::Manager;
+use super::file::FaultInjector;
+use super::types::RaftMember;
 
 /// Maximum size of one log entry.
 pub const MAX_ENTRY_BYTES: usize = 1024 * 1024;
@@ -48,21 +48,21 @@ pub struct RaftConfig {
     /// The Raft data directory. It is created with mode 0700 if it is missing.
     pub dir: PathBuf,
     /// The size of the disk reserve and the disk-full threshold.
-    pub room: Room,
+    pub disk_reserve: DiskReserve,
     /// The policy for snapshots and log compaction.
-    pub snapshot: SnapshotRule,
+    pub snapshot: SnapshotThresholds,
     /// The unlock key, required if the directory is under autolock.
     pub unlock: Option<UnlockKey>,
     /// Forces a new group with this manager as its only member, to recover from quorum loss. The Raft id is
     /// taken from the log, not from this value.
-    pub alone: Option<Manager>,
-    pub(crate) layer: Option<Arc<dyn Layer>>,
-    pub(crate) probe: Option<Probe>,
+    pub sole_member: Option<RaftMember>,
+    pub(crate) fault_injector: Option<Arc<dyn FaultInjector>>,
+    pub(crate) free_space_probe: Option<FreeSpaceProbe>,
 }
 
 /// The thresholds for building a snapshot and compacting the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct SnapshotRule {
+pub struct SnapshotThresholds {
     /// Number of entries that triggers a snapshot.
     pub entries: u64,
     /// Number of entries kept in the log although the snapshot covers them.
@@ -71,9 +71,9 @@ pub struct SnapshotRule {
     pub bytes: u64,
 }
 
-impl Default for SnapshotRule {
+impl Default for SnapshotThresholds {
     fn default() -> Self {
-        SnapshotRule {
+        SnapshotThresholds {
             entries: SNAPSHOT_ENTRIES,
             kept: KEPT_ENTRIES,
             bytes: 32 * 1024 * 1024,
@@ -86,16 +86,16 @@ impl RaftConfig {
     pub fn new(dir: impl Into<PathBuf>) -> Self {
         RaftConfig {
             dir: dir.into(),
-            room: Room::default(),
-            snapshot: SnapshotRule::default(),
+            disk_reserve: DiskReserve::default(),
+            snapshot: SnapshotThresholds::default(),
             unlock: None,
-            alone: None,
-            layer: None,
-            probe: None,
+            sole_member: None,
+            fault_injector: None,
+            free_space_probe: None,
         }
     }
 
-    pub(crate) fn openraft(&self) -> Result<Arc<Config>, OpenError> {
+    pub(crate) fn to_openraft(&self) -> Result<Arc<Config>, OpenError> {
         let config = Config {
             cluster_name: "shoal".into(),
             heartbeat_interval: HEARTBEAT_TIMEOUT_MS,

@@ -10,24 +10,24 @@ const QUORUM_LOST_AFTER: Duration = Duration::from_secs(4);
 /// Extra time for a manager that has never responded, because managers often start together.
 const STARTUP_GRACE: Duration = Duration::from_secs(10);
 /// Number of consecutive failed checks, one per second, after which an unreachable leader steps down.
-const SHUT_IN_CHECKS: u32 = 3;
+const UNREACHABLE_CHECKS: u32 = 3;
 
 /// Transfers the leadership when no other manager can connect to this one. Raft would keep such a leader,
 /// because its own requests succeed, but agents and forwarded requests cannot reach it.
-pub(super) async fn hand_over_when_shut_in(raft: RaftHandle) {
+pub(super) async fn step_down_when_unreachable(raft: RaftHandle) {
     let mut checks = 0;
     loop {
         tokio::time::sleep(Duration::from_secs(1)).await;
-        let is_greeted = raft
+        let has_inbound = raft
             .members()
             .voters
             .iter()
             .any(|voter| raft.is_greeted_by(voter.raft_id));
-        let is_shut_in = raft.leadership_now().am_leader() && raft.reach().0 > 1 && !is_greeted;
-        checks = if is_shut_in { checks + 1 } else { 0 };
-        if checks >= SHUT_IN_CHECKS {
+        let is_unreachable = raft.current_leadership().is_leader() && raft.voter_counts().0 > 1 && !has_inbound;
+        checks = if is_unreachable { checks + 1 } else { 0 };
+        if checks >= UNREACHABLE_CHECKS {
             tracing::warn!("no other manager can connect to this one, so it hands the leadership over");
-            raft.hand_over().await;
+            raft.step_down().await;
             checks = 0;
         }
     }
@@ -35,11 +35,11 @@ pub(super) async fn hand_over_when_shut_in(raft: RaftHandle) {
 
 impl RaftHandle {
     /// Returns the time since a manager last responded, or since startup if it never has.
-    pub(crate) fn silence_of(&self, raft_id: u64) -> Duration {
+    pub(crate) fn time_since_response(&self, raft_id: u64) -> Duration {
         let links = &self.inner.links;
-        match links.last_heard(raft_id) {
+        match links.peer_status(raft_id) {
             _ if raft_id == self.inner.me => Duration::ZERO,
-            Some(heard) => heard.at.elapsed(),
+            Some(status) => status.at.elapsed(),
             None => links.started.elapsed(),
         }
     }
@@ -59,43 +59,43 @@ impl RaftHandle {
         }
         self.inner
             .links
-            .last_heard(raft_id)
-            .is_some_and(|heard| heard.disk_full)
+            .peer_status(raft_id)
+            .is_some_and(|status| status.disk_full)
     }
 
     /// Returns the time since a quorum of voters last responded.
-    fn quorum_silence(&self) -> Duration {
-        let mut silences: Vec<Duration> = self
+    fn time_since_quorum(&self) -> Duration {
+        let mut ages: Vec<Duration> = self
             .members()
             .voters
             .iter()
-            .map(|voter| self.silence_of(voter.raft_id))
+            .map(|voter| self.time_since_response(voter.raft_id))
             .collect();
-        silences.sort_unstable();
-        silences.get(silences.len() / 2).copied().unwrap_or_default()
+        ages.sort_unstable();
+        ages.get(ages.len() / 2).copied().unwrap_or_default()
     }
 
     /// Returns whether a quorum has been unreachable for so long that no election can be expected.
     pub(crate) fn is_quorum_lost(&self) -> bool {
-        self.quorum_silence() > QUORUM_LOST_AFTER && self.inner.links.started.elapsed() > STARTUP_GRACE
+        self.time_since_quorum() > QUORUM_LOST_AFTER && self.inner.links.started.elapsed() > STARTUP_GRACE
     }
 
     /// Returns for how long this manager may have missed log entries although it still knows a leader.
     /// Returns zero while it is in contact.
-    pub(crate) fn isolation(&self) -> Duration {
+    pub(crate) fn isolated_for(&self) -> Duration {
         let links = &self.inner.links;
         let leader = self
-            .leadership_now()
+            .current_leadership()
             .leader
             .filter(|leader| leader.raft_id != self.inner.me);
-        let unheard = leader.filter(|leader| !self.is_greeted_by(leader.raft_id));
-        let from_leader = unheard.map(|leader| {
+        let unresponsive_leader = leader.filter(|leader| !self.is_greeted_by(leader.raft_id));
+        let from_leader = unresponsive_leader.map(|leader| {
             links
                 .last_greeting(leader.raft_id)
                 .unwrap_or(links.started)
                 .elapsed()
         });
-        let longest = self.quorum_silence().max(from_leader.unwrap_or_default());
+        let longest = self.time_since_quorum().max(from_leader.unwrap_or_default());
         if longest < REACHABLE_WITHIN {
             Duration::ZERO
         } else {

@@ -12,20 +12,20 @@ use std::sync::{Arc, Mutex};
 
 use tokio::sync::watch;
 
-use super::file::sync_dir_of;
+use super::file::sync_parent_dir;
 
 /// The size of the reserve file and the threshold at which the disk counts as full.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Room {
+pub struct DiskReserve {
     /// Size of the reserve file. Defaults to 64 MiB.
     pub reserve_bytes: u64,
     /// Minimum free space, not counting the reserve. Defaults to 16 MiB.
     pub floor_bytes: u64,
 }
 
-impl Default for Room {
+impl Default for DiskReserve {
     fn default() -> Self {
-        Room {
+        DiskReserve {
             reserve_bytes: 64 * MIB,
             floor_bytes: 16 * MIB,
         }
@@ -36,7 +36,7 @@ const MIB: u64 = 1024 * 1024;
 
 /// Details of a full disk.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Full {
+pub struct DiskFull {
     /// The data directory on the full disk.
     pub path: PathBuf,
     /// Bytes that must be freed before writes are accepted again.
@@ -44,48 +44,48 @@ pub struct Full {
 }
 
 /// Returns the free bytes on a directory's file system. Tests substitute their own.
-pub(crate) type Probe = Arc<dyn Fn(&Path) -> io::Result<u64> + Send + Sync>;
+pub(crate) type FreeSpaceProbe = Arc<dyn Fn(&Path) -> io::Result<u64> + Send + Sync>;
 
 /// Monitors the free space of one data directory and manages its reserve file.
-pub(crate) struct Disk {
+pub(crate) struct DiskMonitor {
     dir: PathBuf,
-    room: Room,
-    probe: Probe,
-    full: watch::Sender<Option<Full>>,
+    limits: DiskReserve,
+    probe: FreeSpaceProbe,
+    full: watch::Sender<Option<DiskFull>>,
     // Serializes releasing and restoring the reserve.
-    turn: Mutex<()>,
+    reserve_lock: Mutex<()>,
 }
 
-impl Disk {
-    pub(crate) fn open(dir: &Path, room: Room, probe: Option<Probe>) -> Self {
+impl DiskMonitor {
+    pub(crate) fn open(dir: &Path, limits: DiskReserve, probe: Option<FreeSpaceProbe>) -> Self {
         let probe = probe.unwrap_or_else(|| Arc::new(free_bytes));
-        let disk = Disk {
+        let disk = DiskMonitor {
             dir: dir.to_path_buf(),
-            room,
+            limits,
             probe,
             full: watch::Sender::new(None),
-            turn: Mutex::new(()),
+            reserve_lock: Mutex::new(()),
         };
-        if !disk.reserve_is_whole() && !disk.has_room_for_all() {
+        if !disk.has_reserve() && !disk.try_create_reserve() {
             // Start in the full state, as if the reserve had been released earlier.
             disk.full.send_replace(Some(disk.shortage(0)));
         }
-        disk.look(0);
+        disk.check(0);
         disk
     }
 
-    pub(crate) fn full(&self) -> Option<Full> {
+    pub(crate) fn full(&self) -> Option<DiskFull> {
         self.full.borrow().clone()
     }
 
-    pub(crate) fn watch(&self) -> watch::Receiver<Option<Full>> {
+    pub(crate) fn watch(&self) -> watch::Receiver<Option<DiskFull>> {
         self.full.subscribe()
     }
 
     /// Checks the free space for an upcoming write of `need_bytes`, and releases or restores the reserve
     /// accordingly.
-    pub(crate) fn look(&self, need_bytes: u64) {
-        let _turn = self.turn.lock().expect("no holder of this lock panics");
+    pub(crate) fn check(&self, need_bytes: u64) {
+        let _guard = self.reserve_lock.lock().expect("no holder of this lock panics");
         let free = match (self.probe)(&self.dir) {
             Ok(free) => free,
             Err(error) => {
@@ -94,12 +94,12 @@ impl Disk {
             }
         };
         if self.full.borrow().is_none() {
-            if free < self.room.floor_bytes + need_bytes {
-                self.give_up(free);
+            if free < self.limits.floor_bytes + need_bytes {
+                self.release_reserve(free);
             }
             return;
         }
-        if free >= self.wanted() + need_bytes && self.take_back() {
+        if free >= self.required_free_bytes() + need_bytes && self.restore_reserve() {
             tracing::info!(path = %self.dir.display(), free, "there is room again, writes are taken");
             self.full.send_replace(None);
             return;
@@ -108,58 +108,58 @@ impl Disk {
     }
 
     /// Releases the reserve after a write failed for lack of space, regardless of the last check.
-    pub(crate) fn ran_out(&self) {
-        let _turn = self.turn.lock().expect("no holder of this lock panics");
+    pub(crate) fn handle_no_space(&self) {
+        let _guard = self.reserve_lock.lock().expect("no holder of this lock panics");
         let free = (self.probe)(&self.dir).unwrap_or(0);
-        self.give_up(free);
+        self.release_reserve(free);
     }
 
     // Returns the free space needed to leave the full state: the reserve, plus twice the floor to prevent
     // flapping.
-    fn wanted(&self) -> u64 {
-        self.room.reserve_bytes + 2 * self.room.floor_bytes
+    fn required_free_bytes(&self) -> u64 {
+        self.limits.reserve_bytes + 2 * self.limits.floor_bytes
     }
 
-    fn shortage(&self, free: u64) -> Full {
-        Full {
+    fn shortage(&self, free: u64) -> DiskFull {
+        DiskFull {
             path: self.dir.clone(),
-            missing_bytes: self.wanted().saturating_sub(free).max(1),
+            missing_bytes: self.required_free_bytes().saturating_sub(free).max(1),
         }
     }
 
-    fn give_up(&self, free: u64) {
-        let had = fs::metadata(self.reserve()).map(|m| m.len()).unwrap_or(0);
-        if let Err(error) = fs::remove_file(self.reserve())
+    fn release_reserve(&self, free: u64) {
+        let released_bytes = fs::metadata(self.reserve_path()).map(|m| m.len()).unwrap_or(0);
+        if let Err(error) = fs::remove_file(self.reserve_path())
             && error.kind() != io::ErrorKind::NotFound
         {
-            tracing::error!(path = %self.reserve().display(), %error, "cannot give up the reserve");
+            tracing::error!(path = %self.reserve_path().display(), %error, "cannot give up the reserve");
         }
-        let full = self.shortage(free.saturating_add(had));
+        let full = self.shortage(free.saturating_add(released_bytes));
         tracing::error!(path = %full.path.display(), missing_bytes = full.missing_bytes,
             "the disk is full: the reserve is given up, writes are refused");
         self.full.send_replace(Some(full));
     }
 
-    fn take_back(&self) -> bool {
-        match make_reserve(&self.reserve(), self.room.reserve_bytes) {
+    fn restore_reserve(&self) -> bool {
+        match create_reserve(&self.reserve_path(), self.limits.reserve_bytes) {
             Ok(()) => true,
             Err(error) => {
-                tracing::warn!(path = %self.reserve().display(), %error, "cannot take the reserve back");
-                let _ = fs::remove_file(self.reserve());
+                tracing::warn!(path = %self.reserve_path().display(), %error, "cannot take the reserve back");
+                let _ = fs::remove_file(self.reserve_path());
                 false
             }
         }
     }
 
-    fn has_room_for_all(&self) -> bool {
-        (self.probe)(&self.dir).is_ok_and(|free| free >= self.wanted()) && self.take_back()
+    fn try_create_reserve(&self) -> bool {
+        (self.probe)(&self.dir).is_ok_and(|free| free >= self.required_free_bytes()) && self.restore_reserve()
     }
 
-    fn reserve_is_whole(&self) -> bool {
-        fs::metadata(self.reserve()).is_ok_and(|m| m.len() == self.room.reserve_bytes)
+    fn has_reserve(&self) -> bool {
+        fs::metadata(self.reserve_path()).is_ok_and(|m| m.len() == self.limits.reserve_bytes)
     }
 
-    fn reserve(&self) -> PathBuf {
+    fn reserve_path(&self) -> PathBuf {
         self.dir.join("reserve")
     }
 }
@@ -169,7 +169,7 @@ fn free_bytes(dir: &Path) -> io::Result<u64> {
     Ok(stat.f_bavail * stat.f_frsize)
 }
 
-fn make_reserve(path: &Path, len: u64) -> io::Result<()> {
+fn create_reserve(path: &Path, len: u64) -> io::Result<()> {
     let mut file = OpenOptions::new()
         .write(true)
         .create(true)
@@ -178,21 +178,21 @@ fn make_reserve(path: &Path, len: u64) -> io::Result<()> {
         .open(path)?;
     match rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), 0, len) {
         Ok(()) => {}
-        Err(rustix::io::Errno::OPNOTSUPP) => fill(&mut file, len)?,
+        Err(rustix::io::Errno::OPNOTSUPP) => fill_with_zeros(&mut file, len)?,
         Err(e) => return Err(e.into()),
     }
     file.sync_all()?;
-    sync_dir_of(path)
+    sync_parent_dir(path)
 }
 
 // Writes zeros, for file systems without `fallocate`.
-fn fill(file: &mut File, len: u64) -> io::Result<()> {
+fn fill_with_zeros(file: &mut File, len: u64) -> io::Result<()> {
     let block = vec![0u8; MIB as usize];
-    let mut left = len;
-    while left > 0 {
-        let now = left.min(MIB);
-        file.write_all(&block[..now as usize])?;
-        left -= now;
+    let mut remaining = len;
+    while remaining > 0 {
+        let chunk_len = remaining.min(MIB);
+        file.write_all(&block[..chunk_len as usize])?;
+        remaining -= chunk_len;
     }
     Ok(())
 }
@@ -203,58 +203,58 @@ mod tests {
 
     use super::*;
 
-    const ROOM: Room = Room {
+    const RESERVE: DiskReserve = DiskReserve {
         reserve_bytes: MIB,
         floor_bytes: MIB / 4,
     };
 
-    fn disk(dir: &Path, free: u64) -> (Disk, Arc<AtomicU64>) {
-        let level = Arc::new(AtomicU64::new(free));
-        let seen = level.clone();
+    fn disk(dir: &Path, free: u64) -> (DiskMonitor, Arc<AtomicU64>) {
+        let free_space = Arc::new(AtomicU64::new(free));
+        let probed = free_space.clone();
         (
-            Disk::open(
+            DiskMonitor::open(
                 dir,
-                ROOM,
-                Some(Arc::new(move |_| Ok(seen.load(Ordering::SeqCst)))),
+                RESERVE,
+                Some(Arc::new(move |_| Ok(probed.load(Ordering::SeqCst)))),
             ),
-            level,
+            free_space,
         )
     }
 
     #[test]
-    fn a_full_disk_costs_the_reserve_and_room_brings_it_back() {
+    fn releases_and_restores_the_reserve() {
         let dir = tempfile::tempdir().unwrap();
-        let (disk, level) = disk(dir.path(), 100 * MIB);
+        let (disk, free_space) = disk(dir.path(), 100 * MIB);
         assert_eq!(disk.full(), None);
         assert_eq!(fs::metadata(dir.path().join("reserve")).unwrap().len(), MIB);
 
-        level.store(MIB / 8, Ordering::SeqCst);
-        disk.look(0);
+        free_space.store(MIB / 8, Ordering::SeqCst);
+        disk.check(0);
         let full = disk.full().unwrap();
         assert_eq!(full.path, dir.path());
         assert_eq!(full.missing_bytes, MIB + MIB / 2 - (MIB / 8 + MIB));
         assert!(!dir.path().join("reserve").exists());
 
-        level.store(100 * MIB, Ordering::SeqCst);
-        disk.look(0);
+        free_space.store(100 * MIB, Ordering::SeqCst);
+        disk.check(0);
         assert_eq!(disk.full(), None);
         assert!(dir.path().join("reserve").exists());
     }
 
     #[test]
-    fn a_manager_that_starts_on_a_full_disk_knows_it() {
+    fn detects_a_full_disk_at_startup() {
         let dir = tempfile::tempdir().unwrap();
         let (disk, _) = disk(dir.path(), MIB / 8);
         assert!(disk.full().is_some());
     }
 
     #[test]
-    fn what_is_about_to_be_written_counts() {
+    fn counts_the_upcoming_write() {
         let dir = tempfile::tempdir().unwrap();
         let (disk, _) = disk(dir.path(), 2 * MIB);
-        disk.look(MIB);
+        disk.check(MIB);
         assert_eq!(disk.full(), None);
-        disk.look(2 * MIB);
+        disk.check(2 * MIB);
         assert!(disk.full().is_some());
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::latency::{self, SlowPeer};
 use super::seal::SealError;
-use super::types::Manager;
+use super::types::RaftMember;
 
 /// An error from opening the Raft directory. Shoal never repairs these by dropping acknowledged writes.
 #[derive(Debug, thiserror::Error)]
@@ -28,17 +28,17 @@ pub enum OpenError {
         path: PathBuf,
     },
     /// The file was written by a newer version of Shoal.
-    #[error("{path} has format {found}, this program knows formats up to {known}; run the newer version")]
-    Newer {
+    #[error("{path} has format {found}, this program knows formats up to {supported}; run the newer version")]
+    NewerFormat {
         /// The log or snapshot file.
         path: PathBuf,
         /// The file's format version.
         found: u32,
         /// The newest supported format version.
-        known: u32,
+        supported: u32,
     },
     /// The file is corrupt or missing.
-    #[error("{path} is damaged: {reason}; it was left as it is. {WAYS_OUT}")]
+    #[error("{path} is damaged: {reason}; it was left as it is. {DAMAGED_LOG_REMEDY}")]
     Damaged {
         /// The damaged file.
         path: PathBuf,
@@ -48,9 +48,9 @@ pub enum OpenError {
     /// The log has lost acknowledged writes at its end.
     #[error(
         "the raft log {path} was shortened: it ends at write {found}, but write {acknowledged} was acknowledged; \
-         it was left as it is. {WAYS_OUT}"
+         it was left as it is. {DAMAGED_LOG_REMEDY}"
     )]
-    Shortened {
+    Truncated {
         /// The log file.
         path: PathBuf,
         /// The number of the last batch in the log.
@@ -67,7 +67,7 @@ pub enum OpenError {
 }
 
 /// The remedy for a log that cannot be opened.
-pub(crate) const WAYS_OUT: &str = "ways out: if other managers hold the cluster, run `shoal node demote` for this node there, move \
+pub(crate) const DAMAGED_LOG_REMEDY: &str = "ways out: if other managers hold the cluster, run `shoal node demote` for this node there, move \
                             the contents of this directory away, start this manager again and `shoal node promote` it; or restore \
                             a cluster backup with `shoal-manager restore`";
 
@@ -78,7 +78,7 @@ pub enum ProposeError {
     #[error("this manager is not the leader{}", leader_hint(leader))]
     NotLeader {
         /// The leader, if known.
-        leader: Option<Manager>,
+        leader: Option<RaftMember>,
     },
     /// There is no leader, or the leader has no quorum. The entry was not written.
     #[error("no quorum: {reachable} of {voters} managers reachable, {needed} needed{}", latency_hint(reachable >= needed, slow.as_ref()))]
@@ -103,7 +103,7 @@ pub enum ProposeError {
     #[error("the disk is full on the leader, {leader}: {} needs {missing_bytes} more bytes free", path.display())]
     DiskFull {
         /// The leader with the full disk.
-        leader: Manager,
+        leader: RaftMember,
         /// The leader's data directory.
         path: PathBuf,
         /// Bytes that must be freed.
@@ -111,10 +111,10 @@ pub enum ProposeError {
     },
     /// Too few managers have disk space to form a quorum. The entry was not written.
     #[error("the disks of {} of {voters} managers are full, {needed} with room are needed: make room on {}",
-        full.len(), list(full))]
+        full.len(), join_names(full))]
     DisksFull {
         /// The managers with a full disk.
-        full: Vec<Manager>,
+        full: Vec<RaftMember>,
         /// Total number of voters.
         voters: usize,
         /// The quorum size.
@@ -143,7 +143,7 @@ pub enum ReadError {
     #[error("this manager is not the leader{}", leader_hint(leader))]
     NotLeader {
         /// The leader, if known.
-        leader: Option<Manager>,
+        leader: Option<RaftMember>,
     },
     /// No quorum confirmed the leadership in time.
     #[error("no quorum: {reachable} of {voters} managers reachable, {needed} needed{}", latency_hint(reachable >= needed, slow.as_ref()))]
@@ -161,7 +161,7 @@ pub enum ReadError {
     #[error(
         "the leader cannot be confirmed: {reason}; every manager still reads what it has itself (--stale)"
     )]
-    NoRoom {
+    DiskFull {
         /// A message that names the managers with a full disk.
         reason: String,
     },
@@ -180,7 +180,7 @@ pub enum MembershipError {
     #[error("this manager is not the leader{}", leader_hint(leader))]
     NotLeader {
         /// The leader, if known.
-        leader: Option<Manager>,
+        leader: Option<RaftMember>,
     },
     /// The remaining reachable voters would not form a quorum.
     #[error("{0}")]
@@ -196,7 +196,7 @@ pub enum MembershipError {
     #[error("manager {manager} did not catch up within {waited:?}: {reason}")]
     NotCaughtUp {
         /// The new manager.
-        manager: Manager,
+        manager: RaftMember,
         /// The catch-up timeout.
         waited: Duration,
         /// A description of its replication progress.
@@ -221,12 +221,12 @@ fn latency_hint(quorum_is_reachable: bool, slow: Option<&SlowPeer>) -> String {
     }
 }
 
-fn list(managers: &[Manager]) -> String {
+fn join_names(managers: &[RaftMember]) -> String {
     let names: Vec<String> = managers.iter().map(ToString::to_string).collect();
     names.join(" and ")
 }
 
-fn leader_hint(leader: &Option<Manager>) -> String {
+fn leader_hint(leader: &Option<RaftMember>) -> String {
     leader
         .as_ref()
         .map_or_else(|| ", and none is known".into(), |l| format!(", {l} is"))

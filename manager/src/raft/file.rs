@@ -15,7 +15,7 @@ use redb::{BackendError, StorageBackend};
 
 /// The kind of an I/O failure on the log file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Failure {
+pub(crate) enum IoFailure {
     /// The disk is full or the quota is exceeded.
     NoSpace,
     /// A sync failed. The file accepts no more writes.
@@ -26,7 +26,7 @@ pub(crate) enum Failure {
 
 /// Hooks that run before each write, resize and sync of the log file. Only tests install them, to record I/O
 /// or inject faults.
-pub(crate) trait Layer: std::fmt::Debug + Send + Sync + 'static {
+pub(crate) trait FaultInjector: std::fmt::Debug + Send + Sync + 'static {
     fn before_write(&self, offset: u64, data: &[u8]) -> io::Result<()>;
     fn before_set_len(&self, len: u64) -> io::Result<()>;
     fn before_sync(&self) -> io::Result<()>;
@@ -34,16 +34,16 @@ pub(crate) trait Layer: std::fmt::Debug + Send + Sync + 'static {
 
 /// The last I/O failure, shared between the log and the backend, which redb owns.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Health(Arc<Mutex<Option<Failure>>>);
+pub(crate) struct FileHealth(Arc<Mutex<Option<IoFailure>>>);
 
-impl Health {
-    pub(crate) fn last_failure(&self) -> Option<Failure> {
+impl FileHealth {
+    pub(crate) fn last_failure(&self) -> Option<IoFailure> {
         *self.0.lock().expect("no holder of this lock panics")
     }
 
-    fn note(&self, failure: Failure) {
+    fn record(&self, failure: IoFailure) {
         let mut last = self.0.lock().expect("no holder of this lock panics");
-        if *last != Some(Failure::Sync) {
+        if *last != Some(IoFailure::Sync) {
             *last = Some(failure);
         }
     }
@@ -64,39 +64,39 @@ pub(crate) fn open_private(path: &Path) -> io::Result<File> {
 #[derive(Debug)]
 pub(crate) struct LogFile {
     inner: FileBackend,
-    health: Health,
-    layer: Option<Arc<dyn Layer>>,
+    health: FileHealth,
+    fault_injector: Option<Arc<dyn FaultInjector>>,
 }
 
 impl LogFile {
-    pub(crate) fn open(path: &Path, layer: Option<Arc<dyn Layer>>) -> Result<(Self, Health), redb::Error> {
+    pub(crate) fn open(path: &Path, fault_injector: Option<Arc<dyn FaultInjector>>) -> Result<(Self, FileHealth), redb::Error> {
         let file = open_private(path)?;
-        let health = Health::default();
+        let health = FileHealth::default();
         Ok((
             LogFile {
                 inner: FileBackend::new(file)?,
                 health: health.clone(),
-                layer,
+                fault_injector,
             },
             health,
         ))
     }
 
-    fn refuse_after_failed_sync(&self) -> io::Result<()> {
+    fn check_writable(&self) -> io::Result<()> {
         match self.health.last_failure() {
-            Some(Failure::Sync) => Err(io::Error::other(
+            Some(IoFailure::Sync) => Err(io::Error::other(
                 "an earlier sync of this file failed, it takes no more writes",
             )),
             _ => Ok(()),
         }
     }
 
-    fn noted<T>(&self, result: io::Result<T>) -> io::Result<T> {
+    fn record_failure<T>(&self, result: io::Result<T>) -> io::Result<T> {
         result.inspect_err(|e| {
-            self.health.note(if is_no_space(e) {
-                Failure::NoSpace
+            self.health.record(if is_no_space(e) {
+                IoFailure::NoSpace
             } else {
-                Failure::Write
+                IoFailure::Write
             })
         })
     }
@@ -112,26 +112,26 @@ impl StorageBackend for LogFile {
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        self.refuse_after_failed_sync()?;
-        let failing = self.layer.as_ref().map_or(Ok(()), |l| l.before_set_len(len));
-        self.noted(failing.and_then(|()| self.inner.set_len(len)))
+        self.check_writable()?;
+        let injected = self.fault_injector.as_ref().map_or(Ok(()), |l| l.before_set_len(len));
+        self.record_failure(injected.and_then(|()| self.inner.set_len(len)))
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        self.refuse_after_failed_sync()?;
-        let failing = self.layer.as_ref().map_or(Ok(()), |l| l.before_sync());
-        failing
+        self.check_writable()?;
+        let injected = self.fault_injector.as_ref().map_or(Ok(()), |l| l.before_sync());
+        injected
             .and_then(|()| self.inner.sync_data())
-            .inspect_err(|_| self.health.note(Failure::Sync))
+            .inspect_err(|_| self.health.record(IoFailure::Sync))
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        self.refuse_after_failed_sync()?;
-        let failing = self
-            .layer
+        self.check_writable()?;
+        let injected = self
+            .fault_injector
             .as_ref()
             .map_or(Ok(()), |l| l.before_write(offset, data));
-        self.noted(failing.and_then(|()| self.inner.write(offset, data)))
+        self.record_failure(injected.and_then(|()| self.inner.write(offset, data)))
     }
 
     fn close(&self) -> io::Result<()> {
@@ -172,7 +172,7 @@ pub(crate) fn is_no_space(error: &io::Error) -> bool {
 }
 
 /// Syncs the parent directory, which makes the creation, renaming or removal of `path` durable.
-pub(crate) fn sync_dir_of(path: &Path) -> io::Result<()> {
+pub(crate) fn sync_parent_dir(path: &Path) -> io::Result<()> {
     let dir = path
         .parent()
         .expect("a file of the data directory has a directory");
@@ -181,12 +181,12 @@ pub(crate) fn sync_dir_of(path: &Path) -> io::Result<()> {
 
 /// Replaces a file atomically and durably, with mode 0600. A crash leaves either the old content or all of
 /// `content`.
-pub(crate) fn write_whole(path: &Path, content: &[u8]) -> io::Result<()> {
-    let beside = path.with_extension("new");
-    let mut file = open_private(&beside)?;
+pub(crate) fn write_atomically(path: &Path, content: &[u8]) -> io::Result<()> {
+    let temp_path = path.with_extension("new");
+    let mut file = open_private(&temp_path)?;
     file.set_len(0)?;
     io::Write::write_all(&mut file, content)?;
     file.sync_all()?;
-    std::fs::rename(&beside, path)?;
-    sync_dir_of(path)
+    std::fs::rename(&temp_path, path)?;
+    sync_parent_dir(path)
 }

@@ -17,22 +17,22 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::config::MAX_ENTRY_BYTES;
-use super::disk::{Disk, Full};
+use super::disk::{DiskMonitor, DiskFull};
 use super::error::{ProposeError, ReadError};
 use super::keyring::Keyring;
 use super::latency::SlowPeer;
 use super::leadership::Leadership;
 use super::log::Log;
-use super::network::Factory;
-use super::network_dial::{Lane, Links};
-use super::network_serve::Service;
-use super::store::Applied;
-use super::types::{Command, Manager, Raft, Types};
+use super::network::NetworkFactory;
+use super::network_dial::{ChannelClass, Links};
+use super::network_serve::RaftRpcService;
+use super::store::ApplyProgress;
+use super::types::{RaftCommand, RaftMember, Raft, Types};
 
 /// Name of the histogram of the time from proposing an entry to applying it.
 pub(crate) const COMMIT_DURATION: &str = "shoal_raft_commit_duration_seconds";
 /// Timeout for committing and applying a proposal.
-const PROPOSE_DEADLINE: Duration = Duration::from_secs(10);
+const PROPOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long a proposal or read waits for a leader. It must be longer than an election.
 const LEADER_WAIT: Duration = Duration::from_secs(4);
@@ -52,23 +52,23 @@ const MAX_PROPOSALS: usize = 1024;
 /// A handle to the local Raft instance. Clones share the instance.
 #[derive(Clone)]
 pub struct RaftHandle {
-    pub(crate) inner: Arc<Inner>,
+    pub(crate) inner: Arc<HandleInner>,
 }
 
-pub(crate) struct Inner {
+pub(crate) struct HandleInner {
     pub(crate) me: u64,
     pub(crate) raft: Raft,
     pub(crate) log: Log,
     pub(crate) keyring: Mutex<Keyring>,
-    pub(crate) disk: Arc<Disk>,
+    pub(crate) disk: Arc<DiskMonitor>,
     pub(crate) links: Arc<Links>,
-    pub(crate) factory: Factory,
-    pub(crate) service: Service,
+    pub(crate) factory: NetworkFactory,
+    pub(crate) service: RaftRpcService,
     pub(crate) leadership: watch::Receiver<Leadership>,
-    pub(crate) applied: watch::Receiver<Applied>,
+    pub(crate) applied: watch::Receiver<ApplyProgress>,
     pub(crate) proposals: Semaphore,
     // Serializes membership changes.
-    pub(crate) changing: Mutex<()>,
+    pub(crate) membership_lock: Mutex<()>,
     pub(crate) stop: CancellationToken,
     pub(crate) tasks: TaskTracker,
 }
@@ -102,7 +102,7 @@ pub struct PeerMetrics {
     /// Index of the last entry known to be replicated to the peer.
     pub matched_index: Option<u64>,
     /// Time since the peer's last response, or `None` if it has never responded.
-    pub silent_ms: Option<u64>,
+    pub since_response_ms: Option<u64>,
     /// The highest feature level that the peer supports, or `None` if it has never responded.
     pub level: Option<u32>,
     /// Whether the peer's disk was full at its last response.
@@ -116,14 +116,14 @@ impl RaftHandle {
     }
 
     /// Returns the gRPC service that handles requests from the other managers.
-    pub fn service(&self) -> Service {
+    pub fn service(&self) -> RaftRpcService {
         self.inner.service.clone()
     }
 
     /// Creates a group with this manager as its only member, unless a group already exists, and waits for a
     /// leader.
     pub async fn initialize(&self, node: &str, address: &str) -> Result<(), ProposeError> {
-        let me = Manager {
+        let me = RaftMember {
             raft_id: self.inner.me,
             node: node.to_owned(),
             address: address.to_owned(),
@@ -144,12 +144,12 @@ impl RaftHandle {
         let mut leadership = self.leadership();
         match timeout(LEADER_WAIT, leadership.wait_for(|l| l.leader.is_some())).await {
             Ok(Ok(_)) => Ok(()),
-            _ => Err(self.no_quorum()),
+            _ => Err(self.no_quorum_error()),
         }
     }
 
     /// Returns whether this manager has created a group or has received a vote request or entry from one.
-    pub fn has_group(&self) -> bool {
+    pub fn is_initialized(&self) -> bool {
         !self.inner.log.is_pristine()
     }
 
@@ -162,26 +162,26 @@ impl RaftHandle {
                 limit: MAX_ENTRY_BYTES,
             });
         }
-        let _slot = self.inner.proposals.acquire().await.map_err(|_| self.stopped())?;
-        let command = Command(Arc::from(entry));
-        let began = Instant::now();
-        let (leader_until, until) = (began + LEADER_WAIT, began + PROPOSE_DEADLINE);
+        let _permit = self.inner.proposals.acquire().await.map_err(|_| self.stopped_error())?;
+        let command = RaftCommand(Arc::from(entry));
+        let started = Instant::now();
+        let (leader_deadline, deadline) = (started + LEADER_WAIT, started + PROPOSE_TIMEOUT);
         loop {
-            if let Some(full) = self.no_room() {
+            if let Some(full) = self.disk_full_error() {
                 return Err(full);
             }
             let write = self.inner.raft.client_write(command.clone());
             let written = tokio::select! {
-                written = timeout_at(until, write) => written,
-                reason = self.lost_quorum() => return Err(ProposeError::OutcomeUnknown { reason }),
+                written = timeout_at(deadline, write) => written,
+                reason = self.wait_for_quorum_loss() => return Err(ProposeError::OutcomeUnknown { reason }),
             };
             let Ok(written) = written else {
-                let reason = format!("not committed within {PROPOSE_DEADLINE:?}, {}", self.no_quorum());
+                let reason = format!("not committed within {PROPOSE_TIMEOUT:?}, {}", self.no_quorum_error());
                 return Err(ProposeError::OutcomeUnknown { reason });
             };
             let forward = match written {
                 Ok(done) => {
-                    metrics::histogram!(COMMIT_DURATION).record(began.elapsed());
+                    metrics::histogram!(COMMIT_DURATION).record(started.elapsed());
                     return Ok((done.log_id.index, done.data.0));
                 }
                 Err(RaftError::APIError(ClientWriteError::ForwardToLeader(forward))) => forward,
@@ -196,13 +196,13 @@ impl RaftHandle {
                     });
                 }
             };
-            if let Some(leader) = self.elsewhere(&forward) {
+            if let Some(leader) = self.other_leader(&forward) {
                 return Err(ProposeError::NotLeader { leader: Some(leader) });
             }
             // No leader is known, or this new leader is waiting for its first responses. The entry was not
             // written, so a retry is safe.
-            if Instant::now() >= leader_until {
-                return Err(self.no_quorum());
+            if Instant::now() >= leader_deadline {
+                return Err(self.no_quorum_error());
             }
             tokio::time::sleep(LEADER_POLL).await;
         }
@@ -211,19 +211,19 @@ impl RaftHandle {
     /// Waits until the local state includes every write that was acknowledged before the call, and returns
     /// the confirmed index. Succeeds only on the leader.
     pub async fn read_barrier(&self) -> Result<u64, ReadError> {
-        let until = Instant::now() + LEADER_WAIT;
+        let deadline = Instant::now() + LEADER_WAIT;
         loop {
             // A read can take two round trips, which may be longer than the default wait of one leader lease.
             let read_index = LinearizerOption::from(ReadPolicy::ReadIndex).with_wait_timeout(LEADER_WAIT);
-            let asked = timeout_at(until, self.inner.raft.get_read_linearizer(read_index)).await;
-            let forward = match asked {
+            let result = timeout_at(deadline, self.inner.raft.get_read_linearizer(read_index)).await;
+            let forward = match result {
                 Ok(Ok(linearizer)) => {
                     let ready = linearizer
                         .try_await_ready(&self.inner.raft, Some(LEADER_WAIT))
                         .await;
                     return match ready {
                         Ok(Ok(state)) => Ok(state.read_log_id().index()),
-                        Ok(Err(_)) => Err(self.no_quorum_read()),
+                        Ok(Err(_)) => Err(self.no_quorum_read_error()),
                         Err(e) => Err(ReadError::Stopped {
                             reason: e.to_string(),
                         }),
@@ -238,13 +238,13 @@ impl RaftHandle {
                         reason: e.to_string(),
                     });
                 }
-                Err(_) => return Err(self.no_quorum_read()),
+                Err(_) => return Err(self.no_quorum_read_error()),
             };
-            if let Some(leader) = forward.and_then(|f| self.elsewhere(&f)) {
+            if let Some(leader) = forward.and_then(|f| self.other_leader(&f)) {
                 return Err(ReadError::NotLeader { leader: Some(leader) });
             }
-            if Instant::now() >= until {
-                return Err(self.no_quorum_read());
+            if Instant::now() >= deadline {
+                return Err(self.no_quorum_read_error());
             }
             tokio::time::sleep(LEADER_POLL).await;
         }
@@ -260,8 +260,8 @@ impl RaftHandle {
         self.inner.applied.borrow().last.map(|l| l.index)
     }
 
-    /// Subscribes to the disk status, which is `Some` while the disk is full.
-    pub fn disk(&self) -> watch::Receiver<Option<Full>> {
+    /// Subscribes to the disk status, which is `Remaining` while the disk is full.
+    pub fn disk(&self) -> watch::Receiver<Option<DiskFull>> {
         self.inner.disk.watch()
     }
 
@@ -274,12 +274,12 @@ impl RaftHandle {
             .flatten()
             .filter(|(id, _)| **id != self.inner.me);
         let peers = peers.map(|(id, matched)| {
-            let heard = self.inner.links.last_heard(*id);
+            let status = self.inner.links.peer_status(*id);
             let peer = PeerMetrics {
                 matched_index: matched.map(|m| m.index),
-                silent_ms: heard.map(|h| h.at.elapsed().as_millis() as u64),
-                level: heard.map(|h| h.level),
-                disk_full: heard.map(|h| h.disk_full),
+                since_response_ms: status.map(|h| h.at.elapsed().as_millis() as u64),
+                level: status.map(|h| h.level),
+                disk_full: status.map(|h| h.disk_full),
             };
             (*id, peer)
         });
@@ -300,12 +300,12 @@ impl RaftHandle {
         if raft_id == self.inner.me {
             return Some((shoal_proto::level::VERSION.to_owned(), links.level));
         }
-        Some((links.version(raft_id)?, links.last_heard(raft_id)?.level))
+        Some((links.version(raft_id)?, links.peer_status(raft_id)?.level))
     }
 
     /// Waits for a fatal error, such as a disk failure or an unsupported entry, and returns its message.
     /// Stays pending while Raft is healthy and after [`Self::shutdown`].
-    pub async fn failed(&self) -> String {
+    pub async fn wait_for_failure(&self) -> String {
         let mut metrics = self.inner.raft.metrics();
         loop {
             let state = metrics.borrow_watched().running_state.clone();
@@ -332,22 +332,22 @@ impl RaftHandle {
         self.inner.tasks.wait().await;
     }
 
-    pub(crate) fn leadership_now(&self) -> Leadership {
+    pub(crate) fn current_leadership(&self) -> Leadership {
         self.inner.leadership.borrow().clone()
     }
 
     /// Sends a `Greet` request to another manager. Returns whether it responded.
-    pub(crate) async fn greet(&self, manager: &Manager) -> bool {
+    pub(crate) async fn greet(&self, manager: &RaftMember) -> bool {
         let disk_full = self.inner.disk.full().is_some();
         self.inner
             .factory
-            .network(manager, Lane::Beat)
+            .network(manager, ChannelClass::Heartbeat)
             .greet(disk_full)
             .await
     }
 
     /// Returns the number of reachable voters, including this manager, and the total number of voters.
-    pub(crate) fn reach(&self) -> (usize, usize) {
+    pub(crate) fn voter_counts(&self) -> (usize, usize) {
         let stored = self
             .inner
             .raft
@@ -365,18 +365,18 @@ impl RaftHandle {
             || self
                 .inner
                 .links
-                .last_heard(id)
+                .peer_status(id)
                 .is_some_and(|h| h.at.elapsed() < REACHABLE_WITHIN)
     }
 
     // Returns an error if this is the leader and its disk is full or too few voters have space for a quorum.
     // Proposals check this before writing.
-    fn no_room(&self) -> Option<ProposeError> {
-        if !self.leadership_now().am_leader() {
+    fn disk_full_error(&self) -> Option<ProposeError> {
+        if !self.current_leadership().is_leader() {
             return None;
         }
         let members = self.members();
-        if let Some(Full { path, missing_bytes }) = self.inner.disk.full() {
+        if let Some(DiskFull { path, missing_bytes }) = self.inner.disk.full() {
             let mut voters = members.voters.into_iter();
             return Some(ProposeError::DiskFull {
                 leader: voters.find(|m| m.raft_id == self.inner.me)?,
@@ -384,47 +384,47 @@ impl RaftHandle {
                 missing_bytes,
             });
         }
-        let is_full = |m: &&Manager| {
-            let heard = self.inner.links.last_heard(m.raft_id);
-            m.raft_id != self.inner.me && heard.is_some_and(|h| h.disk_full)
+        let is_full = |m: &&RaftMember| {
+            let status = self.inner.links.peer_status(m.raft_id);
+            m.raft_id != self.inner.me && status.is_some_and(|h| h.disk_full)
         };
-        let full: Vec<Manager> = members.voters.iter().filter(is_full).cloned().collect();
+        let full: Vec<RaftMember> = members.voters.iter().filter(is_full).cloned().collect();
         let (voters, needed) = (members.voters.len(), members.voters.len() / 2 + 1);
         (voters - full.len() < needed).then_some(ProposeError::DisksFull { full, voters, needed })
     }
 
     /// Returns the commit index if this leader has uncommitted entries although a quorum with disk space is
     /// reachable.
-    pub(crate) fn stands_still_at(&self) -> Option<u64> {
+    pub(crate) fn stalled_commit_index(&self) -> Option<u64> {
         let metrics = self.metrics();
-        let (reachable, voters) = self.reach();
+        let (reachable, voters) = self.voter_counts();
         let can_commit =
-            self.leadership_now().am_leader() && reachable > voters / 2 && self.no_room().is_none();
+            self.current_leadership().is_leader() && reachable > voters / 2 && self.disk_full_error().is_none();
         (can_commit && metrics.last_index > metrics.committed_index)
             .then(|| metrics.committed_index.unwrap_or(0))
     }
 
     // Returns the reason once this leader has lost its quorum or the disk space to commit. The pending
     // proposal then fails early, so that the client can try another manager.
-    async fn lost_quorum(&self) -> String {
-        let mut missed = 0;
+    async fn wait_for_quorum_loss(&self) -> String {
+        let mut failures = 0;
         loop {
             tokio::time::sleep(QUORUM_POLL).await;
-            let (reachable, voters) = self.reach();
-            let short = reachable < voters / 2 + 1;
-            let lost = match self.no_room() {
+            let (reachable, voters) = self.voter_counts();
+            let below_quorum = reachable < voters / 2 + 1;
+            let lost = match self.disk_full_error() {
                 Some(full) => Some(full),
-                None => (self.leadership_now().am_leader() && short).then(|| self.no_quorum()),
+                None => (self.current_leadership().is_leader() && below_quorum).then(|| self.no_quorum_error()),
             };
-            missed = if lost.is_some() { missed + 1 } else { 0 };
+            failures = if lost.is_some() { failures + 1 } else { 0 };
             // Require two consecutive failures, because a new leader has no responses from its followers yet.
-            if let (Some(lost), 2..) = (lost, missed) {
+            if let (Some(lost), 2..) = (lost, failures) {
                 return lost.to_string();
             }
         }
     }
 
-    fn elsewhere(&self, forward: &ForwardToLeader<Types>) -> Option<Manager> {
+    fn other_leader(&self, forward: &ForwardToLeader<Types>) -> Option<RaftMember> {
         forward.leader_node.clone().filter(|m| m.raft_id != self.inner.me)
     }
 
@@ -434,8 +434,8 @@ impl RaftHandle {
         reachable.find_map(|voter| self.inner.links.round_trips.slow(voter))
     }
 
-    pub(crate) fn no_quorum(&self) -> ProposeError {
-        let (reachable, voters) = self.reach();
+    pub(crate) fn no_quorum_error(&self) -> ProposeError {
+        let (reachable, voters) = self.voter_counts();
         ProposeError::NoQuorum {
             reachable,
             voters,
@@ -444,12 +444,12 @@ impl RaftHandle {
         }
     }
 
-    fn no_quorum_read(&self) -> ReadError {
-        if let Some(full) = self.no_room() {
+    fn no_quorum_read_error(&self) -> ReadError {
+        if let Some(full) = self.disk_full_error() {
             let reason = full.to_string();
-            return ReadError::NoRoom { reason };
+            return ReadError::DiskFull { reason };
         }
-        let (reachable, voters) = self.reach();
+        let (reachable, voters) = self.voter_counts();
         ReadError::NoQuorum {
             reachable,
             voters,
@@ -458,7 +458,7 @@ impl RaftHandle {
         }
     }
 
-    fn stopped(&self) -> ProposeError {
+    fn stopped_error(&self) -> ProposeError {
         ProposeError::Stopped {
             reason: "this manager shuts down".into(),
         }

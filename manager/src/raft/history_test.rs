@@ -16,7 +16,7 @@ const WRITERS: usize = 3;
 const READERS: usize = 2;
 
 /// The managers that clients can use. A stopped manager is `None`.
-type Reach = Arc<Mutex<Vec<Option<(RaftHandle, Arc<Ledger>)>>>>;
+type Endpoints = Arc<Mutex<Vec<Option<(RaftHandle, Arc<Ledger>)>>>>;
 
 #[derive(Default)]
 struct History {
@@ -25,17 +25,17 @@ struct History {
     /// The highest entry count that a completed read has returned.
     seen: AtomicUsize,
     reads: AtomicUsize,
-    over: AtomicBool,
+    finished: AtomicBool,
 }
 
-async fn write(reach: Reach, history: Arc<History>, writer: usize) {
-    let mut at = writer;
+async fn write(endpoints: Endpoints, history: Arc<History>, writer: usize) {
+    let mut index = writer;
     let mut count = 0;
-    while !history.over.load(Ordering::SeqCst) {
+    while !history.finished.load(Ordering::SeqCst) {
         let text = format!("w{writer}-{count}");
-        let handle = reach.lock().unwrap()[at % 3].clone();
+        let handle = endpoints.lock().unwrap()[index % 3].clone();
         let Some((raft, _)) = handle else {
-            at += 1;
+            index += 1;
             tokio::task::yield_now().await;
             continue;
         };
@@ -45,25 +45,25 @@ async fn write(reach: Reach, history: Arc<History>, writer: usize) {
                 count += 1;
             }
             Err(ProposeError::NotLeader { .. } | ProposeError::NoQuorum { .. }) => {
-                at += 1;
+                index += 1;
                 tokio::time::sleep(Duration::from_millis(2)).await;
             }
             // The entry may still be committed, so never retry the same text.
             Err(ProposeError::OutcomeUnknown { .. } | ProposeError::Stopped { .. }) => {
                 history.unknown.lock().unwrap().insert(text);
                 count += 1;
-                at += 1;
+                index += 1;
             }
             Err(e) => panic!("{text}: {e}"),
         }
     }
 }
 
-async fn read(reach: Reach, history: Arc<History>, reader: usize) {
-    let mut at = reader;
-    while !history.over.load(Ordering::SeqCst) {
-        at += 1;
-        let handle = reach.lock().unwrap()[at % 3].clone();
+async fn read(endpoints: Endpoints, history: Arc<History>, reader: usize) {
+    let mut index = reader;
+    while !history.finished.load(Ordering::SeqCst) {
+        index += 1;
+        let handle = endpoints.lock().unwrap()[index % 3].clone();
         let Some((raft, ledger)) = handle else {
             tokio::task::yield_now().await;
             continue;
@@ -92,46 +92,46 @@ async fn read(reach: Reach, history: Arc<History>, reader: usize) {
     }
 }
 
-fn publish(group: &Group, reach: &Reach) {
+fn publish(group: &TestGroup, endpoints: &Endpoints) {
     let now = group
         .hosts
         .iter()
         .map(|h| h.is_running().then(|| (h.raft().clone(), h.ledger().clone())));
-    *reach.lock().unwrap() = now.collect();
+    *endpoints.lock().unwrap() = now.collect();
 }
 
 /// Measures the time until a manager other than the failed leader accepts a write.
-async fn first_write(group: &Group, fallen: usize, history: &History, round: usize) -> Duration {
-    let began = Instant::now();
+async fn time_to_first_write(group: &TestGroup, failed: usize, history: &History, round: usize) -> Duration {
+    let started = Instant::now();
     let text = format!("after fall {round}");
-    for n in (0..3).filter(|n| *n != fallen).cycle() {
+    for n in (0..3).filter(|n| *n != failed).cycle() {
         match group.hosts[n].raft().propose(text.clone().into_bytes()).await {
             Ok(_) => break,
             Err(ProposeError::NotLeader { .. } | ProposeError::NoQuorum { .. }) => {}
             Err(e) => panic!("{text}: {e}"),
         }
-        assert!(began.elapsed() < PATIENCE, "no write was accepted any more");
+        assert!(started.elapsed() < TEST_TIMEOUT, "no write was accepted any more");
         tokio::time::sleep(Duration::from_millis(2)).await;
     }
     history.acknowledged.lock().unwrap().push(text);
-    began.elapsed()
+    started.elapsed()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_acknowledged_write_is_there_once_and_no_read_goes_back_while_leaders_fall() {
+async fn history_stays_consistent_across_leader_failures() {
     let short = |c: &mut RaftConfig| {
-        c.snapshot = SnapshotRule {
+        c.snapshot = SnapshotThresholds {
             entries: 500,
             kept: 100,
             bytes: u64::MAX,
         }
     };
-    let mut group = Group::of(3, short).await;
-    let (reach, history) = (Reach::default(), Arc::new(History::default()));
-    publish(&group, &reach);
+    let mut group = TestGroup::start(3, short).await;
+    let (endpoints, history) = (Endpoints::default(), Arc::new(History::default()));
+    publish(&group, &endpoints);
     let mut clients = Vec::new();
-    clients.extend((0..WRITERS).map(|n| tokio::spawn(write(reach.clone(), history.clone(), n))));
-    clients.extend((0..READERS).map(|n| tokio::spawn(read(reach.clone(), history.clone(), n))));
+    clients.extend((0..WRITERS).map(|n| tokio::spawn(write(endpoints.clone(), history.clone(), n))));
+    clients.extend((0..READERS).map(|n| tokio::spawn(read(endpoints.clone(), history.clone(), n))));
 
     let mut waits = Vec::new();
     for round in 0..ROUNDS {
@@ -142,15 +142,15 @@ async fn every_acknowledged_write_is_there_once_and_no_read_goes_back_while_lead
         })
         .await;
         if round % 2 == 0 {
-            reach.lock().unwrap()[leader] = None;
-            let ends = tokio::spawn(group.hosts[leader].fall());
-            waits.push(first_write(&group, leader, &history, round).await);
-            ends.await.unwrap();
+            endpoints.lock().unwrap()[leader] = None;
+            let shutdown = tokio::spawn(group.hosts[leader].kill());
+            waits.push(time_to_first_write(&group, leader, &history, round).await);
+            shutdown.await.unwrap();
             group.hosts[leader].start().await.unwrap();
-            publish(&group, &reach);
+            publish(&group, &endpoints);
         } else {
-            group.cut_off(leader);
-            waits.push(first_write(&group, leader, &history, round).await);
+            group.isolate(leader);
+            waits.push(time_to_first_write(&group, leader, &history, round).await);
             group.reconnect();
         }
         assert!(
@@ -158,11 +158,11 @@ async fn every_acknowledged_write_is_there_once_and_no_read_goes_back_while_lead
             "a client has found a fault"
         );
     }
-    history.over.store(true, Ordering::SeqCst);
+    history.finished.store(true, Ordering::SeqCst);
     for client in clients {
         client.await.unwrap();
     }
-    check(&group.agreed().await, &history);
+    check(&group.converged().await, &history);
     println!("first write after a leader fell (stopped, cut off, in turn): {waits:?}");
     waits.sort();
     let (median, worst) = (waits[waits.len() / 2], waits[waits.len() - 1]);
@@ -172,8 +172,8 @@ async fn every_acknowledged_write_is_there_once_and_no_read_goes_back_while_lead
 }
 
 fn check(texts: &[String], history: &History) {
-    let mut times: BTreeMap<&String, usize> = BTreeMap::new();
-    texts.iter().for_each(|t| *times.entry(t).or_default() += 1);
+    let mut counts: BTreeMap<&String, usize> = BTreeMap::new();
+    texts.iter().for_each(|t| *counts.entry(t).or_default() += 1);
     let acknowledged = history.acknowledged.lock().unwrap();
     let unknown = history.unknown.lock().unwrap();
     println!(
@@ -182,9 +182,9 @@ fn check(texts: &[String], history: &History) {
         unknown.len()
     );
     for text in acknowledged.iter() {
-        assert_eq!(times.remove(text), Some(1), "{text} was acknowledged");
+        assert_eq!(counts.remove(text), Some(1), "{text} was acknowledged");
     }
-    for (text, count) in times {
+    for (text, count) in counts {
         assert!(
             count == 1 && unknown.contains(text),
             "{text} is there {count} times, and nobody wrote it so"

@@ -14,57 +14,59 @@ use shoal_proto::cluster::Autolock;
 use shoal_proto::unlock_key::UnlockKey;
 use zeroize::{Zeroize, Zeroizing};
 
-use super::file::write_whole;
-use super::seal::{KEY_LEN, Key, SealError, Sealer};
+use super::file::write_atomically;
+use super::seal::{KEY_LEN, RootKey, SealError, Sealer};
 
 const MAGIC: &[u8; 8] = b"SHOALKEY";
 /// File formats: a single raw key (legacy, only read), plaintext content, and content sealed with the unlock
 /// key.
-const BARE: u8 = 1;
-const OPEN: u8 = 2;
-const LOCKED: u8 = 3;
+const FORMAT_RAW_KEY: u8 = 1;
+const FORMAT_PLAINTEXT: u8 = 2;
+const FORMAT_SEALED: u8 = 3;
 const CONTEXT: &[u8] = b"key ring";
 
 /// The decrypted key file.
 pub struct Keyring {
     path: PathBuf,
     unlock: Option<UnlockKey>,
-    content: Content,
+    content: KeyringContent,
 }
 
 #[derive(Clone, Serialize, Deserialize)]
-struct Content {
+#[serde(rename = "Content")]
+struct KeyringContent {
     /// The autolock generation that the file was written for.
     generation: u64,
-    key: Key,
+    key: RootKey,
     /// Previous keys, kept until no record on disk needs them.
-    retiring: Vec<Key>,
-    deposit: Vec<u8>,
+    retiring: Vec<RootKey>,
+    #[serde(rename = "deposit")]
+locked_data: Vec<u8>,
 }
 
-impl Content {
-    const fn of(key: Key) -> Self {
-        Content {
+impl KeyringContent {
+    const fn with_key(key: RootKey) -> Self {
+        KeyringContent {
             generation: 0,
             key,
             retiring: Vec::new(),
-            deposit: Vec::new(),
+            locked_data: Vec::new(),
         }
     }
 }
 
-impl Drop for Content {
+impl Drop for KeyringContent {
     fn drop(&mut self) {
         self.key.zeroize();
         self.retiring.zeroize();
-        self.deposit.zeroize();
+        self.locked_data.zeroize();
     }
 }
 
 impl Keyring {
     /// Returns whether the key file in `dir` needs an unlock key.
     pub fn is_locked(dir: &Path) -> bool {
-        matches!(read(&path_in(dir), None), Err(SealError::Locked))
+        matches!(read(&key_path(dir), None), Err(SealError::Locked))
     }
 
     /// Reads the key file in `dir`, or creates it with a random key if it is missing.
@@ -73,10 +75,10 @@ impl Keyring {
     /// Fails if the file is unreadable or damaged, is accessible to other users, or needs a different unlock
     /// key.
     pub fn open(dir: &Path, unlock: Option<UnlockKey>) -> Result<Self, SealError> {
-        let path = path_in(dir);
+        let path = key_path(dir);
         let content = match read(&path, unlock.as_ref()) {
             Err(SealError::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => {
-                let content = Content::of(rand::random());
+                let content = KeyringContent::with_key(rand::random());
                 write(&path, &content, unlock.as_ref())?;
                 content
             }
@@ -90,12 +92,12 @@ impl Keyring {
     }
 
     /// Returns the caller's data that is locked together with the keys. It is empty while autolock is off.
-    pub fn deposit(&self) -> &[u8] {
-        &self.content.deposit
+    pub fn locked_data(&self) -> &[u8] {
+        &self.content.locked_data
     }
 
     /// Returns the file's autolock generation and unlock key.
-    pub(super) fn autolock(&self) -> Autolock {
+    pub(crate) fn autolock(&self) -> Autolock {
         Autolock {
             generation: self.content.generation,
             key: self.unlock.clone(),
@@ -103,40 +105,40 @@ impl Keyring {
     }
 
     /// Returns a sealer that seals with the current key and opens records of any key in the ring.
-    pub(super) fn sealer(&self) -> Sealer {
+    pub(crate) fn sealer(&self) -> Sealer {
         let mut keys = self.content.retiring.iter().chain([&self.content.key]);
         let sealer = Sealer::new(keys.next().expect("there is a current key"));
-        keys.for_each(|key| sealer.turn_to(key));
+        keys.for_each(|key| sealer.rotate_to(key));
         sealer
     }
 
     /// Returns whether records on disk may still need a previous key.
-    pub(super) const fn is_rotating(&self) -> bool {
+    pub(crate) const fn is_rotating(&self) -> bool {
         !self.content.retiring.is_empty()
     }
 
     /// Rewrites the file under `lock` with a new record key. Switches `sealer` to that key only after the
     /// file is durable.
-    pub(super) fn rotate(
+    pub(crate) fn rotate(
         &mut self,
         lock: &Autolock,
-        deposit: &[u8],
+        locked_data: &[u8],
         sealer: &Sealer,
     ) -> Result<(), SealError> {
-        let next = Content {
+        let next = KeyringContent {
             generation: lock.generation,
             key: rand::random(),
             retiring: [self.content.retiring.as_slice(), &[self.content.key]].concat(),
-            deposit: lock.key.as_ref().map(|_| deposit.to_vec()).unwrap_or_default(),
+            locked_data: lock.key.as_ref().map(|_| locked_data.to_vec()).unwrap_or_default(),
         };
         write(&self.path, &next, lock.key.as_ref())?;
-        sealer.turn_to(&next.key);
+        sealer.rotate_to(&next.key);
         (self.content, self.unlock) = (next, lock.key.clone());
         Ok(())
     }
 
     /// Deletes the previous keys.
-    pub(super) fn retire(&mut self) -> Result<(), SealError> {
+    pub(crate) fn delete_old_keys(&mut self) -> Result<(), SealError> {
         let mut next = self.content.clone();
         next.retiring.zeroize();
         write(&self.path, &next, self.unlock.as_ref())?;
@@ -145,51 +147,51 @@ impl Keyring {
     }
 }
 
-fn path_in(dir: &Path) -> PathBuf {
+fn key_path(dir: &Path) -> PathBuf {
     dir.join("key")
 }
 
-fn read(path: &Path, unlock: Option<&UnlockKey>) -> Result<Content, SealError> {
-    let bad = |reason: &str| SealError::BadKey {
+fn read(path: &Path, unlock: Option<&UnlockKey>) -> Result<KeyringContent, SealError> {
+    let bad_key = |reason: &str| SealError::BadKey {
         path: path.to_path_buf(),
         reason: reason.to_owned(),
     };
-    let mut file = fs::File::open(path).map_err(at(path))?;
-    let mode = file.metadata().map_err(at(path))?.permissions().mode() & 0o777;
+    let mut file = fs::File::open(path).map_err(io_error(path))?;
+    let mode = file.metadata().map_err(io_error(path))?.permissions().mode() & 0o777;
     if mode & 0o077 != 0 {
-        return Err(bad(&format!(
+        return Err(bad_key(&format!(
             "mode {mode:04o} lets others read it, it must be 0600"
         )));
     }
     let mut bytes = Zeroizing::new(Vec::new());
-    file.read_to_end(&mut bytes).map_err(at(path))?;
-    let decode = |plain: &[u8]| rmp_serde::from_slice(plain).map_err(|_| bad("its keys cannot be read"));
+    file.read_to_end(&mut bytes).map_err(io_error(path))?;
+    let decode = |plain: &[u8]| rmp_serde::from_slice(plain).map_err(|_| bad_key("its keys cannot be read"));
     match bytes.strip_prefix(MAGIC.as_slice()).and_then(<[u8]>::split_first) {
-        Some((&BARE, key)) => {
-            let key = Key::try_from(key).map_err(|_| bad(&format!("its key has not {KEY_LEN} bytes")))?;
-            Ok(Content::of(key))
+        Some((&FORMAT_RAW_KEY, key)) => {
+            let key = RootKey::try_from(key).map_err(|_| bad_key(&format!("its key has not {KEY_LEN} bytes")))?;
+            Ok(KeyringContent::with_key(key))
         }
-        Some((&OPEN, plain)) => decode(plain),
-        Some((&LOCKED, sealed)) => {
+        Some((&FORMAT_PLAINTEXT, plain)) => decode(plain),
+        Some((&FORMAT_SEALED, sealed)) => {
             let plain = unlock.and_then(|key| Sealer::new(&key.0).open_record(CONTEXT, sealed).ok());
             decode(&Zeroizing::new(plain.ok_or(SealError::Locked)?))
         }
-        Some((&found, _)) if found > LOCKED => Err(SealError::Newer { found, known: LOCKED }),
-        _ => Err(bad("it does not start like a key file")),
+        Some((&found, _)) if found > FORMAT_SEALED => Err(SealError::NewerFormat { found, supported: FORMAT_SEALED }),
+        _ => Err(bad_key("it does not start like a key file")),
     }
 }
 
-fn write(path: &Path, content: &Content, unlock: Option<&UnlockKey>) -> Result<(), SealError> {
+fn write(path: &Path, content: &KeyringContent, unlock: Option<&UnlockKey>) -> Result<(), SealError> {
     let plain = Zeroizing::new(rmp_serde::to_vec(content).expect("numbers and bytes can be encoded"));
     let (format, body) = match unlock {
-        Some(key) => (LOCKED, Zeroizing::new(Sealer::new(&key.0).seal(CONTEXT, &plain))),
-        None => (OPEN, plain),
+        Some(key) => (FORMAT_SEALED, Zeroizing::new(Sealer::new(&key.0).seal(CONTEXT, &plain))),
+        None => (FORMAT_PLAINTEXT, plain),
     };
-    let whole = Zeroizing::new([MAGIC.as_slice(), &[format], &body].concat());
-    write_whole(path, &whole).map_err(at(path))
+    let bytes = Zeroizing::new([MAGIC.as_slice(), &[format], &body].concat());
+    write_atomically(path, &bytes).map_err(io_error(path))
 }
 
-fn at(path: &Path) -> impl FnOnce(io::Error) -> SealError {
+fn io_error(path: &Path) -> impl FnOnce(io::Error) -> SealError {
     |source| SealError::Io {
         path: path.to_path_buf(),
         source,

@@ -8,16 +8,16 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use super::config::HEARTBEAT_TIMEOUT_MS;
-use super::types::Manager;
+use super::types::RaftMember;
 
 /// The longest supported round trip between two managers.
-pub(super) const MAX_ROUND_TRIP: Duration = Duration::from_millis(300);
+pub(crate) const MAX_ROUND_TRIP: Duration = Duration::from_millis(300);
 
 /// Heartbeats time out at this round trip. The distance to [`MAX_ROUND_TRIP`] is the margin for jitter and processing.
 const TOO_SLOW: Duration = Duration::from_millis(HEARTBEAT_TIMEOUT_MS);
 
 /// Number of consecutive samples in an estimate.
-pub(super) const SAMPLES: usize = 4;
+pub(crate) const SAMPLES: usize = 4;
 
 /// A manager with a round trip that is too long for Raft.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -39,7 +39,7 @@ pub(crate) struct RoundTrips(Mutex<HashMap<u64, VecDeque<Duration>>>);
 
 impl RoundTrips {
     /// Adds a sample, and logs a warning when the peer becomes too slow.
-    pub(super) fn record(&self, peer: &Manager, round_trip: Duration) {
+    pub(crate) fn record(&self, peer: &RaftMember, round_trip: Duration) {
         let was_slow = self.slow(peer).is_some();
         {
             let mut peers = self.lock();
@@ -53,14 +53,14 @@ impl RoundTrips {
     }
 
     /// Returns whether any recent sample is below the heartbeat timeout.
-    pub(super) fn is_fast(&self, peer: &Manager) -> bool {
+    pub(crate) fn is_fast(&self, peer: &RaftMember) -> bool {
         let peers = self.lock();
         let mut samples = peers.get(&peer.raft_id).into_iter().flatten();
         samples.any(|sample| *sample < TOO_SLOW)
     }
 
     /// Returns the estimate if there are enough samples and all of them are too slow.
-    pub(super) fn slow(&self, peer: &Manager) -> Option<SlowPeer> {
+    pub(crate) fn slow(&self, peer: &RaftMember) -> Option<SlowPeer> {
         let peers = self.lock();
         let samples = peers.get(&peer.raft_id).filter(|s| s.len() == SAMPLES)?;
         let round_trip = *samples.iter().min()?;
@@ -76,7 +76,7 @@ impl RoundTrips {
 }
 
 /// Describes a latency problem. There is no measurement when even `Greet` requests time out.
-pub(super) fn describe(slow: Option<&SlowPeer>) -> String {
+pub(crate) fn describe(slow: Option<&SlowPeer>) -> String {
     let limit = MAX_ROUND_TRIP.as_millis();
     slow.map_or_else(
         || format!("requests between managers time out (the round trip must not exceed {limit} ms)"),

@@ -1,14 +1,14 @@
 //! Tests of Raft over connections with a simulated round-trip time.
 
 use super::*;
-use crate::raft::bed_test::{Group, Host, PATIENCE, eventually};
+use crate::raft::bed_test::{TestGroup, TestManager, TEST_TIMEOUT, eventually};
 use crate::raft::{MembershipError, ReadError};
 
 /// Too slow for heartbeats, but fast enough to be measured.
 const OVER_THE_LIMIT: Duration = Duration::from_millis(450);
 
 /// Repeats a linearizable read on the current leader until it succeeds, as a client does.
-async fn read(group: &Group) {
+async fn read(group: &TestGroup) {
     let reading = async {
         while group.hosts[group.leader().await]
             .raft()
@@ -17,13 +17,13 @@ async fn read(group: &Group) {
             .is_err()
         {}
     };
-    let read = tokio::time::timeout(PATIENCE, reading).await;
+    let read = tokio::time::timeout(TEST_TIMEOUT, reading).await;
     read.expect("no leader confirmed a read");
 }
 
 #[test]
 fn a_peer_is_slow_only_while_all_recent_samples_are() {
-    let (round_trips, peer) = (RoundTrips::default(), Manager::default());
+    let (round_trips, peer) = (RoundTrips::default(), RaftMember::default());
     round_trips.record(&peer, MAX_ROUND_TRIP);
     for _ in 0..SAMPLES {
         assert!(round_trips.is_fast(&peer));
@@ -38,11 +38,11 @@ fn a_peer_is_slow_only_while_all_recent_samples_are() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn managers_at_the_limit_join_read_and_fail_over() {
-    let mut group = Group::of(2, |_| {}).await;
+    let mut group = TestGroup::start(2, |_| {}).await;
     group.set_round_trip(MAX_ROUND_TRIP);
-    let third = Host::new("third", &group.cuts, |_| {}).await;
+    let third = TestManager::new("third", &group.faults, |_| {}).await;
     let leader = group.hosts[group.leader().await].raft();
-    leader.add_manager(third.manager(), PATIENCE).await.unwrap();
+    leader.add_manager(third.manager(), TEST_TIMEOUT).await.unwrap();
     group.hosts.push(third);
     group.write("before").await;
     read(&group).await;
@@ -58,7 +58,7 @@ async fn managers_at_the_limit_join_read_and_fail_over() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_read_over_the_limit_fails_with_the_round_trip_and_the_limit() {
-    let mut group = Group::of(2, |_| {}).await;
+    let mut group = TestGroup::start(2, |_| {}).await;
     let leader = group.leader().await;
     let (raft, follower) = (group.hosts[leader].raft(), group.hosts[1 - leader].manager());
     group.set_round_trip(OVER_THE_LIMIT);
@@ -76,11 +76,11 @@ async fn a_read_over_the_limit_fails_with_the_round_trip_and_the_limit() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_manager_over_the_limit_does_not_become_a_voter() {
-    let mut group = Group::of(1, |_| {}).await;
+    let mut group = TestGroup::start(1, |_| {}).await;
     group.set_round_trip(OVER_THE_LIMIT);
-    let distant = Host::new("distant", &group.cuts, |_| {}).await;
+    let distant = TestManager::new("distant", &group.faults, |_| {}).await;
     let raft = group.hosts[0].raft();
-    let error = raft.add_manager(distant.manager(), PATIENCE).await.unwrap_err();
+    let error = raft.add_manager(distant.manager(), TEST_TIMEOUT).await.unwrap_err();
     assert!(matches!(error, MembershipError::TooSlow(_)), "{error}");
     assert!(error.to_string().contains("300 ms"), "{error}");
     assert_eq!(raft.members().of_node("distant"), None);
@@ -91,13 +91,13 @@ async fn a_manager_over_the_limit_does_not_become_a_voter() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_pre_vote_is_abandoned_only_for_a_concurrent_one_with_a_higher_id() {
-    let mut group = Group::of(1, |_| {}).await;
+    let mut group = TestGroup::start(1, |_| {}).await;
     let links = &group.hosts[0].raft().inner.links;
     let sent = tokio::time::Instant::now();
-    links.granted_pre_vote(links.me - 1);
+    links.record_granted_pre_vote(links.me - 1);
     assert!(!links.has_rival_since(sent));
-    links.granted_pre_vote(links.me + 1);
+    links.record_granted_pre_vote(links.me + 1);
     assert!(links.has_rival_since(sent));
-    assert!(!links.has_rival_since(sent + PATIENCE));
+    assert!(!links.has_rival_since(sent + TEST_TIMEOUT));
     group.stop().await;
 }

@@ -6,7 +6,7 @@ use std::fmt;
 use std::io::{self, Read, Write};
 
 /// Encodes a cloned state into a writer. Runs on its own thread, so entries are applied meanwhile.
-pub type Frozen = Box<dyn Fn(&mut dyn Write) -> io::Result<()> + Send>;
+pub type SnapshotEncoder = Box<dyn Fn(&mut dyn Write) -> io::Result<()> + Send>;
 
 /// A replicated state machine.
 ///
@@ -30,7 +30,7 @@ pub trait Machine: Send + Sync + 'static {
     }
 
     /// Takes a cheap, consistent copy of the state and returns a closure that encodes it later.
-    fn snapshot(&self) -> Frozen;
+    fn snapshot(&self) -> SnapshotEncoder;
 
     /// Replaces the state with a snapshot that this or another manager encoded.
     fn restore(&self, snapshot: &mut dyn Read) -> Result<(), MachineError>;

@@ -14,33 +14,33 @@ use tokio::time::{Instant, sleep, timeout};
 use super::error::MembershipError;
 use super::handle::RaftHandle;
 use super::latency::SAMPLES;
-use super::types::{Manager, Types};
+use super::types::{RaftMember, Types};
 
 /// Maximum number of voters. More would slow down every write without a practical gain in fault tolerance.
 pub const MAX_MANAGERS: usize = 7;
 
 /// Timeout for committing a membership change.
-const CHANGE_DEADLINE: Duration = Duration::from_secs(10);
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Timeout of a leadership transfer.
-const TRANSFER_DEADLINE: Duration = Duration::from_secs(3);
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Interval for polling a learner's replication progress.
-const POLL: Duration = Duration::from_millis(20);
+const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Retry interval for a membership change while an earlier one is in progress.
-const CHANGE_AGAIN: Duration = Duration::from_millis(200);
+const CHANGE_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The members of the Raft group.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Members {
+pub struct RaftMembers {
     /// The voting members, sorted by Raft id.
-    pub voters: Vec<Manager>,
+    pub voters: Vec<RaftMember>,
     /// The non-voting members that are still catching up.
-    pub learners: Vec<Manager>,
+    pub learners: Vec<RaftMember>,
 }
 
-impl Members {
+impl RaftMembers {
     /// Returns the `host:port` of each voter.
     #[must_use]
     pub fn addresses(self) -> Vec<String> {
@@ -49,7 +49,7 @@ impl Members {
 
     /// Returns the voter or learner that runs on `node`.
     #[must_use]
-    pub fn of_node(&self, node: &str) -> Option<&Manager> {
+    pub fn of_node(&self, node: &str) -> Option<&RaftMember> {
         self.voters
             .iter()
             .chain(&self.learners)
@@ -57,11 +57,11 @@ impl Members {
     }
 }
 
-type Changed = Result<(), RaftError<Types, ClientWriteError<Types>>>;
+type ChangeResult = Result<(), RaftError<Types, ClientWriteError<Types>>>;
 
 impl RaftHandle {
     /// Returns this manager's view of the membership.
-    pub fn members(&self) -> Members {
+    pub fn members(&self) -> RaftMembers {
         let stored = self
             .inner
             .raft
@@ -71,7 +71,7 @@ impl RaftHandle {
             .clone();
         let membership = stored.membership();
         let known = |id: u64| membership.get_node(&id).cloned();
-        Members {
+        RaftMembers {
             voters: membership.voter_ids().filter_map(known).collect(),
             learners: membership.learner_ids().filter_map(known).collect(),
         }
@@ -80,37 +80,37 @@ impl RaftHandle {
     /// Adds a manager that was started with an empty log, first as a learner and then, once it has caught up,
     /// as a voter.
     ///
-    /// The learner is removed again if it does not catch up within `patience` or its round trip is over the
+    /// The learner is removed again if it does not catch up within `catch_up_timeout` or its round trip is over the
     /// limit. The call is idempotent.
-    pub async fn add_manager(&self, manager: Manager, patience: Duration) -> Result<(), MembershipError> {
-        let _turn = self.inner.changing.lock().await;
-        self.must_lead()?;
+    pub async fn add_manager(&self, manager: RaftMember, catch_up_timeout: Duration) -> Result<(), MembershipError> {
+        let _guard = self.inner.membership_lock.lock().await;
+        self.require_leader()?;
         let members = self.members();
         if members.voters.contains(&manager) {
             return Ok(());
         }
-        check_newcomer(&members, &manager)?;
-        self.change(ChangeMembers::AddNodes(BTreeMap::from([(
+        validate_addition(&members, &manager)?;
+        self.change_membership(ChangeMembers::AddNodes(BTreeMap::from([(
             manager.raft_id,
             manager.clone(),
         )])))
         .await?;
-        if let Err(error) = self.check_learner(&manager, patience).await {
-            self.change(ChangeMembers::RemoveNodes(BTreeSet::from([manager.raft_id])))
+        if let Err(error) = self.check_learner(&manager, catch_up_timeout).await {
+            self.change_membership(ChangeMembers::RemoveNodes(BTreeSet::from([manager.raft_id])))
                 .await?;
             return Err(error);
         }
-        self.change(ChangeMembers::AddVoterIds(BTreeSet::from([manager.raft_id])))
+        self.change_membership(ChangeMembers::AddVoterIds(BTreeSet::from([manager.raft_id])))
             .await
     }
 
     // Waits for the learner to catch up, then checks its round trip. A voter with heartbeats that time out
     // would raise the quorum size without ever counting towards it.
-    async fn check_learner(&self, learner: &Manager, patience: Duration) -> Result<(), MembershipError> {
-        let caught_up = self.caught_up(learner.raft_id, patience).await;
+    async fn check_learner(&self, learner: &RaftMember, catch_up_timeout: Duration) -> Result<(), MembershipError> {
+        let caught_up = self.wait_for_catch_up(learner.raft_id, catch_up_timeout).await;
         caught_up.map_err(|reason| MembershipError::NotCaughtUp {
             manager: learner.clone(),
-            waited: patience,
+            waited: catch_up_timeout,
             reason,
         })?;
         let round_trips = &self.inner.links.round_trips;
@@ -127,23 +127,23 @@ impl RaftHandle {
     /// To remove itself, a leader transfers the leadership and returns `NotLeader`. The caller then repeats
     /// the request on the new leader.
     pub async fn remove_manager(&self, raft_id: u64) -> Result<(), MembershipError> {
-        let _turn = self.inner.changing.lock().await;
-        self.must_lead()?;
+        let _guard = self.inner.membership_lock.lock().await;
+        self.require_leader()?;
         let members = self.members();
         if members.learners.iter().any(|m| m.raft_id == raft_id) {
             return self
-                .change(ChangeMembers::RemoveNodes(BTreeSet::from([raft_id])))
+                .change_membership(ChangeMembers::RemoveNodes(BTreeSet::from([raft_id])))
                 .await;
         }
         let Some(leaving) = members.voters.iter().find(|m| m.raft_id == raft_id) else {
             return Err(MembershipError::Unknown(raft_id));
         };
-        check_leaver(leaving, &self.in_touch(&members).await)?;
+        validate_removal(leaving, &self.probe_voters(&members).await)?;
         if raft_id == self.inner.me {
-            let next = self.hand_over().await;
+            let next = self.step_down().await;
             return Err(MembershipError::NotLeader { leader: next });
         }
-        self.change(ChangeMembers::RemoveVoters(BTreeSet::from([raft_id])))
+        self.change_membership(ChangeMembers::RemoveVoters(BTreeSet::from([raft_id])))
             .await
     }
 
@@ -153,25 +153,25 @@ impl RaftHandle {
         let Some(leaving) = members.voters.iter().find(|m| m.raft_id == raft_id) else {
             return Ok(());
         };
-        check_leaver(leaving, &self.in_touch(&members).await)
+        validate_removal(leaving, &self.probe_voters(&members).await)
     }
 
     // Probes every voter and returns whether each responded. Cached reachability would miss a manager that
     // has just stopped, and a membership change without a quorum blocks all writes until that manager
     // returns.
-    async fn in_touch<'m>(&self, members: &'m Members) -> Vec<(&'m Manager, bool)> {
-        let asked = members.voters.iter().map(|m| async move {
+    async fn probe_voters<'m>(&self, members: &'m RaftMembers) -> Vec<(&'m RaftMember, bool)> {
+        let probes = members.voters.iter().map(|m| async move {
             // Try twice, because a healthy manager on a busy machine may miss the first request.
-            let answers = m.raft_id == self.inner.me || self.greet(m).await || self.greet(m).await;
-            (m, answers)
+            let responded = m.raft_id == self.inner.me || self.greet(m).await || self.greet(m).await;
+            (m, responded)
         });
-        futures::future::join_all(asked).await
+        futures::future::join_all(probes).await
     }
 
     /// Updates a member's address.
-    pub async fn move_manager(&self, manager: Manager) -> Result<(), MembershipError> {
-        let _turn = self.inner.changing.lock().await;
-        self.must_lead()?;
+    pub async fn update_address(&self, manager: RaftMember) -> Result<(), MembershipError> {
+        let _guard = self.inner.membership_lock.lock().await;
+        self.require_leader()?;
         let members = self.members();
         let known = members
             .voters
@@ -186,7 +186,7 @@ impl RaftHandle {
             ))),
             Some(known) if *known == manager => Ok(()),
             Some(_) => {
-                self.change(ChangeMembers::SetNodes(BTreeMap::from([(
+                self.change_membership(ChangeMembers::SetNodes(BTreeMap::from([(
                     manager.raft_id,
                     manager,
                 )])))
@@ -197,7 +197,7 @@ impl RaftHandle {
 
     /// Transfers the leadership to another voter and waits until it leads.
     pub async fn transfer_leader(&self, to: u64) -> Result<(), MembershipError> {
-        self.must_lead()?;
+        self.require_leader()?;
         if to == self.inner.me {
             return Ok(());
         }
@@ -212,19 +212,19 @@ impl RaftHandle {
             .map_err(|e| MembershipError::Failed(e.to_string()))?;
         let mut leadership = self.leadership();
         let moved = leadership.wait_for(|l| l.leader.as_ref().is_some_and(|m| m.raft_id == to));
-        match timeout(TRANSFER_DEADLINE, moved).await {
+        match timeout(TRANSFER_TIMEOUT, moved).await {
             Ok(Ok(_)) => Ok(()),
             _ => Err(MembershipError::Failed(format!(
-                "manager {to} did not take over within {TRANSFER_DEADLINE:?}"
+                "manager {to} did not take over within {TRANSFER_TIMEOUT:?}"
             ))),
         }
     }
 
     /// Transfers the leadership to a reachable voter with disk space, trying the most up-to-date first.
     /// Returns the new leader.
-    pub(crate) async fn hand_over(&self) -> Option<Manager> {
+    pub(crate) async fn step_down(&self) -> Option<RaftMember> {
         let metrics = self.metrics();
-        let mut others: Vec<Manager> = self
+        let mut others: Vec<RaftMember> = self
             .members()
             .voters
             .into_iter()
@@ -234,7 +234,7 @@ impl RaftHandle {
         others.retain(|m| {
             self.inner
                 .links
-                .last_heard(m.raft_id)
+                .peer_status(m.raft_id)
                 .is_some_and(|h| !h.disk_full)
         });
         others
@@ -248,9 +248,9 @@ impl RaftHandle {
         None
     }
 
-    fn must_lead(&self) -> Result<(), MembershipError> {
-        let now = self.leadership_now();
-        if now.may_decide() {
+    fn require_leader(&self) -> Result<(), MembershipError> {
+        let now = self.current_leadership();
+        if now.is_ready_leader() {
             Ok(())
         } else {
             Err(MembershipError::NotLeader { leader: now.leader })
@@ -259,44 +259,44 @@ impl RaftHandle {
 
     // Commits a membership change, retrying while another is in progress. Right after an election, the
     // current membership may not be committed yet.
-    async fn change(&self, change: ChangeMembers<u64, Manager>) -> Result<(), MembershipError> {
-        let until = Instant::now() + CHANGE_DEADLINE;
+    async fn change_membership(&self, change: ChangeMembers<u64, RaftMember>) -> Result<(), MembershipError> {
+        let deadline = Instant::now() + CHANGE_TIMEOUT;
         loop {
             let changing = self.inner.raft.change_membership(change.clone(), false);
-            let changed = match timeout(CHANGE_DEADLINE, changing).await {
+            let changed = match timeout(CHANGE_TIMEOUT, changing).await {
                 Ok(changed) => changed.map(drop),
-                Err(_) => return Err(MembershipError::Failed(format!("not within {CHANGE_DEADLINE:?}"))),
+                Err(_) => return Err(MembershipError::Failed(format!("not within {CHANGE_TIMEOUT:?}"))),
             };
-            match retry(changed)? {
+            match retry_reason(changed)? {
                 None => return Ok(()),
-                Some(reason) if Instant::now() >= until => return Err(MembershipError::Failed(reason)),
-                Some(_) => sleep(CHANGE_AGAIN).await,
+                Some(reason) if Instant::now() >= deadline => return Err(MembershipError::Failed(reason)),
+                Some(_) => sleep(CHANGE_RETRY_INTERVAL).await,
             }
         }
     }
 
-    async fn caught_up(&self, raft_id: u64, patience: Duration) -> Result<(), String> {
-        let until = Instant::now() + patience;
+    async fn wait_for_catch_up(&self, raft_id: u64, catch_up_timeout: Duration) -> Result<(), String> {
+        let deadline = Instant::now() + catch_up_timeout;
         let goal = self.metrics().last_index;
         loop {
             let matched = self.metrics().peers.get(&raft_id).and_then(|p| p.matched_index);
             if matched.is_some() && matched >= goal {
                 return Ok(());
             }
-            if Instant::now() >= until {
+            if Instant::now() >= deadline {
                 let numbers = (
                     matched.map_or("nothing".into(), |m| format!("entry {m}")),
                     goal.unwrap_or_default(),
                 );
                 return Err(format!("it has {} of {}", numbers.0, numbers.1));
             }
-            sleep(POLL).await;
+            sleep(CATCH_UP_POLL_INTERVAL).await;
         }
     }
 }
 
-// Classifies the result of a membership change. `Ok(Some(reason))` means that the change should be retried.
-fn retry(changed: Changed) -> Result<Option<String>, MembershipError> {
+// Classifies the result of a membership change. `Ok(Remaining(reason))` means that the change should be retried.
+fn retry_reason(changed: ChangeResult) -> Result<Option<String>, MembershipError> {
     let error = match changed {
         Ok(()) => return Ok(None),
         Err(RaftError::APIError(error)) => error,
@@ -317,7 +317,7 @@ fn retry(changed: Changed) -> Result<Option<String>, MembershipError> {
     }
 }
 
-fn check_newcomer(members: &Members, new: &Manager) -> Result<(), MembershipError> {
+fn validate_addition(members: &RaftMembers, new: &RaftMember) -> Result<(), MembershipError> {
     for known in members.voters.iter().chain(&members.learners) {
         if known.raft_id == new.raft_id && known != new {
             return Err(MembershipError::Conflict(format!(
@@ -340,29 +340,29 @@ fn check_newcomer(members: &Members, new: &Manager) -> Result<(), MembershipErro
     Ok(())
 }
 
-fn check_leaver(leaving: &Manager, voters: &[(&Manager, bool)]) -> Result<(), MembershipError> {
-    let refuse = |why: String| Err(MembershipError::WouldLoseQuorum(why));
+fn validate_removal(leaving: &RaftMember, voters: &[(&RaftMember, bool)]) -> Result<(), MembershipError> {
+    let reject = |message: String| Err(MembershipError::WouldLoseQuorum(message));
     let all = voters.len();
     if all == 1 {
-        return refuse(format!(
+        return reject(format!(
             "{leaving} is the only manager; the cluster cannot be without one"
         ));
     }
-    let in_touch =
-        |(manager, reachable): &&(&Manager, bool)| *reachable && manager.raft_id != leaving.raft_id;
-    let stay = voters.iter().filter(in_touch).count();
+    let counts_for_quorum =
+        |(manager, reachable): &&(&RaftMember, bool)| *reachable && manager.raft_id != leaving.raft_id;
+    let remaining = voters.iter().filter(counts_for_quorum).count();
     let needed = (all - 1) / 2 + 1;
-    if stay < needed {
-        let lost: Vec<String> = voters
+    if remaining < needed {
+        let unreachable: Vec<String> = voters
             .iter()
             .filter(|(_, reachable)| !reachable)
             .map(|(m, _)| m.to_string())
             .collect();
-        return refuse(format!(
-            "without {leaving} there would be {} managers, of which {needed} are needed and {stay} are reachable; \
+        return reject(format!(
+            "without {leaving} there would be {} managers, of which {needed} are needed and {remaining} are reachable; \
              bring back or remove first: {}",
             all - 1,
-            lost.join(", ")
+            unreachable.join(", ")
         ));
     }
     Ok(())
@@ -372,8 +372,8 @@ fn check_leaver(leaving: &Manager, voters: &[(&Manager, bool)]) -> Result<(), Me
 mod tests {
     use super::*;
 
-    fn manager(raft_id: u64) -> Manager {
-        Manager {
+    fn manager(raft_id: u64) -> RaftMember {
+        RaftMember {
             raft_id,
             node: format!("n{raft_id}"),
             address: format!("h{raft_id}:1"),
@@ -381,25 +381,25 @@ mod tests {
     }
 
     fn leave(leaving: u64, reachable: &[bool]) -> Result<(), String> {
-        let all: Vec<Manager> = (1..=reachable.len() as u64).map(manager).collect();
-        let voters: Vec<(&Manager, bool)> = all.iter().zip(reachable.iter().copied()).collect();
-        check_leaver(&manager(leaving), &voters).map_err(|e| e.to_string())
+        let all: Vec<RaftMember> = (1..=reachable.len() as u64).map(manager).collect();
+        let voters: Vec<(&RaftMember, bool)> = all.iter().zip(reachable.iter().copied()).collect();
+        validate_removal(&manager(leaving), &voters).map_err(|e| e.to_string())
     }
 
     #[test]
-    fn a_removal_is_refused_with_the_arithmetic_when_no_quorum_would_stay() {
+    fn rejects_a_removal_that_loses_quorum() {
         assert!(leave(1, &[true]).unwrap_err().contains("only manager"));
-        let said = leave(2, &[true, true, false]).unwrap_err();
+        let message = leave(2, &[true, true, false]).unwrap_err();
         assert!(
-            said.contains("2 managers, of which 2 are needed and 1 are reachable"),
-            "{said}"
+            message.contains("2 managers, of which 2 are needed and 1 are reachable"),
+            "{message}"
         );
-        assert!(said.contains("n3 at h3:1"), "{said}");
+        assert!(message.contains("n3 at h3:1"), "{message}");
         assert!(leave(2, &[true, true, false, false, true]).is_err());
     }
 
     #[test]
-    fn a_removal_that_leaves_a_quorum_passes() {
+    fn allows_a_removal_that_keeps_quorum() {
         assert_eq!(leave(3, &[true, true, false]), Ok(()));
         assert_eq!(leave(2, &[true, true]), Ok(()));
         assert_eq!(leave(2, &[true, false]), Ok(()));
@@ -407,22 +407,22 @@ mod tests {
     }
 
     #[test]
-    fn a_newcomer_must_not_be_somebody_else() {
-        let members = Members {
+    fn rejects_a_conflicting_raft_id_or_node() {
+        let members = RaftMembers {
             voters: vec![manager(1), manager(2)],
             learners: vec![],
         };
-        assert!(check_newcomer(&members, &manager(3)).is_ok());
-        let same_number = Manager {
+        assert!(validate_addition(&members, &manager(3)).is_ok());
+        let same_id = RaftMember {
             node: "other".into(),
             ..manager(2)
         };
-        assert!(check_newcomer(&members, &same_number).is_err());
-        let same_node = Manager {
+        assert!(validate_addition(&members, &same_id).is_err());
+        let same_node = RaftMember {
             raft_id: 9,
             ..manager(2)
         };
-        let said = check_newcomer(&members, &same_node).unwrap_err().to_string();
-        assert!(said.contains("node n2 is manager number 2 already"), "{said}");
+        let message = validate_addition(&members, &same_node).unwrap_err().to_string();
+        assert!(message.contains("node n2 is manager number 2 already"), "{message}");
     }
 }

@@ -67,23 +67,23 @@ mod start;
 mod store;
 mod types;
 
-pub use config::{MAX_ENTRY_BYTES, RaftConfig, SnapshotRule};
-pub use disk::{Full, Room};
+pub use config::{MAX_ENTRY_BYTES, RaftConfig, SnapshotThresholds};
+pub use disk::{DiskFull, DiskReserve};
 pub use error::{MembershipError, OpenError, ProposeError, ReadError};
-pub(crate) use file::{sync_dir_of, write_whole};
+pub(crate) use file::{sync_parent_dir, write_atomically};
 pub use handle::{PeerMetrics, RaftHandle, RaftMetrics};
 pub use keyring::Keyring;
 pub use latency::SlowPeer;
-pub use leadership::{Leadership, Mine};
-pub use machine::{Frozen, Machine, MachineError};
-pub use membership::{MAX_MANAGERS, Members};
+pub use leadership::{Leadership, LocalRole};
+pub use machine::{SnapshotEncoder, Machine, MachineError};
+pub use membership::{MAX_MANAGERS, RaftMembers};
 pub use network_dial::{Dial, DialError};
-pub use network_serve::Service;
+pub use network_serve::RaftRpcService;
 pub use runtime::RaftRuntime;
 pub use seal::SealError;
 pub(crate) use seed::{new_raft_id, seed};
 pub use start::start;
-pub use types::Manager;
+pub use types::RaftMember;
 
 #[cfg(test)]
 pub(crate) mod bed_test;

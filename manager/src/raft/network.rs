@@ -34,124 +34,124 @@ use tokio::time::{Instant, timeout, timeout_at};
 use tonic::{Status, Streaming};
 
 use super::latency::MAX_ROUND_TRIP;
-use super::network_dial::{Lane, Links};
-use super::network_loan::{Loan, lend};
+use super::network_dial::{ChannelClass, Links};
+use super::network_loan::{RevokeGuard, revocable};
 use super::network_wire::{
-    AppendResult, append_out, append_result_in, snapshot_head_out, transfer_out, vote_in, vote_request_out,
-    vote_response_in,
+    AppendResult, append_to_wire, append_result_from_wire, snapshot_head_to_wire, transfer_to_wire, vote_from_wire, vote_request_to_wire,
+    vote_response_from_wire,
 };
-use super::snapshot::{Reading, Snapshots, Stored};
-use super::types::{Manager, Types, Vote};
+use super::snapshot::{SnapshotReader, SnapshotStore, SnapshotFile};
+use super::types::{RaftMember, Types, Vote};
 
-type Failed = RPCError<Types>;
-type Answers<'s> = BoxStream<'s, Result<AppendResult, Failed>>;
-type SnapshotAnswer = Result<SnapshotResponse<Types>, StreamingError<Types>>;
-type TransferAnswer = openraft::raft::TransferLeaderResponse<Types>;
+type TransportError = RPCError<Types>;
+type AppendResults<'s> = BoxStream<'s, Result<AppendResult, TransportError>>;
+type SnapshotResult = Result<SnapshotResponse<Types>, StreamingError<Types>>;
+type TransferResponse = openraft::raft::TransferLeaderResponse<Types>;
 
 /// Timeout for opening an append stream. A new connection takes three round trips: TCP, TLS and the request.
-const SETUP_DEADLINE: Duration = MAX_ROUND_TRIP.saturating_mul(5);
+const STREAM_SETUP_TIMEOUT: Duration = MAX_ROUND_TRIP.saturating_mul(5);
 
 /// Timeout for the response to an append. It includes the follower's fsync, so it allows for a slow disk.
-const APPEND_DEADLINE: Duration = Duration::from_secs(5);
+const APPEND_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Timeout of a leadership transfer request, which includes the first step of the target's election.
-const TRANSFER_DEADLINE: Duration = Duration::from_millis(1000);
+const TRANSFER_TIMEOUT: Duration = Duration::from_millis(1000);
 
 /// Timeout of a `Greet` request. A live manager responds immediately.
-const GREET_DEADLINE: Duration = Duration::from_millis(750);
+const GREET_TIMEOUT: Duration = Duration::from_millis(750);
 
 /// Timeout for the connection to accept one snapshot chunk.
-const PIECE_DEADLINE: Duration = Duration::from_secs(10);
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Timeout for sending and installing a whole snapshot.
-const SNAPSHOT_DEADLINE: Duration = Duration::from_secs(600);
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Number of snapshot chunks read ahead of the network.
-const PIECES_AHEAD: usize = 4;
+const READ_AHEAD_CHUNKS: usize = 4;
 
 /// Creates one `Network` per peer and channel class.
 #[derive(Clone)]
-pub(crate) struct Factory {
+pub(crate) struct NetworkFactory {
     pub(crate) links: Arc<Links>,
-    pub(crate) snapshots: Arc<Snapshots>,
+    pub(crate) snapshots: Arc<SnapshotStore>,
 }
 
-impl Factory {
-    pub(crate) fn network(&self, target: &Manager, lane: Lane) -> Network {
+impl NetworkFactory {
+    pub(crate) fn network(&self, target: &RaftMember, class: ChannelClass) -> Network {
         Network {
             links: self.links.clone(),
             snapshots: self.snapshots.clone(),
             target: target.clone(),
-            lane,
+            class,
         }
     }
 }
 
-impl RaftNetworkFactory<Types> for Factory {
+impl RaftNetworkFactory<Types> for NetworkFactory {
     type Network = Network;
 
-    async fn new_client(&mut self, _target: u64, node: &Manager) -> Network {
-        self.network(node, Lane::Log)
+    async fn new_client(&mut self, _target: u64, node: &RaftMember) -> Network {
+        self.network(node, ChannelClass::Log)
     }
 
-    async fn new_heartbeat_client(&mut self, _target: u64, node: &Manager) -> Network {
-        self.network(node, Lane::Beat)
+    async fn new_heartbeat_client(&mut self, _target: u64, node: &RaftMember) -> Network {
+        self.network(node, ChannelClass::Heartbeat)
     }
 
-    async fn new_snapshot_client(&mut self, _target: u64, node: &Manager) -> Network {
-        self.network(node, Lane::Bulk)
+    async fn new_snapshot_client(&mut self, _target: u64, node: &RaftMember) -> Network {
+        self.network(node, ChannelClass::Snapshot)
     }
 }
 
 /// The Raft client for one peer.
 pub(crate) struct Network {
     links: Arc<Links>,
-    snapshots: Arc<Snapshots>,
-    target: Manager,
-    lane: Lane,
+    snapshots: Arc<SnapshotStore>,
+    target: RaftMember,
+    class: ChannelClass,
 }
 
 impl Network {
     // Runs one request with a timeout, and updates the connection's health from the result.
     async fn call<T>(
         &self,
-        lane: Lane,
-        deadline: Duration,
+        class: ChannelClass,
+        time_limit: Duration,
         call: impl Future<Output = Result<T, Status>>,
-    ) -> Result<T, Failed> {
-        match timeout(deadline, call).await {
-            Ok(Ok(answer)) => {
-                self.links.answered(self.target.raft_id, lane);
-                Ok(answer)
+    ) -> Result<T, TransportError> {
+        match timeout(time_limit, call).await {
+            Ok(Ok(result)) => {
+                self.links.record_response(self.target.raft_id, class);
+                Ok(result)
             }
-            Ok(Err(status)) => Err(self.failed(lane, &status)),
+            Ok(Err(status)) => Err(self.handle_error(class, &status)),
             Err(_) => {
-                self.links.silent(self.target.raft_id, lane);
+                self.links.record_timeout(self.target.raft_id, class);
                 Err(unreachable(format!(
-                    "manager {} did not answer within {deadline:?}",
+                    "manager {} did not answer within {time_limit:?}",
                     self.target
                 )))
             }
         }
     }
 
-    fn failed(&self, lane: Lane, status: &Status) -> Failed {
-        failed(&self.links, &self.target, lane, status)
+    fn handle_error(&self, class: ChannelClass, status: &Status) -> TransportError {
+        handle_error(&self.links, &self.target, class, status)
     }
 
-    fn hung_up(&self) -> Failed {
+    fn handle_stream_end(&self) -> TransportError {
         // The peer has stopped serving Raft. Reconnect, because a new process may be listening at the same
         // address.
-        self.links.broken(self.target.raft_id, self.lane);
+        self.links.disconnect(self.target.raft_id, self.class);
         unreachable(format!("manager {} ended the stream", self.target))
     }
 
     async fn client(
         &self,
-        lane: Lane,
+        class: ChannelClass,
     ) -> Result<wire::raft_client::RaftClient<tonic::transport::Channel>, Status> {
         self.links
-            .client(&self.target, lane)
+            .client(&self.target, class)
             .await
             .map_err(|e| Status::unavailable(e.to_string()))
     }
@@ -161,13 +161,13 @@ impl Network {
     pub(crate) async fn greet(&self, disk_full: bool) -> bool {
         let envelope = Some(self.links.envelope(self.target.raft_id));
         let request = wire::RaftGreetRequest { envelope, disk_full };
-        let greeting = async { Ok(self.client(Lane::Beat).await?.greet(request).await?.into_inner()) };
+        let greeting = async { Ok(self.client(ChannelClass::Heartbeat).await?.greet(request).await?.into_inner()) };
         let sent = Instant::now();
-        match self.call(Lane::Beat, GREET_DEADLINE, greeting).await {
+        match self.call(ChannelClass::Heartbeat, GREET_TIMEOUT, greeting).await {
             Ok(response) => {
                 self.links.round_trips.record(&self.target, sent.elapsed());
                 self.links
-                    .heard(self.target.raft_id, response.level, response.disk_full);
+                    .record_status(self.target.raft_id, response.level, response.disk_full);
                 self.links.record_version(self.target.raft_id, response.version);
                 true
             }
@@ -178,21 +178,21 @@ impl Network {
         }
     }
 
-    async fn ask_vote(
+    async fn request_vote(
         &self,
         request: VoteRequest<Types>,
         option: RPCOption,
         kind: VoteKind,
-    ) -> Result<VoteResponse<Types>, Failed> {
-        let message = vote_request_out(&request, self.links.envelope(self.target.raft_id));
+    ) -> Result<VoteResponse<Types>, TransportError> {
+        let message = vote_request_to_wire(&request, self.links.envelope(self.target.raft_id));
         // The soft limit would leave no time for the voter's fsync at the longest supported round trip.
-        self.call(Lane::Beat, option.hard_ttl(), async {
-            let mut client = self.client(Lane::Beat).await?;
+        self.call(ChannelClass::Heartbeat, option.hard_ttl(), async {
+            let mut client = self.client(ChannelClass::Heartbeat).await?;
             let response = match kind {
                 VoteKind::Real => client.vote(message).await?,
                 VoteKind::Pre => client.pre_vote(message).await?,
             };
-            vote_response_in(response.get_ref())
+            vote_response_from_wire(response.get_ref())
         })
         .await
     }
@@ -200,8 +200,8 @@ impl Network {
     async fn open_stream<S>(
         &self,
         input: S,
-        sent: &Sent,
-    ) -> Result<Streaming<wire::RaftAppendResponse>, Failed>
+        sent: &InFlight,
+    ) -> Result<Streaming<wire::RaftAppendResponse>, TransportError>
     where
         S: Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin + 'static,
     {
@@ -209,33 +209,33 @@ impl Network {
         let (sent, ended) = (sent.clone(), sent.clone());
         let requests = input.map(move |request| {
             sent.push();
-            append_out(&request, envelope)
+            append_to_wire(&request, envelope)
         });
         let end = futures::stream::once(async move { ended.end() }).filter_map(|()| std::future::ready(None));
         let requests = requests.chain(end);
-        self.call(self.lane, SETUP_DEADLINE, async {
-            Ok(self.client(self.lane).await?.append(requests).await?.into_inner())
+        self.call(self.class, STREAM_SETUP_TIMEOUT, async {
+            Ok(self.client(self.class).await?.append(requests).await?.into_inner())
         })
         .await
     }
 
-    async fn send_snapshot(&self, vote: &Vote, stored: Stored) -> Result<Vote, Failed> {
+    async fn send_snapshot(&self, vote: &Vote, stored: SnapshotFile) -> Result<Vote, TransportError> {
         let envelope = self.links.envelope(self.target.raft_id);
-        let head = snapshot_head_out(vote, &stored.meta, stored.size_bytes, envelope);
+        let head = snapshot_head_to_wire(vote, &stored.meta, stored.size_bytes, envelope);
         let snapshots = self.snapshots.clone();
-        let reading = tokio::task::spawn_blocking(move || snapshots.read(&stored)).await;
-        let reading = match reading {
-            Ok(Ok(reading)) => reading,
+        let reader = tokio::task::spawn_blocking(move || snapshots.read(&stored)).await;
+        let reader = match reader {
+            Ok(Ok(reader)) => reader,
             Ok(Err(e)) => return Err(unreachable(format!("the snapshot to send does not read: {e}"))),
             Err(e) => return Err(unreachable(format!("the snapshot to send was not read: {e}"))),
         };
-        let (pieces, outgoing) = mpsc::channel(PIECES_AHEAD);
-        tokio::spawn(feed(head, reading, pieces));
-        self.call(Lane::Bulk, SNAPSHOT_DEADLINE, async {
-            let mut client = self.client(Lane::Bulk).await?;
+        let (chunks, outgoing) = mpsc::channel(READ_AHEAD_CHUNKS);
+        tokio::spawn(send_chunks(head, reader, chunks));
+        self.call(ChannelClass::Snapshot, SNAPSHOT_TIMEOUT, async {
+            let mut client = self.client(ChannelClass::Snapshot).await?;
             let outgoing = tokio_stream::wrappers::ReceiverStream::new(outgoing);
             let response = client.install_snapshot(outgoing).await?;
-            vote_in(response.get_ref().vote.as_ref())
+            vote_from_wire(response.get_ref().vote.as_ref())
         })
         .await
     }
@@ -249,23 +249,23 @@ enum VoteKind {
 
 // Tracks the requests sent on one append stream.
 #[derive(Clone, Default)]
-struct Sent(Arc<Mutex<Outgoing>>);
+struct InFlight(Arc<Mutex<InFlightState>>);
 
 #[derive(Default)]
-struct Outgoing {
+struct InFlightState {
     // The send time of each request that has no response yet, oldest first.
-    unanswered: VecDeque<Instant>,
+    pending: VecDeque<Instant>,
     // Whether the request stream has ended.
     ended: bool,
 }
 
-impl Sent {
+impl InFlight {
     fn push(&self) {
-        self.lock().unanswered.push_back(Instant::now());
+        self.lock().pending.push_back(Instant::now());
     }
 
     fn pop(&self) {
-        self.lock().unanswered.pop_front();
+        self.lock().pending.pop_front();
     }
 
     fn end(&self) {
@@ -274,79 +274,79 @@ impl Sent {
 
     fn is_done(&self) -> bool {
         let outgoing = self.lock();
-        outgoing.ended && outgoing.unanswered.is_empty()
+        outgoing.ended && outgoing.pending.is_empty()
     }
 
     fn overdue_at(&self) -> Option<Instant> {
-        self.lock().unanswered.front().map(|at| *at + APPEND_DEADLINE)
+        self.lock().pending.front().map(|at| *at + APPEND_TIMEOUT)
     }
 
-    fn lock(&self) -> std::sync::MutexGuard<'_, Outgoing> {
+    fn lock(&self) -> std::sync::MutexGuard<'_, InFlightState> {
         self.0.lock().expect("no holder of this lock panics")
     }
 }
 
-struct Answering<'s> {
+struct AppendResponseStream<'s> {
     network: &'s Network,
     responses: Streaming<wire::RaftAppendResponse>,
-    sent: Sent,
+    sent: InFlight,
     // Changes when the peer reconnects after being lost, which means that this stream is dead.
-    returns: watch::Receiver<u64>,
-    _requests: Loan<AppendEntriesRequest<Types>>,
+    reconnects: watch::Receiver<u64>,
+    _requests: RevokeGuard<AppendEntriesRequest<Types>>,
 }
 
-impl Answering<'_> {
-    async fn next(&mut self) -> Option<Result<AppendResult, Failed>> {
+impl AppendResponseStream<'_> {
+    async fn next(&mut self) -> Option<Result<AppendResult, TransportError>> {
         loop {
-            let look_again = Instant::now() + APPEND_DEADLINE;
-            let until = self.sent.overdue_at().unwrap_or(look_again);
+            let idle_deadline = Instant::now() + APPEND_TIMEOUT;
+            let deadline = self.sent.overdue_at().unwrap_or(idle_deadline);
             let response = tokio::select! {
-                response = timeout_at(until, self.responses.message()) => response,
-                _ = self.returns.changed() => return Some(Err(self.network.hung_up())),
+                response = timeout_at(deadline, self.responses.message()) => response,
+                _ = self.reconnects.changed() => return Some(Err(self.network.handle_stream_end())),
             };
             match response {
-                Ok(Ok(Some(response))) => return Some(self.answer(&response)),
+                Ok(Ok(Some(response))) => return Some(self.handle_response(&response)),
                 Ok(Ok(None)) if self.sent.is_done() => return None,
                 // An early end must be an error. Only then does openraft treat the peer as lagging and purge
                 // the log without waiting for it.
-                Ok(Ok(None)) => return Some(Err(self.network.hung_up())),
-                Ok(Err(status)) => return Some(Err(self.network.failed(self.network.lane, &status))),
+                Ok(Ok(None)) => return Some(Err(self.network.handle_stream_end())),
+                Ok(Err(status)) => return Some(Err(self.network.handle_error(self.network.class, &status))),
                 Err(_) => {}
             }
             if self.sent.overdue_at().is_some_and(|at| at <= Instant::now()) {
                 self.network
                     .links
-                    .silent(self.network.target.raft_id, self.network.lane);
-                let what = format!(
-                    "manager {} took no entries within {APPEND_DEADLINE:?}",
+                    .record_timeout(self.network.target.raft_id, self.network.class);
+                let message = format!(
+                    "manager {} took no entries within {APPEND_TIMEOUT:?}",
                     self.network.target
                 );
-                return Some(Err(unreachable(what)));
+                return Some(Err(unreachable(message)));
             }
         }
     }
 
-    fn answer(&self, response: &wire::RaftAppendResponse) -> Result<AppendResult, Failed> {
+    fn handle_response(&self, response: &wire::RaftAppendResponse) -> Result<AppendResult, TransportError> {
         self.sent.pop();
         let (links, id) = (&self.network.links, self.network.target.raft_id);
-        links.answered(id, self.network.lane);
-        links.heard(id, response.level, response.disk_full);
-        append_result_in(response.outcome.as_ref()).map_err(|s| self.network.failed(self.network.lane, &s))
+        links.record_response(id, self.network.class);
+        links.record_status(id, response.level, response.disk_full);
+        append_result_from_wire(response.outcome.as_ref()).map_err(|s| self.network.handle_error(self.network.class, &s))
     }
 }
 
 impl RaftNetworkV2<Types> for Network {
-    type SnapshotData = Stored;
+    type SnapshotData = SnapshotFile;
 
     async fn append_entries(
         &mut self,
         request: AppendEntriesRequest<Types>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<Types>, Failed> {
+    ) -> Result<AppendEntriesResponse<Types>, TransportError> {
         let once = futures::stream::iter([request]);
-        let mut answers = RaftNetworkV2::stream_append(self, once, option).await?;
-        match answers.next().await {
-            Some(answer) => answer.map(AppendEntriesResponse::from),
+        let mut results = RaftNetworkV2::stream_append(self, once, option).await?;
+        match results.next().await {
+            Some(result) => result.map(AppendEntriesResponse::from),
             None => Err(unreachable("the stream ended before its answer".into())),
         }
     }
@@ -355,30 +355,30 @@ impl RaftNetworkV2<Types> for Network {
         &'s mut self,
         input: S,
         _option: RPCOption,
-    ) -> BoxFuture<'s, Result<Answers<'s>, Failed>>
+    ) -> BoxFuture<'s, Result<AppendResults<'s>, TransportError>>
     where
         S: Stream<Item = AppendEntriesRequest<Types>> + OptionalSend + Unpin + 'static,
     {
         Box::pin(async move {
             let network = &*self;
-            let sent = Sent::default();
-            let returns = network.links.returns_of(network.target.raft_id);
-            let (loan, requests) = lend(input.boxed());
+            let sent = InFlight::default();
+            let reconnects = network.links.watch_reconnects(network.target.raft_id);
+            let (guard, requests) = revocable(input.boxed());
             let responses = network.open_stream(requests, &sent).await?;
-            let answering = Answering {
+            let response_stream = AppendResponseStream {
                 network,
                 responses,
                 sent,
-                returns,
-                _requests: loan,
+                reconnects,
+                _requests: guard,
             };
-            let answers = futures::stream::unfold(Some(answering), |answering| async move {
-                let mut answering = answering?;
-                let answer = answering.next().await?;
-                let goes_on = matches!(answer, Ok(Ok(_)));
-                Some((answer, goes_on.then_some(answering)))
+            let results = futures::stream::unfold(Some(response_stream), |response_stream| async move {
+                let mut response_stream = response_stream?;
+                let result = response_stream.next().await?;
+                let should_continue = matches!(result, Ok(Ok(_)));
+                Some((result, should_continue.then_some(response_stream)))
             });
-            Ok(answers.boxed())
+            Ok(results.boxed())
         })
     }
 
@@ -386,17 +386,17 @@ impl RaftNetworkV2<Types> for Network {
         &mut self,
         request: VoteRequest<Types>,
         option: RPCOption,
-    ) -> Result<VoteResponse<Types>, Failed> {
-        self.ask_vote(request, option, VoteKind::Real).await
+    ) -> Result<VoteResponse<Types>, TransportError> {
+        self.request_vote(request, option, VoteKind::Real).await
     }
 
     async fn pre_vote(
         &mut self,
         request: VoteRequest<Types>,
         option: RPCOption,
-    ) -> Result<VoteResponse<Types>, Failed> {
+    ) -> Result<VoteResponse<Types>, TransportError> {
         let sent = Instant::now();
-        let response = self.ask_vote(request, option, VoteKind::Pre).await?;
+        let response = self.request_vote(request, option, VoteKind::Pre).await?;
         // If two managers' pre-votes cross on the network, both would campaign and split the vote. On a slow
         // link that happens in most rounds, so the one with the lower id abandons this round.
         if response.vote_granted && self.links.has_rival_since(sent) {
@@ -410,10 +410,10 @@ impl RaftNetworkV2<Types> for Network {
     async fn full_snapshot(
         &mut self,
         vote: Vote,
-        snapshot: openraft::type_config::alias::SnapshotOf<Types, Stored>,
+        snapshot: openraft::type_config::alias::SnapshotOf<Types, SnapshotFile>,
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _option: RPCOption,
-    ) -> SnapshotAnswer {
+    ) -> SnapshotResult {
         tokio::select! {
             sent = self.send_snapshot(&vote, snapshot.snapshot) => Ok(SnapshotResponse::new(sent?)),
             closed = cancel => Err(StreamingError::Closed(closed)),
@@ -424,12 +424,12 @@ impl RaftNetworkV2<Types> for Network {
         &mut self,
         request: TransferLeaderRequest<Types>,
         _option: RPCOption,
-    ) -> Result<TransferAnswer, Failed> {
-        let message = transfer_out(&request, self.links.envelope(self.target.raft_id));
+    ) -> Result<TransferResponse, TransportError> {
+        let message = transfer_to_wire(&request, self.links.envelope(self.target.raft_id));
         let refused = self
-            .call(Lane::Beat, TRANSFER_DEADLINE, async {
+            .call(ChannelClass::Heartbeat, TRANSFER_TIMEOUT, async {
                 Ok(self
-                    .client(Lane::Beat)
+                    .client(ChannelClass::Heartbeat)
                     .await?
                     .transfer_leader(message)
                     .await?
@@ -450,17 +450,17 @@ impl RaftNetworkV2<Types> for Network {
 
 // Sends the snapshot's header and chunks into the request stream. On an error the stream ends early, and the
 // receiver discards the partial snapshot.
-async fn feed(
+async fn send_chunks(
     head: wire::RaftSnapshotHead,
-    mut reading: Reading,
-    pieces: mpsc::Sender<wire::RaftSnapshotChunk>,
+    mut reader: SnapshotReader,
+    chunks: mpsc::Sender<wire::RaftSnapshotChunk>,
 ) {
     use wire::raft_snapshot_chunk::Part;
     let mut part = Some(Part::Head(head));
-    while let Some(now) = part {
+    while let Some(current) = part {
         match timeout(
-            PIECE_DEADLINE,
-            pieces.send(wire::RaftSnapshotChunk { part: Some(now) }),
+            CHUNK_TIMEOUT,
+            chunks.send(wire::RaftSnapshotChunk { part: Some(current) }),
         )
         .await
         {
@@ -472,13 +472,13 @@ async fn feed(
             }
         }
         let read = tokio::task::spawn_blocking(move || {
-            let piece = reading.next_piece();
-            (reading, piece)
+            let chunk = reader.next_chunk();
+            (reader, chunk)
         });
         part = match read.await {
-            Ok((again, Ok(piece))) => {
-                reading = again;
-                piece.map(Part::Data)
+            Ok((returned, Ok(chunk))) => {
+                reader = returned;
+                chunk.map(Part::Data)
             }
             Ok((_, Err(error))) => {
                 tracing::error!(%error, "the snapshot to send does not read");
@@ -489,13 +489,13 @@ async fn feed(
     }
 }
 
-fn failed(links: &Links, target: &Manager, lane: Lane, status: &Status) -> Failed {
+fn handle_error(links: &Links, target: &RaftMember, class: ChannelClass, status: &Status) -> TransportError {
     if status.code() == tonic::Code::Unavailable {
-        links.broken(target.raft_id, lane);
+        links.disconnect(target.raft_id, class);
     }
     unreachable(format!("manager {target}: {}", status.message()))
 }
 
-fn unreachable(what: String) -> Failed {
-    RPCError::Unreachable(Unreachable::from_string(what))
+fn unreachable(message: String) -> TransportError {
+    RPCError::Unreachable(Unreachable::from_string(message))
 }

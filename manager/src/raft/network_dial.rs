@@ -16,14 +16,14 @@ use tonic::transport::Channel;
 
 use super::latency::RoundTrips;
 use super::network_wire::{FORMAT, MAX_MESSAGE_BYTES};
-use super::types::Manager;
+use super::types::RaftMember;
 
 /// Opens connections to other managers.
 #[async_trait::async_trait]
 pub trait Dial: Send + Sync + 'static {
     /// Returns a new channel to `manager`, which may connect lazily. The peer must authenticate as that
     /// manager's node.
-    async fn channel(&self, manager: &Manager) -> Result<Channel, DialError>;
+    async fn channel(&self, manager: &RaftMember) -> Result<Channel, DialError>;
 
     /// Returns the digest of the key that new channels present. Channels opened with another key are not
     /// reused, because peers will soon reject them.
@@ -37,7 +37,7 @@ pub trait Dial: Send + Sync + 'static {
 #[error("cannot dial manager {manager}: {reason}")]
 pub struct DialError {
     /// The manager to dial.
-    pub manager: Manager,
+    pub manager: RaftMember,
     /// The cause, such as an invalid node id.
     pub reason: String,
 }
@@ -45,10 +45,10 @@ pub struct DialError {
 /// The class of traffic on a connection. Each class has its own connection, so that heartbeats and votes
 /// never queue behind entries, nor entries behind a snapshot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(crate) enum Lane {
-    Beat,
+pub(crate) enum ChannelClass {
+    Heartbeat,
     Log,
-    Bulk,
+    Snapshot,
 }
 
 /// Time without a response after which an established connection is replaced. When a link comes back, a new
@@ -57,28 +57,28 @@ const DEAD_AFTER: Duration = Duration::from_millis(1000);
 
 /// The same limit for a connection that has never responded. It is longer, because the handshake may be slow
 /// on a busy machine or a distant link.
-const STILLBORN_AFTER: Duration = Duration::from_secs(3);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
 
 struct Link {
     channel: Channel,
     address: String,
     own_key: Option<Digest>,
-    made: Instant,
-    answered: Option<Instant>,
+    created: Instant,
+    last_response: Option<Instant>,
 }
 
 impl Link {
     fn is_dead(&self) -> bool {
-        match self.answered {
+        match self.last_response {
             Some(at) => at.elapsed() > DEAD_AFTER,
-            None => self.made.elapsed() > STILLBORN_AFTER,
+            None => self.created.elapsed() > HANDSHAKE_TIMEOUT,
         }
     }
 }
 
 /// The status that a peer reported in its last response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Heard {
+pub(crate) struct PeerStatus {
     pub(crate) at: Instant,
     pub(crate) level: u32,
     pub(crate) disk_full: bool,
@@ -91,16 +91,16 @@ pub(crate) struct Links {
     pub(crate) round_trips: RoundTrips,
     pub(crate) started: Instant,
     dial: Arc<dyn Dial>,
-    known: Mutex<Known>,
+    state: Mutex<LinksState>,
 }
 
 #[derive(Default)]
-struct Known {
-    links: HashMap<(u64, Lane), Link>,
+struct LinksState {
+    links: HashMap<(u64, ChannelClass), Link>,
     // The members with their current addresses. openraft keeps using the address that it first had for a
     // peer.
-    members: Vec<Manager>,
-    heard: HashMap<u64, Heard>,
+    members: Vec<RaftMember>,
+    statuses: HashMap<u64, PeerStatus>,
     // When each peer last sent a `Greet` request. This shows that the peer can connect to this manager, not
     // that it is reachable.
     greeted_by: HashMap<u64, Instant>,
@@ -109,7 +109,7 @@ struct Known {
     // Peers that lost their heartbeat connection and have not responded on a new one yet.
     lost: HashSet<u64>,
     // The number of times each peer has reconnected after being lost.
-    returns: HashMap<u64, watch::Sender<u64>>,
+    reconnects: HashMap<u64, watch::Sender<u64>>,
     // When a manager with a higher id was last granted a pre-vote.
     rival_at: Option<Instant>,
 }
@@ -122,16 +122,16 @@ impl Links {
             round_trips: RoundTrips::default(),
             started: Instant::now(),
             dial,
-            known: Mutex::default(),
+            state: Mutex::default(),
         }
     }
 
     /// Updates the members' addresses.
-    pub(crate) fn follow(&self, members: Vec<Manager>) {
+    pub(crate) fn set_members(&self, members: Vec<RaftMember>) {
         self.lock().members = members;
     }
 
-    pub(crate) async fn client(&self, to: &Manager, lane: Lane) -> Result<RaftClient<Channel>, DialError> {
+    pub(crate) async fn client(&self, to: &RaftMember, class: ChannelClass) -> Result<RaftClient<Channel>, DialError> {
         let member = self
             .lock()
             .members
@@ -139,8 +139,8 @@ impl Links {
             .find(|m| m.raft_id == to.raft_id)
             .cloned();
         let to = member.as_ref().unwrap_or(to);
-        let key = (to.raft_id, lane);
-        if let Some(channel) = self.kept(&key, to) {
+        let key = (to.raft_id, class);
+        if let Some(channel) = self.cached_channel(&key, to) {
             return Ok(client(channel));
         }
         let own_key = self.dial.own_key();
@@ -149,67 +149,67 @@ impl Links {
             channel: channel.clone(),
             address: to.address.clone(),
             own_key,
-            made: Instant::now(),
-            answered: None,
+            created: Instant::now(),
+            last_response: None,
         };
         self.lock().links.insert(key, link);
         Ok(client(channel))
     }
 
-    fn kept(&self, key: &(u64, Lane), to: &Manager) -> Option<Channel> {
-        let known = self.lock();
-        known
+    fn cached_channel(&self, key: &(u64, ChannelClass), to: &RaftMember) -> Option<Channel> {
+        let state = self.lock();
+        state
             .links
             .get(key)
             .filter(|l| l.address == to.address && l.own_key == self.dial.own_key())
             .map(|l| l.channel.clone())
     }
 
-    pub(crate) fn answered(&self, to: u64, lane: Lane) {
-        let mut known = self.lock();
-        if let Some(link) = known.links.get_mut(&(to, lane)) {
-            link.answered = Some(Instant::now());
+    pub(crate) fn record_response(&self, to: u64, class: ChannelClass) {
+        let mut state = self.lock();
+        if let Some(link) = state.links.get_mut(&(to, class)) {
+            link.last_response = Some(Instant::now());
         }
-        if lane == Lane::Beat && known.lost.remove(&to) {
+        if class == ChannelClass::Heartbeat && state.lost.remove(&to) {
             // The peer is back. Drop its other connections, which would stall until their next TCP
             // retransmission.
-            known.links.remove(&(to, Lane::Log));
-            known.links.remove(&(to, Lane::Bulk));
-            known
-                .returns
+            state.links.remove(&(to, ChannelClass::Log));
+            state.links.remove(&(to, ChannelClass::Snapshot));
+            state
+                .reconnects
                 .entry(to)
                 .or_default()
-                .send_modify(|times| *times += 1);
+                .send_modify(|count| *count += 1);
         }
     }
 
-    pub(crate) fn silent(&self, to: u64, lane: Lane) {
-        let dead = self.lock().links.get(&(to, lane)).is_some_and(Link::is_dead);
+    pub(crate) fn record_timeout(&self, to: u64, class: ChannelClass) {
+        let dead = self.lock().links.get(&(to, class)).is_some_and(Link::is_dead);
         if dead {
-            self.broken(to, lane);
+            self.disconnect(to, class);
         }
     }
 
-    pub(crate) fn broken(&self, to: u64, lane: Lane) {
-        let mut known = self.lock();
-        known.links.remove(&(to, lane));
-        if lane == Lane::Beat {
-            known.lost.insert(to);
+    pub(crate) fn disconnect(&self, to: u64, class: ChannelClass) {
+        let mut state = self.lock();
+        state.links.remove(&(to, class));
+        if class == ChannelClass::Heartbeat {
+            state.lost.insert(to);
         }
     }
 
     /// Returns a receiver that changes whenever the peer reconnects after being lost.
-    pub(crate) fn returns_of(&self, to: u64) -> watch::Receiver<u64> {
-        self.lock().returns.entry(to).or_default().subscribe()
+    pub(crate) fn watch_reconnects(&self, to: u64) -> watch::Receiver<u64> {
+        self.lock().reconnects.entry(to).or_default().subscribe()
     }
 
-    pub(crate) fn heard(&self, from: u64, level: u32, disk_full: bool) {
-        let heard = Heard {
+    pub(crate) fn record_status(&self, from: u64, level: u32, disk_full: bool) {
+        let status = PeerStatus {
             at: Instant::now(),
             level,
             disk_full,
         };
-        self.lock().heard.insert(from, heard);
+        self.lock().statuses.insert(from, status);
     }
 
     pub(crate) fn record_greeting(&self, from: u64) {
@@ -233,12 +233,12 @@ impl Links {
         self.lock().versions.get(&of).cloned()
     }
 
-    pub(crate) fn last_heard(&self, from: u64) -> Option<Heard> {
-        self.lock().heard.get(&from).copied()
+    pub(crate) fn peer_status(&self, from: u64) -> Option<PeerStatus> {
+        self.lock().statuses.get(&from).copied()
     }
 
     /// Records that this manager granted a pre-vote to `candidate`.
-    pub(crate) fn granted_pre_vote(&self, candidate: u64) {
+    pub(crate) fn record_granted_pre_vote(&self, candidate: u64) {
         if candidate > self.me {
             self.lock().rival_at = Some(Instant::now());
         }
@@ -258,8 +258,8 @@ impl Links {
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Known> {
-        self.known.lock().expect("no holder of this lock panics")
+    fn lock(&self) -> MutexGuard<'_, LinksState> {
+        self.state.lock().expect("no holder of this lock panics")
     }
 }
 

@@ -11,41 +11,41 @@ use futures::stream::BoxStream;
 use futures::{Stream, StreamExt};
 
 /// Revokes the request stream when dropped. The reader then sees the end of the stream.
-pub(super) struct Loan<T>(Arc<Mutex<Lent<T>>>);
+pub(super) struct RevokeGuard<T>(Arc<Mutex<RevocableStream<T>>>);
 
-struct Lent<T> {
+struct RevocableStream<T> {
     requests: Option<BoxStream<'static, T>>,
     reader: Waker,
 }
 
 /// Wraps `requests`, and returns the guard and the stream for the connection to read.
-pub(super) fn lend<T>(requests: BoxStream<'static, T>) -> (Loan<T>, impl Stream<Item = T>) {
-    let lent = Arc::new(Mutex::new(Lent {
+pub(super) fn revocable<T>(requests: BoxStream<'static, T>) -> (RevokeGuard<T>, impl Stream<Item = T>) {
+    let shared = Arc::new(Mutex::new(RevocableStream {
         requests: Some(requests),
         reader: Waker::noop().clone(),
     }));
-    let loan = Loan(lent.clone());
-    let read = futures::stream::poll_fn(move |context| {
-        let mut lent = lock(&lent);
-        lent.reader.clone_from(context.waker());
-        match &mut lent.requests {
+    let guard = RevokeGuard(shared.clone());
+    let stream = futures::stream::poll_fn(move |context| {
+        let mut shared = lock(&shared);
+        shared.reader.clone_from(context.waker());
+        match &mut shared.requests {
             Some(requests) => requests.poll_next_unpin(context),
             None => Poll::Ready(None),
         }
     });
-    (loan, read)
+    (guard, stream)
 }
 
-impl<T> Drop for Loan<T> {
+impl<T> Drop for RevokeGuard<T> {
     fn drop(&mut self) {
-        let mut lent = lock(&self.0);
+        let mut shared = lock(&self.0);
         // Drop the stream here, not at the next poll: it holds a lock on its source, and a stalled connection
         // never polls.
-        lent.requests = None;
-        lent.reader.wake_by_ref();
+        shared.requests = None;
+        shared.reader.wake_by_ref();
     }
 }
 
-fn lock<T>(lent: &Mutex<Lent<T>>) -> MutexGuard<'_, Lent<T>> {
-    lent.lock().expect("no holder of this lock panics")
+fn lock<T>(shared: &Mutex<RevocableStream<T>>) -> MutexGuard<'_, RevocableStream<T>> {
+    shared.lock().expect("no holder of this lock panics")
 }

@@ -11,47 +11,47 @@ use shoal_proto::wire;
 use shoal_proto::wire::raft_server::{Raft as RaftService, RaftServer};
 use tonic::{Request, Response, Status, Streaming};
 
-use super::disk::Disk;
+use super::disk::DiskMonitor;
 use super::network_dial::Links;
 use super::network_wire::{
-    MAX_MESSAGE_BYTES, append_in, append_result_out, check, snapshot_head_in, transfer_in, vote_out,
-    vote_request_in, vote_response_out,
+    MAX_MESSAGE_BYTES, append_from_wire, append_result_to_wire, check_envelope, snapshot_head_from_wire, transfer_from_wire, vote_to_wire,
+    vote_request_from_wire, vote_response_to_wire,
 };
-use super::snapshot::{Snapshots, Stored, Writing};
+use super::snapshot::{SnapshotStore, SnapshotFile, SnapshotWriter};
 use super::types::{Raft, Types};
 
 /// Maximum size of a received snapshot.
 const MAX_SNAPSHOT_BYTES: u64 = 4 * 1024 * 1024 * 1024;
 
-type Snapshot = openraft::type_config::alias::SnapshotOf<Types, Stored>;
-type Answers = std::pin::Pin<Box<dyn Stream<Item = Result<wire::RaftAppendResponse, Status>> + Send>>;
+type ReceivedSnapshot = openraft::type_config::alias::SnapshotOf<Types, SnapshotFile>;
+type AppendResponses = std::pin::Pin<Box<dyn Stream<Item = Result<wire::RaftAppendResponse, Status>> + Send>>;
 
 /// The handler of the `shoal.v1.Raft` gRPC service.
 #[derive(Clone)]
-pub struct Service {
+pub struct RaftRpcService {
     pub(crate) raft: Raft,
     pub(crate) me: u64,
     pub(crate) level: u32,
-    pub(crate) disk: Arc<Disk>,
-    pub(crate) snapshots: Arc<Snapshots>,
+    pub(crate) disk: Arc<DiskMonitor>,
+    pub(crate) snapshots: Arc<SnapshotStore>,
     pub(crate) links: Arc<Links>,
 }
 
-impl Service {
+impl RaftRpcService {
     /// Returns the tonic server, configured with Raft's message size limits.
-    pub fn into_server(self) -> RaftServer<Service> {
+    pub fn into_server(self) -> RaftServer<RaftRpcService> {
         RaftServer::new(self)
             .max_decoding_message_size(MAX_MESSAGE_BYTES)
             .max_encoding_message_size(MAX_MESSAGE_BYTES)
     }
 
-    fn take_append(
+    fn validate_append(
         &self,
         message: Result<wire::RaftAppendRequest, Status>,
     ) -> Result<AppendEntriesRequest<Types>, Status> {
         let request = message?;
-        check(request.envelope.as_ref(), self.me)?;
-        if let (true, Some(full)) = (self.brings_command(&request), self.disk.full()) {
+        check_envelope(request.envelope.as_ref(), self.me)?;
+        if let (true, Some(full)) = (self.has_new_command(&request), self.disk.full()) {
             // Only new commands are rejected. Heartbeats pass, so this manager keeps following and voting,
             // and catches up once it has space. A new leader's blank entry also passes and takes a few bytes
             // of the reserve, because reads cannot be served until it is committed.
@@ -61,12 +61,12 @@ impl Service {
                 full.missing_bytes
             )));
         }
-        append_in(request)
+        append_from_wire(request)
     }
 
     // Returns whether the request has a command beyond the local log. A new leader that does not know this
     // log's length yet also resends stored entries.
-    fn brings_command(&self, request: &wire::RaftAppendRequest) -> bool {
+    fn has_new_command(&self, request: &wire::RaftAppendRequest) -> bool {
         let last = self.raft.metrics().borrow_watched().last_log_index;
         request.entries.iter().any(|entry| {
             let is_new = entry.id.as_ref().map(|id| id.index) > last;
@@ -74,90 +74,90 @@ impl Service {
         })
     }
 
-    async fn receive(
+    async fn receive_snapshot(
         &self,
         head: &wire::RaftSnapshotHead,
-        from: &mut Streaming<wire::RaftSnapshotChunk>,
-    ) -> Result<Stored, Status> {
-        let (_, meta) = snapshot_head_in(head)?;
+        chunks: &mut Streaming<wire::RaftSnapshotChunk>,
+    ) -> Result<SnapshotFile, Status> {
+        let (_, meta) = snapshot_head_from_wire(head)?;
         if head.size_bytes > MAX_SNAPSHOT_BYTES {
             let size = head.size_bytes;
             return Err(Status::out_of_range(format!(
                 "a snapshot of {size} bytes is over the limit of {MAX_SNAPSHOT_BYTES} bytes"
             )));
         }
-        self.disk.look(head.size_bytes);
-        let mut writing = self.snapshots.create(meta).map_err(|e| storage(&e))?;
+        self.disk.check(head.size_bytes);
+        let mut writer = self.snapshots.create(meta).map_err(|e| storage_error(&e))?;
         let mut received = 0;
         while received < head.size_bytes {
-            let chunk = match from.message().await {
+            let chunk = match chunks.message().await {
                 Ok(Some(wire::RaftSnapshotChunk {
                     part: Some(wire::raft_snapshot_chunk::Part::Data(data)),
                 })) => data,
                 other => {
-                    writing.abandon();
-                    return Err(cut_short(other.err(), received, head.size_bytes));
+                    writer.abandon();
+                    return Err(truncated_error(other.err(), received, head.size_bytes));
                 }
             };
             received += chunk.len() as u64;
-            writing = write_off_path(writing, chunk).await?;
+            writer = write_chunk(writer, chunk).await?;
         }
         if received > head.size_bytes {
-            writing.abandon();
+            writer.abandon();
             return Err(Status::invalid_argument("the snapshot is longer than it said"));
         }
-        tokio::task::spawn_blocking(move || writing.finish())
+        tokio::task::spawn_blocking(move || writer.finish())
             .await
             .map_err(|e| Status::internal(e.to_string()))?
-            .map_err(|e| storage(&e))
+            .map_err(|e| storage_error(&e))
     }
 }
 
-async fn write_off_path(mut writing: Writing, chunk: Vec<u8>) -> Result<Writing, Status> {
-    let written = tokio::task::spawn_blocking(move || match writing.write(&chunk) {
-        Ok(()) => Ok(writing),
+async fn write_chunk(mut writer: SnapshotWriter, chunk: Vec<u8>) -> Result<SnapshotWriter, Status> {
+    let written = tokio::task::spawn_blocking(move || match writer.write(&chunk) {
+        Ok(()) => Ok(writer),
         Err(error) => {
-            writing.abandon();
+            writer.abandon();
             Err(error)
         }
     });
     written
         .await
         .map_err(|e| Status::internal(e.to_string()))?
-        .map_err(|e| storage(&e))
+        .map_err(|e| storage_error(&e))
 }
 
-fn cut_short(error: Option<Status>, received: u64, size: u64) -> Status {
+fn truncated_error(error: Option<Status>, received: u64, size: u64) -> Status {
     error.unwrap_or_else(|| Status::aborted(format!("the snapshot ended after {received} of {size} bytes")))
 }
 
-fn storage(error: &std::io::Error) -> Status {
+fn storage_error(error: &std::io::Error) -> Status {
     match super::file::is_no_space(error) {
         true => Status::resource_exhausted(format!("no room for the snapshot: {error}")),
         false => Status::internal(format!("the snapshot was not written: {error}")),
     }
 }
 
-fn stopped(error: impl std::fmt::Display) -> Status {
+fn stopped_error(error: impl std::fmt::Display) -> Status {
     Status::unavailable(format!("the raft log has stopped: {error}"))
 }
 
 #[tonic::async_trait]
-impl RaftService for Service {
-    type AppendStream = Answers;
+impl RaftService for RaftRpcService {
+    type AppendStream = AppendResponses;
 
     async fn append(
         &self,
         request: Request<Streaming<wire::RaftAppendRequest>>,
-    ) -> Result<Response<Answers>, Status> {
-        let fault: Arc<Mutex<Option<Status>>> = Arc::default();
-        let (service, noted) = (self.clone(), fault.clone());
+    ) -> Result<Response<AppendResponses>, Status> {
+        let first_error: Arc<Mutex<Option<Status>>> = Arc::default();
+        let (service, error_slot) = (self.clone(), first_error.clone());
         let requests = request
             .into_inner()
-            .map(move |message| match service.take_append(message) {
+            .map(move |message| match service.validate_append(message) {
                 Ok(request) => Some(request),
                 Err(status) => {
-                    *noted.lock().expect("no holder of this lock panics") = Some(status);
+                    *error_slot.lock().expect("no holder of this lock panics") = Some(status);
                     None
                 }
             });
@@ -167,64 +167,64 @@ impl RaftService for Service {
             .take_while(|r| std::future::ready(r.is_some()))
             .filter_map(std::future::ready);
         let (level, disk) = (self.level, self.disk.clone());
-        let answers = self.raft.stream_append(requests).map(move |answer| {
-            let outcome = answer.map_err(stopped)?;
+        let responses = self.raft.stream_append(requests).map(move |result| {
+            let outcome = result.map_err(stopped_error)?;
             Ok(wire::RaftAppendResponse {
-                outcome: Some(append_result_out(&outcome)),
+                outcome: Some(append_result_to_wire(&outcome)),
                 level,
                 disk_full: disk.full().is_some(),
             })
         });
-        let refusal =
-            futures::stream::once(async move { fault.lock().expect("no holder of this lock panics").take() });
-        let answers = answers.chain(refusal.filter_map(|s| std::future::ready(s.map(Err))));
-        Ok(Response::new(Box::pin(answers)))
+        let rejection =
+            futures::stream::once(async move { first_error.lock().expect("no holder of this lock panics").take() });
+        let responses = responses.chain(rejection.filter_map(|s| std::future::ready(s.map(Err))));
+        Ok(Response::new(Box::pin(responses)))
     }
 
     async fn vote(
         &self,
         request: Request<wire::RaftVoteRequest>,
     ) -> Result<Response<wire::RaftVoteResponse>, Status> {
-        check(request.get_ref().envelope.as_ref(), self.me)?;
+        check_envelope(request.get_ref().envelope.as_ref(), self.me)?;
         let response = self
             .raft
-            .vote(vote_request_in(request.get_ref())?)
+            .vote(vote_request_from_wire(request.get_ref())?)
             .await
-            .map_err(stopped)?;
-        Ok(Response::new(vote_response_out(&response)))
+            .map_err(stopped_error)?;
+        Ok(Response::new(vote_response_to_wire(&response)))
     }
 
     async fn pre_vote(
         &self,
         request: Request<wire::RaftVoteRequest>,
     ) -> Result<Response<wire::RaftVoteResponse>, Status> {
-        check(request.get_ref().envelope.as_ref(), self.me)?;
+        check_envelope(request.get_ref().envelope.as_ref(), self.me)?;
         let response = self
             .raft
-            .pre_vote(vote_request_in(request.get_ref())?)
+            .pre_vote(vote_request_from_wire(request.get_ref())?)
             .await
-            .map_err(stopped)?;
+            .map_err(stopped_error)?;
         if let (true, Some(envelope)) = (response.vote_granted, &request.get_ref().envelope) {
-            self.links.granted_pre_vote(envelope.from);
+            self.links.record_granted_pre_vote(envelope.from);
         }
-        Ok(Response::new(vote_response_out(&response)))
+        Ok(Response::new(vote_response_to_wire(&response)))
     }
 
     async fn install_snapshot(
         &self,
         request: Request<Streaming<wire::RaftSnapshotChunk>>,
     ) -> Result<Response<wire::RaftSnapshotResponse>, Status> {
-        let mut from = request.into_inner();
-        let head = match from.message().await? {
+        let mut chunks = request.into_inner();
+        let head = match chunks.message().await? {
             Some(wire::RaftSnapshotChunk {
                 part: Some(wire::raft_snapshot_chunk::Part::Head(head)),
             }) => head,
             _ => return Err(Status::invalid_argument("a snapshot begins with its head")),
         };
-        check(head.envelope.as_ref(), self.me)?;
-        let (vote, meta) = snapshot_head_in(&head)?;
-        let stored = self.receive(&head, &mut from).await?;
-        let snapshot = Snapshot {
+        check_envelope(head.envelope.as_ref(), self.me)?;
+        let (vote, meta) = snapshot_head_from_wire(&head)?;
+        let stored = self.receive_snapshot(&head, &mut chunks).await?;
+        let snapshot = ReceivedSnapshot {
             meta,
             snapshot: stored,
         };
@@ -232,9 +232,9 @@ impl RaftService for Service {
             .raft
             .install_full_snapshot(vote, snapshot)
             .await
-            .map_err(stopped)?;
+            .map_err(stopped_error)?;
         Ok(Response::new(wire::RaftSnapshotResponse {
-            vote: Some(vote_out(&response.vote)),
+            vote: Some(vote_to_wire(&response.vote)),
         }))
     }
 
@@ -243,14 +243,14 @@ impl RaftService for Service {
         request: Request<wire::RaftGreetRequest>,
     ) -> Result<Response<wire::RaftGreetResponse>, Status> {
         let greeting = request.get_ref();
-        check(greeting.envelope.as_ref(), self.me)?;
+        check_envelope(greeting.envelope.as_ref(), self.me)?;
         // A manager must not count as reachable once Raft has stopped, even if its process still responds.
         self.raft
             .metrics()
             .borrow_watched()
             .running_state
             .clone()
-            .map_err(stopped)?;
+            .map_err(stopped_error)?;
         if let Some(envelope) = &greeting.envelope {
             self.links.record_greeting(envelope.from);
         }
@@ -266,9 +266,9 @@ impl RaftService for Service {
         &self,
         request: Request<wire::RaftTransferLeaderRequest>,
     ) -> Result<Response<wire::RaftTransferLeaderResponse>, Status> {
-        check(request.get_ref().envelope.as_ref(), self.me)?;
-        let asked = transfer_in(request.get_ref())?;
-        if let (true, Some(full)) = (*asked.to_node_id() == self.me, self.disk.full()) {
+        check_envelope(request.get_ref().envelope.as_ref(), self.me)?;
+        let transfer = transfer_from_wire(request.get_ref())?;
+        if let (true, Some(full)) = (*transfer.to_node_id() == self.me, self.disk.full()) {
             let refused = format!(
                 "the disk of manager {} is full at {}",
                 self.me,
@@ -276,8 +276,8 @@ impl RaftService for Service {
             );
             return Ok(Response::new(wire::RaftTransferLeaderResponse { refused }));
         }
-        let answer = self.raft.handle_transfer_leader(asked).await.map_err(stopped)?;
-        let refused = answer.err().map(|e| e.to_string()).unwrap_or_default();
+        let result = self.raft.handle_transfer_leader(transfer).await.map_err(stopped_error)?;
+        let refused = result.err().map(|e| e.to_string()).unwrap_or_default();
         Ok(Response::new(wire::RaftTransferLeaderResponse { refused }))
     }
 }

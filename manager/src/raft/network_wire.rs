@@ -10,7 +10,7 @@ use shoal_proto::wire;
 use tonic::Status;
 
 use super::types::{
-    Command, Entry, LogId, Manager, Membership, Payload, SnapshotMeta, StoredMembership, Types, Vote, log_id,
+    RaftCommand, Entry, LogId, RaftMember, Membership, Payload, SnapshotMeta, StoredMembership, Types, Vote, log_id,
     term_of,
 };
 
@@ -24,7 +24,7 @@ pub(crate) const MAX_MESSAGE_BYTES: usize = 4 * 1024 * 1024;
 pub(crate) type AppendResult = Result<Option<LogId>, StreamAppendError<Types>>;
 
 /// Rejects a message that is addressed to another manager or has a newer format.
-pub(crate) fn check(envelope: Option<&wire::RaftEnvelope>, me: u64) -> Result<(), Status> {
+pub(crate) fn check_envelope(envelope: Option<&wire::RaftEnvelope>, me: u64) -> Result<(), Status> {
     let envelope = envelope.ok_or_else(|| missing("envelope"))?;
     if envelope.format > FORMAT {
         let (found, from) = (envelope.format, envelope.from);
@@ -41,30 +41,30 @@ pub(crate) fn check(envelope: Option<&wire::RaftEnvelope>, me: u64) -> Result<()
     Ok(())
 }
 
-fn missing(what: &str) -> Status {
-    Status::invalid_argument(format!("the message has no {what}"))
+fn missing(field: &str) -> Status {
+    Status::invalid_argument(format!("the message has no {field}"))
 }
 
-pub(crate) fn log_id_out(id: &LogId) -> wire::RaftLogId {
+pub(crate) fn log_id_to_wire(id: &LogId) -> wire::RaftLogId {
     wire::RaftLogId {
         term: term_of(id),
         index: id.index,
     }
 }
 
-fn optional_out(id: Option<&LogId>) -> Option<wire::RaftLogId> {
-    id.map(log_id_out)
+fn optional_id_to_wire(id: Option<&LogId>) -> Option<wire::RaftLogId> {
+    id.map(log_id_to_wire)
 }
 
-fn log_id_in(id: &wire::RaftLogId) -> LogId {
+fn log_id_from_wire(id: &wire::RaftLogId) -> LogId {
     log_id(id.term, id.index)
 }
 
-fn optional_in(id: Option<&wire::RaftLogId>) -> Option<LogId> {
-    id.map(log_id_in)
+fn optional_id_from_wire(id: Option<&wire::RaftLogId>) -> Option<LogId> {
+    id.map(log_id_from_wire)
 }
 
-pub(crate) fn vote_out(vote: &Vote) -> wire::RaftVote {
+pub(crate) fn vote_to_wire(vote: &Vote) -> wire::RaftVote {
     wire::RaftVote {
         term: vote.leader_id.term,
         candidate: vote.leader_id.voted_for,
@@ -72,7 +72,7 @@ pub(crate) fn vote_out(vote: &Vote) -> wire::RaftVote {
     }
 }
 
-pub(crate) fn vote_in(vote: Option<&wire::RaftVote>) -> Result<Vote, Status> {
+pub(crate) fn vote_from_wire(vote: Option<&wire::RaftVote>) -> Result<Vote, Status> {
     let vote = vote.ok_or_else(|| missing("vote"))?;
     Ok(if vote.granted {
         Vote::new_committed(vote.term, vote.candidate)
@@ -81,7 +81,7 @@ pub(crate) fn vote_in(vote: Option<&wire::RaftVote>) -> Result<Vote, Status> {
     })
 }
 
-fn membership_out(membership: &Membership) -> wire::RaftMembership {
+fn membership_to_wire(membership: &Membership) -> wire::RaftMembership {
     let voters = membership.get_joint_config().iter();
     let managers = membership.nodes().map(|(id, m)| wire::RaftManager {
         raft_id: *id,
@@ -98,17 +98,17 @@ fn membership_out(membership: &Membership) -> wire::RaftMembership {
     }
 }
 
-fn membership_in(membership: &wire::RaftMembership) -> Result<Membership, Status> {
+fn membership_from_wire(membership: &wire::RaftMembership) -> Result<Membership, Status> {
     let voters: Vec<BTreeSet<u64>> = membership
         .voters
         .iter()
         .map(|v| v.raft_ids.iter().copied().collect())
         .collect();
-    let managers: BTreeMap<u64, Manager> = membership
+    let managers: BTreeMap<u64, RaftMember> = membership
         .managers
         .iter()
         .map(|m| {
-            let manager = Manager {
+            let manager = RaftMember {
                 raft_id: m.raft_id,
                 node: m.node_id.clone(),
                 address: m.address.clone(),
@@ -122,115 +122,115 @@ fn membership_in(membership: &wire::RaftMembership) -> Result<Membership, Status
     Membership::new(voters, managers).map_err(|e| Status::invalid_argument(format!("membership: {e}")))
 }
 
-fn entry_out(entry: &Entry) -> wire::RaftEntry {
+fn entry_to_wire(entry: &Entry) -> wire::RaftEntry {
     let payload = match &entry.payload {
         Payload::Blank => None,
         Payload::Normal(command) => Some(wire::raft_entry::Payload::Command(command.0.to_vec())),
-        Payload::Membership(m) => Some(wire::raft_entry::Payload::Membership(membership_out(m))),
+        Payload::Membership(m) => Some(wire::raft_entry::Payload::Membership(membership_to_wire(m))),
     };
     wire::RaftEntry {
-        id: Some(log_id_out(&entry.log_id)),
+        id: Some(log_id_to_wire(&entry.log_id)),
         payload,
     }
 }
 
-fn entry_in(entry: wire::RaftEntry) -> Result<Entry, Status> {
-    let log_id = optional_in(entry.id.as_ref()).ok_or_else(|| missing("entry position"))?;
+fn entry_from_wire(entry: wire::RaftEntry) -> Result<Entry, Status> {
+    let log_id = optional_id_from_wire(entry.id.as_ref()).ok_or_else(|| missing("entry position"))?;
     let payload = match entry.payload {
         None => Payload::Blank,
-        Some(wire::raft_entry::Payload::Command(bytes)) => Payload::Normal(Command(Arc::from(bytes))),
-        Some(wire::raft_entry::Payload::Membership(m)) => Payload::Membership(membership_in(&m)?),
+        Some(wire::raft_entry::Payload::Command(bytes)) => Payload::Normal(RaftCommand(Arc::from(bytes))),
+        Some(wire::raft_entry::Payload::Membership(m)) => Payload::Membership(membership_from_wire(&m)?),
     };
     Ok(Entry { log_id, payload })
 }
 
-pub(crate) fn append_out(
+pub(crate) fn append_to_wire(
     request: &AppendEntriesRequest<Types>,
     envelope: wire::RaftEnvelope,
 ) -> wire::RaftAppendRequest {
     wire::RaftAppendRequest {
         envelope: Some(envelope),
-        leader: Some(vote_out(&request.vote)),
-        previous: optional_out(request.prev_log_id.as_ref()),
-        entries: request.entries.iter().map(entry_out).collect(),
-        committed: optional_out(request.leader_commit.as_ref()),
+        leader: Some(vote_to_wire(&request.vote)),
+        previous: optional_id_to_wire(request.prev_log_id.as_ref()),
+        entries: request.entries.iter().map(entry_to_wire).collect(),
+        committed: optional_id_to_wire(request.leader_commit.as_ref()),
     }
 }
 
-pub(crate) fn append_in(request: wire::RaftAppendRequest) -> Result<AppendEntriesRequest<Types>, Status> {
+pub(crate) fn append_from_wire(request: wire::RaftAppendRequest) -> Result<AppendEntriesRequest<Types>, Status> {
     Ok(AppendEntriesRequest {
-        vote: vote_in(request.leader.as_ref())?,
-        prev_log_id: optional_in(request.previous.as_ref()),
+        vote: vote_from_wire(request.leader.as_ref())?,
+        prev_log_id: optional_id_from_wire(request.previous.as_ref()),
         entries: request
             .entries
             .into_iter()
-            .map(entry_in)
+            .map(entry_from_wire)
             .collect::<Result<_, _>>()?,
-        leader_commit: optional_in(request.committed.as_ref()),
+        leader_commit: optional_id_from_wire(request.committed.as_ref()),
     })
 }
 
-pub(crate) fn append_result_out(result: &AppendResult) -> wire::raft_append_response::Outcome {
+pub(crate) fn append_result_to_wire(result: &AppendResult) -> wire::raft_append_response::Outcome {
     use wire::raft_append_response::Outcome;
     match result {
         Ok(last) => Outcome::Matched(wire::RaftMatched {
-            last: optional_out(last.as_ref()),
+            last: optional_id_to_wire(last.as_ref()),
         }),
-        Err(StreamAppendError::Conflict(at)) => Outcome::Conflict(log_id_out(at)),
-        Err(StreamAppendError::HigherVote(vote)) => Outcome::Newer(vote_out(vote)),
+        Err(StreamAppendError::Conflict(id)) => Outcome::Conflict(log_id_to_wire(id)),
+        Err(StreamAppendError::HigherVote(vote)) => Outcome::Newer(vote_to_wire(vote)),
     }
 }
 
-pub(crate) fn append_result_in(
+pub(crate) fn append_result_from_wire(
     outcome: Option<&wire::raft_append_response::Outcome>,
 ) -> Result<AppendResult, Status> {
     use wire::raft_append_response::Outcome;
     Ok(match outcome.ok_or_else(|| missing("outcome"))? {
-        Outcome::Matched(matched) => Ok(optional_in(matched.last.as_ref())),
-        Outcome::Conflict(at) => Err(StreamAppendError::Conflict(log_id_in(at))),
-        Outcome::Newer(vote) => Err(StreamAppendError::HigherVote(vote_in(Some(vote))?)),
+        Outcome::Matched(matched) => Ok(optional_id_from_wire(matched.last.as_ref())),
+        Outcome::Conflict(id) => Err(StreamAppendError::Conflict(log_id_from_wire(id))),
+        Outcome::Newer(vote) => Err(StreamAppendError::HigherVote(vote_from_wire(Some(vote))?)),
     })
 }
 
-pub(crate) fn vote_request_out(
+pub(crate) fn vote_request_to_wire(
     request: &VoteRequest<Types>,
     envelope: wire::RaftEnvelope,
 ) -> wire::RaftVoteRequest {
     wire::RaftVoteRequest {
         envelope: Some(envelope),
-        candidate: Some(vote_out(&request.vote)),
-        last: optional_out(request.last_log_id.as_ref()),
+        candidate: Some(vote_to_wire(&request.vote)),
+        last: optional_id_to_wire(request.last_log_id.as_ref()),
         transfer: request.leadership_transfer,
     }
 }
 
-pub(crate) fn vote_request_in(request: &wire::RaftVoteRequest) -> Result<VoteRequest<Types>, Status> {
+pub(crate) fn vote_request_from_wire(request: &wire::RaftVoteRequest) -> Result<VoteRequest<Types>, Status> {
     let mut out = VoteRequest::new(
-        vote_in(request.candidate.as_ref())?,
-        optional_in(request.last.as_ref()),
+        vote_from_wire(request.candidate.as_ref())?,
+        optional_id_from_wire(request.last.as_ref()),
     );
     out.leadership_transfer = request.transfer;
     Ok(out)
 }
 
-pub(crate) fn vote_response_out(response: &VoteResponse<Types>) -> wire::RaftVoteResponse {
+pub(crate) fn vote_response_to_wire(response: &VoteResponse<Types>) -> wire::RaftVoteResponse {
     wire::RaftVoteResponse {
-        vote: Some(vote_out(&response.vote)),
+        vote: Some(vote_to_wire(&response.vote)),
         granted: response.vote_granted,
-        last: optional_out(response.last_log_id.as_ref()),
+        last: optional_id_to_wire(response.last_log_id.as_ref()),
     }
 }
 
-pub(crate) fn vote_response_in(response: &wire::RaftVoteResponse) -> Result<VoteResponse<Types>, Status> {
-    let vote = vote_in(response.vote.as_ref())?;
+pub(crate) fn vote_response_from_wire(response: &wire::RaftVoteResponse) -> Result<VoteResponse<Types>, Status> {
+    let vote = vote_from_wire(response.vote.as_ref())?;
     Ok(VoteResponse::new(
         vote,
-        optional_in(response.last.as_ref()),
+        optional_id_from_wire(response.last.as_ref()),
         response.granted,
     ))
 }
 
-pub(crate) fn snapshot_head_out(
+pub(crate) fn snapshot_head_to_wire(
     vote: &Vote,
     meta: &SnapshotMeta,
     size_bytes: u64,
@@ -238,42 +238,42 @@ pub(crate) fn snapshot_head_out(
 ) -> wire::RaftSnapshotHead {
     wire::RaftSnapshotHead {
         envelope: Some(envelope),
-        leader: Some(vote_out(vote)),
-        last: optional_out(meta.last_log_id.as_ref()),
-        membership: Some(membership_out(meta.last_membership.membership())),
-        membership_at: optional_out(meta.last_membership.log_id().as_ref()),
+        leader: Some(vote_to_wire(vote)),
+        last: optional_id_to_wire(meta.last_log_id.as_ref()),
+        membership: Some(membership_to_wire(meta.last_membership.membership())),
+        membership_at: optional_id_to_wire(meta.last_membership.log_id().as_ref()),
         size_bytes,
     }
 }
 
-pub(crate) fn snapshot_head_in(head: &wire::RaftSnapshotHead) -> Result<(Vote, SnapshotMeta), Status> {
-    let membership = membership_in(head.membership.as_ref().ok_or_else(|| missing("membership"))?)?;
-    let last_membership = StoredMembership::new(optional_in(head.membership_at.as_ref()), membership);
+pub(crate) fn snapshot_head_from_wire(head: &wire::RaftSnapshotHead) -> Result<(Vote, SnapshotMeta), Status> {
+    let membership = membership_from_wire(head.membership.as_ref().ok_or_else(|| missing("membership"))?)?;
+    let last_membership = StoredMembership::new(optional_id_from_wire(head.membership_at.as_ref()), membership);
     let meta = SnapshotMeta {
-        last_log_id: optional_in(head.last.as_ref()),
+        last_log_id: optional_id_from_wire(head.last.as_ref()),
         last_membership,
     };
-    Ok((vote_in(head.leader.as_ref())?, meta))
+    Ok((vote_from_wire(head.leader.as_ref())?, meta))
 }
 
-pub(crate) fn transfer_out(
+pub(crate) fn transfer_to_wire(
     request: &TransferLeaderRequest<Types>,
     envelope: wire::RaftEnvelope,
 ) -> wire::RaftTransferLeaderRequest {
     wire::RaftTransferLeaderRequest {
         envelope: Some(envelope),
-        leader: Some(vote_out(request.from_leader())),
-        last: optional_out(request.last_log_id()),
+        leader: Some(vote_to_wire(request.from_leader())),
+        last: optional_id_to_wire(request.last_log_id()),
         successor: *request.to_node_id(),
     }
 }
 
-pub(crate) fn transfer_in(
+pub(crate) fn transfer_from_wire(
     request: &wire::RaftTransferLeaderRequest,
 ) -> Result<TransferLeaderRequest<Types>, Status> {
     let (leader, last) = (
-        vote_in(request.leader.as_ref())?,
-        optional_in(request.last.as_ref()),
+        vote_from_wire(request.leader.as_ref())?,
+        optional_id_from_wire(request.last.as_ref()),
     );
     Ok(TransferLeaderRequest::new(leader, request.successor, last))
 }

@@ -11,27 +11,27 @@ use tokio::time::{sleep, timeout};
 
 use super::handle::RaftHandle;
 use super::latency::MAX_ROUND_TRIP;
-use super::types::Command;
+use super::types::RaftCommand;
 
 /// Poll interval. The log counts as stalled if entries are pending at two consecutive polls with the same
 /// commit index. A normal commit takes one round trip.
-const LOOK: Duration = MAX_ROUND_TRIP.saturating_mul(2);
+const POLL_INTERVAL: Duration = MAX_ROUND_TRIP.saturating_mul(2);
 
 /// How long to wait for a no-op entry to commit before polling again.
-const DEADLINE: Duration = Duration::from_secs(2);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Polls for stalled commits until the manager stops.
 pub(crate) async fn run(handle: RaftHandle) {
-    let mut waited_since = None;
+    let mut previous_stall = None;
     loop {
-        sleep(LOOK).await;
-        let waits_since = handle.stands_still_at();
-        if waits_since.is_some() && waits_since == waited_since {
-            tracing::debug!(committed = ?waits_since, "the log stands still: an entry of nothing is written");
-            let write = handle.inner.raft.client_write(Command(Arc::from([])));
+        sleep(POLL_INTERVAL).await;
+        let stalled_at = handle.stalled_commit_index();
+        if stalled_at.is_some() && stalled_at == previous_stall {
+            tracing::debug!(committed = ?stalled_at, "the log stands still: an entry of nothing is written");
+            let write = handle.inner.raft.client_write(RaftCommand(Arc::from([])));
             // The result is not needed. The proposer of the stalled entry gets its own.
-            drop(timeout(DEADLINE, write).await);
+            drop(timeout(WRITE_TIMEOUT, write).await);
         }
-        waited_since = waits_since;
+        previous_stall = stalled_at;
     }
 }

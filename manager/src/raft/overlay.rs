@@ -18,15 +18,15 @@ const BLOCK_BYTES: u64 = 4096;
 
 /// A log file with an in-memory layer of modified blocks.
 #[derive(Debug)]
-pub(crate) struct Overlay {
+pub(crate) struct CopyOnWriteFile {
     // Holds the file lock, which keeps other processes from writing during validation.
     lock: FileBackend,
     file: File,
-    over: Mutex<Over>,
+    state: Mutex<CopyOnWriteState>,
 }
 
 #[derive(Debug)]
-struct Over {
+struct CopyOnWriteState {
     len: u64,
     // Length of the file's prefix that is still valid. After a truncation and regrowth, the rest reads as
     // zeros.
@@ -34,77 +34,77 @@ struct Over {
     blocks: BTreeMap<u64, Box<[u8]>>,
 }
 
-impl Overlay {
+impl CopyOnWriteFile {
     pub(crate) fn open(path: &Path) -> Result<Self, redb::Error> {
         let file = OpenOptions::new().read(true).write(true).open(path)?;
         let len = file.metadata()?.len();
-        let over = Mutex::new(Over {
+        let state = Mutex::new(CopyOnWriteState {
             len,
             file_len: len,
             blocks: BTreeMap::new(),
         });
-        Ok(Overlay {
+        Ok(CopyOnWriteFile {
             lock: FileBackend::new(file.try_clone()?)?,
             file,
-            over,
+            state,
         })
     }
 
-    fn over(&self) -> MutexGuard<'_, Over> {
-        self.over.lock().expect("no holder of this lock panics")
+    fn state(&self) -> MutexGuard<'_, CopyOnWriteState> {
+        self.state.lock().expect("no holder of this lock panics")
     }
 
-    fn block(&self, over: &Over, number: u64) -> io::Result<Box<[u8]>> {
-        if let Some(block) = over.blocks.get(&number) {
+    fn block(&self, state: &CopyOnWriteState, number: u64) -> io::Result<Box<[u8]>> {
+        if let Some(block) = state.blocks.get(&number) {
             return Ok(block.clone());
         }
         let mut block = vec![0u8; BLOCK_BYTES as usize].into_boxed_slice();
         let start = number * BLOCK_BYTES;
-        let there = over.file_len.saturating_sub(start).min(BLOCK_BYTES) as usize;
-        self.file.read_exact_at(&mut block[..there], start)?;
+        let available = state.file_len.saturating_sub(start).min(BLOCK_BYTES) as usize;
+        self.file.read_exact_at(&mut block[..available], start)?;
         Ok(block)
     }
 }
 
 /// Splits a byte range at block boundaries into (block number, offset in the block, length).
-fn pieces(offset: u64, len: usize) -> impl Iterator<Item = (u64, usize, usize)> {
+fn block_ranges(offset: u64, len: usize) -> impl Iterator<Item = (u64, usize, usize)> {
     let end = offset + len as u64;
-    let mut at = offset;
+    let mut position = offset;
     std::iter::from_fn(move || {
-        let (number, within) = (at / BLOCK_BYTES, at % BLOCK_BYTES);
-        let now = (BLOCK_BYTES - within).min(end.saturating_sub(at));
-        at += now;
-        (now > 0).then_some((number, within as usize, now as usize))
+        let (number, block_offset) = (position / BLOCK_BYTES, position % BLOCK_BYTES);
+        let count = (BLOCK_BYTES - block_offset).min(end.saturating_sub(position));
+        position += count;
+        (count > 0).then_some((number, block_offset as usize, count as usize))
     })
 }
 
-impl StorageBackend for Overlay {
+impl StorageBackend for CopyOnWriteFile {
     fn len(&self) -> io::Result<u64> {
-        Ok(self.over().len)
+        Ok(self.state().len)
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        let over = self.over();
-        if offset + out.len() as u64 > over.len {
+        let state = self.state();
+        if offset + out.len() as u64 > state.len {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
         let mut done = 0;
-        for (number, within, len) in pieces(offset, out.len()) {
-            let block = self.block(&over, number)?;
-            out[done..done + len].copy_from_slice(&block[within..within + len]);
+        for (number, block_offset, len) in block_ranges(offset, out.len()) {
+            let block = self.block(&state, number)?;
+            out[done..done + len].copy_from_slice(&block[block_offset..block_offset + len]);
             done += len;
         }
         Ok(())
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        let mut over = self.over();
-        over.len = len;
-        over.file_len = over.file_len.min(len);
-        over.blocks.retain(|number, _| number * BLOCK_BYTES < len);
-        let (last, within) = (len / BLOCK_BYTES, (len % BLOCK_BYTES) as usize);
-        if let Some(block) = over.blocks.get_mut(&last) {
-            block[within..].fill(0);
+        let mut state = self.state();
+        state.len = len;
+        state.file_len = state.file_len.min(len);
+        state.blocks.retain(|number, _| number * BLOCK_BYTES < len);
+        let (last, block_offset) = (len / BLOCK_BYTES, (len % BLOCK_BYTES) as usize);
+        if let Some(block) = state.blocks.get_mut(&last) {
+            block[block_offset..].fill(0);
         }
         Ok(())
     }
@@ -114,15 +114,15 @@ impl StorageBackend for Overlay {
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        let mut over = self.over();
+        let mut state = self.state();
         let mut done = 0;
-        for (number, within, len) in pieces(offset, data.len()) {
-            let mut block = self.block(&over, number)?;
-            block[within..within + len].copy_from_slice(&data[done..done + len]);
-            over.blocks.insert(number, block);
+        for (number, block_offset, len) in block_ranges(offset, data.len()) {
+            let mut block = self.block(&state, number)?;
+            block[block_offset..block_offset + len].copy_from_slice(&data[done..done + len]);
+            state.blocks.insert(number, block);
             done += len;
         }
-        over.len = over.len.max(offset + data.len() as u64);
+        state.len = state.len.max(offset + data.len() as u64);
         Ok(())
     }
 
@@ -144,12 +144,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_written_reads_back_and_the_file_stays_as_it_is() {
+    fn reads_back_writes_without_modifying_the_file() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("file");
         let before: Vec<u8> = (0..10_000u32).map(|n| n as u8).collect();
         std::fs::write(&path, &before).unwrap();
-        let overlay = Overlay::open(&path).unwrap();
+        let overlay = CopyOnWriteFile::open(&path).unwrap();
         let mut plain = before.clone();
         for (offset, len) in [(0, 1), (4090, 12), (9_990, 10), (100, 9_000)] {
             let data = vec![0xab; len];

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::types::{
-    Command, Entry, LogId, Manager, Membership, Payload, StoredMembership, Vote, log_id, term_of,
+    RaftCommand, Entry, LogId, RaftMember, Membership, Payload, StoredMembership, Vote, log_id, term_of,
 };
 
 const BLANK: u8 = 0;
@@ -37,11 +37,11 @@ pub(crate) fn encode_entry(entry: &Entry) -> Vec<u8> {
 }
 
 pub(crate) fn decode_entry(index: u64, bytes: &[u8]) -> Result<Entry, RecordError> {
-    let mut input = Input(bytes);
+    let mut input = RecordReader(bytes);
     let term = input.u64()?;
     let payload = match input.u8()? {
         BLANK => Payload::Blank,
-        COMMAND => Payload::Normal(Command(Arc::from(input.rest()))),
+        COMMAND => Payload::Normal(RaftCommand(Arc::from(input.rest()))),
         MEMBERSHIP => Payload::Membership(input.membership()?),
         _ => return Err(RecordError("unknown kind of entry")),
     };
@@ -61,7 +61,7 @@ pub(crate) fn encode_vote(vote: &Vote) -> Vec<u8> {
 }
 
 pub(crate) fn decode_vote(bytes: &[u8]) -> Result<Vote, RecordError> {
-    let mut input = Input(bytes);
+    let mut input = RecordReader(bytes);
     let (term, voted_for) = (input.u64()?, input.u64()?);
     let vote = match input.u8()? {
         0 => Vote::new(term, voted_for),
@@ -79,14 +79,14 @@ pub(crate) fn encode_log_id(id: &LogId) -> Vec<u8> {
 }
 
 pub(crate) fn decode_log_id(bytes: &[u8]) -> Result<LogId, RecordError> {
-    let mut input = Input(bytes);
+    let mut input = RecordReader(bytes);
     let id = input.log_id()?;
     input.end()?;
     Ok(id)
 }
 
 /// Encodes a snapshot's header: its last log id and membership.
-pub(crate) fn encode_position(last: Option<&LogId>, membership: &StoredMembership) -> Vec<u8> {
+pub(crate) fn encode_snapshot_meta(last: Option<&LogId>, membership: &StoredMembership) -> Vec<u8> {
     let mut out = Vec::new();
     put_optional(&mut out, last);
     put_optional(&mut out, membership.log_id().as_ref());
@@ -94,13 +94,13 @@ pub(crate) fn encode_position(last: Option<&LogId>, membership: &StoredMembershi
     out
 }
 
-pub(crate) fn decode_position(bytes: &[u8]) -> Result<(Option<LogId>, StoredMembership), RecordError> {
-    let mut input = Input(bytes);
+pub(crate) fn decode_snapshot_meta(bytes: &[u8]) -> Result<(Option<LogId>, StoredMembership), RecordError> {
+    let mut input = RecordReader(bytes);
     let last = input.optional()?;
-    let at = input.optional()?;
+    let membership_log_id = input.optional()?;
     let membership = input.membership()?;
     input.end()?;
-    Ok((last, StoredMembership::new(at, membership)))
+    Ok((last, StoredMembership::new(membership_log_id, membership)))
 }
 
 fn put_u64(out: &mut Vec<u8>, value: u64) {
@@ -139,9 +139,9 @@ fn put_membership(out: &mut Vec<u8>, membership: &Membership) {
     }
 }
 
-struct Input<'a>(&'a [u8]);
+struct RecordReader<'a>(&'a [u8]);
 
-impl<'a> Input<'a> {
+impl<'a> RecordReader<'a> {
     fn take(&mut self, len: usize) -> Result<&'a [u8], RecordError> {
         let (head, tail) = self
             .0
@@ -205,7 +205,7 @@ impl<'a> Input<'a> {
             let raft_id = self.u64()?;
             managers.insert(
                 raft_id,
-                Manager {
+                RaftMember {
                     raft_id,
                     node: self.text()?,
                     address: self.text()?,
@@ -233,47 +233,47 @@ mod tests {
     use super::*;
 
     fn membership() -> Membership {
-        let manager = |raft_id| Manager {
+        let manager = |raft_id| RaftMember {
             raft_id,
             node: format!("node{raft_id}"),
             address: format!("10.0.0.{raft_id}:7"),
         };
-        let nodes: BTreeMap<u64, Manager> = (1..=3).map(|id| (id, manager(id))).collect();
+        let nodes: BTreeMap<u64, RaftMember> = (1..=3).map(|id| (id, manager(id))).collect();
         Membership::new(vec![BTreeSet::from([1, 2])], nodes).unwrap()
     }
 
     #[test]
-    fn every_kind_of_entry_comes_back_as_it_was() {
+    fn entries_round_trip() {
         for payload in [
             Payload::Blank,
-            Payload::Normal(Command(Arc::from(&b"bytes"[..]))),
+            Payload::Normal(RaftCommand(Arc::from(&b"bytes"[..]))),
             Payload::Membership(membership()),
         ] {
             let entry = Entry {
                 log_id: log_id(3, 9),
                 payload,
             };
-            let back = decode_entry(9, &encode_entry(&entry)).unwrap();
-            assert_eq!(encode_entry(&back), encode_entry(&entry));
-            assert_eq!(back.log_id, entry.log_id);
+            let decoded = decode_entry(9, &encode_entry(&entry)).unwrap();
+            assert_eq!(encode_entry(&decoded), encode_entry(&entry));
+            assert_eq!(decoded.log_id, entry.log_id);
         }
     }
 
     #[test]
-    fn positions_and_votes_come_back_as_they_were() {
+    fn snapshot_meta_and_votes_round_trip() {
         let stored = StoredMembership::new(Some(log_id(1, 2)), membership());
-        let (last, back) = decode_position(&encode_position(Some(&log_id(4, 8)), &stored)).unwrap();
-        assert_eq!((last, back), (Some(log_id(4, 8)), stored));
+        let (last, decoded) = decode_snapshot_meta(&encode_snapshot_meta(Some(&log_id(4, 8)), &stored)).unwrap();
+        assert_eq!((last, decoded), (Some(log_id(4, 8)), stored));
         for vote in [Vote::new(3, 7), Vote::new_committed(3, 7)] {
             assert_eq!(decode_vote(&encode_vote(&vote)).unwrap(), vote);
         }
     }
 
     #[test]
-    fn a_cut_record_is_an_error_and_never_a_panic() {
-        let whole = encode_position(Some(&log_id(4, 8)), &StoredMembership::new(None, membership()));
-        for len in 0..whole.len() {
-            assert!(decode_position(&whole[..len]).is_err());
+    fn rejects_a_truncated_record() {
+        let encoded = encode_snapshot_meta(Some(&log_id(4, 8)), &StoredMembership::new(None, membership()));
+        for len in 0..encoded.len() {
+            assert!(decode_snapshot_meta(&encoded[..len]).is_err());
         }
     }
 }

@@ -18,22 +18,22 @@ impl RaftHandle {
     }
 
     /// Returns the caller's data that is locked in the key file.
-    pub async fn deposit(&self) -> Zeroizing<Vec<u8>> {
-        Zeroizing::new(self.inner.keyring.lock().await.deposit().to_vec())
+    pub async fn locked_data(&self) -> Zeroizing<Vec<u8>> {
+        Zeroizing::new(self.inner.keyring.lock().await.locked_data().to_vec())
     }
 
-    /// Applies `lock` to the key file and stores `deposit` in it, if `lock` has a newer generation. Also
+    /// Applies `lock` to the key file and stores `locked_data` in it, if `lock` has a newer generation. Also
     /// finishes an interrupted rotation.
     ///
     /// The record key is rotated too, because a holder of the old unlock key may have read it.
     ///
     /// # Errors
     /// Fails on an I/O error. The call can be retried.
-    pub async fn rekey(&self, lock: &Autolock, deposit: &[u8]) -> io::Result<()> {
+    pub async fn rekey(&self, lock: &Autolock, locked_data: &[u8]) -> io::Result<()> {
         let mut keyring = self.inner.keyring.lock().await;
         if lock.generation > keyring.autolock().generation {
             keyring
-                .rotate(lock, deposit, self.inner.log.sealer())
+                .rotate(lock, locked_data, self.inner.log.sealer())
                 .map_err(io::Error::other)?;
         }
         if !keyring.is_rotating() {
@@ -42,7 +42,7 @@ impl RaftHandle {
         self.inner.log.reseal().await?;
         let snapshots = self.inner.service.snapshots.clone();
         tokio::task::spawn_blocking(move || snapshots.reseal()).await??;
-        keyring.retire().map_err(io::Error::other)?;
+        keyring.delete_old_keys().map_err(io::Error::other)?;
         tracing::info!("the log and the snapshots are sealed with a new key");
         Ok(())
     }

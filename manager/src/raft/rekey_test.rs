@@ -5,7 +5,7 @@ use std::fs;
 use shoal_proto::cluster::Autolock;
 use shoal_proto::unlock_key::UnlockKey;
 
-use crate::raft::bed_test::Group;
+use crate::raft::bed_test::TestGroup;
 use crate::raft::{Keyring, OpenError, SealError};
 
 fn lock(generation: u8) -> Autolock {
@@ -16,8 +16,8 @@ fn lock(generation: u8) -> Autolock {
 }
 
 /// Starts one manager with snapshots and more log entries than fit in one reseal batch.
-async fn with_history() -> Group {
-    let group = Group::of(1, |config| {
+async fn with_history() -> TestGroup {
+    let group = TestGroup::start(1, |config| {
         (config.snapshot.entries, config.snapshot.kept) = (20, 40)
     })
     .await;
@@ -27,15 +27,15 @@ async fn with_history() -> Group {
     group
 }
 
-async fn restart(group: &mut Group, unlock: Option<UnlockKey>) -> Result<usize, OpenError> {
+async fn restart(group: &mut TestGroup, unlock: Option<UnlockKey>) -> Result<usize, OpenError> {
     group.stop().await;
     group.hosts[0].config.unlock = unlock;
     group.hosts[0].start().await?;
-    Ok(group.agreed().await.len())
+    Ok(group.converged().await.len())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn many_rotations_beside_writes_and_snapshots_lose_nothing() {
+async fn rotation_during_writes_and_snapshots_loses_no_data() {
     let mut group = with_history().await;
     let rotating = async {
         for generation in 1..=12 {
@@ -52,22 +52,22 @@ async fn many_rotations_beside_writes_and_snapshots_lose_nothing() {
         }
     };
     tokio::join!(rotating, writing);
-    let written = group.agreed().await.len();
+    let written = group.converged().await.len();
     for wrong in [None, lock(11).key] {
-        let refused = restart(&mut group, wrong).await.unwrap_err();
-        assert!(matches!(refused, OpenError::Seal(SealError::Locked)), "{refused}");
+        let error = restart(&mut group, wrong).await.unwrap_err();
+        assert!(matches!(error, OpenError::Seal(SealError::Locked)), "{error}");
     }
     assert_eq!(restart(&mut group, lock(12).key).await.unwrap(), written);
     let keyring = Keyring::open(&group.hosts[0].config.dir, lock(12).key).unwrap();
     assert_eq!(
-        (keyring.deposit(), keyring.is_rotating()),
+        (keyring.locked_data(), keyring.is_rotating()),
         (b"deposit".as_slice(), false)
     );
     group.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_rotation_that_was_cut_off_is_finished_and_the_old_key_opens_nothing() {
+async fn finishes_an_interrupted_rotation_and_invalidates_the_old_key() {
     let mut group = with_history().await;
     let path = group.hosts[0].config.dir.join("key");
     let old_file = fs::read(&path).unwrap();
@@ -84,13 +84,13 @@ async fn a_rotation_that_was_cut_off_is_finished_and_the_old_key_opens_nothing()
     assert!(!group.hosts[0].raft().inner.keyring.lock().await.is_rotating());
     assert_eq!(restart(&mut group, lock(2).key).await.unwrap(), 71);
     fs::write(&path, old_file).unwrap();
-    let refused = restart(&mut group, None).await.unwrap_err();
-    assert!(refused.to_string().contains("another key"), "{refused}");
+    let error = restart(&mut group, None).await.unwrap_err();
+    assert!(error.to_string().contains("another key"), "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_older_word_from_the_log_does_not_take_the_lock_away_and_a_newer_one_does() {
-    let mut group = Group::of(1, |_| {}).await;
+async fn only_a_newer_generation_disables_autolock() {
+    let mut group = TestGroup::start(1, |_| {}).await;
     let host = &group.hosts[0];
     host.raft().rekey(&lock(2), b"").await.unwrap();
     for (generation, locked) in [(1, true), (3, false)] {

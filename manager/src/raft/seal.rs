@@ -32,10 +32,10 @@ pub(super) const KEY_LEN: usize = 32;
 const SESSION_LEN: usize = 16;
 const COUNTER_LEN: usize = 8;
 const TAG_LEN: usize = 16;
-const HEAD_LEN: usize = 1 + SESSION_LEN + COUNTER_LEN;
+const HEADER_LEN: usize = 1 + SESSION_LEN + COUNTER_LEN;
 
 /// Bytes that sealing adds to a record.
-pub(crate) const OVERHEAD: usize = HEAD_LEN + TAG_LEN;
+pub(crate) const OVERHEAD: usize = HEADER_LEN + TAG_LEN;
 
 /// Maximum number of cached session keys, and of root keys. A log has records from one session for each
 /// restart that it spans.
@@ -68,48 +68,48 @@ pub enum SealError {
     )]
     Locked,
     /// The data was written by a newer version of Shoal.
-    #[error("sealed in format {found}, this program knows formats up to {known}; run the newer version")]
-    Newer {
+    #[error("sealed in format {found}, this program knows formats up to {supported}; run the newer version")]
+    NewerFormat {
         /// The format version on disk.
         found: u8,
         /// The newest supported format version.
-        known: u8,
+        supported: u8,
     },
     /// The record was modified, truncated or sealed with another key.
     #[error("the seal does not hold: changed on disk, or sealed under another key")]
-    Broken,
+    AuthenticationFailed,
 }
 
 /// Seals and opens records. A process has one per data directory.
 pub(crate) struct Sealer {
-    keys: ArcSwap<Keys>,
+    keys: ArcSwap<SealerKeys>,
     counter: AtomicU64,
-    opened: Mutex<HashMap<[u8; SESSION_LEN], LessSafeKey>>,
+    session_keys: Mutex<HashMap<[u8; SESSION_LEN], LessSafeKey>>,
 }
 
 /// A root key, from which session keys are derived.
-pub(super) type Key = [u8; KEY_LEN];
+pub(super) type RootKey = [u8; KEY_LEN];
 
 /// The random id of a session key.
-pub(super) type Session = [u8; SESSION_LEN];
+pub(super) type SealSessionId = [u8; SESSION_LEN];
 
-struct Keys {
+struct SealerKeys {
     /// The current root key, followed by previous ones that are used only for opening.
     roots: Vec<Prk>,
-    session: Session,
+    session: SealSessionId,
     key: LessSafeKey,
 }
 
-impl Keys {
-    fn new(newest: &Key, before: &[Prk]) -> Self {
+impl SealerKeys {
+    fn new(newest: &RootKey, previous: &[Prk]) -> Self {
         let root = Salt::new(HKDF_SHA256, b"shoal manager records").extract(newest);
         let session = rand::random();
         let key = derive(&root, &session);
         let roots = std::iter::once(root)
-            .chain(before.iter().cloned())
+            .chain(previous.iter().cloned())
             .take(MAX_SESSIONS)
             .collect();
-        Keys { roots, session, key }
+        SealerKeys { roots, session, key }
     }
 }
 
@@ -122,21 +122,21 @@ impl KeyType for AesKey {
 }
 
 impl Sealer {
-    pub(super) fn new(key: &Key) -> Self {
+    pub(super) fn new(key: &RootKey) -> Self {
         Sealer {
-            keys: ArcSwap::from_pointee(Keys::new(key, &[])),
+            keys: ArcSwap::from_pointee(SealerKeys::new(key, &[])),
             counter: AtomicU64::new(0),
-            opened: Mutex::new(HashMap::new()),
+            session_keys: Mutex::new(HashMap::new()),
         }
     }
 
     /// Makes `key` the root key for new records. This sealer can still open older records.
-    pub(super) fn turn_to(&self, key: &Key) {
-        self.keys.store(Arc::new(Keys::new(key, &self.keys.load().roots)));
+    pub(super) fn rotate_to(&self, key: &RootKey) {
+        self.keys.store(Arc::new(SealerKeys::new(key, &self.keys.load().roots)));
     }
 
     /// Returns the current session id, which changes with every key rotation.
-    pub(super) fn session(&self) -> Session {
+    pub(super) fn session(&self) -> SealSessionId {
         self.keys.load().session
     }
 
@@ -162,17 +162,17 @@ impl Sealer {
     pub(crate) fn open_record(&self, context: &[u8], sealed: &[u8]) -> Result<Vec<u8>, SealError> {
         match sealed.first() {
             Some(&FORMAT) => {}
-            Some(&found) if found > FORMAT => return Err(SealError::Newer { found, known: FORMAT }),
-            _ => return Err(SealError::Broken),
+            Some(&found) if found > FORMAT => return Err(SealError::NewerFormat { found, supported: FORMAT }),
+            _ => return Err(SealError::AuthenticationFailed),
         }
         if sealed.len() < OVERHEAD {
-            return Err(SealError::Broken);
+            return Err(SealError::AuthenticationFailed);
         }
-        let (head, body) = sealed.split_at(HEAD_LEN);
-        let session: [u8; SESSION_LEN] = head[1..=SESSION_LEN]
+        let (header, body) = sealed.split_at(HEADER_LEN);
+        let session: [u8; SESSION_LEN] = header[1..=SESSION_LEN]
             .try_into()
             .expect("the slice has that length");
-        let counter: [u8; COUNTER_LEN] = head[1 + SESSION_LEN..]
+        let counter: [u8; COUNTER_LEN] = header[1 + SESSION_LEN..]
             .try_into()
             .expect("the slice has that length");
         let open = |key: &LessSafeKey| {
@@ -184,19 +184,19 @@ impl Sealer {
             body.truncate(len);
             Some(body)
         };
-        let mut opened = self.opened.lock().expect("no holder of this lock panics");
-        if let Some(key) = opened.get(&session) {
-            return open(key).ok_or(SealError::Broken);
+        let mut session_keys = self.session_keys.lock().expect("no holder of this lock panics");
+        if let Some(key) = session_keys.get(&session) {
+            return open(key).ok_or(SealError::AuthenticationFailed);
         }
         let keys = self.keys.load();
         let mut candidates = keys.roots.iter().map(|root| derive(root, &session));
         let (plain, key) = candidates
             .find_map(|key| Some((open(&key)?, key)))
-            .ok_or(SealError::Broken)?;
-        if opened.len() >= MAX_SESSIONS {
-            opened.clear();
+            .ok_or(SealError::AuthenticationFailed)?;
+        if session_keys.len() >= MAX_SESSIONS {
+            session_keys.clear();
         }
-        opened.insert(session, key);
+        session_keys.insert(session, key);
         Ok(plain)
     }
 }

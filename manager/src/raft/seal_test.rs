@@ -12,7 +12,7 @@ fn sealer(dir: &Path) -> Sealer {
 }
 
 #[test]
-fn a_record_opens_in_a_later_run_with_the_same_key() {
+fn opens_a_record_after_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     let sealed = sealer(dir.path()).seal(b"entry 7", b"the content");
     assert_eq!(
@@ -23,27 +23,27 @@ fn a_record_opens_in_a_later_run_with_the_same_key() {
 }
 
 #[test]
-fn a_record_moved_to_another_place_does_not_open() {
+fn rejects_a_different_context() {
     let dir = tempfile::tempdir().unwrap();
     let s = sealer(dir.path());
     let sealed = s.seal(b"entry 7", b"the content");
     assert!(matches!(
         s.open_record(b"entry 8", &sealed),
-        Err(SealError::Broken)
+        Err(SealError::AuthenticationFailed)
     ));
 }
 
 #[test]
-fn any_changed_byte_is_noticed() {
+fn detects_modification_and_truncation() {
     let dir = tempfile::tempdir().unwrap();
     let s = sealer(dir.path());
     let sealed = s.seal(b"x", b"some bytes");
-    for at in 0..sealed.len() {
+    for offset in 0..sealed.len() {
         let mut changed = sealed.clone();
-        changed[at] ^= 0x41;
+        changed[offset] ^= 0x41;
         assert!(
             s.open_record(b"x", &changed).is_err(),
-            "byte {at} changed unnoticed"
+            "byte {offset} changed unnoticed"
         );
     }
     for len in 0..sealed.len() {
@@ -55,34 +55,34 @@ fn any_changed_byte_is_noticed() {
 }
 
 #[test]
-fn a_newer_format_is_refused_naming_both() {
+fn rejects_a_newer_format() {
     let dir = tempfile::tempdir().unwrap();
     let s = sealer(dir.path());
     let mut sealed = s.seal(b"x", b"y");
     sealed[0] = 9;
-    let said = s.open_record(b"x", &sealed).unwrap_err().to_string();
-    assert!(said.contains("format 9") && said.contains("up to 1"), "{said}");
+    let message = s.open_record(b"x", &sealed).unwrap_err().to_string();
+    assert!(message.contains("format 9") && message.contains("up to 1"), "{message}");
 }
 
 #[test]
-fn the_key_file_is_readable_by_its_owner_only_and_refused_otherwise() {
+fn key_file_must_have_mode_0600() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("key");
     drop(sealer(dir.path()));
     assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
     fs::set_permissions(&path, fs::Permissions::from_mode(0o644)).unwrap();
-    let said = Keyring::open(dir.path(), None).err().unwrap().to_string();
-    assert!(said.contains("0644") && said.contains("0600"), "{said}");
+    let message = Keyring::open(dir.path(), None).err().unwrap().to_string();
+    assert!(message.contains("0644") && message.contains("0600"), "{message}");
 }
 
 #[test]
-fn a_cut_key_file_is_refused() {
+fn rejects_a_truncated_key_file() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("key");
     drop(sealer(dir.path()));
-    let whole = fs::read(&path).unwrap();
-    for len in 0..whole.len() {
-        fs::write(&path, &whole[..len]).unwrap();
+    let original = fs::read(&path).unwrap();
+    for len in 0..original.len() {
+        fs::write(&path, &original[..len]).unwrap();
         assert!(
             Keyring::open(dir.path(), None).is_err(),
             "a key file of {len} bytes was taken"
@@ -91,7 +91,7 @@ fn a_cut_key_file_is_refused() {
 }
 
 #[test]
-fn the_key_file_of_the_first_builds_is_read() {
+fn reads_the_legacy_key_file_format() {
     let dir = tempfile::tempdir().unwrap();
     drop(sealer(dir.path()));
     fs::write(

@@ -5,12 +5,12 @@ use std::io;
 use std::sync::Arc;
 
 use super::config::RaftConfig;
-use super::disk::Disk;
+use super::disk::DiskMonitor;
 use super::keyring::Keyring;
 use super::log::{Log, LogConfig};
-use super::snapshot::Snapshots;
-use super::start::make_dir;
-use super::types::{Manager, Membership, SnapshotMeta, StoredMembership, log_id};
+use super::snapshot::SnapshotStore;
+use super::start::create_data_dir;
+use super::types::{RaftMember, Membership, SnapshotMeta, StoredMembership, log_id};
 
 /// Raft ids stay below 2^53, so that every JSON parser represents them exactly.
 const MAX_RAFT_ID: u64 = (1 << 53) - 1;
@@ -22,7 +22,7 @@ pub(crate) fn new_raft_id() -> u64 {
 
 /// Populates the empty directory of `config`, so that [`super::start`] finds `me` as the only member and
 /// `snapshot` as the state at `index`. After an error, the caller must empty the directory again.
-pub(crate) async fn seed(config: RaftConfig, me: Manager, index: u64, snapshot: Vec<u8>) -> io::Result<()> {
+pub(crate) async fn seed(config: RaftConfig, me: RaftMember, index: u64, snapshot: Vec<u8>) -> io::Result<()> {
     let (last, raft_id) = (log_id(1, index), me.raft_id);
     let members = Membership::new(vec![BTreeSet::from([raft_id])], BTreeMap::from([(raft_id, me)]));
     let meta = SnapshotMeta {
@@ -30,16 +30,16 @@ pub(crate) async fn seed(config: RaftConfig, me: Manager, index: u64, snapshot: 
         last_membership: StoredMembership::new(Some(last), members.map_err(io::Error::other)?),
     };
     let log = tokio::task::spawn_blocking(move || {
-        make_dir(&config.dir).map_err(io::Error::other)?;
+        create_data_dir(&config.dir).map_err(io::Error::other)?;
         let sealer = Arc::new(
             Keyring::open(&config.dir, None)
                 .map_err(io::Error::other)?
                 .sealer(),
         );
         let snapshots =
-            Snapshots::open(&config.dir.join("snapshots"), sealer.clone()).map_err(io::Error::other)?;
-        snapshots.keep(&snapshots.write_all(&meta, &snapshot)?)?;
-        let disk = Arc::new(Disk::open(&config.dir, config.room, None));
+            SnapshotStore::open(&config.dir.join("snapshots"), sealer.clone()).map_err(io::Error::other)?;
+        snapshots.commit(&snapshots.write_all(&meta, &snapshot)?)?;
+        let disk = Arc::new(DiskMonitor::open(&config.dir, config.disk_reserve, None));
         if let Some(full) = disk.full() {
             let message = format!(
                 "the disk is full, and needs {} more bytes free",
@@ -51,7 +51,7 @@ pub(crate) async fn seed(config: RaftConfig, me: Manager, index: u64, snapshot: 
             dir: config.dir,
             new_raft_id: raft_id,
             snapshot: Some(last),
-            layer: None,
+            fault_injector: None,
         };
         Log::open(log_config, sealer, disk).map_err(io::Error::other)
     });

@@ -16,59 +16,59 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
 use super::error::OpenError;
-use super::file::sync_dir_of;
-use super::record::{decode_position, encode_position};
-use super::seal::{SealError, Sealer, Session};
+use super::file::sync_parent_dir;
+use super::record::{decode_snapshot_meta, encode_snapshot_meta};
+use super::seal::{SealError, Sealer, SealSessionId};
 use super::types::{LogId, SnapshotMeta, term_of};
 
 const MAGIC: &[u8; 8] = b"SHOALSNP";
 const FORMAT: u32 = 1;
 
 /// Plaintext size of one chunk.
-const PIECE_BYTES: usize = 256 * 1024;
+const CHUNK_BYTES: usize = 256 * 1024;
 
 /// Maximum size of a sealed chunk. It bounds the allocation for a corrupt length prefix.
-const MAX_SEALED_BYTES: usize = PIECE_BYTES + 1024;
+const MAX_SEALED_BYTES: usize = CHUNK_BYTES + 1024;
 
 /// Number of snapshots kept on disk.
-const KEPT: usize = 2;
+const KEPT_SNAPSHOTS: usize = 2;
 
 /// The snapshot directory.
-pub(crate) struct Snapshots {
+pub(crate) struct SnapshotStore {
     dir: PathBuf,
     sealer: Arc<Sealer>,
     // Serializes changes to the `.snap` files.
-    turn: Mutex<()>,
+    files_lock: Mutex<()>,
 }
 
 /// A snapshot file: either a kept one, or a `.part` file that is not installed yet.
 #[derive(Debug, Clone)]
-pub(crate) struct Stored {
+pub(crate) struct SnapshotFile {
     pub(crate) path: PathBuf,
     pub(crate) meta: SnapshotMeta,
     pub(crate) size_bytes: u64,
     /// The sealer's session when the file was created or validated.
-    session: Session,
+    session: SealSessionId,
 }
 
-impl Snapshots {
+impl SnapshotStore {
     /// Opens or creates the directory and deletes leftover `.part` files.
     pub(crate) fn open(dir: &Path, sealer: Arc<Sealer>) -> Result<Self, OpenError> {
-        let at = |path: &Path, source| OpenError::Io {
+        let io_error = |path: &Path, source| OpenError::Io {
             path: path.to_path_buf(),
             source,
         };
-        fs::create_dir_all(dir).map_err(|e| at(dir, e))?;
-        for item in fs::read_dir(dir).map_err(|e| at(dir, e))? {
-            let path = item.map_err(|e| at(dir, e))?.path();
+        fs::create_dir_all(dir).map_err(|e| io_error(dir, e))?;
+        for item in fs::read_dir(dir).map_err(|e| io_error(dir, e))? {
+            let path = item.map_err(|e| io_error(dir, e))?.path();
             if path.extension().is_some_and(|e| e == "part") {
-                fs::remove_file(&path).map_err(|e| at(&path, e))?;
+                fs::remove_file(&path).map_err(|e| io_error(&path, e))?;
             }
         }
-        Ok(Snapshots {
+        Ok(SnapshotStore {
             dir: dir.to_path_buf(),
             sealer,
-            turn: Mutex::new(()),
+            files_lock: Mutex::new(()),
         })
     }
 
@@ -76,10 +76,10 @@ impl Snapshots {
     ///
     /// A damaged snapshot is logged and the previous one is tried. That one is usable only if the log still
     /// has all later entries.
-    pub(crate) fn newest(&self) -> Result<Option<Stored>, OpenError> {
+    pub(crate) fn newest(&self) -> Result<Option<SnapshotFile>, OpenError> {
         let mut damaged = None;
         for path in self
-            .kept()
+            .list()
             .map_err(|source| OpenError::Io {
                 path: self.dir.clone(),
                 source,
@@ -87,9 +87,9 @@ impl Snapshots {
             .iter()
             .rev()
         {
-            match self.inspect(path) {
+            match self.validate(path) {
                 Ok(stored) => return Ok(Some(stored)),
-                Err(newer @ OpenError::Newer { .. }) => return Err(newer),
+                Err(newer @ OpenError::NewerFormat { .. }) => return Err(newer),
                 Err(error) => {
                     tracing::error!(path = %path.display(), %error, "a snapshot is damaged");
                     damaged = Some(error);
@@ -100,8 +100,8 @@ impl Snapshots {
     }
 
     /// Creates a `.part` file for the snapshot that `meta` describes.
-    pub(crate) fn create(&self, meta: SnapshotMeta) -> io::Result<Writing> {
-        let name = name_of(&meta);
+    pub(crate) fn create(&self, meta: SnapshotMeta) -> io::Result<SnapshotWriter> {
+        let name = file_stem(&meta);
         let path = self
             .dir
             .join(format!("{name}.{:08x}.part", rand::random::<u32>()));
@@ -110,45 +110,45 @@ impl Snapshots {
             .create_new(true)
             .mode(0o600)
             .open(&path)?;
-        let mut writing = Writing {
+        let mut writer = SnapshotWriter {
             out: BufWriter::new(file),
             sealer: self.sealer.clone(),
-            stored: Stored {
+            stored: SnapshotFile {
                 path,
                 meta,
                 size_bytes: 0,
                 session: self.sealer.session(),
             },
             pending: Vec::new(),
-            pieces: 0,
+            chunk_count: 0,
         };
-        writing.out.write_all(MAGIC)?;
-        writing.out.write_all(&FORMAT.to_le_bytes())?;
-        let position = encode_position(
-            writing.stored.meta.last_log_id.as_ref(),
-            &writing.stored.meta.last_membership,
+        writer.out.write_all(MAGIC)?;
+        writer.out.write_all(&FORMAT.to_le_bytes())?;
+        let header = encode_snapshot_meta(
+            writer.stored.meta.last_log_id.as_ref(),
+            &writer.stored.meta.last_membership,
         );
-        writing.seal(&context("head", 0), &position)?;
-        Ok(writing)
+        writer.seal(&context("head", 0), &header)?;
+        Ok(writer)
     }
 
     /// Renames a finished file to `.snap` and deletes all but the newest two snapshots.
-    pub(crate) fn keep(&self, stored: &Stored) -> io::Result<Stored> {
-        let _turn = self.turn.lock().expect("no holder of this lock panics");
+    pub(crate) fn commit(&self, stored: &SnapshotFile) -> io::Result<SnapshotFile> {
+        let _guard = self.files_lock.lock().expect("no holder of this lock panics");
         if stored.session != self.sealer.session() {
             // The key was rotated while the file was written, and the old key may already be deleted.
-            self.write_anew(stored)?;
+            self.reseal_file(stored)?;
         }
-        let path = self.dir.join(format!("{}.snap", name_of(&stored.meta)));
+        let path = self.dir.join(format!("{}.snap", file_stem(&stored.meta)));
         if stored.path != path {
             fs::rename(&stored.path, &path)?;
-            sync_dir_of(&path)?;
+            sync_parent_dir(&path)?;
         }
-        let kept = self.kept()?;
-        for old in &kept[..kept.len().saturating_sub(KEPT)] {
+        let paths = self.list()?;
+        for old in &paths[..paths.len().saturating_sub(KEPT_SNAPSHOTS)] {
             fs::remove_file(old)?;
         }
-        Ok(Stored {
+        Ok(SnapshotFile {
             path,
             ..stored.clone()
         })
@@ -156,28 +156,28 @@ impl Snapshots {
 
     /// Reseals the kept snapshots with the current key. Skips a damaged snapshot unless it is the newest.
     pub(crate) fn reseal(&self) -> io::Result<()> {
-        let _turn = self.turn.lock().expect("no holder of this lock panics");
-        let kept = self.kept()?;
-        for path in &kept {
-            match self.inspect(path) {
-                Ok(stored) => self.write_anew(&stored)?,
-                Err(_) if Some(path) != kept.last() => {}
+        let _guard = self.files_lock.lock().expect("no holder of this lock panics");
+        let paths = self.list()?;
+        for path in &paths {
+            match self.validate(path) {
+                Ok(stored) => self.reseal_file(&stored)?,
+                Err(_) if Some(path) != paths.last() => {}
                 Err(error) => return Err(io::Error::other(error)),
             }
         }
         Ok(())
     }
 
-    fn write_anew(&self, stored: &Stored) -> io::Result<()> {
+    fn reseal_file(&self, stored: &SnapshotFile) -> io::Result<()> {
         let copy = self.write_with(&stored.meta, |out| {
             io::copy(&mut self.read(stored)?, out).map(drop)
         })?;
         fs::rename(copy.path, &stored.path)?;
-        sync_dir_of(&stored.path)
+        sync_parent_dir(&stored.path)
     }
 
-    /// Writes and syncs a complete `.part` file. Call `keep` to make it a kept snapshot.
-    pub(crate) fn write_all(&self, meta: &SnapshotMeta, bytes: &[u8]) -> io::Result<Stored> {
+    /// Writes and syncs a complete `.part` file. Call `commit` to make it a kept snapshot.
+    pub(crate) fn write_all(&self, meta: &SnapshotMeta, bytes: &[u8]) -> io::Result<SnapshotFile> {
         self.write_with(meta, |out| out.write_all(bytes))
     }
 
@@ -186,34 +186,34 @@ impl Snapshots {
         &self,
         meta: &SnapshotMeta,
         encode: impl FnOnce(&mut dyn Write) -> io::Result<()>,
-    ) -> io::Result<Stored> {
-        let mut sink = Sink {
-            writing: self.create(meta.clone())?,
+    ) -> io::Result<SnapshotFile> {
+        let mut sink = ErrorCapturingWriter {
+            writer: self.create(meta.clone())?,
             failure: None,
         };
         if let Err(error) = encode(&mut sink) {
-            sink.writing.abandon();
+            sink.writer.abandon();
             return Err(sink.failure.unwrap_or(error));
         }
-        sink.writing.finish()
+        sink.writer.finish()
     }
 
-    pub(crate) fn read(&self, stored: &Stored) -> io::Result<Reading> {
-        self.start(&stored.path)
-            .map(|(reading, _)| reading)
+    pub(crate) fn read(&self, stored: &SnapshotFile) -> io::Result<SnapshotReader> {
+        self.open_reader(&stored.path)
+            .map(|(reader, _)| reader)
             .map_err(io::Error::other)
     }
 
     /// Reads a whole snapshot into memory.
     #[cfg(test)]
-    pub(crate) fn read_all(&self, stored: &Stored) -> io::Result<Vec<u8>> {
+    pub(crate) fn read_all(&self, stored: &SnapshotFile) -> io::Result<Vec<u8>> {
         let mut out = Vec::new();
         self.read(stored)?.read_to_end(&mut out)?;
         Ok(out)
     }
 
     // Lists the kept snapshots, oldest first. File names sort by index, then by term.
-    fn kept(&self) -> io::Result<Vec<PathBuf>> {
+    fn list(&self) -> io::Result<Vec<PathBuf>> {
         let mut paths = Vec::new();
         for item in fs::read_dir(&self.dir)? {
             let path = item?.path();
@@ -225,17 +225,17 @@ impl Snapshots {
         Ok(paths)
     }
 
-    fn inspect(&self, path: &Path) -> Result<Stored, OpenError> {
+    fn validate(&self, path: &Path) -> Result<SnapshotFile, OpenError> {
         let damaged = |reason: String| OpenError::Damaged {
             path: path.to_path_buf(),
             reason,
         };
-        let (mut reading, meta) = self.start(path)?;
+        let (mut reader, meta) = self.open_reader(path)?;
         let mut size_bytes = 0;
-        while let Some(piece) = reading.next_piece().map_err(|e| damaged(e.to_string()))? {
-            size_bytes += piece.len() as u64;
+        while let Some(chunk) = reader.next_chunk().map_err(|e| damaged(e.to_string()))? {
+            size_bytes += chunk.len() as u64;
         }
-        Ok(Stored {
+        Ok(SnapshotFile {
             path: path.to_path_buf(),
             meta,
             size_bytes,
@@ -243,7 +243,7 @@ impl Snapshots {
         })
     }
 
-    fn start(&self, path: &Path) -> Result<(Reading, SnapshotMeta), OpenError> {
+    fn open_reader(&self, path: &Path) -> Result<(SnapshotReader, SnapshotMeta), OpenError> {
         let damaged = |reason: String| OpenError::Damaged {
             path: path.to_path_buf(),
             reason,
@@ -260,26 +260,26 @@ impl Snapshots {
         }
         let found = u32::from_le_bytes(head[8..].try_into().expect("four bytes"));
         if found > FORMAT {
-            return Err(OpenError::Newer {
+            return Err(OpenError::NewerFormat {
                 path: path.to_path_buf(),
                 found,
-                known: FORMAT,
+                supported: FORMAT,
             });
         }
-        let mut reading = Reading {
+        let mut reader = SnapshotReader {
             input,
             sealer: self.sealer.clone(),
-            pieces: 0,
+            chunk_count: 0,
             ended: false,
             unread: VecDeque::new(),
         };
-        let position = reading
-            .open(&context("head", 0))
+        let header = reader
+            .read_record(&context("head", 0))
             .map_err(|e| damaged(e.to_string()))?;
         let (last_log_id, last_membership) =
-            decode_position(&position).map_err(|e| damaged(e.to_string()))?;
+            decode_snapshot_meta(&header).map_err(|e| damaged(e.to_string()))?;
         Ok((
-            reading,
+            reader,
             SnapshotMeta {
                 last_log_id,
                 last_membership,
@@ -289,35 +289,35 @@ impl Snapshots {
 }
 
 /// Writes a snapshot file. If it is dropped unfinished, the file remains until the next start.
-pub(crate) struct Writing {
+pub(crate) struct SnapshotWriter {
     out: BufWriter<File>,
     sealer: Arc<Sealer>,
-    stored: Stored,
+    stored: SnapshotFile,
     pending: Vec<u8>,
-    pieces: u64,
+    chunk_count: u64,
 }
 
-impl Writing {
+impl SnapshotWriter {
     pub(crate) fn write(&mut self, mut data: &[u8]) -> io::Result<()> {
         self.stored.size_bytes += data.len() as u64;
         while !data.is_empty() {
-            let (now, later) = data.split_at(data.len().min(PIECE_BYTES - self.pending.len()));
-            self.pending.extend_from_slice(now);
-            data = later;
-            if self.pending.len() == PIECE_BYTES {
-                self.flush_piece()?;
+            let (head, rest) = data.split_at(data.len().min(CHUNK_BYTES - self.pending.len()));
+            self.pending.extend_from_slice(head);
+            data = rest;
+            if self.pending.len() == CHUNK_BYTES {
+                self.flush_chunk()?;
             }
         }
         Ok(())
     }
 
     /// Writes the end marker and syncs the file, which keeps its `.part` name.
-    pub(crate) fn finish(mut self) -> io::Result<Stored> {
+    pub(crate) fn finish(mut self) -> io::Result<SnapshotFile> {
         if !self.pending.is_empty() {
-            self.flush_piece()?;
+            self.flush_chunk()?;
         }
         // The end marker authenticates the chunk count, which detects truncation at a chunk boundary.
-        let end = context("end", self.pieces);
+        let end = context("end", self.chunk_count);
         self.seal(&end, b"")?;
         self.out.flush()?;
         self.out.get_ref().sync_all()?;
@@ -331,11 +331,11 @@ impl Writing {
         }
     }
 
-    fn flush_piece(&mut self) -> io::Result<()> {
-        let piece = std::mem::take(&mut self.pending);
-        self.seal(&context("piece", self.pieces), &piece)?;
-        self.pieces += 1;
-        self.pending = piece;
+    fn flush_chunk(&mut self) -> io::Result<()> {
+        let chunk = std::mem::take(&mut self.pending);
+        self.seal(&context("piece", self.chunk_count), &chunk)?;
+        self.chunk_count += 1;
+        self.pending = chunk;
         self.pending.clear();
         Ok(())
     }
@@ -348,14 +348,14 @@ impl Writing {
 }
 
 /// A `Write` adapter that saves the original I/O error. Encoders wrap errors, which would hide a full disk.
-struct Sink {
-    writing: Writing,
+struct ErrorCapturingWriter {
+    writer: SnapshotWriter,
     failure: Option<io::Error>,
 }
 
-impl Write for Sink {
+impl Write for ErrorCapturingWriter {
     fn write(&mut self, data: &[u8]) -> io::Result<usize> {
-        let written = self.writing.write(data);
+        let written = self.writer.write(data);
         written
             .map(|()| data.len())
             .map_err(|error| self.failure.insert(error).kind().into())
@@ -367,39 +367,39 @@ impl Write for Sink {
 }
 
 /// Reads and authenticates a snapshot file.
-pub(crate) struct Reading {
+pub(crate) struct SnapshotReader {
     input: BufReader<File>,
     sealer: Arc<Sealer>,
-    pieces: u64,
+    chunk_count: u64,
     ended: bool,
     /// The unread rest of the current chunk.
     unread: VecDeque<u8>,
 }
 
-impl Read for Reading {
+impl Read for SnapshotReader {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
         if self.unread.is_empty() {
-            self.unread = self.next_piece()?.unwrap_or_default().into();
+            self.unread = self.next_chunk()?.unwrap_or_default().into();
         }
         self.unread.read(out)
     }
 }
 
-impl Reading {
+impl SnapshotReader {
     /// Returns the next chunk, or `None` after the end marker.
-    pub(crate) fn next_piece(&mut self) -> io::Result<Option<Vec<u8>>> {
+    pub(crate) fn next_chunk(&mut self) -> io::Result<Option<Vec<u8>>> {
         if self.ended {
             return Ok(None);
         }
-        let sealed = self.sealed()?;
-        match self.sealer.open_record(&context("piece", self.pieces), &sealed) {
-            Ok(piece) => {
-                self.pieces += 1;
-                Ok(Some(piece))
+        let sealed = self.read_sealed()?;
+        match self.sealer.open_record(&context("piece", self.chunk_count), &sealed) {
+            Ok(chunk) => {
+                self.chunk_count += 1;
+                Ok(Some(chunk))
             }
-            Err(SealError::Broken) => {
+            Err(SealError::AuthenticationFailed) => {
                 self.sealer
-                    .open_record(&context("end", self.pieces), &sealed)
+                    .open_record(&context("end", self.chunk_count), &sealed)
                     .map_err(io::Error::other)?;
                 self.ended = true;
                 Ok(None)
@@ -408,18 +408,18 @@ impl Reading {
         }
     }
 
-    fn open(&mut self, context: &[u8]) -> io::Result<Vec<u8>> {
-        let sealed = self.sealed()?;
+    fn read_record(&mut self, context: &[u8]) -> io::Result<Vec<u8>> {
+        let sealed = self.read_sealed()?;
         self.sealer
             .open_record(context, &sealed)
             .map_err(io::Error::other)
     }
 
-    fn sealed(&mut self) -> io::Result<Vec<u8>> {
+    fn read_sealed(&mut self) -> io::Result<Vec<u8>> {
         let mut len = [0u8; 4];
         self.input.read_exact(&mut len)?;
         let len = u32::from_le_bytes(len) as usize;
-        if len > MAX_SEALED_BYTES.max(MAX_HEAD_BYTES) {
+        if len > MAX_SEALED_BYTES.max(MAX_HEADER_BYTES) {
             return Err(io::Error::new(
                 io::ErrorKind::InvalidData,
                 "a piece claims to be larger than pieces are",
@@ -432,7 +432,7 @@ impl Reading {
 }
 
 /// Maximum size of the sealed header, which holds only a log id and the membership.
-const MAX_HEAD_BYTES: usize = 64 * 1024;
+const MAX_HEADER_BYTES: usize = 64 * 1024;
 
 fn context(part: &str, number: u64) -> Vec<u8> {
     [
@@ -443,9 +443,9 @@ fn context(part: &str, number: u64) -> Vec<u8> {
     .concat()
 }
 
-fn name_of(meta: &SnapshotMeta) -> String {
-    let place = |id: &LogId| (id.index, term_of(id));
-    let (index, term) = meta.last_log_id.as_ref().map_or((0, 0), place);
+fn file_stem(meta: &SnapshotMeta) -> String {
+    let sort_key = |id: &LogId| (id.index, term_of(id));
+    let (index, term) = meta.last_log_id.as_ref().map_or((0, 0), sort_key);
     format!("{index:020}-{term:020}")
 }
 

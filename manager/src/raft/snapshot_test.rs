@@ -3,9 +3,9 @@
 use super::*;
 use crate::raft::types::log_id;
 
-fn snapshots(dir: &Path) -> Snapshots {
+fn snapshots(dir: &Path) -> SnapshotStore {
     let sealer = Arc::new(crate::raft::Keyring::open(dir, None).unwrap().sealer());
-    Snapshots::open(&dir.join("snapshots"), sealer).unwrap()
+    SnapshotStore::open(&dir.join("snapshots"), sealer).unwrap()
 }
 
 fn meta(index: u64) -> SnapshotMeta {
@@ -15,17 +15,17 @@ fn meta(index: u64) -> SnapshotMeta {
     }
 }
 
-fn put(snapshots: &Snapshots, index: u64, bytes: &[u8]) -> Stored {
+fn put(snapshots: &SnapshotStore, index: u64, bytes: &[u8]) -> SnapshotFile {
     let mut writing = snapshots.create(meta(index)).unwrap();
     bytes.chunks(1000).for_each(|c| writing.write(c).unwrap());
-    snapshots.keep(&writing.finish().unwrap()).unwrap()
+    snapshots.commit(&writing.finish().unwrap()).unwrap()
 }
 
 #[test]
-fn a_snapshot_of_any_size_comes_back_as_it_was() {
+fn snapshots_of_any_size_round_trip() {
     let dir = tempfile::tempdir().unwrap();
     let snapshots = snapshots(dir.path());
-    for (index, len) in [0, 1, PIECE_BYTES - 1, PIECE_BYTES, PIECE_BYTES * 2 + 5]
+    for (index, len) in [0, 1, CHUNK_BYTES - 1, CHUNK_BYTES, CHUNK_BYTES * 2 + 5]
         .into_iter()
         .enumerate()
     {
@@ -39,7 +39,7 @@ fn a_snapshot_of_any_size_comes_back_as_it_was() {
 }
 
 #[test]
-fn two_are_kept_and_an_unfinished_one_is_swept() {
+fn keeps_two_snapshots_and_deletes_partial_files() {
     let dir = tempfile::tempdir().unwrap();
     let first = snapshots(dir.path());
     (1..=4).for_each(|index| drop(put(&first, index, b"state")));
@@ -52,31 +52,31 @@ fn two_are_kept_and_an_unfinished_one_is_swept() {
 }
 
 #[test]
-fn a_damaged_or_cut_snapshot_gives_way_to_the_one_before() {
+fn falls_back_from_a_damaged_snapshot() {
     let dir = tempfile::tempdir().unwrap();
     let snapshots = snapshots(dir.path());
     put(&snapshots, 1, b"older");
-    let newest = put(&snapshots, 2, &vec![3u8; PIECE_BYTES + 10]);
-    let whole = fs::read(&newest.path).unwrap();
-    for cut in [0, 8, 11, 40, 200, PIECE_BYTES, whole.len() - 1] {
-        fs::write(&newest.path, &whole[..cut]).unwrap();
-        assert_eq!(snapshots.newest().unwrap().unwrap().meta, meta(1), "cut to {cut}");
+    let newest = put(&snapshots, 2, &vec![3u8; CHUNK_BYTES + 10]);
+    let original = fs::read(&newest.path).unwrap();
+    for len in [0, 8, 11, 40, 200, CHUNK_BYTES, original.len() - 1] {
+        fs::write(&newest.path, &original[..len]).unwrap();
+        assert_eq!(snapshots.newest().unwrap().unwrap().meta, meta(1), "cut to {len}");
     }
-    for at in (0..whole.len()).step_by(997) {
-        let mut changed = whole.clone();
-        changed[at] ^= 0x20;
+    for offset in (0..original.len()).step_by(997) {
+        let mut changed = original.clone();
+        changed[offset] ^= 0x20;
         fs::write(&newest.path, &changed).unwrap();
         // A corrupt format version looks like a newer format and is rejected as one.
-        if (8..12).contains(&at) {
-            assert!(matches!(snapshots.newest(), Err(OpenError::Newer { .. })));
+        if (8..12).contains(&offset) {
+            assert!(matches!(snapshots.newest(), Err(OpenError::NewerFormat { .. })));
         } else {
-            assert_eq!(snapshots.newest().unwrap().unwrap().meta, meta(1), "byte {at}");
+            assert_eq!(snapshots.newest().unwrap().unwrap().meta, meta(1), "byte {offset}");
         }
     }
 }
 
 #[test]
-fn only_damaged_snapshots_are_an_error_and_not_an_empty_state() {
+fn fails_if_all_snapshots_are_damaged() {
     let dir = tempfile::tempdir().unwrap();
     let snapshots = snapshots(dir.path());
     let only = put(&snapshots, 1, b"state");
@@ -85,25 +85,25 @@ fn only_damaged_snapshots_are_an_error_and_not_an_empty_state() {
 }
 
 #[test]
-fn a_newer_format_is_refused_naming_both() {
+fn rejects_a_newer_format() {
     let dir = tempfile::tempdir().unwrap();
     let snapshots = snapshots(dir.path());
     let only = put(&snapshots, 1, b"state");
     let mut bytes = fs::read(&only.path).unwrap();
     bytes[8] = 7;
     fs::write(&only.path, bytes).unwrap();
-    let said = snapshots.newest().unwrap_err().to_string();
-    assert!(said.contains("format 7") && said.contains("up to 1"), "{said}");
+    let message = snapshots.newest().unwrap_err().to_string();
+    assert!(message.contains("format 7") && message.contains("up to 1"), "{message}");
 }
 
 #[test]
-fn a_snapshot_that_was_begun_under_one_key_is_kept_under_the_next() {
+fn reseals_a_snapshot_started_before_a_key_rotation() {
     let dir = tempfile::tempdir().unwrap();
     let before = snapshots(dir.path());
     let begun = before.write_all(&meta(1), b"the state").unwrap();
-    before.sealer.turn_to(&[9; 32]);
-    before.keep(&begun).unwrap();
-    let after = Snapshots::open(&before.dir, Arc::new(Sealer::new(&[9; 32]))).unwrap();
+    before.sealer.rotate_to(&[9; 32]);
+    before.commit(&begun).unwrap();
+    let after = SnapshotStore::open(&before.dir, Arc::new(Sealer::new(&[9; 32]))).unwrap();
     assert_eq!(
         after.read_all(&after.newest().unwrap().unwrap()).unwrap(),
         b"the state"

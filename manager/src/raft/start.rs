@@ -12,37 +12,37 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::config::{HEARTBEAT_INTERVAL, RaftConfig};
-use super::disk::Disk;
+use super::disk::DiskMonitor;
 use super::error::OpenError;
-use super::file::sync_dir_of;
-use super::handle::{Inner, RaftHandle, proposals};
+use super::file::sync_parent_dir;
+use super::handle::{HandleInner, RaftHandle, proposals};
 use super::keyring::Keyring;
 use super::leadership::Leadership;
 use super::log::{Log, LogConfig};
 use super::machine::Machine;
-use super::network::Factory;
+use super::network::NetworkFactory;
 use super::network_dial::{Dial, Links};
-use super::network_serve::Service;
+use super::network_serve::RaftRpcService;
 use super::nudge;
 use super::seed::new_raft_id;
-use super::snapshot::Snapshots;
-use super::store::{Applied, MachineStore};
+use super::snapshot::SnapshotStore;
+use super::store::{ApplyProgress, MachineStore};
 use super::types::{Raft, Types};
 
 /// Interval for checking the free disk space between writes.
-const DISK_LOOK: Duration = Duration::from_secs(1);
+const DISK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Timeout for a snapshot that was triggered by the log's size.
-const SNAPSHOT_WAIT: Duration = Duration::from_secs(60);
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Number of entries kept in the log after a snapshot that was triggered by the log's size.
 const KEPT_LARGE_ENTRIES: u64 = 64;
 
 /// Retry interval for transferring the leadership while the disk is full.
-const HAND_OVER_AGAIN: Duration = Duration::from_secs(2);
+const STEP_DOWN_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Interval between `Greet` requests to each peer.
-const GREET_AGAIN: Duration = Duration::from_millis(500);
+const GREET_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Opens the log and starts Raft with its background tasks. A directory without a log gets a new log with a
 /// new Raft id.
@@ -51,7 +51,7 @@ pub async fn start(
     machine: Arc<dyn Machine>,
     dial: Arc<dyn Dial>,
 ) -> Result<RaftHandle, OpenError> {
-    let settings = config.openraft()?;
+    let settings = config.to_openraft()?;
     let level = machine.level();
     let opened = tokio::task::spawn_blocking({
         let config = config.clone();
@@ -59,22 +59,22 @@ pub async fn start(
     });
     let (keyring, log, store, disk, snapshots) =
         opened.await.map_err(|e| OpenError::Start(e.to_string()))??;
-    if let Some(me) = config.alone.clone() {
-        log.go_alone(me)
+    if let Some(me) = config.sole_member.clone() {
+        log.force_sole_member(me)
             .await
             .map_err(|e| OpenError::Start(e.to_string()))?;
     }
     let me = log.raft_id();
     let applied = store.watch();
     let links = Arc::new(Links::new(me, level, dial));
-    let factory = Factory {
+    let factory = NetworkFactory {
         links: links.clone(),
         snapshots: snapshots.clone(),
     };
     let raft = Raft::new(me, settings, factory.clone(), log.clone(), store)
         .await
         .map_err(|e| OpenError::Start(e.to_string()))?;
-    let service = Service {
+    let service = RaftRpcService {
         raft: raft.clone(),
         me,
         level,
@@ -83,7 +83,7 @@ pub async fn start(
         links: links.clone(),
     };
     let (leadership, watched) = watch::channel(Leadership::default());
-    let inner = Inner {
+    let inner = HandleInner {
         me,
         raft,
         log,
@@ -95,7 +95,7 @@ pub async fn start(
         leadership: watched,
         applied,
         proposals: proposals(),
-        changing: tokio::sync::Mutex::new(()),
+        membership_lock: tokio::sync::Mutex::new(()),
         stop: CancellationToken::new(),
         tasks: TaskTracker::new(),
     };
@@ -103,39 +103,39 @@ pub async fn start(
         inner: Arc::new(inner),
     };
     spawn_watchers(&handle, leadership, config.snapshot.bytes);
-    spawn(&handle, greet_others(handle.clone()));
-    spawn(&handle, super::contact::hand_over_when_shut_in(handle.clone()));
-    stand_alone(&handle).await;
+    spawn(&handle, greet_peers(handle.clone()));
+    spawn(&handle, super::contact::step_down_when_unreachable(handle.clone()));
+    elect_if_sole_voter(&handle).await;
     Ok(handle)
 }
 
-type Opened = (Keyring, Log, MachineStore, Arc<Disk>, Arc<Snapshots>);
+type OpenedStorage = (Keyring, Log, MachineStore, Arc<DiskMonitor>, Arc<SnapshotStore>);
 
-fn open(config: &RaftConfig, machine: Arc<dyn Machine>) -> Result<Opened, OpenError> {
-    make_dir(&config.dir)?;
+fn open(config: &RaftConfig, machine: Arc<dyn Machine>) -> Result<OpenedStorage, OpenError> {
+    create_data_dir(&config.dir)?;
     let keyring = Keyring::open(&config.dir, config.unlock.clone())?;
     let sealer = Arc::new(keyring.sealer());
-    let disk = Arc::new(Disk::open(&config.dir, config.room, config.probe.clone()));
-    let snapshots = Arc::new(Snapshots::open(&config.dir.join("snapshots"), sealer.clone())?);
+    let disk = Arc::new(DiskMonitor::open(&config.dir, config.disk_reserve, config.free_space_probe.clone()));
+    let snapshots = Arc::new(SnapshotStore::open(&config.dir.join("snapshots"), sealer.clone())?);
     let newest = snapshots.newest()?;
     let log_config = LogConfig {
         dir: config.dir.clone(),
         new_raft_id: new_raft_id(),
         snapshot: newest.as_ref().and_then(|s| s.meta.last_log_id),
-        layer: config.layer.clone(),
+        fault_injector: config.fault_injector.clone(),
     };
     let log = Log::open(log_config, sealer, disk.clone())?;
     let store = MachineStore::new(machine, snapshots.clone(), newest, disk.clone());
     Ok((keyring, log, store, disk, snapshots))
 }
 
-pub(super) fn make_dir(dir: &Path) -> Result<(), OpenError> {
-    let made = fs::DirBuilder::new()
+pub(super) fn create_data_dir(dir: &Path) -> Result<(), OpenError> {
+    let result = fs::DirBuilder::new()
         .recursive(true)
         .mode(0o700)
         .create(dir)
-        .and_then(|()| sync_dir_of(dir));
-    made.map_err(|source| OpenError::Io {
+        .and_then(|()| sync_parent_dir(dir));
+    result.map_err(|source| OpenError::Io {
         path: dir.to_path_buf(),
         source,
     })
@@ -143,7 +143,7 @@ pub(super) fn make_dir(dir: &Path) -> Result<(), OpenError> {
 
 // Starts an election immediately if this manager is the only voter, instead of waiting for the election
 // timeout.
-async fn stand_alone(handle: &RaftHandle) {
+async fn elect_if_sole_voter(handle: &RaftHandle) {
     let metrics = handle.inner.raft.metrics().borrow_watched().clone();
     let voters: Vec<u64> = metrics.membership_config.membership().voter_ids().collect();
     if voters == [handle.inner.me]
@@ -157,9 +157,9 @@ fn spawn_watchers(handle: &RaftHandle, leadership: watch::Sender<Leadership>, sn
     let inner = &handle.inner;
     let applied = inner.applied.clone();
     spawn(handle, watch_leadership(inner.raft.clone(), inner.me, leadership));
-    spawn(handle, watch_size(inner.raft.clone(), applied, snapshot_bytes));
-    spawn(handle, look_at_disk(inner.disk.clone()));
-    spawn(handle, watch_disk(handle.clone()));
+    spawn(handle, compact_by_size(inner.raft.clone(), applied, snapshot_bytes));
+    spawn(handle, poll_disk(inner.disk.clone()));
+    spawn(handle, step_down_while_disk_full(handle.clone()));
     spawn(handle, nudge::run(handle.clone()));
     spawn(handle, send_heartbeats(handle.clone()));
 }
@@ -177,7 +177,7 @@ fn spawn(handle: &RaftHandle, task: impl Future<Output = ()> + Send + 'static) {
 async fn watch_leadership(raft: Raft, me: u64, leadership: watch::Sender<Leadership>) {
     let mut metrics = raft.metrics();
     loop {
-        let now = Leadership::read(&metrics.borrow_watched(), me);
+        let now = Leadership::from_metrics(&metrics.borrow_watched(), me);
         leadership.send_if_modified(|last| {
             let changed = *last != now;
             *last = now;
@@ -195,7 +195,7 @@ async fn watch_leadership(raft: Raft, me: u64, leadership: watch::Sender<Leaders
 async fn send_heartbeats(handle: RaftHandle) {
     loop {
         tokio::time::sleep(HEARTBEAT_INTERVAL).await;
-        if handle.leadership_now().am_leader() && handle.inner.raft.trigger().heartbeat().await.is_err() {
+        if handle.current_leadership().is_leader() && handle.inner.raft.trigger().heartbeat().await.is_err() {
             return;
         }
     }
@@ -203,27 +203,27 @@ async fn send_heartbeats(handle: RaftHandle) {
 
 // Probes every peer periodically, so that a working connection exists between any two managers before an
 // election needs it.
-async fn greet_others(handle: RaftHandle) {
+async fn greet_peers(handle: RaftHandle) {
     loop {
         let members = handle.members();
         let members = [members.voters, members.learners].concat();
-        handle.inner.links.follow(members.clone());
+        handle.inner.links.set_members(members.clone());
         let others = members.iter().filter(|m| m.raft_id != handle.inner.me);
         futures::future::join_all(others.map(|m| handle.greet(m))).await;
-        tokio::time::sleep(GREET_AGAIN).await;
+        tokio::time::sleep(GREET_INTERVAL).await;
     }
 }
 
 // Compacts the log whenever the commands since the last snapshot exceed `limit_bytes`. Fewer entries are kept
 // than usual, because they are large.
-async fn watch_size(raft: Raft, mut applied: watch::Receiver<Applied>, limit_bytes: u64) {
+async fn compact_by_size(raft: Raft, mut applied: watch::Receiver<ApplyProgress>, limit_bytes: u64) {
     while applied
         .wait_for(|a| a.since_snapshot_bytes >= limit_bytes)
         .await
         .is_ok()
     {
         let upto = applied.borrow().last.map_or(0, |l| l.index);
-        if let Err(error) = cut(&raft, upto).await {
+        if let Err(error) = compact(&raft, upto).await {
             tracing::warn!(%error, "the log is not cut by its size any more");
             return;
         }
@@ -232,7 +232,7 @@ async fn watch_size(raft: Raft, mut applied: watch::Receiver<Applied>, limit_byt
 
 /// Builds a snapshot that includes the entry `upto`, and purges the log up to shortly before the snapshot's
 /// end.
-async fn cut(raft: &Raft, upto: u64) -> Result<(), openraft::errors::Fatal<Types>> {
+async fn compact(raft: &Raft, upto: u64) -> Result<(), openraft::errors::Fatal<Types>> {
     loop {
         let newest = raft.metrics().borrow_watched().snapshot;
         if let Some(snapshot) = newest.filter(|snapshot| snapshot.index >= upto) {
@@ -241,7 +241,7 @@ async fn cut(raft: &Raft, upto: u64) -> Result<(), openraft::errors::Fatal<Types
         }
         // openraft ignores the trigger during another build, so the loop repeats the trigger when that build ends.
         raft.trigger().snapshot().await?;
-        let wait = raft.wait(Some(SNAPSHOT_WAIT));
+        let wait = raft.wait(Some(SNAPSHOT_TIMEOUT));
         if wait
             .metrics(|now| now.snapshot != newest, "a snapshot")
             .await
@@ -253,11 +253,11 @@ async fn cut(raft: &Raft, upto: u64) -> Result<(), openraft::errors::Fatal<Types
     }
 }
 
-async fn look_at_disk(disk: Arc<Disk>) {
+async fn poll_disk(disk: Arc<DiskMonitor>) {
     loop {
-        tokio::time::sleep(DISK_LOOK).await;
-        let looked = disk.clone();
-        if let Err(error) = tokio::task::spawn_blocking(move || looked.look(0)).await {
+        tokio::time::sleep(DISK_CHECK_INTERVAL).await;
+        let monitor = disk.clone();
+        if let Err(error) = tokio::task::spawn_blocking(move || monitor.check(0)).await {
             tracing::error!(%error, "nobody looks at the disk any more");
             return;
         }
@@ -266,20 +266,20 @@ async fn look_at_disk(disk: Arc<Disk>) {
 
 // While the disk is full, transfers the leadership away and does not campaign, unless this manager is the
 // only voter.
-async fn watch_disk(handle: RaftHandle) {
+async fn step_down_while_disk_full(handle: RaftHandle) {
     let mut full = handle.inner.disk.watch();
     loop {
         if full.wait_for(Option::is_some).await.is_err() {
             return;
         }
         while full.borrow().is_some() {
-            let alone = handle.reach().1 <= 1;
-            handle.inner.raft.runtime_config().elect(alone);
-            if handle.leadership_now().am_leader() && !alone {
-                handle.hand_over().await;
+            let is_sole_voter = handle.voter_counts().1 <= 1;
+            handle.inner.raft.runtime_config().elect(is_sole_voter);
+            if handle.current_leadership().is_leader() && !is_sole_voter {
+                handle.step_down().await;
             }
             // Wakes early when space is available again.
-            let changed = tokio::time::timeout(HAND_OVER_AGAIN, full.wait_for(Option::is_none)).await;
+            let changed = tokio::time::timeout(STEP_DOWN_RETRY_INTERVAL, full.wait_for(Option::is_none)).await;
             if matches!(changed, Ok(Err(_))) {
                 return;
             }

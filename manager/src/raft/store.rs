@@ -11,20 +11,20 @@ use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{OptionalSend, RaftSnapshotBuilder};
 use tokio::sync::watch;
 
-use super::disk::Disk;
+use super::disk::DiskMonitor;
 use super::file::is_no_space;
-use super::machine::{Frozen, Machine};
-use super::snapshot::{Snapshots, Stored};
-use super::types::{Entry, LogId, Payload, Reply, SnapshotMeta, StoredMembership, Types};
+use super::machine::{SnapshotEncoder, Machine};
+use super::snapshot::{SnapshotStore, SnapshotFile};
+use super::types::{Entry, LogId, Payload, RaftReply, SnapshotMeta, StoredMembership, Types};
 
-type Snapshot = openraft::type_config::alias::SnapshotOf<Types, Stored>;
+type StoredSnapshot = openraft::type_config::alias::SnapshotOf<Types, SnapshotFile>;
 
 /// Maximum number of entries applied as one batch. Their replies wait for the whole batch.
 const BATCH_ENTRIES: usize = 64;
 
 /// The state machine's progress.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub(crate) struct Applied {
+pub(crate) struct ApplyProgress {
     /// The last applied entry.
     pub(crate) last: Option<LogId>,
     /// Total size of the commands applied since the last snapshot.
@@ -34,19 +34,19 @@ pub(crate) struct Applied {
 /// The implementation of openraft's state machine trait.
 pub(crate) struct MachineStore {
     machine: Arc<dyn Machine>,
-    snapshots: Arc<Snapshots>,
-    disk: Arc<Disk>,
+    snapshots: Arc<SnapshotStore>,
+    disk: Arc<DiskMonitor>,
     membership: StoredMembership,
-    newest: Arc<Mutex<Option<Stored>>>,
-    applied: watch::Sender<Applied>,
+    newest: Arc<Mutex<Option<SnapshotFile>>>,
+    applied: watch::Sender<ApplyProgress>,
 }
 
 impl MachineStore {
     pub(crate) fn new(
         machine: Arc<dyn Machine>,
-        snapshots: Arc<Snapshots>,
-        newest: Option<Stored>,
-        disk: Arc<Disk>,
+        snapshots: Arc<SnapshotStore>,
+        newest: Option<SnapshotFile>,
+        disk: Arc<DiskMonitor>,
     ) -> Self {
         MachineStore {
             machine,
@@ -54,11 +54,11 @@ impl MachineStore {
             disk,
             membership: StoredMembership::default(),
             newest: Arc::new(Mutex::new(newest)),
-            applied: watch::Sender::new(Applied::default()),
+            applied: watch::Sender::new(ApplyProgress::default()),
         }
     }
 
-    pub(crate) fn watch(&self) -> watch::Receiver<Applied> {
+    pub(crate) fn watch(&self) -> watch::Receiver<ApplyProgress> {
         self.applied.subscribe()
     }
 
@@ -67,7 +67,7 @@ impl MachineStore {
     }
 
     /// Applies consecutive entries and returns one reply for each.
-    fn apply_batch(&mut self, entries: &[Entry]) -> io::Result<Vec<Reply>> {
+    fn apply_batch(&mut self, entries: &[Entry]) -> io::Result<Vec<RaftReply>> {
         let commands: Vec<(u64, &[u8])> = entries.iter().filter_map(command_of).collect();
         let mut replies = Vec::new();
         if !commands.is_empty() {
@@ -83,7 +83,7 @@ impl MachineStore {
             applied.since_snapshot_bytes += commands.iter().map(|(_, bytes)| bytes.len() as u64).sum::<u64>();
         });
         let mut replies = replies.into_iter();
-        let reply = |entry| Reply(command_of(entry).and_then(|_| replies.next()).unwrap_or_default());
+        let reply = |entry| RaftReply(command_of(entry).and_then(|_| replies.next()).unwrap_or_default());
         Ok(entries.iter().map(reply).collect())
     }
 }
@@ -98,21 +98,21 @@ fn command_of(entry: &Entry) -> Option<(u64, &[u8])> {
 }
 
 /// Encodes a copy of the state into a snapshot file in the background, while entries continue to be applied.
-pub(crate) struct Builder {
+pub(crate) struct MachineSnapshotBuilder {
     // The mutex only makes the builder `Sync`, which openraft requires and the closure is not.
-    frozen: Mutex<Option<Frozen>>,
+    encoder: Mutex<Option<SnapshotEncoder>>,
     meta: SnapshotMeta,
-    snapshots: Arc<Snapshots>,
-    disk: Arc<Disk>,
-    newest: Arc<Mutex<Option<Stored>>>,
+    snapshots: Arc<SnapshotStore>,
+    disk: Arc<DiskMonitor>,
+    newest: Arc<Mutex<Option<SnapshotFile>>>,
 }
 
-impl RaftSnapshotBuilder<Types> for Builder {
-    type SnapshotData = Stored;
+impl RaftSnapshotBuilder<Types> for MachineSnapshotBuilder {
+    type SnapshotData = SnapshotFile;
 
-    async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
-        let frozen = self
-            .frozen
+    async fn build_snapshot(&mut self) -> io::Result<StoredSnapshot> {
+        let encoder = self
+            .encoder
             .get_mut()
             .expect("no holder of this lock panics")
             .take()
@@ -121,12 +121,12 @@ impl RaftSnapshotBuilder<Types> for Builder {
         let newest = self.newest.lock().expect("no holder of this lock panics").clone();
         let expected_bytes = newest.map_or(0, |newest| newest.size_bytes);
         let stored = tokio::task::spawn_blocking(move || {
-            let write = || snapshots.keep(&snapshots.write_with(&meta, &frozen)?);
-            disk.look(expected_bytes);
+            let write = || snapshots.commit(&snapshots.write_with(&meta, &encoder)?);
+            disk.check(expected_bytes);
             match write() {
                 // Release the reserve and retry, because a snapshot lets the log shrink.
                 Err(e) if is_no_space(&e) => {
-                    disk.ran_out();
+                    disk.handle_no_space();
                     write()
                 }
                 other => other,
@@ -135,7 +135,7 @@ impl RaftSnapshotBuilder<Types> for Builder {
         .await
         .map_err(io::Error::other)??;
         set_newest(&self.newest, &stored);
-        Ok(Snapshot {
+        Ok(StoredSnapshot {
             meta: stored.meta.clone(),
             snapshot: stored,
         })
@@ -144,7 +144,7 @@ impl RaftSnapshotBuilder<Types> for Builder {
 
 /// Records `stored` unless a later snapshot is known. A build runs in the background and can finish after the leader's
 /// snapshot was installed and the log up to it was purged.
-fn set_newest(newest: &Mutex<Option<Stored>>, stored: &Stored) {
+fn set_newest(newest: &Mutex<Option<SnapshotFile>>, stored: &SnapshotFile) {
     let mut newest = newest.lock().expect("no holder of this lock panics");
     if newest
         .as_ref()
@@ -155,8 +155,8 @@ fn set_newest(newest: &Mutex<Option<Stored>>, stored: &Stored) {
 }
 
 impl RaftStateMachine<Types> for MachineStore {
-    type SnapshotData = Stored;
-    type SnapshotBuilder = Builder;
+    type SnapshotData = SnapshotFile;
+    type SnapshotBuilder = MachineSnapshotBuilder;
 
     async fn applied_state(&mut self) -> io::Result<(Option<LogId>, StoredMembership)> {
         Ok((self.last(), self.membership.clone()))
@@ -179,12 +179,12 @@ impl RaftStateMachine<Types> for MachineStore {
         Ok(())
     }
 
-    async fn get_snapshot_builder(&mut self) -> Builder {
-        let frozen = self.machine.snapshot();
+    async fn get_snapshot_builder(&mut self) -> MachineSnapshotBuilder {
+        let encoder = self.machine.snapshot();
         self.applied
             .send_modify(|applied| applied.since_snapshot_bytes = 0);
-        Builder {
-            frozen: Mutex::new(Some(frozen)),
+        MachineSnapshotBuilder {
+            encoder: Mutex::new(Some(encoder)),
             meta: SnapshotMeta {
                 last_log_id: self.last(),
                 last_membership: self.membership.clone(),
@@ -195,11 +195,11 @@ impl RaftStateMachine<Types> for MachineStore {
         }
     }
 
-    async fn install_snapshot(&mut self, meta: &SnapshotMeta, stored: Stored) -> io::Result<()> {
+    async fn install_snapshot(&mut self, meta: &SnapshotMeta, stored: SnapshotFile) -> io::Result<()> {
         let (snapshots, machine) = (self.snapshots.clone(), self.machine.clone());
         let kept = tokio::task::spawn_blocking(move || {
             // Make the snapshot durable first, because the log is purged up to it as soon as this returns.
-            let kept = snapshots.keep(&stored)?;
+            let kept = snapshots.commit(&stored)?;
             machine
                 .restore(&mut snapshots.read(&kept)?)
                 .map_err(|e| io::Error::other(format!("snapshot {}: {e}", kept.path.display())))?;
@@ -209,16 +209,16 @@ impl RaftStateMachine<Types> for MachineStore {
         .map_err(io::Error::other)??;
         set_newest(&self.newest, &kept);
         self.membership = meta.last_membership.clone();
-        self.applied.send_replace(Applied {
+        self.applied.send_replace(ApplyProgress {
             last: meta.last_log_id,
             since_snapshot_bytes: 0,
         });
         Ok(())
     }
 
-    async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot>> {
+    async fn get_current_snapshot(&mut self) -> io::Result<Option<StoredSnapshot>> {
         let newest = self.newest.lock().expect("no holder of this lock panics").clone();
-        Ok(newest.map(|stored| Snapshot {
+        Ok(newest.map(|stored| StoredSnapshot {
             meta: stored.meta.clone(),
             snapshot: stored,
         }))
@@ -230,18 +230,18 @@ mod tests {
     use super::*;
     use crate::raft::bed_test::Ledger;
     use crate::raft::types::log_id;
-    use crate::raft::{Keyring, Room};
+    use crate::raft::{Keyring, DiskReserve};
 
     #[tokio::test]
     async fn a_slow_build_does_not_replace_a_newer_installed_snapshot() {
         let dir = tempfile::tempdir().unwrap();
         let sealer = Arc::new(Keyring::open(dir.path(), None).unwrap().sealer());
-        let snapshots = Arc::new(Snapshots::open(&dir.path().join("snapshots"), sealer).unwrap());
-        let room = Room {
+        let snapshots = Arc::new(SnapshotStore::open(&dir.path().join("snapshots"), sealer).unwrap());
+        let limits = DiskReserve {
             reserve_bytes: 4096,
             floor_bytes: 4096,
         };
-        let disk = Arc::new(Disk::open(dir.path(), room, None));
+        let disk = Arc::new(DiskMonitor::open(dir.path(), limits, None));
         let mut store = MachineStore::new(Arc::new(Ledger::default()), snapshots.clone(), None, disk);
         let entry = Entry {
             log_id: log_id(1, 5),

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use clap::Args;
 use shoal_proto::identity::MACHINE_ID_FILE;
 
-use crate::kind::Kind;
+use crate::kind::DaemonKind;
 
 /// Host options
 #[derive(Debug, Clone, Args)]
@@ -71,7 +71,7 @@ pub enum TokenError {
         "a join token is needed (--token, --token-file, SHOAL_TOKEN, or `--token -` for standard input): print one \
          on a manager with `shoal cluster join-token {}`", .0.role()
     )]
-    Missing(Kind),
+    Missing(DaemonKind),
 }
 
 impl TokenArgs {
@@ -80,7 +80,7 @@ impl TokenArgs {
     ///
     /// # Errors
     /// Fails if no token was given or its source cannot be read.
-    pub fn read(&self, kind: Kind) -> Result<String, TokenError> {
+    pub fn read(&self, kind: DaemonKind) -> Result<String, TokenError> {
         let text = match (&self.token, &self.token_file) {
             (_, Some(path)) => std::fs::read_to_string(path).map_err(|source| TokenError::File {
                 path: path.clone(),
@@ -120,44 +120,44 @@ pub fn label_map(labels: &[(String, String)]) -> BTreeMap<String, String> {
 #[cfg(test)]
 mod tests {
     use super::{TokenArgs, TokenError, parse_label};
-    use crate::kind::Kind;
+    use crate::kind::DaemonKind;
 
     #[test]
-    fn a_token_is_read_from_its_file_without_the_line_end() {
-        let place = tempfile::tempdir().unwrap();
-        let file = place.path().join("token");
+    fn token_file_is_trimmed() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("token");
         std::fs::write(&file, "SHOAL-1\n").unwrap();
         let args = TokenArgs {
             token: None,
             token_file: Some(file),
         };
-        assert_eq!(args.read(Kind::Agent).unwrap(), "SHOAL-1");
+        assert_eq!(args.read(DaemonKind::Agent).unwrap(), "SHOAL-1");
     }
 
     #[test]
-    fn without_a_token_the_command_that_prints_the_right_one_is_named() {
-        let none = TokenArgs {
+    fn missing_token_error_names_the_join_token_command() {
+        let no_token = TokenArgs {
             token: None,
             token_file: None,
         };
-        let said = |kind| none.read(kind).unwrap_err().to_string();
-        assert!(said(Kind::Agent).ends_with("`shoal cluster join-token worker`"));
-        assert!(said(Kind::Manager).ends_with("`shoal cluster join-token manager`"));
+        let message = |kind| no_token.read(kind).unwrap_err().to_string();
+        assert!(message(DaemonKind::Agent).ends_with("`shoal cluster join-token worker`"));
+        assert!(message(DaemonKind::Manager).ends_with("`shoal cluster join-token manager`"));
     }
 
     #[test]
-    fn a_token_file_that_is_not_there_is_named() {
+    fn missing_token_file_error_names_the_path() {
         let args = TokenArgs {
             token: None,
             token_file: Some("/nowhere/token".into()),
         };
-        let error = args.read(Kind::Agent).unwrap_err();
+        let error = args.read(DaemonKind::Agent).unwrap_err();
         assert!(matches!(error, TokenError::File { .. }));
         assert_eq!(error.to_string(), "token file /nowhere/token");
     }
 
     #[test]
-    fn a_label_has_a_key() {
+    fn label_requires_a_key() {
         assert_eq!(parse_label("a=b=c").unwrap(), ("a".to_owned(), "b=c".to_owned()));
         assert!(parse_label("=b").is_err() && parse_label("a").is_err());
     }

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{FlockOperation, flock};
 
-use crate::kind::Kind;
+use crate::kind::DaemonKind;
 
 /// An error from accessing a data directory.
 #[derive(Debug, thiserror::Error)]
@@ -26,7 +26,7 @@ pub enum DataDirError {
         /// The lock file.
         path: PathBuf,
         /// The kind of daemon.
-        kind: Kind,
+        kind: DaemonKind,
     },
 }
 
@@ -54,8 +54,8 @@ impl DataDirError {
 /// # Errors
 /// Fails if a directory cannot be created.
 pub fn make_dir(path: &Path) -> Result<(), DataDirError> {
-    let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(path);
-    made.map_err(DataDirError::at(path))
+    let created = fs::DirBuilder::new().recursive(true).mode(0o700).create(path);
+    created.map_err(DataDirError::at(path))
 }
 
 /// Deletes the contents of a directory and makes it private, creating it if necessary. The result is durable
@@ -109,7 +109,7 @@ pub fn sync_dir(path: &Path) -> Result<(), DataDirError> {
 ///
 /// # Errors
 /// Fails if another daemon holds the lock or the lock file cannot be opened.
-pub fn lock(data_dir: &Path, kind: Kind) -> Result<File, DataDirError> {
+pub fn lock(data_dir: &Path, kind: DaemonKind) -> Result<File, DataDirError> {
     let path = data_dir.join(format!("{}.lock", kind.name()));
     let file = fs::OpenOptions::new()
         .create(true)

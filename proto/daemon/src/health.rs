@@ -16,8 +16,8 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-use crate::kind::Kind;
-use crate::order::{DaemonState, Phase};
+use crate::kind::DaemonKind;
+use crate::order::{DaemonState, DaemonPhase};
 
 /// Bucket bounds of every histogram, in seconds.
 const BUCKETS: [f64; 9] = [0.001, 0.005, 0.01, 0.05, 0.1, 0.5, 1.0, 5.0, 10.0];
@@ -61,8 +61,8 @@ pub enum HealthError {
 }
 
 #[derive(Clone)]
-struct Shown {
-    kind: Kind,
+struct HandlerState {
+    kind: DaemonKind,
     state: watch::Receiver<DaemonState>,
     metrics: Option<PrometheusHandle>,
 }
@@ -72,7 +72,7 @@ struct Shown {
 /// # Errors
 /// Fails if `address` is not a loopback address or an address cannot be bound.
 pub async fn serve(
-    kind: Kind,
+    kind: DaemonKind,
     address: SocketAddr,
     public: Option<SocketAddr>,
     state: watch::Receiver<DaemonState>,
@@ -88,14 +88,14 @@ pub async fn serve(
         .and_then(PrometheusBuilder::install_recorder)
         .ok();
     tokio::spawn(stop.clone().run_until_cancelled_owned(upkeep(metrics.clone())));
-    let shown = Shown { kind, state, metrics };
+    let shared = HandlerState { kind, state, metrics };
     let router = Router::new().route("/metrics", get(metrics_text));
     if let Some(public) = public {
-        listen(public, router.clone().with_state(shown.clone()), stop.clone()).await?;
+        listen(public, router.clone().with_state(shared.clone()), stop.clone()).await?;
     }
     listen(
         address,
-        router.route("/healthz", get(healthz)).with_state(shown),
+        router.route("/healthz", get(healthz)).with_state(shared),
         stop,
     )
     .await
@@ -126,9 +126,9 @@ async fn upkeep(metrics: Option<PrometheusHandle>) {
     }
 }
 
-async fn healthz(State(shown): State<Shown>) -> (StatusCode, String) {
-    let state = shown.state.borrow().clone();
-    page(shown.kind, &state)
+async fn healthz(State(shared): State<HandlerState>) -> (StatusCode, String) {
+    let state = shared.state.borrow().clone();
+    health_response(shared.kind, &state)
 }
 
 /// Returns the status code and body for `/healthz`.
@@ -137,27 +137,27 @@ async fn healthz(State(shown): State<Shown>) -> (StatusCode, String) {
 /// - 503: the daemon is starting or locked, an agent has no session, or a manager has no quorum or a full
 ///   disk.
 /// - 410: the node was removed from the cluster.
-fn page(kind: Kind, state: &DaemonState) -> (StatusCode, String) {
-    let (code, word) = match (state.phase, kind) {
-        (Phase::Running, Kind::Manager) if !state.problems.is_empty() => {
+fn health_response(kind: DaemonKind, state: &DaemonState) -> (StatusCode, String) {
+    let (code, label) = match (state.phase, kind) {
+        (DaemonPhase::Running, DaemonKind::Manager) if !state.problems.is_empty() => {
             return (
                 StatusCode::SERVICE_UNAVAILABLE,
                 format!("{}\n", state.problems.join("\n")),
             );
         }
-        (Phase::Running, _) => return (StatusCode::OK, "ok\n".to_owned()),
-        (Phase::Waiting, _) => (StatusCode::OK, "waiting"),
-        (Phase::Joining, Kind::Agent) => (StatusCode::SERVICE_UNAVAILABLE, "no session"),
-        (Phase::Joining, Kind::Manager) => (StatusCode::SERVICE_UNAVAILABLE, "starting"),
-        (Phase::Locked, _) => (StatusCode::SERVICE_UNAVAILABLE, "locked"),
-        (Phase::Removed, _) => (StatusCode::GONE, "removed"),
+        (DaemonPhase::Running, _) => return (StatusCode::OK, "ok\n".to_owned()),
+        (DaemonPhase::Waiting, _) => (StatusCode::OK, "waiting"),
+        (DaemonPhase::Joining, DaemonKind::Agent) => (StatusCode::SERVICE_UNAVAILABLE, "no session"),
+        (DaemonPhase::Joining, DaemonKind::Manager) => (StatusCode::SERVICE_UNAVAILABLE, "starting"),
+        (DaemonPhase::Locked, _) => (StatusCode::SERVICE_UNAVAILABLE, "locked"),
+        (DaemonPhase::Removed, _) => (StatusCode::GONE, "removed"),
     };
-    (code, format!("{word}: {}\n", state.message))
+    (code, format!("{label}: {}\n", state.message))
 }
 
-async fn metrics_text(State(shown): State<Shown>) -> String {
+async fn metrics_text(State(shared): State<HandlerState>) -> String {
     let collector = COLLECTOR.lock().unwrap_or_else(PoisonError::into_inner).clone();
-    let mut text = shown.metrics.map(|metrics| metrics.render()).unwrap_or_default();
+    let mut text = shared.metrics.map(|metrics| metrics.render()).unwrap_or_default();
     if let Some(collect) = collector {
         text.push_str(&collect().await);
     }
@@ -170,49 +170,49 @@ mod tests {
     use tokio::sync::watch;
     use tokio_util::sync::CancellationToken;
 
-    use super::{HealthError, page, serve};
-    use crate::kind::Kind;
-    use crate::order::{DaemonState, Phase};
+    use super::{HealthError, health_response, serve};
+    use crate::kind::DaemonKind;
+    use crate::order::{DaemonState, DaemonPhase};
 
     #[test]
-    fn the_page_says_how_the_daemon_is_and_why() {
-        let said = |phase, kind| {
+    fn healthz_reports_phase_and_message() {
+        let response = |phase, kind| {
             let message = "because".to_owned();
             let state = DaemonState {
                 phase,
                 message,
                 ..DaemonState::default()
             };
-            page(kind, &state)
+            health_response(kind, &state)
         };
         let down = StatusCode::SERVICE_UNAVAILABLE;
         assert_eq!(
-            said(Phase::Waiting, Kind::Agent),
+            response(DaemonPhase::Waiting, DaemonKind::Agent),
             (StatusCode::OK, "waiting: because\n".to_owned())
         );
         assert_eq!(
-            said(Phase::Joining, Kind::Agent),
+            response(DaemonPhase::Joining, DaemonKind::Agent),
             (down, "no session: because\n".to_owned())
         );
         assert_eq!(
-            said(Phase::Joining, Kind::Manager),
+            response(DaemonPhase::Joining, DaemonKind::Manager),
             (down, "starting: because\n".to_owned())
         );
         assert_eq!(
-            said(Phase::Running, Kind::Manager),
+            response(DaemonPhase::Running, DaemonKind::Manager),
             (StatusCode::OK, "ok\n".to_owned())
         );
         assert_eq!(
-            said(Phase::Removed, Kind::Agent),
+            response(DaemonPhase::Removed, DaemonKind::Agent),
             (StatusCode::GONE, "removed: because\n".to_owned())
         );
     }
 
     #[tokio::test]
-    async fn other_hosts_never_reach_it() {
+    async fn rejects_a_non_loopback_address() {
         let (_state, watched) = watch::channel(DaemonState::default());
         let address = "0.0.0.0:0".parse().unwrap();
-        let refused = serve(Kind::Agent, address, None, watched, CancellationToken::new()).await;
-        assert!(matches!(refused, Err(HealthError::NotLoopback(_))));
+        let result = serve(DaemonKind::Agent, address, None, watched, CancellationToken::new()).await;
+        assert!(matches!(result, Err(HealthError::NotLoopback(_))));
     }
 }

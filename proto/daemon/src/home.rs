@@ -5,21 +5,21 @@ use std::path::PathBuf;
 
 use shoal_proto::digest::Digest;
 use shoal_proto::identity::{
-    Applicant, Credentials, FORMAT, Folder, FolderError, JoinError, Joined, LiveCredentials, Membership,
-    PrivateKey, dial_local, join, join_through, machine_digest,
+    Applicant, Credentials, IDENTITY_FORMAT, IdentityDir, IdentityDirError, JoinError, JoinOutcome, LiveCredentials, Membership,
+    PrivateKey, dial_local, join, join_over_channel, machine_digest,
 };
 
 use crate::args::HostArgs;
-use crate::kind::Kind;
-use crate::order::JoinOrder;
+use crate::kind::DaemonKind;
+use crate::order::JoinCommand;
 
 /// Stores one daemon's credentials in the host's identity directory.
 #[derive(Debug, Clone)]
-pub struct Home {
+pub struct IdentityStore {
     /// The daemon that uses this store. The host's other daemon shares the directory.
-    pub kind: Kind,
+    pub kind: DaemonKind,
     /// The identity directory.
-    pub folder: Folder,
+    pub dir: IdentityDir,
     /// Digest of the host's machine-id, which binds the identity to this machine.
     pub machine: Option<Digest>,
     /// The name that the node joins with.
@@ -31,10 +31,10 @@ pub struct Home {
 
 /// An error from loading, saving or obtaining an identity.
 #[derive(Debug, thiserror::Error)]
-pub enum HomeError {
+pub enum IdentityStoreError {
     /// The identity directory cannot be read or written.
     #[error(transparent)]
-    Folder(#[from] FolderError),
+    Dir(#[from] IdentityDirError),
     /// The certificate request failed.
     #[error(transparent)]
     Join(#[from] JoinError),
@@ -54,11 +54,11 @@ pub struct Member {
     pub membership: Membership,
 }
 
-impl Home {
+impl IdentityStore {
     /// Creates the store for this host. Reads the machine-id, and the system hostname unless `host` overrides
     /// it.
     #[must_use]
-    pub fn new(kind: Kind, host: &HostArgs) -> Self {
+    pub fn new(kind: DaemonKind, host: &HostArgs) -> Self {
         let hostname = host.hostname.clone().unwrap_or_else(|| {
             rustix::system::uname()
                 .nodename()
@@ -68,7 +68,7 @@ impl Home {
         });
         Self {
             kind,
-            folder: Folder::new(host.identity_dir()),
+            dir: IdentityDir::new(host.identity_dir()),
             machine: machine_digest(&host.machine_id_file),
             hostname,
             sibling_socket: None,
@@ -79,20 +79,20 @@ impl Home {
     ///
     /// # Errors
     /// Fails if the files exist but cannot be used.
-    pub fn load(&self) -> Result<Option<Member>, HomeError> {
-        self.load_with(Vec::new())
+    pub fn load(&self) -> Result<Option<Member>, IdentityStoreError> {
+        self.load_with_keys(Vec::new())
     }
 
     /// Like `load`, but first looks for the private key in `keys`. Used with autolock, which stores the key
     /// elsewhere.
     ///
     /// # Errors
-    /// Same as [`Home::load`].
-    pub fn load_with(&self, keys: Vec<PrivateKey>) -> Result<Option<Member>, HomeError> {
-        let Some(membership) = self.folder.membership(self.machine)? else {
+    /// Same as [`IdentityStore::load`].
+    pub fn load_with_keys(&self, keys: Vec<PrivateKey>) -> Result<Option<Member>, IdentityStoreError> {
+        let Some(membership) = self.dir.membership(self.machine)? else {
             return Ok(None);
         };
-        let credentials = self.folder.credentials_with(self.kind.role(), keys)?;
+        let credentials = self.dir.credentials_with_keys(self.kind.role(), keys)?;
         Ok(credentials.map(|credentials| Member {
             credentials,
             membership,
@@ -109,21 +109,21 @@ impl Home {
     /// Fails if the manager cannot be verified or rejects the request, or the identity cannot be written.
     pub async fn join(
         &self,
-        order: &JoinOrder,
+        command: &JoinCommand,
         advertise: String,
-    ) -> Result<(Member, Vec<String>), HomeError> {
+    ) -> Result<(Member, Vec<String>), IdentityStoreError> {
         let applicant = Applicant {
             hostname: self.hostname.clone(),
             machine: self.machine,
-            labels: order.labels.clone().into_iter().collect(),
+            labels: command.labels.clone().into_iter().collect(),
             advertise,
         };
-        let joined = self.apply(order, applicant).await?;
+        let joined = self.request_certificate(command, applicant).await?;
         let mut managers = joined.managers;
-        if !managers.contains(&order.address) {
-            managers.push(order.address.clone());
+        if !managers.contains(&command.address) {
+            managers.push(command.address.clone());
         }
-        self.keep(&joined.credentials, &managers)?;
+        self.save(&joined.credentials, &managers)?;
         let membership = self.membership(&joined.credentials, managers);
         let credentials = joined.credentials;
         let member = Member {
@@ -133,42 +133,42 @@ impl Home {
         Ok((member, joined.warnings))
     }
 
-    async fn apply(&self, order: &JoinOrder, applicant: Applicant) -> Result<Joined, HomeError> {
+    async fn request_certificate(&self, command: &JoinCommand, applicant: Applicant) -> Result<JoinOutcome, IdentityStoreError> {
         let (role, other) = (self.kind.role(), self.kind.sibling().role());
         if let Some(socket) = self
             .sibling_socket
             .as_ref()
-            .filter(|_| self.folder.lacks_key(other))
+            .filter(|_| self.dir.lacks_key(other))
         {
-            let channel = dial_local(socket).await.map_err(|_| HomeError::Locked)?;
-            return match join_through(channel, &order.token, role, applicant).await {
-                Err(JoinError::Refused(status)) if status.code() == tonic::Code::Unimplemented => {
-                    Err(HomeError::Locked)
+            let channel = dial_local(socket).await.map_err(|_| IdentityStoreError::Locked)?;
+            return match join_over_channel(channel, &command.token, role, applicant).await {
+                Err(JoinError::Rejected(status)) if status.code() == tonic::Code::Unimplemented => {
+                    Err(IdentityStoreError::Locked)
                 }
                 other => Ok(other?),
             };
         }
-        let sibling = match self.folder.membership(self.machine)? {
-            Some(_) => self.folder.credentials(other)?.map(LiveCredentials::new),
+        let sibling = match self.dir.membership(self.machine)? {
+            Some(_) => self.dir.credentials(other)?.map(LiveCredentials::new),
             None => None,
         };
-        Ok(join(&order.address, &order.token, role, applicant, sibling.as_ref()).await?)
+        Ok(join(&command.address, &command.token, role, applicant, sibling.as_ref()).await?)
     }
 
     /// Saves the daemon's credentials and the manager addresses.
     ///
     /// # Errors
     /// Fails if a file cannot be written.
-    pub fn keep(&self, credentials: &Credentials, managers: &[String]) -> Result<(), HomeError> {
-        Ok(self.folder.write_identity(credentials, self.machine, managers)?)
+    pub fn save(&self, credentials: &Credentials, managers: &[String]) -> Result<(), IdentityStoreError> {
+        Ok(self.dir.write_identity(credentials, self.machine, managers)?)
     }
 
     /// Deletes the daemon's credentials. Those of the host's other daemon are kept.
     ///
     /// # Errors
     /// Fails if a file cannot be deleted or written.
-    pub fn forget(&self) -> Result<(), HomeError> {
-        Ok(self.folder.forget(self.kind.role())?)
+    pub fn remove(&self) -> Result<(), IdentityStoreError> {
+        Ok(self.dir.remove_role(self.kind.role())?)
     }
 
     /// Builds the membership record for `credentials`.
@@ -176,7 +176,7 @@ impl Home {
     pub fn membership(&self, credentials: &Credentials, managers: Vec<String>) -> Membership {
         let identity = credentials.identity();
         Membership {
-            format: FORMAT,
+            format: IDENTITY_FORMAT,
             cluster: identity.cluster,
             node: identity.subject.node(),
             machine: self.machine,

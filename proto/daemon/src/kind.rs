@@ -5,14 +5,14 @@ use shoal_proto::identity::Role;
 
 /// One of the two Shoal daemons.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Kind {
+pub enum DaemonKind {
     /// `shoal-agent`.
     Agent,
     /// `shoal-manager`.
     Manager,
 }
 
-impl Kind {
+impl DaemonKind {
     /// Returns the short name that `status` prints.
     #[must_use]
     pub const fn name(self) -> &'static str {

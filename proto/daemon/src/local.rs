@@ -4,39 +4,39 @@
 //! for the result.
 
 use shoal_proto::cluster::ClusterSpec;
-use shoal_proto::identity::{JoinToken, Membership, with_port};
+use shoal_proto::identity::{JoinToken, Membership, with_default_port};
 use shoal_proto::time::Timestamp;
 use shoal_proto::wire;
 use shoal_proto::wire::local_server::{Local, LocalServer};
 use tokio::sync::{mpsc, oneshot, watch};
 use tonic::{Request, Response, Status};
 
-use crate::kind::Kind;
+use crate::kind::DaemonKind;
 use crate::order::{
-    Answer, Before, DaemonState, FormerMembership, InitOrder, JoinOrder, LeaveOrder, Order, Outcome,
-    ReconnectOrder, RecoverOrder, RestoreOrder,
+    Responder, MembershipChange, DaemonState, ExistingMembership, InitCommand, JoinCommand, LeaveMode, DaemonCommand, MembershipOutcome,
+    ReconnectCommand, RecoverMode, RestoreCommand,
 };
 
 /// Number of commands that can be queued while one is running.
-const ORDERS_MAX: usize = 4;
+const COMMAND_QUEUE_LEN: usize = 4;
 
 /// Implements the `shoal.v1.Local` service.
 #[derive(Debug, Clone)]
 pub struct LocalService {
-    kind: Kind,
-    orders: mpsc::Sender<Order>,
+    kind: DaemonKind,
+    commands: mpsc::Sender<DaemonCommand>,
     state: watch::Receiver<DaemonState>,
 }
 
 /// The receiving end of the command queue.
-pub type Orders = mpsc::Receiver<Order>;
+pub type CommandReceiver = mpsc::Receiver<DaemonCommand>;
 
 impl LocalService {
     /// Creates the service and the receiver for its commands.
     #[must_use]
-    pub fn new(kind: Kind, state: watch::Receiver<DaemonState>) -> (Self, Orders) {
-        let (orders, taken) = mpsc::channel(ORDERS_MAX);
-        (Self { kind, orders, state }, taken)
+    pub fn new(kind: DaemonKind, state: watch::Receiver<DaemonState>) -> (Self, CommandReceiver) {
+        let (commands, receiver) = mpsc::channel(COMMAND_QUEUE_LEN);
+        (Self { kind, commands, state }, receiver)
     }
 
     /// Wraps the service in a tonic server.
@@ -46,11 +46,11 @@ impl LocalService {
         LocalServer::new(self).max_decoding_message_size(usize::MAX)
     }
 
-    async fn order<T>(&self, make: impl FnOnce(Answer<T>) -> Order) -> Result<T, Status> {
-        let (answer, answered) = oneshot::channel();
-        let gone = || Status::unavailable("the daemon is stopping");
-        self.orders.send(make(answer)).await.map_err(|_| gone())?;
-        answered.await.map_err(|_| gone())?
+    async fn command<T>(&self, make: impl FnOnce(Responder<T>) -> DaemonCommand) -> Result<T, Status> {
+        let (responder, response) = oneshot::channel();
+        let stopping = || Status::unavailable("the daemon is stopping");
+        self.commands.send(make(responder)).await.map_err(|_| stopping())?;
+        response.await.map_err(|_| stopping())?
     }
 }
 
@@ -63,18 +63,18 @@ impl Local for LocalService {
         let request = request.into_inner();
         let spec = request.spec.map(ClusterSpec::try_from).transpose();
         let spec = spec.map_err(|error| Status::invalid_argument(error.to_string()))?;
-        let order = InitOrder {
+        let command = InitCommand {
             spec: spec.unwrap_or_default(),
             peers: request.peers,
             labels: request.labels.into_iter().collect(),
-            advertise: given(request.advertise),
-            former: former(request.reset),
+            advertise: non_empty(request.advertise),
+            existing: existing_membership(request.reset),
         };
-        let outcome = self.order(|answer| Order::Init(order, answer)).await?;
+        let outcome = self.command(|responder| DaemonCommand::Init(command, responder)).await?;
         Ok(Response::new(wire::InitResponse {
             cluster_id: outcome.membership.cluster.to_string(),
             node_id: node_of(&outcome.membership),
-            already: outcome.before == Before::Already,
+            already: outcome.change == MembershipChange::Unchanged,
             warnings: outcome.warnings,
         }))
     }
@@ -83,8 +83,8 @@ impl Local for LocalService {
         &self,
         request: Request<wire::JoinRequest>,
     ) -> Result<Response<wire::JoinResponse>, Status> {
-        let order = join_order(request.into_inner())?;
-        self.order(|answer| Order::Join(order, answer))
+        let command = join_command(request.into_inner())?;
+        self.command(|responder| DaemonCommand::Join(command, responder))
             .await
             .map(join_response)
     }
@@ -94,11 +94,11 @@ impl Local for LocalService {
         request: Request<wire::ReconnectRequest>,
     ) -> Result<Response<wire::JoinResponse>, Status> {
         let request = request.into_inner();
-        let order = ReconnectOrder {
-            address: with_port(&request.address),
+        let command = ReconnectCommand {
+            address: with_default_port(&request.address),
             token: parse_token(&request.token)?,
         };
-        self.order(|answer| Order::Reconnect(order, answer))
+        self.command(|responder| DaemonCommand::Reconnect(command, responder))
             .await
             .map(join_response)
     }
@@ -108,13 +108,13 @@ impl Local for LocalService {
         request: Request<wire::RestoreRequest>,
     ) -> Result<Response<wire::RestoreResponse>, Status> {
         let request = request.into_inner();
-        let order = RestoreOrder {
+        let command = RestoreCommand {
             snapshot: request.snapshot,
             backup_at: Timestamp::from_ms(request.backup_at_ms),
-            advertise: given(request.advertise),
+            advertise: non_empty(request.advertise),
             dry_run: request.dry_run,
         };
-        let restored = self.order(|answer| Order::Restore(order, answer)).await?;
+        let restored = self.command(|responder| DaemonCommand::Restore(command, responder)).await?;
         Ok(Response::new(wire::RestoreResponse {
             address: restored.address,
             token: restored.token.reveal().to_string(),
@@ -126,12 +126,12 @@ impl Local for LocalService {
         &self,
         request: Request<wire::LeaveRequest>,
     ) -> Result<Response<wire::LeaveResponse>, Status> {
-        let order = if request.into_inner().force {
-            LeaveOrder::Forced
+        let command = if request.into_inner().force {
+            LeaveMode::Forced
         } else {
-            LeaveOrder::Orderly
+            LeaveMode::Graceful
         };
-        let left = self.order(|answer| Order::Leave(order, answer)).await?;
+        let left = self.command(|responder| DaemonCommand::Leave(command, responder)).await?;
         Ok(Response::new(wire::LeaveResponse { left }))
     }
 
@@ -141,7 +141,7 @@ impl Local for LocalService {
     ) -> Result<Response<wire::UnlockResponse>, Status> {
         let key = request.get_ref().key.parse();
         let key = key.map_err(|error| Status::invalid_argument(format!("{error}")))?;
-        self.order(|answer| Order::Unlock(key, answer)).await?;
+        self.command(|responder| DaemonCommand::Unlock(key, responder)).await?;
         Ok(Response::new(wire::UnlockResponse {}))
     }
 
@@ -149,12 +149,12 @@ impl Local for LocalService {
         &self,
         request: Request<wire::RecoverRequest>,
     ) -> Result<Response<wire::RecoverResponse>, Status> {
-        let order = if request.get_ref().force {
-            RecoverOrder::Forced
+        let command = if request.get_ref().force {
+            RecoverMode::Forced
         } else {
-            RecoverOrder::Ask
+            RecoverMode::DryRun
         };
-        self.order(|answer| Order::Recover(order, answer)).await?;
+        self.command(|responder| DaemonCommand::Recover(command, responder)).await?;
         Ok(Response::new(wire::RecoverResponse {}))
     }
 
@@ -168,10 +168,10 @@ impl Local for LocalService {
             daemon: self.kind.name().to_owned(),
             state: state.phase.as_str().to_owned(),
             cluster_id: membership
-                .map(|found| found.cluster.to_string())
+                .map(|current| current.cluster.to_string())
                 .unwrap_or_default(),
             node_id: membership.map(node_of).unwrap_or_default(),
-            managers: membership.map(|found| found.managers.clone()).unwrap_or_default(),
+            managers: membership.map(|current| current.managers.clone()).unwrap_or_default(),
             message: state.message,
             problems: state.problems,
             version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -184,22 +184,22 @@ fn parse_token(text: &str) -> Result<JoinToken, Status> {
         .map_err(|error| Status::invalid_argument(format!("{error}")))
 }
 
-fn join_response(outcome: Outcome) -> Response<wire::JoinResponse> {
+fn join_response(outcome: MembershipOutcome) -> Response<wire::JoinResponse> {
     Response::new(wire::JoinResponse {
         cluster_id: outcome.membership.cluster.to_string(),
         node_id: node_of(&outcome.membership),
-        already: outcome.before == Before::Already,
+        already: outcome.change == MembershipChange::Unchanged,
         warnings: outcome.warnings,
     })
 }
 
-fn join_order(request: wire::JoinRequest) -> Result<JoinOrder, Status> {
-    Ok(JoinOrder {
-        address: with_port(&request.address),
+fn join_command(request: wire::JoinRequest) -> Result<JoinCommand, Status> {
+    Ok(JoinCommand {
+        address: with_default_port(&request.address),
         token: parse_token(&request.token)?,
         labels: request.labels.into_iter().collect(),
-        advertise: given(request.advertise),
-        former: former(request.reset),
+        advertise: non_empty(request.advertise),
+        existing: existing_membership(request.reset),
     })
 }
 
@@ -207,14 +207,14 @@ fn node_of(membership: &Membership) -> String {
     membership.node.map(|node| node.to_string()).unwrap_or_default()
 }
 
-fn given(text: String) -> Option<String> {
+fn non_empty(text: String) -> Option<String> {
     if text.is_empty() { None } else { Some(text) }
 }
 
-const fn former(reset: bool) -> FormerMembership {
+const fn existing_membership(reset: bool) -> ExistingMembership {
     if reset {
-        FormerMembership::GiveUp
+        ExistingMembership::Reset
     } else {
-        FormerMembership::Keep
+        ExistingMembership::Keep
     }
 }

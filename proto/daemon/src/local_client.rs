@@ -14,8 +14,8 @@ use tokio::time::{Instant, timeout_at};
 use tonic::Status;
 use tonic::transport::Channel;
 
-use crate::kind::Kind;
-use crate::order::{LeaveOrder, Phase, RecoverOrder, RestoreOrder};
+use crate::kind::DaemonKind;
+use crate::order::{LeaveMode, DaemonPhase, RecoverMode, RestoreCommand};
 
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -26,15 +26,15 @@ pub struct DaemonClient(LocalClient<Channel>);
 
 /// An error from a request to a local daemon.
 #[derive(Debug, thiserror::Error)]
-pub enum CallError {
+pub enum DaemonCallError {
     /// No daemon is listening on the socket.
     #[error(
         "no {program} runs here ({} does not answer): start it with `systemctl start {program}`, or `{program} run`",
         .path.display(), program = .kind.program()
     )]
-    Absent {
+    Unreachable {
         /// The expected daemon.
-        kind: Kind,
+        kind: DaemonKind,
         /// The socket path.
         path: PathBuf,
         /// The connection error.
@@ -47,7 +47,7 @@ pub enum CallError {
     Exited,
     /// The daemon rejected the request. The status message is meant for operators.
     #[error("{}", .0.message())]
-    Refused(Box<Status>),
+    Rejected(Box<Status>),
     /// The daemon accepted the request, but has not connected to its cluster in time.
     #[error(
         "{program} is not running in the cluster after {START_TIMEOUT:?} ({message}): see `journalctl -u {program}`",
@@ -55,49 +55,49 @@ pub enum CallError {
     )]
     NotRunning {
         /// The daemon that timed out.
-        kind: Kind,
+        kind: DaemonKind,
         /// Its last status message.
         message: String,
     },
 }
 
-impl From<wire::JoinResponse> for Done {
+impl From<wire::JoinResponse> for MembershipSummary {
     fn from(response: wire::JoinResponse) -> Self {
         Self {
             cluster: response.cluster_id,
             node: response.node_id,
-            already: response.already,
+            already_member: response.already,
             warnings: response.warnings,
         }
     }
 }
 
-impl From<Status> for CallError {
+impl From<Status> for DaemonCallError {
     fn from(status: Status) -> Self {
         // Only transport errors have a source.
         if std::error::Error::source(&status).is_some() {
             return Self::Exited;
         }
-        Self::Refused(Box::new(status))
+        Self::Rejected(Box::new(status))
     }
 }
 
 /// The result of an init, join or reconnect request.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Done {
+pub struct MembershipSummary {
     /// The cluster id.
     pub cluster: String,
     /// The node id.
     pub node: String,
     /// Whether the daemon was already a member of this cluster.
-    pub already: bool,
+    pub already_member: bool,
     /// Warnings for the operator.
     pub warnings: Vec<String>,
 }
 
 /// Options for joining a cluster.
 #[derive(Debug, Clone, Default)]
-pub struct JoinWish {
+pub struct JoinOptions {
     /// Address of a manager. The port is optional.
     pub address: String,
     /// The complete join token.
@@ -112,7 +112,7 @@ pub struct JoinWish {
 
 /// Options for creating a cluster.
 #[derive(Debug, Clone, Default)]
-pub struct InitWish {
+pub struct InitOptions {
     /// Addresses of managers that may already have a cluster. Init fails if one of them responds.
     pub peers: Vec<String>,
     /// Labels for this node.
@@ -148,14 +148,14 @@ impl fmt::Display for DaemonStatus {
     /// Writes one line for each non-empty value.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} {}", self.daemon, self.state)?;
-        let facts = [
+        let fields = [
             ("cluster", &self.cluster),
             ("node", &self.node),
             ("note", &self.message),
         ];
         let managers = self.managers.iter().map(|manager| ("manager", manager));
         let problems = self.problems.iter().map(|problem| ("problem", problem));
-        for (name, value) in facts.into_iter().chain(managers).chain(problems) {
+        for (name, value) in fields.into_iter().chain(managers).chain(problems) {
             if !value.is_empty() {
                 write!(f, "\n{name}: {value}")?;
             }
@@ -169,8 +169,8 @@ impl DaemonClient {
     ///
     /// # Errors
     /// Fails if no daemon is listening.
-    pub async fn connect(kind: Kind, socket: &Path) -> Result<Self, CallError> {
-        let channel = dial_local(socket).await.map_err(|source| CallError::Absent {
+    pub async fn connect(kind: DaemonKind, socket: &Path) -> Result<Self, DaemonCallError> {
+        let channel = dial_local(socket).await.map_err(|source| DaemonCallError::Unreachable {
             kind,
             path: socket.to_owned(),
             source,
@@ -182,20 +182,20 @@ impl DaemonClient {
     ///
     /// # Errors
     /// Fails if the daemon rejects the request or exits.
-    pub async fn init(&mut self, wish: InitWish) -> Result<Done, CallError> {
+    pub async fn init(&mut self, options: InitOptions) -> Result<MembershipSummary, DaemonCallError> {
         let request = wire::InitRequest {
-            peers: wish.peers,
-            labels: wish.labels.into_iter().collect(),
-            advertise: wish.advertise,
-            reset: wish.reset,
-            spec: Some((&wish.spec).into()),
+            peers: options.peers,
+            labels: options.labels.into_iter().collect(),
+            advertise: options.advertise,
+            reset: options.reset,
+            spec: Some((&options.spec).into()),
         };
-        let answer = self.0.init(request).await?.into_inner();
-        Ok(Done {
-            cluster: answer.cluster_id,
-            node: answer.node_id,
-            already: answer.already,
-            warnings: answer.warnings,
+        let response = self.0.init(request).await?.into_inner();
+        Ok(MembershipSummary {
+            cluster: response.cluster_id,
+            node: response.node_id,
+            already_member: response.already,
+            warnings: response.warnings,
         })
     }
 
@@ -203,13 +203,13 @@ impl DaemonClient {
     ///
     /// # Errors
     /// Fails if the daemon rejects the request or exits.
-    pub async fn join(&mut self, wish: JoinWish) -> Result<Done, CallError> {
+    pub async fn join(&mut self, options: JoinOptions) -> Result<MembershipSummary, DaemonCallError> {
         let request = wire::JoinRequest {
-            address: wish.address,
-            token: wish.token,
-            labels: wish.labels.into_iter().collect(),
-            reset: wish.reset,
-            advertise: wish.advertise,
+            address: options.address,
+            token: options.token,
+            labels: options.labels.into_iter().collect(),
+            reset: options.reset,
+            advertise: options.advertise,
         };
         Ok(self.0.join(request).await?.into_inner().into())
     }
@@ -218,7 +218,7 @@ impl DaemonClient {
     ///
     /// # Errors
     /// Fails if the agent or the manager rejects the request.
-    pub async fn reconnect(&mut self, address: String, token: String) -> Result<Done, CallError> {
+    pub async fn reconnect(&mut self, address: String, token: String) -> Result<MembershipSummary, DaemonCallError> {
         let request = wire::ReconnectRequest { address, token };
         Ok(self.0.reconnect(request).await?.into_inner().into())
     }
@@ -227,12 +227,12 @@ impl DaemonClient {
     ///
     /// # Errors
     /// Fails if the manager rejects the backup or cannot write it.
-    pub async fn restore(&mut self, order: RestoreOrder) -> Result<wire::RestoreResponse, CallError> {
+    pub async fn restore(&mut self, command: RestoreCommand) -> Result<wire::RestoreResponse, DaemonCallError> {
         let request = wire::RestoreRequest {
-            snapshot: order.snapshot,
-            backup_at_ms: order.backup_at.as_ms(),
-            advertise: order.advertise.unwrap_or_default(),
-            dry_run: order.dry_run,
+            snapshot: command.snapshot,
+            backup_at_ms: command.backup_at.as_ms(),
+            advertise: command.advertise.unwrap_or_default(),
+            dry_run: command.dry_run,
         };
         Ok(self.0.restore(request).await?.into_inner())
     }
@@ -241,20 +241,20 @@ impl DaemonClient {
     ///
     /// # Errors
     /// Times out after one minute.
-    pub async fn wait_until_running(kind: Kind, socket: &Path) -> Result<(), CallError> {
+    pub async fn wait_until_running(kind: DaemonKind, socket: &Path) -> Result<(), DaemonCallError> {
         let deadline = Instant::now() + START_TIMEOUT;
         loop {
             // Reconnect for each poll, because a manager replaces the server on its socket once it has
             // started.
             let status = async { Self::connect(kind, socket).await?.status().await };
             let message = match timeout_at(deadline, status).await {
-                Ok(Ok(status)) if status.state == Phase::Running.as_str() => return Ok(()),
+                Ok(Ok(status)) if status.state == DaemonPhase::Running.as_str() => return Ok(()),
                 Ok(Ok(status)) => status.message,
                 Ok(Err(error)) => error.to_string(),
                 Err(_) => "it does not respond".to_owned(),
             };
             if Instant::now() + POLL_INTERVAL >= deadline {
-                return Err(CallError::NotRunning { kind, message });
+                return Err(DaemonCallError::NotRunning { kind, message });
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
@@ -264,17 +264,17 @@ impl DaemonClient {
     ///
     /// # Errors
     /// Fails if the daemon rejects the request or exits.
-    pub async fn leave(&mut self, how: LeaveOrder) -> Result<Vec<String>, CallError> {
-        let force = how == LeaveOrder::Forced;
-        let answer = self.0.leave(wire::LeaveRequest { force }).await?;
-        Ok(answer.into_inner().left)
+    pub async fn leave(&mut self, mode: LeaveMode) -> Result<Vec<String>, DaemonCallError> {
+        let force = mode == LeaveMode::Forced;
+        let response = self.0.leave(wire::LeaveRequest { force }).await?;
+        Ok(response.into_inner().left)
     }
 
     /// Unlocks a locked manager so that it can start.
     ///
     /// # Errors
     /// Fails if the daemon rejects the request or exits.
-    pub async fn unlock(&mut self, key: String) -> Result<(), CallError> {
+    pub async fn unlock(&mut self, key: String) -> Result<(), DaemonCallError> {
         self.0.unlock(wire::UnlockRequest { key }).await?;
         Ok(())
     }
@@ -283,8 +283,8 @@ impl DaemonClient {
     ///
     /// # Errors
     /// Fails if the daemon rejects the request or exits.
-    pub async fn recover(&mut self, how: RecoverOrder) -> Result<(), CallError> {
-        let force = how == RecoverOrder::Forced;
+    pub async fn recover(&mut self, mode: RecoverMode) -> Result<(), DaemonCallError> {
+        let force = mode == RecoverMode::Forced;
         self.0.recover(wire::RecoverRequest { force }).await?;
         Ok(())
     }
@@ -293,27 +293,27 @@ impl DaemonClient {
     ///
     /// # Errors
     /// Fails if the daemon exits during the request.
-    pub async fn status(&mut self) -> Result<DaemonStatus, CallError> {
-        let answer = self.0.status(wire::LocalStatusRequest {}).await?.into_inner();
+    pub async fn status(&mut self) -> Result<DaemonStatus, DaemonCallError> {
+        let response = self.0.status(wire::LocalStatusRequest {}).await?.into_inner();
         Ok(DaemonStatus {
-            daemon: answer.daemon,
-            state: answer.state,
-            cluster: answer.cluster_id,
-            node: answer.node_id,
-            message: answer.message,
-            managers: answer.managers,
-            problems: answer.problems,
+            daemon: response.daemon,
+            state: response.state,
+            cluster: response.cluster_id,
+            node: response.node_id,
+            message: response.message,
+            managers: response.managers,
+            problems: response.problems,
         })
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{CallError, DaemonClient, DaemonStatus};
-    use crate::kind::Kind;
+    use super::{DaemonCallError, DaemonClient, DaemonStatus};
+    use crate::kind::DaemonKind;
 
     #[test]
-    fn a_status_shows_only_what_is_known() {
+    fn status_omits_empty_fields() {
         let mut status = DaemonStatus {
             daemon: "agent".to_owned(),
             state: "waiting".to_owned(),
@@ -331,11 +331,11 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn where_no_daemon_runs_the_command_that_starts_it_is_named() {
-        let place = tempfile::tempdir().unwrap();
-        let absent = DaemonClient::connect(Kind::Agent, &place.path().join("none.sock")).await;
-        let error = absent.unwrap_err();
-        assert!(matches!(error, CallError::Absent { .. }));
+    async fn connect_error_names_the_start_command() {
+        let dir = tempfile::tempdir().unwrap();
+        let result = DaemonClient::connect(DaemonKind::Agent, &dir.path().join("none.sock")).await;
+        let error = result.unwrap_err();
+        assert!(matches!(error, DaemonCallError::Unreachable { .. }));
         assert!(
             error.to_string().contains("`systemctl start shoal-agent`"),
             "{error}"

@@ -15,7 +15,7 @@ use tonic::Status;
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct DaemonState {
     /// The lifecycle phase.
-    pub phase: Phase,
+    pub phase: DaemonPhase,
     /// The cluster and node. `None` in the waiting phase.
     pub membership: Option<Membership>,
     /// The current error, or the event that the daemon is waiting for.
@@ -26,7 +26,7 @@ pub struct DaemonState {
 
 /// The lifecycle phase of a daemon.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum Phase {
+pub enum DaemonPhase {
     /// The daemon has no identity and is waiting for a command such as `init` or `join`.
     #[default]
     Waiting,
@@ -41,7 +41,7 @@ pub enum Phase {
     Removed,
 }
 
-impl Phase {
+impl DaemonPhase {
     /// Returns the name that `status` prints.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
@@ -57,48 +57,48 @@ impl Phase {
 
 /// An operator's command, with the channel for its result.
 #[derive(Debug)]
-pub enum Order {
+pub enum DaemonCommand {
     /// Create a new cluster.
-    Init(InitOrder, Answer<Outcome>),
+    Init(InitCommand, Responder<MembershipOutcome>),
     /// Join an existing cluster.
-    Join(JoinOrder, Answer<Outcome>),
+    Join(JoinCommand, Responder<MembershipOutcome>),
     /// Leave the cluster. The result lists the cluster resources that remain on this host.
-    Leave(LeaveOrder, Answer<Vec<String>>),
+    Leave(LeaveMode, Responder<Vec<String>>),
     /// Unlock the manager with this key.
-    Unlock(UnlockKey, Answer<()>),
+    Unlock(UnlockKey, Responder<()>),
     /// Recover from a loss of quorum by continuing without the other managers.
-    Recover(RecoverOrder, Answer<()>),
+    Recover(RecoverMode, Responder<()>),
     /// Start a cluster from a backup.
-    Restore(RestoreOrder, Answer<Restored>),
+    Restore(RestoreCommand, Responder<RestoreOutcome>),
     /// Use another manager of the same cluster.
-    Reconnect(ReconnectOrder, Answer<Outcome>),
+    Reconnect(ReconnectCommand, Responder<MembershipOutcome>),
 }
 
-impl Order {
+impl DaemonCommand {
     /// Rejects the command with the given error message.
-    pub fn refuse(self, words: &str) {
+    pub fn reject(self, message: &str) {
         match self {
-            Self::Init(_, answer) | Self::Join(_, answer) | Self::Reconnect(_, answer) => {
-                refuse(answer, words)
+            Self::Init(_, responder) | Self::Join(_, responder) | Self::Reconnect(_, responder) => {
+                reject(responder, message)
             }
-            Self::Restore(_, answer) => refuse(answer, words),
-            Self::Leave(_, answer) => refuse(answer, words),
-            Self::Unlock(_, answer) | Self::Recover(_, answer) => refuse(answer, words),
+            Self::Restore(_, responder) => reject(responder, message),
+            Self::Leave(_, responder) => reject(responder, message),
+            Self::Unlock(_, responder) | Self::Recover(_, responder) => reject(responder, message),
         }
     }
 }
 
 /// Selects whether a quorum recovery is carried out or only described.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum RecoverOrder {
+pub enum RecoverMode {
     /// Reject the command with a description of its consequences.
-    Ask,
+    DryRun,
     /// Carry out the recovery.
     Forced,
 }
 
 /// Parameters for starting a cluster from a backup.
-pub struct RestoreOrder {
+pub struct RestoreCommand {
     /// The snapshot in the backup.
     pub snapshot: Vec<u8>,
     /// When the backup was taken.
@@ -110,7 +110,7 @@ pub struct RestoreOrder {
 }
 
 /// Omits the snapshot, which holds the cluster's secrets.
-impl fmt::Debug for RestoreOrder {
+impl fmt::Debug for RestoreCommand {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("RestoreOrder").finish_non_exhaustive()
     }
@@ -118,7 +118,7 @@ impl fmt::Debug for RestoreOrder {
 
 /// The result of a restore.
 #[derive(Debug)]
-pub struct Restored {
+pub struct RestoreOutcome {
     /// Address (host:port) of the restored manager.
     pub address: String,
     /// The worker token, with which agents reconnect.
@@ -129,7 +129,7 @@ pub struct Restored {
 
 /// Parameters for pointing an agent at another manager of its cluster.
 #[derive(Debug)]
-pub struct ReconnectOrder {
+pub struct ReconnectCommand {
     /// Address (host:port) of the manager.
     pub address: String,
     /// A worker token, which also identifies the manager's CA.
@@ -137,11 +137,11 @@ pub struct ReconnectOrder {
 }
 
 /// The channel for a command's result.
-pub type Answer<T> = oneshot::Sender<Result<T, Status>>;
+pub type Responder<T> = oneshot::Sender<Result<T, Status>>;
 
 /// Parameters for creating a cluster.
 #[derive(Debug, Clone)]
-pub struct InitOrder {
+pub struct InitCommand {
     /// Addresses of managers that may already have a cluster. Init fails if one of them responds.
     pub peers: Vec<String>,
     /// Labels for this node.
@@ -149,14 +149,14 @@ pub struct InitOrder {
     /// The address or interface to advertise.
     pub advertise: Option<String>,
     /// How to handle a previous membership.
-    pub former: FormerMembership,
+    pub existing: ExistingMembership,
     /// The initial cluster settings.
     pub spec: ClusterSpec,
 }
 
 /// Parameters for joining a cluster.
 #[derive(Debug, Clone)]
-pub struct JoinOrder {
+pub struct JoinCommand {
     /// Address (host:port) of a manager.
     pub address: String,
     /// The join token.
@@ -166,56 +166,56 @@ pub struct JoinOrder {
     /// The address or interface to advertise.
     pub advertise: Option<String>,
     /// How to handle a membership in another cluster.
-    pub former: FormerMembership,
+    pub existing: ExistingMembership,
 }
 
 /// How `init` and `join` handle a current or previous membership.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum FormerMembership {
+pub enum ExistingMembership {
     /// Keep it, and reject a command that conflicts with it.
     Keep,
     /// Discard it (`--reset`).
-    GiveUp,
+    Reset,
 }
 
 /// Selects whether leaving the cluster may fail.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum LeaveOrder {
+pub enum LeaveMode {
     /// Leave only if the managers agree and the cluster's resources have been removed from this host.
-    Orderly,
+    Graceful,
     /// Leave unconditionally.
     Forced,
 }
 
 /// The result of an init, join or reconnect command.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Outcome {
+pub struct MembershipOutcome {
     /// The resulting cluster and node.
     pub membership: Membership,
     /// Whether the membership already existed.
-    pub before: Before,
+    pub change: MembershipChange,
     /// Warnings for the operator.
     pub warnings: Vec<String>,
 }
 
 /// Whether a command changed the daemon's membership.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Before {
+pub enum MembershipChange {
     /// The daemon was already a member.
-    Already,
+    Unchanged,
     /// The command created the membership.
-    New,
+    Created,
 }
 
 /// Sends the result of a command.
-pub fn answer_with<T>(answer: Answer<T>, with: Result<T, Status>) {
+pub fn respond<T>(responder: Responder<T>, result: Result<T, Status>) {
     // The client may have disconnected. The command has taken effect regardless.
-    if answer.send(with).is_err() {
+    if responder.send(result).is_err() {
         tracing::debug!("nobody waits for the answer any more");
     }
 }
 
 /// Rejects a command with `FAILED_PRECONDITION` and the given message.
-pub fn refuse<T>(answer: Answer<T>, words: &str) {
-    answer_with(answer, Err(Status::failed_precondition(words)));
+pub fn reject<T>(responder: Responder<T>, message: &str) {
+    respond(responder, Err(Status::failed_precondition(message)));
 }

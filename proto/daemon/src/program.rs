@@ -7,12 +7,12 @@ use tokio_util::sync::CancellationToken;
 use tracing_subscriber::EnvFilter;
 
 use crate::journal::{self, WithPriority};
-use crate::kind::Kind;
+use crate::kind::DaemonKind;
 
 /// Exit code after the node was removed from the cluster. The systemd unit does not restart on it.
 const EXIT_REMOVED: u8 = 77;
 /// Exit code when the data on disk needs manual repair. The systemd unit does not restart on it.
-const EXIT_NEEDS_A_PERSON: u8 = 78;
+const EXIT_NEEDS_OPERATOR: u8 = 78;
 
 /// The reason for a daemon's exit without an error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -24,15 +24,15 @@ pub enum Exit {
 }
 
 /// An error that terminates a daemon.
-pub trait Fatal: Display {
+pub trait FatalError: Display {
     /// Returns whether the data on disk needs manual repair, in which case a restart would not help.
-    fn needs_a_person(&self) -> bool;
+    fn needs_operator(&self) -> bool;
 }
 
-/// Logs to standard error with the filter in `SHOAL_LOG`, or `usual` if that is unset. Lines for the journal carry a
+/// Logs to standard error with the filter in `SHOAL_LOG`, or `default_filter` if that is unset. Lines for the journal carry a
 /// priority and no timestamp, because journald adds its own.
-pub fn log_to_stderr(usual: &str) {
-    let filter = EnvFilter::try_from_env("SHOAL_LOG").unwrap_or_else(|_| EnvFilter::new(usual));
+pub fn log_to_stderr(default_filter: &str) {
+    let filter = EnvFilter::try_from_env("SHOAL_LOG").unwrap_or_else(|_| EnvFilter::new(default_filter));
     let log = tracing_subscriber::fmt()
         .with_env_filter(filter)
         .with_writer(std::io::stderr)
@@ -51,20 +51,20 @@ pub fn log_to_stderr(usual: &str) {
 
 /// Returns a token that is cancelled on SIGTERM or SIGINT, after logging the given message.
 #[must_use]
-pub fn stopped_by_signal(words: &'static str) -> CancellationToken {
+pub fn stopped_by_signal(message: &'static str) -> CancellationToken {
     let stop = CancellationToken::new();
-    tokio::spawn(stop_on_signal(stop.clone(), words));
+    tokio::spawn(stop_on_signal(stop.clone(), message));
     stop
 }
 
-async fn stop_on_signal(stop: CancellationToken, words: &'static str) {
+async fn stop_on_signal(stop: CancellationToken, message: &'static str) {
     use tokio::signal::unix::{SignalKind, signal};
     let mut terminate = signal(SignalKind::terminate()).expect("SIGTERM can be waited for");
     tokio::select! {
         _ = terminate.recv() => {}
         _ = tokio::signal::ctrl_c() => {}
     }
-    tracing::info!("{words}");
+    tracing::info!("{message}");
     stop.cancel();
 }
 
@@ -77,14 +77,14 @@ pub fn notify_ready() {
 }
 
 /// Logs a fatal error, if any, and returns the exit code for the systemd unit.
-pub fn exit_code(kind: Kind, ended: Result<Exit, impl Fatal>) -> ExitCode {
-    match ended {
+pub fn exit_code(kind: DaemonKind, result: Result<Exit, impl FatalError>) -> ExitCode {
+    match result {
         Ok(Exit::Stopped) => ExitCode::SUCCESS,
         Ok(Exit::Removed) => ExitCode::from(EXIT_REMOVED),
         Err(error) => {
             tracing::error!(%error, "{} cannot go on", kind.program());
-            if error.needs_a_person() {
-                ExitCode::from(EXIT_NEEDS_A_PERSON)
+            if error.needs_operator() {
+                ExitCode::from(EXIT_NEEDS_OPERATOR)
             } else {
                 ExitCode::FAILURE
             }
@@ -93,7 +93,7 @@ pub fn exit_code(kind: Kind, ended: Result<Exit, impl Fatal>) -> ExitCode {
 }
 
 /// Prints warnings to standard error.
-pub fn warn(warnings: &[String]) {
+pub fn print_warnings(warnings: &[String]) {
     for warning in warnings {
         eprintln!("warning: {warning}");
     }

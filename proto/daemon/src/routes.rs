@@ -7,7 +7,7 @@ use shoal_proto::node::ROUTES_MAX;
 use shoal_proto::overlay::DEVICE_PREFIX;
 use shoal_proto::subnet::Subnet;
 
-const TABLE: &str = "/proc/net/route";
+const ROUTE_TABLE_PATH: &str = "/proc/net/route";
 
 /// Returns the host's routes and a /32 for each resolver, which may be reachable only through the default
 /// route.
@@ -15,11 +15,11 @@ const TABLE: &str = "/proc/net/route";
 /// Omits the default route and the routes of Shoal's own devices. The result is sorted widest first, and
 /// omits subnets that an earlier one covers.
 #[must_use]
-pub fn of_host(resolvers: &[Ipv4Addr]) -> Vec<Subnet> {
-    match std::fs::read_to_string(TABLE) {
+pub fn host_subnets(resolvers: &[Ipv4Addr]) -> Vec<Subnet> {
+    match std::fs::read_to_string(ROUTE_TABLE_PATH) {
         Ok(text) => parse(&text, resolvers),
         Err(error) => {
-            tracing::warn!(%error, "{TABLE} cannot be read: networks are not kept apart from this host's routes");
+            tracing::warn!(%error, "{ROUTE_TABLE_PATH} cannot be read: networks are not kept apart from this host's routes");
             Vec::new()
         }
     }
@@ -28,7 +28,7 @@ pub fn of_host(resolvers: &[Ipv4Addr]) -> Vec<Subnet> {
 /// Returns the distinct non-local IPv4 name servers in the text of a `resolv.conf`.
 #[must_use]
 pub fn resolvers(text: &str) -> Vec<Ipv4Addr> {
-    let named = text.lines().filter_map(|line| {
+    let servers = text.lines().filter_map(|line| {
         let mut words = line.split_whitespace();
         let address = words
             .next()
@@ -37,45 +37,45 @@ pub fn resolvers(text: &str) -> Vec<Ipv4Addr> {
         address.parse::<Ipv4Addr>().ok()
     });
     // 0.0.0.0 also refers to the local host.
-    let elsewhere = named.filter(|address| !address.is_loopback() && !address.is_unspecified());
-    let mut found = Vec::new();
-    elsewhere.for_each(|address| {
-        if !found.contains(&address) {
-            found.push(address);
+    let remote = servers.filter(|address| !address.is_loopback() && !address.is_unspecified());
+    let mut unique = Vec::new();
+    remote.for_each(|address| {
+        if !unique.contains(&address) {
+            unique.push(address);
         }
     });
-    found
+    unique
 }
 
 fn parse(text: &str, resolvers: &[Ipv4Addr]) -> Vec<Subnet> {
     let single = |address: &Ipv4Addr| Subnet::new(*address, 32).ok();
     let resolvers = resolvers.iter().filter_map(single);
-    let mut routes: Vec<Subnet> = lines(text).filter_map(route).chain(resolvers).collect();
+    let mut routes: Vec<Subnet> = entries(text).filter_map(route).chain(resolvers).collect();
     routes.sort_by_key(|route| (route.prefix(), route.first()));
-    let mut found: Vec<Subnet> = Vec::new();
+    let mut unique: Vec<Subnet> = Vec::new();
     for route in routes {
-        if found.len() < ROUTES_MAX && !found.iter().any(|wider| wider.contains(route.first())) {
-            found.push(route);
+        if unique.len() < ROUTES_MAX && !unique.iter().any(|wider| wider.contains(route.first())) {
+            unique.push(route);
         }
     }
-    found
+    unique
 }
 
-fn route(line: Line<'_>) -> Option<Subnet> {
+fn route(line: RouteEntry<'_>) -> Option<Subnet> {
     let prefix = u8::try_from(line.mask.to_bits().leading_ones()).ok()?;
     if line.device.starts_with(DEVICE_PREFIX) || prefix == 0 {
         return None;
     }
-    Subnet::new(line.to, prefix).ok()
+    Subnet::new(line.destination, prefix).ok()
 }
 
 /// An entry of `/proc/net/route`. Each network namespace has its own table.
 #[derive(Debug, Clone, Copy)]
-pub struct Line<'a> {
+pub struct RouteEntry<'a> {
     /// The outgoing interface.
     pub device: &'a str,
     /// The destination network address.
-    pub to: Ipv4Addr,
+    pub destination: Ipv4Addr,
     /// The next hop, or 0.0.0.0 if there is none.
     pub gateway: Ipv4Addr,
     /// The route's priority. The lowest metric wins.
@@ -88,12 +88,12 @@ pub struct Line<'a> {
 ///
 /// The columns are interface, destination, gateway, flags, two counters, metric and mask. Addresses are
 /// hexadecimal numbers in native byte order.
-pub fn lines(text: &str) -> impl Iterator<Item = Line<'_>> {
+pub fn entries(text: &str) -> impl Iterator<Item = RouteEntry<'_>> {
     text.lines().skip(1).filter_map(|line| {
         let mut words = line.split_ascii_whitespace();
-        Some(Line {
+        Some(RouteEntry {
             device: words.next()?,
-            to: address(words.next()?)?,
+            destination: address(words.next()?)?,
             gateway: address(words.next()?)?,
             metric: words.nth(3)?.parse().ok()?,
             mask: address(words.next()?)?,
@@ -108,14 +108,14 @@ fn address(hex: &str) -> Option<Ipv4Addr> {
 
 #[cfg(test)]
 mod tests {
-    use super::{of_host, parse, resolvers};
+    use super::{host_subnets, parse, resolvers};
 
     /// Formats a routing table from (device, destination, prefix length) entries.
-    fn table(lines: &[(&str, [u8; 4], u8)]) -> String {
+    fn table(entries: &[(&str, [u8; 4], u8)]) -> String {
         let mut text =
             "Iface\tDestination\tGateway \tFlags\tRefCnt\tUse\tMetric\tMask\t\tMTU\tWindow\tIRTT\n"
                 .to_owned();
-        for (device, destination, prefix) in lines {
+        for (device, destination, prefix) in entries {
             let mask = u32::MAX.checked_shl(32 - u32::from(*prefix)).unwrap_or(0);
             let hex = |bytes: [u8; 4]| format!("{:08X}", u32::from_ne_bytes(bytes));
             let (to, mask) = (hex(*destination), hex(mask.to_be_bytes()));
@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn routes_of_the_host_are_told_but_for_the_clusters_and_the_one_to_everywhere() {
+    fn omits_default_and_cluster_routes() {
         let text = table(&[
             ("eth0", [0, 0, 0, 0], 0),
             ("eth0", [192, 168, 7, 0], 24),
@@ -141,21 +141,21 @@ mod tests {
     }
 
     #[test]
-    fn a_resolver_behind_the_route_to_everywhere_is_told() {
+    fn includes_a_resolver_behind_the_default_route() {
         let text = table(&[("eth0", [0, 0, 0, 0], 0), ("eth0", [192, 168, 7, 0], 24)]);
         let resolvers = [[192, 168, 7, 1].into(), [10, 255, 0, 2].into()];
-        let told: Vec<_> = parse(&text, &resolvers).iter().map(ToString::to_string).collect();
-        assert_eq!(told, ["192.168.7.0/24", "10.255.0.2/32"]);
+        let subnets: Vec<_> = parse(&text, &resolvers).iter().map(ToString::to_string).collect();
+        assert_eq!(subnets, ["192.168.7.0/24", "10.255.0.2/32"]);
     }
 
     #[test]
-    fn resolvers_of_the_host_itself_are_nowhere_else() {
+    fn omits_local_resolvers() {
         let text = "# by hand\nnameserver 127.0.0.53\nnameserver 10.0.0.2 # first\noptions edns0\nnameserver ::1\nnameserver\n";
         assert_eq!(resolvers(text), [std::net::Ipv4Addr::new(10, 0, 0, 2)]);
     }
 
     #[test]
-    fn what_a_wider_route_covers_is_told_once() {
+    fn omits_routes_covered_by_a_wider_route() {
         let text = table(&[
             ("eth0", [10, 1, 2, 3], 32),
             ("eth0", [10, 1, 0, 0], 16),
@@ -166,8 +166,8 @@ mod tests {
     }
 
     #[test]
-    fn lines_that_are_no_routes_and_the_table_of_this_host_do_no_harm() {
+    fn tolerates_malformed_lines_and_the_real_table() {
         assert!(words("Iface\tDestination\nnonsense\neth0 zz 0 0 0 0 0 zz\n").is_empty());
-        assert!(of_host(&[]).iter().all(|route| route.prefix() > 0));
+        assert!(host_subnets(&[]).iter().all(|route| route.prefix() > 0));
     }
 }

@@ -17,20 +17,20 @@ const SOCKET_MODE: u32 = 0o660;
 
 /// A bound Unix socket. Clones share the listener.
 #[derive(Debug, Clone)]
-pub struct Socket {
+pub struct LocalSocket {
     listener: Arc<UnixListener>,
     path: PathBuf,
 }
 
-impl Socket {
+impl LocalSocket {
     /// Binds the socket, replacing a stale socket file. The caller must ensure that no other daemon is using
     /// `path`.
     ///
     /// # Errors
     /// Fails if the socket or its directory cannot be created.
     pub fn bind(path: &Path) -> io::Result<Self> {
-        if let Some(folder) = path.parent() {
-            std::fs::create_dir_all(folder)?;
+        if let Some(dir) = path.parent() {
+            std::fs::create_dir_all(dir)?;
         }
         match std::fs::remove_file(path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),

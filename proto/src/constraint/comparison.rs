@@ -8,7 +8,7 @@ use std::net::IpAddr;
 
 use super::DEPTH_MAX;
 use crate::nearest::nearest;
-use crate::node::{Node, Role};
+use crate::node::{Node, NodeRole};
 
 /// The valid constraint keys, as listed in error messages.
 pub const KEYS: &str = "node.id, node.hostname, node.ip, node.role, node.platform.os, node.platform.arch, \
@@ -17,20 +17,20 @@ pub const KEYS: &str = "node.id, node.hostname, node.ip, node.role, node.platfor
 /// A parsed comparison, such as `node.labels.zone == a`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Comparison {
-    subject: Subject,
+    subject: NodeAttribute,
     operator: Operator,
     value: String,
 }
 
 /// The node attribute that a comparison or spread preference refers to.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Subject {
+pub enum NodeAttribute {
     /// `node.id`
     Id,
     /// `node.hostname`
     Hostname,
     /// `node.ip`, with the address or CIDR block to match, such as `10.0.0.0/8`.
-    Ip(Block),
+    Ip(CidrBlock),
     /// `node.role`
     Role,
     /// `node.platform.os`
@@ -54,7 +54,7 @@ pub enum Operator {
 
 /// An IPv4 or IPv6 CIDR block.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Block {
+pub struct CidrBlock {
     address: IpAddr,
     prefix_bits: u8,
 }
@@ -141,39 +141,39 @@ impl Comparison {
     /// Returns whether `node` satisfies the comparison. A missing label compares as the empty string, as in
     /// Swarm.
     #[must_use]
-    pub fn holds(&self, node: &Node) -> bool {
+    pub fn matches(&self, node: &Node) -> bool {
         self.is_equal(node) == (self.operator == Operator::Equal)
     }
 
     /// Returns whether the attribute is unique to a node: its id, hostname or address.
-    pub(super) fn singles_out(&self) -> bool {
-        matches!(self.subject, Subject::Id | Subject::Hostname | Subject::Ip(_))
+    pub(super) fn uses_node_identity(&self) -> bool {
+        matches!(self.subject, NodeAttribute::Id | NodeAttribute::Hostname | NodeAttribute::Ip(_))
     }
 
     /// Returns the label name, operator and value if this compares a node label.
     #[must_use]
     pub fn node_label(&self) -> Option<(&str, Operator, &str)> {
         match &self.subject {
-            Subject::NodeLabel(name) => Some((name, self.operator, &self.value)),
+            NodeAttribute::NodeLabel(name) => Some((name, self.operator, &self.value)),
             _ => None,
         }
     }
 
     fn is_equal(&self, node: &Node) -> bool {
         let known = node.status.description.as_ref();
-        let same = |found: &str| found.eq_ignore_ascii_case(&self.value);
+        let same = |actual: &str| actual.eq_ignore_ascii_case(&self.value);
         match &self.subject {
-            Subject::Id => same(&node.id.text()),
-            Subject::Hostname => same(known.map_or("", |d| d.hostname.as_str())),
-            Subject::Ip(block) => node.status.addr.is_some_and(|address| block.holds(address)),
-            Subject::Role => same(match node.plan.role {
-                Role::Worker => "worker",
-                Role::Manager => "manager",
+            NodeAttribute::Id => same(&node.id.text()),
+            NodeAttribute::Hostname => same(known.map_or("", |d| d.hostname.as_str())),
+            NodeAttribute::Ip(block) => node.status.addr.is_some_and(|address| block.contains(address)),
+            NodeAttribute::Role => same(match node.plan.role {
+                NodeRole::Worker => "worker",
+                NodeRole::Manager => "manager",
             }),
-            Subject::Os => same(known.map_or("", |d| d.os.as_str())),
-            Subject::Arch => known.is_some_and(|d| plain_arch(&d.arch) == plain_arch(&self.value)),
-            Subject::NodeLabel(name) => same(node.plan.labels.get(name).map_or("", String::as_str)),
-            Subject::EngineLabel(name) => same(
+            NodeAttribute::Os => same(known.map_or("", |d| d.os.as_str())),
+            NodeAttribute::Arch => known.is_some_and(|d| normalize_arch(&d.arch) == normalize_arch(&self.value)),
+            NodeAttribute::NodeLabel(name) => same(node.plan.labels.get(name).map_or("", String::as_str)),
+            NodeAttribute::EngineLabel(name) => same(
                 known
                     .and_then(|d| d.engine_labels.get(name))
                     .map_or("", String::as_str),
@@ -184,32 +184,32 @@ impl Comparison {
 
 /// Normalizes an architecture name to the form that images use, for example `x86_64` to `amd64`.
 #[must_use]
-pub fn plain_arch(arch: &str) -> Cow<'_, str> {
+pub fn normalize_arch(arch: &str) -> Cow<'_, str> {
     if arch.bytes().any(|byte| byte.is_ascii_uppercase()) {
-        return plain_arch(&arch.to_ascii_lowercase()).into_owned().into();
+        return normalize_arch(&arch.to_ascii_lowercase()).into_owned().into();
     }
-    let plain = match arch {
+    let normalized = match arch {
         "x86_64" | "x86-64" => "amd64",
         "aarch64" | "arm64/v8" => "arm64",
         "i386" | "i686" | "x86" => "386",
         "armhf" | "armv7l" | "armv6l" | "armel" => "arm",
         other => other,
     };
-    plain.into()
+    normalized.into()
 }
 
 fn split(text: &str) -> Result<(&str, Operator, &str), ConstraintError> {
-    let equal = text.find("==").map(|at| (at, Operator::Equal));
-    let not_equal = text.find("!=").map(|at| (at, Operator::NotEqual));
+    let equal = text.find("==").map(|index| (index, Operator::Equal));
+    let not_equal = text.find("!=").map(|index| (index, Operator::NotEqual));
     let first = match (equal, not_equal) {
         (Some(one), Some(other)) => Some(if one.0 < other.0 { one } else { other }),
         (one, other) => one.or(other),
     };
-    let (at, operator) = first.ok_or_else(|| ConstraintError::NoOperator(text.to_owned()))?;
-    Ok((text[..at].trim(), operator, text[at + 2..].trim()))
+    let (index, operator) = first.ok_or_else(|| ConstraintError::NoOperator(text.to_owned()))?;
+    Ok((text[..index].trim(), operator, text[index + 2..].trim()))
 }
 
-fn subject(text: &str, key: &str, value: &str) -> Result<Subject, ConstraintError> {
+fn subject(text: &str, key: &str, value: &str) -> Result<NodeAttribute, ConstraintError> {
     let lower = key.to_ascii_lowercase();
     let unknown = || ConstraintError::UnknownKey {
         text: text.to_owned(),
@@ -217,51 +217,51 @@ fn subject(text: &str, key: &str, value: &str) -> Result<Subject, ConstraintErro
         hint: hint(key),
     };
     match lower.as_str() {
-        "node.id" => Ok(Subject::Id),
-        "node.hostname" => Ok(Subject::Hostname),
-        "node.platform.os" => Ok(Subject::Os),
-        "node.platform.arch" => Ok(Subject::Arch),
-        "node.ip" => Block::parse(value)
-            .map(Subject::Ip)
+        "node.id" => Ok(NodeAttribute::Id),
+        "node.hostname" => Ok(NodeAttribute::Hostname),
+        "node.platform.os" => Ok(NodeAttribute::Os),
+        "node.platform.arch" => Ok(NodeAttribute::Arch),
+        "node.ip" => CidrBlock::parse(value)
+            .map(NodeAttribute::Ip)
             .ok_or_else(|| ConstraintError::BadAddress {
                 text: text.to_owned(),
                 value: value.to_owned(),
             }),
         "node.role" if ["worker", "manager"].contains(&value.to_ascii_lowercase().as_str()) => {
-            Ok(Subject::Role)
+            Ok(NodeAttribute::Role)
         }
         "node.role" => Err(ConstraintError::BadRole {
             text: text.to_owned(),
             value: value.to_owned(),
         }),
-        _ => label(&lower, key).ok_or_else(unknown),
+        _ => parse_label_key(&lower, key).ok_or_else(unknown),
     }
 }
 
 /// Parses a label key. The prefix is case-insensitive and the label name is case-sensitive.
-pub(super) fn label(lower: &str, key: &str) -> Option<Subject> {
+pub(super) fn parse_label_key(lower: &str, key: &str) -> Option<NodeAttribute> {
     let named = |prefix: &str| {
         let name = key.get(prefix.len()..)?;
         (lower.starts_with(prefix) && !name.is_empty()).then(|| name.to_owned())
     };
     named("node.labels.")
-        .map(Subject::NodeLabel)
-        .or_else(|| named("engine.labels.").map(Subject::EngineLabel))
+        .map(NodeAttribute::NodeLabel)
+        .or_else(|| named("engine.labels.").map(NodeAttribute::EngineLabel))
 }
 
 fn hint(key: &str) -> String {
     let known = KEYS.split(", ").map(|known| known.trim_end_matches(".NAME"));
-    match nearest(family(key), known) {
+    match nearest(key_prefix(key), known) {
         Some(near) => format!("did you mean {near}?"),
         None => format!("expected one of {KEYS}"),
     }
 }
 
 /// Strips the label name from a key: `node.labels.zone` becomes `node.labels`.
-fn family(key: &str) -> &str {
-    let second = key.match_indices('.').nth(1).map(|(at, _)| at);
+fn key_prefix(key: &str) -> &str {
+    let second = key.match_indices('.').nth(1).map(|(index, _)| index);
     match second {
-        Some(at) if !key.starts_with("node.platform") => &key[..at],
+        Some(index) if !key.starts_with("node.platform") => &key[..index],
         _ => key,
     }
 }
@@ -280,19 +280,19 @@ fn is_value(value: &str) -> bool {
     !value.is_empty() && value.chars().all(allowed)
 }
 
-impl Block {
+impl CidrBlock {
     fn parse(text: &str) -> Option<Self> {
         let (address, prefix) = match text.split_once('/') {
             Some((address, prefix)) => (address, Some(prefix.parse::<u8>().ok()?)),
             None => (text, None),
         };
         let address: IpAddr = address.parse().ok()?;
-        let widest = if address.is_ipv4() { 32 } else { 128 };
-        let prefix_bits = prefix.unwrap_or(widest);
-        (prefix_bits <= widest).then_some(Self { address, prefix_bits })
+        let max_prefix = if address.is_ipv4() { 32 } else { 128 };
+        let prefix_bits = prefix.unwrap_or(max_prefix);
+        (prefix_bits <= max_prefix).then_some(Self { address, prefix_bits })
     }
 
-    fn holds(&self, address: IpAddr) -> bool {
+    fn contains(&self, address: IpAddr) -> bool {
         match (self.address, address) {
             (IpAddr::V4(block), IpAddr::V4(address)) => {
                 let shift = 32 - u32::from(self.prefix_bits);
@@ -312,14 +312,14 @@ impl Block {
 impl fmt::Display for Comparison {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.subject {
-            Subject::Id => write!(f, "node.id")?,
-            Subject::Hostname => write!(f, "node.hostname")?,
-            Subject::Ip(_) => write!(f, "node.ip")?,
-            Subject::Role => write!(f, "node.role")?,
-            Subject::Os => write!(f, "node.platform.os")?,
-            Subject::Arch => write!(f, "node.platform.arch")?,
-            Subject::NodeLabel(name) => write!(f, "node.labels.{name}")?,
-            Subject::EngineLabel(name) => write!(f, "engine.labels.{name}")?,
+            NodeAttribute::Id => write!(f, "node.id")?,
+            NodeAttribute::Hostname => write!(f, "node.hostname")?,
+            NodeAttribute::Ip(_) => write!(f, "node.ip")?,
+            NodeAttribute::Role => write!(f, "node.role")?,
+            NodeAttribute::Os => write!(f, "node.platform.os")?,
+            NodeAttribute::Arch => write!(f, "node.platform.arch")?,
+            NodeAttribute::NodeLabel(name) => write!(f, "node.labels.{name}")?,
+            NodeAttribute::EngineLabel(name) => write!(f, "engine.labels.{name}")?,
         }
         let operator = if self.operator == Operator::Equal {
             "=="

@@ -1,7 +1,7 @@
 //! Tests for parsing and matching constraints.
 
 use crate::id::NodeId;
-use crate::node::{Node, NodeDescription, NodePlan, NodeStatus, Role};
+use crate::node::{Node, NodeDescription, NodePlan, NodeStatus, NodeRole};
 use crate::object::Meta;
 use crate::time::Timestamp;
 
@@ -19,7 +19,7 @@ fn node() -> Node {
         id: NodeId::new(Timestamp::from_ms(1), 7),
         meta: Meta::default(),
         plan: NodePlan {
-            role: Role::Manager,
+            role: NodeRole::Manager,
             labels: [("Zone".to_owned(), "East 1".to_owned())].into(),
             ..NodePlan::default()
         },
@@ -31,43 +31,43 @@ fn node() -> Node {
     }
 }
 
-fn holds(text: &str) -> bool {
-    parse(text).unwrap().holds(&node())
+fn satisfied(text: &str) -> bool {
+    parse(text).unwrap().matches(&node())
 }
 
 #[test]
-fn every_key_matches_its_part_of_the_node_ignoring_case_of_the_value() {
-    assert!(holds("node.hostname==ALPHA"));
-    assert!(holds(" NODE.HostName == alpha "));
-    assert!(holds(&format!("node.id=={}", node().id)));
-    assert!(holds("node.role == manager") && !holds("node.role == worker"));
-    assert!(holds("node.platform.os==linux"));
-    assert!(holds("node.platform.arch==amd64") && holds("node.platform.arch==X86_64"));
-    assert!(holds("node.labels.Zone==east 1") && !holds("node.labels.zone==east 1"));
-    assert!(holds("engine.labels.disk!=hdd"));
+fn matches_every_key_ignoring_value_case() {
+    assert!(satisfied("node.hostname==ALPHA"));
+    assert!(satisfied(" NODE.HostName == alpha "));
+    assert!(satisfied(&format!("node.id=={}", node().id)));
+    assert!(satisfied("node.role == manager") && !satisfied("node.role == worker"));
+    assert!(satisfied("node.platform.os==linux"));
+    assert!(satisfied("node.platform.arch==amd64") && satisfied("node.platform.arch==X86_64"));
+    assert!(satisfied("node.labels.Zone==east 1") && !satisfied("node.labels.zone==east 1"));
+    assert!(satisfied("engine.labels.disk!=hdd"));
 }
 
 #[test]
-fn an_address_matches_itself_and_the_blocks_around_it() {
-    assert!(holds("node.ip==10.1.2.3") && !holds("node.ip==10.1.2.4"));
-    assert!(holds("node.ip==10.1.0.0/16") && holds("node.ip==0.0.0.0/0"));
-    assert!(holds("node.ip!=10.2.0.0/16") && !holds("node.ip==fe80::/10"));
+fn matches_addresses_and_cidr_blocks() {
+    assert!(satisfied("node.ip==10.1.2.3") && !satisfied("node.ip==10.1.2.4"));
+    assert!(satisfied("node.ip==10.1.0.0/16") && satisfied("node.ip==0.0.0.0/0"));
+    assert!(satisfied("node.ip!=10.2.0.0/16") && !satisfied("node.ip==fe80::/10"));
 }
 
 #[test]
 fn a_missing_label_is_never_equal() {
-    assert!(!holds("node.labels.gone==x"));
-    assert!(holds("node.labels.gone!=x"));
+    assert!(!satisfied("node.labels.gone==x"));
+    assert!(satisfied("node.labels.gone!=x"));
 }
 
 #[test]
-fn pattern_characters_are_ordinary_ones() {
-    assert!(!holds("node.hostname==al*"));
-    assert!(holds("node.hostname!=^Alpha$"));
+fn pattern_characters_are_literal() {
+    assert!(!satisfied("node.hostname==al*"));
+    assert!(satisfied("node.hostname!=^Alpha$"));
 }
 
 #[test]
-fn an_unknown_key_is_refused_with_the_valid_ones() {
+fn unknown_key_error_suggests_valid_keys() {
     let error = parse("node.label.zone==a").unwrap_err();
     assert!(matches!(error, ConstraintError::UnknownKey { .. }));
     assert!(error.to_string().contains("did you mean node.labels?"));
@@ -77,7 +77,7 @@ fn an_unknown_key_is_refused_with_the_valid_ones() {
 }
 
 #[test]
-fn what_swarm_refuses_is_refused() {
+fn rejects_invalid_syntax_like_swarm() {
     for text in [
         "",
         " ",
@@ -101,7 +101,7 @@ fn what_swarm_refuses_is_refused() {
 }
 
 #[test]
-fn a_constraint_shows_as_it_was_meant() {
+fn display_normalizes_whitespace() {
     assert_eq!(
         parse(" node.labels.Zone  !=  b ").unwrap().to_string(),
         "node.labels.Zone!=b"
@@ -109,36 +109,36 @@ fn a_constraint_shows_as_it_was_meant() {
 }
 
 #[test]
-fn comparisons_are_joined_by_or_and_not_and_brackets() {
-    assert!(holds("node.role == worker || node.labels.Zone == east 1"));
-    assert!(!holds("node.role == worker || node.hostname == beta"));
-    assert!(holds("node.role == manager && !(engine.labels.disk == hdd)"));
+fn supports_boolean_operators_and_parentheses() {
+    assert!(satisfied("node.role == worker || node.labels.Zone == east 1"));
+    assert!(!satisfied("node.role == worker || node.hostname == beta"));
+    assert!(satisfied("node.role == manager && !(engine.labels.disk == hdd)"));
     // `&&` has higher precedence than `||`.
-    assert!(holds(
+    assert!(satisfied(
         "node.role==manager || node.role==worker && node.hostname==beta"
     ));
-    assert!(!holds(
+    assert!(!satisfied(
         "(node.role==manager || node.role==worker) && node.hostname==beta"
     ));
     let written = "!node.role==worker&&(node.hostname==alpha||node.hostname==beta)";
-    let shown = "!(node.role==worker) && (node.hostname==alpha || node.hostname==beta)";
-    assert_eq!(parse(written).unwrap().to_string(), shown);
-    assert_eq!(parse(shown).unwrap(), parse(written).unwrap());
+    let formatted = "!(node.role==worker) && (node.hostname==alpha || node.hostname==beta)";
+    assert_eq!(parse(written).unwrap().to_string(), formatted);
+    assert_eq!(parse(formatted).unwrap(), parse(written).unwrap());
 }
 
 #[test]
-fn what_is_joined_badly_is_told_by_the_part_that_is_wrong() {
-    let refused = |text: &str| parse(text).unwrap_err().to_string();
-    assert!(refused("node.role==manager ||").contains("constraint \"\" has no operator"));
-    assert!(refused("node.role==manager || zone==a").contains("no node ever has \"zone\""));
-    assert!(refused("(node.role==manager").contains("key \"(node.role\" is not valid"));
-    assert!(refused(&"!".repeat(100_000)).contains("more than 16 brackets"));
+fn errors_name_the_invalid_operand() {
+    let error_message = |text: &str| parse(text).unwrap_err().to_string();
+    assert!(error_message("node.role==manager ||").contains("constraint \"\" has no operator"));
+    assert!(error_message("node.role==manager || zone==a").contains("no node ever has \"zone\""));
+    assert!(error_message("(node.role==manager").contains("key \"(node.role\" is not valid"));
+    assert!(error_message(&"!".repeat(100_000)).contains("more than 16 brackets"));
     // Swarm allows parentheses and bars inside values.
-    assert!(!holds("node.labels.Zone == (a|b)") && !holds("node.labels.Zone == (a||b)"));
+    assert!(!satisfied("node.labels.Zone == (a|b)") && !satisfied("node.labels.Zone == (a||b)"));
 }
 
 #[test]
-fn id_name_and_address_single_out_a_node_wherever_they_stand() {
+fn detects_node_identity_keys_at_any_depth() {
     for (text, expected) in [
         ("node.id==1", true),
         ("node.hostname!=alpha", true),
@@ -152,6 +152,6 @@ fn id_name_and_address_single_out_a_node_wherever_they_stand() {
         ),
         ("node.platform.os==linux && node.platform.arch==amd64", false),
     ] {
-        assert_eq!(parse(text).unwrap().singles_out(), expected, "{text}");
+        assert_eq!(parse(text).unwrap().uses_node_identity(), expected, "{text}");
     }
 }

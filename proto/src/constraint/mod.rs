@@ -16,7 +16,7 @@ mod comparison;
 
 use std::fmt;
 
-pub use comparison::{Block, Comparison, ConstraintError, KEYS, Operator, Subject, plain_arch};
+pub use comparison::{CidrBlock, Comparison, ConstraintError, KEYS, Operator, NodeAttribute, normalize_arch};
 
 use crate::node::Node;
 
@@ -27,7 +27,7 @@ const DEPTH_MAX: usize = 16;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Constraint {
     /// `node.labels.zone == a`
-    One(Comparison),
+    Comparison(Comparison),
     /// `!(…)`
     Not(Box<Self>),
     /// `… && …`
@@ -47,7 +47,7 @@ pub struct SpreadError(pub String);
 /// # Errors
 /// Fails on invalid syntax, an unknown key or an invalid value.
 pub fn parse(text: &str) -> Result<Constraint, ConstraintError> {
-    nested(text, DEPTH_MAX)
+    parse_nested(text, DEPTH_MAX)
 }
 
 /// Parses a list of constraints, preserving their order.
@@ -62,47 +62,47 @@ pub fn parse_all(texts: &[String]) -> Result<Vec<Constraint>, ConstraintError> {
 ///
 /// # Errors
 /// Fails unless the text names a node label or Engine label.
-pub fn spread(text: &str) -> Result<Subject, SpreadError> {
+pub fn parse_spread(text: &str) -> Result<NodeAttribute, SpreadError> {
     let text = text.trim();
-    comparison::label(&text.to_ascii_lowercase(), text).ok_or_else(|| SpreadError(text.to_owned()))
+    comparison::parse_label_key(&text.to_ascii_lowercase(), text).ok_or_else(|| SpreadError(text.to_owned()))
 }
 
-fn nested(text: &str, depth: usize) -> Result<Constraint, ConstraintError> {
+fn parse_nested(text: &str, depth: usize) -> Result<Constraint, ConstraintError> {
     let text = text.trim();
     let depth = depth
         .checked_sub(1)
         .ok_or_else(|| ConstraintError::TooDeep(text.to_owned()))?;
     let each = |parts: Vec<&str>| -> Result<Vec<Constraint>, ConstraintError> {
-        parts.into_iter().map(|part| nested(part, depth)).collect()
+        parts.into_iter().map(|part| parse_nested(part, depth)).collect()
     };
-    if let Some(parts) = apart(text, "||") {
+    if let Some(parts) = split_top_level(text, "||") {
         return each(parts).map(Constraint::Any);
     }
-    if let Some(parts) = apart(text, "&&") {
+    if let Some(parts) = split_top_level(text, "&&") {
         return each(parts).map(Constraint::All);
     }
     if let Some(rest) = text.strip_prefix('!') {
-        return Ok(Constraint::Not(Box::new(nested(rest, depth)?)));
+        return Ok(Constraint::Not(Box::new(parse_nested(rest, depth)?)));
     }
     if let Some(inner) = text.strip_prefix('(').and_then(|rest| rest.strip_suffix(')')) {
-        return nested(inner, depth);
+        return parse_nested(inner, depth);
     }
-    comparison::parse(text).map(Constraint::One)
+    comparison::parse(text).map(Constraint::Comparison)
 }
 
 /// Splits `text` at each `operator` outside of parentheses. Returns `None` if there is no such operator.
-fn apart<'t>(text: &'t str, operator: &str) -> Option<Vec<&'t str>> {
+fn split_top_level<'t>(text: &'t str, operator: &str) -> Option<Vec<&'t str>> {
     if !text.contains(operator) {
         return None;
     }
     let (mut parts, mut open, mut begin) = (Vec::new(), 0_usize, 0);
-    for (at, sign) in text.char_indices() {
-        match sign {
+    for (index, character) in text.char_indices() {
+        match character {
             '(' => open += 1,
             ')' => open = open.saturating_sub(1),
-            _ if open == 0 && at >= begin && text[at..].starts_with(operator) => {
-                parts.push(&text[begin..at]);
-                begin = at + operator.len();
+            _ if open == 0 && index >= begin && text[index..].starts_with(operator) => {
+                parts.push(&text[begin..index]);
+                begin = index + operator.len();
             }
             _ => {}
         }
@@ -115,23 +115,23 @@ impl Constraint {
     /// Returns whether `node` satisfies the constraint. A missing label compares as the empty string, as in
     /// Swarm.
     #[must_use]
-    pub fn holds(&self, node: &Node) -> bool {
+    pub fn matches(&self, node: &Node) -> bool {
         match self {
-            Self::One(comparison) => comparison.holds(node),
-            Self::Not(other) => !other.holds(node),
-            Self::All(all) => all.iter().all(|one| one.holds(node)),
-            Self::Any(any) => any.iter().any(|one| one.holds(node)),
+            Self::Comparison(comparison) => comparison.matches(node),
+            Self::Not(other) => !other.matches(node),
+            Self::All(all) => all.iter().all(|one| one.matches(node)),
+            Self::Any(any) => any.iter().any(|one| one.matches(node)),
         }
     }
 
     /// Returns whether any comparison uses an attribute that is unique to a node: its id, hostname or
     /// address.
     #[must_use]
-    pub fn singles_out(&self) -> bool {
+    pub fn uses_node_identity(&self) -> bool {
         match self {
-            Self::One(comparison) => comparison.singles_out(),
-            Self::Not(other) => other.singles_out(),
-            Self::All(parts) | Self::Any(parts) => parts.iter().any(Self::singles_out),
+            Self::Comparison(comparison) => comparison.uses_node_identity(),
+            Self::Not(other) => other.uses_node_identity(),
+            Self::All(parts) | Self::Any(parts) => parts.iter().any(Self::uses_node_identity),
         }
     }
 
@@ -139,7 +139,7 @@ impl Constraint {
     #[must_use]
     pub fn node_label(&self) -> Option<(&str, Operator, &str)> {
         match self {
-            Self::One(comparison) => comparison.node_label(),
+            Self::Comparison(comparison) => comparison.node_label(),
             _ => None,
         }
     }
@@ -148,13 +148,13 @@ impl Constraint {
 impl fmt::Display for Constraint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (parts, operator) = match self {
-            Self::One(comparison) => return comparison.fmt(f),
+            Self::Comparison(comparison) => return comparison.fmt(f),
             Self::Not(other) => return write!(f, "!({other})"),
             Self::All(parts) => (parts, " && "),
             Self::Any(parts) => (parts, " || "),
         };
-        for (nth, part) in parts.iter().enumerate() {
-            f.write_str(if nth > 0 { operator } else { "" })?;
+        for (position, part) in parts.iter().enumerate() {
+            f.write_str(if position > 0 { operator } else { "" })?;
             match part {
                 Self::All(_) | Self::Any(_) => write!(f, "({part})")?,
                 _ => part.fmt(f)?,

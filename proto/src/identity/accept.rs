@@ -23,16 +23,16 @@ use tonic::transport::server::Connected;
 use super::certificate::Certificate;
 use super::clock;
 use super::credentials::LiveCredentials;
-use super::dial::refusal;
-use super::peer::{Peer, Shown};
+use super::dial::find_verify_error;
+use super::peer::{ConnectionPeer, PeerCertificate};
 
 /// Limits on incoming connections.
 #[derive(Debug, Clone, Copy)]
 pub struct AcceptLimits {
     /// Timeout for the TLS handshake.
-    pub handshake: Duration,
+    pub handshake_timeout: Duration,
     /// Maximum number of concurrent handshakes. Further connections wait in the kernel's accept queue.
-    pub handshakes: usize,
+    pub max_handshakes: usize,
     /// Maximum number of open connections per IP address. Further connections are closed immediately.
     pub per_address: usize,
     /// Age at which the server makes a client reconnect, so that its certificate is verified again. Passed to
@@ -43,8 +43,8 @@ pub struct AcceptLimits {
 impl Default for AcceptLimits {
     fn default() -> Self {
         Self {
-            handshake: Duration::from_secs(5),
-            handshakes: 256,
+            handshake_timeout: Duration::from_secs(5),
+            max_handshakes: 256,
             per_address: 512,
             max_age: Duration::from_secs(3_600),
         }
@@ -53,7 +53,7 @@ impl Default for AcceptLimits {
 
 /// The reason why a connection was rejected, for the server's log. The client receives at most a TLS alert.
 #[derive(Debug, thiserror::Error)]
-pub enum TurnedAway {
+pub enum RejectedConnection {
     /// Either side rejected the other's certificate, or the client does not use TLS.
     #[error("no connection with {peer}: {cause}")]
     Handshake {
@@ -64,10 +64,10 @@ pub enum TurnedAway {
     },
     /// The handshake timed out.
     #[error("no connection with {peer}: its handshake took more than {} s", .limit.as_secs())]
-    TooSlow {
+    Timeout {
         /// The client's address.
         peer: SocketAddr,
-        /// The value of [`AcceptLimits::handshake`].
+        /// The value of [`AcceptLimits::handshake_timeout`].
         limit: Duration,
     },
     /// The client's IP address has too many open connections.
@@ -83,12 +83,12 @@ pub enum TurnedAway {
     System(#[from] io::Error),
 }
 
-impl TurnedAway {
+impl RejectedConnection {
     /// Returns the client's address, if known.
     #[must_use]
     pub const fn peer(&self) -> Option<SocketAddr> {
         match self {
-            Self::Handshake { peer, .. } | Self::TooSlow { peer, .. } | Self::TooMany { peer, .. } => {
+            Self::Handshake { peer, .. } | Self::Timeout { peer, .. } | Self::TooMany { peer, .. } => {
                 Some(*peer)
             }
             Self::System(_) => None,
@@ -97,7 +97,7 @@ impl TurnedAway {
 }
 
 /// A callback for each rejected connection. It must not block.
-pub type Watchman = Arc<dyn Fn(TurnedAway) + Send + Sync>;
+pub type RejectCallback = Arc<dyn Fn(RejectedConnection) + Send + Sync>;
 
 /// Delay after a failed `accept` call, which usually means that file descriptors are exhausted.
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
@@ -105,7 +105,7 @@ const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 const READY_QUEUE: usize = 64;
 
 /// Spawns the accept loop and returns its stream of connections. Rejected connections are reported to
-/// `watchman`.
+/// `on_reject`.
 ///
 /// The stream ends when `stop` completes. Established connections stay open.
 #[must_use]
@@ -113,37 +113,37 @@ pub fn accept(
     listener: TcpListener,
     live: &LiveCredentials,
     limits: AcceptLimits,
-    watchman: Watchman,
+    on_reject: RejectCallback,
     stop: impl Future<Output = ()> + Send + 'static,
-) -> ReceiverStream<io::Result<Conn>> {
+) -> ReceiverStream<io::Result<TlsConnection>> {
     let (ready, incoming) = mpsc::channel(READY_QUEUE);
-    let door = Door {
+    let acceptor = Acceptor {
         tls: TlsAcceptor::from(live.accept_config()),
         limits,
-        handshakes: Arc::new(Semaphore::new(limits.handshakes)),
+        handshakes: Arc::new(Semaphore::new(limits.max_handshakes)),
         open: Arc::default(),
-        watchman,
+        on_reject,
         ready,
     };
     tokio::spawn(async move {
         tokio::select! {
             () = stop => {}
-            () = door.run(listener) => {}
+            () = acceptor.run(listener) => {}
         }
     });
     ReceiverStream::new(incoming)
 }
 
-struct Door {
+struct Acceptor {
     tls: TlsAcceptor,
     limits: AcceptLimits,
     handshakes: Arc<Semaphore>,
     open: Arc<Mutex<HashMap<IpAddr, usize>>>,
-    watchman: Watchman,
-    ready: mpsc::Sender<io::Result<Conn>>,
+    on_reject: RejectCallback,
+    ready: mpsc::Sender<io::Result<TlsConnection>>,
 }
 
-impl Door {
+impl Acceptor {
     async fn run(&self, listener: TcpListener) {
         while !self.ready.is_closed() {
             let permit = self
@@ -155,25 +155,25 @@ impl Door {
             let (stream, address) = match listener.accept().await {
                 Ok(accepted) => accepted,
                 Err(error) => {
-                    (self.watchman)(error.into());
+                    (self.on_reject)(error.into());
                     tokio::time::sleep(ACCEPT_RETRY).await;
                     continue;
                 }
             };
             let limit = self.limits.per_address;
-            match Guest::enter(&self.open, address.ip(), limit) {
-                Some(guest) => self.let_in(stream, address, guest, permit),
-                None => (self.watchman)(TurnedAway::TooMany { peer: address, limit }),
+            match ConnectionGuard::acquire(&self.open, address.ip(), limit) {
+                Some(guard) => self.spawn_handshake(stream, address, guard, permit),
+                None => (self.on_reject)(RejectedConnection::TooMany { peer: address, limit }),
             }
         }
     }
 
     /// Runs the TLS handshake in a new task.
-    fn let_in(&self, stream: TcpStream, peer: SocketAddr, guest: Guest, permit: OwnedSemaphorePermit) {
-        let (tls, ready, watchman) = (self.tls.clone(), self.ready.clone(), self.watchman.clone());
-        let limit = self.limits.handshake;
+    fn spawn_handshake(&self, stream: TcpStream, peer: SocketAddr, guard: ConnectionGuard, permit: OwnedSemaphorePermit) {
+        let (tls, ready, on_reject) = (self.tls.clone(), self.ready.clone(), self.on_reject.clone());
+        let limit = self.limits.handshake_timeout;
         tokio::spawn(async move {
-            let handshake = tokio::time::timeout(limit, shake_hands(tls, stream, peer, guest)).await;
+            let handshake = tokio::time::timeout(limit, tls_handshake(tls, stream, peer, guard)).await;
             drop(permit);
             match handshake {
                 // The send fails only if the server has shut down.
@@ -182,9 +182,9 @@ impl Door {
                 Ok(Err(error)) if is_hang_up(&error) => {}
                 Ok(Err(error)) => {
                     let cause = cause(&error);
-                    watchman(TurnedAway::Handshake { peer, cause });
+                    on_reject(RejectedConnection::Handshake { peer, cause });
                 }
-                Err(_) => watchman(TurnedAway::TooSlow { peer, limit }),
+                Err(_) => on_reject(RejectedConnection::Timeout { peer, limit }),
             }
         });
     }
@@ -197,8 +197,8 @@ fn is_hang_up(error: &io::Error) -> bool {
 
 /// Describes a handshake failure, preferring the error from the certificate verifier.
 fn cause(error: &io::Error) -> String {
-    if let Some(refused) = refusal(error) {
-        return format!("its certificate is refused: {refused}");
+    if let Some(rejection) = find_verify_error(error) {
+        return format!("its certificate is refused: {rejection}");
     }
     match error
         .get_ref()
@@ -214,37 +214,37 @@ fn cause(error: &io::Error) -> String {
     }
 }
 
-async fn shake_hands(
+async fn tls_handshake(
     tls: TlsAcceptor,
     stream: TcpStream,
     address: SocketAddr,
-    guest: Guest,
-) -> io::Result<Conn> {
+    guard: ConnectionGuard,
+) -> io::Result<TlsConnection> {
     stream.set_nodelay(true)?;
     let stream = tls.accept(stream).await?;
-    let shown = match stream.get_ref().1.peer_certificates().and_then(<[_]>::first) {
+    let presented = match stream.get_ref().1.peer_certificates().and_then(<[_]>::first) {
         None => None,
         Some(der) => {
             let certificate = Certificate::from_der(der).map_err(io::Error::other)?;
-            Some(Shown::new(&certificate, clock::now()))
+            Some(PeerCertificate::new(&certificate, clock::now()))
         }
     };
-    Ok(Conn {
+    Ok(TlsConnection {
         stream,
-        peer: Peer::Tls { address, shown },
-        _guest: guest,
+        peer: ConnectionPeer::Tls { address, client_cert: presented },
+        _guard: guard,
     })
 }
 
 /// Counts one open connection against its IP address until it is dropped.
 #[derive(Debug)]
-struct Guest {
+struct ConnectionGuard {
     open: Arc<Mutex<HashMap<IpAddr, usize>>>,
     address: IpAddr,
 }
 
-impl Guest {
-    fn enter(open: &Arc<Mutex<HashMap<IpAddr, usize>>>, address: IpAddr, limit: usize) -> Option<Self> {
+impl ConnectionGuard {
+    fn acquire(open: &Arc<Mutex<HashMap<IpAddr, usize>>>, address: IpAddr, limit: usize) -> Option<Self> {
         let mut counts = open.lock().unwrap_or_else(PoisonError::into_inner);
         let count = counts.entry(address).or_default();
         if *count >= limit {
@@ -258,7 +258,7 @@ impl Guest {
     }
 }
 
-impl Drop for Guest {
+impl Drop for ConnectionGuard {
     fn drop(&mut self) {
         let mut counts = self.open.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(count) = counts.get_mut(&self.address) {
@@ -272,21 +272,21 @@ impl Drop for Guest {
 
 /// An accepted connection that has completed the TLS handshake.
 #[derive(Debug)]
-pub struct Conn {
+pub struct TlsConnection {
     stream: TlsStream<TcpStream>,
-    peer: Peer,
-    _guest: Guest,
+    peer: ConnectionPeer,
+    _guard: ConnectionGuard,
 }
 
-impl Connected for Conn {
-    type ConnectInfo = Peer;
+impl Connected for TlsConnection {
+    type ConnectInfo = ConnectionPeer;
 
-    fn connect_info(&self) -> Peer {
+    fn connect_info(&self) -> ConnectionPeer {
         self.peer.clone()
     }
 }
 
-impl AsyncRead for Conn {
+impl AsyncRead for TlsConnection {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -296,7 +296,7 @@ impl AsyncRead for Conn {
     }
 }
 
-impl AsyncWrite for Conn {
+impl AsyncWrite for TlsConnection {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.stream).poll_write(cx, buf)
     }

@@ -7,7 +7,7 @@ pub const DEFAULT_PORT: u16 = 4600;
 
 /// Appends the default port to an address that has none.
 #[must_use]
-pub fn with_port(address: &str) -> String {
+pub fn with_default_port(address: &str) -> String {
     if address.parse::<SocketAddr>().is_ok() {
         return address.to_owned();
     }
@@ -22,15 +22,15 @@ pub fn with_port(address: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::with_port;
+    use super::with_default_port;
 
     #[test]
-    fn an_address_without_a_port_gets_the_usual_one() {
-        assert_eq!(with_port("10.0.0.1"), "10.0.0.1:4600");
-        assert_eq!(with_port("10.0.0.1:1"), "10.0.0.1:1");
-        assert_eq!(with_port("host"), "host:4600");
-        assert_eq!(with_port("host:9"), "host:9");
-        assert_eq!(with_port("fd00::1"), "[fd00::1]:4600");
-        assert_eq!(with_port("[fd00::1]:7"), "[fd00::1]:7");
+    fn appends_the_default_port() {
+        assert_eq!(with_default_port("10.0.0.1"), "10.0.0.1:4600");
+        assert_eq!(with_default_port("10.0.0.1:1"), "10.0.0.1:1");
+        assert_eq!(with_default_port("host"), "host:4600");
+        assert_eq!(with_default_port("host:9"), "host:9");
+        assert_eq!(with_default_port("fd00::1"), "[fd00::1]:4600");
+        assert_eq!(with_default_port("[fd00::1]:7"), "[fd00::1]:7");
     }
 }

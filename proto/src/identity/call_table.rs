@@ -2,29 +2,29 @@
 //!
 //! A call is checked against the caller's role, the certificate's expiry and the holder's membership in the
 //! cluster state. Handlers add only one check that a rule cannot express: an agent may act only on its own
-//! node (`OWN`).
+//! node (`AGENT`).
 
 use super::name::Role;
-use super::peer::{Caller, Validity, Who};
+use super::peer::{Caller, Validity, Principal};
 
 /// The access rule for one gRPC method.
 #[derive(Debug, Clone, Copy)]
-pub struct Row {
+pub struct AccessRule {
     /// The method path, `/package.Service/Method`.
     pub method: &'static str,
     /// The allowed callers.
-    pub allow: Allow,
+    pub allow: AllowedCallers,
 }
 
 /// A bit set of allowed callers and modifiers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Allow(u8);
+pub struct AllowedCallers(u8);
 
-impl Allow {
+impl AllowedCallers {
     /// Any caller, even without a certificate.
     pub const ANYONE: Self = Self(1);
     /// Agents. The handler takes the node id from the certificate, or checks it with [`Caller::must_be`].
-    pub const OWN: Self = Self(2);
+    pub const AGENT: Self = Self(2);
     /// Callers with a manager certificate.
     pub const MANAGER: Self = Self(4);
     /// Callers with an operator certificate.
@@ -32,10 +32,10 @@ impl Allow {
     /// Processes on the daemon's Unix socket. Forwarded calls are excluded.
     pub const LOCAL: Self = Self(16);
     /// Modifier: accepts a node's expired certificate if its key is the one on record.
-    pub const EVEN_EXPIRED: Self = Self(32);
+    pub const ACCEPT_EXPIRED: Self = Self(32);
     /// Modifier: accepts a valid certificate even if its holder is not in this manager's state. Raft needs
     /// this, because a new manager receives its state through Raft.
-    pub const BEFORE_STATE: Self = Self(64);
+    pub const ACCEPT_UNKNOWN: Self = Self(64);
     /// Processes on a manager's Unix socket, including calls that this manager forwards to the leader.
     pub const HOST: Self = Self(128);
 
@@ -53,122 +53,122 @@ impl Allow {
 
     /// Returns whether this set includes all of `other`.
     #[must_use]
-    pub const fn has(self, other: Self) -> bool {
+    pub const fn contains(self, other: Self) -> bool {
         self.0 & other.0 == other.0
     }
 }
 
-const fn row(method: &'static str, allow: Allow) -> Row {
-    Row { method, allow }
+const fn rule(method: &'static str, allow: AllowedCallers) -> AccessRule {
+    AccessRule { method, allow }
 }
 
 /// Operators with a certificate, and local processes on a manager.
-const OPERATORS: Allow = Allow::OPERATOR.or(Allow::HOST);
+const OPERATORS: AllowedCallers = AllowedCallers::OPERATOR.or(AllowedCallers::HOST);
 /// Any certificate holder may renew. A node may do so after expiry, as long as its key is the one on record.
-const RENEW: Allow = Allow::OWN
-    .or(Allow::MANAGER)
-    .or(Allow::OPERATOR)
-    .or(Allow::EVEN_EXPIRED);
+const RENEW: AllowedCallers = AllowedCallers::AGENT
+    .or(AllowedCallers::MANAGER)
+    .or(AllowedCallers::OPERATOR)
+    .or(AllowedCallers::ACCEPT_EXPIRED);
 /// Managers only. Expired certificates are accepted, so that a cluster can restart after being off for longer
 /// than their lifetime.
-const RAFT: Allow = Allow::MANAGER.or(Allow::EVEN_EXPIRED).or(Allow::BEFORE_STATE);
+const RAFT: AllowedCallers = AllowedCallers::MANAGER.or(AllowedCallers::ACCEPT_EXPIRED).or(AllowedCallers::ACCEPT_UNKNOWN);
 
 /// The rules for all methods. Must be sorted by method path, because lookup is a binary search.
-pub const TABLE: &[Row] = &[
-    row("/shoal.v1.Ca/GetRootCa", Allow::ANYONE),
-    row("/shoal.v1.Ca/IssueCertificate", Allow::ANYONE),
-    row("/shoal.v1.Ca/JoinRaft", Allow::MANAGER),
-    row("/shoal.v1.Ca/LeaveRaft", Allow::MANAGER),
-    row("/shoal.v1.Ca/RenewCertificate", RENEW),
-    row("/shoal.v1.Control/Autolock", OPERATORS),
-    row("/shoal.v1.Control/BackupCluster", OPERATORS),
-    row("/shoal.v1.Control/BackupVolume", OPERATORS),
-    row("/shoal.v1.Control/CreateConfig", OPERATORS),
-    row("/shoal.v1.Control/CreateNetwork", OPERATORS),
-    row("/shoal.v1.Control/CreateSecret", OPERATORS),
-    row("/shoal.v1.Control/CreateService", OPERATORS),
-    row("/shoal.v1.Control/DeployStack", OPERATORS),
-    row("/shoal.v1.Control/DiagnoseNetwork", OPERATORS),
-    row("/shoal.v1.Control/Exec", OPERATORS),
-    row("/shoal.v1.Control/FinishUpgrade", OPERATORS),
-    row("/shoal.v1.Control/GetClusterStatus", OPERATORS),
-    row("/shoal.v1.Control/GetConfig", OPERATORS),
-    row("/shoal.v1.Control/GetExplanation", OPERATORS),
-    row("/shoal.v1.Control/GetJoinToken", OPERATORS),
-    row("/shoal.v1.Control/GetNetwork", OPERATORS),
-    row("/shoal.v1.Control/GetNode", OPERATORS),
-    row("/shoal.v1.Control/GetSecret", OPERATORS),
-    row("/shoal.v1.Control/GetService", OPERATORS),
-    row("/shoal.v1.Control/GetStack", OPERATORS),
-    row("/shoal.v1.Control/GetStackRevision", OPERATORS),
-    row("/shoal.v1.Control/GetTask", OPERATORS),
-    row("/shoal.v1.Control/InspectImage", OPERATORS),
-    row("/shoal.v1.Control/ListConfigs", OPERATORS),
-    row("/shoal.v1.Control/ListNetworks", OPERATORS),
-    row("/shoal.v1.Control/ListNodes", OPERATORS),
-    row("/shoal.v1.Control/ListRegistries", OPERATORS),
-    row("/shoal.v1.Control/ListRevisions", OPERATORS),
-    row("/shoal.v1.Control/ListSecrets", OPERATORS),
-    row("/shoal.v1.Control/ListServices", OPERATORS),
-    row("/shoal.v1.Control/ListStacks", OPERATORS),
-    row("/shoal.v1.Control/ListTaskPages", OPERATORS),
-    row("/shoal.v1.Control/ListTasks", OPERATORS),
-    row("/shoal.v1.Control/ListVolumes", OPERATORS),
-    row("/shoal.v1.Control/LoginRegistry", OPERATORS),
-    row("/shoal.v1.Control/LogoutRegistry", OPERATORS),
-    row("/shoal.v1.Control/MeasureTasks", OPERATORS),
-    row("/shoal.v1.Control/MoveVolumes", OPERATORS),
-    row("/shoal.v1.Control/PullStack", OPERATORS),
-    row("/shoal.v1.Control/PurgeCluster", OPERATORS),
-    row("/shoal.v1.Control/ReadServiceLogs", OPERATORS),
-    row("/shoal.v1.Control/Rebalance", OPERATORS),
-    row("/shoal.v1.Control/RemoveConfig", OPERATORS),
-    row("/shoal.v1.Control/RemoveNetwork", OPERATORS),
-    row("/shoal.v1.Control/RemoveNode", OPERATORS),
-    row("/shoal.v1.Control/RemoveSecret", OPERATORS),
-    row("/shoal.v1.Control/RemoveService", OPERATORS),
-    row("/shoal.v1.Control/RemoveStack", OPERATORS),
-    row("/shoal.v1.Control/RemoveVolume", OPERATORS),
-    row("/shoal.v1.Control/ResolveImage", OPERATORS),
-    row("/shoal.v1.Control/RestartStack", OPERATORS),
-    row("/shoal.v1.Control/RestoreVolume", OPERATORS),
-    row("/shoal.v1.Control/ResumeScheduling", OPERATORS),
-    row("/shoal.v1.Control/RollbackService", OPERATORS),
-    row("/shoal.v1.Control/RollbackStack", OPERATORS),
-    row("/shoal.v1.Control/RotateCa", OPERATORS),
-    row("/shoal.v1.Control/ScaleServices", OPERATORS),
-    row("/shoal.v1.Control/SendImage", OPERATORS),
-    row("/shoal.v1.Control/Simulate", OPERATORS),
-    row("/shoal.v1.Control/SteerService", OPERATORS),
-    row("/shoal.v1.Control/StopStack", OPERATORS),
-    row("/shoal.v1.Control/UpdateCluster", OPERATORS),
-    row("/shoal.v1.Control/UpdateNode", OPERATORS),
-    row("/shoal.v1.Control/UpdateService", OPERATORS),
-    row("/shoal.v1.Control/UploadBlob", OPERATORS),
-    row("/shoal.v1.Control/Watch", OPERATORS),
-    row("/shoal.v1.Dispatcher/Bulk", Allow::OWN),
-    row("/shoal.v1.Dispatcher/FetchContent", Allow::OWN),
-    row("/shoal.v1.Dispatcher/Heartbeat", Allow::OWN),
-    row("/shoal.v1.Dispatcher/Session", Allow::OWN),
-    row("/shoal.v1.Local/Init", Allow::LOCAL),
-    row("/shoal.v1.Local/Join", Allow::LOCAL),
-    row("/shoal.v1.Local/Leave", Allow::LOCAL),
-    row("/shoal.v1.Local/Reconnect", Allow::LOCAL),
-    row("/shoal.v1.Local/Recover", Allow::LOCAL),
-    row("/shoal.v1.Local/Restore", Allow::LOCAL),
-    row("/shoal.v1.Local/Status", Allow::LOCAL),
-    row("/shoal.v1.Local/Unlock", Allow::LOCAL),
-    row("/shoal.v1.Raft/Append", RAFT),
-    row("/shoal.v1.Raft/Greet", RAFT),
-    row("/shoal.v1.Raft/InstallSnapshot", RAFT),
-    row("/shoal.v1.Raft/PreVote", RAFT),
-    row("/shoal.v1.Raft/TransferLeader", RAFT),
-    row("/shoal.v1.Raft/Vote", RAFT),
+pub const ACCESS_RULES: &[AccessRule] = &[
+    rule("/shoal.v1.Ca/GetRootCa", AllowedCallers::ANYONE),
+    rule("/shoal.v1.Ca/IssueCertificate", AllowedCallers::ANYONE),
+    rule("/shoal.v1.Ca/JoinRaft", AllowedCallers::MANAGER),
+    rule("/shoal.v1.Ca/LeaveRaft", AllowedCallers::MANAGER),
+    rule("/shoal.v1.Ca/RenewCertificate", RENEW),
+    rule("/shoal.v1.Control/Autolock", OPERATORS),
+    rule("/shoal.v1.Control/BackupCluster", OPERATORS),
+    rule("/shoal.v1.Control/BackupVolume", OPERATORS),
+    rule("/shoal.v1.Control/CreateConfig", OPERATORS),
+    rule("/shoal.v1.Control/CreateNetwork", OPERATORS),
+    rule("/shoal.v1.Control/CreateSecret", OPERATORS),
+    rule("/shoal.v1.Control/CreateService", OPERATORS),
+    rule("/shoal.v1.Control/DeployStack", OPERATORS),
+    rule("/shoal.v1.Control/DiagnoseNetwork", OPERATORS),
+    rule("/shoal.v1.Control/Exec", OPERATORS),
+    rule("/shoal.v1.Control/FinishUpgrade", OPERATORS),
+    rule("/shoal.v1.Control/GetClusterStatus", OPERATORS),
+    rule("/shoal.v1.Control/GetConfig", OPERATORS),
+    rule("/shoal.v1.Control/GetExplanation", OPERATORS),
+    rule("/shoal.v1.Control/GetJoinToken", OPERATORS),
+    rule("/shoal.v1.Control/GetNetwork", OPERATORS),
+    rule("/shoal.v1.Control/GetNode", OPERATORS),
+    rule("/shoal.v1.Control/GetSecret", OPERATORS),
+    rule("/shoal.v1.Control/GetService", OPERATORS),
+    rule("/shoal.v1.Control/GetStack", OPERATORS),
+    rule("/shoal.v1.Control/GetStackRevision", OPERATORS),
+    rule("/shoal.v1.Control/GetTask", OPERATORS),
+    rule("/shoal.v1.Control/InspectImage", OPERATORS),
+    rule("/shoal.v1.Control/ListConfigs", OPERATORS),
+    rule("/shoal.v1.Control/ListNetworks", OPERATORS),
+    rule("/shoal.v1.Control/ListNodes", OPERATORS),
+    rule("/shoal.v1.Control/ListRegistries", OPERATORS),
+    rule("/shoal.v1.Control/ListRevisions", OPERATORS),
+    rule("/shoal.v1.Control/ListSecrets", OPERATORS),
+    rule("/shoal.v1.Control/ListServices", OPERATORS),
+    rule("/shoal.v1.Control/ListStacks", OPERATORS),
+    rule("/shoal.v1.Control/ListTaskPages", OPERATORS),
+    rule("/shoal.v1.Control/ListTasks", OPERATORS),
+    rule("/shoal.v1.Control/ListVolumes", OPERATORS),
+    rule("/shoal.v1.Control/LoginRegistry", OPERATORS),
+    rule("/shoal.v1.Control/LogoutRegistry", OPERATORS),
+    rule("/shoal.v1.Control/MeasureTasks", OPERATORS),
+    rule("/shoal.v1.Control/MoveVolumes", OPERATORS),
+    rule("/shoal.v1.Control/PullStack", OPERATORS),
+    rule("/shoal.v1.Control/PurgeCluster", OPERATORS),
+    rule("/shoal.v1.Control/ReadServiceLogs", OPERATORS),
+    rule("/shoal.v1.Control/Rebalance", OPERATORS),
+    rule("/shoal.v1.Control/RemoveConfig", OPERATORS),
+    rule("/shoal.v1.Control/RemoveNetwork", OPERATORS),
+    rule("/shoal.v1.Control/RemoveNode", OPERATORS),
+    rule("/shoal.v1.Control/RemoveSecret", OPERATORS),
+    rule("/shoal.v1.Control/RemoveService", OPERATORS),
+    rule("/shoal.v1.Control/RemoveStack", OPERATORS),
+    rule("/shoal.v1.Control/RemoveVolume", OPERATORS),
+    rule("/shoal.v1.Control/ResolveImage", OPERATORS),
+    rule("/shoal.v1.Control/RestartStack", OPERATORS),
+    rule("/shoal.v1.Control/RestoreVolume", OPERATORS),
+    rule("/shoal.v1.Control/ResumeScheduling", OPERATORS),
+    rule("/shoal.v1.Control/RollbackService", OPERATORS),
+    rule("/shoal.v1.Control/RollbackStack", OPERATORS),
+    rule("/shoal.v1.Control/RotateCa", OPERATORS),
+    rule("/shoal.v1.Control/ScaleServices", OPERATORS),
+    rule("/shoal.v1.Control/SendImage", OPERATORS),
+    rule("/shoal.v1.Control/Simulate", OPERATORS),
+    rule("/shoal.v1.Control/SteerService", OPERATORS),
+    rule("/shoal.v1.Control/StopStack", OPERATORS),
+    rule("/shoal.v1.Control/UpdateCluster", OPERATORS),
+    rule("/shoal.v1.Control/UpdateNode", OPERATORS),
+    rule("/shoal.v1.Control/UpdateService", OPERATORS),
+    rule("/shoal.v1.Control/UploadBlob", OPERATORS),
+    rule("/shoal.v1.Control/Watch", OPERATORS),
+    rule("/shoal.v1.Dispatcher/Bulk", AllowedCallers::AGENT),
+    rule("/shoal.v1.Dispatcher/FetchContent", AllowedCallers::AGENT),
+    rule("/shoal.v1.Dispatcher/Heartbeat", AllowedCallers::AGENT),
+    rule("/shoal.v1.Dispatcher/Session", AllowedCallers::AGENT),
+    rule("/shoal.v1.Local/Init", AllowedCallers::LOCAL),
+    rule("/shoal.v1.Local/Join", AllowedCallers::LOCAL),
+    rule("/shoal.v1.Local/Leave", AllowedCallers::LOCAL),
+    rule("/shoal.v1.Local/Reconnect", AllowedCallers::LOCAL),
+    rule("/shoal.v1.Local/Recover", AllowedCallers::LOCAL),
+    rule("/shoal.v1.Local/Restore", AllowedCallers::LOCAL),
+    rule("/shoal.v1.Local/Status", AllowedCallers::LOCAL),
+    rule("/shoal.v1.Local/Unlock", AllowedCallers::LOCAL),
+    rule("/shoal.v1.Raft/Append", RAFT),
+    rule("/shoal.v1.Raft/Greet", RAFT),
+    rule("/shoal.v1.Raft/InstallSnapshot", RAFT),
+    rule("/shoal.v1.Raft/PreVote", RAFT),
+    rule("/shoal.v1.Raft/TransferLeader", RAFT),
+    rule("/shoal.v1.Raft/Vote", RAFT),
 ];
 
 /// The reason why a call is denied.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum Denied {
+pub enum AccessDenied {
     /// The method has no rule.
     #[error("the call is not in the call table")]
     Unlisted,
@@ -196,7 +196,7 @@ pub enum Denied {
 
 /// The status of a certificate's holder in the current cluster state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Standing {
+pub enum MembershipState {
     /// The holder is a member with this role and key.
     Current,
     /// The holder is not in the state. The certificate may be newly issued, or this manager may be lagging or
@@ -210,55 +210,55 @@ pub enum Standing {
 
 /// Returns the rule for a method path.
 #[must_use]
-pub fn find(method: &str) -> Option<&'static Row> {
-    TABLE
-        .binary_search_by(|row| row.method.cmp(method))
+pub fn find_rule(method: &str) -> Option<&'static AccessRule> {
+    ACCESS_RULES
+        .binary_search_by(|rule| rule.method.cmp(method))
         .ok()
-        .map(|at| &TABLE[at])
+        .map(|index| &ACCESS_RULES[index])
 }
 
-/// Checks whether `caller` may call `method`. Evaluates `standing` only for callers with a certificate.
+/// Checks whether `caller` may call `method`. Evaluates `membership` only for callers with a certificate.
 ///
 /// # Errors
 /// Returns the reason for the denial.
-pub fn decide(method: &str, caller: &Caller, standing: impl FnOnce() -> Standing) -> Result<(), Denied> {
-    let allow = find(method).ok_or(Denied::Unlisted)?.allow;
-    match caller.who {
-        Who::Local { .. } if allow.has(Allow::LOCAL) && caller.via.is_none() => Ok(()),
-        Who::Local { .. } if allow.has(Allow::HOST) || allow.has(Allow::ANYONE) => Ok(()),
-        Who::Local { .. } => Err(Denied::Role),
-        Who::Anonymous if allow.has(Allow::ANYONE) => Ok(()),
-        Who::Anonymous => Err(Denied::Anonymous),
-        Who::Member(identity) => {
+pub fn authorize(method: &str, caller: &Caller, membership: impl FnOnce() -> MembershipState) -> Result<(), AccessDenied> {
+    let allow = find_rule(method).ok_or(AccessDenied::Unlisted)?.allow;
+    match caller.principal {
+        Principal::Local { .. } if allow.contains(AllowedCallers::LOCAL) && caller.forwarded_by.is_none() => Ok(()),
+        Principal::Local { .. } if allow.contains(AllowedCallers::HOST) || allow.contains(AllowedCallers::ANYONE) => Ok(()),
+        Principal::Local { .. } => Err(AccessDenied::Role),
+        Principal::Anonymous if allow.contains(AllowedCallers::ANYONE) => Ok(()),
+        Principal::Anonymous => Err(AccessDenied::Anonymous),
+        Principal::Member(identity) => {
             let role = match identity.role() {
-                Role::Worker => Allow::OWN,
-                Role::Manager => Allow::MANAGER,
-                Role::Operator => Allow::OPERATOR,
+                Role::Worker => AllowedCallers::AGENT,
+                Role::Manager => AllowedCallers::MANAGER,
+                Role::Operator => AllowedCallers::OPERATOR,
             };
-            if !allow.has(role) && !allow.has(Allow::ANYONE) {
-                return Err(Denied::Role);
+            if !allow.contains(role) && !allow.contains(AllowedCallers::ANYONE) {
+                return Err(AccessDenied::Role);
             }
             // Only node keys are on record, so an expired operator certificate is never accepted.
             let allow = match identity.node() {
                 Some(_) => allow,
-                None => allow.without(Allow::EVEN_EXPIRED),
+                None => allow.without(AllowedCallers::ACCEPT_EXPIRED),
             };
-            decide_member(allow, caller.validity, standing())
+            authorize_member(allow, caller.validity, membership())
         }
     }
 }
 
-fn decide_member(allow: Allow, validity: Validity, standing: Standing) -> Result<(), Denied> {
-    if validity == Validity::Expired && !allow.has(Allow::EVEN_EXPIRED) && !allow.has(Allow::ANYONE) {
-        return Err(Denied::Expired);
+fn authorize_member(allow: AllowedCallers, validity: Validity, membership: MembershipState) -> Result<(), AccessDenied> {
+    if validity == Validity::Expired && !allow.contains(AllowedCallers::ACCEPT_EXPIRED) && !allow.contains(AllowedCallers::ANYONE) {
+        return Err(AccessDenied::Expired);
     }
-    match (standing, validity) {
-        (Standing::Current, _) => Ok(()),
-        (Standing::Removed, _) => Err(Denied::Removed),
-        _ if allow.has(Allow::ANYONE) => Ok(()),
-        (Standing::Superseded, _) => Err(Denied::Superseded),
-        (Standing::Unknown, Validity::Valid) if allow.has(Allow::BEFORE_STATE) => Ok(()),
-        (Standing::Unknown, _) => Err(Denied::Unknown),
+    match (membership, validity) {
+        (MembershipState::Current, _) => Ok(()),
+        (MembershipState::Removed, _) => Err(AccessDenied::Removed),
+        _ if allow.contains(AllowedCallers::ANYONE) => Ok(()),
+        (MembershipState::Superseded, _) => Err(AccessDenied::Superseded),
+        (MembershipState::Unknown, Validity::Valid) if allow.contains(AllowedCallers::ACCEPT_UNKNOWN) => Ok(()),
+        (MembershipState::Unknown, _) => Err(AccessDenied::Unknown),
     }
 }
 

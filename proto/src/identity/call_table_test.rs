@@ -1,75 +1,75 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use super::{Allow, Denied, Standing, TABLE, decide, find};
+use super::{AllowedCallers, AccessDenied, MembershipState, ACCESS_RULES, authorize, find_rule};
 use crate::id::{ClusterId, NodeId, OperatorId};
-use crate::identity::{Caller, Identity, Subject, Validity, Who};
+use crate::identity::{Caller, Identity, Subject, Validity, Principal};
 use crate::time::Timestamp;
 
 /// The kinds of callers to test against every rule.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Column {
-    Nobody,
+enum CallerKind {
+    Anonymous,
     Worker,
     Manager,
     Operator,
     Local,
 }
 
-const COLUMNS: [Column; 5] = [
-    Column::Nobody,
-    Column::Worker,
-    Column::Manager,
-    Column::Operator,
-    Column::Local,
+const CALLER_KINDS: [CallerKind; 5] = [
+    CallerKind::Anonymous,
+    CallerKind::Worker,
+    CallerKind::Manager,
+    CallerKind::Operator,
+    CallerKind::Local,
 ];
 
 /// An independent statement of the access rules, organized by service.
-fn expected(method: &str, column: Column) -> bool {
+fn expected(method: &str, kind: CallerKind) -> bool {
     let (service, name) = method.trim_start_matches("/shoal.v1.").split_once('/').unwrap();
     match (service, name) {
         ("Ca", "GetRootCa" | "IssueCertificate") => true,
-        ("Ca", "RenewCertificate") => matches!(column, Column::Worker | Column::Manager | Column::Operator),
-        ("Ca", "JoinRaft" | "LeaveRaft") | ("Raft", _) => column == Column::Manager,
-        ("Control", _) => matches!(column, Column::Operator | Column::Local),
-        ("Dispatcher", _) => column == Column::Worker,
-        ("Local", _) => column == Column::Local,
+        ("Ca", "RenewCertificate") => matches!(kind, CallerKind::Worker | CallerKind::Manager | CallerKind::Operator),
+        ("Ca", "JoinRaft" | "LeaveRaft") | ("Raft", _) => kind == CallerKind::Manager,
+        ("Control", _) => matches!(kind, CallerKind::Operator | CallerKind::Local),
+        ("Dispatcher", _) => kind == CallerKind::Worker,
+        ("Local", _) => kind == CallerKind::Local,
         _ => panic!("{method} belongs to a service without a rule"),
     }
 }
 
-fn caller(column: Column, validity: Validity) -> Caller {
+fn caller(kind: CallerKind, validity: Validity) -> Caller {
     let now = Timestamp::from_ms(1);
     let member = |subject| {
-        Who::Member(Identity {
+        Principal::Member(Identity {
             cluster: ClusterId::new(now, 1),
             subject,
         })
     };
-    let who = match column {
-        Column::Nobody => Who::Anonymous,
-        Column::Worker => member(Subject::Worker(NodeId::new(now, 2))),
-        Column::Manager => member(Subject::Manager(NodeId::new(now, 3))),
-        Column::Operator => member(Subject::Operator(OperatorId::new(now, 4))),
-        Column::Local => Who::Local { uid: Some(0) },
+    let who = match kind {
+        CallerKind::Anonymous => Principal::Anonymous,
+        CallerKind::Worker => member(Subject::Worker(NodeId::new(now, 2))),
+        CallerKind::Manager => member(Subject::Manager(NodeId::new(now, 3))),
+        CallerKind::Operator => member(Subject::Operator(OperatorId::new(now, 4))),
+        CallerKind::Local => Principal::Local { uid: Some(0) },
     };
     Caller {
         signed_at: Default::default(),
-        who,
+        principal: who,
         key: None,
         validity,
         address: None,
-        via: None,
+        forwarded_by: None,
     }
 }
 
-fn is_member(column: Column) -> bool {
-    matches!(column, Column::Worker | Column::Manager | Column::Operator)
+fn is_member(kind: CallerKind) -> bool {
+    matches!(kind, CallerKind::Worker | CallerKind::Manager | CallerKind::Operator)
 }
 
 /// Returns the gRPC paths of all methods in the `.proto` files.
 fn declared() -> BTreeSet<String> {
-    let mut found = BTreeSet::new();
+    let mut methods = BTreeSet::new();
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("shoal/v1");
     for entry in std::fs::read_dir(folder).unwrap() {
         let text = std::fs::read_to_string(entry.unwrap().path()).unwrap();
@@ -80,81 +80,81 @@ fn declared() -> BTreeSet<String> {
                 ["service", name, ..] => service = (*name).to_owned(),
                 ["rpc", rest, ..] => {
                     let name = rest.split('(').next().unwrap();
-                    found.insert(format!("/shoal.v1.{service}/{name}"));
+                    methods.insert(format!("/shoal.v1.{service}/{name}"));
                 }
                 _ => {}
             }
         }
     }
-    found
+    methods
 }
 
 #[test]
-fn every_method_of_the_schema_has_a_row_and_every_row_a_method() {
-    let listed: BTreeSet<String> = TABLE.iter().map(|row| row.method.to_owned()).collect();
+fn rules_match_the_schema() {
+    let listed: BTreeSet<String> = ACCESS_RULES.iter().map(|rule| rule.method.to_owned()).collect();
     assert_eq!(listed, declared());
     assert!(listed.len() > 30, "the schema was read");
 }
 
 #[test]
-fn the_rows_are_sorted_so_that_they_are_found() {
-    assert!(TABLE.windows(2).all(|pair| pair[0].method < pair[1].method));
-    assert!(TABLE.iter().all(|row| find(row.method).is_some()));
+fn rules_are_sorted() {
+    assert!(ACCESS_RULES.windows(2).all(|pair| pair[0].method < pair[1].method));
+    assert!(ACCESS_RULES.iter().all(|rule| find_rule(rule.method).is_some()));
 }
 
 #[test]
 fn every_method_admits_exactly_its_callers() {
-    for row in TABLE {
-        for column in COLUMNS {
-            let verdict = decide(row.method, &caller(column, Validity::Valid), || Standing::Current);
+    for rule in ACCESS_RULES {
+        for kind in CALLER_KINDS {
+            let result = authorize(rule.method, &caller(kind, Validity::Valid), || MembershipState::Current);
             assert_eq!(
-                verdict.is_ok(),
-                expected(row.method, column),
-                "{} by {column:?}",
-                row.method
+                result.is_ok(),
+                expected(rule.method, kind),
+                "{} by {kind:?}",
+                rule.method
             );
         }
     }
 }
 
 #[test]
-fn a_method_without_a_row_is_denied_to_everybody() {
-    for column in COLUMNS {
-        let verdict = decide(
+fn denies_a_method_without_a_rule() {
+    for kind in CALLER_KINDS {
+        let result = authorize(
             "/shoal.v1.Control/NotThere",
-            &caller(column, Validity::Valid),
-            || Standing::Current,
+            &caller(kind, Validity::Valid),
+            || MembershipState::Current,
         );
-        assert_eq!(verdict, Err(Denied::Unlisted));
+        assert_eq!(result, Err(AccessDenied::Unlisted));
     }
 }
 
 #[test]
-fn an_expired_certificate_renews_and_does_raft_and_nothing_else() {
-    for row in TABLE {
-        for column in COLUMNS.into_iter().filter(|column| is_member(*column)) {
-            let verdict = decide(row.method, &caller(column, Validity::Expired), || {
-                Standing::Current
+fn expired_certificate_allows_only_renewal_and_raft() {
+    for rule in ACCESS_RULES {
+        for kind in CALLER_KINDS.into_iter().filter(|kind| is_member(*kind)) {
+            let result = authorize(rule.method, &caller(kind, Validity::Expired), || {
+                MembershipState::Current
             });
             // Operator keys are not on record.
-            let kept = (row.method == "/shoal.v1.Ca/RenewCertificate" && column != Column::Operator)
-                || (row.method.starts_with("/shoal.v1.Raft/") && column == Column::Manager)
-                || row.allow.has(Allow::ANYONE);
-            assert_eq!(verdict.is_ok(), kept, "{} by an expired {column:?}", row.method);
+            let allowed = (rule.method == "/shoal.v1.Ca/RenewCertificate" && kind != CallerKind::Operator)
+                || (rule.method.starts_with("/shoal.v1.Raft/") && kind == CallerKind::Manager)
+                || rule.allow.contains(AllowedCallers::ANYONE);
+            assert_eq!(result.is_ok(), allowed, "{} by an expired {kind:?}", rule.method);
         }
     }
 }
 
 #[test]
-fn an_expired_certificate_with_an_unknown_key_does_nothing() {
-    for standing in [Standing::Unknown, Standing::Superseded, Standing::Removed] {
-        for row in TABLE.iter().filter(|row| !row.allow.has(Allow::ANYONE)) {
-            for column in COLUMNS.into_iter().filter(|column| is_member(*column)) {
-                let verdict = decide(row.method, &caller(column, Validity::Expired), || standing);
+fn denies_an_expired_certificate_with_an_unknown_key() {
+    for membership in [MembershipState::Unknown, MembershipState::Superseded, MembershipState::Removed] {
+        for rule in ACCESS_RULES.iter().filter(|rule| !rule.allow.contains(AllowedCallers::ANYONE)) {
+            for kind in CALLER_KINDS.into_iter().filter(|kind| is_member(*kind)) {
+                let result = authorize(rule.method, &caller(kind, Validity::Expired), || membership);
                 assert!(
-                    verdict.is_err(),
-                    "{} by an expired {column:?} that is {standing:?}",
-                    row.method
+                    result.is_err(),
+                    "{} by an expired {kind:?} that is {membership:?}",
+                    rule.method
                 );
             }
         }
@@ -162,60 +162,60 @@ fn an_expired_certificate_with_an_unknown_key_does_nothing() {
 }
 
 #[test]
-fn a_removed_node_is_refused_everywhere_by_that_name() {
-    for row in TABLE {
-        for column in [Column::Worker, Column::Manager] {
-            let verdict = decide(row.method, &caller(column, Validity::Valid), || Standing::Removed);
+fn denies_a_removed_node() {
+    for rule in ACCESS_RULES {
+        for kind in [CallerKind::Worker, CallerKind::Manager] {
+            let result = authorize(rule.method, &caller(kind, Validity::Valid), || MembershipState::Removed);
             assert!(
-                matches!(verdict, Err(Denied::Removed | Denied::Role)),
-                "{} by {column:?}",
-                row.method
+                matches!(result, Err(AccessDenied::Removed | AccessDenied::Role)),
+                "{} by {kind:?}",
+                rule.method
             );
         }
     }
 }
 
 #[test]
-fn only_raft_lets_a_manager_in_whom_the_state_does_not_know_yet() {
-    for row in TABLE.iter().filter(|row| !row.allow.has(Allow::ANYONE)) {
-        let verdict = decide(row.method, &caller(Column::Manager, Validity::Valid), || {
-            Standing::Unknown
+fn only_raft_accepts_an_unknown_manager() {
+    for rule in ACCESS_RULES.iter().filter(|rule| !rule.allow.contains(AllowedCallers::ANYONE)) {
+        let result = authorize(rule.method, &caller(CallerKind::Manager, Validity::Valid), || {
+            MembershipState::Unknown
         });
         assert_eq!(
-            verdict.is_ok(),
-            row.method.starts_with("/shoal.v1.Raft/"),
+            result.is_ok(),
+            rule.method.starts_with("/shoal.v1.Raft/"),
             "{}",
-            row.method
+            rule.method
         );
     }
 }
 
 #[test]
-fn a_demoted_manager_has_lost_its_rights_at_the_next_call() {
-    for row in TABLE.iter().filter(|row| !row.allow.has(Allow::ANYONE)) {
-        let verdict = decide(row.method, &caller(Column::Manager, Validity::Valid), || {
-            Standing::Superseded
+fn denies_a_demoted_manager() {
+    for rule in ACCESS_RULES.iter().filter(|rule| !rule.allow.contains(AllowedCallers::ANYONE)) {
+        let result = authorize(rule.method, &caller(CallerKind::Manager, Validity::Valid), || {
+            MembershipState::Superseded
         });
         assert!(
-            matches!(verdict, Err(Denied::Superseded | Denied::Role)),
+            matches!(result, Err(AccessDenied::Superseded | AccessDenied::Role)),
             "{}",
-            row.method
+            rule.method
         );
     }
 }
 
 #[test]
-fn a_forwarded_local_caller_is_an_operator_and_never_orders_the_daemon_itself() {
-    let mut forwarded = caller(Column::Local, Validity::Valid);
-    forwarded.via = Some(NodeId::new(Timestamp::from_ms(1), 9));
-    for row in TABLE {
-        let verdict = decide(row.method, &forwarded, || Standing::Current);
-        let service = row.method.split('/').nth(1).unwrap();
+fn forwarded_local_caller_may_call_control_but_not_local() {
+    let mut forwarded = caller(CallerKind::Local, Validity::Valid);
+    forwarded.forwarded_by = Some(NodeId::new(Timestamp::from_ms(1), 9));
+    for rule in ACCESS_RULES {
+        let result = authorize(rule.method, &forwarded, || MembershipState::Current);
+        let service = rule.method.split('/').nth(1).unwrap();
         assert_eq!(
-            verdict.is_ok(),
-            service == "shoal.v1.Control" || row.allow.has(Allow::ANYONE),
+            result.is_ok(),
+            service == "shoal.v1.Control" || rule.allow.contains(AllowedCallers::ANYONE),
             "{}",
-            row.method
+            rule.method
         );
     }
 }

@@ -139,15 +139,15 @@ pub const BACK_DATED_MS: u64 = 3_600_000;
 
 /// The root certificate of a cluster's CA.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Root(CertificateDer<'static>);
+pub struct RootCertificate(CertificateDer<'static>);
 
-impl std::fmt::Debug for Root {
+impl std::fmt::Debug for RootCertificate {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "Root({})", self.digest())
     }
 }
 
-impl Root {
+impl RootCertificate {
     /// Parses a DER-encoded root certificate.
     ///
     /// # Errors
@@ -186,22 +186,22 @@ impl Root {
 
 /// The trusted root certificates: one, or two during a CA rotation. Never empty.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Roots(Vec<Root>);
+pub struct TrustedRoots(Vec<RootCertificate>);
 
-impl From<Root> for Roots {
-    fn from(root: Root) -> Self {
+impl From<RootCertificate> for TrustedRoots {
+    fn from(root: RootCertificate) -> Self {
         Self(vec![root])
     }
 }
 
-impl Roots {
+impl TrustedRoots {
     /// Parses all certificates in a PEM document. Returns `None` if there are none.
     ///
     /// # Errors
     /// Fails if a certificate is malformed.
     pub fn from_pem(pem: &str) -> Result<Option<Self>, MalformedCertificate> {
         let roots = CertificateDer::pem_slice_iter(pem.as_bytes())
-            .map(|der| Root::from_der(&der.map_err(|_| MalformedCertificate::Encoding("PEM"))?))
+            .map(|der| RootCertificate::from_der(&der.map_err(|_| MalformedCertificate::Encoding("PEM"))?))
             .collect::<Result<Vec<_>, _>>()?;
         Ok((!roots.is_empty()).then_some(Self(roots)))
     }
@@ -209,7 +209,7 @@ impl Roots {
     /// Returns the concatenated PEM encodings, in order.
     #[must_use]
     pub fn to_pem(&self) -> String {
-        self.0.iter().map(Root::to_pem).collect()
+        self.0.iter().map(RootCertificate::to_pem).collect()
     }
 
     /// Returns the SHA-256 of the PEM encoding.
@@ -249,9 +249,9 @@ fn to_timestamp(seconds: i64) -> Timestamp {
 }
 
 fn read_subject(name: &X509Name<'_>) -> Result<Identity, MalformedCertificate> {
-    let cluster = one(name.iter_organization(), "organization (the cluster)")?;
-    let id = one(name.iter_common_name(), "common name (the id)")?;
-    let role = one(name.iter_organizational_unit(), "organizational unit (the role)")?;
+    let cluster = single_value(name.iter_organization(), "organization (the cluster)")?;
+    let id = single_value(name.iter_common_name(), "common name (the id)")?;
+    let role = single_value(name.iter_organizational_unit(), "organizational unit (the role)")?;
     let bad = |part, value: &str| MalformedCertificate::Value {
         part,
         value: value.to_owned(),
@@ -272,7 +272,7 @@ fn read_signed_at(name: &X509Name<'_>) -> Option<SignedAt> {
     SignedAt::parse(part.as_str().ok()?)
 }
 
-fn one<'a>(
+fn single_value<'a>(
     mut values: impl Iterator<Item = &'a x509_parser::x509::AttributeTypeAndValue<'a>>,
     part: &'static str,
 ) -> Result<&'a str, MalformedCertificate> {

@@ -7,8 +7,8 @@ use tonic::{Code, Request, Response, Status};
 
 use super::testing::{HOUR_MS, TestCa, node, operator};
 use super::{
-    AcceptLimits, Applicant, CallTableLayer, Caller, DialError, Expect, FORWARDED_FOR, Identity, JoinError,
-    JoinToken, LiveCredentials, Members, PrivateKey, Role, Standing, Subject, VerifyError, Who, accept,
+    AcceptLimits, Applicant, AuthorizationLayer, Caller, DialError, ExpectedPeer, FORWARDED_FOR, Identity, JoinError,
+    JoinToken, LiveCredentials, MembershipLookup, PrivateKey, Role, MembershipState, Subject, VerifyError, Principal, accept,
     clock, dial, dial_pinned, is_expired, is_removed, join,
 };
 use crate::digest::Digest;
@@ -29,10 +29,10 @@ impl Ca for Echo {
         request: Request<wire::GetRootCaRequest>,
     ) -> Result<Response<wire::GetRootCaResponse>, Status> {
         let caller = Caller::from_request(&request)?;
-        let cluster_id = match caller.who {
-            Who::Anonymous => "nobody".to_owned(),
-            Who::Local { .. } => "local".to_owned(),
-            Who::Member(identity) => identity.subject.to_string(),
+        let cluster_id = match caller.principal {
+            Principal::Anonymous => "nobody".to_owned(),
+            Principal::Local { .. } => "local".to_owned(),
+            Principal::Member(identity) => identity.subject.to_string(),
         };
         Ok(Response::new(wire::GetRootCaResponse {
             root: Vec::new(),
@@ -64,7 +64,7 @@ impl Ca for Echo {
         request: Request<wire::JoinRaftRequest>,
     ) -> Result<Response<wire::JoinRaftResponse>, Status> {
         let caller = Caller::from_request(&request)?;
-        caller.must_be(node(1))?;
+        caller.require_node(node(1))?;
         Ok(Response::new(wire::JoinRaftResponse::default()))
     }
 
@@ -77,26 +77,26 @@ impl Ca for Echo {
 }
 
 /// A fake cluster state that returns the same membership for every identity.
-struct Everybody(Standing);
+struct FixedMembership(MembershipState);
 
-impl Members for Everybody {
-    fn standing(&self, _identity: &Identity, _key: &Digest, _signed_at: super::SignedAt) -> Standing {
+impl MembershipLookup for FixedMembership {
+    fn membership_status(&self, _identity: &Identity, _key: &Digest, _signed_at: super::SignedAt) -> MembershipState {
         self.0
     }
 }
 
-async fn serve(live: &LiveCredentials, standing: Standing) -> (String, Echo) {
+async fn serve(live: &LiveCredentials, standing: MembershipState) -> (String, Echo) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let limits = AcceptLimits {
-        handshake: Duration::from_secs(2),
-        handshakes: 4,
+        handshake_timeout: Duration::from_secs(2),
+        max_handshakes: 4,
         ..AcceptLimits::default()
     };
     let incoming = accept(listener, live, limits, Arc::new(drop), std::future::pending());
     let echo = Echo::default();
     let server = tonic::transport::Server::builder()
-        .layer(CallTableLayer::new(Arc::new(Everybody(standing))))
+        .layer(AuthorizationLayer::new(Arc::new(FixedMembership(standing))))
         .add_service(CaServer::new(echo.clone()));
     tokio::spawn(server.serve_with_incoming(incoming));
     (address, echo)
@@ -106,82 +106,82 @@ fn manager(ca: &TestCa) -> LiveCredentials {
     LiveCredentials::new(ca.issue(Subject::Manager(node(1))))
 }
 
-async fn name_seen(channel: Channel) -> Result<String, Status> {
-    let answer = CaClient::new(channel)
+async fn caller_name(channel: Channel) -> Result<String, Status> {
+    let response = CaClient::new(channel)
         .get_root_ca(wire::GetRootCaRequest {})
         .await?;
-    Ok(answer.into_inner().cluster_id)
+    Ok(response.into_inner().cluster_id)
 }
 
-fn refused(result: Result<Channel, DialError>) -> VerifyError {
+fn rejected(result: Result<Channel, DialError>) -> VerifyError {
     match result {
-        Err(DialError::Refused { source, .. }) => source,
+        Err(DialError::Untrusted { source, .. }) => source,
         other => panic!("expected a refusal, found {other:?}"),
     }
 }
 
 #[tokio::test]
-async fn a_member_is_known_by_the_name_in_its_certificate() {
+async fn identifies_a_member_by_its_certificate() {
     let ca = TestCa::new(1);
-    let (address, _) = serve(&manager(&ca), Standing::Current).await;
+    let (address, _) = serve(&manager(&ca), MembershipState::Current).await;
     for subject in [
         Subject::Worker(node(2)),
         Subject::Manager(node(3)),
         Subject::Operator(operator(4)),
     ] {
         let live = LiveCredentials::new(ca.issue(subject));
-        let channel = dial(&address, Expect::manager(ca.cluster).node(node(1)), &live)
+        let channel = dial(&address, ExpectedPeer::manager(ca.cluster).node(node(1)), &live)
             .await
             .unwrap();
-        assert_eq!(name_seen(channel).await.unwrap(), subject.to_string());
+        assert_eq!(caller_name(channel).await.unwrap(), subject.to_string());
     }
 }
 
 #[tokio::test]
-async fn a_dialler_refuses_whoever_it_did_not_mean() {
+async fn client_rejects_an_unexpected_server() {
     let (ca, other) = (TestCa::new(1), TestCa::new(2));
-    let (address, _) = serve(&manager(&ca), Standing::Current).await;
+    let (address, _) = serve(&manager(&ca), MembershipState::Current).await;
     let live = LiveCredentials::new(ca.issue(Subject::Worker(node(2))));
-    let to_other_node = dial(&address, Expect::manager(ca.cluster).node(node(9)), &live).await;
-    assert!(matches!(refused(to_other_node), VerifyError::WrongNode { .. }));
-    let to_worker = dial(&address, Expect::role(ca.cluster, Role::Worker), &live).await;
-    assert!(matches!(refused(to_worker), VerifyError::WrongRole { .. }));
-    let to_other_cluster = dial(&address, Expect::manager(other.cluster), &live).await;
+    let to_other_node = dial(&address, ExpectedPeer::manager(ca.cluster).node(node(9)), &live).await;
+    assert!(matches!(rejected(to_other_node), VerifyError::WrongNode { .. }));
+    let to_worker = dial(&address, ExpectedPeer::role(ca.cluster, Role::Worker), &live).await;
+    assert!(matches!(rejected(to_worker), VerifyError::WrongRole { .. }));
+    let to_other_cluster = dial(&address, ExpectedPeer::manager(other.cluster), &live).await;
     assert!(matches!(
-        refused(to_other_cluster),
+        rejected(to_other_cluster),
         VerifyError::WrongCluster { .. }
     ));
-    let foreigner = LiveCredentials::new(other.issue(Subject::Worker(node(2))));
-    let to_foreign = dial(&address, Expect::manager(ca.cluster), &foreigner).await;
-    assert!(matches!(refused(to_foreign), VerifyError::Foreign(_)));
+    let foreign_client = LiveCredentials::new(other.issue(Subject::Worker(node(2))));
+    let to_foreign = dial(&address, ExpectedPeer::manager(ca.cluster), &foreign_client).await;
+    assert!(matches!(rejected(to_foreign), VerifyError::UntrustedCa(_)));
 }
 
 #[tokio::test]
-async fn a_certificate_of_a_foreign_authority_is_refused_whatever_it_says() {
+async fn server_rejects_a_certificate_from_another_ca() {
     let (ca, foreign) = (TestCa::new(1), TestCa::new(1));
-    let (address, _) = serve(&manager(&ca), Standing::Current).await;
+    let (address, _) = serve(&manager(&ca), MembershipState::Current).await;
     // The client trusts the real root and claims the right cluster id, but another CA signed its certificate.
-    let theirs = foreign.issue(Subject::Manager(node(1)));
-    let pinned = dial_pinned(&address, ca.root.digest(), Some(&LiveCredentials::new(theirs))).await;
-    let refused = match pinned {
+    let foreign_credentials = foreign.issue(Subject::Manager(node(1)));
+    let pinned = dial_pinned(&address, ca.root.digest(), Some(&LiveCredentials::new(foreign_credentials))).await;
+    let rejected = match pinned {
         Err(_) => true,
-        Ok(pinned) => name_seen(pinned.channel).await.is_err(),
+        Ok(pinned) => caller_name(pinned.channel).await.is_err(),
     };
-    assert!(refused);
+    assert!(rejected);
 }
 
 #[tokio::test]
-async fn a_token_is_not_sent_to_whoever_is_not_of_its_authority() {
+async fn token_is_not_sent_to_a_server_of_another_ca() {
     let (ca, middle) = (TestCa::new(1), TestCa::new(1));
-    let (address, echo) = serve(&manager(&middle), Standing::Current).await;
+    let (address, echo) = serve(&manager(&middle), MembershipState::Current).await;
     let token = JoinToken::new(ca.root.digest(), Role::Worker, [1; 20]);
     let error = join(&address, &token, Role::Worker, Applicant::default(), None)
         .await
         .unwrap_err();
     assert!(matches!(
         error,
-        JoinError::Dial(DialError::Refused {
-            source: VerifyError::WrongAuthority(_),
+        JoinError::Dial(DialError::Untrusted {
+            source: VerifyError::CaMismatch(_),
             ..
         })
     ));
@@ -189,17 +189,17 @@ async fn a_token_is_not_sent_to_whoever_is_not_of_its_authority() {
 }
 
 #[tokio::test]
-async fn a_token_reaches_a_manager_of_its_authority_and_nobody_else_in_the_cluster() {
+async fn token_is_sent_only_to_managers() {
     let ca = TestCa::new(1);
     let token = JoinToken::new(ca.root.digest(), Role::Worker, [1; 20]);
-    let (address, echo) = serve(&manager(&ca), Standing::Current).await;
+    let (address, echo) = serve(&manager(&ca), MembershipState::Current).await;
     let error = join(&address, &token, Role::Worker, Applicant::default(), None)
         .await
         .unwrap_err();
-    assert!(matches!(error, JoinError::Refused(_)), "{error}");
+    assert!(matches!(error, JoinError::Rejected(_)), "{error}");
     assert_eq!(echo.tokens.lock().unwrap().len(), 1);
     let worker = LiveCredentials::new(ca.issue(Subject::Worker(node(7))));
-    let (address, echo) = serve(&worker, Standing::Current).await;
+    let (address, echo) = serve(&worker, MembershipState::Current).await;
     join(&address, &token, Role::Worker, Applicant::default(), None)
         .await
         .unwrap_err();
@@ -207,7 +207,7 @@ async fn a_token_reaches_a_manager_of_its_authority_and_nobody_else_in_the_clust
 }
 
 #[tokio::test]
-async fn a_token_for_another_role_is_named_before_anybody_is_called() {
+async fn rejects_a_token_for_another_role_before_connecting() {
     let token = JoinToken::new(Digest::of(b"root"), Role::Manager, [1; 20]);
     let error = join("127.0.0.1:1", &token, Role::Worker, Applicant::default(), None)
         .await
@@ -222,34 +222,34 @@ async fn a_token_for_another_role_is_named_before_anybody_is_called() {
 }
 
 #[tokio::test]
-async fn both_ends_change_certificates_while_connections_go_on() {
+async fn swapping_certificates_keeps_open_connections() {
     let ca = TestCa::new(1);
     let (server, client) = (
         manager(&ca),
         LiveCredentials::new(ca.issue(Subject::Worker(node(2)))),
     );
-    let (address, _) = serve(&server, Standing::Current).await;
-    let old = dial(&address, Expect::manager(ca.cluster).node(node(1)), &client)
+    let (address, _) = serve(&server, MembershipState::Current).await;
+    let old = dial(&address, ExpectedPeer::manager(ca.cluster).node(node(1)), &client)
         .await
         .unwrap();
-    assert!(name_seen(old.clone()).await.unwrap().contains(&*node(2).text()));
+    assert!(caller_name(old.clone()).await.unwrap().contains(&*node(2).text()));
     server.swap(ca.issue(Subject::Manager(node(5))));
     client.swap(ca.issue(Subject::Worker(node(6))));
-    assert!(name_seen(old).await.unwrap().contains(&*node(2).text()));
-    let new = dial(&address, Expect::manager(ca.cluster).node(node(5)), &client)
+    assert!(caller_name(old).await.unwrap().contains(&*node(2).text()));
+    let new = dial(&address, ExpectedPeer::manager(ca.cluster).node(node(5)), &client)
         .await
         .unwrap();
-    assert!(name_seen(new).await.unwrap().contains(&*node(6).text()));
+    assert!(caller_name(new).await.unwrap().contains(&*node(6).text()));
 }
 
 #[tokio::test]
-async fn an_expired_certificate_renews_and_is_told_that_it_expired_elsewhere() {
+async fn expired_certificate_can_only_renew() {
     let ca = TestCa::new(1);
-    let (address, _) = serve(&manager(&ca), Standing::Current).await;
+    let (address, _) = serve(&manager(&ca), MembershipState::Current).await;
     let now = clock::now().as_ms();
     let expired = ca.issue_between(Subject::Manager(node(1)), now - 3 * HOUR_MS, now - HOUR_MS);
     let live = LiveCredentials::new(expired);
-    let channel = dial(&address, Expect::manager(ca.cluster), &live).await.unwrap();
+    let channel = dial(&address, ExpectedPeer::manager(ca.cluster), &live).await.unwrap();
     let mut client = CaClient::new(channel);
     client
         .renew_certificate(wire::RenewCertificateRequest::default())
@@ -263,26 +263,26 @@ async fn an_expired_certificate_renews_and_is_told_that_it_expired_elsewhere() {
 }
 
 #[tokio::test]
-async fn an_expired_manager_is_reached_only_by_who_knows_its_key() {
+async fn accepts_an_expired_server_only_with_a_known_key() {
     let ca = TestCa::new(1);
     let now = clock::now().as_ms();
     let expired = ca.issue_between(Subject::Manager(node(1)), now - 3 * HOUR_MS, now - HOUR_MS);
     let key = expired.certificate().key();
-    let (address, _) = serve(&LiveCredentials::new(expired), Standing::Current).await;
+    let (address, _) = serve(&LiveCredentials::new(expired), MembershipState::Current).await;
     let live = LiveCredentials::new(ca.issue(Subject::Manager(node(2))));
-    let expect = Expect::manager(ca.cluster).node(node(1));
+    let expect = ExpectedPeer::manager(ca.cluster).node(node(1));
     assert!(matches!(
-        refused(dial(&address, expect, &live).await),
+        rejected(dial(&address, expect, &live).await),
         VerifyError::Expired { .. }
     ));
-    let wrong = expect.even_expired_with_key(Digest::of(b"other"), None);
+    let wrong = expect.allow_expired_with_key(Digest::of(b"other"), None);
     assert!(matches!(
-        refused(dial(&address, wrong, &live).await),
+        rejected(dial(&address, wrong, &live).await),
         VerifyError::Expired { .. }
     ));
     dial(
         &address,
-        expect.even_expired_with_key(Digest::of(b"former"), Some(key)),
+        expect.allow_expired_with_key(Digest::of(b"former"), Some(key)),
         &live,
     )
     .await
@@ -290,33 +290,33 @@ async fn an_expired_manager_is_reached_only_by_who_knows_its_key() {
 }
 
 #[tokio::test]
-async fn a_certificate_of_the_future_names_the_clock() {
+async fn not_yet_valid_error_mentions_the_clock() {
     let ca = TestCa::new(1);
     let now = clock::now().as_ms();
     let early = ca.issue_between(Subject::Manager(node(1)), now + HOUR_MS, now + 2 * HOUR_MS);
-    let (address, _) = serve(&LiveCredentials::new(early), Standing::Current).await;
+    let (address, _) = serve(&LiveCredentials::new(early), MembershipState::Current).await;
     let live = LiveCredentials::new(ca.issue(Subject::Worker(node(2))));
-    let error = refused(dial(&address, Expect::manager(ca.cluster), &live).await);
+    let error = rejected(dial(&address, ExpectedPeer::manager(ca.cluster), &live).await);
     assert!(error.to_string().contains("clock"), "{error}");
 }
 
 #[tokio::test]
-async fn a_removed_node_is_told_so_by_a_word_that_programs_understand() {
+async fn removed_node_gets_a_machine_readable_error() {
     let ca = TestCa::new(1);
-    let (address, _) = serve(&manager(&ca), Standing::Removed).await;
+    let (address, _) = serve(&manager(&ca), MembershipState::Removed).await;
     let live = LiveCredentials::new(ca.issue(Subject::Worker(node(2))));
-    let channel = dial(&address, Expect::manager(ca.cluster), &live).await.unwrap();
-    let status = name_seen(channel).await.unwrap_err();
+    let channel = dial(&address, ExpectedPeer::manager(ca.cluster), &live).await.unwrap();
+    let status = caller_name(channel).await.unwrap_err();
     assert!(is_removed(&status), "{status:?}");
 }
 
 #[tokio::test]
-async fn a_call_table_without_a_certificate_lets_through_only_what_anybody_may() {
+async fn anonymous_client_can_call_only_public_methods() {
     let ca = TestCa::new(1);
-    let (address, _) = serve(&manager(&ca), Standing::Current).await;
+    let (address, _) = serve(&manager(&ca), MembershipState::Current).await;
     let pinned = dial_pinned(&address, ca.root.digest(), None).await.unwrap();
     assert_eq!(pinned.cluster, ca.cluster);
-    assert_eq!(name_seen(pinned.channel.clone()).await.unwrap(), "nobody");
+    assert_eq!(caller_name(pinned.channel.clone()).await.unwrap(), "nobody");
     let status = CaClient::new(pinned.channel)
         .renew_certificate(wire::RenewCertificateRequest::default())
         .await
@@ -326,13 +326,13 @@ async fn a_call_table_without_a_certificate_lets_through_only_what_anybody_may()
 
 async fn forwarded_as(address: &str, ca: &TestCa, by: Subject, caller: &Caller) -> Result<String, Status> {
     let live = LiveCredentials::new(ca.issue(by));
-    let channel = dial(address, Expect::manager(ca.cluster), &live).await.unwrap();
+    let channel = dial(address, ExpectedPeer::manager(ca.cluster), &live).await.unwrap();
     let mut request = Request::new(wire::RenewCertificateRequest::default());
     request
         .metadata_mut()
         .insert(FORWARDED_FOR, caller.to_forwarded());
-    let answer = CaClient::new(channel).renew_certificate(request).await?;
-    Ok(answer.into_inner().managers.concat())
+    let response = CaClient::new(channel).renew_certificate(request).await?;
+    Ok(response.into_inner().managers.concat())
 }
 
 fn member(ca: &TestCa, subject: Subject) -> Caller {
@@ -341,34 +341,34 @@ fn member(ca: &TestCa, subject: Subject) -> Caller {
             incarnation: 1,
             index: 7,
         },
-        who: Who::Member(Identity {
+        principal: Principal::Member(Identity {
             cluster: ca.cluster,
             subject,
         }),
         key: Some(Digest::of(b"key")),
         validity: super::Validity::Valid,
         address: Some("10.0.0.9:1234".parse().unwrap()),
-        via: None,
+        forwarded_by: None,
     }
 }
 
 #[tokio::test]
-async fn a_manager_forwards_a_caller_and_lends_it_no_rights() {
+async fn forwarding_keeps_the_callers_permissions() {
     let ca = TestCa::new(1);
-    let (address, _) = serve(&manager(&ca), Standing::Current).await;
+    let (address, _) = serve(&manager(&ca), MembershipState::Current).await;
     let by = Subject::Manager(node(3));
     let worker = member(&ca, Subject::Worker(node(2)));
     assert_eq!(
         forwarded_as(&address, &ca, by, &worker).await.unwrap(),
         format!("worker {}", node(2))
     );
-    let nobody = Caller {
-        who: Who::Anonymous,
+    let anonymous = Caller {
+        principal: Principal::Anonymous,
         key: None,
         ..worker.clone()
     };
     assert_eq!(
-        forwarded_as(&address, &ca, by, &nobody).await.unwrap_err().code(),
+        forwarded_as(&address, &ca, by, &anonymous).await.unwrap_err().code(),
         Code::Unauthenticated
     );
     let not_a_manager = forwarded_as(&address, &ca, Subject::Worker(node(3)), &worker)
@@ -378,11 +378,11 @@ async fn a_manager_forwards_a_caller_and_lends_it_no_rights() {
 }
 
 #[tokio::test]
-async fn another_node_does_not_speak_for_this_one() {
+async fn node_cannot_act_for_another_node() {
     let ca = TestCa::new(1);
-    let (address, _) = serve(&manager(&ca), Standing::Current).await;
+    let (address, _) = serve(&manager(&ca), MembershipState::Current).await;
     let live = LiveCredentials::new(ca.issue(Subject::Manager(node(2))));
-    let channel = dial(&address, Expect::manager(ca.cluster), &live).await.unwrap();
+    let channel = dial(&address, ExpectedPeer::manager(ca.cluster), &live).await.unwrap();
     let status = CaClient::new(channel)
         .join_raft(wire::JoinRaftRequest::default())
         .await
@@ -392,17 +392,17 @@ async fn another_node_does_not_speak_for_this_one() {
 }
 
 #[tokio::test]
-async fn connections_that_never_shake_hands_do_not_keep_others_out() {
+async fn stalled_handshakes_do_not_block_other_clients() {
     let ca = TestCa::new(1);
-    let (address, _) = serve(&manager(&ca), Standing::Current).await;
-    let mut silent = Vec::new();
+    let (address, _) = serve(&manager(&ca), MembershipState::Current).await;
+    let mut idle = Vec::new();
     for _ in 0..8 {
-        silent.push(tokio::net::TcpStream::connect(&address).await.unwrap());
+        idle.push(tokio::net::TcpStream::connect(&address).await.unwrap());
     }
     let live = LiveCredentials::new(ca.issue(Subject::Worker(node(2))));
     let deadline = tokio::time::Instant::now() + Duration::from_secs(30);
     loop {
-        if dial(&address, Expect::manager(ca.cluster), &live).await.is_ok() {
+        if dial(&address, ExpectedPeer::manager(ca.cluster), &live).await.is_ok() {
             break;
         }
         assert!(
@@ -413,7 +413,7 @@ async fn connections_that_never_shake_hands_do_not_keep_others_out() {
 }
 
 #[tokio::test]
-async fn an_old_key_does_not_fit_a_new_certificate() {
+async fn rejects_a_key_that_does_not_match_the_certificate() {
     let ca = TestCa::new(1);
     let (one, other) = (
         ca.issue(Subject::Worker(node(1))),

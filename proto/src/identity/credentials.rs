@@ -14,9 +14,9 @@ use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 use rustls::{ClientConfig, ServerConfig, SignatureScheme};
 
-use super::certificate::{Certificate, Roots};
+use super::certificate::{Certificate, TrustedRoots};
 use super::key::PrivateKey;
-use super::name::{Expect, Identity};
+use super::name::{ExpectedPeer, Identity};
 use super::verify::{CallerVerifier, MemberVerifier, PinnedVerifier, VerifyError, check_chain};
 use crate::digest::Digest;
 use crate::id::ClusterId;
@@ -31,7 +31,7 @@ pub enum CredentialsError {
     Chain(#[from] VerifyError),
     /// The private key does not match the certificate.
     #[error("the private key does not belong to the certificate of {0}")]
-    KeyDiffers(Identity),
+    KeyMismatch(Identity),
     /// rustls cannot load the private key.
     #[error("the private key cannot be used")]
     Key(#[source] rustls::Error),
@@ -39,10 +39,10 @@ pub enum CredentialsError {
 
 /// A certificate with its private key and trusted roots. The constructor verifies that they match.
 pub struct Credentials {
-    roots: Roots,
+    roots: TrustedRoots,
     certificate: Certificate,
     key: PrivateKey,
-    for_tls: Arc<CertifiedKey>,
+    certified_key: Arc<CertifiedKey>,
 }
 
 impl std::fmt::Debug for Credentials {
@@ -57,29 +57,29 @@ impl Credentials {
     /// # Errors
     /// Fails if none of the roots signed the certificate, or the key does not match it.
     pub fn new(
-        roots: impl Into<Roots>,
+        roots: impl Into<TrustedRoots>,
         certificate: Certificate,
         key: PrivateKey,
     ) -> Result<Self, CredentialsError> {
         let roots = roots.into();
         check_chain(&roots, certificate.der())?;
         if key.public_digest() != certificate.key() {
-            return Err(CredentialsError::KeyDiffers(certificate.identity()));
+            return Err(CredentialsError::KeyMismatch(certificate.identity()));
         }
         let signer = provider()
             .key_provider
-            .load_private_key(key.for_tls())
+            .load_private_key(key.to_rustls())
             .map_err(CredentialsError::Key)?;
         // Include the roots, so that a joining client that has only the root digest can verify the chain.
         let chain = std::iter::once(certificate.der().clone())
             .chain(roots.certificates())
             .collect();
-        let for_tls = Arc::new(CertifiedKey::new(chain, signer));
+        let certified_key = Arc::new(CertifiedKey::new(chain, signer));
         Ok(Self {
             roots,
             certificate,
             key,
-            for_tls,
+            certified_key,
         })
     }
 
@@ -97,7 +97,7 @@ impl Credentials {
 
     /// Returns the trusted roots.
     #[must_use]
-    pub const fn roots(&self) -> &Roots {
+    pub const fn roots(&self) -> &TrustedRoots {
         &self.roots
     }
 
@@ -127,8 +127,8 @@ impl std::fmt::Debug for LiveCredentials {
 impl LiveCredentials {
     /// Creates a handle with the initial credentials.
     #[must_use]
-    pub fn new(first: Credentials) -> Self {
-        Self(Arc::new(ArcSwap::from_pointee(first)))
+    pub fn new(initial: Credentials) -> Self {
+        Self(Arc::new(ArcSwap::from_pointee(initial)))
     }
 
     /// Returns the current credentials.
@@ -150,7 +150,7 @@ impl LiveCredentials {
             .with_protocol_versions(&[&rustls::version::TLS13])
             .expect("the provider has tls 1.3 suites")
             .with_client_cert_verifier(verifier)
-            .with_cert_resolver(Arc::new(Show(self.clone())));
+            .with_cert_resolver(Arc::new(CertResolver(self.clone())));
         config.alpn_protocols = vec![ALPN.to_vec()];
         config.session_storage = Arc::new(rustls::server::NoServerSessionStorage {});
         config.send_tls13_tickets = 0;
@@ -160,44 +160,44 @@ impl LiveCredentials {
 
     /// Returns a TLS client configuration that accepts only a server that matches `expect`.
     #[must_use]
-    pub(super) fn dial_config(&self, expect: Expect) -> Arc<ClientConfig> {
+    pub(super) fn dial_config(&self, expect: ExpectedPeer) -> Arc<ClientConfig> {
         let verifier = Arc::new(MemberVerifier {
             live: self.clone(),
             expect,
         });
-        client_config(verifier, Arc::new(Show(self.clone())))
+        client_config(verifier, Arc::new(CertResolver(self.clone())))
     }
 
     /// Returns a TLS client configuration that presents these credentials, and verifies the server against a
     /// join token's root digest.
     #[must_use]
     pub(super) fn pinned_config(&self, verifier: Arc<PinnedVerifier>) -> Arc<ClientConfig> {
-        client_config(verifier, Arc::new(Show(self.clone())))
+        client_config(verifier, Arc::new(CertResolver(self.clone())))
     }
 }
 
 /// Returns a TLS client configuration for joining without a client certificate.
 pub(super) fn anonymous_config(verifier: Arc<PinnedVerifier>) -> Arc<ClientConfig> {
-    client_config(verifier, Arc::new(ShowNothing))
+    client_config(verifier, Arc::new(NoClientCert))
 }
 
-pub(super) fn pin(digest: Digest) -> Arc<PinnedVerifier> {
+pub(super) fn pinned_verifier(digest: Digest) -> Arc<PinnedVerifier> {
     Arc::new(PinnedVerifier {
         digest,
-        found: OnceLock::new(),
+        verified: OnceLock::new(),
     })
 }
 
 fn client_config(
     verifier: Arc<dyn ServerCertVerifier>,
-    show: Arc<dyn ResolvesClientCert>,
+    resolver: Arc<dyn ResolvesClientCert>,
 ) -> Arc<ClientConfig> {
     let mut config = ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
         .expect("the provider has tls 1.3 suites")
         .dangerous()
         .with_custom_certificate_verifier(verifier)
-        .with_client_cert_resolver(show);
+        .with_client_cert_resolver(resolver);
     config.alpn_protocols = vec![ALPN.to_vec()];
     config.resumption = rustls::client::Resumption::disabled();
     config.enable_early_data = false;
@@ -214,17 +214,17 @@ pub(super) fn provider() -> Arc<CryptoProvider> {
 }
 
 #[derive(Debug)]
-struct Show(LiveCredentials);
+struct CertResolver(LiveCredentials);
 
-impl ResolvesServerCert for Show {
+impl ResolvesServerCert for CertResolver {
     fn resolve(&self, _hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        Some(self.0.load().for_tls.clone())
+        Some(self.0.load().certified_key.clone())
     }
 }
 
-impl ResolvesClientCert for Show {
+impl ResolvesClientCert for CertResolver {
     fn resolve(&self, _hints: &[&[u8]], _schemes: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
-        Some(self.0.load().for_tls.clone())
+        Some(self.0.load().certified_key.clone())
     }
 
     fn has_certs(&self) -> bool {
@@ -233,9 +233,9 @@ impl ResolvesClientCert for Show {
 }
 
 #[derive(Debug)]
-struct ShowNothing;
+struct NoClientCert;
 
-impl ResolvesClientCert for ShowNothing {
+impl ResolvesClientCert for NoClientCert {
     fn resolve(&self, _hints: &[&[u8]], _schemes: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
         None
     }

@@ -17,9 +17,9 @@ use tokio_rustls::client::TlsStream;
 use tonic::transport::{Channel, Endpoint};
 use tower::service_fn;
 
-use super::certificate::Root;
-use super::credentials::{LiveCredentials, anonymous_config, pin};
-use super::name::Expect;
+use super::certificate::RootCertificate;
+use super::credentials::{LiveCredentials, anonymous_config, pinned_verifier};
+use super::name::ExpectedPeer;
 use super::verify::VerifyError;
 use crate::digest::Digest;
 use crate::id::ClusterId;
@@ -34,7 +34,7 @@ pub const KEEP_ALIVE: Duration = Duration::from_secs(5);
 pub enum DialError {
     /// The server responded, but its certificate was rejected.
     #[error("{address}: {source}")]
-    Refused {
+    Untrusted {
         /// The server's address (host:port).
         address: String,
         /// The verification error.
@@ -57,13 +57,13 @@ pub enum DialError {
 ///
 /// # Errors
 /// Fails if there is no response within [`CONNECT_TIMEOUT`], or the server does not match `expect`.
-pub async fn dial(address: &str, expect: Expect, live: &LiveCredentials) -> Result<Channel, DialError> {
+pub async fn dial(address: &str, expect: ExpectedPeer, live: &LiveCredentials) -> Result<Channel, DialError> {
     connect(address, live.dial_config(expect)).await
 }
 
 /// Like [`dial`], but connects on the first call, which also returns any connection error.
 #[must_use]
-pub fn dial_lazy(address: &str, expect: Expect, live: &LiveCredentials) -> Channel {
+pub fn dial_lazy(address: &str, expect: ExpectedPeer, live: &LiveCredentials) -> Channel {
     let tls = TlsConnector::from(live.dial_config(expect));
     let address = address.to_owned();
     endpoint().connect_with_connector_lazy(service_fn(move |_: http::Uri| {
@@ -71,7 +71,7 @@ pub fn dial_lazy(address: &str, expect: Expect, live: &LiveCredentials) -> Chann
         async move {
             let opened = open(address, tls).await;
             if opened.is_err() {
-                tokio::time::sleep(FAILED_PAUSE).await;
+                tokio::time::sleep(CONNECT_FAILURE_DELAY).await;
             }
             opened
         }
@@ -80,15 +80,15 @@ pub fn dial_lazy(address: &str, expect: Expect, live: &LiveCredentials) -> Chann
 
 /// Delay before a lazy channel reports a connection failure, so that callers do not spin on a host that
 /// refuses connections immediately.
-const FAILED_PAUSE: Duration = Duration::from_millis(50);
+const CONNECT_FAILURE_DELAY: Duration = Duration::from_millis(50);
 
 /// A channel to a manager that was verified against a join token, with the results of the handshake.
 #[derive(Debug)]
-pub struct Pinned {
+pub struct PinnedChannel {
     /// The channel to the manager.
     pub channel: Channel,
     /// The root certificate that matches the token's digest.
-    pub root: Root,
+    pub root: RootCertificate,
     /// The manager's cluster.
     pub cluster: ClusterId,
 }
@@ -105,19 +105,19 @@ pub async fn dial_pinned(
     address: &str,
     digest: Digest,
     sibling: Option<&LiveCredentials>,
-) -> Result<Pinned, DialError> {
-    let verifier = pin(digest);
+) -> Result<PinnedChannel, DialError> {
+    let verifier = pinned_verifier(digest);
     let config = match sibling {
         Some(live) => live.pinned_config(verifier.clone()),
         None => anonymous_config(verifier.clone()),
     };
     let channel = connect(address, config).await?;
     let (root, cluster) = verifier
-        .found
+        .verified
         .get()
         .cloned()
         .expect("a finished handshake has found the root");
-    Ok(Pinned {
+    Ok(PinnedChannel {
         channel,
         root,
         cluster,
@@ -135,7 +135,7 @@ pub async fn dial_local(socket: &Path) -> Result<Channel, DialError> {
     endpoint()
         .connect_with_connector(connector)
         .await
-        .map_err(|source| explain(&socket.display().to_string(), source))
+        .map_err(|source| to_dial_error(&socket.display().to_string(), source))
 }
 
 #[cfg(unix)]
@@ -145,12 +145,12 @@ async fn open_local(path: PathBuf) -> io::Result<TokioIo<tokio::net::UnixStream>
 
 async fn connect(address: &str, config: Arc<ClientConfig>) -> Result<Channel, DialError> {
     let tls = TlsConnector::from(config);
-    let to = address.to_owned();
-    let connector = service_fn(move |_: http::Uri| open(to.clone(), tls.clone()));
+    let target = address.to_owned();
+    let connector = service_fn(move |_: http::Uri| open(target.clone(), tls.clone()));
     endpoint()
         .connect_with_connector(connector)
         .await
-        .map_err(|source| explain(address, source))
+        .map_err(|source| to_dial_error(address, source))
 }
 
 fn endpoint() -> Endpoint {
@@ -171,13 +171,13 @@ async fn open(address: String, tls: TlsConnector) -> io::Result<TokioIo<TlsStrea
 }
 
 /// Converts a transport error, extracting the certificate verification error if there is one.
-fn explain(address: &str, error: tonic::transport::Error) -> DialError {
+fn to_dial_error(address: &str, error: tonic::transport::Error) -> DialError {
     let address = address.to_owned();
-    match refusal(&error) {
-        Some(source) => DialError::Refused { address, source },
+    match find_verify_error(&error) {
+        Some(source) => DialError::Untrusted { address, source },
         None => DialError::Unreachable {
             address,
-            cause: innermost(&error),
+            cause: root_cause(&error),
             source: error,
         },
     }
@@ -185,10 +185,10 @@ fn explain(address: &str, error: tonic::transport::Error) -> DialError {
 
 /// Returns the certificate verification error in an error's source chain, if any.
 #[must_use]
-pub fn refusal(error: &(dyn std::error::Error + 'static)) -> Option<VerifyError> {
+pub fn find_verify_error(error: &(dyn std::error::Error + 'static)) -> Option<VerifyError> {
     let mut next = Some(error);
     while let Some(error) = next {
-        if let Some(found) = as_refusal(error) {
+        if let Some(found) = as_verify_error(error) {
             return Some(found);
         }
         next = match error.downcast_ref::<io::Error>().and_then(io::Error::get_ref) {
@@ -199,7 +199,7 @@ pub fn refusal(error: &(dyn std::error::Error + 'static)) -> Option<VerifyError>
     None
 }
 
-fn as_refusal(error: &(dyn std::error::Error + 'static)) -> Option<VerifyError> {
+fn as_verify_error(error: &(dyn std::error::Error + 'static)) -> Option<VerifyError> {
     match error.downcast_ref::<rustls::Error>()? {
         rustls::Error::InvalidCertificate(rustls::CertificateError::Other(other)) => {
             other.0.downcast_ref::<VerifyError>().cloned()
@@ -208,7 +208,7 @@ fn as_refusal(error: &(dyn std::error::Error + 'static)) -> Option<VerifyError> 
     }
 }
 
-fn innermost(error: &(dyn std::error::Error + 'static)) -> String {
+fn root_cause(error: &(dyn std::error::Error + 'static)) -> String {
     let mut last = error;
     while let Some(source) = last.source() {
         last = source;

@@ -19,7 +19,7 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use super::certificate::{Certificate, MalformedCertificate, PEM_END, Roots};
+use super::certificate::{Certificate, MalformedCertificate, PEM_END, TrustedRoots};
 use super::credentials::{Credentials, CredentialsError};
 use super::key::{KeyError, PrivateKey};
 use super::name::{Identity, Role};
@@ -27,7 +27,7 @@ use crate::digest::Digest;
 use crate::id::{ClusterId, NodeId};
 
 /// The format version that this build writes, and the newest that it reads.
-pub const FORMAT: u32 = 1;
+pub const IDENTITY_FORMAT: u32 = 1;
 /// Maximum number of manager addresses saved.
 pub const MANAGERS_MAX: usize = 32;
 
@@ -37,7 +37,7 @@ const ROOT_FILE: &str = "ca.pem";
 
 /// An error from reading or writing the identity directory.
 #[derive(Debug, thiserror::Error)]
-pub enum FolderError {
+pub enum IdentityDirError {
     /// A file system operation failed.
     #[error("{path}: {source}")]
     Io {
@@ -55,7 +55,7 @@ pub enum FolderError {
         source: serde_json::Error,
     },
     /// A newer release wrote the file.
-    #[error("{path} has format {found}, this program knows up to {FORMAT}: upgrade it")]
+    #[error("{path} has format {found}, this program knows up to {IDENTITY_FORMAT}: upgrade it")]
     Newer {
         /// The affected file.
         path: PathBuf,
@@ -116,7 +116,8 @@ pub struct Membership {
 
 /// The record of a membership that has ended. While it exists, `init` requires `--reset`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Former {
+#[serde(rename = "Former")]
+pub struct PreviousMembership {
     /// The directory's format version.
     pub format: u32,
     /// The previous cluster id.
@@ -127,11 +128,11 @@ pub struct Former {
 
 /// A handle to an identity directory.
 #[derive(Debug, Clone)]
-pub struct Folder {
+pub struct IdentityDir {
     path: PathBuf,
 }
 
-impl Folder {
+impl IdentityDir {
     /// Creates the handle without accessing the file system.
     #[must_use]
     pub fn new(path: impl Into<PathBuf>) -> Self {
@@ -149,13 +150,13 @@ impl Folder {
     ///
     /// # Errors
     /// Fails if the file is unreadable, damaged, too new or from another machine.
-    pub fn membership(&self, machine: Option<Digest>) -> Result<Option<Membership>, FolderError> {
+    pub fn membership(&self, machine: Option<Digest>) -> Result<Option<Membership>, IdentityDirError> {
         let Some(found) = self.read_json::<Membership>(CLUSTER_FILE)? else {
             return Ok(None);
         };
         self.check_format(CLUSTER_FILE, found.format)?;
         match (machine, found.machine) {
-            (Some(here), Some(there)) if here != there => Err(FolderError::OtherMachine {
+            (Some(local), Some(stored)) if local != stored => Err(IdentityDirError::OtherMachine {
                 path: self.path.clone(),
             }),
             _ => Ok(Some(found)),
@@ -166,7 +167,7 @@ impl Folder {
     ///
     /// # Errors
     /// Fails if the file cannot be written.
-    pub fn write_membership(&self, membership: &Membership) -> Result<(), FolderError> {
+    pub fn write_membership(&self, membership: &Membership) -> Result<(), IdentityDirError> {
         let mut membership = membership.clone();
         membership.managers.truncate(MANAGERS_MAX);
         self.write_json(CLUSTER_FILE, &membership)
@@ -176,51 +177,51 @@ impl Folder {
     ///
     /// # Errors
     /// Fails if the file is unreadable, damaged or too new.
-    pub fn former(&self) -> Result<Option<Former>, FolderError> {
-        let Some(former) = self.read_json::<Former>(FORMER_FILE)? else {
+    pub fn previous_membership(&self) -> Result<Option<PreviousMembership>, IdentityDirError> {
+        let Some(previous_membership) = self.read_json::<PreviousMembership>(FORMER_FILE)? else {
             return Ok(None);
         };
-        self.check_format(FORMER_FILE, former.format)?;
-        Ok(Some(former))
+        self.check_format(FORMER_FILE, previous_membership.format)?;
+        Ok(Some(previous_membership))
     }
 
     /// Reads the credentials for `role`. Returns `None` if it has no certificate.
     ///
     /// # Errors
     /// Fails if another required file is missing, a file is damaged, or the files do not match.
-    pub fn credentials(&self, role: Role) -> Result<Option<Credentials>, FolderError> {
-        self.credentials_with(role, Vec::new())
+    pub fn credentials(&self, role: Role) -> Result<Option<Credentials>, IdentityDirError> {
+        self.credentials_with_keys(role, Vec::new())
     }
 
     /// Like `credentials`, but first looks for the private key in `keys`. Used with autolock, which stores
     /// the key elsewhere.
     ///
     /// # Errors
-    /// Same as [`Folder::credentials`].
-    pub fn credentials_with(
+    /// Same as [`IdentityDir::credentials`].
+    pub fn credentials_with_keys(
         &self,
         role: Role,
         keys: Vec<PrivateKey>,
-    ) -> Result<Option<Credentials>, FolderError> {
+    ) -> Result<Option<Credentials>, IdentityDirError> {
         let path = self.certificate_file(role);
         let Some(pem) = read(&path)? else { return Ok(None) };
-        let malformed = |source| FolderError::Certificate {
+        let malformed = |source| IdentityDirError::Certificate {
             path: path.clone(),
             source,
         };
         let certificate = Certificate::from_pem(&pem).map_err(malformed)?;
         let (_, after) = pem.split_once(PEM_END).unwrap_or_default();
-        let roots = match Roots::from_pem(after).map_err(malformed)? {
+        let roots = match TrustedRoots::from_pem(after).map_err(malformed)? {
             Some(own) => own,
             None => self.roots()?.ok_or_else(|| missing(self.path.join(ROOT_FILE)))?,
         };
         let key = keys
             .into_iter()
             .find(|key| key.public_digest() == certificate.key());
-        let key = key.map_or_else(|| self.key_of(role, &certificate), Ok)?;
+        let key = key.map_or_else(|| self.load_key(role, &certificate), Ok)?;
         Credentials::new(roots, certificate, key)
             .map(Some)
-            .map_err(|source| FolderError::Mismatch {
+            .map_err(|source| IdentityDirError::Mismatch {
                 path: self.path.clone(),
                 source,
             })
@@ -230,10 +231,10 @@ impl Folder {
     ///
     /// # Errors
     /// Fails if the file is unreadable or malformed.
-    pub fn roots(&self) -> Result<Option<Roots>, FolderError> {
+    pub fn roots(&self) -> Result<Option<TrustedRoots>, IdentityDirError> {
         let path = self.path.join(ROOT_FILE);
         let Some(pem) = read(&path)? else { return Ok(None) };
-        Roots::from_pem(&pem).map_err(|source| FolderError::Certificate { path, source })
+        TrustedRoots::from_pem(&pem).map_err(|source| IdentityDirError::Certificate { path, source })
     }
 
     /// Returns whether `role` has a certificate file.
@@ -252,7 +253,7 @@ impl Folder {
     ///
     /// # Errors
     /// Fails if a file cannot be deleted.
-    pub fn remove_key(&self, role: Role) -> Result<(), FolderError> {
+    pub fn remove_key(&self, role: Role) -> Result<(), IdentityDirError> {
         remove(&self.key_file(role))?;
         remove(&self.next_key_file(role))
     }
@@ -261,7 +262,7 @@ impl Folder {
     ///
     /// # Errors
     /// Fails if the file cannot be written.
-    pub fn write_key(&self, credentials: &Credentials) -> Result<(), FolderError> {
+    pub fn write_key(&self, credentials: &Credentials) -> Result<(), IdentityDirError> {
         let path = self.key_file(credentials.identity().role());
         self.write(&path, credentials.key().to_pem().as_bytes())
     }
@@ -271,7 +272,7 @@ impl Folder {
     ///
     /// # Errors
     /// Fails if a file cannot be written.
-    pub fn write_certificate(&self, credentials: &Credentials) -> Result<(), FolderError> {
+    pub fn write_certificate(&self, credentials: &Credentials) -> Result<(), IdentityDirError> {
         let roots = credentials.roots().to_pem();
         self.write(&self.path.join(ROOT_FILE), roots.as_bytes())?;
         let chain = credentials.certificate().to_pem() + &roots;
@@ -285,7 +286,7 @@ impl Folder {
     ///
     /// # Errors
     /// Fails if a file cannot be written.
-    pub fn write_credentials(&self, credentials: &Credentials) -> Result<(), FolderError> {
+    pub fn write_credentials(&self, credentials: &Credentials) -> Result<(), IdentityDirError> {
         let role = credentials.identity().role();
         let next = self.next_key_file(role);
         self.write(&next, credentials.key().to_pem().as_bytes())?;
@@ -298,22 +299,22 @@ impl Folder {
     ///
     /// # Errors
     /// Fails if a file cannot be read, written or deleted.
-    pub fn forget(&self, role: Role) -> Result<(), FolderError> {
+    pub fn remove_role(&self, role: Role) -> Result<(), IdentityDirError> {
         remove(&self.certificate_file(role))?;
         self.remove_key(role)?;
-        let left = [Role::Worker, Role::Manager]
+        let in_use = [Role::Worker, Role::Manager]
             .into_iter()
             .any(|role| self.has_certificate(role));
-        if left {
+        if in_use {
             return Ok(());
         }
-        if let Some(was) = self.read_json::<Membership>(CLUSTER_FILE)? {
-            let former = Former {
-                format: FORMAT,
-                cluster: was.cluster,
-                node: was.node,
+        if let Some(membership) = self.read_json::<Membership>(CLUSTER_FILE)? {
+            let previous_membership = PreviousMembership {
+                format: IDENTITY_FORMAT,
+                cluster: membership.cluster,
+                node: membership.node,
             };
-            self.write_json(FORMER_FILE, &former)?;
+            self.write_json(FORMER_FILE, &previous_membership)?;
         }
         remove(&self.path.join(CLUSTER_FILE))?;
         remove(&self.path.join(ROOT_FILE))
@@ -323,7 +324,7 @@ impl Folder {
     ///
     /// # Errors
     /// Fails if the file cannot be deleted.
-    pub fn forget_former(&self) -> Result<(), FolderError> {
+    pub fn clear_previous_membership(&self) -> Result<(), IdentityDirError> {
         remove(&self.path.join(FORMER_FILE))
     }
 
@@ -336,22 +337,22 @@ impl Folder {
         credentials: &Credentials,
         machine: Option<Digest>,
         managers: &[String],
-    ) -> Result<(), FolderError> {
+    ) -> Result<(), IdentityDirError> {
         let Identity { cluster, subject } = credentials.identity();
         self.write_credentials(credentials)?;
         let node = subject.node();
         let machine = node.and(machine);
         self.write_membership(&Membership {
-            format: FORMAT,
+            format: IDENTITY_FORMAT,
             cluster,
             node,
             machine,
             managers: managers.to_vec(),
         })?;
-        self.forget_former()
+        self.clear_previous_membership()
     }
 
-    fn key_of(&self, role: Role, certificate: &Certificate) -> Result<PrivateKey, FolderError> {
+    fn load_key(&self, role: Role, certificate: &Certificate) -> Result<PrivateKey, IdentityDirError> {
         let (current, next) = (self.key_file(role), self.next_key_file(role));
         if let Some(key) = read_key(&current)?
             && key.public_digest() == certificate.key()
@@ -380,46 +381,46 @@ impl Folder {
         self.path.join(format!("{}.key.next", stem(role)))
     }
 
-    fn check_format(&self, file: &str, found: u32) -> Result<(), FolderError> {
-        if found <= FORMAT {
+    fn check_format(&self, file: &str, found: u32) -> Result<(), IdentityDirError> {
+        if found <= IDENTITY_FORMAT {
             Ok(())
         } else {
-            Err(FolderError::Newer {
+            Err(IdentityDirError::Newer {
                 path: self.path.join(file),
                 found,
             })
         }
     }
 
-    fn read_json<T: for<'de> Deserialize<'de>>(&self, file: &str) -> Result<Option<T>, FolderError> {
+    fn read_json<T: for<'de> Deserialize<'de>>(&self, file: &str) -> Result<Option<T>, IdentityDirError> {
         let path = self.path.join(file);
         let Some(text) = read(&path)? else { return Ok(None) };
         serde_json::from_str(&text)
             .map(Some)
-            .map_err(|source| FolderError::Damaged { path, source })
+            .map_err(|source| IdentityDirError::Damaged { path, source })
     }
 
-    fn write_json<T: Serialize>(&self, file: &str, value: &T) -> Result<(), FolderError> {
+    fn write_json<T: Serialize>(&self, file: &str, value: &T) -> Result<(), IdentityDirError> {
         let text = serde_json::to_string_pretty(value).expect("plain records are json");
         self.write(&self.path.join(file), text.as_bytes())
     }
 
-    fn write(&self, path: &Path, content: &[u8]) -> Result<(), FolderError> {
-        let failed = |source| FolderError::Io {
+    fn write(&self, path: &Path, content: &[u8]) -> Result<(), IdentityDirError> {
+        let failed = |source| IdentityDirError::Io {
             path: path.to_owned(),
             source,
         };
-        make_folder(&self.path).map_err(failed)?;
+        create_private_dir(&self.path).map_err(failed)?;
         // Include the PID, because both daemons may write the same file concurrently.
         let temporary = path.with_added_extension(format!("{}.tmp", std::process::id()));
         write_private(&temporary, content).map_err(failed)?;
         self.rename(&temporary, path)
     }
 
-    fn rename(&self, from: &Path, to: &Path) -> Result<(), FolderError> {
+    fn rename(&self, from: &Path, to: &Path) -> Result<(), IdentityDirError> {
         fs::rename(from, to)
             .and_then(|()| fs::File::open(&self.path)?.sync_all())
-            .map_err(|source| FolderError::Io {
+            .map_err(|source| IdentityDirError::Io {
                 path: to.to_owned(),
                 source,
             })
@@ -435,39 +436,39 @@ const fn stem(role: Role) -> &'static str {
     }
 }
 
-fn missing(path: PathBuf) -> FolderError {
-    FolderError::Io {
+fn missing(path: PathBuf) -> IdentityDirError {
+    IdentityDirError::Io {
         path,
         source: io::ErrorKind::NotFound.into(),
     }
 }
 
-fn read(path: &Path) -> Result<Option<String>, FolderError> {
+fn read(path: &Path) -> Result<Option<String>, IdentityDirError> {
     match fs::read_to_string(path) {
         Ok(text) => Ok(Some(text)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(source) => Err(FolderError::Io {
+        Err(source) => Err(IdentityDirError::Io {
             path: path.to_owned(),
             source,
         }),
     }
 }
 
-fn read_key(path: &Path) -> Result<Option<PrivateKey>, FolderError> {
+fn read_key(path: &Path) -> Result<Option<PrivateKey>, IdentityDirError> {
     let Some(pem) = read(path)?.map(zeroize::Zeroizing::new) else {
         return Ok(None);
     };
     PrivateKey::from_pem(&pem)
         .map(Some)
-        .map_err(|source| FolderError::Key {
+        .map_err(|source| IdentityDirError::Key {
             path: path.to_owned(),
             source,
         })
 }
 
-fn remove(path: &Path) -> Result<(), FolderError> {
+fn remove(path: &Path) -> Result<(), IdentityDirError> {
     match fs::remove_file(path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(FolderError::Io {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(IdentityDirError::Io {
             path: path.to_owned(),
             source: error,
         }),
@@ -476,7 +477,7 @@ fn remove(path: &Path) -> Result<(), FolderError> {
 }
 
 #[cfg(unix)]
-fn make_folder(path: &Path) -> io::Result<()> {
+fn create_private_dir(path: &Path) -> io::Result<()> {
     use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
     fs::DirBuilder::new().recursive(true).mode(0o700).create(path)?;
     fs::set_permissions(path, fs::Permissions::from_mode(0o700))

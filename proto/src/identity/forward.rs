@@ -8,7 +8,7 @@ use std::fmt::Write as _;
 use tonic::metadata::{Ascii, MetadataValue};
 
 use super::name::{Identity, Role, Subject};
-use super::peer::{Caller, Validity, Who};
+use super::peer::{Caller, Validity, Principal};
 use super::signed_at::SignedAt;
 use crate::digest::Digest;
 use crate::id::ClusterId;
@@ -22,11 +22,11 @@ impl Caller {
     #[must_use]
     pub fn to_forwarded(&self) -> MetadataValue<Ascii> {
         let mut text = String::new();
-        let written = match &self.who {
-            Who::Anonymous => write!(text, "anonymous -"),
-            Who::Local { uid: Some(uid) } => write!(text, "local {uid}"),
-            Who::Local { uid: None } => write!(text, "local -"),
-            Who::Member(identity) => write!(text, "{}", identity.subject),
+        let written = match &self.principal {
+            Principal::Anonymous => write!(text, "anonymous -"),
+            Principal::Local { uid: Some(uid) } => write!(text, "local {uid}"),
+            Principal::Local { uid: None } => write!(text, "local -"),
+            Principal::Member(identity) => write!(text, "{}", identity.subject),
         };
         written.expect("writing to a string does not fail");
         let key = self.key.map_or_else(|| "-".to_owned(), |key| key.to_string());
@@ -51,14 +51,14 @@ pub(super) fn parse(text: &str, cluster: ClusterId, via: &Identity) -> Option<Ca
         return None;
     };
     let who = match kind {
-        "anonymous" => Who::Anonymous,
-        "local" if id == "-" => Who::Local { uid: None },
-        "local" => Who::Local {
+        "anonymous" => Principal::Anonymous,
+        "local" if id == "-" => Principal::Local { uid: None },
+        "local" => Principal::Local {
             uid: Some(id.parse().ok()?),
         },
         role => {
             let role: Role = role.parse().ok()?;
-            Who::Member(Identity {
+            Principal::Member(Identity {
                 cluster,
                 subject: Subject::new(role, id).ok()?,
             })
@@ -73,11 +73,11 @@ pub(super) fn parse(text: &str, cluster: ClusterId, via: &Identity) -> Option<Ca
     let key: Option<Digest> = optional(key).map(|text| text.parse()).transpose().ok()?;
     let address = optional(address).map(|text| text.parse()).transpose().ok()?;
     Some(Caller {
-        who,
+        principal: who,
         key,
         signed_at: SignedAt::parse(signed_at)?,
         validity,
         address,
-        via: via.node(),
+        forwarded_by: via.node(),
     })
 }

@@ -5,7 +5,7 @@
 
 use tonic::transport::Channel;
 
-use super::certificate::{Certificate, MalformedCertificate, Root, Roots};
+use super::certificate::{Certificate, MalformedCertificate, RootCertificate, TrustedRoots};
 use super::clock;
 use super::credentials::{Credentials, CredentialsError, LiveCredentials};
 use super::dial::{DialError, dial_pinned};
@@ -34,7 +34,7 @@ pub enum JoinError {
     Dial(#[from] DialError),
     /// The manager rejected the request.
     #[error("{}", .0.message())]
-    Refused(#[from] tonic::Status),
+    Rejected(#[from] tonic::Status),
     /// The private key cannot be generated or used.
     #[error(transparent)]
     Key(#[from] KeyError),
@@ -46,7 +46,7 @@ pub enum JoinError {
     Mismatch(#[from] CredentialsError),
     /// The returned certificate is for another role or cluster.
     #[error("the manager's answer is a certificate of {0}, which was not asked for")]
-    Other(super::name::Identity),
+    UnexpectedIdentity(super::name::Identity),
     /// An agent tried to reconnect to a different cluster.
     #[error(
         "this host is a node of cluster {own}, and that manager belongs to cluster {found}: to move the host there and remove \
@@ -75,7 +75,7 @@ pub struct Applicant {
 
 /// The result of a join or renewal.
 #[derive(Debug)]
-pub struct Joined {
+pub struct JoinOutcome {
     /// The new credentials.
     pub credentials: Credentials,
     /// Addresses (host:port) of all managers.
@@ -98,13 +98,13 @@ pub async fn join(
     role: Role,
     applicant: Applicant,
     sibling: Option<&LiveCredentials>,
-) -> Result<Joined, JoinError> {
+) -> Result<JoinOutcome, JoinError> {
     check_role(token, role)?;
     let pinned = dial_pinned(address, token.root(), sibling).await?;
-    let joined = join_through(pinned.channel, token, role, applicant).await?;
-    let got = joined.credentials.identity();
-    if got.cluster != pinned.cluster {
-        return Err(JoinError::Other(got));
+    let joined = join_over_channel(pinned.channel, token, role, applicant).await?;
+    let identity = joined.credentials.identity();
+    if identity.cluster != pinned.cluster {
+        return Err(JoinError::UnexpectedIdentity(identity));
     }
     Ok(joined)
 }
@@ -114,15 +114,15 @@ pub async fn join(
 ///
 /// # Errors
 /// Fails if the token is for another role or the manager rejects the request.
-pub async fn join_through(
+pub async fn join_over_channel(
     channel: Channel,
     token: &JoinToken,
     role: Role,
     applicant: Applicant,
-) -> Result<Joined, JoinError> {
+) -> Result<JoinOutcome, JoinError> {
     check_role(token, role)?;
     let key = PrivateKey::generate()?;
-    let request = application(token, &key, applicant)?;
+    let request = issue_request(token, &key, applicant)?;
     request_certificate(channel, request, key, role).await
 }
 
@@ -138,7 +138,7 @@ pub async fn reconnect(
     current: &Credentials,
     applicant: Applicant,
     has_manager: bool,
-) -> Result<Joined, JoinError> {
+) -> Result<JoinOutcome, JoinError> {
     check_role(token, Role::Worker)?;
     let pinned = dial_pinned(address, token.root(), None).await?;
     if pinned.cluster != current.cluster() {
@@ -153,19 +153,19 @@ pub async fn reconnect(
             node_id: current.identity().subject.id().to_string(),
             has_manager,
         }),
-        ..application(token, &key, applicant)?
+        ..issue_request(token, &key, applicant)?
     };
     request_certificate(pinned.channel, request, key, Role::Worker).await
 }
 
-fn application(
+fn issue_request(
     token: &JoinToken,
     key: &PrivateKey,
     applicant: Applicant,
 ) -> Result<wire::IssueCertificateRequest, KeyError> {
     Ok(wire::IssueCertificateRequest {
         token: token.reveal().to_string(),
-        csr: key.request()?,
+        csr: key.signing_request()?,
         hostname: applicant.hostname,
         machine: applicant
             .machine
@@ -184,20 +184,20 @@ async fn request_certificate(
     request: wire::IssueCertificateRequest,
     key: PrivateKey,
     role: Role,
-) -> Result<Joined, JoinError> {
-    let answer = wire::ca_client::CaClient::new(channel)
+) -> Result<JoinOutcome, JoinError> {
+    let response = wire::ca_client::CaClient::new(channel)
         .issue_certificate(request)
         .await?
         .into_inner();
-    let credentials = accept_issued(key, &answer.issued.unwrap_or_default())?;
-    let got = credentials.identity();
-    if got.role() != role {
-        return Err(JoinError::Other(got));
+    let credentials = accept_issued(key, &response.issued.unwrap_or_default())?;
+    let identity = credentials.identity();
+    if identity.role() != role {
+        return Err(JoinError::UnexpectedIdentity(identity));
     }
-    Ok(Joined {
+    Ok(JoinOutcome {
         credentials,
-        managers: answer.managers,
-        warnings: answer.warnings,
+        managers: response.managers,
+        warnings: response.warnings,
     })
 }
 
@@ -206,10 +206,10 @@ async fn request_certificate(
 ///
 /// # Errors
 /// Fails if the manager rejects the request.
-pub async fn renew(channel: Channel, current: &Credentials) -> Result<Joined, JoinError> {
+pub async fn renew(channel: Channel, current: &Credentials) -> Result<JoinOutcome, JoinError> {
     let mut client = wire::ca_client::CaClient::new(channel);
-    let answer = client.renew_certificate(renewal(current, current.key())?).await?;
-    accept_renewal(current, current.key(), answer.into_inner())
+    let response = client.renew_certificate(renewal_request(current, current.key())?).await?;
+    accept_renewal(current, current.key(), response.into_inner())
 }
 
 /// Builds the request for [`renew`], for the current key or a new one. The request confirms the roots of
@@ -217,9 +217,9 @@ pub async fn renew(channel: Channel, current: &Credentials) -> Result<Joined, Jo
 ///
 /// # Errors
 /// Fails if the key cannot sign the request.
-pub fn renewal(current: &Credentials, key: &PrivateKey) -> Result<wire::RenewCertificateRequest, KeyError> {
+pub fn renewal_request(current: &Credentials, key: &PrivateKey) -> Result<wire::RenewCertificateRequest, KeyError> {
     Ok(wire::RenewCertificateRequest {
-        csr: key.request()?,
+        csr: key.signing_request()?,
         clock_ms: clock::now().as_ms(),
         roots: current.roots().digest().as_bytes().to_vec(),
     })
@@ -232,17 +232,17 @@ pub fn renewal(current: &Credentials, key: &PrivateKey) -> Result<wire::RenewCer
 pub fn accept_renewal(
     current: &Credentials,
     key: &PrivateKey,
-    answer: wire::RenewCertificateResponse,
-) -> Result<Joined, JoinError> {
+    response: wire::RenewCertificateResponse,
+) -> Result<JoinOutcome, JoinError> {
     let key = PrivateKey::from_der(&key.to_der())?;
-    let credentials = accept_issued(key, &answer.issued.unwrap_or_default())?;
+    let credentials = accept_issued(key, &response.issued.unwrap_or_default())?;
     if credentials.identity().cluster != current.cluster() {
-        return Err(JoinError::Other(credentials.identity()));
+        return Err(JoinError::UnexpectedIdentity(credentials.identity()));
     }
-    Ok(Joined {
+    Ok(JoinOutcome {
         credentials,
-        managers: answer.managers,
-        warnings: answer.warnings,
+        managers: response.managers,
+        warnings: response.warnings,
     })
 }
 
@@ -257,9 +257,9 @@ fn check_role(token: &JoinToken, needed: Role) -> Result<(), JoinError> {
 /// has authenticated as a manager of the cluster.
 fn accept_issued(key: PrivateKey, issued: &wire::Issued) -> Result<Credentials, JoinError> {
     let certificate = Certificate::from_der(&issued.certificate)?;
-    let roots = match Roots::from_pem(&issued.roots)? {
+    let roots = match TrustedRoots::from_pem(&issued.roots)? {
         Some(roots) => roots,
-        None => Root::from_der(&issued.root)?.into(),
+        None => RootCertificate::from_der(&issued.root)?.into(),
     };
     Ok(Credentials::new(roots, certificate, key)?)
 }

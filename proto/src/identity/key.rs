@@ -11,9 +11,9 @@ use crate::digest::Digest;
 
 /// A failure to generate, parse or sign with a private key.
 #[derive(Debug, thiserror::Error)]
-#[error("private key: {what}")]
+#[error("private key: {problem}")]
 pub struct KeyError {
-    what: &'static str,
+    problem: &'static str,
     #[source]
     source: rcgen::Error,
 }
@@ -38,7 +38,7 @@ impl PrivateKey {
     pub fn generate() -> Result<Self, KeyError> {
         let pair =
             rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).map_err(|source| KeyError {
-                what: "cannot be generated",
+                problem: "cannot be generated",
                 source,
             })?;
         Ok(Self { pair })
@@ -51,7 +51,7 @@ impl PrivateKey {
     pub fn from_pem(pem: &str) -> Result<Self, KeyError> {
         let pair = rcgen::KeyPair::from_pkcs8_pem_and_sign_algo(pem, &rcgen::PKCS_ECDSA_P256_SHA256)
             .map_err(|source| KeyError {
-                what: "is not a P-256 key in PKCS#8 PEM",
+                problem: "is not a P-256 key in PKCS#8 PEM",
                 source,
             })?;
         Ok(Self { pair })
@@ -65,7 +65,7 @@ impl PrivateKey {
         let der = PrivatePkcs8KeyDer::from(der);
         let pair = rcgen::KeyPair::from_pkcs8_der_and_sign_algo(&der, &rcgen::PKCS_ECDSA_P256_SHA256)
             .map_err(|source| KeyError {
-                what: "is not a P-256 key in PKCS#8 DER",
+                problem: "is not a P-256 key in PKCS#8 DER",
                 source,
             })?;
         Ok(Self { pair })
@@ -94,14 +94,14 @@ impl PrivateKey {
     ///
     /// # Errors
     /// Fails if the CSR cannot be signed.
-    pub fn request(&self) -> Result<Vec<u8>, KeyError> {
+    pub fn signing_request(&self) -> Result<Vec<u8>, KeyError> {
         let mut params = CertificateParams::default();
         params.distinguished_name = DistinguishedName::new();
-        let request = params.serialize_request(&self.pair).map_err(|source| KeyError {
-            what: "cannot sign a certificate request",
+        let signing_request = params.serialize_request(&self.pair).map_err(|source| KeyError {
+            problem: "cannot sign a certificate request",
             source,
         })?;
-        Ok(request.der().to_vec())
+        Ok(signing_request.der().to_vec())
     }
 
     /// Returns the key pair, which the CA needs to sign certificates.
@@ -110,7 +110,7 @@ impl PrivateKey {
         &self.pair
     }
 
-    pub(super) fn for_tls(&self) -> PrivateKeyDer<'static> {
+    pub(super) fn to_rustls(&self) -> PrivateKeyDer<'static> {
         PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(self.pair.serialize_der()))
     }
 }

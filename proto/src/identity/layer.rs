@@ -13,46 +13,46 @@ use tonic::body::Body;
 use tonic::metadata::MetadataValue;
 use tower::{Layer, Service};
 
-use super::call_table::{Denied, Standing, decide};
+use super::call_table::{AccessDenied, MembershipState, authorize};
 use super::forward::{FORWARDED_FOR, parse};
 use super::name::{Identity, Role};
-use super::peer::{Caller, Peer, Validity, Who};
+use super::peer::{Caller, ConnectionPeer, Validity, Principal};
 use super::signed_at::SignedAt;
 use crate::digest::Digest;
 
 /// Looks up certificate holders in the current cluster state. The lookup runs on every request, so revoking a
 /// role takes effect immediately.
-pub trait Members: Send + Sync + 'static {
+pub trait MembershipLookup: Send + Sync + 'static {
     /// Returns the membership status of `identity`, given the public key digest and the signing position of
     /// the certificate that it presented.
-    fn standing(&self, identity: &Identity, key: &Digest, signed_at: SignedAt) -> Standing;
+    fn membership_status(&self, identity: &Identity, key: &Digest, signed_at: SignedAt) -> MembershipState;
 }
 
 /// A tower layer that authorizes every request against the call table.
 #[derive(Clone)]
-pub struct CallTableLayer {
-    members: Arc<dyn Members>,
+pub struct AuthorizationLayer {
+    members: Arc<dyn MembershipLookup>,
 }
 
-impl CallTableLayer {
+impl AuthorizationLayer {
     /// Creates a layer that looks up callers in `members`.
     #[must_use]
-    pub fn new(members: Arc<dyn Members>) -> Self {
+    pub fn new(members: Arc<dyn MembershipLookup>) -> Self {
         Self { members }
     }
 }
 
-impl std::fmt::Debug for CallTableLayer {
+impl std::fmt::Debug for AuthorizationLayer {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("CallTableLayer")
     }
 }
 
-impl<S> Layer<S> for CallTableLayer {
-    type Service = Guarded<S>;
+impl<S> Layer<S> for AuthorizationLayer {
+    type Service = AuthorizedService<S>;
 
-    fn layer(&self, inner: S) -> Guarded<S> {
-        Guarded {
+    fn layer(&self, inner: S) -> AuthorizedService<S> {
+        AuthorizedService {
             inner,
             members: self.members.clone(),
         }
@@ -61,18 +61,18 @@ impl<S> Layer<S> for CallTableLayer {
 
 /// A service wrapped by the authorization layer.
 #[derive(Clone)]
-pub struct Guarded<S> {
+pub struct AuthorizedService<S> {
     inner: S,
-    members: Arc<dyn Members>,
+    members: Arc<dyn MembershipLookup>,
 }
 
-impl<S> std::fmt::Debug for Guarded<S> {
+impl<S> std::fmt::Debug for AuthorizedService<S> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("Guarded")
     }
 }
 
-impl<S, B> Service<http::Request<B>> for Guarded<S>
+impl<S, B> Service<http::Request<B>> for AuthorizedService<S>
 where
     S: Service<http::Request<B>, Response = http::Response<Body>, Error = Infallible>,
 {
@@ -85,7 +85,7 @@ where
     }
 
     fn call(&mut self, mut request: http::Request<B>) -> Self::Future {
-        match self.admit(&request) {
+        match self.authorize(&request) {
             Ok(caller) => {
                 request.extensions_mut().insert(caller);
                 Either::Left(self.inner.call(request))
@@ -95,47 +95,47 @@ where
     }
 }
 
-impl<S> Guarded<S> {
-    fn admit<B>(&self, request: &http::Request<B>) -> Result<Caller, Status> {
+impl<S> AuthorizedService<S> {
+    fn authorize<B>(&self, request: &http::Request<B>) -> Result<Caller, Status> {
         let method = request.uri().path();
         let peer = request
             .extensions()
-            .get::<Peer>()
+            .get::<ConnectionPeer>()
             .ok_or_else(|| Status::internal("the connection does not say who is at its other end"))?;
-        let direct = Caller::of(peer);
+        let direct = Caller::from_peer(peer);
         let caller = match request.headers().get(FORWARDED_FOR) {
             None => direct,
-            Some(header) => self.forwarded(&direct, header.to_str().unwrap_or_default())?,
+            Some(header) => self.forwarded_caller(&direct, header.to_str().unwrap_or_default())?,
         };
-        decide(method, &caller, || self.standing(&caller))
-            .map_err(|denied| refuse(method, &caller, denied))?;
+        authorize(method, &caller, || self.membership_status(&caller))
+            .map_err(|denied| deny(method, &caller, denied))?;
         Ok(caller)
     }
 
-    fn standing(&self, caller: &Caller) -> Standing {
-        match (&caller.who, &caller.key) {
-            (Who::Member(identity), Some(key)) => self.members.standing(identity, key, caller.signed_at),
-            _ => Standing::Unknown,
+    fn membership_status(&self, caller: &Caller) -> MembershipState {
+        match (&caller.principal, &caller.key) {
+            (Principal::Member(identity), Some(key)) => self.members.membership_status(identity, key, caller.signed_at),
+            _ => MembershipState::Unknown,
         }
     }
 
-    fn forwarded(&self, direct: &Caller, header: &str) -> Result<Caller, Status> {
-        let refuse = |why: &str| {
+    fn forwarded_caller(&self, direct: &Caller, header: &str) -> Result<Caller, Status> {
+        let deny = |reason: &str| {
             Err(Status::permission_denied(format!(
-                "forwarded call refused: {why}"
+                "forwarded call refused: {reason}"
             )))
         };
         let Some(via) = direct
             .identity()
             .filter(|identity| identity.role() == Role::Manager)
         else {
-            return refuse("only a manager may forward calls");
+            return deny("only a manager may forward calls");
         };
-        let standing = self.standing(direct);
-        if standing == Standing::Unknown {
-            return Err(Status::unavailable(Denied::Unknown.to_string()));
+        let membership_status = self.membership_status(direct);
+        if membership_status == MembershipState::Unknown {
+            return Err(Status::unavailable(AccessDenied::Unknown.to_string()));
         }
-        if standing != Standing::Current || direct.validity != Validity::Valid {
+        if membership_status != MembershipState::Current || direct.validity != Validity::Valid {
             // The forwarding manager was most likely just demoted. `Unavailable` lets the client retry with
             // another manager.
             return Err(Status::unavailable(
@@ -144,34 +144,34 @@ impl<S> Guarded<S> {
         }
         match parse(header, via.cluster, via) {
             Some(caller) => Ok(caller),
-            None => refuse("its caller cannot be read"),
+            None => deny("its caller cannot be read"),
         }
     }
 }
 
 /// The gRPC metadata key for the machine-readable reason of a denial, such as `removed`, `expired` or
 /// `superseded`.
-pub const DENIED: &str = "shoal-denied";
+pub const DENIED_METADATA: &str = "shoal-denied";
 
-fn refuse(method: &str, caller: &Caller, denied: Denied) -> Status {
-    let who = match &caller.who {
-        Who::Anonymous => "nobody".to_owned(),
-        Who::Local { .. } => "a local process".to_owned(),
-        Who::Member(identity) => identity.subject.to_string(),
+fn deny(method: &str, caller: &Caller, denied: AccessDenied) -> Status {
+    let caller_name = match &caller.principal {
+        Principal::Anonymous => "nobody".to_owned(),
+        Principal::Local { .. } => "a local process".to_owned(),
+        Principal::Member(identity) => identity.subject.to_string(),
     };
-    let text = format!("{method} refused for {who}: {denied}");
-    let (mut status, word) = match denied {
-        Denied::Unlisted => (Status::permission_denied(text), "unlisted"),
-        Denied::Anonymous => (Status::unauthenticated(text), "anonymous"),
-        Denied::Role => (Status::permission_denied(text), "role"),
-        Denied::Expired => (Status::unauthenticated(text), "expired"),
-        Denied::Unknown => (Status::unavailable(text), "unknown"),
-        Denied::Removed => (Status::permission_denied(text), "removed"),
-        Denied::Superseded => (Status::permission_denied(text), "superseded"),
+    let text = format!("{method} refused for {caller_name}: {denied}");
+    let (mut status, code) = match denied {
+        AccessDenied::Unlisted => (Status::permission_denied(text), "unlisted"),
+        AccessDenied::Anonymous => (Status::unauthenticated(text), "anonymous"),
+        AccessDenied::Role => (Status::permission_denied(text), "role"),
+        AccessDenied::Expired => (Status::unauthenticated(text), "expired"),
+        AccessDenied::Unknown => (Status::unavailable(text), "unknown"),
+        AccessDenied::Removed => (Status::permission_denied(text), "removed"),
+        AccessDenied::Superseded => (Status::permission_denied(text), "superseded"),
     };
     status
         .metadata_mut()
-        .insert(DENIED, MetadataValue::from_static(word));
+        .insert(DENIED_METADATA, MetadataValue::from_static(code));
     status
 }
 
@@ -181,8 +181,8 @@ fn refuse(method: &str, caller: &Caller, denied: Denied) -> Status {
 pub fn is_removed(status: &Status) -> bool {
     status
         .metadata()
-        .get(DENIED)
-        .is_some_and(|word| word == "removed")
+        .get(DENIED_METADATA)
+        .is_some_and(|code| code == "removed")
 }
 
 /// Returns whether a request was denied because the caller's certificate has expired. The caller must renew
@@ -191,6 +191,6 @@ pub fn is_removed(status: &Status) -> bool {
 pub fn is_expired(status: &Status) -> bool {
     status
         .metadata()
-        .get(DENIED)
-        .is_some_and(|word| word == "expired")
+        .get(DENIED_METADATA)
+        .is_some_and(|code| code == "expired")
 }

@@ -44,14 +44,14 @@ mod signed_at;
 mod token;
 mod verify;
 
-// Storage. A `Folder` is the identity directory of a host or a CLI context. `folder.membership(machine)`
+// Storage. A `IdentityDir` is the identity directory of a host or a CLI context. `folder.membership(machine)`
 // returns the cluster and node, `folder.credentials(Role::Worker)` loads the agent's `Credentials`, and
 // `folder.write_identity(…)` stores them. `machine_digest` binds the identity to the host.
-pub use certificate::{BACK_DATED_MS, Certificate, MalformedCertificate, Root, Roots};
-pub use folder::{FORMAT, Folder, FolderError, Former, MANAGERS_MAX, Membership};
+pub use certificate::{BACK_DATED_MS, Certificate, MalformedCertificate, RootCertificate, TrustedRoots};
+pub use folder::{IDENTITY_FORMAT, IdentityDir, IdentityDirError, PreviousMembership, MANAGERS_MAX, Membership};
 pub use key::{KeyError, PrivateKey};
 pub use machine::{MACHINE_ID_FILE, machine_digest};
-pub use name::{Expect, Identity, InvalidRole, Role, Subject};
+pub use name::{ExpectedPeer, Identity, InvalidRole, Role, Subject};
 pub use signed_at::SignedAt;
 
 // Renewal. Wrap the credentials once with `LiveCredentials::new(credentials)` and share clones of the result.
@@ -64,35 +64,35 @@ pub use credentials::{Credentials, CredentialsError, LiveCredentials};
 // to a daemon's Unix socket.
 #[cfg(unix)]
 pub use dial::dial_local;
-pub use dial::{CONNECT_TIMEOUT, DialError, KEEP_ALIVE, Pinned, dial, dial_lazy, dial_pinned, refusal};
+pub use dial::{CONNECT_TIMEOUT, DialError, KEEP_ALIVE, PinnedChannel, dial, dial_lazy, dial_pinned, find_verify_error};
 pub use verify::VerifyError;
 
 // Joining. `join(addr, &token, Role::Worker, Applicant { … }, sibling).await?` returns credentials, manager
 // addresses and warnings. `renew(channel, &credentials)` returns new credentials. A manager joins and leaves
-// the Raft group with `ask_for_place` and `give_up_place`.
+// the Raft group with `join_raft` and `leave_raft`.
 #[cfg(feature = "wire")]
-pub use join::{Applicant, JoinError, Joined, accept_renewal, join, join_through, reconnect, renew, renewal};
+pub use join::{Applicant, JoinError, JoinOutcome, accept_renewal, join, join_over_channel, reconnect, renew, renewal_request};
 #[cfg(feature = "wire")]
-pub use place::{ask_for_place, give_up_place};
+pub use place::{join_raft, leave_raft};
 pub use token::{InvalidToken, JoinToken, SECRET_LEN};
 
 // Servers.
 //
 // - Pass `accept(listener, &live, AcceptLimits::default(), watchman, stop)` to tonic's `serve_with_incoming`,
-//   and add `CallTableLayer` to the builder. For a Unix socket, wrap each connection in `LocalConn`.
+//   and add `AuthorizationLayer` to the builder. For a Unix socket, wrap each connection in `LocalConn`.
 // - A handler gets the caller from `Caller::from_request(&request)?`. `caller.node()?` returns an agent's
 //   node, and `caller.must_be(node)?` verifies it.
 // - To forward a request to the leader, connect as a manager and call
 //   `request.metadata_mut().insert(FORWARDED_FOR, caller.to_forwarded())`.
-// - A denial carries its reason in the `DENIED` metadata; see `is_removed` and `is_expired`.
-pub use accept::{AcceptLimits, Conn, TurnedAway, Watchman, accept};
-pub use address::{DEFAULT_PORT, with_port};
-pub use call_table::{Allow, Denied, Row, Standing, TABLE, decide, find};
+// - A denial carries its reason in the `DENIED_METADATA` metadata; see `is_removed` and `is_expired`.
+pub use accept::{AcceptLimits, TlsConnection, RejectedConnection, RejectCallback, accept};
+pub use address::{DEFAULT_PORT, with_default_port};
+pub use call_table::{AllowedCallers, AccessDenied, AccessRule, MembershipState, ACCESS_RULES, authorize, find_rule};
 pub use forward::FORWARDED_FOR;
-pub use layer::{CallTableLayer, DENIED, Guarded, Members, is_expired, is_removed};
+pub use layer::{AuthorizationLayer, DENIED_METADATA, AuthorizedService, MembershipLookup, is_expired, is_removed};
 #[cfg(unix)]
 pub use peer::LocalConn;
-pub use peer::{Caller, Peer, Shown, Validity, Who};
+pub use peer::{Caller, ConnectionPeer, PeerCertificate, Validity, Principal};
 
 #[cfg(test)]
 mod testing;

@@ -149,22 +149,22 @@ impl fmt::Display for Identity {
 /// The identity that a client expects of a server. The TLS handshake checks it against the server's
 /// certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Expect {
+pub struct ExpectedPeer {
     pub(super) cluster: ClusterId,
     pub(super) role: Role,
     pub(super) node: Option<NodeId>,
-    pub(super) expired: Expired,
+    pub(super) expiry_policy: ExpiryPolicy,
 }
 
 /// A client's policy for an expired server certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Expired {
-    Refuse,
+pub(super) enum ExpiryPolicy {
+    Reject,
     /// Accepts the certificate if its public key is the recorded key or the pending next key.
     AcceptKey(Digest, Option<Digest>),
 }
 
-impl Expect {
+impl ExpectedPeer {
     /// Expects any manager of `cluster`.
     #[must_use]
     pub const fn manager(cluster: ClusterId) -> Self {
@@ -178,7 +178,7 @@ impl Expect {
             cluster,
             role,
             node: None,
-            expired: Expired::Refuse,
+            expiry_policy: ExpiryPolicy::Reject,
         }
     }
 
@@ -195,8 +195,8 @@ impl Expect {
     /// Use this only for Raft connections between managers. It lets a cluster restart after being offline for
     /// longer than the certificate lifetime.
     #[must_use]
-    pub const fn even_expired_with_key(mut self, recorded: Digest, next: Option<Digest>) -> Self {
-        self.expired = Expired::AcceptKey(recorded, next);
+    pub const fn allow_expired_with_key(mut self, recorded: Digest, next: Option<Digest>) -> Self {
+        self.expiry_policy = ExpiryPolicy::AcceptKey(recorded, next);
         self
     }
 }

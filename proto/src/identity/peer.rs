@@ -16,13 +16,13 @@ use crate::object::Actor;
 
 /// The authenticated remote end of a connection. tonic adds it to the extensions of every request.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Peer {
+pub enum ConnectionPeer {
     /// A TLS connection.
     Tls {
         /// The client's address.
         address: SocketAddr,
         /// The client certificate, if any. Its chain and cluster ID have been verified.
-        shown: Option<Shown>,
+        client_cert: Option<PeerCertificate>,
     },
     /// A connection to the daemon's Unix socket. The socket's file mode controls access.
     Local {
@@ -33,7 +33,7 @@ pub enum Peer {
 
 /// The client certificate presented in a TLS handshake.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Shown {
+pub struct PeerCertificate {
     /// The identity in the certificate's subject.
     pub identity: Identity,
     /// The SHA-256 digest of the public key.
@@ -54,7 +54,7 @@ pub enum Validity {
     Expired,
 }
 
-impl Shown {
+impl PeerCertificate {
     pub(super) fn new(certificate: &Certificate, now: crate::time::Timestamp) -> Self {
         let validity = if now > certificate.not_after() {
             Validity::Expired
@@ -72,7 +72,7 @@ impl Shown {
 
 /// The authenticated identity of a caller.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Who {
+pub enum Principal {
     /// A client without a certificate.
     Anonymous,
     /// A client with a certificate of this cluster.
@@ -88,7 +88,7 @@ pub enum Who {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Caller {
     /// The caller's identity.
-    pub who: Who,
+    pub principal: Principal,
     /// The SHA-256 digest of the public key in the caller's certificate.
     pub key: Option<Digest>,
     /// The Raft log position at which the caller's certificate was signed.
@@ -99,30 +99,30 @@ pub struct Caller {
     /// address.
     pub address: Option<SocketAddr>,
     /// The manager that forwarded the request, if any.
-    pub via: Option<NodeId>,
+    pub forwarded_by: Option<NodeId>,
 }
 
 impl Caller {
     /// Returns the direct caller on a connection.
     #[must_use]
-    pub fn of(peer: &Peer) -> Self {
+    pub fn from_peer(peer: &ConnectionPeer) -> Self {
         let mut caller = Self {
-            who: Who::Anonymous,
+            principal: Principal::Anonymous,
             key: None,
             signed_at: SignedAt::default(),
             validity: Validity::Valid,
             address: None,
-            via: None,
+            forwarded_by: None,
         };
         match peer {
-            Peer::Local { uid } => caller.who = Who::Local { uid: *uid },
-            Peer::Tls { address, shown } => {
+            ConnectionPeer::Local { uid } => caller.principal = Principal::Local { uid: *uid },
+            ConnectionPeer::Tls { address, client_cert } => {
                 caller.address = Some(*address);
-                if let Some(shown) = shown {
-                    caller.who = Who::Member(shown.identity);
-                    caller.key = Some(shown.key);
-                    caller.signed_at = shown.signed_at;
-                    caller.validity = shown.validity;
+                if let Some(client_cert) = client_cert {
+                    caller.principal = Principal::Member(client_cert.identity);
+                    caller.key = Some(client_cert.key);
+                    caller.signed_at = client_cert.signed_at;
+                    caller.validity = client_cert.validity;
                 }
             }
         }
@@ -143,8 +143,8 @@ impl Caller {
     /// Returns the identity in the caller's certificate, if it has one.
     #[must_use]
     pub const fn identity(&self) -> Option<&Identity> {
-        match &self.who {
-            Who::Member(identity) => Some(identity),
+        match &self.principal {
+            Principal::Member(identity) => Some(identity),
             _ => None,
         }
     }
@@ -169,7 +169,7 @@ impl Caller {
     ///
     /// # Errors
     /// Returns `PermissionDenied` otherwise. The message names both nodes.
-    pub fn must_be(&self, node: NodeId) -> Result<(), Status> {
+    pub fn require_node(&self, node: NodeId) -> Result<(), Status> {
         let caller = self.node()?;
         if caller == node {
             return Ok(());
@@ -182,10 +182,10 @@ impl Caller {
     /// Returns the actor to record in the `cause` of objects that this request changes.
     #[must_use]
     pub fn actor(&self) -> Actor {
-        match &self.who {
-            Who::Local { .. } => Actor::Operator("local".to_owned()),
-            Who::Anonymous => Actor::Operator("anonymous".to_owned()),
-            Who::Member(identity) => match identity.subject {
+        match &self.principal {
+            Principal::Local { .. } => Actor::Operator("local".to_owned()),
+            Principal::Anonymous => Actor::Operator("anonymous".to_owned()),
+            Principal::Member(identity) => match identity.subject {
                 Subject::Operator(id) => Actor::Operator(id.to_string()),
                 Subject::Worker(node) | Subject::Manager(node) => Actor::Node(node),
             },
@@ -209,10 +209,10 @@ impl LocalConn {
 
 #[cfg(unix)]
 impl Connected for LocalConn {
-    type ConnectInfo = Peer;
+    type ConnectInfo = ConnectionPeer;
 
-    fn connect_info(&self) -> Peer {
-        Peer::Local {
+    fn connect_info(&self) -> ConnectionPeer {
+        ConnectionPeer::Local {
             uid: self.0.peer_cred().ok().map(|cred| cred.uid()),
         }
     }

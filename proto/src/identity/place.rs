@@ -12,8 +12,8 @@ use crate::wire::{JoinRaftRequest, LeaveRaftRequest};
 /// manager.
 ///
 /// # Errors
-/// Returns the managers' error status; see [`super::is_removed`] and [`super::DENIED`].
-pub async fn ask_for_place(channel: Channel, advertise: &str, raft_id: u64) -> Result<Vec<String>, Status> {
+/// Returns the managers' error status; see [`super::is_removed`] and [`super::DENIED_METADATA`].
+pub async fn join_raft(channel: Channel, advertise: &str, raft_id: u64) -> Result<Vec<String>, Status> {
     let request = JoinRaftRequest {
         advertise: advertise.to_owned(),
         raft_id,
@@ -29,7 +29,7 @@ pub async fn ask_for_place(channel: Channel, advertise: &str, raft_id: u64) -> R
 ///
 /// # Errors
 /// Returns the managers' error status.
-pub async fn give_up_place(channel: Channel) -> Result<(), Status> {
+pub async fn leave_raft(channel: Channel) -> Result<(), Status> {
     CaClient::new(channel).leave_raft(LeaveRaftRequest {}).await?;
     Ok(())
 }

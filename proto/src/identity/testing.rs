@@ -6,7 +6,7 @@ use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, IsCa, Issuer, KeyPair, date_time_ymd,
 };
 
-use super::certificate::{Certificate, Root};
+use super::certificate::{Certificate, RootCertificate};
 use super::clock;
 use super::credentials::Credentials;
 use super::key::PrivateKey;
@@ -18,7 +18,7 @@ pub(crate) const HOUR_MS: u64 = 3_600_000;
 
 pub(crate) struct TestCa {
     pub(crate) cluster: ClusterId,
-    pub(crate) root: Root,
+    pub(crate) root: RootCertificate,
     key: KeyPair,
 }
 
@@ -42,7 +42,7 @@ impl TestCa {
         // All test CAs share one name, so a foreign CA can be detected only by its key.
         params.distinguished_name.push(DnType::CommonName, "shoal root");
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
-        let root = Root::from_der(params.self_signed(&key).unwrap().der()).unwrap();
+        let root = RootCertificate::from_der(params.self_signed(&key).unwrap().der()).unwrap();
         Self {
             cluster: cluster(number),
             root,

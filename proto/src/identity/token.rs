@@ -24,16 +24,16 @@ pub enum InvalidToken {
     #[error(
         "not a join token: expected SHOAL-1-<digest>-<role>-<secret>, as `shoal cluster join-token` prints it"
     )]
-    Shape,
+    Format,
     /// The input is a Docker Swarm token.
     #[error("this is a docker swarm token; ask the cluster for one with `shoal cluster join-token`")]
-    Swarm,
+    SwarmToken,
     /// The token uses the format of a newer Shoal release.
     #[error("the join token has a newer format than this program knows (1): upgrade this host first")]
-    Newer,
+    NewerFormat,
     /// The named part of the token is malformed.
     #[error("the join token's {0} is damaged: was it copied whole?")]
-    Part(&'static str),
+    MalformedPart(&'static str),
 }
 
 /// A join token. Only `reveal` returns its full text; `Debug` omits the secret.
@@ -95,26 +95,26 @@ impl FromStr for JoinToken {
     fn from_str(text: &str) -> Result<Self, InvalidToken> {
         let text = text.trim();
         if text.starts_with("SWMTKN-") {
-            return Err(InvalidToken::Swarm);
+            return Err(InvalidToken::SwarmToken);
         }
         let parts: Vec<&str> = text.split('-').collect();
         let &[name, version, root, role, secret] = parts.as_slice() else {
-            return Err(InvalidToken::Shape);
+            return Err(InvalidToken::Format);
         };
         if name != "SHOAL" {
-            return Err(InvalidToken::Shape);
+            return Err(InvalidToken::Format);
         }
         if version != "1" {
             return Err(if version.parse::<u32>().is_ok_and(|v| v > 1) {
-                InvalidToken::Newer
+                InvalidToken::NewerFormat
             } else {
-                InvalidToken::Shape
+                InvalidToken::Format
             });
         }
         Ok(Self {
-            root: Digest::from_bytes(decode(root).ok_or(InvalidToken::Part("digest"))?),
-            role: role.parse().map_err(|_| InvalidToken::Part("role"))?,
-            secret: Zeroizing::new(decode(secret).ok_or(InvalidToken::Part("secret"))?),
+            root: Digest::from_bytes(decode(root).ok_or(InvalidToken::MalformedPart("digest"))?),
+            role: role.parse().map_err(|_| InvalidToken::MalformedPart("role"))?,
+            secret: Zeroizing::new(decode(secret).ok_or(InvalidToken::MalformedPart("secret"))?),
         })
     }
 }
@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_survives_being_printed_and_read() {
+    fn token_round_trips() {
         let text = token().reveal();
         assert!(text.starts_with("SHOAL-1-"));
         assert_eq!(text.parse::<JoinToken>().unwrap(), token());
@@ -152,23 +152,23 @@ mod tests {
     }
 
     #[test]
-    fn a_token_cut_short_is_named_as_damaged_and_not_repeated() {
+    fn rejects_a_truncated_token_and_hides_the_secret() {
         let text = token().reveal();
         let error = text[..text.len() - 3].parse::<JoinToken>().unwrap_err();
-        assert_eq!(error, InvalidToken::Part("secret"));
+        assert_eq!(error, InvalidToken::MalformedPart("secret"));
         assert!(!format!("{:?}", token()).contains(&text[60..]));
     }
 
     #[test]
-    fn texts_that_are_something_else_are_told_apart() {
+    fn distinguishes_other_token_formats() {
         assert_eq!(
             "SWMTKN-1-a-b".parse::<JoinToken>().unwrap_err(),
-            InvalidToken::Swarm
+            InvalidToken::SwarmToken
         );
         assert_eq!(
             "SHOAL-2-a-worker-b".parse::<JoinToken>().unwrap_err(),
-            InvalidToken::Newer
+            InvalidToken::NewerFormat
         );
-        assert_eq!("hello".parse::<JoinToken>().unwrap_err(), InvalidToken::Shape);
+        assert_eq!("hello".parse::<JoinToken>().unwrap_err(), InvalidToken::Format);
     }
 }

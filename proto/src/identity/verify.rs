@@ -18,10 +18,10 @@ use rustls::{
     SignatureScheme,
 };
 
-use super::certificate::{Certificate, MalformedCertificate, Root, Roots};
+use super::certificate::{Certificate, MalformedCertificate, RootCertificate, TrustedRoots};
 use super::clock::from_unix;
 use super::credentials::{LiveCredentials, provider};
-use super::name::{Expect, Expired, Role};
+use super::name::{ExpectedPeer, ExpiryPolicy, Role};
 use crate::digest::Digest;
 use crate::id::{ClusterId, NodeId};
 use crate::time::Timestamp;
@@ -37,13 +37,13 @@ pub enum VerifyError {
         "the certificate of {0} was not signed by this cluster's certificate authority: it is of another cluster; or, \
          if the root was rotated, whoever was left out has to join again"
     )]
-    Foreign(String),
+    UntrustedCa(String),
     /// The manager's CA does not match the digest in the join token.
     #[error(
         "the manager's certificate authority does not match the join token (expected {0}): either the token is of \
          another cluster, or somebody stands between; the token was not sent"
     )]
-    WrongAuthority(Digest),
+    CaMismatch(Digest),
     /// The certificate was signed by a trusted CA, but for another cluster.
     #[error("the certificate is of cluster {found}, expected cluster {expected}")]
     WrongCluster {
@@ -74,10 +74,10 @@ pub enum VerifyError {
     #[error("the certificate is valid in {0} s only: this host's clock is behind, check it")]
     NotYetValid(u64),
     /// The certificate has expired.
-    #[error("the certificate of {who} expired {ago_s} s ago: renew it, or check this host's clock")]
+    #[error("the certificate of {identity} expired {ago_s} s ago: renew it, or check this host's clock")]
     Expired {
         /// The identity in the certificate.
-        who: String,
+        identity: String,
         /// Seconds since the expiry.
         ago_s: u64,
     },
@@ -89,21 +89,21 @@ impl From<VerifyError> for Error {
     }
 }
 
-/// Verifies that one of the `believed` roots signed the certificate. Callers check the validity period
+/// Verifies that one of the `trusted` roots signed the certificate. Callers check the validity period
 /// separately.
-pub(super) fn check_chain(believed: &Roots, der: &CertificateDer<'_>) -> Result<Certificate, VerifyError> {
+pub(super) fn check_chain(trusted: &TrustedRoots, der: &CertificateDer<'_>) -> Result<Certificate, VerifyError> {
     let certificate = Certificate::from_der(der)?;
     let mut roots = RootCertStore::empty();
-    let foreign = || VerifyError::Foreign(certificate.identity().to_string());
-    roots.add_parsable_certificates(believed.certificates());
+    let untrusted = || VerifyError::UntrustedCa(certificate.identity().to_string());
+    roots.add_parsable_certificates(trusted.certificates());
     let parsed = ParsedCertificate::try_from(der).map_err(|_| MalformedCertificate::Encoding("DER"))?;
-    let at = UnixTime::since_unix_epoch(Duration::from_millis(certificate.not_after().as_ms()));
+    let verify_time = UnixTime::since_unix_epoch(Duration::from_millis(certificate.not_after().as_ms()));
     let algorithms = provider().signature_verification_algorithms.all;
-    verify_server_cert_signed_by_trust_anchor(&parsed, &roots, &[], at, algorithms).map_err(|_| foreign())?;
+    verify_server_cert_signed_by_trust_anchor(&parsed, &roots, &[], verify_time, algorithms).map_err(|_| untrusted())?;
     Ok(certificate)
 }
 
-fn check_begun(certificate: &Certificate, now: Timestamp) -> Result<(), VerifyError> {
+fn check_not_before(certificate: &Certificate, now: Timestamp) -> Result<(), VerifyError> {
     match certificate.not_before().ms_since(now) {
         0 => Ok(()),
         early_ms => Err(VerifyError::NotYetValid(early_ms.div_ceil(1_000))),
@@ -132,13 +132,13 @@ fn check_not_expired(certificate: &Certificate, now: Timestamp) -> Result<(), Ve
     match now.ms_since(certificate.not_after()) {
         0 => Ok(()),
         ago_ms => Err(VerifyError::Expired {
-            who: certificate.identity().to_string(),
+            identity: certificate.identity().to_string(),
             ago_s: ago_ms.div_ceil(1_000),
         }),
     }
 }
 
-fn check_expected(certificate: &Certificate, expect: &Expect, now: Timestamp) -> Result<(), VerifyError> {
+fn check_expected(certificate: &Certificate, expect: &ExpectedPeer, now: Timestamp) -> Result<(), VerifyError> {
     check_cluster(certificate, expect.cluster)?;
     check_role(certificate, expect.role)?;
     if let Some(expected) = expect.node
@@ -147,9 +147,9 @@ fn check_expected(certificate: &Certificate, expect: &Expect, now: Timestamp) ->
         let found = certificate.identity().subject.id().to_string();
         return Err(VerifyError::WrongNode { expected, found });
     }
-    check_begun(certificate, now)?;
-    match expect.expired {
-        Expired::AcceptKey(key, next) if [Some(key), next].contains(&Some(certificate.key())) => Ok(()),
+    check_not_before(certificate, now)?;
+    match expect.expiry_policy {
+        ExpiryPolicy::AcceptKey(key, next) if [Some(key), next].contains(&Some(certificate.key())) => Ok(()),
         _ => check_not_expired(certificate, now),
     }
 }
@@ -211,7 +211,7 @@ impl ClientCertVerifier for CallerVerifier {
         let current = self.live.load();
         let certificate = check_chain(current.roots(), end_entity)?;
         check_cluster(&certificate, current.cluster())?;
-        check_begun(&certificate, from_unix(now))?;
+        check_not_before(&certificate, from_unix(now))?;
         Ok(ClientCertVerified::assertion())
     }
 
@@ -222,7 +222,7 @@ impl ClientCertVerifier for CallerVerifier {
 #[derive(Debug)]
 pub(super) struct MemberVerifier {
     pub(super) live: LiveCredentials,
-    pub(super) expect: Expect,
+    pub(super) expect: ExpectedPeer,
 }
 
 impl ServerCertVerifier for MemberVerifier {
@@ -247,7 +247,7 @@ impl ServerCertVerifier for MemberVerifier {
 #[derive(Debug)]
 pub(super) struct PinnedVerifier {
     pub(super) digest: Digest,
-    pub(super) found: OnceLock<(Root, ClusterId)>,
+    pub(super) verified: OnceLock<(RootCertificate, ClusterId)>,
 }
 
 impl PinnedVerifier {
@@ -257,18 +257,18 @@ impl PinnedVerifier {
         rest: &[CertificateDer<'_>],
         now: Timestamp,
     ) -> Result<(), VerifyError> {
-        let wrong = || VerifyError::WrongAuthority(self.digest);
+        let mismatch = || VerifyError::CaMismatch(self.digest);
         let root = rest
             .iter()
             .find(|der| Digest::of(der) == self.digest)
-            .ok_or_else(wrong)?;
-        let root = Root::from_der(root)?;
-        let certificate = check_chain(&root.clone().into(), leaf).map_err(|_| wrong())?;
+            .ok_or_else(mismatch)?;
+        let root = RootCertificate::from_der(root)?;
+        let certificate = check_chain(&root.clone().into(), leaf).map_err(|_| mismatch())?;
         check_role(&certificate, Role::Manager)?;
-        check_begun(&certificate, now)?;
+        check_not_before(&certificate, now)?;
         check_not_expired(&certificate, now)?;
         // The value is already set on a reconnect. The digest pins the root, so it cannot differ.
-        let _ = self.found.set((root, certificate.identity().cluster));
+        let _ = self.verified.set((root, certificate.identity().cluster));
         Ok(())
     }
 }

@@ -1,6 +1,6 @@
 //! Encodes a value as MessagePack without the fields that a level lacks.
 //!
-//! [`Filter`] wraps the MessagePack serializer and passes everything through, except for the members in [`ADDITIONS`].
+//! [`LevelFilter`] wraps the MessagePack serializer and passes everything through, except for the members in [`ADDITIONS`].
 
 use std::cell::Cell;
 
@@ -44,7 +44,7 @@ pub fn encode(
     if level >= CURRENT && layout == Layout::Positional {
         return Ok(rmp_serde::encode::write(out, value)?);
     }
-    let limit = Limit {
+    let limit = LevelLimit {
         level,
         exceeded: Cell::new(None),
     };
@@ -58,19 +58,19 @@ pub fn encode(
 /// A struct or enum name, and the variant for a struct variant.
 type Owner = (&'static str, Option<&'static str>);
 
-struct Limit {
+struct LevelLimit {
     level: u32,
     /// The cause of a failure, which serde's error type cannot carry.
     exceeded: Cell<Option<&'static Addition>>,
 }
 
-impl Limit {
-    const fn wrap<T>(&self, inner: T) -> Filter<'_, T> {
+impl LevelLimit {
+    const fn wrap<T>(&self, inner: T) -> LevelFilter<'_, T> {
         self.wrap_fields(inner, ("", None))
     }
 
-    const fn wrap_fields<T>(&self, inner: T, owner: Owner) -> Filter<'_, T> {
-        Filter {
+    const fn wrap_fields<T>(&self, inner: T, owner: Owner) -> LevelFilter<'_, T> {
+        LevelFilter {
             inner,
             limit: self,
             owner,
@@ -92,25 +92,25 @@ impl Limit {
         self.newer_members(owner).find(|added| added.member == member)
     }
 
-    fn refuse<E: ser::Error>(&self, addition: &'static Addition) -> E {
+    fn reject<E: ser::Error>(&self, addition: &'static Addition) -> E {
         self.exceeded.set(Some(addition));
         E::custom(addition.feature)
     }
 
     fn check_variant<E: ser::Error>(&self, name: &'static str, variant: &str) -> Result<(), E> {
         self.newer_member((name, None), variant)
-            .map_or(Ok(()), |addition| Err(self.refuse(addition)))
+            .map_or(Ok(()), |addition| Err(self.reject(addition)))
     }
 }
 
 /// Wraps a value, a serializer or one of its compound serializers.
-struct Filter<'a, T> {
+struct LevelFilter<'a, T> {
     inner: T,
-    limit: &'a Limit,
+    limit: &'a LevelLimit,
     owner: Owner,
 }
 
-impl<T: Serialize + ?Sized> Serialize for Filter<'_, &T> {
+impl<T: Serialize + ?Sized> Serialize for LevelFilter<'_, &T> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         self.inner.serialize(self.limit.wrap(serializer))
     }
@@ -124,16 +124,16 @@ macro_rules! pass_through {
     )+};
 }
 
-impl<'a, S: Serializer> Serializer for Filter<'a, S> {
+impl<'a, S: Serializer> Serializer for LevelFilter<'a, S> {
     type Ok = S::Ok;
     type Error = S::Error;
-    type SerializeSeq = Filter<'a, S::SerializeSeq>;
-    type SerializeTuple = Filter<'a, S::SerializeTuple>;
-    type SerializeTupleStruct = Filter<'a, S::SerializeTupleStruct>;
-    type SerializeTupleVariant = Filter<'a, S::SerializeTupleVariant>;
-    type SerializeMap = Filter<'a, S::SerializeMap>;
-    type SerializeStruct = Filter<'a, S::SerializeStruct>;
-    type SerializeStructVariant = Filter<'a, S::SerializeStructVariant>;
+    type SerializeSeq = LevelFilter<'a, S::SerializeSeq>;
+    type SerializeTuple = LevelFilter<'a, S::SerializeTuple>;
+    type SerializeTupleStruct = LevelFilter<'a, S::SerializeTupleStruct>;
+    type SerializeTupleVariant = LevelFilter<'a, S::SerializeTupleVariant>;
+    type SerializeMap = LevelFilter<'a, S::SerializeMap>;
+    type SerializeStruct = LevelFilter<'a, S::SerializeStruct>;
+    type SerializeStructVariant = LevelFilter<'a, S::SerializeStructVariant>;
 
     pass_through! {
         serialize_bool(v: bool), serialize_char(v: char), serialize_str(v: &str), serialize_bytes(v: &[u8]),
@@ -241,7 +241,7 @@ impl<'a, S: Serializer> Serializer for Filter<'a, S> {
 
 macro_rules! collections {
     ($($trait:ident { $($method:ident),+ })+) => {$(
-        impl<S: ser::$trait> ser::$trait for Filter<'_, S> {
+        impl<S: ser::$trait> ser::$trait for LevelFilter<'_, S> {
             type Ok = S::Ok;
             type Error = S::Error;
 
@@ -266,7 +266,7 @@ collections! {
 
 macro_rules! structs {
     ($($trait:ident),+) => {$(
-        impl<S: ser::$trait> ser::$trait for Filter<'_, S> {
+        impl<S: ser::$trait> ser::$trait for LevelFilter<'_, S> {
             type Ok = S::Ok;
             type Error = S::Error;
 

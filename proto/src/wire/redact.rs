@@ -38,7 +38,7 @@ mod tests {
     use crate::wire;
 
     #[test]
-    fn a_password_and_a_token_never_show() {
+    fn debug_omits_passwords_and_tokens() {
         let credential = wire::RegistryCredential {
             host: "docker.io".to_owned(),
             username: "me".to_owned(),

@@ -8,20 +8,20 @@ use std::sync::{Arc, Mutex};
 use anyhow::{Context as _, Result};
 use clap::Args;
 use futures::{StreamExt as _, TryStreamExt as _};
-use shoal_agent::agent::{Agent, Parts};
-use shoal_agent::engine::NodeFacts;
+use shoal_agent::agent::{Agent, AgentDeps};
+use shoal_agent::engine::NodeInfo;
 use shoal_agent::engine::fake::{FakeCore, FakeEngine};
-use shoal_agent::network::ipv6::Ipv6;
+use shoal_agent::network::ipv6::Ipv6State;
 use shoal_agent::network::kernel::fake::FakeKernel;
 use shoal_agent::secrets::SecretFiles;
-use shoal_agent::session::{self, Contents, Link, Shown};
-use shoal_agent::store::{Saved, Store};
-use shoal_agent::things::Sources;
-use shoal_daemon::home::Home;
-use shoal_daemon::kind::Kind;
-use shoal_daemon::order::{FormerMembership, JoinOrder};
+use shoal_agent::session::{self, ContentFetcher, SessionContext, SessionStatus};
+use shoal_agent::store::{PersistedState, StateStore};
+use shoal_agent::things::ResourceSources;
+use shoal_daemon::home::IdentityStore;
+use shoal_daemon::kind::DaemonKind;
+use shoal_daemon::order::{ExistingMembership, JoinCommand};
 use shoal_proto::digest::Digest;
-use shoal_proto::identity::{Folder, LiveCredentials};
+use shoal_proto::identity::{IdentityDir, LiveCredentials};
 use tokio::sync::watch;
 
 use crate::managers::IMAGE;
@@ -32,7 +32,7 @@ const JOINS_MAX: usize = 16;
 const FIRST_HOST: Ipv4Addr = Ipv4Addr::new(127, 1, 0, 1);
 
 #[derive(Debug, Args)]
-pub(crate) struct Arguments {
+pub(crate) struct AgentsArguments {
     directory: PathBuf,
     manager: String,
     token: String,
@@ -43,13 +43,13 @@ pub(crate) struct Arguments {
 }
 
 /// Joins the agents numbered `first..end` to the cluster, and runs them until the process is killed.
-pub(crate) async fn run(arguments: &Arguments) -> Result<()> {
-    let order = JoinOrder {
+pub(crate) async fn run(arguments: &AgentsArguments) -> Result<()> {
+    let join_request = JoinCommand {
         address: arguments.manager.clone(),
         token: arguments.token.parse()?,
         labels: Default::default(),
         advertise: None,
-        former: FormerMembership::Keep,
+        existing: ExistingMembership::Keep,
     };
     let (_stop, stopped) = watch::channel(false);
     let starts = futures::stream::iter(arguments.first..arguments.end).map(async |number| {
@@ -62,7 +62,7 @@ pub(crate) async fn run(arguments: &Arguments) -> Result<()> {
         let link = start(
             &arguments.directory,
             format!("node-{number}"),
-            &order,
+            &join_request,
             advertise,
             &stopped,
         )
@@ -78,21 +78,21 @@ pub(crate) async fn run(arguments: &Arguments) -> Result<()> {
 async fn start(
     root: &Path,
     hostname: String,
-    order: &JoinOrder,
+    join_request: &JoinCommand,
     advertise: String,
     stopped: &watch::Receiver<bool>,
-) -> Result<Link> {
+) -> Result<SessionContext> {
     let directory = root.join(&hostname);
     std::fs::create_dir_all(&directory)?;
-    let home = Home {
-        kind: Kind::Agent,
-        folder: Folder::new(directory.join("identity")),
+    let home = IdentityStore {
+        kind: DaemonKind::Agent,
+        dir: IdentityDir::new(directory.join("identity")),
         machine: Some(Digest::of(hostname.as_bytes())),
         hostname: hostname.clone(),
         sibling_socket: None,
     };
-    let (member, _) = home.join(order, advertise.clone()).await?;
-    let facts = NodeFacts {
+    let (member, _) = home.join(join_request, advertise.clone()).await?;
+    let node_info = NodeInfo {
         cluster: member.membership.cluster,
         node: member.membership.node.context("the certificate names no node")?,
         epoch: 0,
@@ -100,28 +100,28 @@ async fn start(
         hostname,
         os: "linux".to_owned(),
         arch: std::env::consts::ARCH.to_owned(),
-        ipv6: Ipv6::There,
-        things: Sources::of_host(directory.join("resources")),
+        ipv6: Ipv6State::Enabled,
+        resource_sources: ResourceSources::with_file(directory.join("resources")),
     };
     let (engine, contents) = (
         Arc::new(FakeEngine::new(FakeCore::new(&[IMAGE]))),
-        Contents::default(),
+        ContentFetcher::default(),
     );
-    let parts = Parts {
+    let deps = AgentDeps {
         engine: engine.clone(),
         kernel: Arc::new(FakeKernel::default()),
         content: Arc::new(contents.clone()),
         files: SecretFiles::new(directory.join("secrets"), directory.join("configs")),
-        store: Store::in_memory(&directory),
-        facts: facts.clone(),
+        store: StateStore::in_memory(&directory),
+        node_info: node_info.clone(),
     };
-    let (agent, handle) = Agent::new(parts, Saved::default());
+    let (agent, handle) = Agent::new(deps, PersistedState::default());
     tokio::spawn(agent.run(stopped.clone()));
-    Ok(Link {
-        live: LiveCredentials::new(member.credentials),
-        folder: home.folder,
+    Ok(SessionContext {
+        credentials: LiveCredentials::new(member.credentials),
+        identity_dir: home.dir,
         machine: home.machine,
-        facts,
+        facts: node_info,
         engine,
         agent: handle,
         advertise,
@@ -129,6 +129,6 @@ async fn start(
         contents,
         manager_socket: directory.join("manager.sock"),
         renew: Arc::default(),
-        shown: watch::Sender::new(Shown::default()),
+        session_status: watch::Sender::new(SessionStatus::default()),
     })
 }

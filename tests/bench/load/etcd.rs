@@ -5,14 +5,14 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use shoal_tests::bed::{must, wait_for};
+use shoal_tests::bed::{run_checked, wait_for};
 use shoal_tests::loopback::{Process, free_address};
 use tempfile::TempDir;
 use tonic::client::Grpc;
 use tonic::transport::Channel;
 use tonic_prost::ProstCodec;
 
-use crate::managers::on_disk;
+use crate::managers::tempdir_on_disk;
 
 pub(crate) struct Etcd {
     leader: SocketAddr,
@@ -34,10 +34,10 @@ struct PutRequest {
 impl Etcd {
     /// Starts the cluster and waits for a leader. `wrapper` is prepended to each member's command line.
     pub(crate) fn form(wrapper: &str) -> Result<Self> {
-        let directory = on_disk()?;
+        let directory = tempdir_on_disk()?;
         let addresses = (0..3).map(|_| Ok((free_address()?, free_address()?)));
         let addresses: Vec<(SocketAddr, SocketAddr)> = addresses.collect::<Result<_>>()?;
-        let all: Vec<String> = addresses
+        let initial_cluster: Vec<String> = addresses
             .iter()
             .map(|(peer, _)| format!("{}=https://{peer}", peer.port()))
             .collect();
@@ -47,7 +47,7 @@ impl Etcd {
                  --initial-advertise-peer-urls https://{peer} --listen-client-urls http://{client} \
                  --advertise-client-urls http://{client}",
                 peer.port(),
-                all.join(",")
+                initial_cluster.join(",")
             );
             let mut command = Command::new("env");
             command
@@ -57,8 +57,8 @@ impl Etcd {
             Process::spawn(&mut command)
         };
         let members = addresses.iter().map(start).collect::<Result<_, _>>()?;
-        let leads = |client: &SocketAddr| {
-            let metrics = must(
+        let is_leader = |client: &SocketAddr| {
+            let metrics = run_checked(
                 "curl",
                 &["-sf", "--noproxy", "*", &format!("http://{client}/metrics")],
             );
@@ -68,7 +68,7 @@ impl Etcd {
             addresses
                 .iter()
                 .map(|(_, client)| *client)
-                .find(leads)
+                .find(is_leader)
                 .ok_or_else(|| "none".to_owned())
         })
         .context("etcd has not started; install it, for example with `apt-get install etcd-server`")?;

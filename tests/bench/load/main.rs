@@ -30,9 +30,9 @@ const ISOLATED: &str = "SHOAL_LOAD_ISOLATED";
 #[derive(Debug, Parser)]
 enum Benchmark {
     /// Measure tasks per second from create to running, the leader's memory, and a failover
-    Tasks(tasks::Arguments),
+    Tasks(tasks::TasksArguments),
     /// Compare committed writes per second with etcd, which must be in PATH
-    Writes(writes::Arguments),
+    Writes(writes::WritesArguments),
     /// Time scaling pending replicas up and down, and listing them
     Pending {
         /// Number of replicas
@@ -42,7 +42,7 @@ enum Benchmark {
     /// Measure a manager's memory with 250 MiB of configs
     Configs,
     #[command(hide = true)]
-    Agents(agents::Arguments),
+    Agents(agents::AgentsArguments),
 }
 
 fn main() -> Result<()> {

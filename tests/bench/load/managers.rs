@@ -3,8 +3,8 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use shoal_ctl::client::{Cluster, Freshness, Target, TokenKind};
-use shoal_proto::service::{Mode, NetworkTarget, NetworkUse, ServiceSpec, TaskTemplate};
+use shoal_ctl::client::{ClusterClient, Freshness, ConnectTarget, TokenKind};
+use shoal_proto::service::{SchedulingMode, NetworkTarget, TaskNetwork, ServiceSpec, TaskTemplate};
 use shoal_tests::loopback::{Loopback, Process};
 use tempfile::TempDir;
 
@@ -13,7 +13,7 @@ pub(crate) const IMAGE: &str = "load:1";
 /// Maximum time for the cluster to settle.
 const TIMEOUT: Duration = Duration::from_secs(600);
 /// Poll interval, which is also the resolution of the measured times.
-const POLL: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long the Raft log must be idle before an expensive check runs.
 const IDLE: Duration = Duration::from_millis(600);
 
@@ -28,7 +28,7 @@ impl Managers {
     /// Starts the managers and joins them into a cluster. `wrapper` is prepended to each manager's command
     /// line.
     pub(crate) async fn form(wrapper: &str) -> Result<Self> {
-        let directory = on_disk()?;
+        let directory = tempdir_on_disk()?;
         let hosts = (0..3).map(|number| Loopback::new(&directory.path().join(number.to_string())));
         let hosts: Vec<Loopback> = hosts.collect::<Result<_>>()?;
         let processes = hosts
@@ -52,10 +52,10 @@ impl Managers {
     }
 
     /// Connects to a manager's local socket.
-    pub(crate) async fn client(&self, number: usize) -> Result<Cluster> {
+    pub(crate) async fn client(&self, number: usize) -> Result<ClusterClient> {
         let mut client =
-            Cluster::connect(Target::Socket(self.hosts[number].socket()), Freshness::Newest).await?;
-        client.be_quiet();
+            ClusterClient::connect(ConnectTarget::Socket(self.hosts[number].socket()), Freshness::Linearizable).await?;
+        client.set_quiet();
         Ok(client)
     }
 
@@ -70,22 +70,22 @@ impl Managers {
 }
 
 /// Creates a temporary directory where fsync reaches a disk. `/tmp` may be a tmpfs.
-pub(crate) fn on_disk() -> Result<TempDir> {
+pub(crate) fn tempdir_on_disk() -> Result<TempDir> {
     tempfile::tempdir_in("/var/tmp").context("cannot create a directory in /var/tmp")
 }
 
 /// Waits until the Raft log is idle and `is_done` returns true. Returns the time of the last write.
 pub(crate) async fn settle(
-    client: &mut Cluster,
-    is_done: impl AsyncFn(&mut Cluster) -> Result<bool>,
+    client: &mut ClusterClient,
+    is_done: impl AsyncFn(&mut ClusterClient) -> Result<bool>,
 ) -> Result<Instant> {
     let (began, mut index, mut changed) = (Instant::now(), 0, Instant::now());
     loop {
-        let newest = client.newest_index().await?;
+        let newest = client.latest_index().await?;
         if std::mem::replace(&mut index, newest) != newest {
             changed = Instant::now();
         } else if changed.elapsed() >= IDLE {
-            if is_done(client).await? && client.newest_index().await? == index {
+            if is_done(client).await? && client.latest_index().await? == index {
                 return Ok(changed);
             }
             tokio::time::sleep(IDLE).await;
@@ -94,7 +94,7 @@ pub(crate) async fn settle(
             began.elapsed() < TIMEOUT,
             "the cluster has not settled in {TIMEOUT:?}"
         );
-        tokio::time::sleep(POLL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -102,7 +102,7 @@ pub(crate) async fn settle(
 pub(crate) fn service(name: &str, replicas: u64) -> ServiceSpec {
     let mut template = TaskTemplate::default();
     IMAGE.clone_into(&mut template.container.image);
-    template.networks.push(NetworkUse {
+    template.networks.push(TaskNetwork {
         network: NetworkTarget::None,
         aliases: Vec::new(),
         driver_options: Default::default(),
@@ -112,6 +112,6 @@ pub(crate) fn service(name: &str, replicas: u64) -> ServiceSpec {
         settings: Default::default(),
         template,
     };
-    spec.settings.mode = Mode::Replicated { replicas };
+    spec.settings.mode = SchedulingMode::Replicated { replicas };
     spec
 }

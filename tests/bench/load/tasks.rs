@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use clap::Args;
-use shoal_ctl::client::Cluster;
+use shoal_ctl::client::ClusterClient;
 use shoal_proto::id::{NodeId, TaskId};
 use shoal_proto::node::NodeState;
 use shoal_tests::loopback::Process;
@@ -19,7 +19,7 @@ const AGENTS_PER_PROCESS: usize = 1_000;
 const GRACE: Duration = Duration::from_secs(15);
 
 #[derive(Debug, Args)]
-pub(crate) struct Arguments {
+pub(crate) struct TasksArguments {
     /// Number of agents
     #[arg(long, default_value_t = 200)]
     agents: usize,
@@ -32,17 +32,17 @@ pub(crate) struct Arguments {
     no_overlay: bool,
 }
 
-pub(crate) async fn measure(arguments: &Arguments) -> Result<()> {
+pub(crate) async fn measure(arguments: &TasksArguments) -> Result<()> {
     let mut managers = Managers::form("").await?;
     let identities = tempfile::tempdir_in("/dev/shm")?;
     let agents = start_agents(&managers, identities.path(), arguments).await?;
     let mut client = managers.client(0).await?;
-    let have_joined = async |client: &mut Cluster| {
+    let have_joined = async |client: &mut ClusterClient| {
         ensure!(
             agents.iter().all(|agents| agents.resident_mib() > 0.0),
             "the agents have exited"
         );
-        Ok(ready(client).await?.len() == arguments.agents)
+        Ok(ready_nodes(client).await?.len() == arguments.agents)
     };
     settle(&mut client, have_joined).await?;
     wait_until_idle(&agents).await;
@@ -63,7 +63,7 @@ pub(crate) async fn measure(arguments: &Arguments) -> Result<()> {
         .create_service(&service("load", arguments.tasks), None)
         .await?;
     let all_run =
-        async |client: &mut Cluster| Ok(client.services(Vec::new()).await?[0].running == arguments.tasks);
+        async |client: &mut ClusterClient| Ok(client.services(Vec::new()).await?[0].running == arguments.tasks);
     let seconds = (settle(&mut client, all_run).await? - began).as_secs_f64();
     let after = cpu();
     println!(
@@ -86,7 +86,7 @@ pub(crate) async fn measure(arguments: &Arguments) -> Result<()> {
 async fn start_agents(
     managers: &Managers,
     directory: &std::path::Path,
-    arguments: &Arguments,
+    arguments: &TasksArguments,
 ) -> Result<Vec<Process>> {
     let token = managers.token("worker").await?;
     let start = |first: usize| {
@@ -128,7 +128,7 @@ async fn wait_until_idle(agents: &[Process]) {
 }
 
 /// Returns the session epoch of each ready node.
-async fn ready(client: &mut Cluster) -> Result<BTreeMap<NodeId, u64>> {
+async fn ready_nodes(client: &mut ClusterClient) -> Result<BTreeMap<NodeId, u64>> {
     let nodes = client.nodes(Vec::new()).await?.into_iter().map(|row| row.node);
     Ok(nodes
         .filter(|node| node.status.state == NodeState::Ready)
@@ -136,7 +136,7 @@ async fn ready(client: &mut Cluster) -> Result<BTreeMap<NodeId, u64>> {
         .collect())
 }
 
-async fn task_ids(client: &mut Cluster) -> Result<BTreeSet<TaskId>> {
+async fn task_ids(client: &mut ClusterClient) -> Result<BTreeSet<TaskId>> {
     Ok(client
         .map_tasks(Vec::new(), |row| row.task.id)
         .await?
@@ -154,14 +154,14 @@ async fn fail_over(managers: &mut Managers) -> Result<()> {
         "the first manager has lost the leadership under load"
     );
     let before = task_ids(&mut client).await?;
-    let epochs = ready(&mut client).await?;
+    let epochs = ready_nodes(&mut client).await?;
     drop(managers.processes.remove(0));
     let killed = Instant::now();
-    let are_back = async |client: &mut Cluster| {
-        let now = ready(client).await?;
+    let have_reconnected = async |client: &mut ClusterClient| {
+        let now = ready_nodes(client).await?;
         Ok(epochs.iter().all(|(node, epoch)| now.get(node) > Some(epoch)))
     };
-    let settled = settle(&mut client, are_back).await?;
+    let settled = settle(&mut client, have_reconnected).await?;
     tokio::time::sleep(GRACE.saturating_sub(killed.elapsed())).await;
     println!(
         "leader killed: all agents back after {:.1} s, {} tasks replaced",

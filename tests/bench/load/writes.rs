@@ -10,16 +10,16 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 use clap::Args;
 use futures::future::try_join_all;
-use shoal_ctl::client::Credential;
+use shoal_ctl::client::RegistryCredential;
 
 use crate::etcd::Etcd;
-use crate::managers::{Managers, on_disk};
+use crate::managers::{Managers, tempdir_on_disk};
 
 const VALUE_BYTES: usize = 256;
 const DURATION: Duration = Duration::from_secs(3);
 
 #[derive(Debug, Args)]
-pub(crate) struct Arguments {
+pub(crate) struct WritesArguments {
     /// Numbers of concurrent clients to measure
     #[arg(long, value_delimiter = ',', default_value = "1,64,256")]
     clients: Vec<usize>,
@@ -28,8 +28,8 @@ pub(crate) struct Arguments {
     fsync_ms: Vec<u64>,
 }
 
-pub(crate) async fn measure(arguments: &Arguments) -> Result<()> {
-    let directory = on_disk()?;
+pub(crate) async fn measure(arguments: &WritesArguments) -> Result<()> {
+    let directory = tempdir_on_disk()?;
     let slow_fsync = build_slow_fsync(directory.path())?;
     println!("added to fsync  clients  etcd per s  Shoal per s  ratio");
     for delay_ms in &arguments.fsync_ms {
@@ -40,15 +40,15 @@ pub(crate) async fn measure(arguments: &Arguments) -> Result<()> {
         let (etcd, managers) = (Etcd::form(&wrapper)?, Managers::form(&wrapper).await?);
         for clients in &arguments.clients {
             let connections = try_join_all((0..*clients).map(|_| etcd.client())).await?;
-            let peer = rate(connections, async |client, key, value| {
+            let etcd_rate = rate(connections, async |client, key, value| {
                 client.put(key, value).await
             })
             .await?;
             let connections = try_join_all((0..*clients).map(|_| managers.client(0))).await?;
-            let own = rate(connections, async |client, host, password| {
+            let shoal_rate = rate(connections, async |client, host, password| {
                 let username = "load".to_owned();
                 client
-                    .login_registry(Credential {
+                    .login_registry(RegistryCredential {
                         host,
                         username,
                         password,
@@ -58,8 +58,8 @@ pub(crate) async fn measure(arguments: &Arguments) -> Result<()> {
             })
             .await?;
             println!(
-                "{delay_ms:>11} ms  {clients:>7}  {peer:>10.0}  {own:>11.0}  {:>5.2}",
-                own / peer
+                "{delay_ms:>11} ms  {clients:>7}  {etcd_rate:>10.0}  {shoal_rate:>11.0}  {:>5.2}",
+                shoal_rate / etcd_rate
             );
         }
     }

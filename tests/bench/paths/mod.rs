@@ -12,7 +12,7 @@ use anyhow::{Result, bail};
 use clap::Args;
 use shoal_tests::bed::Bed;
 
-use self::arena::Arena;
+use self::arena::Topology;
 use self::report::Report;
 
 /// Hosts per bed: one for the clients and one for the remote tasks.
@@ -20,7 +20,7 @@ const HOSTS: usize = 2;
 
 /// Options of the `paths` benchmark.
 #[derive(Debug, Args)]
-pub(crate) struct Arguments {
+pub(crate) struct PathsArguments {
     /// Number of rounds; each round measures every path once
     #[arg(long, default_value_t = 9)]
     rounds: usize,
@@ -33,43 +33,43 @@ pub(crate) struct Arguments {
 }
 
 /// Measures the paths and prints a table.
-pub(crate) fn measure(arguments: &Arguments) -> Result<()> {
+pub(crate) fn measure(arguments: &PathsArguments) -> Result<()> {
     tools::install()?;
-    let wanted =
+    let is_selected =
         |name: &str| arguments.only.is_empty() || arguments.only.iter().any(|w| name.contains(w.as_str()));
-    let bed = raise()?;
-    let mut arenas = vec![Arena::shoal(&bed)?];
-    let other = wanted(arena::SWARM).then(raise).transpose()?;
-    arenas.extend(other.as_ref().map(Arena::swarm).transpose()?);
-    let paths = arenas
+    let bed = create_bed_with_tools()?;
+    let mut topologies = vec![Topology::shoal(&bed)?];
+    let swarm_bed = is_selected(arena::SWARM_PATH).then(create_bed_with_tools).transpose()?;
+    topologies.extend(swarm_bed.as_ref().map(Topology::swarm).transpose()?);
+    let paths = topologies
         .iter()
-        .flat_map(|arena| arena.paths())
-        .filter(|path| wanted(path.name));
+        .flat_map(|topology| topology.paths())
+        .filter(|path| is_selected(path.name));
     let mut paths: Vec<_> = paths.collect();
     if paths.is_empty() {
         bail!("no path has a name with one of {:?}", arguments.only);
     }
     let mut report = Report::default();
-    let ended = (1..=arguments.rounds).try_for_each(|round| {
+    let result = (1..=arguments.rounds).try_for_each(|round| {
         eprintln!("round {round} of {}", arguments.rounds);
         for path in &paths {
-            let found = path.ask(arguments.seconds)?;
-            eprintln!("{:<40} {found:?}", path.name);
-            report.add(path.name, found);
+            let sample = path.measure(arguments.seconds)?;
+            eprintln!("{:<40} {sample:?}", path.name);
+            report.add(path.name, sample);
         }
         // Alternate the order, because each path is affected by leftovers of the previous one, such as
         // conntrack entries.
         paths.reverse();
-        report.reachable_after(arenas[0].becomes_reachable()?);
+        report.add_time_to_reachable(topologies[0].time_to_reachable_ms()?);
         Ok(())
     });
     // Print partial results after a failure too.
     print!("{}", report.render());
-    ended
+    result
 }
 
-fn raise() -> Result<Bed> {
-    let bed = crate::bed_of(HOSTS)?;
+fn create_bed_with_tools() -> Result<Bed> {
+    let bed = crate::create_bed(HOSTS)?;
     for host in bed.hosts() {
         host.apt_install("iperf3 wrk haproxy wireguard-go")?;
     }

@@ -2,12 +2,12 @@
 
 use std::fmt::Write as _;
 
-use super::arena::SWARM;
-use super::tools::Found;
+use super::arena::SWARM_PATH;
+use super::tools::PathSample;
 use crate::table::median;
 
 /// Path, reference path and target ratio (empty if there is no target).
-const AGAINST: [(&str, &str, &str); 11] = [
+const COMPARISONS: [(&str, &str, &str); 11] = [
     ("virtual IP, remote", "task address, remote", "0.95"),
     ("mesh, local task", "Engine's publishing", "1.0"),
     ("mesh, local task", "Engine's publishing, packets as ours", "1.0"),
@@ -15,7 +15,7 @@ const AGAINST: [(&str, &str, &str); 11] = [
     ("mesh, remote task", "haproxy, remote task", ""),
     ("mesh, local task", "haproxy, local task", ""),
     ("task address, remote", "host to host", ""),
-    ("task address, remote", SWARM, ""),
+    ("task address, remote", SWARM_PATH, ""),
     ("encrypted virtual IP", "virtual IP, remote", ""),
     ("encrypted virtual IP", "encrypted, task address", ""),
     ("encrypted, task address", "wireguard-go, host to host", "1.0"),
@@ -24,38 +24,38 @@ const AGAINST: [(&str, &str, &str); 11] = [
 /// The samples of all paths and rounds.
 #[derive(Debug, Default)]
 pub(crate) struct Report {
-    paths: Vec<(&'static str, Vec<Found>)>,
+    paths: Vec<(&'static str, Vec<PathSample>)>,
     reachable_ms: Vec<f64>,
 }
 
-type Metric = (&'static str, fn(&Found) -> f64);
+type Metric = (&'static str, fn(&PathSample) -> f64);
 
 const METRICS: [Metric; 5] = [
-    ("Gbit/s", |found| found.gbit),
-    ("kept req/s", |found| found.requests),
-    ("p50 us", |found| found.p50_us),
-    ("p99 us", |found| found.p99_us),
-    ("fresh req/s", |found| found.fresh),
+    ("Gbit/s", |sample| sample.gbit),
+    ("kept req/s", |sample| sample.requests_per_s),
+    ("p50 us", |sample| sample.p50_us),
+    ("p99 us", |sample| sample.p99_us),
+    ("fresh req/s", |sample| sample.connections_per_s),
 ];
 
 impl Report {
     /// Records a path's sample from one round.
-    pub(crate) fn add(&mut self, path: &'static str, found: Found) {
+    pub(crate) fn add(&mut self, path: &'static str, sample: PathSample) {
         match self.paths.iter_mut().find(|(name, _)| *name == path) {
-            Some((_, all)) => all.push(found),
-            None => self.paths.push((path, vec![found])),
+            Some((_, samples)) => samples.push(sample),
+            None => self.paths.push((path, vec![sample])),
         }
     }
 
     /// Records the delay until a healthy task was reachable through every node.
-    pub(crate) fn reachable_after(&mut self, ms: f64) {
+    pub(crate) fn add_time_to_reachable(&mut self, ms: f64) {
         self.reachable_ms.push(ms);
     }
 
     /// Returns the median of a metric, or `None` if the path was not measured.
-    fn median(&self, path: &str, (_, of): Metric) -> Option<f64> {
-        let (_, all) = self.paths.iter().find(|(name, _)| *name == path)?;
-        median(&all.iter().map(of).collect::<Vec<_>>())
+    fn median(&self, path: &str, (_, extract): Metric) -> Option<f64> {
+        let (_, samples) = self.paths.iter().find(|(name, _)| *name == path)?;
+        median(&samples.iter().map(extract).collect::<Vec<_>>())
     }
 
     /// Formats both tables.
@@ -66,13 +66,13 @@ impl Report {
         };
         let head = |first: &str| row(first, &|(name, _)| name.to_owned());
         let mut out = head("median");
-        for (name, all) in &self.paths {
-            let cell = |metric| self.median(name, metric).map_or("-".to_owned(), number);
-            write!(out, "\n{}  n={}", row(name, &cell), all.len()).expect("a string takes any text");
+        for (name, samples) in &self.paths {
+            let cell = |metric| self.median(name, metric).map_or("-".to_owned(), format_number);
+            write!(out, "\n{}  n={}", row(name, &cell), samples.len()).expect("a string takes any text");
         }
         write!(out, "\n\n{}", head("ratio of medians")).expect("a string takes any text");
         let measured = |path: &str| self.paths.iter().any(|(name, _)| *name == path);
-        let both = AGAINST
+        let both = COMPARISONS
             .iter()
             .filter(|(path, other, _)| measured(path) && measured(other));
         for (path, other, goal) in both {
@@ -96,7 +96,7 @@ impl Report {
     }
 }
 
-fn number(value: f64) -> String {
+fn format_number(value: f64) -> String {
     let digits = if value < 100.0 { 2 } else { 0 };
     format!("{value:.digits$}")
 }

@@ -4,7 +4,7 @@
 use anyhow::Result;
 use shoal_tests::bed::Bed;
 
-use super::arena::{From, INSIDE, Way, address, process, run, virtual_ip, within};
+use super::arena::{Origin, SERVER_PORTS, PathSpec, address, container_pid, run, virtual_ip, in_netns};
 use super::tools;
 
 const NETWORK: &str = "vault";
@@ -12,7 +12,7 @@ const DEVICE: &str = "wgpeer";
 const PORT: u16 = 51_820;
 
 /// Sets up the encrypted paths on a running cluster.
-pub(super) fn ways(bed: &Bed) -> Result<Vec<Way>> {
+pub(super) fn paths(bed: &Bed) -> Result<Vec<PathSpec>> {
     let first = bed.host(1);
     first.sh(&format!("shoal network create --opt encrypted {NETWORK}"))?;
     for (name, host) in [("sealed-client", 1), ("sealed-far", 2)] {
@@ -22,37 +22,37 @@ pub(super) fn ways(bed: &Bed) -> Result<Vec<Way>> {
         ))?;
     }
     bed.host(2)
-        .sh(&within(&process(bed, 2, "sealed-far")?, &tools::serve()))?;
-    let client = From::Container(process(bed, 1, "sealed-client")?);
-    run(bed, &client, tools::MANY_PORTS)?;
-    let far = address(bed, 2, "sealed-far", NETWORK)?;
-    let sealed_by = bed
+        .sh(&in_netns(&container_pid(bed, 2, "sealed-far")?, &tools::serve()))?;
+    let client = Origin::Container(container_pid(bed, 1, "sealed-client")?);
+    run(bed, &client, tools::WIDEN_PORT_RANGE)?;
+    let remote = address(bed, 2, "sealed-far", NETWORK)?;
+    let implementation = bed
         .host(1)
         .sh("ip -d link show shlwg | grep -q wireguard && echo kernel || echo program")?;
-    eprintln!("encrypted networks are sealed by the {sealed_by}");
+    eprintln!("encrypted networks are sealed by the {implementation}");
     Ok(vec![
-        ("encrypted, task address", client.clone(), far, INSIDE),
+        ("encrypted, task address", client.clone(), remote, SERVER_PORTS),
         (
             "encrypted virtual IP",
             client,
             virtual_ip(bed, "sealed-far")?,
-            INSIDE,
+            SERVER_PORTS,
         ),
         (
             "wireguard-go, host to host",
-            From::Host,
+            Origin::Host,
             wireguard_go(bed)?,
-            INSIDE,
+            SERVER_PORTS,
         ),
     ])
 }
 
 /// Connects the two hosts with `wireguard-go`. Returns the second host's tunnel address.
 fn wireguard_go(bed: &Bed) -> Result<String> {
-    let inside = |number: usize| format!("10.97.0.{number}");
+    let tunnel_address = |number: usize| format!("10.97.0.{number}");
     let mut keys = Vec::new();
     for host in bed.hosts() {
-        let address = inside(host.number());
+        let address = tunnel_address(host.number());
         keys.push(host.sh(&format!(
             "umask 077; mkdir -p /run/wireguard; wireguard-go {DEVICE} >/dev/null 2>&1 && wg genkey >/tmp/peer.key && \
              wg set {DEVICE} private-key /tmp/peer.key listen-port {PORT} && ip addr add {address}/24 dev {DEVICE} && \
@@ -60,10 +60,10 @@ fn wireguard_go(bed: &Bed) -> Result<String> {
         ))?);
     }
     for (host, other, key) in [(1, 2, &keys[1]), (2, 1, &keys[0])] {
-        let (at, address) = (bed.host(other).address(), inside(other));
+        let (endpoint, address) = (bed.host(other).address(), tunnel_address(other));
         bed.host(host).sh(&format!(
-            "wg set {DEVICE} peer {key} endpoint {at}:{PORT} allowed-ips {address}/32"
+            "wg set {DEVICE} peer {key} endpoint {endpoint}:{PORT} allowed-ips {address}/32"
         ))?;
     }
-    Ok(inside(2))
+    Ok(tunnel_address(2))
 }

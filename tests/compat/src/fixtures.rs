@@ -12,9 +12,9 @@ use flate2::read::GzDecoder;
 use flate2::write::GzEncoder;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use shoal_agent::store::Saved;
+use shoal_agent::store::PersistedState;
 use shoal_core::state::blob::Blob;
-use shoal_core::state::{Answer, Object, Proposal};
+use shoal_core::state::{IdempotencyRecord, Object, Proposal};
 use shoal_proto::digest::Digest;
 use shoal_proto::id::RequestId;
 use shoal_proto::time::Timestamp;
@@ -28,7 +28,7 @@ pub type SnapshotLayout = (
     Digest,
     Vec<Object>,
     Vec<(Digest, Blob)>,
-    Vec<(RequestId, Answer)>,
+    Vec<(RequestId, IdempotencyRecord)>,
 );
 
 /// A Raft log and the state after applying it.
@@ -79,7 +79,7 @@ impl StoredTypes {
             std::any::type_name::<T>().to_owned()
         }
         let mut sampler = Sampler::new(1);
-        let roots = [root::<Proposal>, root::<Blob>, root::<Answer>, root::<Saved>];
+        let roots = [root::<Proposal>, root::<Blob>, root::<IdempotencyRecord>, root::<PersistedState>];
         Self {
             roots: roots.map(|root| root(&mut sampler)).into(),
             schema: sampler.schema,

@@ -7,7 +7,7 @@ use std::path::Path;
 use anyhow::Result;
 use clap::{Arg, Command, CommandFactory as _};
 use shoal_core::state::{blob, limit};
-use shoal_ctl::compose::keys::{self, Verdict};
+use shoal_ctl::compose::keys::{self, KeySupport};
 use shoal_ctl::exit::Exit;
 
 /// Returns the interface facts of this build. A compatible build has every fact of an older one.
@@ -73,15 +73,15 @@ fn properties(argument: &Arg) -> impl Iterator<Item = String> {
 
 fn exit_codes() -> impl Iterator<Item = String> {
     let exits = [
-        ("success", Exit::Done),
-        ("refused", Exit::Refused),
+        ("success", Exit::Success),
+        ("refused", Exit::Failure),
         ("usage", Exit::Usage),
         ("rolled back", Exit::RolledBack),
         ("timed out", Exit::TimedOut),
-        ("failed", Exit::Failed),
+        ("failed", Exit::RolloutFailed),
         ("no manager", Exit::NoManager),
         ("stale plan", Exit::StalePlan),
-        ("differs", Exit::Differs),
+        ("differs", Exit::CheckFailed),
         ("interrupted", Exit::Interrupted),
     ];
     exits
@@ -92,8 +92,8 @@ fn exit_codes() -> impl Iterator<Item = String> {
 fn compose_keys() -> impl Iterator<Item = String> {
     keys::all().flat_map(|(key, verdict)| {
         let properties: &[&str] = match verdict {
-            Verdict::Honoured => &["accepted", "honoured"],
-            Verdict::Refused(_) => &[],
+            KeySupport::Supported => &["accepted", "honoured"],
+            KeySupport::Rejected(_) => &[],
             _ => &["accepted"],
         };
         properties
@@ -107,10 +107,10 @@ fn compose_keys() -> impl Iterator<Item = String> {
 fn log_limits() -> impl Iterator<Item = String> {
     let limits = [
         ("bytes of an entry", limit::ENTRY_BYTES_MAX as u64),
-        ("idempotency records", limit::ANSWERS_MAX as u64),
-        ("milliseconds of an idempotency record", limit::ANSWERS_KEPT_MS),
+        ("idempotency records", limit::IDEMPOTENCY_RECORDS_MAX as u64),
+        ("milliseconds of an idempotency record", limit::IDEMPOTENCY_TTL_MS),
         ("bytes of a blob", blob::BLOB_BYTES_MAX as u64),
-        ("bytes of all blobs", blob::BLOBS_BYTES_MAX),
+        ("bytes of all blobs", blob::BLOB_STORE_BYTES_MAX),
     ];
     limits
         .into_iter()

@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::Result;
 use shoal_core::state::State;
 use shoal_manager::machine::StateMachine;
-use shoal_manager::raft::{self, Dial, DialError, Leadership, Manager, RaftConfig};
+use shoal_manager::raft::{self, Dial, DialError, Leadership, RaftMember, RaftConfig};
 use tonic::transport::Channel;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -15,7 +15,7 @@ struct NoPeers;
 
 #[async_trait::async_trait]
 impl Dial for NoPeers {
-    async fn channel(&self, manager: &Manager) -> Result<Channel, DialError> {
+    async fn channel(&self, manager: &RaftMember) -> Result<Channel, DialError> {
         Err(DialError {
             manager: manager.clone(),
             reason: "the fixture has a single manager".to_owned(),
@@ -28,7 +28,7 @@ pub async fn open(config: RaftConfig) -> Result<Arc<State>> {
     let machine = Arc::new(StateMachine::new());
     let raft = raft::start(config, machine.clone(), Arc::new(NoPeers)).await?;
     let ready = async {
-        raft.leadership().wait_for(Leadership::may_decide).await?;
+        raft.leadership().wait_for(Leadership::is_ready_leader).await?;
         while raft.metrics().snapshot_index.is_none() {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }

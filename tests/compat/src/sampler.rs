@@ -1,7 +1,7 @@
 //! Generates fully populated values of any type, and records the type's stored layout.
 //!
 //! [`Sampler`] is a serde deserializer without input. It returns a non-default value for every call: options
-//! are `Some`, collections have one element, and each enum cycles through its variants. The calls themselves
+//! are `Remaining`, collections have one element, and each enum cycles through its variants. The calls themselves
 //! reveal the names, order and types of all fields and variants, which the sampler collects as a [`Schema`].
 
 use std::collections::BTreeMap;
@@ -35,7 +35,7 @@ pub struct Sampler {
     counter: u64,
     next_variant: BTreeMap<String, usize>,
     member: &'static str,
-    words: Vec<String>,
+    type_tokens: Vec<String>,
 }
 
 impl Sampler {
@@ -48,7 +48,7 @@ impl Sampler {
             counter: 0,
             next_variant: BTreeMap::new(),
             member: "",
-            words: Vec::new(),
+            type_tokens: Vec::new(),
         }
     }
 
@@ -64,18 +64,18 @@ impl Sampler {
 
     fn has_unsampled_variant(&self) -> bool {
         let mut members = self.schema.values().flat_map(|definition| &definition.members);
-        members.any(|(_, words)| words.is_none())
+        members.any(|(_, type_tokens)| type_tokens.is_none())
     }
 
-    /// Records `word` as part of the current member's type, and returns a pseudo-random number.
-    fn draw(&mut self, word: &str) -> u64 {
-        self.words.push(word.to_owned());
+    /// Records `token` as part of the current member's type, and returns a pseudo-random number.
+    fn draw(&mut self, token: &str) -> u64 {
+        self.type_tokens.push(token.to_owned());
         self.counter += 1;
         self.counter.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 40
     }
 
     fn define(&mut self, path: &str, name: &str, members: &[&str]) {
-        self.words.push(format!("@{path}"));
+        self.type_tokens.push(format!("@{path}"));
         self.schema.entry(path.to_owned()).or_insert_with(|| Definition {
             name: name.to_owned(),
             members: members.iter().map(|&member| (member.to_owned(), None)).collect(),
@@ -84,15 +84,15 @@ impl Sampler {
 
     /// Runs `sample`, and records the tokens it produces as the type of `member`.
     fn sample_member<T>(&mut self, member: &Member, sample: impl FnOnce(&mut Self) -> T) -> T {
-        let outer = std::mem::take(&mut self.words);
+        let outer = std::mem::take(&mut self.type_tokens);
         self.member = member.name;
         let value = sample(self);
-        let words = std::mem::replace(&mut self.words, outer).join(" ");
+        let type_tokens = std::mem::replace(&mut self.type_tokens, outer).join(" ");
         let definition = self
             .schema
             .get_mut(&member.owner)
             .expect("the owner was defined first");
-        definition.members[member.position].1 = Some(words);
+        definition.members[member.position].1 = Some(type_tokens);
         value
     }
 

@@ -13,9 +13,9 @@ use std::time::{Duration, Instant};
 /// Hosts are mostly idle, so one core can run several. `SHOAL_BED_HOSTS` overrides the resulting limit.
 const HOSTS_PER_CORE: usize = 5;
 /// Capacity reserved for load tests, in hosts.
-const LOAD_LANE: usize = 4;
+const LOAD_TEST_HOSTS: usize = 4;
 /// How long the first beds wait for the other tests to join the queue.
-const GATHER: Duration = Duration::from_millis(300);
+const STARTUP_DELAY: Duration = Duration::from_millis(300);
 
 static QUEUE: Mutex<Queue> = Mutex::new(Queue {
     running: Vec::new(),
@@ -38,7 +38,7 @@ pub(crate) fn mark_shared() {
 /// first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Demand {
-    LoadLane,
+    LoadTest,
     Hosts { shared: bool, count: usize },
 }
 
@@ -58,17 +58,17 @@ impl Queue {
     fn admits(&self, demand: Demand, limit: usize) -> bool {
         let hosts = |demand: &Demand| match demand {
             Demand::Hosts { count, .. } => *count,
-            Demand::LoadLane => 0,
+            Demand::LoadTest => 0,
         };
         let Demand::Hosts { count, .. } = demand else {
-            return !self.running.contains(&Demand::LoadLane);
+            return !self.running.contains(&Demand::LoadTest);
         };
-        let lane_is_needed = self
+        let has_load_test = self
             .running
             .iter()
             .chain(&self.waiting)
-            .any(|other| *other == Demand::LoadLane);
-        let used = self.running.iter().map(hosts).sum::<usize>() + if lane_is_needed { LOAD_LANE } else { 0 };
+            .any(|other| *other == Demand::LoadTest);
+        let used = self.running.iter().map(hosts).sum::<usize>() + if has_load_test { LOAD_TEST_HOSTS } else { 0 };
         let fits = used + count <= limit || self.running.is_empty();
         fits && self.waiting.iter().all(|other| *other <= demand)
     }
@@ -88,7 +88,7 @@ impl Permit {
         let limit = limit();
         let lock = || QUEUE.lock().unwrap_or_else(PoisonError::into_inner);
         lock().waiting.push(demand);
-        std::thread::sleep(GATHER.saturating_sub(STARTED.elapsed()));
+        std::thread::sleep(STARTUP_DELAY.saturating_sub(STARTED.elapsed()));
         let blocked = |queue: &mut Queue| HELD.get() == 0 && !queue.admits(demand, limit);
         let mut queue = CHANGED
             .wait_while(lock(), blocked)

@@ -11,15 +11,15 @@ use serde_json::Value;
 
 use super::layout::{HostLayout, Layout, NET6};
 use super::roots::{self, Engine};
-use super::run::{BedError, Output, Result, describe, must, read, run, run_command, wait_for, write};
+use super::run::{BedError, Output, Result, describe, run_checked, read, run, run_command, wait_for, write};
 use super::{LiveRestore, Options, cgroup, switch};
 
 const SEARCH_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin";
-/// Default timeout for a command on a host. Use [`Host::exec_within`] to override it.
-pub const EXEC_WITHIN: Duration = Duration::from_secs(120);
-const BOOT_WITHIN: Duration = Duration::from_secs(120);
-const INSTALL_WITHIN: Duration = Duration::from_secs(400);
-const POWER_OFF_WITHIN: Duration = Duration::from_secs(60);
+/// Default timeout for a command on a host. Use [`Host::exec_with_timeout`] to override it.
+pub const EXEC_TIMEOUT: Duration = Duration::from_secs(120);
+const BOOT_TIMEOUT: Duration = Duration::from_secs(120);
+const INSTALL_TIMEOUT: Duration = Duration::from_secs(400);
+const POWER_OFF_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A host of a [`super::Bed`].
 #[derive(Debug)]
@@ -113,15 +113,15 @@ impl Host {
         let pid: u32 = read(&self.layout.pid_file()).ok()?.trim().parse().ok()?;
         // PIDs are reused, so check that the process is PID 1 of its namespace.
         let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
-        let first = status
+        let is_init = status
             .lines()
             .any(|l| l.starts_with("NSpid:") && l.split_whitespace().last() == Some("1"));
-        first.then_some(pid)
+        is_init.then_some(pid)
     }
 
-    fn need_power(&self) -> Result<u32> {
+    fn require_pid(&self) -> Result<u32> {
         self.pid()
-            .ok_or_else(|| BedError::Refused(format!("{} has no power; boot it first", self.name())))
+            .ok_or_else(|| BedError::Other(format!("{} has no power; boot it first", self.name())))
     }
 
     /// Powers the host on, and waits until systemd has started all enabled units.
@@ -132,16 +132,16 @@ impl Host {
         // `flock` holds the lock file for as long as the boot script runs.
         let start = r#"setsid --fork flock --close "$1/power" sh "$2" "$1" >"$1/console.log" 2>&1"#;
         let (dir, script) = (self.layout.dir.to_string_lossy(), self.bed.boot_script());
-        must("sh", &["-c", start, "boot", &dir, &script.to_string_lossy()])?;
+        run_checked("sh", &["-c", start, "boot", &dir, &script.to_string_lossy()])?;
         self.wait_booted()
     }
 
     fn wait_booted(&self) -> Result<()> {
         let booted = "systemctl is-system-running --wait | grep -x -e running -e degraded";
-        let result = self.wait_sh("the boot", BOOT_WITHIN, booted);
+        let result = self.wait_sh("the boot", BOOT_TIMEOUT, booted);
         result.map(drop).map_err(|error| {
             let console = read(&self.layout.dir.join("console.log")).unwrap_or_default();
-            BedError::Refused(format!("{error}\n{console}"))
+            BedError::Other(format!("{error}\n{console}"))
         })
     }
 
@@ -150,11 +150,11 @@ impl Host {
         // Reboot from a timer, because no command may be running in the host at the end of the shutdown.
         // systemd briefly stops all processes, nsenter then stops itself, and its unreaped child keeps the
         // PID namespace alive.
-        let previous = self.need_power()?;
+        let previous = self.require_pid()?;
         self.sh("systemd-run --on-active=1 --timer-property=AccuracySec=100ms systemctl reboot")?;
         wait_for(
             &format!("{} to shut down", self.name()),
-            BOOT_WITHIN,
+            BOOT_TIMEOUT,
             || match self.pid() {
                 Some(pid) if pid == previous => Err("systemd still runs".to_owned()),
                 _ => Ok(()),
@@ -177,15 +177,15 @@ impl Host {
             "apt-get update -qq && DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends \
              -o Dpkg::Options::=--force-confold {packages}"
         );
-        self.exec_within(INSTALL_WITHIN, &install)?.ok().map(drop)
+        self.exec_with_timeout(INSTALL_TIMEOUT, &install)?.ok().map(drop)
     }
 
     /// Sends a GET request to the Engine's API. Polling this way costs far less CPU than starting the docker CLI.
     pub fn engine_get(&self, path: &str) -> Result<Value> {
-        let socket = self.layout.inside(self.need_power()?, "/run/docker.sock");
+        let socket = self.layout.host_path(self.require_pid()?, "/run/docker.sock");
         let request = || {
             let mut stream = UnixStream::connect(&socket)?;
-            stream.set_read_timeout(Some(EXEC_WITHIN))?;
+            stream.set_read_timeout(Some(EXEC_TIMEOUT))?;
             stream.write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes())?;
             let mut response = String::new();
             stream.read_to_string(&mut response).map(|_| response)
@@ -195,21 +195,21 @@ impl Host {
             .strip_prefix("HTTP/1.0 200")
             .and_then(|rest| rest.split_once("\r\n\r\n"));
         body.and_then(|(_, body)| serde_json::from_str(body).ok())
-            .ok_or_else(|| BedError::Refused(format!("GET {path} on {}: {response}", self.name())))
+            .ok_or_else(|| BedError::Other(format!("GET {path} on {}: {response}", self.name())))
     }
 
     /// Returns the minor version of the Engine's API: 41 for Engine 20.10, 48 for 28.0.
-    pub fn engine_api(&self) -> Result<u32> {
+    pub fn engine_api_minor(&self) -> Result<u32> {
         let api = self.sh("docker version --format '{{.Server.APIVersion}}'")?;
         let minor = api.trim_start_matches("1.").parse();
-        minor.map_err(|_| BedError::Refused(format!("{api:?} is no version of the Engine's API")))
+        minor.map_err(|_| BedError::Other(format!("{api:?} is no version of the Engine's API")))
     }
 
     /// Returns the `docker run` prefix that attaches a standalone container to a cluster network. As in the
     /// guide, it adds `--dns` for Engine 28 and newer.
-    pub fn run_by_hand(&self, network: &str) -> Result<String> {
+    pub fn docker_run_prefix(&self, network: &str) -> Result<String> {
         let run = format!("docker run --rm --network {network}");
-        if self.engine_api()? < 48 {
+        if self.engine_api_minor()? < 48 {
             return Ok(run);
         }
         let gateway = "{{(index .IPAM.Config 0).Gateway}}";
@@ -219,7 +219,7 @@ impl Host {
 
     /// Waits until the Engine responds.
     pub fn wait_engine(&self) -> Result<()> {
-        wait_for(&format!("the Engine of {}", self.name()), BOOT_WITHIN, || {
+        wait_for(&format!("the Engine of {}", self.name()), BOOT_TIMEOUT, || {
             let out = self
                 .exec("docker version --format '{{.Server.APIVersion}}'")
                 .map_err(|e| e.to_string())?;
@@ -236,7 +236,7 @@ impl Host {
         let power = self.layout.dir.join("power");
         wait_for(
             &format!("{} to lose power", self.name()),
-            POWER_OFF_WITHIN,
+            POWER_OFF_TIMEOUT,
             || {
                 // Kill on every poll, because a rebooting host briefly has no init process.
                 if let Some(pid) = self.pid() {
@@ -272,13 +272,13 @@ impl Host {
 
     /// Runs a shell command on the host, with a timeout of two minutes.
     pub fn exec(&self, command: &str) -> Result<Output> {
-        self.exec_within(EXEC_WITHIN, command)
+        self.exec_with_timeout(EXEC_TIMEOUT, command)
     }
 
-    /// Runs a shell command on the host. After the timeout `within`, the command is killed and the exit code
+    /// Runs a shell command on the host. After the timeout `timeout`, the command is killed and the exit code
     /// is 124.
-    pub fn exec_within(&self, within: Duration, command: &str) -> Result<Output> {
-        let seconds = format!("{}", within.as_secs_f64());
+    pub fn exec_with_timeout(&self, timeout: Duration, command: &str) -> Result<Output> {
+        let seconds = format!("{}", timeout.as_secs_f64());
         let mut enter = Command::new("timeout");
         enter.args(["-k", "2", &seconds, "nsenter"]);
         run_command(self.enter(&mut enter, command)?)
@@ -306,7 +306,7 @@ impl Host {
     }
 
     fn enter<'a>(&self, enter: &'a mut Command, command: &str) -> Result<&'a mut Command> {
-        let pid = self.need_power()?.to_string();
+        let pid = self.require_pid()?.to_string();
         let path = format!("PATH={SEARCH_PATH}");
         Ok(enter
             .args([
@@ -330,12 +330,12 @@ impl Host {
 
     /// Writes a file inside the running host.
     pub fn put(&self, path: &str, content: impl AsRef<[u8]>) -> Result<()> {
-        write(&self.layout.inside(self.need_power()?, path), content)
+        write(&self.layout.host_path(self.require_pid()?, path), content)
     }
 
     /// Reads a file inside the running host.
     pub fn get(&self, path: &str) -> Result<String> {
-        read(&self.layout.inside(self.need_power()?, path))
+        read(&self.layout.host_path(self.require_pid()?, path))
     }
 
     /// Copies a file in `/root` to the same path on another host.
@@ -345,10 +345,10 @@ impl Host {
     }
 
     /// Runs a command that must fail, and returns its output.
-    pub fn refused(&self, command: &str) -> Result<String> {
+    pub fn expect_failure(&self, command: &str) -> Result<String> {
         let output = self.exec(command)?;
         if output.success() {
-            return Err(BedError::Refused(format!(
+            return Err(BedError::Other(format!(
                 "`{command}` succeeded: {}",
                 output.text()
             )));
@@ -384,7 +384,7 @@ impl Host {
     pub fn unit_pid(&self, unit: &str) -> Result<u32> {
         let text = self.sh(&format!("systemctl show -p MainPID --value {unit}"))?;
         text.parse()
-            .map_err(|_| BedError::Refused(format!("{unit}: no process id in {text:?}")))
+            .map_err(|_| BedError::Other(format!("{unit}: no process id in {text:?}")))
     }
 
     /// Returns the CPU time of a unit's running processes and their reaped children. Reads `/proc`, because
@@ -396,7 +396,7 @@ impl Host {
         ))?;
         let millis = text
             .parse()
-            .map_err(|_| BedError::Refused(format!("{unit}: no CPU time in {text:?}")));
+            .map_err(|_| BedError::Other(format!("{unit}: no CPU time in {text:?}")));
         millis.map(Duration::from_millis)
     }
 
@@ -407,7 +407,7 @@ impl Host {
         let number = line
             .and_then(|rest| rest.split_whitespace().next())
             .and_then(|n| n.parse().ok());
-        number.ok_or_else(|| BedError::Refused(format!("{unit} does not run on {}", self.name())))
+        number.ok_or_else(|| BedError::Other(format!("{unit} does not run on {}", self.name())))
     }
 
     /// Returns a unit's journal for all boots, including systemd's messages about the unit.
@@ -429,11 +429,11 @@ impl Host {
     }
 
     /// Retries `command` on the host until it succeeds or times out. Returns its standard output.
-    pub fn wait_sh(&self, what: &str, within: Duration, command: &str) -> Result<String> {
+    pub fn wait_sh(&self, description: &str, timeout: Duration, command: &str) -> Result<String> {
         let start = Instant::now();
-        wait_for(&format!("{what} on {}", self.name()), within, || {
-            let left = within.saturating_sub(start.elapsed()).max(Duration::from_secs(1));
-            let out = self.exec_within(left, command).map_err(|e| e.to_string())?;
+        wait_for(&format!("{description} on {}", self.name()), timeout, || {
+            let remaining = timeout.saturating_sub(start.elapsed()).max(Duration::from_secs(1));
+            let out = self.exec_with_timeout(remaining, command).map_err(|e| e.to_string())?;
             if out.success() {
                 Ok(out.stdout.trim_end().to_owned())
             } else {

@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 
 use super::host::Host;
 use super::layout::Layout;
-use super::run::{BedError, Result, make_dir, must, write};
+use super::run::{BedError, Result, make_dir, run_checked, write};
 
 const BUSYBOX: &str = "/bin/busybox";
 const SECOND_NS: u64 = 1_000_000_000;
@@ -56,15 +56,15 @@ pub fn load(hosts: &[Host]) -> Result<()> {
 fn archive_path() -> Result<PathBuf> {
     let size = std::fs::metadata(BUSYBOX)
         .map(|meta| meta.len())
-        .map_err(|_| BedError::Refused(format!("{BUSYBOX} is missing: apt-get install busybox-static")))?;
+        .map_err(|_| BedError::Other(format!("{BUSYBOX} is missing: apt-get install busybox-static")))?;
     let inputs = (size, include_str!("image.rs"), TRAFFIC_SOURCE);
-    Ok(folder()?.join(format!("images-{:x}.tar", cache_key(inputs))))
+    Ok(cache_dir()?.join(format!("images-{:x}.tar", cache_key(inputs))))
 }
 
-fn folder() -> Result<PathBuf> {
-    let folder = Layout::root().join("images");
-    make_dir(&folder)?;
-    Ok(folder)
+fn cache_dir() -> Result<PathBuf> {
+    let cache_dir = Layout::root().join("images");
+    make_dir(&cache_dir)?;
+    Ok(cache_dir)
 }
 
 fn cache_key(inputs: impl Hash) -> u64 {
@@ -75,7 +75,7 @@ fn cache_key(inputs: impl Hash) -> u64 {
 
 /// Returns the path of the static `traffic` executable, which hosts can run directly. Builds it on first use.
 pub fn traffic() -> Result<PathBuf> {
-    let program = folder()?.join(format!("traffic-{:x}", cache_key(TRAFFIC_SOURCE)));
+    let program = cache_dir()?.join(format!("traffic-{:x}", cache_key(TRAFFIC_SOURCE)));
     let _only_one_builds = PROGRAM.lock().unwrap_or_else(PoisonError::into_inner);
     if program.exists() {
         return Ok(program);
@@ -85,18 +85,18 @@ pub fn traffic() -> Result<PathBuf> {
     let (source, built) = (work.join("traffic.rs"), work.join("traffic"));
     write(&source, TRAFFIC_SOURCE)?;
     // `$CARGO` is cargo's path, and the same toolchain's rustc is in the same directory.
-    let beside = std::env::var_os("CARGO").map(|cargo| Path::new(&cargo).with_file_name("rustc"));
-    let rustc = beside
+    let sibling = std::env::var_os("CARGO").map(|cargo| Path::new(&cargo).with_file_name("rustc"));
+    let rustc = sibling
         .filter(|path| path.exists())
         .unwrap_or_else(|| "rustc".into());
-    let path = |at: &Path| at.to_string_lossy().into_owned();
+    let path = |file: &Path| file.to_string_lossy().into_owned();
     let options = "--edition 2024 -O -C target-feature=+crt-static -C strip=symbols -o";
     let (built_text, source_text) = (path(&built), path(&source));
     let arguments: Vec<&str> = options
         .split(' ')
         .chain([built_text.as_str(), source_text.as_str()])
         .collect();
-    must(&path(&rustc), &arguments)?;
+    run_checked(&path(&rustc), &arguments)?;
     std::fs::rename(&built, &program).map_err(|source| BedError::File {
         path: program.clone(),
         source,
@@ -131,15 +131,15 @@ fn images() -> Vec<(String, Value)> {
 /// Writes an archive in the format of `docker save`.
 fn make_archive(archive: &Path) -> Result<()> {
     let work = archive.with_extension(format!("work-{}", std::process::id()));
-    let (content, fresh) = (work.join("content"), work.join("images.tar"));
+    let (content, new_archive) = (work.join("content"), work.join("images.tar"));
     let layer = content.join("layer.tar");
     make_dir(&content)?;
     make_layer(&work.join("root"), &layer)?;
     let digest = format!(
         "sha256:{}",
-        &must("sha256sum", &[&layer.to_string_lossy()])?[..64]
+        &run_checked("sha256sum", &[&layer.to_string_lossy()])?[..64]
     );
-    let architecture = must("dpkg", &["--print-architecture"])?;
+    let architecture = run_checked("dpkg", &["--print-architecture"])?;
     let mut manifest = Vec::new();
     for (number, (name, config)) in images().into_iter().enumerate() {
         let created = "2025-01-01T00:00:00Z";
@@ -152,18 +152,18 @@ fn make_archive(archive: &Path) -> Result<()> {
         manifest.push(json!({"Config": file, "RepoTags": [name], "Layers": ["layer.tar"]}));
     }
     write(&content.join("manifest.json"), json!(manifest).to_string())?;
-    must(
+    run_checked(
         "tar",
         &[
             "-C",
             &content.to_string_lossy(),
             "-cf",
-            &fresh.to_string_lossy(),
+            &new_archive.to_string_lossy(),
             ".",
         ],
     )?;
     // Two beds may build the archive concurrently, so publish it with an atomic rename.
-    std::fs::rename(&fresh, archive).map_err(|source| BedError::File {
+    std::fs::rename(&new_archive, archive).map_err(|source| BedError::File {
         path: archive.to_owned(),
         source,
     })?;
@@ -171,8 +171,8 @@ fn make_archive(archive: &Path) -> Result<()> {
 }
 
 fn make_layer(root: &Path, tar: &Path) -> Result<()> {
-    let path = |at: &Path| at.to_string_lossy().into_owned();
-    for folder in [
+    let path = |file: &Path| file.to_string_lossy().into_owned();
+    for dir in [
         "bin",
         "etc",
         "tmp",
@@ -184,21 +184,21 @@ fn make_layer(root: &Path, tar: &Path) -> Result<()> {
         "data",
         "www/cgi-bin",
     ] {
-        make_dir(&root.join(folder))?;
+        make_dir(&root.join(dir))?;
     }
-    must("cp", &[BUSYBOX, &path(&root.join("bin/busybox"))])?;
-    must(
+    run_checked("cp", &[BUSYBOX, &path(&root.join("bin/busybox"))])?;
+    run_checked(
         "chroot",
         &[&path(root), "/bin/busybox", "--install", "-s", "/bin"],
     )?;
     // World-writable, as in other images. A mount on `/tmp` inherits this mode.
-    must("chmod", &["1777", &path(&root.join("tmp"))])?;
+    run_checked("chmod", &["1777", &path(&root.join("tmp"))])?;
     write(
         &root.join("etc/passwd"),
         "root:x:0:0:root:/root:/bin/sh\nweb:x:1000:1000:web:/:/bin/sh\n",
     )?;
     write(&root.join("etc/group"), "root:x:0:\nweb:x:1000:\nstaff:x:50:\n")?;
-    must("cp", &[&path(&traffic()?), &path(&root.join("bin/traffic"))])?;
+    run_checked("cp", &[&path(&traffic()?), &path(&root.join("bin/traffic"))])?;
     for (name, script) in [
         ("bin/web", WEB),
         ("bin/healthy", HEALTHY),
@@ -208,7 +208,7 @@ fn make_layer(root: &Path, tar: &Path) -> Result<()> {
     ] {
         let file = root.join(name);
         write(&file, script)?;
-        must("chmod", &["755", &path(&file)])?;
+        run_checked("chmod", &["755", &path(&file)])?;
     }
-    must("tar", &["-C", &path(root), "-cf", &path(tar), "."]).map(drop)
+    run_checked("tar", &["-C", &path(root), "-cf", &path(tar), "."]).map(drop)
 }

@@ -43,8 +43,8 @@ impl Layout {
         if std::env::var_os("SHOAL_BED_DIR").is_none() {
             return self.name.clone();
         }
-        let place = self.dir.as_os_str().as_encoded_bytes();
-        let sum = place
+        let path_bytes = self.dir.as_os_str().as_encoded_bytes();
+        let sum = path_bytes
             .iter()
             .fold(0u16, |sum, byte| sum.rotate_left(5) ^ u16::from(*byte));
         format!("{}-{sum:04x}", self.name)
@@ -110,7 +110,7 @@ impl HostLayout {
     }
 
     /// Maps a path on the running host to a path on the machine, through `/proc/PID/root`.
-    pub fn inside(&self, pid: u32, path: &str) -> PathBuf {
+    pub fn host_path(&self, pid: u32, path: &str) -> PathBuf {
         Path::new("/proc")
             .join(pid.to_string())
             .join("root")

@@ -28,10 +28,10 @@ use std::sync::Once;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use capacity::{Demand, Permit};
-pub use host::{EXEC_WITHIN, Host};
+pub use host::{EXEC_TIMEOUT, Host};
 pub use layout::{Layout, MAX_HOSTS};
 pub use roots::Engine;
-pub use run::{BedError, Output, Result, must, run, wait_for};
+pub use run::{BedError, Output, Result, run_checked, run, wait_for};
 
 /// Whether the Engines keep containers running while they restart.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -78,7 +78,7 @@ impl Options {
 
 /// Whether dropping a bed deletes it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum AtDrop {
+enum OnDrop {
     Purge,
     Keep,
 }
@@ -89,7 +89,7 @@ pub struct Bed {
     layout: Layout,
     hosts: Vec<Host>,
     options: Options,
-    at_drop: AtDrop,
+    on_drop: OnDrop,
     permit: Option<Permit>,
 }
 
@@ -110,21 +110,21 @@ impl Bed {
 
     /// Creates a bed of `count` running hosts. Waits until the machine has capacity for them.
     pub fn with(count: usize, options: &Options) -> Result<Self> {
-        static MADE: AtomicUsize = AtomicUsize::new(0);
+        static CREATED: AtomicUsize = AtomicUsize::new(0);
         static CLEAN_UP: Once = Once::new();
         let mut cleaned = Ok(());
         CLEAN_UP.call_once(|| cleaned = clean_up_orphans());
         cleaned?;
         let permit = Permit::acquire(if options.generates_load {
-            Demand::LoadLane
+            Demand::LoadTest
         } else {
             Demand::hosts(count)
         });
-        let serial = MADE.fetch_add(1, Ordering::Relaxed);
-        let mut bed = Self::make(
+        let serial = CREATED.fetch_add(1, Ordering::Relaxed);
+        let mut bed = Self::create(
             &format!("b{}x{serial}", std::process::id()),
             options,
-            AtDrop::Purge,
+            OnDrop::Purge,
         )?;
         bed.permit = Some(permit);
         bed.grow(count)
@@ -132,19 +132,19 @@ impl Bed {
 
     /// Opens or creates the persistent bed `name`, with at least `count` running hosts. Dropping it does not
     /// delete it.
-    pub fn kept(name: &str, count: usize) -> Result<Self> {
+    pub fn persistent(name: &str, count: usize) -> Result<Self> {
         let dir = Layout::named(name).dir;
         if dir.join("owner").exists() {
             return Self::open(name)?.grow(count);
         }
-        Self::make(name, &Options::default(), AtDrop::Keep)?.grow(count)
+        Self::create(name, &Options::default(), OnDrop::Keep)?.grow(count)
     }
 
     /// Opens an existing bed. Dropping it does not delete it.
     pub fn open(name: &str) -> Result<Self> {
         let layout = Layout::named(name);
         if !layout.owner_file().exists() {
-            return Err(BedError::Refused(format!(
+            return Err(BedError::Other(format!(
                 "no bed named {name} in {}",
                 Layout::root().display()
             )));
@@ -156,21 +156,21 @@ impl Bed {
             layout,
             hosts,
             options,
-            at_drop: AtDrop::Keep,
+            on_drop: OnDrop::Keep,
             permit: None,
         })
     }
 
-    fn make(name: &str, options: &Options, at_drop: AtDrop) -> Result<Self> {
+    fn create(name: &str, options: &Options, on_drop: OnDrop) -> Result<Self> {
         roots::build("hosts")?;
         let layout = Layout::named(name);
         run::make_dir(&layout.dir)?;
-        run::write(&layout.owner_file(), owner(at_drop)?)?;
+        run::write(&layout.owner_file(), owner(on_drop)?)?;
         let bed = Self {
             layout,
             hosts: Vec::new(),
             options: options.clone(),
-            at_drop,
+            on_drop,
             permit: None,
         };
         run::write(&bed.layout.boot_script(), include_str!("../../hosts/boot"))?;
@@ -181,7 +181,7 @@ impl Bed {
     /// Adds hosts until there are `count`, and boots all hosts.
     pub fn grow(mut self, count: usize) -> Result<Self> {
         if count > MAX_HOSTS {
-            return Err(BedError::Refused(format!(
+            return Err(BedError::Other(format!(
                 "{count} hosts: a bed has at most {MAX_HOSTS}"
             )));
         }
@@ -262,7 +262,7 @@ impl Bed {
 
 impl Drop for Bed {
     fn drop(&mut self) {
-        if self.at_drop == AtDrop::Keep {
+        if self.on_drop == OnDrop::Keep {
             return;
         }
         if std::thread::panicking() && std::env::var_os("SHOAL_BED_KEEP").is_some() {
@@ -295,7 +295,7 @@ pub fn clean_up_orphans() -> Result<()> {
     };
     for entry in entries.flatten() {
         let owner = run::read(&entry.path().join("owner")).unwrap_or_default();
-        if owner.is_empty() || owner.starts_with("kept") || owner_lives(&owner) {
+        if owner.is_empty() || owner.starts_with("kept") || is_owner_alive(&owner) {
             continue;
         }
         Bed::open(&entry.file_name().to_string_lossy())?.purge()?;
@@ -305,24 +305,24 @@ pub fn clean_up_orphans() -> Result<()> {
 
 /// Returns the content of the owner file: `PID START_TIME`, which is unique even if the PID is reused, or
 /// `kept` for a persistent bed.
-fn owner(at_drop: AtDrop) -> Result<String> {
-    if at_drop == AtDrop::Keep {
+fn owner(on_drop: OnDrop) -> Result<String> {
+    if on_drop == OnDrop::Keep {
         return Ok("kept\n".to_owned());
     }
     let pid = std::process::id();
-    Ok(format!("{pid} {}\n", start_of(pid).unwrap_or_default()))
+    Ok(format!("{pid} {}\n", start_time(pid).unwrap_or_default()))
 }
 
-fn owner_lives(owner: &str) -> bool {
-    let mut words = owner.split_whitespace();
-    let pid = words.next().and_then(|word| word.parse().ok());
-    pid.and_then(start_of)
-        .is_some_and(|start| Some(start.as_str()) == words.next())
+fn is_owner_alive(owner: &str) -> bool {
+    let mut fields = owner.split_whitespace();
+    let pid = fields.next().and_then(|field| field.parse().ok());
+    pid.and_then(start_time)
+        .is_some_and(|start| Some(start.as_str()) == fields.next())
 }
 
 /// Returns a process's start time in ticks since boot. This is field 22 of its `stat` file, counted from the
 /// end of the process name because the name may contain spaces.
-fn start_of(pid: u32) -> Option<String> {
+fn start_time(pid: u32) -> Option<String> {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     let (_, after_name) = stat.rsplit_once(')')?;
     after_name.split_whitespace().nth(19).map(str::to_owned)

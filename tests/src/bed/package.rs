@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use super::host::Host;
 use super::layout::Layout;
-use super::run::{BedError, Output, Result, must};
+use super::run::{BedError, Output, Result, run_checked};
 
 /// Environment variable with the path of a prebuilt tarball. `deploy/test` sets it so that each test target
 /// does not build its own.
 const TARBALL_VARIABLE: &str = "SHOAL_TARBALL";
 /// Allows for up to six hosts copying 200 MB each to the same disk at once.
-const INSTALL_WITHIN: Duration = Duration::from_secs(180);
+const INSTALL_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// The path of the package, once built. The lock ensures that concurrent installs build it only once.
 static PACKED: Mutex<Option<PathBuf>> = Mutex::new(None);
@@ -39,7 +39,7 @@ fn packed(profile: &str) -> Result<PathBuf> {
         None => pack(profile)?,
     };
     if !path.is_file() {
-        return Err(BedError::Refused(format!(
+        return Err(BedError::Other(format!(
             "{TARBALL_VARIABLE}: no file {}",
             path.display()
         )));
@@ -50,8 +50,8 @@ fn packed(profile: &str) -> Result<PathBuf> {
 
 fn pack(profile: &str) -> Result<PathBuf> {
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy/package");
-    let arguments: Vec<&str> = [profile].into_iter().filter(|word| !word.is_empty()).collect();
-    let out = must(&script.to_string_lossy(), &arguments)?;
+    let arguments: Vec<&str> = [profile].into_iter().filter(|argument| !argument.is_empty()).collect();
+    let out = run_checked(&script.to_string_lossy(), &arguments)?;
     let last = out.lines().last().unwrap_or_default();
     Ok(PathBuf::from(last))
 }
@@ -70,7 +70,7 @@ pub fn unpack(host: &Host) -> Result<()> {
 /// Unpacks the package on `host` and runs its `install.sh` with `arguments`.
 pub fn install(host: &Host, arguments: &str) -> Result<Output> {
     unpack(host)?;
-    host.exec_within(INSTALL_WITHIN, &format!("shoal-package/install.sh {arguments}"))
+    host.exec_with_timeout(INSTALL_TIMEOUT, &format!("shoal-package/install.sh {arguments}"))
 }
 
 /// Like [`install`], but installs wrapper scripts that run one shared copy of the binaries. Copying the debug
@@ -80,7 +80,7 @@ pub fn install_shared(host: &Host) -> Result<()> {
     let install = r#"set -e; cd shoal-package; shared=$(readlink bin); rm bin; mkdir bin
         for program in $(ls "$shared"); do printf '#!/bin/sh\nexec %s "$@"\n' "$shared/$program" >"bin/$program"; done
         ./install.sh"#;
-    host.exec_within(INSTALL_WITHIN, install)?.ok().map(drop)
+    host.exec_with_timeout(INSTALL_TIMEOUT, install)?.ok().map(drop)
 }
 
 /// Extracts the tarball, once, into a directory that all hosts see, and returns its path. Extracting it on
@@ -94,7 +94,7 @@ fn unpacked() -> Result<String> {
         fi
         printf %s "$to""#;
     let (tarball, folder) = (tarball()?, Layout::root().join("package"));
-    must(
+    run_checked(
         "sh",
         &[
             "-c",

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use super::run::{BedError, Result, describe, must, wait_for, write};
+use super::run::{BedError, Result, describe, run_checked, wait_for, write};
 use super::{Bed, Host};
 
 /// The only user of a password-protected registry.
@@ -14,7 +14,7 @@ pub const USER: &str = "reader";
 pub const PASSWORD: &str = "letmein";
 /// The bcrypt hash of `PASSWORD`.
 const HASH: &str = "$2b$05$/BCErhYYHnue48CqU6daGekxCt0DQiXWXBa8U7yIbHQgrshjgB1nu";
-const START_WITHIN: Duration = Duration::from_secs(60);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The authentication that a registry requires for pulls and pushes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -52,8 +52,8 @@ impl Registry {
             source,
         })?;
         let registry = Self { address, process };
-        let ask = format!("curl -s -o /dev/null http://{}/v2/", registry.address);
-        wait_for("the registry", START_WITHIN, || match bed.at_switch(&ask) {
+        let probe = format!("curl -s -o /dev/null http://{}/v2/", registry.address);
+        wait_for("the registry", START_TIMEOUT, || match bed.at_switch(&probe) {
             Ok(out) if out.success() => Ok(()),
             Ok(out) => Err(out.text()),
             Err(error) => Err(error.to_string()),
@@ -91,7 +91,7 @@ impl Drop for Registry {
 fn write_config(dir: &std::path::Path, address: &str, access: Access) -> Result<PathBuf> {
     let users = dir.join("htpasswd");
     write(&users, format!("{USER}:{HASH}\n"))?;
-    must("mkdir", &["-p", &dir.join("data").to_string_lossy()])?;
+    run_checked("mkdir", &["-p", &dir.join("data").to_string_lossy()])?;
     let auth = match access {
         Access::Open => String::new(),
         Access::Password => format!(

@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use super::run::{BedError, Result, must};
+use super::run::{BedError, Result, run_checked};
 
 /// The Docker Engine that a host has at its first boot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -58,10 +58,10 @@ impl Engine {
 /// Builds a target of `tests/hosts/build` unless it is cached. Returns the cache directory, which hosts see at the same path.
 pub fn build(target: &str) -> Result<PathBuf> {
     if !rustix::process::geteuid().is_root() {
-        return Err(BedError::Refused(
+        return Err(BedError::Other(
             "test hosts need root; run the test with sudo".into(),
         ));
     }
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("hosts/build");
-    must(&script.to_string_lossy(), &[target]).map(PathBuf::from)
+    run_checked(&script.to_string_lossy(), &[target]).map(PathBuf::from)
 }

@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 
 /// Minimum and maximum interval between two polls of [`wait_for`]. Most polls start processes, so fast
 /// polling would take CPU time from the hosts.
-const FIRST_PAUSE: Duration = Duration::from_millis(50);
-const LONGEST_PAUSE: Duration = Duration::from_millis(700);
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(50);
+const MAX_POLL_INTERVAL: Duration = Duration::from_millis(700);
 
 /// An error from the test bed.
 #[derive(thiserror::Error)]
@@ -25,14 +25,14 @@ pub enum BedError {
     #[error("`{}` ended with {:?}\n{}{}", .0.command, .0.code, .0.stdout, .0.stderr)]
     Failed(Box<Output>),
     /// Waiting for a condition timed out.
-    #[error("waited {within:?} for {what}; last seen: {seen}")]
+    #[error("waited {timeout:?} for {description}; last seen: {last_error}")]
     Timeout {
         /// Description of the condition.
-        what: String,
+        description: String,
         /// The timeout that expired.
-        within: Duration,
+        timeout: Duration,
         /// The error from the last poll.
-        seen: String,
+        last_error: String,
     },
     /// A file could not be read or written.
     #[error("{path}: {source}")]
@@ -44,10 +44,10 @@ pub enum BedError {
     },
     /// Any other failure, such as an invalid request or unexpected output.
     #[error("{0}")]
-    Refused(String),
+    Other(String),
 }
 
-/// Delegates to `Display`, because a test that returns an error prints its `Debug` form, which would escape
+/// Delegates to `ProgressDisplay`, because a test that returns an error prints its `Debug` form, which would escape
 /// newlines.
 impl std::fmt::Debug for BedError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -97,7 +97,7 @@ pub fn run(program: &str, args: &[&str]) -> Result<Output> {
 }
 
 /// Like [`run`], but a non-zero exit code is an error. Returns standard output.
-pub fn must(program: &str, args: &[&str]) -> Result<String> {
+pub fn run_checked(program: &str, args: &[&str]) -> Result<String> {
     run(program, args)?.ok()
 }
 
@@ -129,27 +129,27 @@ pub(super) fn describe(command: &Command) -> String {
     line
 }
 
-/// Polls `look` until it returns `Ok` or the timeout `within` expires. The timeout error includes the last
+/// Polls `poll` until it returns `Ok` or the timeout `timeout` expires. The timeout error includes the last
 /// `Err`.
 pub fn wait_for<T>(
-    what: &str,
-    within: Duration,
-    mut look: impl FnMut() -> std::result::Result<T, String>,
+    description: &str,
+    timeout: Duration,
+    mut poll: impl FnMut() -> std::result::Result<T, String>,
 ) -> Result<T> {
     let start = Instant::now();
     loop {
-        let seen = match look() {
+        let last_error = match poll() {
             Ok(value) => return Ok(value),
-            Err(seen) => seen,
+            Err(last_error) => last_error,
         };
-        if start.elapsed() >= within {
+        if start.elapsed() >= timeout {
             return Err(BedError::Timeout {
-                what: what.to_owned(),
-                within,
-                seen,
+                description: description.to_owned(),
+                timeout,
+                last_error,
             });
         }
-        std::thread::sleep((start.elapsed() / 4).clamp(FIRST_PAUSE, LONGEST_PAUSE));
+        std::thread::sleep((start.elapsed() / 4).clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL));
     }
 }
 

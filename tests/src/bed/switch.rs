@@ -1,7 +1,7 @@
 //! The bed's switch: a bridge in its own network namespace. Each host connects itself when it boots.
 
 use super::layout::{HostLayout, Layout, NET6};
-use super::run::{Result, must, run};
+use super::run::{Result, run_checked, run};
 
 /// Creates the switch unless it exists.
 pub(super) fn up(layout: &Layout) -> Result<()> {
@@ -9,7 +9,7 @@ pub(super) fn up(layout: &Layout) -> Result<()> {
     if namespace_exists(&switch) {
         return Ok(());
     }
-    must("ip", &["netns", "add", &switch])?;
+    run_checked("ip", &["netns", "add", &switch])?;
     for command in [
         "link set lo up".to_owned(),
         // Set a fixed MAC address. By default a bridge uses the lowest address of its ports, which changes as
@@ -19,14 +19,14 @@ pub(super) fn up(layout: &Layout) -> Result<()> {
         format!("address add {NET6}::1/64 dev br0 nodad"),
     ] {
         let arguments: Vec<&str> = ["-n", &switch].into_iter().chain(command.split(' ')).collect();
-        must("ip", &arguments)?;
+        run_checked("ip", &arguments)?;
     }
     Ok(())
 }
 
 /// Sets a host's switch port `up` or `down`.
 pub(super) fn set_link(layout: &Layout, host: &HostLayout, state: &str) -> Result<()> {
-    must("ip", &["-n", &layout.switch(), "link", "set", &host.name, state]).map(drop)
+    run_checked("ip", &["-n", &layout.switch(), "link", "set", &host.name, state]).map(drop)
 }
 
 /// Deletes a host's switch port if it exists. The kernel destroys a dead host's namespace only after a delay.
@@ -37,7 +37,7 @@ pub(super) fn disconnect(layout: &Layout, host: &HostLayout) -> Result<()> {
 /// Deletes the switch if it exists.
 pub(super) fn down(layout: &Layout) -> Result<()> {
     if namespace_exists(&layout.switch()) {
-        must("ip", &["netns", "delete", &layout.switch()])?;
+        run_checked("ip", &["netns", "delete", &layout.switch()])?;
     }
     Ok(())
 }

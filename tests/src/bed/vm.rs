@@ -7,13 +7,13 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use super::run::{BedError, Output, Result, describe, must, read, run_command, wait_for};
+use super::run::{BedError, Output, Result, describe, run_checked, read, run_command, wait_for};
 use super::{Bed, roots};
 
 /// The VM's address, as `tests/hosts/build` configures it. Its hostname is `vm`.
 pub const ADDRESS: &str = "10.99.0.201";
-const BOOT_WITHIN: Duration = Duration::from_secs(600);
-const EXEC_WITHIN_S: &str = "600";
+const BOOT_TIMEOUT: Duration = Duration::from_secs(600);
+const EXEC_TIMEOUT_S: &str = "600";
 
 /// A running VM. Dropping it kills qemu and discards its disk writes.
 #[derive(Debug)]
@@ -66,7 +66,7 @@ impl Vm {
             control_socket: bed.dir().join("vm.sock"),
             switch,
         };
-        wait_for("the VM's Engine", BOOT_WITHIN, || {
+        wait_for("the VM's Engine", BOOT_TIMEOUT, || {
             vm.sh("docker version")
                 .map_err(|error| format!("{error}\n{}", read(&console).unwrap_or_default()))
         })?;
@@ -89,7 +89,7 @@ impl Vm {
         let mut arguments = vec!["-c", r#"exec timeout "$@" <"$0""#, &input];
         arguments.extend(ssh.iter().map(String::as_str));
         arguments.push(command);
-        must("sh", &arguments)
+        run_checked("sh", &arguments)
     }
 
     /// Returns the arguments for `timeout` that run ssh in the switch's namespace.
@@ -99,7 +99,7 @@ impl Vm {
         let key = self.key.to_string_lossy();
         let socket = self.control_socket.to_string_lossy();
         let ssh = [
-            EXEC_WITHIN_S,
+            EXEC_TIMEOUT_S,
             "nsenter",
             &self.switch,
             "ssh",

@@ -76,20 +76,20 @@ fn main() -> anyhow::Result<ExitCode> {
     let done = |()| ExitCode::SUCCESS;
     match command {
         Command::Up { count, with } => up(&name, count, with).map(done),
-        Command::Exec { host, command } => show(&on(&bed()?, host)?.exec(&command.join(" "))?),
+        Command::Exec { host, command } => print_output(&get_host(&bed()?, host)?.exec(&command.join(" "))?),
         Command::Link {
             host,
             state: Link::Up,
-        } => Ok(on(&bed()?, host)?.plug().map(done)?),
+        } => Ok(get_host(&bed()?, host)?.plug().map(done)?),
         Command::Link {
             host,
             state: Link::Down,
-        } => Ok(on(&bed()?, host)?.unplug().map(done)?),
-        Command::PowerOff { host } => Ok(on(&bed()?, host)?.power_off().map(done)?),
-        Command::Boot { host } => Ok(on(&bed()?, host)?.boot().map(done)?),
-        Command::Reboot { host } => Ok(on(&bed()?, host)?.reboot().map(done)?),
-        Command::EngineKill { host } => Ok(on(&bed()?, host)?.engine_kill().map(done)?),
-        Command::EngineStart { host } => Ok(on(&bed()?, host)?.engine_start().map(done)?),
+        } => Ok(get_host(&bed()?, host)?.unplug().map(done)?),
+        Command::PowerOff { host } => Ok(get_host(&bed()?, host)?.power_off().map(done)?),
+        Command::Boot { host } => Ok(get_host(&bed()?, host)?.boot().map(done)?),
+        Command::Reboot { host } => Ok(get_host(&bed()?, host)?.reboot().map(done)?),
+        Command::EngineKill { host } => Ok(get_host(&bed()?, host)?.engine_kill().map(done)?),
+        Command::EngineStart { host } => Ok(get_host(&bed()?, host)?.engine_start().map(done)?),
         Command::Status => status(&bed()?).map(done),
         Command::Down { purge } => down(&name, purge).map(done),
     }
@@ -99,14 +99,14 @@ fn exit_code(code: i32) -> ExitCode {
     ExitCode::from(u8::try_from(code).unwrap_or(1))
 }
 
-fn on(bed: &Bed, number: usize) -> anyhow::Result<&shoal_tests::bed::Host> {
+fn get_host(bed: &Bed, number: usize) -> anyhow::Result<&shoal_tests::bed::Host> {
     let count = bed.hosts().len();
     bed.hosts()
         .get(number.wrapping_sub(1))
         .with_context(|| format!("host {number}: the bed has 1 to {count}"))
 }
 
-fn show(output: &Output) -> anyhow::Result<ExitCode> {
+fn print_output(output: &Output) -> anyhow::Result<ExitCode> {
     print!("{}", output.stdout);
     eprint!("{}", output.stderr);
     Ok(exit_code(output.code.unwrap_or(1)))
@@ -114,7 +114,7 @@ fn show(output: &Output) -> anyhow::Result<ExitCode> {
 
 fn up(name: &str, count: usize, with: With) -> anyhow::Result<()> {
     clean_up_orphans()?;
-    let bed = Bed::kept(name, count)?;
+    let bed = Bed::persistent(name, count)?;
     image::load(bed.hosts())?;
     if with == With::Shoal {
         for host in bed.hosts() {
@@ -140,8 +140,8 @@ fn status(bed: &Bed) -> anyhow::Result<()> {
     for host in bed.hosts() {
         let power = if host.is_on() { "on" } else { "off" };
         let unit = |unit: &str| {
-            let answer = host.exec(&format!("systemctl is-active {unit}"));
-            answer.map_or_else(|_| "-".to_owned(), |out| out.text().trim().to_owned())
+            let output = host.exec(&format!("systemctl is-active {unit}"));
+            output.map_or_else(|_| "-".to_owned(), |out| out.text().trim().to_owned())
         };
         let (engine, manager, agent) = (unit("docker"), unit("shoal-manager"), unit("shoal-agent"));
         let (name, address) = (host.name(), host.address());

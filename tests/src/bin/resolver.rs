@@ -6,17 +6,17 @@ use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::process::ExitCode;
 
 /// Maximum size of a query, in bytes.
-const QUESTION_MAX: usize = 512;
+const MAX_QUERY_BYTES: usize = 512;
 /// Size of the DNS header, in bytes.
-const HEADER: usize = 12;
+const HEADER_BYTES: usize = 12;
 
 fn main() -> ExitCode {
-    let words: Vec<String> = std::env::args().skip(1).collect();
-    let given = match words.as_slice() {
+    let args: Vec<String> = std::env::args().skip(1).collect();
+    let parsed = match args.as_slice() {
         [listen, address] => listen.parse().ok().zip(address.parse().ok()),
         _ => None,
     };
-    let Some((listen, address)) = given else {
+    let Some((listen, address)) = parsed else {
         eprintln!("usage: resolver LISTEN ADDRESS");
         return ExitCode::from(2);
     };
@@ -31,29 +31,29 @@ fn main() -> ExitCode {
 
 fn serve(listen: SocketAddr, address: Ipv4Addr) -> std::io::Result<()> {
     let socket = UdpSocket::bind(listen)?;
-    let mut buffer = [0; QUESTION_MAX];
+    let mut buffer = [0; MAX_QUERY_BYTES];
     loop {
-        let (length, asker) = socket.recv_from(&mut buffer)?;
-        let Some(answer) = answer(&buffer[..length], address) else {
+        let (length, client) = socket.recv_from(&mut buffer)?;
+        let Some(response) = build_response(&buffer[..length], address) else {
             continue;
         };
-        socket.send_to(&answer, asker)?;
+        socket.send_to(&response, client)?;
     }
 }
 
 /// Builds the response: the question and one A record, or no records for other query types. Returns `None`
 /// for a truncated query.
-fn answer(query: &[u8], address: Ipv4Addr) -> Option<Vec<u8>> {
-    let labels = query.get(HEADER..)?;
-    let end = HEADER + labels.iter().position(|byte| *byte == 0)? + 5;
-    let mut answer = query.get(..end)?.to_vec();
-    let is_address = answer.get(end - 4..end - 2)? == [0, 1];
-    answer[2..4].copy_from_slice(&[0x81, 0x80]);
-    answer[6..HEADER].copy_from_slice(&[0, u8::from(is_address), 0, 0, 0, 0]);
+fn build_response(query: &[u8], address: Ipv4Addr) -> Option<Vec<u8>> {
+    let labels = query.get(HEADER_BYTES..)?;
+    let end = HEADER_BYTES + labels.iter().position(|byte| *byte == 0)? + 5;
+    let mut response = query.get(..end)?.to_vec();
+    let is_address = response.get(end - 4..end - 2)? == [0, 1];
+    response[2..4].copy_from_slice(&[0x81, 0x80]);
+    response[6..HEADER_BYTES].copy_from_slice(&[0, u8::from(is_address), 0, 0, 0, 0]);
     if is_address {
         // Pointer to the question's name, type A, class IN, TTL 5 s, data length 4.
-        answer.extend([0xc0, 12, 0, 1, 0, 1, 0, 0, 0, 5, 0, 4]);
-        answer.extend(address.octets());
+        response.extend([0xc0, 12, 0, 1, 0, 1, 0, 0, 0, 5, 0, 4]);
+        response.extend(address.octets());
     }
-    Some(answer)
+    Some(response)
 }

@@ -17,12 +17,12 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 /// Maximum size of a UDP payload.
 const DATAGRAM_MAX: usize = 65_507;
 /// Default response timeout (`--wait`).
-const WAIT_MS: u64 = 2_000;
+const TIMEOUT_MS: u64 = 2_000;
 
 /// Default lifetime of a persistent connection of `load` (`--keep`).
 const KEEP_MS: u64 = 500;
 /// Maximum number of failures that `load` prints in full. The rest are only counted.
-const TOLD_MAX: usize = 20;
+const MAX_PRINTED_FAILURES: usize = 20;
 
 const USAGE: &str = "usage: traffic serve [--udp PORT]... [--tcp PORT]... [--delay MS]
        traffic ask (--udp ADDR | --tcp ADDR) [--ipv6 yes] [--count N] [--pause MS] [--wait MS] [--until FILE] [--fresh yes]
@@ -35,17 +35,17 @@ load:  half of the clients with a connection for each question, half keep one fo
        prints `asked N failed M`";
 
 fn main() -> ExitCode {
-    let words: Vec<String> = std::env::args().skip(1).collect();
-    let done = match words.split_first() {
-        Some((verb, rest)) if verb == "serve" => options(rest).and_then(|given| serve(&given)),
-        Some((verb, rest)) if verb == "ask" => options(rest).and_then(|given| ask(&given)),
-        Some((verb, rest)) if verb == "load" => options(rest).and_then(|given| load(&given)),
+    let text: Vec<String> = std::env::args().skip(1).collect();
+    let done = match text.split_first() {
+        Some((verb, rest)) if verb == "serve" => options(rest).and_then(|flags| serve(&flags)),
+        Some((verb, rest)) if verb == "ask" => options(rest).and_then(|flags| run_client(&flags)),
+        Some((verb, rest)) if verb == "load" => options(rest).and_then(|flags| load(&flags)),
         _ => Err(USAGE.to_owned()),
     };
     match done {
         Ok(code) => code,
-        Err(words) => {
-            eprintln!("traffic: {words}");
+        Err(text) => {
+            eprintln!("traffic: {text}");
             ExitCode::from(2)
         }
     }
@@ -54,9 +54,9 @@ fn main() -> ExitCode {
 /// The values of each command-line option, by name.
 type Options = BTreeMap<String, Vec<String>>;
 
-fn options(words: &[String]) -> Result<Options, String> {
-    let mut given = Options::new();
-    for pair in words.chunks(2) {
+fn options(args: &[String]) -> Result<Options, String> {
+    let mut flags = Options::new();
+    for pair in args.chunks(2) {
         let [name, value] = pair else {
             return Err(USAGE.to_owned());
         };
@@ -66,41 +66,41 @@ fn options(words: &[String]) -> Result<Options, String> {
         ];
         let name = name.strip_prefix("--").filter(|name| known.contains(name));
         let name = name.ok_or_else(|| USAGE.to_owned())?;
-        given.entry(name.to_owned()).or_default().push(value.clone());
+        flags.entry(name.to_owned()).or_default().push(value.clone());
     }
-    Ok(given)
+    Ok(flags)
 }
 
-fn all<'a>(given: &'a Options, name: &str) -> &'a [String] {
-    given.get(name).map_or(&[], Vec::as_slice)
+fn all<'a>(flags: &'a Options, name: &str) -> &'a [String] {
+    flags.get(name).map_or(&[], Vec::as_slice)
 }
 
-fn number(given: &Options, name: &str, unless: u64) -> Result<u64, String> {
-    match all(given, name).last() {
+fn number(flags: &Options, name: &str, default: u64) -> Result<u64, String> {
+    match all(flags, name).last() {
         Some(text) => text.parse().map_err(|_| format!("--{name} {text}: not a number")),
-        None => Ok(unless),
+        None => Ok(default),
     }
 }
 
 /// Returns the hostname and the image version, in the same format as `shoal/web`.
-fn who() -> String {
+fn identity() -> String {
     let name = std::fs::read_to_string("/etc/hostname").unwrap_or_default();
     let version = std::env::var("VERSION").unwrap_or_default();
     format!("{} version {version}", name.trim())
 }
 
-fn serve(given: &Options) -> Result<ExitCode, String> {
-    let delay = Duration::from_millis(number(given, "delay", 0)?);
+fn serve(flags: &Options) -> Result<ExitCode, String> {
+    let delay = Duration::from_millis(number(flags, "delay", 0)?);
     let mut servers = Vec::new();
-    for port in all(given, "udp") {
-        let socket = UdpSocket::bind(&here(port)?[..]).map_err(|e| format!("udp port {port}: {e}"))?;
-        servers.push(thread::spawn(move || answer_datagrams(&socket)));
+    for port in all(flags, "udp") {
+        let socket = UdpSocket::bind(&bind_addresses(port)?[..]).map_err(|e| format!("udp port {port}: {e}"))?;
+        servers.push(thread::spawn(move || serve_udp(&socket)));
     }
-    for port in all(given, "tcp") {
-        let listener = TcpListener::bind(&here(port)?[..]).map_err(|e| format!("tcp port {port}: {e}"))?;
+    for port in all(flags, "tcp") {
+        let listener = TcpListener::bind(&bind_addresses(port)?[..]).map_err(|e| format!("tcp port {port}: {e}"))?;
         servers.push(thread::spawn(move || {
             for stream in listener.incoming().flatten() {
-                thread::spawn(move || answer_lines(stream, delay));
+                thread::spawn(move || serve_tcp(stream, delay));
             }
         }));
     }
@@ -114,7 +114,7 @@ fn serve(given: &Options) -> Result<ExitCode, String> {
 }
 
 /// Returns the addresses to try binding, in order: dual-stack, then IPv4 for hosts without IPv6.
-fn here(port: &str) -> Result<[SocketAddr; 2], String> {
+fn bind_addresses(port: &str) -> Result<[SocketAddr; 2], String> {
     let port: u16 = port.parse().map_err(|_| format!("{port}: not a port"))?;
     Ok([
         (Ipv6Addr::UNSPECIFIED, port).into(),
@@ -122,25 +122,25 @@ fn here(port: &str) -> Result<[SocketAddr; 2], String> {
     ])
 }
 
-fn answer_datagrams(socket: &UdpSocket) {
-    let (who, mut buffer) = (who(), vec![0; DATAGRAM_MAX]);
+fn serve_udp(socket: &UdpSocket) {
+    let (identity, mut buffer) = (identity(), vec![0; DATAGRAM_MAX]);
     loop {
         // A receive error concerns an earlier response and does not affect the next datagram.
         let Ok((length, client)) = socket.recv_from(&mut buffer) else {
             continue;
         };
         let text = String::from_utf8_lossy(&buffer[..length]);
-        let answer = format!("{who} from {} {text}", client.ip().to_canonical());
-        if let Err(error) = socket.send_to(answer.as_bytes(), client) {
+        let response = format!("{identity} from {} {text}", client.ip().to_canonical());
+        if let Err(error) = socket.send_to(response.as_bytes(), client) {
             eprintln!("traffic: answer to {client}: {error}");
         }
     }
 }
 
-fn answer_lines(stream: TcpStream, delay: Duration) -> io::Result<()> {
+fn serve_tcp(stream: TcpStream, delay: Duration) -> io::Result<()> {
     stream.set_nodelay(true)?;
-    let (who, client, mut out) = (
-        who(),
+    let (identity, client, mut out) = (
+        identity(),
         stream.peer_addr()?.ip().to_canonical(),
         stream.try_clone()?,
     );
@@ -148,45 +148,45 @@ fn answer_lines(stream: TcpStream, delay: Duration) -> io::Result<()> {
         let line = line?;
         thread::sleep(delay);
         // Use a single write, so that a client never receives only part of a response.
-        out.write_all(format!("{who} from {client} {line}\n").as_bytes())?;
+        out.write_all(format!("{identity} from {client} {line}\n").as_bytes())?;
     }
     Ok(())
 }
 
-fn ask(given: &Options) -> Result<ExitCode, String> {
+fn run_client(flags: &Options) -> Result<ExitCode, String> {
     let count = number(
-        given,
+        flags,
         "count",
-        if given.contains_key("until") { u64::MAX } else { 1 },
+        if flags.contains_key("until") { u64::MAX } else { 1 },
     )?;
-    let pause = Duration::from_millis(number(given, "pause", 0)?);
-    let wait = Duration::from_millis(number(given, "wait", WAIT_MS)?);
-    let until = all(given, "until").last().map(Path::new);
-    let family = Family::of(given);
-    let from = number(given, "from", 0)?;
+    let pause = Duration::from_millis(number(flags, "pause", 0)?);
+    let wait = Duration::from_millis(number(flags, "wait", TIMEOUT_MS)?);
+    let until = all(flags, "until").last().map(Path::new);
+    let family = Family::of(flags);
+    let from = number(flags, "from", 0)?;
     let from = u16::try_from(from).map_err(|_| format!("--from {from}: no port"))?;
-    let open = || match (all(given, "udp"), all(given, "tcp")) {
-        ([address], []) => Asker::udp(family.resolved(address)?, from, wait),
-        ([], [address]) => Asker::tcp(family.resolved(address)?, wait),
+    let open = || match (all(flags, "udp"), all(flags, "tcp")) {
+        ([address], []) => Client::udp(family.resolve(address)?, from, wait),
+        ([], [address]) => Client::tcp(family.resolve(address)?, wait),
         _ => Err(io::Error::other(USAGE)),
     };
-    let mut kept = match all(given, "fresh") {
+    let mut persistent = match all(flags, "fresh") {
         [] => Some(open().map_err(|e| e.to_string())?),
         _ => None,
     };
     let mut code = ExitCode::SUCCESS;
-    for question in 1..=count {
+    for sequence in 1..=count {
         if until.is_some_and(Path::exists) {
             break;
         }
-        let answer = match &mut kept {
-            Some(asker) => asker.ask(question),
-            None => open().and_then(|mut asker| asker.ask(question)),
+        let response = match &mut persistent {
+            Some(client) => client.request(sequence),
+            None => open().and_then(|mut client| client.request(sequence)),
         };
-        match answer {
-            Ok(answer) => println!("{answer}"),
+        match response {
+            Ok(response) => println!("{response}"),
             Err(error) => {
-                println!("lost {question}: {error}");
+                println!("lost {sequence}: {error}");
                 code = ExitCode::FAILURE;
             }
         }
@@ -195,18 +195,18 @@ fn ask(given: &Options) -> Result<ExitCode, String> {
     Ok(code)
 }
 
-enum Asker {
+enum Client {
     Udp(UdpSocket),
     Tcp(BufReader<TcpStream>),
 }
 
-impl Asker {
+impl Client {
     fn udp(address: SocketAddr, from: u16, wait: Duration) -> io::Result<Self> {
-        let own: SocketAddr = match address {
+        let local: SocketAddr = match address {
             SocketAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, from).into(),
             SocketAddr::V6(_) => (Ipv6Addr::UNSPECIFIED, from).into(),
         };
-        let socket = UdpSocket::bind(own)?;
+        let socket = UdpSocket::bind(local)?;
         socket.connect(address)?;
         socket.set_read_timeout(Some(wait))?;
         Ok(Self::Udp(socket))
@@ -219,27 +219,27 @@ impl Asker {
         Ok(Self::Tcp(BufReader::new(stream)))
     }
 
-    fn ask(&mut self, question: u64) -> io::Result<String> {
+    fn request(&mut self, sequence: u64) -> io::Result<String> {
         match self {
             Self::Udp(socket) => {
-                socket.send(question.to_string().as_bytes())?;
+                socket.send(sequence.to_string().as_bytes())?;
                 let mut buffer = vec![0; DATAGRAM_MAX];
                 loop {
                     let length = socket.recv(&mut buffer)?;
-                    let answer = String::from_utf8_lossy(&buffer[..length]).into_owned();
+                    let response = String::from_utf8_lossy(&buffer[..length]).into_owned();
                     // Skip late responses to requests that have already timed out.
-                    if answer.split(' ').next_back() == Some(&question.to_string()) {
-                        return Ok(answer);
+                    if response.split(' ').next_back() == Some(&sequence.to_string()) {
+                        return Ok(response);
                     }
                 }
             }
             Self::Tcp(stream) => {
-                stream.get_mut().write_all(format!("{question}\n").as_bytes())?;
-                let mut answer = String::new();
-                stream.read_line(&mut answer)?;
-                let whole = answer.strip_suffix(&format!(" {question}\n"));
+                stream.get_mut().write_all(format!("{sequence}\n").as_bytes())?;
+                let mut response = String::new();
+                stream.read_line(&mut response)?;
+                let whole = response.strip_suffix(&format!(" {sequence}\n"));
                 whole.ok_or(io::ErrorKind::UnexpectedEof)?;
-                Ok(answer.trim_end().to_owned())
+                Ok(response.trim_end().to_owned())
             }
         }
     }
@@ -255,22 +255,22 @@ enum Family {
 }
 
 impl Family {
-    fn of(given: &Options) -> Self {
-        if given.contains_key("ipv6") {
+    fn of(flags: &Options) -> Self {
+        if flags.contains_key("ipv6") {
             Self::Ipv6
         } else {
             Self::Any
         }
     }
 
-    fn resolved(self, address: &str) -> io::Result<SocketAddr> {
-        let found: Vec<SocketAddr> = address.to_socket_addrs()?.collect();
-        let first = |wanted: fn(&SocketAddr) -> bool| found.iter().copied().find(wanted);
-        let found = match self {
+    fn resolve(self, address: &str) -> io::Result<SocketAddr> {
+        let addresses: Vec<SocketAddr> = address.to_socket_addrs()?.collect();
+        let first = |wanted: fn(&SocketAddr) -> bool| addresses.iter().copied().find(wanted);
+        let addresses = match self {
             Self::Any => first(SocketAddr::is_ipv4).or_else(|| first(SocketAddr::is_ipv6)),
             Self::Ipv6 => first(SocketAddr::is_ipv6),
         };
-        found.ok_or_else(|| io::ErrorKind::AddrNotAvailable.into())
+        addresses.ok_or_else(|| io::ErrorKind::AddrNotAvailable.into())
     }
 }
 
@@ -283,39 +283,39 @@ struct Load {
     pause: Duration,
     keep: Duration,
     until: PathBuf,
-    asked: AtomicU64,
+    requests: AtomicU64,
     failed: Mutex<Vec<String>>,
 }
 
 /// A connection of `load`, with diagnostics to print if it fails.
-struct Held {
-    asker: Asker,
+struct Connection {
+    client: Client,
     /// The local port.
     port: u16,
     /// Time just before the first packet, which is when the load balancer picks the backend.
-    since: Instant,
-    since_ms: u128,
-    connected_in: Duration,
-    answers: u32,
-    last: String,
+    opened_at: Instant,
+    opened_at_ms: u128,
+    connect_time: Duration,
+    responses: u32,
+    last_response: String,
 }
 
-fn load(given: &Options) -> Result<ExitCode, String> {
-    let ([address], [until]) = (all(given, "tcp"), all(given, "until")) else {
+fn load(flags: &Options) -> Result<ExitCode, String> {
+    let ([address], [until]) = (all(flags, "tcp"), all(flags, "until")) else {
         return Err(USAGE.to_owned());
     };
     let (clients, rate) = (
-        number(given, "clients", 8)?.max(2),
-        number(given, "rate", 100)?.max(1),
+        number(flags, "clients", 8)?.max(2),
+        number(flags, "rate", 100)?.max(1),
     );
     let load = Load {
         address: address.clone(),
-        family: Family::of(given),
-        wait: Duration::from_millis(number(given, "wait", WAIT_MS)?),
+        family: Family::of(flags),
+        wait: Duration::from_millis(number(flags, "wait", TIMEOUT_MS)?),
         pause: Duration::from_micros(1_000_000 * clients / rate),
-        keep: Duration::from_millis(number(given, "keep", KEEP_MS)?),
+        keep: Duration::from_millis(number(flags, "keep", KEEP_MS)?),
         until: until.into(),
-        asked: AtomicU64::new(0),
+        requests: AtomicU64::new(0),
         failed: Mutex::default(),
     };
     thread::scope(|scope| {
@@ -337,10 +337,10 @@ fn load(given: &Options) -> Result<ExitCode, String> {
         .failed
         .into_inner()
         .map_err(|_| "a client has panicked".to_owned())?;
-    for words in failed.iter().take(TOLD_MAX) {
-        println!("failed: {words}");
+    for failure in failed.iter().take(MAX_PRINTED_FAILURES) {
+        println!("failed: {failure}");
     }
-    println!("asked {} failed {}", load.asked.into_inner(), failed.len());
+    println!("asked {} failed {}", load.requests.into_inner(), failed.len());
     Ok(if failed.is_empty() {
         ExitCode::SUCCESS
     } else {
@@ -352,69 +352,69 @@ impl Load {
     /// Runs one client, which sends requests at a fixed rate and reconnects once its connection is older than
     /// `keep`.
     fn run(&self, keep: Duration) {
-        let mut held: Option<Held> = None;
+        let mut connection: Option<Connection> = None;
         let mut due = Instant::now();
         while !self.until.exists() {
-            held.take_if(|held| held.since.elapsed() >= keep);
-            let question = self.asked.fetch_add(1, Ordering::Relaxed);
-            let (begun, begun_ms) = (Instant::now(), now_ms());
-            if let Err(error) = self.ask(&mut held, question) {
-                let took = begun.elapsed();
-                let words = format!(
-                    "asked at {begun_ms} {}, failed after {took:?}: {error}",
-                    tell(held)
+            connection.take_if(|connection| connection.opened_at.elapsed() >= keep);
+            let sequence = self.requests.fetch_add(1, Ordering::Relaxed);
+            let (started, started_ms) = (Instant::now(), now_ms());
+            if let Err(error) = self.request(&mut connection, sequence) {
+                let took = started.elapsed();
+                let failure = format!(
+                    "asked at {started_ms} {}, failed after {took:?}: {error}",
+                    describe_connection(connection)
                 );
-                self.failed.lock().map(|mut failed| failed.push(words)).ok();
-                held = None;
+                self.failed.lock().map(|mut failed| failed.push(failure)).ok();
+                connection = None;
             }
             due = (due + self.pause).max(Instant::now());
             thread::sleep(due.saturating_duration_since(Instant::now()));
         }
     }
 
-    fn ask(&self, held: &mut Option<Held>, question: u64) -> io::Result<()> {
-        let held = match held {
-            Some(held) => held,
-            None => held.insert(Held::open(self.family.resolved(&self.address)?, self.wait)?),
+    fn request(&self, connection: &mut Option<Connection>, sequence: u64) -> io::Result<()> {
+        let connection = match connection {
+            Some(connection) => connection,
+            None => connection.insert(Connection::open(self.family.resolve(&self.address)?, self.wait)?),
         };
-        held.last = held.asker.ask(question)?;
-        held.answers += 1;
+        connection.last_response = connection.client.request(sequence)?;
+        connection.responses += 1;
         Ok(())
     }
 }
 
-impl Held {
+impl Connection {
     fn open(address: SocketAddr, wait: Duration) -> io::Result<Self> {
-        let (since, since_ms) = (Instant::now(), now_ms());
-        let asker = Asker::tcp(address, wait)?;
-        let port = match &asker {
-            Asker::Tcp(stream) => stream.get_ref().local_addr()?.port(),
-            Asker::Udp(socket) => socket.local_addr()?.port(),
+        let (opened_at, opened_at_ms) = (Instant::now(), now_ms());
+        let client = Client::tcp(address, wait)?;
+        let port = match &client {
+            Client::Tcp(stream) => stream.get_ref().local_addr()?.port(),
+            Client::Udp(socket) => socket.local_addr()?.port(),
         };
         Ok(Self {
-            asker,
+            client,
             port,
-            since,
-            since_ms,
-            connected_in: since.elapsed(),
-            answers: 0,
-            last: "nobody".to_owned(),
+            opened_at,
+            opened_at_ms,
+            connect_time: opened_at.elapsed(),
+            responses: 0,
+            last_response: "nobody".to_owned(),
         })
     }
 }
 
-fn tell(held: Option<Held>) -> String {
-    let Some(held) = held else {
+fn describe_connection(connection: Option<Connection>) -> String {
+    let Some(connection) = connection else {
         return "for a connection".to_owned();
     };
     format!(
         "from port {}, opened at {} in {:?}, {:?} old at the failure, {} answers, the last: {}",
-        held.port,
-        held.since_ms,
-        held.connected_in,
-        held.since.elapsed(),
-        held.answers,
-        held.last
+        connection.port,
+        connection.opened_at_ms,
+        connection.connect_time,
+        connection.opened_at.elapsed(),
+        connection.responses,
+        connection.last_response
     )
 }
 
@@ -424,6 +424,6 @@ fn tell(held: Option<Held>) -> String {
     reason = "a failure is looked up in the logs of the daemons"
 )]
 fn now_ms() -> u128 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH);
-    since.map_or(0, |since| since.as_millis())
+    let elapsed = SystemTime::now().duration_since(UNIX_EPOCH);
+    elapsed.map_or(0, |elapsed| elapsed.as_millis())
 }

@@ -4,9 +4,9 @@ use bollard::BollardRequest;
 use bollard::auth::DockerCredentials;
 use shoal_proto::registry::IDENTITY_TOKEN_USER;
 
-use crate::engine::Credentials;
+use crate::engine::RegistryCredentials;
 
-pub(super) fn to_engine(credentials: &Credentials) -> DockerCredentials {
+pub(super) fn to_engine(credentials: &RegistryCredentials) -> DockerCredentials {
     let mut auth = DockerCredentials {
         serveraddress: Some(credentials.host.clone()),
         ..DockerCredentials::default()

@@ -9,30 +9,30 @@ use bollard::models::{
     MountImageOptions, MountTmpfsOptions, MountType, MountVolumeOptions, MountVolumeOptionsDriverConfig,
     NetworkingConfig, PortBinding, PortMap, ResourcesUlimits, RestartPolicy, RestartPolicyNameEnum,
 };
-use shoal_proto::container::{ContainerSpec, HealthCheck, LogDriver, Mount, MountKind, Recursion};
+use shoal_proto::container::{ContainerSpec, HealthCheck, LogDriver, Mount, MountKind, BindRecursion};
 use shoal_proto::network::OPTION_INTERFACE;
 use shoal_proto::service::HostPort;
 
 use super::options;
-use crate::engine::{Attachment, BoundFile, ContainerPlan, EngineError, EngineResult, IsWayOut, Wiring};
+use crate::engine::{Attachment, FileMount, ContainerPlan, EngineError, EngineResult, IsDefaultRoute, NetworkMode};
 
 /// First API version (Engine 28) with `GwPriority`, which selects the network of the default route.
-const API_WAY_OUT: (u32, u32) = (1, 48);
+const API_GATEWAY_PRIORITY: (u32, u32) = (1, 48);
 const NANOS_PER_MS: u64 = 1_000_000;
 /// A `docker run` security option that the API expresses as empty lists of masked and read-only paths.
-const ALL_PATHS: &str = "systempaths=unconfined";
+const UNCONFINED_SYSTEM_PATHS: &str = "systempaths=unconfined";
 
 pub(super) fn body(
     plan: &ContainerPlan,
     log: &LogDriver,
     api: (u32, u32),
 ) -> EngineResult<ContainerCreateBody> {
-    if let Wiring::Bridges(bridges) = &plan.wiring
+    if let NetworkMode::Bridges(bridges) = &plan.network_mode
         && bridges
             .iter()
             .any(|bridge| bridge.options.contains_key(OPTION_INTERFACE))
     {
-        needs(api, (1, 49), "interface_name of a network")?;
+        require_api(api, (1, 49), "interface_name of a network")?;
     }
     let spec = &plan.spec;
     let ports = plan.host_ports.iter().map(port_key).collect::<Vec<_>>();
@@ -42,7 +42,7 @@ pub(super) fn body(
         user: spec.user.clone(),
         tty: Some(spec.tty),
         open_stdin: Some(spec.open_stdin),
-        env: some_list(&spec.env),
+        env: non_empty(&spec.env),
         cmd: spec.command.clone(),
         entrypoint: spec.entrypoint.clone(),
         healthcheck: spec.health.as_ref().map(|check| health(check, api)).transpose()?,
@@ -51,7 +51,7 @@ pub(super) fn body(
         labels: Some(plan.labels.clone().into_iter().collect()),
         stop_signal: spec.stop_signal.clone(),
         stop_timeout: spec.stop_grace_ms.map(|ms| signed(ms.div_ceil(1_000))),
-        exposed_ports: some_list(&ports),
+        exposed_ports: non_empty(&ports),
         host_config: Some(host_config(plan, log, api)?),
         networking_config: networking(plan, api),
         ..ContainerCreateBody::default()
@@ -61,24 +61,24 @@ pub(super) fn body(
 fn host_config(plan: &ContainerPlan, log: &LogDriver, api: (u32, u32)) -> EngineResult<HostConfig> {
     let spec = &plan.spec;
     let limits = plan.resources.limits;
-    let (all_paths, security): (Vec<_>, Vec<_>) = spec
+    let (unconfined, security): (Vec<_>, Vec<_>) = spec
         .security_opt
         .iter()
         .cloned()
-        .partition(|option| option == ALL_PATHS);
-    let none_closed = (!all_paths.is_empty()).then(Vec::new);
-    let memory: HashMap<String, String> = spec.mounts.iter().filter_map(memory).collect();
+        .partition(|option| option == UNCONFINED_SYSTEM_PATHS);
+    let no_paths = (!unconfined.is_empty()).then(Vec::new);
+    let tmpfs: HashMap<String, String> = spec.mounts.iter().filter_map(tmpfs_entry).collect();
     let config = HostConfig {
         nano_cpus: nonzero(limits.nano_cpus),
         memory: nonzero(limits.memory_bytes),
         memory_reservation: nonzero(plan.resources.reservations.memory_bytes),
         pids_limit: nonzero(limits.pids),
         mounts: Some(mounts(plan, api)?),
-        tmpfs: (!memory.is_empty()).then_some(memory),
-        devices: some_list(&devices(spec)),
-        device_requests: some_list(&device_requests(plan)),
+        tmpfs: (!tmpfs.is_empty()).then_some(tmpfs),
+        devices: non_empty(&devices(spec)),
+        device_requests: non_empty(&device_requests(plan)),
         init: spec.init,
-        ulimits: some_list(&ulimits(spec)),
+        ulimits: non_empty(&ulimits(spec)),
         log_config: Some(log_config(log)),
         network_mode: Some(network_mode(plan)),
         port_bindings: port_bindings(&plan.host_ports),
@@ -87,36 +87,36 @@ fn host_config(plan: &ContainerPlan, log: &LogDriver, api: (u32, u32)) -> Engine
             name: Some(RestartPolicyNameEnum::NO),
             maximum_retry_count: None,
         }),
-        cap_add: some_list(&spec.cap_add),
-        cap_drop: some_list(&spec.cap_drop),
-        dns: some_list(&spec.dns.nameservers),
-        dns_search: some_list(&spec.dns.search),
-        dns_options: some_list(&spec.dns.options),
-        extra_hosts: some_list(&extra_hosts(&spec.hosts)?),
-        group_add: some_list(&spec.groups),
+        cap_add: non_empty(&spec.cap_add),
+        cap_drop: non_empty(&spec.cap_drop),
+        dns: non_empty(&spec.dns.nameservers),
+        dns_search: non_empty(&spec.dns.search),
+        dns_options: non_empty(&spec.dns.options),
+        extra_hosts: non_empty(&extra_hosts(&spec.hosts)?),
+        group_add: non_empty(&spec.groups),
         oom_score_adj: spec.oom_score_adj,
         privileged: Some(spec.privileged),
         readonly_rootfs: Some(spec.read_only),
-        security_opt: some_list(&security),
-        masked_paths: none_closed.clone(),
-        readonly_paths: none_closed,
+        security_opt: non_empty(&security),
+        masked_paths: no_paths.clone(),
+        readonly_paths: no_paths,
         shm_size: spec.shm_bytes.map(signed),
         sysctls: (!spec.sysctls.is_empty()).then(|| spec.sysctls.clone().into_iter().collect()),
         ..HostConfig::default()
     };
     if !spec.engine.annotations.is_empty() {
-        needs(api, (1, 43), "annotations")?;
+        require_api(api, (1, 43), "annotations")?;
     }
     Ok(options::add(config, &spec.engine))
 }
 
 fn health(check: &HealthCheck, api: (u32, u32)) -> EngineResult<HealthConfig> {
     if check.start_interval_ms > 0 {
-        needs(api, (1, 44), "start_interval of a health check")?;
+        require_api(api, (1, 44), "start_interval of a health check")?;
     }
     let nanos = |ms: u64| nonzero(ms.saturating_mul(NANOS_PER_MS));
     Ok(HealthConfig {
-        test: some_list(&check.test),
+        test: non_empty(&check.test),
         interval: nanos(check.interval_ms),
         timeout: nanos(check.timeout_ms),
         retries: nonzero(u64::from(check.retries)),
@@ -126,15 +126,15 @@ fn health(check: &HealthCheck, api: (u32, u32)) -> EngineResult<HealthConfig> {
 }
 
 fn mounts(plan: &ContainerPlan, api: (u32, u32)) -> EngineResult<Vec<EngineMount>> {
-    let asked = plan.spec.mounts.iter().filter(|mount| memory(mount).is_none());
-    let asked = asked.map(|mount| asked_mount(mount, api));
+    let spec_mounts = plan.spec.mounts.iter().filter(|mount| tmpfs_entry(mount).is_none());
+    let spec_mounts = spec_mounts.map(|mount| spec_mount(mount, api));
     let files = plan.files.iter().map(|file| Ok(file_mount(file)));
-    asked.chain(files).collect()
+    spec_mounts.chain(files).collect()
 }
 
 /// Returns the destination and the `mount` option string of a tmpfs mount with options that the Engine's
 /// `Mount` type cannot express. Returns `None` for all other mounts.
-fn memory(mount: &Mount) -> Option<(String, String)> {
+fn tmpfs_entry(mount: &Mount) -> Option<(String, String)> {
     let MountKind::Tmpfs {
         size_bytes,
         mode,
@@ -146,15 +146,15 @@ fn memory(mount: &Mount) -> Option<(String, String)> {
     if options.is_empty() {
         return None;
     }
-    let mut words = vec![options.clone()];
-    words.extend(mount.read_only.then(|| "ro".to_owned()));
-    words.extend((*size_bytes > 0).then(|| format!("size={size_bytes}")));
-    words.extend((*mode > 0).then(|| format!("mode={mode:o}")));
-    Some((mount.destination.clone(), words.join(",")))
+    let mut parts = vec![options.clone()];
+    parts.extend(mount.read_only.then(|| "ro".to_owned()));
+    parts.extend((*size_bytes > 0).then(|| format!("size={size_bytes}")));
+    parts.extend((*mode > 0).then(|| format!("mode={mode:o}")));
+    Some((mount.destination.clone(), parts.join(",")))
 }
 
 /// Binds a secret or config file. Uses `Mount` because `Binds` creates a directory if the source is missing.
-fn file_mount(file: &BoundFile) -> EngineMount {
+fn file_mount(file: &FileMount) -> EngineMount {
     EngineMount {
         target: Some(file.destination.clone()),
         source: Some(file.source.clone()),
@@ -164,7 +164,7 @@ fn file_mount(file: &BoundFile) -> EngineMount {
     }
 }
 
-fn asked_mount(mount: &Mount, api: (u32, u32)) -> EngineResult<EngineMount> {
+fn spec_mount(mount: &Mount, api: (u32, u32)) -> EngineResult<EngineMount> {
     let mut out = EngineMount {
         target: Some(mount.destination.clone()),
         read_only: Some(mount.read_only),
@@ -183,7 +183,7 @@ fn asked_mount(mount: &Mount, api: (u32, u32)) -> EngineResult<EngineMount> {
         }
         MountKind::Volume { name, subpath, .. } => {
             if !subpath.is_empty() {
-                needs(api, (1, 45), "subpath of a volume")?;
+                require_api(api, (1, 45), "subpath of a volume")?;
             }
             out.typ = Some(MountType::VOLUME);
             out.source = (!name.is_empty()).then(|| name.clone());
@@ -199,7 +199,7 @@ fn asked_mount(mount: &Mount, api: (u32, u32)) -> EngineResult<EngineMount> {
             });
         }
         MountKind::Image { image, subpath } => {
-            needs(api, (1, 48), "a mount of an image")?;
+            require_api(api, (1, 48), "a mount of an image")?;
             out.typ = Some(MountType::IMAGE);
             out.source = Some(image.clone());
             out.image_options = (!subpath.is_empty()).then(|| MountImageOptions {
@@ -212,24 +212,24 @@ fn asked_mount(mount: &Mount, api: (u32, u32)) -> EngineResult<EngineMount> {
 
 fn bind_options(
     propagation: &str,
-    recursion: Recursion,
+    recursion: BindRecursion,
     api: (u32, u32),
 ) -> EngineResult<Option<MountBindOptions>> {
-    if matches!(recursion, Recursion::Writable | Recursion::ReadOnly) {
-        needs(api, (1, 44), "bind.recursive of a mount")?;
+    if matches!(recursion, BindRecursion::Writable | BindRecursion::ReadOnly) {
+        require_api(api, (1, 44), "bind.recursive of a mount")?;
     }
-    let asked = |wanted| (recursion == wanted).then_some(true);
+    let flag_if = |wanted| (recursion == wanted).then_some(true);
     let options = MountBindOptions {
-        non_recursive: asked(Recursion::Disabled),
-        read_only_non_recursive: asked(Recursion::Writable),
-        read_only_force_recursive: asked(Recursion::ReadOnly),
+        non_recursive: flag_if(BindRecursion::Disabled),
+        read_only_non_recursive: flag_if(BindRecursion::Writable),
+        read_only_force_recursive: flag_if(BindRecursion::ReadOnly),
         ..MountBindOptions::default()
     };
     if propagation.is_empty() {
-        return Ok((recursion != Recursion::Enabled).then_some(options));
+        return Ok((recursion != BindRecursion::Enabled).then_some(options));
     }
     let parsed = propagation.parse::<MountBindOptionsPropagationEnum>().map_err(|_| {
-        EngineError::Refused(format!(
+        EngineError::Rejected(format!(
             "propagation {propagation:?} of a bind mount: one of private, rprivate, shared, rshared, slave, rslave"
         ))
     })?;
@@ -251,8 +251,8 @@ fn volume_options(kind: &MountKind) -> MountVolumeOptions {
     else {
         return MountVolumeOptions::default();
     };
-    let named = !driver.is_empty() || !driver_options.is_empty();
-    let config = named.then(|| MountVolumeOptionsDriverConfig {
+    let has_driver = !driver.is_empty() || !driver_options.is_empty();
+    let config = has_driver.then(|| MountVolumeOptionsDriverConfig {
         name: Some(if driver.is_empty() {
             "local".to_owned()
         } else {
@@ -279,7 +279,7 @@ fn devices(spec: &ContainerSpec) -> Vec<DeviceMapping> {
 }
 
 fn device_requests(plan: &ContainerPlan) -> Vec<DeviceRequest> {
-    let mapped = plan.requests.iter().map(|request| DeviceRequest {
+    let mapped = plan.device_requests.iter().map(|request| DeviceRequest {
         driver: Some(request.driver.clone()),
         count: None,
         device_ids: Some(request.ids.clone()),
@@ -307,17 +307,17 @@ fn log_config(log: &LogDriver) -> HostConfigLogConfig {
 }
 
 fn network_mode(plan: &ContainerPlan) -> String {
-    match &plan.wiring {
-        Wiring::Host => "host".to_owned(),
-        Wiring::None => "none".to_owned(),
-        Wiring::Bridges(bridges) => bridges
+    match &plan.network_mode {
+        NetworkMode::Host => "host".to_owned(),
+        NetworkMode::None => "none".to_owned(),
+        NetworkMode::Bridges(bridges) => bridges
             .first()
             .map_or_else(|| "bridge".to_owned(), |first| first.network.clone()),
     }
 }
 
 fn networking(plan: &ContainerPlan, api: (u32, u32)) -> Option<NetworkingConfig> {
-    let Wiring::Bridges(bridges) = &plan.wiring else {
+    let NetworkMode::Bridges(bridges) = &plan.network_mode else {
         return None;
     };
     let first = bridges.first()?;
@@ -329,10 +329,10 @@ fn networking(plan: &ContainerPlan, api: (u32, u32)) -> Option<NetworkingConfig>
 
 /// Returns the endpoint settings for one network attachment.
 pub(super) fn endpoint(attachment: &Attachment, api: (u32, u32)) -> EndpointSettings {
-    // Older Engines pick the same network by themselves, because `way_out` mirrors their ordering.
-    let chosen = attachment.way_out == IsWayOut::Yes && api >= API_WAY_OUT;
+    // Older Engines pick the same network by themselves, because `default_route` mirrors their ordering.
+    let is_gateway = attachment.default_route == IsDefaultRoute::Yes && api >= API_GATEWAY_PRIORITY;
     EndpointSettings {
-        gw_priority: chosen.then_some(1),
+        gw_priority: is_gateway.then_some(1),
         ipam_config: attachment.address.map(|address| EndpointIpamConfig {
             ipv4_address: Some(address.to_string()),
             ipv6_address: attachment.ipv6_address.map(|address| address.to_string()),
@@ -372,11 +372,11 @@ fn port_bindings(ports: &[HostPort]) -> Option<PortMap> {
 fn extra_hosts(lines: &[String]) -> EngineResult<Vec<String>> {
     let mut out = Vec::new();
     for line in lines {
-        let mut words = line.split_whitespace();
-        let address = words.next();
-        let mut names = words.peekable();
+        let mut fields = line.split_whitespace();
+        let address = fields.next();
+        let mut names = fields.peekable();
         let (Some(address), true) = (address, names.peek().is_some()) else {
-            return Err(EngineError::Refused(format!(
+            return Err(EngineError::Rejected(format!(
                 "hosts line {line:?}: expected an address and names"
             )));
         };
@@ -385,14 +385,14 @@ fn extra_hosts(lines: &[String]) -> EngineResult<Vec<String>> {
     Ok(out)
 }
 
-fn needs(api: (u32, u32), least: (u32, u32), what: &str) -> EngineResult<()> {
-    if api >= least {
+fn require_api(api: (u32, u32), minimum: (u32, u32), feature: &str) -> EngineResult<()> {
+    if api >= minimum {
         return Ok(());
     }
-    Err(EngineError::TooOld {
-        what: what.to_owned(),
-        has: format!("{}.{}", api.0, api.1),
-        needs: format!("{}.{}", least.0, least.1),
+    Err(EngineError::UnsupportedFeature {
+        feature: feature.to_owned(),
+        api: format!("{}.{}", api.0, api.1),
+        required_api: format!("{}.{}", minimum.0, minimum.1),
     })
 }
 
@@ -404,6 +404,6 @@ pub(super) fn signed(value: u64) -> i64 {
     i64::try_from(value).unwrap_or(i64::MAX)
 }
 
-pub(super) fn some_list<T: Clone>(list: &[T]) -> Option<Vec<T>> {
+pub(super) fn non_empty<T: Clone>(list: &[T]) -> Option<Vec<T>> {
     (!list.is_empty()).then(|| list.to_vec())
 }

@@ -12,61 +12,61 @@ use bollard::models::{ExecConfig, ExecInspectResponse};
 use bytes::{Bytes, BytesMut};
 use futures::StreamExt as _;
 use rustix::process::{Pid, Signal, kill_process_group};
-use shoal_proto::command::{CommandSpec, TerminalSize, Tie};
-use shoal_proto::limits::PIECE_BYTES_MAX;
+use shoal_proto::command::{CommandSpec, TerminalSize, AttachMode};
+use shoal_proto::limits::CHUNK_BYTES_MAX;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::UnixStream;
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 
 use super::{DockerEngine, words};
-use crate::engine::exec::{Execution, Output};
+use crate::engine::exec::{Execution, ExecOutput};
 use crate::engine::{EngineError, EngineResult};
 
 /// Maximum size of a header line or an error body in the response to an exec start request.
-const ANSWER_BYTES_MAX: u64 = 64 * 1024;
+const RESPONSE_BYTES_MAX: u64 = 64 * 1024;
 /// Size of the frame header, which holds the stream id and the payload length. Terminal output has no frames.
-const FRAME_HEAD_BYTES: usize = 8;
+const FRAME_HEADER_BYTES: usize = 8;
 /// First API version (Engine 23) that accepts an initial terminal size.
 const API_CONSOLE_SIZE: (u32, u32) = (1, 42);
 /// Attempts to set the initial terminal size. The terminal exists only a moment after the command starts.
 const RESIZE_ATTEMPTS: u32 = 10;
-const RESIZE_PAUSE: Duration = Duration::from_millis(20);
+const RESIZE_RETRY_DELAY: Duration = Duration::from_millis(20);
 /// Time between SIGHUP and SIGKILL.
 const HANG_UP_GRACE: Duration = Duration::from_secs(5);
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(super) async fn run(
     engine: &DockerEngine,
     container: &str,
     command: &CommandSpec,
 ) -> EngineResult<Execution> {
-    let tied = command.tie != Tie::Nothing;
+    let attached = command.attach != AttachMode::Detached;
     let some = |text: &String| Some(text.clone()).filter(|text| !text.is_empty());
     let size = command.terminal;
     let config = ExecConfig {
-        attach_stdin: Some(command.tie == Tie::InputAndOutput),
-        attach_stdout: Some(tied),
-        attach_stderr: Some(tied),
+        attach_stdin: Some(command.attach == AttachMode::InputAndOutput),
+        attach_stdout: Some(attached),
+        attach_stderr: Some(attached),
         tty: Some(size.is_some()),
         console_size: size.map(|size| vec![size.rows.into(), size.columns.into()]),
         env: Some(command.env.clone()),
-        cmd: Some(command.words.clone()),
+        cmd: Some(command.argv.clone()),
         privileged: Some(command.privileged),
         user: some(&command.user),
         working_dir: some(&command.directory),
         ..ExecConfig::default()
     };
     let (client, api) = (engine.client()?, engine.api().await?);
-    let made = client.create_exec(container, config).await;
-    let id = made.map_err(|error| engine.refine(error))?.id;
-    if !tied {
+    let created = client.create_exec(container, config).await;
+    let id = created.map_err(|error| engine.convert_error(error))?.id;
+    if !attached {
         let options = StartExecOptions {
             detach: true,
             tty: size.is_some(),
             output_capacity: None,
         };
         let started = client.start_exec(&id, Some(options)).await;
-        started.map_err(|error| engine.refine(error))?;
+        started.map_err(|error| engine.convert_error(error))?;
         return Ok(Execution {
             id,
             output: futures::stream::empty().boxed(),
@@ -76,44 +76,44 @@ pub(super) async fn run(
     let body = serde_json::json!({ "Detach": false, "Tty": size.is_some() }).to_string();
     let started = start(engine.socket(), &id, &body).await;
     let stream = started.map_err(|error| match error {
-        StartError::Io(error) => EngineError::Silent(format!("{error} at {}", engine.socket().display())),
-        StartError::Refused(answer) => EngineError::Refused(words::plain(&answer)),
+        StartError::Io(error) => EngineError::Unreachable(format!("{error} at {}", engine.socket().display())),
+        StartError::Rejected(message) => EngineError::Rejected(words::simplify(&message)),
     })?;
     if let Some(size) = size.filter(|_| api < API_CONSOLE_SIZE) {
-        tokio::spawn(first_size(client, id.clone(), size));
+        tokio::spawn(set_initial_size(client, id.clone(), size));
     }
     let (read, write) = split(stream);
-    let frames = Frames {
+    let frames = FrameReader {
         read,
-        shape: if size.is_some() {
-            Shape::Plain
+        format: if size.is_some() {
+            OutputFormat::Raw
         } else {
-            Shape::Framed
+            OutputFormat::Framed
         },
         stderr: false,
-        left: 0,
+        remaining: 0,
     };
     Ok(Execution {
         id,
-        output: futures::stream::try_unfold(frames, Frames::next).boxed(),
+        output: futures::stream::try_unfold(frames, FrameReader::next).boxed(),
         // The caller must keep the write half even without input, because the Engine treats its closing as a
         // client disconnect.
         input: Some(Box::pin(write)),
     })
 }
 
-fn split(stream: BufReader<UnixStream>) -> (Read, OwnedWriteHalf) {
-    let begun = Bytes::copy_from_slice(stream.buffer());
+fn split(stream: BufReader<UnixStream>) -> (ExecReader, OwnedWriteHalf) {
+    let buffered = Bytes::copy_from_slice(stream.buffer());
     let (read, write) = stream.into_inner().into_split();
-    (std::io::Cursor::new(begun).chain(read), write)
+    (std::io::Cursor::new(buffered).chain(read), write)
 }
 
-type Read = tokio::io::Chain<std::io::Cursor<Bytes>, OwnedReadHalf>;
+type ExecReader = tokio::io::Chain<std::io::Cursor<Bytes>, OwnedReadHalf>;
 
 enum StartError {
     Io(std::io::Error),
     /// The Engine rejected the request with this message.
-    Refused(String),
+    Rejected(String),
 }
 
 impl From<std::io::Error> for StartError {
@@ -125,17 +125,17 @@ impl From<std::io::Error> for StartError {
 /// Starts an exec instance and upgrades the connection, which then carries the command's input and output.
 async fn start(socket: &Path, id: &str, body: &str) -> Result<BufReader<UnixStream>, StartError> {
     let mut stream = UnixStream::connect(socket).await?;
-    let asked = format!(
+    let request = format!(
         "POST /exec/{id}/start HTTP/1.1\r\nHost: docker\r\nConnection: Upgrade\r\nUpgrade: tcp\r\n\
          Content-Type: application/json\r\nContent-Length: {}\r\n\r\n{body}",
         body.len()
     );
-    stream.write_all(asked.as_bytes()).await?;
+    stream.write_all(request.as_bytes()).await?;
     let mut stream = BufReader::new(stream);
-    let (mut first, mut length) = (String::new(), 0);
+    let (mut status_line, mut length) = (String::new(), 0);
     loop {
         let mut line = String::new();
-        (&mut stream).take(ANSWER_BYTES_MAX).read_line(&mut line).await?;
+        (&mut stream).take(RESPONSE_BYTES_MAX).read_line(&mut line).await?;
         let line = line.trim_end();
         if line.is_empty() {
             break;
@@ -144,81 +144,81 @@ async fn start(socket: &Path, id: &str, body: &str) -> Result<BufReader<UnixStre
             Some((name, value)) if name.eq_ignore_ascii_case("content-length") => {
                 length = value.trim().parse().unwrap_or(0);
             }
-            _ if first.is_empty() => line.clone_into(&mut first),
+            _ if status_line.is_empty() => line.clone_into(&mut status_line),
             _ => {}
         }
     }
-    if first.split(' ').nth(1) == Some("101") {
+    if status_line.split(' ').nth(1) == Some("101") {
         return Ok(stream);
     }
-    let mut answer = Vec::new();
-    let mut rest = stream.take(ANSWER_BYTES_MAX.min(length));
-    rest.read_to_end(&mut answer).await?;
-    let said: Option<serde_json::Value> = serde_json::from_slice(&answer).ok();
-    let message = said.and_then(|said| Some(said.get("message")?.as_str()?.to_owned()));
-    Err(StartError::Refused(message.unwrap_or(first)))
+    let mut error_body = Vec::new();
+    let mut rest = stream.take(RESPONSE_BYTES_MAX.min(length));
+    rest.read_to_end(&mut error_body).await?;
+    let json: Option<serde_json::Value> = serde_json::from_slice(&error_body).ok();
+    let message = json.and_then(|json| Some(json.get("message")?.as_str()?.to_owned()));
+    Err(StartError::Rejected(message.unwrap_or(status_line)))
 }
 
 /// The encoding of a command's output.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Shape {
+enum OutputFormat {
     /// Raw bytes from a terminal.
-    Plain,
+    Raw,
     /// Stdout and stderr multiplexed into frames.
     Framed,
 }
 
-struct Frames {
-    read: Read,
-    shape: Shape,
+struct FrameReader {
+    read: ExecReader,
+    format: OutputFormat,
     /// Whether the current frame belongs to stderr.
     stderr: bool,
     /// Bytes of the current frame that have not been read yet.
-    left: usize,
+    remaining: usize,
 }
 
-impl Frames {
-    async fn next(mut self) -> EngineResult<Option<(Output, Self)>> {
-        let said = self.piece().await;
-        let said =
-            said.map_err(|error| EngineError::Silent(format!("a command's output broke off: {error}")))?;
-        Ok(said.map(|said| (said, self)))
+impl FrameReader {
+    async fn next(mut self) -> EngineResult<Option<(ExecOutput, Self)>> {
+        let chunk = self.read_chunk().await;
+        let chunk =
+            chunk.map_err(|error| EngineError::Unreachable(format!("a command's output broke off: {error}")))?;
+        Ok(chunk.map(|chunk| (chunk, self)))
     }
 
-    async fn piece(&mut self) -> std::io::Result<Option<Output>> {
-        while self.shape == Shape::Framed && self.left == 0 {
-            let mut head = [0; FRAME_HEAD_BYTES];
-            if self.read.read(&mut head[..1]).await? == 0 {
+    async fn read_chunk(&mut self) -> std::io::Result<Option<ExecOutput>> {
+        while self.format == OutputFormat::Framed && self.remaining == 0 {
+            let mut header = [0; FRAME_HEADER_BYTES];
+            if self.read.read(&mut header[..1]).await? == 0 {
                 return Ok(None);
             }
-            self.read.read_exact(&mut head[1..]).await?;
-            let [stream, _, _, _, length @ ..] = head;
+            self.read.read_exact(&mut header[1..]).await?;
+            let [stream, _, _, _, length @ ..] = header;
             self.stderr = stream == 2;
-            self.left = usize::try_from(u32::from_be_bytes(length)).unwrap_or(usize::MAX);
+            self.remaining = usize::try_from(u32::from_be_bytes(length)).unwrap_or(usize::MAX);
         }
-        let most = match self.shape {
-            Shape::Plain => PIECE_BYTES_MAX,
-            Shape::Framed => self.left.min(PIECE_BYTES_MAX),
+        let limit = match self.format {
+            OutputFormat::Raw => CHUNK_BYTES_MAX,
+            OutputFormat::Framed => self.remaining.min(CHUNK_BYTES_MAX),
         };
-        let mut bytes = BytesMut::with_capacity(most);
-        let came = (&mut self.read).take(most as u64).read_buf(&mut bytes).await?;
-        if came == 0 && self.shape == Shape::Framed {
+        let mut bytes = BytesMut::with_capacity(limit);
+        let received = (&mut self.read).take(limit as u64).read_buf(&mut bytes).await?;
+        if received == 0 && self.format == OutputFormat::Framed {
             return Err(std::io::ErrorKind::UnexpectedEof.into());
         }
-        self.left = self.left.saturating_sub(came);
-        Ok((came > 0).then(|| Output {
+        self.remaining = self.remaining.saturating_sub(received);
+        Ok((received > 0).then(|| ExecOutput {
             stderr: self.stderr,
             bytes: bytes.freeze(),
         }))
     }
 }
 
-async fn first_size(client: Docker, id: String, size: TerminalSize) {
+async fn set_initial_size(client: Docker, id: String, size: TerminalSize) {
     for _ in 0..RESIZE_ATTEMPTS {
         if client.resize_exec(&id, options(size)).await.is_ok() {
             return;
         }
-        tokio::time::sleep(RESIZE_PAUSE).await;
+        tokio::time::sleep(RESIZE_RETRY_DELAY).await;
     }
 }
 
@@ -231,46 +231,46 @@ fn options(size: TerminalSize) -> ResizeExecOptions {
 
 pub(super) async fn resize(engine: &DockerEngine, id: &str, size: TerminalSize) -> EngineResult<()> {
     let resized = engine.client()?.resize_exec(id, options(size)).await;
-    resized.map_err(|error| engine.refine(error))
+    resized.map_err(|error| engine.convert_error(error))
 }
 
 pub(super) async fn inspect(engine: &DockerEngine, id: &str) -> EngineResult<ExecInspectResponse> {
-    let seen = engine.client()?.inspect_exec(id).await;
-    seen.map_err(|error| engine.refine(error))
+    let response = engine.client()?.inspect_exec(id).await;
+    response.map_err(|error| engine.convert_error(error))
 }
 
 /// Sends SIGHUP to a command, and SIGKILL if it still runs after the grace period. The Engine has no API for
 /// this, so the agent signals the process by its pid.
 pub(super) async fn hang_up(engine: &DockerEngine, id: &str) -> EngineResult<()> {
-    if !tell(engine, id, Signal::HUP).await? {
+    if !send_signal(engine, id, Signal::HUP).await? {
         return Ok(());
     }
     let since = tokio::time::Instant::now();
     while since.elapsed() < HANG_UP_GRACE {
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
         if inspect(engine, id).await?.running != Some(true) {
             return Ok(());
         }
     }
-    tell(engine, id, Signal::KILL).await.map(drop)
+    send_signal(engine, id, Signal::KILL).await.map(drop)
 }
 
 /// Signals a command's process group, after verifying that the pid belongs to the container's cgroup. Returns
 /// whether the command was still running.
-async fn tell(engine: &DockerEngine, id: &str, signal: Signal) -> EngineResult<bool> {
-    let seen = match inspect(engine, id).await {
-        Err(EngineError::Missing(_)) => return Ok(false),
-        seen => seen?,
+async fn send_signal(engine: &DockerEngine, id: &str, signal: Signal) -> EngineResult<bool> {
+    let response = match inspect(engine, id).await {
+        Err(EngineError::NotFound(_)) => return Ok(false),
+        response => response?,
     };
-    let pid = seen.pid.and_then(|pid| Pid::from_raw(i32::try_from(pid).ok()?));
-    let (Some(true), Some(pid), Some(container)) = (seen.running, pid, seen.container_id) else {
+    let pid = response.pid.and_then(|pid| Pid::from_raw(i32::try_from(pid).ok()?));
+    let (Some(true), Some(pid), Some(container)) = (response.running, pid, response.container_id) else {
         return Ok(false);
     };
-    let groups = tokio::fs::read_to_string(format!("/proc/{}/cgroup", pid.as_raw_nonzero())).await;
-    if !groups.is_ok_and(|groups| groups.contains(&container)) {
-        let words =
+    let cgroups = tokio::fs::read_to_string(format!("/proc/{}/cgroup", pid.as_raw_nonzero())).await;
+    if !cgroups.is_ok_and(|cgroups| cgroups.contains(&container)) {
+        let message =
             format!("process {pid:?} is not seen to be one of container {container}, and is left alone");
-        return Err(EngineError::Refused(words));
+        return Err(EngineError::Rejected(message));
     }
     // The runtime makes each command a session leader, so its pid is also its group id. The process may have
     // exited meanwhile, which is fine.

@@ -12,25 +12,25 @@ use shoal_proto::service::Platform;
 
 use super::DockerEngine;
 use super::auth::to_engine;
-use crate::engine::{Credentials, EngineError, EngineResult, Resolved};
+use crate::engine::{RegistryCredentials, EngineError, EngineResult, ResolvedImage};
 
 /// A pull fails after this long without progress.
 const PULL_STALL_S: u64 = 300;
 /// Timeout for resolving a reference in the registry.
 const RESOLVE_TIMEOUT_S: u64 = 60;
 /// Timeout for loading an image archive that an operator uploads.
-const LOAD_MAX: Duration = Duration::from_secs(24 * 3_600);
+const LOAD_TIMEOUT: Duration = Duration::from_secs(24 * 3_600);
 
 /// Inspects a local image. Returns `None` if the node does not have it.
 pub(super) async fn inspect(engine: &DockerEngine, reference: &str) -> EngineResult<Option<ImageInspect>> {
     let response = match engine.client()?.inspect_image(reference).await {
         // The containerd store omits fields that bollard requires if an image shares its layers with a loaded one.
         Err(bollard::errors::Error::JsonDataError { .. }) => Ok(ImageInspect::default()),
-        response => response.map_err(|error| engine.refine(error)),
+        response => response.map_err(|error| engine.convert_error(error)),
     };
     match response {
         Ok(image) => Ok(Some(image)),
-        Err(EngineError::Missing(_)) => Ok(None),
+        Err(EngineError::NotFound(_)) => Ok(None),
         Err(error) => Err(error),
     }
 }
@@ -38,29 +38,29 @@ pub(super) async fn inspect(engine: &DockerEngine, reference: &str) -> EngineRes
 pub(super) async fn pull(
     engine: &DockerEngine,
     reference: &str,
-    credentials: Option<&Credentials>,
+    credentials: Option<&RegistryCredentials>,
     progress: &(dyn Fn(String) + Send + Sync),
 ) -> EngineResult<()> {
     let stall = Duration::from_secs(PULL_STALL_S);
-    let client = engine.patient(stall)?;
-    let whole = with_tag(reference);
-    let options = CreateImageOptionsBuilder::new().from_image(&whole).build();
+    let client = engine.client_with_timeout(stall)?;
+    let tagged = with_tag(reference);
+    let options = CreateImageOptionsBuilder::new().from_image(&tagged).build();
     let mut stream = Box::pin(client.create_image(Some(options), None, credentials.map(to_engine)));
     let mut layers = BTreeMap::new();
     let mut last = String::new();
     loop {
         let next = tokio::time::timeout(stall, stream.next()).await;
         let next = next.map_err(|_| {
-            EngineError::Refused(format!("pull of {reference}: no progress for {PULL_STALL_S} s"))
+            EngineError::Rejected(format!("pull of {reference}: no progress for {PULL_STALL_S} s"))
         })?;
         let Some(item) = next else {
             return Ok(());
         };
-        let line = item.map_err(|error| about(reference, engine.refine(error)))?;
-        let words = summary(reference, &mut layers, line);
-        if words != last {
-            progress(words.clone());
-            last = words;
+        let line = item.map_err(|error| with_reference(reference, engine.convert_error(error)))?;
+        let message = progress_message(reference, &mut layers, line);
+        if message != last {
+            progress(message.clone());
+            last = message;
         }
     }
 }
@@ -70,21 +70,21 @@ pub(super) async fn load(
     archive: BoxStream<'static, std::io::Result<Bytes>>,
 ) -> EngineResult<()> {
     // The Engine responds only after reading the whole archive, which may arrive over a slow link.
-    let client = engine.patient(LOAD_MAX)?;
+    let client = engine.client_with_timeout(LOAD_TIMEOUT)?;
     let options = ImportImageOptionsBuilder::new().quiet(true).build();
-    let mut news = Box::pin(client.import_image_stream(options, archive, None));
-    while let Some(item) = news.next().await {
-        item.map_err(|error| engine.refine(error))?;
+    let mut responses = Box::pin(client.import_image_stream(options, archive, None));
+    while let Some(item) = responses.next().await {
+        item.map_err(|error| engine.convert_error(error))?;
     }
     Ok(())
 }
 
 /// Adds the image reference to a pull error. Errors for an unreachable Engine pass through unchanged.
-fn about(reference: &str, error: EngineError) -> EngineError {
+fn with_reference(reference: &str, error: EngineError) -> EngineError {
     match error {
-        EngineError::Silent(words) => EngineError::Silent(words),
-        EngineError::Missing(message) => EngineError::Missing(pull_error(reference, &message)),
-        other => EngineError::Refused(pull_error(reference, &other.to_string())),
+        EngineError::Unreachable(message) => EngineError::Unreachable(message),
+        EngineError::NotFound(message) => EngineError::NotFound(pull_error(reference, &message)),
+        other => EngineError::Rejected(pull_error(reference, &other.to_string())),
     }
 }
 
@@ -100,7 +100,7 @@ fn pull_error(reference: &str, message: &str) -> String {
     )
 }
 
-fn summary(reference: &str, layers: &mut BTreeMap<String, bool>, line: CreateImageInfo) -> String {
+fn progress_message(reference: &str, layers: &mut BTreeMap<String, bool>, line: CreateImageInfo) -> String {
     let status = line.status.unwrap_or_default();
     if let Some(id) = line.id.filter(|_| !status.starts_with("Pulling from")) {
         let done = status == "Pull complete" || status == "Already exists";
@@ -116,22 +116,22 @@ fn summary(reference: &str, layers: &mut BTreeMap<String, bool>, line: CreateIma
 pub(super) async fn resolve(
     engine: &DockerEngine,
     reference: &str,
-    credentials: Option<&Credentials>,
-) -> EngineResult<Resolved> {
-    let client = engine.patient(Duration::from_secs(RESOLVE_TIMEOUT_S))?;
-    let found = client
+    credentials: Option<&RegistryCredentials>,
+) -> EngineResult<ResolvedImage> {
+    let client = engine.client_with_timeout(Duration::from_secs(RESOLVE_TIMEOUT_S))?;
+    let manifest = client
         .inspect_registry_image(&with_tag(reference), credentials.map(to_engine))
         .await;
-    let found = found.map_err(|error| engine.refine(error))?;
-    let digest = found
+    let manifest = manifest.map_err(|error| engine.convert_error(error))?;
+    let digest = manifest
         .descriptor
         .digest
-        .ok_or_else(|| EngineError::Refused(format!("registry names no digest for {reference}")))?;
-    let platforms = found.platforms.into_iter().map(|platform| Platform {
+        .ok_or_else(|| EngineError::Rejected(format!("registry names no digest for {reference}")))?;
+    let platforms = manifest.platforms.into_iter().map(|platform| Platform {
         os: platform.os.unwrap_or_default(),
         arch: platform.architecture.unwrap_or_default(),
     });
-    Ok(Resolved {
+    Ok(ResolvedImage {
         digest,
         platforms: platforms.collect(),
     })

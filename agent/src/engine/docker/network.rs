@@ -9,7 +9,7 @@ use bollard::query_parameters::ListNetworksOptionsBuilder;
 use shoal_proto::network::OPTION_MTU;
 use shoal_proto::subnet::Subnet;
 
-use super::{DockerEngine, by_label, create};
+use super::{DockerEngine, cluster_filter, create};
 use crate::engine::{Attachment, EngineError, EngineResult, LABEL_CLUSTER, LABEL_NETWORK, NetworkPlan};
 
 /// Sets the name of the bridge device.
@@ -40,9 +40,9 @@ pub(super) async fn connect(
         .client()?
         .connect_network(&attachment.network, request)
         .await;
-    match done.map_err(|error| engine.refine(error)) {
-        Err(EngineError::Refused(words) | EngineError::Conflict(words))
-            if words.contains("already exists in network") =>
+    match done.map_err(|error| engine.convert_error(error)) {
+        Err(EngineError::Rejected(message) | EngineError::Conflict(message))
+            if message.contains("already exists in network") =>
         {
             Ok(())
         }
@@ -66,9 +66,9 @@ pub(super) async fn ensure(engine: &DockerEngine, plan: &NetworkPlan) -> EngineR
 
 async fn ensure_once(engine: &DockerEngine, plan: &NetworkPlan) -> EngineResult<()> {
     let client = engine.client()?;
-    if let Some(found) = named(engine, &plan.name).await? {
-        let labels = found.labels.clone().unwrap_or_default();
-        if same_label(plan, &labels, LABEL_NETWORK) && is_as_planned(plan, &found) {
+    if let Some(existing) = find_by_name(engine, &plan.name).await? {
+        let labels = existing.labels.clone().unwrap_or_default();
+        if same_label(plan, &labels, LABEL_NETWORK) && matches_plan(plan, &existing) {
             return Ok(());
         }
         if !same_label(plan, &labels, LABEL_CLUSTER) {
@@ -77,24 +77,24 @@ async fn ensure_once(engine: &DockerEngine, plan: &NetworkPlan) -> EngineResult<
                 plan.name
             )));
         }
-        remove_leftover(engine, &plan.name, &found.id.unwrap_or_default()).await?;
+        remove_leftover(engine, &plan.name, &existing.id.unwrap_or_default()).await?;
     }
     remove_overlapping(engine, plan).await?;
     match client
         .create_network(network_request(plan, engine.api().await?))
         .await
-        .map_err(|error| engine.refine(error))
+        .map_err(|error| engine.convert_error(error))
     {
         Ok(_) => Ok(()),
         // Another task on this node created the network first.
         Err(EngineError::Conflict(_)) => Ok(()),
-        Err(EngineError::Refused(words)) if words.contains("already exists") => Ok(()),
+        Err(EngineError::Rejected(message)) if message.contains("already exists") => Ok(()),
         Err(error) => Err(error),
     }
 }
 
 pub(super) async fn remove(engine: &DockerEngine, name: &str) -> EngineResult<()> {
-    match named(engine, name).await?.and_then(|found| found.id) {
+    match find_by_name(engine, name).await?.and_then(|existing| existing.id) {
         Some(id) => remove_by_id(engine, &id).await,
         None => Ok(()),
     }
@@ -102,19 +102,19 @@ pub(super) async fn remove(engine: &DockerEngine, name: &str) -> EngineResult<()
 
 /// Finds a network by its exact name. An inspect call is not safe here: if no network is named `db`, the
 /// Engine returns any network with an id that starts with `db`.
-async fn named(engine: &DockerEngine, name: &str) -> EngineResult<Option<Network>> {
+async fn find_by_name(engine: &DockerEngine, name: &str) -> EngineResult<Option<Network>> {
     let options = ListNetworksOptionsBuilder::new()
         .filters(&HashMap::from([("name", vec![name])]))
         .build();
-    let alike = engine.client()?.list_networks(Some(options)).await;
-    let mut alike = alike.map_err(|error| engine.refine(error))?.into_iter();
-    Ok(alike.find(|found| found.name.as_deref() == Some(name)))
+    let candidates = engine.client()?.list_networks(Some(options)).await;
+    let mut candidates = candidates.map_err(|error| engine.convert_error(error))?.into_iter();
+    Ok(candidates.find(|existing| existing.name.as_deref() == Some(name)))
 }
 
 async fn remove_by_id(engine: &DockerEngine, id: &str) -> EngineResult<()> {
     let removed = engine.client()?.remove_network(id).await;
-    match removed.map_err(|error| engine.refine(error)) {
-        Err(EngineError::Missing(_)) => Ok(()),
+    match removed.map_err(|error| engine.convert_error(error)) {
+        Err(EngineError::NotFound(_)) => Ok(()),
         other => other,
     }
 }
@@ -130,14 +130,14 @@ async fn remove_overlapping(engine: &DockerEngine, plan: &NetworkPlan) -> Engine
         return Ok(());
     };
     let options = ListNetworksOptionsBuilder::new()
-        .filters(&by_label(cluster))
+        .filters(&cluster_filter(cluster))
         .build();
-    let there = engine.client()?.list_networks(Some(options)).await;
-    for found in there.map_err(|error| engine.refine(error))? {
-        let configs = found.ipam.iter().flat_map(|ipam| ipam.config.iter().flatten());
+    let listed = engine.client()?.list_networks(Some(options)).await;
+    for existing in listed.map_err(|error| engine.convert_error(error))? {
+        let configs = existing.ipam.iter().flat_map(|ipam| ipam.config.iter().flatten());
         let mut subnets = configs.filter_map(|config| config.subnet.as_ref()?.parse::<Subnet>().ok());
         if subnets.any(|other| other.overlaps(subnet)) {
-            let (name, id) = (found.name.unwrap_or_default(), found.id.unwrap_or_default());
+            let (name, id) = (existing.name.unwrap_or_default(), existing.id.unwrap_or_default());
             remove_leftover(engine, &name, &id).await?;
         }
     }
@@ -147,9 +147,9 @@ async fn remove_overlapping(engine: &DockerEngine, plan: &NetworkPlan) -> Engine
 /// Removes a network that was deleted from the cluster and conflicts with a new one.
 async fn remove_leftover(engine: &DockerEngine, name: &str, id: &str) -> EngineResult<()> {
     match remove_by_id(engine, id).await {
-        Err(EngineError::Refused(words) | EngineError::Conflict(words)) => {
+        Err(EngineError::Rejected(message) | EngineError::Conflict(message)) => {
             Err(EngineError::Conflict(format!(
-                "an earlier network {name} still has containers on this node, which have to go first: {words}"
+                "an earlier network {name} still has containers on this node, which have to go first: {message}"
             )))
         }
         other => other,
@@ -157,24 +157,24 @@ async fn remove_leftover(engine: &DockerEngine, name: &str, id: &str) -> EngineR
 }
 
 /// Returns whether an existing network has the planned addresses and bridge name.
-fn is_as_planned(plan: &NetworkPlan, found: &Network) -> bool {
+fn matches_plan(plan: &NetworkPlan, existing: &Network) -> bool {
     if plan.subnet.is_none() {
         return true;
     }
-    let ipam = found.ipam.as_ref();
+    let ipam = existing.ipam.as_ref();
     let configs: Vec<&IpamConfig> = ipam
         .into_iter()
         .flat_map(|ipam| ipam.config.iter().flatten())
         .collect();
-    let is_there = |wanted: &IpamConfig| {
-        configs.iter().any(|is| {
-            (&is.subnet, &is.gateway, &is.ip_range) == (&wanted.subnet, &wanted.gateway, &wanted.ip_range)
+    let is_configured = |wanted: &IpamConfig| {
+        configs.iter().any(|actual| {
+            (&actual.subnet, &actual.gateway, &actual.ip_range) == (&wanted.subnet, &wanted.gateway, &wanted.ip_range)
         })
     };
-    let options = found.options.as_ref();
+    let options = existing.options.as_ref();
     let bridge = options.and_then(|options| options.get(OPTION_BRIDGE));
-    let families = found.enable_ipv6.unwrap_or_default() == plan.prefix.is_some();
-    families && ipam_configs(plan).iter().all(is_there) && bridge == Some(&plan.bridge)
+    let same_families = existing.enable_ipv6.unwrap_or_default() == plan.prefix.is_some();
+    same_families && ipam_configs(plan).iter().all(is_configured) && bridge == Some(&plan.bridge)
 }
 
 /// Returns the IPAM configuration for IPv4 and, on a dual-stack network, for IPv6.
@@ -213,8 +213,8 @@ fn network_request(plan: &NetworkPlan, api: (u32, u32)) -> NetworkCreateRequest 
         set(OPTION_MASQUERADE, "false".to_owned());
         if api >= API_UNPROTECTED {
             // The Engine would drop traffic from the tunnel. The agent's own rules enforce network isolation.
-            let families = if plan.prefix.is_some() { 2 } else { 1 };
-            for option in &OPTIONS_GATEWAY_MODE[..families] {
+            let same_families = if plan.prefix.is_some() { 2 } else { 1 };
+            for option in &OPTIONS_GATEWAY_MODE[..same_families] {
                 set(option, "nat-unprotected".to_owned());
             }
         }
@@ -269,31 +269,31 @@ mod tests {
     const PREFIX: Option<&str> = Some("fd12:3456:789a::/96");
 
     #[test]
-    fn engines_that_keep_others_from_containers_are_told_to_leave_that_to_us() {
+    fn engine_28_and_later_get_nat_unprotected_mode() {
         // Engines 28 and 29, with either firewall backend, drop packets routed to a container unless its
         // network has this mode.
         for api in [(1, 48), (1, 52)] {
-            let four = options(api, None);
-            assert_eq!(four.get(MODES[0]).map(String::as_str), Some("nat-unprotected"));
-            assert!(!four.contains_key(MODES[1]), "{four:?}");
-            let both = options(api, PREFIX);
-            let told = MODES.map(|mode| both.get(mode).map(String::as_str));
-            assert_eq!(told, [Some("nat-unprotected"); 2]);
+            let ipv4_only = options(api, None);
+            assert_eq!(ipv4_only.get(MODES[0]).map(String::as_str), Some("nat-unprotected"));
+            assert!(!ipv4_only.contains_key(MODES[1]), "{ipv4_only:?}");
+            let dual_stack = options(api, PREFIX);
+            let modes = MODES.map(|mode| dual_stack.get(mode).map(String::as_str));
+            assert_eq!(modes, [Some("nat-unprotected"); 2]);
         }
     }
 
     #[test]
-    fn older_engines_are_not_asked_for_a_mode_that_they_refuse() {
+    fn older_engines_get_no_gateway_mode() {
         for api in [(1, 41), (1, 47)] {
-            let asked = options(api, PREFIX);
-            assert!(MODES.iter().all(|mode| !asked.contains_key(*mode)), "{asked:?}");
+            let requested = options(api, PREFIX);
+            assert!(MODES.iter().all(|mode| !requested.contains_key(*mode)), "{requested:?}");
             let expected = [
                 ("com.docker.network.bridge.name", "shl1"),
                 ("com.docker.network.bridge.enable_ip_masquerade", "false"),
                 ("com.docker.network.driver.mtu", "1450"),
             ];
             let expected = expected.map(|(name, value)| (name.to_owned(), value.to_owned()));
-            assert_eq!(asked, HashMap::from(expected));
+            assert_eq!(requested, HashMap::from(expected));
         }
     }
 }

@@ -14,9 +14,9 @@ use bollard::models::{
 use super::words;
 use crate::clock;
 use crate::engine::{
-    ContainerState, EngineEvent, EngineInfo, Health, LABEL_BOOT, LABEL_TASK, Listed, LogChunk, Observed,
+    ContainerState, EngineEvent, EngineInfo, Health, LABEL_BOOT, LABEL_TASK, ListedContainer, LogChunk, ObservedContainer,
 };
-use crate::network::way_out::WayOut;
+use crate::network::way_out::DefaultRoute;
 
 /// Maximum number of characters of a health check's output that are reported.
 const HEALTH_OUTPUT_MAX: usize = 300;
@@ -55,7 +55,7 @@ pub(super) fn info(info: SystemInfo, api: (u32, u32)) -> EngineInfo {
     }
 }
 
-pub(super) fn listed(summary: ContainerSummary) -> Option<Listed> {
+pub(super) fn listed(summary: ContainerSummary) -> Option<ListedContainer> {
     let task = summary.labels?.get(LABEL_TASK)?.parse().ok()?;
     let state = state(summary.state?);
     // Only the status text has the health in every API version: `Up 2 minutes (healthy)`, `Up 1 second
@@ -63,18 +63,18 @@ pub(super) fn listed(summary: ContainerSummary) -> Option<Listed> {
     let status = summary.status.unwrap_or_default();
     let health = ["(healthy)", "(unhealthy)", "(health: starting)"]
         .into_iter()
-        .find(|word| status.contains(word));
-    Some(Listed {
+        .find(|marker| status.contains(marker));
+    Some(ListedContainer {
         id: summary.id?,
         task,
         state,
-        health: health_word(health.unwrap_or_default()).to_owned(),
+        health: health_label(health.unwrap_or_default()).to_owned(),
     })
 }
 
 /// Converts the state of a container list entry.
-pub(super) const fn state(word: ContainerSummaryStateEnum) -> ContainerState {
-    match word {
+pub(super) const fn state(state: ContainerSummaryStateEnum) -> ContainerState {
+    match state {
         ContainerSummaryStateEnum::CREATED => ContainerState::Created,
         ContainerSummaryStateEnum::REMOVING => ContainerState::Removing,
         ContainerSummaryStateEnum::EXITED | ContainerSummaryStateEnum::DEAD => ContainerState::Exited,
@@ -82,7 +82,7 @@ pub(super) const fn state(word: ContainerSummaryStateEnum) -> ContainerState {
     }
 }
 
-fn health_word(text: &str) -> &'static str {
+fn health_label(text: &str) -> &'static str {
     match text {
         "(healthy)" => "healthy",
         "(unhealthy)" => "unhealthy",
@@ -92,39 +92,39 @@ fn health_word(text: &str) -> &'static str {
 }
 
 /// Converts an inspect response. Returns `None` if the container has no valid task label.
-pub(super) fn observed(seen: ContainerInspectResponse) -> Option<Observed> {
-    let labels = seen.config.and_then(|config| config.labels).unwrap_or_default();
+pub(super) fn observed(response: ContainerInspectResponse) -> Option<ObservedContainer> {
+    let labels = response.config.and_then(|config| config.labels).unwrap_or_default();
     let task = labels.get(LABEL_TASK)?.parse().ok()?;
     let label = |name: &str| labels.get(name).cloned().unwrap_or_default();
-    let state = seen.state.unwrap_or_default();
-    let where_it_is = container_state(&state);
-    let ended = where_it_is == ContainerState::Exited;
+    let state = response.state.unwrap_or_default();
+    let run_state = container_state(&state);
+    let has_exited = run_state == ContainerState::Exited;
     let pid = state.pid.and_then(|pid| u32::try_from(pid).ok());
-    let pid = pid.filter(|pid| *pid > 0 && where_it_is == ContainerState::Running);
-    let memory = seen.host_config.and_then(|config| config.memory);
+    let pid = pid.filter(|pid| *pid > 0 && run_state == ContainerState::Running);
+    let memory = response.host_config.and_then(|config| config.memory);
     let memory_limit_bytes = memory.and_then(|bytes| u64::try_from(bytes).ok());
-    let settings = seen.network_settings.unwrap_or_default();
-    Some(Observed {
-        id: seen.id?,
-        name: seen.name.unwrap_or_default().trim_start_matches('/').to_owned(),
+    let settings = response.network_settings.unwrap_or_default();
+    Some(ObservedContainer {
+        id: response.id?,
+        name: response.name.unwrap_or_default().trim_start_matches('/').to_owned(),
         task,
         service: label("com.docker.swarm.service.name"),
         boot: label(LABEL_BOOT),
-        state: where_it_is,
-        health: state.health.and_then(health).filter(|_| !ended),
-        exit_code: state.exit_code.filter(|_| ended),
+        state: run_state,
+        health: state.health.and_then(health).filter(|_| !has_exited),
+        exit_code: state.exit_code.filter(|_| has_exited),
         oom_killed: state.oom_killed.unwrap_or(false),
         memory_limit_bytes: memory_limit_bytes.unwrap_or(0),
-        error: words::plain(&state.error.unwrap_or_default()),
+        error: words::simplify(&state.error.unwrap_or_default()),
         finished_at: state
             .finished_at
-            .filter(|_| ended)
+            .filter(|_| has_exited)
             .and_then(|text| clock::parse_rfc3339(&text)),
         pid,
-        way_out: pid.map_or(WayOut::Unknown, WayOut::of_process),
+        default_route: pid.map_or(DefaultRoute::Unknown, DefaultRoute::of_process),
         addresses: addresses(&settings),
         host_ports: host_ports(&settings),
-        volumes: seen
+        volumes: response
             .mounts
             .into_iter()
             .flatten()
@@ -151,7 +151,7 @@ fn health(health: EngineHealth) -> Option<Health> {
             let last = health.log.unwrap_or_default().pop();
             let code = last.as_ref().and_then(|result| result.exit_code);
             let output = last.and_then(|result| result.output).unwrap_or_default();
-            let output: String = words::plain(&output).chars().take(HEALTH_OUTPUT_MAX).collect();
+            let output: String = words::simplify(&output).chars().take(HEALTH_OUTPUT_MAX).collect();
             Some(Health::Unhealthy(match code.filter(|code| *code >= 0) {
                 Some(code) if output.is_empty() => format!("check ended with {code} and said nothing"),
                 Some(code) => format!("check ended with {code}: {output}"),
@@ -175,14 +175,14 @@ fn addresses(settings: &NetworkSettings) -> BTreeMap<String, IpAddr> {
 fn host_ports(settings: &NetworkSettings) -> Vec<(u16, u16)> {
     let mut out = Vec::new();
     for (port, bindings) in settings.ports.iter().flatten() {
-        let Some(inside) = port.split('/').next().and_then(|number| number.parse().ok()) else {
+        let Some(container_port) = port.split('/').next().and_then(|number| number.parse().ok()) else {
             continue;
         };
-        let outside = bindings
+        let host_port = bindings
             .iter()
             .flatten()
             .filter_map(|bound| bound.host_port.as_ref()?.parse().ok());
-        out.extend(outside.map(|outside| (inside, outside)));
+        out.extend(host_port.map(|host_port| (container_port, host_port)));
     }
     // The Engine lists each port once for IPv4 and once for IPv6.
     out.sort_unstable();
@@ -193,13 +193,13 @@ fn host_ports(settings: &NetworkSettings) -> Vec<(u16, u16)> {
 pub(super) fn event(message: EventMessage) -> Option<EngineEvent> {
     let actor = message.actor?;
     let task = actor.attributes?.get(LABEL_TASK)?.parse().ok()?;
-    let what = message.action?;
+    let action = message.action?;
     // Skip exec events: every health check emits three of them.
-    let noise = what.starts_with("exec_");
+    let noise = action.starts_with("exec_");
     (!noise).then_some(EngineEvent {
         container: actor.id?,
         task,
-        what,
+        action,
     })
 }
 
@@ -208,7 +208,7 @@ pub(super) fn log_chunk(output: LogOutput) -> LogChunk {
     let is_terminal = matches!(output, LogOutput::Console { .. });
     let bytes = output.into_bytes();
     let space = bytes.iter().position(|byte| *byte == b' ');
-    let Some(space) = space.filter(|place| *place <= 40) else {
+    let Some(space) = space.filter(|index| *index <= 40) else {
         return LogChunk {
             stderr,
             time: String::new(),
@@ -218,7 +218,7 @@ pub(super) fn log_chunk(output: LogOutput) -> LogChunk {
     let time = String::from_utf8_lossy(&bytes[..space]).into_owned();
     let (prefix, line) = (&bytes[..=space], bytes.slice(space + 1..));
     let bytes = if is_terminal {
-        without_repeats(&line, prefix).into()
+        strip_repeated_timestamps(&line, prefix).into()
     } else {
         line
     };
@@ -228,11 +228,11 @@ pub(super) fn log_chunk(output: LogOutput) -> LogChunk {
 /// Removes repeated timestamps from a terminal's log line. The Engine stores a long line in parts of 16 KiB
 /// that share one timestamp. A terminal's stream has no frames, so that timestamp appears inside the line
 /// before each further part.
-fn without_repeats(mut line: &[u8], prefix: &[u8]) -> Vec<u8> {
+fn strip_repeated_timestamps(mut line: &[u8], prefix: &[u8]) -> Vec<u8> {
     let mut cleaned = Vec::with_capacity(line.len());
-    while let Some(at) = line.windows(prefix.len()).position(|window| window == prefix) {
-        cleaned.extend_from_slice(&line[..at]);
-        line = &line[at + prefix.len()..];
+    while let Some(index) = line.windows(prefix.len()).position(|window| window == prefix) {
+        cleaned.extend_from_slice(&line[..index]);
+        line = &line[index + prefix.len()..];
     }
     cleaned.extend_from_slice(line);
     cleaned

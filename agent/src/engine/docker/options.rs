@@ -2,25 +2,25 @@
 //! `HostConfig`.
 
 use bollard::models::{HostConfig, HostConfigCgroupnsModeEnum, ResourcesBlkioWeightDevice, ThrottleDevice};
-use shoal_proto::engine::{BlockIo, DeviceRate, EngineOptions, Space};
+use shoal_proto::engine::{BlockIo, DeviceRate, EngineOptions, NamespaceMode};
 
-use super::create::{nonzero, signed, some_list};
+use super::create::{nonzero, signed, non_empty};
 
 /// Adds the options to `config`.
 pub(super) fn add(config: HostConfig, options: &EngineOptions) -> HostConfig {
     let text = |text: &String| (!text.is_empty()).then(|| text.clone());
     // These namespaces are private by default, and the API has no explicit value for that.
-    let of_host = |space: Space| (space == Space::Host).then(|| "host".to_owned());
+    let host_mode = |mode: NamespaceMode| (mode == NamespaceMode::Host).then(|| "host".to_owned());
     let io = &options.block_io;
     HostConfig {
-        ipc_mode: options.ipc.word().map(str::to_owned),
-        pid_mode: of_host(options.pid),
-        uts_mode: of_host(options.uts),
-        userns_mode: of_host(options.users),
+        ipc_mode: options.ipc.as_str().map(str::to_owned),
+        pid_mode: host_mode(options.pid),
+        uts_mode: host_mode(options.uts),
+        userns_mode: host_mode(options.users),
         cgroupns_mode: match options.cgroup {
-            Space::Engine => None,
-            Space::Private => Some(HostConfigCgroupnsModeEnum::PRIVATE),
-            Space::Host => Some(HostConfigCgroupnsModeEnum::HOST),
+            NamespaceMode::Engine => None,
+            NamespaceMode::Private => Some(HostConfigCgroupnsModeEnum::PRIVATE),
+            NamespaceMode::Host => Some(HostConfigCgroupnsModeEnum::HOST),
         },
         cgroup_parent: text(&options.cgroup_parent),
         cpuset_cpus: text(&options.cpuset),
@@ -29,12 +29,12 @@ pub(super) fn add(config: HostConfig, options: &EngineOptions) -> HostConfig {
         memory_swappiness: options.swappiness.map(i64::from),
         oom_kill_disable: options.oom_kill_disable.then_some(true),
         blkio_weight: u16::try_from(io.weight).ok().filter(|weight| *weight > 0),
-        blkio_weight_device: some_list(&weights(io)),
+        blkio_weight_device: non_empty(&weights(io)),
         blkio_device_read_bps: rates(&io.read_bps),
         blkio_device_write_bps: rates(&io.write_bps),
         blkio_device_read_iops: rates(&io.read_iops),
         blkio_device_write_iops: rates(&io.write_iops),
-        device_cgroup_rules: some_list(&options.device_rules),
+        device_cgroup_rules: non_empty(&options.device_rules),
         storage_opt: (!options.storage.is_empty()).then(|| options.storage.clone().into_iter().collect()),
         runtime: text(&options.runtime),
         annotations: (!options.annotations.is_empty())
@@ -44,19 +44,19 @@ pub(super) fn add(config: HostConfig, options: &EngineOptions) -> HostConfig {
 }
 
 fn weights(io: &BlockIo) -> Vec<ResourcesBlkioWeightDevice> {
-    let weights = io.device_weights.iter().map(|of| ResourcesBlkioWeightDevice {
-        path: Some(of.path.clone()),
-        weight: usize::try_from(of.rate).ok(),
+    let weights = io.device_weights.iter().map(|device| ResourcesBlkioWeightDevice {
+        path: Some(device.path.clone()),
+        weight: usize::try_from(device.rate).ok(),
     });
     weights.collect()
 }
 
-fn rates(of: &[DeviceRate]) -> Option<Vec<ThrottleDevice>> {
-    let rates = of.iter().map(|of| ThrottleDevice {
-        path: Some(of.path.clone()),
-        rate: Some(signed(of.rate)),
+fn rates(devices: &[DeviceRate]) -> Option<Vec<ThrottleDevice>> {
+    let rates = devices.iter().map(|devices| ThrottleDevice {
+        path: Some(devices.path.clone()),
+        rate: Some(signed(devices.rate)),
     });
-    some_list(&rates.collect::<Vec<_>>())
+    non_empty(&rates.collect::<Vec<_>>())
 }
 
 #[cfg(test)]
@@ -70,7 +70,7 @@ mod tests {
     /// Checks the request, not a container, because the Engine silently discards settings that its kernel
     /// does not support.
     #[test]
-    fn shares_of_devices_and_memory_are_asked_for() {
+    fn block_io_and_memory_options_are_in_the_request() {
         let rate = |rate| {
             vec![DeviceRate {
                 path: "/dev/sda".to_owned(),
@@ -92,7 +92,7 @@ mod tests {
             storage: [("size".to_owned(), "1G".to_owned())].into(),
             ..EngineOptions::default()
         };
-        let asked = serde_json::to_value(add(HostConfig::default(), &options)).expect("JSON");
+        let request = serde_json::to_value(add(HostConfig::default(), &options)).expect("JSON");
         let throttle = |rate: i64| json!([{"Path": "/dev/sda", "Rate": rate}]);
         let expected = json!({
             "MemorySwap": -1,
@@ -106,10 +106,10 @@ mod tests {
             "BlkioDeviceWriteIOps": throttle(4),
             "StorageOpt": {"size": "1G"},
         });
-        assert_eq!(asked, expected);
-        let nothing = add(HostConfig::default(), &EngineOptions::default());
+        assert_eq!(request, expected);
+        let defaults = add(HostConfig::default(), &EngineOptions::default());
         assert_eq!(
-            nothing,
+            defaults,
             HostConfig::default(),
             "what is not asked for is the Engine's to choose"
         );

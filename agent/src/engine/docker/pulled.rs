@@ -23,21 +23,22 @@ struct PulledImage {
     id: Option<String>,
     pulled_at: Timestamp,
     /// Whether a revision has ever referenced the image.
-    was_kept: bool,
+    #[serde(rename = "was_kept")]
+was_referenced: bool,
 }
 
 /// Pulled images by reference.
-type Ledger = BTreeMap<String, PulledImage>;
+type PullLedger = BTreeMap<String, PulledImage>;
 
 /// Reads the ledger. A missing or corrupt file counts as empty, so its images are never pruned.
-fn load(file: &Path) -> Ledger {
+fn load(file: &Path) -> PullLedger {
     std::fs::read(file)
         .ok()
         .and_then(|bytes| serde_json::from_slice(&bytes).ok())
         .unwrap_or_default()
 }
 
-fn save(file: &Path, ledger: &Ledger) {
+fn save(file: &Path, ledger: &PullLedger) {
     let bytes = serde_json::to_vec(ledger).expect("the ledger is plain data");
     if let Err(error) = atomic_file::replace(file, &bytes) {
         tracing::warn!(%error, file = %file.display(), "cannot write the list of pulled images");
@@ -63,7 +64,7 @@ pub(super) async fn record(engine: &DockerEngine, reference: &str) -> EngineResu
         PulledImage {
             id,
             pulled_at: clock::now(),
-            was_kept: false,
+            was_referenced: false,
         },
     );
     save(&file, &ledger);
@@ -77,12 +78,12 @@ pub(super) async fn prune(engine: &DockerEngine, keep: &[String]) -> EngineResul
     let keep: BTreeSet<&str> = keep.iter().map(|reference| key(reference)).collect();
     let file = file.lock().await;
     let before = load(&file);
-    let mut ledger = Ledger::new();
+    let mut ledger = PullLedger::new();
     for (reference, mut pulled) in before.clone() {
         let is_kept = keep.contains(key(&reference));
-        pulled.was_kept |= is_kept;
+        pulled.was_referenced |= is_kept;
         let is_due =
-            !is_kept && (pulled.was_kept || clock::now().ms_since(pulled.pulled_at) > UNUSED_GRACE_MS);
+            !is_kept && (pulled.was_referenced || clock::now().ms_since(pulled.pulled_at) > UNUSED_GRACE_MS);
         if !is_due || !remove(engine, &reference, &pulled).await? {
             ledger.insert(reference, pulled);
         }

@@ -18,7 +18,7 @@ use tokio::fs;
 
 use super::{DockerEngine, create, network};
 use crate::engine::{
-    ContainerPlan, EngineError, EngineResult, LABEL_CLUSTER, LABEL_TASK, VolumePlan, Wiring,
+    ContainerPlan, EngineError, EngineResult, LABEL_CLUSTER, LABEL_TASK, VolumePlan, NetworkMode,
 };
 
 /// Time added to the grace period before a stop request times out.
@@ -31,23 +31,23 @@ const TAR_BLOCK: usize = 512;
 pub(super) async fn create(engine: &DockerEngine, plan: &ContainerPlan) -> EngineResult<String> {
     let log = log_driver(engine, plan).await?;
     let body = create::body(plan, &log, engine.api().await?)?;
-    make_bind_sources(plan).await?;
+    create_bind_sources(plan).await?;
     let options = CreateContainerOptionsBuilder::new().name(&plan.name).build();
-    let made = engine.client()?.create_container(Some(options), body).await;
-    let id = match made.map_err(|error| engine.refine(error)) {
-        Ok(made) => {
-            for words in &made.warnings {
+    let created = engine.client()?.create_container(Some(options), body).await;
+    let id = match created.map_err(|error| engine.convert_error(error)) {
+        Ok(created) => {
+            for detail in &created.warnings {
                 tracing::warn!(
                     container = plan.name,
-                    words,
+                    detail,
                     "the engine made it otherwise than asked for"
                 );
             }
-            made.id
+            created.id
         }
-        Err(EngineError::Conflict(words)) => adopt(engine, plan, words).await?,
-        Err(EngineError::Refused(message)) if message.contains("should be a valid slice") => {
-            return Err(EngineError::Refused(format!(
+        Err(EngineError::Conflict(detail)) => adopt(engine, plan, detail).await?,
+        Err(EngineError::Rejected(message)) if message.contains("should be a valid slice") => {
+            return Err(EngineError::Rejected(format!(
                 "cgroup_parent {:?} is not a systemd slice, and this node's Engine uses the systemd cgroup driver; use \
                  a name such as apps.slice",
                 plan.spec.engine.cgroup_parent
@@ -55,7 +55,7 @@ pub(super) async fn create(engine: &DockerEngine, plan: &ContainerPlan) -> Engin
         }
         Err(error) => return Err(error),
     };
-    if let Wiring::Bridges(attachments) = &plan.wiring {
+    if let NetworkMode::Bridges(attachments) = &plan.network_mode {
         // Before API 1.44 a create request accepts only one network.
         for attachment in attachments.iter().skip(1) {
             network::connect(engine, &id, attachment).await?;
@@ -77,29 +77,29 @@ async fn log_driver(engine: &DockerEngine, plan: &ContainerPlan) -> EngineResult
 
 /// Resolves a name conflict. Returns the existing container's id if it belongs to the same task, as after a
 /// create request that lost its response. Otherwise returns the conflict.
-async fn adopt(engine: &DockerEngine, plan: &ContainerPlan, words: String) -> EngineResult<String> {
-    let found = engine.client()?.inspect_container(&plan.name, None).await;
-    let found = found.map_err(|error| engine.refine(error))?;
-    let labels = found.config.and_then(|config| config.labels).unwrap_or_default();
-    let ours = [LABEL_TASK, LABEL_CLUSTER]
+async fn adopt(engine: &DockerEngine, plan: &ContainerPlan, message: String) -> EngineResult<String> {
+    let existing = engine.client()?.inspect_container(&plan.name, None).await;
+    let existing = existing.map_err(|error| engine.convert_error(error))?;
+    let labels = existing.config.and_then(|config| config.labels).unwrap_or_default();
+    let is_same_task = [LABEL_TASK, LABEL_CLUSTER]
         .iter()
         .all(|name| labels.get(*name) == plan.labels.get(*name));
-    match found.id {
-        Some(id) if ours => Ok(id),
-        _ => Err(EngineError::Conflict(words)),
+    match existing.id {
+        Some(id) if is_same_task => Ok(id),
+        _ => Err(EngineError::Conflict(message)),
     }
 }
 
 /// Creates the missing source paths of bind mounts that have `create` set. The Engine can do this only from
 /// API 1.42.
-async fn make_bind_sources(plan: &ContainerPlan) -> EngineResult<()> {
+async fn create_bind_sources(plan: &ContainerPlan) -> EngineResult<()> {
     for mount in &plan.spec.mounts {
         if let MountKind::Bind {
             source, create: true, ..
         } = &mount.kind
         {
-            let made = create_host_path(Path::new(source)).await;
-            made.map_err(|error| EngineError::Refused(format!("bind source {source}: {error}")))?;
+            let created = create_host_path(Path::new(source)).await;
+            created.map_err(|error| EngineError::Rejected(format!("bind source {source}: {error}")))?;
         }
     }
     Ok(())
@@ -125,15 +125,15 @@ async fn create_host_path(path: &Path) -> io::Result<()> {
 }
 
 pub(super) async fn stop(engine: &DockerEngine, container: &str, grace_ms: u64) -> EngineResult<()> {
-    let client = engine.patient(Duration::from_millis(grace_ms + STOP_SLACK_MS))?;
+    let client = engine.client_with_timeout(Duration::from_millis(grace_ms + STOP_SLACK_MS))?;
     let seconds = i32::try_from(grace_ms.div_ceil(1_000)).unwrap_or(i32::MAX);
     let options = StopContainerOptionsBuilder::new().t(seconds).build();
     match client
         .stop_container(container, Some(options))
         .await
-        .map_err(|error| engine.refine(error))
+        .map_err(|error| engine.convert_error(error))
     {
-        Err(EngineError::Missing(_)) => Ok(()),
+        Err(EngineError::NotFound(_)) => Ok(()),
         other => other,
     }
 }
@@ -144,10 +144,10 @@ pub(super) async fn remove(engine: &DockerEngine, container: &str) -> EngineResu
         .client()?
         .remove_container(container, Some(options))
         .await
-        .map_err(|error| engine.refine(error))
+        .map_err(|error| engine.convert_error(error))
     {
-        Err(EngineError::Missing(_)) => Ok(()),
-        Err(EngineError::Conflict(words)) if words.contains("already in progress") => Ok(()),
+        Err(EngineError::NotFound(_)) => Ok(()),
+        Err(EngineError::Conflict(message)) if message.contains("already in progress") => Ok(()),
         other => other,
     }
 }
@@ -177,14 +177,14 @@ pub(super) async fn read_file(
     let options = DownloadFromContainerOptionsBuilder::new().path(path).build();
     let mut stream = Box::pin(engine.client()?.download_from_container(container, Some(options)));
     let mut archive = Vec::new();
-    while let Some(piece) = stream.next().await {
-        match piece.map_err(|error| engine.refine(error)) {
+    while let Some(chunk) = stream.next().await {
+        match chunk.map_err(|error| engine.convert_error(error)) {
             Ok(bytes) => archive.extend_from_slice(&bytes),
-            Err(EngineError::Missing(_)) => return Ok(None),
+            Err(EngineError::NotFound(_)) => return Ok(None),
             Err(error) => return Err(error),
         }
         if archive.len() > FILE_BYTES_MAX {
-            return Err(EngineError::Refused(format!(
+            return Err(EngineError::Rejected(format!(
                 "{path} of the container is larger than {FILE_BYTES_MAX} bytes"
             )));
         }

@@ -7,13 +7,13 @@ use futures::StreamExt as _;
 use super::DockerEngine;
 use crate::engine::{EngineError, EngineResult, Usage};
 
-pub(super) async fn of(engine: &DockerEngine, container: &str) -> EngineResult<Usage> {
+pub(super) async fn fetch(engine: &DockerEngine, container: &str) -> EngineResult<Usage> {
     let options = StatsOptionsBuilder::new().stream(false).one_shot(true).build();
-    let mut read = std::pin::pin!(engine.client()?.stats(container, Some(options)));
-    match read.next().await {
+    let mut samples = std::pin::pin!(engine.client()?.stats(container, Some(options)));
+    match samples.next().await {
         Some(Ok(stats)) => Ok(usage(&stats)),
-        Some(Err(error)) => Err(engine.refine(error)),
-        None => Err(EngineError::Missing(format!(
+        Some(Err(error)) => Err(engine.convert_error(error)),
+        None => Err(EngineError::NotFound(format!(
             "container {container} has no figures"
         ))),
     }
@@ -24,11 +24,11 @@ fn usage(stats: &ContainerStatsResponse) -> Usage {
     let memory = stats.memory_stats.as_ref();
     let networks = || stats.networks.iter().flatten().map(|(_, network)| network);
     // Use the Engine's sample time, because the response may be delayed.
-    let at = stats.read.map(|at| at.unix_timestamp_nanos());
+    let sampled_at = stats.read.map(|sampled_at| sampled_at.unix_timestamp_nanos());
     Usage {
-        at_ns: at.and_then(|at| u64::try_from(at).ok()).unwrap_or_default(),
+        at_ns: sampled_at.and_then(|sampled_at| u64::try_from(sampled_at).ok()).unwrap_or_default(),
         cpu_ns: cpu.and_then(|cpu| cpu.total_usage).unwrap_or_default(),
-        memory_bytes: memory.map(needed).unwrap_or_default(),
+        memory_bytes: memory.map(working_set_bytes).unwrap_or_default(),
         memory_limit_bytes: memory.and_then(|memory| memory.limit).unwrap_or_default(),
         received_bytes: networks().filter_map(|network| network.rx_bytes).sum(),
         sent_bytes: networks().filter_map(|network| network.tx_bytes).sum(),
@@ -42,16 +42,16 @@ fn usage(stats: &ContainerStatsResponse) -> Usage {
 
 /// Returns the memory usage as `docker stats` computes it: without the inactive file cache, which the kernel
 /// can reclaim.
-fn needed(memory: &ContainerMemoryStats) -> u64 {
+fn working_set_bytes(memory: &ContainerMemoryStats) -> u64 {
     let used = memory.usage.unwrap_or_default();
     let stats = memory.stats.as_ref();
     // cgroup v1 uses the first key, cgroup v2 the second.
-    let idle = stats.and_then(|stats| {
+    let inactive = stats.and_then(|stats| {
         stats
             .get("total_inactive_file")
             .or_else(|| stats.get("inactive_file"))
     });
-    used.saturating_sub(idle.copied().unwrap_or_default())
+    used.saturating_sub(inactive.copied().unwrap_or_default())
 }
 
 #[cfg(test)]
@@ -60,18 +60,18 @@ mod tests {
 
     use bollard::models::ContainerMemoryStats;
 
-    use super::needed;
+    use super::working_set_bytes;
 
     #[test]
-    fn files_that_lie_idle_in_memory_are_not_counted() {
+    fn the_inactive_file_cache_is_not_counted() {
         let memory = |name: &str| ContainerMemoryStats {
             usage: Some(1_000),
             stats: Some(HashMap::from([(name.to_owned(), 300)])),
             ..ContainerMemoryStats::default()
         };
         for name in ["total_inactive_file", "inactive_file"] {
-            assert_eq!(needed(&memory(name)), 700, "{name}");
+            assert_eq!(working_set_bytes(&memory(name)), 700, "{name}");
         }
-        assert_eq!(needed(&memory("anon")), 1_000);
+        assert_eq!(working_set_bytes(&memory("anon")), 1_000);
     }
 }

@@ -24,7 +24,7 @@ use shoal_proto::time::Timestamp;
 
 use super::{DockerEngine, observe, run};
 use crate::engine::{
-    EngineError, EngineResult, LABEL_CARRIER, LABEL_CLUSTER, LABEL_TASK, Maker, VolumePlan, VolumeSeen,
+    EngineError, EngineResult, LABEL_VOLUME_HELPER, LABEL_CLUSTER, LABEL_TASK, ContainerOwner, VolumePlan, ObservedVolume,
     VolumeUser,
 };
 
@@ -35,18 +35,18 @@ const EMPTY_TAG: &str = "1";
 const EMPTY_ARCHIVE: [u8; 1_024] = [0; 1_024];
 /// The volume's mount point in the helper container. It is also the top-level directory of archives, so the
 /// owner and mode of the volume's root are preserved.
-const FOLDER: &str = "/data";
+const MOUNT_POINT: &str = "/data";
 /// Timeout for writing or deleting the files of a volume.
-const FILES_MAX: Duration = Duration::from_secs(7 * 24 * 3_600);
+const FILE_OPERATION_TIMEOUT: Duration = Duration::from_secs(7 * 24 * 3_600);
 
 /// Lists all volumes with the containers that mount them.
-pub(super) async fn list(engine: &DockerEngine, cluster: ClusterId) -> EngineResult<Vec<VolumeSeen>> {
+pub(super) async fn list(engine: &DockerEngine, cluster: ClusterId) -> EngineResult<Vec<ObservedVolume>> {
     let client = engine.client()?;
     let options = ListContainersOptionsBuilder::new().all(true).build();
     let containers = client.list_containers(Some(options)).await;
-    let containers = containers.map_err(|error| engine.refine(error))?;
+    let containers = containers.map_err(|error| engine.convert_error(error))?;
     let listed = client.list_volumes(None::<ListVolumesOptions>).await;
-    let listed = listed.map_err(|error| engine.refine(error))?;
+    let listed = listed.map_err(|error| engine.convert_error(error))?;
     let mut users = BTreeMap::<String, Vec<VolumeUser>>::new();
     for container in &containers {
         for (volume, user) in users_in(container, cluster) {
@@ -55,7 +55,7 @@ pub(super) async fn list(engine: &DockerEngine, cluster: ClusterId) -> EngineRes
     }
     let seen = |volume: Volume| {
         let users = users.remove(&volume.name).unwrap_or_default();
-        VolumeSeen {
+        ObservedVolume {
             plan: VolumePlan {
                 name: volume.name,
                 driver: volume.driver,
@@ -75,90 +75,90 @@ pub(super) async fn list(engine: &DockerEngine, cluster: ClusterId) -> EngineRes
 /// Returns the name of each volume that a container mounts, with the details of that mount.
 fn users_in(summary: &ContainerSummary, cluster: ClusterId) -> Vec<(String, VolumeUser)> {
     let labels = summary.labels.clone().unwrap_or_default();
-    let ours = labels.get(LABEL_CLUSTER).is_some_and(|of| cluster.text() == **of);
+    let is_managed = labels.get(LABEL_CLUSTER).is_some_and(|to_user| cluster.text() == **to_user);
     let task = labels.get(LABEL_TASK).and_then(|task| task.parse().ok());
-    let maker = match task {
-        Some(task) if ours => Maker::Task(task),
-        _ if ours && labels.contains_key(LABEL_CARRIER) => Maker::Carrier,
-        _ => Maker::Stranger,
+    let owner = match task {
+        Some(task) if is_managed => ContainerOwner::Task(task),
+        _ if is_managed && labels.contains_key(LABEL_VOLUME_HELPER) => ContainerOwner::VolumeHelper,
+        _ => ContainerOwner::Foreign,
     };
     let names = summary.names.iter().flatten();
     let name = names.map(|name| name.trim_start_matches('/')).next();
     let mounts = summary.mounts.iter().flatten();
     let volumes = mounts.filter(|mount| mount.typ.as_deref() == Some("volume"));
-    let of = |mount: &bollard::models::MountPoint| {
+    let to_user = |mount: &bollard::models::MountPoint| {
         let user = VolumeUser {
             container: summary.id.clone().unwrap_or_default(),
             name: name.unwrap_or_default().to_owned(),
-            maker,
+            owner,
             state: observe::state(summary.state?),
-            writes: mount.rw.unwrap_or(true),
+            writable: mount.rw.unwrap_or(true),
         };
         Some((mount.name.clone()?, user))
     };
-    volumes.filter_map(of).collect()
+    volumes.filter_map(to_user).collect()
 }
 
 pub(super) async fn remove(engine: &DockerEngine, name: &str) -> EngineResult<()> {
     let removed = engine
-        .patient(FILES_MAX)?
+        .client_with_timeout(FILE_OPERATION_TIMEOUT)?
         .remove_volume(name, None::<RemoveVolumeOptions>)
         .await;
-    match removed.map_err(|error| engine.refine(error)) {
-        Err(EngineError::Missing(_)) => Ok(()),
+    match removed.map_err(|error| engine.convert_error(error)) {
+        Err(EngineError::NotFound(_)) => Ok(()),
         other => other,
     }
 }
 
 /// A helper container that mounts a volume and never runs. Dropping it removes the container.
-struct Carrier {
+struct HelperContainer {
     engine: DockerEngine,
     id: String,
-    is_there: bool,
+    exists: bool,
 }
 
-impl Drop for Carrier {
+impl Drop for HelperContainer {
     fn drop(&mut self) {
         // Without a runtime the agent is exiting. It removes leftover helper containers at its next start.
         let runtime = tokio::runtime::Handle::try_current();
-        if let (true, Ok(runtime)) = (self.is_there, runtime) {
-            let (engine, id) = (self.engine.anew(), self.id.clone());
-            runtime.spawn(async move { remove_carrier(&engine, &id).await });
+        if let (true, Ok(runtime)) = (self.exists, runtime) {
+            let (engine, id) = (self.engine.detached(), self.id.clone());
+            runtime.spawn(async move { remove_helper(&engine, &id).await });
         }
     }
 }
 
-async fn remove_carrier(engine: &DockerEngine, id: &str) {
+async fn remove_helper(engine: &DockerEngine, id: &str) {
     if let Err(error) = run::remove(engine, id).await {
         tracing::warn!(id, %error, "the container that held a volume could not be removed");
     }
 }
 
-impl Carrier {
+impl HelperContainer {
     async fn new(engine: &DockerEngine, cluster: ClusterId, volume: &str) -> EngineResult<Self> {
         let client = engine.client()?;
         // Creating the container would create a missing volume, and its empty archive would look like a valid
         // backup.
         engine.succeeded(client.inspect_volume(volume).await)?;
         let make = || client.create_container(None::<CreateContainerOptions>, body(cluster, volume));
-        let made = match make().await.map_err(|error| engine.refine(error)) {
-            Err(EngineError::Missing(_)) => {
-                make_empty_image(engine).await?;
-                make().await.map_err(|error| engine.refine(error))?
+        let created = match make().await.map_err(|error| engine.convert_error(error)) {
+            Err(EngineError::NotFound(_)) => {
+                create_empty_image(engine).await?;
+                make().await.map_err(|error| engine.convert_error(error))?
             }
             other => other?,
         };
         Ok(Self {
-            engine: engine.anew(),
-            id: made.id,
-            is_there: true,
+            engine: engine.detached(),
+            id: created.id,
+            exists: true,
         })
     }
 
     /// Removes the container and waits until it has released the volume.
     async fn close(mut self) {
-        remove_carrier(&self.engine, &self.id).await;
-        self.is_there = false;
+        remove_helper(&self.engine, &self.id).await;
+        self.exists = false;
     }
 }
 
@@ -166,7 +166,7 @@ fn body(cluster: ClusterId, volume: &str) -> ContainerCreateBody {
     let mount = Mount {
         typ: Some(MountType::VOLUME),
         source: Some(volume.to_owned()),
-        target: Some(FOLDER.to_owned()),
+        target: Some(MOUNT_POINT.to_owned()),
         volume_options: Some(MountVolumeOptions {
             no_copy: Some(true),
             ..MountVolumeOptions::default()
@@ -175,7 +175,7 @@ fn body(cluster: ClusterId, volume: &str) -> ContainerCreateBody {
     };
     let labels = [
         (LABEL_CLUSTER.to_owned(), cluster.to_string()),
-        (LABEL_CARRIER.to_owned(), volume.to_owned()),
+        (LABEL_VOLUME_HELPER.to_owned(), volume.to_owned()),
     ];
     ContainerCreateBody {
         image: Some(format!("{EMPTY_IMAGE}:{EMPTY_TAG}")),
@@ -191,16 +191,16 @@ fn body(cluster: ClusterId, volume: &str) -> ContainerCreateBody {
     }
 }
 
-async fn make_empty_image(engine: &DockerEngine) -> EngineResult<()> {
+async fn create_empty_image(engine: &DockerEngine) -> EngineResult<()> {
     let options = CreateImageOptionsBuilder::new()
         .from_src("-")
         .repo(EMPTY_IMAGE)
         .tag(EMPTY_TAG)
         .build();
     let archive = bollard::body_full(Bytes::from_static(&EMPTY_ARCHIVE));
-    let made = engine.client()?.create_image(Some(options), Some(archive), None);
-    let made: Result<Vec<_>, _> = made.try_collect().await;
-    made.map(drop).map_err(|error| engine.refine(error))
+    let created = engine.client()?.create_image(Some(options), Some(archive), None);
+    let created: Result<Vec<_>, _> = created.try_collect().await;
+    created.map(drop).map_err(|error| engine.convert_error(error))
 }
 
 /// Streams a volume's files as a tar archive, with their owners and modes.
@@ -209,15 +209,15 @@ pub(super) async fn read(
     cluster: ClusterId,
     name: &str,
 ) -> EngineResult<BoxStream<'static, EngineResult<Bytes>>> {
-    let carrier = Carrier::new(engine, cluster, name).await?;
-    let options = DownloadFromContainerOptionsBuilder::new().path(FOLDER).build();
+    let helper = HelperContainer::new(engine, cluster, name).await?;
+    let options = DownloadFromContainerOptionsBuilder::new().path(MOUNT_POINT).build();
     let files = engine
         .client()?
-        .download_from_container(&carrier.id, Some(options));
-    let refining = engine.anew();
-    let files = files.map(move |piece| piece.map_err(|error| refining.refine(error)));
+        .download_from_container(&helper.id, Some(options));
+    let detached = engine.detached();
+    let files = files.map(move |chunk| chunk.map_err(|error| detached.convert_error(error)));
     // The stream ends only after the volume is released. Dropping the stream early releases it too.
-    let closing = futures::stream::once(carrier.close()).filter_map(async |()| None);
+    let closing = futures::stream::once(helper.close()).filter_map(async |()| None);
     Ok(files.boxed().chain(closing).boxed())
 }
 
@@ -228,26 +228,26 @@ pub(super) async fn fill(
     name: &str,
     archive: BoxStream<'static, std::io::Result<Bytes>>,
 ) -> EngineResult<()> {
-    let carrier = Carrier::new(engine, cluster, name).await?;
+    let helper = HelperContainer::new(engine, cluster, name).await?;
     let options = UploadToContainerOptionsBuilder::new().path("/").build();
     let body = bollard::body_try_stream(archive);
-    let client = engine.patient(FILES_MAX)?;
-    let done = client.upload_to_container(&carrier.id, Some(options), body).await;
-    carrier.close().await;
-    done.map_err(|error| engine.refine(error))
+    let client = engine.client_with_timeout(FILE_OPERATION_TIMEOUT)?;
+    let done = client.upload_to_container(&helper.id, Some(options), body).await;
+    helper.close().await;
+    done.map_err(|error| engine.convert_error(error))
 }
 
 pub(super) async fn is_empty(engine: &DockerEngine, name: &str) -> EngineResult<bool> {
     let folder = folder(engine, name).await?;
     let mut entries = std::fs::read_dir(&folder)
-        .map_err(|error| EngineError::Refused(format!("{folder} cannot be read: {error}")))?;
+        .map_err(|error| EngineError::Rejected(format!("{folder} cannot be read: {error}")))?;
     Ok(entries.next().is_none())
 }
 
 /// Returns the host directory that holds a volume's files.
 async fn folder(engine: &DockerEngine, name: &str) -> EngineResult<String> {
-    let found = engine.client()?.inspect_volume(name).await;
-    Ok(found.map_err(|error| engine.refine(error))?.mountpoint)
+    let volume = engine.client()?.inspect_volume(name).await;
+    Ok(volume.map_err(|error| engine.convert_error(error))?.mountpoint)
 }
 
 /// Swaps the contents of two volumes that are host directories, atomically if the file system supports it.
@@ -261,16 +261,16 @@ pub(super) async fn exchange(
     let folders = (folder(engine, one).await?, folder(engine, other).await?);
     let exchange = || {
         let (one, other) = &folders;
-        exchange_folders(Path::new(one), Path::new(other))
-            .map_err(|error| EngineError::Refused(format!("{one} and {other} cannot change places: {error}")))
+        exchange_dirs(Path::new(one), Path::new(other))
+            .map_err(|error| EngineError::Rejected(format!("{one} and {other} cannot change places: {error}")))
     };
     // Block container starts until it is certain that no container started with the old files.
-    let _no_start = engine.starting.write().await;
+    let _no_start = engine.start_lock.write().await;
     exchange()?;
-    let why = match list(engine, cluster).await {
+    let failure = match list(engine, cluster).await {
         Ok(all) => {
             let user = all.iter().find(|volume| volume.plan.name == one);
-            let Some(user) = user.and_then(VolumeSeen::user) else {
+            let Some(user) = user.and_then(ObservedVolume::active_user) else {
                 return Ok(());
             };
             EngineError::Conflict(format!("container {} began to use it meanwhile", user.name))
@@ -278,10 +278,10 @@ pub(super) async fn exchange(
         Err(error) => error,
     };
     exchange()?;
-    Err(why)
+    Err(failure)
 }
 
-fn exchange_folders(one: &Path, other: &Path) -> std::io::Result<()> {
+fn exchange_dirs(one: &Path, other: &Path) -> std::io::Result<()> {
     match renameat_with(CWD, one, CWD, other, RenameFlags::EXCHANGE) {
         // The file system has no atomic exchange, so fall back to three renames.
         Err(Errno::INVAL | Errno::NOSYS) => {
@@ -299,22 +299,22 @@ fn exchange_folders(one: &Path, other: &Path) -> std::io::Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use super::exchange_folders;
+    use super::exchange_dirs;
 
     #[test]
-    fn two_folders_change_places_with_all_that_is_in_them() {
-        let place = tempfile::tempdir().unwrap();
+    fn exchanging_directories_swaps_their_contents() {
+        let temp_dir = tempfile::tempdir().unwrap();
         let folder = |name: &str| {
-            let folder = place.path().join(name);
+            let folder = temp_dir.path().join(name);
             std::fs::create_dir(&folder).unwrap();
             std::fs::write(folder.join("file"), name).unwrap();
             folder
         };
         let (one, other) = (folder("one"), folder("other"));
-        exchange_folders(&one, &other).unwrap();
+        exchange_dirs(&one, &other).unwrap();
         assert_eq!(std::fs::read(one.join("file")).unwrap(), b"other");
         assert_eq!(std::fs::read(other.join("file")).unwrap(), b"one");
-        assert!(exchange_folders(&one, &place.path().join("absent")).is_err());
+        assert!(exchange_dirs(&one, &temp_dir.path().join("absent")).is_err());
         assert_eq!(std::fs::read(one.join("file")).unwrap(), b"other");
     }
 }

@@ -2,7 +2,7 @@
 //! runc. Unrecognised messages pass through unchanged.
 
 /// Prefixes that the runtime layers add when they wrap an error.
-const PASSED_ON_BY: [&str; 10] = [
+const RUNTIME_PREFIXES: [&str; 10] = [
     "failed to create task for container: ",
     "failed to create shim task: ",
     "failed to create shim: ",
@@ -15,51 +15,51 @@ const PASSED_ON_BY: [&str; 10] = [
     "error during container init: ",
 ];
 /// The suffix of every `runc` error.
-const CLASS_UNKNOWN: &str = ": unknown";
+const UNKNOWN_SUFFIX: &str = ": unknown";
 
 /// How iptables reports a missing chain, depending on its version.
 const MISSING_CHAIN: [&str; 2] = ["does not exist", "No chain/target/match"];
 
 /// Strips the runtime prefixes from an error message, or adds the remedy if the Engine's iptables rules were
 /// flushed.
-pub(super) fn plain(words: &str) -> String {
-    let is_missing_chain = MISSING_CHAIN.iter().any(|error| words.contains(error));
-    if is_missing_chain && words.contains("iptables") && words.contains("DOCKER") {
+pub(super) fn simplify(original: &str) -> String {
+    let is_missing_chain = MISSING_CHAIN.iter().any(|error| original.contains(error));
+    if is_missing_chain && original.contains("iptables") && original.contains("DOCKER") {
         return format!(
             "the Docker Engine's firewall rules were flushed; run `systemctl restart docker` on this node ({})",
-            words.split_whitespace().collect::<Vec<_>>().join(" ")
+            original.split_whitespace().collect::<Vec<_>>().join(" ")
         );
     }
-    let mut said = words.trim();
-    while let Some(rest) = PASSED_ON_BY.iter().find_map(|part| said.strip_prefix(part)) {
-        said = rest;
+    let mut stripped = original.trim();
+    while let Some(rest) = RUNTIME_PREFIXES.iter().find_map(|part| stripped.strip_prefix(part)) {
+        stripped = rest;
     }
-    if said.len() == words.trim().len() {
-        return said.to_owned();
+    if stripped.len() == original.trim().len() {
+        return stripped.to_owned();
     }
-    let said = said.replacen(&format!("{CLASS_UNKNOWN}: "), ": ", 1);
-    let said = said.strip_suffix(CLASS_UNKNOWN).unwrap_or(&said);
-    match said.strip_prefix("exec: ") {
+    let stripped = stripped.replacen(&format!("{UNKNOWN_SUFFIX}: "), ": ", 1);
+    let stripped = stripped.strip_suffix(UNKNOWN_SUFFIX).unwrap_or(&stripped);
+    match stripped.strip_prefix("exec: ") {
         Some(command) => format!("cannot run the command {command}"),
-        None => format!("container cannot be started: {said}"),
+        None => format!("container cannot be started: {stripped}"),
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::plain;
+    use super::simplify;
 
     #[test]
-    fn a_command_that_cannot_run_is_named_without_the_way_there() {
+    fn strips_runtime_prefixes() {
         assert_eq!(
-            plain(
+            simplify(
                 "failed to create task for container: failed to create shim task: OCI runtime create failed: runc create \
                  failed: unable to start container process: exec: \"/nope\": stat /nope: no such file or directory: unknown"
             ),
             "cannot run the command \"/nope\": stat /nope: no such file or directory"
         );
         assert_eq!(
-            plain(
+            simplify(
                 "failed to create shim task: OCI runtime create failed: runc create failed: wrong rlimit value: X: unknown"
             ),
             "container cannot be started: wrong rlimit value: X"
@@ -72,7 +72,7 @@ mod tests {
             "Chain 'DOCKER' does not exist",
             "No chain/target/match by that name.",
         ] {
-            let message = plain(&format!(
+            let message = simplify(&format!(
                 "iptables failed: iptables -t nat -I DOCKER -j RETURN: {cause}\n"
             ));
             assert!(
@@ -83,8 +83,8 @@ mod tests {
     }
 
     #[test]
-    fn other_words_stay() {
-        assert_eq!(plain("manifest unknown"), "manifest unknown");
-        assert_eq!(plain("a volume: unknown"), "a volume: unknown");
+    fn other_messages_are_unchanged() {
+        assert_eq!(simplify("manifest unknown"), "manifest unknown");
+        assert_eq!(simplify("a volume: unknown"), "a volume: unknown");
     }
 }

@@ -10,44 +10,44 @@ use std::pin::Pin;
 
 use bytes::Bytes;
 use futures::StreamExt as _;
-use shoal_proto::command::{CommandSpec, Tie};
+use shoal_proto::command::{CommandSpec, AttachMode};
 use tokio::io::{AsyncReadExt as _, AsyncWrite, DuplexStream};
 
-use super::{FakeCore, Op, missing};
-use crate::engine::exec::{Execution, Output};
+use super::{FakeCore, FakeCall, missing};
+use crate::engine::exec::{Execution, ExecOutput};
 use crate::engine::{ContainerState, EngineError, EngineResult};
 
 /// Buffer size of the pipe between a command and its client.
 const PIPE_BYTES: usize = 8 * 1024;
 /// The exit code that a shell reports after SIGHUP (128 + 1).
-const HUNG_UP: i64 = 129;
+const SIGHUP_EXIT_CODE: i64 = 129;
 
 impl FakeCore {
     pub(super) fn exec(&mut self, container: &str, command: &CommandSpec) -> EngineResult<Execution> {
-        self.answer(Op::Look)?;
-        let one = self.containers.get(container).ok_or_else(|| missing(container))?;
-        if one.seen.state != ContainerState::Running {
+        self.check_failure(FakeCall::Read)?;
+        let entry = self.containers.get(container).ok_or_else(|| missing(container))?;
+        if entry.observed.state != ContainerState::Running {
             return Err(EngineError::Conflict(format!(
                 "Container {container} is not running"
             )));
         }
-        let words: Vec<&str> = command.words.iter().map(String::as_str).collect();
+        let args: Vec<&str> = command.argv.iter().map(String::as_str).collect();
         let id = format!("x{}", self.executions.len());
-        self.calls.push(format!("exec {}", words.join(" ")));
-        let words = match words.as_slice() {
+        self.calls.push(format!("exec {}", args.join(" ")));
+        let args = match args.as_slice() {
             ["sh", "-c", script] => script.split_whitespace().collect(),
-            _ => words,
+            _ => args,
         };
-        let (exit, output, input) = match words.as_slice() {
-            _ if command.tie == Tie::Nothing => (Some(0), futures::stream::empty().boxed(), None),
+        let (exit, output, input) = match args.as_slice() {
+            _ if command.attach == AttachMode::Detached => (Some(0), futures::stream::empty().boxed(), None),
             ["cat"] => {
                 let (input, read) = tokio::io::duplex(PIPE_BYTES);
                 let input = Box::pin(input) as Pin<Box<dyn AsyncWrite + Send>>;
                 (Some(0), futures::stream::unfold(read, echo).boxed(), Some(input))
             }
             ["exit", code] => {
-                let said = [said(false, b"out\n"), said(true, b"err\n")];
-                (code.parse().ok(), futures::stream::iter(said).boxed(), None)
+                let chunks = [chunk(false, b"out\n"), chunk(true, b"err\n")];
+                (code.parse().ok(), futures::stream::iter(chunks).boxed(), None)
             }
             _ => (None, futures::stream::pending().boxed(), None),
         };
@@ -56,33 +56,33 @@ impl FakeCore {
     }
 
     pub(super) fn exit_code(&mut self, execution: &str) -> EngineResult<Option<i64>> {
-        self.answer(Op::Look)?;
+        self.check_failure(FakeCall::Read)?;
         let known = self.executions.get(execution).copied();
         known.ok_or_else(|| missing(execution))
     }
 
     pub(super) fn hang_up(&mut self, execution: &str) {
         if let Some(exit) = self.executions.get_mut(execution) {
-            exit.get_or_insert(HUNG_UP);
+            exit.get_or_insert(SIGHUP_EXIT_CODE);
             self.calls.push(format!("hang up {execution}"));
         }
     }
 }
 
-fn said(stderr: bool, bytes: &'static [u8]) -> EngineResult<Output> {
-    Ok(Output {
+fn chunk(stderr: bool, bytes: &'static [u8]) -> EngineResult<ExecOutput> {
+    Ok(ExecOutput {
         stderr,
         bytes: Bytes::from_static(bytes),
     })
 }
 
-async fn echo(mut read: DuplexStream) -> Option<(EngineResult<Output>, DuplexStream)> {
+async fn echo(mut read: DuplexStream) -> Option<(EngineResult<ExecOutput>, DuplexStream)> {
     let mut bytes = vec![0; PIPE_BYTES];
-    let came = read.read(&mut bytes).await.ok().filter(|came| *came > 0)?;
-    bytes.truncate(came);
-    let said = Output {
+    let received = read.read(&mut bytes).await.ok().filter(|received| *received > 0)?;
+    bytes.truncate(received);
+    let chunk = ExecOutput {
         stderr: false,
         bytes: bytes.into(),
     };
-    Some((Ok(said), read))
+    Some((Ok(chunk), read))
 }

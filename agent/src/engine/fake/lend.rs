@@ -11,16 +11,16 @@ use shoal_proto::command::{CommandSpec, TerminalSize};
 use shoal_proto::id::ClusterId;
 use shoal_proto::service::Protocol;
 
-use super::{FakeContainer, FakeCore, Op, missing};
+use super::{FakeContainer, FakeCore, FakeCall, missing};
 use crate::engine::exec::Execution;
 use crate::engine::{
-    Attachment, ContainerPlan, ContainerState, Credentials, Engine, EngineError, EngineEvent, EngineInfo,
-    EngineResult, Health, LABEL_NETWORK, Listed, LogChunk, LogQuery, NetworkPlan, NetworkSeen, Observed,
-    Resolved, Usage, VolumePlan, VolumeSeen,
+    Attachment, ContainerPlan, ContainerState, RegistryCredentials, Engine, EngineError, EngineEvent, EngineInfo,
+    EngineResult, Health, LABEL_NETWORK, ListedContainer, LogChunk, LogQuery, NetworkPlan, ObservedNetwork, ObservedContainer,
+    ResolvedImage, Usage, VolumePlan, ObservedVolume,
 };
 
 /// Chunk size for reading a volume, in bytes.
-const PIECE: usize = 1_000;
+const CHUNK_BYTES: usize = 1_000;
 
 /// A shared `FakeCore` that implements `Engine`.
 #[derive(Clone, Default)]
@@ -46,10 +46,10 @@ impl FakeEngine {
         let events = core.take_events();
         drop(core);
         let mut listeners = self.listeners.lock().unwrap_or_else(PoisonError::into_inner);
-        listeners.retain(|to| {
+        listeners.retain(|sender| {
             events
                 .iter()
-                .all(|event| to.unbounded_send(event.clone()).is_ok())
+                .all(|event| sender.unbounded_send(event.clone()).is_ok())
         });
         out
     }
@@ -62,7 +62,7 @@ impl FakeEngine {
 #[async_trait]
 impl Engine for FakeEngine {
     async fn info(&self) -> EngineResult<EngineInfo> {
-        self.with(|core| core.answer(Op::Look))?;
+        self.with(|core| core.check_failure(FakeCall::Read))?;
         Ok(EngineInfo {
             hostname: "fake".to_owned(),
             os: "linux".to_owned(),
@@ -71,59 +71,59 @@ impl Engine for FakeEngine {
         })
     }
 
-    async fn instance(&self) -> EngineResult<String> {
+    async fn instance_id(&self) -> EngineResult<String> {
         self.with(|core| {
-            core.answer(Op::Look)
+            core.check_failure(FakeCall::Read)
                 .map(|()| core.instance().unwrap_or_default())
         })
     }
 
-    async fn list(&self, _cluster: ClusterId) -> EngineResult<Vec<Listed>> {
+    async fn list(&self, _cluster: ClusterId) -> EngineResult<Vec<ListedContainer>> {
         self.with(|core| {
-            core.answer(Op::Look)
+            core.check_failure(FakeCall::Read)
                 .map(|()| core.containers.values().map(listed).collect())
         })
     }
 
-    async fn inspect(&self, container: &str) -> EngineResult<Option<Observed>> {
+    async fn inspect(&self, container: &str) -> EngineResult<Option<ObservedContainer>> {
         self.with(|core| {
-            core.answer(Op::Look)
-                .map(|()| core.containers.get(container).map(|one| one.seen.clone()))
+            core.check_failure(FakeCall::Read)
+                .map(|()| core.containers.get(container).map(|entry| entry.observed.clone()))
         })
     }
 
-    async fn publisher(&self, _protocol: Protocol, port: u16) -> EngineResult<Option<String>> {
-        let publishes = |one: &&FakeContainer| {
-            let running = one.seen.state == ContainerState::Running;
+    async fn port_publisher(&self, _protocol: Protocol, port: u16) -> EngineResult<Option<String>> {
+        let publishes = |entry: &&FakeContainer| {
+            let running = entry.observed.state == ContainerState::Running;
             running
-                && one
+                && entry
                     .plan
                     .host_ports
                     .iter()
                     .any(|bound| bound.published_port == port)
         };
         self.with(|core| {
-            core.answer(Op::Look).map(|()| {
+            core.check_failure(FakeCall::Read).map(|()| {
                 core.containers
                     .values()
                     .find(publishes)
-                    .map(|one| one.plan.name.clone())
+                    .map(|entry| entry.plan.name.clone())
             })
         })
     }
 
     async fn events(&self, _cluster: ClusterId) -> EngineResult<BoxStream<'static, EngineEvent>> {
-        self.with(|core| core.answer(Op::Look))?;
-        let (to, from) = mpsc::unbounded();
+        self.with(|core| core.check_failure(FakeCall::Read))?;
+        let (sender, receiver) = mpsc::unbounded();
         self.listeners
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
-            .push(to);
-        Ok(from.boxed())
+            .push(sender);
+        Ok(receiver.boxed())
     }
 
     async fn image_present(&self, reference: &str) -> EngineResult<bool> {
-        self.with(|core| core.answer(Op::Look).map(|()| core.images.contains(reference)))
+        self.with(|core| core.check_failure(FakeCall::Read).map(|()| core.images.contains(reference)))
     }
 
     async fn image_volumes(&self, reference: &str) -> EngineResult<Option<Vec<String>>> {
@@ -132,13 +132,13 @@ impl Engine for FakeEngine {
 
     /// The fake does not record which images it pulled, so it keeps all of them.
     async fn prune_images(&self, _keep: &[String]) -> EngineResult<()> {
-        self.with(|core| core.answer(Op::Look))
+        self.with(|core| core.check_failure(FakeCall::Read))
     }
 
     async fn pull(
         &self,
         reference: &str,
-        _credentials: Option<&Credentials>,
+        _credentials: Option<&RegistryCredentials>,
         progress: &(dyn Fn(String) + Send + Sync),
     ) -> EngineResult<()> {
         progress(format!("pulling {reference}"));
@@ -151,23 +151,23 @@ impl Engine for FakeEngine {
         mut archive: BoxStream<'static, std::io::Result<bytes::Bytes>>,
     ) -> EngineResult<()> {
         let mut name = Vec::new();
-        while let Some(piece) = archive.next().await {
-            name.extend(piece.map_err(|error| EngineError::Refused(error.to_string()))?);
+        while let Some(chunk) = archive.next().await {
+            name.extend(chunk.map_err(|error| EngineError::Rejected(error.to_string()))?);
         }
         let name = String::from_utf8_lossy(&name).into_owned();
         self.with(|core| {
-            core.answer(Op::Pull)?;
+            core.check_failure(FakeCall::Pull)?;
             core.images.insert(name);
             Ok(())
         })
     }
 
-    async fn resolve(&self, reference: &str, _credentials: Option<&Credentials>) -> EngineResult<Resolved> {
-        let found = self.with(|core| {
-            core.answer(Op::Pull)
+    async fn resolve(&self, reference: &str, _credentials: Option<&RegistryCredentials>) -> EngineResult<ResolvedImage> {
+        let resolved = self.with(|core| {
+            core.check_failure(FakeCall::Pull)
                 .map(|()| core.registry.get(reference).cloned())
         })?;
-        found.ok_or_else(|| EngineError::Missing(format!("{reference}: manifest unknown")))
+        resolved.ok_or_else(|| EngineError::NotFound(format!("{reference}: manifest unknown")))
     }
 
     async fn create(&self, plan: &ContainerPlan) -> EngineResult<String> {
@@ -192,7 +192,7 @@ impl Engine for FakeEngine {
 
     async fn ensure_network(&self, plan: &NetworkPlan) -> EngineResult<()> {
         self.with(|core| {
-            core.answer(Op::Other)?;
+            core.check_failure(FakeCall::Other)?;
             core.networks
                 .entry(plan.name.clone())
                 .or_insert_with(|| plan.clone());
@@ -200,27 +200,27 @@ impl Engine for FakeEngine {
         })
     }
 
-    async fn networks(&self, _cluster: ClusterId) -> EngineResult<Vec<NetworkSeen>> {
+    async fn networks(&self, _cluster: ClusterId) -> EngineResult<Vec<ObservedNetwork>> {
         self.with(|core| {
-            core.answer(Op::Other)
-                .map(|()| core.networks.values().map(network_seen).collect())
+            core.check_failure(FakeCall::Other)
+                .map(|()| core.networks.values().map(observed_network).collect())
         })
     }
 
     async fn remove_network(&self, name: &str) -> EngineResult<()> {
-        self.with(|core| core.answer(Op::Other).map(|()| core.networks.remove(name)))?;
+        self.with(|core| core.check_failure(FakeCall::Other).map(|()| core.networks.remove(name)))?;
         Ok(())
     }
 
     async fn connect(&self, _container: &str, _attachment: &Attachment) -> EngineResult<()> {
-        self.with(|core| core.answer(Op::Other))
+        self.with(|core| core.check_failure(FakeCall::Other))
     }
 
     async fn ensure_volume(&self, plan: &VolumePlan) -> EngineResult<()> {
         self.with(|core| core.ensure_volume(plan))
     }
 
-    async fn volumes(&self, _cluster: ClusterId) -> EngineResult<Vec<VolumeSeen>> {
+    async fn volumes(&self, _cluster: ClusterId) -> EngineResult<Vec<ObservedVolume>> {
         self.with(FakeCore::list_volumes)
     }
 
@@ -238,22 +238,22 @@ impl Engine for FakeEngine {
         name: &str,
     ) -> EngineResult<BoxStream<'static, EngineResult<bytes::Bytes>>> {
         let files = self.with(|core| core.read_volume(name))?;
-        let pieces: Vec<_> = files
-            .chunks(PIECE)
-            .map(|piece| Ok(bytes::Bytes::copy_from_slice(piece)))
+        let chunks: Vec<_> = files
+            .chunks(CHUNK_BYTES)
+            .map(|chunk| Ok(bytes::Bytes::copy_from_slice(chunk)))
             .collect();
-        Ok(futures::stream::iter(pieces).boxed())
+        Ok(futures::stream::iter(chunks).boxed())
     }
 
-    async fn fill_volume(
+    async fn write_volume(
         &self,
         _cluster: ClusterId,
         name: &str,
         mut archive: BoxStream<'static, std::io::Result<bytes::Bytes>>,
     ) -> EngineResult<()> {
         let mut files = Vec::new();
-        while let Some(piece) = archive.next().await {
-            files.extend(piece.map_err(|error| EngineError::Refused(error.to_string()))?);
+        while let Some(chunk) = archive.next().await {
+            files.extend(chunk.map_err(|error| EngineError::Rejected(error.to_string()))?);
         }
         self.with(|core| core.put_files(name, &files));
         Ok(())
@@ -268,15 +268,15 @@ impl Engine for FakeEngine {
         container: &str,
         query: LogQuery,
     ) -> EngineResult<BoxStream<'static, EngineResult<LogChunk>>> {
-        self.with(|core| core.answer(Op::Look))?;
-        let written = self.with(|core| core.written.get(container).cloned().unwrap_or_default());
+        self.with(|core| core.check_failure(FakeCall::Read))?;
+        let written = self.with(|core| core.logs.get(container).cloned().unwrap_or_default());
         let wanted = query.tail.and_then(|lines| usize::try_from(lines).ok());
         let older = written.len().saturating_sub(wanted.unwrap_or(usize::MAX));
         Ok(futures::stream::iter(written.into_iter().skip(older).map(Ok)).boxed())
     }
 
     async fn usage(&self, container: &str) -> EngineResult<Usage> {
-        self.with(|core| core.answer(Op::Look))?;
+        self.with(|core| core.check_failure(FakeCall::Read))?;
         let known = self.with(|core| core.containers.contains_key(container));
         known.then(Usage::default).ok_or_else(|| missing(container))
     }
@@ -301,24 +301,24 @@ impl Engine for FakeEngine {
     }
 }
 
-fn listed(one: &FakeContainer) -> Listed {
-    let health = match &one.seen.health {
+fn listed(entry: &FakeContainer) -> ListedContainer {
+    let health = match &entry.observed.health {
         None => "",
         Some(Health::Starting) => "starting",
         Some(Health::Healthy) => "healthy",
         Some(Health::Unhealthy(_)) => "unhealthy",
     };
-    Listed {
-        id: one.seen.id.clone(),
-        task: one.seen.task,
-        state: one.seen.state,
+    ListedContainer {
+        id: entry.observed.id.clone(),
+        task: entry.observed.task,
+        state: entry.observed.state,
         health: health.to_owned(),
     }
 }
 
-fn network_seen(plan: &NetworkPlan) -> NetworkSeen {
+fn observed_network(plan: &NetworkPlan) -> ObservedNetwork {
     let network = plan.labels.get(LABEL_NETWORK).cloned().unwrap_or_default();
-    NetworkSeen {
+    ObservedNetwork {
         name: plan.name.clone(),
         network,
     }

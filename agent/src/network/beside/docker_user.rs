@@ -9,9 +9,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
-use super::iptables::{DOCKER_USER, Table};
-use super::openings::Openings;
-use crate::network::side::{Block, Family};
+use super::iptables::{DOCKER_USER, IptablesTable};
+use super::openings::AllowRules;
+use crate::network::side::{Cidr, IpFamily};
 
 /// Maximum depth of jumps that are followed.
 const JUMP_DEPTH_MAX: usize = 8;
@@ -34,10 +34,10 @@ struct SamplePacket<'a> {
 
 /// One match of a rule, without its negation.
 #[derive(Debug)]
-enum Match<'a> {
+enum RuleMatch<'a> {
     Input(&'a str),
     Output(&'a str),
-    Address(Block),
+    Address(Cidr),
     Protocol(&'a str),
     Ports(Vec<RangeInclusive<u16>>),
     States(&'a str),
@@ -50,7 +50,7 @@ struct SavedRule<'a> {
     chain: &'a str,
     text: &'a str,
     /// Each match, and whether it is negated.
-    matches: Vec<(Match<'a>, bool)>,
+    matches: Vec<(RuleMatch<'a>, bool)>,
     target: &'a str,
 }
 
@@ -67,15 +67,15 @@ struct UserChains<'a>(BTreeMap<&'a str, Vec<SavedRule<'a>>>);
 
 /// Returns one message for each rule that drops traffic between tasks. `program` names the iptables variant.
 pub(super) fn blocking_rules(
-    table: &Table,
-    openings: &Openings,
-    (program, family): (&str, Family),
+    table: &IptablesTable,
+    allow_rules: &AllowRules,
+    (program, family): (&str, IpFamily),
 ) -> Vec<String> {
     let chains = UserChains::parse(table);
     let ports = chains.sampled_ports();
     let mut blocking = BTreeMap::new();
-    for subnet in openings.subnets(family) {
-        let network = &openings.networks[subnet];
+    for subnet in allow_rules.subnets(family) {
+        let network = &allow_rules.networks[subnet];
         for packet in sample_packets(subnet.first, [&network.bridge, network.tunnel], &ports) {
             if let ChainResult::Dropped(rule) = chains.run(DOCKER_USER, &packet, 0) {
                 blocking.entry((rule.chain, rule.text)).or_insert(&network.name);
@@ -115,7 +115,7 @@ fn sample_packets<'a>(
 }
 
 impl<'a> UserChains<'a> {
-    fn parse(table: &'a Table) -> Self {
+    fn parse(table: &'a IptablesTable) -> Self {
         let mut chains = BTreeMap::new();
         let mut pending = vec![DOCKER_USER];
         while let Some(chain) = pending.pop() {
@@ -136,7 +136,7 @@ impl<'a> UserChains<'a> {
     fn sampled_ports(&self) -> BTreeSet<u16> {
         let matches = self.0.values().flatten().flat_map(|rule| &rule.matches);
         let ranges = matches.flat_map(|(condition, _)| match condition {
-            Match::Ports(ranges) => ranges.as_slice(),
+            RuleMatch::Ports(ranges) => ranges.as_slice(),
             _ => &[],
         });
         let mentioned: BTreeSet<u16> = ranges.map(|range| *range.start()).collect();
@@ -180,16 +180,16 @@ impl<'a> SavedRule<'a> {
             matches: Vec::new(),
             target: "",
         };
-        let (mut words, mut negated) = (text.split_whitespace(), false);
-        while let Some(option) = words.next() {
+        let (mut tokens, mut negated) = (text.split_whitespace(), false);
+        while let Some(option) = tokens.next() {
             if option == "!" {
                 negated = true;
                 continue;
             }
-            let value = words.next().unwrap_or_default();
+            let value = tokens.next().unwrap_or_default();
             match option {
                 "-m" => {}
-                "--comment" => skip_quoted(value, &mut words),
+                "--comment" => skip_quoted(value, &mut tokens),
                 "-j" | "-g" => {
                     // A goto does not come back, which is not modelled: treat it as an accept.
                     rule.target = if option == "-j" { value } else { "ACCEPT" };
@@ -197,7 +197,7 @@ impl<'a> SavedRule<'a> {
                 }
                 _ => rule
                     .matches
-                    .push((Match::parse(option, value).unwrap_or(Match::Unknown), negated)),
+                    .push((RuleMatch::parse(option, value).unwrap_or(RuleMatch::Unknown), negated)),
             }
             negated = false;
         }
@@ -212,8 +212,8 @@ impl<'a> SavedRule<'a> {
     fn applies_to(&self, packet: &SamplePacket<'_>) -> Option<bool> {
         let mut result = Some(true);
         for (condition, negated) in &self.matches {
-            match condition.holds(packet) {
-                Some(holds) if holds == *negated => return Some(false),
+            match condition.matches_packet(packet) {
+                Some(matched) if matched == *negated => return Some(false),
                 Some(_) => {}
                 None => result = None,
             }
@@ -223,14 +223,14 @@ impl<'a> SavedRule<'a> {
 }
 
 /// Consumes the rest of a quoted value that starts with the token `first`.
-fn skip_quoted<'a>(first: &str, words: &mut impl Iterator<Item = &'a str>) {
-    let closes = |word: &str| word.ends_with('"') && !word.ends_with("\\\"");
+fn skip_quoted<'a>(first: &str, tokens: &mut impl Iterator<Item = &'a str>) {
+    let closes = |token: &str| token.ends_with('"') && !token.ends_with("\\\"");
     if first.strip_prefix('"').is_some_and(|rest| !closes(rest)) {
-        words.find(|word| closes(word));
+        tokens.find(|token| closes(token));
     }
 }
 
-impl<'a> Match<'a> {
+impl<'a> RuleMatch<'a> {
     fn parse(option: &str, value: &'a str) -> Option<Self> {
         let range = |text: &str| {
             let (first, last) = text.split_once(':').unwrap_or((text, text));
@@ -241,9 +241,9 @@ impl<'a> Match<'a> {
             "-o" => Self::Output(value),
             "-s" | "-d" => {
                 let (first, length) = value.split_once('/')?;
-                Self::Address(Block {
+                Self::Address(Cidr {
                     first: first.parse().ok()?,
-                    length: length.parse().ok()?,
+                    prefix_len: length.parse().ok()?,
                 })
             }
             "-p" => Self::Protocol(value),
@@ -253,7 +253,7 @@ impl<'a> Match<'a> {
         })
     }
 
-    fn holds(&self, packet: &SamplePacket<'_>) -> Option<bool> {
+    fn matches_packet(&self, packet: &SamplePacket<'_>) -> Option<bool> {
         let is_device = |pattern: &str, device: &str| match pattern.strip_suffix('+') {
             Some(prefix) => device.starts_with(prefix),
             None => device == pattern,
@@ -272,7 +272,7 @@ impl<'a> Match<'a> {
 
 #[cfg(test)]
 mod tests {
-    use super::{Family, Openings, Table, blocking_rules};
+    use super::{IpFamily, AllowRules, IptablesTable, blocking_rules};
     use crate::network::testing::view;
 
     /// Returns the rules that are reported for a `DOCKER-USER` chain with these rules.
@@ -282,8 +282,8 @@ mod tests {
             .map(|rule| format!("-A DOCKER-USER {rule}"))
             .collect();
         saved.push("-A deny -j LOG --log-prefix \"denied: \"\n-A deny -j DROP".to_owned());
-        let table = Table::read(&saved.join("\n"));
-        let messages = blocking_rules(&table, &Openings::of(&view(2, 1)), ("iptables", Family::V4));
+        let table = IptablesTable::parse(&saved.join("\n"));
+        let messages = blocking_rules(&table, &AllowRules::from_view(&view(2, 1)), ("iptables", IpFamily::V4));
         messages
             .iter()
             .map(|message| message.split('`').nth(1).unwrap().to_owned())

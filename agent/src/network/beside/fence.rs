@@ -12,29 +12,29 @@ use std::collections::BTreeSet;
 use serde_json::Value;
 
 use super::native::objects;
-use super::openings::MARK;
+use super::openings::RULE_TAG;
 use crate::network::ours::{TABLE, fnv};
-use crate::network::side::{Block, Family};
+use crate::network::side::{Cidr, IpFamily};
 
 const FAMILY: &str = "bridge";
 
 /// Returns the `nft -f` commands that install the isolation rules for `blocks`, or that remove them for
 /// `None`. `listed` is the output of `nft -j list chains`. The result is empty if the table is up to date.
-pub(super) fn steps(listed: &Value, blocks: Option<&BTreeSet<Block>>) -> Vec<String> {
-    let mut found =
+pub(super) fn commands(listed: &Value, blocks: Option<&BTreeSet<Cidr>>) -> Vec<String> {
+    let mut existing =
         objects(listed, "chain").filter(|chain| chain["family"] == FAMILY && chain["table"] == TABLE);
-    let is = found
+    let current_name = existing
         .next()
         .map(|chain| chain["name"].as_str().unwrap_or_default());
-    let wanted = blocks.filter(|blocks| !blocks.is_empty()).map(fence);
-    let name = wanted.as_ref().map(|(name, _)| name.as_str());
-    if is == name && found.next().is_none() {
+    let desired = blocks.filter(|blocks| !blocks.is_empty()).map(isolation_chain);
+    let name = desired.as_ref().map(|(name, _)| name.as_str());
+    if current_name == name && existing.next().is_none() {
         return Vec::new();
     }
     let table = format!("table {FAMILY} {TABLE}");
     // Deleting a missing table fails, so add it first.
     let mut lines = vec![format!("add {table}"), format!("delete {table}")];
-    if let Some((name, rules)) = &wanted {
+    if let Some((name, rules)) = &desired {
         lines.push(format!("add {table}"));
         let hook = "{ type filter hook forward priority -5; policy accept; }";
         lines.push(format!("add chain {FAMILY} {TABLE} {name} {hook}"));
@@ -46,22 +46,22 @@ pub(super) fn steps(listed: &Value, blocks: Option<&BTreeSet<Block>>) -> Vec<Str
 
 /// Returns the chain's name and rules. The name contains a hash of the rules, so the chain listing shows
 /// whether they are current.
-fn fence(blocks: &BTreeSet<Block>) -> (String, Vec<String>) {
+fn isolation_chain(blocks: &BTreeSet<Cidr>) -> (String, Vec<String>) {
     let mut rules = Vec::new();
-    for family in Family::ALL {
-        let blocks = blocks.iter().filter(|block| Family::of(block.first) == family);
+    for family in IpFamily::ALL {
+        let blocks = blocks.iter().filter(|block| IpFamily::of(block.first) == family);
         let blocks: Vec<String> = blocks.map(ToString::to_string).collect();
         if blocks.is_empty() {
             continue;
         }
-        let (ip, blocks) = (family.word(), blocks.join(", "));
+        let (ip, blocks) = (family.nft_keyword(), blocks.join(", "));
         // Also drop address resolution between ports: ARP in IPv4, neighbour solicitations in IPv6.
-        let ask = match family {
-            Family::V4 => format!("ether type arp arp saddr ip {{ {blocks} }}"),
-            Family::V6 => format!("ether type ip6 ip6 saddr {{ {blocks} }} icmpv6 type nd-neighbor-solicit"),
+        let resolution = match family {
+            IpFamily::V4 => format!("ether type arp arp saddr ip {{ {blocks} }}"),
+            IpFamily::V6 => format!("ether type ip6 ip6 saddr {{ {blocks} }} icmpv6 type nd-neighbor-solicit"),
         };
-        let call = format!("ether type {ip} {ip} saddr {{ {blocks} }} {ip} daddr {{ {blocks} }}");
-        rules.extend([call, ask].map(|rule| format!("{rule} drop comment \"{MARK}\"")));
+        let traffic = format!("ether type {ip} {ip} saddr {{ {blocks} }} {ip} daddr {{ {blocks} }}");
+        rules.extend([traffic, resolution].map(|rule| format!("{rule} drop comment \"{RULE_TAG}\"")));
     }
     (format!("apart-{:016x}", fnv(&rules.concat())), rules)
 }
@@ -72,8 +72,8 @@ mod tests {
 
     use serde_json::{Value, json};
 
-    use super::steps;
-    use crate::network::side::Side;
+    use super::commands;
+    use crate::network::side::FamilyAddressing;
 
     fn listed(names: &[&str]) -> Value {
         let chain = |name: &&str| json!({ "chain": { "family": "bridge", "table": "shoal", "name": name } });
@@ -83,30 +83,30 @@ mod tests {
     }
 
     #[test]
-    fn a_fence_is_made_once_made_anew_for_other_blocks_and_taken_away() {
-        let four = |text: &str| Side::V4.block(text.parse().unwrap());
-        let blocks = BTreeSet::from([four("10.1.0.0/20")]);
-        let made = steps(&listed(&[]), Some(&blocks));
-        let chain = made
+    fn the_table_is_created_once_replaced_on_change_and_removed() {
+        let ipv4_block = |text: &str| FamilyAddressing::V4.block(text.parse().unwrap());
+        let blocks = BTreeSet::from([ipv4_block("10.1.0.0/20")]);
+        let created = commands(&listed(&[]), Some(&blocks));
+        let chain = created
             .iter()
             .find(|line| line.starts_with("add chain"))
             .expect("a chain");
         let name = chain.split(' ').nth(4).expect("its name");
         assert!(
-            made.iter()
+            created.iter()
                 .any(|line| line.contains("ip daddr { 10.1.0.0/20 } drop")),
-            "{made:?}"
+            "{created:?}"
         );
-        assert_eq!(steps(&listed(&[name]), Some(&blocks)), Vec::<String>::new());
-        let six = Side::V6("fd12::/96".parse().unwrap()).block("10.1.0.0/20".parse().unwrap());
-        let dual = steps(&listed(&[]), Some(&BTreeSet::from([four("10.1.0.0/20"), six])));
-        let has = |words: &str| dual.iter().any(|line| line.contains(words));
+        assert_eq!(commands(&listed(&[name]), Some(&blocks)), Vec::<String>::new());
+        let ipv6_block = FamilyAddressing::V6("fd12::/96".parse().unwrap()).block("10.1.0.0/20".parse().unwrap());
+        let dual = commands(&listed(&[]), Some(&BTreeSet::from([ipv4_block("10.1.0.0/20"), ipv6_block])));
+        let has = |text: &str| dual.iter().any(|line| line.contains(text));
         assert!(has("ip6 daddr { fd12::a01:0/116 } drop"), "{dual:?}");
         assert!(has("nd-neighbor-solicit drop"), "{dual:?}");
-        let more = BTreeSet::from([four("10.1.0.0/20"), four("10.2.0.0/20")]);
-        assert!(steps(&listed(&[name]), Some(&more)).contains(&"delete table bridge shoal".to_owned()));
-        assert_eq!(steps(&listed(&[name]), None).len(), 2);
-        assert_eq!(steps(&listed(&[]), None), Vec::<String>::new());
-        assert_eq!(steps(&listed(&[]), Some(&BTreeSet::new())), Vec::<String>::new());
+        let more = BTreeSet::from([ipv4_block("10.1.0.0/20"), ipv4_block("10.2.0.0/20")]);
+        assert!(commands(&listed(&[name]), Some(&more)).contains(&"delete table bridge shoal".to_owned()));
+        assert_eq!(commands(&listed(&[name]), None).len(), 2);
+        assert_eq!(commands(&listed(&[]), None), Vec::<String>::new());
+        assert_eq!(commands(&listed(&[]), Some(&BTreeSet::new())), Vec::<String>::new());
     }
 }

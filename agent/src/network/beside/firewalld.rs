@@ -15,17 +15,17 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{fs, io};
 
-use shoal_proto::overlay::{SEALED_PORT, WIREGUARD_PORT};
+use shoal_proto::overlay::{ENCRYPTED_PORT, WIREGUARD_PORT};
 use shoal_proto::reach::PROBE_PORT;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
-use super::door::{self, DoorError};
-use super::keep::State;
-use super::openings::Openings;
+use super::door::{self, FirewallCommandError};
+use super::keep::FirewallStatus;
+use super::openings::AllowRules;
 use crate::atomic_file;
 use crate::network::dns;
-use crate::network::side::Family;
+use crate::network::side::IpFamily;
 
 /// The name of firewalld's nftables table.
 pub(super) const TABLE: &str = "firewalld";
@@ -44,7 +44,7 @@ pub(super) enum FirewalldError {
     #[error("cannot update {path}: {source}")]
     File { path: PathBuf, source: io::Error },
     #[error(transparent)]
-    Reload(#[from] DoorError),
+    Reload(#[from] FirewallCommandError),
 }
 
 /// Maintains Shoal's zone and policies in firewalld.
@@ -64,10 +64,10 @@ pub(super) fn is_owned(listing: &str) -> bool {
 
 impl Firewalld {
     /// Installs the zone and the policies. `listing` is firewalld's table as text.
-    pub(super) async fn configure(&self, openings: &Openings, listing: &str) -> State {
-        let mut state = State::default();
-        match self.install(openings, listing).await {
-            Ok(true) => state.kept.push("firewalld: zone shoal, policies shoal-forward and shoal-nodes".to_owned()),
+    pub(super) async fn configure(&self, allow_rules: &AllowRules, listing: &str) -> FirewallStatus {
+        let mut state = FirewallStatus::default();
+        match self.install(allow_rules, listing).await {
+            Ok(true) => state.installed.push("firewalld: zone shoal, policies shoal-forward and shoal-nodes".to_owned()),
             Ok(false) => state.problems.push(
                 "firewalld blocks traffic to the tasks on this node because it has not loaded the zone shoal; run \
                  `firewall-cmd --check-config` and `firewall-cmd --reload`"
@@ -80,8 +80,8 @@ impl Firewalld {
         }
         // An IPv6 client of a published port arrives on the tunnel, but the route to that client leads
         // elsewhere, so strict reverse-path filtering drops it.
-        if openings.concern(Family::V6) && listing.contains("fib saddr . mark . iif") {
-            state.limits.push(format!(
+        if allow_rules.uses_family(IpFamily::V6) && listing.contains("fib saddr . mark . iif") {
+            state.warnings.push(format!(
                 "firewalld drops IPv6 clients that reach this node's tasks through another node; set \
                  IPv6_rpfilter=loose in {CONFIG_DIR}/firewalld.conf and restart firewalld"
             ));
@@ -91,8 +91,8 @@ impl Firewalld {
 
     /// Writes the configuration and reloads firewalld if needed. Returns whether firewalld has loaded the
     /// configuration.
-    async fn install(&self, openings: &Openings, listing: &str) -> Result<bool, FirewalldError> {
-        let changed = write_files(Path::new(CONFIG_DIR), openings.tunnel_port)?;
+    async fn install(&self, allow_rules: &AllowRules, listing: &str) -> Result<bool, FirewalldError> {
+        let changed = write_files(Path::new(CONFIG_DIR), allow_rules.tunnel_port)?;
         let is_loaded = |listing: &str| listing.contains("shoal-forward");
         let mut last_reload = self.last_reload.lock().await;
         let may_retry = last_reload.is_none_or(|last| last.elapsed() >= RELOAD_RETRY);
@@ -129,7 +129,7 @@ fn documents(tunnel_port: u16) -> [String; 3] {
         "  <interface name=\"shl+\"/>\n".to_owned(),
         port("tcp", dns::PORT),
         port("udp", dns::PORT),
-        port("udp", SEALED_PORT),
+        port("udp", ENCRYPTED_PORT),
     ];
     let nodes = [
         zones("ANY", "HOST"),
@@ -149,7 +149,7 @@ fn write_files(dir: &Path, tunnel_port: u16) -> Result<bool, FirewalldError> {
     let mut changed = false;
     for (file, document) in FILES.iter().zip(documents(tunnel_port)) {
         let path = dir.join(file);
-        if fs::read_to_string(&path).is_ok_and(|found| found == document) {
+        if fs::read_to_string(&path).is_ok_and(|existing| existing == document) {
             continue;
         }
         // A truncated file would make firewalld fail at its next start.

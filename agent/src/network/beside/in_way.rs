@@ -9,15 +9,15 @@ use std::net::Ipv4Addr;
 
 use serde_json::Value;
 
-use super::native::{Base, objects};
-use crate::network::side::Block;
+use super::native::{ForeignBaseChain, objects};
+use crate::network::side::Cidr;
 
 /// Maximum depth of jumps that are followed.
-const DEPTH_MAX: usize = 16;
+const JUMP_DEPTH_MAX: usize = 16;
 
 /// A sample UDP packet between two nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Packet {
+pub(super) struct NodePacket {
     pub(super) from: Ipv4Addr,
     pub(super) to: Ipv4Addr,
     pub(super) port: u16,
@@ -27,22 +27,22 @@ pub(super) struct Packet {
 
 /// The rules of one table, by chain.
 #[derive(Debug, Default)]
-pub(super) struct Rules<'a>(BTreeMap<&'a str, Vec<&'a Value>>);
+pub(super) struct TableRules<'a>(BTreeMap<&'a str, Vec<&'a Value>>);
 
 /// The result of running a packet through a chain.
 #[derive(Debug, Clone, Copy)]
-enum Fate<'a> {
+enum NftChainResult<'a> {
     /// This rule drops the packet.
-    Ends(&'a Value),
+    Dropped(&'a Value),
     /// The packet continues in the calling chain.
-    GoesOn,
+    Returned,
     /// The packet is accepted, or possibly accepted.
-    Open,
+    Passed,
 }
 
 /// A rule's action on matching packets.
 #[derive(Debug, Clone, Copy)]
-enum Verdict<'a> {
+enum NftVerdict<'a> {
     Drop,
     Accept,
     Return,
@@ -50,9 +50,9 @@ enum Verdict<'a> {
     Goto(&'a str),
 }
 
-impl<'a> Rules<'a> {
+impl<'a> TableRules<'a> {
     /// Parses the output of `nft -j list table`.
-    pub(super) fn read(listed: &'a Value) -> Self {
+    pub(super) fn parse(listed: &'a Value) -> Self {
         let mut rules = BTreeMap::<_, Vec<_>>::new();
         for rule in objects(listed, "rule") {
             let chain = rule["chain"].as_str().unwrap_or_default();
@@ -63,8 +63,8 @@ impl<'a> Rules<'a> {
 
     /// Finds a rule that is certain to drop a packet which enters at `base`. Returns it as `FAMILY TABLE
     /// CHAIN handle N`.
-    pub(super) fn blamed(&self, base: &Base, packet: &Packet) -> Option<String> {
-        let Fate::Ends(rule) = self.fate(&base.chain, packet, 0) else {
+    pub(super) fn blocking_rule(&self, base: &ForeignBaseChain, packet: &NodePacket) -> Option<String> {
+        let NftChainResult::Dropped(rule) = self.run_chain(&base.chain, packet, 0) else {
             return None;
         };
         let (family, table) = &base.table;
@@ -72,125 +72,125 @@ impl<'a> Rules<'a> {
         Some(format!("{family} {table} {chain} handle {}", rule["handle"]))
     }
 
-    fn fate(&self, chain: &str, packet: &Packet, depth: usize) -> Fate<'a> {
-        if depth == DEPTH_MAX {
-            return Fate::Open;
+    fn run_chain(&self, chain: &str, packet: &NodePacket, depth: usize) -> NftChainResult<'a> {
+        if depth == JUMP_DEPTH_MAX {
+            return NftChainResult::Passed;
         }
         for rule in self.0.get(chain).into_iter().flatten().copied() {
-            let fate = match judge(rule, packet) {
+            let result = match evaluate_rule(rule, packet) {
                 // Skip a rule that does not match, has no verdict, or only possibly drops the packet.
-                (Some(false), _) | (_, None) | (None, Some(Verdict::Drop)) => Fate::GoesOn,
-                (None, _) | (_, Some(Verdict::Accept)) => Fate::Open,
-                (_, Some(Verdict::Drop)) => Fate::Ends(rule),
-                (_, Some(Verdict::Return)) => return Fate::GoesOn,
-                (_, Some(Verdict::Goto(next))) => return self.fate(next, packet, depth + 1),
-                (_, Some(Verdict::Jump(next))) => self.fate(next, packet, depth + 1),
+                (Some(false), _) | (_, None) | (None, Some(NftVerdict::Drop)) => NftChainResult::Returned,
+                (None, _) | (_, Some(NftVerdict::Accept)) => NftChainResult::Passed,
+                (_, Some(NftVerdict::Drop)) => NftChainResult::Dropped(rule),
+                (_, Some(NftVerdict::Return)) => return NftChainResult::Returned,
+                (_, Some(NftVerdict::Goto(next))) => return self.run_chain(next, packet, depth + 1),
+                (_, Some(NftVerdict::Jump(next))) => self.run_chain(next, packet, depth + 1),
             };
-            if !matches!(fate, Fate::GoesOn) {
-                return fate;
+            if !matches!(result, NftChainResult::Returned) {
+                return result;
             }
         }
-        Fate::GoesOn
+        NftChainResult::Returned
     }
 }
 
 /// Returns the message for a blocking rule, with the command that deletes it.
-pub(super) fn told(rule: &str, packet: &Packet) -> String {
-    let Packet { from, to, port, .. } = packet;
+pub(super) fn message(rule: &str, packet: &NodePacket) -> String {
+    let NodePacket { from, to, port, .. } = packet;
     format!(
         "a rule of this host drops what {from} sends to UDP port {port} of {to}: `nft delete rule {rule}` takes it away"
     )
 }
 
 /// Returns whether a rule matches the packet (`None` if unknown), and the rule's verdict.
-fn judge<'a>(rule: &'a Value, packet: &Packet) -> (Option<bool>, Option<Verdict<'a>>) {
-    let (mut is_about, mut verdict) = (Some(true), None);
+fn evaluate_rule<'a>(rule: &'a Value, packet: &NodePacket) -> (Option<bool>, Option<NftVerdict<'a>>) {
+    let (mut rule_matches, mut verdict) = (Some(true), None);
     let parts = rule["expr"].as_array().into_iter().flatten();
     for (kind, body) in parts.filter_map(Value::as_object).flatten() {
-        let (holds, does) = part(kind, body, packet);
-        verdict = does.or(verdict);
-        is_about = match (is_about, holds) {
+        let (matched, statement_verdict) = evaluate_statement(kind, body, packet);
+        verdict = statement_verdict.or(verdict);
+        rule_matches = match (rule_matches, matched) {
             (Some(false), _) | (_, Some(false)) => Some(false),
             (Some(true), Some(true)) => Some(true),
             _ => None,
         };
     }
-    (is_about, verdict)
+    (rule_matches, verdict)
 }
 
-/// Like `judge`, for one statement of a rule.
-fn part<'a>(kind: &str, body: &'a Value, packet: &Packet) -> (Option<bool>, Option<Verdict<'a>>) {
+/// Like `evaluate_rule`, for one statement of a rule.
+fn evaluate_statement<'a>(kind: &str, body: &'a Value, packet: &NodePacket) -> (Option<bool>, Option<NftVerdict<'a>>) {
     let next = || body["target"].as_str().unwrap_or_default();
     let always = |verdict| (Some(true), Some(verdict));
     match kind {
-        "match" => (holds(body, packet), None),
-        "drop" | "reject" => always(Verdict::Drop),
-        "accept" => always(Verdict::Accept),
-        "return" => always(Verdict::Return),
-        "jump" => always(Verdict::Jump(next())),
-        "goto" => always(Verdict::Goto(next())),
+        "match" => (evaluate_match(body, packet), None),
+        "drop" | "reject" => always(NftVerdict::Drop),
+        "accept" => always(NftVerdict::Accept),
+        "return" => always(NftVerdict::Return),
+        "jump" => always(NftVerdict::Jump(next())),
+        "goto" => always(NftVerdict::Goto(next())),
         "counter" | "log" | "mangle" | "notrack" => (Some(true), None),
         // `xt` statements are iptables extensions.
-        "xt" if body["name"] == "REJECT" => always(Verdict::Drop),
+        "xt" if body["name"] == "REJECT" => always(NftVerdict::Drop),
         "xt" if body["type"] == "target" || body["name"] == "comment" => (Some(true), None),
         // A verdict map may have any result, so treat it as a possible accept.
-        "vmap" => (None, Some(Verdict::Accept)),
+        "vmap" => (None, Some(NftVerdict::Accept)),
         _ => (None, None),
     }
 }
 
 /// Returns whether a match expression holds for the packet, or `None` if the expression is not supported.
-fn holds(condition: &Value, packet: &Packet) -> Option<bool> {
+fn evaluate_match(condition: &Value, packet: &NodePacket) -> Option<bool> {
     let (left, right) = (&condition["left"], &condition["right"]);
     let (header, field) = (&left["payload"]["protocol"], &left["payload"]["field"]);
     let key = left["meta"]["key"]
         .as_str()
         .or_else(|| left["ct"]["key"].as_str());
-    let holds = match (header.as_str(), field.as_str(), key) {
-        (_, _, Some("l4proto")) | (Some("ip"), Some("protocol"), _) => any(right, &|one| Some(one == "udp")),
-        (_, _, Some("state")) => any(right, &|one| Some(one == packet.state?)),
-        (Some("udp" | "th"), Some("dport"), _) => any(right, &|one| has(one, packet.port.into())),
-        (Some("ip"), Some("saddr"), _) => any(right, &|one| has(one, packet.from.to_bits())),
-        (Some("ip"), Some("daddr"), _) => any(right, &|one| has(one, packet.to.to_bits())),
+    let matched = match (header.as_str(), field.as_str(), key) {
+        (_, _, Some("l4proto")) | (Some("ip"), Some("protocol"), _) => any(right, &|value| Some(value == "udp")),
+        (_, _, Some("state")) => any(right, &|value| Some(value == packet.state?)),
+        (Some("udp" | "th"), Some("dport"), _) => any(right, &|value| contains(value, packet.port.into())),
+        (Some("ip"), Some("saddr"), _) => any(right, &|value| contains(value, packet.from.to_bits())),
+        (Some("ip"), Some("daddr"), _) => any(right, &|value| contains(value, packet.to.to_bits())),
         _ => None,
     };
     match condition["op"].as_str()? {
-        "==" | "in" => holds,
-        "!=" => holds.map(|holds| !holds),
+        "==" | "in" => matched,
+        "!=" => matched.map(|matched| !matched),
         _ => None,
     }
 }
 
-/// Returns whether `is_so` holds for a single value or for any element of a set, or `None` if that is
+/// Returns whether `predicate` holds for a single value or for any element of a set, or `None` if that is
 /// unknown.
-fn any(values: &Value, is_so: &dyn Fn(&Value) -> Option<bool>) -> Option<bool> {
+fn any(values: &Value, predicate: &dyn Fn(&Value) -> Option<bool>) -> Option<bool> {
     match values.as_array().or_else(|| values["set"].as_array()) {
         Some(values) => values
             .iter()
-            .try_fold(false, |found, one| Some(any(one, is_so)? || found)),
+            .try_fold(false, |found, value| Some(any(value, predicate)? || found)),
         // The elements of named sets are not examined.
         None if values.as_str().is_some_and(|name| name.starts_with('@')) => None,
-        None => is_so(values),
+        None => predicate(values),
     }
 }
 
 /// Returns whether a value, range or prefix contains `number`, which is a port or an IPv4 address.
-fn has(value: &Value, number: u32) -> Option<bool> {
+fn contains(value: &Value, number: u32) -> Option<bool> {
     if let Some([first, last]) = value["range"].as_array().map(Vec::as_slice) {
-        return Some((read(first)?..=read(last)?).contains(&number));
+        return Some((parse_number(first)?..=parse_number(last)?).contains(&number));
     }
     let prefix = &value["prefix"];
     if prefix.is_null() {
-        return Some(read(value)? == number);
+        return Some(parse_number(value)? == number);
     }
-    let block = Block {
-        first: Ipv4Addr::from_bits(read(&prefix["addr"])?).into(),
-        length: u8::try_from(prefix["len"].as_u64()?).ok()?,
+    let block = Cidr {
+        first: Ipv4Addr::from_bits(parse_number(&prefix["addr"])?).into(),
+        prefix_len: u8::try_from(prefix["len"].as_u64()?).ok()?,
     };
     Some(block.contains(Ipv4Addr::from_bits(number).into()))
 }
 
-fn read(value: &Value) -> Option<u32> {
+fn parse_number(value: &Value) -> Option<u32> {
     match value.as_str() {
         Some(text) => text.parse().ok().map(Ipv4Addr::to_bits),
         None => u32::try_from(value.as_u64()?).ok(),
@@ -203,10 +203,10 @@ mod tests {
 
     use serde_json::{Value, json};
 
-    use super::{Packet, Rules};
-    use crate::network::beside::native::bases;
+    use super::{NodePacket, TableRules};
+    use crate::network::beside::native::base_chains;
 
-    const PACKET: Packet = Packet {
+    const PACKET: NodePacket = NodePacket {
         from: Ipv4Addr::new(10, 99, 0, 12),
         to: Ipv4Addr::new(10, 99, 0, 11),
         port: 4_788,
@@ -224,7 +224,7 @@ mod tests {
 
     /// Returns the rule that is reported for a base chain with the rules `early` and a regular chain with the
     /// rules `more`.
-    fn blamed(early: &[Value], more: &[Value]) -> Option<String> {
+    fn blocking_rule(early: &[Value], more: &[Value]) -> Option<String> {
         let chain = |name: &str, hook: Value| {
             json!({ "chain": { "family": "ip", "table": "raw", "name": name, "type": "filter",
                 "hook": hook } })
@@ -239,7 +239,7 @@ mod tests {
         listed.extend(rules("early", 1, early));
         listed.extend(rules("more", 101, more));
         let listed = json!({ "nftables": listed });
-        Rules::read(&listed).blamed(&bases(&listed)[0], &PACKET)
+        TableRules::parse(&listed).blocking_rule(&base_chains(&listed)[0], &PACKET)
     }
 
     fn drops(conditions: &[Value]) -> Value {
@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rule_is_blamed_where_all_of_its_conditions_hold() {
+    fn a_rule_is_reported_only_if_all_its_matches_hold() {
         let prefix = json!({ "prefix": { "addr": "10.99.0.0", "len": 24 } });
         let ports = json!({ "set": [99, { "range": [4_780, 4_790] }] });
         let left = json!({ "ct": { "key": "state" } });
@@ -261,8 +261,8 @@ mod tests {
             vec![payload("ip", "protocol", "==", "udp".into()), state],
             vec![payload("ip", "daddr", "!=", "10.99.0.12".into())],
         ] {
-            let named = blamed(&[drops(&conditions)], &[]);
-            assert_eq!(named.as_deref(), Some("ip raw early handle 1"), "{conditions:?}");
+            let reported = blocking_rule(&[drops(&conditions)], &[]);
+            assert_eq!(reported.as_deref(), Some("ip raw early handle 1"), "{conditions:?}");
         }
         let device =
             json!({ "match": { "op": "==", "left": { "meta": { "key": "iifname" } }, "right": "eth1" } });
@@ -274,12 +274,12 @@ mod tests {
             vec![json!({ "limit": { "rate": 5 } })],
             vec![json!({ "xt": { "type": "match", "name": "multiport" } })],
         ] {
-            assert_eq!(blamed(&[drops(&conditions)], &[]), None, "{conditions:?}");
+            assert_eq!(blocking_rule(&[drops(&conditions)], &[]), None, "{conditions:?}");
         }
     }
 
     #[test]
-    fn what_comes_before_it_counts_and_other_chains_are_followed() {
+    fn earlier_rules_and_jumps_are_evaluated() {
         let with = |condition: Option<Value>, verdict: Value| {
             Value::from_iter(condition.into_iter().chain([verdict]))
         };
@@ -288,12 +288,12 @@ mod tests {
             json!({ "match": { "op": "==", "left": { "meta": { "key": "iifname" } }, "right": "eth1" } });
         let last = drops(&[]);
         let dns = with(Some(dport(53.into())), accept.clone());
-        assert!(blamed(&[dns, last.clone()], &[]).is_some());
-        assert_eq!(blamed(&[with(Some(device), accept), last.clone()], &[]), None);
-        let named = blamed(&[with(None, jump.clone())], std::slice::from_ref(&last));
-        assert_eq!(named.as_deref(), Some("ip raw more handle 101"));
+        assert!(blocking_rule(&[dns, last.clone()], &[]).is_some());
+        assert_eq!(blocking_rule(&[with(Some(device), accept), last.clone()], &[]), None);
+        let reported = blocking_rule(&[with(None, jump.clone())], std::slice::from_ref(&last));
+        assert_eq!(reported.as_deref(), Some("ip raw more handle 101"));
         let back = with(None, json!({ "return": null }));
-        let named = blamed(&[with(None, jump), last], &[back]);
-        assert_eq!(named.as_deref(), Some("ip raw early handle 2"));
+        let reported = blocking_rule(&[with(None, jump), last], &[back]);
+        assert_eq!(reported.as_deref(), Some("ip raw early handle 2"));
     }
 }

@@ -9,21 +9,21 @@
 //! ```
 //!
 //! `SHOAL-FORWARD` needs both jumps. The Engine moves its own rules to the top of `FORWARD` when it creates a
-//! network, so only the jump in `DOCKER-USER` always precedes them. An operator's `RETURN` rule skips that
+//! network, so only the jump in `DOCKER-USER` always precedes them. An operator's `RECOVER_NODE` rule skips that
 //! jump.
 
 use std::collections::BTreeMap;
 
-use super::openings::{Hook, MARK, Openings, Rule, told};
+use super::openings::{FirewallHook, RULE_TAG, AllowRules, AcceptRule, describe};
 use crate::network::ours::DEVICE_PREFIX;
-use crate::network::side::Family;
+use crate::network::side::IpFamily;
 
 /// The chain that Docker provides for user rules, which runs before its own.
 pub(super) const DOCKER_USER: &str = "DOCKER-USER";
 
 /// A table parsed from the output of `iptables-save`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Table {
+pub(super) struct IptablesTable {
     /// The policy of each chain, or `-` for a user-defined chain.
     policies: BTreeMap<String, String>,
     /// The rules of each chain, without the `-A CHAIN ` prefix.
@@ -32,42 +32,42 @@ pub(super) struct Table {
 
 /// The changes for one table, and a summary of the result.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Steps {
+pub(super) struct IptablesPlan {
     /// Input for `iptables-restore --noflush`. `None` if the table is up to date.
     pub(super) script: Option<String>,
     /// Descriptions of Shoal's rules in the table, for the status output.
-    pub(super) kept: Vec<String>,
+    pub(super) installed: Vec<String>,
 }
 
 /// Returns the name of Shoal's chain for a hook.
-fn own(hook: Hook) -> &'static str {
+fn managed_chain(hook: FirewallHook) -> &'static str {
     match hook {
-        Hook::Prerouting => "SHOAL-PREROUTING",
-        Hook::Input => "SHOAL-INPUT",
-        Hook::Forward => "SHOAL-FORWARD",
+        FirewallHook::Prerouting => "SHOAL-PREROUTING",
+        FirewallHook::Input => "SHOAL-INPUT",
+        FirewallHook::Forward => "SHOAL-FORWARD",
     }
 }
 
-fn base(hook: Hook) -> &'static str {
+fn builtin_chain(hook: FirewallHook) -> &'static str {
     match hook {
-        Hook::Prerouting => "PREROUTING",
-        Hook::Input => "INPUT",
-        Hook::Forward => "FORWARD",
+        FirewallHook::Prerouting => "PREROUTING",
+        FirewallHook::Input => "INPUT",
+        FirewallHook::Forward => "FORWARD",
     }
 }
 
-fn jump(hook: Hook) -> String {
-    format!("-m comment --comment {MARK} -j {}", own(hook))
+fn jump(hook: FirewallHook) -> String {
+    format!("-m comment --comment {RULE_TAG} -j {}", managed_chain(hook))
 }
 
-impl Table {
+impl IptablesTable {
     /// Parses the output of `iptables-save -t TABLE`.
-    pub(super) fn read(text: &str) -> Self {
+    pub(super) fn parse(text: &str) -> Self {
         let mut table = Self::default();
         for line in text.lines() {
             if let Some(chain) = line.strip_prefix(':') {
-                let mut words = chain.split_whitespace().map(str::to_owned);
-                let (name, policy) = (words.next(), words.next());
+                let mut fields = chain.split_whitespace().map(str::to_owned);
+                let (name, policy) = (fields.next(), fields.next());
                 table.policies.extend(name.zip(policy));
             } else if let Some(rule) = line.strip_prefix("-A ") {
                 let (chain, rule) = rule.split_once(' ').unwrap_or((rule, ""));
@@ -85,17 +85,17 @@ impl Table {
 
     /// Returns whether the built-in chain of a hook could drop packets: it has foreign rules, or a policy
     /// other than `ACCEPT`.
-    fn restricts(&self, hook: Hook) -> bool {
-        let ours = format!("-j {}", own(hook));
-        let policy = self.policies.get(base(hook));
-        let theirs = self.rules(base(hook)).iter();
+    fn restricts(&self, hook: FirewallHook) -> bool {
+        let jump_suffix = format!("-j {}", managed_chain(hook));
+        let policy = self.policies.get(builtin_chain(hook));
+        let existing = self.rules(builtin_chain(hook)).iter();
         policy.is_some_and(|policy| policy != "ACCEPT")
-            || theirs.into_iter().any(|rule| !rule.ends_with(&ours))
+            || existing.into_iter().any(|rule| !rule.ends_with(&jump_suffix))
     }
 
     /// Returns the rules of a chain other than the jump to Shoal's chain for `hook`.
-    fn foreign(&self, chain: &str, hook: Hook) -> Vec<&String> {
-        let jump = format!("-j {}", own(hook));
+    fn foreign(&self, chain: &str, hook: FirewallHook) -> Vec<&String> {
+        let jump = format!("-j {}", managed_chain(hook));
         self.rules(chain)
             .iter()
             .filter(|rule| !rule.ends_with(&jump))
@@ -105,7 +105,7 @@ impl Table {
     /// Returns the index of the jump to `DOCKER-USER` among the foreign rules of `FORWARD`.
     fn docker_user_jump(&self) -> Option<usize> {
         let jump = format!("-j {DOCKER_USER}");
-        let rules = self.foreign(base(Hook::Forward), Hook::Forward);
+        let rules = self.foreign(builtin_chain(FirewallHook::Forward), FirewallHook::Forward);
         rules.iter().position(|rule| rule.ends_with(&jump))
     }
 
@@ -115,81 +115,81 @@ impl Table {
     }
 
     /// Returns the chains that must jump to Shoal's chain for `hook`, each with the index of the jump.
-    fn jumps(&self, hook: Hook) -> Vec<(&'static str, usize)> {
+    fn jumps(&self, hook: FirewallHook) -> Vec<(&'static str, usize)> {
         let before = |chain: &'static str, is_next: &dyn Fn(&str) -> bool| {
             let rules = self.foreign(chain, hook);
             (chain, rules.iter().take_while(|rule| !is_next(rule)).count())
         };
         match (hook, self.docker_user_jump()) {
-            (Hook::Prerouting, _) => {
+            (FirewallHook::Prerouting, _) => {
                 let other_interface = format!("! -i {DEVICE_PREFIX}");
-                vec![before(base(hook), &|rule| rule.contains(&other_interface))]
+                vec![before(builtin_chain(hook), &|rule| rule.contains(&other_interface))]
             }
-            (Hook::Forward, Some(index)) => vec![
+            (FirewallHook::Forward, Some(index)) => vec![
                 before(DOCKER_USER, &|rule| rule == "-j RETURN"),
-                (base(hook), index + 1),
+                (builtin_chain(hook), index + 1),
             ],
-            _ => vec![(base(hook), 0)],
+            _ => vec![(builtin_chain(hook), 0)],
         }
     }
 
-    /// Plans the changes to the `filter` table that install `openings`, or that remove all of Shoal's rules
-    /// for `None`. `kind` names the iptables variant in messages.
-    pub(super) fn steps(&self, openings: Option<&Openings>, (kind, family): (&str, Family)) -> Steps {
+    /// Plans the changes to the `filter` table that install `allow_rules`, or that remove all of Shoal's rules
+    /// for `None`. `variant` names the iptables variant in messages.
+    pub(super) fn plan_filter(&self, allow_rules: Option<&AllowRules>, (variant, family): (&str, IpFamily)) -> IptablesPlan {
         let hooks =
-            [Hook::Input, Hook::Forward].map(|hook| (hook, openings.filter(|_| self.restricts(hook))));
-        self.plan("filter", &hooks, (kind, family))
+            [FirewallHook::Input, FirewallHook::Forward].map(|hook| (hook, allow_rules.filter(|_| self.restricts(hook))));
+        self.plan("filter", &hooks, (variant, family))
     }
 
-    /// Like [`Self::steps`], for the `raw` table. The chain is installed before any drop rule exists, so that an Engine
+    /// Like [`Self::plan_filter`], for the `raw` table. The chain is installed before any drop rule exists, so that an Engine
     /// upgrade does not interrupt traffic.
-    pub(super) fn raw_steps(&self, openings: Option<&Openings>, (kind, family): (&str, Family)) -> Steps {
+    pub(super) fn plan_raw(&self, allow_rules: Option<&AllowRules>, (variant, family): (&str, IpFamily)) -> IptablesPlan {
         // `iptables-save` lists no chains for a table that holds rules written with `nft`.
-        let is_readable = self.policies.contains_key(base(Hook::Prerouting));
-        let openings = openings.filter(|openings| is_readable && openings.subnets(family).next().is_some());
-        self.plan("raw", &[(Hook::Prerouting, openings)], (kind, family))
+        let is_readable = self.policies.contains_key(builtin_chain(FirewallHook::Prerouting));
+        let allow_rules = allow_rules.filter(|allow_rules| is_readable && allow_rules.subnets(family).next().is_some());
+        self.plan("raw", &[(FirewallHook::Prerouting, allow_rules)], (variant, family))
     }
 
     fn plan(
         &self,
         table: &str,
-        hooks: &[(Hook, Option<&Openings>)],
-        (kind, family): (&str, Family),
-    ) -> Steps {
-        let mut steps = Steps::default();
+        hooks: &[(FirewallHook, Option<&AllowRules>)],
+        (variant, family): (&str, IpFamily),
+    ) -> IptablesPlan {
+        let mut result = IptablesPlan::default();
         let mut lines = Vec::new();
-        for &(hook, openings) in hooks {
-            let Some(openings) = openings.filter(|openings| openings.concern(family)) else {
-                lines.extend(self.close(hook));
+        for &(hook, allow_rules) in hooks {
+            let Some(allow_rules) = allow_rules.filter(|allow_rules| allow_rules.uses_family(family)) else {
+                lines.extend(self.remove_chain(hook));
                 continue;
             };
-            let rules = openings.for_iptables(hook, family);
-            lines.extend(self.open(hook, &rules));
+            let rules = allow_rules.for_iptables(hook, family);
+            lines.extend(self.install_chain(hook, &rules));
             let (from, _) = self.jumps(hook)[0];
-            steps
-                .kept
-                .push(format!("{kind} {from} → {}: {}", own(hook), told(&rules)));
+            result
+                .installed
+                .push(format!("{variant} {from} → {}: {}", managed_chain(hook), describe(&rules)));
         }
         if !lines.is_empty() {
-            steps.script = Some(format!("*{table}\n{}\nCOMMIT\n", lines.join("\n")));
+            result.script = Some(format!("*{table}\n{}\nCOMMIT\n", lines.join("\n")));
         }
-        steps
+        result
     }
 
-    fn open(&self, hook: Hook, rules: &[Rule]) -> Vec<String> {
+    fn install_chain(&self, hook: FirewallHook, rules: &[AcceptRule]) -> Vec<String> {
         let mut lines = Vec::new();
-        let own = own(hook);
-        let wanted = rules.iter().map(Rule::comment);
-        let is = self.rules(own).iter().filter_map(|rule| comment(rule));
-        if !self.policies.contains_key(own) || !wanted.eq(is) {
+        let managed_chain = managed_chain(hook);
+        let desired = rules.iter().map(AcceptRule::comment);
+        let actual = self.rules(managed_chain).iter().filter_map(|rule| comment(rule));
+        if !self.policies.contains_key(managed_chain) || !desired.eq(actual) {
             // Declaring a chain creates it, or flushes it if it exists.
-            lines.push(format!(":{own} - [0:0]"));
+            lines.push(format!(":{managed_chain} - [0:0]"));
             lines.extend(rules.iter().map(|rule| {
                 let (matches, comment) = (&rule.matches, rule.comment());
-                format!("-A {own} {matches} -m comment --comment \"{comment}\" -j ACCEPT")
+                format!("-A {managed_chain} {matches} -m comment --comment \"{comment}\" -j ACCEPT")
             }));
         }
-        let (jumps, jump, existing) = (self.jumps(hook), jump(hook), self.leave(hook));
+        let (jumps, jump, existing) = (self.jumps(hook), jump(hook), self.delete_jumps(hook));
         let is_in_place = |(chain, index): &(&str, usize)| self.rules(chain).get(*index) == Some(&jump);
         if existing.len() != jumps.len() || !jumps.iter().all(is_in_place) {
             lines.extend(existing);
@@ -203,19 +203,19 @@ impl Table {
     }
 
     /// Returns the commands that delete every jump to Shoal's chain for `hook`.
-    fn leave(&self, hook: Hook) -> Vec<String> {
-        let ending = format!("-j {}", own(hook));
+    fn delete_jumps(&self, hook: FirewallHook) -> Vec<String> {
+        let jump_suffix = format!("-j {}", managed_chain(hook));
         let all = self.rules.iter();
         let all = all.flat_map(|(chain, rules)| rules.iter().map(move |rule| (chain, rule)));
-        let ours = all.filter(|(_, rule)| rule.ends_with(&ending));
-        ours.map(|(chain, rule)| format!("-D {chain} {rule}")).collect()
+        let managed_jumps = all.filter(|(_, rule)| rule.ends_with(&jump_suffix));
+        managed_jumps.map(|(chain, rule)| format!("-D {chain} {rule}")).collect()
     }
 
-    fn close(&self, hook: Hook) -> Vec<String> {
-        let own = own(hook);
-        let mut lines = self.leave(hook);
-        if self.policies.contains_key(own) {
-            lines.extend([format!("-F {own}"), format!("-X {own}")]);
+    fn remove_chain(&self, hook: FirewallHook) -> Vec<String> {
+        let managed_chain = managed_chain(hook);
+        let mut lines = self.delete_jumps(hook);
+        if self.policies.contains_key(managed_chain) {
+            lines.extend([format!("-F {managed_chain}"), format!("-X {managed_chain}")]);
         }
         lines
     }

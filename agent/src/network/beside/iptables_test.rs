@@ -1,13 +1,13 @@
-use super::Table;
-use crate::network::beside::openings::Openings;
-use crate::network::side::Family;
-use crate::network::testing::{view, widen};
+use super::IptablesTable;
+use crate::network::beside::openings::AllowRules;
+use crate::network::side::IpFamily;
+use crate::network::testing::{view, enable_ipv6};
 
-const IPTABLES: (&str, Family) = ("iptables", Family::V4);
-const IP6TABLES: (&str, Family) = ("ip6tables", Family::V6);
+const IPTABLES: (&str, IpFamily) = ("iptables", IpFamily::V4);
+const IP6TABLES: (&str, IpFamily) = ("ip6tables", IpFamily::V6);
 
-fn openings() -> Openings {
-    Openings::of(&view(3, 1))
+fn allow_rules() -> AllowRules {
+    AllowRules::from_view(&view(3, 1))
 }
 
 /// An abridged `filter` table of a host with ufw.
@@ -15,7 +15,7 @@ const UFW: &str = ":INPUT DROP [1:2]\n:FORWARD DROP [0:0]\n:OUTPUT ACCEPT [0:0]\
     -A INPUT -j ufw-before-input\n-A FORWARD -j ufw-before-forward\n-A ufw-before-input -i lo -j ACCEPT\n";
 
 fn script(text: &str) -> Vec<String> {
-    let steps = Table::read(text).steps(Some(&openings()), IPTABLES);
+    let steps = IptablesTable::parse(text).plan_filter(Some(&allow_rules()), IPTABLES);
     let script = steps.script.unwrap_or_default();
     script.lines().map(str::to_owned).collect()
 }
@@ -23,26 +23,26 @@ fn script(text: &str) -> Vec<String> {
 #[test]
 fn a_table_that_drops_nothing_is_left_alone() {
     let open = ":INPUT ACCEPT [0:0]\n:FORWARD ACCEPT [0:0]\n:OUTPUT DROP [0:0]\n";
-    let steps = Table::read(open).steps(Some(&openings()), IPTABLES);
-    assert!(steps.script.is_none() && steps.kept.is_empty());
+    let steps = IptablesTable::parse(open).plan_filter(Some(&allow_rules()), IPTABLES);
+    assert!(steps.script.is_none() && steps.installed.is_empty());
 }
 
 #[test]
-fn our_rules_come_before_a_firewalls() {
+fn jumps_are_inserted_before_foreign_rules() {
     let lines = script(UFW);
     assert!(lines.contains(&"-I INPUT 1 -m comment --comment shoal -j SHOAL-INPUT".to_owned()));
     assert!(lines.contains(&"-I FORWARD 1 -m comment --comment shoal -j SHOAL-FORWARD".to_owned()));
-    let from = |text: &str| lines.iter().filter(|line| line.contains(text)).count();
-    assert_eq!(from("-s 10.99.0.12/32 -p udp -m multiport --dports"), 1);
-    assert_eq!(from("-s 10.99.0.11/32"), 0, "that is this node");
-    assert_eq!(from("--dport 4753"), 2);
-    let kept = Table::read(UFW).steps(Some(&openings()), IPTABLES).kept;
-    let told = "iptables INPUT → SHOAL-INPUT: containers ask for names, tunnel and probes of the nodes";
-    assert_eq!(kept[0], told);
+    let count = |text: &str| lines.iter().filter(|line| line.contains(text)).count();
+    assert_eq!(count("-s 10.99.0.12/32 -p udp -m multiport --dports"), 1);
+    assert_eq!(count("-s 10.99.0.11/32"), 0, "that is this node");
+    assert_eq!(count("--dport 4753"), 2);
+    let kept = IptablesTable::parse(UFW).plan_filter(Some(&allow_rules()), IPTABLES).installed;
+    let expected = "iptables INPUT → SHOAL-INPUT: containers ask for names, tunnel and probes of the nodes";
+    assert_eq!(kept[0], expected);
 }
 
 /// Simulates `iptables-restore` and returns the table as `iptables-save` would print it.
-fn carried_out(text: &str, lines: &[String]) -> String {
+fn apply_script(text: &str, lines: &[String]) -> String {
     let mut saved: Vec<String> = text.lines().map(str::to_owned).collect();
     for line in lines {
         if line.starts_with(':') {
@@ -61,8 +61,8 @@ fn carried_out(text: &str, lines: &[String]) -> String {
 }
 
 #[test]
-fn what_is_there_is_left_and_what_was_changed_is_mended() {
-    let kept = carried_out(UFW, &script(UFW));
+fn correct_rules_are_kept_and_drift_is_repaired() {
+    let kept = apply_script(UFW, &script(UFW));
     assert_eq!(script(&kept), Vec::<String>::new());
     // A foreign rule is inserted before Shoal's jump.
     let pushed = kept.replacen("-A INPUT", "-A INPUT -j DROP\n-A INPUT", 1);
@@ -70,12 +70,12 @@ fn what_is_there_is_left_and_what_was_changed_is_mended() {
     assert!(lines.contains(&"-D INPUT -m comment --comment shoal -j SHOAL-INPUT".to_owned()));
     assert!(lines.contains(&"-I INPUT 1 -m comment --comment shoal -j SHOAL-INPUT".to_owned()));
     // A node joins.
-    let steps = Table::read(&kept).steps(Some(&Openings::of(&view(4, 1))), IPTABLES);
+    let steps = IptablesTable::parse(&kept).plan_filter(Some(&AllowRules::from_view(&view(4, 1))), IPTABLES);
     assert!(steps.script.expect("a change").contains("10.99.0.14/32"));
 }
 
 #[test]
-fn docker_leaves_a_place_for_us() {
+fn the_forward_jump_goes_into_docker_user() {
     let docker = ":INPUT ACCEPT [0:0]\n:FORWARD DROP [0:0]\n:DOCKER-USER - [0:0]\n-A FORWARD -j DOCKER-USER\n\
         -A FORWARD -j DOCKER-ISOLATION-STAGE-1\n-A DOCKER-USER -j RETURN\n";
     let lines = script(docker);
@@ -106,15 +106,15 @@ fn the_forward_jumps_follow_the_rules_of_the_operator() {
 
 #[test]
 fn a_raw_table_that_iptables_cannot_list_is_left_alone() {
-    let script = |saved| Table::read(saved).raw_steps(Some(&openings()), IPTABLES).script;
+    let script = |saved| IptablesTable::parse(saved).plan_raw(Some(&allow_rules()), IPTABLES).script;
     assert_eq!(script("# Table `raw' is incompatible, use 'nft' tool.\n"), None);
     assert!(script(":PREROUTING ACCEPT [0:0]\n").is_some());
 }
 
 #[test]
-fn nothing_of_ours_stays_behind() {
-    let kept = carried_out(UFW, &script(UFW));
-    let steps = Table::read(&kept).steps(None, IPTABLES);
+fn cleanup_removes_all_managed_chains() {
+    let kept = apply_script(UFW, &script(UFW));
+    let steps = IptablesTable::parse(&kept).plan_filter(None, IPTABLES);
     let script = steps.script.expect("a change");
     for line in [
         "-D INPUT -m comment --comment shoal -j SHOAL-INPUT",
@@ -122,23 +122,23 @@ fn nothing_of_ours_stays_behind() {
         "-X SHOAL-INPUT",
         "-X SHOAL-FORWARD",
     ] {
-        assert!(script.lines().any(|is| is == line), "{line}: {script}");
+        assert!(script.lines().any(|actual| actual == line), "{line}: {script}");
     }
-    assert!(steps.kept.is_empty());
-    assert!(Table::read(UFW).steps(None, IPTABLES).script.is_none());
+    assert!(steps.installed.is_empty());
+    assert!(IptablesTable::parse(UFW).plan_filter(None, IPTABLES).script.is_none());
 }
 
 #[test]
-fn in_ipv6_neighbours_are_found_and_the_same_is_passed_on_where_networks_have_it() {
-    let narrow = Table::read(UFW).steps(Some(&openings()), IP6TABLES);
+fn ipv6_rules_exist_only_with_a_dual_stack_network() {
+    let ipv4_only = IptablesTable::parse(UFW).plan_filter(Some(&allow_rules()), IP6TABLES);
     assert!(
-        narrow.script.is_none() && narrow.kept.is_empty(),
+        ipv4_only.script.is_none() && ipv4_only.installed.is_empty(),
         "there is no IPv6"
     );
-    let mut with = view(3, 1);
-    widen(&mut with, 1);
-    let openings = Openings::of(&with);
-    let steps = Table::read(UFW).steps(Some(&openings), IP6TABLES);
+    let mut dual_view = view(3, 1);
+    enable_ipv6(&mut dual_view, 1);
+    let allow_rules = AllowRules::from_view(&dual_view);
+    let steps = IptablesTable::parse(UFW).plan_filter(Some(&allow_rules), IP6TABLES);
     let script = steps.script.expect("a change");
     assert!(script.contains("-A SHOAL-FORWARD -o shl+ -m conntrack --ctstate DNAT "));
     assert!(script.contains("--icmpv6-type 135 ") && script.contains("--icmpv6-type 136 "));
@@ -146,12 +146,12 @@ fn in_ipv6_neighbours_are_found_and_the_same_is_passed_on_where_networks_have_it
         !script.contains("10.99.0.") && !script.contains("4753"),
         "{script}"
     );
-    let told = "ip6tables INPUT → SHOAL-INPUT: containers and the node find each other";
-    assert_eq!(steps.kept[0], told);
+    let expected = "ip6tables INPUT → SHOAL-INPUT: containers and the node find each other";
+    assert_eq!(steps.installed[0], expected);
     // Shoal's IPv6 rules are removed when no dual-stack network remains.
     let lines: Vec<String> = script.lines().map(str::to_owned).collect();
-    let kept = Table::read(&carried_out(UFW, &lines));
-    assert!(kept.steps(Some(&openings), IP6TABLES).script.is_none());
-    let left = kept.steps(Some(&self::openings()), IP6TABLES);
+    let kept = IptablesTable::parse(&apply_script(UFW, &lines));
+    assert!(kept.plan_filter(Some(&allow_rules), IP6TABLES).script.is_none());
+    let left = kept.plan_filter(Some(&self::allow_rules()), IP6TABLES);
     assert!(left.script.expect("a change").contains("-X SHOAL-FORWARD"));
 }

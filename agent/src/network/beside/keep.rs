@@ -7,35 +7,35 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-use super::openings::Openings;
+use super::openings::AllowRules;
 use crate::network::kernel::Kernel;
 use crate::network::probe::Probes;
 use crate::network::view::View;
 
 /// Interval between two checks of the firewalls.
-const LOOK_MS: u64 = 5_000;
+const POLL_INTERVAL_MS: u64 = 5_000;
 
 /// The status of the host firewall integration.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct State {
+pub struct FirewallStatus {
     /// One description for each chain or zone that holds Shoal's rules, with the traffic that they allow.
-    pub kept: Vec<String>,
+    pub installed: Vec<String>,
     /// Blocking rules and errors that the agent cannot fix.
     pub problems: Vec<String>,
     /// Firewall settings that break only some traffic, each with its remedy.
-    pub limits: Vec<String>,
+    pub warnings: Vec<String>,
     /// Whether a requested cleanup has removed all of Shoal's rules.
     pub cleared: bool,
 }
 
 /// The desired state of the host firewalls.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-enum Wish {
+enum DesiredFirewall {
     /// No network view has arrived yet, so existing rules stay unchanged.
     #[default]
     Unknown,
     /// Install and maintain these rules.
-    Keep(Openings),
+    Allow(AllowRules),
     /// Remove all of Shoal's rules.
     Clear,
 }
@@ -43,95 +43,95 @@ enum Wish {
 /// Maintains Shoal's rules in the host firewalls until it is dropped. The rules then stay in place, because
 /// the containers keep running.
 #[derive(Debug)]
-pub struct Beside {
-    wishes: watch::Sender<Wish>,
-    state: watch::Receiver<State>,
-    job: JoinHandle<()>,
+pub struct FirewallReconciler {
+    desired_tx: watch::Sender<DesiredFirewall>,
+    status: watch::Receiver<FirewallStatus>,
+    task: JoinHandle<()>,
 }
 
-impl Beside {
-    /// Spawns the background task on the current tokio runtime. The task changes no rules until `show` or
+impl FirewallReconciler {
+    /// Spawns the background task on the current tokio runtime. The task changes no rules until `set_view` or
     /// `clear` is called. While probes to other nodes fail, it also searches for rules that block them.
     #[must_use]
     pub fn start(kernel: Arc<dyn Kernel>, probes: Probes) -> Self {
-        let (wishes, wished) = watch::channel(Wish::default());
-        let (told, state) = watch::channel(State::default());
-        let job = tokio::spawn(keep((kernel, probes), wished, told));
-        Self { wishes, state, job }
+        let (desired_tx, desired_rx) = watch::channel(DesiredFirewall::default());
+        let (status_tx, status) = watch::channel(FirewallStatus::default());
+        let task = tokio::spawn(run((kernel, probes), desired_rx, status_tx));
+        Self { desired_tx, status, task }
     }
 
     /// Sets the desired rules to those that a node with this view needs.
-    pub fn show(&self, view: &Arc<View>) {
-        self.wish(Wish::Keep(Openings::of(view)));
+    pub fn set_view(&self, view: &Arc<View>) {
+        self.set_desired(DesiredFirewall::Allow(AllowRules::from_view(view)));
     }
 
     /// Requests the removal of all of Shoal's rules.
     pub fn clear(&self) {
-        self.wish(Wish::Clear);
+        self.set_desired(DesiredFirewall::Clear);
     }
 
-    fn wish(&self, wish: Wish) {
-        self.wishes.send_if_modified(|is| {
-            let differs = *is != wish;
-            *is = wish;
+    fn set_desired(&self, desired: DesiredFirewall) {
+        self.desired_tx.send_if_modified(|current| {
+            let differs = *current != desired;
+            *current = desired;
             differs
         });
     }
 
     /// Subscribes to the status.
     #[must_use]
-    pub fn state(&self) -> watch::Receiver<State> {
-        self.state.clone()
+    pub fn status(&self) -> watch::Receiver<FirewallStatus> {
+        self.status.clone()
     }
 }
 
-impl Drop for Beside {
+impl Drop for FirewallReconciler {
     fn drop(&mut self) {
-        self.job.abort();
+        self.task.abort();
     }
 }
 
-async fn keep(
+async fn run(
     (kernel, probes): (Arc<dyn Kernel>, Probes),
-    mut wishes: watch::Receiver<Wish>,
-    told: watch::Sender<State>,
+    mut desired_rx: watch::Receiver<DesiredFirewall>,
+    status_tx: watch::Sender<FirewallStatus>,
 ) {
     loop {
-        let wish = wishes.borrow_and_update().clone();
-        let openings = match &wish {
-            Wish::Unknown => None,
-            Wish::Keep(openings) => Some(Some(openings)),
-            Wish::Clear => Some(None),
+        let desired = desired_rx.borrow_and_update().clone();
+        let allow_rules = match &desired {
+            DesiredFirewall::Unknown => None,
+            DesiredFirewall::Allow(allow_rules) => Some(Some(allow_rules)),
+            DesiredFirewall::Clear => Some(None),
         };
-        if let Some(openings) = openings {
-            let mut state = kernel.beside(openings).await;
-            let troubled = probes.troubled();
+        if let Some(allow_rules) = allow_rules {
+            let mut status = kernel.sync_firewall(allow_rules).await;
+            let failing_hosts = probes.unhealthy_hosts();
             // Listing whole tables can be slow, so do it only while probes fail.
-            if let Some(openings) = openings.filter(|_| !troubled.is_empty()) {
-                state
+            if let Some(allow_rules) = allow_rules.filter(|_| !failing_hosts.is_empty()) {
+                status
                     .problems
-                    .extend(kernel.in_the_way(openings, &troubled).await);
+                    .extend(kernel.blocking_rules(allow_rules, &failing_hosts).await);
             }
-            tell(&told, state);
+            publish(&status_tx, status);
         }
-        let wait = Duration::from_millis(LOOK_MS);
-        if let Ok(Err(_)) = tokio::time::timeout(wait, wishes.changed()).await {
+        let wait = Duration::from_millis(POLL_INTERVAL_MS);
+        if let Ok(Err(_)) = tokio::time::timeout(wait, desired_rx.changed()).await {
             return;
         }
     }
 }
 
 /// Publishes the status, and logs the problems and rules that are new since the previous check.
-fn tell(told: &watch::Sender<State>, state: State) {
-    told.send_if_modified(|is| {
-        for problem in state.problems.iter().filter(|new| !is.problems.contains(new)) {
+fn publish(status_tx: &watch::Sender<FirewallStatus>, status: FirewallStatus) {
+    status_tx.send_if_modified(|current| {
+        for problem in status.problems.iter().filter(|new| !current.problems.contains(new)) {
             tracing::warn!("{problem}");
         }
-        for kept in state.kept.iter().filter(|new| !is.kept.contains(new)) {
-            tracing::info!("rules of ours in the host's firewall: {kept}");
+        for installed in status.installed.iter().filter(|new| !current.installed.contains(new)) {
+            tracing::info!("rules of ours in the host's firewall: {installed}");
         }
-        let differs = *is != state;
-        *is = state;
+        let differs = *current != status;
+        *current = status;
         differs
     });
 }

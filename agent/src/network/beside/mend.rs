@@ -5,91 +5,91 @@ use std::net::Ipv4Addr;
 
 use serde_json::Value;
 
-use super::door::{self, DoorError, Kind};
+use super::door::{self, FirewallCommandError, IptablesBackend};
 use super::firewalld::{self, Firewalld};
-use super::in_way::{self, Rules};
-use super::iptables::Table;
-use super::keep::State;
-use super::native::{Base, Chains, Name, bases};
-use super::openings::Openings;
+use super::in_way::{self, TableRules};
+use super::iptables::IptablesTable;
+use super::keep::FirewallStatus;
+use super::native::{ForeignBaseChain, ForeignChains, NftTableName, base_chains};
+use super::openings::AllowRules;
 use super::{docker_user, fence};
 use crate::network::model::Bridging;
-use crate::network::side::Family;
+use crate::network::side::IpFamily;
 
-/// Installs `openings` in every host firewall that could drop cluster traffic, or removes Shoal's rules for
+/// Installs `allow_rules` in every host firewall that could drop cluster traffic, or removes Shoal's rules for
 /// `None`. Returns the resulting status.
-pub async fn mend(openings: Option<&Openings>, bridging: Bridging, firewalld: &Firewalld) -> State {
-    let mut state = State::default();
-    let mut bases = match door::chains().await {
+pub async fn repair(allow_rules: Option<&AllowRules>, bridging: Bridging, firewalld: &Firewalld) -> FirewallStatus {
+    let mut status = FirewallStatus::default();
+    let mut bases = match door::list_chains().await {
         Ok(listed) => {
-            keep_apart(&listed, openings, bridging).await;
-            bases(&listed)
+            repair_isolation(&listed, allow_rules, bridging).await;
+            base_chains(&listed)
         }
         Err(error) => {
-            state.problems.push(error.to_string());
+            status.problems.push(error.to_string());
             Vec::new()
         }
     };
-    state.take(by_firewalld(firewalld, &mut bases, openings).await);
+    status.merge(repair_firewalld(firewalld, &mut bases, allow_rules).await);
     let mut native = Vec::new();
-    let kinds = Family::ALL.map(|family| Kind::ALL.map(|kind| (kind, family)));
-    for (kind, family) in kinds.into_iter().flatten() {
-        let theirs = |base: &&Base| kind == Kind::New && base.is_of_iptables(family);
-        let is_there = match kind {
-            Kind::New => bases.iter().any(|base| base.is_of_iptables(family)),
-            Kind::Old => door::has_legacy_table(family, "filter"),
+    let kinds = IpFamily::ALL.map(|family| IptablesBackend::ALL.map(|backend| (backend, family)));
+    for (backend, family) in kinds.into_iter().flatten() {
+        let is_of_backend = |base: &&ForeignBaseChain| backend == IptablesBackend::Nft && base.is_of_iptables(family);
+        let exists = match backend {
+            IptablesBackend::Nft => bases.iter().any(|base| base.is_of_iptables(family)),
+            IptablesBackend::Legacy => door::has_legacy_table(family, "filter"),
         };
-        if !is_there {
+        if !exists {
             continue;
         }
-        match door::iptables(kind, family).await {
-            Some(program) => state.take(by_iptables(&program, (kind, family), openings).await),
+        match door::find_iptables(backend, family).await {
+            Some(program) => status.merge(repair_iptables(&program, (backend, family), allow_rules).await),
             // The host has no iptables program that would read these chains, so it is safe to edit them with
             // `nft`.
-            None => native.extend(bases.iter().filter(theirs)),
+            None => native.extend(bases.iter().filter(is_of_backend)),
         }
     }
-    let of_iptables = |base: &&Base| Family::ALL.iter().any(|family| base.is_of_iptables(*family));
+    let of_iptables = |base: &&ForeignBaseChain| IpFamily::ALL.iter().any(|family| base.is_of_iptables(*family));
     native.extend(bases.iter().filter(|base| !of_iptables(base)));
-    let mut tables: BTreeMap<_, Vec<&Base>> = BTreeMap::new();
+    let mut tables: BTreeMap<_, Vec<&ForeignBaseChain>> = BTreeMap::new();
     for base in native {
         tables.entry(&base.table).or_default().push(base);
     }
     for (table, bases) in tables {
-        state.take(by_nft(table, &bases, openings).await);
+        status.merge(repair_nftables(table, &bases, allow_rules).await);
     }
-    state.cleared = openings.is_none() && state.problems.is_empty();
-    state
+    status.cleared = allow_rules.is_none() && status.problems.is_empty();
+    status
 }
 
 /// Returns a message for each rule that drops traffic between this host and `hosts` at a hook where Shoal
 /// inserts no accept rules. Changes no rules.
-pub async fn in_the_way(openings: &Openings, hosts: &BTreeSet<Ipv4Addr>) -> Vec<String> {
-    // `mend` already reports a failure to list the chains.
-    let listed = door::chains().await.unwrap_or_default();
-    let mut found = BTreeMap::new();
-    let passes = |base: &Base| base.our_hook().is_none() && base.family() != Some(Family::V6);
-    for base in bases(&listed).into_iter().filter(passes) {
+pub async fn find_blocking_rules(allow_rules: &AllowRules, hosts: &BTreeSet<Ipv4Addr>) -> Vec<String> {
+    // `repair` already reports a failure to list the chains.
+    let listed = door::list_chains().await.unwrap_or_default();
+    let mut blocking = BTreeMap::new();
+    let is_unmanaged_hook = |base: &ForeignBaseChain| base.managed_hook().is_none() && base.family() != Some(IpFamily::V6);
+    for base in base_chains(&listed).into_iter().filter(is_unmanaged_hook) {
         let table = door::table(&base.table).await.unwrap_or_default();
-        let rules = Rules::read(&table);
-        let packets = hosts.iter().flat_map(|host| openings.passing(&base.hook, *host));
+        let rules = TableRules::parse(&table);
+        let packets = hosts.iter().flat_map(|host| allow_rules.sample_packets(&base.hook, *host));
         for packet in packets {
-            if let Some(rule) = rules.blamed(&base, &packet) {
-                found.entry(rule).or_insert(packet);
+            if let Some(rule) = rules.blocking_rule(&base, &packet) {
+                blocking.entry(rule).or_insert(packet);
             }
         }
     }
     // Report each rule once, with the first packet that it drops.
-    let found = found.iter();
-    found.map(|(rule, packet)| in_way::told(rule, packet)).collect()
+    let blocking = blocking.iter();
+    blocking.map(|(rule, packet)| in_way::message(rule, packet)).collect()
 }
 
 /// Updates the bridge isolation table. A kernel without support for it is tolerated, because the table
 /// matters only while the agent is down.
-async fn keep_apart(listed: &Value, openings: Option<&Openings>, bridging: Bridging) {
-    let wanted = openings.filter(|_| bridging == Bridging::Plain);
-    let subnets = wanted.map(|openings| openings.networks.keys().copied().collect());
-    let lines = fence::steps(listed, subnets.as_ref());
+async fn repair_isolation(listed: &Value, allow_rules: Option<&AllowRules>, bridging: Bridging) {
+    let desired = allow_rules.filter(|_| bridging == Bridging::Plain);
+    let subnets = desired.map(|allow_rules| allow_rules.networks.keys().copied().collect());
+    let lines = fence::commands(listed, subnets.as_ref());
     if lines.is_empty() {
         return;
     }
@@ -99,15 +99,15 @@ async fn keep_apart(listed: &Value, openings: Option<&Openings>, bridging: Bridg
 }
 
 /// The result of repairing one firewall.
-type Came = Result<State, DoorError>;
+type RepairResult = Result<FirewallStatus, FirewallCommandError>;
 
-impl State {
-    fn take(&mut self, came: Came) {
-        match came {
-            Ok(more) => {
-                self.kept.extend(more.kept);
-                self.problems.extend(more.problems);
-                self.limits.extend(more.limits);
+impl FirewallStatus {
+    fn merge(&mut self, result: RepairResult) {
+        match result {
+            Ok(other) => {
+                self.installed.extend(other.installed);
+                self.problems.extend(other.problems);
+                self.warnings.extend(other.warnings);
             }
             Err(error) => self
                 .problems
@@ -116,9 +116,9 @@ impl State {
     }
 }
 
-/// Configures a firewalld that owns its table, and removes that table's chains from `bases`.
-async fn by_firewalld(firewalld: &Firewalld, bases: &mut Vec<Base>, openings: Option<&Openings>) -> Came {
-    let is_of_firewalld = |base: &Base| base.table.0 == "inet" && base.table.1 == firewalld::TABLE;
+/// Configures a firewalld that owns its table, and removes that table's chains from `base_chains`.
+async fn repair_firewalld(firewalld: &Firewalld, bases: &mut Vec<ForeignBaseChain>, allow_rules: Option<&AllowRules>) -> RepairResult {
+    let is_of_firewalld = |base: &ForeignBaseChain| base.table.0 == "inet" && base.table.1 == firewalld::TABLE;
     let is_running = bases.iter().any(is_of_firewalld);
     let listing = if is_running {
         door::firewalld_table().await?
@@ -127,68 +127,68 @@ async fn by_firewalld(firewalld: &Firewalld, bases: &mut Vec<Base>, openings: Op
     };
     let is_owned = firewalld::is_owned(&listing);
     bases.retain(|base| !(is_owned && is_of_firewalld(base)));
-    let mut state = State::default();
-    match openings {
-        Some(openings) if is_owned => state = firewalld.configure(openings, &listing).await,
+    let mut status = FirewallStatus::default();
+    match allow_rules {
+        Some(allow_rules) if is_owned => status = firewalld.configure(allow_rules, &listing).await,
         Some(_) => {}
         None => {
             let failure = firewalld::remove(is_running).await.err();
-            state
+            status
                 .problems
                 .extend(failure.map(|error| format!("cannot remove the firewalld zone shoal: {error}")));
         }
     }
-    Ok(state)
+    Ok(status)
 }
 
-async fn by_iptables(program: &str, (kind, family): (Kind, Family), openings: Option<&Openings>) -> Came {
-    let name = kind.told(family);
+async fn repair_iptables(program: &str, (backend, family): (IptablesBackend, IpFamily), allow_rules: Option<&AllowRules>) -> RepairResult {
+    let name = backend.display_name(family);
     let variant = (name.as_str(), family);
-    let filter = Table::read(&door::saved(program, "filter").await?);
-    let with_engine = openings.filter(|_| filter.has_engine());
-    let mut steps = vec![filter.steps(openings, variant)];
+    let filter = IptablesTable::parse(&door::save(program, "filter").await?);
+    let with_engine = allow_rules.filter(|_| filter.has_engine());
+    let mut steps = vec![filter.plan_filter(allow_rules, variant)];
     // Listing a legacy table creates it, and the kernel may lack its module.
-    if kind == Kind::New || door::has_legacy_table(family, "raw") {
+    if backend == IptablesBackend::Nft || door::has_legacy_table(family, "raw") {
         // Without a readable `raw` table the Engine has no rules there either.
-        let raw = door::saved(program, "raw").await.unwrap_or_default();
-        steps.push(Table::read(&raw).raw_steps(with_engine, variant));
+        let raw = door::save(program, "raw").await.unwrap_or_default();
+        steps.push(IptablesTable::parse(&raw).plan_raw(with_engine, variant));
     }
-    let mut state = State::default();
+    let mut status = FirewallStatus::default();
     for step in steps {
         if let Some(script) = &step.script {
             door::restore(program, script).await?;
         }
-        state.kept.extend(step.kept);
+        status.installed.extend(step.installed);
     }
-    if let Some(openings) = with_engine {
-        state.problems = docker_user::blocking_rules(&filter, openings, variant);
+    if let Some(allow_rules) = with_engine {
+        status.problems = docker_user::blocking_rules(&filter, allow_rules, variant);
     }
-    Ok(state)
+    Ok(status)
 }
 
-async fn by_nft(table: &Name, bases: &[&Base], openings: Option<&Openings>) -> Came {
-    let mut state = State::default();
-    let concerned = bases.iter().filter(|base| base.concerned(openings).is_some());
-    state.problems.extend(concerned.filter_map(|base| base.problem()));
-    let bases = bases.iter().filter(|base| base.our_hook().is_some());
+async fn repair_nftables(table: &NftTableName, bases: &[&ForeignBaseChain], allow_rules: Option<&AllowRules>) -> RepairResult {
+    let mut status = FirewallStatus::default();
+    let concerned = bases.iter().filter(|base| base.applicable_rules(allow_rules).is_some());
+    status.problems.extend(concerned.filter_map(|base| base.problem()));
+    let bases = bases.iter().filter(|base| base.managed_hook().is_some());
     let bases: Vec<_> = bases.collect();
     if bases.is_empty() {
-        return Ok(state);
+        return Ok(status);
     }
-    let chains = Chains::read(&door::table(table).await?);
+    let chains = ForeignChains::parse(&door::table(table).await?);
     let mut lines = Vec::new();
     for base in bases {
-        let (more, kept) = chains.steps(base, openings);
-        lines.extend(more);
-        state.kept.extend(kept);
+        let (commands, installed) = chains.plan(base, allow_rules);
+        lines.extend(commands);
+        status.installed.extend(installed);
     }
     if lines.is_empty() {
-        return Ok(state);
+        return Ok(status);
     }
     match door::nft(&lines).await {
-        Err(DoorError::Refused { words, .. }) if words.contains("Operation not permitted") => {
-            state.kept.clear();
-            state.problems.push(format!(
+        Err(FirewallCommandError::Failed { stderr_line, .. }) if stderr_line.contains("Operation not permitted") => {
+            status.installed.clear();
+            status.problems.push(format!(
                 "nftables table {} {} may block traffic to the tasks on this node, and the program that owns it admits \
                  no other rules; configure that program not to set the table's owner flag",
                 table.0, table.1
@@ -196,5 +196,5 @@ async fn by_nft(table: &Name, bases: &[&Base], openings: Option<&Openings>) -> C
         }
         other => other?,
     }
-    Ok(state)
+    Ok(status)
 }

@@ -27,6 +27,6 @@ mod native;
 mod openings;
 
 pub use firewalld::Firewalld;
-pub use keep::{Beside, State};
-pub use mend::{in_the_way, mend};
-pub use openings::Openings;
+pub use keep::{FirewallReconciler, FirewallStatus};
+pub use mend::{find_blocking_rules, repair};
+pub use openings::AllowRules;

@@ -6,23 +6,23 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
 
-use super::openings::{Hook, MARK, Openings, Rule, told};
+use super::openings::{FirewallHook, RULE_TAG, AllowRules, AcceptRule, describe};
 use crate::network::ours::TABLE;
-use crate::network::side::Family;
+use crate::network::side::IpFamily;
 
 /// Tables that get no rules: `kube-proxy` drops only traffic for its own services, and firewalld's drop table exists
 /// only during a reload or in panic mode.
-const LEFT_ALONE: [&str; 2] = ["kube-proxy", "firewalld_policy_drop"];
+const IGNORED_TABLES: [&str; 2] = ["kube-proxy", "firewalld_policy_drop"];
 /// The table of an Engine that uses the nftables backend. It drops tunnel traffic of internal networks.
 const ENGINE_TABLE: &str = "docker-bridges";
 
 /// The family and name of a table.
-pub(super) type Name = (String, String);
+pub(super) type NftTableName = (String, String);
 
 /// A foreign base chain of type `filter`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Base {
-    pub(super) table: Name,
+pub(super) struct ForeignBaseChain {
+    pub(super) table: NftTableName,
     pub(super) chain: String,
     /// The hook's name in `nft` syntax, such as `input`.
     pub(super) hook: String,
@@ -31,55 +31,55 @@ pub(super) struct Base {
 }
 
 /// Extracts the foreign base chains from the output of `nft -j list chains`.
-pub(super) fn bases(listed: &Value) -> Vec<Base> {
+pub(super) fn base_chains(listed: &Value) -> Vec<ForeignBaseChain> {
     let chains = objects(listed, "chain");
-    let bases = chains.filter_map(|chain| {
+    let base_chains = chains.filter_map(|chain| {
         let text = |name: &str| chain[name].as_str().map(str::to_owned);
         let (family, table) = (text("family")?, text("table")?);
-        let theirs = table != TABLE && !LEFT_ALONE.contains(&table.as_str());
-        let counts = ["ip", "ip6", "inet"].contains(&family.as_str()) && chain["type"] == "filter";
-        (theirs && counts).then_some(())?;
-        Some(Base {
+        let is_foreign = table != TABLE && !IGNORED_TABLES.contains(&table.as_str());
+        let is_ip_filter = ["ip", "ip6", "inet"].contains(&family.as_str()) && chain["type"] == "filter";
+        (is_foreign && is_ip_filter).then_some(())?;
+        Some(ForeignBaseChain {
             table: (family, table),
             chain: text("name")?,
             hook: text("hook")?,
             drops: chain["policy"] == "drop",
         })
     });
-    bases.collect()
+    base_chains.collect()
 }
 
-impl Base {
+impl ForeignBaseChain {
     /// Returns the chain's hook if Shoal inserts rules there.
-    pub(super) fn our_hook(&self) -> Option<Hook> {
+    pub(super) fn managed_hook(&self) -> Option<FirewallHook> {
         match self.hook.as_str() {
-            "prerouting" if self.table.1 == ENGINE_TABLE => Some(Hook::Prerouting),
-            "input" => Some(Hook::Input),
-            "forward" => Some(Hook::Forward),
+            "prerouting" if self.table.1 == ENGINE_TABLE => Some(FirewallHook::Prerouting),
+            "input" => Some(FirewallHook::Input),
+            "forward" => Some(FirewallHook::Forward),
             _ => None,
         }
     }
 
     /// Returns the chain's IP family, or `None` for an `inet` table, which sees both.
-    pub(super) fn family(&self) -> Option<Family> {
-        Family::ALL
+    pub(super) fn family(&self) -> Option<IpFamily> {
+        IpFamily::ALL
             .into_iter()
-            .find(|family| family.word() == self.table.0)
+            .find(|family| family.nft_keyword() == self.table.0)
     }
 
     /// Returns whether this is a built-in `filter` chain of `iptables-nft` for `family`.
-    pub(super) fn is_of_iptables(&self, family: Family) -> bool {
+    pub(super) fn is_of_iptables(&self, family: IpFamily) -> bool {
         let filter = self.family() == Some(family) && self.table.1 == "filter";
         filter && ["INPUT", "FORWARD", "OUTPUT"].contains(&self.chain.as_str())
     }
 
-    /// Returns `openings` if the cluster has traffic in this chain's IP family.
-    pub(super) fn concerned<'o>(&self, openings: Option<&'o Openings>) -> Option<&'o Openings> {
-        openings.filter(|openings| self.family().is_none_or(|family| openings.concern(family)))
+    /// Returns `allow_rules` if the cluster has traffic in this chain's IP family.
+    pub(super) fn applicable_rules<'o>(&self, allow_rules: Option<&'o AllowRules>) -> Option<&'o AllowRules> {
+        allow_rules.filter(|allow_rules| self.family().is_none_or(|family| allow_rules.uses_family(family)))
     }
 
     /// Returns `FAMILY TABLE CHAIN`, as used in `nft` commands and in messages.
-    pub(super) fn told(&self) -> String {
+    pub(super) fn qualified_name(&self) -> String {
         let ((family, table), chain) = (&self.table, &self.chain);
         format!("{family} {table} {chain}")
     }
@@ -88,9 +88,9 @@ impl Base {
     /// no rules there, because incoming cluster traffic cannot be identified that early and the other two
     /// hooks filter the host's own output.
     pub(super) fn problem(&self) -> Option<String> {
-        let early = ["prerouting", "output", "postrouting"].contains(&self.hook.as_str());
-        let name = self.told();
-        (early && self.drops).then(|| {
+        let is_unmanaged_hook = ["prerouting", "output", "postrouting"].contains(&self.hook.as_str());
+        let name = self.qualified_name();
+        (is_unmanaged_hook && self.drops).then(|| {
             format!(
                 "chain {name} drops what it does not know at {}: tunnel, probes and containers may be cut off; let \
                  them through with `nft insert rule {name} accept` or a narrower rule",
@@ -102,102 +102,102 @@ impl Base {
 
 /// The rules of one table, by chain, parsed from the output of `nft -j list table`.
 #[derive(Debug, Default)]
-pub(super) struct Chains {
-    rules: BTreeMap<String, Vec<Found>>,
+pub(super) struct ForeignChains {
+    rules: BTreeMap<String, Vec<ListedRule>>,
 }
 
 /// A summary of an existing rule, foreign or managed.
 #[derive(Debug)]
-struct Found {
+struct ListedRule {
     handle: u64,
     comment: String,
     /// Whether the rule may drop or reject a packet.
     drops: bool,
     /// The chains that the rule may jump to.
-    leads_to: BTreeSet<String>,
+    jump_targets: BTreeSet<String>,
 }
 
-impl Found {
-    fn is_ours(&self) -> bool {
-        self.comment.split(' ').next() == Some(MARK)
+impl ListedRule {
+    fn is_managed(&self) -> bool {
+        self.comment.split(' ').next() == Some(RULE_TAG)
     }
 }
 
-impl Chains {
-    pub(super) fn read(listed: &Value) -> Self {
+impl ForeignChains {
+    pub(super) fn parse(listed: &Value) -> Self {
         let mut chains = Self::default();
         for rule in objects(listed, "rule") {
-            let mut found = Found {
+            let mut listed_rule = ListedRule {
                 handle: rule["handle"].as_u64().unwrap_or_default(),
                 comment: rule["comment"].as_str().unwrap_or_default().to_owned(),
                 drops: false,
-                leads_to: BTreeSet::new(),
+                jump_targets: BTreeSet::new(),
             };
-            verdicts(&rule["expr"], &mut found);
+            collect_verdicts(&rule["expr"], &mut listed_rule);
             let chain = rule["chain"].as_str().unwrap_or_default();
-            chains.rules.entry(chain.to_owned()).or_default().push(found);
+            chains.rules.entry(chain.to_owned()).or_default().push(listed_rule);
         }
         chains
     }
 
     /// Returns whether any rule that is reachable from `chain` may drop or reject a packet.
-    fn restrict(&self, chain: &str) -> bool {
+    fn may_drop(&self, chain: &str) -> bool {
         let mut seen = BTreeSet::new();
-        let mut open = vec![chain.to_owned()];
-        while let Some(chain) = open.pop() {
+        let mut pending = vec![chain.to_owned()];
+        while let Some(chain) = pending.pop() {
             let rules = self.rules.get(&chain).map_or(&[][..], Vec::as_slice);
             if rules.iter().any(|rule| rule.drops) {
                 return true;
             }
-            let more = rules.iter().flat_map(|rule| &rule.leads_to).cloned();
+            let more = rules.iter().flat_map(|rule| &rule.jump_targets).cloned();
             let more: Vec<_> = more.filter(|chain| !seen.contains(chain)).collect();
             seen.extend(more.iter().cloned());
-            open.extend(more);
+            pending.extend(more);
         }
         false
     }
 
-    /// Returns the `nft -f` commands that install `openings` in a chain, or that remove Shoal's rules for
+    /// Returns the `nft -f` commands that install `allow_rules` in a chain, or that remove Shoal's rules for
     /// `None`. The second value describes the installed rules.
-    pub(super) fn steps(&self, base: &Base, openings: Option<&Openings>) -> (Vec<String>, Option<String>) {
-        let found = self.rules.get(&base.chain).map_or(&[][..], Vec::as_slice);
-        let restricts = base.drops || self.restrict(&base.chain);
-        let wanted = base.concerned(openings).zip(base.our_hook());
-        let wanted = wanted.filter(|_| restricts);
-        let rules = wanted.map_or_else(Vec::new, |(openings, hook)| openings.for_nft(hook, base.family()));
-        let name = base.told();
-        let kept = (!rules.is_empty()).then(|| format!("nft {name}: {}", told(&rules)));
-        let is = found.iter().filter(|rule| rule.is_ours()).count();
-        let first = found.iter().take(rules.len()).map(|rule| &rule.comment);
-        let wanted: Vec<_> = rules.iter().map(Rule::comment).collect();
-        if is == rules.len() && first.eq(&wanted) {
-            return (Vec::new(), kept);
+    pub(super) fn plan(&self, base: &ForeignBaseChain, allow_rules: Option<&AllowRules>) -> (Vec<String>, Option<String>) {
+        let existing = self.rules.get(&base.chain).map_or(&[][..], Vec::as_slice);
+        let restricts = base.drops || self.may_drop(&base.chain);
+        let desired = base.applicable_rules(allow_rules).zip(base.managed_hook());
+        let desired = desired.filter(|_| restricts);
+        let rules = desired.map_or_else(Vec::new, |(allow_rules, hook)| allow_rules.for_nft(hook, base.family()));
+        let name = base.qualified_name();
+        let installed = (!rules.is_empty()).then(|| format!("nft {name}: {}", describe(&rules)));
+        let managed_count = existing.iter().filter(|rule| rule.is_managed()).count();
+        let first = existing.iter().take(rules.len()).map(|rule| &rule.comment);
+        let desired: Vec<_> = rules.iter().map(AcceptRule::comment).collect();
+        if managed_count == rules.len() && first.eq(&desired) {
+            return (Vec::new(), installed);
         }
-        let ours = found.iter().filter(|rule| rule.is_ours());
-        let gone = ours.map(|rule| format!("delete rule {name} handle {}", rule.handle));
+        let managed = existing.iter().filter(|rule| rule.is_managed());
+        let deletions = managed.map(|rule| format!("delete rule {name} handle {}", rule.handle));
         // `insert` prepends, so insert the rules in reverse order.
-        let put = rules.iter().zip(&wanted).rev();
-        let put = put.map(|(rule, comment)| {
+        let insertions = rules.iter().zip(&desired).rev();
+        let insertions = insertions.map(|(rule, comment)| {
             format!("insert rule {name} {} accept comment \"{comment}\"", rule.matches)
         });
-        (gone.chain(put).collect(), kept)
+        (deletions.chain(insertions).collect(), installed)
     }
 }
 
 /// Records all verdicts in a rule's expression, including those nested in verdict maps.
-fn verdicts(expression: &Value, found: &mut Found) {
+fn collect_verdicts(expression: &Value, listed_rule: &mut ListedRule) {
     match expression {
-        Value::Array(parts) => parts.iter().for_each(|part| verdicts(part, found)),
+        Value::Array(parts) => parts.iter().for_each(|part| collect_verdicts(part, listed_rule)),
         Value::Object(parts) => {
             for (key, part) in parts {
                 match key.as_str() {
-                    "drop" | "reject" => found.drops = true,
+                    "drop" | "reject" => listed_rule.drops = true,
                     // The elements of a named map are not examined, so assume that it can drop.
-                    "vmap" if part["data"].is_string() => found.drops = true,
-                    "jump" | "goto" => found.leads_to.extend(part["target"].as_str().map(str::to_owned)),
+                    "vmap" if part["data"].is_string() => listed_rule.drops = true,
+                    "jump" | "goto" => listed_rule.jump_targets.extend(part["target"].as_str().map(str::to_owned)),
                     _ => {}
                 }
-                verdicts(part, found);
+                collect_verdicts(part, listed_rule);
             }
         }
         _ => {}

@@ -1,8 +1,8 @@
 use serde_json::{Value, json};
 
-use super::{Base, Chains, bases};
-use crate::network::beside::openings::Openings;
-use crate::network::testing::{view, widen};
+use super::{ForeignBaseChain, ForeignChains, base_chains};
+use crate::network::beside::openings::AllowRules;
+use crate::network::testing::{view, enable_ipv6};
 
 fn chain(table: &str, name: &str, hook: &str, policy: &str) -> Value {
     json!({ "chain": { "family": "inet", "table": table, "name": name, "type": "filter", "hook": hook, "prio": 10,
@@ -17,16 +17,16 @@ fn listed(objects: &[Value]) -> Value {
     json!({ "nftables": objects })
 }
 
-fn base(hook: &str, policy: &str) -> Base {
-    bases(&listed(&[chain("firewalld", "filter", hook, policy)])).remove(0)
+fn base(hook: &str, policy: &str) -> ForeignBaseChain {
+    base_chains(&listed(&[chain("firewalld", "filter", hook, policy)])).remove(0)
 }
 
-fn openings() -> Openings {
-    Openings::of(&view(3, 1))
+fn allow_rules() -> AllowRules {
+    AllowRules::from_view(&view(3, 1))
 }
 
 #[test]
-fn chains_that_could_drop_our_packets_are_found() {
+fn finds_foreign_ip_filter_chains() {
     let all = listed(&[
         chain("shoal", "refuse", "input", "accept"),
         chain("kube-proxy", "filter-forward", "forward", "accept"),
@@ -35,38 +35,38 @@ fn chains_that_could_drop_our_packets_are_found() {
         json!({ "chain": { "family": "ip6", "table": "t", "name": "c", "type": "filter", "hook": "input" } }),
         chain("firewalld", "filter_INPUT", "input", "accept"),
     ]);
-    let found = bases(&all);
-    let told: Vec<_> = found.iter().map(Base::told).collect();
-    assert_eq!(told, ["ip6 t c", "inet firewalld filter_INPUT"]);
+    let found = base_chains(&all);
+    let names: Vec<_> = found.iter().map(ForeignBaseChain::qualified_name).collect();
+    assert_eq!(names, ["ip6 t c", "inet firewalld filter_INPUT"]);
 }
 
 #[test]
-fn a_table_of_ipv6_counts_where_a_network_has_it() {
-    let mut six = base("input", "drop");
-    six.table.0 = "ip6".to_owned();
-    let steps = |base: &Base, openings: &Openings| Chains::default().steps(base, Some(openings));
-    assert_eq!(steps(&six, &openings()), (Vec::new(), None), "there is no IPv6");
-    let mut with = view(3, 1);
-    widen(&mut with, 1);
-    let dual = Openings::of(&with);
-    let find = "iifname \"shl*\" icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert } ip6 hoplimit 255";
-    let (lines, kept) = steps(&six, &dual);
-    assert!(lines.len() == 1 && lines[0].contains(find), "{lines:?}");
+fn an_ipv6_table_gets_rules_only_with_a_dual_stack_network() {
+    let mut ipv6_chain = base("input", "drop");
+    ipv6_chain.table.0 = "ip6".to_owned();
+    let steps = |base: &ForeignBaseChain, allow_rules: &AllowRules| ForeignChains::default().plan(base, Some(allow_rules));
+    assert_eq!(steps(&ipv6_chain, &allow_rules()), (Vec::new(), None), "there is no IPv6");
+    let mut dual_view = view(3, 1);
+    enable_ipv6(&mut dual_view, 1);
+    let dual = AllowRules::from_view(&dual_view);
+    let discovery_rule = "iifname \"shl*\" icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert } ip6 hoplimit 255";
+    let (lines, kept) = steps(&ipv6_chain, &dual);
+    assert!(lines.len() == 1 && lines[0].contains(discovery_rule), "{lines:?}");
     assert!(kept.is_some());
     // An `inet` table gets the IPv4 rules and the neighbour discovery rule.
     let both = base("input", "drop");
-    let (narrow, wide) = (steps(&both, &openings()).0, steps(&both, &dual).0);
-    assert_eq!(wide[..2], narrow[..]);
-    assert!(wide.len() == 3 && wide[2].contains(find), "{wide:?}");
-    let forward = Base {
+    let (ipv4_only, dual_stack) = (steps(&both, &allow_rules()).0, steps(&both, &dual).0);
+    assert_eq!(dual_stack[..2], ipv4_only[..]);
+    assert!(dual_stack.len() == 3 && dual_stack[2].contains(discovery_rule), "{dual_stack:?}");
+    let forward = ForeignBaseChain {
         hook: "forward".to_owned(),
-        ..six
+        ..ipv6_chain
     };
     assert_eq!(steps(&forward, &dual).0.len(), 4);
 }
 
 #[test]
-fn a_chain_restricts_where_a_rule_of_it_or_behind_it_drops() {
+fn a_chain_gets_rules_if_a_reachable_rule_drops() {
     let jump = rule("filter", 1, json!({ "jump": { "target": "zones" } }));
     let back = rule("zones", 2, json!({ "goto": { "target": "filter" } }));
     let accept = rule("filter", 3, json!({ "accept": null }));
@@ -76,9 +76,9 @@ fn a_chain_restricts_where_a_rule_of_it_or_behind_it_drops() {
     let named = rule("zones", 6, json!({ "vmap": { "key": 1, "data": "@zones" } }));
     let kept = |rules: &[&Value]| {
         let rules: Vec<_> = rules.iter().map(|rule| (*rule).clone()).collect();
-        let chains = Chains::read(&listed(&rules));
+        let chains = ForeignChains::parse(&listed(&rules));
         !chains
-            .steps(&base("input", "accept"), Some(&openings()))
+            .plan(&base("input", "accept"), Some(&allow_rules()))
             .0
             .is_empty()
     };
@@ -90,9 +90,9 @@ fn a_chain_restricts_where_a_rule_of_it_or_behind_it_drops() {
 }
 
 #[test]
-fn our_rules_are_first_or_are_put_there() {
+fn managed_rules_are_kept_first_in_the_chain() {
     let input = base("input", "drop");
-    let (lines, kept) = Chains::default().steps(&input, Some(&openings()));
+    let (lines, kept) = ForeignChains::default().plan(&input, Some(&allow_rules()));
     assert_eq!(lines.len(), 2);
     let name = "insert rule inet firewalld filter";
     assert!(lines[0].starts_with(&format!(
@@ -101,15 +101,15 @@ fn our_rules_are_first_or_are_put_there() {
     assert!(lines[1].starts_with(&format!(
         "{name} iifname \"shl*\" meta l4proto {{ tcp, udp }} th dport 4753"
     )));
-    let told = "nft inet firewalld filter: containers ask for names, tunnel and probes of the nodes";
-    assert_eq!(kept.as_deref(), Some(told));
+    let expected = "nft inet firewalld filter: containers ask for names, tunnel and probes of the nodes";
+    assert_eq!(kept.as_deref(), Some(expected));
     let comment = |line: &str| line.split('"').rev().nth(1).expect("a comment").to_owned();
-    let ours = |at: u64, line: &str| json!({ "rule": { "chain": "filter", "handle": at, "expr": [], "comment": comment(line) } });
-    let theirs = rule("filter", 9, json!({ "drop": null }));
-    let right = listed(&[ours(1, &lines[1]), ours(2, &lines[0]), theirs.clone()]);
-    let chains = Chains::read(&right);
-    assert!(chains.steps(&input, Some(&openings())).0.is_empty());
-    let (cleared, kept) = chains.steps(&input, None);
+    let managed_rule = |handle: u64, line: &str| json!({ "rule": { "chain": "filter", "handle": handle, "expr": [], "comment": comment(line) } });
+    let foreign_rule = rule("filter", 9, json!({ "drop": null }));
+    let right = listed(&[managed_rule(1, &lines[1]), managed_rule(2, &lines[0]), foreign_rule.clone()]);
+    let chains = ForeignChains::parse(&right);
+    assert!(chains.plan(&input, Some(&allow_rules())).0.is_empty());
+    let (cleared, kept) = chains.plan(&input, None);
     assert_eq!(
         cleared,
         [
@@ -118,13 +118,13 @@ fn our_rules_are_first_or_are_put_there() {
         ]
     );
     assert!(kept.is_none());
-    let late = listed(&[theirs, ours(1, &lines[1]), ours(2, &lines[0])]);
-    assert_eq!(Chains::read(&late).steps(&input, Some(&openings())).0.len(), 4);
+    let late = listed(&[foreign_rule, managed_rule(1, &lines[1]), managed_rule(2, &lines[0])]);
+    assert_eq!(ForeignChains::parse(&late).plan(&input, Some(&allow_rules())).0.len(), 4);
 }
 
 #[test]
-fn only_what_is_translated_or_answered_is_forwarded_from_outside() {
-    let (lines, _) = Chains::default().steps(&base("forward", "drop"), Some(&openings()));
+fn only_dnat_and_reply_traffic_is_forwarded_from_outside() {
+    let (lines, _) = ForeignChains::default().plan(&base("forward", "drop"), Some(&allow_rules()));
     let into: Vec<_> = lines.iter().filter(|line| !line.contains("iifname")).collect();
     assert_eq!(into.len(), 2);
     assert!(
@@ -134,7 +134,7 @@ fn only_what_is_translated_or_answered_is_forwarded_from_outside() {
 }
 
 #[test]
-fn a_chain_that_drops_where_we_make_no_rules_is_named() {
+fn a_drop_policy_at_an_unmanaged_hook_is_reported() {
     let problem = base("prerouting", "drop").problem().expect("a problem");
     assert!(
         problem.contains("chain inet firewalld filter drops") && problem.contains("nft insert rule"),

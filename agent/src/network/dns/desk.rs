@@ -9,164 +9,164 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Instant;
 
-use super::forward::{Forwarder, Unanswered};
-use super::limits::{Place, Quiet};
-use super::message::{Asked, Read, Way, read};
-use super::names::{Answer, Names};
+use super::forward::{Forwarder, ForwardError};
+use super::limits::{ClientPermit, LogThrottle};
+use super::message::{DnsRequest, ParsedMessage, DnsTransport, parse};
+use super::names::{Answer, ClusterNames};
 
 /// Minimum interval between two failure log lines.
-const SAID_EVERY_S: u64 = 60;
+const LOG_INTERVAL_S: u64 = 60;
 
 /// Counter of queries, labelled `about`: `cluster`, `outside`, `refused` or `wrong`.
-const QUERIES: &str = "shoal_agent_dns_queries";
+const QUERIES_METRIC: &str = "shoal_agent_dns_queries";
 /// Counter of failed queries and rejected connections, labelled `why`: `busy`, `list`, `nobody`, `silent` or
 /// `connections`.
-const FAILURES: &str = "shoal_agent_dns_failures";
+const FAILURES_METRIC: &str = "shoal_agent_dns_failures";
 
 /// Resolves DNS queries. All listeners share one handler.
 #[derive(Debug)]
-pub(super) struct Desk {
-    known: RwLock<Known>,
-    own: RwLock<OwnResolvers>,
+pub(super) struct DnsHandler {
+    snapshot: RwLock<DnsSnapshot>,
+    custom_resolvers: RwLock<CustomResolvers>,
     forwarder: Forwarder,
-    said: Quiet,
+    log_limiter: LogThrottle,
 }
 
 /// Custom upstream resolvers by container address. Containers without an entry use the host's resolvers.
-pub type OwnResolvers = BTreeMap<Ipv4Addr, Vec<IpAddr>>;
+pub type CustomResolvers = BTreeMap<Ipv4Addr, Vec<IpAddr>>;
 
 /// The lookup data derived from the current network view.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Known {
-    pub(super) names: Arc<Names>,
+pub(super) struct DnsSnapshot {
+    pub(super) names: Arc<ClusterNames>,
     /// The agent's own listen addresses. Queries are never forwarded to them.
     pub(super) gateways: Arc<BTreeSet<Ipv4Addr>>,
 }
 
 /// The handler's decision on an incoming message.
-pub(super) enum Reply {
+pub(super) enum QueryAction {
     /// Send this response.
-    Now(Vec<u8>),
+    Respond(Vec<u8>),
     /// Forward the query upstream.
-    Later(Box<Later>),
+    Forward(Box<PendingForward>),
     /// Send no response.
-    Never,
+    Ignore,
 }
 
 /// A query for an external name, ready to be forwarded.
-pub(super) struct Later {
-    asked: Box<Asked>,
+pub(super) struct PendingForward {
+    query: Box<DnsRequest>,
     message: Vec<u8>,
-    way: Way,
+    transport: DnsTransport,
     gateways: Arc<BTreeSet<Ipv4Addr>>,
-    own: Vec<IpAddr>,
-    _place: Place,
+    custom_resolvers: Vec<IpAddr>,
+    _permit: ClientPermit,
 }
 
-impl Desk {
+impl DnsHandler {
     pub(super) fn new(forwarder: Forwarder) -> Self {
         Self {
-            known: RwLock::default(),
-            own: RwLock::default(),
+            snapshot: RwLock::default(),
+            custom_resolvers: RwLock::default(),
             forwarder,
-            said: Quiet::new(SAID_EVERY_S),
+            log_limiter: LogThrottle::new(LOG_INTERVAL_S),
         }
     }
 
     /// Replaces the lookup data.
-    pub(super) fn know(&self, known: Known) {
-        *self.known.write().unwrap_or_else(PoisonError::into_inner) = known;
+    pub(super) fn set_snapshot(&self, snapshot: DnsSnapshot) {
+        *self.snapshot.write().unwrap_or_else(PoisonError::into_inner) = snapshot;
     }
 
     /// Replaces the containers' custom upstream resolvers.
-    pub(super) fn ask_for(&self, own: OwnResolvers) {
-        *self.own.write().unwrap_or_else(PoisonError::into_inner) = own;
+    pub(super) fn set_custom_resolvers(&self, custom_resolvers: CustomResolvers) {
+        *self.custom_resolvers.write().unwrap_or_else(PoisonError::into_inner) = custom_resolvers;
     }
 
-    /// Handles a message from the container with the address `asker`.
-    pub(super) fn take(&self, message: &[u8], asker: Ipv4Addr, way: Way) -> Reply {
-        let asked = match read(message, way) {
-            Read::Asked(asked) => asked,
-            Read::Wrong(reply) => {
-                count(QUERIES, "about", "wrong");
-                return Reply::Now(reply);
+    /// Handles a message from the container with the address `client`.
+    pub(super) fn handle(&self, message: &[u8], client: Ipv4Addr, transport: DnsTransport) -> QueryAction {
+        let query = match parse(message, transport) {
+            ParsedMessage::Request(query) => query,
+            ParsedMessage::Invalid(reply) => {
+                count(QUERIES_METRIC, "about", "wrong");
+                return QueryAction::Respond(reply);
             }
-            Read::Ignored => return Reply::Never,
+            ParsedMessage::Ignored => return QueryAction::Ignore,
         };
-        let known = self.known.read().unwrap_or_else(PoisonError::into_inner).clone();
-        let answer = known.names.answer(asker, &asked.question);
-        count(QUERIES, "about", about(&answer));
-        if answer != Answer::Outside {
-            return Reply::Now(asked.reply(answer));
+        let snapshot = self.snapshot.read().unwrap_or_else(PoisonError::into_inner).clone();
+        let answer = snapshot.names.resolve(client, &query.question);
+        count(QUERIES_METRIC, "about", category(&answer));
+        if answer != Answer::External {
+            return QueryAction::Respond(query.reply(answer));
         }
-        match self.forwarder.place(asker) {
-            Ok(place) => Reply::Later(Box::new(Later {
-                asked,
+        match self.forwarder.acquire(client) {
+            Ok(permit) => QueryAction::Forward(Box::new(PendingForward {
+                query,
                 message: message.to_vec(),
-                way,
-                gateways: known.gateways,
-                own: self.own_of(asker),
-                _place: place,
+                transport,
+                gateways: snapshot.gateways,
+                custom_resolvers: self.resolvers_for(client),
+                _permit: permit,
             })),
             Err(error) => {
-                self.unanswered(&asked, &error);
-                Reply::Now(asked.failed())
+                self.record_failure(&query, &error);
+                QueryAction::Respond(query.servfail())
             }
         }
     }
 
-    fn own_of(&self, asker: Ipv4Addr) -> Vec<IpAddr> {
-        let own = self.own.read().unwrap_or_else(PoisonError::into_inner);
-        own.get(&asker).cloned().unwrap_or_default()
+    fn resolvers_for(&self, client: Ipv4Addr) -> Vec<IpAddr> {
+        let custom_resolvers = self.custom_resolvers.read().unwrap_or_else(PoisonError::into_inner);
+        custom_resolvers.get(&client).cloned().unwrap_or_default()
     }
 
     /// Forwards a query to the container's resolvers, or to the host's, and returns the response for the
     /// client.
-    pub(super) async fn ask(&self, later: Box<Later>) -> Vec<u8> {
-        let asked = &later.asked;
-        let whom = (&later.own[..], &*later.gateways);
-        let answer = self.forwarder.ask(&later.message, later.way, whom);
+    pub(super) async fn forward(&self, pending: Box<PendingForward>) -> Vec<u8> {
+        let query = &pending.query;
+        let upstreams = (&pending.custom_resolvers[..], &*pending.gateways);
+        let answer = self.forwarder.forward(&pending.message, pending.transport, upstreams);
         match answer.await {
-            Ok(reply) if reply.len() <= asked.relayed_max => reply,
-            Ok(_) => asked.shortened(),
+            Ok(reply) if reply.len() <= query.relayed_max => reply,
+            Ok(_) => query.truncated(),
             Err(error) => {
-                self.unanswered(asked, &error);
-                asked.failed()
+                self.record_failure(query, &error);
+                query.servfail()
             }
         }
     }
 
     /// Records a TCP connection that was rejected because of the connection limit.
-    pub(super) fn turned_away(&self) {
-        count(FAILURES, "why", "connections");
-        if let Some(unsaid) = self.said.is_time(Instant::now()) {
-            tracing::warn!(unsaid, "too many connections ask for names: one was closed");
+    pub(super) fn record_rejected_connection(&self) {
+        count(FAILURES_METRIC, "why", "connections");
+        if let Some(suppressed) = self.log_limiter.allow(Instant::now()) {
+            tracing::warn!(suppressed, "too many connections ask for names: one was closed");
         }
     }
 
-    fn unanswered(&self, asked: &Asked, error: &Unanswered) {
-        let why = match error {
-            Unanswered::Busy => "busy",
-            Unanswered::List(_) => "list",
-            Unanswered::Nobody => "nobody",
-            Unanswered::Silent(_) => "silent",
+    fn record_failure(&self, query: &DnsRequest, error: &ForwardError) {
+        let reason = match error {
+            ForwardError::Busy => "busy",
+            ForwardError::ResolvConf(_) => "list",
+            ForwardError::NoResolver => "nobody",
+            ForwardError::NoResponse(_) => "silent",
         };
-        count(FAILURES, "why", why);
-        if let Some(unsaid) = self.said.is_time(Instant::now()) {
-            let name = &asked.question.name;
-            tracing::warn!(%name, unsaid, "an outside name was not answered: {error}");
+        count(FAILURES_METRIC, "why", reason);
+        if let Some(suppressed) = self.log_limiter.allow(Instant::now()) {
+            let name = &query.question.name;
+            tracing::warn!(%name, suppressed, "an outside name was not answered: {error}");
         }
     }
 }
 
-fn about(answer: &Answer) -> &'static str {
+fn category(answer: &Answer) -> &'static str {
     match answer {
-        Answer::Addresses(_) | Answer::OneOf(_) | Answer::Pointer(_) | Answer::Unknown => "cluster",
-        Answer::Outside => "outside",
+        Answer::Addresses(_) | Answer::Weighted(_) | Answer::Pointer(_) | Answer::NxDomain => "cluster",
+        Answer::External => "outside",
         Answer::Refused => "refused",
     }
 }
 
-fn count(what: &'static str, label: &'static str, value: &'static str) {
-    metrics::counter!(what, label => value).increment(1);
+fn count(metric: &'static str, label: &'static str, value: &'static str) {
+    metrics::counter!(metric, label => value).increment(1);
 }

@@ -13,30 +13,30 @@ use tokio::net::{TcpListener, TcpSocket, TcpStream, UdpSocket};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use super::desk::{Desk, Reply};
+use super::desk::{DnsHandler, QueryAction};
 use super::forward::{read_framed, write_framed};
 use super::kept;
-use super::limits::{Place, Places};
-use super::message::{MESSAGE_MAX, Way};
+use super::limits::{ClientPermit, ClientLimiter};
+use super::message::{MESSAGE_MAX, DnsTransport};
 use crate::network::holder;
 
 /// The TCP listen backlog.
 const BACKLOG: u32 = 128;
 /// Idle timeout of a TCP connection. RFC 7766 recommends a timeout on the order of seconds.
-const IDLE_S: u64 = 10;
+const IDLE_TIMEOUT_S: u64 = 10;
 /// Delay after a failed receive or accept.
-const PAUSE_MS: u64 = 50;
+const ERROR_BACKOFF_MS: u64 = 50;
 /// Maximum number of TCP connections from all containers.
 const CONNECTIONS_MAX: usize = 1_024;
 /// Maximum number of TCP connections from one container.
-const CONNECTIONS_EACH_MAX: usize = 32;
+const CONNECTIONS_PER_CLIENT_MAX: usize = 32;
 
 /// An error in opening the DNS listener on a gateway.
 #[derive(Debug, thiserror::Error)]
-pub enum DoorError {
+pub enum DnsListenError {
     /// Another process holds the port.
     #[error("port {port} of {gateway} ({protocol}) is held by {holder}: names are not answered there")]
-    Taken {
+    PortInUse {
         /// The gateway address.
         gateway: Ipv4Addr,
         /// The DNS server's port.
@@ -60,16 +60,16 @@ pub enum DoorError {
 
 /// A running listener. Dropping it closes the sockets.
 #[derive(Debug)]
-pub(super) struct Door {
+pub(super) struct DnsListener {
     _tasks: JoinSet<()>,
 }
 
 /// Creates the TCP connection limiter that all listeners share.
-pub(super) fn connections() -> Arc<Places> {
-    Places::new(CONNECTIONS_MAX, CONNECTIONS_EACH_MAX)
+pub(super) fn connection_limiter() -> Arc<ClientLimiter> {
+    ClientLimiter::new(CONNECTIONS_MAX, CONNECTIONS_PER_CLIENT_MAX)
 }
 
-impl Door {
+impl DnsListener {
     /// Starts listening on a gateway address. The address need not exist yet: it appears when the Engine
     /// creates the bridge.
     ///
@@ -78,123 +78,123 @@ impl Door {
     pub(super) fn open(
         gateway: Ipv4Addr,
         port: u16,
-        desk: &Arc<Desk>,
-        connections: &Arc<Places>,
-    ) -> Result<Self, DoorError> {
-        let at = SocketAddrV4::new(gateway, port);
-        let failed = |protocol| move |error| door_error(at, protocol, error);
-        let datagrams = datagrams(at).map_err(failed(Protocol::Udp))?;
-        let streams = streams(at).map_err(failed(Protocol::Tcp))?;
-        kept::keep(Protocol::Udp, gateway, datagrams.as_fd());
-        kept::keep(Protocol::Tcp, gateway, streams.as_fd());
+        handler: &Arc<DnsHandler>,
+        connection_limiter: &Arc<ClientLimiter>,
+    ) -> Result<Self, DnsListenError> {
+        let address = SocketAddrV4::new(gateway, port);
+        let failed = |protocol| move |error| listen_error(address, protocol, error);
+        let udp = bind_udp(address).map_err(failed(Protocol::Udp))?;
+        let tcp = bind_tcp(address).map_err(failed(Protocol::Tcp))?;
+        kept::store(Protocol::Udp, gateway, udp.as_fd());
+        kept::store(Protocol::Tcp, gateway, tcp.as_fd());
         let mut tasks = JoinSet::new();
-        tasks.spawn(take_datagrams(Arc::new(datagrams), Arc::clone(desk)));
-        tasks.spawn(take_streams(streams, Arc::clone(desk), Arc::clone(connections)));
+        tasks.spawn(serve_udp(Arc::new(udp), Arc::clone(handler)));
+        tasks.spawn(serve_tcp(tcp, Arc::clone(handler), Arc::clone(connection_limiter)));
         Ok(Self { _tasks: tasks })
     }
 }
 
-fn door_error(at: SocketAddrV4, protocol: Protocol, source: io::Error) -> DoorError {
-    let (gateway, port) = (*at.ip(), at.port());
+fn listen_error(address: SocketAddrV4, protocol: Protocol, source: io::Error) -> DnsListenError {
+    let (gateway, port) = (*address.ip(), address.port());
     if source.kind() != io::ErrorKind::AddrInUse {
-        return DoorError::Failed {
+        return DnsListenError::Failed {
             gateway,
             port,
             source,
         };
     }
-    DoorError::Taken {
+    DnsListenError::PortInUse {
         gateway,
         port,
         protocol: if protocol == Protocol::Udp { "udp" } else { "tcp" },
-        holder: holder(protocol, port),
+        holder: port_owner(protocol, port),
     }
 }
 
-fn datagrams(at: SocketAddrV4) -> io::Result<UdpSocket> {
-    if let Some(left) = kept::datagrams(at) {
-        return UdpSocket::from_std(left);
+fn bind_udp(address: SocketAddrV4) -> io::Result<UdpSocket> {
+    if let Some(inherited) = kept::take_udp(address) {
+        return UdpSocket::from_std(inherited);
     }
     let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
     let socket = socket_with(AddressFamily::INET, SocketType::DGRAM, flags, None)?;
     sockopt::set_ip_freebind(&socket, true)?;
-    bind(&socket, &at)?;
+    bind(&socket, &address)?;
     UdpSocket::from_std(socket.into())
 }
 
-fn streams(at: SocketAddrV4) -> io::Result<TcpListener> {
-    if let Some(left) = kept::streams(at) {
-        return TcpListener::from_std(left);
+fn bind_tcp(address: SocketAddrV4) -> io::Result<TcpListener> {
+    if let Some(inherited) = kept::take_tcp(address) {
+        return TcpListener::from_std(inherited);
     }
     let socket = TcpSocket::new_v4()?;
     sockopt::set_ip_freebind(&socket, true)?;
     // Connections of the previous agent process may still linger.
     socket.set_reuseaddr(true)?;
-    socket.bind(at.into())?;
+    socket.bind(address.into())?;
     socket.listen(BACKLOG)
 }
 
-async fn take_datagrams(socket: Arc<UdpSocket>, desk: Arc<Desk>) {
+async fn serve_udp(socket: Arc<UdpSocket>, handler: Arc<DnsHandler>) {
     let mut buffer = vec![0; MESSAGE_MAX];
     // Dropping the listener drops this set, which aborts the pending forwards.
-    let mut asking = JoinSet::new();
+    let mut forwards = JoinSet::new();
     loop {
-        let (length, asker) = match socket.recv_from(&mut buffer).await {
-            Ok((length, SocketAddr::V4(asker))) => (length, asker),
+        let (length, client) = match socket.recv_from(&mut buffer).await {
+            Ok((length, SocketAddr::V4(client))) => (length, client),
             Ok((_, SocketAddr::V6(_))) => continue,
             Err(error) => {
                 tracing::debug!(%error, "cannot take a question by UDP");
-                sleep(Duration::from_millis(PAUSE_MS)).await;
+                sleep(Duration::from_millis(ERROR_BACKOFF_MS)).await;
                 continue;
             }
         };
-        while asking.try_join_next().is_some() {}
-        match desk.take(&buffer[..length], *asker.ip(), Way::Datagram) {
-            Reply::Now(reply) => send(&socket, &reply, asker).await,
-            Reply::Later(later) => {
-                let (socket, desk) = (Arc::clone(&socket), Arc::clone(&desk));
-                asking.spawn(async move { send(&socket, &desk.ask(later).await, asker).await });
+        while forwards.try_join_next().is_some() {}
+        match handler.handle(&buffer[..length], *client.ip(), DnsTransport::Udp) {
+            QueryAction::Respond(reply) => send(&socket, &reply, client).await,
+            QueryAction::Forward(pending) => {
+                let (socket, handler) = (Arc::clone(&socket), Arc::clone(&handler));
+                forwards.spawn(async move { send(&socket, &handler.forward(pending).await, client).await });
             }
-            Reply::Never => {}
+            QueryAction::Ignore => {}
         }
     }
 }
 
-async fn send(socket: &UdpSocket, reply: &[u8], asker: SocketAddrV4) {
-    if let Err(error) = socket.send_to(reply, asker).await {
-        tracing::debug!(%asker, %error, "cannot send an answer");
+async fn send(socket: &UdpSocket, reply: &[u8], client: SocketAddrV4) {
+    if let Err(error) = socket.send_to(reply, client).await {
+        tracing::debug!(%client, %error, "cannot send an answer");
     }
 }
 
-async fn take_streams(listener: TcpListener, desk: Arc<Desk>, connections: Arc<Places>) {
-    let mut open = JoinSet::new();
+async fn serve_tcp(listener: TcpListener, handler: Arc<DnsHandler>, connection_limiter: Arc<ClientLimiter>) {
+    let mut sessions = JoinSet::new();
     loop {
-        let (stream, asker) = match listener.accept().await {
-            Ok((stream, SocketAddr::V4(asker))) => (stream, asker),
+        let (stream, client) = match listener.accept().await {
+            Ok((stream, SocketAddr::V4(client))) => (stream, client),
             Ok((_, SocketAddr::V6(_))) => continue,
             Err(error) => {
                 tracing::debug!(%error, "cannot take a question by TCP");
-                sleep(Duration::from_millis(PAUSE_MS)).await;
+                sleep(Duration::from_millis(ERROR_BACKOFF_MS)).await;
                 continue;
             }
         };
-        while open.try_join_next().is_some() {}
-        let Some(place) = connections.take(*asker.ip()) else {
-            desk.turned_away();
+        while sessions.try_join_next().is_some() {}
+        let Some(permit) = connection_limiter.try_acquire(*client.ip()) else {
+            handler.record_rejected_connection();
             continue;
         };
-        open.spawn(converse(stream, *asker.ip(), Arc::clone(&desk), place));
+        sessions.spawn(serve_connection(stream, *client.ip(), Arc::clone(&handler), permit));
     }
 }
 
 /// Serves the queries on a TCP connection in order, until it is closed or idle for too long.
-async fn converse(mut stream: TcpStream, asker: Ipv4Addr, desk: Arc<Desk>, _place: Place) {
-    let idle = Duration::from_secs(IDLE_S);
+async fn serve_connection(mut stream: TcpStream, client: Ipv4Addr, handler: Arc<DnsHandler>, _permit: ClientPermit) {
+    let idle = Duration::from_secs(IDLE_TIMEOUT_S);
     while let Ok(Ok(message)) = timeout(idle, read_framed(&mut stream)).await {
-        let reply = match desk.take(&message, asker, Way::Stream) {
-            Reply::Now(reply) => reply,
-            Reply::Later(later) => desk.ask(later).await,
-            Reply::Never => return,
+        let reply = match handler.handle(&message, client, DnsTransport::Tcp) {
+            QueryAction::Respond(reply) => reply,
+            QueryAction::Forward(pending) => handler.forward(pending).await,
+            QueryAction::Ignore => return,
         };
         let sent = timeout(idle, write_framed(&mut stream, &reply)).await;
         if !matches!(sent, Ok(Ok(()))) {

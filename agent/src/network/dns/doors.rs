@@ -12,21 +12,21 @@ use tokio::task::JoinHandle;
 use tokio::time::{MissedTickBehavior, interval};
 
 use super::PORT;
-use super::desk::{Desk, Known, OwnResolvers};
-use super::door::{Door, connections};
+use super::desk::{DnsHandler, DnsSnapshot, CustomResolvers};
+use super::door::{DnsListener, connection_limiter};
 use super::forward::Forwarder;
 use super::kept;
-use super::limits::Places;
-use super::names::Names;
+use super::limits::ClientLimiter;
+use super::names::ClusterNames;
 use super::resolvers::RESOLV_CONF;
-use crate::network::view::{View, carried};
+use crate::network::view::{View, local_networks};
 
 /// Interval between attempts to open a listener.
-const RETRY_S: u64 = 2;
+const RETRY_INTERVAL_S: u64 = 2;
 
 /// The DNS server's listen port and upstream settings.
 #[derive(Debug, Clone)]
-pub struct Config {
+pub struct DnsServerConfig {
     /// The port to listen on at each gateway address.
     pub port: u16,
     /// The file that lists the host's resolvers.
@@ -35,7 +35,7 @@ pub struct Config {
     pub resolver_port: u16,
 }
 
-impl Default for Config {
+impl Default for DnsServerConfig {
     fn default() -> Self {
         Self {
             port: PORT,
@@ -46,50 +46,50 @@ impl Default for Config {
 }
 
 /// The error message for each gateway that has no working listener.
-pub type Problems = BTreeMap<Ipv4Addr, String>;
+pub type ListenerErrors = BTreeMap<Ipv4Addr, String>;
 
 /// The node's DNS server, which runs until it is dropped.
 #[derive(Debug)]
-pub struct Dns {
-    desk: Arc<Desk>,
+pub struct DnsServer {
+    handler: Arc<DnsHandler>,
     views: watch::Sender<Option<Arc<View>>>,
-    problems: watch::Receiver<Problems>,
-    job: JoinHandle<()>,
+    problems: watch::Receiver<ListenerErrors>,
+    task: JoinHandle<()>,
 }
 
-impl Dns {
+impl DnsServer {
     /// Spawns the server on the current tokio runtime. It has no listeners until the first view arrives.
     #[must_use]
-    pub fn start(config: Config) -> Self {
-        let (views, shown) = watch::channel(None);
-        let (said, problems) = watch::channel(Problems::new());
+    pub fn start(config: DnsServerConfig) -> Self {
+        let (views, views_rx) = watch::channel(None);
+        let (problems_tx, problems) = watch::channel(ListenerErrors::new());
         let forwarder = Forwarder::new(config.resolv_conf, config.resolver_port);
-        let desk = Arc::new(Desk::new(forwarder));
-        let doors = Doors {
+        let handler = Arc::new(DnsHandler::new(forwarder));
+        let listeners = ListenerSet {
             port: config.port,
-            desk: Arc::clone(&desk),
-            connections: connections(),
+            handler: Arc::clone(&handler),
+            connections: connection_limiter(),
             wanted: BTreeSet::new(),
             open: BTreeMap::new(),
-            problems: said,
+            problems: problems_tx,
         };
         Self {
-            desk,
+            handler,
             views,
             problems,
-            job: tokio::spawn(doors.run(shown)),
+            task: tokio::spawn(listeners.run(views_rx)),
         }
     }
 
     /// Sets the view to serve. Local tasks that accept no connections must already be marked as not ready in
     /// it. If several views arrive during a rebuild of the tables, only the last is used.
-    pub fn show(&self, view: Arc<View>) {
+    pub fn set_view(&self, view: Arc<View>) {
         self.views.send_replace(Some(view));
     }
 
     /// Sets the containers' custom upstream resolvers.
-    pub fn ask_for(&self, own: OwnResolvers) {
-        self.desk.ask_for(own);
+    pub fn set_custom_resolvers(&self, resolvers: CustomResolvers) {
+        self.handler.set_custom_resolvers(resolvers);
     }
 
     /// Closes all listeners. Called when the node leaves its cluster.
@@ -99,54 +99,54 @@ impl Dns {
 
     /// Subscribes to the listener errors.
     #[must_use]
-    pub fn problems(&self) -> watch::Receiver<Problems> {
+    pub fn problems(&self) -> watch::Receiver<ListenerErrors> {
         self.problems.clone()
     }
 }
 
-impl Drop for Dns {
+impl Drop for DnsServer {
     fn drop(&mut self) {
-        self.job.abort();
+        self.task.abort();
     }
 }
 
-struct Doors {
+struct ListenerSet {
     port: u16,
-    desk: Arc<Desk>,
-    connections: Arc<Places>,
+    handler: Arc<DnsHandler>,
+    connections: Arc<ClientLimiter>,
     wanted: BTreeSet<Ipv4Addr>,
-    open: BTreeMap<Ipv4Addr, Door>,
-    problems: watch::Sender<Problems>,
+    open: BTreeMap<Ipv4Addr, DnsListener>,
+    problems: watch::Sender<ListenerErrors>,
 }
 
-impl Doors {
-    async fn run(mut self, mut shown: watch::Receiver<Option<Arc<View>>>) {
-        let mut again = interval(Duration::from_secs(RETRY_S));
-        again.set_missed_tick_behavior(MissedTickBehavior::Delay);
+impl ListenerSet {
+    async fn run(mut self, mut views_rx: watch::Receiver<Option<Arc<View>>>) {
+        let mut retry = interval(Duration::from_secs(RETRY_INTERVAL_S));
+        retry.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tokio::select! {
-                changed = shown.changed() => {
+                changed = views_rx.changed() => {
                     let Ok(()) = changed else { return };
-                    let view = shown.borrow_and_update().clone();
+                    let view = views_rx.borrow_and_update().clone();
                     match view {
-                        Some(view) => self.take(view).await,
+                        Some(view) => self.apply_view(view).await,
                         None => self.wanted.clear(),
                     }
-                    self.open_doors();
-                    kept::forget_untaken();
+                    self.sync_listeners();
+                    kept::remove_unclaimed();
                 }
-                _ = again.tick() => self.open_doors(),
+                _ = retry.tick() => self.sync_listeners(),
             }
         }
     }
 
-    async fn take(&mut self, view: Arc<View>) {
+    async fn apply_view(&mut self, view: Arc<View>) {
         self.wanted = gateways(&view);
         let gateways = Arc::new(self.wanted.clone());
         // Building the tables takes milliseconds with thousands of tasks, so run it on a blocking thread.
-        let names = tokio::task::spawn_blocking(move || Names::of(&view)).await;
+        let names = tokio::task::spawn_blocking(move || ClusterNames::from_view(&view)).await;
         match names {
-            Ok(names) => self.desk.know(Known {
+            Ok(names) => self.handler.set_snapshot(DnsSnapshot {
                 names: Arc::new(names),
                 gateways,
             }),
@@ -154,41 +154,41 @@ impl Doors {
         }
     }
 
-    fn open_doors(&mut self) {
+    fn sync_listeners(&mut self) {
         self.open.retain(|gateway, _| {
             let stays = self.wanted.contains(gateway);
             if !stays {
-                kept::forget(*gateway);
+                kept::remove(*gateway);
             }
             stays
         });
-        let mut problems = Problems::new();
+        let mut problems = ListenerErrors::new();
         for gateway in &self.wanted {
             if self.open.contains_key(gateway) {
                 continue;
             }
-            match Door::open(*gateway, self.port, &self.desk, &self.connections) {
-                Ok(door) => {
-                    self.open.insert(*gateway, door);
+            match DnsListener::open(*gateway, self.port, &self.handler, &self.connections) {
+                Ok(listener) => {
+                    self.open.insert(*gateway, listener);
                 }
                 Err(error) => {
                     problems.insert(*gateway, error.to_string());
                 }
             }
         }
-        self.say(problems);
+        self.publish_problems(problems);
     }
 
     /// Publishes the listener errors, and logs those that are new.
-    fn say(&self, problems: Problems) {
-        self.problems.send_if_modified(|said| {
+    fn publish_problems(&self, problems: ListenerErrors) {
+        self.problems.send_if_modified(|published| {
             for (gateway, problem) in &problems {
-                if said.get(gateway) != Some(problem) {
+                if published.get(gateway) != Some(problem) {
                     tracing::warn!("{problem}");
                 }
             }
-            let differs = *said != problems;
-            *said = problems;
+            let differs = *published != problems;
+            *published = problems;
             differs
         });
     }
@@ -196,7 +196,7 @@ impl Doors {
 
 /// Returns this node's gateway on each of its networks: the first address of its block.
 fn gateways(view: &View) -> BTreeSet<Ipv4Addr> {
-    let blocks = carried(view).filter_map(|(_, network)| network.blocks.get(&view.node));
+    let blocks = local_networks(view).filter_map(|(_, network)| network.blocks.get(&view.node));
     blocks.map(|block| block.first()).collect()
 }
 

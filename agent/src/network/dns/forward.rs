@@ -17,40 +17,40 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UdpSocket};
 use tokio::time::timeout;
 
-use super::limits::{Place, Places};
-use super::message::{MESSAGE_MAX, Way, answers, is_refusal};
-use super::resolvers::{RESOLVERS_MAX, Resolvers};
+use super::limits::{ClientPermit, ClientLimiter};
+use super::message::{MESSAGE_MAX, DnsTransport, matches_query, is_refusal};
+use super::resolvers::{RESOLVERS_MAX, HostResolvers};
 
 /// Time to wait for a resolver before also querying the next one.
-const STEP_MS: u64 = 1_300;
+const ATTEMPT_DELAY_MS: u64 = 1_300;
 /// Overall timeout of a forwarded query. It is below the clients' timeouts: 4 s for Docker's embedded
 /// resolver, 5 s for musl and glibc.
-const PATIENCE_MS: u64 = 3_900;
+const TIMEOUT_MS: u64 = 3_900;
 /// Maximum number of upstream attempts per query.
 const ATTEMPTS_MAX: usize = RESOLVERS_MAX;
 /// Maximum number of in-flight queries.
-const UNDER_WAY_MAX: usize = 1_024;
+const IN_FLIGHT_MAX: usize = 1_024;
 /// Maximum number of in-flight queries per container.
-const UNDER_WAY_EACH_MAX: usize = 128;
+const IN_FLIGHT_PER_CLIENT_MAX: usize = 128;
 /// How long an unresponsive resolver stays at the end of the list.
-const SILENT_S: u64 = 30;
+const DEMOTION_S: u64 = 30;
 
 /// Failure to get a response from an upstream resolver.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum Unanswered {
+pub(super) enum ForwardError {
     /// The per-container or the total limit on in-flight queries is reached.
     #[error("too many questions about outside names are under way")]
     Busy,
     #[error("cannot read the host's resolvers: {0}")]
-    List(#[source] io::Error),
+    ResolvConf(#[source] io::Error),
     #[error("neither the task nor the host names a resolver that is not this agent")]
-    Nobody,
+    NoResolver,
     /// None of these resolvers responded in time.
-    #[error("no answer from {}", listed(.0))]
-    Silent(Vec<SocketAddr>),
+    #[error("no answer from {}", join_addresses(.0))]
+    NoResponse(Vec<SocketAddr>),
 }
 
-fn listed(resolvers: &[SocketAddr]) -> String {
+fn join_addresses(resolvers: &[SocketAddr]) -> String {
     let all: Vec<_> = resolvers.iter().map(ToString::to_string).collect();
     all.join(", ")
 }
@@ -58,10 +58,10 @@ fn listed(resolvers: &[SocketAddr]) -> String {
 /// Client for the upstream resolvers, with failover and a limit on in-flight queries.
 #[derive(Debug)]
 pub(super) struct Forwarder {
-    resolvers: Resolvers,
-    places: Arc<Places>,
+    resolvers: HostResolvers,
+    limiter: Arc<ClientLimiter>,
     /// Recently unresponsive resolvers, each with the time at which it regains its position in the list.
-    silent: Mutex<BTreeMap<SocketAddr, Instant>>,
+    unresponsive: Mutex<BTreeMap<SocketAddr, Instant>>,
 }
 
 /// An in-flight query to one resolver.
@@ -71,9 +71,9 @@ impl Forwarder {
     /// Creates a forwarder for the resolvers in `resolv_conf`. `port` is 53 except in tests.
     pub(super) fn new(resolv_conf: PathBuf, port: u16) -> Self {
         Self {
-            resolvers: Resolvers::new(resolv_conf, port),
-            places: Places::new(UNDER_WAY_MAX, UNDER_WAY_EACH_MAX),
-            silent: Mutex::default(),
+            resolvers: HostResolvers::new(resolv_conf, port),
+            limiter: ClientLimiter::new(IN_FLIGHT_MAX, IN_FLIGHT_PER_CLIENT_MAX),
+            unresponsive: Mutex::default(),
         }
     }
 
@@ -81,8 +81,8 @@ impl Forwarder {
     ///
     /// # Errors
     /// Returns `Busy` if a limit is reached.
-    pub(super) fn place(&self, asker: Ipv4Addr) -> Result<Place, Unanswered> {
-        self.places.take(asker).ok_or(Unanswered::Busy)
+    pub(super) fn acquire(&self, client: Ipv4Addr) -> Result<ClientPermit, ForwardError> {
+        self.limiter.try_acquire(client).ok_or(ForwardError::Busy)
     }
 
     /// Forwards `query`, a complete and already validated message, and returns the resolver's response.
@@ -93,98 +93,98 @@ impl Forwarder {
     ///
     /// # Errors
     /// Fails if no resolver is usable or none responds in time.
-    pub(super) async fn ask(
+    pub(super) async fn forward(
         &self,
         query: &[u8],
-        way: Way,
-        (own, ours): (&[IpAddr], &BTreeSet<Ipv4Addr>),
-    ) -> Result<Vec<u8>, Unanswered> {
-        let list = if own.is_empty() {
-            self.resolvers.list(Instant::now(), ours)
+        transport: DnsTransport,
+        (custom, gateways): (&[IpAddr], &BTreeSet<Ipv4Addr>),
+    ) -> Result<Vec<u8>, ForwardError> {
+        let list = if custom.is_empty() {
+            self.resolvers.list(Instant::now(), gateways)
         } else {
-            Ok(self.resolvers.these(own, ours))
+            Ok(self.resolvers.filter_custom(custom, gateways))
         };
-        let list = list.map_err(Unanswered::List)?;
+        let list = list.map_err(ForwardError::ResolvConf)?;
         if list.is_empty() {
-            return Err(Unanswered::Nobody);
+            return Err(ForwardError::NoResolver);
         }
-        let order = self.in_order(list.clone());
-        let patience = Duration::from_millis(PATIENCE_MS);
-        let answer = timeout(patience, self.first_answer(query, way, &order)).await;
-        answer.ok().flatten().ok_or(Unanswered::Silent(list))
+        let order = self.prioritize(list.clone());
+        let limit = Duration::from_millis(TIMEOUT_MS);
+        let response = timeout(limit, self.first_response(query, transport, &order)).await;
+        response.ok().flatten().ok_or(ForwardError::NoResponse(list))
     }
 
     /// Queries the resolvers in staggered order and returns the first useful response. SERVFAIL, NOTIMP or
     /// REFUSED is returned only if no resolver does better.
-    async fn first_answer(&self, query: &[u8], way: Way, order: &[SocketAddr]) -> Option<Vec<u8>> {
-        let mut turns = order.iter().copied().cycle().take(ATTEMPTS_MAX);
-        let mut under_way: FuturesUnordered<Attempt<'_>> = FuturesUnordered::new();
-        let mut said_no = BTreeSet::new();
+    async fn first_response(&self, query: &[u8], transport: DnsTransport, order: &[SocketAddr]) -> Option<Vec<u8>> {
+        let mut candidates = order.iter().copied().cycle().take(ATTEMPTS_MAX);
+        let mut in_flight: FuturesUnordered<Attempt<'_>> = FuturesUnordered::new();
+        let mut failed = BTreeSet::new();
         let mut refusal = None;
         loop {
-            let next = turns.find(|resolver| !said_no.contains(resolver));
-            under_way.extend(next.map(|resolver| attempt(resolver, query, way).boxed()));
-            let step = Duration::from_millis(STEP_MS);
-            let (resolver, answer) = match timeout(step, under_way.next()).await {
-                Ok(Some(came)) => came,
+            let next = candidates.find(|resolver| !failed.contains(resolver));
+            in_flight.extend(next.map(|resolver| attempt(resolver, query, transport).boxed()));
+            let step = Duration::from_millis(ATTEMPT_DELAY_MS);
+            let (resolver, response) = match timeout(step, in_flight.next()).await {
+                Ok(Some(finished)) => finished,
                 Ok(None) => return refusal,
                 Err(_) if next.is_none() && refusal.is_some() => return refusal,
                 Err(_) => {
-                    self.was_silent(next);
+                    self.mark_unresponsive(next);
                     continue;
                 }
             };
-            match answer {
-                Ok(answer) if !is_refusal(&answer) => {
-                    self.answered(resolver);
-                    return Some(answer);
+            match response {
+                Ok(response) if !is_refusal(&response) => {
+                    self.mark_responsive(resolver);
+                    return Some(response);
                 }
-                Ok(answer) => refusal = Some(answer),
+                Ok(response) => refusal = Some(response),
                 // For example, connection refused.
-                Err(_) => self.was_silent(Some(resolver)),
+                Err(_) => self.mark_unresponsive(Some(resolver)),
             }
-            said_no.insert(resolver);
+            failed.insert(resolver);
         }
     }
 
     /// Moves recently unresponsive resolvers to the end of the list.
-    fn in_order(&self, mut list: Vec<SocketAddr>) -> Vec<SocketAddr> {
+    fn prioritize(&self, mut list: Vec<SocketAddr>) -> Vec<SocketAddr> {
         let now = Instant::now();
-        let mut silent = self.silent.lock().unwrap_or_else(PoisonError::into_inner);
-        silent.retain(|_, until| *until > now);
-        list.sort_by_key(|resolver| silent.contains_key(resolver));
+        let mut unresponsive = self.unresponsive.lock().unwrap_or_else(PoisonError::into_inner);
+        unresponsive.retain(|_, until| *until > now);
+        list.sort_by_key(|resolver| unresponsive.contains_key(resolver));
         list
     }
 
-    fn was_silent(&self, resolver: Option<SocketAddr>) {
-        let until = Instant::now() + Duration::from_secs(SILENT_S);
-        let mut silent = self.silent.lock().unwrap_or_else(PoisonError::into_inner);
-        silent.extend(resolver.map(|resolver| (resolver, until)));
+    fn mark_unresponsive(&self, resolver: Option<SocketAddr>) {
+        let until = Instant::now() + Duration::from_secs(DEMOTION_S);
+        let mut unresponsive = self.unresponsive.lock().unwrap_or_else(PoisonError::into_inner);
+        unresponsive.extend(resolver.map(|resolver| (resolver, until)));
     }
 
-    fn answered(&self, resolver: SocketAddr) {
-        let mut silent = self.silent.lock().unwrap_or_else(PoisonError::into_inner);
-        silent.remove(&resolver);
+    fn mark_responsive(&self, resolver: SocketAddr) {
+        let mut unresponsive = self.unresponsive.lock().unwrap_or_else(PoisonError::into_inner);
+        unresponsive.remove(&resolver);
     }
 }
 
 /// Queries one resolver, with a random transaction id and source port to prevent spoofing.
-async fn attempt(resolver: SocketAddr, query: &[u8], way: Way) -> (SocketAddr, io::Result<Vec<u8>>) {
+async fn attempt(resolver: SocketAddr, query: &[u8], transport: DnsTransport) -> (SocketAddr, io::Result<Vec<u8>>) {
     let mut query = query.to_vec();
-    let number = [query[0], query[1]];
+    let client_id = [query[0], query[1]];
     query[..2].copy_from_slice(&rand::random::<[u8; 2]>());
-    let answer = match way {
-        Way::Datagram => by_datagram(resolver, &query).await,
-        Way::Stream => by_stream(resolver, &query).await,
+    let response = match transport {
+        DnsTransport::Udp => query_udp(resolver, &query).await,
+        DnsTransport::Tcp => query_tcp(resolver, &query).await,
     };
-    let answer = answer.map(|mut answer| {
-        answer[..2].copy_from_slice(&number);
-        answer
+    let response = response.map(|mut response| {
+        response[..2].copy_from_slice(&client_id);
+        response
     });
-    (resolver, answer)
+    (resolver, response)
 }
 
-async fn by_datagram(resolver: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
+async fn query_udp(resolver: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
     let any: SocketAddr = match resolver {
         SocketAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),
         SocketAddr::V6(_) => (Ipv6Addr::UNSPECIFIED, 0).into(),
@@ -195,20 +195,20 @@ async fn by_datagram(resolver: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> 
     let mut buffer = vec![0; MESSAGE_MAX];
     loop {
         let length = socket.recv(&mut buffer).await?;
-        if answers(query, &buffer[..length]) {
+        if matches_query(query, &buffer[..length]) {
             return Ok(buffer[..length].to_vec());
         }
     }
 }
 
-async fn by_stream(resolver: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
+async fn query_tcp(resolver: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
     let mut stream = TcpStream::connect(resolver).await?;
     write_framed(&mut stream, query).await?;
-    let answer = read_framed(&mut stream).await?;
-    if !answers(query, &answer) {
+    let response = read_framed(&mut stream).await?;
+    if !matches_query(query, &response) {
         return Err(io::ErrorKind::InvalidData.into());
     }
-    Ok(answer)
+    Ok(response)
 }
 
 /// Reads one DNS message from a TCP stream, where it has a two-byte length prefix.

@@ -18,62 +18,62 @@ use shoal_proto::service::Protocol;
 const NAMES_VARIABLE: &str = "LISTEN_FDNAMES";
 
 /// Unclaimed sockets inherited from the previous agent process, by name.
-static LEFT: LazyLock<Mutex<BTreeMap<String, Socket>>> = LazyLock::new(|| Mutex::new(left()));
+static INHERITED: LazyLock<Mutex<BTreeMap<String, InheritedSocket>>> = LazyLock::new(|| Mutex::new(inherited_sockets()));
 
-enum Socket {
-    Datagrams(UdpSocket),
-    Streams(TcpListener),
+enum InheritedSocket {
+    Udp(UdpSocket),
+    Tcp(TcpListener),
 }
 
 /// Claims the inherited UDP socket bound to this address, if there is one.
-pub(super) fn datagrams(at: SocketAddrV4) -> Option<UdpSocket> {
-    match take(&name(Protocol::Udp, *at.ip()))? {
-        Socket::Datagrams(socket) if socket.local_addr().ok()? == at.into() => Some(socket),
+pub(super) fn take_udp(address: SocketAddrV4) -> Option<UdpSocket> {
+    match take(&name(Protocol::Udp, *address.ip()))? {
+        InheritedSocket::Udp(socket) if socket.local_addr().ok()? == address.into() => Some(socket),
         _ => None,
     }
 }
 
 /// Claims the inherited TCP listener bound to this address, if there is one.
-pub(super) fn streams(at: SocketAddrV4) -> Option<TcpListener> {
-    match take(&name(Protocol::Tcp, *at.ip()))? {
-        Socket::Streams(socket) if socket.local_addr().ok()? == at.into() => Some(socket),
+pub(super) fn take_tcp(address: SocketAddrV4) -> Option<TcpListener> {
+    match take(&name(Protocol::Tcp, *address.ip()))? {
+        InheritedSocket::Tcp(socket) if socket.local_addr().ok()? == address.into() => Some(socket),
         _ => None,
     }
 }
 
 /// Adds a socket to the descriptor store.
-pub(super) fn keep(protocol: Protocol, gateway: Ipv4Addr, socket: BorrowedFd<'_>) {
+pub(super) fn store(protocol: Protocol, gateway: Ipv4Addr, socket: BorrowedFd<'_>) {
     let name = name(protocol, gateway);
-    let words = [NotifyState::FdStore, NotifyState::FdName(&name)];
-    said(sd_notify::notify_with_fds(&words, &[socket]));
+    let states = [NotifyState::FdStore, NotifyState::FdName(&name)];
+    log_failure(sd_notify::notify_with_fds(&states, &[socket]));
 }
 
 /// Removes a gateway's sockets from the descriptor store.
-pub(super) fn forget(gateway: Ipv4Addr) {
+pub(super) fn remove(gateway: Ipv4Addr) {
     for protocol in [Protocol::Udp, Protocol::Tcp] {
         let name = name(protocol, gateway);
-        lose(&name);
+        remove_from_store(&name);
         take(&name);
     }
 }
 
 /// Closes the unclaimed inherited sockets and removes them from the store. Their gateways no longer exist.
-pub(super) fn forget_untaken() {
+pub(super) fn remove_unclaimed() {
     for (name, _) in std::mem::take(&mut *lock()) {
-        lose(&name);
+        remove_from_store(&name);
     }
 }
 
-fn lose(name: &str) {
-    said(sd_notify::notify(&[
+fn remove_from_store(name: &str) {
+    log_failure(sd_notify::notify(&[
         NotifyState::FdStoreRemove,
         NotifyState::FdName(name),
     ]));
 }
 
 /// Logs a failed notification at debug level only, because the agent may run without a service manager.
-fn said(told: io::Result<()>) {
-    if let Err(error) = told {
+fn log_failure(result: io::Result<()>) {
+    if let Err(error) = result {
         tracing::debug!(%error, "sockets of names do not outlive this program");
     }
 }
@@ -82,35 +82,35 @@ fn name(protocol: Protocol, gateway: Ipv4Addr) -> String {
     format!("{protocol}-{gateway}")
 }
 
-fn take(name: &str) -> Option<Socket> {
+fn take(name: &str) -> Option<InheritedSocket> {
     lock().remove(name)
 }
 
-fn lock() -> MutexGuard<'static, BTreeMap<String, Socket>> {
-    LEFT.lock().unwrap_or_else(PoisonError::into_inner)
+fn lock() -> MutexGuard<'static, BTreeMap<String, InheritedSocket>> {
+    INHERITED.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-fn left() -> BTreeMap<String, Socket> {
+fn inherited_sockets() -> BTreeMap<String, InheritedSocket> {
     let names = std::env::var(NAMES_VARIABLE).unwrap_or_default();
-    let mut handed = ListenFd::from_env();
+    let mut fds = ListenFd::from_env();
     let names = names.split(':').enumerate();
-    let found = names.filter_map(|(at, name)| {
+    let sockets = names.filter_map(|(index, name)| {
         let socket = match name.split_once('-')?.0 {
-            "udp" => handed.take_udp_socket(at).ok()?.map(Socket::Datagrams),
-            "tcp" => handed.take_tcp_listener(at).ok()?.map(Socket::Streams),
+            "udp" => fds.take_udp_socket(index).ok()?.map(InheritedSocket::Udp),
+            "tcp" => fds.take_tcp_listener(index).ok()?.map(InheritedSocket::Tcp),
             _ => None,
         };
         let socket = socket?;
         prepare(&socket).ok()?;
         Some((name.to_owned(), socket))
     });
-    found.collect()
+    sockets.collect()
 }
 
 /// Makes an inherited socket non-blocking, like a newly bound one.
-fn prepare(socket: &Socket) -> io::Result<()> {
+fn prepare(socket: &InheritedSocket) -> io::Result<()> {
     match socket {
-        Socket::Datagrams(socket) => socket.set_nonblocking(true),
-        Socket::Streams(socket) => socket.set_nonblocking(true),
+        InheritedSocket::Udp(socket) => socket.set_nonblocking(true),
+        InheritedSocket::Tcp(socket) => socket.set_nonblocking(true),
     }
 }

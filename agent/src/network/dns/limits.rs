@@ -7,87 +7,87 @@ use std::time::{Duration, Instant};
 
 /// A semaphore with a total limit and a limit per client address.
 #[derive(Debug)]
-pub(super) struct Places {
+pub(super) struct ClientLimiter {
     max: usize,
-    each_max: usize,
-    taken: Mutex<Taken>,
+    per_client_max: usize,
+    counts: Mutex<PermitCounts>,
 }
 
 #[derive(Debug, Default)]
-struct Taken {
-    all: usize,
-    by: HashMap<Ipv4Addr, usize>,
+struct PermitCounts {
+    total: usize,
+    per_client: HashMap<Ipv4Addr, usize>,
 }
 
 /// A permit, released on drop.
 #[derive(Debug)]
-pub(super) struct Place {
-    of: Arc<Places>,
-    by: Ipv4Addr,
+pub(super) struct ClientPermit {
+    limiter: Arc<ClientLimiter>,
+    client: Ipv4Addr,
 }
 
-impl Places {
-    pub(super) fn new(max: usize, each_max: usize) -> Arc<Self> {
+impl ClientLimiter {
+    pub(super) fn new(max: usize, per_client_max: usize) -> Arc<Self> {
         Arc::new(Self {
             max,
-            each_max,
-            taken: Mutex::default(),
+            per_client_max,
+            counts: Mutex::default(),
         })
     }
 
     /// Acquires a permit for a client. Returns `None` if either limit is reached.
-    pub(super) fn take(self: &Arc<Self>, by: Ipv4Addr) -> Option<Place> {
-        let mut taken = self.taken.lock().unwrap_or_else(PoisonError::into_inner);
-        let own = taken.by.get(&by).copied().unwrap_or(0);
-        if taken.all >= self.max || own >= self.each_max {
+    pub(super) fn try_acquire(self: &Arc<Self>, client: Ipv4Addr) -> Option<ClientPermit> {
+        let mut counts = self.counts.lock().unwrap_or_else(PoisonError::into_inner);
+        let held = counts.per_client.get(&client).copied().unwrap_or(0);
+        if counts.total >= self.max || held >= self.per_client_max {
             return None;
         }
-        taken.all += 1;
-        taken.by.insert(by, own + 1);
-        Some(Place {
-            of: Arc::clone(self),
-            by,
+        counts.total += 1;
+        counts.per_client.insert(client, held + 1);
+        Some(ClientPermit {
+            limiter: Arc::clone(self),
+            client,
         })
     }
 }
 
-impl Drop for Place {
+impl Drop for ClientPermit {
     fn drop(&mut self) {
-        let mut taken = self.of.taken.lock().unwrap_or_else(PoisonError::into_inner);
-        taken.all -= 1;
-        let own = taken.by.remove(&self.by).unwrap_or(0);
-        if own > 1 {
-            taken.by.insert(self.by, own - 1);
+        let mut counts = self.limiter.counts.lock().unwrap_or_else(PoisonError::into_inner);
+        counts.total -= 1;
+        let held = counts.per_client.remove(&self.client).unwrap_or(0);
+        if held > 1 {
+            counts.per_client.insert(self.client, held - 1);
         }
     }
 }
 
 /// Rate limiter for a repeated log line.
 #[derive(Debug)]
-pub(super) struct Quiet {
-    every: Duration,
+pub(super) struct LogThrottle {
+    interval: Duration,
     state: Mutex<(Option<Instant>, u64)>,
 }
 
-impl Quiet {
-    pub(super) fn new(every_s: u64) -> Self {
+impl LogThrottle {
+    pub(super) fn new(interval_s: u64) -> Self {
         Self {
-            every: Duration::from_secs(every_s),
+            interval: Duration::from_secs(interval_s),
             state: Mutex::new((None, 0)),
         }
     }
 
     /// Returns the number of lines suppressed since the last one if a line may be logged, or `None` to
     /// suppress this one.
-    pub(super) fn is_time(&self, now: Instant) -> Option<u64> {
+    pub(super) fn allow(&self, now: Instant) -> Option<u64> {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
-        let (last, unsaid) = &mut *state;
-        if last.is_some_and(|last| now.saturating_duration_since(last) < self.every) {
-            *unsaid += 1;
+        let (last, suppressed) = &mut *state;
+        if last.is_some_and(|last| now.saturating_duration_since(last) < self.interval) {
+            *suppressed += 1;
             return None;
         }
         *last = Some(now);
-        Some(std::mem::take(unsaid))
+        Some(std::mem::take(suppressed))
     }
 }
 
@@ -95,29 +95,29 @@ impl Quiet {
 mod tests {
     use std::time::{Duration, Instant};
 
-    use super::{Places, Quiet};
+    use super::{ClientLimiter, LogThrottle};
 
     #[test]
-    fn one_container_does_not_take_the_places_of_others() {
-        let places = Places::new(3, 2);
+    fn enforces_total_and_per_client_limits() {
+        let limiter = ClientLimiter::new(3, 2);
         let (one, other) = ([127, 0, 0, 1].into(), [127, 0, 0, 2].into());
-        let first = places.take(one).unwrap();
-        let second = places.take(one).unwrap();
-        assert!(places.take(one).is_none());
-        let third = places.take(other).unwrap();
-        assert!(places.take(other).is_none());
+        let first = limiter.try_acquire(one).unwrap();
+        let second = limiter.try_acquire(one).unwrap();
+        assert!(limiter.try_acquire(one).is_none());
+        let third = limiter.try_acquire(other).unwrap();
+        assert!(limiter.try_acquire(other).is_none());
         drop(first);
-        let fourth = places.take(other).unwrap();
+        let fourth = limiter.try_acquire(other).unwrap();
         drop((second, third, fourth));
-        let taken = places.taken.lock().unwrap();
-        assert!(taken.all == 0 && taken.by.is_empty());
+        let counts = limiter.counts.lock().unwrap();
+        assert!(counts.total == 0 && counts.per_client.is_empty());
     }
 
     #[test]
-    fn the_same_trouble_is_said_now_and_then() {
-        let quiet = Quiet::new(60);
+    fn logs_once_per_interval() {
+        let throttle = LogThrottle::new(60);
         let start = Instant::now();
-        let after = |s| quiet.is_time(start + Duration::from_secs(s));
+        let after = |s| throttle.allow(start + Duration::from_secs(s));
         assert_eq!(
             [after(0), after(1), after(59), after(60), after(61)],
             [Some(0), None, None, Some(2), None]

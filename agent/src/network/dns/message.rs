@@ -10,50 +10,50 @@ use hickory_proto::rr::rdata::{A, AAAA, PTR};
 use hickory_proto::rr::{DNSClass, Name, RData, Record, RecordType};
 use rand::seq::{IndexedRandom as _, SliceRandom as _};
 
-use super::names::{Answer, Kind, Question};
+use super::names::{Answer, QueryType, Question};
 
 /// TTL of cluster records. Changes must be visible everywhere within a second.
 const TTL_S: u32 = 1;
 /// Maximum number of addresses in a response. Larger sets are sampled at random.
 pub(super) const ADDRESSES_MAX: usize = 2_048;
 /// Largest UDP payload that crosses any path without fragmentation. The server advertises it in EDNS.
-pub(super) const DATAGRAM_MAX: u16 = 1_232;
+pub(super) const UDP_PAYLOAD_MAX: u16 = 1_232;
 /// UDP payload limit for clients without EDNS.
-const DATAGRAM_MIN: u16 = 512;
+const UDP_PAYLOAD_MIN: u16 = 512;
 /// Maximum size of a message over TCP.
 pub(super) const MESSAGE_MAX: usize = 65_535;
 /// Length of the message header.
-const HEADER: usize = 12;
+const HEADER_LEN: usize = 12;
 /// Length of a record without its name and data: type, class, TTL and data length.
-const RECORD: usize = 10;
+const RECORD_OVERHEAD: usize = 10;
 /// Length of a name compression pointer.
-const POINTER: usize = 2;
+const POINTER_LEN: usize = 2;
 /// Number of names that `hickory_proto` compresses. It writes all further names in full.
 const POINTERS_MAX: usize = 100;
 
 /// Transport of a query and its response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Way {
+pub(super) enum DnsTransport {
     /// UDP.
-    Datagram,
+    Udp,
     /// TCP.
-    Stream,
+    Tcp,
 }
 
 /// Result of parsing an incoming message.
 #[derive(Debug)]
-pub(super) enum Read {
+pub(super) enum ParsedMessage {
     /// A valid query.
-    Asked(Box<Asked>),
+    Request(Box<DnsRequest>),
     /// An invalid or unsupported query, with the error response to send.
-    Wrong(Vec<u8>),
+    Invalid(Vec<u8>),
     /// A response or a truncated header, which must be dropped.
     Ignored,
 }
 
 /// A valid query, with the fields that its response must echo.
 #[derive(Debug)]
-pub(super) struct Asked {
+pub(super) struct DnsRequest {
     pub(super) question: Question,
     /// Maximum size of a locally built response, in bytes.
     pub(super) limit: usize,
@@ -66,31 +66,31 @@ pub(super) struct Asked {
 }
 
 /// Parses and validates an incoming message.
-pub(super) fn read(bytes: &[u8], way: Way) -> Read {
+pub(super) fn parse(bytes: &[u8], transport: DnsTransport) -> ParsedMessage {
     // Responding to a response could start an endless loop.
     let is_query = bytes.get(2).is_some_and(|flags| flags & 0x80 == 0);
-    if bytes.len() < HEADER || !is_query {
-        return Read::Ignored;
+    if bytes.len() < HEADER_LEN || !is_query {
+        return ParsedMessage::Ignored;
     }
-    let read = Message::from_vec(bytes)
+    let parse = Message::from_vec(bytes)
         .ok()
         .filter(|message| message.queries.is_empty() || question_bytes(bytes).is_some());
-    let Some(mut message) = read else {
+    let Some(mut message) = parse else {
         let id = u16::from_be_bytes([bytes[0], bytes[1]]);
-        return Read::Wrong(bytes_of(&Message::error_msg(
+        return ParsedMessage::Invalid(encode(&Message::error_msg(
             id,
             OpCode::Query,
             ResponseCode::FormErr,
         )));
     };
-    let wrong = wrong(&message);
+    let error_code = error_code(&message);
     let query = message.queries.pop().unwrap_or_default();
     let payload = message.max_payload();
-    let (limit, relayed_max) = match way {
-        Way::Datagram => (payload.clamp(DATAGRAM_MIN, DATAGRAM_MAX).into(), payload.into()),
-        Way::Stream => (MESSAGE_MAX, MESSAGE_MAX),
+    let (limit, relayed_max) = match transport {
+        DnsTransport::Udp => (payload.clamp(UDP_PAYLOAD_MIN, UDP_PAYLOAD_MAX).into(), payload.into()),
+        DnsTransport::Tcp => (MESSAGE_MAX, MESSAGE_MAX),
     };
-    let asked = Asked {
+    let request = DnsRequest {
         question: question(&query),
         limit,
         relayed_max,
@@ -98,14 +98,14 @@ pub(super) fn read(bytes: &[u8], way: Way) -> Read {
         metadata: message.metadata,
         edns: message.edns,
     };
-    match wrong {
-        Some(code) => Read::Wrong(bytes_of(&asked.response(code))),
-        None => Read::Asked(Box::new(asked)),
+    match error_code {
+        Some(code) => ParsedMessage::Invalid(encode(&request.response(code))),
+        None => ParsedMessage::Request(Box::new(request)),
     }
 }
 
 /// Returns the error code for an invalid or unsupported query, or `None` if the query is valid.
-fn wrong(message: &Message) -> Option<ResponseCode> {
+fn error_code(message: &Message) -> Option<ResponseCode> {
     if message.metadata.op_code != OpCode::Query {
         return Some(ResponseCode::NotImp);
     }
@@ -125,29 +125,29 @@ fn question(query: &Query) -> Question {
         name.pop();
     }
     let kind = match query.query_type() {
-        RecordType::A | RecordType::ANY => Kind::Address,
-        RecordType::AAAA => Kind::Ipv6,
-        RecordType::PTR => Kind::Pointer,
-        _ => Kind::Other,
+        RecordType::A | RecordType::ANY => QueryType::A,
+        RecordType::AAAA => QueryType::Aaaa,
+        RecordType::PTR => QueryType::Ptr,
+        _ => QueryType::Other,
     };
     Question { name, kind }
 }
 
-impl Asked {
+impl DnsRequest {
     /// Encodes the response. Addresses are shuffled. Those that do not fit are omitted, which sets the TC bit
     /// over UDP.
     pub(super) fn reply(&self, answer: Answer) -> Vec<u8> {
         let code = match answer {
-            Answer::Unknown => ResponseCode::NXDomain,
+            Answer::NxDomain => ResponseCode::NXDomain,
             Answer::Refused => ResponseCode::Refused,
-            Answer::Outside => ResponseCode::ServFail,
-            Answer::Addresses(_) | Answer::OneOf(_) | Answer::Pointer(_) => ResponseCode::NoError,
+            Answer::External => ResponseCode::ServFail,
+            Answer::Addresses(_) | Answer::Weighted(_) | Answer::Pointer(_) => ResponseCode::NoError,
         };
         let mut response = self.response(code);
         response.metadata.authoritative = matches!(code, ResponseCode::NoError | ResponseCode::NXDomain);
         match answer {
             Answer::Addresses(addresses) => self.add_addresses(&mut response, addresses),
-            Answer::OneOf(shares) => {
+            Answer::Weighted(shares) => {
                 let one = shares.choose_weighted(&mut rand::rng(), |(_, count)| *count).ok();
                 self.add_addresses(
                     &mut response,
@@ -155,21 +155,21 @@ impl Asked {
                 );
             }
             Answer::Pointer(name) => response.answers.extend(self.pointer(&name)),
-            Answer::Unknown | Answer::Refused | Answer::Outside => {}
+            Answer::NxDomain | Answer::Refused | Answer::External => {}
         }
-        bytes_of(&response)
+        encode(&response)
     }
 
     /// Encodes a SERVFAIL response, for a query that could not be forwarded.
-    pub(super) fn failed(&self) -> Vec<u8> {
-        self.reply(Answer::Outside)
+    pub(super) fn servfail(&self) -> Vec<u8> {
+        self.reply(Answer::External)
     }
 
     /// Encodes an empty response with the TC bit, which makes the client retry over TCP.
-    pub(super) fn shortened(&self) -> Vec<u8> {
+    pub(super) fn truncated(&self) -> Vec<u8> {
         let mut response = self.response(ResponseCode::NoError);
         response.metadata.truncation = true;
-        bytes_of(&response)
+        encode(&response)
     }
 
     fn response(&self, code: ResponseCode) -> Message {
@@ -180,7 +180,7 @@ impl Asked {
         response.queries.push(self.query.clone());
         response.edns = self.edns.as_ref().map(|_| {
             let mut edns = Edns::new();
-            edns.set_max_payload(DATAGRAM_MAX);
+            edns.set_max_payload(UDP_PAYLOAD_MAX);
             edns
         });
         response
@@ -189,14 +189,14 @@ impl Asked {
     fn add_addresses(&self, response: &mut Message, mut addresses: Vec<IpAddr>) {
         addresses.shuffle(&mut rand::rng());
         addresses.truncate(ADDRESSES_MAX);
-        let left = self.limit.saturating_sub(bytes_of(response).len());
+        let remaining = self.limit.saturating_sub(encode(response).len());
         let ipv6 = addresses.first().is_some_and(IpAddr::is_ipv6);
-        let data = RECORD + if ipv6 { 16 } else { 4 };
-        let short = (left / (POINTER + data)).min(POINTERS_MAX);
+        let data = RECORD_OVERHEAD + if ipv6 { 16 } else { 4 };
+        let compressed = (remaining / (POINTER_LEN + data)).min(POINTERS_MAX);
         // The encoded name is one byte longer than its text with the trailing dot.
         let name = self.query.name().len() + 1;
-        let long = (left - short * (POINTER + data)) / (name + data);
-        let fit = if short < POINTERS_MAX { short } else { short + long };
+        let uncompressed = (remaining - compressed * (POINTER_LEN + data)) / (name + data);
+        let fit = if compressed < POINTERS_MAX { compressed } else { compressed + uncompressed };
         // A TCP client has no larger transport to retry on.
         response.metadata.truncation = fit < addresses.len() && self.limit < MESSAGE_MAX;
         let records = addresses.into_iter().take(fit);
@@ -222,7 +222,7 @@ fn address_data(address: IpAddr) -> RData {
     }
 }
 
-fn bytes_of(message: &Message) -> Vec<u8> {
+fn encode(message: &Message) -> Vec<u8> {
     message
         .to_vec()
         .expect("a message of one question and a bounded answer can be written")
@@ -230,8 +230,8 @@ fn bytes_of(message: &Message) -> Vec<u8> {
 
 /// Returns whether `reply` is a response with the id and question of `query`. Both are in wire format, and
 /// `query` must already be validated.
-pub(super) fn answers(query: &[u8], reply: &[u8]) -> bool {
-    if reply.len() < HEADER || reply[..2] != query[..2] || reply[2] & 0x80 == 0 {
+pub(super) fn matches_query(query: &[u8], reply: &[u8]) -> bool {
+    if reply.len() < HEADER_LEN || reply[..2] != query[..2] || reply[2] & 0x80 == 0 {
         return false;
     }
     if reply[4..6] == [0, 0] {
@@ -241,7 +241,7 @@ pub(super) fn answers(query: &[u8], reply: &[u8]) -> bool {
     let Some(question) = question_bytes(query) else {
         return false;
     };
-    let repeated = &reply[HEADER..];
+    let repeated = &reply[HEADER_LEN..];
     repeated.len() >= question.len() && repeated[..question.len()].eq_ignore_ascii_case(question)
 }
 
@@ -258,12 +258,12 @@ pub(super) fn is_refusal(reply: &[u8]) -> bool {
 /// Returns the name, type and class of the first question. Returns `None` if the name is cut short or
 /// compressed; the first name in a message has no earlier name to point to.
 fn question_bytes(query: &[u8]) -> Option<&[u8]> {
-    let mut at = HEADER;
-    while let Some(length) = query.get(at).copied().filter(|length| (1..64).contains(length)) {
-        at += 1 + usize::from(length);
+    let mut offset = HEADER_LEN;
+    while let Some(length) = query.get(offset).copied().filter(|length| (1..64).contains(length)) {
+        offset += 1 + usize::from(length);
     }
-    let question = query.get(HEADER..at + 5)?;
-    (query[at] == 0).then_some(question)
+    let question = query.get(HEADER_LEN..offset + 5)?;
+    (query[offset] == 0).then_some(question)
 }
 
 #[cfg(test)]

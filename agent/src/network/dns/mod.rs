@@ -28,11 +28,11 @@ mod table;
 #[cfg(test)]
 mod testing;
 
-pub use desk::OwnResolvers;
-pub use door::DoorError;
-pub use doors::{Config, Dns, Problems};
-pub use names::{Answer, Kind, Names, Question};
-pub use resolvers::{RESOLV_CONF, container_resolvers, engine_resolver, reachable};
+pub use desk::CustomResolvers;
+pub use door::DnsListenError;
+pub use doors::{DnsServerConfig, DnsServer, ListenerErrors};
+pub use names::{Answer, QueryType, ClusterNames, Question};
+pub use resolvers::{RESOLV_CONF, container_resolvers, engine_resolver, reachable_resolvers};
 
 /// Port of the DNS server on each gateway. It is outside the kernel's ephemeral port range.
 pub const PORT: u16 = 4_753;

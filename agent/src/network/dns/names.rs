@@ -18,7 +18,7 @@ use std::sync::Arc;
 use shoal_proto::id::{NodeId, ServiceId, TaskId};
 use shoal_proto::service::EndpointMode;
 
-use super::table::{Asker, Here, Member, Table, Zone};
+use super::table::{DnsClient, ZoneService, ZoneTask, NameTable, Zone};
 use crate::network::view::View;
 
 /// The name and record type of a DNS query.
@@ -27,18 +27,18 @@ pub struct Question {
     /// Lowercase name without the trailing dot.
     pub name: String,
     /// Requested record type.
-    pub kind: Kind,
+    pub kind: QueryType,
 }
 
 /// Record types that the server distinguishes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Kind {
+pub enum QueryType {
     /// `A` or `ANY`, both answered with IPv4 addresses.
-    Address,
+    A,
     /// `AAAA`.
-    Ipv6,
+    Aaaa,
     /// `PTR`.
-    Pointer,
+    Ptr,
     /// Any other type. The cluster has no such records.
     Other,
 }
@@ -49,29 +49,29 @@ pub enum Answer {
     /// The name exists. The list is empty if it has no address of the requested type.
     Addresses(Vec<IpAddr>),
     /// The name exists. Each response contains one of these addresses, chosen at random by weight.
-    OneOf(Vec<(IpAddr, usize)>),
+    Weighted(Vec<(IpAddr, usize)>),
     /// The name found by a reverse lookup.
     Pointer(String),
     /// The name does not exist and must not be forwarded (`NXDOMAIN`).
-    Unknown,
+    NxDomain,
     /// The name is external, so the query must be forwarded.
-    Outside,
+    External,
     /// The client is not on any cluster network.
     Refused,
 }
 
 /// Resolver for the cluster names in one view.
 #[derive(Debug, Default)]
-pub struct Names(Table);
+pub struct ClusterNames(NameTable);
 
 /// One interpretation of a name: a service name or alias, and a selection of its tasks.
-struct Wanted<'a> {
+struct NamePattern<'a> {
     base: &'a str,
-    which: Which,
+    selector: TaskSelector,
 }
 
 #[derive(Clone, Copy)]
-enum Which {
+enum TaskSelector {
     /// The virtual IP or the ready tasks, depending on the endpoint mode.
     Service,
     /// All ready tasks.
@@ -84,55 +84,55 @@ enum Which {
 }
 
 /// The services on one network that match a name.
-struct Held<'a> {
-    services: Vec<&'a Here>,
+struct ServiceMatch<'a> {
+    services: Vec<&'a ZoneService>,
     /// The alias that matched, or `None` if the service name did.
     alias: Option<&'a str>,
 }
 
-impl Names {
+impl ClusterNames {
     /// Builds the lookup tables for a view.
     #[must_use]
-    pub fn of(view: &View) -> Self {
-        Self(Table::of(view))
+    pub fn from_view(view: &View) -> Self {
+        Self(NameTable::from_view(view))
     }
 
     /// Resolves a query from the container with this address. Addresses are ordered by task id.
     #[must_use]
-    pub fn answer(&self, asker: Ipv4Addr, question: &Question) -> Answer {
-        let Some(asker) = self.asker(asker) else {
+    pub fn resolve(&self, client: Ipv4Addr, question: &Question) -> Answer {
+        let Some(client) = self.client(client) else {
             return Answer::Refused;
         };
-        if let Some(address) = reversed(&question.name) {
-            return self.pointer(&asker, address, question.kind);
+        if let Some(address) = parse_reverse_name(&question.name) {
+            return self.lookup_reverse(&client, address, question.kind);
         }
-        let found = self.lookup(&asker, &question.name, question.kind);
-        let found = found.or_else(|| self.lookup_qualified(&asker, question));
+        let found = self.lookup(&client, &question.name, question.kind);
+        let found = found.or_else(|| self.lookup_qualified(&client, question));
         // A container that is only on internal networks must not reach the outside through DNS either.
-        let is_internal = self.zones(&asker).all(|zone| zone.is_internal);
+        let is_internal = self.zones(&client).all(|zone| zone.is_internal);
         found.unwrap_or(if is_internal {
-            Answer::Unknown
+            Answer::NxDomain
         } else {
-            Answer::Outside
+            Answer::External
         })
     }
 
-    fn lookup(&self, asker: &Asker, name: &str, kind: Kind) -> Option<Answer> {
-        self.addresses(asker, name, kind)
-            .or_else(|| self.hosts(asker, name, kind))
+    fn lookup(&self, client: &DnsClient, name: &str, kind: QueryType) -> Option<Answer> {
+        self.addresses(client, name, kind)
+            .or_else(|| self.lookup_host(client, name, kind))
     }
 
     /// Looks up `NAME.NETWORK` on that network only, if the container is attached to it.
-    fn lookup_qualified(&self, asker: &Asker, question: &Question) -> Option<Answer> {
-        asker.zones.iter().find_map(|zone| {
+    fn lookup_qualified(&self, client: &DnsClient, question: &Question) -> Option<Answer> {
+        client.zones.iter().find_map(|zone| {
             let name = question
                 .name
                 .strip_suffix(&self.0.zones[*zone].name)?
                 .strip_suffix('.')?;
             self.lookup(
-                &Asker {
+                &DnsClient {
                     zones: vec![*zone],
-                    service: asker.service.clone(),
+                    service: client.service.clone(),
                 },
                 name,
                 question.kind,
@@ -142,55 +142,55 @@ impl Names {
 
     /// Looks up tasks by hostname or short container id. Ready tasks hide the others, so that a name moves to
     /// a replacement task.
-    fn hosts(&self, asker: &Asker, name: &str, kind: Kind) -> Option<Answer> {
+    fn lookup_host(&self, client: &DnsClient, name: &str, kind: QueryType) -> Option<Answer> {
         let (zone, tasks) = self
-            .zones(asker)
+            .zones(client)
             .find_map(|zone| Some((zone, zone.hosts.get(name)?)))?;
         let member = |(service, task): &(ServiceId, TaskId)| {
-            let here = zone.services.get(service)?;
-            Some((here, here.members.iter().find(|member| member.task == *task)?))
+            let zone_service = zone.services.get(service)?;
+            Some((zone_service, zone_service.members.iter().find(|member| member.task == *task)?))
         };
-        let members: Vec<(&Here, &Member)> = tasks.iter().filter_map(member).collect();
+        let members: Vec<(&ZoneService, &ZoneTask)> = tasks.iter().filter_map(member).collect();
         let any_ready = members.iter().any(|(_, member)| member.is_ready());
         let chosen = members
             .into_iter()
-            .filter(|(_, member)| member.is_ready() == any_ready && (kind != Kind::Ipv6 || member.has_ipv6));
+            .filter(|(_, member)| member.is_ready() == any_ready && (kind != QueryType::Aaaa || member.has_ipv6));
         Some(Answer::Addresses(
             chosen
-                .filter_map(|(here, member)| here.of_kind(member.address, kind))
+                .filter_map(|(zone_service, member)| zone_service.address_for(member.address, kind))
                 .collect(),
         ))
     }
 
     /// Identifies a client by its address. An address that belongs to no known task is matched by subnet.
     /// That covers standalone containers and tasks that are newer than the view.
-    fn asker(&self, address: Ipv4Addr) -> Option<Arc<Asker>> {
-        if let Some(asker) = self.0.askers.get(&address) {
-            return Some(Arc::clone(asker));
+    fn client(&self, address: Ipv4Addr) -> Option<Arc<DnsClient>> {
+        if let Some(client) = self.0.clients.get(&address) {
+            return Some(Arc::clone(client));
         }
         let mut zones = self.0.zones.iter();
-        let place = zones.position(|zone| zone.subnet.contains(address))?;
-        Some(Arc::new(Asker {
-            zones: vec![place],
+        let index = zones.position(|zone| zone.subnet.contains(address))?;
+        Some(Arc::new(DnsClient {
+            zones: vec![index],
             service: None,
         }))
     }
 
-    fn zones<'a>(&'a self, asker: &'a Asker) -> impl Iterator<Item = &'a Zone> {
-        asker.zones.iter().map(|place| &self.0.zones[*place])
+    fn zones<'a>(&'a self, client: &'a DnsClient) -> impl Iterator<Item = &'a Zone> {
+        client.zones.iter().map(|index| &self.0.zones[*index])
     }
 
-    fn pointer(&self, asker: &Asker, address: IpAddr, kind: Kind) -> Answer {
+    fn lookup_reverse(&self, client: &DnsClient, address: IpAddr, kind: QueryType) -> Answer {
         let mut all = self.0.zones.iter();
-        if !all.any(|zone| zone.holds(address).is_some()) {
-            return Answer::Outside;
+        if !all.any(|zone| zone.ipv4_in_subnet(address).is_some()) {
+            return Answer::External;
         }
-        let mut own = self.zones(asker);
-        let name = own.find_map(|zone| zone.pointers.get(&zone.holds(address)?));
+        let mut own = self.zones(client);
+        let name = own.find_map(|zone| zone.pointers.get(&zone.ipv4_in_subnet(address)?));
         match name {
             // Reverse lookups of cluster addresses must not leak to upstream resolvers.
-            None => Answer::Unknown,
-            Some(name) if kind == Kind::Pointer => Answer::Pointer(name.clone()),
+            None => Answer::NxDomain,
+            Some(name) if kind == QueryType::Ptr => Answer::Pointer(name.clone()),
             Some(_) => Answer::Addresses(Vec::new()),
         }
     }
@@ -199,15 +199,15 @@ impl Names {
     ///
     /// The full name is tried before its parts, because an alias may look like `tasks.web`. IPv4 and IPv6
     /// answers come from the same network.
-    fn addresses(&self, asker: &Asker, name: &str, kind: Kind) -> Option<Answer> {
-        forms(name).find_map(|wanted| {
-            let held = self.held(asker, wanted.base)?;
-            if matches!(wanted.which, Which::Service) && held.is_shared() {
-                return Some(Answer::OneOf(held.shares(kind)));
+    fn addresses(&self, client: &DnsClient, name: &str, kind: QueryType) -> Option<Answer> {
+        name_patterns(name).find_map(|pattern| {
+            let matched = self.matching_services(client, pattern.base)?;
+            if matches!(pattern.selector, TaskSelector::Service) && matched.is_shared() {
+                return Some(Answer::Weighted(matched.weights(kind)));
             }
-            let found = held.services.iter().flat_map(|here| {
-                let addresses = here.addresses(wanted.which, (held.alias, kind)).into_iter();
-                addresses.filter_map(|address| here.of_kind(address, kind))
+            let found = matched.services.iter().flat_map(|zone_service| {
+                let addresses = zone_service.addresses(pattern.selector, (matched.alias, kind)).into_iter();
+                addresses.filter_map(|address| zone_service.address_for(address, kind))
             });
             Some(Answer::Addresses(found.collect()))
         })
@@ -219,93 +219,93 @@ impl Names {
     /// 1. The service with that name, which no alias can shadow.
     /// 2. The services in the client's own stack with that alias.
     /// 3. All services with that alias.
-    fn held<'a>(&'a self, asker: &'a Asker, name: &'a str) -> Option<Held<'a>> {
+    fn matching_services<'a>(&'a self, client: &'a DnsClient, name: &'a str) -> Option<ServiceMatch<'a>> {
         let services = |zone: &'a Zone, ids: &[ServiceId]| {
-            let here = ids.iter().filter_map(|id| zone.services.get(id));
-            here.collect::<Vec<_>>()
+            let zone_service = ids.iter().filter_map(|id| zone.services.get(id));
+            zone_service.collect::<Vec<_>>()
         };
-        let named = self.zones(asker).find_map(|zone| {
-            let id = zone.holders.get(name)?.service?;
+        let named = self.zones(client).find_map(|zone| {
+            let id = zone.owners.get(name)?.service?;
             Some(services(zone, &[id]))
         });
         if let Some(services) = named {
-            return Some(Held {
+            return Some(ServiceMatch {
                 services,
                 alias: None,
             });
         }
         let aliased = |zone: &'a Zone| {
-            let ids = &zone.holders.get(name)?.aliased;
+            let ids = &zone.owners.get(name)?.aliased;
             (!ids.is_empty()).then(|| services(zone, ids))
         };
-        let own = self.zones(asker).find_map(|zone| {
-            let own = of_own_stack(asker.service.as_deref()?, name, &aliased(zone)?);
+        let own = self.zones(client).find_map(|zone| {
+            let own = filter_own_stack(client.service.as_deref()?, name, &aliased(zone)?);
             (!own.is_empty()).then_some(own)
         });
-        let services = own.or_else(|| self.zones(asker).find_map(aliased))?;
-        Some(Held {
+        let services = own.or_else(|| self.zones(client).find_map(aliased))?;
+        Some(ServiceMatch {
             services,
             alias: Some(name),
         })
     }
 }
 
-impl Held<'_> {
+impl ServiceMatch<'_> {
     /// Returns whether several services match and at least one of them uses a virtual IP.
     fn is_shared(&self) -> bool {
         let mut services = self.services.iter();
-        self.services.len() > 1 && services.any(|here| here.mode == EndpointMode::Vip)
+        self.services.len() > 1 && services.any(|zone_service| zone_service.mode == EndpointMode::Vip)
     }
 
     /// Returns the addresses with weights. A virtual IP is weighted by its number of ready tasks, so that
     /// every task of every service gets an equal share.
     ///
     /// Each response carries a single address, because clients choose among several by their own rules.
-    fn shares(&self, kind: Kind) -> Vec<(IpAddr, usize)> {
-        let mut shares = Vec::new();
-        for here in &self.services {
-            let count = match here.mode {
-                EndpointMode::Vip => here.addresses(Which::Tasks, (self.alias, kind)).len(),
+    fn weights(&self, kind: QueryType) -> Vec<(IpAddr, usize)> {
+        let mut weights = Vec::new();
+        for zone_service in &self.services {
+            let count = match zone_service.mode {
+                EndpointMode::Vip => zone_service.addresses(TaskSelector::Tasks, (self.alias, kind)).len(),
                 EndpointMode::DnsRoundRobin => 1,
             };
-            let addresses = here.addresses(Which::Service, (self.alias, kind)).into_iter();
-            let of_kind = addresses.filter_map(|address| here.of_kind(address, kind));
-            shares.extend(of_kind.map(|address| (address, count)));
+            let addresses = zone_service.addresses(TaskSelector::Service, (self.alias, kind)).into_iter();
+            let address_for = addresses.filter_map(|address| zone_service.address_for(address, kind));
+            weights.extend(address_for.map(|address| (address, count)));
         }
-        if shares.iter().all(|(_, count)| *count == 0) {
+        if weights.iter().all(|(_, count)| *count == 0) {
             // No task is ready. Return a virtual IP anyway, so that the connection is refused immediately.
-            shares.iter_mut().for_each(|(_, count)| *count = 1);
+            weights.iter_mut().for_each(|(_, count)| *count = 1);
         }
-        shares.retain(|(_, count)| *count > 0);
-        shares
+        weights.retain(|(_, count)| *count > 0);
+        weights
     }
 }
 
-impl Here {
+impl ZoneService {
     /// Converts an address to the requested record type, if the network supports that type.
-    fn of_kind(&self, address: Ipv4Addr, kind: Kind) -> Option<IpAddr> {
+    fn address_for(&self, address: Ipv4Addr, kind: QueryType) -> Option<IpAddr> {
         match kind {
-            Kind::Address => Some(address.into()),
-            Kind::Ipv6 => Some(self.prefix?.address(address).into()),
-            Kind::Pointer | Kind::Other => None,
+            QueryType::A => Some(address.into()),
+            QueryType::Aaaa => Some(self.prefix?.address(address).into()),
+            QueryType::Ptr | QueryType::Other => None,
         }
     }
 
-    fn addresses(&self, which: Which, (alias, kind): (Option<&str>, Kind)) -> Vec<Ipv4Addr> {
-        let has = |member: &&Member| kind != Kind::Ipv6 || member.has_ipv6;
+    fn addresses(&self, selector: TaskSelector, (alias, kind): (Option<&str>, QueryType)) -> Vec<Ipv4Addr> {
+        let has = |member: &&ZoneTask| kind != QueryType::Aaaa || member.has_ipv6;
         let members = self.members.iter().filter(has);
-        let members = members.filter(|member| member.answers_to(alias));
-        match which {
-            Which::Service if self.mode == EndpointMode::Vip => self.virtual_ip.into_iter().collect(),
-            Which::Service | Which::Tasks => {
+        let members = members.filter(|member| member.matches_alias(alias));
+        match selector {
+            TaskSelector::Service if self.mode == EndpointMode::Vip => self.virtual_ip.into_iter().collect(),
+            TaskSelector::Service | TaskSelector::Tasks => {
                 let ready = members.filter(|member| member.is_ready());
                 ready.map(|member| member.address).collect()
             }
-            Which::Slot(slot) => the_one(members.filter(|member| member.slot == Some(slot))),
-            Which::Node(node) => {
-                the_one(members.filter(|member| member.slot.is_none() && member.node == node))
+            TaskSelector::Slot(slot) => preferred_task(members.filter(|member| member.slot == Some(slot))),
+            TaskSelector::Node(node) => {
+                preferred_task(members.filter(|member| member.slot.is_none() && member.node == node))
             }
-            Which::Task(task) => the_one(members.filter(|member| member.task == task)),
+            TaskSelector::Task(task) => preferred_task(members.filter(|member| member.task == task)),
         }
     }
 }
@@ -314,7 +314,7 @@ impl Here {
 ///
 /// Tasks that are not ready must resolve too. Otherwise, replicas that need to find each other before they
 /// become ready could never start.
-fn the_one<'a>(members: impl Iterator<Item = &'a Member>) -> Vec<Ipv4Addr> {
+fn preferred_task<'a>(members: impl Iterator<Item = &'a ZoneTask>) -> Vec<Ipv4Addr> {
     let best = members.max_by_key(|member| (member.is_ready(), member.task));
     best.map(|member| member.address).into_iter().collect()
 }
@@ -324,43 +324,43 @@ fn the_one<'a>(members: impl Iterator<Item = &'a Member>) -> Vec<Ipv4Addr> {
 /// If two stacks on a network both define `db`, each resolves it to its own. A stack names a service
 /// `STACK_SERVICE` and gives it the alias `SERVICE`. Other services of the stack with the same alias match as
 /// well.
-fn of_own_stack<'a>(asker: &str, alias: &str, services: &[&'a Here]) -> Vec<&'a Here> {
+fn filter_own_stack<'a>(client: &str, alias: &str, services: &[&'a ZoneService]) -> Vec<&'a ZoneService> {
     let in_stack = |name: &str, stack: &str| {
         let rest = name.strip_prefix(stack);
         rest.is_some_and(|rest| rest.starts_with('_'))
     };
     // Given the stacks `a` and `a_b`, the service `a_b_c` belongs to `a_b` if these services show that `a_b`
     // exists.
-    let stacks = services.iter().filter_map(|here| {
-        let stack = here.name.strip_suffix(alias)?;
+    let stacks = services.iter().filter_map(|zone_service| {
+        let stack = zone_service.name.strip_suffix(alias)?;
         stack.strip_suffix('_')
     });
     let stacks: Vec<&str> = stacks.collect();
-    let is_of = |here: &Here, own: &str| {
+    let is_of = |zone_service: &ZoneService, own: &str| {
         let mut inner = stacks.iter().filter(|stack| in_stack(stack, own));
-        in_stack(&here.name, own) && !inner.any(|stack| in_stack(&here.name, stack))
+        in_stack(&zone_service.name, own) && !inner.any(|stack| in_stack(&zone_service.name, stack))
     };
-    let mut own = asker.rmatch_indices('_').map(|(end, _)| {
-        let own = services.iter().filter(|here| is_of(here, &asker[..end]));
+    let mut own = client.rmatch_indices('_').map(|(end, _)| {
+        let own = services.iter().filter(|zone_service| is_of(zone_service, &client[..end]));
         own.copied().collect::<Vec<_>>()
     });
     own.find(|own| !own.is_empty()).unwrap_or_default()
 }
 
 /// Returns the possible interpretations of a name, most literal first.
-fn forms(name: &str) -> impl Iterator<Item = Wanted<'_>> {
-    let form = |base, which| Wanted { base, which };
+fn name_patterns(name: &str) -> impl Iterator<Item = NamePattern<'_>> {
+    let form = |base, selector| NamePattern { base, selector };
     let tasks = name.strip_prefix("tasks.");
     let (base, last) = name.rsplit_once('.').unwrap_or((name, ""));
     // Task names have the form `SERVICE.SLOT.TASK` or `SERVICE.NODE.TASK`.
     let task = last.parse().ok().zip(base.rsplit_once('.'));
-    let task = task.filter(|(_, (_, place))| slot(place).is_some() || place.parse::<NodeId>().is_ok());
+    let task = task.filter(|(_, (_, slot_or_node))| slot(slot_or_node).is_some() || slot_or_node.parse::<NodeId>().is_ok());
     [
-        Some(form(name, Which::Service)),
-        tasks.map(|base| form(base, Which::Tasks)),
-        slot(last).map(|slot| form(base, Which::Slot(slot))),
-        last.parse().ok().map(|node| form(base, Which::Node(node))),
-        task.map(|(task, (service, _))| form(service, Which::Task(task))),
+        Some(form(name, TaskSelector::Service)),
+        tasks.map(|base| form(base, TaskSelector::Tasks)),
+        slot(last).map(|slot| form(base, TaskSelector::Slot(slot))),
+        last.parse().ok().map(|node| form(base, TaskSelector::Node(node))),
+        task.map(|(task, (service, _))| form(service, TaskSelector::Task(task))),
     ]
     .into_iter()
     .flatten()
@@ -374,9 +374,9 @@ fn slot(text: &str) -> Option<u64> {
 
 /// Parses the address from a reverse lookup name: `4.3.2.1.in-addr.arpa`, or 32 nibbles followed by
 /// `ip6.arpa`.
-fn reversed(name: &str) -> Option<IpAddr> {
+fn parse_reverse_name(name: &str) -> Option<IpAddr> {
     if let Some(digits) = name.strip_suffix(".ip6.arpa") {
-        return reversed_ipv6(digits).map(IpAddr::from);
+        return parse_reverse_ipv6(digits).map(IpAddr::from);
     }
     let mut octets = name.strip_suffix(".in-addr.arpa")?.rsplit('.');
     let mut octet = || octets.next()?.parse::<u8>().ok();
@@ -384,7 +384,7 @@ fn reversed(name: &str) -> Option<IpAddr> {
     octets.next().is_none().then_some(address.into())
 }
 
-fn reversed_ipv6(digits: &str) -> Option<Ipv6Addr> {
+fn parse_reverse_ipv6(digits: &str) -> Option<Ipv6Addr> {
     let digits: Vec<&str> = digits.rsplit('.').collect();
     let whole = digits.len() == 32 && digits.iter().all(|digit| digit.len() == 1);
     let bits = u128::from_str_radix(&digits.concat(), 16).ok();

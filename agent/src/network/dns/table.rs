@@ -6,25 +6,25 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
 use shoal_proto::id::{NetworkId, NodeId, ServiceId, TaskId};
-use shoal_proto::prefix::Prefix;
+use shoal_proto::prefix::Ipv6Prefix;
 use shoal_proto::service::EndpointMode;
 use shoal_proto::subnet::Subnet;
 
-use crate::network::view::{Endpoint, EndpointState, Inside, View, has_ipv6};
+use crate::network::view::{Endpoint, EndpointState, Isolation, View, has_ipv6};
 
 /// All lookup tables for one view.
 #[derive(Debug, Default)]
-pub(super) struct Table {
+pub(super) struct NameTable {
     /// One zone per network, in search order: dual-stack networks first, as for default routes, then by name.
     pub(super) zones: Vec<Zone>,
     /// Tasks, indexed by each of their addresses.
-    pub(super) askers: HashMap<Ipv4Addr, Arc<Asker>>,
+    pub(super) clients: HashMap<Ipv4Addr, Arc<DnsClient>>,
 }
 
 /// A container that sends queries.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Asker {
-    /// The client's networks, as ascending indexes into `Table::zones`.
+pub(super) struct DnsClient {
+    /// The client's networks, as ascending indexes into `NameTable::zones`.
     pub(super) zones: Vec<usize>,
     /// Lowercase name of the client's service, or `None` for a standalone container.
     pub(super) service: Option<String>,
@@ -37,10 +37,10 @@ pub(super) struct Zone {
     /// Lowercase network name.
     pub(super) name: String,
     pub(super) subnet: Subnet,
-    prefix: Option<Prefix>,
+    prefix: Option<Ipv6Prefix>,
     /// Services by lowercase name or alias.
-    pub(super) holders: HashMap<String, Holders>,
-    pub(super) services: HashMap<ServiceId, Here>,
+    pub(super) owners: HashMap<String, NameOwners>,
+    pub(super) services: HashMap<ServiceId, ZoneService>,
     /// PTR records.
     pub(super) pointers: HashMap<Ipv4Addr, String>,
     /// Tasks by lowercase hostname or short container id.
@@ -51,7 +51,7 @@ pub(super) struct Zone {
 
 /// The services that share one name.
 #[derive(Debug, Default)]
-pub(super) struct Holders {
+pub(super) struct NameOwners {
     /// The service with this name.
     pub(super) service: Option<ServiceId>,
     /// The services with this alias, sorted and without duplicates.
@@ -60,20 +60,20 @@ pub(super) struct Holders {
 
 /// A service's records on one network.
 #[derive(Debug)]
-pub(super) struct Here {
+pub(super) struct ZoneService {
     /// Lowercase service name.
     pub(super) name: String,
     pub(super) mode: EndpointMode,
     pub(super) virtual_ip: Option<Ipv4Addr>,
     /// The network's IPv6 prefix, or `None` if it is IPv4-only.
-    pub(super) prefix: Option<Prefix>,
+    pub(super) prefix: Option<Ipv6Prefix>,
     /// Tasks sorted by id, so the newest is last.
-    pub(super) members: Vec<Member>,
+    pub(super) members: Vec<ZoneTask>,
 }
 
 /// A task's records on one network.
 #[derive(Debug)]
-pub(super) struct Member {
+pub(super) struct ZoneTask {
     pub(super) task: TaskId,
     pub(super) slot: Option<u64>,
     pub(super) node: NodeId,
@@ -85,20 +85,20 @@ pub(super) struct Member {
     aliases: Vec<String>,
 }
 
-impl Member {
+impl ZoneTask {
     /// Returns whether the task accepts new connections.
     pub(super) fn is_ready(&self) -> bool {
         self.state == EndpointState::Ready
     }
 
     /// Returns whether the task has this alias. `None` stands for the service name, which always matches.
-    pub(super) fn answers_to(&self, alias: Option<&str>) -> bool {
+    pub(super) fn matches_alias(&self, alias: Option<&str>) -> bool {
         alias.is_none_or(|alias| self.aliases.iter().any(|own| own == alias))
     }
 }
 
-impl Table {
-    pub(super) fn of(view: &View) -> Self {
+impl NameTable {
+    pub(super) fn from_view(view: &View) -> Self {
         let mut networks: Vec<_> = view.networks.iter().collect();
         networks.sort_by_key(|(id, network)| (network.prefix.is_none(), &network.name, **id));
         let zones = networks.into_iter().map(|(id, network)| Zone {
@@ -106,70 +106,70 @@ impl Table {
             name: network.name.to_lowercase(),
             subnet: network.subnet,
             prefix: network.prefix,
-            holders: HashMap::new(),
+            owners: HashMap::new(),
             services: HashMap::new(),
             pointers: HashMap::new(),
             hosts: HashMap::new(),
-            is_internal: network.outside == shoal_proto::view::Outside::Closed,
+            is_internal: network.external_access == shoal_proto::view::ExternalAccess::Blocked,
         });
         let mut table = Self {
             zones: zones.collect(),
-            askers: HashMap::new(),
+            clients: HashMap::new(),
         };
         for zone in &mut table.zones {
             // Tasks on an isolated network cannot reach each other, so it has no records.
-            if view.networks[&zone.network].inside == Inside::Together {
-                zone.take_services(view);
+            if view.networks[&zone.network].isolation == Isolation::Connected {
+                zone.add_services(view);
             }
         }
-        table.take_tasks(view);
+        table.add_tasks(view);
         table
     }
 
-    fn take_tasks(&mut self, view: &View) {
-        let places = self.zones.iter().enumerate();
-        let places: HashMap<NetworkId, usize> = places.map(|(place, zone)| (zone.network, place)).collect();
-        for (id, end) in &view.endpoints {
-            let mut zones = Vec::with_capacity(end.addresses.len());
-            for (network, address) in &end.addresses {
-                let Some(place) = places.get(network) else {
+    fn add_tasks(&mut self, view: &View) {
+        let zone_indexes = self.zones.iter().enumerate();
+        let zone_indexes: HashMap<NetworkId, usize> = zone_indexes.map(|(index, zone)| (zone.network, index)).collect();
+        for (id, endpoint) in &view.endpoints {
+            let mut zones = Vec::with_capacity(endpoint.addresses.len());
+            for (network, address) in &endpoint.addresses {
+                let Some(index) = zone_indexes.get(network) else {
                     continue;
                 };
-                zones.push(*place);
-                let has_ipv6 = end.node == view.node || has_ipv6(view, end.node);
-                self.zones[*place].take_task((*id, has_ipv6), end, *address);
+                zones.push(*index);
+                let has_ipv6 = endpoint.node == view.node || has_ipv6(view, endpoint.node);
+                self.zones[*index].add_task((*id, has_ipv6), endpoint, *address);
             }
             zones.sort_unstable();
-            let service = view.services.get(&end.service);
-            let asker = Arc::new(Asker {
+            let service = view.services.get(&endpoint.service);
+            let client = Arc::new(DnsClient {
                 zones,
                 service: service.map(|service| service.name.to_lowercase()),
             });
-            let addresses = end.addresses.values();
-            self.askers
-                .extend(addresses.map(|address| (*address, Arc::clone(&asker))));
+            let addresses = endpoint.addresses.values();
+            self.clients
+                .extend(addresses.map(|address| (*address, Arc::clone(&client))));
         }
     }
 }
 
 impl Zone {
     /// Returns the IPv4 form of an IPv4 or IPv6 address, or `None` if the address is outside this network.
-    pub(super) fn holds(&self, address: IpAddr) -> Option<Ipv4Addr> {
-        let beside = match address {
+    pub(super) fn ipv4_in_subnet(&self, address: IpAddr) -> Option<Ipv4Addr> {
+        let ipv4 = match address {
             IpAddr::V4(address) => Some(address),
-            IpAddr::V6(address) => self.prefix?.beside(address),
+            IpAddr::V6(address) => self.prefix?.embedded_ipv4(address),
         };
-        beside.filter(|address| self.subnet.contains(*address))
+        ipv4.filter(|address| self.subnet.contains(*address))
     }
 
-    fn take_services(&mut self, view: &View) {
+    fn add_services(&mut self, view: &View) {
         for (id, service) in &view.services {
             let virtual_ip = service.addresses.get(&self.network).copied();
             let aliases = service.aliases.get(&self.network);
             if virtual_ip.is_none() && aliases.is_none() {
                 continue;
             }
-            let here = Here {
+            let zone_service = ZoneService {
                 name: service.name.to_lowercase(),
                 mode: service.mode,
                 virtual_ip,
@@ -177,53 +177,53 @@ impl Zone {
                 members: Vec::new(),
             };
             if let Some(address) = virtual_ip {
-                self.pointers.insert(address, here.name.clone());
+                self.pointers.insert(address, zone_service.name.clone());
             }
-            self.holders.entry(here.name.clone()).or_default().service = Some(*id);
-            self.services.insert(*id, here);
+            self.owners.entry(zone_service.name.clone()).or_default().service = Some(*id);
+            self.services.insert(*id, zone_service);
             for alias in aliases.into_iter().flatten() {
-                self.take_alias(*id, &alias.to_lowercase());
+                self.add_alias(*id, &alias.to_lowercase());
             }
         }
     }
 
-    fn take_alias(&mut self, service: ServiceId, alias: &str) {
-        if !self.holders.contains_key(alias) {
-            self.holders.insert(alias.to_owned(), Holders::default());
+    fn add_alias(&mut self, service: ServiceId, alias: &str) {
+        if !self.owners.contains_key(alias) {
+            self.owners.insert(alias.to_owned(), NameOwners::default());
         }
-        let Some(holders) = self.holders.get_mut(alias) else {
+        let Some(owners) = self.owners.get_mut(alias) else {
             return;
         };
-        if let Err(place) = holders.aliased.binary_search(&service) {
-            holders.aliased.insert(place, service);
+        if let Err(index) = owners.aliased.binary_search(&service) {
+            owners.aliased.insert(index, service);
         }
     }
 
-    fn take_task(&mut self, (id, has_ipv6): (TaskId, bool), end: &Endpoint, address: Ipv4Addr) {
-        let aliases = end.aliases.get(&self.network).into_iter().flatten();
+    fn add_task(&mut self, (id, has_ipv6): (TaskId, bool), endpoint: &Endpoint, address: Ipv4Addr) {
+        let aliases = endpoint.aliases.get(&self.network).into_iter().flatten();
         let aliases: Vec<String> = aliases.map(|alias| alias.to_lowercase()).collect();
-        let Some(here) = self.services.get_mut(&end.service) else {
+        let Some(zone_service) = self.services.get_mut(&endpoint.service) else {
             return;
         };
-        let place = end.slot.map_or(end.node.to_string(), |slot| slot.to_string());
-        self.pointers.insert(address, format!("{}.{place}", here.name));
-        here.members.push(Member {
+        let slot_or_node = endpoint.slot.map_or(endpoint.node.to_string(), |slot| slot.to_string());
+        self.pointers.insert(address, format!("{}.{slot_or_node}", zone_service.name));
+        zone_service.members.push(ZoneTask {
             task: id,
-            slot: end.slot,
-            node: end.node,
+            slot: endpoint.slot,
+            node: endpoint.node,
             address,
-            state: end.state,
+            state: endpoint.state,
             has_ipv6,
             aliases: aliases.clone(),
         });
-        for name in &end.names {
+        for name in &endpoint.names {
             self.hosts
                 .entry(name.to_lowercase())
                 .or_default()
-                .push((end.service, id));
+                .push((endpoint.service, id));
         }
         for alias in &aliases {
-            self.take_alias(end.service, alias);
+            self.add_alias(endpoint.service, alias);
         }
     }
 }

@@ -7,10 +7,10 @@ use std::net::Ipv4Addr;
 use shoal_proto::service::EndpointMode;
 use shoal_proto::subnet::Subnet;
 
-use super::names::{Answer, Kind, Names, Question};
+use super::names::{Answer, QueryType, ClusterNames, Question};
 pub(super) use crate::network::testing::{network, node, service, task};
 use crate::network::view::{
-    Endpoint, EndpointState, Inside, Network, Outside, Overlay, Secrecy, Service, View,
+    Endpoint, EndpointState, Isolation, ViewNetwork, ExternalAccess, Overlay, TrafficEncryption, ViewService, View,
 };
 
 /// Returns an address on network `n`, which is `127.n.0.0/16`.
@@ -22,7 +22,7 @@ pub(super) fn address(n: u8, host: u8) -> Ipv4Addr {
 pub(super) fn view() -> View {
     let overlay = Overlay {
         subnet: block(Ipv4Addr::new(10, 255, 0, 0), 16),
-        identifier: 1,
+        vni: 1,
         port: 1,
         prefix: None,
     };
@@ -32,14 +32,14 @@ pub(super) fn view() -> View {
 /// Adds network `n`. Node 1's gateway on it is `127.n.128.0`.
 pub(super) fn add_network(view: &mut View, n: u8, name: &str) {
     let own = block(gateway(n), 28);
-    let added = Network {
+    let added = ViewNetwork {
         name: name.to_owned(),
         subnet: block(address(n, 0), 16),
         blocks: BTreeMap::from([(node(1), own)]),
-        outside: Outside::Reachable,
-        inside: Inside::Together,
+        external_access: ExternalAccess::Allowed,
+        isolation: Isolation::Connected,
         attachable: true,
-        secrecy: Secrecy::Open,
+        encryption: TrafficEncryption::Plaintext,
         prefix: None,
     };
     view.networks.insert(network(n), added);
@@ -60,7 +60,7 @@ pub(super) fn add_service(view: &mut View, s: u8, name: &str, on: &[(u8, &[&str]
         let aliases = aliases.iter().map(|alias| (*alias).to_owned());
         (network(*n), aliases.collect())
     };
-    let added = Service {
+    let added = ViewService {
         name: name.to_owned(),
         mode: EndpointMode::Vip,
         addresses: on
@@ -74,7 +74,7 @@ pub(super) fn add_service(view: &mut View, s: u8, name: &str, on: &[(u8, &[&str]
 }
 
 /// Switches service `s` to DNS round-robin mode.
-pub(super) fn without_virtual_ip(view: &mut View, s: u8) {
+pub(super) fn use_round_robin(view: &mut View, s: u8) {
     let changed = view.services.get_mut(&service(s)).expect("it was added");
     changed.mode = EndpointMode::DnsRoundRobin;
     changed.addresses.clear();
@@ -103,16 +103,16 @@ pub(super) fn add_task(view: &mut View, t: u16, s: u8, slot: Option<u64>) {
     view.endpoints.insert(task(t), added);
 }
 
-pub(super) fn put_aside(view: &mut View, t: u16) {
+pub(super) fn set_not_ready(view: &mut View, t: u16) {
     let changed = view.endpoints.get_mut(&task(t)).expect("it was added");
-    changed.state = EndpointState::Aside;
+    changed.state = EndpointState::NotReady;
 }
 
-pub(super) fn ask(view: &View, asker: Ipv4Addr, name: &str) -> Answer {
-    ask_for(view, asker, Kind::Address, name)
+pub(super) fn resolve(view: &View, client: Ipv4Addr, name: &str) -> Answer {
+    resolve_type(view, client, QueryType::A, name)
 }
 
-pub(super) fn ask_for(view: &View, asker: Ipv4Addr, kind: Kind, name: &str) -> Answer {
+pub(super) fn resolve_type(view: &View, client: Ipv4Addr, kind: QueryType, name: &str) -> Answer {
     let name = name.to_owned();
-    Names::of(view).answer(asker, &Question { name, kind })
+    ClusterNames::from_view(view).resolve(client, &Question { name, kind })
 }

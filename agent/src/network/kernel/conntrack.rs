@@ -10,10 +10,10 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use rtnetlink::sys::protocols::NETLINK_NETFILTER;
 use rtnetlink::sys::{Socket, SocketAddr};
 
-use super::raw::{HEADERS, RawMessage, attribute, messages, write};
-use super::{Ended, Led, sysctl};
+use super::raw::{HEADERS_LEN, RawMessage, attribute, messages, write_attribute};
+use super::{StaleFlows, DnatFlows, sysctl};
 use crate::network::ours::upgraded_mark;
-use crate::network::side::{Block, Family};
+use crate::network::side::{Cidr, IpFamily};
 
 /// `NFNL_SUBSYS_CTNETLINK`, the upper byte of the message type.
 const SUBSYSTEM: u16 = 1;
@@ -30,7 +30,7 @@ const ANY: u8 = 0;
 /// Connection attributes: `CTA_TUPLE_ORIG`, `CTA_TUPLE_REPLY`, `CTA_ID` and `CTA_ZONE`.
 const ORIGINAL: u16 = 1;
 const REPLY: u16 = 2;
-const NUMBER: u16 = 12;
+const ID: u16 = 12;
 const ZONE: u16 = 18;
 /// `CTA_MARK`, in network byte order.
 const MARK: u16 = 8;
@@ -45,14 +45,14 @@ const DESTINATION6: u16 = 4;
 const PROTOCOL_NUMBER: u16 = 1;
 const UDP: u8 = 17;
 /// Attribute path to the TCP state: `CTA_PROTOINFO`, `CTA_PROTOINFO_TCP`, `CTA_PROTOINFO_TCP_STATE`.
-const STATES: u16 = 4;
-const OF_TCP: u16 = 1;
+const PROTOINFO: u16 = 4;
+const PROTOINFO_TCP: u16 = 1;
 const STATE: u16 = 1;
 /// TCP state `TIME_WAIT`: both sides have closed.
-const OVER: u8 = 7;
+const TIME_WAIT: u8 = 7;
 /// Maximum number of addresses to dump one at a time with a kernel-side filter. Every dump walks the whole
 /// table.
-const PICKED_MAX: usize = 4;
+const FILTERED_DUMPS_MAX: usize = 4;
 /// Up to this many entries, one unfiltered dump costs less than a second walk over all hash buckets.
 const SMALL_TABLE: u64 = 2_000;
 /// `CTA_FILTER`, followed by its nested attribute and flag that match on the source of the reply tuple.
@@ -65,16 +65,16 @@ const ALIVE: std::ops::RangeInclusive<u8> = 1..=5;
 const NESTED: u16 = 0x8000;
 
 /// Deletes the matching conntrack entries and returns their number. Blocks.
-pub(super) fn end(ended: &Ended) -> io::Result<usize> {
-    let ending = open()?;
+pub(super) fn delete(stale: &StaleFlows) -> io::Result<usize> {
+    let socket = open()?;
     let mut count = 0;
-    let to = ended.gone.union(&ended.aside).copied().collect();
-    each(&to, |tracked| {
-        if tracked.ends(ended) {
+    let to = stale.removed.union(&stale.draining).copied().collect();
+    for_each_entry(&to, |entry| {
+        if entry.is_stale(stale) {
             count += 1;
             // No ack is requested, so an entry that has expired in the meantime causes no error.
-            let family = family(tracked.answers);
-            ending.send(&request((DELETE, family), 0, &name(tracked.attributes)), 0)?;
+            let family = family(entry.reply_source);
+            socket.send(&request((DELETE, family), 0, &identity(entry.attributes)), 0)?;
         }
         Ok(())
     })?;
@@ -83,10 +83,10 @@ pub(super) fn end(ended: &Ended) -> io::Result<usize> {
 
 /// Counts the live TCP connections to these tasks that come from outside the cluster networks or through a
 /// published port. Blocks.
-pub(super) fn count(led: &Led) -> io::Result<usize> {
+pub(super) fn count(flows: &DnatFlows) -> io::Result<usize> {
     let mut count = 0;
-    each(&led.to, |tracked| {
-        count += usize::from(tracked.is_led(led));
+    for_each_entry(&flows.tasks, |entry| {
+        count += usize::from(entry.is_external(flows));
         Ok(())
     })?;
     Ok(count)
@@ -94,17 +94,17 @@ pub(super) fn count(led: &Led) -> io::Result<usize> {
 
 /// Rewrites the marks of release 0.1.0 on connections to these subnets, so that they survive an upgrade. Returns how
 /// many there were. Blocks.
-pub(super) fn upgrade_marks(subnets: &BTreeSet<Block>) -> io::Result<usize> {
+pub(super) fn upgrade_marks(subnets: &BTreeSet<Cidr>) -> io::Result<usize> {
     let (listing, updating) = (open()?, open()?);
     let mut count = 0;
     listing.send(&request((GET, ANY), DUMP, &[]), 0)?;
-    list(&listing, |tracked| {
-        let is_to_task = || subnets.iter().any(|subnet| subnet.contains(tracked.answers));
-        if let Some(mark) = tracked.mark().and_then(upgraded_mark).filter(|_| is_to_task()) {
+    list(&listing, |entry| {
+        let is_to_task = || subnets.iter().any(|subnet| subnet.contains(entry.reply_source));
+        if let Some(mark) = entry.mark().and_then(upgraded_mark).filter(|_| is_to_task()) {
             count += 1;
-            let mut attributes = name(tracked.attributes);
-            write(&mut attributes, MARK, &mark.to_be_bytes());
-            updating.send(&request((UPDATE, family(tracked.answers)), 0, &attributes), 0)?;
+            let mut attributes = identity(entry.attributes);
+            write_attribute(&mut attributes, MARK, &mark.to_be_bytes());
+            updating.send(&request((UPDATE, family(entry.reply_source)), 0, &attributes), 0)?;
         }
         Ok(())
     })?;
@@ -118,26 +118,26 @@ fn open() -> io::Result<Socket> {
     Ok(socket)
 }
 
-/// Calls `see` for every connection to one of these addresses. It may also be called for other connections.
+/// Calls `visit` for every connection to one of these addresses. It may also be called for other connections.
 ///
 /// For a few addresses the dump is filtered by the kernel. Kernels before 5.8 ignore the filter and list
 /// every entry.
-fn each(to: &BTreeSet<IpAddr>, mut see: impl FnMut(&Tracked) -> io::Result<()>) -> io::Result<()> {
+fn for_each_entry(to: &BTreeSet<IpAddr>, mut visit: impl FnMut(&ConntrackEntry) -> io::Result<()>) -> io::Result<()> {
     let socket = open()?;
-    if to.len() > PICKED_MAX || (to.len() > 1 && is_table_small()) {
+    if to.len() > FILTERED_DUMPS_MAX || (to.len() > 1 && is_table_small()) {
         socket.send(&request((GET, ANY), DUMP, &[]), 0)?;
-        return list(&socket, see);
+        return list(&socket, visit);
     }
     for address in to {
-        let question = request((GET, family(*address)), DUMP, &leading_to(*address));
-        socket.send(&question, 0)?;
-        let mut see = |tracked: &Tracked| {
-            if tracked.answers == *address {
-                return see(tracked);
+        let dump_request = request((GET, family(*address)), DUMP, &reply_source_filter(*address));
+        socket.send(&dump_request, 0)?;
+        let mut visit = |entry: &ConntrackEntry| {
+            if entry.reply_source == *address {
+                return visit(entry);
             }
             Ok(())
         };
-        list(&socket, &mut see)?;
+        list(&socket, &mut visit)?;
     }
     Ok(())
 }
@@ -149,52 +149,52 @@ fn is_table_small() -> bool {
         .is_some_and(|entries| entries <= SMALL_TABLE)
 }
 
-fn list(socket: &Socket, mut see: impl FnMut(&Tracked) -> io::Result<()>) -> io::Result<()> {
+fn list(socket: &Socket, mut visit: impl FnMut(&ConntrackEntry) -> io::Result<()>) -> io::Result<()> {
     loop {
         let (bytes, _) = socket.recv_from_full()?;
         for RawMessage { kind, body, .. } in messages(&bytes) {
             match kind {
                 DONE => return Ok(()),
-                ERROR => return Err(refusal(body)),
-                _ => Tracked::read(body.get(4..).unwrap_or_default())
+                ERROR => return Err(parse_error(body)),
+                _ => ConntrackEntry::parse(body.get(4..).unwrap_or_default())
                     .iter()
-                    .try_for_each(&mut see)?,
+                    .try_for_each(&mut visit)?,
             }
         }
     }
 }
 
 /// Builds the attributes of a dump request that filters on the reply source address.
-fn leading_to(address: IpAddr) -> Vec<u8> {
+fn reply_source_filter(address: IpAddr) -> Vec<u8> {
     let mut source = Vec::new();
     match address {
-        IpAddr::V4(address) => write(&mut source, SOURCE, &address.octets()),
-        IpAddr::V6(address) => write(&mut source, SOURCE6, &address.octets()),
+        IpAddr::V4(address) => write_attribute(&mut source, SOURCE, &address.octets()),
+        IpAddr::V6(address) => write_attribute(&mut source, SOURCE6, &address.octets()),
     }
     let mut tuple = Vec::new();
-    write(&mut tuple, ADDRESSES | NESTED, &source);
+    write_attribute(&mut tuple, ADDRESSES | NESTED, &source);
     let mut by = Vec::new();
-    write(&mut by, FILTER_BY_REPLY, &BY_SOURCE.to_ne_bytes());
+    write_attribute(&mut by, FILTER_BY_REPLY, &BY_SOURCE.to_ne_bytes());
     let mut attributes = Vec::new();
-    write(&mut attributes, REPLY | NESTED, &tuple);
-    write(&mut attributes, FILTER | NESTED, &by);
+    write_attribute(&mut attributes, REPLY | NESTED, &tuple);
+    write_attribute(&mut attributes, FILTER | NESTED, &by);
     attributes
 }
 
 /// A conntrack entry.
-struct Tracked<'a> {
+struct ConntrackEntry<'a> {
     attributes: &'a [u8],
     /// Source and destination of the original direction.
-    caller: IpAddr,
-    called: IpAddr,
+    source: IpAddr,
+    destination: IpAddr,
     /// Source of the reply direction, which is the destination after DNAT.
-    answers: IpAddr,
+    reply_source: IpAddr,
     protocol: u8,
 }
 
-impl<'a> Tracked<'a> {
+impl<'a> ConntrackEntry<'a> {
     /// Parses an entry. Returns `None` unless it is IPv4 or IPv6.
-    fn read(attributes: &'a [u8]) -> Option<Self> {
+    fn parse(attributes: &'a [u8]) -> Option<Self> {
         let original = attribute(attributes, ORIGINAL)?;
         let reply = attribute(attributes, REPLY)?;
         let address = |tuple, side, side6| {
@@ -208,9 +208,9 @@ impl<'a> Tracked<'a> {
         };
         Some(Self {
             attributes,
-            caller: address(original, SOURCE, SOURCE6)?,
-            called: address(original, DESTINATION, DESTINATION6)?,
-            answers: address(reply, SOURCE, SOURCE6)?,
+            source: address(original, SOURCE, SOURCE6)?,
+            destination: address(original, DESTINATION, DESTINATION6)?,
+            reply_source: address(reply, SOURCE, SOURCE6)?,
             protocol: *attribute(attribute(original, PROTOCOL)?, PROTOCOL_NUMBER)?.first()?,
         })
     }
@@ -219,17 +219,17 @@ impl<'a> Tracked<'a> {
     ///
     /// Entries in `TIME_WAIT` are kept. The kernel recycles them when the port is reused, possibly during the
     /// dump, and the delete request would then match the new connection.
-    fn ends(&self, ended: &Ended) -> bool {
-        let datagrams = self.protocol == UDP;
-        let leads = ended.gone.contains(&self.answers) || datagrams && ended.aside.contains(&self.answers);
-        leads && self.state() != Some(OVER)
+    fn is_stale(&self, stale: &StaleFlows) -> bool {
+        let is_udp = self.protocol == UDP;
+        let matches = stale.removed.contains(&self.reply_source) || is_udp && stale.draining.contains(&self.reply_source);
+        matches && self.state() != Some(TIME_WAIT)
     }
 
-    fn is_led(&self, led: &Led) -> bool {
-        let within = |address| led.within.iter().any(|subnet| subnet.contains(address));
-        led.to.contains(&self.answers)
+    fn is_external(&self, flows: &DnatFlows) -> bool {
+        let within = |address| flows.subnets.iter().any(|subnet| subnet.contains(address));
+        flows.tasks.contains(&self.reply_source)
             && self.state().is_some_and(|state| ALIVE.contains(&state))
-            && !(within(self.caller) && within(self.called))
+            && !(within(self.source) && within(self.destination))
     }
 
     fn mark(&self) -> Option<u32> {
@@ -241,33 +241,33 @@ impl<'a> Tracked<'a> {
 
     /// Returns the TCP state, or `None` for other protocols.
     fn state(&self) -> Option<u8> {
-        let states = attribute(self.attributes, STATES)?;
-        let state = attribute(attribute(states, OF_TCP)?, STATE)?;
+        let states = attribute(self.attributes, PROTOINFO)?;
+        let state = attribute(attribute(states, PROTOINFO_TCP)?, STATE)?;
         state.first().copied()
     }
 }
 
 /// Returns the attributes that identify an entry in a request.
-fn name(attributes: &[u8]) -> Vec<u8> {
-    let mut name = Vec::new();
-    for (kind, nested) in [(ORIGINAL, NESTED), (NUMBER, 0), (ZONE, 0)] {
+fn identity(attributes: &[u8]) -> Vec<u8> {
+    let mut identity = Vec::new();
+    for (kind, nested) in [(ORIGINAL, NESTED), (ID, 0), (ZONE, 0)] {
         if let Some(value) = attribute(attributes, kind) {
-            write(&mut name, kind | nested, value);
+            write_attribute(&mut identity, kind | nested, value);
         }
     }
-    name
+    identity
 }
 
 /// Returns `AF_INET` or `AF_INET6`.
 fn family(of: IpAddr) -> u8 {
-    match Family::of(of) {
-        Family::V4 => 2,
-        Family::V6 => 10,
+    match IpFamily::of(of) {
+        IpFamily::V4 => 2,
+        IpFamily::V6 => 10,
     }
 }
 
 fn request((kind, family): (u16, u8), flags: u16, attributes: &[u8]) -> Vec<u8> {
-    let length = u32::try_from(HEADERS + attributes.len()).unwrap_or(u32::MAX);
+    let length = u32::try_from(HEADERS_LEN + attributes.len()).unwrap_or(u32::MAX);
     let mut message = length.to_ne_bytes().to_vec();
     message.extend(kind.to_ne_bytes());
     message.extend((REQUEST | flags).to_ne_bytes());
@@ -278,7 +278,7 @@ fn request((kind, family): (u16, u8), flags: u16, attributes: &[u8]) -> Vec<u8> 
     message
 }
 
-fn refusal(body: &[u8]) -> io::Error {
+fn parse_error(body: &[u8]) -> io::Error {
     let code = body.get(..4).and_then(|code| code.try_into().ok());
     io::Error::from_raw_os_error(-code.map_or(0, i32::from_ne_bytes))
 }

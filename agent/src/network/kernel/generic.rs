@@ -1,4 +1,4 @@
-//! Configures kernel WireGuard over generic netlink. [`Generic`] does the blocking I/O; the other functions
+//! Configures kernel WireGuard over generic netlink. [`WireguardNetlink`] does the blocking I/O; the other functions
 //! only encode and parse messages.
 
 use std::io;
@@ -17,21 +17,21 @@ use rtnetlink::packet_core::{
 };
 use rtnetlink::sys::protocols::NETLINK_GENERIC;
 use rtnetlink::sys::{Socket, SocketAddr as Address};
-use shoal_proto::tunnel_key::TunnelKey;
+use shoal_proto::tunnel_key::WireGuardKey;
 
 use crate::network::ours::WIREGUARD_DEVICE;
-use crate::network::wireguard::{Change, Peer, Seen, SeenPeer};
+use crate::network::wireguard::{WireguardChange, PeerConfig, SeenDevice, SeenPeer};
 
 /// Maximum number of peers in one message. A netlink attribute holds at most 64 KiB, and a peer takes about 100 bytes.
 const PEERS_PER_MESSAGE: usize = 256;
 
 /// Generic netlink client for kernel WireGuard.
-pub(super) struct Generic {
+pub(super) struct WireguardNetlink {
     socket: Socket,
     family: u16,
 }
 
-impl Generic {
+impl WireguardNetlink {
     /// Opens a socket and resolves the `wireguard` family.
     ///
     /// # Errors
@@ -40,32 +40,32 @@ impl Generic {
         let mut socket = Socket::new(NETLINK_GENERIC)?;
         socket.bind_auto()?;
         socket.connect(&Address::new(0, 0))?;
-        let mut found = Self { socket, family: 0 };
-        let question = GenlCtrl {
+        let mut client = Self { socket, family: 0 };
+        let get_family = GenlCtrl {
             cmd: GenlCtrlCmd::GetFamily,
             nlas: vec![GenlCtrlAttrs::FamilyName("wireguard".to_owned())],
         };
-        let answers = found.ask(GenlMessage::from_payload(question), NLM_F_ACK)?;
-        let mut told = answers.into_iter().flat_map(|answer| answer.payload.nlas);
-        let family = told.find_map(|told| match told {
+        let responses = client.send_request(GenlMessage::from_payload(get_family), NLM_F_ACK)?;
+        let mut attributes = responses.into_iter().flat_map(|response| response.payload.nlas);
+        let family = attributes.find_map(|attributes| match attributes {
             GenlCtrlAttrs::FamilyId(id) => Some(id),
             _ => None,
         });
-        found.family = family.ok_or(io::ErrorKind::NotFound)?;
-        Ok(found)
+        client.family = family.ok_or(io::ErrorKind::NotFound)?;
+        Ok(client)
     }
 
     /// Reads the configuration of the managed device.
     ///
     /// # Errors
     /// Fails if the device does not exist.
-    pub(super) fn look(&self) -> io::Result<Seen> {
-        let answers = self.ask(self.message(WireguardCmd::GetDevice, Vec::new()), NLM_F_DUMP)?;
-        let mut seen = Seen::default();
+    pub(super) fn get(&self) -> io::Result<SeenDevice> {
+        let responses = self.send_request(self.message(WireguardCmd::GetDevice, Vec::new()), NLM_F_DUMP)?;
+        let mut seen = SeenDevice::default();
         // A long peer list is split across several messages.
-        answers
+        responses
             .iter()
-            .for_each(|answer| read(&mut seen, &answer.payload.attributes));
+            .for_each(|response| parse_device(&mut seen, &response.payload.attributes));
         Ok(seen)
     }
 
@@ -73,9 +73,9 @@ impl Generic {
     ///
     /// # Errors
     /// Fails if the kernel rejects a message.
-    pub(super) fn set(&self, change: &Change) -> io::Result<()> {
+    pub(super) fn set(&self, change: &WireguardChange) -> io::Result<()> {
         for attributes in batches(change) {
-            self.ask(self.message(WireguardCmd::SetDevice, attributes), NLM_F_ACK)?;
+            self.send_request(self.message(WireguardCmd::SetDevice, attributes), NLM_F_ACK)?;
         }
         Ok(())
     }
@@ -88,7 +88,7 @@ impl Generic {
         message
     }
 
-    fn ask<T>(&self, message: T, flags: u16) -> io::Result<Vec<T>>
+    fn send_request<T>(&self, message: T, flags: u16) -> io::Result<Vec<T>>
     where
         T: NetlinkSerializable + NetlinkDeserializable,
         NetlinkPayload<T>: From<T>,
@@ -99,18 +99,18 @@ impl Generic {
         let mut bytes = vec![0; request.buffer_len()];
         request.serialize(&mut bytes);
         self.socket.send(&bytes, 0)?;
-        let mut answers = Vec::new();
+        let mut responses = Vec::new();
         loop {
             let (bytes, _) = self.socket.recv_from_full()?;
             let mut rest = &bytes[..];
             while !rest.is_empty() {
-                let answer = NetlinkMessage::<T>::deserialize(rest).map_err(io::Error::other)?;
-                let length = usize::try_from(answer.header.length).unwrap_or(rest.len());
+                let response = NetlinkMessage::<T>::deserialize(rest).map_err(io::Error::other)?;
+                let length = usize::try_from(response.header.length).unwrap_or(rest.len());
                 rest = rest.get(length.div_ceil(4) * 4..).unwrap_or_default();
-                match answer.payload {
-                    NetlinkPayload::InnerMessage(message) => answers.push(message),
+                match response.payload {
+                    NetlinkPayload::InnerMessage(message) => responses.push(message),
                     NetlinkPayload::Error(error) if error.code.is_some() => return Err(error.to_io()),
-                    NetlinkPayload::Error(_) | NetlinkPayload::Done(_) => return Ok(answers),
+                    NetlinkPayload::Error(_) | NetlinkPayload::Done(_) => return Ok(responses),
                     _ => {}
                 }
             }
@@ -119,7 +119,7 @@ impl Generic {
 }
 
 /// Returns the attributes of each message that a change needs, in order.
-fn batches(change: &Change) -> Vec<Vec<WireguardAttribute>> {
+fn batches(change: &WireguardChange) -> Vec<Vec<WireguardAttribute>> {
     let key = change.key.as_ref();
     let key = key.map(|key| WireguardAttribute::PrivateKey(*key.secret_bytes()));
     let port = change.port.map(WireguardAttribute::ListenPort);
@@ -141,7 +141,7 @@ fn batches(change: &Change) -> Vec<Vec<WireguardAttribute>> {
         .collect()
 }
 
-fn put(key: TunnelKey, peer: &Peer) -> WireguardPeer {
+fn put(key: WireGuardKey, peer: &PeerConfig) -> WireguardPeer {
     WireguardPeer(vec![
         WireguardPeerAttribute::PublicKey(*key.as_bytes()),
         WireguardPeerAttribute::Flags(WireguardPeerFlags::ReplaceAllowedIps),
@@ -154,23 +154,23 @@ fn put(key: TunnelKey, peer: &Peer) -> WireguardPeer {
     ])
 }
 
-fn read(seen: &mut Seen, attributes: &[WireguardAttribute]) {
+fn parse_device(seen: &mut SeenDevice, attributes: &[WireguardAttribute]) {
     for attribute in attributes {
         match attribute {
-            WireguardAttribute::PublicKey(bytes) => seen.key = TunnelKey::from_bytes(*bytes),
+            WireguardAttribute::PublicKey(bytes) => seen.key = WireGuardKey::from_bytes(*bytes),
             WireguardAttribute::ListenPort(port) => seen.port = *port,
-            WireguardAttribute::Peers(peers) => peers.iter().for_each(|peer| read_peer(seen, &peer.0)),
+            WireguardAttribute::Peers(peers) => peers.iter().for_each(|peer| parse_peer(seen, &peer.0)),
             _ => {}
         }
     }
 }
 
-fn read_peer(seen: &mut Seen, attributes: &[WireguardPeerAttribute]) {
+fn parse_peer(seen: &mut SeenDevice, attributes: &[WireguardPeerAttribute]) {
     let mut key = None;
     let mut peer = SeenPeer::default();
     for attribute in attributes {
         match attribute {
-            WireguardPeerAttribute::PublicKey(bytes) => key = TunnelKey::from_bytes(*bytes),
+            WireguardPeerAttribute::PublicKey(bytes) => key = WireGuardKey::from_bytes(*bytes),
             WireguardPeerAttribute::Endpoint(endpoint) => peer.endpoint = Some(*endpoint),
             WireguardPeerAttribute::AllowedIps(allowed) => {
                 peer.allowed
@@ -192,8 +192,8 @@ fn allowed_ip(attributes: &[WireguardAllowedIpAttr]) -> Option<(IpAddr, u8)> {
     let mut length = None;
     for attribute in attributes {
         match attribute {
-            WireguardAllowedIpAttr::IpAddr(is) => address = Some(*is),
-            WireguardAllowedIpAttr::Cidr(is) => length = Some(*is),
+            WireguardAllowedIpAttr::IpAddr(value) => address = Some(*value),
+            WireguardAllowedIpAttr::Cidr(value) => length = Some(*value),
             _ => {}
         }
     }
@@ -204,50 +204,50 @@ fn allowed_ip(attributes: &[WireguardAllowedIpAttr]) -> Option<(IpAddr, u8)> {
 mod tests {
     use netlink_packet_wireguard::{WireguardAttribute, WireguardPeerAttribute, WireguardPeerFlags};
     use rtnetlink::packet_core::Emitable as _;
-    use shoal_proto::tunnel_key::TunnelKey;
+    use shoal_proto::tunnel_key::WireGuardKey;
 
-    use super::{batches, read};
+    use super::{batches, parse_device};
     use crate::network::wireguard::change;
-    use crate::network::wireguard::settings::tests::{key, seen, wish};
-    use crate::network::wireguard::{Change, Seen};
+    use crate::network::wireguard::settings::tests::{key, seen, config};
+    use crate::network::wireguard::{WireguardChange, SeenDevice};
 
     #[test]
-    fn what_is_said_to_the_kernel_is_what_it_says_of_itself_afterwards() {
-        let wish = wish(&[1, 2]);
-        let said = change(&wish, &Seen::default(), None).expect("all of it");
-        let mut told = batches(&said).concat();
+    fn configuration_round_trips() {
+        let config = config(&[1, 2]);
+        let initial = change(&config, &SeenDevice::default(), None).expect("all of it");
+        let mut attributes = batches(&initial).concat();
         // The kernel derives the public key from the private key and reports it.
-        told.push(WireguardAttribute::PublicKey(*wish.key.public().as_bytes()));
-        let mut is = Seen::default();
-        read(&mut is, &told);
-        assert_eq!(is, seen(&wish));
+        attributes.push(WireguardAttribute::PublicKey(*config.key.public().as_bytes()));
+        let mut parsed = SeenDevice::default();
+        parse_device(&mut parsed, &attributes);
+        assert_eq!(parsed, seen(&config));
     }
 
     #[test]
     fn thousands_of_peers_are_split_into_attributes_that_fit_netlink() {
-        let mut wish = wish(&[1]);
-        let peer = wish.peers[&key(1)];
+        let mut config = config(&[1]);
+        let peer = config.peers[&key(1)];
         for number in 0..2_000_u16 {
             let mut bytes = [7; 32];
             bytes[..2].copy_from_slice(&number.to_be_bytes());
-            wish.peers.insert(TunnelKey::from_bytes(bytes).unwrap(), peer);
+            config.peers.insert(WireGuardKey::from_bytes(bytes).unwrap(), peer);
         }
-        let attributes = batches(&change(&wish, &Seen::default(), None).unwrap()).concat();
+        let attributes = batches(&change(&config, &SeenDevice::default(), None).unwrap()).concat();
         assert!(
             attributes
                 .iter()
                 .all(|attribute| attribute.buffer_len() <= usize::from(u16::MAX))
         );
-        let mut configured = Seen::default();
-        read(&mut configured, &attributes);
-        assert_eq!(configured.peers, seen(&wish).peers);
+        let mut configured = SeenDevice::default();
+        parse_device(&mut configured, &attributes);
+        assert_eq!(configured.peers, seen(&config).peers);
     }
 
     #[test]
-    fn one_that_goes_is_named_with_the_flag_that_removes_it() {
-        let change = Change {
+    fn removed_peer_has_the_remove_flag() {
+        let change = WireguardChange {
             removed: vec![key(3)],
-            ..Change::default()
+            ..WireguardChange::default()
         };
         let [WireguardAttribute::Peers(peers)] = &batches(&change).concat()[..] else {
             panic!("peers alone");

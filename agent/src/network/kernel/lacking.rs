@@ -7,42 +7,42 @@ use rtnetlink::packet_core::{NLM_F_CREATE, NLM_F_EXCL};
 use rtnetlink::packet_route::RouteNetlinkMessage as Message;
 use rtnetlink::packet_route::link::{InfoKind, LinkAttribute, LinkInfo, LinkMessage};
 
-use super::generic::Generic;
-use super::linux::{Linux, is_lacking};
+use super::generic::WireguardNetlink;
+use super::linux::{LinuxKernel, is_unsupported};
 use super::program::TUN;
 use super::{KernelError, messages, nft};
-use crate::network::features::Feature;
-use crate::network::model::{Rule, RuleStep};
+use crate::network::features::KernelFeature;
+use crate::network::model::{RoutingRule, RoutingAction};
 use crate::network::ours;
-use crate::network::side::Family;
+use crate::network::side::IpFamily;
 
-impl Linux {
-    pub(super) async fn ask_for_features(&self) -> BTreeSet<Feature> {
-        let mut lacking = nft::lacking(&self.runs).await;
-        let refused = |asked: Result<(), KernelError>| asked.is_err_and(|error| is_lacking(&error));
+impl LinuxKernel {
+    pub(super) async fn probe_features(&self) -> BTreeSet<KernelFeature> {
+        let mut missing = nft::missing_features(&self.nft_pids).await;
+        let is_unsupported_result = |result: Result<(), KernelError>| result.is_err_and(|error| is_unsupported(&error));
         // Without a VNI the request always fails. A kernel without VXLAN fails it earlier, with a different
         // error.
         let mut tunnel = LinkMessage::default();
         tunnel.attributes = vec![LinkAttribute::LinkInfo(vec![LinkInfo::Kind(InfoKind::Vxlan)])];
         let (tunnel, flags) = (Message::NewLink(tunnel), NLM_F_CREATE | NLM_F_EXCL);
-        if refused(self.change(tunnel, flags, "a tunnel without a number").await) {
-            lacking.insert(Feature::Vxlan);
+        if is_unsupported_result(self.change(tunnel, flags, "a tunnel without a number").await) {
+            missing.insert(KernelFeature::Vxlan);
         }
         // Deleting a rule at an unused priority is harmless.
-        let rule = Message::DelRule(messages::rule(&Rule {
-            family: Family::V4,
+        let rule = Message::DelRule(messages::rule(&RoutingRule {
+            family: IpFamily::V4,
             preference: ours::RULE_END + 1,
-            from: None,
+            input_device: None,
             mark: None,
-            step: RuleStep::Nothing,
+            action: RoutingAction::Nop,
         }));
-        if refused(self.change(rule, 0, "removal of a rule that is not there").await) {
-            lacking.insert(Feature::PolicyRouting);
+        if is_unsupported_result(self.change(rule, 0, "removal of a rule that is not there").await) {
+            missing.insert(KernelFeature::PolicyRouting);
         }
-        let kernel_seals = tokio::task::spawn_blocking(|| Generic::open().is_ok());
-        if !kernel_seals.await.unwrap_or_default() && !Path::new(TUN).exists() {
-            lacking.insert(Feature::Sealing);
+        let has_kernel_wireguard = tokio::task::spawn_blocking(|| WireguardNetlink::open().is_ok());
+        if !has_kernel_wireguard.await.unwrap_or_default() && !Path::new(TUN).exists() {
+            missing.insert(KernelFeature::Wireguard);
         }
-        lacking
+        missing
     }
 }

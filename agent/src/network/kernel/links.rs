@@ -8,11 +8,11 @@ use rtnetlink::packet_route::link::{
     LinkInfo, LinkMessage,
 };
 
-use crate::network::model::{Device, FoundDevice, Lane, Port, Tunnel, Up};
+use crate::network::model::{VxlanDevice, ObservedDevice, TunnelKind, PortMode, VxlanConfig, LinkState};
 use crate::network::ours::{DEVICE_PREFIX, WIREGUARD_DEVICE};
 
 /// Builds the message that creates a VXLAN device.
-pub(super) fn tunnel(lane: Lane, device: &Device) -> LinkMessage {
+pub(super) fn tunnel(tunnel_kind: TunnelKind, device: &VxlanDevice) -> LinkMessage {
     let tunnel = device.tunnel;
     let mut info = vec![
         InfoVxlan::Id(tunnel.identifier),
@@ -20,10 +20,10 @@ pub(super) fn tunnel(lane: Lane, device: &Device) -> LinkMessage {
         InfoVxlan::Port(tunnel.port),
         InfoVxlan::Learning(false),
     ];
-    info.extend(tunnel.over.map(InfoVxlan::Link));
+    info.extend(tunnel.lower_device.map(InfoVxlan::Link));
     let mut message = LinkMessage::default();
     message.attributes = vec![
-        LinkAttribute::IfName(lane.device().to_owned()),
+        LinkAttribute::IfName(tunnel_kind.device().to_owned()),
         LinkAttribute::Mtu(device.mtu),
         LinkAttribute::Address(tunnel.address.to_vec()),
         LinkAttribute::LinkInfo(vec![
@@ -35,14 +35,14 @@ pub(super) fn tunnel(lane: Lane, device: &Device) -> LinkMessage {
 }
 
 /// Builds the message that looks up a device by name.
-pub(super) fn named(name: &str) -> LinkMessage {
+pub(super) fn get_by_name(name: &str) -> LinkMessage {
     let mut message = LinkMessage::default();
     message.attributes.push(LinkAttribute::IfName(name.to_owned()));
     message
 }
 
 /// Builds the message that brings a device up.
-pub(super) fn raised(index: u32) -> LinkMessage {
+pub(super) fn set_up(index: u32) -> LinkMessage {
     let mut message = LinkMessage::default();
     message.header.index = index;
     message.header.flags = LinkFlags::Up;
@@ -51,7 +51,7 @@ pub(super) fn raised(index: u32) -> LinkMessage {
 }
 
 /// Builds the message that sets a device's MTU.
-pub(super) fn sized(index: u32, mtu: u32) -> LinkMessage {
+pub(super) fn set_mtu(index: u32, mtu: u32) -> LinkMessage {
     let mut message = LinkMessage::default();
     message.header.index = index;
     message.attributes.push(LinkAttribute::Mtu(mtu));
@@ -59,12 +59,12 @@ pub(super) fn sized(index: u32, mtu: u32) -> LinkMessage {
 }
 
 /// Builds the message that sets the mode of a bridge port.
-pub(super) fn set_port(index: u32, how: Port) -> LinkMessage {
+pub(super) fn set_port(index: u32, mode: PortMode) -> LinkMessage {
     let mut message = LinkMessage::default();
     message.header.index = index;
     let settings = vec![
-        InfoBridgePort::Isolated(how == Port::Isolated),
-        InfoBridgePort::HairpinMode(how == Port::Hairpin),
+        InfoBridgePort::Isolated(mode == PortMode::Isolated),
+        InfoBridgePort::HairpinMode(mode == PortMode::Hairpin),
     ];
     message.attributes.push(LinkAttribute::LinkInfo(vec![
         LinkInfo::PortKind(InfoPortKind::Bridge),
@@ -77,7 +77,7 @@ pub(super) fn set_port(index: u32, how: Port) -> LinkMessage {
 #[derive(Debug, Default)]
 pub(super) struct Links {
     /// Index and state of each tunnel device.
-    pub(super) devices: BTreeMap<Lane, (u32, FoundDevice)>,
+    pub(super) devices: BTreeMap<TunnelKind, (u32, ObservedDevice)>,
     /// Index of the WireGuard device, if it is up.
     pub(super) wireguard: Option<u32>,
     /// Managed bridges and their ports.
@@ -87,14 +87,14 @@ pub(super) struct Links {
     /// Names of all devices, by index.
     pub(super) names: BTreeMap<u32, String>,
     /// Modes of the managed bridges' ports.
-    pub(super) ports: BTreeMap<String, Port>,
+    pub(super) ports: BTreeMap<String, PortMode>,
     /// MTUs of all devices, by index.
     pub(super) mtus: BTreeMap<u32, u32>,
 }
 
 impl Links {
     /// Parses a full link dump.
-    pub(super) fn read(messages: &[LinkMessage]) -> Self {
+    pub(super) fn parse(messages: &[LinkMessage]) -> Self {
         let mut links = Self::default();
         let mut indexes = BTreeMap::new();
         for message in messages {
@@ -103,14 +103,14 @@ impl Links {
             };
             links.mtus.insert(message.header.index, mtu(message));
             links.names.insert(message.header.index, name.to_owned());
-            let lane = Lane::ALL.into_iter().find(|lane| lane.device() == name);
-            if let Some(lane) = lane {
+            let tunnel_kind = TunnelKind::ALL.into_iter().find(|tunnel_kind| tunnel_kind.device() == name);
+            if let Some(tunnel_kind) = tunnel_kind {
                 links
                     .devices
-                    .insert(lane, (message.header.index, device(message)));
+                    .insert(tunnel_kind, (message.header.index, device(message)));
             } else if name == WIREGUARD_DEVICE && message.header.flags.contains(LinkFlags::Up) {
                 links.wireguard = Some(message.header.index);
-            } else if is_our_bridge(message) {
+            } else if is_managed_bridge(message) {
                 indexes.insert(message.header.index, name.to_owned());
                 links.indexes.insert(name.to_owned(), message.header.index);
                 links.bridges.insert(name.to_owned(), BTreeSet::new());
@@ -123,16 +123,16 @@ impl Links {
             };
             let ports = links.bridges.entry(bridge.clone()).or_default();
             ports.insert(name.to_owned());
-            links.ports.insert(name.to_owned(), read_port(message));
+            links.ports.insert(name.to_owned(), parse_port_mode(message));
         }
         links
     }
 }
 
 /// Returns whether the link is a bridge with Shoal's name prefix.
-pub(super) fn is_our_bridge(message: &LinkMessage) -> bool {
-    let named = name(message).is_some_and(|name| name.starts_with(DEVICE_PREFIX));
-    named && kind(message) == Some(&InfoKind::Bridge)
+pub(super) fn is_managed_bridge(message: &LinkMessage) -> bool {
+    let has_prefix = name(message).is_some_and(|name| name.starts_with(DEVICE_PREFIX));
+    has_prefix && kind(message) == Some(&InfoKind::Bridge)
 }
 
 pub(super) fn name(message: &LinkMessage) -> Option<&str> {
@@ -175,7 +175,7 @@ pub(super) fn kind(message: &LinkMessage) -> Option<&InfoKind> {
 }
 
 /// Parses the mode of a bridge port.
-pub(super) fn read_port(message: &LinkMessage) -> Port {
+pub(super) fn parse_port_mode(message: &LinkMessage) -> PortMode {
     let has = |setting: &InfoBridgePort| {
         infos(message).any(|info| match info {
             LinkInfo::PortData(InfoPortData::BridgePort(settings)) => settings.contains(setting),
@@ -184,22 +184,22 @@ pub(super) fn read_port(message: &LinkMessage) -> Port {
     };
     let hairpin = has(&InfoBridgePort::HairpinMode(true));
     match (has(&InfoBridgePort::Isolated(true)), hairpin) {
-        (true, false) => Port::Isolated,
-        (false, true) => Port::Hairpin,
-        _ => Port::Other,
+        (true, false) => PortMode::Isolated,
+        (false, true) => PortMode::Hairpin,
+        _ => PortMode::Other,
     }
 }
 
-fn device(message: &LinkMessage) -> FoundDevice {
+fn device(message: &LinkMessage) -> ObservedDevice {
     let up = message.header.flags.contains(LinkFlags::Up);
-    FoundDevice {
-        tunnel: read_tunnel(message),
+    ObservedDevice {
+        tunnel: parse_tunnel(message),
         mtu: mtu(message),
-        up: if up { Up::Yes } else { Up::No },
+        up: if up { LinkState::Up } else { LinkState::Down },
     }
 }
 
-fn read_tunnel(message: &LinkMessage) -> Option<Tunnel> {
+fn parse_tunnel(message: &LinkMessage) -> Option<VxlanConfig> {
     let address = message.attributes.iter().find_map(|attribute| match attribute {
         LinkAttribute::Address(bytes) => bytes.as_slice().try_into().ok(),
         _ => None,
@@ -208,24 +208,24 @@ fn read_tunnel(message: &LinkMessage) -> Option<Tunnel> {
         LinkInfo::Data(InfoData::Vxlan(settings)) => Some(settings),
         _ => None,
     })?;
-    let (mut identifier, mut local, mut port, mut over) = (None, None, None, None);
+    let (mut identifier, mut local, mut port, mut lower_device) = (None, None, None, None);
     for setting in settings {
         match setting {
             InfoVxlan::Id(number) => identifier = Some(*number),
             InfoVxlan::Local(address) => local = Some(*address),
             InfoVxlan::Port(number) => port = Some(*number),
-            InfoVxlan::Link(index) => over = Some(*index).filter(|index| *index != 0),
+            InfoVxlan::Link(index) => lower_device = Some(*index).filter(|index| *index != 0),
             // A device with MAC learning trusts any sender, so it is not a valid tunnel.
             InfoVxlan::Learning(true) => return None,
             _ => {}
         }
     }
-    Some(Tunnel {
+    Some(VxlanConfig {
         identifier: identifier?,
         port: port?,
         // The kernel omits an unspecified address.
         local: local.unwrap_or(Ipv4Addr::UNSPECIFIED),
         address: address?,
-        over,
+        lower_device,
     })
 }

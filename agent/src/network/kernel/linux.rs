@@ -20,133 +20,133 @@ use tokio::sync::mpsc;
 
 use super::links;
 use super::looking::underlay_mtu;
-use super::messages::{self, Devices};
-use super::program::Program;
-use super::tables::OwnRuns;
-use super::{Ended, Kernel, KernelError, Led, Sight, conntrack, nft, sysctl, tables, watch};
+use super::messages::{self, TunnelIndexes};
+use super::program::UserspaceProcess;
+use super::tables::NftPids;
+use super::{StaleFlows, Kernel, KernelError, DnatFlows, KernelEvent, conntrack, nft, sysctl, tables, watch};
 use crate::network::dns::{RESOLV_CONF, engine_resolver};
-use crate::network::features::Feature;
-use crate::network::model::{Found, Lane, Local, Memory, Op};
+use crate::network::features::KernelFeature;
+use crate::network::model::{ObservedNetworkState, TunnelKind, HostNetwork, ConntrackTimeout, NetworkOp};
 use crate::network::settings::{sysctls, sysctls6};
-use crate::network::side::Block;
+use crate::network::side::Cidr;
 use crate::network::{beside, wireguard};
 
 /// The kernel, as seen from the agent's network namespace.
 #[derive(Debug)]
-pub struct Linux {
+pub struct LinuxKernel {
     handle: rtnetlink::Handle,
     connection: tokio::task::JoinHandle<()>,
     /// Cached indexes of the tunnel devices.
-    devices: Mutex<Devices>,
+    devices: Mutex<TunnelIndexes>,
     /// Cached indexes of the managed bridges.
     bridges: Mutex<BTreeMap<String, u32>>,
-    pub(super) runs: OwnRuns,
+    pub(super) nft_pids: NftPids,
     /// Userspace WireGuard, used if the kernel has no WireGuard.
-    pub(super) program: Program,
+    pub(super) userspace: UserspaceProcess,
     firewalld: beside::Firewalld,
     /// Support for conntrack timeout policies, probed once.
-    memory: tokio::sync::OnceCell<Memory>,
+    conntrack_timeout: tokio::sync::OnceCell<ConntrackTimeout>,
     /// Locked exclusively for a dump, because the kernel allows only one dump at a time per socket.
-    asking: tokio::sync::RwLock<()>,
+    dump_lock: tokio::sync::RwLock<()>,
 }
 
-impl Drop for Linux {
+impl Drop for LinuxKernel {
     fn drop(&mut self) {
         self.connection.abort();
     }
 }
 
-impl Linux {
+impl LinuxKernel {
     /// Opens a netlink socket. Requires a tokio runtime.
     ///
     /// # Errors
     /// Fails if the socket cannot be opened.
     pub fn open() -> Result<Self, KernelError> {
-        Self::open_with(Program::default())
+        Self::open_with(UserspaceProcess::default())
     }
 
     /// Like `open`, but with a custom userspace WireGuard executable and socket.
     ///
     /// # Errors
     /// Fails if the netlink socket cannot be opened.
-    pub fn open_with(program: Program) -> Result<Self, KernelError> {
+    pub fn open_with(userspace: UserspaceProcess) -> Result<Self, KernelError> {
         let (connection, handle, _messages) = rtnetlink::new_connection().map_err(KernelError::Open)?;
         Ok(Self {
             handle,
             connection: tokio::spawn(connection),
             devices: Mutex::default(),
             bridges: Mutex::default(),
-            runs: OwnRuns::default(),
-            program,
+            nft_pids: NftPids::default(),
+            userspace,
             firewalld: beside::Firewalld::default(),
-            memory: tokio::sync::OnceCell::new(),
-            asking: tokio::sync::RwLock::default(),
+            conntrack_timeout: tokio::sync::OnceCell::new(),
+            dump_lock: tokio::sync::RwLock::default(),
         })
     }
 
-    async fn ask(&self, message: Message, flags: u16, what: &str) -> Result<Vec<Message>, KernelError> {
-        let refused = |source| KernelError::Refused {
-            what: what.to_owned(),
+    async fn send_request(&self, message: Message, flags: u16, what: &str) -> Result<Vec<Message>, KernelError> {
+        let refused = |source| KernelError::Netlink {
+            request: what.to_owned(),
             source,
         };
         let mut request = NetlinkMessage::from(message);
         request.header.flags = NLM_F_REQUEST | flags;
-        let mut answers = self.handle.clone().request(request).map_err(refused)?;
-        let mut found = Vec::new();
-        while let Some(answer) = answers.next().await {
-            match answer.payload {
-                NetlinkPayload::InnerMessage(message) => found.push(message),
+        let mut responses = self.handle.clone().request(request).map_err(refused)?;
+        let mut replies = Vec::new();
+        while let Some(response) = responses.next().await {
+            match response.payload {
+                NetlinkPayload::InnerMessage(message) => replies.push(message),
                 NetlinkPayload::Error(error) if error.code.is_some() => {
                     return Err(refused(rtnetlink::Error::NetlinkError(error)));
                 }
                 _ => {}
             }
         }
-        Ok(found)
+        Ok(replies)
     }
 
     pub(super) async fn change(&self, message: Message, flags: u16, what: &str) -> Result<(), KernelError> {
-        let _beside_others = self.asking.read().await;
-        self.ask(message, NLM_F_ACK | flags, what).await.map(drop)
+        let _shared = self.dump_lock.read().await;
+        self.send_request(message, NLM_F_ACK | flags, what).await.map(drop)
     }
 
     pub(super) async fn dump(&self, message: Message, what: &str) -> Result<Vec<Message>, KernelError> {
-        let _alone = self.asking.write().await;
-        self.ask(message, NLM_F_DUMP, what).await
+        let _exclusive = self.dump_lock.write().await;
+        self.send_request(message, NLM_F_DUMP, what).await
     }
 
     async fn index(&self, name: &str) -> Result<u32, KernelError> {
-        let question = Message::GetLink(links::named(name));
-        let _beside_others = self.asking.read().await;
-        let answers = self.ask(question, 0, &format!("device {name}")).await?;
-        let index = answers.iter().find_map(|answer| match answer {
+        let get_link = Message::GetLink(links::get_by_name(name));
+        let _shared = self.dump_lock.read().await;
+        let responses = self.send_request(get_link, 0, &format!("device {name}")).await?;
+        let index = responses.iter().find_map(|response| match response {
             Message::NewLink(link) => Some(link.header.index),
             _ => None,
         });
         index.ok_or_else(|| KernelError::Missing {
-            what: format!("device {name}"),
+            object: format!("device {name}"),
         })
     }
 
     /// Returns the index of a tunnel device, from the cache if possible.
-    async fn device(&self, lane: Lane) -> Result<u32, KernelError> {
-        if let Some(known) = self.known().get(&lane) {
-            return Ok(*known);
+    async fn device(&self, tunnel_kind: TunnelKind) -> Result<u32, KernelError> {
+        if let Some(cached) = self.tunnel_indexes().get(&tunnel_kind) {
+            return Ok(*cached);
         }
-        let index = self.index(lane.device()).await?;
-        self.known().insert(lane, index);
+        let index = self.index(tunnel_kind.device()).await?;
+        self.tunnel_indexes().insert(tunnel_kind, index);
         Ok(index)
     }
 
-    pub(super) fn known(&self) -> std::sync::MutexGuard<'_, Devices> {
+    pub(super) fn tunnel_indexes(&self) -> std::sync::MutexGuard<'_, TunnelIndexes> {
         self.devices.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns the index of a managed bridge, from the cache if possible.
     async fn bridge(&self, name: &str) -> Result<u32, KernelError> {
-        let known = self.bridges().get(name).copied();
-        match known {
-            Some(known) => Ok(known),
+        let cached = self.bridges().get(name).copied();
+        match cached {
+            Some(cached) => Ok(cached),
             None => self.index(name).await,
         }
     }
@@ -154,7 +154,7 @@ impl Linux {
     pub(super) fn bridge_at(&self, index: u32) -> Option<String> {
         let bridges = self.bridges();
         let mut bridges = bridges.iter();
-        bridges.find_map(|(name, is)| (*is == index).then(|| name.clone()))
+        bridges.find_map(|(name, bridge_index)| (*bridge_index == index).then(|| name.clone()))
     }
 
     fn bridges(&self) -> std::sync::MutexGuard<'_, BTreeMap<String, u32>> {
@@ -162,21 +162,21 @@ impl Linux {
     }
 
     /// Applies an operation on a bridge's link-local address or NDP proxy entries.
-    async fn apply_to_bridge(&self, op: &Op, what: &str) -> Result<(), KernelError> {
+    async fn apply_to_bridge(&self, op: &NetworkOp, what: &str) -> Result<(), KernelError> {
         let (message, flags) = match op {
-            Op::AddAsking(bridge) => {
-                let message = messages::address(self.bridge(bridge).await?, messages::asking());
+            NetworkOp::AddLinkLocal(bridge) => {
+                let message = messages::address(self.bridge(bridge).await?, messages::link_local());
                 (Message::NewAddress(message), NLM_F_CREATE | NLM_F_REPLACE)
             }
-            Op::RemoveAsking(bridge) => {
-                let message = messages::address(self.bridge(bridge).await?, messages::asking());
+            NetworkOp::RemoveLinkLocal(bridge) => {
+                let message = messages::address(self.bridge(bridge).await?, messages::link_local());
                 (Message::DelAddress(message), 0)
             }
-            Op::AddProxy(proxy) => {
+            NetworkOp::AddProxy(proxy) => {
                 let message = messages::proxy(self.bridge(&proxy.bridge).await?, proxy.address);
                 (Message::NewNeighbour(message), NLM_F_CREATE | NLM_F_REPLACE)
             }
-            Op::RemoveProxy(proxy) => {
+            NetworkOp::RemoveProxy(proxy) => {
                 let message = messages::proxy(self.bridge(&proxy.bridge).await?, proxy.address);
                 (Message::DelNeighbour(message), 0)
             }
@@ -185,71 +185,71 @@ impl Linux {
         self.change(message, flags, what).await
     }
 
-    async fn apply_to_device(&self, op: &Op) -> Result<(), KernelError> {
+    async fn apply_to_device(&self, op: &NetworkOp) -> Result<(), KernelError> {
         let what = format!("{op:?}");
-        let lane = match op {
-            Op::MakeDevice(lane, device) => {
-                self.known().remove(lane);
-                let message = Message::NewLink(links::tunnel(*lane, device));
-                let made = self.change(message, NLM_F_CREATE | NLM_F_EXCL, &what).await;
-                return made.map_err(|error| lacks(error, Feature::Vxlan));
+        let tunnel_kind = match op {
+            NetworkOp::CreateDevice(tunnel_kind, device) => {
+                self.tunnel_indexes().remove(tunnel_kind);
+                let message = Message::NewLink(links::tunnel(*tunnel_kind, device));
+                let result = self.change(message, NLM_F_CREATE | NLM_F_EXCL, &what).await;
+                return result.map_err(|error| or_missing_feature(error, KernelFeature::Vxlan));
             }
-            Op::SetPort(port, how) => {
-                let message = Message::NewLink(links::set_port(self.index(port).await?, *how));
+            NetworkOp::SetPort(port, mode) => {
+                let message = Message::NewLink(links::set_port(self.index(port).await?, *mode));
                 return self.change(message, 0, &what).await;
             }
-            Op::RemoveDevice(lane) => return self.remove_tunnel(*lane, &what).await,
-            Op::RemoveBridge(bridge) => return self.remove_link(self.bridge(bridge).await?, &what).await,
-            Op::AddRoute(route) | Op::RemoveRoute(route) => route.lane,
-            Op::SetMtu(lane, _) | Op::RaiseDevice(lane) => *lane,
-            Op::AddAddress(lane, _) | Op::RemoveAddress(lane, _) => *lane,
-            Op::SetNeighbour(lane, ..) | Op::RemoveNeighbour(lane, _) => *lane,
-            Op::AddForwarding(lane, ..) | Op::RemoveForwarding(lane, ..) => *lane,
-            Op::AddRule(_) | Op::RemoveRule(_) | Op::SetSysctl(..) | Op::Ruleset(..) => return Ok(()),
+            NetworkOp::RemoveDevice(tunnel_kind) => return self.remove_tunnel(*tunnel_kind, &what).await,
+            NetworkOp::RemoveBridge(bridge) => return self.remove_link(self.bridge(bridge).await?, &what).await,
+            NetworkOp::AddRoute(route) | NetworkOp::RemoveRoute(route) => route.tunnel_kind,
+            NetworkOp::SetMtu(tunnel_kind, _) | NetworkOp::SetDeviceUp(tunnel_kind) => *tunnel_kind,
+            NetworkOp::AddAddress(tunnel_kind, _) | NetworkOp::RemoveAddress(tunnel_kind, _) => *tunnel_kind,
+            NetworkOp::SetNeighbour(tunnel_kind, ..) | NetworkOp::RemoveNeighbour(tunnel_kind, _) => *tunnel_kind,
+            NetworkOp::AddForwarding(tunnel_kind, ..) | NetworkOp::RemoveForwarding(tunnel_kind, ..) => *tunnel_kind,
+            NetworkOp::AddRule(_) | NetworkOp::RemoveRule(_) | NetworkOp::SetSysctl(..) | NetworkOp::Ruleset(..) => return Ok(()),
             _ => return self.apply_to_bridge(op, &what).await,
         };
-        let index = self.device(lane).await?;
+        let index = self.device(tunnel_kind).await?;
         let (message, flags) = match op {
-            Op::SetMtu(_, mtu) => (Message::SetLink(links::sized(index, *mtu)), 0),
-            Op::RaiseDevice(_) => (Message::SetLink(links::raised(index)), 0),
-            Op::AddAddress(_, address) => {
+            NetworkOp::SetMtu(_, mtu) => (Message::SetLink(links::set_mtu(index, *mtu)), 0),
+            NetworkOp::SetDeviceUp(_) => (Message::SetLink(links::set_up(index)), 0),
+            NetworkOp::AddAddress(_, address) => {
                 let message = messages::address(index, *address);
                 (Message::NewAddress(message), NLM_F_CREATE | NLM_F_EXCL)
             }
-            Op::RemoveAddress(_, address) => (Message::DelAddress(messages::address(index, *address)), 0),
-            Op::SetNeighbour(_, address, link) => {
+            NetworkOp::RemoveAddress(_, address) => (Message::DelAddress(messages::address(index, *address)), 0),
+            NetworkOp::SetNeighbour(_, address, link) => {
                 let message = messages::neighbour(index, *address, Some(*link));
                 (Message::NewNeighbour(message), NLM_F_CREATE | NLM_F_REPLACE)
             }
-            Op::RemoveNeighbour(_, address) => {
+            NetworkOp::RemoveNeighbour(_, address) => {
                 let message = messages::neighbour(index, *address, None);
                 (Message::DelNeighbour(message), 0)
             }
-            Op::AddForwarding(_, link, host) => {
-                let message = messages::forwarding(index, *link, *host);
+            NetworkOp::AddForwarding(_, link, host) => {
+                let message = messages::fdb_entry(index, *link, *host);
                 (Message::NewNeighbour(message), NLM_F_CREATE | NLM_F_APPEND)
             }
-            Op::RemoveForwarding(_, link, host) => {
-                let message = messages::forwarding(index, *link, *host);
+            NetworkOp::RemoveForwarding(_, link, host) => {
+                let message = messages::fdb_entry(index, *link, *host);
                 (Message::DelNeighbour(message), 0)
             }
-            Op::AddRoute(route) => {
+            NetworkOp::AddRoute(route) => {
                 let message = messages::route(index, *route);
                 (Message::NewRoute(message), NLM_F_CREATE | NLM_F_EXCL)
             }
-            Op::RemoveRoute(route) => (Message::DelRoute(messages::route(index, *route)), 0),
+            NetworkOp::RemoveRoute(route) => (Message::DelRoute(messages::route(index, *route)), 0),
             _ => return Ok(()),
         };
         self.change(message, flags, &what).await
     }
 
-    async fn remove_tunnel(&self, lane: Lane, what: &str) -> Result<(), KernelError> {
+    async fn remove_tunnel(&self, tunnel_kind: TunnelKind, what: &str) -> Result<(), KernelError> {
         let removal = async {
-            let index = self.device(lane).await?;
-            self.known().remove(&lane);
+            let index = self.device(tunnel_kind).await?;
+            self.tunnel_indexes().remove(&tunnel_kind);
             self.remove_link(index, what).await
         };
-        gone(removal.await)
+        ignore_missing_device(removal.await)
     }
 
     /// Deletes a device. It may already be gone: the userspace WireGuard device disappears with its process,
@@ -257,118 +257,118 @@ impl Linux {
     pub(super) async fn remove_link(&self, index: u32, what: &str) -> Result<(), KernelError> {
         let mut message = LinkMessage::default();
         message.header.index = index;
-        gone(self.change(Message::DelLink(message), 0, what).await)
+        ignore_missing_device(self.change(Message::DelLink(message), 0, what).await)
     }
 }
 
 #[async_trait]
-impl Kernel for Linux {
-    async fn look(&self, host: Option<Ipv4Addr>) -> Result<Found, KernelError> {
-        let mut found = Found::default();
-        self.glance(host, &mut found).await?;
-        found.rulesets = nft::look(&self.runs).await?;
+impl Kernel for LinuxKernel {
+    async fn inspect(&self, host: Option<Ipv4Addr>) -> Result<ObservedNetworkState, KernelError> {
+        let mut observed = ObservedNetworkState::default();
+        self.inspect_links(host, &mut observed).await?;
+        observed.rulesets = nft::list_tables(&self.nft_pids).await?;
         let addresses = self.addresses().await?;
-        for (lane, address) in addresses.of_lanes {
-            found.end_mut(lane).addresses.insert(address);
+        for (tunnel_kind, address) in addresses.tunnels {
+            observed.tunnel_mut(tunnel_kind).addresses.insert(address);
         }
-        let asking = addresses.asking.into_iter();
-        found.asking = asking.filter_map(|index| self.bridge_at(index)).collect();
-        self.look_at_neighbours(&mut found).await?;
-        self.look_at_routing(&mut found).await?;
-        Ok(found)
+        let link_local = addresses.link_local.into_iter();
+        observed.link_local = link_local.filter_map(|index| self.bridge_at(index)).collect();
+        self.read_neighbours(&mut observed).await?;
+        self.read_routing(&mut observed).await?;
+        Ok(observed)
     }
 
-    async fn glance(&self, host: Option<Ipv4Addr>, found: &mut Found) -> Result<(), KernelError> {
+    async fn inspect_links(&self, host: Option<Ipv4Addr>, observed: &mut ObservedNetworkState) -> Result<(), KernelError> {
         let links = self.links().await?;
         let devices = links.devices.iter();
-        *self.known() = devices.map(|(lane, (index, _))| (*lane, *index)).collect();
+        *self.tunnel_indexes() = devices.map(|(tunnel_kind, (index, _))| (*tunnel_kind, *index)).collect();
         let before = std::mem::replace(&mut *self.bridges(), links.indexes.clone());
         // A deleted bridge loses its addresses and proxy entries, even if a new bridge has the same name.
         let same = |bridge: &String| before.get(bridge) == self.bridges().get(bridge);
-        found.proxies.retain(|proxy| same(&proxy.bridge));
-        found.asking.retain(same);
+        observed.proxies.retain(|proxy| same(&proxy.bridge));
+        observed.link_local.retain(same);
         let addresses = self.addresses().await?;
-        let holder = host.and_then(|host| addresses.holders.get(&IpAddr::V4(host)));
+        let host_device = host.and_then(|host| addresses.devices_by_address.get(&IpAddr::V4(host)));
         let gateways = addresses.ipv4.iter();
         let gateways = gateways.filter_map(|(index, address)| Some((self.bridge_at(*index)?, *address)));
-        found.local = Local {
+        observed.local = HostNetwork {
             gateways: gateways.collect(),
-            underlay_mtu: underlay_mtu(&links, holder.copied()),
-            behind_nat: host.is_some() && holder.is_none(),
+            underlay_mtu: underlay_mtu(&links, host_device.copied()),
+            behind_nat: host.is_some() && host_device.is_none(),
             bridges: links.bridges,
             wireguard: links.wireguard,
             bridging: sysctl::bridging()?,
             resolver: Some(engine_resolver(Path::new(RESOLV_CONF))),
-            deaf: self.deaf(holder.copied(), &links.names).await?,
-            memory: *self.memory.get_or_try_init(|| nft::memory(&self.runs)).await?,
+            needs_accept_ra: self.devices_needing_accept_ra(host_device.copied(), &links.names).await?,
+            conntrack_timeout: *self.conntrack_timeout.get_or_try_init(|| nft::probe_conntrack_timeout(&self.nft_pids)).await?,
         };
-        for lane in Lane::ALL {
-            found.end_mut(lane).device = links.devices.get(&lane).map(|(_, device)| *device);
+        for tunnel_kind in TunnelKind::ALL {
+            observed.tunnel_mut(tunnel_kind).device = links.devices.get(&tunnel_kind).map(|(_, device)| *device);
         }
-        found.ports = links.ports;
-        let mut settings = sysctls(&found.local, &Lane::ALL);
-        settings.extend(sysctls6(&found.local, &Lane::ALL, found.local.bridges.keys()));
-        found.sysctls = sysctl::read(settings.keys())?;
+        observed.ports = links.ports;
+        let mut settings = sysctls(&observed.local, &TunnelKind::ALL);
+        settings.extend(sysctls6(&observed.local, &TunnelKind::ALL, observed.local.bridges.keys()));
+        observed.sysctls = sysctl::read(settings.keys())?;
         Ok(())
     }
 
-    async fn lacking(&self) -> BTreeSet<Feature> {
-        self.ask_for_features().await
+    async fn missing_features(&self) -> BTreeSet<KernelFeature> {
+        self.probe_features().await
     }
 
-    async fn beside(&self, openings: Option<&beside::Openings>) -> beside::State {
-        beside::mend(openings, sysctl::bridging().unwrap_or_default(), &self.firewalld).await
+    async fn sync_firewall(&self, openings: Option<&beside::AllowRules>) -> beside::FirewallStatus {
+        beside::repair(openings, sysctl::bridging().unwrap_or_default(), &self.firewalld).await
     }
 
-    async fn in_the_way(&self, openings: &beside::Openings, hosts: &BTreeSet<Ipv4Addr>) -> Vec<String> {
-        beside::in_the_way(openings, hosts).await
+    async fn blocking_rules(&self, openings: &beside::AllowRules, hosts: &BTreeSet<Ipv4Addr>) -> Vec<String> {
+        beside::find_blocking_rules(openings, hosts).await
     }
 
-    async fn seal(
+    async fn sync_wireguard(
         &self,
-        wish: Option<&wireguard::Wish>,
-        before: Option<&wireguard::Wish>,
-    ) -> wireguard::State {
-        self.sealed(wish, before).await
+        config: Option<&wireguard::WireguardConfig>,
+        before: Option<&wireguard::WireguardConfig>,
+    ) -> wireguard::WireguardOutcome {
+        self.reconcile_wireguard(wish, before).await
     }
 
-    async fn end_connections(&self, ended: &Ended) -> Result<usize, KernelError> {
+    async fn delete_connections(&self, ended: &StaleFlows) -> Result<usize, KernelError> {
         let ended = ended.clone();
-        connections(move || conntrack::end(&ended)).await
+        run_conntrack(move || conntrack::delete(&ended)).await
     }
 
-    async fn upgrade_marks(&self, subnets: &BTreeSet<Block>) -> Result<usize, KernelError> {
+    async fn upgrade_marks(&self, subnets: &BTreeSet<Cidr>) -> Result<usize, KernelError> {
         let subnets = subnets.clone();
-        connections(move || conntrack::upgrade_marks(&subnets)).await
+        run_conntrack(move || conntrack::upgrade_marks(&subnets)).await
     }
 
-    async fn count_connections(&self, led: &Led) -> Result<usize, KernelError> {
-        let led = led.clone();
-        connections(move || conntrack::count(&led)).await
+    async fn count_connections(&self, flows: &DnatFlows) -> Result<usize, KernelError> {
+        let flows = flows.clone();
+        run_conntrack(move || conntrack::count(&flows)).await
     }
 
-    fn watch(&self) -> Result<mpsc::UnboundedReceiver<Sight>, KernelError> {
-        let (sights_to, sights) = mpsc::unbounded_channel();
-        watch::start(sights_to.clone())?;
-        tables::start(self.runs.clone(), sights_to)?;
-        Ok(sights)
+    fn watch(&self) -> Result<mpsc::UnboundedReceiver<KernelEvent>, KernelError> {
+        let (sender, events) = mpsc::unbounded_channel();
+        watch::start(sender.clone())?;
+        tables::start(self.nft_pids.clone(), sender)?;
+        Ok(events)
     }
 
-    async fn apply_rulesets(&self, ops: &[Op]) -> Result<(), KernelError> {
-        nft::apply(ops, &self.runs).await
+    async fn apply_rulesets(&self, ops: &[NetworkOp]) -> Result<(), KernelError> {
+        nft::apply(ops, &self.nft_pids).await
     }
 
-    async fn apply(&self, op: &Op) -> Result<(), KernelError> {
+    async fn apply(&self, op: &NetworkOp) -> Result<(), KernelError> {
         match op {
-            Op::SetSysctl(path, value) => sysctl::write(path, value),
-            Op::Ruleset(..) => self.apply_rulesets(std::slice::from_ref(op)).await,
-            Op::AddRule(rule) => {
+            NetworkOp::SetSysctl(path, value) => sysctl::write(path, value),
+            NetworkOp::Ruleset(..) => self.apply_rulesets(std::slice::from_ref(op)).await,
+            NetworkOp::AddRule(rule) => {
                 let message = Message::NewRule(messages::rule(rule));
                 let flags = NLM_F_CREATE | NLM_F_EXCL;
-                let made = self.change(message, flags, &format!("{op:?}")).await;
-                made.map_err(|error| lacks(error, Feature::PolicyRouting))
+                let result = self.change(message, flags, &format!("{op:?}")).await;
+                result.map_err(|error| or_missing_feature(error, KernelFeature::PolicyRouting))
             }
-            Op::RemoveRule(rule) => {
+            NetworkOp::RemoveRule(rule) => {
                 let message = Message::DelRule(messages::rule(rule));
                 self.change(message, 0, &format!("{op:?}")).await
             }
@@ -378,42 +378,42 @@ impl Kernel for Linux {
 }
 
 /// Runs a conntrack operation on the blocking thread pool.
-async fn connections(
-    ask: impl FnOnce() -> std::io::Result<usize> + Send + 'static,
+async fn run_conntrack(
+    operation: impl FnOnce() -> std::io::Result<usize> + Send + 'static,
 ) -> Result<usize, KernelError> {
-    let asked = tokio::task::spawn_blocking(ask).await;
-    let asked = asked.map_err(std::io::Error::other).flatten();
-    asked.map_err(KernelError::Connections)
+    let result = tokio::task::spawn_blocking(operation).await;
+    let result = result.map_err(std::io::Error::other).flatten();
+    result.map_err(KernelError::Conntrack)
 }
 
 /// Replaces an "unsupported" error with one that names the missing feature.
-pub(super) fn lacks(error: KernelError, what: Feature) -> KernelError {
-    if is_lacking(&error) {
-        KernelError::Lacks(what)
+pub(super) fn or_missing_feature(error: KernelError, feature: KernelFeature) -> KernelError {
+    if is_unsupported(&error) {
+        KernelError::MissingFeature(feature)
     } else {
         error
     }
 }
 
 /// Returns whether the error means that the kernel lacks a feature.
-pub(super) fn is_lacking(error: &KernelError) -> bool {
-    matches!(refusal(error), Some(Errno::OPNOTSUPP | Errno::AFNOSUPPORT))
+pub(super) fn is_unsupported(error: &KernelError) -> bool {
+    matches!(errno(error), Some(Errno::OPNOTSUPP | Errno::AFNOSUPPORT))
 }
 
 /// Treats the deletion of a missing device as success.
-fn gone(removal: Result<(), KernelError>) -> Result<(), KernelError> {
-    removal.or_else(|error| match refusal(&error) {
+fn ignore_missing_device(removal: Result<(), KernelError>) -> Result<(), KernelError> {
+    removal.or_else(|error| match errno(&error) {
         Some(Errno::NODEV) => Ok(()),
         _ => Err(error),
     })
 }
 
-fn refusal(error: &KernelError) -> Option<Errno> {
+fn errno(error: &KernelError) -> Option<Errno> {
     match error {
-        KernelError::Refused {
-            source: rtnetlink::Error::NetlinkError(refusal),
+        KernelError::Netlink {
+            source: rtnetlink::Error::NetlinkError(message),
             ..
-        } => Errno::from_io_error(&refusal.to_io()),
+        } => Errno::from_io_error(&message.to_io()),
         _ => None,
     }
 }

@@ -13,41 +13,41 @@ use rtnetlink::packet_route::route::{
 };
 use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute, RuleMessage};
 
-use crate::network::model::{Interface, Lane, Mac, MarkMatch, Route, Rule, RuleStep, Way};
+use crate::network::model::{InterfaceAddress, TunnelKind, Mac, MarkMatch, TunnelRoute, RoutingRule, RoutingAction, NextHop};
 use crate::network::ours::{self, ROUTE_PROTOCOL};
-use crate::network::side::Family;
+use crate::network::side::IpFamily;
 
 /// Indexes of the tunnel devices that exist.
-pub(super) type Devices = BTreeMap<Lane, u32>;
+pub(super) type TunnelIndexes = BTreeMap<TunnelKind, u32>;
 
 /// Returns the tunnel with this device index.
-pub(super) fn lane_of(devices: &Devices, index: u32) -> Option<Lane> {
+pub(super) fn tunnel_at(devices: &TunnelIndexes, index: u32) -> Option<TunnelKind> {
     let mut devices = devices.iter();
-    devices.find_map(|(lane, device)| (*device == index).then_some(*lane))
+    devices.find_map(|(tunnel_kind, device)| (*device == index).then_some(*tunnel_kind))
 }
 
 /// Converts an IP family to its netlink value.
-pub(super) const fn family(of: Family) -> AddressFamily {
+pub(super) const fn family(of: IpFamily) -> AddressFamily {
     match of {
-        Family::V4 => AddressFamily::Inet,
-        Family::V6 => AddressFamily::Inet6,
+        IpFamily::V4 => AddressFamily::Inet,
+        IpFamily::V6 => AddressFamily::Inet6,
     }
 }
 
-fn read_family(of: AddressFamily) -> Option<Family> {
-    Family::ALL.into_iter().find(|family| self::family(*family) == of)
+fn parse_family(of: AddressFamily) -> Option<IpFamily> {
+    IpFamily::ALL.into_iter().find(|family| self::family(*family) == of)
 }
 
 /// Builds an address message for a device.
-pub(super) fn address(device: u32, interface: Interface) -> AddressMessage {
+pub(super) fn address(device: u32, interface: InterfaceAddress) -> AddressMessage {
     let mut message = AddressMessage::default();
-    message.header.family = family(Family::of(interface.address));
+    message.header.family = family(IpFamily::of(interface.address));
     if interface.address.is_ipv6() {
         // Cluster addresses are unique, so skip duplicate address detection and make the address usable
         // immediately.
         message.header.flags = AddressHeaderFlags::Nodad;
     }
-    message.header.prefix_len = interface.length;
+    message.header.prefix_len = interface.prefix_len;
     message.header.index = device;
     let address = interface.address;
     message.attributes = vec![
@@ -58,22 +58,22 @@ pub(super) fn address(device: u32, interface: Interface) -> AddressMessage {
 }
 
 /// Returns the link-local address from which the node sends neighbour solicitations on a bridge.
-pub(super) fn asking() -> Interface {
-    Interface {
-        address: ours::ASKING.into(),
-        length: 64,
+pub(super) fn link_local() -> InterfaceAddress {
+    InterfaceAddress {
+        address: ours::BRIDGE_LINK_LOCAL.into(),
+        prefix_len: 64,
     }
 }
 
 /// Returns whether the message describes that link-local address and it is no longer tentative.
-pub(super) fn is_asking(message: &AddressMessage) -> bool {
+pub(super) fn is_link_local(message: &AddressMessage) -> bool {
     let tentative = message.header.flags.contains(AddressHeaderFlags::Tentative);
-    let address = AddressAttribute::Address(ours::ASKING.into());
+    let address = AddressAttribute::Address(ours::BRIDGE_LINK_LOCAL.into());
     !tentative && message.attributes.contains(&address)
 }
 
 /// Parses the device index and the address. Returns `None` for IPv6 link-local addresses.
-pub(super) fn read_address(message: &AddressMessage) -> Option<(u32, Interface)> {
+pub(super) fn parse_address(message: &AddressMessage) -> Option<(u32, InterfaceAddress)> {
     let one = |local| {
         message.attributes.iter().find_map(|attribute| match attribute {
             AddressAttribute::Local(address) if local => Some(*address),
@@ -86,23 +86,23 @@ pub(super) fn read_address(message: &AddressMessage) -> Option<(u32, Interface)>
     if matches!(address, IpAddr::V6(address) if address.is_unicast_link_local()) {
         return None;
     }
-    let interface = Interface {
+    let interface = InterfaceAddress {
         address,
-        length: message.header.prefix_len,
+        prefix_len: message.header.prefix_len,
     };
     Some((message.header.index, interface))
 }
 
 /// Builds a message for a permanent neighbour. A deletion needs no MAC address.
-pub(super) fn neighbour(device: u32, address: IpAddr, link: Option<Mac>) -> NeighbourMessage {
+pub(super) fn neighbour(device: u32, address: IpAddr, mac: Option<Mac>) -> NeighbourMessage {
     let mut message = NeighbourMessage::default();
-    message.header.family = family(Family::of(address));
+    message.header.family = family(IpFamily::of(address));
     message.header.ifindex = device;
     message.header.state = NeighbourState::Permanent;
     let address = NeighbourAttribute::Destination(neighbour_at(address));
     message.attributes.push(address);
-    let link = link.map(|link| NeighbourAttribute::LinkLayerAddress(link.to_vec()));
-    message.attributes.extend(link);
+    let mac = mac.map(|mac| NeighbourAttribute::LinkLayerAddress(mac.to_vec()));
+    message.attributes.extend(mac);
     message
 }
 
@@ -129,7 +129,7 @@ pub(super) fn proxies() -> NeighbourMessage {
 }
 
 /// Parses the device index and address of an NDP proxy entry.
-pub(super) fn read_proxy(message: &NeighbourMessage) -> Option<(u32, Ipv6Addr)> {
+pub(super) fn parse_proxy(message: &NeighbourMessage) -> Option<(u32, Ipv6Addr)> {
     let proxy = message.header.flags.contains(NeighbourFlags::Proxy);
     match neighbour_address(message)? {
         IpAddr::V6(address) if proxy => Some((message.header.ifindex, address)),
@@ -138,30 +138,30 @@ pub(super) fn read_proxy(message: &NeighbourMessage) -> Option<(u32, Ipv6Addr)> 
 }
 
 /// Builds a message for a VXLAN forwarding database (FDB) entry.
-pub(super) fn forwarding(device: u32, link: Mac, host: Ipv4Addr) -> NeighbourMessage {
+pub(super) fn fdb_entry(device: u32, mac: Mac, host: Ipv4Addr) -> NeighbourMessage {
     let mut message = NeighbourMessage::default();
     message.header.family = AddressFamily::Bridge;
     message.header.ifindex = device;
     message.header.state = NeighbourState::Permanent;
     message.header.flags = NeighbourFlags::Own;
     message.attributes = vec![
-        NeighbourAttribute::LinkLayerAddress(link.to_vec()),
+        NeighbourAttribute::LinkLayerAddress(mac.to_vec()),
         NeighbourAttribute::Destination(NeighbourAddress::Inet(host)),
     ];
     message
 }
 
 /// Parses the device index, IP address and MAC address of a permanent neighbour or of any FDB entry.
-pub(super) fn read_neighbour(message: &NeighbourMessage) -> Option<(u32, IpAddr, Mac)> {
+pub(super) fn parse_neighbour(message: &NeighbourMessage) -> Option<(u32, IpAddr, Mac)> {
     let learnt = message.header.state != NeighbourState::Permanent;
     if message.header.family != AddressFamily::Bridge && learnt {
         return None;
     }
-    let link = message.attributes.iter().find_map(|attribute| match attribute {
+    let mac = message.attributes.iter().find_map(|attribute| match attribute {
         NeighbourAttribute::LinkLayerAddress(bytes) => bytes.as_slice().try_into().ok(),
         _ => None,
     });
-    Some((message.header.ifindex, neighbour_address(message)?, link?))
+    Some((message.header.ifindex, neighbour_address(message)?, mac?))
 }
 
 /// Returns the address of a neighbour, or the remote host of an FDB entry.
@@ -179,10 +179,10 @@ pub(super) fn neighbour_address(message: &NeighbourMessage) -> Option<IpAddr> {
 }
 
 /// Builds a message for a route through a device.
-pub(super) fn route(device: u32, route: Route) -> RouteMessage {
+pub(super) fn route(device: u32, route: TunnelRoute) -> RouteMessage {
     let mut message = RouteMessage::default();
-    message.header.address_family = family(Family::of(route.to.first));
-    message.header.destination_prefix_length = route.to.length;
+    message.header.address_family = family(IpFamily::of(route.destination.first));
+    message.header.destination_prefix_length = route.destination.prefix_len;
     message.header.protocol = RouteProtocol::from(ROUTE_PROTOCOL);
     // Table ids above 255 fit only in the attribute.
     message.header.table = u8::try_from(route.table).unwrap_or_default();
@@ -192,20 +192,20 @@ pub(super) fn route(device: u32, route: Route) -> RouteMessage {
     };
     message.attributes = vec![
         RouteAttribute::Table(route.table),
-        RouteAttribute::Destination(inet(route.to.first)),
+        RouteAttribute::Destination(inet(route.destination.first)),
         RouteAttribute::Oif(device),
     ];
-    match route.way {
-        Way::Via(gateway) => {
+    match route.next_hop {
+        NextHop::Via(gateway) => {
             message.header.kind = RouteType::Unicast;
             message.header.scope = RouteScope::Universe;
-            if route.lane == Lane::Sealed {
+            if route.tunnel_kind == TunnelKind::Encrypted {
                 // The gateway's subnet is on the WireGuard device, not on this one.
                 message.header.flags = RouteFlags::Onlink;
             }
             message.attributes.push(RouteAttribute::Gateway(inet(gateway)));
         }
-        Way::Here { source } => {
+        NextHop::Local { source } => {
             message.header.kind = RouteType::Local;
             message.header.scope = RouteScope::Host;
             message.attributes.push(RouteAttribute::PrefSource(inet(source)));
@@ -215,53 +215,53 @@ pub(super) fn route(device: u32, route: Route) -> RouteMessage {
 }
 
 /// Parses a managed route through one of these devices. Returns `None` for any other route.
-pub(super) fn read_route(devices: &Devices, message: &RouteMessage) -> Option<Route> {
+pub(super) fn parse_route(devices: &TunnelIndexes, message: &RouteMessage) -> Option<TunnelRoute> {
     if u8::from(message.header.protocol) != ROUTE_PROTOCOL {
         return None;
     }
     let mut table = u32::from(message.header.table);
-    let family = read_family(message.header.address_family)?;
-    let mut to = family.everywhere();
-    to.length = message.header.destination_prefix_length;
+    let family = parse_family(message.header.address_family)?;
+    let mut to = family.default_prefix();
+    to.prefix_len = message.header.destination_prefix_length;
     let inet = |address: &RouteAddress| match address {
         RouteAddress::Inet(address) => Some(IpAddr::V4(*address)),
         RouteAddress::Inet6(address) => Some(IpAddr::V6(*address)),
         _ => None,
     };
-    let (mut gateway, mut source, mut lane) = (None, None, None);
+    let (mut gateway, mut source, mut tunnel_kind) = (None, None, None);
     for attribute in &message.attributes {
         match attribute {
             RouteAttribute::Table(number) => table = *number,
             RouteAttribute::Destination(address) => to.first = inet(address)?,
             RouteAttribute::Gateway(address) => gateway = inet(address),
-            RouteAttribute::Oif(index) => lane = lane_of(devices, *index),
+            RouteAttribute::Oif(index) => tunnel_kind = tunnel_at(devices, *index),
             RouteAttribute::PrefSource(address) => source = inet(address),
             _ => {}
         }
     }
-    let way = match message.header.kind {
+    let next_hop = match message.header.kind {
         // When the source address is deleted, the kernel clears it from the route but keeps the route.
-        RouteType::Local => Way::Here {
-            source: source.unwrap_or(family.everywhere().first),
+        RouteType::Local => NextHop::Local {
+            source: source.unwrap_or(family.default_prefix().first),
         },
-        _ => Way::Via(gateway?),
+        _ => NextHop::Via(gateway?),
     };
-    let lane = lane?;
-    Some(Route { lane, table, to, way })
+    let tunnel_kind = tunnel_kind?;
+    Some(TunnelRoute { tunnel_kind, table, destination: to, next_hop })
 }
 
 /// Returns the device index of a route that was learned from a router advertisement.
-pub(super) fn told_by_router(message: &RouteMessage) -> Option<u32> {
+pub(super) fn advertised_route_device(message: &RouteMessage) -> Option<u32> {
     let oif = |attribute: &RouteAttribute| match attribute {
         RouteAttribute::Oif(index) => Some(*index),
         _ => None,
     };
-    let told = message.header.protocol == RouteProtocol::Ra;
-    told.then(|| message.attributes.iter().find_map(oif)).flatten()
+    let is_advertised = message.header.protocol == RouteProtocol::Ra;
+    is_advertised.then(|| message.attributes.iter().find_map(oif)).flatten()
 }
 
 /// Builds a message for a policy routing rule.
-pub(super) fn rule(rule: &Rule) -> RuleMessage {
+pub(super) fn rule(rule: &RoutingRule) -> RuleMessage {
     let mut message = RuleMessage::default();
     message.header.family = family(rule.family);
     message.attributes = vec![
@@ -275,24 +275,24 @@ pub(super) fn rule(rule: &Rule) -> RuleMessage {
         ];
         message.attributes.extend(mark);
     }
-    let from = rule.from.clone().map(RuleAttribute::Iifname);
+    let from = rule.input_device.clone().map(RuleAttribute::Iifname);
     message.attributes.extend(from);
-    match rule.step {
-        RuleStep::Table(table) => {
+    match rule.action {
+        RoutingAction::Table(table) => {
             message.header.action = RuleAction::ToTable;
             message.attributes.push(RuleAttribute::Table(table));
         }
-        RuleStep::Goto(preference) => {
+        RoutingAction::Goto(preference) => {
             message.header.action = RuleAction::Goto;
             message.attributes.push(RuleAttribute::Goto(preference));
         }
-        RuleStep::Nothing => message.header.action = RuleAction::Nop,
+        RoutingAction::Nop => message.header.action = RuleAction::Nop,
     }
     message
 }
 
 /// Parses a managed routing rule. Returns `None` for any other rule.
-pub(super) fn read_rule(message: &RuleMessage) -> Option<Rule> {
+pub(super) fn parse_rule(message: &RuleMessage) -> Option<RoutingRule> {
     let (mut preference, mut from, mut protocol) = (0, None, 0);
     let (mut mark, mut mask, mut table, mut next) = (0, None, 0, 0);
     for attribute in &message.attributes {
@@ -311,16 +311,16 @@ pub(super) fn read_rule(message: &RuleMessage) -> Option<Rule> {
         return None;
     }
     let step = match message.header.action {
-        RuleAction::ToTable => RuleStep::Table(table),
-        RuleAction::Goto => RuleStep::Goto(next),
-        _ => RuleStep::Nothing,
+        RuleAction::ToTable => RoutingAction::Table(table),
+        RuleAction::Goto => RoutingAction::Goto(next),
+        _ => RoutingAction::Nop,
     };
-    Some(Rule {
-        family: read_family(message.header.family)?,
+    Some(RoutingRule {
+        family: parse_family(message.header.family)?,
         preference,
-        from,
+        input_device: from,
         mark: mask.map(|mask| MarkMatch { value: mark, mask }),
-        step,
+        action: step,
     })
 }
 

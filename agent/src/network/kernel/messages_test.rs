@@ -5,128 +5,128 @@ use rtnetlink::packet_route::rule::RuleAttribute;
 use shoal_proto::overlay::OverlayNumber;
 
 use super::{
-    Devices, address as address_of, neighbour, proxy, read_address, read_neighbour, read_proxy, read_route,
-    read_rule, route, rule,
+    TunnelIndexes, address as address_of, neighbour, proxy, parse_address, parse_neighbour, parse_proxy, parse_route,
+    parse_rule, route, rule,
 };
-use crate::network::model::{Interface, Lane, MarkMatch, Route, Rule, RuleStep, Way};
+use crate::network::model::{InterfaceAddress, TunnelKind, MarkMatch, TunnelRoute, RoutingRule, RoutingAction, NextHop};
 use crate::network::ours;
-use crate::network::side::{Block, Family};
+use crate::network::side::{Cidr, IpFamily};
 
 fn number() -> OverlayNumber {
     OverlayNumber::new(7).expect("in range")
 }
 
-fn devices() -> Devices {
-    Devices::from([(Lane::Open, 2), (Lane::Sealed, 3)])
+fn devices() -> TunnelIndexes {
+    TunnelIndexes::from([(TunnelKind::Plain, 2), (TunnelKind::Encrypted, 3)])
 }
 
-fn block(first: &str, length: u8) -> Block {
+fn block(first: &str, length: u8) -> Cidr {
     let first = first.parse().expect("an address");
-    Block { first, length }
+    Cidr { first, prefix_len: length }
 }
 
-fn samples() -> Vec<Rule> {
-    let plain = Rule {
-        family: Family::V4,
+fn samples() -> Vec<RoutingRule> {
+    let plain = RoutingRule {
+        family: IpFamily::V4,
         preference: ours::RULE_END,
-        from: None,
+        input_device: None,
         mark: None,
-        step: RuleStep::Nothing,
+        action: RoutingAction::Nop,
     };
-    let node = Rule {
-        preference: ours::RULE_OPEN_NODE,
+    let node = RoutingRule {
+        preference: ours::RULE_PLAIN_NODE,
         mark: Some(MarkMatch {
             value: ours::mark(number()),
             mask: ours::MARK_MASK,
         }),
-        step: RuleStep::Table(ours::routing_table(Lane::Sealed, number())),
+        action: RoutingAction::Table(ours::routing_table(TunnelKind::Encrypted, number())),
         ..plain.clone()
     };
-    let enter = Rule {
+    let enter = RoutingRule {
         preference: ours::RULE_ENTER,
-        from: Some("shlabc".to_owned()),
-        step: RuleStep::Goto(ours::RULE_OPEN),
+        input_device: Some("shlabc".to_owned()),
+        action: RoutingAction::Goto(ours::RULE_PLAIN),
         ..plain.clone()
     };
     vec![plain, node, enter]
 }
 
 #[test]
-fn rules_and_routes_are_read_as_they_are_written() {
+fn rules_and_routes_round_trip() {
     for sample in samples() {
-        assert_eq!(read_rule(&rule(&sample)), Some(sample));
+        assert_eq!(parse_rule(&rule(&sample)), Some(sample));
     }
-    for way in [
-        Way::Via([10, 255, 0, 2].into()),
-        Way::Here {
+    for next_hop in [
+        NextHop::Via([10, 255, 0, 2].into()),
+        NextHop::Local {
             source: [10, 255, 0, 1].into(),
         },
     ] {
-        let sample = Route {
-            lane: Lane::Sealed,
-            table: ours::routing_table(Lane::Sealed, number()),
-            to: block("10.128.0.0", 28),
-            way,
+        let sample = TunnelRoute {
+            tunnel_kind: TunnelKind::Encrypted,
+            table: ours::routing_table(TunnelKind::Encrypted, number()),
+            destination: block("10.128.0.0", 28),
+            next_hop,
         };
-        assert_eq!(read_route(&devices(), &route(3, sample)), Some(sample));
+        assert_eq!(parse_route(&devices(), &route(3, sample)), Some(sample));
     }
 }
 
 #[test]
-fn what_others_made_is_not_read_as_ours() {
+fn ignores_foreign_rules_and_routes() {
     let sample = &samples()[1];
     let mut other = rule(sample);
     other
         .attributes
         .retain(|attribute| !matches!(attribute, RuleAttribute::Protocol(_)));
-    assert_eq!(read_rule(&other), None, "without our protocol number");
+    assert_eq!(parse_rule(&other), None, "without our protocol number");
     let mut other = sample.clone();
     other.preference = 5_210;
-    assert_eq!(read_rule(&rule(&other)), None, "at another place");
-    let sample = Route {
-        lane: Lane::Sealed,
+    assert_eq!(parse_rule(&rule(&other)), None, "at another place");
+    let sample = TunnelRoute {
+        tunnel_kind: TunnelKind::Encrypted,
         table: 254,
-        to: block("10.128.0.5", 32),
-        way: Way::Via([10, 255, 0, 2].into()),
+        destination: block("10.128.0.5", 32),
+        next_hop: NextHop::Via([10, 255, 0, 2].into()),
     };
     let mut other = route(3, sample);
     other.header.protocol = RouteProtocol::Static;
-    assert_eq!(read_route(&devices(), &other), None, "of another protocol");
+    assert_eq!(parse_route(&devices(), &other), None, "of another protocol");
 }
 
 #[test]
-fn what_is_of_ipv6_is_read_as_it_is_written() {
+fn ipv6_objects_round_trip() {
     for sample in samples() {
-        let sample = Rule {
-            family: Family::V6,
+        let sample = RoutingRule {
+            family: IpFamily::V6,
             ..sample
         };
-        assert_eq!(read_rule(&rule(&sample)), Some(sample));
+        assert_eq!(parse_rule(&rule(&sample)), Some(sample));
     }
     let peer = "fd12:3456:789a::aff:2".parse().expect("an address");
-    for to in [block("fd12:3456:789a::a80:5", 128), Family::V6.everywhere()] {
-        let sample = Route {
-            lane: Lane::Open,
+    for to in [block("fd12:3456:789a::a80:5", 128), IpFamily::V6.default_prefix()] {
+        let sample = TunnelRoute {
+            tunnel_kind: TunnelKind::Plain,
             table: 254,
-            to,
-            way: Way::Via(peer),
+            destination: to,
+            next_hop: NextHop::Via(peer),
         };
-        assert_eq!(read_route(&devices(), &route(2, sample)), Some(sample));
+        assert_eq!(parse_route(&devices(), &route(2, sample)), Some(sample));
     }
     let IpAddr::V6(address) = peer else {
         panic!("{peer}");
     };
-    assert_eq!(read_proxy(&proxy(5, address)), Some((5, address)));
-    assert_eq!(read_proxy(&neighbour(5, peer, Some([2; 6]))), None, "a neighbour");
+    assert_eq!(parse_proxy(&proxy(5, address)), Some((5, address)));
+    assert_eq!(parse_proxy(&neighbour(5, peer, Some([2; 6]))), None, "a neighbour");
     assert_eq!(
-        read_neighbour(&neighbour(2, peer, Some([2; 6]))),
+        parse_neighbour(&neighbour(2, peer, Some([2; 6]))),
         Some((2, peer, [2; 6]))
     );
     for (at, read) in [("fd12:3456:789a::aff:1", true), ("fe80::5", false)] {
-        let of = Interface {
+        let of = InterfaceAddress {
             address: at.parse().expect("an address"),
-            length: 112,
+            prefix_len: 112,
         };
-        assert_eq!(read_address(&address_of(2, of)), read.then_some((2, of)), "{at}");
+        assert_eq!(parse_address(&address_of(2, of)), read.then_some((2, of)), "{at}");
     }
 }

@@ -1,7 +1,7 @@
 //! Interface to the kernel's networking state.
 //!
 //! The `Kernel` trait reads the state into the types of `model`, applies operations, and reports changes as
-//! events. It does not decide the desired state. `Linux` is the real implementation, and `FakeKernel` is an
+//! events. It does not decide the desired state. `LinuxKernel` is the real implementation, and `FakeKernel` is an
 //! in-memory one for tests.
 //!
 //! | State | Mechanism on Linux |
@@ -36,13 +36,13 @@ use futures::future::join_all;
 
 use tokio::sync::mpsc;
 
-use super::features::Feature;
-use super::model::{Found, Interface, Lane, Mac, Op, Route, Rule};
-use super::side::Block;
+use super::features::KernelFeature;
+use super::model::{ObservedNetworkState, InterfaceAddress, TunnelKind, Mac, NetworkOp, TunnelRoute, RoutingRule};
+use super::side::Cidr;
 use super::{beside, wireguard};
 
 /// Maximum number of operations in flight at once.
-const AT_ONCE: usize = 64;
+const CONCURRENT_OPS_MAX: usize = 64;
 
 /// Failure to read or change kernel state.
 #[derive(Debug, thiserror::Error)]
@@ -51,20 +51,20 @@ pub enum KernelError {
     #[error("the kernel's netlink socket cannot be opened: the agent needs root and a Linux kernel")]
     Open(#[source] std::io::Error),
     /// A netlink request failed.
-    #[error("the kernel refused: {what}")]
-    Refused {
+    #[error("the kernel refused: {request}")]
+    Netlink {
         /// Description of the request.
-        what: String,
+        request: String,
         /// The netlink error.
         #[source]
         source: rtnetlink::Error,
     },
     /// The kernel was built without this feature, or its module is missing.
     #[error("{0}")]
-    Lacks(Feature),
+    MissingFeature(KernelFeature),
     /// A sysctl cannot be read or written.
     #[error("the setting {path} of the kernel")]
-    Setting {
+    Sysctl {
         /// Path below `/proc/sys`.
         path: String,
         /// The I/O error.
@@ -73,84 +73,84 @@ pub enum KernelError {
     },
     /// A conntrack request failed.
     #[error("connections that the kernel tracks cannot be looked at")]
-    Connections(#[source] std::io::Error),
+    Conntrack(#[source] std::io::Error),
     /// `nft` cannot be run.
     #[error("nft does not run: nftables 1.0.6 or newer must be installed")]
     NftMissing(#[source] std::io::Error),
     /// `nft` exited with an error.
-    #[error("nft refused: {words}")]
+    #[error("nft refused: {stderr}")]
     Nft {
         /// Standard error output of `nft`.
-        words: String,
+        stderr: String,
     },
     /// `nft` timed out.
     #[error("nft did not answer within {limit_ms} ms")]
-    NftSlow {
+    NftTimeout {
         /// The timeout that expired.
         limit_ms: u64,
     },
     /// The output of `nft` cannot be parsed.
-    #[error("nft listed what is no ruleset: {what}")]
-    NftListing {
+    #[error("nft listed what is no ruleset: {reason}")]
+    NftParse {
         /// Description of the parse error.
-        what: String,
+        reason: String,
     },
     /// An object that an operation depends on does not exist.
-    #[error("{what} is not there")]
+    #[error("{object} is not there")]
     Missing {
         /// Description of the object.
-        what: String,
+        object: String,
     },
 }
 
 /// Notification that managed kernel state has changed or may have changed.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Sight {
-    /// A device changed. A partial read with `glance` is enough.
+pub enum KernelEvent {
+    /// A device changed. A partial read with `inspect_links` is enough.
     Links,
     /// An object was added.
-    Came(Thing),
+    Added(KernelObject),
     /// An object was removed.
-    Went(Thing),
+    Removed(KernelObject),
     /// Another program changed a managed nftables table.
     Ruleset,
     /// Events were lost.
-    Missed,
+    Overrun,
 }
 
 /// A managed object for which the kernel reports additions and removals.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Thing {
+pub enum KernelObject {
     /// A route through a tunnel.
-    Route(Route),
+    Route(TunnelRoute),
     /// A policy routing rule.
-    Rule(Rule),
+    Rule(RoutingRule),
     /// A permanent neighbour on a tunnel. Removal events carry no MAC address.
-    Neighbour(Lane, IpAddr, Option<Mac>),
+    Neighbour(TunnelKind, IpAddr, Option<Mac>),
     /// A forwarding database entry of a tunnel.
-    Forwarding(Lane, Mac, Ipv4Addr),
+    Forwarding(TunnelKind, Mac, Ipv4Addr),
     /// An address of a tunnel.
-    Address(Lane, Interface),
+    Address(TunnelKind, InterfaceAddress),
 }
 
 /// Task addresses with conntrack entries that must be deleted.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Ended {
+pub struct StaleFlows {
     /// Tasks that accept no new connections. Only their UDP entries are deleted, so that those flows move to
     /// other tasks.
-    pub aside: BTreeSet<IpAddr>,
+    pub draining: BTreeSet<IpAddr>,
     /// Tasks that no longer exist. Entries of all protocols are deleted.
-    pub gone: BTreeSet<IpAddr>,
+    pub removed: BTreeSet<IpAddr>,
 }
 
 /// Filter for the connections that reach tasks through published ports.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Led {
+pub struct DnatFlows {
     /// The tasks' addresses.
-    pub to: BTreeSet<IpAddr>,
+    pub tasks: BTreeSet<IpAddr>,
     /// The cluster's subnets. A connection with both its source and original destination in them is internal
     /// and does not match.
-    pub within: BTreeSet<Block>,
+    pub subnets: BTreeSet<Cidr>,
 }
 
 /// Reads, changes and watches the networking state of a kernel.
@@ -161,83 +161,83 @@ pub trait Kernel: Send + Sync {
     ///
     /// # Errors
     /// Fails if any part cannot be read.
-    async fn look(&self, host: Option<Ipv4Addr>) -> Result<Found, KernelError>;
+    async fn inspect(&self, host: Option<Ipv4Addr>) -> Result<ObservedNetworkState, KernelError>;
 
-    /// Updates only the devices and sysctls in `found`, which is much cheaper than a full read.
+    /// Updates only the devices and sysctls in `state`, which is much cheaper than a full read.
     ///
     /// # Errors
     /// Fails if any part cannot be read.
-    async fn glance(&self, host: Option<Ipv4Addr>, found: &mut Found) -> Result<(), KernelError>;
+    async fn inspect_links(&self, host: Option<Ipv4Addr>, observed: &mut ObservedNetworkState) -> Result<(), KernelError>;
 
     /// Returns the features that the kernel lacks. The check has no side effects.
-    async fn lacking(&self) -> BTreeSet<Feature>;
+    async fn missing_features(&self) -> BTreeSet<KernelFeature>;
 
     /// Makes the host's firewalls accept this traffic. `None` removes all of Shoal's rules from them.
-    async fn beside(&self, openings: Option<&beside::Openings>) -> beside::State;
+    async fn sync_firewall(&self, allow_rules: Option<&beside::AllowRules>) -> beside::FirewallStatus;
 
     /// Describes foreign firewall rules that drop traffic between this host and `hosts`, and that Shoal's
     /// rules cannot precede.
-    async fn in_the_way(&self, openings: &beside::Openings, hosts: &BTreeSet<Ipv4Addr>) -> Vec<String>;
+    async fn blocking_rules(&self, allow_rules: &beside::AllowRules, hosts: &BTreeSet<Ipv4Addr>) -> Vec<String>;
 
     /// Configures the WireGuard device, or removes it if the configuration is `None`. `before` is the last
     /// configuration that was applied.
-    async fn seal(
+    async fn sync_wireguard(
         &self,
-        wish: Option<&wireguard::Wish>,
-        before: Option<&wireguard::Wish>,
-    ) -> wireguard::State;
+        config: Option<&wireguard::WireguardConfig>,
+        before: Option<&wireguard::WireguardConfig>,
+    ) -> wireguard::WireguardOutcome;
 
     /// Applies one operation.
     ///
     /// # Errors
     /// Fails if the kernel rejects the operation, in which case the state is unchanged.
-    async fn apply(&self, op: &Op) -> Result<(), KernelError>;
+    async fn apply(&self, op: &NetworkOp) -> Result<(), KernelError>;
 
-    /// Applies several `Op::Ruleset` operations in one transaction, which saves an `nft` process for each.
+    /// Applies several `NetworkOp::Ruleset` operations in one transaction, which saves an `nft` process for each.
     ///
     /// # Errors
     /// Fails if the kernel rejects any of them.
-    async fn apply_rulesets(&self, ops: &[Op]) -> Result<(), KernelError>;
+    async fn apply_rulesets(&self, ops: &[NetworkOp]) -> Result<(), KernelError>;
 
     /// Deletes the matching conntrack entries and returns their number.
     ///
     /// # Errors
     /// Fails if the connections cannot be listed.
-    async fn end_connections(&self, ended: &Ended) -> Result<usize, KernelError>;
+    async fn delete_connections(&self, stale: &StaleFlows) -> Result<usize, KernelError>;
 
     /// Converts the marks that release 0.1.0 left on connections to these subnets. Returns how many there were.
     ///
     /// # Errors
     /// When the connections cannot be listed.
-    async fn upgrade_marks(&self, subnets: &BTreeSet<Block>) -> Result<usize, KernelError>;
+    async fn upgrade_marks(&self, subnets: &BTreeSet<Cidr>) -> Result<usize, KernelError>;
 
     /// Counts the TCP connections that reach tasks through published ports.
     ///
     /// # Errors
     /// Fails if the connections cannot be listed.
-    async fn count_connections(&self, led: &Led) -> Result<usize, KernelError>;
+    async fn count_connections(&self, flows: &DnatFlows) -> Result<usize, KernelError>;
 
     /// Subscribes to kernel events until the receiver is dropped.
     ///
     /// # Errors
     /// Fails if the subscription cannot be opened.
-    fn watch(&self) -> Result<mpsc::UnboundedReceiver<Sight>, KernelError>;
+    fn watch(&self) -> Result<mpsc::UnboundedReceiver<KernelEvent>, KernelError>;
 }
 
 /// Applies all operations, continuing after failures, and returns those that failed.
-pub async fn apply_all<'a>(kernel: &dyn Kernel, ops: &'a [Op]) -> Vec<(&'a Op, KernelError)> {
+pub async fn apply_all<'a>(kernel: &dyn Kernel, ops: &'a [NetworkOp]) -> Vec<(&'a NetworkOp, KernelError)> {
     let mut failed = Vec::new();
-    for steps in ops.chunk_by(are_apart).flat_map(|alike| alike.chunks(AT_ONCE)) {
+    for steps in ops.chunk_by(are_independent).flat_map(|alike| alike.chunks(CONCURRENT_OPS_MAX)) {
         // After a failure each table is tried alone, so that a broken IP family cannot block the other.
-        if matches!(steps, [Op::Ruleset(..), _, ..]) && kernel.apply_rulesets(steps).await.is_ok() {
+        if matches!(steps, [NetworkOp::Ruleset(..), _, ..]) && kernel.apply_rulesets(steps).await.is_ok() {
             continue;
         }
-        let asked: Vec<_> = steps.iter().map(|op| kernel.apply(op)).collect();
-        let answers = join_all(asked).await;
+        let pending: Vec<_> = steps.iter().map(|op| kernel.apply(op)).collect();
+        let results = join_all(pending).await;
         let refused = steps
             .iter()
-            .zip(answers)
-            .filter_map(|(op, answer)| Some((op, answer.err()?)));
+            .zip(results)
+            .filter_map(|(op, result)| Some((op, result.err()?)));
         failed.extend(refused);
     }
     failed
@@ -245,33 +245,33 @@ pub async fn apply_all<'a>(kernel: &dyn Kernel, ops: &'a [Op]) -> Vec<(&'a Op, K
 
 /// Returns whether two consecutive operations may run concurrently. There can be thousands of routes and
 /// proxy entries.
-fn are_apart(one: &Op, next: &Op) -> bool {
-    if let (Op::Ruleset(family, _), Op::Ruleset(other, _)) = (one, next) {
+fn are_independent(one: &NetworkOp, next: &NetworkOp) -> bool {
+    if let (NetworkOp::Ruleset(family, _), NetworkOp::Ruleset(other, _)) = (one, next) {
         return family != other;
     }
     matches!(
         (one, next),
-        (Op::AddRoute(_), Op::AddRoute(_))
-            | (Op::RemoveRoute(_), Op::RemoveRoute(_))
-            | (Op::AddProxy(_), Op::AddProxy(_))
-            | (Op::RemoveProxy(_), Op::RemoveProxy(_))
+        (NetworkOp::AddRoute(_), NetworkOp::AddRoute(_))
+            | (NetworkOp::RemoveRoute(_), NetworkOp::RemoveRoute(_))
+            | (NetworkOp::AddProxy(_), NetworkOp::AddProxy(_))
+            | (NetworkOp::RemoveProxy(_), NetworkOp::RemoveProxy(_))
     )
 }
 
 #[cfg(test)]
 mod tests {
     use super::fake::FakeKernel;
-    use super::{Op, apply_all};
-    use crate::network::side::Family;
-    use crate::network::table::Change;
+    use super::{NetworkOp, apply_all};
+    use crate::network::side::IpFamily;
+    use crate::network::table::NftChange;
 
     #[tokio::test]
     async fn a_rejected_table_does_not_block_the_other_family() {
         let kernel = FakeKernel::default();
-        kernel.refuse(&["Ruleset(V6"]);
-        let ops = [Family::V4, Family::V6].map(|family| Op::Ruleset(family, vec![Change::AddTable]));
+        kernel.fail_ops(&["Ruleset(V6"]);
+        let ops = [IpFamily::V4, IpFamily::V6].map(|family| NetworkOp::Ruleset(family, vec![NftChange::AddTable]));
         let failed = apply_all(&kernel, &ops).await;
         assert!(failed.iter().map(|(op, _)| *op).eq([&ops[1]]));
-        assert!(kernel.found().rulesets.keys().eq([&Family::V4]));
+        assert!(kernel.state().rulesets.keys().eq([&IpFamily::V4]));
     }
 }

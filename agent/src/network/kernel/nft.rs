@@ -10,120 +10,120 @@ use tokio::io::AsyncWriteExt as _;
 use tokio::process::Command;
 
 use super::KernelError;
-use super::tables::OwnRuns;
-use crate::network::features::Feature;
-use crate::network::model::{Memory, Op};
-use crate::network::ours::{BRIEF, TABLE};
-use crate::network::side::Family;
-use crate::network::table::{Change, FoundRuleset, kind_text, script};
+use super::tables::NftPids;
+use crate::network::features::KernelFeature;
+use crate::network::model::{ConntrackTimeout, NetworkOp};
+use crate::network::ours::{CT_TIMEOUT_NAME, TABLE};
+use crate::network::side::IpFamily;
+use crate::network::table::{NftChange, ObservedRuleset, kind_text, script};
 
 /// Timeout for one run of `nft`.
-const LIMIT_MS: u64 = 30_000;
+const TIMEOUT_MS: u64 = 30_000;
 
-/// Applies the changes of all `Op::Ruleset` operations in one atomic transaction.
-pub(super) async fn apply(ops: &[Op], runs: &OwnRuns) -> Result<(), KernelError> {
+/// Applies the changes of all `NetworkOp::Ruleset` operations in one atomic transaction.
+pub(super) async fn apply(ops: &[NetworkOp], nft_pids: &NftPids) -> Result<(), KernelError> {
     let scripts = ops.iter().filter_map(|op| match op {
-        Op::Ruleset(family, changes) => Some(script(*family, changes)),
+        NetworkOp::Ruleset(family, changes) => Some(script(*family, changes)),
         _ => None,
     });
-    let out = run(&["-f", "-"], &scripts.collect::<Vec<_>>().join("\n"), runs).await?;
+    let out = run(&["-f", "-"], &scripts.collect::<Vec<_>>().join("\n"), nft_pids).await?;
     if out.status.success() {
         return Ok(());
     }
-    Err(refused(&out))
+    Err(command_error(&out))
 }
 
 /// Probes whether the kernel supports conntrack timeout policies, using a dry run.
-pub(super) async fn memory(runs: &OwnRuns) -> Result<Memory, KernelError> {
-    let probe = [Change::AddTable, Change::AddMemory(BRIEF.to_owned())];
-    let probe = script(Family::V4, &probe);
-    let out = run(&["--check", "-f", "-"], &probe, runs).await?;
+pub(super) async fn probe_conntrack_timeout(nft_pids: &NftPids) -> Result<ConntrackTimeout, KernelError> {
+    let probe = [NftChange::AddTable, NftChange::AddCtTimeout(CT_TIMEOUT_NAME.to_owned())];
+    let probe = script(IpFamily::V4, &probe);
+    let out = run(&["--check", "-f", "-"], &probe, nft_pids).await?;
     if out.status.success() {
-        return Ok(Memory::Settable);
+        return Ok(ConntrackTimeout::Settable);
     }
-    let words = String::from_utf8_lossy(&out.stderr);
+    let stderr = String::from_utf8_lossy(&out.stderr);
     tracing::warn!(
-        words = words.trim(),
+        words = stderr.trim(),
         "this kernel remembers connections for as long as it likes: a client that uses a port again while a task is \
          stopped may lose a connection"
     );
-    Ok(Memory::Fixed)
+    Ok(ConntrackTimeout::Fixed)
 }
 
 /// For each feature, a script that passes `nft --check` only if the kernel has that feature.
-const TRIED: [(Feature, &str); 6] = [
-    (Feature::Nftables, "add table ip shoal-check"),
+const FEATURE_PROBES: [(KernelFeature, &str); 6] = [
+    (KernelFeature::Nftables, "add table ip shoal-check"),
     (
-        Feature::Translation,
+        KernelFeature::Nat,
         "add table ip shoal-check
          add chain ip shoal-check c { type nat hook prerouting priority -105; }",
     ),
     (
-        Feature::Marks,
+        KernelFeature::ConntrackMarks,
         "add table ip shoal-check
          add chain ip shoal-check c { type filter hook prerouting priority -155; }
          add rule ip shoal-check c ct mark set 0x10000",
     ),
     (
-        Feature::Lookups,
+        KernelFeature::FibLookups,
         "add table ip shoal-check
          add chain ip shoal-check c { type filter hook prerouting priority -155; }
          add rule ip shoal-check c fib daddr type local accept",
     ),
     (
-        Feature::Chance,
+        KernelFeature::Numgen,
         "add table ip shoal-check
          add map ip shoal-check m { typeof numgen inc mod 2 : ip daddr; }",
     ),
     (
-        Feature::Fence,
+        KernelFeature::BridgeFiltering,
         "add table bridge shoal-check
          add chain bridge shoal-check c { type filter hook forward priority -5; }",
     ),
 ];
 
 /// Returns the nftables features that the kernel lacks, using dry runs.
-pub(super) async fn lacking(runs: &OwnRuns) -> BTreeSet<Feature> {
-    let mut lacking = BTreeSet::new();
-    for (feature, lines) in TRIED {
-        let tried = run(&["--check", "-f", "-"], lines, runs).await;
-        if tried.is_ok_and(|out| out.status.success()) {
+pub(super) async fn missing_features(nft_pids: &NftPids) -> BTreeSet<KernelFeature> {
+    let mut missing_features = BTreeSet::new();
+    for (feature, lines) in FEATURE_PROBES {
+        let result = run(&["--check", "-f", "-"], lines, nft_pids).await;
+        if result.is_ok_and(|out| out.status.success()) {
             continue;
         }
-        lacking.insert(feature);
-        if feature == Feature::Nftables {
+        missing_features.insert(feature);
+        if feature == KernelFeature::Nftables {
             // All other features depend on nftables.
             break;
         }
     }
-    lacking
+    missing_features
 }
 
 /// Reads the managed tables that exist.
-pub(super) async fn look(runs: &OwnRuns) -> Result<BTreeMap<Family, FoundRuleset>, KernelError> {
+pub(super) async fn list_tables(nft_pids: &NftPids) -> Result<BTreeMap<IpFamily, ObservedRuleset>, KernelError> {
     // Not JSON: nft 1.0.6 prints freed memory for the flags of another program's table.
-    let out = run(&["list", "tables"], "", runs).await?;
+    let out = run(&["list", "tables"], "", nft_pids).await?;
     if !out.status.success() {
-        return Err(refused(&out));
+        return Err(command_error(&out));
     }
     let tables = String::from_utf8_lossy(&out.stdout);
     let mut found = BTreeMap::new();
-    for family in Family::ALL {
-        let header = ["table", family.word(), TABLE];
+    for family in IpFamily::ALL {
+        let header = ["table", family.nft_keyword(), TABLE];
         let is_managed = |line: &str| line.split_whitespace().take(header.len()).eq(header);
         if !tables.lines().any(is_managed) {
             continue;
         }
-        let out = run(&["-j", "list", "table", family.word(), TABLE], "", runs).await?;
+        let out = run(&["-j", "list", "table", family.nft_keyword(), TABLE], "", nft_pids).await?;
         if !out.status.success() {
-            return Err(refused(&out));
+            return Err(command_error(&out));
         }
-        found.insert(family, read(&objects(&out.stdout)?)?);
+        found.insert(family, parse_table(&objects(&out.stdout)?)?);
     }
     Ok(found)
 }
 
-async fn run(args: &[&str], input: &str, runs: &OwnRuns) -> Result<Output, KernelError> {
+async fn run(args: &[&str], input: &str, nft_pids: &NftPids) -> Result<Output, KernelError> {
     let mut child = Command::new("nft")
         .args(args)
         .stdin(Stdio::piped())
@@ -132,9 +132,9 @@ async fn run(args: &[&str], input: &str, runs: &OwnRuns) -> Result<Output, Kerne
         .kill_on_drop(true)
         .spawn()
         .map_err(KernelError::NftMissing)?;
-    child.id().into_iter().for_each(|process| runs.add(process));
+    child.id().into_iter().for_each(|process| nft_pids.add(process));
     let mut stdin = child.stdin.take().expect("it is piped");
-    let talk = async {
+    let exchange = async {
         // If `nft` exits early, its error output is more useful than the failed write.
         let written = stdin.write_all(input.as_bytes()).await;
         drop(stdin);
@@ -144,35 +144,35 @@ async fn run(args: &[&str], input: &str, runs: &OwnRuns) -> Result<Output, Kerne
         }
         Ok(out)
     };
-    match tokio::time::timeout(Duration::from_millis(LIMIT_MS), talk).await {
+    match tokio::time::timeout(Duration::from_millis(TIMEOUT_MS), exchange).await {
         Ok(out) => out.map_err(KernelError::NftMissing),
-        Err(_) => Err(KernelError::NftSlow { limit_ms: LIMIT_MS }),
+        Err(_) => Err(KernelError::NftTimeout { limit_ms: TIMEOUT_MS }),
     }
 }
 
-fn refused(out: &Output) -> KernelError {
+fn command_error(out: &Output) -> KernelError {
     KernelError::Nft {
-        words: String::from_utf8_lossy(&out.stderr).trim().to_owned(),
+        stderr: String::from_utf8_lossy(&out.stderr).trim().to_owned(),
     }
 }
 
-fn listing(what: impl ToString) -> KernelError {
-    KernelError::NftListing {
-        what: what.to_string(),
+fn parse_error(reason: impl ToString) -> KernelError {
+    KernelError::NftParse {
+        reason: reason.to_string(),
     }
 }
 
 fn objects(text: &[u8]) -> Result<Vec<Value>, KernelError> {
-    let mut listed: Value = serde_json::from_slice(text).map_err(listing)?;
+    let mut listed: Value = serde_json::from_slice(text).map_err(parse_error)?;
     match listed["nftables"].take() {
         Value::Array(objects) => Ok(objects),
-        _ => Err(listing("no list of objects")),
+        _ => Err(parse_error("no list of objects")),
     }
 }
 
 /// Parses the output of `nft -j list table`.
-pub(super) fn read(objects: &[Value]) -> Result<FoundRuleset, KernelError> {
-    let mut table = FoundRuleset::default();
+pub(super) fn parse_table(objects: &[Value]) -> Result<ObservedRuleset, KernelError> {
+    let mut table = ObservedRuleset::default();
     for object in objects {
         let Some((kind, body)) = object.as_object().and_then(|object| object.iter().next()) else {
             continue;
@@ -185,17 +185,17 @@ pub(super) fn read(objects: &[Value]) -> Result<FoundRuleset, KernelError> {
             "rule" => {
                 let chain = table.chains.entry(text(&body["chain"])?).or_default();
                 chain
-                    .seals
+                    .fingerprints
                     .push(body["comment"].as_str().unwrap_or_default().to_owned());
             }
             "ct timeout" => {
-                table.memories.insert(text(&body["name"])?);
+                table.ct_timeouts.insert(text(&body["name"])?);
             }
             "set" | "map" => {
                 let elements = body["elem"].as_array().map_or(&[][..], Vec::as_slice);
                 let elements = elements.iter().map(element).collect::<Result<_, _>>()?;
                 let name = text(&body["name"])?;
-                table.sets.insert(name, (declared(body), elements));
+                table.sets.insert(name, (declared_type(body), elements));
             }
             _ => {}
         }
@@ -205,7 +205,7 @@ pub(super) fn read(objects: &[Value]) -> Result<FoundRuleset, KernelError> {
 
 fn text(value: &Value) -> Result<String, KernelError> {
     let text = value.as_str().map(ToOwned::to_owned);
-    text.ok_or_else(|| listing(format!("{value} is no name")))
+    text.ok_or_else(|| parse_error(format!("{value} is no name")))
 }
 
 fn base(chain: &Value) -> Option<String> {
@@ -214,8 +214,8 @@ fn base(chain: &Value) -> Option<String> {
     Some(format!("{kind} {hook} {}", chain["prio"]))
 }
 
-/// Returns the declared type of a set or map in the form of `Kind::text`.
-fn declared(set: &Value) -> String {
+/// Returns the declared type of a set or map in the form of `SetType::text`.
+fn declared_type(set: &Value) -> String {
     let value = (!set["map"].is_null()).then(|| data_type(&set["map"]));
     // Some nft versions print a single flag as a string instead of an array.
     let ranges = match &set["flags"] {
@@ -238,14 +238,14 @@ fn data_type(listed: &Value) -> String {
 
 fn element(element: &Value) -> Result<(String, Option<String>), KernelError> {
     match element {
-        Value::Array(pair) if pair.len() == 2 => Ok((part(&pair[0])?, Some(part(&pair[1])?))),
-        single => Ok((part(single)?, None)),
+        Value::Array(pair) if pair.len() == 2 => Ok((element_text(&pair[0])?, Some(element_text(&pair[1])?))),
+        single => Ok((element_text(single)?, None)),
     }
 }
 
 /// Formats a JSON key or value in the syntax that the agent writes.
-fn part(value: &Value) -> Result<String, KernelError> {
-    let unknown = || listing(format!("{value} is no element of ours"));
+fn element_text(value: &Value) -> Result<String, KernelError> {
+    let unknown = || parse_error(format!("{value} is no element of ours"));
     match value {
         Value::String(text) => return Ok(text.clone()),
         Value::Number(number) => return Ok(number.to_string()),
@@ -258,12 +258,12 @@ fn part(value: &Value) -> Result<String, KernelError> {
     match kind.as_str() {
         "concat" => {
             let parts = body.as_array().ok_or_else(unknown)?;
-            let parts: Vec<_> = parts.iter().map(part).collect::<Result<_, _>>()?;
+            let parts: Vec<_> = parts.iter().map(element_text).collect::<Result<_, _>>()?;
             Ok(parts.join(" . "))
         }
-        "prefix" => Ok(format!("{}/{}", part(&body["addr"])?, body["len"])),
-        "elem" => part(&body["val"]),
-        "goto" => Ok(format!("goto {}", part(&body["target"])?)),
+        "prefix" => Ok(format!("{}/{}", element_text(&body["addr"])?, body["len"])),
+        "elem" => element_text(&body["val"]),
+        "goto" => Ok(format!("goto {}", element_text(&body["target"])?)),
         // The agent never writes other expressions, so any text works: it will differ from the desired state.
         _ => Ok(value.to_string()),
     }
@@ -273,17 +273,17 @@ fn part(value: &Value) -> Result<String, KernelError> {
 mod tests {
     use serde_json::json;
 
-    use super::declared;
-    use crate::network::side::Family;
-    use crate::network::table::{Kind, POOL};
+    use super::declared_type;
+    use crate::network::side::IpFamily;
+    use crate::network::table::{SetType, POOL};
 
     #[test]
     fn a_pool_has_the_same_type_in_nft_1_0_and_1_1() {
         let expression = json!({ "typeof": { "numgen": { "mode": "inc", "mod": 2, "offset": 0 } } });
         for key in [json!("integer"), expression] {
-            for family in Family::ALL {
+            for family in IpFamily::ALL {
                 let map = json!({ "type": key, "map": family.address_type() });
-                assert_eq!(declared(&map), POOL.text(family), "{map}");
+                assert_eq!(declared_type(&map), POOL.text(family), "{map}");
             }
         }
     }
@@ -292,7 +292,7 @@ mod tests {
     fn a_single_flag_is_parsed_from_an_array_or_a_string() {
         for flags in [json!(["interval"]), json!("interval")] {
             let set = json!({ "type": ["ifname", "ipv4_addr"], "flags": flags });
-            assert_eq!(declared(&set), Kind::ranges("ifname . address").text(Family::V4));
+            assert_eq!(declared_type(&set), SetType::ranges("ifname . address").text(IpFamily::V4));
         }
     }
 }

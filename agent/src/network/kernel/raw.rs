@@ -1,10 +1,10 @@
 //! Minimal framing of nfnetlink messages and attributes.
 
 /// Combined length of the netlink and nfnetlink headers.
-pub(super) const HEADERS: usize = NETLINK_HEADER + 4;
-const NETLINK_HEADER: usize = 16;
+pub(super) const HEADERS_LEN: usize = NETLINK_HEADER_LEN + 4;
+const NETLINK_HEADER_LEN: usize = 16;
 /// Mask for an attribute's type. The upper two bits are encoding flags.
-const KIND: u16 = 0x3fff;
+const TYPE_MASK: u16 = 0x3fff;
 
 /// Rounds a length up to netlink's four-byte alignment.
 fn aligned(length: usize) -> usize {
@@ -26,7 +26,7 @@ pub(super) fn messages(mut bytes: &[u8]) -> impl Iterator<Item = RawMessage<'_>>
     std::iter::from_fn(move || {
         let length = bytes.get(..4)?.try_into().ok().map(u32::from_ne_bytes)? as usize;
         let message = bytes.get(..length)?;
-        let body = message.get(NETLINK_HEADER..)?;
+        let body = message.get(NETLINK_HEADER_LEN..)?;
         bytes = bytes.get(aligned(length)..).unwrap_or_default();
         Some(RawMessage {
             kind: u16::from_ne_bytes([message[4], message[5]]),
@@ -42,7 +42,7 @@ pub(super) fn attribute(mut bytes: &[u8], wanted: u16) -> Option<&[u8]> {
         let head: [u8; 4] = bytes.get(..4)?.try_into().ok()?;
         let length = usize::from(u16::from_ne_bytes([head[0], head[1]]));
         let value = bytes.get(4..length)?;
-        if u16::from_ne_bytes([head[2], head[3]]) & KIND == wanted {
+        if u16::from_ne_bytes([head[2], head[3]]) & TYPE_MASK == wanted {
             return Some(value);
         }
         bytes = bytes.get(aligned(length)..)?;
@@ -50,7 +50,7 @@ pub(super) fn attribute(mut bytes: &[u8], wanted: u16) -> Option<&[u8]> {
 }
 
 /// Appends an attribute.
-pub(super) fn write(bytes: &mut Vec<u8>, kind: u16, value: &[u8]) {
+pub(super) fn write_attribute(bytes: &mut Vec<u8>, kind: u16, value: &[u8]) {
     let length = u16::try_from(value.len() + 4).unwrap_or(u16::MAX);
     bytes.extend(length.to_ne_bytes());
     bytes.extend(kind.to_ne_bytes());
@@ -60,10 +60,10 @@ pub(super) fn write(bytes: &mut Vec<u8>, kind: u16, value: &[u8]) {
 
 #[cfg(test)]
 mod tests {
-    use super::{RawMessage, attribute, messages, write};
+    use super::{RawMessage, attribute, messages, write_attribute};
 
     #[test]
-    fn messages_and_attributes_are_cut_at_their_ends() {
+    fn splits_messages_and_attributes() {
         let attributes = [
             &7_u16.to_ne_bytes()[..],
             &1_u16.to_ne_bytes(),
@@ -90,10 +90,10 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_is_read() {
+    fn attributes_round_trip() {
         let mut bytes = Vec::new();
-        write(&mut bytes, 1, b"abc");
-        write(&mut bytes, 2, b"defg");
+        write_attribute(&mut bytes, 1, b"abc");
+        write_attribute(&mut bytes, 2, b"defg");
         assert_eq!(bytes.len(), 16);
         assert_eq!(attribute(&bytes, 1), Some(&b"abc"[..]));
         assert_eq!(attribute(&bytes, 2), Some(&b"defg"[..]));

@@ -11,162 +11,162 @@ use rtnetlink::packet_route::link::{InfoKind, LinkAttribute, LinkFlags, LinkInfo
 
 use shoal_proto::service::Protocol;
 
-use super::generic::Generic;
-use super::linux::{Linux, lacks};
+use super::generic::WireguardNetlink;
+use super::linux::{LinuxKernel, or_missing_feature};
 use super::looking::underlay_mtu;
-use super::program::{ProgramError, TUN};
+use super::program::{UserspaceProcessError, TUN};
 use super::{KernelError, links, messages};
 use crate::network::desired::wireguard_mtu;
-use crate::network::features::Feature;
+use crate::network::features::KernelFeature;
 use crate::network::holder;
 use crate::network::ours::WIREGUARD_DEVICE;
-use crate::network::wireguard::{Change, Means, Seen, State, Wish, ask, change};
+use crate::network::wireguard::{WireguardChange, WireguardBackend, SeenDevice, WireguardOutcome, WireguardConfig, apply_and_get, change};
 
 /// Impact of running without WireGuard, for error messages.
-const NEED: &str = "what encrypted networks send stays on this node";
+const IMPACT: &str = "what encrypted networks send stays on this node";
 
 /// Failure to set up WireGuard.
 #[derive(Debug, thiserror::Error)]
-enum SealError {
+enum WireguardError {
     /// The device cannot be created or configured.
     #[error(transparent)]
     Kernel(#[from] KernelError),
     /// A request to kernel WireGuard failed.
     #[error("the kernel's wireguard")]
-    Generic(#[source] io::Error),
+    Netlink(#[source] io::Error),
     /// The userspace process cannot be started, configured or stopped.
     #[error(transparent)]
-    Program(#[from] ProgramError),
+    Userspace(#[from] UserspaceProcessError),
     /// Another process holds the UDP port.
     #[error(
-        "UDP port {port}, on which sealed packets come, is taken by {holder}: stop it, or let it use another port"
+        "UDP port {port}, on which sealed packets come, is taken by {owner}: stop it, or let it use another port"
     )]
-    Port {
+    PortInUse {
         port: u16,
         /// Description of that process.
-        holder: String,
+        owner: String,
     },
     /// Neither kernel nor userspace WireGuard is available.
-    #[error("this kernel has neither wireguard nor {TUN} (tun): {NEED}")]
-    Nothing,
+    #[error("this kernel has neither wireguard nor {TUN} (tun): {IMPACT}")]
+    Unsupported,
 }
 
 /// Observed state of the WireGuard device.
-struct There {
+struct WireguardLink {
     index: u32,
-    means: Means,
+    backend: WireguardBackend,
     mtu: u32,
     up: bool,
 }
 
-impl Linux {
+impl LinuxKernel {
     /// Configures the device, or removes it if the configuration is `None`. If that fails, encrypted networks
     /// send no traffic.
-    pub(super) async fn sealed(&self, wish: Option<&Wish>, before: Option<&Wish>) -> State {
+    pub(super) async fn reconcile_wireguard(&self, config: Option<&WireguardConfig>, before: Option<&WireguardConfig>) -> WireguardOutcome {
         let mut drift = None;
-        let done = match wish {
-            Some(wish) => self.seal_with(wish, before, &mut drift).await.map(Some),
-            None => self.unseal().await.map(|()| None),
+        let done = match config {
+            Some(config) => self.configure_wireguard(config, before, &mut drift).await.map(Some),
+            None => self.remove_wireguard().await.map(|()| None),
         };
-        State {
-            means: done.as_ref().ok().copied().flatten(),
+        WireguardOutcome {
+            backend: done.as_ref().ok().copied().flatten(),
             problem: done
                 .err()
-                .map(|error| format!("encrypted networks: {}", words(&error))),
+                .map(|error| format!("encrypted networks: {}", error_chain(&error))),
             repaired: drift
-                .filter(|_| wish == before)
+                .filter(|_| config == before)
                 .map(|part| format!("{part} {WIREGUARD_DEVICE}")),
         }
     }
 
-    async fn unseal(&self) -> Result<(), SealError> {
+    async fn remove_wireguard(&self) -> Result<(), WireguardError> {
         // The userspace device disappears with its process.
-        self.program.end().await?;
-        let Some(there) = self.wireguard().await? else {
+        self.userspace.stop().await?;
+        let Some(device) = self.wireguard_link().await? else {
             return Ok(());
         };
         let what = "removal of the wireguard device";
-        Ok(self.remove_link(there.index, what).await?)
+        Ok(self.remove_link(device.index, what).await?)
     }
 
     /// Configures the device. Sets `drift` to the first part that differed from `wish`, also on failure.
-    async fn seal_with(
+    async fn configure_wireguard(
         &self,
-        wish: &Wish,
-        before: Option<&Wish>,
+        config: &WireguardConfig,
+        before: Option<&WireguardConfig>,
         drift: &mut Option<&str>,
-    ) -> Result<Means, SealError> {
-        let mut there = self.wireguard().await?;
-        if there.as_ref().is_none_or(|there| !there.up) {
+    ) -> Result<WireguardBackend, WireguardError> {
+        let mut device = self.wireguard_link().await?;
+        if device.as_ref().is_none_or(|device| !device.up) {
             *drift = Some("device");
         }
-        if there.as_ref().is_some_and(|there| there.means == Means::Program)
-            && ask(&self.program.socket, None).await.is_err()
+        if device.as_ref().is_some_and(|device| device.backend == WireguardBackend::Userspace)
+            && apply_and_get(&self.userspace.socket, None).await.is_err()
         {
             // The process behind the device is hung or gone.
             drift.get_or_insert("userspace WireGuard process of");
-            self.unseal().await?;
-            there = None;
+            self.remove_wireguard().await?;
+            device = None;
         }
-        let there = match there {
-            Some(there) => there,
-            None => self.make(wish.port).await?,
+        let device = match device {
+            Some(device) => device,
+            None => self.create_wireguard(config.port).await?,
         };
-        let (there, seen) = self.renewed(there, wish).await?;
-        let means = there.means;
-        let before = before.filter(|_| there.up);
-        if let Some(change) = change(wish, &seen, before) {
+        let (device, seen) = self.restart_if_needed(device, config).await?;
+        let backend = device.backend;
+        let before = before.filter(|_| device.up);
+        if let Some(change) = change(config, &seen, before) {
             drift.get_or_insert("keys and peers of");
-            let done = self.settings(means, Some(change)).await;
-            if done.is_err() && means == Means::Program {
+            let done = self.exchange_config(backend, Some(change)).await;
+            if done.is_err() && backend == WireguardBackend::Userspace {
                 // After a failed change, the process would still report the requested configuration as
                 // applied.
-                self.unseal().await?;
+                self.remove_wireguard().await?;
             }
             done?;
         }
-        self.raise(&there, wish, drift).await?;
-        Ok(means)
+        self.configure_link(&device, config, drift).await?;
+        Ok(backend)
     }
 
     /// Reads the configuration, after restarting the userspace process if its key or port has to change.
     ///
     /// gotatun 0.10 cannot change either in place. It binds a new socket while the old one still holds the
     /// port, and then exits or continues without a socket.
-    async fn renewed(&self, there: There, wish: &Wish) -> Result<(There, Seen), SealError> {
-        let seen = self.settings(there.means, None).await?;
-        let other = seen.key.is_some_and(|key| key != wish.key.public()) || seen.port != wish.port;
-        if there.means == Means::Kernel || seen.key.is_none() || !other {
-            return Ok((there, seen));
+    async fn restart_if_needed(&self, device: WireguardLink, config: &WireguardConfig) -> Result<(WireguardLink, SeenDevice), WireguardError> {
+        let seen = self.exchange_config(device.backend, None).await?;
+        let other = seen.key.is_some_and(|key| key != config.key.public()) || seen.port != config.port;
+        if device.backend == WireguardBackend::Kernel || seen.key.is_none() || !other {
+            return Ok((device, seen));
         }
-        self.unseal().await?;
-        let there = self.make(wish.port).await?;
-        let seen = self.settings(there.means, None).await?;
-        Ok((there, seen))
+        self.remove_wireguard().await?;
+        let device = self.create_wireguard(config.port).await?;
+        let seen = self.exchange_config(device.backend, None).await?;
+        Ok((device, seen))
     }
 
     /// Applies the change, if there is one, and returns the resulting configuration.
-    async fn settings(&self, means: Means, said: Option<Change>) -> Result<Seen, SealError> {
-        if means == Means::Program {
-            let asked = ask(&self.program.socket, said.as_ref()).await;
-            return Ok(asked.map_err(ProgramError::from)?);
+    async fn exchange_config(&self, backend: WireguardBackend, change: Option<WireguardChange>) -> Result<SeenDevice, WireguardError> {
+        if backend == WireguardBackend::Userspace {
+            let response = apply_and_get(&self.userspace.socket, change.as_ref()).await;
+            return Ok(response.map_err(UserspaceProcessError::from)?);
         }
-        let asked = tokio::task::spawn_blocking(move || {
-            let kernel = Generic::open()?;
-            said.map_or(Ok(()), |change| kernel.set(&change))?;
-            kernel.look()
+        let response = tokio::task::spawn_blocking(move || {
+            let kernel = WireguardNetlink::open()?;
+            change.map_or(Ok(()), |change| kernel.set(&change))?;
+            kernel.get()
         });
-        let seen = asked.await.map_err(io::Error::other).flatten();
-        seen.map_err(SealError::Generic)
+        let seen = response.await.map_err(io::Error::other).flatten();
+        seen.map_err(WireguardError::Netlink)
     }
 
-    async fn make(&self, port: u16) -> Result<There, SealError> {
+    async fn create_wireguard(&self, port: u16) -> Result<WireguardLink, WireguardError> {
         // After its device is deleted, the process keeps running for a moment and still holds the port.
-        self.program.end().await?;
+        self.userspace.stop().await?;
         // Check the port first, because the userspace process would keep running without it.
         if UdpSocket::bind((Ipv4Addr::UNSPECIFIED, port)).is_err() {
-            let holder = holder(Protocol::Udp, port);
-            return Err(SealError::Port { port, holder });
+            let owner = port_owner(Protocol::Udp, port);
+            return Err(WireguardError::PortInUse { port, owner });
         }
         let mut message = LinkMessage::default();
         message.attributes = vec![
@@ -174,43 +174,43 @@ impl Linux {
             LinkAttribute::LinkInfo(vec![LinkInfo::Kind(InfoKind::Wireguard)]),
         ];
         let flags = NLM_F_CREATE | NLM_F_EXCL;
-        let made = self
+        let result = self
             .change(Message::NewLink(message), flags, "a wireguard device")
             .await;
-        match made.map_err(|error| lacks(error, Feature::Sealing)) {
+        match result.map_err(|error| or_missing_feature(error, KernelFeature::Wireguard)) {
             Ok(()) => {}
-            Err(KernelError::Lacks(_)) if !Path::new(TUN).exists() => return Err(SealError::Nothing),
-            Err(KernelError::Lacks(_)) => self.program.start().await?,
+            Err(KernelError::MissingFeature(_)) if !Path::new(TUN).exists() => return Err(WireguardError::Unsupported),
+            Err(KernelError::MissingFeature(_)) => self.userspace.start().await?,
             Err(error) => return Err(error.into()),
         }
         let what = || format!("device {WIREGUARD_DEVICE}");
-        let there = self.wireguard().await?;
-        Ok(there.ok_or_else(|| KernelError::Missing { what: what() })?)
+        let device = self.wireguard_link().await?;
+        Ok(device.ok_or_else(|| KernelError::Missing { object: what() })?)
     }
 
     /// Sets the device's MTU and address, and brings it up.
-    async fn raise(&self, there: &There, wish: &Wish, drift: &mut Option<&str>) -> Result<(), SealError> {
-        let mtu = wireguard_mtu(self.underlay_mtu(wish.host).await?);
-        if there.mtu != mtu {
-            let message = Message::SetLink(links::sized(there.index, mtu));
+    async fn configure_link(&self, device: &WireguardLink, config: &WireguardConfig, drift: &mut Option<&str>) -> Result<(), WireguardError> {
+        let mtu = wireguard_mtu(self.underlay_mtu(config.host).await?);
+        if device.mtu != mtu {
+            let message = Message::SetLink(links::set_mtu(device.index, mtu));
             self.change(message, 0, "the wireguard device's largest packet")
                 .await?;
         }
-        let addresses = self.addresses_of(there.index).await?;
-        for other in addresses.iter().filter(|other| **other != wish.address) {
-            let message = Message::DelAddress(messages::address(there.index, *other));
+        let addresses = self.addresses_of(device.index).await?;
+        for other in addresses.iter().filter(|other| **other != config.address) {
+            let message = Message::DelAddress(messages::address(device.index, *other));
             self.change(message, 0, "removal of the wireguard device's address")
                 .await?;
         }
-        if !addresses.contains(&wish.address) {
+        if !addresses.contains(&config.address) {
             drift.get_or_insert("address of");
-            let message = Message::NewAddress(messages::address(there.index, wish.address));
+            let message = Message::NewAddress(messages::address(device.index, config.address));
             let flags = NLM_F_CREATE | NLM_F_EXCL;
             self.change(message, flags, "the wireguard device's address")
                 .await?;
         }
-        if !there.up {
-            let message = Message::SetLink(links::raised(there.index));
+        if !device.up {
+            let message = Message::SetLink(links::set_up(device.index));
             self.change(message, 0, "the wireguard device").await?;
         }
         Ok(())
@@ -219,20 +219,20 @@ impl Linux {
     async fn underlay_mtu(&self, host: Ipv4Addr) -> Result<u32, KernelError> {
         let links = self.links().await?;
         let addresses = self.addresses().await?;
-        let holder = addresses.holders.get(&host.into());
-        Ok(underlay_mtu(&links, holder.copied()))
+        let host_device = addresses.devices_by_address.get(&host.into());
+        Ok(underlay_mtu(&links, host_device.copied()))
     }
 
-    async fn wireguard(&self) -> Result<Option<There>, KernelError> {
-        let found = self
+    async fn wireguard_link(&self) -> Result<Option<WireguardLink>, KernelError> {
+        let messages = self
             .dump(Message::GetLink(LinkMessage::default()), "devices")
             .await?;
-        Ok(found.into_iter().find_map(|message| match message {
-            Message::NewLink(link) if links::name(&link) == Some(WIREGUARD_DEVICE) => Some(There {
+        Ok(messages.into_iter().find_map(|message| match message {
+            Message::NewLink(link) if links::name(&link) == Some(WIREGUARD_DEVICE) => Some(WireguardLink {
                 index: link.header.index,
-                means: match links::kind(&link) {
-                    Some(InfoKind::Wireguard) => Means::Kernel,
-                    _ => Means::Program,
+                backend: match links::kind(&link) {
+                    Some(InfoKind::Wireguard) => WireguardBackend::Kernel,
+                    _ => WireguardBackend::Userspace,
                 },
                 mtu: links::mtu(&link),
                 up: link.header.flags.contains(LinkFlags::Up),
@@ -243,7 +243,7 @@ impl Linux {
 }
 
 /// Formats an error and its causes on one line.
-fn words(error: &dyn std::error::Error) -> String {
+fn error_chain(error: &dyn std::error::Error) -> String {
     let causes = std::iter::successors(error.source(), |cause| cause.source());
     causes.fold(error.to_string(), |text, cause| format!("{text}: {cause}"))
 }

@@ -18,16 +18,16 @@ fn file(path: &str) -> PathBuf {
 pub(super) fn read<'a>(
     paths: impl Iterator<Item = &'a String>,
 ) -> Result<BTreeMap<String, String>, KernelError> {
-    let mut found = BTreeMap::new();
+    let mut values = BTreeMap::new();
     for path in paths {
         match std::fs::read_to_string(file(path)) {
-            Ok(value) => found.insert(path.clone(), value.trim().to_owned()),
+            Ok(value) => values.insert(path.clone(), value.trim().to_owned()),
             // The device was deleted, or the kernel does not have this sysctl.
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
-            Err(source) => return Err(failed(path, source)),
+            Err(source) => return Err(sysctl_error(path, source)),
         };
     }
-    Ok(found)
+    Ok(values)
 }
 
 /// Reads one sysctl. Returns `None` if it is missing or unreadable.
@@ -43,16 +43,16 @@ pub(super) fn bridging() -> Result<Bridging, KernelError> {
         Ok(_) => Ok(Bridging::Filtered),
         // `br_netfilter` is not loaded.
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Bridging::Plain),
-        Err(source) => Err(failed(BRIDGING, source)),
+        Err(source) => Err(sysctl_error(BRIDGING, source)),
     }
 }
 
 pub(super) fn write(path: &str, value: &str) -> Result<(), KernelError> {
-    std::fs::write(file(path), value).map_err(|source| failed(path, source))
+    std::fs::write(file(path), value).map_err(|source| sysctl_error(path, source))
 }
 
-fn failed(path: &str, source: io::Error) -> KernelError {
-    KernelError::Setting {
+fn sysctl_error(path: &str, source: io::Error) -> KernelError {
+    KernelError::Sysctl {
         path: path.to_owned(),
         source,
     }

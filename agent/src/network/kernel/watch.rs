@@ -14,9 +14,9 @@ use rtnetlink::{Handle, MulticastGroup};
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::task::JoinHandle;
 
-use super::messages::Devices;
-use super::{KernelError, Sight, Thing, links, messages, sysctl};
-use crate::network::model::{Lane, Port, right_port};
+use super::messages::TunnelIndexes;
+use super::{KernelError, KernelEvent, KernelObject, links, messages, sysctl};
+use crate::network::model::{TunnelKind, PortMode, required_port_mode};
 
 const GROUPS: [MulticastGroup; 8] = [
     MulticastGroup::Link,
@@ -30,20 +30,20 @@ const GROUPS: [MulticastGroup; 8] = [
 ];
 
 /// Spawns a task that sends events until the receiver is dropped.
-pub(super) fn start(sights: UnboundedSender<Sight>) -> Result<JoinHandle<()>, KernelError> {
-    let (connection, handle, mut told) =
+pub(super) fn start(events: UnboundedSender<KernelEvent>) -> Result<JoinHandle<()>, KernelError> {
+    let (connection, handle, mut notifications) =
         rtnetlink::new_multicast_connection(&GROUPS).map_err(KernelError::Open)?;
     Ok(tokio::spawn(async move {
         let connection = tokio::spawn(connection);
-        let mut watch = Watch {
+        let mut watch = LinkWatcher {
             handle,
             bridges: BTreeSet::new(),
-            devices: Devices::new(),
+            devices: TunnelIndexes::new(),
         };
-        watch.begin().await;
-        while let Some((message, _)) = told.next().await {
-            for sight in watch.take(message).await {
-                if sights.send(sight).is_err() {
+        watch.init().await;
+        while let Some((message, _)) = notifications.next().await {
+            for event in watch.handle_message(message).await {
+                if events.send(event).is_err() {
                     connection.abort();
                     return;
                 }
@@ -52,38 +52,38 @@ pub(super) fn start(sights: UnboundedSender<Sight>) -> Result<JoinHandle<()>, Ke
     }))
 }
 
-struct Watch {
+struct LinkWatcher {
     handle: Handle,
     /// Indexes of the managed bridges.
     bridges: BTreeSet<u32>,
-    devices: Devices,
+    devices: TunnelIndexes,
 }
 
-impl Watch {
+impl LinkWatcher {
     /// Finds the managed devices and sets the mode of the existing bridge ports.
-    async fn begin(&mut self) {
+    async fn init(&mut self) {
         let all = self
-            .ask(Message::GetLink(LinkMessage::default()), NLM_F_DUMP)
+            .send_request(Message::GetLink(LinkMessage::default()), NLM_F_DUMP)
             .await;
         for message in &all {
-            self.learn(message);
+            self.track_device(message);
         }
         for message in &all {
             self.set_port(message).await;
         }
     }
 
-    async fn take(&mut self, message: NetlinkMessage<Message>) -> Vec<Sight> {
+    async fn handle_message(&mut self, message: NetlinkMessage<Message>) -> Vec<KernelEvent> {
         match message.payload {
             NetlinkPayload::InnerMessage(Message::NewLink(link)) => {
                 // Port mode changes appear only in `AF_BRIDGE` messages, which lack the full settings.
                 if link.header.interface_family == AddressFamily::Bridge {
-                    let ours = self.is_port_of_ours(&link);
-                    return ours.then_some(Sight::Links).into_iter().collect();
+                    let is_managed = self.is_managed_port(&link);
+                    return is_managed.then_some(KernelEvent::Links).into_iter().collect();
                 }
-                self.learn(&link);
+                self.track_device(&link);
                 self.set_port(&link).await;
-                vec![Sight::Links]
+                vec![KernelEvent::Links]
             }
             NetlinkPayload::InnerMessage(Message::DelLink(link)) => {
                 if link.header.interface_family == AddressFamily::Bridge {
@@ -91,45 +91,45 @@ impl Watch {
                 }
                 self.bridges.remove(&link.header.index);
                 self.devices.retain(|_, index| *index != link.header.index);
-                vec![Sight::Links]
+                vec![KernelEvent::Links]
             }
-            NetlinkPayload::InnerMessage(other) => self.thing(&other).into_iter().collect(),
+            NetlinkPayload::InnerMessage(other) => self.object_event(&other).into_iter().collect(),
             // The socket buffer overflowed.
-            NetlinkPayload::Overrun(_) => vec![Sight::Missed],
+            NetlinkPayload::Overrun(_) => vec![KernelEvent::Overrun],
             _ => Vec::new(),
         }
     }
 
     /// Converts a notification about a managed object into an event.
-    fn thing(&self, message: &Message) -> Option<Sight> {
+    fn object_event(&self, message: &Message) -> Option<KernelEvent> {
         Some(match message {
             Message::NewRoute(route) => {
-                Sight::Came(Thing::Route(messages::read_route(&self.devices, route)?))
+                KernelEvent::Added(KernelObject::Route(messages::parse_route(&self.devices, route)?))
             }
             Message::DelRoute(route) => {
-                Sight::Went(Thing::Route(messages::read_route(&self.devices, route)?))
+                KernelEvent::Removed(KernelObject::Route(messages::parse_route(&self.devices, route)?))
             }
-            Message::NewRule(rule) => Sight::Came(Thing::Rule(messages::read_rule(rule)?)),
-            Message::DelRule(rule) => Sight::Went(Thing::Rule(messages::read_rule(rule)?)),
+            Message::NewRule(rule) => KernelEvent::Added(KernelObject::Rule(messages::parse_rule(rule)?)),
+            Message::DelRule(rule) => KernelEvent::Removed(KernelObject::Rule(messages::parse_rule(rule)?)),
             Message::NewAddress(address) => {
-                let (index, interface) = messages::read_address(address)?;
-                Sight::Came(Thing::Address(self.lane(index)?, interface))
+                let (index, interface) = messages::parse_address(address)?;
+                KernelEvent::Added(KernelObject::Address(self.tunnel_kind(index)?, interface))
             }
             Message::DelAddress(address) => {
-                let (index, interface) = messages::read_address(address)?;
-                Sight::Went(Thing::Address(self.lane(index)?, interface))
+                let (index, interface) = messages::parse_address(address)?;
+                KernelEvent::Removed(KernelObject::Address(self.tunnel_kind(index)?, interface))
             }
             Message::NewNeighbour(neighbour) | Message::DelNeighbour(neighbour) => {
-                let lane = self.lane(neighbour.header.ifindex)?;
-                let came = matches!(message, Message::NewNeighbour(_));
+                let tunnel_kind = self.tunnel_kind(neighbour.header.ifindex)?;
+                let added = matches!(message, Message::NewNeighbour(_));
                 let bridge = neighbour.header.family == AddressFamily::Bridge;
-                match (messages::read_neighbour(neighbour), bridge) {
-                    (Some((_, address, link)), false) if came => {
-                        Sight::Came(Thing::Neighbour(lane, address, Some(link)))
+                match (messages::parse_neighbour(neighbour), bridge) {
+                    (Some((_, address, link)), false) if added => {
+                        KernelEvent::Added(KernelObject::Neighbour(tunnel_kind, address, Some(link)))
                     }
                     // A neighbour that stops being permanent is reported as an update, but counts as removed.
-                    (_, false) => Sight::Went(Thing::Neighbour(
-                        lane,
+                    (_, false) => KernelEvent::Removed(KernelObject::Neighbour(
+                        tunnel_kind,
                         messages::neighbour_address(neighbour)?,
                         None,
                     )),
@@ -137,11 +137,11 @@ impl Watch {
                         let (_, IpAddr::V4(host), link) = found? else {
                             return None;
                         };
-                        let entry = Thing::Forwarding(lane, link, host);
-                        if came {
-                            Sight::Came(entry)
+                        let entry = KernelObject::Forwarding(tunnel_kind, link, host);
+                        if added {
+                            KernelEvent::Added(entry)
                         } else {
-                            Sight::Went(entry)
+                            KernelEvent::Removed(entry)
                         }
                     }
                 }
@@ -150,54 +150,54 @@ impl Watch {
         })
     }
 
-    fn lane(&self, index: u32) -> Option<Lane> {
-        messages::lane_of(&self.devices, index)
+    fn tunnel_kind(&self, index: u32) -> Option<TunnelKind> {
+        messages::tunnel_at(&self.devices, index)
     }
 
-    fn learn(&mut self, link: &LinkMessage) {
-        if links::is_our_bridge(link) {
+    fn track_device(&mut self, link: &LinkMessage) {
+        if links::is_managed_bridge(link) {
             self.bridges.insert(link.header.index);
         }
-        let mut lanes = Lane::ALL.into_iter();
-        if let Some(lane) = lanes.find(|lane| links::name(link) == Some(lane.device())) {
-            self.devices.insert(lane, link.header.index);
+        let mut lanes = TunnelKind::ALL.into_iter();
+        if let Some(tunnel_kind) = lanes.find(|tunnel_kind| links::name(link) == Some(tunnel_kind.device())) {
+            self.devices.insert(tunnel_kind, link.header.index);
         }
     }
 
-    fn is_port_of_ours(&self, link: &LinkMessage) -> bool {
+    fn is_managed_port(&self, link: &LinkMessage) -> bool {
         links::controller(link).is_some_and(|index| self.bridges.contains(&index))
     }
 
     /// Corrects the mode of a link if it is a port of a managed bridge.
     async fn set_port(&self, link: &LinkMessage) {
-        let bridging = if self.is_port_of_ours(link) {
+        let bridging = if self.is_managed_port(link) {
             sysctl::bridging().ok()
         } else {
             None
         };
-        let Some(right) = bridging.map(right_port) else {
+        let Some(required) = bridging.map(required_port_mode) else {
             return;
         };
-        if links::read_port(link) != right {
-            self.set(link.header.index, right).await;
+        if links::parse_port_mode(link) != required {
+            self.set(link.header.index, required).await;
         }
     }
 
-    async fn set(&self, index: u32, how: Port) {
+    async fn set(&self, index: u32, mode: PortMode) {
         // Errors are ignored. The port may be gone already, and the reconciler handles any other failure.
-        self.ask(Message::NewLink(links::set_port(index, how)), NLM_F_ACK)
+        self.send_request(Message::NewLink(links::set_port(index, mode)), NLM_F_ACK)
             .await;
     }
 
-    async fn ask(&self, message: Message, flags: u16) -> Vec<LinkMessage> {
+    async fn send_request(&self, message: Message, flags: u16) -> Vec<LinkMessage> {
         let mut request = NetlinkMessage::from(message);
         request.header.flags = NLM_F_REQUEST | flags;
         let mut found = Vec::new();
-        let Ok(mut answers) = self.handle.clone().request(request) else {
+        let Ok(mut responses) = self.handle.clone().request(request) else {
             return found;
         };
-        while let Some(answer) = answers.next().await {
-            if let NetlinkPayload::InnerMessage(Message::NewLink(link)) = answer.payload {
+        while let Some(response) = responses.next().await {
+            if let NetlinkPayload::InnerMessage(Message::NewLink(link)) = response.payload {
                 found.push(link);
             }
         }

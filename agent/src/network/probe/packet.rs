@@ -7,22 +7,22 @@ const HEADER_LEN: usize = MAGIC.len() + 1 + 8;
 /// Payload length of a small probe.
 pub(super) const SMALL_LEN: usize = 64;
 /// Combined length of the IPv4 and UDP headers.
-pub(super) const AROUND_LEN: usize = 28;
+pub(super) const IP_UDP_HEADERS_LEN: usize = 28;
 
 /// A probe packet with its sequence number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Packet {
-    Question(u64),
-    Answer(u64),
+pub(super) enum ProbePacket {
+    Request(u64),
+    Reply(u64),
 }
 
-impl Packet {
+impl ProbePacket {
     /// Encodes the packet and pads it to `len` bytes. The header is never truncated.
     #[must_use]
-    pub(super) fn bytes(self, len: usize) -> Vec<u8> {
+    pub(super) fn encode(self, len: usize) -> Vec<u8> {
         let (kind, number) = match self {
-            Self::Question(number) => (b'?', number),
-            Self::Answer(number) => (b'!', number),
+            Self::Request(number) => (b'?', number),
+            Self::Reply(number) => (b'!', number),
         };
         let mut bytes = Vec::with_capacity(len.max(HEADER_LEN));
         bytes.extend(MAGIC);
@@ -34,12 +34,12 @@ impl Packet {
 
     /// Parses a packet. Returns `None` if the bytes are not a probe.
     #[must_use]
-    pub(super) fn read(bytes: &[u8]) -> Option<Self> {
+    pub(super) fn parse(bytes: &[u8]) -> Option<Self> {
         let (kind, rest) = bytes.strip_prefix(&MAGIC)?.split_first()?;
         let number = u64::from_be_bytes(rest.get(..8)?.try_into().ok()?);
         match kind {
-            b'?' => Some(Self::Question(number)),
-            b'!' => Some(Self::Answer(number)),
+            b'?' => Some(Self::Request(number)),
+            b'!' => Some(Self::Reply(number)),
             _ => None,
         }
     }
@@ -47,21 +47,21 @@ impl Packet {
 
 #[cfg(test)]
 mod tests {
-    use super::{Packet, SMALL_LEN};
+    use super::{ProbePacket, SMALL_LEN};
 
     #[test]
-    fn a_packet_is_read_as_it_was_written() {
-        for packet in [Packet::Question(7), Packet::Answer(u64::MAX)] {
-            let bytes = packet.bytes(SMALL_LEN);
-            assert_eq!((bytes.len(), Packet::read(&bytes)), (SMALL_LEN, Some(packet)));
+    fn packets_round_trip() {
+        for packet in [ProbePacket::Request(7), ProbePacket::Reply(u64::MAX)] {
+            let bytes = packet.encode(SMALL_LEN);
+            assert_eq!((bytes.len(), ProbePacket::parse(&bytes)), (SMALL_LEN, Some(packet)));
         }
     }
 
     #[test]
-    fn the_bytes_of_others_are_nothing() {
-        let cut = &Packet::Question(1).bytes(0)[..12];
+    fn rejects_foreign_packets() {
+        let cut = &ProbePacket::Request(1).encode(0)[..12];
         for bytes in [&b""[..], b"shoal-p1", b"shoal-p2?\0\0\0\0\0\0\0\0", cut] {
-            assert_eq!(Packet::read(bytes), None, "{bytes:?}");
+            assert_eq!(ProbePacket::parse(bytes), None, "{bytes:?}");
         }
     }
 }

@@ -18,52 +18,52 @@ use rustix::net::sockopt::{set_socket_recv_buffer_size_force, set_socket_send_bu
 use tokio::io::Interest;
 
 /// Maximum number of segments in one GSO send. This is the kernel's limit before Linux 6.9.
-const PARTS_MAX: usize = 64;
+const SEGMENTS_MAX: usize = 64;
 /// Maximum UDP payload of an IPv4 packet.
-const BYTES_MAX: usize = 65_535 - 20 - 8;
+const PAYLOAD_MAX: usize = 65_535 - 20 - 8;
 
 /// Factory for the WireGuard UDP sockets.
 #[derive(Debug)]
-pub(super) struct Datagrams {
+pub(super) struct GsoSocketFactory {
     /// Size of the send and receive buffers, in bytes.
-    buffers: usize,
+    buffer_size: usize,
 }
 
-impl Datagrams {
+impl GsoSocketFactory {
     /// Creates a factory that forces this buffer size, regardless of the host's `rmem_max` and `wmem_max`.
     #[must_use]
     pub(super) const fn with_buffers(bytes: usize) -> Self {
-        Self { buffers: bytes }
+        Self { buffer_size: bytes }
     }
 }
 
-impl UdpTransportFactory for Datagrams {
-    type Send = Sender;
+impl UdpTransportFactory for GsoSocketFactory {
+    type Send = GsoSender;
     type Recv = UdpSocket;
 
-    async fn bind(&mut self, params: &UdpTransportFactoryParams) -> io::Result<(Sender, UdpSocket)> {
+    async fn bind(&mut self, params: &UdpTransportFactoryParams) -> io::Result<(GsoSender, UdpSocket)> {
         let (socket, receiver) = UdpSocketFactory::default().bind(params).await?;
-        let enlarged = set_socket_recv_buffer_size_force(&socket, self.buffers)
-            .and_then(|()| set_socket_send_buffer_size_force(&socket, self.buffers));
+        let enlarged = set_socket_recv_buffer_size_force(&socket, self.buffer_size)
+            .and_then(|()| set_socket_send_buffer_size_force(&socket, self.buffer_size));
         if let Err(error) = enlarged {
             tracing::warn!(%error, "encrypted networks lose packets in bursts: their buffers are the host's default");
         }
-        let joins = Arc::new(AtomicBool::new(true));
-        Ok((Sender { socket, joins }, receiver))
+        let gso_enabled = Arc::new(AtomicBool::new(true));
+        Ok((GsoSender { socket, gso_enabled }, receiver))
     }
 }
 
 /// The sending half of a socket, which batches packets with GSO.
 #[derive(Clone)]
-pub(super) struct Sender {
+pub(super) struct GsoSender {
     socket: UdpSocket,
     /// Cleared once the kernel reports that GSO is unsupported.
-    joins: Arc<AtomicBool>,
+    gso_enabled: Arc<AtomicBool>,
 }
 
-type Addressed = (Packet, SocketAddr);
+type AddressedPacket = (Packet, SocketAddr);
 
-impl UdpSend for Sender {
+impl UdpSend for GsoSender {
     type SendManyBuf = <UdpSocket as UdpSend>::SendManyBuf;
 
     async fn send_to(&self, packet: Packet, to: SocketAddr) -> io::Result<()> {
@@ -77,18 +77,18 @@ impl UdpSend for Sender {
     async fn send_many_to(
         &self,
         buffer: &mut Self::SendManyBuf,
-        packets: &mut Vec<Addressed>,
+        packets: &mut Vec<AddressedPacket>,
     ) -> io::Result<()> {
         while !packets.is_empty() {
-            let joins = self.joins.load(Ordering::Relaxed);
-            let lone = if joins { lone(packets) } else { packets.len() };
-            let together = if lone == 0 { joint(packets) } else { 0 };
-            if together > 0 && self.send_joint(&packets[..together]).await? {
-                packets.drain(..together);
+            let gso_enabled = self.gso_enabled.load(Ordering::Relaxed);
+            let unbatched_len = if gso_enabled { unbatched_len(packets) } else { packets.len() };
+            let batched = if unbatched_len == 0 { batch_len(packets) } else { 0 };
+            if batched > 0 && self.send_batch(&packets[..batched]).await? {
+                packets.drain(..batched);
                 continue;
             }
-            let mut apart = packets.drain(..lone.max(together)).collect();
-            self.socket.send_many_to(buffer, &mut apart).await?;
+            let mut singles = packets.drain(..unbatched_len.max(batched)).collect();
+            self.socket.send_many_to(buffer, &mut singles).await?;
         }
         Ok(())
     }
@@ -102,21 +102,21 @@ impl UdpSend for Sender {
     }
 }
 
-impl Sender {
-    /// Sends a batch counted by [`joint`] in one call. Returns `false`, with no packet sent, if the kernel
+impl GsoSender {
+    /// Sends a batch counted by [`batch_len`] in one call. Returns `false`, with no packet sent, if the kernel
     /// rejects the batch.
-    async fn send_joint(&self, packets: &[Addressed]) -> io::Result<bool> {
+    async fn send_batch(&self, packets: &[AddressedPacket]) -> io::Result<bool> {
         let (first, to) = &packets[0];
         let length = u16::try_from(first.len()).map_err(io::Error::other)?;
-        let parts: Vec<IoSlice<'_>> = packets.iter().map(|(packet, _)| IoSlice::new(packet)).collect();
+        let segments: Vec<IoSlice<'_>> = packets.iter().map(|(packet, _)| IoSlice::new(packet)).collect();
         let to = SockaddrStorage::from(*to);
         let socket = self.socket.socket();
         let send = || {
-            let cut = [ControlMessage::UdpGsoSegments(&length)];
+            let control = [ControlMessage::UdpGsoSegments(&length)];
             let sent = sendmsg(
                 socket.as_raw_fd(),
-                &parts,
-                &cut,
+                &segments,
+                &control,
                 MsgFlags::MSG_DONTWAIT,
                 Some(&to),
             );
@@ -128,7 +128,7 @@ impl Sender {
         match error.raw_os_error().map(Errno::from_raw) {
             // The outgoing device has no checksum offload, or the kernel is too old.
             Some(Errno::EIO | Errno::ENOPROTOOPT | Errno::EOPNOTSUPP) => {
-                self.joins.store(false, Ordering::Relaxed);
+                self.gso_enabled.store(false, Ordering::Relaxed);
                 Ok(false)
             }
             // A segment exceeds the path MTU to this peer.
@@ -139,28 +139,28 @@ impl Sender {
 }
 
 /// Returns the number of leading packets that cannot start a batch.
-fn lone(packets: &[Addressed]) -> usize {
+fn unbatched_len(packets: &[AddressedPacket]) -> usize {
     let mut starts = 0..packets.len();
     starts
-        .find(|at| joint(&packets[*at..]) > 1)
+        .find(|index| batch_len(&packets[*index..]) > 1)
         .unwrap_or(packets.len())
 }
 
 /// Returns the number of leading packets that form one batch. They share a destination and a length, except
 /// that the last may be shorter.
-fn joint(packets: &[Addressed]) -> usize {
+fn batch_len(packets: &[AddressedPacket]) -> usize {
     let (first, to) = &packets[0];
     let mut bytes = 0;
-    for (at, (packet, other)) in packets.iter().take(PARTS_MAX).enumerate() {
+    for (index, (packet, other)) in packets.iter().take(SEGMENTS_MAX).enumerate() {
         bytes += packet.len();
-        if other != to || packet.len() > first.len() || bytes > BYTES_MAX {
-            return at.max(1);
+        if other != to || packet.len() > first.len() || bytes > PAYLOAD_MAX {
+            return index.max(1);
         }
         if packet.len() < first.len() {
-            return at + 1;
+            return index + 1;
         }
     }
-    packets.len().min(PARTS_MAX)
+    packets.len().min(SEGMENTS_MAX)
 }
 
 #[cfg(test)]

@@ -7,24 +7,24 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_proto::overlay::{SEALED_PREFIX_MAX, WIREGUARD_PORT};
-use shoal_proto::tunnel_key::TunnelKey;
+use shoal_proto::overlay::{ENCRYPTED_PREFIX_MAX, WIREGUARD_PORT};
+use shoal_proto::tunnel_key::WireGuardKey;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-use super::{Keyring, Means, Peer, State, Wish};
+use super::{Keyring, WireguardBackend, PeerConfig, WireguardOutcome, WireguardConfig};
 use crate::clock;
 use crate::network::kernel::Kernel;
-use crate::network::mended::{Mended, record_repair};
-use crate::network::model::Interface;
+use crate::network::mended::{Repair, record_repair};
+use crate::network::model::InterfaceAddress;
 use crate::network::view::{self, View};
 
 /// Interval between reconcile passes.
-const LOOK_MS: u64 = 1_000;
+const POLL_INTERVAL_MS: u64 = 1_000;
 
 /// The state that the reconciler works towards.
 #[derive(Debug, Clone, Default)]
-enum Shown {
+enum WireguardTarget {
     /// No view has arrived yet, so the device is left unchanged.
     #[default]
     Nothing,
@@ -36,130 +36,130 @@ enum Shown {
 
 /// Status of the WireGuard reconciler.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Told {
+pub struct WireguardStatus {
     /// The public key to advertise to the cluster, or `None` if the node does not use WireGuard.
-    pub key: Option<TunnelKey>,
+    pub key: Option<WireGuardKey>,
     /// The backend in use, or `None` if WireGuard is not running.
-    pub means: Option<Means>,
+    pub backend: Option<WireguardBackend>,
     /// The error from the last pass, if it failed.
     pub problem: Option<String>,
     /// Recent repairs of the WireGuard device, oldest first.
-    pub repairs: Vec<Mended>,
+    pub repairs: Vec<Repair>,
     /// Whether the device and the keys have been removed.
     pub cleared: bool,
 }
 
 /// Handle to the WireGuard reconciler, which stops on drop. The device stays, so traffic continues.
 #[derive(Debug)]
-pub struct Sealing {
-    shown: watch::Sender<Shown>,
-    told: watch::Receiver<Told>,
+pub struct WireguardReconciler {
+    target: watch::Sender<WireguardTarget>,
+    status: watch::Receiver<WireguardStatus>,
     job: JoinHandle<()>,
 }
 
-impl Sealing {
+impl WireguardReconciler {
     /// Spawns the reconciler without a view. `keys` is the path of the key file. Requires a tokio runtime.
     #[must_use]
     pub fn start(kernel: Arc<dyn Kernel>, keys: PathBuf) -> Self {
-        let (shown, seen) = watch::channel(Shown::default());
+        let (target, target_rx) = watch::channel(WireguardTarget::default());
         // A restarted agent must advertise its previous key immediately. Otherwise the other nodes would
         // remove it as a peer.
-        let (told_to, told) = watch::channel(Told {
-            key: Keyring::told(&keys),
-            ..Told::default()
+        let (status_tx, status) = watch::channel(WireguardStatus {
+            key: Keyring::stored_public_key(&keys),
+            ..WireguardStatus::default()
         });
-        let work = Work {
+        let work = WireguardLoop {
             kernel,
             path: keys,
             keys: None,
             before: None,
-            told: told_to,
+            status: status_tx,
         };
-        let job = tokio::spawn(work.run(seen));
-        Self { shown, told, job }
+        let job = tokio::spawn(work.run(target_rx));
+        Self { target, status, job }
     }
 
     /// Sets the view to apply.
-    pub fn show(&self, view: &Arc<View>) {
-        self.shown.send_replace(Shown::View(Arc::clone(view)));
+    pub fn set_view(&self, view: &Arc<View>) {
+        self.target.send_replace(WireguardTarget::View(Arc::clone(view)));
     }
 
     /// Starts removing the device and the keys.
     pub fn clear(&self) {
-        self.shown.send_replace(Shown::Clear);
+        self.target.send_replace(WireguardTarget::Clear);
     }
 
     /// Subscribes to the reconciler's status.
     #[must_use]
-    pub fn told(&self) -> watch::Receiver<Told> {
-        self.told.clone()
+    pub fn status(&self) -> watch::Receiver<WireguardStatus> {
+        self.status.clone()
     }
 }
 
-impl Drop for Sealing {
+impl Drop for WireguardReconciler {
     fn drop(&mut self) {
         self.job.abort();
     }
 }
 
-struct Work {
+struct WireguardLoop {
     kernel: Arc<dyn Kernel>,
     path: PathBuf,
     keys: Option<Keyring>,
     /// The configuration of the last pass, if it succeeded.
-    before: Option<Wish>,
-    told: watch::Sender<Told>,
+    before: Option<WireguardConfig>,
+    status: watch::Sender<WireguardStatus>,
 }
 
-impl Work {
-    async fn run(mut self, mut shown: watch::Receiver<Shown>) {
+impl WireguardLoop {
+    async fn run(mut self, mut target: watch::Receiver<WireguardTarget>) {
         loop {
-            let now = shown.borrow_and_update().clone();
-            let told = self.round(&now).await;
-            if let Some(told) = told {
-                self.tell(told);
+            let now = target.borrow_and_update().clone();
+            let status = self.reconcile(&now).await;
+            if let Some(status) = status {
+                self.publish(status);
             }
             // There is no need to poll while WireGuard is unused.
-            let idle = matches!(now, Shown::Nothing) || self.told.borrow().cleared;
+            let idle = matches!(now, WireguardTarget::Nothing) || self.status.borrow().cleared;
             let pause = if idle {
                 Duration::MAX
             } else {
-                Duration::from_millis(LOOK_MS)
+                Duration::from_millis(POLL_INTERVAL_MS)
             };
-            if let Ok(Err(_)) = tokio::time::timeout(pause, shown.changed()).await {
+            if let Ok(Err(_)) = tokio::time::timeout(pause, target.changed()).await {
                 return;
             }
         }
     }
 
-    async fn round(&mut self, shown: &Shown) -> Option<Told> {
-        let wish = match shown {
-            Shown::Nothing => return None,
-            Shown::View(view) if view::seals(view) => self.wish(view),
-            Shown::View(_) | Shown::Clear => return Some(self.end().await),
+    async fn reconcile(&mut self, target: &WireguardTarget) -> Option<WireguardStatus> {
+        let config = match target {
+            WireguardTarget::Nothing => return None,
+            WireguardTarget::View(view) if view::has_encrypted_network(view) => self.config(view),
+            WireguardTarget::View(_) | WireguardTarget::Clear => return Some(self.tear_down().await),
         };
-        let State {
-            means,
+        let WireguardOutcome {
+            backend,
             problem,
             repaired,
-        } = match wish {
-            Ok(wish) => {
-                let state = self.kernel.seal(Some(&wish), self.before.as_ref()).await;
-                self.before = state.problem.is_none().then_some(wish);
+        } = match config {
+            Ok(config) => {
+                let state = self.kernel.sync_wireguard(Some(&config), self.before.as_ref()).await;
+                self.before = state.problem.is_none().then_some(config);
                 state
             }
-            Err(problem) => State {
+            Err(problem) => WireguardOutcome {
                 problem: Some(problem),
-                ..State::default()
+                ..WireguardOutcome::default()
             },
         };
-        let mut repairs = self.told.borrow().repairs.clone();
+        let mut repairs = self.status.borrow().repairs.clone();
         record_repair(&mut repairs, repaired.unwrap_or_default());
-        Some(Told {
+        Some(WireguardStatus {
             // Keep advertising the key after a failure. Otherwise every transient error would make the peers
             // remove and re-add this node.
             key: self.keys.as_ref().map(Keyring::newest),
-            means,
+            backend,
             problem,
             repairs,
             cleared: false,
@@ -167,44 +167,44 @@ impl Work {
     }
 
     /// Removes the key file and the device.
-    async fn end(&mut self) -> Told {
-        let is = self.told.borrow().clone();
-        if is.cleared {
-            return is;
+    async fn tear_down(&mut self) -> WireguardStatus {
+        let current = self.status.borrow().clone();
+        if current.cleared {
+            return current;
         }
         (self.keys, self.before) = (None, None);
-        let forgotten = Keyring::forget(&self.path).map_err(|error| error.to_string());
-        let state = self.kernel.seal(None, None).await;
-        let problem = forgotten.err().or(state.problem);
-        Told {
+        let deleted = Keyring::delete(&self.path).map_err(|error| error.to_string());
+        let state = self.kernel.sync_wireguard(None, None).await;
+        let problem = deleted.err().or(state.problem);
+        WireguardStatus {
             key: None,
-            means: None,
+            backend: None,
             repairs: Vec::new(),
             cleared: problem.is_none(),
             problem,
         }
     }
 
-    fn wish(&mut self, view: &View) -> Result<Wish, String> {
+    fn config(&mut self, view: &View) -> Result<WireguardConfig, String> {
         let this = view
-            .this()
+            .local_peer()
             .ok_or("encrypted networks: this node has no number yet")?;
         let subnet = view.overlay.subnet;
-        let address = this.number.sealed_address_in(subnet).ok_or_else(|| {
-            format!("encrypted networks: overlay subnet {subnet} is too small, it must be a /{SEALED_PREFIX_MAX} or larger")
+        let address = this.number.wireguard_address_in(subnet).ok_or_else(|| {
+            format!("encrypted networks: overlay subnet {subnet} is too small, it must be a /{ENCRYPTED_PREFIX_MAX} or larger")
         })?;
-        let told = this.key;
-        let keys = self.keys(told)?;
-        let peers = view::sealed_others(view).filter_map(|(_, peer, address)| {
+        let advertised = this.key;
+        let keys = self.keys(advertised)?;
+        let peers = view::encrypted_peers(view).filter_map(|(_, peer, address)| {
             let endpoint = SocketAddrV4::new(peer.host, WIREGUARD_PORT);
-            Some((peer.key?, Peer { endpoint, address }))
+            Some((peer.key?, PeerConfig { endpoint, address }))
         });
-        Ok(Wish {
-            key: keys.in_force(told),
+        Ok(WireguardConfig {
+            key: keys.active(advertised),
             host: this.host,
-            address: Interface {
+            address: InterfaceAddress {
                 address: address.into(),
-                length: subnet.prefix() + 1,
+                prefix_len: subnet.prefix() + 1,
             },
             port: WIREGUARD_PORT,
             peers: peers.collect(),
@@ -212,35 +212,35 @@ impl Work {
     }
 
     /// Returns the keyring, after loading it and rotating the key if needed.
-    fn keys(&mut self, told: Option<TunnelKey>) -> Result<&Keyring, String> {
+    fn keys(&mut self, advertised: Option<WireGuardKey>) -> Result<&Keyring, String> {
         let now = clock::wall();
-        let words = |error: &dyn std::error::Error| {
-            let why = error.source().map(|why| format!(": {why}")).unwrap_or_default();
-            format!("encrypted networks: {error}{why}")
+        let describe = |error: &dyn std::error::Error| {
+            let cause = error.source().map(|cause| format!(": {cause}")).unwrap_or_default();
+            format!("encrypted networks: {error}{cause}")
         };
         let mut keys = match self.keys.take() {
             Some(keys) => keys,
-            None => Keyring::open(self.path.clone(), now).map_err(|error| words(&error))?,
+            None => Keyring::open(self.path.clone(), now).map_err(|error| describe(&error))?,
         };
-        let turned = keys.turn(told, now);
+        let rotated = keys.rotate(advertised, now);
         let keys = self.keys.insert(keys);
-        turned.map_err(|error| words(&error))?;
+        rotated.map_err(|error| describe(&error))?;
         Ok(keys)
     }
 
-    fn tell(&self, now: Told) {
-        self.told.send_if_modified(|told| {
-            if let Some(problem) = now.problem.as_ref().filter(|_| told.problem != now.problem) {
+    fn publish(&self, now: WireguardStatus) {
+        self.status.send_if_modified(|previous| {
+            if let Some(problem) = now.problem.as_ref().filter(|_| previous.problem != now.problem) {
                 tracing::warn!("{problem}");
             }
-            if now.key.is_some() && now.key != told.key {
+            if now.key.is_some() && now.key != previous.key {
                 tracing::info!("encrypted networks: this node seals with a new key");
             }
-            if let Some(means) = now.means.filter(|_| now.means != told.means) {
-                tracing::info!("encrypted networks: sealed by the {}", means.name());
+            if let Some(backend) = now.backend.filter(|_| now.backend != previous.backend) {
+                tracing::info!("encrypted networks: sealed by the {}", backend.name());
             }
-            let changed = *told != now;
-            *told = now;
+            let changed = *previous != now;
+            *previous = now;
             changed
         });
     }

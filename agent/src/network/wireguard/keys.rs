@@ -11,15 +11,15 @@ use std::path::{Path, PathBuf};
 
 use gotatun::x25519::{PublicKey, StaticSecret};
 use shoal_proto::time::Timestamp;
-use shoal_proto::tunnel_key::TunnelKey;
+use shoal_proto::tunnel_key::WireGuardKey;
 use zeroize::Zeroize as _;
 
 use crate::atomic_file;
 
 /// First line of the key file, which includes the format version.
-const HEAD: &str = "shoal tunnel keys 1";
+const FILE_HEADER: &str = "shoal tunnel keys 1";
 /// Age at which a key is rotated: seven days. Deleting the key file rotates it immediately.
-const LIFE_MS: u64 = 7 * 86_400_000;
+const ROTATION_AGE_MS: u64 = 7 * 86_400_000;
 
 /// A private key. It is redacted in debug output and zeroed on drop.
 #[derive(Clone, PartialEq, Eq)]
@@ -39,7 +39,7 @@ pub enum KeyError {
     },
     /// The file is corrupt or has an unknown format version.
     #[error("{path} is no key file of this version: remove it, and a new key is made")]
-    Damaged {
+    Corrupt {
         /// Path of the key file.
         path: PathBuf,
     },
@@ -75,9 +75,9 @@ impl PrivateKey {
 
     /// Derives the public key.
     #[must_use]
-    pub fn public(&self) -> TunnelKey {
+    pub fn public(&self) -> WireGuardKey {
         let public = PublicKey::from(&StaticSecret::from(self.0));
-        TunnelKey::from_bytes(public.to_bytes()).expect("the product with the base point is not zero")
+        WireGuardKey::from_bytes(public.to_bytes()).expect("the product with the base point is not zero")
     }
 }
 
@@ -100,7 +100,7 @@ impl Keyring {
     /// Fails if the file cannot be read, parsed or written.
     pub fn open(path: PathBuf, now: Timestamp) -> Result<Self, KeyError> {
         let keys = match fs::read_to_string(&path) {
-            Ok(text) => parse(&text).ok_or_else(|| KeyError::Damaged { path: path.clone() })?,
+            Ok(text) => parse(&text).ok_or_else(|| KeyError::Corrupt { path: path.clone() })?,
             Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
             Err(source) => return Err(KeyError::Io { path, source }),
         };
@@ -113,40 +113,40 @@ impl Keyring {
 
     /// Reads the last advertised public key from the key file, without creating the file.
     #[must_use]
-    pub fn told(path: &Path) -> Option<TunnelKey> {
+    pub fn stored_public_key(path: &Path) -> Option<WireGuardKey> {
         let keys = parse(&fs::read_to_string(path).ok()?)?;
         keys.last().map(|(key, _)| key.public())
     }
 
     /// Returns the public key to advertise to the cluster.
     #[must_use]
-    pub fn newest(&self) -> TunnelKey {
+    pub fn newest(&self) -> WireGuardKey {
         self.last().public()
     }
 
     /// Returns the private key for the public key that the peers know, or the newest key if none matches.
     #[must_use]
-    pub fn in_force(&self, told: Option<TunnelKey>) -> PrivateKey {
+    pub fn active(&self, advertised: Option<WireGuardKey>) -> PrivateKey {
         let mut keys = self.keys.iter().map(|(key, _)| key);
-        let known = keys.find(|key| Some(key.public()) == told);
+        let known = keys.find(|key| Some(key.public()) == advertised);
         known.unwrap_or_else(|| self.last()).clone()
     }
 
-    /// Advances key rotation. `told` is this node's public key in the view.
+    /// Advances key rotation. `advertised` is this node's public key in the view.
     ///
     /// Generates a key if the file was deleted, or if the newest key is known to the cluster and has expired.
     /// Drops the old key once the cluster knows the new one.
     ///
     /// # Errors
     /// Fails if the file cannot be written, in which case the keyring is unchanged.
-    pub fn turn(&mut self, told: Option<TunnelKey>, now: Timestamp) -> Result<(), KeyError> {
-        let is_told = told == Some(self.newest());
-        let made = self.keys.last().map(|(_, made)| *made).unwrap_or_default();
-        let old = made + LIFE_MS <= now;
-        if !self.path.exists() || old && is_told {
+    pub fn rotate(&mut self, advertised: Option<WireGuardKey>, now: Timestamp) -> Result<(), KeyError> {
+        let is_advertised = advertised == Some(self.newest());
+        let created = self.keys.last().map(|(_, created)| *created).unwrap_or_default();
+        let expired = created + ROTATION_AGE_MS <= now;
+        if !self.path.exists() || expired && is_advertised {
             return self.add(now);
         }
-        if is_told && self.keys.len() > 1 {
+        if is_advertised && self.keys.len() > 1 {
             let newest = self.keys.split_off(self.keys.len() - 1);
             self.write(&newest)?;
             self.keys = newest;
@@ -158,7 +158,7 @@ impl Keyring {
     ///
     /// # Errors
     /// Fails if the file cannot be deleted.
-    pub fn forget(path: &Path) -> Result<(), KeyError> {
+    pub fn delete(path: &Path) -> Result<(), KeyError> {
         match fs::remove_file(path) {
             Err(source) if source.kind() != io::ErrorKind::NotFound => Err(KeyError::Io {
                 path: path.to_owned(),
@@ -183,10 +183,10 @@ impl Keyring {
     }
 
     fn write(&self, keys: &[(PrivateKey, Timestamp)]) -> Result<(), KeyError> {
-        let mut text = format!("{HEAD}\n");
-        for (key, made) in keys {
+        let mut text = format!("{FILE_HEADER}\n");
+        for (key, created) in keys {
             let key = data_encoding::BASE64.encode(key.secret_bytes());
-            text += &format!("{key} {}\n", made.as_ms());
+            text += &format!("{key} {}\n", created.as_ms());
         }
         let written = atomic_file::replace(&self.path, text.as_bytes());
         text.zeroize();
@@ -198,13 +198,13 @@ impl Keyring {
 }
 
 fn parse(text: &str) -> Option<Vec<(PrivateKey, Timestamp)>> {
-    let lines = text.strip_prefix(HEAD)?.lines().filter(|line| !line.is_empty());
+    let lines = text.strip_prefix(FILE_HEADER)?.lines().filter(|line| !line.is_empty());
     let keys: Option<Vec<_>> = lines
         .map(|line| {
-            let (key, made) = line.split_once(' ')?;
+            let (key, created) = line.split_once(' ')?;
             let bytes = data_encoding::BASE64.decode(key.as_bytes()).ok()?;
             let key = PrivateKey::from_bytes(bytes.try_into().ok()?);
-            Some((key, Timestamp::from_ms(made.parse().ok()?)))
+            Some((key, Timestamp::from_ms(created.parse().ok()?)))
         })
         .collect();
     keys.filter(|keys| !keys.is_empty())
@@ -216,12 +216,12 @@ mod tests {
 
     use shoal_proto::time::Timestamp;
 
-    use super::{KeyError, Keyring, LIFE_MS, PrivateKey};
+    use super::{KeyError, Keyring, ROTATION_AGE_MS, PrivateKey};
 
     const BEGIN: Timestamp = Timestamp::from_ms(1_000);
 
     #[test]
-    fn a_public_key_is_the_one_that_other_implementations_compute() {
+    fn public_key_matches_wg_pubkey() {
         // The expected value is the output of `wg pubkey`.
         let public = "a4e09292b651c278b9772c569f5fa9bb13d906b46ab68c9df9dc2b4409f8a209";
         let key = PrivateKey::from_bytes([1; 32]).public();
@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_come_back_from_a_file_that_only_its_owner_reads() {
+    fn stores_keys_in_an_owner_only_file() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("keys");
         let key = Keyring::open(path.clone(), BEGIN).unwrap().newest();
@@ -241,42 +241,42 @@ mod tests {
         std::fs::write(&path, "shoal tunnel keys 2\n").unwrap();
         assert!(matches!(
             Keyring::open(path, BEGIN),
-            Err(KeyError::Damaged { .. })
+            Err(KeyError::Corrupt { .. })
         ));
     }
 
     #[test]
-    fn a_new_key_is_in_force_when_the_cluster_knows_it_and_not_before() {
+    fn new_key_activates_once_the_cluster_knows_it() {
         let dir = tempfile::tempdir().unwrap();
         let mut ring = Keyring::open(dir.path().join("keys"), BEGIN).unwrap();
         let first = ring.newest();
-        let later = BEGIN + LIFE_MS;
-        ring.turn(None, later).unwrap();
+        let later = BEGIN + ROTATION_AGE_MS;
+        ring.rotate(None, later).unwrap();
         assert_eq!(ring.newest(), first, "nobody knows the first one yet");
-        ring.turn(Some(first), later).unwrap();
+        ring.rotate(Some(first), later).unwrap();
         let second = ring.newest();
         assert_ne!(second, first);
-        assert_eq!(ring.in_force(Some(first)).public(), first);
-        ring.turn(Some(first), later).unwrap();
+        assert_eq!(ring.active(Some(first)).public(), first);
+        ring.rotate(Some(first), later).unwrap();
         assert_eq!(ring.newest(), second, "one at a time");
-        ring.turn(Some(second), later).unwrap();
+        ring.rotate(Some(second), later).unwrap();
         assert_eq!(
-            ring.in_force(Some(first)).public(),
+            ring.active(Some(first)).public(),
             second,
             "the first is forgotten"
         );
     }
 
     #[test]
-    fn removing_the_file_makes_a_new_key_while_the_old_one_stays_in_force() {
+    fn deleting_the_file_starts_a_rotation() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("keys");
         let mut ring = Keyring::open(path.clone(), BEGIN).unwrap();
         let first = ring.newest();
         std::fs::remove_file(&path).unwrap();
-        ring.turn(Some(first), BEGIN).unwrap();
+        ring.rotate(Some(first), BEGIN).unwrap();
         assert_ne!(ring.newest(), first);
-        assert_eq!(ring.in_force(Some(first)).public(), first);
+        assert_eq!(ring.active(Some(first)).public(), first);
         assert!(path.exists());
     }
 }

@@ -26,36 +26,36 @@ use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddrV4};
 use std::path::PathBuf;
 
-use shoal_proto::tunnel_key::TunnelKey;
+use shoal_proto::tunnel_key::WireGuardKey;
 
-use super::model::Interface;
+use super::model::InterfaceAddress;
 
-pub use keep::{Sealing, Told};
+pub use keep::{WireguardReconciler, WireguardStatus};
 pub use keys::{KeyError, Keyring, PrivateKey};
-pub use settings::{Change, Seen, SeenPeer, change};
-pub use uapi::{UapiError, ask};
+pub use settings::{WireguardChange, SeenDevice, SeenPeer, change};
+pub use uapi::{UapiError, apply_and_get};
 
 /// Name of the key file in the agent's state directory.
-pub const KEYS: &str = "tunnel.keys";
+pub const KEY_FILE: &str = "tunnel.keys";
 
 /// Desired configuration of the WireGuard device.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Wish {
+pub struct WireguardConfig {
     /// The active private key.
     pub key: PrivateKey,
     /// The address at which other hosts reach this one.
     pub host: Ipv4Addr,
     /// This node's address inside the tunnel.
-    pub address: Interface,
+    pub address: InterfaceAddress,
     /// UDP listen port.
     pub port: u16,
     /// The other nodes, by public key.
-    pub peers: BTreeMap<TunnelKey, Peer>,
+    pub peers: BTreeMap<WireGuardKey, PeerConfig>,
 }
 
 /// Desired configuration of a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Peer {
+pub struct PeerConfig {
     /// The peer's host address and WireGuard port.
     pub endpoint: SocketAddrV4,
     /// The peer's address inside the tunnel, which is its only allowed IP.
@@ -64,29 +64,29 @@ pub struct Peer {
 
 /// The WireGuard implementation in use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Means {
+pub enum WireguardBackend {
     /// Kernel WireGuard.
     Kernel,
     /// Userspace WireGuard, run as `shoal-agent tunnel`.
-    Program,
+    Userspace,
 }
 
-impl Means {
+impl WireguardBackend {
     /// Returns the name shown to operators.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
             Self::Kernel => "kernel",
-            Self::Program => "program",
+            Self::Userspace => "program",
         }
     }
 }
 
 /// Result of one attempt to configure WireGuard.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct State {
+pub struct WireguardOutcome {
     /// The backend in use, or `None` if the device was removed or the attempt failed.
-    pub means: Option<Means>,
+    pub backend: Option<WireguardBackend>,
     /// The error message, if the attempt failed.
     pub problem: Option<String>,
     /// The object that had to be repaired although the desired state had not changed.
@@ -95,7 +95,7 @@ pub struct State {
 
 /// Returns the path of the userspace process's control socket.
 #[must_use]
-pub fn socket() -> PathBuf {
+pub fn socket_path() -> PathBuf {
     // The `wg` tool looks for userspace implementations in this directory.
     PathBuf::from(format!("/run/wireguard/{}.sock", super::ours::WIREGUARD_DEVICE))
 }

@@ -14,7 +14,7 @@ use gotatun::tun::tun_async_device::{self, TunDevice};
 use rustix::net::netdevice::name_to_index;
 use tokio::net::UnixListener;
 
-use super::datagrams::Datagrams;
+use super::datagrams::GsoSocketFactory;
 
 /// Socket buffer size, which absorbs bursts while the process is not scheduled.
 const BUFFER_BYTES: usize = 4 << 20;
@@ -23,14 +23,14 @@ const BUFFER_BYTES: usize = 4 << 20;
 /// receives and acknowledges them as one. The last packet of a request or response is not delayed.
 ///
 /// In measurements, 20 microseconds gained less and 200 gained no more.
-const GATHER_NS: u32 = 50_000;
+const GRO_FLUSH_TIMEOUT_NS: u32 = 50_000;
 
 /// Interval for checking that the device still exists.
-const LOOK: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Failure to start userspace WireGuard.
 #[derive(Debug, thiserror::Error)]
-pub enum ProgramError {
+pub enum UserspaceError {
     /// The TUN device cannot be created.
     #[error("device {name} cannot be made: a program needs root, /dev/net/tun and the kernel's `tun` for it")]
     Device {
@@ -55,52 +55,52 @@ pub enum ProgramError {
 ///
 /// # Errors
 /// Fails if the device or the control socket cannot be created.
-pub async fn run(name: &str, path: &Path) -> Result<(), ProgramError> {
-    let device = |source| ProgramError::Device {
+pub async fn run(name: &str, path: &Path) -> Result<(), UserspaceError> {
+    let device = |source| UserspaceError::Device {
         name: name.to_owned(),
         source,
     };
     let (client, server) = UapiServer::new();
-    let build = gotatun::device::build().with_udp(Datagrams::with_buffers(BUFFER_BYTES));
-    let build = build.with_uapi(server).with_ip(gathering(name).map_err(device)?);
-    let mut sealing = build.build().await.map_err(device)?;
+    let build = gotatun::device::build().with_udp(GsoSocketFactory::with_buffers(BUFFER_BYTES));
+    let build = build.with_uapi(server).with_ip(create_tun(name).map_err(device)?);
+    let mut tunnel = build.build().await.map_err(device)?;
     // Bind the socket after creating the device, so that only the device's owner listens on it.
-    let listener = listen(path).map_err(|source| ProgramError::Socket {
+    let listener = listen(path).map_err(|source| UserspaceError::Socket {
         path: path.to_owned(),
         source,
     })?;
     tokio::select! {
-        () = sealing.wait() => tracing::info!(name, "the device cannot be used any more"),
-        () = gone(name) => tracing::info!(name, "the device is gone"),
-        () = answer(&listener, &client) => {}
+        () = tunnel.wait() => tracing::info!(name, "the device cannot be used any more"),
+        () = wait_for_deletion(name) => tracing::info!(name, "the device is gone"),
+        () = serve_uapi(&listener, &client) => {}
     }
-    sealing.stop().await;
+    tunnel.stop().await;
     Ok(())
 }
 
 /// Creates the TUN device with generic receive offload (GRO) enabled.
-fn gathering(name: &str) -> Result<TunDevice, gotatun::device::Error> {
-    let mut wanted = tun::Configuration::default();
-    wanted.tun_name(name).platform_config(|linux| {
+fn create_tun(name: &str) -> Result<TunDevice, gotatun::device::Error> {
+    let mut config = tun::Configuration::default();
+    config.tun_name(name).platform_config(|linux| {
         linux.napi(true);
     });
-    let made = tun::create_as_async(&wanted).map_err(tun_async_device::Error::OpenTun)?;
+    let created = tun::create_as_async(&config).map_err(tun_async_device::Error::OpenTun)?;
     let setting = format!("/sys/class/net/{name}/gro_flush_timeout");
-    if let Err(error) = std::fs::write(&setting, GATHER_NS.to_string()) {
+    if let Err(error) = std::fs::write(&setting, GRO_FLUSH_TIMEOUT_NS.to_string()) {
         tracing::warn!(%error, setting, "encrypted networks are slower than they could be");
     }
-    Ok(TunDevice::from_tun_device(made)?)
+    Ok(TunDevice::from_tun_device(created)?)
 }
 
 /// Returns once the device is deleted. It polls, because tokio does not notice the way the kernel signals the
 /// deletion.
-async fn gone(name: &str) {
+async fn wait_for_deletion(name: &str) {
     let Ok(socket) = std::net::UdpSocket::bind((std::net::Ipv4Addr::LOCALHOST, 0)) else {
         return std::future::pending().await;
     };
     let first = name_to_index(&socket, name);
     while first.is_ok() && name_to_index(&socket, name) == first {
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -119,7 +119,7 @@ fn listen(path: &Path) -> io::Result<UnixListener> {
     Ok(listener)
 }
 
-async fn answer(listener: &UnixListener, client: &UapiClient) {
+async fn serve_uapi(listener: &UnixListener, client: &UapiClient) {
     loop {
         let stream = match listener.accept().await {
             Ok((stream, _)) => stream.into_std(),

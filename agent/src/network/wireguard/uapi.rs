@@ -1,23 +1,23 @@
 //! Client for WireGuard's cross-platform userspace API (UAPI), the text protocol that configures a userspace
-//! WireGuard process over a Unix socket. Encoding and parsing are pure; only `ask` performs I/O.
+//! WireGuard process over a Unix socket. Encoding and parsing are pure; only `apply_and_get` performs I/O.
 
 use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
 
 use data_encoding::HEXLOWER;
-use shoal_proto::tunnel_key::TunnelKey;
+use shoal_proto::tunnel_key::WireGuardKey;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::UnixStream;
 
-use super::{Change, PrivateKey, Seen, SeenPeer};
+use super::{WireguardChange, PrivateKey, SeenDevice, SeenPeer};
 
 /// Request for the complete device configuration.
 const GET: &str = "get=1\n\n";
 /// Timeout of one request and its response.
-const LIMIT_MS: u64 = 2_000;
+const TIMEOUT_MS: u64 = 2_000;
 /// Maximum response size in bytes, enough for about 20,000 peers.
-const ANSWER_MAX: u64 = 8 << 20;
+const RESPONSE_BYTES_MAX: u64 = 8 << 20;
 
 /// A failed UAPI request.
 #[derive(Debug, thiserror::Error)]
@@ -26,45 +26,45 @@ pub enum UapiError {
     #[error("the program that seals does not answer")]
     Io(#[from] std::io::Error),
     /// The request timed out.
-    #[error("the program that seals did not answer within {LIMIT_MS} ms")]
-    Slow,
+    #[error("the program that seals did not answer within {TIMEOUT_MS} ms")]
+    Timeout,
     /// The process rejected the request with this errno.
     #[error("the program that seals refused: error {0}")]
-    Refused(String),
+    Rejected(String),
     /// The response is malformed. Holds the name of the offending field but not its value, which may be a
     /// private key.
     #[error("the program that seals answered what is no answer: {0:?}")]
-    Unclear(String),
+    Malformed(String),
 }
 
 /// Applies `change`, if given, and returns the current configuration of the WireGuard process at `socket`.
 ///
 /// # Errors
 /// Fails if the process does not respond, rejects the request or sends a malformed response.
-pub async fn ask(socket: &Path, change: Option<&Change>) -> Result<Seen, UapiError> {
+pub async fn apply_and_get(socket: &Path, change: Option<&WireguardChange>) -> Result<SeenDevice, UapiError> {
     if let Some(change) = change {
-        read(&talk(socket, &set(change)).await?)?;
+        parse_response(&exchange(socket, &encode_set(change)).await?)?;
     }
-    read(&talk(socket, GET).await?)
+    parse_response(&exchange(socket, GET).await?)
 }
 
-async fn talk(socket: &Path, words: &str) -> Result<String, UapiError> {
-    let talk = async {
+async fn exchange(socket: &Path, request: &str) -> Result<String, UapiError> {
+    let exchange = async {
         let mut stream = UnixStream::connect(socket).await?;
-        stream.write_all(words.as_bytes()).await?;
+        stream.write_all(request.as_bytes()).await?;
         // The server responds, reads EOF and closes the connection, which ends the read below.
         stream.shutdown().await?;
-        let mut answer = String::new();
-        stream.take(ANSWER_MAX).read_to_string(&mut answer).await?;
-        Ok(answer)
+        let mut response = String::new();
+        stream.take(RESPONSE_BYTES_MAX).read_to_string(&mut response).await?;
+        Ok(response)
     };
-    let limit = Duration::from_millis(LIMIT_MS);
-    tokio::time::timeout(limit, talk)
+    let limit = Duration::from_millis(TIMEOUT_MS);
+    tokio::time::timeout(limit, exchange)
         .await
-        .map_err(|_| UapiError::Slow)?
+        .map_err(|_| UapiError::Timeout)?
 }
 
-fn set(change: &Change) -> String {
+fn encode_set(change: &WireguardChange) -> String {
     let mut lines = vec!["set=1".to_owned()];
     let key = change.key.as_ref();
     lines.extend(key.map(|key| format!("private_key={}", HEXLOWER.encode(key.secret_bytes()))));
@@ -82,29 +82,29 @@ fn set(change: &Change) -> String {
     lines.join("\n") + "\n\n"
 }
 
-fn read(answer: &str) -> Result<Seen, UapiError> {
-    let mut seen = Seen::default();
+fn parse_response(response: &str) -> Result<SeenDevice, UapiError> {
+    let mut seen = SeenDevice::default();
     let mut errno = None;
     let mut last = None;
-    for line in answer.lines().filter(|line| !line.is_empty()) {
-        let unclear = || UapiError::Unclear(line.split('=').next().unwrap_or_default().to_owned());
-        let (name, value) = line.split_once('=').ok_or_else(unclear)?;
+    for line in response.lines().filter(|line| !line.is_empty()) {
+        let malformed = || UapiError::Malformed(line.split('=').next().unwrap_or_default().to_owned());
+        let (name, value) = line.split_once('=').ok_or_else(malformed)?;
         match name {
             "errno" => errno = Some(value.to_owned()),
             "private_key" => {
-                seen.key = Some(PrivateKey::from_bytes(bytes(value).ok_or_else(unclear)?).public())
+                seen.key = Some(PrivateKey::from_bytes(decode_key(value).ok_or_else(malformed)?).public())
             }
-            "listen_port" => seen.port = value.parse().map_err(|_| unclear())?,
+            "listen_port" => seen.port = value.parse().map_err(|_| malformed())?,
             "public_key" => {
-                let key = bytes(value).and_then(TunnelKey::from_bytes).ok_or_else(unclear)?;
+                let key = decode_key(value).and_then(WireGuardKey::from_bytes).ok_or_else(malformed)?;
                 last = Some(key);
                 seen.peers.insert(key, SeenPeer::default());
             }
             "endpoint" | "allowed_ip" => {
                 let peer = last
                     .and_then(|key| seen.peers.get_mut(&key))
-                    .ok_or_else(unclear)?;
-                about(peer, name, value).ok_or_else(unclear)?;
+                    .ok_or_else(malformed)?;
+                parse_peer_field(peer, name, value).ok_or_else(malformed)?;
             }
             // Ignore unused fields, such as traffic counters.
             _ => {}
@@ -112,12 +112,12 @@ fn read(answer: &str) -> Result<Seen, UapiError> {
     }
     match errno.as_deref() {
         Some("0") => Ok(seen),
-        Some(other) => Err(UapiError::Refused(other.to_owned())),
-        None => Err(UapiError::Unclear("no errno".to_owned())),
+        Some(other) => Err(UapiError::Rejected(other.to_owned())),
+        None => Err(UapiError::Malformed("no errno".to_owned())),
     }
 }
 
-fn about(peer: &mut SeenPeer, name: &str, value: &str) -> Option<()> {
+fn parse_peer_field(peer: &mut SeenPeer, name: &str, value: &str) -> Option<()> {
     if name == "endpoint" {
         peer.endpoint = Some(value.parse::<SocketAddr>().ok()?);
         return Some(());
@@ -127,56 +127,56 @@ fn about(peer: &mut SeenPeer, name: &str, value: &str) -> Option<()> {
     Some(())
 }
 
-fn bytes(hex: &str) -> Option<[u8; 32]> {
+fn decode_key(hex: &str) -> Option<[u8; 32]> {
     HEXLOWER.decode(hex.as_bytes()).ok()?.try_into().ok()
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{UapiError, read, set};
+    use super::{UapiError, parse_response, encode_set};
     use crate::network::wireguard::change;
-    use crate::network::wireguard::settings::tests::{key, seen, wish};
-    use crate::network::wireguard::{Change, Seen};
+    use crate::network::wireguard::settings::tests::{key, seen, config};
+    use crate::network::wireguard::{WireguardChange, SeenDevice};
 
     #[test]
-    fn what_is_said_names_each_key_once_and_ends_with_an_empty_line() {
-        let wish = wish(&[1, 2]);
-        let mut said = change(&wish, &Seen::default(), None).expect("all of it");
-        said.removed = vec![key(3)];
-        let text = set(&said);
+    fn set_request_lists_each_key_once_and_ends_with_a_blank_line() {
+        let desired = config(&[1, 2]);
+        let mut update = change(&desired, &SeenDevice::default(), None).expect("all of it");
+        update.removed = vec![key(3)];
+        let text = encode_set(&update);
         assert!(text.starts_with("set=1\nprivate_key=") && text.ends_with("allowed_ip=10.255.128.2/32\n\n"));
         assert_eq!(text.matches("public_key=").count(), 3);
-        let gone = format!("public_key={}\nremove=true\n", "03".repeat(32));
-        let come = format!(
+        let removal = format!("public_key={}\nremove=true\n", "03".repeat(32));
+        let addition = format!(
             "public_key={}\nendpoint=192.0.2.1:4787\nreplace_allowed_ips=true\nallowed_ip=10.255.128.1/32\n",
             "01".repeat(32)
         );
-        assert!(text.contains(&gone) && text.contains(&come), "{text}");
-        assert_eq!(set(&Change::default()), "set=1\n\n");
+        assert!(text.contains(&removal) && text.contains(&addition), "{text}");
+        assert_eq!(encode_set(&WireguardChange::default()), "set=1\n\n");
     }
 
     #[test]
-    fn an_answer_is_read_as_the_settings_that_it_is() {
-        let wish = wish(&[1]);
-        let private = data_encoding::HEXLOWER.encode(wish.key.secret_bytes());
-        let answer = format!(
+    fn parses_a_get_response() {
+        let desired = config(&[1]);
+        let private = data_encoding::HEXLOWER.encode(desired.key.secret_bytes());
+        let response = format!(
             "private_key={private}\nlisten_port=4787\npublic_key={}\nendpoint=192.0.2.1:4787\nallowed_ip=10.255.128.1/32\n\
              last_handshake_time_sec=5\nrx_bytes=1\nprotocol_version=1\nerrno=0\n\n",
             "01".repeat(32)
         );
-        assert_eq!(read(&answer).expect("an answer"), seen(&wish));
+        assert_eq!(parse_response(&response).expect("an answer"), seen(&desired));
     }
 
     #[test]
-    fn refusals_and_nonsense_are_errors_that_show_no_key() {
-        assert!(matches!(read("errno=22\n\n"), Err(UapiError::Refused(number)) if number == "22"));
+    fn errors_do_not_leak_keys() {
+        assert!(matches!(parse_response("errno=22\n\n"), Err(UapiError::Rejected(number)) if number == "22"));
         for text in [
             "",
             "listen_port=4787\n",
             "allowed_ip=10.0.0.0/8\nerrno=0\n",
             "private_key=zz\nerrno=0\n",
         ] {
-            let error = read(text).expect_err(text);
+            let error = parse_response(text).expect_err(text);
             assert!(!error.to_string().contains("zz"), "{error}");
         }
     }

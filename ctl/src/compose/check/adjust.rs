@@ -7,17 +7,17 @@ use shoal_proto::service::SLOT_ATTEMPTS_MAX;
 
 use super::ports;
 use crate::compose::finding::{Finding, Findings};
-use crate::compose::model::{ModeName, Model, Service};
+use crate::compose::model::{ServiceMode, ComposeModel, Service};
 
-pub(super) fn apply(model: &mut Model, findings: &mut Findings) {
+pub(super) fn apply(model: &mut ComposeModel, findings: &mut Findings) {
     for (name, service) in &mut model.services {
-        for (key, message) in limits(service) {
+        for (key, message) in clamp_limits(service) {
             findings
-                .push(Finding::warning(format!("services.{name}.deploy.{key}"), message).at(service.place));
+                .push(Finding::warning(format!("services.{name}.deploy.{key}"), message).at(service.span));
         }
     }
     ports::drop_unreachable(model, findings);
-    for (name, other) in cycles(model) {
+    for (name, other) in find_cycle_edges(model) {
         let dependency = model
             .services
             .get_mut(&name)
@@ -26,14 +26,14 @@ pub(super) fn apply(model: &mut Model, findings: &mut Findings) {
             let message =
                 format!("{name} and {other} would wait for each other, so this dependency is ignored");
             findings.push(
-                Finding::warning(format!("services.{name}.depends_on.{other}"), message).at(dependency.place),
+                Finding::warning(format!("services.{name}.depends_on.{other}"), message).at(dependency.span),
             );
         }
     }
 }
 
 /// Clamps or clears out-of-range `deploy` settings. Returns the key and a warning for each adjustment.
-fn limits(service: &mut Service) -> Vec<(&'static str, String)> {
+fn clamp_limits(service: &mut Service) -> Vec<(&'static str, String)> {
     let deploy = &mut service.deploy;
     let mut adjusted = Vec::new();
     for (key, reserved, limit) in [
@@ -59,7 +59,7 @@ fn limits(service: &mut Service) -> Vec<(&'static str, String)> {
     let is_global = deploy
         .mode
         .as_ref()
-        .is_some_and(|mode| matches!(mode.value, ModeName::Global | ModeName::GlobalJob));
+        .is_some_and(|mode| matches!(mode.value, ServiceMode::Global | ServiceMode::GlobalJob));
     if is_global && std::mem::take(&mut deploy.max_per_node) > 0 {
         adjusted.push((
             "placement.max_replicas_per_node",
@@ -82,7 +82,7 @@ fn limits(service: &mut Service) -> Vec<(&'static str, String)> {
 }
 
 /// Returns the `depends_on` edges that close a cycle, as `(service, dependency)` pairs.
-fn cycles(model: &Model) -> Vec<(String, String)> {
+fn find_cycle_edges(model: &ComposeModel) -> Vec<(String, String)> {
     let dependencies = |name: &str| {
         model
             .services
@@ -90,27 +90,27 @@ fn cycles(model: &Model) -> Vec<(String, String)> {
             .into_iter()
             .flat_map(|service| service.depends_on.keys())
     };
-    let (mut closing, mut visited, mut on_trail) = (Vec::new(), HashSet::new(), HashSet::new());
+    let (mut back_edges, mut visited, mut on_path) = (Vec::new(), HashSet::new(), HashSet::new());
     for start in model.services.keys() {
-        let mut trail = Vec::new();
+        let mut path = Vec::new();
         if visited.insert(start) {
-            on_trail.insert(start);
-            trail.push((start, dependencies(start)));
+            on_path.insert(start);
+            path.push((start, dependencies(start)));
         }
-        while let Some((name, rest)) = trail.last_mut() {
+        while let Some((name, rest)) = path.last_mut() {
             match rest.next() {
                 None => {
-                    on_trail.remove(*name);
-                    trail.pop();
+                    on_path.remove(*name);
+                    path.pop();
                 }
-                Some(next) if on_trail.contains(next) => closing.push(((*name).clone(), next.clone())),
+                Some(next) if on_path.contains(next) => back_edges.push(((*name).clone(), next.clone())),
                 Some(next) if visited.insert(next) => {
-                    on_trail.insert(next);
-                    trail.push((next, dependencies(next)));
+                    on_path.insert(next);
+                    path.push((next, dependencies(next)));
                 }
                 Some(_) => {}
             }
         }
     }
-    closing
+    back_edges
 }

@@ -1,8 +1,8 @@
 //! Validates the names of stacks, services, secrets, configs and images.
 
 use crate::compose::finding::{Finding, Findings};
-use crate::compose::model::{Model, Owner};
-use crate::compose::source::Place;
+use crate::compose::model::{ComposeModel, Ownership};
+use crate::compose::source::SourceSpan;
 use crate::image;
 
 /// Maximum length of a service name including the stack prefix. The name is used as a DNS label.
@@ -15,86 +15,86 @@ const CONTENT_NAME_MAX: usize = 64;
 #[error(
     "{0:?} cannot name a stack: expected letters, digits, _ and -, beginning and ending with a letter or digit"
 )]
-pub struct InvalidName(String);
+pub struct InvalidStackName(String);
 
 /// Validates a stack name.
 ///
 /// # Errors
 /// Fails if the name is too long or is not a valid DNS name. The message lists the allowed characters.
-pub fn check_stack_name(name: &str) -> Result<(), InvalidName> {
+pub fn check_stack_name(name: &str) -> Result<(), InvalidStackName> {
     if is_dns_name(name) && name.len() <= SERVICE_NAME_MAX {
         Ok(())
     } else {
-        Err(InvalidName(name.to_owned()))
+        Err(InvalidStackName(name.to_owned()))
     }
 }
 
 /// Returns whether `name` matches `[A-Za-z0-9]([-_]*[A-Za-z0-9])*`.
 fn is_dns_name(name: &str) -> bool {
-    let edge = |c: Option<char>| c.is_some_and(|c| c.is_ascii_alphanumeric());
-    edge(name.chars().next())
-        && edge(name.chars().last())
+    let is_alphanumeric = |c: Option<char>| c.is_some_and(|c| c.is_ascii_alphanumeric());
+    is_alphanumeric(name.chars().next())
+        && is_alphanumeric(name.chars().last())
         && name
             .chars()
             .all(|c| c.is_ascii_alphanumeric() || matches!(c, '-' | '_'))
 }
 
-pub(super) fn check(model: &Model, stack: &str, findings: &mut Findings) {
+pub(super) fn check(model: &ComposeModel, stack: &str, findings: &mut Findings) {
     for (name, service) in &model.services {
-        let full = format!("{stack}_{name}");
+        let full_name = format!("{stack}_{name}");
         let key = format!("services.{name}");
         if !is_dns_name(name) {
             let message = format!("{name:?} cannot name a service; expected letters, digits, _ and -");
-            findings.push(Finding::error(&key, message).at(service.place));
-        } else if full.len() > SERVICE_NAME_MAX {
+            findings.push(Finding::error(&key, message).at(service.span));
+        } else if full_name.len() > SERVICE_NAME_MAX {
             let message = format!(
-                "{full} has {} characters, the limit is {SERVICE_NAME_MAX}",
-                full.len()
+                "{full_name} has {} characters, the limit is {SERVICE_NAME_MAX}",
+                full_name.len()
             );
-            findings.push(Finding::error(&key, message).at(service.place));
+            findings.push(Finding::error(&key, message).at(service.span));
         }
-        image_of(name, service, findings);
+        check_image(name, service, findings);
     }
     for (kind, contents) in [("secrets", &model.secrets), ("configs", &model.configs)] {
         for (name, content) in contents {
-            let full = match (&content.name, content.owner) {
+            let full_name = match (&content.name, content.owner) {
                 (Some(name), _) => name.clone(),
-                (None, Owner::External) => name.clone(),
-                (None, Owner::Stack) => format!("{stack}_{name}"),
+                (None, Ownership::External) => name.clone(),
+                (None, Ownership::Stack) => format!("{stack}_{name}"),
             };
-            content_name(&full, &format!("{kind}.{name}"), content.place, findings);
+            check_content_name(&full_name, &format!("{kind}.{name}"), content.span, findings);
         }
     }
 }
 
-fn content_name(full: &str, key: &str, place: Place, findings: &mut Findings) {
+fn check_content_name(full_name: &str, key: &str, span: SourceSpan, findings: &mut Findings) {
     let allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
-    if full.len() > CONTENT_NAME_MAX || full.is_empty() || !full.chars().all(allowed) {
+    if full_name.len() > CONTENT_NAME_MAX || full_name.is_empty() || !full_name.chars().all(allowed) {
         let message = format!(
-            "{full:?} cannot be its name; expected up to {CONTENT_NAME_MAX} letters, digits, - _ and ."
+            "{full_name:?} cannot be its name; expected up to {CONTENT_NAME_MAX} letters, digits, - _ and ."
         );
-        findings.push(Finding::error(key, message).at(place));
+        findings.push(Finding::error(key, message).at(span));
     }
 }
 
-fn image_of(name: &str, service: &crate::compose::model::Service, findings: &mut Findings) {
+fn check_image(name: &str, service: &crate::compose::model::Service, findings: &mut Findings) {
     let key = format!("services.{name}.image");
     let Some(image) = &service.image else {
         let finding = match service.build {
-            Some(place) => {
+            Some(span) => {
                 let message = "the cluster builds no images; name one in image: that is in a registry, or deploy with --build --push, or --build --ship where there is no registry";
-                Finding::error(format!("services.{name}.build"), message).at(place)
+                Finding::error(format!("services.{name}.build"), message).at(span)
             }
-            None => Finding::error(format!("services.{name}"), "image: is missing").at(service.place),
+            None => Finding::error(format!("services.{name}"), "image: is missing").at(service.span),
         };
         findings.push(finding);
         return;
     };
-    if let Some(place) = service.build {
+    if let Some(span) = service.build {
         let message = format!("build: is ignored without --build, {} is used", image.value);
-        findings.push(Finding::warning(format!("services.{name}.build"), message).at(place));
+        findings.push(Finding::warning(format!("services.{name}.build"), message).at(span));
     }
-    if let Err(message) = image::check(&image.value) {
-        findings.push(Finding::error(key, message).at(image.place));
+    if let Err(message) = image::validate(&image.value) {
+        findings.push(Finding::error(key, message).at(image.span));
     }
 }

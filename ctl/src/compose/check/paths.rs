@@ -2,10 +2,10 @@
 //! checked later, at deploy time.
 
 use crate::compose::finding::{Finding, Findings};
-use crate::compose::model::{Model, MountSource, Service};
+use crate::compose::model::{ComposeModel, MountSource, Service};
 
 /// Paths that exist on every Docker host.
-const EVERYWHERE: &[&str] = &[
+const STANDARD_PATHS: &[&str] = &[
     "/",
     "/etc/hostname",
     "/etc/hosts",
@@ -25,12 +25,12 @@ const EVERYWHERE: &[&str] = &[
     "/var/run/docker.sock",
 ];
 /// Mount points of the kernel's virtual file systems.
-const KERNEL: &[&str] = &["/dev", "/proc", "/sys"];
+const KERNEL_FILESYSTEMS: &[&str] = &["/dev", "/proc", "/sys"];
 
-pub(super) fn check(model: &Model, findings: &mut Findings) {
+pub(super) fn check(model: &ComposeModel, findings: &mut Findings) {
     // Assume that placement constraints select nodes that have the paths.
-    let anywhere = |service: &&Service| service.deploy.constraints.is_empty();
-    for (name, service) in model.services.iter().filter(|(_, service)| anywhere(service)) {
+    let is_unconstrained = |service: &&Service| service.deploy.constraints.is_empty();
+    for (name, service) in model.services.iter().filter(|(_, service)| is_unconstrained(service)) {
         for mount in &service.mounts {
             let MountSource::Bind {
                 path, create: false, ..
@@ -38,27 +38,27 @@ pub(super) fn check(model: &Model, findings: &mut Findings) {
             else {
                 continue;
             };
-            if is_everywhere(path) {
+            if is_standard_path(path) {
                 continue;
             }
             let message = format!(
                 "{path} has to be there on every node that may run {name}, which is looked at when it is deployed; \
                  name the nodes that have it in deploy.placement.constraints, or let it be made with create_host_path: true"
             );
-            findings.push(Finding::warning(format!("services.{name}.volumes"), message).at(mount.place));
+            findings.push(Finding::warning(format!("services.{name}.volumes"), message).at(mount.span));
         }
     }
 }
 
-fn is_everywhere(path: &str) -> bool {
+fn is_standard_path(path: &str) -> bool {
     let path = if path.len() > 1 {
         path.trim_end_matches('/')
     } else {
         path
     };
-    let below = |folder: &&str| {
+    let is_under = |folder: &&str| {
         path.strip_prefix(*folder)
             .is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
     };
-    EVERYWHERE.contains(&path) || KERNEL.iter().any(below)
+    STANDARD_PATHS.contains(&path) || KERNEL_FILESYSTEMS.iter().any(is_under)
 }

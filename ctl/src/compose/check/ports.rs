@@ -3,20 +3,20 @@
 
 use std::collections::BTreeMap;
 
-use shoal_proto::service::{EndpointMode, share_an_address};
+use shoal_proto::service::{EndpointMode, addresses_overlap};
 
 use crate::compose::finding::{Finding, Findings};
-use crate::compose::model::{At, Model, NetworkMode, Owner, Port, PortMode, Service};
-use crate::compose::source::Place;
+use crate::compose::model::{Spanned, ComposeModel, NetworkMode, Ownership, Port, PortMode, Service};
+use crate::compose::source::SourceSpan;
 
 /// A service name and one of its published ports.
-type Published<'a> = (&'a str, &'a At<Port>);
+type PublishedPort<'a> = (&'a str, &'a Spanned<Port>);
 
 /// Reports unusable ingress ports and conflicts between published ports.
-pub(super) fn check(model: &Model, findings: &mut Findings) {
-    let mut seen: BTreeMap<(u16, String), Vec<Published<'_>>> = BTreeMap::new();
+pub(super) fn check(model: &ComposeModel, findings: &mut Findings) {
+    let mut seen: BTreeMap<(u16, String), Vec<PublishedPort<'_>>> = BTreeMap::new();
     for (name, service) in &model.services {
-        without_address(name, service, findings);
+        reject_dnsrr_ingress(name, service, findings);
         for port in &service.ports {
             let Some(published) = port.value.published else {
                 continue;
@@ -26,15 +26,15 @@ pub(super) fn check(model: &Model, findings: &mut Findings) {
                 .or_default();
             if let Some((other, first)) = others
                 .iter()
-                .find(|(other, first)| clash(name, port, other, first))
+                .find(|(other, first)| conflicts(name, port, other, first))
             {
                 let message = format!(
                     "port {published}/{} is already published by {}",
                     port.value.protocol,
                     if *other == name { "this service" } else { other }
                 );
-                let finding = Finding::error(format!("services.{name}.ports"), message).at(port.place);
-                findings.push(finding.and(first.place, "published here"));
+                let finding = Finding::error(format!("services.{name}.ports"), message).at(port.span);
+                findings.push(finding.with_related(first.span, "published here"));
             }
             others.push((name, port));
         }
@@ -43,7 +43,7 @@ pub(super) fn check(model: &Model, findings: &mut Findings) {
 
 /// Rejects the ingress ports of a `dnsrr` service. The routing mesh forwards to the service's virtual IP, and
 /// such a service has none.
-fn without_address(name: &str, service: &Service, findings: &mut Findings) {
+fn reject_dnsrr_ingress(name: &str, service: &Service, findings: &mut Findings) {
     let Some(dnsrr) = service
         .deploy
         .endpoint
@@ -58,20 +58,20 @@ fn without_address(name: &str, service: &Service, findings: &mut Findings) {
         .filter(|port| port.value.mode == PortMode::Ingress)
     {
         let message = "a dnsrr service has no address for every node to answer on; use mode: host";
-        let finding = Finding::error(format!("services.{name}.ports"), message).at(port.place);
-        findings.push(finding.and(dnsrr.place, "dnsrr is set here"));
+        let finding = Finding::error(format!("services.{name}.ports"), message).at(port.span);
+        findings.push(finding.with_related(dnsrr.span, "dnsrr is set here"));
     }
 }
 
 /// Removes the ingress ports of services that use the `host` or `none` network, as Compose does.
-pub(super) fn drop_unreachable(model: &mut Model, findings: &mut Findings) {
+pub(super) fn drop_unreachable(model: &mut ComposeModel, findings: &mut Findings) {
     let modes: Vec<_> = model
         .services
         .values()
-        .map(|service| apart(model, service))
+        .map(|service| special_network_mode(model, service))
         .collect();
     for ((name, service), mode) in model.services.iter_mut().zip(modes) {
-        let Some((mode, place)) = mode else { continue };
+        let Some((mode, span)) = mode else { continue };
         let message = match mode {
             NetworkMode::Host => {
                 "is ignored: the tasks use their node's network, and listen there on their own ports"
@@ -82,17 +82,17 @@ pub(super) fn drop_unreachable(model: &mut Model, findings: &mut Findings) {
             .ports
             .extract_if(.., |port| port.value.mode == PortMode::Ingress)
         {
-            let finding = Finding::warning(format!("services.{name}.ports"), message).at(port.place);
-            findings.push(finding.and(place, "its network is named here"));
+            let finding = Finding::warning(format!("services.{name}.ports"), message).at(port.span);
+            findings.push(finding.with_related(span, "its network is named here"));
         }
     }
 }
 
 /// Returns the service's `host` or `none` network mode, if any. It is set by `network_mode:` or by an
 /// external network of that name.
-fn apart(model: &Model, service: &Service) -> Option<(NetworkMode, Place)> {
+fn special_network_mode(model: &ComposeModel, service: &Service) -> Option<(NetworkMode, SourceSpan)> {
     if let Some(mode) = &service.network_mode {
-        return Some((mode.value, mode.place));
+        return Some((mode.value, mode.span));
     }
     service.networks.iter().find_map(|(key, attachment)| {
         let network = model.networks.get(key)?;
@@ -102,14 +102,14 @@ fn apart(model: &Model, service: &Service) -> Option<(NetworkMode, Place)> {
             "none" => NetworkMode::None,
             _ => return None,
         };
-        (network.owner == Owner::External).then_some((mode, attachment.place))
+        (network.owner == Ownership::External).then_some((mode, attachment.span))
     })
 }
 
 /// Returns whether two entries with the same published port and protocol conflict. Host-mode ports of
 /// different services do not, because the scheduler places those tasks on different nodes.
-fn clash(name: &str, port: &At<Port>, other: &str, first: &At<Port>) -> bool {
-    let same_address = share_an_address(port.value.host_ip, first.value.host_ip);
+fn conflicts(name: &str, port: &Spanned<Port>, other: &str, first: &Spanned<Port>) -> bool {
+    let same_address = addresses_overlap(port.value.host_ip, first.value.host_ip);
     let both_host = port.value.mode == PortMode::Host && first.value.mode == PortMode::Host;
     let is_repeated = name == other && port.value == first.value;
     same_address && !is_repeated && (name == other || !both_host)

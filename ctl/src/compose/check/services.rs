@@ -4,31 +4,31 @@
 use std::collections::BTreeMap;
 
 use shoal_proto::constraint;
-use shoal_proto::nearest::{hint, nearest};
+use shoal_proto::nearest::{did_you_mean, nearest};
 use shoal_proto::service::RestartCondition;
 
-use crate::compose::finding::{Finding, Findings, Level, MAX_FINDINGS};
-use crate::compose::model::{At, Condition, ModeName, Model, MountSource, Need, Owner, Service};
+use crate::compose::finding::{Finding, Findings, Severity, MAX_FINDINGS};
+use crate::compose::model::{Spanned, DependencyCondition, ServiceMode, ComposeModel, MountSource, Requirement, Ownership, Service};
 
 /// Maximum replicas per service. Mirrors the managers' limit.
 const REPLICAS_MAX: u64 = 100_000;
 /// Maximum number of environment variables, mounts or constraints per service. Mirrors the managers' limit.
 const LIST_MAX: usize = 1_000;
 /// Maximum duration in any policy (365 days). Mirrors the managers' limit.
-const WAIT_MAX_MS: u64 = 365 * 24 * 3_600 * 1_000;
+const DURATION_MAX_MS: u64 = 365 * 24 * 3_600 * 1_000;
 
-pub(super) fn check(model: &Model, findings: &mut Findings) {
+pub(super) fn check(model: &ComposeModel, findings: &mut Findings) {
     for (name, service) in &model.services {
         references(model, name, service, findings);
-        targets(name, service, findings);
+        check_targets(name, service, findings);
         mode(name, service, findings);
-        placement(name, service, findings);
-        depends_on(model, name, service, findings);
-        amounts(name, service, findings);
-        lists(name, service, findings);
-        waits(name, service, findings);
+        check_placement(name, service, findings);
+        check_dependencies(model, name, service, findings);
+        check_resources(name, service, findings);
+        check_list_lengths(name, service, findings);
+        check_durations(name, service, findings);
     }
-    unused(model, findings);
+    warn_unused(model, findings);
     if model.services.is_empty() {
         let message = match model
             .inactive
@@ -50,7 +50,7 @@ pub(super) fn check(model: &Model, findings: &mut Findings) {
 }
 
 /// Returns the message for a reference to an undeclared object, with a suggestion.
-fn undefined<'a>(
+fn undeclared_message<'a>(
     kind: &str,
     name: &str,
     known: impl Iterator<Item = &'a String>,
@@ -68,12 +68,12 @@ fn undefined<'a>(
     format!("{name:?} is not declared under {kind}:; {hint}")
 }
 
-fn references(model: &Model, name: &str, service: &Service, findings: &mut Findings) {
+fn references(model: &ComposeModel, name: &str, service: &Service, findings: &mut Findings) {
     for (network, attachment) in &service.networks {
         if network != "default" && !model.networks.contains_key(network) {
-            let message = undefined("networks", network, model.networks.keys(), findings);
+            let message = undeclared_message("networks", network, model.networks.keys(), findings);
             findings.push(
-                Finding::error(format!("services.{name}.networks.{network}"), message).at(attachment.place),
+                Finding::error(format!("services.{name}.networks.{network}"), message).at(attachment.span),
             );
         }
     }
@@ -89,12 +89,12 @@ fn references(model: &Model, name: &str, service: &Service, findings: &mut Findi
         let key = format!("services.{name}.volumes");
         match model.volumes.get(volume) {
             None => {
-                let message = undefined("volumes", volume, model.volumes.keys(), findings);
-                findings.push(Finding::error(key, message).at(mount.place));
+                let message = undeclared_message("volumes", volume, model.volumes.keys(), findings);
+                findings.push(Finding::error(key, message).at(mount.span));
             }
-            Some(found) if found.owner == Owner::External && !labels.is_empty() => {
+            Some(found) if found.owner == Ownership::External && !labels.is_empty() => {
                 let message = format!("{volume} is external and keeps its own labels");
-                findings.push(Finding::warning(key, message).at(mount.place));
+                findings.push(Finding::warning(key, message).at(mount.span));
             }
             Some(_) => {}
         }
@@ -106,20 +106,20 @@ fn references(model: &Model, name: &str, service: &Service, findings: &mut Findi
     for (kind, references, declared) in uses {
         for reference in references {
             if !declared.contains_key(&reference.value.source) {
-                let message = undefined(kind, &reference.value.source, declared.keys(), findings);
-                findings.push(Finding::error(format!("services.{name}.{kind}"), message).at(reference.place));
+                let message = undeclared_message(kind, &reference.value.source, declared.keys(), findings);
+                findings.push(Finding::error(format!("services.{name}.{kind}"), message).at(reference.span));
             }
         }
     }
 }
 
 /// Reports mounts, secrets and configs that have the same target path in the container.
-fn targets(name: &str, service: &Service, findings: &mut Findings) {
+fn check_targets(name: &str, service: &Service, findings: &mut Findings) {
     let mounts = service
         .mounts
         .iter()
-        .map(|mount| ("volumes", mount.value.target.as_str(), mount.place));
-    let file = |kind, folder: &str, reference: &At<crate::compose::model::Reference>| {
+        .map(|mount| ("volumes", mount.value.target.as_str(), mount.span));
+    let file = |kind, folder: &str, reference: &Spanned<crate::compose::model::ContentReference>| {
         let target = reference
             .value
             .target
@@ -130,11 +130,11 @@ fn targets(name: &str, service: &Service, findings: &mut Findings) {
         } else {
             format!("{folder}{target}")
         };
-        (kind, path, reference.place)
+        (kind, path, reference.span)
     };
     let mut seen = BTreeMap::new();
     let all = mounts
-        .map(|(kind, target, place)| (kind, target.to_owned(), place))
+        .map(|(kind, target, span)| (kind, target.to_owned(), span))
         .chain(
             service
                 .secrets
@@ -147,7 +147,7 @@ fn targets(name: &str, service: &Service, findings: &mut Findings) {
                 .iter()
                 .map(|reference| file("configs", "/", reference)),
         );
-    for (kind, target, place) in all {
+    for (kind, target, span) in all {
         let target = if target.len() > 1 {
             target.trim_end_matches('/').to_owned()
         } else {
@@ -157,19 +157,19 @@ fn targets(name: &str, service: &Service, findings: &mut Findings) {
             let message = format!("{target} is already taken in this container");
             findings.push(
                 Finding::error(format!("services.{name}.{kind}"), message)
-                    .at(place)
-                    .and(*first, "taken here"),
+                    .at(span)
+                    .with_related(*first, "taken here"),
             );
         } else {
-            seen.insert(target, place);
+            seen.insert(target, span);
         }
     }
 }
 
 fn mode(name: &str, service: &Service, findings: &mut Findings) {
     let deploy = &service.deploy;
-    let error = |key: &str, message: String, place| {
-        Finding::error(format!("services.{name}.deploy.{key}"), message).at(place)
+    let error = |key: &str, message: String, span| {
+        Finding::error(format!("services.{name}.deploy.{key}"), message).at(span)
     };
     if let Some(replicas) = deploy
         .replicas
@@ -180,36 +180,36 @@ fn mode(name: &str, service: &Service, findings: &mut Findings) {
             "{} replicas are more than the limit of {REPLICAS_MAX}",
             replicas.value
         );
-        findings.push(error("replicas", message, replicas.place));
+        findings.push(error("replicas", message, replicas.span));
     }
     let kind = deploy.mode.as_ref().map(|mode| mode.value).unwrap_or_default();
     if let Some(max) = deploy
         .max_concurrent
         .as_ref()
-        .filter(|_| kind != ModeName::ReplicatedJob)
+        .filter(|_| kind != ServiceMode::ReplicatedJob)
     {
         let message = "goes with mode: replicated-job only; take it away, or set that mode";
-        findings.push(error("max_concurrent", message.to_owned(), max.place));
+        findings.push(error("max_concurrent", message.to_owned(), max.span));
     }
     let Some(mode) = &deploy.mode else { return };
-    if matches!(kind, ModeName::ReplicatedJob | ModeName::GlobalJob) {
-        rules_of_a_job(name, service, findings);
+    if matches!(kind, ServiceMode::ReplicatedJob | ServiceMode::GlobalJob) {
+        check_job(name, service, findings);
     }
     match kind {
-        ModeName::Replicated | ModeName::ReplicatedJob => {}
-        ModeName::Global | ModeName::GlobalJob => {
+        ServiceMode::Replicated | ServiceMode::ReplicatedJob => {}
+        ServiceMode::Global | ServiceMode::GlobalJob => {
             if let Some(replicas) = &deploy.replicas {
                 let message =
                     "a global service runs once on every node; take replicas away, or set mode: replicated";
-                let finding = error("replicas", message.to_owned(), replicas.place);
-                findings.push(finding.and(mode.place, "set to global here"));
+                let finding = error("replicas", message.to_owned(), replicas.span);
+                findings.push(finding.with_related(mode.span, "set to global here"));
             }
         }
     }
 }
 
 /// Rejects `update_config` and `rollback_config`, because jobs have no rolling updates.
-fn rules_of_a_job(name: &str, service: &Service, findings: &mut Findings) {
+fn check_job(name: &str, service: &Service, findings: &mut Findings) {
     let rules = [
         ("update_config", &service.deploy.update),
         ("rollback_config", &service.deploy.rollback),
@@ -220,32 +220,32 @@ fn rules_of_a_job(name: &str, service: &Service, findings: &mut Findings) {
                 "a change of a job stops its tasks and runs all of it anew, there is nothing to roll; take {key} away"
             );
             let key = format!("services.{name}.deploy.{key}");
-            findings.push(Finding::error(key, message).at(rules.place));
+            findings.push(Finding::error(key, message).at(rules.span));
         }
     }
 }
 
-fn placement(name: &str, service: &Service, findings: &mut Findings) {
+fn check_placement(name: &str, service: &Service, findings: &mut Findings) {
     for text in &service.deploy.constraints {
         if let Err(error) = constraint::parse(&text.value) {
             let key = format!("services.{name}.deploy.placement.constraints");
-            findings.push(Finding::error(key, error.to_string()).at(text.place));
+            findings.push(Finding::error(key, error.to_string()).at(text.span));
         }
     }
     for text in &service.deploy.spread {
-        if let Err(error) = constraint::spread(&text.value) {
+        if let Err(error) = constraint::parse_spread(&text.value) {
             let key = format!("services.{name}.deploy.placement.preferences");
-            findings.push(Finding::error(key, error.to_string()).at(text.place));
+            findings.push(Finding::error(key, error.to_string()).at(text.span));
         }
     }
 }
 
-/// Rejects durations above `WAIT_MAX_MS`.
-fn waits(name: &str, service: &Service, findings: &mut Findings) {
+/// Rejects durations above `DURATION_MAX_MS`.
+fn check_durations(name: &str, service: &Service, findings: &mut Findings) {
     let deploy = &service.deploy;
     let update = deploy.update.as_ref().map(|at| &at.value);
     let rollback = deploy.rollback.as_ref().map(|at| &at.value);
-    let waits = [
+    let durations = [
         ("deploy.update_config.delay", update.map(|policy| policy.delay_ms)),
         (
             "deploy.update_config.monitor",
@@ -269,33 +269,33 @@ fn waits(name: &str, service: &Service, findings: &mut Findings) {
         ),
         ("stop_grace_period", service.stop_grace_ms),
     ];
-    for (key, _) in waits
+    for (key, _) in durations
         .into_iter()
-        .filter(|(_, ms)| ms.is_some_and(|ms| ms > WAIT_MAX_MS))
+        .filter(|(_, ms)| ms.is_some_and(|ms| ms > DURATION_MAX_MS))
     {
         let finding = Finding::error(
             format!("services.{name}.{key}"),
             format!("{key} is longer than 365 days, the limit"),
         );
-        findings.push(finding.at(service.place));
+        findings.push(finding.at(service.span));
     }
 }
 
 /// Warns about networks and volumes that no service uses. Skipped if a service is inactive, because that
 /// service may use them.
-fn unused(model: &Model, findings: &mut Findings) {
+fn warn_unused(model: &ComposeModel, findings: &mut Findings) {
     let services = || model.services.values();
     let default_used =
         services().any(|service| service.networks.is_empty() && service.network_mode.is_none());
     for (name, network) in &model.networks {
         let used = services().any(|service| service.networks.contains_key(name))
             || (name == "default" && default_used);
-        if let Some(place) = network.place.filter(|_| !used && model.inactive.is_empty()) {
+        if let Some(span) = network.span.filter(|_| !used && model.inactive.is_empty()) {
             let finding = Finding::warning(
                 format!("networks.{name}"),
                 "no service is on it, so it is not made",
             );
-            findings.push(finding.at(place));
+            findings.push(finding.at(span));
         }
     }
     let mounts = |wanted: &str| {
@@ -308,28 +308,28 @@ fn unused(model: &Model, findings: &mut Findings) {
                 format!("volumes.{name}"),
                 "no service mounts it, so it is not made",
             );
-            findings.push(finding.at(volume.place));
+            findings.push(finding.at(volume.span));
         }
     }
 }
 
 /// Rejects lists with more than `LIST_MAX` entries.
-fn lists(name: &str, service: &Service, findings: &mut Findings) {
-    let lists = [
+fn check_list_lengths(name: &str, service: &Service, findings: &mut Findings) {
+    let lengths = [
         ("environment", service.environment.len()),
         ("volumes", service.mounts.len()),
         ("deploy.placement.constraints", service.deploy.constraints.len()),
     ];
-    for (key, count) in lists.into_iter().filter(|(_, count)| *count > LIST_MAX) {
+    for (key, count) in lengths.into_iter().filter(|(_, count)| *count > LIST_MAX) {
         let message = format!("has {count} entries, the limit is {LIST_MAX}");
-        findings.push(Finding::error(format!("services.{name}.{key}"), message).at(service.place));
+        findings.push(Finding::error(format!("services.{name}.{key}"), message).at(service.span));
     }
 }
 
-fn amounts(name: &str, service: &Service, findings: &mut Findings) {
+fn check_resources(name: &str, service: &Service, findings: &mut Findings) {
     let deploy = &service.deploy;
     let error = |key: &str, message: String| {
-        Finding::error(format!("services.{name}.deploy.resources.{key}"), message).at(service.place)
+        Finding::error(format!("services.{name}.deploy.resources.{key}"), message).at(service.span)
     };
     let limits = &deploy.limits;
     if limits.memory_bytes > 0 && limits.memory_bytes < 6 << 20 {
@@ -341,18 +341,18 @@ fn amounts(name: &str, service: &Service, findings: &mut Findings) {
     }
 }
 
-fn depends_on(model: &Model, name: &str, service: &Service, findings: &mut Findings) {
+fn check_dependencies(model: &ComposeModel, name: &str, service: &Service, findings: &mut Findings) {
     for (other, dependency) in &service.depends_on {
         let key = format!("services.{name}.depends_on.{other}");
         let finding = match (model.services.get(other), model.inactive.get(other)) {
             (Some(target), _)
-                if dependency.value.condition == Condition::Healthy && target.health.is_none() =>
+                if dependency.value.condition == DependencyCondition::Healthy && target.health.is_none() =>
             {
                 let message =
                     format!("{other} has no healthcheck: here; only its image's can make it healthy");
                 Finding::warning(key, message)
             }
-            (Some(target), _) if dependency.value.condition == Condition::Completed => {
+            (Some(target), _) if dependency.value.condition == DependencyCondition::Completed => {
                 let policy = target.deploy.restart.as_ref();
                 if policy.is_none_or(|policy| policy.condition != RestartCondition::Any) {
                     continue;
@@ -361,20 +361,20 @@ fn depends_on(model: &Model, name: &str, service: &Service, findings: &mut Findi
                 Finding::warning(key, message)
             }
             (Some(_), _) => continue,
-            (None, Some(profiles)) if dependency.value.need == Need::Required => {
+            (None, Some(profiles)) if dependency.value.requirement == Requirement::Required => {
                 let message = format!(
                     "{other} is not active; activate it with --profile {}, or set required: false",
                     profiles.first().map_or("NAME", String::as_str)
                 );
                 Finding::error(key, message)
             }
-            (None, _) if dependency.value.need == Need::Optional => {
+            (None, _) if dependency.value.requirement == Requirement::Optional => {
                 Finding::warning(key, format!("{other} is not there and not waited for"))
             }
             // Only warn: Swarm ignores `depends_on`, so Swarm files may refer to services of other stacks.
             (None, _) => {
-                let is_shown = findings.count(Level::Warning) < MAX_FINDINGS;
-                let near = hint(
+                let is_shown = findings.count(Severity::Warning) < MAX_FINDINGS;
+                let near = did_you_mean(
                     other,
                     model.services.keys().map(String::as_str).take_while(|_| is_shown),
                 );
@@ -384,6 +384,6 @@ fn depends_on(model: &Model, name: &str, service: &Service, findings: &mut Findi
                 )
             }
         };
-        findings.push(finding.at(dependency.place));
+        findings.push(finding.at(dependency.span));
     }
 }

@@ -2,27 +2,27 @@
 
 use crate::compose::finding::Finding;
 use crate::compose::keys;
-use crate::compose::path::Path;
+use crate::compose::path::KeyPath;
 use crate::compose::tree::Entry;
 use shoal_proto::nearest::nearest;
 
 /// Returns the error for a key that is not in the key table. `siblings` are the valid keys at the same level.
-pub(super) fn finding(pattern: &str, siblings: &[&str], entry: &Entry, path: Path<'_>) -> Finding {
+pub(super) fn unknown_key_error(pattern: &str, siblings: &[&str], entry: &Entry, path: KeyPath<'_>) -> Finding {
     let key = entry.key.as_str();
-    let hint = if let Some(hint) = foreign(pattern, key) {
+    let hint = if let Some(hint) = other_format_hint(pattern, key) {
         format!("; {hint}")
     } else if let Some(near) = nearest(key, siblings.iter().copied()) {
         format!("; did you mean {near}?")
-    } else if let Some(place) = elsewhere(pattern, key) {
-        format!("; it belongs under {place}")
+    } else if let Some(parent) = valid_parent(pattern, key) {
+        format!("; it belongs under {parent}")
     } else {
         String::new()
     };
-    Finding::error(path.to_string(), format!("unknown key {key}{hint}")).at(entry.place)
+    Finding::error(path.to_string(), format!("unknown key {key}{hint}")).at(entry.span)
 }
 
 /// Returns a hint if a top-level key suggests a CI workflow or a Kubernetes manifest.
-fn foreign(pattern: &str, key: &str) -> Option<&'static str> {
+fn other_format_hint(pattern: &str, key: &str) -> Option<&'static str> {
     match (pattern, key) {
         ("", "on" | "jobs") => Some("this looks like a CI workflow, not a Compose file"),
         ("", "apiVersion" | "kind" | "metadata" | "spec") => Some("this looks like a Kubernetes manifest"),
@@ -39,19 +39,19 @@ pub(super) fn is_workflow(pattern: &str, entry: &Entry) -> bool {
 }
 
 /// Returns the parent under which a misplaced key is valid, such as `deploy:` for `replicas`.
-fn elsewhere(pattern: &str, key: &str) -> Option<String> {
+fn valid_parent(pattern: &str, key: &str) -> Option<String> {
     let service = "services.*";
-    let fits = |candidate: &str| candidate.rsplit_once('.').is_some_and(|(_, last)| last == key);
-    let found = keys::all()
+    let ends_with_key = |candidate: &str| candidate.rsplit_once('.').is_some_and(|(_, last)| last == key);
+    let matches = keys::all()
         .map(|(pattern, _)| pattern)
-        .filter(|candidate| fits(candidate));
+        .filter(|candidate| ends_with_key(candidate));
     let near = |candidate: &&str| candidate.starts_with(pattern) || pattern.starts_with(service);
-    let candidate = found.filter(near).min_by_key(|candidate| candidate.len())?;
+    let candidate = matches.filter(near).min_by_key(|candidate| candidate.len())?;
     let parent = candidate.rsplit_once('.').map(|(parent, _)| parent)?;
-    let shown = parent.strip_prefix("services.*.").unwrap_or(parent);
-    Some(if shown == service {
+    let relative = parent.strip_prefix("services.*.").unwrap_or(parent);
+    Some(if relative == service {
         "the service itself".to_owned()
     } else {
-        format!("{}:", shown.replace(".*", ""))
+        format!("{}:", relative.replace(".*", ""))
     })
 }

@@ -8,13 +8,13 @@ use shoal_proto::content::ContentForm;
 use shoal_proto::digest::Digest;
 use shoal_proto::stack::{ContentSpec, StackSpec};
 
-use super::{Names, WritableDirectory};
-use crate::compose::model::{At, Content, LocalFile, MountSource, Owner, Reference, Service};
+use super::{Converter, WritableDirectory};
+use crate::compose::model::{Spanned, Content, LocalFile, MountSource, Ownership, ContentReference, Service};
 
 /// Maximum length of a config or secret name.
 const NAME_MAX: usize = 64;
 
-impl Names<'_> {
+impl Converter<'_> {
     /// Returns the specs of the stack's own secrets or configs, and the names of the external ones. Adds the
     /// contents to `blobs`.
     pub(super) fn contents(
@@ -23,17 +23,17 @@ impl Names<'_> {
         blobs: &mut BTreeMap<Digest, Vec<u8>>,
     ) -> (Vec<ContentSpec>, Vec<String>) {
         let (mut specs, mut external) = (Vec::new(), Vec::new());
-        for (key, content) in contents {
-            let name = self.full(key, content.name.as_ref(), content.owner);
-            match &content.bytes {
+        for (key, content_name) in contents {
+            let name = self.full_name(key, content_name.name.as_ref(), content_name.owner);
+            match &content_name.bytes {
                 None => external.push(name),
                 Some(bytes) => {
                     let digest = Digest::of(bytes);
                     specs.push(ContentSpec {
                         name,
-                        labels: self.labelled(&content.labels),
+                        labels: self.with_stack_label(&content_name.labels),
                         digest,
-                        form: content.form,
+                        form: content_name.form,
                     });
                     blobs.entry(digest).or_insert_with(|| bytes.to_vec());
                 }
@@ -44,9 +44,9 @@ impl Names<'_> {
 
     /// Adds each mounted local file to the stack once: as a secret if only its owner may read it, otherwise
     /// as a config.
-    pub(super) fn local_files(&self, stack: &mut StackSpec, blobs: &mut BTreeMap<Digest, Vec<u8>>) {
+    pub(super) fn add_local_files(&self, stack: &mut StackSpec, blobs: &mut BTreeMap<Digest, Vec<u8>>) {
         for (_, local) in self.model.services.values().flat_map(local_files) {
-            let name = self.local_name(local);
+            let name = self.local_file_name(local);
             let specs = match local.owner {
                 Some(_) => &mut stack.secrets,
                 None => &mut stack.configs,
@@ -57,7 +57,7 @@ impl Names<'_> {
             let digest = Digest::of(&local.bytes);
             specs.push(ContentSpec {
                 name,
-                labels: self.labelled(&BTreeMap::new()),
+                labels: self.with_stack_label(&BTreeMap::new()),
                 digest,
                 form: ContentForm::Plain,
             });
@@ -84,7 +84,7 @@ impl Names<'_> {
 
     /// Returns the config or secret name for a local file. The name depends only on the path as written, so
     /// changed contents become a new version of the same object.
-    fn local_name(&self, local: &LocalFile) -> String {
+    fn local_file_name(&self, local: &LocalFile) -> String {
         let base = local.source.rsplit('/').next().unwrap_or_default();
         let allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
         let base: String = base.chars().map(|c| if allowed(c) { c } else { '_' }).collect();
@@ -97,24 +97,24 @@ impl Names<'_> {
 
     /// Returns a service's secret references, including mounted local files that only their owner may read.
     pub(super) fn secrets(&self, service: &Service) -> Vec<SecretUse> {
-        let one = |reference: &At<Reference>| {
+        let to_use = |reference: &Spanned<ContentReference>| {
             let declared = self.model.secrets.get(&reference.value.source);
-            let name = self.content(&reference.value.source, declared);
+            let name = self.content_name(&reference.value.source, declared);
             SecretUse {
                 name,
                 secret: None,
                 version: None,
-                file: file(&reference.value),
+                file: reference_target(&reference.value),
             }
         };
         let private = local_files(service).filter(|(_, local)| local.owner.is_some());
-        let taken = private.map(|(target, local)| SecretUse {
-            name: self.local_name(local),
+        let shipped = private.map(|(target, local)| SecretUse {
+            name: self.local_file_name(local),
             secret: None,
             version: None,
-            file: seen(target, local),
+            file: local_file_target(target, local),
         });
-        let mut uses: Vec<SecretUse> = service.secrets.iter().map(one).chain(taken).collect();
+        let mut uses: Vec<SecretUse> = service.secrets.iter().map(to_use).chain(shipped).collect();
         // Sort, so that reordering the entries in the Compose file does not restart the tasks.
         uses.sort_by(|a, b| (&a.name, &a.file.path).cmp(&(&b.name, &b.file.path)));
         uses
@@ -122,31 +122,31 @@ impl Names<'_> {
 
     /// Returns a service's config references, including mounted local files that are not shipped as secrets.
     pub(super) fn configs(&self, service: &Service) -> Vec<ConfigUse> {
-        let one = |reference: &At<Reference>| {
+        let to_use = |reference: &Spanned<ContentReference>| {
             let declared = self.model.configs.get(&reference.value.source);
-            let name = self.content(&reference.value.source, declared);
+            let name = self.content_name(&reference.value.source, declared);
             ConfigUse {
                 name,
                 config: None,
                 version: None,
-                file: file(&reference.value),
+                file: reference_target(&reference.value),
             }
         };
-        let open = local_files(service).filter(|(_, local)| local.owner.is_none());
-        let taken = open.map(|(target, local)| ConfigUse {
-            name: self.local_name(local),
+        let public = local_files(service).filter(|(_, local)| local.owner.is_none());
+        let shipped = public.map(|(target, local)| ConfigUse {
+            name: self.local_file_name(local),
             config: None,
             version: None,
-            file: seen(target, local),
+            file: local_file_target(target, local),
         });
-        let mut uses: Vec<ConfigUse> = service.configs.iter().map(one).chain(taken).collect();
+        let mut uses: Vec<ConfigUse> = service.configs.iter().map(to_use).chain(shipped).collect();
         uses.sort_by(|a, b| (&a.name, &a.file.path).cmp(&(&b.name, &b.file.path)));
         uses
     }
 
-    fn content(&self, key: &str, declared: Option<&Content>) -> String {
-        let owner = declared.map_or(Owner::Stack, |content| content.owner);
-        self.full(key, declared.and_then(|content| content.name.as_ref()), owner)
+    fn content_name(&self, key: &str, declared: Option<&Content>) -> String {
+        let owner = declared.map_or(Ownership::Stack, |content_name| content_name.owner);
+        self.full_name(key, declared.and_then(|content_name| content_name.name.as_ref()), owner)
     }
 }
 
@@ -169,7 +169,7 @@ fn local_files(service: &Service) -> impl Iterator<Item = (String, &LocalFile)> 
                 .map(|other| other.target.as_str())
                 .chain(references())
                 .map(Path::new);
-            let inner: Vec<&Path> = targets
+            let nested_targets: Vec<&Path> = targets
                 .filter(|target| target.starts_with(root) && *target != Path::new(root))
                 .collect();
             let files = directory
@@ -177,7 +177,7 @@ fn local_files(service: &Service) -> impl Iterator<Item = (String, &LocalFile)> 
                 .iter()
                 .map(|(relative, local)| (format!("{root}/{relative}"), local));
             files
-                .filter(|(path, _)| !inner.iter().any(|target| Path::new(path).starts_with(target)))
+                .filter(|(path, _)| !nested_targets.iter().any(|target| Path::new(path).starts_with(target)))
                 .collect()
         }
         MountSource::Bind { .. }
@@ -188,7 +188,7 @@ fn local_files(service: &Service) -> impl Iterator<Item = (String, &LocalFile)> 
 }
 
 /// Returns the path, owner and mode of a shipped file in the container.
-fn seen(target: String, local: &LocalFile) -> FileTarget {
+fn local_file_target(target: String, local: &LocalFile) -> FileTarget {
     let owner = local.owner.map(|(uid, gid)| (uid.to_string(), gid.to_string()));
     let (uid, gid) = owner.unwrap_or_default();
     FileTarget {
@@ -199,7 +199,7 @@ fn seen(target: String, local: &LocalFile) -> FileTarget {
     }
 }
 
-fn file(reference: &Reference) -> FileTarget {
+fn reference_target(reference: &ContentReference) -> FileTarget {
     FileTarget {
         path: reference
             .target

@@ -4,28 +4,28 @@
 use std::collections::BTreeSet;
 
 use shoal_proto::dependency;
-use shoal_proto::service::{HostPort, IngressPort, Mode};
+use shoal_proto::service::{HostPort, IngressPort, SchedulingMode};
 
-use crate::compose::model::{Condition, Deploy, ModeName, PortMode, Service};
+use crate::compose::model::{DependencyCondition, DeployConfig, ServiceMode, PortMode, Service};
 
-pub(super) fn mode(deploy: &Deploy) -> Mode {
+pub(super) fn mode(deploy: &DeployConfig) -> SchedulingMode {
     let replicas = deploy.replicas.as_ref().map_or(1, |replicas| replicas.value);
     match deploy.mode.as_ref().map(|mode| mode.value).unwrap_or_default() {
-        ModeName::Replicated => Mode::Replicated { replicas },
-        ModeName::Global => Mode::Global,
-        ModeName::ReplicatedJob => Mode::ReplicatedJob {
+        ServiceMode::Replicated => SchedulingMode::Replicated { replicas },
+        ServiceMode::Global => SchedulingMode::Global,
+        ServiceMode::ReplicatedJob => SchedulingMode::ReplicatedJob {
             max_concurrent: deploy.max_concurrent.as_ref().map_or(0, |max| max.value),
             total_completions: replicas,
         },
-        ModeName::GlobalJob => Mode::GlobalJob,
+        ServiceMode::GlobalJob => SchedulingMode::GlobalJob,
     }
 }
 
-pub(super) fn condition(condition: Condition) -> dependency::Condition {
+pub(super) fn condition(condition: DependencyCondition) -> dependency::Condition {
     match condition {
-        Condition::Started => dependency::Condition::Started,
-        Condition::Healthy => dependency::Condition::Healthy,
-        Condition::Completed => dependency::Condition::Completed,
+        DependencyCondition::Started => dependency::Condition::Started,
+        DependencyCondition::Healthy => dependency::Condition::Healthy,
+        DependencyCondition::Completed => dependency::Condition::Completed,
     }
 }
 
@@ -63,7 +63,7 @@ pub(super) fn ports(service: &Service) -> (Vec<IngressPort>, Vec<HostPort>) {
 /// Normalises `cap_add` and `cap_drop` to sorted, unique, upper-case names with the `CAP_` prefix. `ALL`
 /// replaces the rest of its list. A capability in both lists is added.
 pub(super) fn capabilities(add: &[String], drop: &[String]) -> (Vec<String>, Vec<String>) {
-    let normal = |list: &[String]| {
+    let normalise = |list: &[String]| {
         let names: BTreeSet<String> = list
             .iter()
             .map(|name| name.trim().to_ascii_uppercase())
@@ -81,7 +81,7 @@ pub(super) fn capabilities(add: &[String], drop: &[String]) -> (Vec<String>, Vec
             names
         }
     };
-    let (add, drop) = (normal(add), normal(drop));
+    let (add, drop) = (normalise(add), normalise(drop));
     let drop = drop.difference(&add).cloned().collect();
     (add.into_iter().collect(), drop)
 }

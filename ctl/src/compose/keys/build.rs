@@ -1,42 +1,42 @@
 //! Key table entries for a service's `build:`. They apply with `--build`; without that flag the section is
 //! ignored.
 
-use super::Verdict;
-use super::Verdict::{ByValue, Honoured};
+use super::KeySupport;
+use super::KeySupport::{DependsOnValue, Supported};
 
-const NO_OPTION: Verdict =
-    ByValue("passed over without --build, refused with it: `docker build` has no such option");
+const NO_DOCKER_BUILD_OPTION: KeySupport =
+    DependsOnValue("passed over without --build, refused with it: `docker build` has no such option");
 
-pub(super) const KEYS: &[(&str, Verdict)] = &[
-    ("services.*.build.additional_contexts", Honoured),
-    ("services.*.build.args", Honoured),
-    ("services.*.build.cache_from", Honoured),
-    ("services.*.build.cache_to", Honoured),
-    ("services.*.build.context", Honoured),
-    ("services.*.build.dockerfile", Honoured),
+pub(super) const KEYS: &[(&str, KeySupport)] = &[
+    ("services.*.build.additional_contexts", Supported),
+    ("services.*.build.args", Supported),
+    ("services.*.build.cache_from", Supported),
+    ("services.*.build.cache_to", Supported),
+    ("services.*.build.context", Supported),
+    ("services.*.build.dockerfile", Supported),
     (
         "services.*.build.dockerfile_inline",
-        ByValue("honoured, but not beside dockerfile:"),
+        DependsOnValue("honoured, but not beside dockerfile:"),
     ),
-    ("services.*.build.entitlements", Honoured),
-    ("services.*.build.extra_hosts", Honoured),
-    ("services.*.build.isolation", NO_OPTION),
-    ("services.*.build.labels", Honoured),
-    ("services.*.build.network", Honoured),
-    ("services.*.build.no_cache", Honoured),
-    ("services.*.build.no_cache_filter", Honoured),
-    ("services.*.build.platforms", Honoured),
-    ("services.*.build.privileged", NO_OPTION),
-    ("services.*.build.provenance", Honoured),
-    ("services.*.build.pull", Honoured),
-    ("services.*.build.sbom", Honoured),
+    ("services.*.build.entitlements", Supported),
+    ("services.*.build.extra_hosts", Supported),
+    ("services.*.build.isolation", NO_DOCKER_BUILD_OPTION),
+    ("services.*.build.labels", Supported),
+    ("services.*.build.network", Supported),
+    ("services.*.build.no_cache", Supported),
+    ("services.*.build.no_cache_filter", Supported),
+    ("services.*.build.platforms", Supported),
+    ("services.*.build.privileged", NO_DOCKER_BUILD_OPTION),
+    ("services.*.build.provenance", Supported),
+    ("services.*.build.pull", Supported),
+    ("services.*.build.sbom", Supported),
     (
         "services.*.build.secrets",
-        ByValue("those with file: or environment: are given to the build, others refused"),
+        DependsOnValue("those with file: or environment: are given to the build, others refused"),
     ),
-    ("services.*.build.shm_size", Honoured),
-    ("services.*.build.ssh", Honoured),
-    ("services.*.build.tags", Honoured),
-    ("services.*.build.target", Honoured),
-    ("services.*.build.ulimits", Honoured),
+    ("services.*.build.shm_size", Supported),
+    ("services.*.build.ssh", Supported),
+    ("services.*.build.tags", Supported),
+    ("services.*.build.target", Supported),
+    ("services.*.build.ulimits", Supported),
 ];

@@ -1,6 +1,6 @@
 //! Generates the Compose key reference of the operator's guide.
 
-use super::{Verdict, all};
+use super::{KeySupport, all};
 
 /// Renders the key table as a Markdown page.
 #[must_use]
@@ -13,15 +13,15 @@ pub fn markdown() -> String {
          variables are put in from the environment and from `.env` beside the first file.\n\n\
          | key | what happens |\n| --- | --- |\n",
     );
-    for (pattern, verdict) in all() {
-        let what = match verdict {
-            Verdict::Honoured => "honoured".to_owned(),
-            Verdict::NoEffect(why) => format!("accepted without effect: {why}"),
-            Verdict::Warned(why) => format!("warned about: {why}"),
-            Verdict::Refused(why) => format!("refused: {why}"),
-            Verdict::ByValue(how) => format!("by value: {how}"),
+    for (pattern, support) in all() {
+        let description = match support {
+            KeySupport::Supported => "honoured".to_owned(),
+            KeySupport::NoEffect(reason) => format!("accepted without effect: {reason}"),
+            KeySupport::Warning(reason) => format!("warned about: {reason}"),
+            KeySupport::Rejected(reason) => format!("refused: {reason}"),
+            KeySupport::DependsOnValue(rule) => format!("by value: {rule}"),
         };
-        out.push_str(&format!("| `{pattern}` | {what} |\n"));
+        out.push_str(&format!("| `{pattern}` | {description} |\n"));
     }
     out
 }

@@ -6,14 +6,14 @@ use std::path::{Path as FilePath, PathBuf};
 
 use shoal_proto::service::Platform;
 
-use super::{Reader, Section};
-use crate::compose::build::Build;
-use crate::compose::path::Path;
-use crate::compose::source::Place;
+use super::{ModelReader, Section};
+use crate::compose::build::ImageBuild;
+use crate::compose::path::KeyPath;
+use crate::compose::source::SourceSpan;
 use crate::compose::tree::{Map, Node};
 
 /// Scalar keys and their `docker build` options.
-const SINGLE: &[(&str, &str)] = &[
+const SCALAR_OPTIONS: &[(&str, &str)] = &[
     ("target", "--target"),
     ("network", "--network"),
     ("shm_size", "--shm-size"),
@@ -21,7 +21,7 @@ const SINGLE: &[(&str, &str)] = &[
     ("sbom", "--sbom"),
 ];
 /// List keys and their `docker build` options, which are repeated for each item.
-const EACH: &[(&str, &str)] = &[
+const LIST_OPTIONS: &[(&str, &str)] = &[
     ("cache_from", "--cache-from"),
     ("cache_to", "--cache-to"),
     ("entitlements", "--allow"),
@@ -31,7 +31,7 @@ const EACH: &[(&str, &str)] = &[
 ];
 
 /// Environment variables that affect `docker` or its subprocesses, by exact name here and by prefix below.
-const OF_DOCKER: &[&str] = &[
+const DOCKER_ENV_VARS: &[&str] = &[
     "PATH",
     "HOME",
     "USER",
@@ -41,35 +41,35 @@ const OF_DOCKER: &[&str] = &[
     "ALL_PROXY",
     "NO_PROXY",
 ];
-const OF_DOCKER_BEGIN: &[&str] = &["DOCKER_", "BUILDX_", "BUILDKIT_", "LD_", "SSH_", "SSL_", "XDG_"];
+const DOCKER_ENV_PREFIXES: &[&str] = &["DOCKER_", "BUILDX_", "BUILDKIT_", "LD_", "SSH_", "SSL_", "XDG_"];
 
 /// Reads a service's `build:` section. `root` is the whole file, for looking up secrets and other services.
-pub(super) fn read(reader: &mut Reader<'_>, root: &Map, service: &Node, path: Path<'_>) -> Option<Build> {
+pub(super) fn read(reader: &mut ModelReader<'_>, root: &Map, service: &Node, path: KeyPath<'_>) -> Option<ImageBuild> {
     let map = service.as_map()?;
     let entry = map.entry("build").filter(|entry| !entry.value.is_null())?;
-    let s = &reader.as_section(&entry.value, path.key("build"))?;
+    let section = &reader.as_section(&entry.value, path.key("build"))?;
     for key in ["privileged", "isolation"] {
-        if let Some(entry) = s.map.entry(key).filter(|entry| !entry.value.is_null()) {
+        if let Some(entry) = section.map.entry(key).filter(|entry| !entry.value.is_null()) {
             reader.error(
-                entry.place,
-                s.path.key(key),
+                entry.span,
+                section.path.key(key),
                 "`docker build` has no such option; take it out",
             );
         }
     }
-    let context = reader.text(s, "context").unwrap_or_else(|| ".".to_owned());
-    let context = place_of(reader, &context);
-    let dockerfile = reader.text(s, "dockerfile_inline");
+    let context = reader.text(section, "context").unwrap_or_else(|| ".".to_owned());
+    let context = resolve_context(reader, &context);
+    let dockerfile = reader.text(section, "dockerfile_inline");
     let (mut environment, mut bases) = (BTreeMap::new(), BTreeMap::new());
-    let mut options = options(reader, s);
-    let secrets = secrets(reader, root, s, &mut environment);
-    options.extend(arguments(reader, s, entry.place, &mut environment));
-    options.extend(pairs(reader, root, s, &mut bases));
+    let mut options = options(reader, section);
+    let secrets = secrets(reader, root, section, &mut environment);
+    options.extend(build_args(reader, section, entry.span, &mut environment));
+    options.extend(key_value_options(reader, root, section, &mut bases));
     options.extend(secrets);
-    match (reader.text(s, "dockerfile"), &dockerfile) {
+    match (reader.text(section, "dockerfile"), &dockerfile) {
         (Some(_), Some(_)) => {
             let message = "dockerfile: and dockerfile_inline: exclude each other";
-            reader.error(entry.place, s.path, message);
+            reader.error(entry.span, section.path, message);
         }
         (Some(file), None) if is_remote(&context) => options.extend(["--file".to_owned(), file]),
         (Some(file), None) => {
@@ -79,16 +79,16 @@ pub(super) fn read(reader: &mut Reader<'_>, root: &Map, service: &Node, path: Pa
         (None, Some(_)) => options.extend(["--file".to_owned(), "-".to_owned()]),
         (None, None) => {}
     }
-    let (names, platforms) = platforms(reader, &Section { map, path }, s);
+    let (names, platforms) = platforms(reader, &Section { map, path }, section);
     if !names.is_empty() {
         options.extend(["--platform".to_owned(), names.join(",")]);
     }
-    Some(Build {
-        place: entry.place,
+    Some(ImageBuild {
+        span: entry.span,
         image: reader.text(&Section { map, path }, "image"),
-        bases,
+        base_services: bases,
         context,
-        dockerfile,
+        inline_dockerfile: dockerfile,
         options,
         environment,
         platforms,
@@ -96,53 +96,53 @@ pub(super) fn read(reader: &mut Reader<'_>, root: &Map, service: &Node, path: Pa
 }
 
 /// Returns the target platforms, both as written and parsed. They come from `build.platforms`, or else from
-/// the service's `platform:`. If both are set, the list must contain the service's platform.
+/// the service's `parse_platform:`. If both are set, the list must contain the service's platform.
 fn platforms(
-    reader: &mut Reader<'_>,
+    reader: &mut ModelReader<'_>,
     service: &Section<'_, '_>,
-    s: &Section<'_, '_>,
+    section: &Section<'_, '_>,
 ) -> (Vec<String>, Vec<Platform>) {
     let (mut names, mut platforms) = (Vec::new(), Vec::new());
-    for platform in reader.texts_at(s, "platforms") {
-        match super::service::platform(&platform.value) {
-            Ok(known) => {
+    for platform in reader.spanned_texts(section, "platforms") {
+        match super::service::parse_platform(&platform.value) {
+            Ok(parsed) => {
                 names.push(platform.value);
-                platforms.push(known);
+                platforms.push(parsed);
             }
-            Err(message) => reader.error(platform.place, s.path.key("platforms"), message),
+            Err(message) => reader.error(platform.span, section.path.key("platforms"), message),
         }
     }
-    let wanted = reader.text_at(service, "platform");
-    // An invalid `platform:` is reported when the service itself is read.
-    let wanted = wanted.and_then(|name| Some((super::service::platform(&name.value).ok()?, name)));
-    let Some((wanted, name)) = wanted.filter(|(wanted, _)| !platforms.contains(wanted)) else {
+    let service_platform = reader.spanned_text(service, "platform");
+    // An invalid `parse_platform:` is reported when the service itself is read.
+    let service_platform = service_platform.and_then(|name| Some((super::service::parse_platform(&name.value).ok()?, name)));
+    let Some((service_platform, name)) = service_platform.filter(|(service_platform, _)| !platforms.contains(service_platform)) else {
         return (names, platforms);
     };
     if platforms.is_empty() {
-        return (vec![name.value], vec![wanted]);
+        return (vec![name.value], vec![service_platform]);
     }
     let message = format!(
         "the service runs on {0} alone, for which the image is not built; add {0} to build.platforms",
         name.value
     );
-    reader.error(name.place, service.path.key("platform"), message);
+    reader.error(name.span, service.path.key("platform"), message);
     (names, platforms)
 }
 
-fn options(reader: &mut Reader<'_>, s: &Section<'_, '_>) -> Vec<String> {
+fn options(reader: &mut ModelReader<'_>, section: &Section<'_, '_>) -> Vec<String> {
     let mut out = Vec::new();
-    for (key, option) in SINGLE {
-        if let Some(value) = reader.text(s, key) {
+    for (key, option) in SCALAR_OPTIONS {
+        if let Some(value) = reader.text(section, key) {
             out.push(format!("{option}={value}"));
         }
     }
-    for (key, option) in EACH {
-        for value in reader.texts(s, key) {
+    for (key, option) in LIST_OPTIONS {
+        for value in reader.texts(section, key) {
             out.push(format!("{option}={value}"));
         }
     }
     for (key, option) in [("no_cache", "--no-cache"), ("pull", "--pull")] {
-        if reader.flag(s, key) == Some(true) {
+        if reader.flag(section, key) == Some(true) {
             out.push(option.to_owned());
         }
     }
@@ -154,26 +154,26 @@ fn options(reader: &mut Reader<'_>, s: &Section<'_, '_>) -> Vec<String> {
 /// Values are passed through `environment`, because build arguments are often passwords and other local users
 /// can see a process's command line. A value goes on the command line only if its name would affect `docker`
 /// or is already in use with another value.
-fn arguments(
-    reader: &mut Reader<'_>,
-    s: &Section<'_, '_>,
-    place: Place,
+fn build_args(
+    reader: &mut ModelReader<'_>,
+    section: &Section<'_, '_>,
+    span: SourceSpan,
     environment: &mut BTreeMap<String, String>,
 ) -> Vec<String> {
     let mut out = Vec::new();
-    let Some(args) = reader.section(s, "args") else {
+    let Some(args) = reader.section(section, "args") else {
         return out;
     };
     for entry in &args.map.entries {
         let name = &entry.key;
         let given = match entry.value.as_scalar() {
             Some(scalar) => Some(scalar.text.clone()),
-            None => reader.variable(place, name),
+            None => reader.variable(span, name),
         };
         // Without a value, the Dockerfile's default applies.
         let Some(value) = given else { continue };
-        let is_taken = environment.get(name).is_some_and(|known| *known != value);
-        if is_taken || is_of_docker(name) {
+        let is_taken = environment.get(name).is_some_and(|existing| *existing != value);
+        if is_taken || affects_docker(name) {
             out.push(format!("--build-arg={name}={value}"));
         } else {
             out.push(format!("--build-arg={name}"));
@@ -184,27 +184,27 @@ fn arguments(
 }
 
 /// Returns whether setting this environment variable could affect `docker` or its subprocesses.
-fn is_of_docker(name: &str) -> bool {
+fn affects_docker(name: &str) -> bool {
     let name = name.to_ascii_uppercase();
-    OF_DOCKER.contains(&name.as_str()) || OF_DOCKER_BEGIN.iter().any(|begin| name.starts_with(begin))
+    DOCKER_ENV_VARS.contains(&name.as_str()) || DOCKER_ENV_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
 }
 
 /// Returns the options for labels, additional contexts, extra hosts and ulimits.
-fn pairs(
-    reader: &mut Reader<'_>,
+fn key_value_options(
+    reader: &mut ModelReader<'_>,
     root: &Map,
-    s: &Section<'_, '_>,
+    section: &Section<'_, '_>,
     bases: &mut BTreeMap<String, String>,
 ) -> Vec<String> {
     let mut out = Vec::new();
-    for (name, value) in reader.text_map(s, "labels") {
+    for (name, value) in reader.text_map(section, "labels") {
         out.push(format!("--label={name}={value}"));
     }
-    out.extend(contexts(reader, root, s, bases));
-    for (name, address) in super::service::hosts(reader, s) {
+    out.extend(contexts(reader, root, section, bases));
+    for (name, address) in super::service::hosts(reader, section) {
         out.push(format!("--add-host={name}:{address}"));
     }
-    for limit in super::service::ulimits(reader, s) {
+    for limit in super::service::ulimits(reader, section) {
         out.push(format!("--ulimit={}={}:{}", limit.name, limit.soft, limit.hard));
     }
     out
@@ -214,13 +214,13 @@ fn pairs(
 /// another service's image. If that service is also built, it is added to `bases` instead, because it must be
 /// built first.
 fn contexts(
-    reader: &mut Reader<'_>,
+    reader: &mut ModelReader<'_>,
     root: &Map,
-    s: &Section<'_, '_>,
+    section: &Section<'_, '_>,
     bases: &mut BTreeMap<String, String>,
 ) -> Vec<String> {
     let mut out = Vec::new();
-    let Some(contexts) = reader.section(s, "additional_contexts") else {
+    let Some(contexts) = reader.section(section, "additional_contexts") else {
         return out;
     };
     let services = root.get("services").and_then(Node::as_map);
@@ -232,7 +232,7 @@ fn contexts(
         let Some(service) = value.value.strip_prefix("service:") else {
             out.push(format!(
                 "--build-context={name}={}",
-                place_of(reader, &value.value)
+                resolve_context(reader, &value.value)
             ));
             continue;
         };
@@ -244,7 +244,7 @@ fn contexts(
             out.push(format!("--build-context={name}=docker-image://{}", image.text));
         } else {
             reader.error(
-                value.place,
+                value.span,
                 path,
                 format!("there is no service {service} with an image"),
             );
@@ -255,22 +255,22 @@ fn contexts(
 
 /// Returns the `--secret` options. They refer to a file path or a variable name and never contain the value.
 fn secrets(
-    reader: &mut Reader<'_>,
+    reader: &mut ModelReader<'_>,
     root: &Map,
-    s: &Section<'_, '_>,
+    section: &Section<'_, '_>,
     environment: &mut BTreeMap<String, String>,
 ) -> Vec<String> {
     let declared = root.get("secrets").and_then(Node::as_map);
     let mut out = Vec::new();
-    for item in reader.items(s, "secrets") {
-        let path = s.path.key("secrets");
+    for item in reader.items(section, "secrets") {
+        let path = section.path.key("secrets");
         let text = |key: &str| {
             item.as_map()
                 .and_then(|map| map.get(key))
                 .and_then(Node::as_scalar)
         };
         let Some(source) = item.as_scalar().or_else(|| text("source")) else {
-            reader.wrong(item, path, "the name of a secret");
+            reader.type_error(item, path, "the name of a secret");
             continue;
         };
         let id = text("target").unwrap_or(source).text.clone();
@@ -279,10 +279,10 @@ fn secrets(
             .and_then(Node::as_map);
         let given = |key: &str| body.and_then(|body| body.get(key)).and_then(Node::as_scalar);
         if let Some(file) = given("file") {
-            let full = reader.full_path(&file.text);
+            let full = reader.resolve_path(&file.text);
             out.push(format!("--secret=id={id},src={}", full.display()));
         } else if let Some(name) = given("environment") {
-            if let Some(value) = reader.variable(item.place, &name.text) {
+            if let Some(value) = reader.variable(item.span, &name.text) {
                 environment.insert(name.text.clone(), value);
             }
             out.push(format!("--secret=id={id},env={}", name.text));
@@ -291,19 +291,19 @@ fn secrets(
                 "{} is no secret with file: or environment: under secrets:, which alone can be given to a build",
                 source.text
             );
-            reader.error(item.place, path, message);
+            reader.error(item.span, path, message);
         }
     }
     out
 }
 
 /// Resolves a build context path against the project directory. URLs are returned unchanged.
-fn place_of(reader: &Reader<'_>, text: &str) -> String {
+fn resolve_context(reader: &ModelReader<'_>, text: &str) -> String {
     if is_remote(text) {
         return text.to_owned();
     }
     // Collecting the components removes redundant `.` segments.
-    let full: PathBuf = reader.full_path(text).components().collect();
+    let full: PathBuf = reader.resolve_path(text).components().collect();
     if full.as_os_str().is_empty() {
         ".".to_owned()
     } else {

@@ -8,20 +8,20 @@ use shoal_proto::content::ContentForm;
 use shoal_proto::secret::SECRET_BYTES_MAX;
 
 use super::network::owner;
-use super::{Reader, Section};
-use crate::compose::model::{At, Content, Owner};
-use crate::compose::path::Path;
-use crate::compose::source::Place;
+use super::{ModelReader, Section};
+use crate::compose::model::{Spanned, Content, Ownership};
+use crate::compose::path::KeyPath;
+use crate::compose::source::SourceSpan;
 use crate::compose::tree::Node;
 use crate::content_template;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(super) enum SecretOrConfig {
     Secret,
     Config,
 }
 
-impl Kind {
+impl SecretOrConfig {
     fn limit_bytes(self) -> usize {
         match self {
             Self::Secret => SECRET_BYTES_MAX,
@@ -29,7 +29,7 @@ impl Kind {
         }
     }
 
-    fn sources(self) -> &'static str {
+    fn allowed_sources(self) -> &'static str {
         match self {
             Self::Secret => "file:, environment: or external: true",
             Self::Config => "file:, content:, environment: or external: true",
@@ -38,22 +38,22 @@ impl Kind {
 }
 
 pub(super) fn read(
-    reader: &mut Reader<'_>,
-    kind: Kind,
-    place: Place,
+    reader: &mut ModelReader<'_>,
+    kind: SecretOrConfig,
+    span: SourceSpan,
     node: &Node,
-    path: Path<'_>,
+    path: KeyPath<'_>,
 ) -> Content {
     let mut content = Content {
-        place,
+        span,
         name: None,
         labels: Default::default(),
         bytes: None,
         form: ContentForm::Plain,
-        owner: Owner::Stack,
+        owner: Ownership::Stack,
     };
     if node.is_null() {
-        reader.error(place, path, format!("expected {}", kind.sources()));
+        reader.error(span, path, format!("expected {}", kind.allowed_sources()));
         return content;
     }
     let Some(section) = reader.as_section(node, path) else {
@@ -65,52 +65,52 @@ pub(super) fn read(
         &["file", "content", "environment", "labels", "template_driver"],
     );
     content.labels = reader.text_map(&section, "labels");
-    if content.owner == Owner::Stack {
-        content.bytes = bytes(reader, kind, place, &section);
-        if let Some(driver) = reader.text_at(&section, "template_driver") {
+    if content.owner == Ownership::Stack {
+        content.bytes = bytes(reader, kind, span, &section);
+        if let Some(driver) = reader.spanned_text(&section, "template_driver") {
             let bytes = content.bytes.as_deref().unwrap_or_default();
-            match content_template::form(Some(&driver.value), bytes) {
+            match content_template::validate(Some(&driver.value), bytes) {
                 Ok(form) => content.form = form,
-                Err(error) => reader.error(driver.place, path.key("template_driver"), error.to_string()),
+                Err(error) => reader.error(driver.span, path.key("template_driver"), error.to_string()),
             }
         }
     }
     content
 }
 
-fn bytes(reader: &mut Reader<'_>, kind: Kind, place: Place, section: &Section<'_, '_>) -> Option<Arc<[u8]>> {
-    let file = reader.text_at(section, "file");
-    let variable = reader.text_at(section, "environment");
+fn bytes(reader: &mut ModelReader<'_>, kind: SecretOrConfig, span: SourceSpan, section: &Section<'_, '_>) -> Option<Arc<[u8]>> {
+    let file = reader.spanned_text(section, "file");
+    let variable = reader.spanned_text(section, "environment");
     let content = match kind {
-        Kind::Secret => None,
-        Kind::Config => reader.text_at(section, "content"),
+        SecretOrConfig::Secret => None,
+        SecretOrConfig::Config => reader.spanned_text(section, "content"),
     };
     let (bytes, from) = match (file, variable, content) {
-        (Some(file), None, None) => (from_file(reader, kind, section, &file)?, file.place),
+        (Some(file), None, None) => (from_file(reader, kind, section, &file)?, file.span),
         (None, Some(variable), None) => {
-            let Some(value) = reader.variable(variable.place, &variable.value) else {
+            let Some(value) = reader.variable(variable.span, &variable.value) else {
                 let message = format!("variable {} is not set", variable.value);
-                reader.error(variable.place, section.path.key("environment"), message);
+                reader.error(variable.span, section.path.key("environment"), message);
                 return None;
             };
-            (value.into_bytes().into(), variable.place)
+            (value.into_bytes().into(), variable.span)
         }
-        (None, None, Some(content)) => (content.value.into_bytes().into(), content.place),
+        (None, None, Some(content)) => (content.value.into_bytes().into(), content.span),
         (None, None, None) => {
             // The key check already reports these unsupported keys.
-            let refused = ["content", "driver"]
+            let has_unsupported_key = ["content", "driver"]
                 .iter()
                 .any(|key| section.map.get(key).is_some());
-            if !refused {
-                reader.error(place, section.path, format!("expected {}", kind.sources()));
+            if !has_unsupported_key {
+                reader.error(span, section.path, format!("expected {}", kind.allowed_sources()));
             }
             return None;
         }
         _ => {
             reader.error(
-                place,
+                span,
                 section.path,
-                format!("has several sources; keep one of {}", kind.sources()),
+                format!("has several sources; keep one of {}", kind.allowed_sources()),
             );
             return None;
         }
@@ -120,7 +120,7 @@ fn bytes(reader: &mut Reader<'_>, kind: Kind, place: Place, section: &Section<'_
         reader.error(from, section.path, message);
         return None;
     }
-    if bytes.is_empty() && kind == Kind::Secret {
+    if bytes.is_empty() && kind == SecretOrConfig::Secret {
         reader.error(from, section.path, "the secret is empty");
         return None;
     }
@@ -128,18 +128,18 @@ fn bytes(reader: &mut Reader<'_>, kind: Kind, place: Place, section: &Section<'_
 }
 
 fn from_file(
-    reader: &mut Reader<'_>,
-    kind: Kind,
+    reader: &mut ModelReader<'_>,
+    kind: SecretOrConfig,
     section: &Section<'_, '_>,
-    file: &At<String>,
+    file: &Spanned<String>,
 ) -> Option<Arc<[u8]>> {
-    let full = reader.full_path(&file.value);
+    let full = reader.resolve_path(&file.value);
     let path = section.path.key("file");
     match reader.files.read(&full, kind.limit_bytes()) {
         Ok(bytes) => Some(bytes),
         Err(error) => {
             reader.error(
-                file.place,
+                file.span,
                 path,
                 format!("cannot read {}: {error}", full.display()),
             );

@@ -1,61 +1,61 @@
 //! Reads the service keys that are passed through to the Engine: namespace modes, cgroup settings, CPU shares
 //! and block I/O limits.
 
-use shoal_proto::engine::{self, BlockIo, DeviceRate, EngineOptions, IpcMode, Space};
+use shoal_proto::engine::{self, BlockIo, DeviceRate, EngineOptions, IpcMode, NamespaceMode};
 
-use super::{Reader, Section};
+use super::{ModelReader, Section};
 use crate::compose::model::Service;
 
 /// Error text for `service:` and `container:` namespace modes, which cannot work across nodes.
-const OF_ANOTHER: &str = "shares something of another container, which may be on another node";
+const SHARED_NAMESPACE_ERROR: &str = "shares something of another container, which may be on another node";
 
-pub(super) fn read(reader: &mut Reader<'_>, s: &Section<'_, '_>) -> EngineOptions {
-    let cgroup = space(reader, s, "cgroup");
-    let older = space(reader, s, "cgroupns_mode");
+pub(super) fn read(reader: &mut ModelReader<'_>, service_section: &Section<'_, '_>) -> EngineOptions {
+    let cgroup = namespace_mode(reader, service_section, "cgroup");
+    let legacy_cgroup = namespace_mode(reader, service_section, "cgroupns_mode");
     EngineOptions {
         ipc: reader
-            .parsed(s, "ipc", ipc)
+            .parse_key(service_section, "ipc", ipc)
             .map(|at| at.value)
             .unwrap_or_default(),
-        pid: space(reader, s, "pid"),
-        uts: space(reader, s, "uts"),
-        users: space(reader, s, "userns_mode"),
-        cgroup: if cgroup == Space::Engine { older } else { cgroup },
-        cgroup_parent: reader.text(s, "cgroup_parent").unwrap_or_default(),
-        cpuset: text(reader, s, "cpuset", engine::cpuset),
-        cpu_shares: reader.number(s, "cpu_shares").unwrap_or_default(),
+        pid: namespace_mode(reader, service_section, "pid"),
+        uts: namespace_mode(reader, service_section, "uts"),
+        users: namespace_mode(reader, service_section, "userns_mode"),
+        cgroup: if cgroup == NamespaceMode::Engine { legacy_cgroup } else { cgroup },
+        cgroup_parent: reader.text(service_section, "cgroup_parent").unwrap_or_default(),
+        cpuset: text(reader, service_section, "cpuset", engine::cpuset),
+        cpu_shares: reader.number(service_section, "cpu_shares").unwrap_or_default(),
         memory_swap_bytes: reader
-            .parsed(s, "memswap_limit", swap)
+            .parse_key(service_section, "memswap_limit", swap)
             .and_then(|at| (at.value != 0).then_some(at.value)),
         swappiness: reader
-            .parsed(s, "mem_swappiness", |text| engine::swappiness(number(text)?))
+            .parse_key(service_section, "mem_swappiness", |text| engine::swappiness(number(text)?))
             .map(|at| at.value),
-        oom_kill_disable: reader.flag(s, "oom_kill_disable").unwrap_or_default(),
-        block_io: block_io(reader, s),
-        device_rules: device_rules(reader, s),
-        storage: reader.text_map(s, "storage_opt"),
-        runtime: text(reader, s, "runtime", engine::runtime),
-        annotations: reader.text_map(s, "annotations"),
-        domain_name: match reader.text(s, "hostname") {
+        oom_kill_disable: reader.flag(service_section, "oom_kill_disable").unwrap_or_default(),
+        block_io: block_io(reader, service_section),
+        device_rules: device_rules(reader, service_section),
+        storage: reader.text_map(service_section, "storage_opt"),
+        runtime: text(reader, service_section, "runtime", engine::runtime),
+        annotations: reader.text_map(service_section, "annotations"),
+        domain_name: match reader.text(service_section, "hostname") {
             Some(_) => String::new(),
-            None => reader.text(s, "domainname").unwrap_or_default(),
+            None => reader.text(service_section, "domainname").unwrap_or_default(),
         },
     }
 }
 
 /// Reports incompatible Engine options at the conflicting key.
-pub(super) fn check(reader: &mut Reader<'_>, s: &Section<'_, '_>, service: &Service) {
+pub(super) fn check(reader: &mut ModelReader<'_>, service_section: &Section<'_, '_>, service: &Service) {
     let memory_bytes = service.deploy.limits.memory_bytes;
-    let Some((key, why)) = service.engine.conflict(service.hostname.as_deref(), memory_bytes) else {
+    let Some((key, reason)) = service.engine.conflict(service.hostname.as_deref(), memory_bytes) else {
         return;
     };
-    let place = s.map.entry(key).map_or(service.place, |entry| entry.place);
-    reader.error(place, s.path.key(key), why);
+    let span = service_section.map.entry(key).map_or(service.span, |entry| entry.span);
+    reader.error(span, service_section.path.key(key), reason);
 }
 
 fn text(
-    reader: &mut Reader<'_>,
-    s: &Section<'_, '_>,
+    reader: &mut ModelReader<'_>,
+    service_section: &Section<'_, '_>,
     key: &str,
     read: fn(&str) -> Result<String, String>,
 ) -> String {
@@ -66,18 +66,18 @@ fn text(
             read(text)
         }
     };
-    reader.parsed(s, key, read).map(|at| at.value).unwrap_or_default()
+    reader.parse_key(service_section, key, read).map(|at| at.value).unwrap_or_default()
 }
 
-fn space(reader: &mut Reader<'_>, s: &Section<'_, '_>, key: &str) -> Space {
+fn namespace_mode(reader: &mut ModelReader<'_>, service_section: &Section<'_, '_>, key: &str) -> NamespaceMode {
     let read = |text: &str| match text {
-        "" => Ok(Space::Engine),
-        "private" => Ok(Space::Private),
-        "host" => Ok(Space::Host),
-        _ if of_another(text) => Err(format!("{text:?} {OF_ANOTHER}; expected host or private")),
+        "" => Ok(NamespaceMode::Engine),
+        "private" => Ok(NamespaceMode::Private),
+        "host" => Ok(NamespaceMode::Host),
+        _ if refers_to_another_container(text) => Err(format!("{text:?} {SHARED_NAMESPACE_ERROR}; expected host or private")),
         _ => Err(format!("{text:?} is not possible; expected host or private")),
     };
-    reader.parsed(s, key, read).map(|at| at.value).unwrap_or_default()
+    reader.parse_key(service_section, key, read).map(|at| at.value).unwrap_or_default()
 }
 
 fn ipc(text: &str) -> Result<IpcMode, String> {
@@ -88,12 +88,12 @@ fn ipc(text: &str) -> Result<IpcMode, String> {
         "private" => Ok(IpcMode::Private),
         "shareable" => Ok(IpcMode::Shareable),
         "host" => Ok(IpcMode::Host),
-        _ if of_another(text) => Err(format!("{text:?} {OF_ANOTHER}; {EXPECTED}")),
+        _ if refers_to_another_container(text) => Err(format!("{text:?} {SHARED_NAMESPACE_ERROR}; {EXPECTED}")),
         _ => Err(format!("{text:?} is not possible; {EXPECTED}")),
     }
 }
 
-fn of_another(text: &str) -> bool {
+fn refers_to_another_container(text: &str) -> bool {
     text.starts_with("service:") || text.starts_with("container:")
 }
 
@@ -106,34 +106,34 @@ fn swap(text: &str) -> Result<i64, String> {
     if text == "-1" {
         return Ok(-1);
     }
-    let bytes = crate::values::bytes(text).map_err(|error| error.to_string())?;
+    let bytes = crate::values::parse_bytes(text).map_err(|error| error.to_string())?;
     i64::try_from(bytes).map_err(|_| format!("{text:?} is more than any machine has"))
 }
 
-fn device_rules(reader: &mut Reader<'_>, s: &Section<'_, '_>) -> Vec<String> {
+fn device_rules(reader: &mut ModelReader<'_>, service_section: &Section<'_, '_>) -> Vec<String> {
     let mut rules = Vec::new();
-    for rule in reader.texts_at(s, "device_cgroup_rules") {
-        match engine::device_rule(&rule.value) {
+    for rule in reader.spanned_texts(service_section, "device_cgroup_rules") {
+        match engine::validate_device_rule(&rule.value) {
             Ok(rule) => rules.push(rule),
-            Err(why) => reader.error(rule.place, s.path.key("device_cgroup_rules"), why),
+            Err(reason) => reader.error(rule.span, service_section.path.key("device_cgroup_rules"), reason),
         }
     }
     rules
 }
 
-fn block_io(reader: &mut Reader<'_>, s: &Section<'_, '_>) -> BlockIo {
-    let Some(io) = &reader.section(s, "blkio_config") else {
+fn block_io(reader: &mut ModelReader<'_>, service_section: &Section<'_, '_>) -> BlockIo {
+    let Some(io) = &reader.section(service_section, "blkio_config") else {
         return BlockIo::default();
     };
     let weight = |text: &str| engine::weight(number(text)?);
-    let bytes = |text: &str| crate::values::bytes(text).map_err(|error| error.to_string());
+    let bytes = |text: &str| crate::values::parse_bytes(text).map_err(|error| error.to_string());
     let count = |text: &str| {
         let number = text.parse::<u64>();
         number.map_err(|_| format!("{text:?} is not a number of reads or writes a second"))
     };
     BlockIo {
         weight: reader
-            .parsed(io, "weight", weight)
+            .parse_key(io, "weight", weight)
             .map(|at| at.value)
             .unwrap_or_default(),
         device_weights: rates(reader, io, ("weight_device", "weight"), |text| {
@@ -148,7 +148,7 @@ fn block_io(reader: &mut Reader<'_>, s: &Section<'_, '_>) -> BlockIo {
 
 /// Reads a list of per-device limits, such as `[{path: /dev/sda, rate: 1m}]`.
 fn rates(
-    reader: &mut Reader<'_>,
+    reader: &mut ModelReader<'_>,
     io: &Section<'_, '_>,
     (key, amount): (&str, &str),
     read: impl Fn(&str) -> Result<u64, String>,
@@ -161,18 +161,18 @@ fn rates(
             continue;
         };
         let device = reader.text(&section, "path").unwrap_or_default();
-        let rate = reader.parsed(&section, amount, &read);
+        let rate = reader.parse_key(&section, amount, &read);
         if !device.starts_with('/') {
             let message =
                 format!("{device:?} is not a device of the nodes; expected path: and one such as /dev/sda");
-            reader.error(item.place, path, message);
+            reader.error(item.span, path, message);
         } else if let Some(rate) = rate {
             out.push(DeviceRate {
                 path: device,
                 rate: rate.value,
             });
-        } else if section.at(amount).is_none_or(|(node, _)| node.is_null()) {
-            reader.error(item.place, path, format!("expected {amount}: beside path:"));
+        } else if section.get(amount).is_none_or(|(node, _)| node.is_null()) {
+            reader.error(item.span, path, format!("expected {amount}: beside path:"));
         }
     }
     out

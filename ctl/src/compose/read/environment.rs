@@ -5,34 +5,34 @@ use std::collections::{BTreeMap, HashMap};
 use std::path::PathBuf;
 use std::rc::Rc;
 
-use super::{Reader, Section};
+use super::{ModelReader, Section};
 use crate::compose::bounded;
-use crate::compose::dotenv::{self, Variable};
-use crate::compose::path::Path;
+use crate::compose::dotenv::{self, EnvEntry};
+use crate::compose::path::KeyPath;
 use crate::compose::run::MAX_VALUES;
-use crate::compose::source::{FileId, MAX_FILE_BYTES, Place, Sources};
-use crate::compose::tree::{Node, Scalar, Style};
+use crate::compose::source::{FileId, MAX_FILE_BYTES, SourceSpan, Sources};
+use crate::compose::tree::{Node, Scalar, QuoteStyle};
 use crate::compose::unset::UnsetUse;
 
 /// A cache of environment files, which many services may share.
 #[derive(Default)]
-pub struct EnvFiles {
+pub struct EnvFileCache {
     /// The loaded file or the read error, by path.
     texts: HashMap<PathBuf, Result<FileId, String>>,
     /// Parsed entries, keyed by the environment file, the `raw` flag, and the Compose file that provides the
     /// variables.
-    lines: HashMap<(FileId, bool, FileId), Rc<[Variable]>>,
+    lines: HashMap<(FileId, bool, FileId), Rc<[EnvEntry]>>,
     /// Total number of entries used by all services, for enforcing `MAX_VALUES`.
-    taken: usize,
+    entries_used: usize,
     /// References to unset variables in these files.
     pub unset: Vec<UnsetUse>,
 }
 
-impl EnvFiles {
+impl EnvFileCache {
     fn open(&mut self, path: PathBuf, sources: &mut Sources) -> Result<FileId, String> {
         let opened = self.texts.entry(path).or_insert_with_key(|path| {
-            let text = bounded::text(path, MAX_FILE_BYTES)?;
-            Ok(sources.add_variables(path.display().to_string(), text))
+            let text = bounded::read_to_string(path, MAX_FILE_BYTES)?;
+            Ok(sources.add_env_file(path.display().to_string(), text))
         });
         opened.clone()
     }
@@ -40,18 +40,18 @@ impl EnvFiles {
 
 /// Returns a service's environment. A value of `None` unsets the image's variable.
 pub(super) fn variables(
-    reader: &mut Reader<'_>,
+    reader: &mut ModelReader<'_>,
     service: &Section<'_, '_>,
 ) -> BTreeMap<String, Option<String>> {
     let mut out = BTreeMap::new();
     for variable in files(reader, service, "env_file") {
         let value = variable
             .value
-            .or_else(|| reader.variable(variable.place, &variable.name));
+            .or_else(|| reader.variable(variable.span, &variable.name));
         let unset = variable
             .unset
             .or_else(|| value.is_none().then(|| variable.name.clone()));
-        if let (Some(unset), Path::Key(_, name)) = (unset, service.path) {
+        if let (Some(unset), KeyPath::Key(_, name)) = (unset, service.path) {
             reader.env_files.unset.push(UnsetUse {
                 service: name.to_owned(),
                 key: format!("environment.{}", variable.name),
@@ -63,14 +63,14 @@ pub(super) fn variables(
             None => out.remove(&variable.name).flatten().map(Some),
         };
     }
-    out.extend(own(reader, service));
+    out.extend(inline_variables(reader, service));
     out
 }
 
 /// Reads the inline `environment:` of a service or hook.
-pub(super) fn own(reader: &mut Reader<'_>, of: &Section<'_, '_>) -> BTreeMap<String, Option<String>> {
+pub(super) fn inline_variables(reader: &mut ModelReader<'_>, parent: &Section<'_, '_>) -> BTreeMap<String, Option<String>> {
     let mut out = BTreeMap::new();
-    let Some(section) = reader.section(of, "environment") else {
+    let Some(section) = reader.section(parent, "environment") else {
         return out;
     };
     for entry in &section.map.entries {
@@ -82,37 +82,37 @@ pub(super) fn own(reader: &mut Reader<'_>, of: &Section<'_, '_>) -> BTreeMap<Str
     out
 }
 
-fn variable(reader: &mut Reader<'_>, name: &str, node: &Node, path: Path<'_>) -> Option<Option<String>> {
+fn variable(reader: &mut ModelReader<'_>, name: &str, node: &Node, path: KeyPath<'_>) -> Option<Option<String>> {
     if name.is_empty() || name.contains('=') || name.contains('\0') {
         reader.error(
-            node.place,
+            node.span,
             path,
             format!("{name:?} cannot be the name of a variable"),
         );
         return None;
     }
     if let Some(scalar) = node.as_scalar() {
-        if reads_differently(scalar) {
+        if is_ambiguous_yaml(scalar) {
             let message = format!(
                 "{} is passed on as written; quote it, since YAML reads something else",
                 scalar.text
             );
-            reader.warning(node.place, path, message);
+            reader.warning(node.span, path, message);
         }
         return Some(Some(scalar.text.clone()));
     }
     if !node.is_null() {
-        reader.wrong(node, path, "a single value");
+        reader.type_error(node, path, "a single value");
         return None;
     }
-    Some(reader.variable(node.place, name))
+    Some(reader.variable(node.span, name))
 }
 
 /// Returns whether a typed YAML parser would change this unquoted scalar, by reading it as an octal,
 /// hexadecimal or binary number, a float or a date.
-fn reads_differently(scalar: &Scalar) -> bool {
+fn is_ambiguous_yaml(scalar: &Scalar) -> bool {
     let text = scalar.text.as_str();
-    if scalar.style == Style::Text
+    if scalar.style == QuoteStyle::Text
         || !text.starts_with(|c: char| c.is_ascii_digit() || matches!(c, '+' | '-' | '.'))
     {
         return false;
@@ -130,14 +130,14 @@ fn reads_differently(scalar: &Scalar) -> bool {
 fn is_date(text: &str) -> bool {
     let bytes = text.as_bytes();
     bytes.len() >= 10
-        && bytes[..10].iter().enumerate().all(|(at, b)| match at {
+        && bytes[..10].iter().enumerate().all(|(index, b)| match index {
             4 | 7 => *b == b'-',
             _ => b.is_ascii_digit(),
         })
 }
 
 /// Reads the labels from `label_file:`.
-pub(super) fn labels(reader: &mut Reader<'_>, service: &Section<'_, '_>) -> BTreeMap<String, String> {
+pub(super) fn labels(reader: &mut ModelReader<'_>, service: &Section<'_, '_>) -> BTreeMap<String, String> {
     let variables = files(reader, service, "label_file");
     variables
         .into_iter()
@@ -146,7 +146,7 @@ pub(super) fn labels(reader: &mut Reader<'_>, service: &Section<'_, '_>) -> BTre
 }
 
 /// Returns the entries of all files listed under `key`, in order.
-fn files(reader: &mut Reader<'_>, service: &Section<'_, '_>, key: &str) -> Vec<Variable> {
+fn files(reader: &mut ModelReader<'_>, service: &Section<'_, '_>, key: &str) -> Vec<EnvEntry> {
     let mut out = Vec::new();
     let items = reader.items(service, key);
     for (index, item) in items.iter().enumerate() {
@@ -155,10 +155,10 @@ fn files(reader: &mut Reader<'_>, service: &Section<'_, '_>, key: &str) -> Vec<V
             continue;
         };
         let lines = lines(reader, &file, list.item(index));
-        reader.env_files.taken += lines.len();
-        if reader.env_files.taken > MAX_VALUES {
+        reader.env_files.entries_used += lines.len();
+        if reader.env_files.entries_used > MAX_VALUES {
             let message = format!("more than {MAX_VALUES} variables from files in all services together");
-            reader.error(file.place, list.item(index), message);
+            reader.error(file.span, list.item(index), message);
             break;
         }
         out.extend(lines.iter().cloned());
@@ -166,65 +166,65 @@ fn files(reader: &mut Reader<'_>, service: &Section<'_, '_>, key: &str) -> Vec<V
     out
 }
 
-struct EnvFile {
+struct EnvFileRef {
     path: String,
-    place: Place,
+    span: SourceSpan,
     required: bool,
     raw: bool,
 }
 
-fn file(reader: &mut Reader<'_>, item: &Node, path: Path<'_>) -> Option<EnvFile> {
+fn file(reader: &mut ModelReader<'_>, item: &Node, path: KeyPath<'_>) -> Option<EnvFileRef> {
     if let Some(scalar) = item.as_scalar() {
-        return Some(EnvFile {
+        return Some(EnvFileRef {
             path: scalar.text.clone(),
-            place: item.place,
+            span: item.span,
             required: true,
             raw: false,
         });
     }
     let section = reader.as_section(item, path)?;
-    let Some(file) = reader.text_at(&section, "path") else {
-        reader.error(item.place, path, "expected path: and the name of a file");
+    let Some(file) = reader.spanned_text(&section, "path") else {
+        reader.error(item.span, path, "expected path: and the name of a file");
         return None;
     };
     let required = reader.flag(&section, "required").unwrap_or(true);
-    let format = reader.parsed(&section, "format", |text| match text {
+    let format = reader.parse_key(&section, "format", |text| match text {
         "raw" => Ok(()),
         _ => Err(format!("{text:?} is not a format; the only one to name is raw")),
     });
-    Some(EnvFile {
+    Some(EnvFileRef {
         path: file.value,
-        place: file.place,
+        span: file.span,
         required,
         raw: format.is_some(),
     })
 }
 
-fn lines(reader: &mut Reader<'_>, file: &EnvFile, path: Path<'_>) -> Rc<[Variable]> {
-    let full = reader.full_path(&file.path);
+fn lines(reader: &mut ModelReader<'_>, file: &EnvFileRef, path: KeyPath<'_>) -> Rc<[EnvEntry]> {
+    let full = reader.resolve_path(&file.path);
     if !file.required && !full.exists() {
         return Rc::default();
     }
     let id = match reader.env_files.open(full, reader.sources) {
         Ok(id) => id,
         Err(message) => {
-            reader.error(file.place, path, message);
+            reader.error(file.span, path, message);
             return Rc::default();
         }
     };
-    let key = (id, file.raw, file.place.file);
-    if let Some(known) = reader.env_files.lines.get(&key) {
-        return Rc::clone(known);
+    let key = (id, file.raw, file.span.file);
+    if let Some(cached) = reader.env_files.lines.get(&key) {
+        return Rc::clone(cached);
     }
-    let lines: Rc<[Variable]> = if file.raw {
+    let lines: Rc<[EnvEntry]> = if file.raw {
         dotenv::parse_raw(reader.sources, id, reader.findings).into()
     } else {
         let (scopes, lookup) = (reader.scopes, reader.lookup);
-        let own = |name: &str| match scopes.get(&file.place.file) {
-            Some(own) => own.get(name).cloned(),
+        let resolve = |name: &str| match scopes.get(&file.span.file) {
+            Some(resolve) => resolve.get(name).cloned(),
             None => lookup(name),
         };
-        dotenv::parse(reader.sources, id, &own, reader.findings).into()
+        dotenv::parse(reader.sources, id, &resolve, reader.findings).into()
     };
     reader.env_files.lines.insert(key, Rc::clone(&lines));
     lines

@@ -3,15 +3,15 @@
 
 use std::collections::BTreeSet;
 
-use super::{Reader, Section};
-use crate::compose::model::{At, Attachment, Condition, Dependency, Model, Need, Service};
-use crate::compose::source::Place;
+use super::{ModelReader, Section};
+use crate::compose::model::{Spanned, NetworkAttachment, DependencyCondition, Dependency, ComposeModel, Requirement, Service};
+use crate::compose::source::SourceSpan;
 
 /// The network for services without a `networks:` key.
 const DEFAULT_NETWORK: &str = "default";
 
 /// Converts each link into a dependency and network aliases.
-pub(super) fn apply(reader: &mut Reader<'_>, root: &Section<'_, '_>, model: &mut Model) {
+pub(super) fn apply(reader: &mut ModelReader<'_>, root: &Section<'_, '_>, model: &mut ComposeModel) {
     let Some(services) = reader.section(root, "services") else {
         return;
     };
@@ -21,26 +21,26 @@ pub(super) fn apply(reader: &mut Reader<'_>, root: &Section<'_, '_>, model: &mut
         };
         let path = services.path.key(&entry.key);
         let service = Section { map, path };
-        for link in reader.texts_at(&service, "links") {
+        for link in reader.spanned_texts(&service, "links") {
             let path = path.key("links");
             if reader.findings.is_full() {
                 return;
             }
             let name = link.value.split(':').next().unwrap_or_default();
-            start_first(model, &entry.key, name, link.place);
+            add_start_dependency(model, &entry.key, name, link.span);
             match link.value.split_once(':').filter(|(name, alias)| name != alias) {
                 None => reader.warning(
-                    link.place,
+                    link.span,
                     path,
                     "services on one network find each other without links",
                 ),
-                Some((name, alias)) => match give(model, &entry.key, name, alias) {
+                Some((name, alias)) => match add_alias(model, &entry.key, name, alias) {
                     Ok(networks) => {
                         let message = format!("{name} is called {alias} by every service of {networks}");
-                        reader.warning(link.place, path, message);
+                        reader.warning(link.span, path, message);
                     }
                     Err(message) => {
-                        reader.warning(link.place, path, format!("{message}; the link is ignored"))
+                        reader.warning(link.span, path, format!("{message}; the link is ignored"))
                     }
                 },
             }
@@ -50,30 +50,30 @@ pub(super) fn apply(reader: &mut Reader<'_>, root: &Section<'_, '_>, model: &mut
 
 /// Adds an optional dependency of `from` on `name`, unless one is already declared or it would create a
 /// cycle.
-fn start_first(model: &mut Model, from: &str, name: &str, place: Place) {
-    if !model.services.contains_key(name) || waits_for(model, name, from) {
+fn add_start_dependency(model: &mut ComposeModel, from: &str, name: &str, span: SourceSpan) {
+    if !model.services.contains_key(name) || depends_transitively(model, name, from) {
         return;
     }
     if let Some(service) = model.services.get_mut(from) {
-        let first = Dependency {
-            condition: Condition::Started,
-            need: Need::Optional,
+        let dependency = Dependency {
+            condition: DependencyCondition::Started,
+            requirement: Requirement::Optional,
             restart: false,
         };
-        let known = service.depends_on.entry(name.to_owned());
-        known.or_insert(At { value: first, place });
+        let entry = service.depends_on.entry(name.to_owned());
+        entry.or_insert(Spanned { value: dependency, span });
     }
 }
 
 /// Returns whether `name` depends on `other`, directly or transitively.
-fn waits_for(model: &Model, name: &str, other: &str) -> bool {
-    let (mut open, mut seen) = (vec![name], BTreeSet::new());
-    while let Some(name) = open.pop() {
+fn depends_transitively(model: &ComposeModel, name: &str, other: &str) -> bool {
+    let (mut pending, mut seen) = (vec![name], BTreeSet::new());
+    while let Some(name) = pending.pop() {
         if name == other {
             return true;
         }
         if let Some(service) = model.services.get(name).filter(|_| seen.insert(name)) {
-            open.extend(service.depends_on.keys().map(String::as_str));
+            pending.extend(service.depends_on.keys().map(String::as_str));
         }
     }
     false
@@ -81,23 +81,23 @@ fn waits_for(model: &Model, name: &str, other: &str) -> bool {
 
 /// Adds `alias` to the service `name` on every network that it shares with `from`. Returns the network names,
 /// formatted for a message.
-fn give(model: &mut Model, from: &str, name: &str, alias: &str) -> Result<String, String> {
-    let Some(own) = model.services.get(from).map(networks) else {
+fn add_alias(model: &mut ComposeModel, from: &str, name: &str, alias: &str) -> Result<String, String> {
+    let Some(source_networks) = model.services.get(from).map(networks) else {
         // Links of an inactive service have no effect.
         return Ok("no network".to_owned());
     };
     let Some(linked) = model.services.get_mut(name) else {
         return Err(format!("there is no service {name} that is deployed"));
     };
-    let place = linked.place;
-    let shared: Vec<String> = own.intersection(&networks(linked)).cloned().collect();
+    let span = linked.span;
+    let shared: Vec<String> = source_networks.intersection(&networks(linked)).cloned().collect();
     if shared.is_empty() {
         return Err(format!("{from} and {name} are on no network together"));
     }
     for network in &shared {
-        let attachment = linked.networks.entry(network.clone()).or_insert_with(|| At {
-            value: Attachment::default(),
-            place,
+        let attachment = linked.networks.entry(network.clone()).or_insert_with(|| Spanned {
+            value: NetworkAttachment::default(),
+            span,
         });
         attachment.value.aliases.push(alias.to_owned());
     }

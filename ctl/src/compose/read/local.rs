@@ -11,12 +11,12 @@ use std::path::Path as FilePath;
 use shoal_proto::config::CONFIG_BYTES_MAX;
 use shoal_proto::secret::SECRET_BYTES_MAX;
 
-use super::Reader;
-use crate::compose::bounded::Unreadable;
+use super::ModelReader;
+use crate::compose::bounded::FileReadError;
 use crate::compose::model::{LocalDirectory, LocalFile, MountSource};
-use crate::compose::path::Path;
-use crate::compose::project::same_file;
-use crate::compose::source::Place;
+use crate::compose::path::KeyPath;
+use crate::compose::project::canonical_path;
+use crate::compose::source::SourceSpan;
 
 /// A file shipped as a config is readable by all, and executable by all if the local file has any execute
 /// bit.
@@ -31,42 +31,42 @@ const DIRECTORY_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// Loads the local file or directory `source` for a mount at `target`. Warns if the mount is not read-only,
 /// because the shipped copy always is.
 pub(super) fn read(
-    reader: &mut Reader<'_>,
-    (place, path): (Place, Path<'_>),
+    reader: &mut ModelReader<'_>,
+    (span, path): (SourceSpan, KeyPath<'_>),
     source: &str,
     (target, read_only): (&str, bool),
 ) -> Option<MountSource> {
-    let shipped = if reader.full_path(source).is_dir() {
-        directory(reader, source, read_only).map(MountSource::Directory)
+    let shipped = if reader.resolve_path(source).is_dir() {
+        read_directory(reader, source, read_only).map(MountSource::Directory)
     } else {
-        take_along(reader, source).map(MountSource::File)
+        read_file(reader, source).map(MountSource::File)
     };
     let warning = match &shipped {
         Ok(MountSource::File(file)) => {
-            let what = if file.owner.is_some() {
+            let kind = if file.owner.is_some() {
                 "a secret (nobody but its owner may read it here)"
             } else {
                 "a config"
             };
             format!(
-                "{source} is on this machine, so it is taken along as {what}, read-only; a change of it makes new tasks"
+                "{source} is on this machine, so it is taken along as {kind}, read-only; a change of it makes new tasks"
             )
         }
         Ok(_) => format!(
             "{source} is on this machine, so its files are shipped read-only; add :ro to confirm that. {}",
             volume_advice(source, target)
         ),
-        Err(why) => {
+        Err(reason) => {
             reader.error(
-                place,
+                span,
                 path,
-                format!("{source} {why}. {}", volume_advice(source, target)),
+                format!("{source} {reason}. {}", volume_advice(source, target)),
             );
             return None;
         }
     };
     if !read_only {
-        reader.warning(place, path, warning);
+        reader.warning(span, path, warning);
     }
     shipped.ok()
 }
@@ -80,17 +80,17 @@ pub(in crate::compose) fn volume_advice(source: &str, target: &str) -> String {
     format!("For data, write `- {name}:{target}` here, and add `{name}:` under the top-level volumes:")
 }
 
-fn directory(reader: &mut Reader<'_>, source: &str, read_only: bool) -> Result<LocalDirectory, String> {
-    let root = same_file(&reader.full_path(source));
-    if !read_only && same_file(&reader.full_path(".")).starts_with(&root) {
+fn read_directory(reader: &mut ModelReader<'_>, source: &str, read_only: bool) -> Result<LocalDirectory, String> {
+    let root = canonical_path(&reader.resolve_path(source));
+    if !read_only && canonical_path(&reader.resolve_path(".")).starts_with(&root) {
         return Err(
             "holds the whole project and is mounted writable, but nodes get only a read-only copy".to_owned(),
         );
     }
     let (mut files, mut bytes) = (BTreeMap::new(), 0);
     for relative in list_files(&root)? {
-        let file = take_along(reader, &format!("{}/{relative}", source.trim_end_matches('/')));
-        let file = file.map_err(|why| format!("cannot be shipped: {relative} {why}"))?;
+        let file = read_file(reader, &format!("{}/{relative}", source.trim_end_matches('/')));
+        let file = file.map_err(|reason| format!("cannot be shipped: {relative} {reason}"))?;
         bytes += file.bytes.len();
         if bytes > DIRECTORY_BYTES_MAX {
             return Err(format!(
@@ -124,11 +124,11 @@ fn list_files(root: &FilePath) -> Result<Vec<String>, String> {
                     "has more than the {DIRECTORY_ENTRIES_MAX} files and directories that are shipped"
                 ));
             }
-            match same_file(&root.join(&relative)) {
-                real if !real.starts_with(root) => {
+            match canonical_path(&root.join(&relative)) {
+                canonical if !canonical.starts_with(root) => {
                     return Err(format!("cannot be shipped: the symlink {relative} leaves it"));
                 }
-                real if real.is_dir() => directories.push(relative + "/"),
+                canonical if canonical.is_dir() => directories.push(relative + "/"),
                 _ => files.push(relative),
             }
         }
@@ -136,21 +136,21 @@ fn list_files(root: &FilePath) -> Result<Vec<String>, String> {
     Ok(files)
 }
 
-fn take_along(reader: &mut Reader<'_>, source: &str) -> Result<LocalFile, String> {
+fn read_file(reader: &mut ModelReader<'_>, source: &str) -> Result<LocalFile, String> {
     let failed = |error: std::io::Error| format!("cannot be read on this machine: {error}");
-    let full = reader.full_path(source);
+    let full = reader.resolve_path(source);
     let read = reader.files.read(&full, CONFIG_BYTES_MAX);
     let bytes = read.map_err(|error| match error {
-        Unreadable::Directory => "is a directory".to_owned(),
-        Unreadable::NoFile => "is no file and no directory".to_owned(),
-        Unreadable::TooLarge(limit) => format!("has more than the {limit} bytes that are taken along"),
-        Unreadable::Failed(error) => failed(error),
+        FileReadError::Directory => "is a directory".to_owned(),
+        FileReadError::NotRegular => "is no file and no directory".to_owned(),
+        FileReadError::TooLarge(limit) => format!("has more than the {limit} bytes that are taken along"),
+        FileReadError::Io(error) => failed(error),
     })?;
-    let about = std::fs::metadata(&full).map_err(failed)?;
+    let metadata = std::fs::metadata(&full).map_err(failed)?;
     // Secrets cannot be empty, so an empty file is always shipped as a config.
-    let (mode, owner) = private(&about)
+    let (mode, owner) = private_permissions(&metadata)
         .filter(|_| !bytes.is_empty())
-        .map_or((READABLE | executable(&about), None), |(mode, owner)| {
+        .map_or((READABLE | execute_bits(&metadata), None), |(mode, owner)| {
             (mode, Some(owner))
         });
     if owner.is_some() && bytes.len() > SECRET_BYTES_MAX {
@@ -169,16 +169,16 @@ fn take_along(reader: &mut Reader<'_>, source: &str) -> Result<LocalFile, String
 /// Returns `(mode, (uid, gid))` if only the file's owner may read it. A group-readable file does not count as
 /// private, because that mode often results from the umask at checkout.
 #[cfg(unix)]
-fn private(about: &Metadata) -> Option<(u32, (u32, u32))> {
+fn private_permissions(metadata: &Metadata) -> Option<(u32, (u32, u32))> {
     use std::os::unix::fs::MetadataExt as _;
-    let mode = about.mode() & 0o777;
-    (mode & 0o044 == 0).then(|| (mode, (about.uid(), about.gid())))
+    let mode = metadata.mode() & 0o777;
+    (mode & 0o044 == 0).then(|| (mode, (metadata.uid(), metadata.gid())))
 }
 
 #[cfg(unix)]
-fn executable(about: &Metadata) -> u32 {
+fn execute_bits(metadata: &Metadata) -> u32 {
     use std::os::unix::fs::PermissionsExt as _;
-    if about.permissions().mode() & EXECUTABLE != 0 {
+    if metadata.permissions().mode() & EXECUTABLE != 0 {
         EXECUTABLE
     } else {
         0
@@ -203,32 +203,32 @@ mod tests {
     use std::fs;
     use std::os::unix::fs::PermissionsExt as _;
 
-    use crate::compose::{Input, Options, convert, load};
+    use crate::compose::{ComposeInput, LoadOptions, convert, load};
 
-    fn mounting(folder: &std::path::Path, mounts: &str) -> Result<crate::compose::Converted, String> {
+    fn convert_with_mounts(dir: &std::path::Path, mounts: &str) -> Result<crate::compose::ConvertedStack, String> {
         let text = format!("services: {{web: {{image: x, volumes: [{mounts}]}}}}");
-        let options = Options {
-            files: vec![Input::Text("c.yml".to_owned(), text)],
-            project_dir: Some(folder.to_path_buf()),
+        let options = LoadOptions {
+            files: vec![ComposeInput::Text("c.yml".to_owned(), text)],
+            project_dir: Some(dir.to_path_buf()),
             stack_name: Some("st".to_owned()),
-            ..Options::default()
+            ..LoadOptions::default()
         };
         let loaded = load(&options).map_err(|report| report.findings.sorted()[0].message.clone())?;
         Ok(convert(&loaded.model, "st"))
     }
 
     #[test]
-    fn a_directory_is_shipped_file_by_file_and_another_mount_hides_its_file() {
-        let folder = tempfile::tempdir().unwrap();
-        let conf = folder.path().join("conf");
+    fn ships_directory_files_except_those_under_another_mount() {
+        let dir = tempfile::tempdir().unwrap();
+        let conf = dir.path().join("conf");
         fs::create_dir_all(conf.join("sub")).unwrap();
         for (name, mode) in [("a", 0o644), ("hidden", 0o644), ("sub/key", 0o600)] {
             fs::write(conf.join(name), name).unwrap();
             fs::set_permissions(conf.join(name), fs::Permissions::from_mode(mode)).unwrap();
         }
         std::os::unix::fs::symlink("a", conf.join("link")).unwrap();
-        let converted = mounting(
-            folder.path(),
+        let converted = convert_with_mounts(
+            dir.path(),
             "'./conf/:/etc/app/:ro', '/etc/hosts:/etc/app/hidden'",
         )
         .unwrap();
@@ -245,14 +245,14 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_that_looks_like_data_or_reaches_outside_is_refused() {
-        let folder = tempfile::tempdir().unwrap();
+    fn rejects_data_directories_and_escaping_symlinks() {
+        let dir = tempfile::tempdir().unwrap();
         for name in ["db", "out", "many"] {
-            fs::create_dir(folder.path().join(name)).unwrap();
+            fs::create_dir(dir.path().join(name)).unwrap();
         }
-        std::os::unix::fs::symlink("/etc/passwd", folder.path().join("out/x")).unwrap();
-        (0..=200).for_each(|number| fs::write(folder.path().join(format!("many/{number}")), "").unwrap());
-        for (mount, wanted) in [
+        std::os::unix::fs::symlink("/etc/passwd", dir.path().join("out/x")).unwrap();
+        (0..=200).for_each(|number| fs::write(dir.path().join(format!("many/{number}")), "").unwrap());
+        for (mount, expected) in [
             ("'./db:/data'", "is empty and mounted writable"),
             ("'./db:/data'", "`- db:/data`"),
             ("'./missing:/data'", "`- missing:/data`"),
@@ -260,26 +260,26 @@ mod tests {
             ("'./out:/x:ro'", "the symlink x leaves it"),
             ("'./many:/x:ro'", "more than the 200 files"),
         ] {
-            let error = mounting(folder.path(), mount).unwrap_err();
-            assert!(error.contains(wanted), "{error}");
+            let error = convert_with_mounts(dir.path(), mount).unwrap_err();
+            assert!(error.contains(expected), "{error}");
         }
     }
 
     #[test]
-    fn a_file_that_its_owner_alone_may_read_is_a_secret_with_its_owner_and_mode() {
-        let folder = tempfile::tempdir().unwrap();
+    fn ships_owner_only_files_as_secrets() {
+        let dir = tempfile::tempdir().unwrap();
         for (name, mode) in [("key.pem", 0o600), ("site.conf", 0o640)] {
-            let path = folder.path().join(name);
+            let path = dir.path().join(name);
             fs::write(&path, name).unwrap();
             fs::set_permissions(&path, fs::Permissions::from_mode(mode)).unwrap();
         }
         let text =
             "services: {web: {image: x, volumes: ['./key.pem:/etc/key.pem', './site.conf:/etc/site.conf']}}";
-        let loaded = load(&Options {
-            files: vec![Input::Text("c.yml".to_owned(), text.to_owned())],
-            project_dir: Some(folder.path().to_path_buf()),
+        let loaded = load(&LoadOptions {
+            files: vec![ComposeInput::Text("c.yml".to_owned(), text.to_owned())],
+            project_dir: Some(dir.path().to_path_buf()),
             stack_name: Some("st".to_owned()),
-            ..Options::default()
+            ..LoadOptions::default()
         });
         let loaded = loaded.unwrap();
         let spec = convert(&loaded.model, "st").spec;

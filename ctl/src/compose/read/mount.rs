@@ -1,26 +1,26 @@
 //! Reads a service's `volumes:`, in short and long syntax, and its `tmpfs:`.
 
-use shoal_proto::container::Recursion;
+use shoal_proto::container::BindRecursion;
 
-use super::{Reader, Section, local};
-use crate::compose::model::{At, Mount, MountSource};
-use crate::compose::path::Path;
+use super::{ModelReader, Section, local};
+use crate::compose::model::{Spanned, Mount, MountSource};
+use crate::compose::path::KeyPath;
 use crate::compose::short::{self, ShortMount};
 use crate::compose::tree::Node;
 
 /// Warning for the `:z` and `:Z` options. The Engine cannot relabel a bind mount that must not create its
 /// source.
-const NOT_LABELLED: &str = "labels of SELinux are not changed; where it enforces, give the path on the nodes the type \
+const SELINUX_RELABEL_WARNING: &str = "labels of SELinux are not changed; where it enforces, give the path on the nodes the type \
                             container_file_t";
 
 const PROPAGATIONS: &[&str] = &["private", "rprivate", "shared", "rshared", "slave", "rslave"];
 
-pub(super) fn read(reader: &mut Reader<'_>, service: &Section<'_, '_>) -> Vec<At<Mount>> {
+pub(super) fn read(reader: &mut ModelReader<'_>, service: &Section<'_, '_>) -> Vec<Spanned<Mount>> {
     let mut out = Vec::new();
     for (key, read) in [
         (
             "volumes",
-            volume as fn(&mut Reader<'_>, &Node, Path<'_>) -> Option<Mount>,
+            volume as fn(&mut ModelReader<'_>, &Node, KeyPath<'_>) -> Option<Mount>,
         ),
         ("tmpfs", tmpfs),
     ] {
@@ -33,31 +33,31 @@ pub(super) fn read(reader: &mut Reader<'_>, service: &Section<'_, '_>) -> Vec<At
             };
             if !mount.target.starts_with('/') {
                 let message = format!("{:?} is not an absolute path in the container", mount.target);
-                reader.error(item.place, path, message);
+                reader.error(item.span, path, message);
                 continue;
             }
-            out.push(At {
+            out.push(Spanned {
                 value: mount,
-                place: item.place,
+                span: item.span,
             });
         }
     }
     out
 }
 
-fn volume(reader: &mut Reader<'_>, item: &Node, path: Path<'_>) -> Option<Mount> {
+fn volume(reader: &mut ModelReader<'_>, item: &Node, path: KeyPath<'_>) -> Option<Mount> {
     let Some(scalar) = item.as_scalar() else {
         let section = reader.as_section(item, path)?;
-        return long(reader, item, &section);
+        return from_long(reader, item, &section);
     };
     let Some(short) = short::mount(&scalar.text) else {
-        reader.error(item.place, path, "expected [source:]target[:options]");
+        reader.error(item.span, path, "expected [source:]target[:options]");
         return None;
     };
     from_short(reader, item, path, short)
 }
 
-fn from_short(reader: &mut Reader<'_>, item: &Node, path: Path<'_>, short: ShortMount) -> Option<Mount> {
+fn from_short(reader: &mut ModelReader<'_>, item: &Node, path: KeyPath<'_>, short: ShortMount) -> Option<Mount> {
     let (mut read_only, mut no_copy, mut propagation) = (false, false, String::new());
     let mut relabel = false;
     for option in &short.options {
@@ -69,7 +69,7 @@ fn from_short(reader: &mut Reader<'_>, item: &Node, path: Path<'_>, short: Short
             "cached" | "delegated" | "consistent" => {}
             name if PROPAGATIONS.contains(&name) => propagation = name.to_owned(),
             other => reader.warning(
-                item.place,
+                item.span,
                 path,
                 format!("{other:?} is not an option of a mount, and is ignored"),
             ),
@@ -81,20 +81,20 @@ fn from_short(reader: &mut Reader<'_>, item: &Node, path: Path<'_>, short: Short
                 // Warn only for paths on the node. Volumes and shipped files already have the correct SELinux
                 // labels.
                 if relabel {
-                    reader.warning(item.place, path, NOT_LABELLED);
+                    reader.warning(item.span, path, SELINUX_RELABEL_WARNING);
                 }
                 MountSource::Bind {
                     path: source,
                     propagation,
                     create: false,
-                    recursion: Recursion::default(),
+                    recursion: BindRecursion::default(),
                 }
             } else {
-                local::read(reader, (item.place, path), &source, (&short.target, read_only))?
+                local::read(reader, (item.span, path), &source, (&short.target, read_only))?
             }
         }
         Some(source) if source.is_empty() => {
-            reader.error(item.place, path, "the source before the colon is empty");
+            reader.error(item.span, path, "the source before the colon is empty");
             return None;
         }
         name => MountSource::Volume {
@@ -115,20 +115,20 @@ fn is_path(source: &str) -> bool {
     source.starts_with(['.', '/', '~']) || source.contains('\\')
 }
 
-fn long(reader: &mut Reader<'_>, item: &Node, section: &Section<'_, '_>) -> Option<Mount> {
+fn from_long(reader: &mut ModelReader<'_>, item: &Node, section: &Section<'_, '_>) -> Option<Mount> {
     let path = section.path;
     let kind = reader
         .text(section, "type")
         .unwrap_or_else(|| "volume".to_owned());
     let Some(target) = reader.text(section, "target") else {
-        reader.error(item.place, path, "expected target: and a path in the container");
+        reader.error(item.span, path, "expected target: and a path in the container");
         return None;
     };
     let source = reader.text(section, "source");
     for block in ["bind", "volume", "tmpfs", "image"] {
-        if block != kind && section.at(block).is_some_and(|(node, _)| !node.is_null()) {
+        if block != kind && section.get(block).is_some_and(|(node, _)| !node.is_null()) {
             reader.error(
-                item.place,
+                item.span,
                 path,
                 format!("options under {block}: do not fit a mount of type {kind}"),
             );
@@ -137,14 +137,14 @@ fn long(reader: &mut Reader<'_>, item: &Node, section: &Section<'_, '_>) -> Opti
     let read_only = reader.flag(section, "read_only").unwrap_or_default();
     let local = source.as_ref().filter(|source| !source.starts_with('/'));
     let source = match kind.as_str() {
-        "bind" if local.is_some() => local::read(reader, (item.place, path), local?, (&target, read_only))?,
+        "bind" if local.is_some() => local::read(reader, (item.span, path), local?, (&target, read_only))?,
         "bind" => bind(reader, item, section, source)?,
-        "volume" => named(reader, section, source),
-        "tmpfs" => memory(reader, item, section, source)?,
+        "volume" => volume_source(reader, section, source),
+        "tmpfs" => tmpfs_source(reader, item, section, source)?,
         "image" => image(reader, item, section, source)?,
         other => {
             reader.error(
-                item.place,
+                item.span,
                 path,
                 format!("{other:?} is not a type; expected volume, bind, tmpfs or image"),
             );
@@ -159,23 +159,23 @@ fn long(reader: &mut Reader<'_>, item: &Node, section: &Section<'_, '_>) -> Opti
 }
 
 fn bind(
-    reader: &mut Reader<'_>,
+    reader: &mut ModelReader<'_>,
     item: &Node,
     section: &Section<'_, '_>,
     source: Option<String>,
 ) -> Option<MountSource> {
     let Some(source) = source else {
         reader.error(
-            item.place,
+            item.span,
             section.path,
             "a bind mount needs source: and an absolute path of the node",
         );
         return None;
     };
 
-    let mut bind = (String::new(), false, Recursion::default());
+    let mut bind = (String::new(), false, BindRecursion::default());
     if let Some(options) = reader.section(section, "bind") {
-        let propagation = reader.parsed(&options, "propagation", |text| {
+        let propagation = reader.parse_key(&options, "propagation", |text| {
             match PROPAGATIONS.contains(&text) {
                 true => Ok(text.to_owned()),
                 false => Err(format!(
@@ -186,7 +186,7 @@ fn bind(
         });
         bind.0 = propagation.map(|at| at.value).unwrap_or_default();
         bind.1 = reader.flag(&options, "create_host_path").unwrap_or_default();
-        let recursion = reader.parsed(&options, "recursive", crate::values::recursion);
+        let recursion = reader.parse_key(&options, "recursive", crate::values::parse_bind_recursion);
         bind.2 = recursion.map(|at| at.value).unwrap_or_default();
     }
     Some(MountSource::Bind {
@@ -197,7 +197,7 @@ fn bind(
     })
 }
 
-fn named(reader: &mut Reader<'_>, section: &Section<'_, '_>, name: Option<String>) -> MountSource {
+fn volume_source(reader: &mut ModelReader<'_>, section: &Section<'_, '_>, name: Option<String>) -> MountSource {
     let name = name.filter(|name| !name.is_empty());
     let Some(options) = reader.section(section, "volume") else {
         return MountSource::Volume {
@@ -216,21 +216,21 @@ fn named(reader: &mut Reader<'_>, section: &Section<'_, '_>, name: Option<String
 }
 
 fn image(
-    reader: &mut Reader<'_>,
+    reader: &mut ModelReader<'_>,
     item: &Node,
     section: &Section<'_, '_>,
     source: Option<String>,
 ) -> Option<MountSource> {
     let Some(image) = source else {
         reader.error(
-            item.place,
+            item.span,
             section.path,
             "a mount of an image needs source: and the image's name",
         );
         return None;
     };
-    if let Err(message) = crate::image::check(&image) {
-        reader.error(item.place, section.path, message);
+    if let Err(message) = crate::image::validate(&image) {
+        reader.error(item.span, section.path, message);
     }
     let options = reader.section(section, "image");
     let subpath = options.and_then(|options| reader.text(&options, "subpath"));
@@ -240,14 +240,14 @@ fn image(
     })
 }
 
-fn memory(
-    reader: &mut Reader<'_>,
+fn tmpfs_source(
+    reader: &mut ModelReader<'_>,
     item: &Node,
     section: &Section<'_, '_>,
     source: Option<String>,
 ) -> Option<MountSource> {
     if source.is_some() {
-        reader.error(item.place, section.path, "a tmpfs mount has no source");
+        reader.error(item.span, section.path, "a tmpfs mount has no source");
         return None;
     }
     let Some(options) = reader.section(section, "tmpfs") else {
@@ -265,9 +265,9 @@ fn memory(
 }
 
 /// Parses a `tmpfs:` item such as `/run:size=64m,mode=1777`.
-fn tmpfs(reader: &mut Reader<'_>, item: &Node, path: Path<'_>) -> Option<Mount> {
+fn tmpfs(reader: &mut ModelReader<'_>, item: &Node, path: KeyPath<'_>) -> Option<Mount> {
     let Some(scalar) = item.as_scalar() else {
-        reader.wrong(item, path, "a path with options");
+        reader.type_error(item, path, "a path with options");
         return None;
     };
     let (target, options) = scalar.text.split_once(':').unwrap_or((&scalar.text, ""));
@@ -275,12 +275,12 @@ fn tmpfs(reader: &mut Reader<'_>, item: &Node, path: Path<'_>) -> Option<Mount> 
     let mut others = Vec::new();
     for option in options.split(',').filter(|option| !option.is_empty()) {
         let (name, value) = option.split_once('=').unwrap_or((option, ""));
-        let outcome = match name {
+        let result = match name {
             "size" if value.ends_with('%') => {
                 others.push(option);
                 Ok(())
             }
-            "size" => crate::values::bytes(value)
+            "size" => crate::values::parse_bytes(value)
                 .map(|bytes| size_bytes = bytes)
                 .map_err(|e| e.to_string()),
             "mode" => u32::from_str_radix(value, 8)
@@ -305,8 +305,8 @@ fn tmpfs(reader: &mut Reader<'_>, item: &Node, path: Path<'_>) -> Option<Mount> 
                 "{other:?} is not an option of a tmpfs; expected size=, mode=, uid=, gid=, exec or ro"
             )),
         };
-        if let Err(message) = outcome {
-            reader.error(item.place, path, message);
+        if let Err(message) = result {
+            reader.error(item.span, path, message);
         }
     }
     let options = others.join(",");

@@ -1,18 +1,18 @@
 //! Reads the top-level `networks:` and `volumes:`.
 
-use shoal_proto::network::{ENCRYPTED_OPTION, OPTION_MTU, is_yes};
+use shoal_proto::network::{ENCRYPTED_OPTION, OPTION_MTU, is_truthy};
 
-use super::{Reader, Section};
-use crate::compose::model::{Network, Owner, Volume};
-use crate::compose::path::Path;
-use crate::compose::source::Place;
+use super::{ModelReader, Section};
+use crate::compose::model::{Network, Ownership, Volume};
+use crate::compose::path::KeyPath;
+use crate::compose::source::SourceSpan;
 use crate::compose::tree::Node;
 
-pub(super) fn read(reader: &mut Reader<'_>, place: Place, node: &Node, path: Path<'_>) -> Network {
+pub(super) fn read(reader: &mut ModelReader<'_>, span: SourceSpan, node: &Node, path: KeyPath<'_>) -> Network {
     let mut network = Network {
-        place: Some(place),
+        span: Some(span),
         name: None,
-        owner: Owner::Stack,
+        owner: Ownership::Stack,
         driver: String::new(),
         driver_options: Default::default(),
         labels: Default::default(),
@@ -41,10 +41,10 @@ pub(super) fn read(reader: &mut Reader<'_>, place: Place, node: &Node, path: Pat
             "labels",
         ],
     );
-    if network.owner == Owner::External {
+    if network.owner == Ownership::External {
         return network;
     }
-    let driver = reader.parsed(&section, "driver", |text| match text {
+    let driver = reader.parse_key(&section, "driver", |text| match text {
         "overlay" | "bridge" | "default" | "" => Ok(text.to_owned()),
         "host" | "none" => Err(format!(
             "{text} is no network of its own; write network_mode: {text} in the service"
@@ -56,24 +56,24 @@ pub(super) fn read(reader: &mut Reader<'_>, place: Place, node: &Node, path: Pat
         .filter(|driver| driver != "default")
         .unwrap_or_default();
     network.driver_options = reader.text_map(&section, "driver_opts");
-    options_of_an_overlay(reader, &section, &network);
+    warn_overlay_options(reader, &section, &network);
     encrypted(reader, &section, &mut network);
     network.labels = reader.text_map(&section, "labels");
     network.internal = reader.flag(&section, "internal").unwrap_or_default();
     network.attachable = reader.flag(&section, "attachable").unwrap_or_default();
     network.ipv6 = reader.flag(&section, "enable_ipv6").unwrap_or_default();
-    ipv4(reader, &section);
+    warn_ipv4_disabled(reader, &section);
     ipam(reader, &section, &mut network);
     network
 }
 
 /// Warning for an IPv6 subnet in `ipam.config`.
-const IPV6_SUBNET: &str = "is ignored: IPv6 addresses come from the cluster's own fd…/96, with \
+const IPV6_SUBNET_WARNING: &str = "is ignored: IPv6 addresses come from the cluster's own fd…/96, with \
                            enable_ipv6: true";
 
 /// Warns about overlay driver options that have no effect. Every network is implemented as a bridge on each
 /// node, so only bridge options can be passed on.
-fn options_of_an_overlay(reader: &mut Reader<'_>, section: &Section<'_, '_>, network: &Network) {
+fn warn_overlay_options(reader: &mut ModelReader<'_>, section: &Section<'_, '_>, network: &Network) {
     let Some(options) = reader.section(section, "driver_opts") else {
         return;
     };
@@ -83,7 +83,7 @@ fn options_of_an_overlay(reader: &mut Reader<'_>, section: &Section<'_, '_>, net
             ENCRYPTED_OPTION | OPTION_MTU => {}
             _ if network.driver == "bridge" => {}
             _ => reader.warning(
-                entry.place,
+                entry.span,
                 path,
                 "options of an overlay have no effect; with driver: bridge they are passed on to the node's bridge",
             ),
@@ -92,26 +92,26 @@ fn options_of_an_overlay(reader: &mut Reader<'_>, section: &Section<'_, '_>, net
 }
 
 /// Reads `encrypted:`, a shorthand for `driver_opts.encrypted`. It is an error if the two disagree.
-fn encrypted(reader: &mut Reader<'_>, section: &Section<'_, '_>, network: &mut Network) {
+fn encrypted(reader: &mut ModelReader<'_>, section: &Section<'_, '_>, network: &mut Network) {
     let Some(entry) = section.map.entries.iter().find(|entry| entry.key == "encrypted") else {
         return;
     };
-    let place = entry.place;
-    let Some(wanted) = reader.flag(section, "encrypted") else {
+    let span = entry.span;
+    let Some(enabled) = reader.flag(section, "encrypted") else {
         return;
     };
     let option = network.driver_options.get(ENCRYPTED_OPTION);
-    if option.is_some_and(|option| is_yes(option) != wanted) {
-        let words = "says the opposite of driver_opts.encrypted: leave one of the two out";
-        reader.error(place, section.path.key("encrypted"), words);
-    } else if wanted {
+    if option.is_some_and(|option| is_truthy(option) != enabled) {
+        let message = "says the opposite of driver_opts.encrypted: leave one of the two out";
+        reader.error(span, section.path.key("encrypted"), message);
+    } else if enabled {
         let options = &mut network.driver_options;
         options.entry(ENCRYPTED_OPTION.to_owned()).or_default();
     }
 }
 
 /// Warns about `enable_ipv4: false`. Every network has IPv4 addresses, and IPv6 is only added to them.
-fn ipv4(reader: &mut Reader<'_>, section: &Section<'_, '_>) {
+fn warn_ipv4_disabled(reader: &mut ModelReader<'_>, section: &Section<'_, '_>) {
     let Some(entry) = section
         .map
         .entries
@@ -120,18 +120,18 @@ fn ipv4(reader: &mut Reader<'_>, section: &Section<'_, '_>) {
     else {
         return;
     };
-    let place = entry.place;
+    let span = entry.span;
     if reader.flag(section, "enable_ipv4") == Some(false) {
         let message = "is ignored: every network has IPv4 addresses, and enable_ipv6: true adds IPv6 ones";
-        reader.warning(place, section.path.key("enable_ipv4"), message);
+        reader.warning(span, section.path.key("enable_ipv4"), message);
     }
 }
 
-fn ipam(reader: &mut Reader<'_>, section: &Section<'_, '_>, network: &mut Network) {
+fn ipam(reader: &mut ModelReader<'_>, section: &Section<'_, '_>, network: &mut Network) {
     let Some(ipam) = reader.section(section, "ipam") else {
         return;
     };
-    reader.parsed(&ipam, "driver", |text| match text {
+    reader.parse_key(&ipam, "driver", |text| match text {
         "default" | "" => Ok(()),
         _ => Err(format!("{text:?} is not an address driver; expected default")),
     });
@@ -142,8 +142,8 @@ fn ipam(reader: &mut Reader<'_>, section: &Section<'_, '_>, network: &mut Networ
         let Some(config) = reader.as_section(item, path) else {
             continue;
         };
-        let subnet = reader.parsed(&config, "subnet", subnet);
-        let gateway = reader.parsed(&config, "gateway", |text| {
+        let subnet = reader.parse_key(&config, "subnet", subnet);
+        let gateway = reader.parse_key(&config, "gateway", |text| {
             match text.parse::<std::net::IpAddr>() {
                 Ok(_) => Ok(text.to_owned()),
                 Err(_) => Err(format!("{text:?} is not an address")),
@@ -152,18 +152,18 @@ fn ipam(reader: &mut Reader<'_>, section: &Section<'_, '_>, network: &mut Networ
         let Some(subnet) = subnet else {
             if let Some(gateway) = gateway.filter(|_| config.map.get("subnet").is_none()) {
                 let message = "is ignored without subnet:";
-                reader.warning(gateway.place, config.path.key("gateway"), message);
+                reader.warning(gateway.span, config.path.key("gateway"), message);
             }
             continue;
         };
         if subnet.value.contains(':') {
-            reader.warning(subnet.place, config.path.key("subnet"), IPV6_SUBNET);
+            reader.warning(subnet.span, config.path.key("subnet"), IPV6_SUBNET_WARNING);
         } else if network.subnet.is_empty() {
             network.subnet = subnet.value;
             network.gateway = gateway.map(|at| at.value).unwrap_or_default();
         } else {
             reader.warning(
-                subnet.place,
+                subnet.span,
                 path,
                 "is ignored: a network has one subnet, so make the first one larger",
             );
@@ -173,22 +173,22 @@ fn ipam(reader: &mut Reader<'_>, section: &Section<'_, '_>, network: &mut Networ
 
 /// Validates a subnet in CIDR notation, such as `10.1.0.0/24`.
 fn subnet(text: &str) -> Result<String, String> {
-    let bad = || format!("{text:?} is not a subnet; expected one such as 10.1.0.0/24");
-    let (address, bits) = text.split_once('/').ok_or_else(bad)?;
-    let address: std::net::IpAddr = address.parse().map_err(|_| bad())?;
-    let bits: u8 = bits.parse().map_err(|_| bad())?;
-    let most = if address.is_ipv4() { 30 } else { 126 };
-    if bits == 0 || bits > most {
-        return Err(bad());
+    let invalid = || format!("{text:?} is not a subnet; expected one such as 10.1.0.0/24");
+    let (address, bits) = text.split_once('/').ok_or_else(invalid)?;
+    let address: std::net::IpAddr = address.parse().map_err(|_| invalid())?;
+    let bits: u8 = bits.parse().map_err(|_| invalid())?;
+    let max_prefix_len = if address.is_ipv4() { 30 } else { 126 };
+    if bits == 0 || bits > max_prefix_len {
+        return Err(invalid());
     }
     Ok(text.to_owned())
 }
 
-pub(super) fn read_volume(reader: &mut Reader<'_>, place: Place, node: &Node, path: Path<'_>) -> Volume {
+pub(super) fn read_volume(reader: &mut ModelReader<'_>, span: SourceSpan, node: &Node, path: KeyPath<'_>) -> Volume {
     let mut volume = Volume {
-        place,
+        span,
         name: None,
-        owner: Owner::Stack,
+        owner: Ownership::Stack,
         driver: String::new(),
         driver_options: Default::default(),
         labels: Default::default(),
@@ -209,41 +209,41 @@ pub(super) fn read_volume(reader: &mut Reader<'_>, place: Place, node: &Node, pa
 /// Reads an object's `external:` and `name:`. `conflicts` lists the keys that have no effect on an external
 /// object and produce a warning.
 pub(super) fn owner(
-    reader: &mut Reader<'_>,
+    reader: &mut ModelReader<'_>,
     section: &Section<'_, '_>,
     conflicts: &[&str],
-) -> (Owner, Option<String>) {
+) -> (Ownership, Option<String>) {
     let name = reader
-        .text_at(section, "name")
+        .spanned_text(section, "name")
         .filter(|name| !name.value.is_empty());
-    let older = section.at("external").filter(|(node, _)| node.as_map().is_some());
-    let (owner, older_name) = match older {
+    let legacy = section.get("external").filter(|(node, _)| node.as_map().is_some());
+    let (owner, legacy_name) = match legacy {
         Some((node, path)) => {
             let external = reader.as_section(node, path);
             (
-                Owner::External,
-                external.and_then(|external| reader.text_at(&external, "name")),
+                Ownership::External,
+                external.and_then(|external| reader.spanned_text(&external, "name")),
             )
         }
-        None if reader.flag(section, "external") == Some(true) => (Owner::External, None),
-        None => (Owner::Stack, None),
+        None if reader.flag(section, "external") == Some(true) => (Ownership::External, None),
+        None => (Ownership::Stack, None),
     };
-    if let (Some(name), Some(older)) = (&name, &older_name)
-        && name.value != older.value
+    if let (Some(name), Some(legacy)) = (&name, &legacy_name)
+        && name.value != legacy.value
     {
         reader.error(
-            older.place,
+            legacy.span,
             section.path.key("external"),
             "name and external.name differ; keep name:",
         );
     }
-    if owner == Owner::External {
+    if owner == Ownership::External {
         for key in conflicts {
             if let Some(entry) = section.map.entry(key).filter(|entry| !entry.value.is_null()) {
                 let message = format!("{key}: has no effect on an external object");
-                reader.warning(entry.place, section.path.key(key), message);
+                reader.warning(entry.span, section.path.key(key), message);
             }
         }
     }
-    (owner, name.or(older_name).map(|at| at.value))
+    (owner, name.or(legacy_name).map(|at| at.value))
 }

@@ -2,11 +2,11 @@
 
 use std::net::IpAddr;
 
-use shoal_proto::service::{Prefer, Protocol};
+use shoal_proto::service::{RoutingPreference, Protocol};
 
-use super::{Reader, Section};
-use crate::compose::model::{At, Port, PortMode};
-use crate::compose::path::Path;
+use super::{ModelReader, Section};
+use crate::compose::model::{Spanned, Port, PortMode};
+use crate::compose::path::KeyPath;
 use crate::compose::short::{self, ShortPort};
 use crate::compose::tree::Node;
 
@@ -14,42 +14,42 @@ use crate::compose::tree::Node;
 const MAX_PORTS: usize = 1_000;
 
 /// A port entry in either syntax, before its numbers, address and protocol are parsed.
-struct Written {
+struct RawPort {
     name: String,
     parts: ShortPort,
     mode: PortMode,
-    prefer: Option<Prefer>,
+    prefer: Option<RoutingPreference>,
 }
 
-pub(super) fn read(reader: &mut Reader<'_>, service: &Section<'_, '_>) -> Vec<At<Port>> {
+pub(super) fn read(reader: &mut ModelReader<'_>, service: &Section<'_, '_>) -> Vec<Spanned<Port>> {
     let items = reader.items(service, "ports");
     let list = service.path.key("ports");
     let mut out = Vec::new();
     for (index, item) in items.iter().enumerate() {
         let path = list.item(index);
-        let Some(written) = written(reader, item, path) else {
+        let Some(raw) = read_raw_port(reader, item, path) else {
             continue;
         };
-        match expand(&written) {
+        match expand(&raw) {
             Ok(ports) => {
-                if ports.len() > 1 && !written.parts.target.contains('-') {
+                if ports.len() > 1 && !raw.parts.target.contains('-') {
                     let message = format!(
                         "all {} ports of the range lead to {}",
                         ports.len(),
-                        written.parts.target
+                        raw.parts.target
                     );
-                    reader.warning(item.place, path, message);
+                    reader.warning(item.span, path, message);
                 }
-                out.extend(ports.into_iter().map(|value| At {
+                out.extend(ports.into_iter().map(|value| Spanned {
                     value,
-                    place: item.place,
+                    span: item.span,
                 }));
             }
-            Err(message) => reader.error(item.place, path, message),
+            Err(message) => reader.error(item.span, path, message),
         }
         if out.len() > MAX_PORTS {
             reader.error(
-                item.place,
+                item.span,
                 path,
                 format!("more than {MAX_PORTS} ports in one service"),
             );
@@ -59,9 +59,9 @@ pub(super) fn read(reader: &mut Reader<'_>, service: &Section<'_, '_>) -> Vec<At
     out
 }
 
-fn written(reader: &mut Reader<'_>, item: &Node, path: Path<'_>) -> Option<Written> {
+fn read_raw_port(reader: &mut ModelReader<'_>, item: &Node, path: KeyPath<'_>) -> Option<RawPort> {
     if let Some(scalar) = item.as_scalar() {
-        return Some(Written {
+        return Some(RawPort {
             name: String::new(),
             parts: short::port(&scalar.text),
             mode: PortMode::Ingress,
@@ -70,17 +70,17 @@ fn written(reader: &mut Reader<'_>, item: &Node, path: Path<'_>) -> Option<Writt
     }
     let section = reader.as_section(item, path)?;
     let Some(target) = reader.text(&section, "target") else {
-        reader.error(item.place, path, "expected target: and the port of the container");
+        reader.error(item.span, path, "expected target: and the port of the container");
         return None;
     };
-    let mode = reader.parsed(&section, "mode", |text| match text {
+    let mode = reader.parse_key(&section, "mode", |text| match text {
         "ingress" => Ok(PortMode::Ingress),
         "host" => Ok(PortMode::Host),
         _ => Err(format!("{text:?} is not a mode; expected ingress or host")),
     });
     let mode = mode.map_or_else(PortMode::default, |at| at.value);
     let prefer = prefer(reader, &section, mode);
-    Some(Written {
+    Some(RawPort {
         name: reader.text(&section, "name").unwrap_or_default(),
         parts: ShortPort {
             host_ip: reader.text(&section, "host_ip").unwrap_or_default(),
@@ -96,10 +96,10 @@ fn written(reader: &mut Reader<'_>, item: &Node, path: Path<'_>) -> Option<Writt
 }
 
 /// Reads `x-shoal: {prefer: local}`, which is valid only for ingress ports.
-fn prefer(reader: &mut Reader<'_>, port: &Section<'_, '_>, mode: PortMode) -> Option<Prefer> {
-    let ours = reader.section(port, "x-shoal")?;
-    let prefer = reader.parsed(&ours, "prefer", |text| match (text, mode) {
-        ("local", PortMode::Ingress) => Ok(Prefer::Local),
+fn prefer(reader: &mut ModelReader<'_>, port: &Section<'_, '_>, mode: PortMode) -> Option<RoutingPreference> {
+    let extension = reader.section(port, "x-shoal")?;
+    let prefer = reader.parse_key(&extension, "prefer", |text| match (text, mode) {
+        ("local", PortMode::Ingress) => Ok(RoutingPreference::Local),
         ("local", PortMode::Host) => {
             Err("is for mode: ingress; other ports are their node's alone".to_owned())
         }
@@ -108,8 +108,8 @@ fn prefer(reader: &mut Reader<'_>, port: &Section<'_, '_>, mode: PortMode) -> Op
     prefer.map(|at| at.value)
 }
 
-fn expand(written: &Written) -> Result<Vec<Port>, String> {
-    let parts = &written.parts;
+fn expand(raw: &RawPort) -> Result<Vec<Port>, String> {
+    let parts = &raw.parts;
     let protocol = match parts.protocol.to_ascii_lowercase().as_str() {
         "tcp" => Protocol::Tcp,
         "udp" => Protocol::Udp,
@@ -122,10 +122,10 @@ fn expand(written: &Written) -> Result<Vec<Port>, String> {
             format!("{text:?} is not an address; expected [address:][published:]target[/protocol]")
         })?),
     };
-    let targets = range(&parts.target, parts)?;
+    let targets = parse_range(&parts.target, parts)?;
     let published: Vec<Option<u16>> = match parts.published.as_str() {
         "" | "0" => vec![None; targets.len()],
-        text => range(text, parts)?.into_iter().map(Some).collect(),
+        text => parse_range(text, parts)?.into_iter().map(Some).collect(),
     };
     let targets = match (targets.as_slice(), published.len()) {
         ([target], count) => vec![*target; count],
@@ -138,19 +138,19 @@ fn expand(written: &Written) -> Result<Vec<Port>, String> {
         }
     };
     let port = |(target, published)| Port {
-        name: written.name.clone(),
+        name: raw.name.clone(),
         host_ip,
         published,
         target,
         protocol,
-        mode: written.mode,
-        prefer: written.prefer,
+        mode: raw.mode,
+        prefer: raw.prefer,
     };
     Ok(targets.into_iter().zip(published).map(port).collect())
 }
 
 /// Parses a port (`80`) or a range (`80-82`). `port` is only used for the error message.
-fn range(text: &str, port: &ShortPort) -> Result<Vec<u16>, String> {
+fn parse_range(text: &str, port: &ShortPort) -> Result<Vec<u16>, String> {
     let number = |text: &str| match text.trim().parse::<u16>() {
         Ok(port) if port > 0 => Ok(port),
         _ => Err(format!(
@@ -165,19 +165,19 @@ fn range(text: &str, port: &ShortPort) -> Result<Vec<u16>, String> {
         return Err(format!("the range {text} ends before it begins"));
     }
     if usize::from(last - first) >= MAX_PORTS {
-        return Err(too_many(text, port));
+        return Err(range_too_large(text, port));
     }
     Ok((first..=last).collect())
 }
 
-fn too_many(range: &str, port: &ShortPort) -> String {
+fn range_too_large(range_text: &str, port: &ShortPort) -> String {
     let target = &port.target;
     if target.contains('-') {
-        return format!("the range {range} has more than {MAX_PORTS} ports");
+        return format!("the range {range_text} has more than {MAX_PORTS} ports");
     }
     format!(
-        "means one free port of {range} by the Specification, but here all ports of a range lead to {target}, at most \
+        "means one free port of {range_text} by the Specification, but here all ports of a range lead to {target}, at most \
          {MAX_PORTS}; write {target} alone to have a free one chosen, or name one, such as {}:{target}",
-        range.split('-').next().unwrap_or_default()
+        range_text.split('-').next().unwrap_or_default()
     )
 }

@@ -1,41 +1,41 @@
-//! Reads `pull_policy:`, which controls when a node pulls an image from the registry.
+//! Reads `parse_pull_policy:`, which controls when a node pulls an image from the registry.
 
 use shoal_proto::container::PullPolicy;
 
-use super::{Reader, Section};
-use crate::compose::build::Images;
+use super::{ModelReader, Section};
+use crate::compose::build::ImageSource;
 
-pub(super) fn read(reader: &mut Reader<'_>, s: &Section<'_, '_>) -> PullPolicy {
-    let written = reader.text_at(s, "pull_policy");
-    if let Some(written) = written
+pub(super) fn read(reader: &mut ModelReader<'_>, s: &Section<'_, '_>) -> PullPolicy {
+    let policy = reader.spanned_text(s, "pull_policy");
+    if let Some(policy) = policy
         .as_ref()
-        .filter(|written| written.value == "build" && reader.images != Images::Built)
+        .filter(|policy| policy.value == "build" && reader.images != ImageSource::Built)
     {
         reader.warning(
-            written.place,
+            policy.span,
             s.path.key("pull_policy"),
             "counts as missing, since images are built only with --build",
         );
     }
-    if let Some(written) = written.filter(|written| is_by_age(&written.value)) {
+    if let Some(policy) = policy.filter(|policy| is_age_based(&policy.value)) {
         let message = "counts as always, since nobody looks at how old the image of a node is";
-        reader.warning(written.place, s.path.key("pull_policy"), message);
+        reader.warning(policy.span, s.path.key("pull_policy"), message);
         return PullPolicy::Always;
     }
     reader
-        .parsed(s, "pull_policy", pull_policy)
+        .parse_key(s, "pull_policy", parse_pull_policy)
         .map_or(PullPolicy::Missing, |at| at.value)
 }
 
 /// Returns true for policies that depend on the image's age: `daily`, `weekly`, `every_12h`, and `refresh`,
 /// which takes the age from a separate key.
-fn is_by_age(policy: &str) -> bool {
+fn is_age_based(policy: &str) -> bool {
     let every = policy.strip_prefix("every_");
     let age = every.is_some_and(|age| age.starts_with(|c: char| c.is_ascii_digit()));
     age || matches!(policy, "daily" | "weekly" | "refresh")
 }
 
-fn pull_policy(text: &str) -> Result<PullPolicy, String> {
+fn parse_pull_policy(text: &str) -> Result<PullPolicy, String> {
     match text {
         "always" => Ok(PullPolicy::Always),
         "missing" | "if_not_present" | "build" => Ok(PullPolicy::Missing),

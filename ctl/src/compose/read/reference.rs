@@ -1,32 +1,32 @@
 //! Reads a service's `secrets:` and `configs:` in the short and long syntax.
 
-use super::{Reader, Section};
-use crate::compose::model::{At, Reference};
-use crate::compose::path::Path;
+use super::{ModelReader, Section};
+use crate::compose::model::{Spanned, ContentReference};
+use crate::compose::path::KeyPath;
 use crate::compose::tree::Node;
 
 /// World-readable, as in Swarm.
 const DEFAULT_MODE: u32 = 0o444;
 
-pub(super) fn read(reader: &mut Reader<'_>, service: &Section<'_, '_>, key: &str) -> Vec<At<Reference>> {
+pub(super) fn read(reader: &mut ModelReader<'_>, service: &Section<'_, '_>, key: &str) -> Vec<Spanned<ContentReference>> {
     let items = reader.items(service, key);
     let list = service.path.key(key);
     let mut out = Vec::new();
     for (index, item) in items.iter().enumerate() {
-        if let Some(value) = one(reader, item, list.item(index), index) {
-            out.push(At {
+        if let Some(value) = read_reference(reader, item, list.item(index), index) {
+            out.push(Spanned {
                 value,
-                place: item.place,
+                span: item.span,
             });
         }
     }
     out
 }
 
-fn one(reader: &mut Reader<'_>, item: &Node, path: Path<'_>, index: usize) -> Option<Reference> {
+fn read_reference(reader: &mut ModelReader<'_>, item: &Node, path: KeyPath<'_>, index: usize) -> Option<ContentReference> {
     if let Some(scalar) = item.as_scalar() {
         let source = scalar.text.clone();
-        return Some(Reference {
+        return Some(ContentReference {
             source,
             target: None,
             uid: String::new(),
@@ -45,10 +45,10 @@ fn one(reader: &mut Reader<'_>, item: &Node, path: Path<'_>, index: usize) -> Op
         } else {
             ""
         };
-        reader.error(item.place, path, format!("source: is missing{hint}"));
+        reader.error(item.span, path, format!("source: is missing{hint}"));
         return None;
     };
-    Some(Reference {
+    Some(ContentReference {
         source,
         target,
         uid: reader.text(&section, "uid").unwrap_or_default(),

@@ -4,12 +4,12 @@
 //! local disk and inlined, because the nodes do not have the file.
 
 use shoal_proto::limits::TEXT_BYTES_MAX;
-use shoal_proto::nearest::hint;
+use shoal_proto::nearest::did_you_mean;
 
-use super::{Reader, Section};
+use super::{ModelReader, Section};
 use crate::compose::{bounded, short};
 
-const NAMES: [&str; 6] = [
+const OPTION_NAMES: [&str; 6] = [
     "apparmor",
     "label",
     "no-new-privileges",
@@ -18,25 +18,25 @@ const NAMES: [&str; 6] = [
     "writable-cgroups",
 ];
 /// The `label=` settings that take a value.
-const LABELS: [&str; 5] = ["user:", "role:", "type:", "level:", "filetype:"];
+const LABEL_PREFIXES: [&str; 5] = ["user:", "role:", "type:", "level:", "filetype:"];
 
-pub(super) fn read(reader: &mut Reader<'_>, s: &Section<'_, '_>) -> Vec<String> {
+pub(super) fn read(reader: &mut ModelReader<'_>, s: &Section<'_, '_>) -> Vec<String> {
     let mut out = Vec::new();
-    for option in reader.texts_at(s, "security_opt") {
-        match plain(reader, &option.value) {
+    for option in reader.spanned_texts(s, "security_opt") {
+        match normalize(reader, &option.value) {
             Ok(option) => out.push(option),
-            Err(message) => reader.error(option.place, s.path.key("security_opt"), message),
+            Err(message) => reader.error(option.span, s.path.key("security_opt"), message),
         }
     }
     out
 }
 
-fn plain(reader: &Reader<'_>, option: &str) -> Result<String, String> {
+fn normalize(reader: &ModelReader<'_>, option: &str) -> Result<String, String> {
     if let Some(path) = short::seccomp_profile(option) {
         return profile(reader, path);
     }
     let (name, value) = short::security(option);
-    let (fits, expected) = match name {
+    let (is_valid, expected) = match name {
         "no-new-privileges" if matches!(value, "" | "true") => return Ok(name.to_owned()),
         "no-new-privileges" | "writable-cgroups" => (matches!(value, "true" | "false"), "true or false"),
         "seccomp" => (!value.is_empty(), "unconfined, builtin or the path of a profile"),
@@ -45,13 +45,13 @@ fn plain(reader: &Reader<'_>, option: &str) -> Result<String, String> {
         "systempaths" => (value == "unconfined", "unconfined"),
         "credentialspec" => return Err("works on Windows only, and Shoal's nodes run Linux".to_owned()),
         _ => {
-            let (near, names) = (hint(name, NAMES.into_iter()), NAMES.join(", "));
+            let (suggestion, names) = (did_you_mean(name, OPTION_NAMES.into_iter()), OPTION_NAMES.join(", "));
             return Err(format!(
-                "{name:?} is not a security option{near}; expected one of {names}"
+                "{name:?} is not a security option{suggestion}; expected one of {names}"
             ));
         }
     };
-    if fits {
+    if is_valid {
         Ok(format!("{name}={value}"))
     } else {
         Err(format!("{value:?} does not fit {name}=; expected {expected}"))
@@ -59,15 +59,15 @@ fn plain(reader: &Reader<'_>, option: &str) -> Result<String, String> {
 }
 
 fn is_label(value: &str) -> bool {
-    let named = |kind: &&str| value.len() > kind.len() && value.starts_with(*kind);
-    matches!(value, "disable" | "nested") || LABELS.iter().any(named)
+    let has_value = |kind: &&str| value.len() > kind.len() && value.starts_with(*kind);
+    matches!(value, "disable" | "nested") || LABEL_PREFIXES.iter().any(has_value)
 }
 
 /// Reads a seccomp profile and returns `seccomp=<JSON>`. The Engine accepts only a profile's content, not its
 /// path.
-fn profile(reader: &Reader<'_>, path: &str) -> Result<String, String> {
+fn profile(reader: &ModelReader<'_>, path: &str) -> Result<String, String> {
     const OPTION: &str = "seccomp=";
-    let text = bounded::text(&reader.full_path(path), TEXT_BYTES_MAX - OPTION.len())
+    let text = bounded::read_to_string(&reader.resolve_path(path), TEXT_BYTES_MAX - OPTION.len())
         .map_err(|error| format!("{error}; expected unconfined, builtin or the path of a profile"))?;
     match serde_json::from_str::<serde_json::Value>(&text) {
         Ok(profile) if profile.is_object() => Ok(format!("{OPTION}{profile}")),

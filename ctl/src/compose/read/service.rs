@@ -7,15 +7,15 @@ use shoal_proto::network::OPTION_INTERFACE;
 use shoal_proto::service::Platform;
 
 use super::{
-    Reader, Section, deploy, engine, environment, hook, mount, port, pull, reference, security, words,
+    ModelReader, Section, deploy, engine, environment, hook, mount, port, pull, reference, security, words,
 };
-use crate::compose::model::{At, Attachment, Condition, Dependency, Need, NetworkMode, Service, Switches};
-use crate::compose::path::Path;
+use crate::compose::model::{Spanned, NetworkAttachment, DependencyCondition, Dependency, Requirement, NetworkMode, Service, ContainerFlags};
+use crate::compose::path::KeyPath;
 use crate::compose::short;
-use crate::compose::source::Place;
+use crate::compose::source::SourceSpan;
 use crate::compose::tree::{Node, Value};
 
-pub(super) fn read(reader: &mut Reader<'_>, place: Place, node: &Node, path: Path<'_>) -> Option<Service> {
+pub(super) fn read(reader: &mut ModelReader<'_>, place: SourceSpan, node: &Node, path: KeyPath<'_>) -> Option<Service> {
     if node.is_null() {
         reader.error(place, path, "the service has no body; expected at least image:");
         return None;
@@ -25,23 +25,23 @@ pub(super) fn read(reader: &mut Reader<'_>, place: Place, node: &Node, path: Pat
     labels.extend(reader.text_map(s, "labels"));
     let (network_mode, networks) = (network_mode(reader, s), networks(reader, s));
     let service = Service {
-        place,
-        image: reader.text_at(s, "image"),
+        span: place,
+        image: reader.spanned_text(s, "image"),
         build: s
             .map
             .entry("build")
             .filter(|entry| !entry.value.is_null())
-            .map(|entry| entry.place),
+            .map(|entry| entry.span),
         command: command(reader, s, "command"),
-        entrypoint: command(reader, s, "entrypoint").map(cleared),
+        entrypoint: command(reader, s, "entrypoint").map(normalize_entrypoint),
         environment: environment::variables(reader, s),
         labels,
         hostname: hostname(reader, s),
         working_dir: reader.text(s, "working_dir"),
         user: reader.text(s, "user").filter(|user| !user.is_empty()),
         groups: reader.texts(s, "group_add"),
-        switches: switches(reader, s),
-        stop_signal: reader.parsed(s, "stop_signal", signal).map(|at| at.value),
+        flags: switches(reader, s),
+        stop_signal: reader.parse_key(s, "stop_signal", parse_signal).map(|at| at.value),
         stop_grace_ms: reader.duration_ms(s, "stop_grace_period"),
         health: health(reader, s),
         mounts: mount::read(reader, s),
@@ -56,11 +56,11 @@ pub(super) fn read(reader: &mut Reader<'_>, place: Place, node: &Node, path: Pat
         ulimits: ulimits(reader, s),
         devices: devices(reader, s),
         shm_bytes: reader.bytes(s, "shm_size"),
-        oom_score_adj: reader.parsed(s, "oom_score_adj", oom_score).map(|at| at.value),
+        oom_score_adj: reader.parse_key(s, "oom_score_adj", parse_oom_score).map(|at| at.value),
         engine: engine::read(reader, s),
         hooks: hook::read(reader, s),
         pull: pull::read(reader, s),
-        platform: reader.parsed(s, "platform", platform).map(|at| at.value),
+        platform: reader.parse_key(s, "platform", parse_platform).map(|at| at.value),
         logging: logging(reader, s),
         ports: port::read(reader, s),
         networks,
@@ -75,17 +75,17 @@ pub(super) fn read(reader: &mut Reader<'_>, place: Place, node: &Node, path: Pat
 }
 
 /// Reads a command. A list is used as is; a string is split by shell quoting rules.
-pub(super) fn command(reader: &mut Reader<'_>, s: &Section<'_, '_>, key: &str) -> Option<Vec<String>> {
-    let (node, _) = s.at(key).filter(|(node, _)| !node.is_null())?;
+pub(super) fn command(reader: &mut ModelReader<'_>, s: &Section<'_, '_>, key: &str) -> Option<Vec<String>> {
+    let (node, _) = s.get(key).filter(|(node, _)| !node.is_null())?;
     match &node.value {
-        Value::Scalar(_) => reader.parsed(s, key, words::split).map(|at| at.value),
+        Value::Scalar(_) => reader.parse_key(s, key, words::split).map(|at| at.value),
         Value::List(_) | Value::Map(_) => Some(reader.texts(s, key)),
     }
 }
 
 /// Converts an empty entrypoint to `[""]`, which the Engine requires in order to clear the image's
 /// entrypoint.
-fn cleared(entrypoint: Vec<String>) -> Vec<String> {
+fn normalize_entrypoint(entrypoint: Vec<String>) -> Vec<String> {
     if entrypoint.is_empty() {
         vec![String::new()]
     } else {
@@ -94,7 +94,7 @@ fn cleared(entrypoint: Vec<String>) -> Vec<String> {
 }
 
 /// Reads `hostname:` and appends `domainname:`, if set, to form the fully qualified name.
-fn hostname(reader: &mut Reader<'_>, s: &Section<'_, '_>) -> Option<String> {
+fn hostname(reader: &mut ModelReader<'_>, s: &Section<'_, '_>) -> Option<String> {
     let hostname = reader.text(s, "hostname")?;
     Some(match reader.text(s, "domainname") {
         Some(domain) => format!("{hostname}.{domain}"),
@@ -102,8 +102,8 @@ fn hostname(reader: &mut Reader<'_>, s: &Section<'_, '_>) -> Option<String> {
     })
 }
 
-fn switches(reader: &mut Reader<'_>, s: &Section<'_, '_>) -> Switches {
-    Switches {
+fn switches(reader: &mut ModelReader<'_>, s: &Section<'_, '_>) -> ContainerFlags {
+    ContainerFlags {
         tty: reader.flag(s, "tty").unwrap_or_default(),
         stdin_open: reader.flag(s, "stdin_open").unwrap_or_default(),
         read_only: reader.flag(s, "read_only").unwrap_or_default(),
@@ -112,21 +112,21 @@ fn switches(reader: &mut Reader<'_>, s: &Section<'_, '_>) -> Switches {
     }
 }
 
-fn signal(text: &str) -> Result<String, String> {
+fn parse_signal(text: &str) -> Result<String, String> {
     let upper = text.to_ascii_uppercase();
     let text = if upper.starts_with("SIG") { &upper } else { text };
     let name = text.strip_prefix("SIG").unwrap_or(text);
     let number = text.parse::<u8>().is_ok_and(|number| (1..=64).contains(&number));
-    let known = name
+    let is_valid = name
         .chars()
         .all(|c| c.is_ascii_uppercase() || c.is_ascii_digit() || matches!(c, '+' | '-'));
-    if number || (known && name.starts_with(|c: char| c.is_ascii_uppercase())) {
+    if number || (is_valid && name.starts_with(|c: char| c.is_ascii_uppercase())) {
         return Ok(text.to_owned());
     }
     Err(format!("{text:?} is not a signal; expected one such as SIGTERM"))
 }
 
-fn oom_score(text: &str) -> Result<i64, String> {
+fn parse_oom_score(text: &str) -> Result<i64, String> {
     match text.parse::<i64>() {
         Ok(score) if (-1000..=1000).contains(&score) => Ok(score),
         _ => Err(format!(
@@ -135,9 +135,9 @@ fn oom_score(text: &str) -> Result<i64, String> {
     }
 }
 
-pub(super) fn platform(text: &str) -> Result<Platform, String> {
+pub(super) fn parse_platform(text: &str) -> Result<Platform, String> {
     if ["amd64", "x86_64", "arm64", "aarch64", "arm"].contains(&text) {
-        return platform(&format!("linux/{text}"));
+        return parse_platform(&format!("linux/{text}"));
     }
     let mut parts = text.split('/');
     let os = parts.next().unwrap_or_default().to_owned();
@@ -150,31 +150,31 @@ pub(super) fn platform(text: &str) -> Result<Platform, String> {
     Ok(Platform { os, arch })
 }
 
-fn health(reader: &mut Reader<'_>, s: &Section<'_, '_>) -> Option<HealthCheck> {
+fn health(reader: &mut ModelReader<'_>, s: &Section<'_, '_>) -> Option<HealthCheck> {
     let section = reader.section(s, "healthcheck")?;
     let disabled = reader.flag(&section, "disable").unwrap_or_default();
     let test = section
-        .at("test")
+        .get("test")
         .filter(|(node, _)| !node.is_null())
         .and_then(|(node, path)| match &node.value {
             Value::Scalar(scalar) => Some(vec!["CMD-SHELL".to_owned(), scalar.text.clone()]),
             Value::List(_) => {
-                let words = reader.texts(&section, "test");
-                let known = matches!(
-                    words.first().map(String::as_str),
+                let args = reader.texts(&section, "test");
+                let is_valid = matches!(
+                    args.first().map(String::as_str),
                     None | Some("NONE" | "CMD" | "CMD-SHELL")
                 );
-                if !known {
+                if !is_valid {
                     reader.error(
-                        node.place,
+                        node.span,
                         path,
                         "a list begins with NONE, CMD or CMD-SHELL; a text needs no list",
                     );
                 }
-                Some(plain_test(words))
+                Some(normalize_health_test(args))
             }
             Value::Map(_) => {
-                reader.wrong(node, path, "a command");
+                reader.type_error(node, path, "a command");
                 None
             }
         });
@@ -187,7 +187,7 @@ fn health(reader: &mut Reader<'_>, s: &Section<'_, '_>) -> Option<HealthCheck> {
         let place = section
             .map
             .entry("disable")
-            .map_or(s.map.entries[0].place, |entry| entry.place);
+            .map_or(s.map.entries[0].span, |entry| entry.span);
         reader.error(
             place,
             section.path.key("disable"),
@@ -210,28 +210,28 @@ fn health(reader: &mut Reader<'_>, s: &Section<'_, '_>) -> Option<HealthCheck> {
 
 /// Normalises a health check command to match the Engine, which ignores the arguments after `NONE` and passes
 /// extra arguments after a `CMD-SHELL` script to the shell.
-fn plain_test(mut words: Vec<String>) -> Vec<String> {
-    match words.first().map(String::as_str) {
-        Some("NONE") => words.truncate(1),
-        Some("CMD-SHELL") if words.len() > 2 => {
-            drop(words.splice(..1, ["CMD", "/bin/sh", "-c"].map(str::to_owned)))
+fn normalize_health_test(mut args: Vec<String>) -> Vec<String> {
+    match args.first().map(String::as_str) {
+        Some("NONE") => args.truncate(1),
+        Some("CMD-SHELL") if args.len() > 2 => {
+            drop(args.splice(..1, ["CMD", "/bin/sh", "-c"].map(str::to_owned)))
         }
         _ => {}
     }
-    words
+    args
 }
 
-pub(super) fn hosts(reader: &mut Reader<'_>, s: &Section<'_, '_>) -> Vec<(String, String)> {
+pub(super) fn hosts(reader: &mut ModelReader<'_>, s: &Section<'_, '_>) -> Vec<(String, String)> {
     let Some(section) = reader.section(s, "extra_hosts") else {
         return Vec::new();
     };
     let mut out = Vec::new();
     for entry in &section.map.entries {
-        for address in reader.texts_in(&entry.value, section.path.key(&entry.key)) {
+        for address in reader.spanned_texts_of(&entry.value, section.path.key(&entry.key)) {
             let text = address.value.trim_start_matches('[').trim_end_matches(']');
             if text != "host-gateway" && text.parse::<std::net::IpAddr>().is_err() {
                 let message = format!("{text:?} is not an address; expected one, or host-gateway");
-                reader.error(address.place, section.path.key(&entry.key), message);
+                reader.error(address.span, section.path.key(&entry.key), message);
                 continue;
             }
             out.push((entry.key.clone(), text.to_owned()));
@@ -240,17 +240,17 @@ pub(super) fn hosts(reader: &mut Reader<'_>, s: &Section<'_, '_>) -> Vec<(String
     out
 }
 
-fn dns(reader: &mut Reader<'_>, s: &Section<'_, '_>) -> DnsConfig {
+fn dns(reader: &mut ModelReader<'_>, s: &Section<'_, '_>) -> DnsConfig {
     let mut nameservers = Vec::new();
     for server in reader
-        .texts_at(s, "dns")
+        .spanned_texts(s, "dns")
         .into_iter()
         .filter(|server| !server.value.is_empty())
     {
         match server.value.parse::<std::net::IpAddr>() {
             Ok(_) => nameservers.push(server.value),
             Err(_) => reader.error(
-                server.place,
+                server.span,
                 s.path.key("dns"),
                 format!("{:?} is not an address", server.value),
             ),
@@ -263,7 +263,7 @@ fn dns(reader: &mut Reader<'_>, s: &Section<'_, '_>) -> DnsConfig {
     }
 }
 
-pub(super) fn ulimits(reader: &mut Reader<'_>, s: &Section<'_, '_>) -> Vec<Ulimit> {
+pub(super) fn ulimits(reader: &mut ModelReader<'_>, s: &Section<'_, '_>) -> Vec<Ulimit> {
     let Some(section) = reader.section(s, "ulimits") else {
         return Vec::new();
     };
@@ -287,8 +287,8 @@ pub(super) fn ulimits(reader: &mut Reader<'_>, s: &Section<'_, '_>) -> Vec<Ulimi
                     map,
                     path: section.path.key(&entry.key),
                 };
-                let soft = reader.parsed(&limits, "soft", read).map(|at| at.value);
-                let hard = reader.parsed(&limits, "hard", read).map(|at| at.value);
+                let soft = reader.parse_key(&limits, "soft", read).map(|at| at.value);
+                let hard = reader.parse_key(&limits, "hard", read).map(|at| at.value);
                 match (soft, hard) {
                     (Some(soft), hard) => Some((soft, hard.unwrap_or(soft))),
                     (None, Some(hard)) => Some((hard, hard)),
@@ -299,7 +299,7 @@ pub(super) fn ulimits(reader: &mut Reader<'_>, s: &Section<'_, '_>) -> Vec<Ulimi
         match limit {
             Some((soft, hard)) if hard != -1 && (soft == -1 || soft > hard) => {
                 reader.error(
-                    entry.place,
+                    entry.span,
                     section.path.key(&entry.key),
                     "the soft limit is above the hard one",
                 );
@@ -311,7 +311,7 @@ pub(super) fn ulimits(reader: &mut Reader<'_>, s: &Section<'_, '_>) -> Vec<Ulimi
     out
 }
 
-fn devices(reader: &mut Reader<'_>, s: &Section<'_, '_>) -> Vec<Device> {
+fn devices(reader: &mut ModelReader<'_>, s: &Section<'_, '_>) -> Vec<Device> {
     let items = reader.items(s, "devices");
     let list = s.path.key("devices");
     let mut out = Vec::new();
@@ -342,10 +342,10 @@ fn devices(reader: &mut Reader<'_>, s: &Section<'_, '_>) -> Vec<Device> {
                     "{:?} is not a path of the host; devices by other names are not supported yet",
                     device.host
                 );
-                reader.error(item.place, list.item(index), message);
+                reader.error(item.span, list.item(index), message);
             }
             None => reader.error(
-                item.place,
+                item.span,
                 list.item(index),
                 "expected host[:container[:permissions]]",
             ),
@@ -354,7 +354,7 @@ fn devices(reader: &mut Reader<'_>, s: &Section<'_, '_>) -> Vec<Device> {
     out
 }
 
-fn logging(reader: &mut Reader<'_>, s: &Section<'_, '_>) -> Option<LogDriver> {
+fn logging(reader: &mut ModelReader<'_>, s: &Section<'_, '_>) -> Option<LogDriver> {
     let section = reader.section(s, "logging")?;
     Some(LogDriver {
         name: reader.text(&section, "driver").unwrap_or_default(),
@@ -362,22 +362,22 @@ fn logging(reader: &mut Reader<'_>, s: &Section<'_, '_>) -> Option<LogDriver> {
     })
 }
 
-fn network_mode(reader: &mut Reader<'_>, s: &Section<'_, '_>) -> Option<At<NetworkMode>> {
-    let (node, path) = s.at("network_mode").filter(|(node, _)| !node.is_null())?;
+fn network_mode(reader: &mut ModelReader<'_>, s: &Section<'_, '_>) -> Option<Spanned<NetworkMode>> {
+    let (node, path) = s.get("network_mode").filter(|(node, _)| !node.is_null())?;
     let mode = match node.as_scalar().map(|scalar| scalar.text.as_str()) {
         Some("host") => NetworkMode::Host,
         Some("none") => NetworkMode::None,
         Some("") => return None,
         Some(mode) if !mode.contains(':') => {
             reader.warning(
-                node.place,
+                node.span,
                 path,
                 format!("{mode} is ignored, as in Swarm; the service is on its networks: or the stack's default network"),
             );
             return None;
         }
         _ => {
-            reader.wrong(
+            reader.type_error(
                 node,
                 path,
                 "a network mode of a service; expected host or none, or use networks:",
@@ -387,44 +387,44 @@ fn network_mode(reader: &mut Reader<'_>, s: &Section<'_, '_>) -> Option<At<Netwo
     };
     if let Some(networks) = s.map.entry("networks").filter(|entry| !entry.value.is_null()) {
         reader.warning(
-            networks.place,
+            networks.span,
             s.path.key("networks"),
             "network_mode: is ignored beside networks:, as in Swarm",
         );
         return None;
     }
-    Some(At {
+    Some(Spanned {
         value: mode,
-        place: node.place,
+        span: node.span,
     })
 }
 
-fn networks(reader: &mut Reader<'_>, s: &Section<'_, '_>) -> BTreeMap<String, At<Attachment>> {
+fn networks(reader: &mut ModelReader<'_>, s: &Section<'_, '_>) -> BTreeMap<String, Spanned<NetworkAttachment>> {
     let mut out = BTreeMap::new();
     let Some(section) = reader.section(s, "networks") else {
         return out;
     };
     for entry in &section.map.entries {
-        let value = match reader.below(&section, entry) {
+        let value = match reader.entry_section(&section, entry) {
             Some(attachment) => self::attachment(reader, &attachment),
-            None => Attachment::default(),
+            None => NetworkAttachment::default(),
         };
         out.insert(
             entry.key.clone(),
-            At {
+            Spanned {
                 value,
-                place: entry.place,
+                span: entry.span,
             },
         );
     }
     out
 }
 
-fn attachment(reader: &mut Reader<'_>, section: &Section<'_, '_>) -> Attachment {
+fn attachment(reader: &mut ModelReader<'_>, section: &Section<'_, '_>) -> NetworkAttachment {
     let mut driver_options = reader.text_map(section, "driver_opts");
-    let name = reader.parsed(section, "interface_name", |text| {
-        let plain = |c: char| !c.is_whitespace() && !matches!(c, '/' | ':');
-        match (1..=15).contains(&text.len()) && text.chars().all(plain) {
+    let name = reader.parse_key(section, "interface_name", |text| {
+        let is_allowed = |c: char| !c.is_whitespace() && !matches!(c, '/' | ':');
+        match (1..=15).contains(&text.len()) && text.chars().all(is_allowed) {
             true => Ok(text.to_owned()),
             false => Err(format!(
                 "{text:?} is not the name of an interface; expected 1 to 15 characters, such as eth5"
@@ -434,29 +434,29 @@ fn attachment(reader: &mut Reader<'_>, section: &Section<'_, '_>) -> Attachment 
     if let Some(name) = name {
         driver_options.insert(OPTION_INTERFACE.to_owned(), name.value);
     }
-    Attachment {
+    NetworkAttachment {
         aliases: reader.texts(section, "aliases"),
-        aliases_alone: reader.flag(section, "use_service_name_alias") == Some(false),
+        aliases_only: reader.flag(section, "use_service_name_alias") == Some(false),
         driver_options,
     }
 }
 
-fn depends_on(reader: &mut Reader<'_>, s: &Section<'_, '_>) -> BTreeMap<String, At<Dependency>> {
+fn depends_on(reader: &mut ModelReader<'_>, s: &Section<'_, '_>) -> BTreeMap<String, Spanned<Dependency>> {
     let mut out = BTreeMap::new();
     let Some(section) = reader.section(s, "depends_on") else {
         return out;
     };
     for entry in &section.map.entries {
         let mut dependency = Dependency {
-            condition: Condition::Started,
-            need: Need::Required,
+            condition: DependencyCondition::Started,
+            requirement: Requirement::Required,
             restart: false,
         };
-        if let Some(details) = reader.below(&section, entry) {
-            let condition = reader.parsed(&details, "condition", |text| match text {
-                "service_started" => Ok(Condition::Started),
-                "service_healthy" => Ok(Condition::Healthy),
-                "service_completed_successfully" => Ok(Condition::Completed),
+        if let Some(details) = reader.entry_section(&section, entry) {
+            let condition = reader.parse_key(&details, "condition", |text| match text {
+                "service_started" => Ok(DependencyCondition::Started),
+                "service_healthy" => Ok(DependencyCondition::Healthy),
+                "service_completed_successfully" => Ok(DependencyCondition::Completed),
                 _ => Err(format!(
                     "{text:?} is not a condition; expected service_started, service_healthy or \
                      service_completed_successfully"
@@ -464,15 +464,15 @@ fn depends_on(reader: &mut Reader<'_>, s: &Section<'_, '_>) -> BTreeMap<String, 
             });
             dependency.condition = condition.map(|at| at.value).unwrap_or_default();
             if reader.flag(&details, "required") == Some(false) {
-                dependency.need = Need::Optional;
+                dependency.requirement = Requirement::Optional;
             }
             dependency.restart = reader.flag(&details, "restart") == Some(true);
         }
         out.insert(
             entry.key.clone(),
-            At {
+            Spanned {
                 value: dependency,
-                place: entry.place,
+                span: entry.span,
             },
         );
     }

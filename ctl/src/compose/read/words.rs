@@ -11,7 +11,7 @@ pub(super) fn split(text: &str) -> Result<Vec<String>, String> {
     while let Some(c) = chars.next() {
         match c {
             ' ' | '\t' | '\n' | '\r' => words.extend(word.take()),
-            '\'' | '"' => quoted(c, &mut chars, word.get_or_insert_default())?,
+            '\'' | '"' => read_quoted(c, &mut chars, word.get_or_insert_default())?,
             '\\' => match chars.next() {
                 Some('\n') => {}
                 Some(next) => word.get_or_insert_default().push(next),
@@ -24,12 +24,12 @@ pub(super) fn split(text: &str) -> Result<Vec<String>, String> {
     Ok(words)
 }
 
-fn quoted(quote: char, chars: &mut std::str::Chars<'_>, word: &mut String) -> Result<(), String> {
-    let open = || format!("a {quote} in the command is not closed");
+fn read_quoted(quote: char, chars: &mut std::str::Chars<'_>, word: &mut String) -> Result<(), String> {
+    let unclosed = || format!("a {quote} in the command is not closed");
     loop {
-        match chars.next().ok_or_else(open)? {
+        match chars.next().ok_or_else(unclosed)? {
             c if c == quote => return Ok(()),
-            '\\' if quote == '"' => match chars.next().ok_or_else(open)? {
+            '\\' if quote == '"' => match chars.next().ok_or_else(unclosed)? {
                 c @ ('"' | '\\' | '$' | '`') => word.push(c),
                 '\n' => {}
                 c => word.extend(['\\', c]),
@@ -44,7 +44,7 @@ mod tests {
     use super::split;
 
     #[test]
-    fn words_are_split_as_a_shell_splits_them() {
+    fn splits_like_a_shell() {
         let cases: &[(&str, &[&str])] = &[
             ("", &[]),
             ("echo  hi", &["echo", "hi"]),
@@ -53,8 +53,8 @@ mod tests {
             ("\"a\\\"b\\n\" c\\ d", &["a\"b\\n", "c d"]),
             ("echo cost $5 > x", &["echo", "cost", "$5", ">", "x"]),
         ];
-        for (text, wanted) in cases {
-            assert_eq!(split(text).unwrap(), *wanted, "{text}");
+        for (text, expected) in cases {
+            assert_eq!(split(text).unwrap(), *expected, "{text}");
         }
         assert!(split("echo 'x").unwrap_err().contains("not closed"));
         assert!(split("x\\").unwrap_err().contains("backslash"));

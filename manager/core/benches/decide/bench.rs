@@ -2,18 +2,18 @@
 //! events in a watch ring as a manager does.
 
 use shoal_core::ids::IdSource;
-use shoal_core::service::Planned;
-use shoal_core::service::revise::{self, Request, ReviseError};
+use shoal_core::service::ServicePlan;
+use shoal_core::service::revise::{self, ReviseRequest, ReviseError};
 use shoal_core::state::limit::WATCH_EVENTS_MAX;
-use shoal_core::state::watch::{Interest, Ring, Since};
-use shoal_core::state::{Event, Group, Object, Proposal, State};
+use shoal_core::state::watch::{WatchFilter, EventRing, WatchResult};
+use shoal_core::state::{StateEvent, Group, Object, Proposal, State};
 use shoal_proto::cluster::{Cluster, RootCa};
 use shoal_proto::id::{NodeId, TaskId};
 use shoal_proto::node::{Node, NodeDescription, NodePlan, NodeState, NodeStatus};
 use shoal_proto::object::{Cause, Meta};
 use shoal_proto::overlay::{OVERLAY_NUMBER_MAX, OverlayNumber};
 use shoal_proto::resources::Resources;
-use shoal_proto::service::{Mode, Service, ServiceSettings, ServiceSpec, SlotKey, TaskTemplate};
+use shoal_proto::service::{SchedulingMode, Service, ServiceSettings, ServiceSpec, SlotKey, TaskTemplate};
 use shoal_proto::task::{DesiredState, Task, TaskPlan, TaskState, TaskStatus};
 use shoal_proto::time::Timestamp;
 
@@ -29,7 +29,7 @@ pub(crate) struct Bench {
     pub(crate) state: State,
     pub(crate) ids: IdSource,
     pub(crate) now: Timestamp,
-    ring: Ring,
+    ring: EventRing,
 }
 
 impl Bench {
@@ -39,12 +39,12 @@ impl Bench {
             state: State::default(),
             ids: IdSource::from_seed(2),
             now: Timestamp::from_ms(1_000_000_000),
-            ring: Ring::new(0, WATCH_EVENTS_MAX),
+            ring: EventRing::new(0, WATCH_EVENTS_MAX),
         };
         // Larger clusters would run out of overlay numbers, so they are measured without a cluster object.
         if nodes <= usize::from(OVERLAY_NUMBER_MAX) {
             let id = bench.ids.cluster(bench.now);
-            bench.apply(vec![put(Cluster::founded(
+            bench.apply(vec![put(Cluster::new(
                 id,
                 shoal_proto::level::CURRENT,
                 RootCa::default(),
@@ -111,32 +111,32 @@ impl Bench {
     }
 
     /// Returns the events after `index`.
-    pub(crate) fn events_since(&self, index: u64) -> Vec<Event> {
-        match self.ring.since(index, &Interest::default()) {
-            Since::Events { events, .. } => events.into_iter().map(|(_, event)| event).collect(),
-            Since::Resync { newest } => panic!("events since {index} are gone at {newest}"),
+    pub(crate) fn events_since(&self, index: u64) -> Vec<StateEvent> {
+        match self.ring.since(index, &WatchFilter::default()) {
+            WatchResult::Events { events, .. } => events.into_iter().map(|(_, event)| event).collect(),
+            WatchResult::Resync { newest } => panic!("events since {index} are gone at {newest}"),
         }
     }
 
     /// Applies an operator request and returns the resulting service.
-    pub(crate) fn ask(
+    pub(crate) fn submit(
         &mut self,
-        ask: impl FnOnce(&mut Request<'_>) -> Result<Planned, ReviseError>,
+        build: impl FnOnce(&mut ReviseRequest<'_>) -> Result<ServicePlan, ReviseError>,
     ) -> Service {
         let state = self.state.clone();
-        let mut request = Request {
+        let mut request = ReviseRequest {
             state: &state,
             ids: &mut self.ids,
             now: self.now,
             writer: "bench",
         };
-        let planned = ask(&mut request).expect("what is asked for is valid");
+        let planned = build(&mut request).expect("what is asked for is valid");
         self.apply(vec![planned.group]);
         planned.service
     }
 
     /// Creates a service from `template`.
-    pub(crate) fn service(&mut self, name: String, mode: Mode, template: TaskTemplate) -> Service {
+    pub(crate) fn service(&mut self, name: String, mode: SchedulingMode, template: TaskTemplate) -> Service {
         let mut spec = ServiceSpec {
             name,
             settings: ServiceSettings::default(),
@@ -144,12 +144,12 @@ impl Bench {
         };
         "web:1".clone_into(&mut spec.template.container.image);
         spec.settings.mode = mode;
-        self.ask(|request| revise::create(request, spec, None))
+        self.submit(|request| revise::create(request, spec, None))
     }
 
     /// Creates a pending task in every slot of a new service.
-    pub(crate) fn waiting(&mut self, service: &Service) -> Vec<TaskId> {
-        let Mode::Replicated { replicas } = service.settings.mode else {
+    pub(crate) fn add_pending_tasks(&mut self, service: &Service) -> Vec<TaskId> {
+        let SchedulingMode::Replicated { replicas } = service.settings.mode else {
             return Vec::new();
         };
         let slots = 1..=replicas;

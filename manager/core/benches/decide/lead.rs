@@ -10,15 +10,15 @@ use shoal_core::orchestrator::draft::STEP_OBJECTS_MAX;
 use shoal_core::service::revise;
 use shoal_core::state::{Change, Group};
 use shoal_proto::id::TaskId;
-use shoal_proto::service::{Mode, TaskTemplate};
+use shoal_proto::service::{SchedulingMode, TaskTemplate};
 use shoal_proto::task::{Task, TaskState, TaskStatus};
 
 use crate::bench::Bench;
-use crate::place::{REPLICAS, SERVICES, small};
-use crate::table::{Row, What};
+use crate::place::{REPLICAS, SERVICES, small_template};
+use crate::table::{Row, Metric};
 
 /// Applies one change to the cluster. The second argument is the round number.
-type Story = fn(&mut Lead, usize);
+type Scenario = fn(&mut LeaderBench, usize);
 
 /// Repetitions of each change. The median is reported.
 const ROUNDS: usize = 50;
@@ -28,7 +28,7 @@ const GLOBAL_NODES_MAX: usize = 1_000;
 const HOUR_MS: u64 = 3_600_000;
 
 /// A leader and its cluster.
-struct Lead {
+struct LeaderBench {
     bench: Bench,
     leader: Leader,
     seen: Seen,
@@ -36,62 +36,62 @@ struct Lead {
 
 /// Runs all leader benchmarks on one cluster. Must run before the other benchmarks, because reusing the
 /// memory that they free would distort the memory figure.
-pub(crate) fn lead(nodes: usize) -> Vec<Row> {
-    let mut lead = Lead::new(nodes);
+pub(crate) fn measure_leader(nodes: usize) -> Vec<Row> {
+    let mut cluster = LeaderBench::new(nodes);
     for number in 0..SERVICES {
-        let mode = Mode::Replicated { replicas: REPLICAS };
-        lead.bench.service(format!("s{number}"), mode, small(number));
+        let mode = SchedulingMode::Replicated { replicas: REPLICAS };
+        cluster.bench.service(format!("s{number}"), mode, small_template(number));
     }
     let before = resident_bytes();
-    let made = lead.rest();
-    let tasks = lead.bench.state.tasks().count();
-    lead.run_all();
+    let create_time = cluster.settle();
+    let tasks = cluster.bench.state.tasks().count();
+    cluster.run_all();
     let bytes = resident_bytes().saturating_sub(before);
     let mut rows = vec![
-        Row::rate(What::Led, tasks, made),
-        Row::memory(What::Resident, tasks, bytes),
+        Row::rate(Metric::EndToEnd, tasks, create_time),
+        Row::memory(Metric::Resident, tasks, bytes),
     ];
-    let changes: [(What, Story); 4] = [
-        (What::Changed, Lead::scale_up),
-        (What::NoChange, |_, _| {}),
-        (What::Report, Lead::report),
-        (What::Session, Lead::session),
+    let changes: [(Metric, Scenario); 4] = [
+        (Metric::ScaleUp, LeaderBench::scale_up),
+        (Metric::NoChange, |_, _| {}),
+        (Metric::Report, LeaderBench::report),
+        (Metric::Session, LeaderBench::session),
     ];
-    for (what, change) in changes {
-        rows.push(Row::time(what, tasks, lead.median(change)));
+    for (metric, change) in changes {
+        rows.push(Row::time(metric, tasks, cluster.median(change)));
     }
     if nodes <= GLOBAL_NODES_MAX {
         for number in 0..5 {
             let template = TaskTemplate::default();
-            lead.bench
-                .service(format!("global{number}"), Mode::Global, template);
+            cluster.bench
+                .service(format!("global{number}"), SchedulingMode::Global, template);
         }
-        lead.rest();
-        let tasks = lead.bench.state.tasks().count();
-        let spent = lead.median(Lead::session);
-        rows.push(Row::time(What::SessionBesideGlobal, tasks, spent));
+        cluster.settle();
+        let tasks = cluster.bench.state.tasks().count();
+        let elapsed = cluster.median(LeaderBench::session);
+        rows.push(Row::time(Metric::SessionWithGlobal, tasks, elapsed));
     }
-    lead.leader = Leader::new(IdSource::from_seed(3));
-    let tasks = lead.bench.state.tasks().count();
-    rows.push(Row::time(What::NewLeader, tasks, lead.rest()));
+    cluster.leader = Leader::new(IdSource::from_seed(3));
+    let tasks = cluster.bench.state.tasks().count();
+    rows.push(Row::time(Metric::NewLeader, tasks, cluster.settle()));
     rows
 }
 
-impl Lead {
+impl LeaderBench {
     fn new(nodes: usize) -> Self {
         let bench = Bench::new(nodes);
-        let mut lead = Self {
+        let mut cluster = Self {
             leader: Leader::new(IdSource::from_seed(1)),
             seen: Seen::new(bench.now),
             bench,
         };
-        lead.hear();
-        lead.rest();
-        lead
+        cluster.open_sessions();
+        cluster.settle();
+        cluster
     }
 
     /// Opens a new session for every node.
-    fn hear(&mut self) {
+    fn open_sessions(&mut self) {
         let now = self.bench.now;
         self.seen = Seen::new(now);
         for node in self.bench.state.nodes() {
@@ -101,12 +101,12 @@ impl Lead {
     }
 
     /// Runs and commits leader steps until one is empty. Returns the elapsed time.
-    fn rest(&mut self) -> Duration {
-        let began = Instant::now();
+    fn settle(&mut self) -> Duration {
+        let start = Instant::now();
         loop {
             let step = self.leader.step(&self.bench.state, &self.seen, self.bench.now);
             if step.groups.is_empty() {
-                return began.elapsed();
+                return start.elapsed();
             }
             self.bench.apply(step.groups);
         }
@@ -114,15 +114,15 @@ impl Lead {
 
     /// Returns the median time to apply `change` and all the steps that follow from it.
     fn median(&mut self, change: fn(&mut Self, usize)) -> Duration {
-        let mut spent = Vec::with_capacity(ROUNDS);
+        let mut elapsed = Vec::with_capacity(ROUNDS);
         for round in 0..ROUNDS {
-            let began = Instant::now();
+            let start = Instant::now();
             change(self, round);
-            self.rest();
-            spent.push(began.elapsed());
+            self.settle();
+            elapsed.push(start.elapsed());
         }
-        spent.sort_unstable();
-        spent[ROUNDS / 2]
+        elapsed.sort_unstable();
+        elapsed[ROUNDS / 2]
     }
 
     /// Reports every task as running, then advances the clock by an hour.
@@ -130,8 +130,8 @@ impl Lead {
         let now = self.bench.now;
         let tasks: Vec<TaskId> = self.bench.state.tasks().map(|task| task.id).collect();
         for tasks in tasks.chunks(STEP_OBJECTS_MAX) {
-            let known = tasks.iter().filter_map(|task| self.bench.state.task(*task));
-            let reports = known.map(|task| {
+            let stored = tasks.iter().filter_map(|task| self.bench.state.task(*task));
+            let reports = stored.map(|task| {
                 let status = TaskStatus {
                     state: TaskState::Running,
                     since: now,
@@ -139,23 +139,23 @@ impl Lead {
                     container: Some("5".repeat(64).as_str().into()),
                     ..task.status.clone()
                 };
-                reported(task, status)
+                status_group(task, status)
             });
             let reports = reports.collect();
             self.bench.apply(reports);
             // Step after each batch, as a manager does. Otherwise the leader's previous state would keep the
             // old version of every task in memory.
-            self.rest();
+            self.settle();
         }
         self.bench.now = now + HOUR_MS;
-        self.hear();
-        self.rest();
+        self.open_sessions();
+        self.settle();
     }
 
     fn scale_up(&mut self, round: usize) {
         let service = self.bench.state.services().nth(round * 7);
         let id = service.expect("there are so many").id;
-        self.bench.ask(|request| revise::scale(request, id, REPLICAS + 1));
+        self.bench.submit(|request| revise::scale(request, id, REPLICAS + 1));
     }
 
     /// Reports a new status message for one task.
@@ -166,7 +166,7 @@ impl Lead {
             message: format!("said {round} times"),
             ..task.status.clone()
         };
-        let report = reported(task, status);
+        let report = status_group(task, status);
         self.bench.apply(vec![report]);
     }
 
@@ -187,7 +187,7 @@ impl Lead {
     }
 }
 
-fn reported(task: &Task, status: TaskStatus) -> Group {
+fn status_group(task: &Task, status: TaskStatus) -> Group {
     let mut group = Group::new();
     group.change(Change::TaskStatus {
         task: task.id,

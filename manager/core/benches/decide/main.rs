@@ -27,22 +27,22 @@ static ALLOCATOR: MiMalloc = MiMalloc;
 const RUNS: usize = 3;
 
 /// A benchmark's name, and the function that runs it for a given number of nodes.
-type Measure = (&'static str, fn(usize) -> Vec<Row>);
+type Benchmark = (&'static str, fn(usize) -> Vec<Row>);
 
-const MEASURES: [Measure; 6] = [
-    ("lead", lead::lead),
+const BENCHMARKS: [Benchmark; 6] = [
+    ("lead", lead::measure_leader),
     ("one-off", place::one_off),
     ("grouped", place::grouped),
     ("full", place::nearly_full),
     ("spread", place::spread),
-    ("nothing", place::nothing),
+    ("nothing", place::unschedulable),
 ];
 
 /// Runs the named benchmarks, or all of them if `names` is empty.
 fn measure(nodes: usize, names: &[String]) {
-    table::print_head(nodes);
+    table::print_header(nodes);
     let is_named = |name: &str| names.is_empty() || names.iter().any(|wanted| wanted == name);
-    for (_, rows) in MEASURES.iter().filter(|(name, _)| is_named(name)) {
+    for (_, rows) in BENCHMARKS.iter().filter(|(name, _)| is_named(name)) {
         let mut best = rows(nodes);
         for _ in 1..RUNS {
             best.iter_mut()
@@ -58,13 +58,13 @@ fn measure(nodes: usize, names: &[String]) {
 fn main() {
     let (mut sizes, mut names) = (Vec::<usize>::new(), Vec::new());
     // Cargo passes `--bench`.
-    for word in std::env::args().skip(1).filter(|word| !word.starts_with('-')) {
-        match word.parse() {
+    for arg in std::env::args().skip(1).filter(|arg| !arg.starts_with('-')) {
+        match arg.parse() {
             Ok(size) => sizes.push(size),
-            Err(_) => names.push(word),
+            Err(_) => names.push(arg),
         }
     }
-    let known = MEASURES.map(|(name, _)| name);
+    let known = BENCHMARKS.map(|(name, _)| name);
     let unknown = names.iter().find(|name| !known.contains(&name.as_str()));
     assert!(unknown.is_none(), "{unknown:?} is none of {known:?}");
     if sizes.is_empty() {
@@ -76,12 +76,12 @@ fn main() {
     // Run each size in its own process, so that it cannot reuse memory freed by the previous size.
     let program = std::env::current_exe().expect("a running program has a file");
     for nodes in sizes {
-        let ended = Command::new(&program)
+        let status = Command::new(&program)
             .arg(nodes.to_string())
             .args(&names)
             .status();
         assert!(
-            ended.is_ok_and(|ended| ended.success()),
+            status.is_ok_and(|status| status.success()),
             "{nodes} nodes were not measured"
         );
     }

@@ -17,11 +17,11 @@ use shoal_proto::task::Task;
 pub(crate) const SAMPLES: usize = 1_000;
 
 /// Tracks the free resources and the task count of each node.
-pub(crate) struct Naive {
+pub(crate) struct NaiveScheduler {
     hosts: BTreeMap<NodeId, Host>,
     /// Sampling interval, in placements.
-    every: usize,
-    seen: usize,
+    sample_interval: usize,
+    placed: usize,
 }
 
 struct Host {
@@ -30,22 +30,22 @@ struct Host {
     tasks: usize,
 }
 
-impl Naive {
+impl NaiveScheduler {
     /// Creates a reference scheduler for a run that will place `tasks` tasks.
     pub(crate) fn new(state: &State, tasks: usize) -> Self {
         let host = |node: &Arc<Node>| {
-            let known = node.status.description.as_ref();
+            let description = node.status.description.as_ref();
             let host = Host {
                 node: Arc::clone(node),
-                free: known.expect("every node is known").resources,
+                free: description.expect("every node is known").resources,
                 tasks: 0,
             };
             (node.id, host)
         };
         let mut naive = Self {
             hosts: state.nodes().map(host).collect(),
-            every: (tasks / SAMPLES).max(1),
-            seen: 0,
+            sample_interval: (tasks / SAMPLES).max(1),
+            placed: 0,
         };
         for task in state.tasks() {
             naive.count(state, task);
@@ -54,24 +54,24 @@ impl Naive {
     }
 
     /// Records the placements of one round, and asserts that the sampled ones match the brute-force choice.
-    pub(crate) fn follow(&mut self, state: &State, round: &[TaskId]) {
+    pub(crate) fn check_round(&mut self, state: &State, round: &[TaskId]) {
         let mut tasks: Vec<&Arc<Task>> = round.iter().filter_map(|id| state.task(*id)).collect();
         // The scheduler places tasks in this order.
         tasks.sort_by_key(|task| task.plan.service);
         for task in tasks {
-            if self.seen.is_multiple_of(self.every) {
+            if self.placed.is_multiple_of(self.sample_interval) {
                 let template = state.template_of(task).expect("a task has a revision");
                 let chosen = self.choose(template);
                 assert_eq!(task.plan.node, chosen, "task {} of {template:?}", task.id);
             }
-            self.seen += 1;
+            self.placed += 1;
             self.count(state, task);
         }
     }
 
     /// Returns the number of placements compared so far.
     pub(crate) fn compared(&self) -> usize {
-        self.seen.div_ceil(self.every)
+        self.placed.div_ceil(self.sample_interval)
     }
 
     fn count(&mut self, state: &State, task: &Task) {
@@ -79,29 +79,29 @@ impl Naive {
             return;
         };
         let template = state.template_of(task).expect("a task has a revision");
-        let taken = template.resources.reservations;
-        host.free.nano_cpus -= taken.nano_cpus;
-        host.free.memory_bytes -= taken.memory_bytes;
+        let reserved = template.resources.reservations;
+        host.free.nano_cpus -= reserved.nano_cpus;
+        host.free.memory_bytes -= reserved.memory_bytes;
         host.tasks += 1;
     }
 
     fn choose(&self, template: &TaskTemplate) -> Option<NodeId> {
-        let (asked, placement) = (template.resources.reservations, &template.placement);
+        let (requested, placement) = (template.resources.reservations, &template.placement);
         let constraints = constraint::parse_all(&placement.constraints).expect("they were checked");
-        let suits = |node: &Node| {
-            let runs = node.status.description.as_ref().is_some_and(|known| {
+        let is_eligible = |node: &Node| {
+            let platform_matches = node.status.description.as_ref().is_some_and(|description| {
                 let mut platforms = placement.platforms.iter();
-                platforms.any(|platform| platform.runs_on(&known.os, &known.arch))
+                platforms.any(|platform| platform.runs_on(&description.os, &description.arch))
             });
-            let holds = constraints.iter().all(|constraint| constraint.holds(node));
-            holds && (runs || placement.platforms.is_empty())
+            let constraints_match = constraints.iter().all(|constraint| constraint.matches(node));
+            constraints_match && (platform_matches || placement.platforms.is_empty())
         };
-        let has_room = |host: &&Host| {
-            asked.nano_cpus <= host.free.nano_cpus && asked.memory_bytes <= host.free.memory_bytes
+        let has_capacity = |host: &&Host| {
+            requested.nano_cpus <= host.free.nano_cpus && requested.memory_bytes <= host.free.memory_bytes
         };
-        let hosts = self.hosts.values().filter(has_room);
-        let hosts = hosts.filter(|host| suits(&host.node));
-        let emptiest = hosts.min_by_key(|host| (host.tasks, host.node.id));
-        emptiest.map(|host| host.node.id)
+        let hosts = self.hosts.values().filter(has_capacity);
+        let hosts = hosts.filter(|host| is_eligible(&host.node));
+        let least_loaded = hosts.min_by_key(|host| (host.tasks, host.node.id));
+        least_loaded.map(|host| host.node.id)
     }
 }

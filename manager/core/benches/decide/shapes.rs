@@ -37,14 +37,14 @@ const PLATFORMS: [&[&str]; 4] = [&[], &["amd64"], &["arm64"], &["amd64", "arm64"
 /// Number of distinct templates.
 const SHAPES: usize = RESERVATIONS.len() * CONSTRAINTS.len() * PLATFORMS.len();
 
-/// Returns `tasks` templates, each reserving at most `thousandths_max` millicores.
-pub(crate) fn shuffled(tasks: usize, thousandths_max: u64) -> Vec<TaskTemplate> {
+/// Returns `tasks` templates, each reserving at most `millicores_max` millicores.
+pub(crate) fn shuffled(tasks: usize, millicores_max: u64) -> Vec<TaskTemplate> {
     let mut shapes = Vec::with_capacity(SHAPES);
     let reservations = RESERVATIONS.iter();
-    for (thousandths, mebibytes) in reservations.filter(|(thousandths, _)| *thousandths <= thousandths_max) {
+    for (millicores, mebibytes) in reservations.filter(|(millicores, _)| *millicores <= millicores_max) {
         for constraint in CONSTRAINTS {
             for platforms in PLATFORMS {
-                shapes.push(shape((*thousandths, *mebibytes), constraint, platforms));
+                shapes.push(shape((*millicores, *mebibytes), constraint, platforms));
             }
         }
     }
@@ -53,10 +53,10 @@ pub(crate) fn shuffled(tasks: usize, thousandths_max: u64) -> Vec<TaskTemplate> 
     templates
 }
 
-fn shape((thousandths, mebibytes): (u64, u64), constraint: &str, platforms: &[&str]) -> TaskTemplate {
+fn shape((millicores, mebibytes): (u64, u64), constraint: &str, platforms: &[&str]) -> TaskTemplate {
     let mut template = TaskTemplate::default();
     let reservations = &mut template.resources.reservations;
-    reservations.nano_cpus = thousandths * CORE / 1_000;
+    reservations.nano_cpus = millicores * CORE / 1_000;
     reservations.memory_bytes = mebibytes << 20;
     let constraints = [constraint].into_iter().filter(|text| !text.is_empty());
     template.placement.constraints = constraints.map(str::to_owned).collect();

@@ -7,17 +7,17 @@ use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
 use shoal_proto::id::NetworkId;
-use shoal_proto::network::{Network, Resting, ingress_network, resting_max};
+use shoal_proto::network::{Network, QuarantinedAddress, ingress_network, quarantine_max};
 use shoal_proto::reason::NetworkPart;
 use shoal_proto::service::{EndpointMode, NetworkTarget, Service, TaskTemplate};
 use shoal_proto::subnet::Subnet;
 use shoal_proto::time::Timestamp;
 
-use super::{NetworkFull, REST_MS};
+use super::{NetworkFull, QUARANTINE_MS};
 use crate::state::State;
 
 /// Utilisation, in percent, at which a warning is raised.
-pub const TIGHT_PERCENT: u64 = 80;
+pub const WARN_PERCENT: u64 = 80;
 
 /// Utilisation of a network's task addresses and virtual IPs, or of the subnets in the address pools.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -31,8 +31,8 @@ pub struct Usage {
 impl Usage {
     /// Returns whether the utilisation has reached the warning threshold.
     #[must_use]
-    pub const fn is_tight(self) -> bool {
-        self.used * 100 >= self.size * TIGHT_PERCENT
+    pub const fn is_nearly_full(self) -> bool {
+        self.used * 100 >= self.size * WARN_PERCENT
     }
 }
 
@@ -56,11 +56,11 @@ pub const fn size(subnet: Subnet) -> u64 {
 /// Returns the cluster networks that `template` attaches to, sorted and deduplicated.
 #[must_use]
 pub fn networks_of(template: &TaskTemplate) -> BTreeSet<NetworkId> {
-    networks_named(template).collect()
+    attached_networks(template).collect()
 }
 
 /// Returns the cluster networks that `template` attaches to, in the template's order.
-pub fn networks_named(template: &TaskTemplate) -> impl Iterator<Item = NetworkId> + '_ {
+pub fn attached_networks(template: &TaskTemplate) -> impl Iterator<Item = NetworkId> + '_ {
     let used = template.networks.iter();
     used.filter_map(|used| match used.network {
         NetworkTarget::Cluster(id) => Some(id),
@@ -75,33 +75,33 @@ pub fn cursor(state: &State, network: NetworkId) -> Option<Ipv4Addr> {
     let newest = state.tasks_on_network(network).next_back()?;
     let mut addresses = newest.plan.addresses.iter();
     addresses
-        .find(|(of, _)| *of == network)
+        .find(|(network_id, _)| *network_id == network)
         .map(|(_, address)| *address)
 }
 
-/// Returns the addresses released less than [`REST_MS`] ago, and the time when the first of them leaves
+/// Returns the addresses released less than [`QUARANTINE_MS`] ago, and the time when the first of them leaves
 /// quarantine.
 #[must_use]
-pub fn resting(state: &State, network: &Network, now: Timestamp) -> (BTreeSet<Ipv4Addr>, Option<Timestamp>) {
+pub fn quarantined(state: &State, network: &Network, now: Timestamp) -> (BTreeSet<Ipv4Addr>, Option<Timestamp>) {
     let mut addresses = BTreeSet::new();
-    let mut first: Option<Timestamp> = None;
-    let mut rest = |address: Ipv4Addr, until: Timestamp| {
+    let mut earliest: Option<Timestamp> = None;
+    let mut add = |address: Ipv4Addr, until: Timestamp| {
         addresses.insert(address);
-        first = Some(first.map_or(until, |first| first.min(until)));
+        earliest = Some(earliest.map_or(until, |earliest| earliest.min(until)));
     };
-    for one in network.resting.iter().filter(|one| one.until > now) {
-        rest(one.address, one.until);
+    for entry in network.quarantined.iter().filter(|entry| entry.until > now) {
+        add(entry.address, entry.until);
     }
-    let since = Timestamp::from_ms(now.as_ms().saturating_sub(REST_MS));
+    let since = Timestamp::from_ms(now.as_ms().saturating_sub(QUARANTINE_MS));
     for task in state.ended_on_network(network.id, since) {
-        let until = task.status.since + REST_MS;
-        let here = task.plan.addresses.iter().filter(|(of, _)| *of == network.id);
-        here.for_each(|(_, address)| rest(*address, until));
+        let until = task.status.since + QUARANTINE_MS;
+        let on_network = task.plan.addresses.iter().filter(|(network_id, _)| *network_id == network.id);
+        on_network.for_each(|(_, address)| add(*address, until));
     }
-    (addresses, first)
+    (addresses, earliest)
 }
 
-/// Returns the first free address after `after` that is not in `kept`, wrapping around. Returns `None` if the
+/// Returns the first free address after `after` that is not in `excluded`, wrapping around. Returns `None` if the
 /// network has no subnet.
 ///
 /// # Errors
@@ -109,17 +109,17 @@ pub fn resting(state: &State, network: &Network, now: Timestamp) -> (BTreeSet<Ip
 pub fn next_free(
     state: &State,
     network: &Network,
-    kept: &BTreeSet<Ipv4Addr>,
+    excluded: &BTreeSet<Ipv4Addr>,
     after: Option<Ipv4Addr>,
 ) -> Result<Option<Ipv4Addr>, NetworkFull> {
     let Some(subnet) = network.subnet else {
         return Ok(None);
     };
     let size = size(subnet);
-    let start = after.and_then(|after| subnet.place_of(after)).unwrap_or(0);
+    let start = after.and_then(|after| subnet.offset_of(after)).unwrap_or(0);
     let gateway: Option<Ipv4Addr> = network.spec.gateway.parse().ok();
     let free = |address: &Ipv4Addr| {
-        !kept.contains(address)
+        !excluded.contains(address)
             && gateway != Some(*address)
             && state.address_holders(network.id, *address).next().is_none()
     };
@@ -127,7 +127,7 @@ pub fn next_free(
         .filter_map(|step| subnet.nth((start + step) % size + 1))
         .find(free)
         .map(Some)
-        .ok_or_else(|| NetworkFull::of(network, NetworkPart::Tasks, size, size))
+        .ok_or_else(|| NetworkFull::new(network, NetworkPart::Tasks, size, size))
 }
 
 /// Returns the service's virtual IPs: the existing ones, plus a new one on each network of `template` that
@@ -151,11 +151,11 @@ pub fn virtual_ips(
         let Some(network) = state.network(id).filter(|_| id != ingress_network()) else {
             continue;
         };
-        if addresses.iter().any(|(of, _)| *of == id) {
+        if addresses.iter().any(|(network_id, _)| *network_id == id) {
             continue;
         }
-        let (kept, _) = resting(state, network, now);
-        if let Some(address) = next_free(state, network, &kept, cursor(state, id))? {
+        let (excluded, _) = quarantined(state, network, now);
+        if let Some(address) = next_free(state, network, &excluded, cursor(state, id))? {
             addresses.push((id, address));
         }
     }
@@ -164,7 +164,7 @@ pub fn virtual_ips(
 
 /// Records that `address` is in quarantine until `until`, because its holder is being deleted. Drops expired
 /// entries, and the oldest entries if the list exceeds its limit.
-pub fn rest(network: &mut Network, address: Ipv4Addr, until: Timestamp, now: Timestamp) {
+pub fn quarantine(network: &mut Network, address: Ipv4Addr, until: Timestamp, now: Timestamp) {
     let Some(subnet) = network.subnet.filter(|subnet| subnet.contains(address)) else {
         return;
     };
@@ -172,12 +172,12 @@ pub fn rest(network: &mut Network, address: Ipv4Addr, until: Timestamp, now: Tim
         return;
     }
     network
-        .resting
-        .retain(|one| one.until > now && one.address != address);
-    network.resting.push(Resting { address, until });
-    network.resting.sort_by_key(|one| (one.until, one.address));
-    let surplus = network.resting.len().saturating_sub(resting_max(subnet));
-    network.resting.drain(..surplus);
+        .quarantined
+        .retain(|entry| entry.until > now && entry.address != address);
+    network.quarantined.push(QuarantinedAddress { address, until });
+    network.quarantined.sort_by_key(|entry| (entry.until, entry.address));
+    let surplus = network.quarantined.len().saturating_sub(quarantine_max(subnet));
+    network.quarantined.drain(..surplus);
 }
 
 #[cfg(test)]

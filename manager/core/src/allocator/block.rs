@@ -5,12 +5,12 @@
 //! standalone containers on that node.
 
 use shoal_proto::id::NodeId;
-use shoal_proto::network::{Block, Network};
+use shoal_proto::network::{AddressBlock, Network};
 use shoal_proto::reason::NetworkPart;
 use shoal_proto::subnet::Subnet;
 use shoal_proto::time::Timestamp;
 
-use super::{NetworkFull, REST_MS};
+use super::{NetworkFull, QUARANTINE_MS};
 use crate::state::State;
 
 /// Range of host bits in a block of an attachable network (4 to 16 addresses).
@@ -32,7 +32,7 @@ pub fn prefix(network: &Network, subnet: Subnet) -> u8 {
 #[must_use]
 pub fn size(network: &Network, subnet: Subnet) -> u64 {
     let prefix = prefix(network, subnet);
-    let half = subnet.parts(prefix) / 2;
+    let half = subnet.subnet_count(prefix) / 2;
     if prefix == 32 { half - 1 } else { half }
 }
 
@@ -46,23 +46,23 @@ pub fn next_free(network: &Network) -> Result<Option<Subnet>, NetworkFull> {
         return Ok(None);
     };
     let (prefix, size) = (prefix(network, subnet), size(network, subnet));
-    let first = subnet.parts(prefix) / 2;
-    let given = || network.blocks.values().map(|block| block.subnet);
-    let place =
+    let first = subnet.subnet_count(prefix) / 2;
+    let allocated = || network.blocks.values().map(|block| block.subnet);
+    let index_of =
         |block: Subnet| (block.first().to_bits() - subnet.first().to_bits()) >> (32 - u32::from(prefix));
-    let start = given()
+    let start = allocated()
         .max()
-        .map_or(0, |block| u64::from(place(block)) - first + 1);
+        .map_or(0, |block| u64::from(index_of(block)) - first + 1);
     let free =
-        |block: &Subnet| given().all(|other| !other.overlaps(*block)) && !holds_gateway(network, *block);
+        |block: &Subnet| allocated().all(|other| !other.overlaps(*block)) && !contains_gateway(network, *block);
     (0..size)
-        .filter_map(|step| subnet.part(prefix, first + (start + step) % size))
+        .filter_map(|step| subnet.nth_subnet(prefix, first + (start + step) % size))
         .find(free)
         .map(Some)
-        .ok_or_else(|| NetworkFull::of(network, NetworkPart::Nodes, network.blocks.len() as u64, size))
+        .ok_or_else(|| NetworkFull::new(network, NetworkPart::Nodes, network.blocks.len() as u64, size))
 }
 
-fn holds_gateway(network: &Network, block: Subnet) -> bool {
+fn contains_gateway(network: &Network, block: Subnet) -> bool {
     let gateway = network.spec.gateway.parse();
     gateway.is_ok_and(|gateway| block.contains(gateway))
 }
@@ -70,51 +70,51 @@ fn holds_gateway(network: &Network, block: Subnet) -> bool {
 /// Returns whether exactly the nodes with tasks on the network have a block and no block is marked idle. If
 /// so, there are no blocks to allocate or release.
 #[must_use]
-pub fn is_settled(state: &State, network: &Network) -> bool {
-    let carriers = state
-        .carriers(network.id)
+pub fn is_reconciled(state: &State, network: &Network) -> bool {
+    let active_nodes = state
+        .nodes_on_network(network.id)
         .filter(|node| state.node(*node).is_some());
-    let is_idle = |block: &Block| block.idle_since.is_some();
-    !network.blocks.values().any(is_idle) && network.blocks.keys().copied().eq(carriers)
+    let is_idle = |block: &AddressBlock| block.idle_since.is_some();
+    !network.blocks.values().any(is_idle) && network.blocks.keys().copied().eq(active_nodes)
 }
 
 /// Allocates a block to each node that has tasks on the network, and releases the blocks of nodes that were
-/// removed or have had no task on it for [`REST_MS`]. Returns the time when the next idle block expires.
+/// removed or have had no task on it for [`QUARANTINE_MS`]. Returns the time when the next idle block expires.
 ///
 /// On an attachable network a node keeps its block until the node is removed, because standalone containers
 /// may use it.
 ///
 /// # Errors
 /// Fails if no block is left for a node. The changes made up to that point remain in `network`.
-pub fn keep(
+pub fn reconcile(
     state: &State,
     network: &mut Network,
-    carried_anew: impl Fn(NodeId) -> bool,
+    has_new_task: impl Fn(NodeId) -> bool,
     now: Timestamp,
 ) -> Result<Option<Timestamp>, NetworkFull> {
     let (id, attachable) = (network.id, network.spec.attachable);
-    let mut look_at: Option<Timestamp> = None;
-    let carriers: Vec<NodeId> = state.carriers(id).collect();
+    let mut wake_at: Option<Timestamp> = None;
+    let active_nodes: Vec<NodeId> = state.nodes_on_network(id).collect();
     network.blocks.retain(|node, block| {
         if state.node(*node).is_none() {
             return false;
         }
-        if attachable || carriers.binary_search(node).is_ok() || carried_anew(*node) {
+        if attachable || active_nodes.binary_search(node).is_ok() || has_new_task(*node) {
             block.idle_since = None;
             return true;
         }
-        let until = *block.idle_since.get_or_insert(now) + REST_MS;
+        let until = *block.idle_since.get_or_insert(now) + QUARANTINE_MS;
         if until > now {
-            look_at = Some(look_at.map_or(until, |at| at.min(until)));
+            wake_at = Some(wake_at.map_or(until, |at| at.min(until)));
         }
         until > now
     });
-    for node in carriers {
+    for node in active_nodes {
         if state.node(node).is_some() {
-            give(network, node)?;
+            allocate(network, node)?;
         }
     }
-    Ok(look_at)
+    Ok(wake_at)
 }
 
 /// Ensures that `node` has a block and clears the block's idle mark. Has no effect if the network has no
@@ -122,14 +122,14 @@ pub fn keep(
 ///
 /// # Errors
 /// Fails if every block is allocated.
-pub fn give(network: &mut Network, node: NodeId) -> Result<(), NetworkFull> {
+pub fn allocate(network: &mut Network, node: NodeId) -> Result<(), NetworkFull> {
     if let Some(block) = network.blocks.get_mut(&node) {
         block.idle_since = None;
         return Ok(());
     }
     if let Some(subnet) = next_free(network)? {
         let idle_since = None;
-        network.blocks.insert(node, Block { subnet, idle_since });
+        network.blocks.insert(node, AddressBlock { subnet, idle_since });
     }
     Ok(())
 }

@@ -2,7 +2,7 @@
 //!
 //! There is no separate allocation table. A resource is in use exactly while a service, task, network or node
 //! in the state holds it, so allocations cannot leak. Guards on the proposal prevent two writers from taking
-//! the same resource. A released address stays in quarantine for `REST_MS` before it is reused; this is the
+//! the same resource. A released address stays in quarantine for `QUARANTINE_MS` before it is reused; this is the
 //! only record that outlives its holder.
 //!
 //! Each network's subnet is split into two halves:
@@ -27,7 +27,7 @@ use shoal_proto::time::Timestamp;
 
 /// Time before a released address or an idle block may be reused. It is longer than a resolver or client
 /// should cache the address.
-pub const REST_MS: u64 = 60_000;
+pub const QUARANTINE_MS: u64 = 60_000;
 
 /// A network has no free address or block.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -46,7 +46,7 @@ pub struct NetworkFull {
 }
 
 impl NetworkFull {
-    fn of(network: &Network, part: NetworkPart, used: u64, size: u64) -> Self {
+    fn new(network: &Network, part: NetworkPart, used: u64, size: u64) -> Self {
         Self {
             network: network.spec.name.clone(),
             part,

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use shoal_proto::cluster::Cluster;
 use shoal_proto::id::NodeId;
 use shoal_proto::node::Node;
-use shoal_proto::overlay::{OVERLAY_NUMBER_MAX, OverlayNumber, SEALED_PREFIX_MAX};
+use shoal_proto::overlay::{OVERLAY_NUMBER_MAX, OverlayNumber, ENCRYPTED_PREFIX_MAX};
 use shoal_proto::subnet::Subnet;
 
 use crate::state::{Group, State};
@@ -31,7 +31,7 @@ pub struct OverlayFull {
 ///
 /// # Errors
 /// Fails if the numbers run out.
-pub fn give(state: &State, nodes: &BTreeSet<NodeId>) -> Result<Group, OverlayFull> {
+pub fn allocate(state: &State, nodes: &BTreeSet<NodeId>) -> Result<Group, OverlayFull> {
     let mut group = Group::new();
     let Some(cluster) = state.cluster().filter(|_| !nodes.is_empty()) else {
         return Ok(group);
@@ -72,12 +72,12 @@ pub fn give(state: &State, nodes: &BTreeSet<NodeId>) -> Result<Group, OverlayFul
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum OverlayError {
     /// The subnet overlaps a network.
-    #[error("overlay subnet {subnet} overlaps {theirs} of network {network}: choose another")]
-    Taken {
+    #[error("overlay subnet {subnet} overlaps {network_subnet} of network {network}: choose another")]
+    Overlap {
         /// The requested overlay subnet.
         subnet: Subnet,
         /// The network's subnet.
-        theirs: Subnet,
+        network_subnet: Subnet,
         /// The network's name.
         network: String,
     },
@@ -85,7 +85,7 @@ pub enum OverlayError {
     #[error(
         "overlay subnet {subnet} has {size} addresses and node {node} has number {number}: choose a larger one"
     )]
-    Small {
+    TooSmall {
         /// The requested overlay subnet.
         subnet: Subnet,
         /// Number of usable addresses in the subnet.
@@ -98,9 +98,9 @@ pub enum OverlayError {
     /// The subnet is too small for the second address that each node needs for encrypted networks.
     #[error(
         "overlay subnet {subnet} is too small for network {network}, which is encrypted: nodes need a second address, \
-         so it must be a /{SEALED_PREFIX_MAX} or larger"
+         so it must be a /{ENCRYPTED_PREFIX_MAX} or larger"
     )]
-    Unsealed {
+    TooSmallForEncryption {
         /// The overlay subnet.
         subnet: Subnet,
         /// The encrypted network's name.
@@ -113,11 +113,11 @@ pub enum OverlayError {
 ///
 /// # Errors
 /// Fails if the subnet is too small.
-pub fn check_sealed(subnet: Subnet, network: &str) -> Result<(), OverlayError> {
-    if subnet.prefix() <= SEALED_PREFIX_MAX {
+pub fn validate_encrypted(subnet: Subnet, network: &str) -> Result<(), OverlayError> {
+    if subnet.prefix() <= ENCRYPTED_PREFIX_MAX {
         return Ok(());
     }
-    Err(OverlayError::Unsealed {
+    Err(OverlayError::TooSmallForEncryption {
         subnet,
         network: network.to_owned(),
     })
@@ -127,23 +127,23 @@ pub fn check_sealed(subnet: Subnet, network: &str) -> Result<(), OverlayError> {
 ///
 /// # Errors
 /// Fails if it overlaps a network, or is too small for a node's number or for an encrypted network.
-pub fn check(state: &State, subnet: Subnet) -> Result<(), OverlayError> {
+pub fn validate_subnet(state: &State, subnet: Subnet) -> Result<(), OverlayError> {
     for network in state.networks() {
-        if let Some(theirs) = network.subnet.filter(|theirs| theirs.overlaps(subnet)) {
+        if let Some(network_subnet) = network.subnet.filter(|network_subnet| network_subnet.overlaps(subnet)) {
             let network = network.spec.name.clone();
-            return Err(OverlayError::Taken {
+            return Err(OverlayError::Overlap {
                 subnet,
-                theirs,
+                network_subnet,
                 network,
             });
         }
         if network.spec.is_encrypted() {
-            check_sealed(subnet, &network.spec.name)?;
+            validate_encrypted(subnet, &network.spec.name)?;
         }
     }
     for node in state.nodes() {
         if let Some(number) = node.plan.overlay.filter(|number| number.get() > size(subnet)) {
-            return Err(OverlayError::Small {
+            return Err(OverlayError::TooSmall {
                 subnet,
                 size: size(subnet),
                 node: node.id,
@@ -157,13 +157,13 @@ pub fn check(state: &State, subnet: Subnet) -> Result<(), OverlayError> {
 /// Returns how many overlay numbers fit in `subnet`.
 #[must_use]
 pub fn size(subnet: Subnet) -> u16 {
-    let inside = subnet.size().saturating_sub(2);
-    u16::try_from(inside).map_or(OVERLAY_NUMBER_MAX, |inside| inside.min(OVERLAY_NUMBER_MAX))
+    let usable = subnet.size().saturating_sub(2);
+    u16::try_from(usable).map_or(OVERLAY_NUMBER_MAX, |usable| usable.min(OVERLAY_NUMBER_MAX))
 }
 
 fn next_free(taken: &BTreeSet<u16>, last: u16, size: u16) -> Option<OverlayNumber> {
-    let behind = last.saturating_add(1)..=size;
-    behind
+    let after_last = last.saturating_add(1)..=size;
+    after_last
         .chain(1..=last.min(size))
         .find(|number| !taken.contains(number))
         .and_then(|number| OverlayNumber::new(number).ok())

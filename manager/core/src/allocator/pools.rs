@@ -13,101 +13,101 @@ use shoal_proto::network::Network;
 use shoal_proto::task::Task;
 use shoal_proto::time::Timestamp;
 
-use super::{NetworkFull, REST_MS, address, block};
+use super::{NetworkFull, QUARANTINE_MS, address, block};
 use crate::state::{Group, Guard, Object, ObjectKey, State};
 
 /// The allocation state of the networks that one step has used.
 #[derive(Debug, Default)]
-pub struct Pools {
-    open: BTreeMap<NetworkId, Pool>,
+pub struct AddressPools {
+    open: BTreeMap<NetworkId, NetworkPool>,
     frees_at: Option<Timestamp>,
 }
 
 #[derive(Debug)]
-struct Pool {
+struct NetworkPool {
     before: Arc<Network>,
     network: Network,
     /// Computed on the first address request, because most networks are loaded only for their blocks.
-    supply: Option<Supply>,
+    search: Option<AddressSearch>,
     full: Option<NetworkFull>,
-    carried_anew: BTreeSet<NodeId>,
+    new_task_nodes: BTreeSet<NodeId>,
 }
 
 /// The state of the search for free addresses in one network.
 #[derive(Debug)]
-struct Supply {
+struct AddressSearch {
     /// Addresses allocated in this step or in quarantine.
-    kept: BTreeSet<Ipv4Addr>,
+    excluded: BTreeSet<Ipv4Addr>,
     /// When the first address leaves quarantine.
-    rested_at: Option<Timestamp>,
+    quarantine_ends_at: Option<Timestamp>,
     last: Option<Ipv4Addr>,
 }
 
-impl Pools {
+impl AddressPools {
     /// Allocates an address on each of `networks` for a task on `node`, and a block wherever the node has
     /// none. Allocates on all the networks or on none.
     ///
     /// # Errors
     /// Fails with the first network that has no free address or block.
-    pub fn take(
+    pub fn allocate(
         &mut self,
         (state, now): (&State, Timestamp),
         networks: &BTreeSet<NetworkId>,
         node: NodeId,
     ) -> Result<Vec<(NetworkId, Ipv4Addr)>, NetworkFull> {
-        let mut found = Vec::with_capacity(networks.len());
+        let mut addresses = Vec::with_capacity(networks.len());
         for id in networks {
             let Some(pool) = self.open(state, *id) else {
                 continue;
             };
-            match pool.look((state, now), node) {
-                Ok(Some(address)) => found.push((*id, address)),
+            match pool.peek((state, now), node) {
+                Ok(Some(address)) => addresses.push((*id, address)),
                 Ok(None) => {}
                 Err(full) => {
-                    self.free_by(full.frees_at);
+                    self.lower_frees_at(full.frees_at);
                     return Err(full);
                 }
             }
         }
-        for (id, address) in &found {
+        for (id, address) in &addresses {
             let pool = self.open.get_mut(id).expect("it was opened a moment ago");
-            pool.give(node, *address)?;
+            pool.allocate(node, *address)?;
         }
-        Ok(found)
+        Ok(addresses)
     }
 
     /// Quarantines the addresses of a task or service that is being deleted.
     pub fn release(&mut self, state: &State, now: Timestamp, object: &Object) {
         let (addresses, until) = match object {
             Object::Task(task) if task.status.state.is_terminal() => {
-                (&task.plan.addresses, task.status.since + REST_MS)
+                (&task.plan.addresses, task.status.since + QUARANTINE_MS)
             }
-            Object::Task(task) => (&task.plan.addresses, now + REST_MS),
-            Object::Service(service) => (&service.addresses, now + REST_MS),
+            Object::Task(task) => (&task.plan.addresses, now + QUARANTINE_MS),
+            Object::Service(service) => (&service.addresses, now + QUARANTINE_MS),
             _ => return,
         };
         for (network, address) in addresses.iter().filter(|_| until > now) {
             if let Some(pool) = self.open(state, *network) {
-                address::rest(&mut pool.network, *address, until, now);
+                address::quarantine(&mut pool.network, *address, until, now);
             }
         }
     }
 
     /// Allocates and releases the blocks of a network. Returns the time when the next idle block expires.
-    pub fn keep_blocks(&mut self, state: &State, now: Timestamp, network: NetworkId) -> Option<Timestamp> {
-        if !self.open.contains_key(&network) && block::is_settled(state, state.network(network)?) {
+    pub fn reconcile_blocks(&mut self, state: &State, now: Timestamp, network: NetworkId) -> Option<Timestamp> {
+        if !self.open.contains_key(&network) && block::is_reconciled(state, state.network(network)?) {
             // The common case when a task starts or ends.
             return None;
         }
         let pool = self.open(state, network)?;
-        let Pool {
+        let NetworkPool {
             network,
-            carried_anew,
+            new_task_nodes,
             ..
         } = pool;
         // The error is ignored: a node without a block waits until one is released, which changes the network
         // and triggers another pass.
-        block::keep(state, network, |node| carried_anew.contains(&node), now)
+        block::reconcile(state, network, |node| new_task_nodes.contains(&node), now)
             .ok()
             .flatten()
     }
@@ -156,30 +156,30 @@ impl Pools {
         group.addresses_free(task);
     }
 
-    fn open(&mut self, state: &State, id: NetworkId) -> Option<&mut Pool> {
+    fn open(&mut self, state: &State, id: NetworkId) -> Option<&mut NetworkPool> {
         match self.open.entry(id) {
             Entry::Occupied(open) => Some(open.into_mut()),
             Entry::Vacant(vacant) => {
                 let before = state.network(id)?.clone();
-                Some(vacant.insert(Pool {
+                Some(vacant.insert(NetworkPool {
                     network: Network::clone(&before),
-                    supply: None,
+                    search: None,
                     full: None,
-                    carried_anew: BTreeSet::new(),
+                    new_task_nodes: BTreeSet::new(),
                     before,
                 }))
             }
         }
     }
 
-    fn free_by(&mut self, at: Option<Timestamp>) {
+    fn lower_frees_at(&mut self, at: Option<Timestamp>) {
         self.frees_at = self.frees_at.into_iter().chain(at).min();
     }
 }
 
-impl Pool {
+impl NetworkPool {
     /// Returns the next free address without allocating it.
-    fn look(
+    fn peek(
         &mut self,
         (state, now): (&State, Timestamp),
         node: NodeId,
@@ -191,11 +191,11 @@ impl Pool {
             block::next_free(&self.network)?;
         }
         let before = &self.before;
-        let supply = self.supply.get_or_insert_with(|| Supply::of(state, before, now));
-        match address::next_free(state, &self.network, &supply.kept, supply.last) {
-            Ok(found) => Ok(found),
+        let search = self.search.get_or_insert_with(|| AddressSearch::new(state, before, now));
+        match address::next_free(state, &self.network, &search.excluded, search.last) {
+            Ok(address) => Ok(address),
             Err(full) => {
-                let frees_at = supply.rested_at;
+                let frees_at = search.quarantine_ends_at;
                 let full = NetworkFull { frees_at, ..full };
                 self.full = Some(full.clone());
                 Err(full)
@@ -203,13 +203,13 @@ impl Pool {
         }
     }
 
-    fn give(&mut self, node: NodeId, address: Ipv4Addr) -> Result<(), NetworkFull> {
-        block::give(&mut self.network, node)?;
-        if let Some(supply) = &mut self.supply {
-            supply.kept.insert(address);
-            supply.last = Some(address);
+    fn allocate(&mut self, node: NodeId, address: Ipv4Addr) -> Result<(), NetworkFull> {
+        block::allocate(&mut self.network, node)?;
+        if let Some(search) = &mut self.search {
+            search.excluded.insert(address);
+            search.last = Some(address);
         }
-        self.carried_anew.insert(node);
+        self.new_task_nodes.insert(node);
         Ok(())
     }
 
@@ -218,12 +218,12 @@ impl Pool {
     }
 }
 
-impl Supply {
-    fn of(state: &State, network: &Network, now: Timestamp) -> Self {
-        let (kept, rested_at) = address::resting(state, network, now);
+impl AddressSearch {
+    fn new(state: &State, network: &Network, now: Timestamp) -> Self {
+        let (excluded, quarantine_ends_at) = address::quarantined(state, network, now);
         Self {
-            kept,
-            rested_at,
+            excluded,
+            quarantine_ends_at,
             last: address::cursor(state, network.id),
         }
     }

@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 
 use shoal_proto::id::ServiceId;
-use shoal_proto::service::{HostPort, IngressPort, Protocol, TaskTemplate, share_an_address};
+use shoal_proto::service::{HostPort, IngressPort, Protocol, TaskTemplate, addresses_overlap};
 
 use crate::state::State;
 
@@ -22,7 +22,7 @@ pub const AUTOMATIC_LAST: u16 = 32_767;
 pub enum PortError {
     /// Another service already publishes the port.
     #[error("port {port}/{protocol} is published already by service {name} ({holder}): choose another")]
-    Taken {
+    InUse {
         /// The published port.
         port: u16,
         /// The port's protocol.
@@ -34,7 +34,7 @@ pub enum PortError {
     },
     /// The service lists the port twice.
     #[error("port {port}/{protocol} is published twice: name it once")]
-    Twice {
+    Duplicate {
         /// The published port.
         port: u16,
         /// The port's protocol.
@@ -42,15 +42,15 @@ pub enum PortError {
     },
     /// One service publishes the port in ingress mode and the other in host mode.
     #[error(
-        "port {port}/{protocol} is published {how} by service {name}: a node has it once, so choose another number"
+        "port {port}/{protocol} is published {mode} by service {name}: a node has it once, so choose another number"
     )]
-    OnNodes {
+    ModeConflict {
         /// The published port.
         port: u16,
         /// The port's protocol.
         protocol: Protocol,
         /// The other service's publish mode, as a phrase for the message.
-        how: &'static str,
+        mode: &'static str,
         /// The other service's name.
         name: String,
     },
@@ -73,14 +73,14 @@ pub enum PortError {
 pub fn allocate(
     state: &State,
     service: ServiceId,
-    asked: &[IngressPort],
+    requested: &[IngressPort],
     before: &[IngressPort],
 ) -> Result<Vec<IngressPort>, PortError> {
-    let mut mine = BTreeSet::new();
-    for port in asked.iter().filter(|port| port.published_port != 0) {
+    let mut claimed = BTreeSet::new();
+    for port in requested.iter().filter(|port| port.published_port != 0) {
         let (protocol, number) = (port.protocol, port.published_port);
-        if !mine.insert((protocol, number)) {
-            return Err(PortError::Twice {
+        if !claimed.insert((protocol, number)) {
+            return Err(PortError::Duplicate {
                 port: number,
                 protocol,
             });
@@ -90,7 +90,7 @@ pub fn allocate(
                 .service(holder)
                 .map(|service| service.name.clone())
                 .unwrap_or_default();
-            return Err(PortError::Taken {
+            return Err(PortError::InUse {
                 port: number,
                 protocol,
                 holder,
@@ -98,13 +98,13 @@ pub fn allocate(
             });
         }
     }
-    let mut ports = Vec::with_capacity(asked.len());
-    for port in asked {
+    let mut ports = Vec::with_capacity(requested.len());
+    for port in requested {
         let published_port = match port.published_port {
-            0 => automatic(state, service, &mine, kept(before, port), port.protocol)?,
+            0 => allocate_automatic(state, service, &claimed, previous_ports(before, port), port.protocol)?,
             named => named,
         };
-        mine.insert((port.protocol, published_port));
+        claimed.insert((port.protocol, published_port));
         ports.push(IngressPort {
             published_port,
             ..port.clone()
@@ -118,10 +118,10 @@ pub fn allocate(
 ///
 /// # Errors
 /// Fails with the name of the conflicting service.
-pub fn check_host_mode(
+pub fn validate_host_mode(
     state: &State,
     service: ServiceId,
-    every_node: &[IngressPort],
+    ingress_ports: &[IngressPort],
     template: &TaskTemplate,
 ) -> Result<(), PortError> {
     let named = template.host_ports.iter().filter(|port| port.published_port != 0);
@@ -130,13 +130,13 @@ pub fn check_host_mode(
         let others = holders.filter(|holder| *holder != service);
         let other = others.filter_map(|id| state.service(id)).find(|other| {
             let ports = other.settings.ingress_ports.iter();
-            ports.into_iter().any(|ingress| clash(ingress, port))
+            ports.into_iter().any(|ingress| conflicts(ingress, port))
         });
         if let Some(other) = other {
-            return Err(on_nodes(port, "on every node", &other.name));
+            return Err(mode_conflict(port, "on every node", &other.name));
         }
     }
-    if every_node.is_empty() {
+    if ingress_ports.is_empty() {
         return Ok(());
     }
     let others = state
@@ -145,11 +145,11 @@ pub fn check_host_mode(
     for other in others {
         let host = state
             .revision(other.revision)
-            .map(|found| &found.template.host_ports);
+            .map(|revision| &revision.template.host_ports);
         let mut host = host.into_iter().flatten();
-        let taken = host.find(|port| every_node.iter().any(|ingress| clash(ingress, port)));
-        if let Some(port) = taken {
-            return Err(on_nodes(port, "in host mode", &other.name));
+        let conflicting = host.find(|port| ingress_ports.iter().any(|ingress| conflicts(ingress, port)));
+        if let Some(port) = conflicting {
+            return Err(mode_conflict(port, "in host mode", &other.name));
         }
     }
     Ok(())
@@ -168,27 +168,27 @@ pub fn has_conflict(state: &State) -> bool {
             !ports
                 .iter()
                 .all(|port| published.insert((port.protocol, port.published_port)))
-                || check_host_mode(state, service.id, ports, &TaskTemplate::default()).is_err()
+                || validate_host_mode(state, service.id, ports, &TaskTemplate::default()).is_err()
         })
 }
 
-fn on_nodes(port: &HostPort, how: &'static str, name: &str) -> PortError {
-    PortError::OnNodes {
+fn mode_conflict(port: &HostPort, mode: &'static str, name: &str) -> PortError {
+    PortError::ModeConflict {
         port: port.published_port,
         protocol: port.protocol,
-        how,
+        mode,
         name: name.to_owned(),
     }
 }
 
 /// Returns whether the two ports would conflict on a node.
-fn clash(ingress: &IngressPort, host: &HostPort) -> bool {
+fn conflicts(ingress: &IngressPort, host: &HostPort) -> bool {
     let same = ingress.protocol == host.protocol && ingress.published_port == host.published_port;
-    same && share_an_address(ingress.host_ip, host.host_ip)
+    same && addresses_overlap(ingress.host_ip, host.host_ip)
 }
 
 /// Returns the automatic ports in `before` that map to the same protocol and container port as `port`.
-fn kept(before: &[IngressPort], port: &IngressPort) -> impl Iterator<Item = u16> {
+fn previous_ports(before: &[IngressPort], port: &IngressPort) -> impl Iterator<Item = u16> {
     before
         .iter()
         .filter(|old| old.protocol == port.protocol && old.container_port == port.container_port)
@@ -196,16 +196,16 @@ fn kept(before: &[IngressPort], port: &IngressPort) -> impl Iterator<Item = u16>
         .filter(|number| (AUTOMATIC_FIRST..=AUTOMATIC_LAST).contains(number))
 }
 
-fn automatic(
+fn allocate_automatic(
     state: &State,
     service: ServiceId,
-    mine: &BTreeSet<(Protocol, u16)>,
-    kept: impl Iterator<Item = u16>,
+    claimed: &BTreeSet<(Protocol, u16)>,
+    previous_ports: impl Iterator<Item = u16>,
     protocol: Protocol,
 ) -> Result<u16, PortError> {
-    kept.chain(AUTOMATIC_FIRST..=AUTOMATIC_LAST)
+    previous_ports.chain(AUTOMATIC_FIRST..=AUTOMATIC_LAST)
         .find(|number| {
-            !mine.contains(&(protocol, *number)) && other_holder(state, service, protocol, *number).is_none()
+            !claimed.contains(&(protocol, *number)) && other_holder(state, service, protocol, *number).is_none()
         })
         .ok_or(PortError::Exhausted { protocol })
 }

@@ -1,6 +1,6 @@
-use shoal_proto::service::{HostPort, IngressPort, Mode, Protocol, TaskTemplate};
+use shoal_proto::service::{HostPort, IngressPort, SchedulingMode, Protocol, TaskTemplate};
 
-use super::{AUTOMATIC_FIRST, PortError, allocate, check_host_mode};
+use super::{AUTOMATIC_FIRST, PortError, allocate, validate_host_mode};
 use crate::fixture::Fixture;
 
 fn port(published_port: u16, container_port: u16) -> IngressPort {
@@ -15,16 +15,16 @@ fn port(published_port: u16, container_port: u16) -> IngressPort {
 }
 
 #[test]
-fn automatic_ports_go_upward_and_skip_what_others_publish() {
+fn automatic_ports_ascend_and_skip_used_ports() {
     let mut fixture = Fixture::new();
     let (web, _) = fixture.service("web", 1);
     fixture.edit_service(web, |web| {
         web.settings.ingress_ports = vec![port(AUTOMATIC_FIRST, 80)]
     });
     let (api, _) = fixture.service("api", 1);
-    let given = allocate(&fixture.state, api, &[port(0, 80), port(0, 81)], &[]).unwrap();
+    let allocated = allocate(&fixture.state, api, &[port(0, 80), port(0, 81)], &[]).unwrap();
     assert_eq!(
-        given.iter().map(|port| port.published_port).collect::<Vec<_>>(),
+        allocated.iter().map(|port| port.published_port).collect::<Vec<_>>(),
         [30_001, 30_002]
     );
 }
@@ -34,16 +34,16 @@ fn an_automatic_port_stays_when_the_service_changes() {
     let mut fixture = Fixture::new();
     let (web, _) = fixture.service("web", 1);
     let before = [port(30_007, 80)];
-    let given = allocate(&fixture.state, web, &[port(0, 80)], &before).unwrap();
-    assert_eq!(given[0].published_port, 30_007);
+    let allocated = allocate(&fixture.state, web, &[port(0, 80)], &before).unwrap();
+    assert_eq!(allocated[0].published_port, 30_007);
 }
 
 #[test]
-fn automatic_ports_stay_where_several_lead_to_one_of_the_container() {
+fn keeps_several_automatic_ports_for_one_container_port() {
     let mut fixture = Fixture::new();
     let (web, _) = fixture.service("web", 1);
-    let [asked, before] = [[8080, 0, 0], [8080, 30_007, 30_009]].map(|all| all.map(|at| port(at, 80)));
-    assert_eq!(allocate(&fixture.state, web, &asked, &before).unwrap(), before);
+    let [requested, before] = [[8080, 0, 0], [8080, 30_007, 30_009]].map(|all| all.map(|number| port(number, 80)));
+    assert_eq!(allocate(&fixture.state, web, &requested, &before).unwrap(), before);
 }
 
 #[test]
@@ -58,13 +58,13 @@ fn a_port_of_another_service_is_refused_with_its_name() {
 }
 
 #[test]
-fn a_port_named_twice_is_refused_and_the_other_protocol_is_not() {
+fn rejects_a_duplicate_port_only_for_the_same_protocol() {
     let mut fixture = Fixture::new();
     let (web, _) = fixture.service("web", 1);
     let twice = allocate(&fixture.state, web, &[port(80, 80), port(80, 81)], &[]);
     assert_eq!(
         twice,
-        Err(PortError::Twice {
+        Err(PortError::Duplicate {
             port: 80,
             protocol: Protocol::Tcp
         })
@@ -77,7 +77,7 @@ fn a_port_named_twice_is_refused_and_the_other_protocol_is_not() {
 }
 
 #[test]
-fn a_removed_service_gives_its_port_back_at_once() {
+fn a_removed_service_releases_its_port_at_once() {
     let mut fixture = Fixture::new();
     let (web, _) = fixture.service("web", 1);
     let now = fixture.now;
@@ -116,50 +116,50 @@ fn in_host_mode(published_port: u16, host_ip: Option<&str>) -> TaskTemplate {
 }
 
 #[test]
-fn a_port_of_every_node_and_the_same_one_in_host_mode_are_refused_with_the_other_service() {
+fn rejects_a_conflict_between_ingress_and_host_mode() {
     let mut fixture = Fixture::new();
     let (web, _) = fixture.service("web", 1);
     fixture.edit_service(web, |web| web.settings.ingress_ports = vec![port(8080, 80)]);
-    let (dns, _) = fixture.service_with("dns", Mode::Global, in_host_mode(53, Some("10.0.0.1")));
+    let (dns, _) = fixture.service_with("dns", SchedulingMode::Global, in_host_mode(53, Some("10.0.0.1")));
     let state = &fixture.state;
-    let error = check_host_mode(state, dns, &[], &in_host_mode(8080, None)).unwrap_err();
+    let error = validate_host_mode(state, dns, &[], &in_host_mode(8080, None)).unwrap_err();
     assert_eq!(
         error.to_string(),
         "port 8080/tcp is published on every node by service web: a node has it once, so choose another number"
     );
     let none = TaskTemplate::default();
-    let error = check_host_mode(state, web, &[port(53, 53)], &none).unwrap_err();
+    let error = validate_host_mode(state, web, &[port(53, 53)], &none).unwrap_err();
     assert!(
         error.to_string().contains("in host mode by service dns"),
         "{error}"
     );
     // No conflict: a different port, a different address, the same service, or two host-mode ports.
-    assert_eq!(check_host_mode(state, web, &[port(54, 53)], &none), Ok(()));
+    assert_eq!(validate_host_mode(state, web, &[port(54, 53)], &none), Ok(()));
     let elsewhere = IngressPort {
         host_ip: Some("10.0.0.2".parse().expect("an address")),
         ..port(53, 53)
     };
     assert_eq!(
-        check_host_mode(state, web, std::slice::from_ref(&elsewhere), &none),
+        validate_host_mode(state, web, std::slice::from_ref(&elsewhere), &none),
         Ok(())
     );
-    let of_all = IngressPort {
+    let wildcard = IngressPort {
         host_ip: Some("0.0.0.0".parse().expect("an address")),
         ..elsewhere
     };
-    assert!(check_host_mode(state, web, &[of_all], &none).is_err());
+    assert!(validate_host_mode(state, web, &[wildcard], &none).is_err());
     assert_eq!(
-        check_host_mode(state, web, &[port(8080, 80)], &in_host_mode(8080, None)),
+        validate_host_mode(state, web, &[port(8080, 80)], &in_host_mode(8080, None)),
         Ok(())
     );
     assert_eq!(
-        check_host_mode(state, web, &[port(8080, 80)], &in_host_mode(53, None)),
+        validate_host_mode(state, web, &[port(8080, 80)], &in_host_mode(53, None)),
         Ok(())
     );
     let now = fixture.now;
     fixture.edit_service(web, |web| web.removed_at = Some(now));
     assert_eq!(
-        check_host_mode(&fixture.state, dns, &[], &in_host_mode(8080, None)),
+        validate_host_mode(&fixture.state, dns, &[], &in_host_mode(8080, None)),
         Ok(())
     );
 }

@@ -37,7 +37,7 @@ pub enum SubnetError {
         "subnet {subnet} of network {network} is an IPv6 one: IPv6 addresses of a network are from the cluster's own \
          fd…/96; leave the subnet out and ask for them with --ipv6"
     )]
-    Six {
+    Ipv6 {
         /// The network's name.
         network: String,
         /// The requested subnet.
@@ -48,7 +48,7 @@ pub enum SubnetError {
         "subnet {subnet} of network {network} is out of range: /{SUBNET_PREFIX_MIN} to /{SUBNET_PREFIX_MAX}, half of \
          it for tasks and half for nodes"
     )]
-    Size {
+    OutOfRange {
         /// The network's name.
         network: String,
         /// The requested subnet.
@@ -58,7 +58,7 @@ pub enum SubnetError {
     #[error(
         "gateway {gateway:?} of network {network} is not an address of its subnet {subnet}: leave it out"
     )]
-    Gateway {
+    GatewayOutsideSubnet {
         /// The network's name.
         network: String,
         /// The requested gateway.
@@ -68,7 +68,7 @@ pub enum SubnetError {
     },
     /// The spec has a gateway but no subnet.
     #[error("network {network} names gateway {gateway:?} and no subnet: name both or neither")]
-    GatewayAlone {
+    GatewayWithoutSubnet {
         /// The network's name.
         network: String,
         /// The requested gateway.
@@ -76,13 +76,13 @@ pub enum SubnetError {
     },
     /// The subnet overlaps a range that is in use.
     #[error("subnet {subnet} of network {network} overlaps {taken}: choose another, or leave it out")]
-    Taken {
+    Overlap {
         /// The network's name.
         network: String,
         /// The requested subnet.
         subnet: Subnet,
         /// The range that it overlaps.
-        taken: Taken,
+        taken: UsedRange,
     },
     /// The address pools have no free subnet.
     #[error(
@@ -108,7 +108,7 @@ pub enum SubnetError {
 
 /// An address range that a new subnet must not overlap.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Taken {
+pub enum UsedRange {
     /// The subnet of another network.
     Network {
         /// The network's name.
@@ -129,7 +129,7 @@ pub enum Taken {
     },
 }
 
-impl std::fmt::Display for Taken {
+impl std::fmt::Display for UsedRange {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::Network { name, subnet } => write!(f, "{subnet} of network {name}"),
@@ -148,22 +148,22 @@ impl std::fmt::Display for Taken {
 ///
 /// # Errors
 /// Fails if there is no such subnet.
-pub fn ingress(rules: &ClusterSpec) -> Result<Network, SubnetError> {
+pub fn ingress(cluster_spec: &ClusterSpec) -> Result<Network, SubnetError> {
     let spec = NetworkSpec {
         name: INGRESS_NAME.to_owned(),
         ipv6: true,
         ..NetworkSpec::default()
     };
-    let mut parts = rules.address_pools.iter().flat_map(|pool| {
+    let mut parts = cluster_spec.address_pools.iter().flat_map(|pool| {
         let prefix = pool.prefix().max(INGRESS_PREFIX);
-        (0..pool.parts(prefix)).filter_map(move |at| pool.part(prefix, at))
+        (0..pool.subnet_count(prefix)).filter_map(move |index| pool.nth_subnet(prefix, index))
     });
-    match parts.find(|part| !part.overlaps(rules.overlay_subnet)) {
+    match parts.find(|part| !part.overlaps(cluster_spec.overlay_subnet)) {
         Some(subnet) => Ok(Network {
             subnet: Some(subnet),
             ..Network::new(ingress_network(), None, spec)
         }),
-        None => Err(exhausted(&spec, rules, &BTreeMap::new())),
+        None => Err(exhausted(&spec, cluster_spec, &BTreeMap::new())),
     }
 }
 
@@ -173,19 +173,19 @@ pub fn ingress(rules: &ClusterSpec) -> Result<Network, SubnetError> {
 /// # Errors
 /// Fails if the requested subnet or gateway is invalid, the subnet is out of range or in use, or the pools
 /// are exhausted.
-pub fn choose(state: &State, spec: &NetworkSpec) -> Result<Subnet, SubnetError> {
-    let taken = all_taken(state);
+pub fn allocate(state: &State, spec: &NetworkSpec) -> Result<Subnet, SubnetError> {
+    let taken = used_ranges(state);
     if spec.subnet.is_empty() {
         if !spec.gateway.is_empty() {
             let (network, gateway) = (spec.name.clone(), spec.gateway.clone());
-            return Err(SubnetError::GatewayAlone { network, gateway });
+            return Err(SubnetError::GatewayWithoutSubnet { network, gateway });
         }
-        return automatic(state, spec, &taken);
+        return next_free(state, spec, &taken);
     }
-    let subnet = asked(spec)?;
+    let subnet = parse_requested(spec)?;
     match first_overlap(&taken, subnet) {
         None => Ok(subnet),
-        Some(taken) => Err(SubnetError::Taken {
+        Some(taken) => Err(SubnetError::Overlap {
             network: spec.name.clone(),
             subnet,
             taken: taken.clone(),
@@ -193,11 +193,11 @@ pub fn choose(state: &State, spec: &NetworkSpec) -> Result<Subnet, SubnetError> 
     }
 }
 
-fn asked(spec: &NetworkSpec) -> Result<Subnet, SubnetError> {
+fn parse_requested(spec: &NetworkSpec) -> Result<Subnet, SubnetError> {
     let network = || spec.name.clone();
     if spec.subnet.contains(':') {
         let subnet = spec.subnet.clone();
-        return Err(SubnetError::Six {
+        return Err(SubnetError::Ipv6 {
             network: network(),
             subnet,
         });
@@ -208,12 +208,12 @@ fn asked(spec: &NetworkSpec) -> Result<Subnet, SubnetError> {
     })?;
     if !(SUBNET_PREFIX_MIN..=SUBNET_PREFIX_MAX).contains(&subnet.prefix()) {
         let network = network();
-        return Err(SubnetError::Size { network, subnet });
+        return Err(SubnetError::OutOfRange { network, subnet });
     }
     let gateway: Option<Ipv4Addr> = spec.gateway.parse().ok();
     if !spec.gateway.is_empty() && !gateway.is_some_and(|gateway| subnet.contains(gateway)) {
         let gateway = spec.gateway.clone();
-        return Err(SubnetError::Gateway {
+        return Err(SubnetError::GatewayOutsideSubnet {
             network: network(),
             gateway,
             subnet,
@@ -222,48 +222,48 @@ fn asked(spec: &NetworkSpec) -> Result<Subnet, SubnetError> {
     Ok(subnet)
 }
 
-fn automatic(
+fn next_free(
     state: &State,
     spec: &NetworkSpec,
-    taken: &BTreeMap<Subnet, Taken>,
+    taken: &BTreeMap<Subnet, UsedRange>,
 ) -> Result<Subnet, SubnetError> {
-    let rules = state.cluster_spec();
+    let cluster_spec = state.cluster_spec();
     let newest = state.networks().next_back().and_then(|network| network.subnet);
-    let after_newest = candidates(rules).skip_while(|one| Some(*one) != newest).skip(1);
+    let after_newest = candidates(cluster_spec).skip_while(|candidate| Some(*candidate) != newest).skip(1);
     after_newest
-        .chain(candidates(rules))
-        .find(|one| first_overlap(taken, *one).is_none())
-        .ok_or_else(|| exhausted(spec, rules, taken))
+        .chain(candidates(cluster_spec))
+        .find(|candidate| first_overlap(taken, *candidate).is_none())
+        .ok_or_else(|| exhausted(spec, cluster_spec, taken))
 }
 
 /// Returns all subnets of the address pools, in order.
-fn candidates(rules: &ClusterSpec) -> impl Iterator<Item = Subnet> + '_ {
-    let prefix = rules.address_pool_prefix;
-    rules
+fn candidates(cluster_spec: &ClusterSpec) -> impl Iterator<Item = Subnet> + '_ {
+    let prefix = cluster_spec.address_pool_prefix;
+    cluster_spec
         .address_pools
         .iter()
-        .flat_map(move |pool| (0..pool.parts(prefix)).filter_map(move |place| pool.part(prefix, place)))
+        .flat_map(move |pool| (0..pool.subnet_count(prefix)).filter_map(move |index| pool.nth_subnet(prefix, index)))
 }
 
 /// Returns how many subnets of the address pools are unavailable, or `None` if there are no pools.
 #[must_use]
 pub fn usage(state: &State) -> Option<Usage> {
-    let (rules, taken) = (state.cluster_spec(), all_taken(state));
+    let (cluster_spec, taken) = (state.cluster_spec(), used_ranges(state));
     let (mut used, mut size) = (0, 0);
-    for candidate in candidates(rules) {
+    for candidate in candidates(cluster_spec) {
         size += 1;
         used += u64::from(first_overlap(&taken, candidate).is_some());
     }
     (size > 0).then_some(Usage { used, size })
 }
 
-fn exhausted(spec: &NetworkSpec, rules: &ClusterSpec, taken: &BTreeMap<Subnet, Taken>) -> SubnetError {
+fn exhausted(spec: &NetworkSpec, cluster_spec: &ClusterSpec, taken: &BTreeMap<Subnet, UsedRange>) -> SubnetError {
     let (mut size, mut networks, mut others) = (0, 0, 0);
     let mut example = None;
-    for candidate in candidates(rules) {
+    for candidate in candidates(cluster_spec) {
         size += 1;
         match first_overlap(taken, candidate) {
-            Some(Taken::Network { .. }) => networks += 1,
+            Some(UsedRange::Network { .. }) => networks += 1,
             Some(other) => {
                 others += 1;
                 example.get_or_insert(other);
@@ -271,10 +271,10 @@ fn exhausted(spec: &NetworkSpec, rules: &ClusterSpec, taken: &BTreeMap<Subnet, T
             None => {}
         }
     }
-    let pools: Vec<String> = rules.address_pools.iter().map(ToString::to_string).collect();
+    let pools: Vec<String> = cluster_spec.address_pools.iter().map(ToString::to_string).collect();
     SubnetError::Exhausted {
         network: spec.name.clone(),
-        prefix: rules.address_pool_prefix,
+        prefix: cluster_spec.address_pool_prefix,
         pools: pools.join(", "),
         size,
         networks,
@@ -285,14 +285,14 @@ fn exhausted(spec: &NetworkSpec, rules: &ClusterSpec, taken: &BTreeMap<Subnet, T
 }
 
 /// Returns every range that a new network must not overlap. Default routes are ignored.
-fn all_taken(state: &State) -> BTreeMap<Subnet, Taken> {
+fn used_ranges(state: &State) -> BTreeMap<Subnet, UsedRange> {
     let overlay = state.cluster_spec().overlay_subnet;
-    let mut taken = BTreeMap::from([(overlay, Taken::Overlay(overlay))]);
+    let mut taken = BTreeMap::from([(overlay, UsedRange::Overlay(overlay))]);
     for node in state.nodes() {
         let description = node.status.description.as_ref();
         let routes = description.map_or(&[][..], |description| &description.routes);
         for route in routes.iter().filter(|route| route.prefix() > 0) {
-            taken.entry(*route).or_insert_with(|| Taken::Route {
+            taken.entry(*route).or_insert_with(|| UsedRange::Route {
                 node: node.id,
                 hostname: node.name().into_owned(),
                 route: *route,
@@ -302,7 +302,7 @@ fn all_taken(state: &State) -> BTreeMap<Subnet, Taken> {
     for network in state.networks() {
         if let Some(subnet) = network.subnet {
             let name = network.spec.name.clone();
-            taken.insert(subnet, Taken::Network { name, subnet });
+            taken.insert(subnet, UsedRange::Network { name, subnet });
         }
     }
     taken
@@ -310,11 +310,11 @@ fn all_taken(state: &State) -> BTreeMap<Subnet, Taken> {
 
 /// Returns a range that overlaps `subnet`. Prefers networks, because an operator can change them more easily
 /// than host routes.
-fn first_overlap(taken: &BTreeMap<Subnet, Taken>, subnet: Subnet) -> Option<&Taken> {
+fn first_overlap(taken: &BTreeMap<Subnet, UsedRange>, subnet: Subnet) -> Option<&UsedRange> {
     let overlapping = taken.iter().filter(|(other, _)| other.overlaps(subnet));
     overlapping
         .map(|(_, taken)| taken)
-        .min_by_key(|taken| !matches!(taken, Taken::Network { .. }))
+        .min_by_key(|taken| !matches!(taken, UsedRange::Network { .. }))
 }
 
 #[cfg(test)]

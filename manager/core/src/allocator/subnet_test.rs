@@ -1,7 +1,7 @@
 use shoal_proto::cluster::Cluster;
 use shoal_proto::network::NetworkSpec;
 
-use super::{SubnetError, choose, ingress};
+use super::{SubnetError, allocate, ingress};
 use crate::fixture::Fixture;
 
 fn spec(subnet: &str) -> NetworkSpec {
@@ -13,13 +13,13 @@ fn spec(subnet: &str) -> NetworkSpec {
 }
 
 fn chosen(fixture: &Fixture, subnet: &str) -> String {
-    match choose(&fixture.state, &spec(subnet)) {
+    match allocate(&fixture.state, &spec(subnet)) {
         Ok(subnet) => subnet.to_string(),
         Err(error) => error.to_string(),
     }
 }
 
-fn rules(fixture: &mut Fixture, pool: &str, prefix: u8) {
+fn set_pool(fixture: &mut Fixture, pool: &str, prefix: u8) {
     let mut cluster = Cluster::clone(fixture.state.cluster().unwrap());
     cluster.spec.address_pools = vec![pool.parse().unwrap()];
     cluster.spec.address_pool_prefix = prefix;
@@ -38,7 +38,7 @@ fn route(fixture: &mut Fixture, route: &str) {
 }
 
 #[test]
-fn a_network_that_asks_for_none_gets_the_next_subnet_after_the_newest() {
+fn allocates_the_subnet_after_the_newest_network() {
     let mut fixture = Fixture::new();
     for expected in ["10.128.0.0/20", "10.128.16.0/20", "10.128.32.0/20"] {
         assert_eq!(chosen(&fixture, ""), expected);
@@ -55,11 +55,11 @@ fn a_network_that_asks_for_none_gets_the_next_subnet_after_the_newest() {
 }
 
 #[test]
-fn subnets_go_round_and_skip_networks_routes_and_the_overlay() {
+fn allocation_skips_networks_routes_and_the_overlay() {
     let mut fixture = Fixture::new();
-    rules(&mut fixture, "10.254.0.0/15", 16);
+    set_pool(&mut fixture, "10.254.0.0/15", 16);
     assert_eq!(chosen(&fixture, ""), "10.254.0.0/16");
-    rules(&mut fixture, "10.1.0.0/24", 26);
+    set_pool(&mut fixture, "10.1.0.0/24", 26);
     route(&mut fixture, "10.1.0.0/26");
     route(&mut fixture, "0.0.0.0/0");
     for expected in ["10.1.0.64/26", "10.1.0.128/26", "10.1.0.192/26"] {
@@ -79,12 +79,12 @@ fn subnets_go_round_and_skip_networks_routes_and_the_overlay() {
 }
 
 #[test]
-fn a_subnet_in_use_is_refused_with_whose_it_is() {
+fn overlap_error_names_the_conflicting_range() {
     let mut fixture = Fixture::new();
     fixture.network("front", "10.1.0.0/24");
     route(&mut fixture, "192.168.7.0/24");
     assert_eq!(chosen(&fixture, "10.2.0.0/24"), "10.2.0.0/24");
-    for (subnet, whose) in [
+    for (subnet, expected) in [
         ("10.1.0.0/16", "overlaps 10.1.0.0/24 of network front"),
         (
             "10.255.7.0/24",
@@ -96,14 +96,14 @@ fn a_subnet_in_use_is_refused_with_whose_it_is() {
         ),
     ] {
         let error = chosen(&fixture, subnet);
-        assert!(error.contains(whose), "{error}");
+        assert!(error.contains(expected), "{error}");
     }
 }
 
 #[test]
-fn a_subnet_that_is_none_or_too_small_is_refused_with_what_would_be_right() {
+fn rejects_an_invalid_subnet_with_a_hint() {
     let fixture = Fixture::new();
-    for (subnet, why) in [
+    for (subnet, expected) in [
         (
             "10.1.0.0/27",
             "10.1.0.0/27 of network new is out of range: /8 to /26",
@@ -112,7 +112,7 @@ fn a_subnet_that_is_none_or_too_small_is_refused_with_what_would_be_right() {
         ("fd00::/64", "leave the subnet out and ask for them with --ipv6"),
     ] {
         let error = chosen(&fixture, subnet);
-        assert!(error.contains(why), "{error}");
+        assert!(error.contains(expected), "{error}");
     }
 }
 
@@ -123,19 +123,19 @@ fn a_gateway_outside_of_the_subnet_is_refused() {
         gateway: gateway.to_owned(),
         ..spec(subnet)
     };
-    assert!(choose(&fixture.state, &with("10.1.0.0/24", "10.1.0.1")).is_ok());
-    let outside = choose(&fixture.state, &with("10.1.0.0/24", "10.1.1.1"));
-    assert!(matches!(outside, Err(SubnetError::Gateway { .. })));
-    let alone = choose(&fixture.state, &with("", "10.1.1.1"));
-    assert!(matches!(alone, Err(SubnetError::GatewayAlone { .. })));
+    assert!(allocate(&fixture.state, &with("10.1.0.0/24", "10.1.0.1")).is_ok());
+    let outside = allocate(&fixture.state, &with("10.1.0.0/24", "10.1.1.1"));
+    assert!(matches!(outside, Err(SubnetError::GatewayOutsideSubnet { .. })));
+    let alone = allocate(&fixture.state, &with("", "10.1.1.1"));
+    assert!(matches!(alone, Err(SubnetError::GatewayWithoutSubnet { .. })));
 }
 
 #[test]
-fn of_two_networks_with_one_subnet_the_second_meets_a_guard() {
+fn guard_rejects_a_duplicate_subnet() {
     let mut fixture = Fixture::new();
-    let read = fixture.state.clone();
+    let stale = fixture.state.clone();
     fixture.network("first", "");
-    let subnet = choose(&read, &spec("")).unwrap();
+    let subnet = allocate(&stale, &spec("")).unwrap();
     let id = fixture.ids.network(fixture.now);
     let second = shoal_proto::network::Network {
         subnet: Some(subnet),
@@ -153,13 +153,13 @@ fn of_two_networks_with_one_subnet_the_second_meets_a_guard() {
 }
 
 #[test]
-fn the_clusters_own_network_has_the_first_part_of_the_pool_and_others_come_after_it() {
+fn ingress_gets_the_first_subnet_of_the_pool() {
     let mut fixture = Fixture::new();
-    let own = ingress(fixture.state.cluster_spec()).unwrap();
-    assert_eq!(own.subnet.unwrap().to_string(), "10.128.0.0/16");
-    fixture.put(own);
+    let network = ingress(fixture.state.cluster_spec()).unwrap();
+    assert_eq!(network.subnet.unwrap().to_string(), "10.128.0.0/16");
+    fixture.put(network);
     assert_eq!(chosen(&fixture, ""), "10.129.0.0/20");
-    rules(&mut fixture, "10.1.0.0/24", 26);
+    set_pool(&mut fixture, "10.1.0.0/24", 26);
     let small = ingress(fixture.state.cluster_spec()).unwrap();
     assert_eq!(small.subnet.unwrap().to_string(), "10.1.0.0/24");
 }

@@ -10,23 +10,23 @@ use super::subnet;
 use crate::state::State;
 
 /// Maximum number of warnings of one kind. Any further ones are reported as a count.
-const EACH_MAX: usize = 20;
+const PER_KIND_MAX: usize = 20;
 
 /// Returns all address warnings.
 #[must_use]
 pub fn warnings(state: &State) -> Vec<String> {
-    let mut warnings: Vec<String> = pools(state).into_iter().collect();
-    bounded(
+    let mut warnings: Vec<String> = pool_warning(state).into_iter().collect();
+    extend_bounded(
         &mut warnings,
-        state.networks().filter_map(|network| tight(state, network)),
+        state.networks().filter_map(|network| network_warning(state, network)),
     );
     let nodes = state.nodes().filter(|node| node.status.description.is_some());
-    bounded(&mut warnings, nodes.flat_map(|node| in_the_way(state, node)));
+    extend_bounded(&mut warnings, nodes.flat_map(|node| route_warnings(state, node)));
     warnings
 }
 
-fn bounded(warnings: &mut Vec<String>, mut more: impl Iterator<Item = String>) {
-    warnings.extend(more.by_ref().take(EACH_MAX));
+fn extend_bounded(warnings: &mut Vec<String>, mut more: impl Iterator<Item = String>) {
+    warnings.extend(more.by_ref().take(PER_KIND_MAX));
     match more.count() {
         0 => {}
         left => warnings.push(format!("and {left} more such networks or routes")),
@@ -37,8 +37,8 @@ const fn percent(usage: Usage) -> u64 {
     usage.used * 100 / usage.size
 }
 
-fn pools(state: &State) -> Option<String> {
-    let usage = subnet::usage(state).filter(|usage| usage.is_tight())?;
+fn pool_warning(state: &State) -> Option<String> {
+    let usage = subnet::usage(state).filter(|usage| usage.is_nearly_full())?;
     Some(format!(
         "{} of {} subnets in the address pools are taken ({} %): add a pool with `shoal cluster update --address-pool`",
         usage.used,
@@ -47,8 +47,8 @@ fn pools(state: &State) -> Option<String> {
     ))
 }
 
-fn tight(state: &State, network: &Network) -> Option<String> {
-    let usage = address::usage(state, network).filter(|usage| usage.is_tight())?;
+fn network_warning(state: &State, network: &Network) -> Option<String> {
+    let usage = address::usage(state, network).filter(|usage| usage.is_nearly_full())?;
     Some(format!(
         "network {} has {} of {} addresses in use ({} %): make further networks, or a larger one",
         network.spec.name,
@@ -60,7 +60,7 @@ fn tight(state: &State, network: &Network) -> Option<String> {
 
 /// Returns a warning for each route of `node` that overlaps a network or the overlay. This happens when the
 /// route was added, or the node joined, after the network was created.
-fn in_the_way(state: &State, node: &Node) -> Vec<String> {
+fn route_warnings(state: &State, node: &Node) -> Vec<String> {
     let description = node.status.description.as_ref();
     let routes = description.map_or(&[][..], |description| &description.routes);
     let overlay = state.cluster_spec().overlay_subnet;
@@ -75,15 +75,15 @@ fn in_the_way(state: &State, node: &Node) -> Vec<String> {
         .iter()
         .filter(|route| route.prefix() > 0)
         .flat_map(|route| {
-            let theirs = taken.iter().filter(|(_, subnet)| subnet.overlaps(*route));
+            let overlapping = taken.iter().filter(|(_, subnet)| subnet.overlaps(*route));
             // Agents report their DNS resolvers as /32 routes.
-            let what = match route.prefix() {
+            let route_kind = match route.prefix() {
                 32 => "its resolver at or a route to",
                 _ => "a route to",
             };
-            theirs.map(move |(whose, subnet)| {
+            overlapping.map(move |(owner, subnet)| {
                 format!(
-                    "node {name} has {what} {route}, which overlaps {subnet} of {whose}: what it \
+                    "node {name} has {route_kind} {route}, which overlaps {subnet} of {owner}: what it \
                      sends there may not arrive; move either: a network is made anew with another --subnet, the overlay \
                      with `shoal cluster update --overlay-subnet`"
                 )
@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn a_network_and_the_pools_are_warned_about_from_four_fifths_on() {
+    fn warns_at_80_percent_utilisation() {
         let mut fixture = Fixture::new();
         let mut cluster = Cluster::clone(fixture.state.cluster().unwrap());
         cluster.spec.address_pools = vec!["10.1.0.0/24".parse().unwrap()];
@@ -134,40 +134,40 @@ mod tests {
         fixture.task_with(web, 25, Some(node), |task| {
             task.plan.addresses = vec![(net, Ipv4Addr::new(10, 1, 0, 25))];
         });
-        let words = warnings(&fixture.state).join("\n");
+        let messages = warnings(&fixture.state).join("\n");
         assert!(
-            words.contains("network net has 25 of 31 addresses in use (80 %)"),
-            "{words}"
+            messages.contains("network net has 25 of 31 addresses in use (80 %)"),
+            "{messages}"
         );
         for name in ["b", "c", "d"] {
             fixture.now = fixture.now + 1;
             fixture.network(name, "");
         }
-        let words = warnings(&fixture.state).join("\n");
+        let messages = warnings(&fixture.state).join("\n");
         assert!(
-            words.contains("4 of 4 subnets in the address pools are taken (100 %)"),
-            "{words}"
+            messages.contains("4 of 4 subnets in the address pools are taken (100 %)"),
+            "{messages}"
         );
     }
 
     #[test]
-    fn a_route_of_a_host_that_overlaps_a_network_is_named_with_both() {
+    fn warns_about_a_host_route_that_overlaps_a_network() {
         let mut fixture = Fixture::new();
         fixture.network("net", "10.1.0.0/24");
         routes(
             &mut fixture,
             &["0.0.0.0/0", "10.2.0.0/24", "10.1.0.128/25", "10.255.7.0/24"],
         );
-        let words = warnings(&fixture.state);
-        assert_eq!(words.len(), 2, "{words:?}");
+        let messages = warnings(&fixture.state);
+        assert_eq!(messages.len(), 2, "{messages:?}");
         assert!(
-            words[0].starts_with(
+            messages[0].starts_with(
                 "node n1 has a route to 10.1.0.128/25, which overlaps 10.1.0.0/24 of network net"
             )
         );
         assert!(
-            words[1].contains("10.255.0.0/16 of the nodes' overlay"),
-            "{words:?}"
+            messages[1].contains("10.255.0.0/16 of the nodes' overlay"),
+            "{messages:?}"
         );
     }
 }

@@ -8,7 +8,7 @@ use shoal_proto::config::{CONFIG_BYTES_MAX, Config};
 use shoal_proto::container::ContainerSpec;
 use shoal_proto::content::Content;
 use shoal_proto::id::{ConfigId, SecretId, VersionId};
-use shoal_proto::object::Kind;
+use shoal_proto::object::ObjectKind;
 use shoal_proto::secret::{SECRET_BYTES_MAX, Secret};
 use shoal_proto::time::Timestamp;
 
@@ -18,7 +18,7 @@ use crate::state::{Object, ObjectKey, State};
 /// The id type of a secret or a config.
 pub trait ContentId: Copy + Display + PartialEq + Send + Sync + 'static {
     /// The object kind.
-    const KIND: Kind;
+    const KIND: ObjectKind;
     /// The kind's name in messages.
     const NAME: &'static str;
     /// Maximum size of one version, in bytes.
@@ -39,7 +39,7 @@ pub trait ContentId: Copy + Display + PartialEq + Send + Sync + 'static {
 }
 
 impl ContentId for SecretId {
-    const KIND: Kind = Kind::Secret;
+    const KIND: ObjectKind = ObjectKind::Secret;
     const NAME: &'static str = "secret";
     const BYTES_MAX: usize = SECRET_BYTES_MAX;
 
@@ -70,7 +70,7 @@ impl ContentId for SecretId {
 }
 
 impl ContentId for ConfigId {
-    const KIND: Kind = Kind::Config;
+    const KIND: ObjectKind = ObjectKind::Config;
     const NAME: &'static str = "config";
     const BYTES_MAX: usize = CONFIG_BYTES_MAX;
 

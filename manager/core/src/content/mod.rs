@@ -11,10 +11,10 @@ use shoal_proto::id::StackId;
 use shoal_proto::object::Meta;
 use shoal_proto::stack::ContentSpec;
 
-use crate::plan::{Done, Plan, Refused};
+use crate::plan::{ChangeKind, PlanContext, PlanError};
 use crate::state::Group;
 pub use id::ContentId;
-pub use versions::Bytes;
+pub use versions::BlobCheck;
 use versions::changed_versions;
 
 /// Adds a new secret or config with its first version to `group`.
@@ -23,11 +23,11 @@ use versions::changed_versions;
 /// Fails if the data was not uploaded or is too large.
 pub fn put_new<I: ContentId>(
     group: &mut Group,
-    plan: &mut Plan<'_>,
-    (spec, bytes): (&ContentSpec, Bytes),
+    plan: &mut PlanContext<'_>,
+    (spec, blob_check): (&ContentSpec, BlobCheck),
     stack: Option<StackId>,
-) -> Result<I, Refused> {
-    let versions = changed_versions::<I>(group, plan, (&[], spec), bytes)?;
+) -> Result<I, PlanError> {
+    let versions = changed_versions::<I>(group, plan, (&[], spec), blob_check)?;
     let id = I::new(plan.ids, plan.now);
     group.put(I::object(Arc::new(Content {
         id,
@@ -43,11 +43,11 @@ pub fn put_new<I: ContentId>(
 /// Updates a secret or config to match `spec`. Changed data becomes the current version.
 pub(crate) fn put_changed<I: ContentId>(
     group: &mut Group,
-    plan: &mut Plan<'_>,
+    plan: &mut PlanContext<'_>,
     stored: &Content<I>,
-    (spec, bytes): (&ContentSpec, Bytes),
-) -> Result<Done, Refused> {
-    let versions = changed_versions::<I>(group, plan, (&stored.versions, spec), bytes)?;
+    (spec, blob_check): (&ContentSpec, BlobCheck),
+) -> Result<ChangeKind, PlanError> {
+    let versions = changed_versions::<I>(group, plan, (&stored.versions, spec), blob_check)?;
     let is_new = versions != stored.versions;
     let content = Content {
         labels: spec.labels.clone(),
@@ -55,8 +55,8 @@ pub(crate) fn put_changed<I: ContentId>(
         ..stored.clone()
     };
     if content == *stored {
-        return Ok(Done::Unchanged);
+        return Ok(ChangeKind::Unchanged);
     }
     group.put(I::object(Arc::new(content)));
-    Ok(if is_new { Done::Updated } else { Done::Relabelled })
+    Ok(if is_new { ChangeKind::Updated } else { ChangeKind::Relabelled })
 }

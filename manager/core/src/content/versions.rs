@@ -9,16 +9,16 @@ use shoal_proto::id::VersionId;
 use shoal_proto::stack::ContentSpec;
 
 use super::id::ContentId;
-use crate::plan::{Ground, Plan, Refused};
+use crate::plan::{ErrorKind, PlanContext, PlanError};
 use crate::state::{Group, Guard, State};
 
 /// Whether a new version's blob must already be uploaded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Bytes {
+pub enum BlobCheck {
     /// The blob must be uploaded.
-    Uploaded,
+    Required,
     /// For a dry run: the blob is not uploaded, and its size is unknown.
-    Promised,
+    Skipped,
 }
 
 /// Returns the version list with the requested data last. An existing version with the same data is moved to
@@ -26,23 +26,23 @@ pub enum Bytes {
 /// added.
 pub(super) fn changed_versions<I: ContentId>(
     group: &mut Group,
-    plan: &mut Plan<'_>,
+    plan: &mut PlanContext<'_>,
     (stored, spec): (&[ContentVersion], &ContentSpec),
-    bytes: Bytes,
-) -> Result<Vec<ContentVersion>, Refused> {
+    blob_check: BlobCheck,
+) -> Result<Vec<ContentVersion>, PlanError> {
     let mut versions = stored.to_vec();
-    let is_asked = |version: &ContentVersion| (version.digest, version.form) == (spec.digest, spec.form);
-    if let Some(at) = versions.iter().rposition(is_asked) {
-        let again = versions.remove(at);
-        versions.push(again);
+    let is_requested = |version: &ContentVersion| (version.digest, version.form) == (spec.digest, spec.form);
+    if let Some(index) = versions.iter().rposition(is_requested) {
+        let existing = versions.remove(index);
+        versions.push(existing);
         return Ok(versions);
     }
-    let size_bytes = match bytes {
-        Bytes::Uploaded => {
+    let size_bytes = match blob_check {
+        BlobCheck::Required => {
             group.guard(Guard::HasBlob(spec.digest));
-            uploaded_bytes::<I>(plan.state, spec.digest)?
+            uploaded_size::<I>(plan.state, spec.digest)?
         }
-        Bytes::Promised => 0,
+        BlobCheck::Skipped => 0,
     };
     let highest = stored.iter().map(|version| version.number).max();
     let version = ContentVersion {
@@ -59,11 +59,11 @@ pub(super) fn changed_versions<I: ContentId>(
 
 /// Returns the size of the uploaded blob with this digest. Fails if the blob is missing, incomplete or too
 /// large.
-fn uploaded_bytes<I: ContentId>(state: &State, digest: Digest) -> Result<u64, Refused> {
+fn uploaded_size<I: ContentId>(state: &State, digest: Digest) -> Result<u64, PlanError> {
     let kind = I::NAME;
     let blob = state.blob(&digest).filter(|blob| blob.is_complete());
     let blob = blob.ok_or_else(|| {
-        Ground::Unfit.refuse(format!(
+        ErrorKind::FailedPrecondition.error(format!(
             "the content {digest} of the {kind} is not uploaded: upload it first"
         ))
     })?;
@@ -73,7 +73,7 @@ fn uploaded_bytes<I: ContentId>(state: &State, digest: Digest) -> Result<u64, Re
             blob.total_bytes,
             I::BYTES_MAX
         );
-        return Err(Ground::Limit.refuse(text));
+        return Err(ErrorKind::LimitExceeded.error(text));
     }
     Ok(blob.total_bytes)
 }
@@ -88,17 +88,17 @@ fn add_version(state: &State, versions: &mut Vec<ContentVersion>, version: Conte
     if surplus == 0 {
         return;
     }
-    let named = named_versions(state);
+    let referenced = referenced_versions(state);
     let mut left = surplus;
     let newest = versions.last().map(|version| version.id);
     versions.retain(|version| {
-        let goes = left > 0 && Some(version.id) != newest && !named.contains(&version.id);
-        left -= usize::from(goes);
-        !goes
+        let prune = left > 0 && Some(version.id) != newest && !referenced.contains(&version.id);
+        left -= usize::from(prune);
+        !prune
     });
 }
 
-fn named_versions(state: &State) -> BTreeSet<VersionId> {
+fn referenced_versions(state: &State) -> BTreeSet<VersionId> {
     let containers = state.revisions().map(|revision| &revision.template.container);
     containers
         .flat_map(|container| {

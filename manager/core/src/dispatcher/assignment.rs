@@ -16,8 +16,8 @@ use shoal_proto::volume::Volume;
 
 use super::content::{ContentRef, contents_of};
 use super::view::view_for;
-use crate::allocator::address::networks_named;
-use crate::orchestrator::slot::is_open;
+use crate::allocator::address::attached_networks;
+use crate::orchestrator::slot::is_unfinished;
 use crate::scheduler::volumes::node_bound;
 use crate::state::State;
 
@@ -93,18 +93,18 @@ fn networks_for(
     node: NodeId,
     tasks: &BTreeMap<TaskId, Assignment>,
 ) -> BTreeMap<NetworkId, Arc<Network>> {
-    let found = networks_used(tasks)
+    let networks = networks_used(tasks)
         .into_iter()
         .filter_map(|id| state.network(id));
-    found
-        .map(|network| (network.id, Arc::new(network.seen_from(node))))
+    networks
+        .map(|network| (network.id, Arc::new(network.for_node(node))))
         .collect()
 }
 
 /// Returns the ids of the networks of the non-terminal `tasks`.
 pub(super) fn networks_used(tasks: &BTreeMap<TaskId, Assignment>) -> BTreeSet<NetworkId> {
-    let open = tasks.values().filter(|assignment| is_open(&assignment.task));
-    open.flat_map(|assignment| networks_named(&assignment.template))
+    let active = tasks.values().filter(|assignment| is_unfinished(&assignment.task));
+    active.flat_map(|assignment| attached_networks(&assignment.template))
         .collect()
 }
 
@@ -112,7 +112,7 @@ impl Assignment {
     /// Returns whether both assignments have the same desired state. Ignores the task status, so an agent's
     /// own reports are not echoed back to it.
     #[must_use]
-    pub fn asks_the_same(&self, other: &Self) -> bool {
+    pub fn has_same_config(&self, other: &Self) -> bool {
         self.task.id == other.task.id
             && self.task.plan == other.task.plan
             && (Arc::ptr_eq(&self.template, &other.template) || self.template == other.template)
@@ -128,7 +128,7 @@ impl Assignment {
                 .spares
                 .iter()
                 .zip(&other.spares)
-                .all(|(one, other)| one.asks_the_same(other))
+                .all(|(one, other)| one.has_same_config(other))
     }
 }
 
@@ -144,7 +144,7 @@ pub(super) fn assignment(
     let stack = service
         .and_then(|service| service.stack)
         .and_then(|id| state.stack(id));
-    let wanted = task.plan.desired.wants_to_run() && is_open(task);
+    let should_run = task.plan.desired.wants_to_run() && is_unfinished(task);
     let container = &revision.template.container;
     Some(Assignment {
         task: task.clone(),
@@ -155,12 +155,12 @@ pub(super) fn assignment(
             .unwrap_or_default(),
         stack_name: stack.map(|stack| stack.name.clone()),
         revision_number: revision.number,
-        contents: if wanted {
+        contents: if should_run {
             contents_of(state, container)
         } else {
             Vec::new()
         },
-        credential: wanted
+        credential: should_run
             .then(|| state.registry(registry_of(&container.image)).cloned())
             .flatten(),
         default_log_driver: Arc::clone(default_log_driver),
@@ -173,11 +173,11 @@ fn required_volumes(state: &State, task: &Task, template: &TaskTemplate) -> Vec<
     let Some(restore) = state.cluster().and_then(|cluster| cluster.restore) else {
         return Vec::new();
     };
-    let was_there = |volume: &Arc<Volume>| {
+    let predates_restore = |volume: &Arc<Volume>| {
         Some(volume.node) == task.plan.node && volume.meta.created_at < restore.restored_at
     };
     let names =
-        node_bound(template).filter(|name| !name.contains("{{") && state.volumes_named(name).any(was_there));
+        node_bound(template).filter(|name| !name.contains("{{") && state.volumes_named(name).any(predates_restore));
     names.map(str::to_owned).collect()
 }
 

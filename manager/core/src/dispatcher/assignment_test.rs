@@ -8,7 +8,7 @@ use shoal_proto::network::{Network, NetworkSpec};
 use shoal_proto::registry::Registry;
 use shoal_proto::registry::registry_of;
 use shoal_proto::secret::Secret;
-use shoal_proto::service::{Mode, NetworkTarget, NetworkUse, TaskTemplate};
+use shoal_proto::service::{SchedulingMode, NetworkTarget, TaskNetwork, TaskTemplate};
 use shoal_proto::task::{DesiredState, TaskState};
 
 use super::assignments_for;
@@ -69,7 +69,7 @@ fn template(fixture: &mut Fixture) -> (TaskTemplate, VersionId) {
         secrets: vec![used],
         ..ContainerSpec::default()
     };
-    let networks = vec![NetworkUse {
+    let networks = vec![TaskNetwork {
         network: NetworkTarget::Cluster(network),
         aliases: vec![],
         driver_options: Default::default(),
@@ -85,11 +85,11 @@ fn template(fixture: &mut Fixture) -> (TaskTemplate, VersionId) {
 }
 
 #[test]
-fn a_node_gets_its_tasks_with_what_running_them_takes_and_nothing_of_others() {
+fn a_node_gets_only_its_own_tasks_with_their_dependencies() {
     let mut fixture = Fixture::new();
     let (node, other) = (fixture.node(), fixture.node());
     let (template, version) = template(&mut fixture);
-    let web = fixture.service_with("web", Mode::default(), template);
+    let web = fixture.service_with("web", SchedulingMode::default(), template);
     let task = fixture.task(web, 1, Some(node), TaskState::Assigned);
     fixture.task(web, 2, None, TaskState::Pending);
     let set = assignments_for(&fixture.state, node);
@@ -106,11 +106,11 @@ fn a_node_gets_its_tasks_with_what_running_them_takes_and_nothing_of_others() {
 }
 
 #[test]
-fn an_ended_task_stays_in_the_set_without_its_secrets_until_it_is_forgotten() {
+fn a_terminal_task_stays_in_the_set_without_its_secrets() {
     let mut fixture = Fixture::new();
     let node = fixture.node();
     let (template, version) = template(&mut fixture);
-    let web = fixture.service_with("web", Mode::default(), template);
+    let web = fixture.service_with("web", SchedulingMode::default(), template);
     let task = fixture.task(web, 1, Some(node), TaskState::Assigned);
     fixture.report(task, node, TaskState::Failed, 1);
     let set = assignments_for(&fixture.state, node);
@@ -120,7 +120,7 @@ fn an_ended_task_stays_in_the_set_without_its_secrets_until_it_is_forgotten() {
 }
 
 #[test]
-fn what_an_agent_reported_itself_asks_nothing_new() {
+fn a_status_report_does_not_change_the_assignment() {
     let mut fixture = Fixture::new();
     let node = fixture.node();
     let web = fixture.service("web", 1);
@@ -128,13 +128,13 @@ fn what_an_agent_reported_itself_asks_nothing_new() {
     let before = assignments_for(&fixture.state, node).tasks[&task].clone();
     fixture.report(task, node, TaskState::Running, 1);
     let after = assignments_for(&fixture.state, node).tasks[&task].clone();
-    assert!(before.asks_the_same(&after) && !Arc::ptr_eq(&before.task, &after.task));
+    assert!(before.has_same_config(&after) && !Arc::ptr_eq(&before.task, &after.task));
     fixture.edit_task(task, |task| task.plan.desired = DesiredState::Shutdown);
-    assert!(!before.asks_the_same(&assignments_for(&fixture.state, node).tasks[&task]));
+    assert!(!before.has_same_config(&assignments_for(&fixture.state, node).tasks[&task]));
 }
 
 #[test]
-fn an_image_names_its_registry_in_its_first_part_or_comes_from_the_hub() {
+fn parses_the_registry_host_of_an_image() {
     let hosts = [
         ("nginx", "docker.io"),
         ("library/nginx:1", "docker.io"),

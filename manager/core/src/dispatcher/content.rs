@@ -33,10 +33,10 @@ pub fn contents_of(state: &State, container: &ContainerSpec) -> Vec<ContentRef> 
         let config = state.config(used.config?)?;
         version(&config.versions, used.version?)
     });
-    let mut found: Vec<_> = secrets.chain(configs).collect();
-    found.sort();
-    found.dedup();
-    found
+    let mut contents: Vec<_> = secrets.chain(configs).collect();
+    contents.sort();
+    contents.dedup();
+    contents
 }
 
 /// Returns the digest of `version` if `node` may fetch it: a non-terminal task on the node uses it and should
@@ -53,11 +53,11 @@ pub fn may_fetch(state: &State, node: NodeId, version: VersionId) -> Option<Dige
 }
 
 fn version(versions: &[ContentVersion], id: VersionId) -> Option<ContentRef> {
-    let found = versions.iter().find(|version| version.id == id)?;
+    let stored = versions.iter().find(|version| version.id == id)?;
     Some(ContentRef {
         version: id,
-        digest: found.digest,
-        size_bytes: found.size_bytes,
-        form: found.form,
+        digest: stored.digest,
+        size_bytes: stored.size_bytes,
+        form: stored.form,
     })
 }

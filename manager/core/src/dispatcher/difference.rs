@@ -10,14 +10,14 @@ use shoal_proto::network::Network;
 use shoal_proto::view::ViewChange;
 
 use super::assignment::{Assignment, AssignmentSet, assignment, assignments_for, networks_used};
-use super::news::News;
+use super::news::ChangeSet;
 use super::view::{self, view_for};
-use crate::orchestrator::slot::is_open;
-use crate::state::{Event, Object, State};
+use crate::orchestrator::slot::is_unfinished;
+use crate::state::{StateEvent, Object, State};
 
 /// The changes between a node's assignment sets at two log indexes.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Difference {
+pub struct AssignmentDiff {
     /// The cluster id.
     pub cluster: Option<ClusterId>,
     /// The cluster's incarnation in the newer set.
@@ -38,14 +38,14 @@ pub struct Difference {
     pub view: ViewChange,
 }
 
-impl Difference {
+impl AssignmentDiff {
     /// Computes the diff from `old` to `new`.
     #[must_use]
     pub fn between(old: &AssignmentSet, new: &AssignmentSet) -> Self {
         let changed = |task: &&Assignment| {
             old.tasks
                 .get(&task.task.id)
-                .is_none_or(|before| !before.asks_the_same(task))
+                .is_none_or(|before| !before.has_same_config(task))
         };
         Self {
             cluster: new.cluster,
@@ -56,7 +56,7 @@ impl Difference {
             removed_tasks: missing(&old.tasks, &new.tasks),
             networks: changed_networks(&old.networks, &new.networks),
             removed_networks: missing(&old.networks, &new.networks),
-            view: old.view.change_to(&new.view),
+            view: old.view.diff(&new.view),
         }
     }
 
@@ -75,18 +75,18 @@ impl Difference {
 impl AssignmentSet {
     /// Updates the set to match `state` and returns the diff.
     ///
-    /// `news` holds the events since the set's index, and the cost is proportional to the changes that affect
+    /// `changes` holds the events since the set's index, and the cost is proportional to the changes that affect
     /// this node. If it is `None`, because the events are unknown or affect all assignments, the whole set is
     /// recomputed.
-    pub fn follow(&mut self, state: &State, news: Option<&News<'_>>) -> Difference {
+    pub fn update(&mut self, state: &State, changes: Option<&ChangeSet<'_>>) -> AssignmentDiff {
         let node = self.view.node;
-        let Some(news) = news else {
-            let anew = assignments_for(state, node);
-            let difference = Difference::between(self, &anew);
-            *self = anew;
-            return difference;
+        let Some(changes) = changes else {
+            let recomputed = assignments_for(state, node);
+            let diff = AssignmentDiff::between(self, &recomputed);
+            *self = recomputed;
+            return diff;
         };
-        let mut difference = Difference {
+        let mut diff = AssignmentDiff {
             cluster: self.cluster,
             incarnation: self.incarnation,
             from_index: self.index,
@@ -95,130 +95,130 @@ impl AssignmentSet {
             removed_tasks: Vec::new(),
             networks: Vec::new(),
             removed_networks: Vec::new(),
-            view: ViewChange::none(node),
+            view: ViewChange::empty(node),
         };
         self.index = state.index();
-        let mut moves = news.networks.iter().any(|event| is_seen_anew(event, node));
-        let touched = self.touched_by(news);
-        if !touched.is_empty() {
+        let mut networks_changed = changes.networks.iter().any(|event| changes_network_for(event, node));
+        let affected = self.affected_tasks(changes);
+        if !affected.is_empty() {
             let default_log_driver = Arc::new(state.cluster_spec().log_driver.clone());
-            for id in touched {
-                moves |= self.look_at(state, id, &default_log_driver, &mut difference);
+            for id in affected {
+                networks_changed |= self.update_task(state, id, &default_log_driver, &mut diff);
             }
         }
-        if moves {
-            self.look_at_networks(state, &mut difference);
+        if networks_changed {
+            self.update_networks(state, &mut diff);
         }
-        self.take_reports(state, news);
-        difference.view = view::follow(&mut self.view, state, &news.views).unwrap_or_else(|| {
-            let anew = view_for(state, node);
-            let change = self.view.change_to(&anew);
-            self.view = anew;
+        self.update_statuses(state, changes);
+        diff.view = view::update(&mut self.view, state, &changes.views).unwrap_or_else(|| {
+            let recomputed = view_for(state, node);
+            let change = self.view.diff(&recomputed);
+            self.view = recomputed;
             change
         });
-        difference
+        diff
     }
 
     /// Returns the node's tasks for which the plan or the service metadata may have changed.
-    fn touched_by(&self, news: &News<'_>) -> BTreeSet<TaskId> {
-        let own = news.planned.iter().filter(|(node, _)| *node == self.view.node);
-        let mut touched: BTreeSet<TaskId> = own.map(|(_, task)| *task).collect();
-        if !news.described.is_empty() {
+    fn affected_tasks(&self, changes: &ChangeSet<'_>) -> BTreeSet<TaskId> {
+        let own = changes.plan_changes.iter().filter(|(node, _)| *node == self.view.node);
+        let mut affected: BTreeSet<TaskId> = own.map(|(_, task)| *task).collect();
+        if !changes.metadata_changes.is_empty() {
             let own = self.tasks.values().map(|assignment| &assignment.task);
-            let own = own.filter(|task| news.described.contains(&task.plan.service));
-            touched.extend(own.map(|task| task.id));
+            let own = own.filter(|task| changes.metadata_changes.contains(&task.plan.service));
+            affected.extend(own.map(|task| task.id));
         }
-        touched
+        affected
     }
 
-    /// Recomputes one task's assignment and records any change in `difference`. Returns whether the node's
+    /// Recomputes one task's assignment and records any change in `diff`. Returns whether the node's
     /// set of networks may have changed.
-    fn look_at(
+    fn update_task(
         &mut self,
         state: &State,
         id: TaskId,
         default_log_driver: &Arc<LogDriver>,
-        difference: &mut Difference,
+        diff: &mut AssignmentDiff,
     ) -> bool {
-        let is_there = |assignment: &Assignment| is_open(&assignment.task);
+        let is_active = |assignment: &Assignment| is_unfinished(&assignment.task);
         let node = self.view.node;
         let task = state.task(id).filter(|task| task.plan.node == Some(node));
         let Some(next) = task.and_then(|task| assignment(state, task, default_log_driver)) else {
-            let gone = self.tasks.remove(&id);
-            difference.removed_tasks.extend(gone.as_ref().map(|_| id));
-            return gone.as_ref().is_some_and(is_there);
+            let removed = self.tasks.remove(&id);
+            diff.removed_tasks.extend(removed.as_ref().map(|_| id));
+            return removed.as_ref().is_some_and(is_active);
         };
         let before = self.tasks.get(&id);
-        if before.is_none_or(|before| !before.asks_the_same(&next)) {
-            difference.tasks.push(next.clone());
+        if before.is_none_or(|before| !before.has_same_config(&next)) {
+            diff.tasks.push(next.clone());
         }
-        let moves = before.is_some_and(is_there) != is_there(&next);
+        let networks_changed = before.is_some_and(is_active) != is_active(&next);
         self.tasks.insert(id, next);
-        moves
+        networks_changed
     }
 
     /// Recomputes the networks of the node's tasks. Compares only the node's gateway, because a network's
     /// spec is immutable.
-    fn look_at_networks(&mut self, state: &State, difference: &mut Difference) {
+    fn update_networks(&mut self, state: &State, diff: &mut AssignmentDiff) {
         let node = self.view.node;
         let used = networks_used(&self.tasks);
         self.networks.retain(|id, _| {
-            let stays = used.contains(id) && state.network(*id).is_some();
-            if !stays {
-                difference.removed_networks.push(*id);
+            let keep = used.contains(id) && state.network(*id).is_some();
+            if !keep {
+                diff.removed_networks.push(*id);
             }
-            stays
+            keep
         });
         for network in used.into_iter().filter_map(|id| state.network(id)) {
-            let known = self.networks.get(&network.id);
-            if known.is_none_or(|known| known.gateway_of(node) != network.gateway_of(node)) {
-                let seen = Arc::new(network.seen_from(node));
-                difference.networks.push(Arc::clone(&seen));
-                self.networks.insert(network.id, seen);
+            let cached = self.networks.get(&network.id);
+            if cached.is_none_or(|cached| cached.gateway_of(node) != network.gateway_of(node)) {
+                let node_network = Arc::new(network.for_node(node));
+                diff.networks.push(Arc::clone(&node_network));
+                self.networks.insert(network.id, node_network);
             }
         }
     }
 
     /// Refreshes the tasks that changed only in their status. These are not part of the diff.
-    fn take_reports(&mut self, state: &State, news: &News<'_>) {
-        let own = news.reported.iter().filter(|(node, _)| *node == self.view.node);
+    fn update_statuses(&mut self, state: &State, changes: &ChangeSet<'_>) {
+        let own = changes.status_changes.iter().filter(|(node, _)| *node == self.view.node);
         for (_, id) in own {
-            if let (Some(known), Some(task)) = (self.tasks.get_mut(id), state.task(*id)) {
-                known.task = Arc::clone(task);
+            if let (Some(cached), Some(task)) = (self.tasks.get_mut(id), state.task(*id)) {
+                cached.task = Arc::clone(task);
             }
         }
     }
 
     /// Applies a diff as an agent would. Returns `None` if the diff is not based on this set.
     #[must_use]
-    pub fn advanced(mut self, difference: Difference) -> Option<Self> {
-        if difference.from_index != self.index || difference.cluster != self.cluster {
+    pub fn apply_diff(mut self, diff: AssignmentDiff) -> Option<Self> {
+        if diff.from_index != self.index || diff.cluster != self.cluster {
             return None;
         }
-        self.index = difference.index;
-        self.incarnation = difference.incarnation;
+        self.index = diff.index;
+        self.incarnation = diff.incarnation;
         self.tasks
-            .extend(difference.tasks.into_iter().map(|task| (task.task.id, task)));
+            .extend(diff.tasks.into_iter().map(|task| (task.task.id, task)));
         self.networks.extend(
-            difference
+            diff
                 .networks
                 .into_iter()
                 .map(|network| (network.id, network)),
         );
-        for task in difference.removed_tasks {
+        for task in diff.removed_tasks {
             self.tasks.remove(&task);
         }
-        for network in difference.removed_networks {
+        for network in diff.removed_networks {
             self.networks.remove(&network);
         }
-        self.view.take(difference.view);
+        self.view.apply(diff.view);
         Some(self)
     }
 }
 
 /// Returns whether `event` creates or deletes a network, or changes the node's gateway on one. A network's
 /// spec is immutable.
-fn is_seen_anew(event: &Event, node: NodeId) -> bool {
+fn changes_network_for(event: &StateEvent, node: NodeId) -> bool {
     match (event.before(), event.after()) {
         (Some(Object::Network(before)), Some(Object::Network(after))) => {
             before.gateway_of(node) != after.gateway_of(node)
@@ -234,7 +234,7 @@ fn changed_networks(
 ) -> Vec<Arc<Network>> {
     let is_same = |network: &Arc<Network>| {
         let before = old.get(&network.id);
-        before.is_some_and(|before| before.asks_the_same(network))
+        before.is_some_and(|before| before.has_same_config(network))
     };
     new.values()
         .filter(|network| !is_same(network))

@@ -1,32 +1,32 @@
 use shoal_proto::task::{DesiredState, TaskState};
 
-use super::Difference;
+use super::AssignmentDiff;
 use crate::dispatcher::assignment::{AssignmentSet, assignments_for};
 use crate::fixture::Fixture;
 use crate::state::Group;
 
 /// Asserts that applying the diff between `old` and `new` to `old` yields `new`.
-fn leads_to(old: &AssignmentSet, new: &AssignmentSet) {
-    let advanced = old.clone().advanced(Difference::between(old, new)).unwrap();
+fn assert_diff_applies(old: &AssignmentSet, new: &AssignmentSet) {
+    let applied = old.clone().apply_diff(AssignmentDiff::between(old, new)).unwrap();
     assert_eq!(
-        advanced.tasks.keys().collect::<Vec<_>>(),
+        applied.tasks.keys().collect::<Vec<_>>(),
         new.tasks.keys().collect::<Vec<_>>()
     );
     assert!(
-        advanced
+        applied
             .tasks
             .values()
-            .all(|task| task.asks_the_same(&new.tasks[&task.task.id]))
+            .all(|task| task.has_same_config(&new.tasks[&task.task.id]))
     );
     assert_eq!(
-        (advanced.networks, advanced.view),
+        (applied.networks, applied.view),
         (new.networks.clone(), new.view.clone())
     );
-    assert_eq!(advanced.index, new.index);
+    assert_eq!(applied.index, new.index);
 }
 
 #[test]
-fn changes_of_others_make_an_empty_difference_that_still_moves_the_index() {
+fn unrelated_changes_give_an_empty_diff_with_a_new_index() {
     let mut fixture = Fixture::new();
     let (node, other) = (fixture.node(), fixture.node());
     let web = fixture.service("web", 1);
@@ -34,43 +34,43 @@ fn changes_of_others_make_an_empty_difference_that_still_moves_the_index() {
     let old = assignments_for(&fixture.state, node);
     fixture.task(web, 2, Some(other), TaskState::Assigned);
     let new = assignments_for(&fixture.state, node);
-    let difference = Difference::between(&old, &new);
-    assert!(difference.is_empty());
-    assert_eq!((difference.from_index, difference.index), (old.index, new.index));
-    leads_to(&old, &new);
+    let diff = AssignmentDiff::between(&old, &new);
+    assert!(diff.is_empty());
+    assert_eq!((diff.from_index, diff.index), (old.index, new.index));
+    assert_diff_applies(&old, &new);
 }
 
 #[test]
-fn new_changed_and_forgotten_tasks_are_named() {
+fn lists_new_changed_and_deleted_tasks() {
     let mut fixture = Fixture::new();
     let node = fixture.node();
     let web = fixture.service("web", 1);
-    let goes = fixture.task(web, 1, Some(node), TaskState::Failed);
-    let stops = fixture.task(web, 2, Some(node), TaskState::Running);
-    let stays = fixture.task(web, 3, Some(node), TaskState::Running);
+    let deleted = fixture.task(web, 1, Some(node), TaskState::Failed);
+    let stopped = fixture.task(web, 2, Some(node), TaskState::Running);
+    let unchanged = fixture.task(web, 3, Some(node), TaskState::Running);
     let old = assignments_for(&fixture.state, node);
-    fixture.edit_task(stops, |task| task.plan.desired = DesiredState::Shutdown);
-    let comes = fixture.task(web, 4, Some(node), TaskState::Assigned);
-    let read = fixture.read(goes);
+    fixture.edit_task(stopped, |task| task.plan.desired = DesiredState::Shutdown);
+    let added = fixture.task(web, 4, Some(node), TaskState::Assigned);
+    let read = fixture.get_task(deleted);
     let mut group = Group::new();
     group.delete(read);
     fixture.groups(vec![group]);
     let new = assignments_for(&fixture.state, node);
-    let difference = Difference::between(&old, &new);
-    let changed: Vec<_> = difference.tasks.iter().map(|task| task.task.id).collect();
-    assert_eq!(changed, [stops, comes]);
-    assert!(!changed.contains(&stays));
-    assert_eq!(difference.removed_tasks, [goes]);
-    leads_to(&old, &new);
+    let diff = AssignmentDiff::between(&old, &new);
+    let changed: Vec<_> = diff.tasks.iter().map(|task| task.task.id).collect();
+    assert_eq!(changed, [stopped, added]);
+    assert!(!changed.contains(&unchanged));
+    assert_eq!(diff.removed_tasks, [deleted]);
+    assert_diff_applies(&old, &new);
 }
 
 #[test]
-fn a_difference_does_not_stand_on_another_set() {
+fn rejects_a_diff_for_another_base_index() {
     let mut fixture = Fixture::new();
     let node = fixture.node();
     let old = assignments_for(&fixture.state, node);
     fixture.node();
     let new = assignments_for(&fixture.state, node);
-    let difference = Difference::between(&old, &new);
-    assert!(new.advanced(difference).is_none());
+    let diff = AssignmentDiff::between(&old, &new);
+    assert!(new.apply_diff(diff).is_none());
 }

@@ -14,7 +14,7 @@ use shoal_proto::time::Timestamp;
 
 use super::seen::{Seen, SeenNode};
 use crate::state::{Change, Group, State};
-use crate::step::Step;
+use crate::step::ReconcileStep;
 
 /// Multiplier of the heartbeat timeout for nodes that have not yet connected to a new leader, because their
 /// agents must find it first. Swarm uses the same factor.
@@ -22,7 +22,7 @@ pub const NEW_LEADER_FACTOR: u64 = 2;
 
 /// The host information that an agent sends when it opens a session.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Arrival {
+pub struct SessionStart {
     /// The host's description.
     pub description: NodeDescription,
     /// The host's boot id, which changes with every boot.
@@ -33,18 +33,18 @@ pub struct Arrival {
 
 /// Returns how long a node may go without a heartbeat before it is down.
 #[must_use]
-pub fn silence_max_ms(spec: &ClusterSpec) -> u64 {
-    missed_ms(spec, spec.heartbeat_period_ms)
+pub fn heartbeat_timeout_ms(spec: &ClusterSpec) -> u64 {
+    timeout_for_period_ms(spec, spec.heartbeat_period_ms)
 }
 
-fn missed_ms(spec: &ClusterSpec, period_ms: u64) -> u64 {
+fn timeout_for_period_ms(spec: &ClusterSpec, period_ms: u64) -> u64 {
     period_ms.saturating_mul(u64::from(spec.heartbeat_misses))
 }
 
 /// Returns the epoch of a node's new session and the change to propose for it. The change marks the node
 /// ready and invalidates reports from earlier sessions.
 #[must_use]
-pub fn arrival(node: &Node, arrival: Arrival, now: Timestamp) -> (u64, Change) {
+pub fn start_session(node: &Node, start: SessionStart, now: Timestamp) -> (u64, Change) {
     let epoch = node.status.epoch + 1;
     let status = NodeStatus {
         version: 0,
@@ -52,9 +52,9 @@ pub fn arrival(node: &Node, arrival: Arrival, now: Timestamp) -> (u64, Change) {
         since: now,
         reason: None,
         epoch,
-        boot_id: arrival.boot_id,
-        addr: arrival.addr,
-        description: Some(arrival.description),
+        boot_id: start.boot_id,
+        addr: start.addr,
+        description: Some(start.description),
     };
     (
         epoch,
@@ -67,25 +67,25 @@ pub fn arrival(node: &Node, arrival: Arrival, now: Timestamp) -> (u64, Change) {
 
 /// Checks every node. Returns the node state changes and the earliest deadline.
 #[must_use]
-pub fn decide(state: &State, seen: &Seen, now: Timestamp) -> Step {
-    let mut step = Step::default();
+pub fn decide(state: &State, seen: &Seen, now: Timestamp) -> ReconcileStep {
+    let mut step = ReconcileStep::default();
     // Both are sorted by id, and a merge is faster than a lookup for each node.
-    let mut heard = seen.nodes().peekable();
+    let mut sessions = seen.nodes().peekable();
     for node in state.nodes() {
-        while heard.next_if(|(id, _)| *id < node.id).is_some() {}
-        let own = heard.next_if(|(id, _)| *id == node.id).map(|(_, own)| own);
-        record(&mut step, node, judge(node, own, (state, seen, now)), now);
+        while sessions.next_if(|(id, _)| *id < node.id).is_some() {}
+        let session = sessions.next_if(|(id, _)| *id == node.id).map(|(_, session)| session);
+        record(&mut step, node, evaluate(node, session, (state, seen, now)), now);
     }
     step
 }
 
 /// A cache for [`decide`] that rescans the ready nodes only when one of them may have changed.
 #[derive(Debug, Default)]
-pub struct LivenessCache(Option<Scan>);
+pub struct LivenessCache(Option<LivenessScan>);
 
 /// The result of a full scan that changed no node.
 #[derive(Debug)]
-struct Scan {
+struct LivenessScan {
     state: State,
     revision: (Timestamp, u64),
     /// The earliest deadline.
@@ -96,31 +96,31 @@ struct Scan {
 
 impl LivenessCache {
     /// Returns the node state changes and the time of the next check.
-    pub fn decide(&mut self, state: &State, seen: &Seen, now: Timestamp) -> Step {
-        let still_holds = |scan: &&mut Scan| {
+    pub fn decide(&mut self, state: &State, seen: &Seen, now: Timestamp) -> ReconcileStep {
+        let is_valid = |scan: &&mut LivenessScan| {
             scan.revision == seen.revision()
                 && scan.due.is_none_or(|due| now < due)
                 && state.cluster_spec() == scan.state.cluster_spec()
                 && state.nodes_since(&scan.state).next().is_none()
         };
-        if let Some(scan) = self.0.as_mut().filter(still_holds) {
+        if let Some(scan) = self.0.as_mut().filter(is_valid) {
             scan.state = state.clone();
-            let mut step = Step {
+            let mut step = ReconcileStep {
                 wake_at: scan.due,
-                ..Step::default()
+                ..ReconcileStep::default()
             };
             for node in &scan.not_ready {
                 record(
                     &mut step,
                     node,
-                    judge(node, seen.node(node.id), (state, seen, now)),
+                    evaluate(node, seen.node(node.id), (state, seen, now)),
                     now,
                 );
             }
             return step;
         }
         let step = decide(state, seen, now);
-        self.0 = step.groups.is_empty().then(|| Scan {
+        self.0 = step.groups.is_empty().then(|| LivenessScan {
             state: state.clone(),
             revision: seen.revision(),
             due: step.wake_at,
@@ -134,20 +134,20 @@ impl LivenessCache {
     }
 }
 
-fn judge(node: &Node, heard: Option<&SeenNode>, (state, seen, now): (&State, &Seen, Timestamp)) -> Verdict {
-    match heard {
-        Some(heard) => judge_heard(node, heard, state.cluster_spec(), now),
-        None => judge_unheard(node, seen, state.cluster_spec(), now),
+fn evaluate(node: &Node, session: Option<&SeenNode>, (state, seen, now): (&State, &Seen, Timestamp)) -> Liveness {
+    match session {
+        Some(session) => evaluate_with_session(node, session, state.cluster_spec(), now),
+        None => evaluate_without_session(node, seen, state.cluster_spec(), now),
     }
 }
 
-fn record(step: &mut Step, node: &Node, verdict: Verdict, now: Timestamp) {
-    if let Some(at) = verdict.look_again {
+fn record(step: &mut ReconcileStep, node: &Node, liveness: Liveness, now: Timestamp) {
+    if let Some(at) = liveness.wake_at {
         step.wake_by(at);
     }
-    if verdict.state != node.status.state {
+    if liveness.state != node.status.state {
         let mut status = node.status.clone();
-        (status.state, status.since, status.reason) = (verdict.state, now, verdict.reason);
+        (status.state, status.since, status.reason) = (liveness.state, now, liveness.reason);
         let mut group = Group::new();
         group.change(Change::NodeStatus {
             node: node.id,
@@ -159,60 +159,60 @@ fn record(step: &mut Step, node: &Node, verdict: Verdict, now: Timestamp) {
 
 /// A node's computed state, its reason, and the time when a timeout could change it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Verdict {
+struct Liveness {
     state: NodeState,
     reason: Option<Reason>,
-    look_again: Option<Timestamp>,
+    wake_at: Option<Timestamp>,
 }
 
-fn judge_heard(node: &Node, heard: &SeenNode, spec: &ClusterSpec, now: Timestamp) -> Verdict {
-    if heard.epoch != node.status.epoch {
+fn evaluate_with_session(node: &Node, session: &SeenNode, spec: &ClusterSpec, now: Timestamp) -> Liveness {
+    if session.epoch != node.status.epoch {
         // The session's epoch is not committed yet. Wait for it.
-        return stays(node, None);
+        return unchanged(node, None);
     }
-    if heard.shutting_down {
-        return Verdict {
+    if session.shutting_down {
+        return Liveness {
             state: NodeState::Down,
             reason: Some(Reason::Other(HOST_SHUTDOWN.to_owned())),
-            look_again: None,
+            wake_at: None,
         };
     }
-    let limit_ms = missed_ms(spec, heard.period_ms.unwrap_or(spec.heartbeat_period_ms));
-    let deadline = heard.heard_at + limit_ms;
+    let limit_ms = timeout_for_period_ms(spec, session.period_ms.unwrap_or(spec.heartbeat_period_ms));
+    let deadline = session.last_heartbeat_at + limit_ms;
     if now >= deadline {
         return down(node, limit_ms);
     }
-    let Some(silent_since) = heard.engine_silent_since else {
-        return Verdict {
+    let Some(unresponsive_since) = session.engine_unresponsive_since else {
+        return Liveness {
             state: NodeState::Ready,
             reason: None,
-            look_again: Some(deadline),
+            wake_at: Some(deadline),
         };
     };
-    let engine_deadline = silent_since + spec.engine_grace_ms;
+    let engine_deadline = unresponsive_since + spec.engine_grace_ms;
     if now < engine_deadline {
-        return stays(node, Some(deadline.min(engine_deadline)));
+        return unchanged(node, Some(deadline.min(engine_deadline)));
     }
-    let words = format!(
+    let message = format!(
         "the engine of node {} has not answered for {}",
         node.name(),
         seconds(spec.engine_grace_ms)
     );
-    let reason = Some(Reason::Other(words));
-    Verdict {
+    let reason = Some(Reason::Other(message));
+    Liveness {
         state: NodeState::EngineDown,
         reason,
-        look_again: Some(deadline),
+        wake_at: Some(deadline),
     }
 }
 
 /// Evaluates a node that has not connected to this leader. It keeps its state until the deadline, and only a
 /// node that is recorded as up can time out.
-fn judge_unheard(node: &Node, seen: &Seen, spec: &ClusterSpec, now: Timestamp) -> Verdict {
+fn evaluate_without_session(node: &Node, seen: &Seen, spec: &ClusterSpec, now: Timestamp) -> Liveness {
     if matches!(node.status.state, NodeState::Unknown | NodeState::Down) {
-        return stays(node, None);
+        return unchanged(node, None);
     }
-    let (led_since, usual_ms) = (seen.led_since(), silence_max_ms(spec));
+    let (leader_since, usual_ms) = (seen.leader_since(), heartbeat_timeout_ms(spec));
     // If both the manager and the agent of a host are unreachable, the host most likely failed before the
     // election. Its deadline is shorter: 2.5 heartbeat periods by default. A live agent abandons a frozen
     // manager within that time, counted from the freeze.
@@ -222,32 +222,32 @@ fn judge_unheard(node: &Node, seen: &Seen, spec: &ClusterSpec, now: Timestamp) -
     } else {
         // A large cluster takes longer to reconnect, so each agent's first session extends the deadline of the remaining nodes.
         let arriving_ms =
-            (seen.last_arrival() + spec.heartbeat_period_ms.saturating_mul(2)).ms_since(led_since);
+            (seen.last_first_session_at() + spec.heartbeat_period_ms.saturating_mul(2)).ms_since(leader_since);
         usual_ms.saturating_mul(NEW_LEADER_FACTOR).max(arriving_ms)
     };
-    let deadline = led_since + limit_ms;
+    let deadline = leader_since + limit_ms;
     if now >= deadline {
         down(node, limit_ms)
     } else {
-        let early = Some(led_since + failed_host_ms).filter(|at| node.plan.manager.is_some() && *at > now);
-        stays(node, early.or(Some(deadline)))
+        let early = Some(leader_since + failed_host_ms).filter(|at| node.plan.manager.is_some() && *at > now);
+        unchanged(node, early.or(Some(deadline)))
     }
 }
 
-fn stays(node: &Node, look_again: Option<Timestamp>) -> Verdict {
-    Verdict {
+fn unchanged(node: &Node, wake_at: Option<Timestamp>) -> Liveness {
+    Liveness {
         state: node.status.state,
         reason: None,
-        look_again,
+        wake_at,
     }
 }
 
-fn down(node: &Node, silence_ms: u64) -> Verdict {
-    let words = format!("no heartbeat of node {} for {}", node.name(), seconds(silence_ms));
-    Verdict {
+fn down(node: &Node, timeout_ms: u64) -> Liveness {
+    let message = format!("no heartbeat of node {} for {}", node.name(), seconds(timeout_ms));
+    Liveness {
         state: NodeState::Down,
-        reason: Some(Reason::Other(words)),
-        look_again: None,
+        reason: Some(Reason::Other(message)),
+        wake_at: None,
     }
 }
 
@@ -256,7 +256,7 @@ fn seconds(ms: u64) -> String {
 }
 
 /// Returns the ready nodes that have connected to this leader.
-pub fn heard_and_ready<'a>(state: &'a State, seen: &'a Seen) -> impl Iterator<Item = NodeId> + 'a {
+pub fn ready_with_session<'a>(state: &'a State, seen: &'a Seen) -> impl Iterator<Item = NodeId> + 'a {
     state
         .nodes()
         .filter(|node| node.status.state == NodeState::Ready && seen.node(node.id).is_some())

@@ -5,8 +5,8 @@ use shoal_proto::id::{NodeId, SessionId};
 use shoal_proto::node::{NodeDescription, NodeState};
 use shoal_proto::time::Timestamp;
 
-use super::{Arrival, LivenessCache, arrival, decide, heard_and_ready, silence_max_ms};
-use crate::dispatcher::seen::{EngineVoice, Seen};
+use super::{SessionStart, LivenessCache, start_session, decide, ready_with_session, heartbeat_timeout_ms};
+use crate::dispatcher::seen::{EngineHealth, Seen};
 use crate::fixture::Fixture;
 use crate::state::Change;
 
@@ -23,7 +23,7 @@ fn session(fixture: &mut Fixture) -> SessionId {
 }
 
 /// Runs and applies a liveness check. Returns the node's state and the time of the next check.
-fn look(fixture: &mut Fixture, seen: &Seen, node: NodeId) -> (NodeState, Option<Timestamp>) {
+fn check(fixture: &mut Fixture, seen: &Seen, node: NodeId) -> (NodeState, Option<Timestamp>) {
     let step = decide(&fixture.state, seen, fixture.now);
     fixture.groups(step.groups);
     (fixture.state.node(node).unwrap().status.state, step.wake_at)
@@ -36,17 +36,17 @@ fn a_node_is_down_after_three_missing_heartbeats_and_ready_with_the_next_one() {
     seen.session_opened(node, session, 1, fixture.now);
     let deadline = fixture.now + 6_000;
     assert_eq!(
-        look(&mut fixture, &seen, node),
+        check(&mut fixture, &seen, node),
         (NodeState::Ready, Some(deadline))
     );
     fixture.now = fixture.now + 5_999;
-    assert_eq!(look(&mut fixture, &seen, node).0, NodeState::Ready);
+    assert_eq!(check(&mut fixture, &seen, node).0, NodeState::Ready);
     fixture.now = deadline;
-    assert_eq!(look(&mut fixture, &seen, node).0, NodeState::Down);
+    assert_eq!(check(&mut fixture, &seen, node).0, NodeState::Down);
     let reason = fixture.state.node(node).unwrap().status.reason.clone().unwrap();
     assert!(reason.to_string().contains("no heartbeat"), "{reason}");
     seen.heartbeat(node, session, 0, fixture.now).unwrap();
-    assert_eq!(look(&mut fixture, &seen, node).0, NodeState::Ready);
+    assert_eq!(check(&mut fixture, &seen, node).0, NodeState::Ready);
 }
 
 #[test]
@@ -55,14 +55,14 @@ fn a_host_that_shuts_down_is_down_despite_heartbeats_until_its_next_session() {
     let first = session(&mut fixture);
     seen.session_opened(node, first, 1, fixture.now);
     seen.host_shutdown(node, first).unwrap();
-    assert_eq!(look(&mut fixture, &seen, node).0, NodeState::Down);
+    assert_eq!(check(&mut fixture, &seen, node).0, NodeState::Down);
     let reason = fixture.state.node(node).unwrap().status.reason.clone().unwrap();
     assert_eq!(reason.to_string(), "the host is shutting down");
     seen.heartbeat(node, first, 0, fixture.now).unwrap();
-    assert_eq!(look(&mut fixture, &seen, node).0, NodeState::Down);
+    assert_eq!(check(&mut fixture, &seen, node).0, NodeState::Down);
     let second = session(&mut fixture);
     seen.session_opened(node, second, 1, fixture.now);
-    assert_eq!(look(&mut fixture, &seen, node).0, NodeState::Ready);
+    assert_eq!(check(&mut fixture, &seen, node).0, NodeState::Ready);
 }
 
 #[test]
@@ -72,7 +72,7 @@ fn a_closed_session_is_not_a_lost_node() {
     seen.session_opened(node, session, 1, fixture.now);
     seen.session_closed(node, session);
     fixture.now = fixture.now + 5_000;
-    assert_eq!(look(&mut fixture, &seen, node).0, NodeState::Ready);
+    assert_eq!(check(&mut fixture, &seen, node).0, NodeState::Ready);
 }
 
 #[test]
@@ -80,23 +80,23 @@ fn a_new_leader_grants_every_node_a_fresh_and_longer_deadline() {
     let (mut fixture, node, _) = one_node();
     fixture.now = fixture.now + 1_000_000;
     let seen = Seen::new(fixture.now);
-    let deadline = fixture.now + 2 * silence_max_ms(fixture.state.cluster_spec());
+    let deadline = fixture.now + 2 * heartbeat_timeout_ms(fixture.state.cluster_spec());
     assert_eq!(
-        look(&mut fixture, &seen, node),
+        check(&mut fixture, &seen, node),
         (NodeState::Ready, Some(deadline))
     );
     fixture.now = deadline;
-    assert_eq!(look(&mut fixture, &seen, node), (NodeState::Down, None));
+    assert_eq!(check(&mut fixture, &seen, node), (NodeState::Down, None));
 }
 
 #[test]
-fn the_election_counts_as_silence_of_a_host_whose_manager_is_unreachable() {
+fn a_host_with_an_unreachable_manager_times_out_sooner() {
     let (mut fixture, node, mut seen) = one_node();
     seen.set_unreachable_managers(vec![node]);
     fixture.now = fixture.now + 4_999;
-    assert_eq!(look(&mut fixture, &seen, node).0, NodeState::Ready);
+    assert_eq!(check(&mut fixture, &seen, node).0, NodeState::Ready);
     fixture.now = fixture.now + 1;
-    assert_eq!(look(&mut fixture, &seen, node).0, NodeState::Down);
+    assert_eq!(check(&mut fixture, &seen, node).0, NodeState::Down);
 }
 
 #[test]
@@ -108,13 +108,13 @@ fn a_new_leader_waits_while_other_agents_keep_arriving() {
     fixture.now = fixture.now + 3_999;
     // An agent that keeps reconnecting does not count again.
     seen.session_opened(other, session, 2, fixture.now);
-    assert_eq!(look(&mut fixture, &seen, node).0, NodeState::Ready);
+    assert_eq!(check(&mut fixture, &seen, node).0, NodeState::Ready);
     fixture.now = fixture.now + 1;
-    assert_eq!(look(&mut fixture, &seen, node).0, NodeState::Down);
+    assert_eq!(check(&mut fixture, &seen, node).0, NodeState::Down);
 }
 
 #[test]
-fn a_node_that_never_spoke_stays_unknown_however_long() {
+fn a_node_that_never_connected_stays_unknown() {
     let (mut fixture, node, seen) = one_node();
     let mut status = fixture.state.node(node).unwrap().status.clone();
     status.state = NodeState::Unknown;
@@ -123,61 +123,61 @@ fn a_node_that_never_spoke_stays_unknown_however_long() {
         status: Box::new(status),
     });
     fixture.now = fixture.now + 1_000_000;
-    assert_eq!(look(&mut fixture, &seen, node), (NodeState::Unknown, None));
+    assert_eq!(check(&mut fixture, &seen, node), (NodeState::Unknown, None));
 }
 
 #[test]
-fn a_silent_engine_takes_its_own_grace_and_its_voice_ends_it() {
+fn an_unresponsive_engine_is_down_after_its_grace_period_until_it_responds() {
     let (mut fixture, node, mut seen) = one_node();
     let session = session(&mut fixture);
     seen.session_opened(node, session, 1, fixture.now);
-    seen.engine(node, session, EngineVoice::Silent, fixture.now)
+    seen.set_engine_health(node, session, EngineHealth::Unresponsive, fixture.now)
         .unwrap();
     let grace_ends = fixture.now + 30_000;
-    let mut beat = |fixture: &mut Fixture, at, voice| {
+    let mut beat = |fixture: &mut Fixture, at, health| {
         fixture.now = at;
         seen.heartbeat(node, session, 0, at).unwrap();
-        seen.engine(node, session, voice, at).unwrap();
-        look(fixture, &seen, node).0
+        seen.set_engine_health(node, session, health, at).unwrap();
+        check(fixture, &seen, node).0
     };
     let before = Timestamp::from_ms(grace_ends.as_ms() - 1);
-    assert_eq!(beat(&mut fixture, before, EngineVoice::Silent), NodeState::Ready);
+    assert_eq!(beat(&mut fixture, before, EngineHealth::Unresponsive), NodeState::Ready);
     assert_eq!(
-        beat(&mut fixture, grace_ends, EngineVoice::Silent),
+        beat(&mut fixture, grace_ends, EngineHealth::Unresponsive),
         NodeState::EngineDown
     );
     assert_eq!(
-        beat(&mut fixture, grace_ends + 1, EngineVoice::Silent),
+        beat(&mut fixture, grace_ends + 1, EngineHealth::Unresponsive),
         NodeState::EngineDown
     );
     assert_eq!(
-        beat(&mut fixture, grace_ends + 2, EngineVoice::Answering),
+        beat(&mut fixture, grace_ends + 2, EngineHealth::Responsive),
         NodeState::Ready
     );
 }
 
 #[test]
-fn nothing_is_decided_while_an_arrival_is_on_its_way() {
+fn waits_until_a_new_session_is_committed() {
     let (mut fixture, node, mut seen) = one_node();
     let session = session(&mut fixture);
     seen.session_opened(node, session, 2, fixture.now);
     fixture.now = fixture.now + 100_000;
-    assert_eq!(look(&mut fixture, &seen, node), (NodeState::Ready, None));
+    assert_eq!(check(&mut fixture, &seen, node), (NodeState::Ready, None));
 }
 
 #[test]
-fn an_arrival_makes_a_node_ready_in_a_new_epoch_with_what_its_host_is() {
+fn a_new_session_updates_the_epoch_and_description() {
     let (mut fixture, node, _) = one_node();
     let description = NodeDescription {
         hostname: "new".to_owned(),
         ..NodeDescription::default()
     };
-    let news = Arrival {
+    let start = SessionStart {
         description,
         boot_id: "b2".to_owned(),
         addr: None,
     };
-    let (epoch, change) = arrival(fixture.state.node(node).unwrap(), news, fixture.now);
+    let (epoch, change) = start_session(fixture.state.node(node).unwrap(), start, fixture.now);
     fixture.change(change);
     let status = &fixture.state.node(node).unwrap().status;
     assert_eq!((epoch, status.epoch, status.boot_id.as_str()), (2, 2, "b2"));
@@ -185,21 +185,21 @@ fn an_arrival_makes_a_node_ready_in_a_new_epoch_with_what_its_host_is() {
 }
 
 #[test]
-fn only_nodes_that_are_ready_and_were_heard_can_be_waited_for() {
+fn lists_only_ready_nodes_with_a_session() {
     let (mut fixture, node, mut seen) = one_node();
-    let silent = fixture.node();
+    let unconnected = fixture.node();
     let session = session(&mut fixture);
     seen.session_opened(node, session, 1, fixture.now);
-    assert_eq!(heard_and_ready(&fixture.state, &seen).collect::<Vec<_>>(), [node]);
-    assert!(seen.node(silent).is_none());
+    assert_eq!(ready_with_session(&fixture.state, &seen).collect::<Vec<_>>(), [node]);
+    assert!(seen.node(unconnected).is_none());
 }
 
 #[test]
-fn a_node_is_judged_by_the_period_it_was_told() {
+fn timeout_uses_the_period_last_sent_to_the_node() {
     let (mut fixture, node, mut seen) = one_node();
     let session = session(&mut fixture);
     seen.session_opened(node, session, 1, fixture.now);
-    seen.told_period(node, session, 2_000).unwrap();
+    seen.set_heartbeat_period(node, session, 2_000).unwrap();
     let mut cluster = fixture.state.cluster().unwrap().as_ref().clone();
     cluster.spec.heartbeat_period_ms = 100;
     let mut group = crate::state::Group::new();
@@ -207,32 +207,32 @@ fn a_node_is_judged_by_the_period_it_was_told() {
     fixture.groups(vec![group]);
     fixture.now = fixture.now + 1_000;
     assert_eq!(
-        look(&mut fixture, &seen, node).0,
+        check(&mut fixture, &seen, node).0,
         NodeState::Ready,
         "it cannot know yet"
     );
     seen.heartbeat(node, session, 0, fixture.now).unwrap();
-    seen.told_period(node, session, 100).unwrap();
+    seen.set_heartbeat_period(node, session, 100).unwrap();
     fixture.now = fixture.now + 300;
-    assert_eq!(look(&mut fixture, &seen, node).0, NodeState::Down);
+    assert_eq!(check(&mut fixture, &seen, node).0, NodeState::Down);
 }
 
 proptest! {
     #![proptest_config(ProptestConfig { cases: 64, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn every_node_is_judged_by_its_own_heartbeats(heard in prop::collection::vec(0_u8..4, 1..12)) {
+    fn every_node_is_judged_by_its_own_heartbeats(cases in prop::collection::vec(0_u8..4, 1..12)) {
         let mut fixture = Fixture::new();
         let (mut seen, mut expected) = (Seen::new(fixture.now), BTreeMap::new());
-        for how in heard {
+        for case in cases {
             // Case 3 is a node that is no longer in the state.
-            let node = if how == 3 { fixture.ids.node(fixture.now) } else { fixture.node() };
-            if how > 0 {
-                let (session, late_ms) = (session(&mut fixture), if how == 1 { 0 } else { 1_000 });
+            let node = if case == 3 { fixture.ids.node(fixture.now) } else { fixture.node() };
+            if case > 0 {
+                let (session, late_ms) = (session(&mut fixture), if case == 1 { 0 } else { 1_000 });
                 seen.session_opened(node, session, 1, fixture.now + late_ms);
             }
-            if how < 3 {
-                expected.insert(node, if how == 1 { NodeState::Down } else { NodeState::Ready });
+            if case < 3 {
+                expected.insert(node, if case == 1 { NodeState::Down } else { NodeState::Ready });
             }
         }
         fixture.now = fixture.now + 6_000;
@@ -246,7 +246,7 @@ proptest! {
 
 proptest! {
     #[test]
-    fn the_cache_decides_as_a_visit_to_every_node_does(steps in prop::collection::vec((0..7_u8, 0..3_usize, 0..4_000_u64), 1..60)) {
+    fn cache_matches_a_full_scan(steps in prop::collection::vec((0..7_u8, 0..3_usize, 0..4_000_u64), 1..60)) {
         let mut fixture = Fixture::new();
         let nodes = [(); 3].map(|()| (fixture.node(), session(&mut fixture)));
         let (mut seen, mut cache) = (Seen::new(fixture.now), LivenessCache::default());
@@ -255,8 +255,8 @@ proptest! {
             match kind {
                 0 => seen.session_opened(node, session, 1, now),
                 1 => drop(seen.heartbeat(node, session, 0, now)),
-                2 => drop(seen.told_period(node, session, ms)),
-                3 => drop(seen.engine(node, session, if ms % 2 == 0 { EngineVoice::Silent } else { EngineVoice::Answering }, now)),
+                2 => drop(seen.set_heartbeat_period(node, session, ms)),
+                3 => drop(seen.set_engine_health(node, session, if ms % 2 == 0 { EngineHealth::Unresponsive } else { EngineHealth::Responsive }, now)),
                 4 => seen.set_unreachable_managers(vec![node]),
                 _ => fixture.now = now + ms,
             }

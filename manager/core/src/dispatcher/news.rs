@@ -6,69 +6,69 @@ use std::sync::Arc;
 use shoal_proto::id::{NodeId, ServiceId, TaskId};
 use shoal_proto::view::View;
 
-use super::view::is_told_apart;
-use crate::orchestrator::slot::is_open;
-use crate::state::{Batch, Event, Object};
+use super::view::may_change_views;
+use crate::orchestrator::slot::is_unfinished;
+use crate::state::{EventBatch, StateEvent, Object};
 
 /// The events between two states, grouped by the part of an assignment set that they affect.
 #[derive(Debug, Default)]
-pub struct News<'e> {
+pub struct ChangeSet<'e> {
     /// Assigned tasks that changed only in their status and did not become terminal.
-    pub(super) reported: Vec<(NodeId, TaskId)>,
+    pub(super) status_changes: Vec<(NodeId, TaskId)>,
     /// Assigned tasks that were created, were deleted, became terminal or have a changed plan.
-    pub(super) planned: Vec<(NodeId, TaskId)>,
+    pub(super) plan_changes: Vec<(NodeId, TaskId)>,
     /// Services with a changed name, stack or labels.
-    pub(super) described: BTreeSet<ServiceId>,
+    pub(super) metadata_changes: BTreeSet<ServiceId>,
     /// Network events.
-    pub(super) networks: Vec<&'e Event>,
+    pub(super) networks: Vec<&'e StateEvent>,
     /// Events that may change a network view.
-    pub(super) views: Vec<&'e Event>,
+    pub(super) views: Vec<&'e StateEvent>,
 }
 
-impl<'e> News<'e> {
+impl<'e> ChangeSet<'e> {
     /// Classifies the events that concern the node with this view. Returns `None` if its whole set must be
     /// recomputed.
     #[must_use]
-    pub fn of(batches: &'e [Arc<Batch>], view: &View) -> Option<Self> {
-        let mut news = Self::default();
-        for event in batches.iter().flat_map(|batch| batch.concerning(view)) {
+    pub fn from_batches(batches: &'e [Arc<EventBatch>], view: &View) -> Option<Self> {
+        let mut changes = Self::default();
+        for event in batches.iter().flat_map(|batch| batch.relevant_to(view)) {
             match event.object() {
                 Object::Cluster(_) | Object::Registry(_) => return None,
                 Object::Task(task) => {
-                    let told = if is_reported(event) {
-                        &mut news.reported
+                    let list = if is_status_only(event) {
+                        &mut changes.status_changes
                     } else {
-                        &mut news.planned
+                        &mut changes.plan_changes
                     };
-                    told.extend(task.plan.node.map(|node| (node, task.id)));
+                    list.extend(task.plan.node.map(|node| (node, task.id)));
                 }
-                Object::Service(service) if is_described_anew(event) => {
-                    news.described.insert(service.id);
+                Object::Service(service) if changes_service_metadata(event) => {
+                    changes.metadata_changes.insert(service.id);
                 }
-                Object::Network(_) => news.networks.push(event),
+                Object::Network(_) => changes.networks.push(event),
                 _ => {}
             }
-            if is_told_apart(event) {
-                news.views.push(event);
+            if may_change_views(event) {
+                changes.views.push(event);
             }
         }
-        Some(news)
+        Some(changes)
     }
 }
 
 /// Returns whether `event` is only a status report that leaves the task as terminal or non-terminal as
 /// before. A plan change would raise `meta.version`.
-fn is_reported(event: &Event) -> bool {
+fn is_status_only(event: &StateEvent) -> bool {
     match (event.before(), event.after()) {
         (Some(Object::Task(before)), Some(Object::Task(after))) => {
-            before.meta.version == after.meta.version && is_open(before) == is_open(after)
+            before.meta.version == after.meta.version && is_unfinished(before) == is_unfinished(after)
         }
         _ => false,
     }
 }
 
 /// Returns whether `event` changes the service metadata that assignments include.
-fn is_described_anew(event: &Event) -> bool {
+fn changes_service_metadata(event: &StateEvent) -> bool {
     match (event.before(), event.after()) {
         (Some(Object::Service(before)), Some(Object::Service(after))) => {
             before.name != after.name

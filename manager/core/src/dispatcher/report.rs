@@ -8,7 +8,7 @@ use crate::state::State;
 
 /// The version of the newest assignment set that an agent has applied.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Obeyed {
+pub struct AppliedVersion {
     /// The set's cluster incarnation.
     pub incarnation: u64,
     /// The set's log index.
@@ -17,7 +17,7 @@ pub struct Obeyed {
 
 /// The action for a container that is not in the agent's assignment set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Verdict {
+pub enum ContainerDecision {
     /// Leave the container alone. Its task may appear in a later set, or an operator must decide.
     Keep,
     /// Stop and remove the container. Its task has ended, was superseded or never existed.
@@ -33,10 +33,10 @@ pub enum Verdict {
 ///   task's id. The task was then either deleted or never existed.
 /// - If the incarnations differ, or the task is a stray, it is kept until an operator requests a purge.
 #[must_use]
-pub fn judge(state: &State, node: NodeId, obeyed: Obeyed, reported: &[TaskId]) -> Vec<(TaskId, Verdict)> {
+pub fn decide(state: &State, node: NodeId, applied: AppliedVersion, reported: &[TaskId]) -> Vec<(TaskId, ContainerDecision)> {
     reported
         .iter()
-        .map(|task| (*task, judge_one(state, node, obeyed, *task)))
+        .map(|task| (*task, decide_one(state, node, applied, *task)))
         .collect()
 }
 
@@ -48,21 +48,21 @@ pub fn is_stray(state: &State, id: TaskId) -> bool {
     in_gap && state.task(id).is_none()
 }
 
-fn judge_one(state: &State, node: NodeId, obeyed: Obeyed, id: TaskId) -> Verdict {
+fn decide_one(state: &State, node: NodeId, applied: AppliedVersion, id: TaskId) -> ContainerDecision {
     let Some(cluster) = state.cluster() else {
-        return Verdict::Keep;
+        return ContainerDecision::Keep;
     };
-    let purged = cluster.recovery == Some(Recovery::Purged) && cluster.incarnation > obeyed.incarnation;
-    if (cluster.incarnation != obeyed.incarnation && !purged) || is_stray(state, id) {
-        return Verdict::Keep;
+    let purged = cluster.recovery == Some(Recovery::Purged) && cluster.incarnation > applied.incarnation;
+    if (cluster.incarnation != applied.incarnation && !purged) || is_stray(state, id) {
+        return ContainerDecision::Keep;
     }
     // Indexes of different incarnations are not comparable.
-    let behind = !purged && state.index() < obeyed.index;
+    let behind = !purged && state.index() < applied.index;
     match state.task(id) {
-        Some(task) if task.plan.node.is_some_and(|other| other != node) => Verdict::Remove,
-        Some(_) => Verdict::Keep,
-        None if behind || id.created_at() > state.newest_time() => Verdict::Keep,
-        None => Verdict::Remove,
+        Some(task) if task.plan.node.is_some_and(|other| other != node) => ContainerDecision::Remove,
+        Some(_) => ContainerDecision::Keep,
+        None if behind || id.created_at() > state.newest_time() => ContainerDecision::Keep,
+        None => ContainerDecision::Remove,
     }
 }
 

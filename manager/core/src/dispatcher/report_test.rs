@@ -2,36 +2,36 @@ use shoal_proto::cluster::{Cluster, Recovery};
 use shoal_proto::task::TaskState;
 use shoal_proto::time::Timestamp;
 
-use super::{Obeyed, Verdict, judge};
+use super::{AppliedVersion, ContainerDecision, decide};
 use crate::fixture::Fixture;
 use crate::state::Group;
 
-fn obeyed(fixture: &Fixture) -> Obeyed {
-    Obeyed {
+fn applied(fixture: &Fixture) -> AppliedVersion {
+    AppliedVersion {
         incarnation: 1,
         index: fixture.state.index(),
     }
 }
 
 #[test]
-fn a_task_that_was_forgotten_is_removed_and_one_of_this_node_is_kept() {
+fn removes_deleted_and_foreign_tasks_and_keeps_assigned_ones() {
     let mut fixture = Fixture::new();
     let (node, other) = (fixture.node(), fixture.node());
     let web = fixture.service("web", 1);
     let here = fixture.task(web, 1, Some(node), TaskState::Running);
     let there = fixture.task(web, 2, Some(other), TaskState::Running);
     let ended = fixture.task(web, 3, Some(node), TaskState::Failed);
-    let read = fixture.read(ended);
+    let read = fixture.get_task(ended);
     let mut group = Group::new();
     group.delete(read);
     fixture.groups(vec![group]);
-    let verdicts = judge(&fixture.state, node, obeyed(&fixture), &[here, there, ended]);
+    let decisions = decide(&fixture.state, node, applied(&fixture), &[here, there, ended]);
     assert_eq!(
-        verdicts,
+        decisions,
         [
-            (here, Verdict::Keep),
-            (there, Verdict::Remove),
-            (ended, Verdict::Remove)
+            (here, ContainerDecision::Keep),
+            (there, ContainerDecision::Remove),
+            (ended, ContainerDecision::Remove)
         ]
     );
 }
@@ -41,48 +41,48 @@ fn a_state_that_is_older_than_the_agent_or_the_task_removes_nothing() {
     let mut fixture = Fixture::new();
     let node = fixture.node();
     let unknown = fixture.ids.task(fixture.now);
-    let ahead = Obeyed {
+    let ahead = AppliedVersion {
         index: fixture.state.index() + 1,
-        ..obeyed(&fixture)
+        ..applied(&fixture)
     };
     assert_eq!(
-        judge(&fixture.state, node, ahead, &[unknown]),
-        [(unknown, Verdict::Keep)]
+        decide(&fixture.state, node, ahead, &[unknown]),
+        [(unknown, ContainerDecision::Keep)]
     );
     let later = fixture.ids.task(Timestamp::from_ms(fixture.now.as_ms() + 1));
     assert_eq!(
-        judge(&fixture.state, node, obeyed(&fixture), &[later]),
-        [(later, Verdict::Keep)]
+        decide(&fixture.state, node, applied(&fixture), &[later]),
+        [(later, ContainerDecision::Keep)]
     );
     assert_eq!(
-        judge(&fixture.state, node, obeyed(&fixture), &[unknown]),
-        [(unknown, Verdict::Remove)]
+        decide(&fixture.state, node, applied(&fixture), &[unknown]),
+        [(unknown, ContainerDecision::Remove)]
     );
 }
 
 #[test]
-fn under_another_incarnation_nothing_is_removed_unasked() {
+fn keeps_unknown_tasks_of_another_incarnation() {
     let mut fixture = Fixture::new();
     let node = fixture.node();
     let unknown = fixture.ids.task(fixture.now);
-    let before_restore = Obeyed {
+    let before_restore = AppliedVersion {
         incarnation: 0,
-        ..obeyed(&fixture)
+        ..applied(&fixture)
     };
     assert_eq!(
-        judge(&fixture.state, node, before_restore, &[unknown]),
-        [(unknown, Verdict::Keep)]
+        decide(&fixture.state, node, before_restore, &[unknown]),
+        [(unknown, ContainerDecision::Keep)]
     );
 }
 
 #[test]
-fn what_the_lost_managers_made_stays_in_every_session_until_it_is_purged() {
+fn keeps_stray_tasks_until_a_purge() {
     let mut fixture = Fixture::new();
     let node = fixture.node();
     let (stray, since, until) = (fixture.ids.task(fixture.now), fixture.now, fixture.now);
-    for (recovery, verdict) in [
-        (Recovery::Gap { since, until }, Verdict::Keep),
-        (Recovery::Purged, Verdict::Remove),
+    for (recovery, expected) in [
+        (Recovery::Gap { since, until }, ContainerDecision::Keep),
+        (Recovery::Purged, ContainerDecision::Remove),
     ] {
         let mut group = Group::new();
         group.put(Cluster {
@@ -92,8 +92,8 @@ fn what_the_lost_managers_made_stays_in_every_session_until_it_is_purged() {
         });
         fixture.groups(vec![group]);
         for (incarnation, index) in [(1, 1_000), (2, 0)] {
-            let judged = judge(&fixture.state, node, Obeyed { incarnation, index }, &[stray]);
-            assert_eq!(judged, [(stray, verdict)], "{recovery:?} {incarnation}");
+            let decisions = decide(&fixture.state, node, AppliedVersion { incarnation, index }, &[stray]);
+            assert_eq!(decisions, [(stray, expected)], "{recovery:?} {incarnation}");
         }
     }
 }

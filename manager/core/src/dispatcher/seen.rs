@@ -15,10 +15,10 @@ use crate::state::State;
 /// only its monotonic clock advances. They are never stored.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Seen {
-    led_since: Timestamp,
-    last_arrival: Timestamp,
+    leader_since: Timestamp,
+    last_first_session_at: Timestamp,
     nodes: OrdMap<NodeId, SeenNode>,
-    tasks: OrdMap<TaskId, Progress>,
+    tasks: OrdMap<TaskId, TaskProgress>,
     unreachable_managers: Vec<NodeId>,
     /// See [`Seen::revision`].
     changes: u64,
@@ -32,11 +32,11 @@ pub struct SeenNode {
     /// The session's epoch.
     pub epoch: u64,
     /// Whether the session is open.
-    pub connection: Connection,
+    pub connection: SessionState,
     /// Time of the last heartbeat, or of the session's start.
-    pub heard_at: Timestamp,
+    pub last_heartbeat_at: Timestamp,
     /// When the node's Engine stopped responding. `None` while it responds.
-    pub engine_silent_since: Option<Timestamp>,
+    pub engine_unresponsive_since: Option<Timestamp>,
     /// The agent reported in this session that its host is shutting down.
     pub shutting_down: bool,
     /// Index of the newest assignment set that the agent has applied.
@@ -47,7 +47,7 @@ pub struct SeenNode {
 
 /// Whether a session is open.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Connection {
+pub enum SessionState {
     /// The session is open.
     Open,
     /// The session has ended. The node may still reconnect.
@@ -56,16 +56,16 @@ pub enum Connection {
 
 /// The health of a node's Docker Engine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum EngineVoice {
+pub enum EngineHealth {
     /// The Engine responds.
-    Answering,
+    Responsive,
     /// The Engine does not respond.
-    Silent,
+    Unresponsive,
 }
 
 /// A task's progress between two replicated states.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Progress {
+pub struct TaskProgress {
     /// The reporting node.
     pub node: NodeId,
     /// `Accepted`, `Preparing` or `Starting`.
@@ -75,7 +75,7 @@ pub struct Progress {
     /// When the task entered this state.
     pub since: Timestamp,
     /// When the state or the message last changed.
-    pub moved_at: Timestamp,
+    pub changed_at: Timestamp,
 }
 
 /// The reason that a message from an agent is rejected.
@@ -96,8 +96,8 @@ impl Seen {
     #[must_use]
     pub fn new(now: Timestamp) -> Self {
         Self {
-            led_since: now,
-            last_arrival: now,
+            leader_since: now,
+            last_first_session_at: now,
             nodes: OrdMap::new(),
             tasks: OrdMap::new(),
             unreachable_managers: Vec::new(),
@@ -115,7 +115,7 @@ impl Seen {
     /// postpone deadlines, so they do not change it.
     #[must_use]
     pub fn revision(&self) -> (Timestamp, u64) {
-        (self.led_since, self.changes)
+        (self.leader_since, self.changes)
     }
 
     /// Returns whether the manager on `node` does not respond to Raft.
@@ -126,14 +126,14 @@ impl Seen {
 
     /// Returns the time when this leader was elected.
     #[must_use]
-    pub fn led_since(&self) -> Timestamp {
-        self.led_since
+    pub fn leader_since(&self) -> Timestamp {
+        self.leader_since
     }
 
     /// Returns the last time that a node opened its first session with this leader. Reconnects do not count.
     #[must_use]
-    pub fn last_arrival(&self) -> Timestamp {
-        self.last_arrival
+    pub fn last_first_session_at(&self) -> Timestamp {
+        self.last_first_session_at
     }
 
     /// Returns a node's session state. `None` means that the node has not connected yet, and the caller must
@@ -150,26 +150,26 @@ impl Seen {
 
     /// Returns a task's unreplicated progress. `None` means that the stored status applies.
     #[must_use]
-    pub fn progress(&self, task: TaskId) -> Option<&Progress> {
-        self.tasks.get(&task)
+    pub fn progress(&self, task_id: TaskId) -> Option<&TaskProgress> {
+        self.tasks.get(&task_id)
     }
 
     /// Records a new session, which replaces the node's previous one.
     pub fn session_opened(&mut self, node: NodeId, session: SessionId, epoch: u64, now: Timestamp) {
         let applied_index = self.nodes.get(&node).map_or(0, |before| before.applied_index);
-        let connection = Connection::Open;
+        let connection = SessionState::Open;
         let seen = SeenNode {
             session,
             epoch,
             connection,
-            heard_at: now,
-            engine_silent_since: None,
+            last_heartbeat_at: now,
+            engine_unresponsive_since: None,
             shutting_down: false,
             applied_index,
             period_ms: None,
         };
         if self.nodes.insert(node, seen).is_none() {
-            self.last_arrival = now;
+            self.last_first_session_at = now;
         }
         self.changes += 1;
     }
@@ -178,7 +178,7 @@ impl Seen {
     /// deadline.
     pub fn session_closed(&mut self, node: NodeId, session: SessionId) {
         if let Ok(seen) = self.current(node, session) {
-            seen.connection = Connection::Closed;
+            seen.connection = SessionState::Closed;
         }
     }
 
@@ -194,7 +194,7 @@ impl Seen {
         now: Timestamp,
     ) -> Result<(), SeenError> {
         let seen = self.current(node, session)?;
-        seen.heard_at = seen.heard_at.max(now);
+        seen.last_heartbeat_at = seen.last_heartbeat_at.max(now);
         seen.applied_index = seen.applied_index.max(applied_index);
         Ok(())
     }
@@ -204,7 +204,7 @@ impl Seen {
     ///
     /// # Errors
     /// Fails if `session` is not the node's newest session.
-    pub fn told_period(&mut self, node: NodeId, session: SessionId, period_ms: u64) -> Result<(), SeenError> {
+    pub fn set_heartbeat_period(&mut self, node: NodeId, session: SessionId, period_ms: u64) -> Result<(), SeenError> {
         let before = self.current(node, session)?.period_ms.replace(period_ms);
         self.changes += u64::from(before != Some(period_ms));
         Ok(())
@@ -214,17 +214,17 @@ impl Seen {
     ///
     /// # Errors
     /// Fails if `session` is not the node's newest session.
-    pub fn engine(
+    pub fn set_engine_health(
         &mut self,
         node: NodeId,
         session: SessionId,
-        voice: EngineVoice,
+        health: EngineHealth,
         now: Timestamp,
     ) -> Result<(), SeenError> {
         let seen = self.current(node, session)?;
-        seen.engine_silent_since = match voice {
-            EngineVoice::Answering => None,
-            EngineVoice::Silent => seen.engine_silent_since.or(Some(now)),
+        seen.engine_unresponsive_since = match health {
+            EngineHealth::Responsive => None,
+            EngineHealth::Unresponsive => seen.engine_unresponsive_since.or(Some(now)),
         };
         self.changes += 1;
         Ok(())
@@ -244,25 +244,25 @@ impl Seen {
     ///
     /// # Errors
     /// Fails if `session` is not the node's newest session.
-    pub fn task(&mut self, task: TaskId, session: SessionId, progress: Progress) -> Result<(), SeenError> {
+    pub fn set_progress(&mut self, task_id: TaskId, session: SessionId, progress: TaskProgress) -> Result<(), SeenError> {
         self.current(progress.node, session)?;
         if !is_transient(progress.state) {
-            self.tasks.remove(&task);
+            self.tasks.remove(&task_id);
             return Ok(());
         }
-        let (mut since, mut moved_at) = (progress.since, progress.since);
-        if let Some(before) = self.tasks.get(&task).filter(|it| it.state == progress.state) {
+        let (mut since, mut changed_at) = (progress.since, progress.since);
+        if let Some(before) = self.tasks.get(&task_id).filter(|it| it.state == progress.state) {
             since = before.since;
             if before.message == progress.message {
-                moved_at = before.moved_at;
+                changed_at = before.changed_at;
             }
         }
-        let progress = Progress {
+        let progress = TaskProgress {
             since,
-            moved_at,
+            changed_at,
             ..progress
         };
-        self.tasks.insert(task, progress);
+        self.tasks.insert(task_id, progress);
         Ok(())
     }
 
@@ -279,17 +279,17 @@ impl Seen {
     }
 
     /// Removes nodes and tasks that are no longer in the state, and the progress of terminal tasks.
-    pub fn forget_gone(&mut self, state: &State) {
+    pub fn prune(&mut self, state: &State) {
         // Both are sorted by id, and a merge is faster than a lookup for each node.
         let mut known = state.nodes().map(|node| node.id).peekable();
-        remove_unless(&mut self.nodes, |id, _| {
+        retain(&mut self.nodes, |id, _| {
             while known.next_if(|known| known < id).is_some() {}
             known.next_if_eq(id).is_some()
         });
-        remove_unless(&mut self.tasks, |id, progress| {
+        retain(&mut self.tasks, |id, progress| {
             state
                 .task(*id)
-                .is_some_and(|task| !task.status.state.is_terminal() && task.plan.node == Some(progress.node))
+                .is_some_and(|stored| !stored.status.state.is_terminal() && stored.plan.node == Some(progress.node))
         });
     }
 
@@ -301,10 +301,10 @@ impl Seen {
     }
 }
 
-fn remove_unless<K: Ord + Copy, V: Clone>(map: &mut OrdMap<K, V>, mut stays: impl FnMut(&K, &V) -> bool) {
+fn retain<K: Ord + Copy, V: Clone>(map: &mut OrdMap<K, V>, mut keep: impl FnMut(&K, &V) -> bool) {
     let gone: Vec<K> = map
         .iter()
-        .filter(|(key, value)| !stays(key, value))
+        .filter(|(key, value)| !keep(key, value))
         .map(|(key, _)| *key)
         .collect();
     for key in gone {

@@ -1,10 +1,10 @@
 use shoal_proto::task::TaskState;
 
-use super::{Connection, EngineVoice, Progress, Seen, SeenError};
+use super::{SessionState, EngineHealth, TaskProgress, Seen, SeenError};
 use crate::fixture::Fixture;
 
 #[test]
-fn a_second_session_ends_the_first_ones_say() {
+fn a_new_session_makes_the_old_one_stale() {
     let mut fixture = Fixture::new();
     let node = fixture.node();
     let mut seen = Seen::new(fixture.now);
@@ -14,17 +14,17 @@ fn a_second_session_ends_the_first_ones_say() {
     seen.session_opened(node, second, 2, fixture.now);
     let stale = Err(SeenError::Stale { node, session: first });
     assert_eq!(seen.heartbeat(node, first, 9, fixture.now), stale);
-    assert_eq!(seen.engine(node, first, EngineVoice::Silent, fixture.now), stale);
+    assert_eq!(seen.set_engine_health(node, first, EngineHealth::Unresponsive, fixture.now), stale);
     seen.session_closed(node, first);
-    let heard = seen.node(node).unwrap();
+    let entry = seen.node(node).unwrap();
     assert_eq!(
-        (heard.connection, heard.applied_index, heard.epoch),
-        (Connection::Open, 7, 2)
+        (entry.connection, entry.applied_index, entry.epoch),
+        (SessionState::Open, 7, 2)
     );
 }
 
 #[test]
-fn progress_keeps_since_when_a_task_is_where_it_is_until_the_state_says_more() {
+fn progress_keeps_its_start_time_until_a_replicated_state() {
     let mut fixture = Fixture::new();
     let node = fixture.node();
     let web = fixture.service("web", 1);
@@ -33,29 +33,29 @@ fn progress_keeps_since_when_a_task_is_where_it_is_until_the_state_says_more() {
     let session = fixture.ids.session(fixture.now);
     seen.session_opened(node, session, 1, fixture.now);
     let began = fixture.now;
-    let mut say = |state, message: &str, since| {
-        seen.task(
+    let mut report = |state, message: &str, since| {
+        seen.set_progress(
             task,
             session,
-            Progress {
+            TaskProgress {
                 node,
                 state,
                 message: message.to_owned(),
                 since,
-                moved_at: since,
+                changed_at: since,
             },
         )
         .unwrap();
         seen.progress(task).cloned()
     };
-    say(TaskState::Preparing, "pulling", began);
-    let later = say(TaskState::Preparing, "pulling 50%", began + 10).unwrap();
+    report(TaskState::Preparing, "pulling", began);
+    let later = report(TaskState::Preparing, "pulling 50%", began + 10).unwrap();
     assert_eq!((later.since, later.message.as_str()), (began, "pulling 50%"));
-    assert_eq!(say(TaskState::Ready, "prepared", began + 20), None);
+    assert_eq!(report(TaskState::Ready, "prepared", began + 20), None);
 }
 
 #[test]
-fn nodes_that_were_not_heard_or_are_behind_have_not_acknowledged() {
+fn lagging_includes_unconnected_nodes() {
     let mut fixture = Fixture::new();
     let nodes = [fixture.node(), fixture.node(), fixture.node()];
     let mut seen = Seen::new(fixture.now);
@@ -68,7 +68,7 @@ fn nodes_that_were_not_heard_or_are_behind_have_not_acknowledged() {
 }
 
 #[test]
-fn what_the_state_forgot_is_forgotten() {
+fn prunes_the_progress_of_terminal_tasks() {
     let mut fixture = Fixture::new();
     let node = fixture.node();
     let web = fixture.service("web", 1);
@@ -77,15 +77,15 @@ fn what_the_state_forgot_is_forgotten() {
     let session = fixture.ids.session(fixture.now);
     seen.session_opened(node, session, 1, fixture.now);
     let since = fixture.now;
-    let progress = Progress {
+    let progress = TaskProgress {
         node,
         state: TaskState::Preparing,
         message: String::new(),
         since,
-        moved_at: since,
+        changed_at: since,
     };
-    seen.task(task, session, progress).unwrap();
+    seen.set_progress(task, session, progress).unwrap();
     fixture.report(task, node, TaskState::Failed, 1);
-    seen.forget_gone(&fixture.state);
+    seen.prune(&fixture.state);
     assert!(seen.progress(task).is_none() && seen.node(node).is_some());
 }

@@ -9,19 +9,19 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use shoal_proto::id::{NetworkId, NodeId, ServiceId, TaskId};
-use shoal_proto::network::{Network, ingress_network, way_out};
-use shoal_proto::overlay::{OVERLAY_IDENTIFIER, OVERLAY_PORT};
-use shoal_proto::placeholder::{Piece, pieces};
-use shoal_proto::prefix::Prefix;
+use shoal_proto::network::{Network, ingress_network, default_route_network};
+use shoal_proto::overlay::{OVERLAY_VNI, OVERLAY_PORT};
+use shoal_proto::placeholder::{Segment, parse_segments};
+use shoal_proto::prefix::Ipv6Prefix;
 use shoal_proto::service::{EndpointMode, NetworkTarget, Service, SlotKey, TaskTemplate};
 use shoal_proto::subnet::Subnet;
 use shoal_proto::task::{DesiredState, Task, TaskState};
-use shoal_proto::view::{self, Endpoint, EndpointState, Inside, Outside, Overlay, Secrecy, View};
+use shoal_proto::view::{self, Endpoint, EndpointState, Isolation, ExternalAccess, Overlay, TrafficEncryption, View};
 
-use crate::allocator::address::networks_named;
+use crate::allocator::address::attached_networks;
 use crate::orchestrator::evict::is_lost;
-use crate::orchestrator::slot::is_open;
-use crate::state::{Event, Object, ObjectKey, State};
+use crate::orchestrator::slot::is_unfinished;
+use crate::state::{StateEvent, Object, ObjectKey, State};
 
 /// The length of a container's default hostname.
 const SHORT_ID_CHARS: usize = 12;
@@ -29,64 +29,64 @@ const SHORT_ID_CHARS: usize = 12;
 /// Computes the complete network view of `node`.
 #[must_use]
 pub fn view_for(state: &State, node: NodeId) -> View {
-    let sight = Sight::of(state, node);
+    let builder = ViewBuilder::new(state, node);
     let mut view = View::new(node, overlay(state));
     view.peers = state.peers().clone();
-    for id in sight.services() {
+    for id in builder.services() {
         let Some(service) = state.service(id) else {
             continue;
         };
-        let seen = sight.service(service);
-        for task in sight.tasks_in_reach(id, !seen.ports.is_empty()) {
-            let endpoint = sight.endpoint(task, &seen);
+        let view_service = builder.service(service);
+        for task in builder.candidate_tasks(id, !view_service.ports.is_empty()) {
+            let endpoint = builder.endpoint(task, &view_service);
             view.endpoints
                 .extend(endpoint.map(|endpoint| (task.id, endpoint)));
         }
-        view.services.insert(id, seen);
+        view.services.insert(id, view_service);
     }
-    view.networks = sight.networks(&view);
+    view.networks = builder.networks(&view);
     view
 }
 
 /// Returns the network over which the routing mesh forwards published ports to the tasks of `template`.
 #[must_use]
-pub fn mesh_of(state: &State, template: &TaskTemplate) -> Option<NetworkId> {
-    let networks = networks_named(template).filter_map(|id| state.network(id));
-    way_out(networks.map(AsRef::as_ref)).map(|network| network.id)
+pub fn mesh_network(state: &State, template: &TaskTemplate) -> Option<NetworkId> {
+    let networks = attached_networks(template).filter_map(|id| state.network(id));
+    default_route_network(networks.map(AsRef::as_ref)).map(|network| network.id)
 }
 
 /// Returns whether a node with this view may send new connections to `task`.
 #[must_use]
-pub fn sends_to(view: &View, task: TaskId) -> bool {
-    view.endpoints.get(&task).is_some_and(leads_on)
+pub fn routes_to(view: &View, task: TaskId) -> bool {
+    view.endpoints.get(&task).is_some_and(is_routable)
 }
 
 /// Returns whether any node may send new connections to `task`. Checking the task's own node is enough,
 /// because its view has all of the task's addresses.
 #[must_use]
-pub fn is_sent_to(state: &State, task: &Task) -> bool {
+pub fn receives_traffic(state: &State, task: &Task) -> bool {
     let known = task.plan.node.zip(state.service(task.plan.service));
     known.is_some_and(|(node, service)| {
-        let sight = Sight::of(state, node);
-        let endpoint = sight.endpoint(task, &sight.service(service));
-        endpoint.is_some_and(|endpoint| leads_on(&endpoint))
+        let builder = ViewBuilder::new(state, node);
+        let endpoint = builder.endpoint(task, &builder.service(service));
+        endpoint.is_some_and(|endpoint| is_routable(&endpoint))
     })
 }
 
-fn leads_on(endpoint: &Endpoint) -> bool {
-    let leads = |network: &NetworkId| *network != ingress_network() || endpoint.mesh == Some(*network);
-    endpoint.state == EndpointState::Ready && endpoint.addresses.keys().any(leads)
+fn is_routable(endpoint: &Endpoint) -> bool {
+    let is_usable = |network: &NetworkId| *network != ingress_network() || endpoint.mesh == Some(*network);
+    endpoint.state == EndpointState::Ready && endpoint.addresses.keys().any(is_usable)
 }
 
 /// Returns whether `task` should receive new connections, regardless of the state of its node.
 #[must_use]
-pub fn takes_connections(task: &Task) -> bool {
-    task.plan.leaving.is_none() && would_take_connections(task)
+pub fn accepts_connections(task: &Task) -> bool {
+    task.plan.connection_drain.is_none() && would_accept_connections(task)
 }
 
 /// Returns whether `task` would receive new connections if it were not draining.
 #[must_use]
-pub fn would_take_connections(task: &Task) -> bool {
+pub fn would_accept_connections(task: &Task) -> bool {
     task.status.state == TaskState::Running
         && task.status.healthy != Some(false)
         && matches!(task.plan.desired, DesiredState::Running | DesiredState::Complete)
@@ -95,7 +95,7 @@ pub fn would_take_connections(task: &Task) -> bool {
 fn overlay(state: &State) -> Overlay {
     Overlay {
         subnet: state.cluster_spec().overlay_subnet,
-        identifier: OVERLAY_IDENTIFIER,
+        vni: OVERLAY_VNI,
         port: OVERLAY_PORT,
         prefix: state.prefix(),
     }
@@ -103,35 +103,35 @@ fn overlay(state: &State) -> Overlay {
 
 /// Returns the routing mesh network of each endpoint that has one, with duplicates.
 fn meshes(view: &View) -> impl Iterator<Item = NetworkId> + '_ {
-    let ends = view.endpoints.values();
-    ends.filter_map(|endpoint| endpoint.mesh)
+    let endpoints = view.endpoints.values();
+    endpoints.filter_map(|endpoint| endpoint.mesh)
 }
 
 /// Returns the networks that the node's non-terminal tasks are attached to.
-fn carried_by(state: &State, node: NodeId) -> BTreeSet<NetworkId> {
-    let open = state.tasks_on_node(node).filter(|task| is_open(task));
-    let carried = open.flat_map(|task| task.plan.addresses.iter().map(|(network, _)| *network));
-    carried.collect()
+fn attached_networks(state: &State, node: NodeId) -> BTreeSet<NetworkId> {
+    let active = state.tasks_on_node(node).filter(|task| is_unfinished(task));
+    let attached = active.flat_map(|task| task.plan.addresses.iter().map(|(network, _)| *network));
+    attached.collect()
 }
 
 /// Computes the parts of one node's view.
-struct Sight<'a> {
+struct ViewBuilder<'a> {
     state: &'a State,
     node: NodeId,
-    /// See [`Self::carried`].
-    carried: OnceCell<BTreeSet<NetworkId>>,
+    /// See [`Self::attached`].
+    attached: OnceCell<BTreeSet<NetworkId>>,
 }
 
-impl<'a> Sight<'a> {
-    fn of(state: &'a State, node: NodeId) -> Self {
-        let carried = OnceCell::new();
-        Self { state, node, carried }
+impl<'a> ViewBuilder<'a> {
+    fn new(state: &'a State, node: NodeId) -> Self {
+        let attached = OnceCell::new();
+        Self { state, node, attached }
     }
 
     /// Returns the networks that the node's own tasks are attached to. Computed lazily, because most queries
     /// about other nodes' tasks do not need it.
-    fn carried(&self) -> &BTreeSet<NetworkId> {
-        self.carried.get_or_init(|| carried_by(self.state, self.node))
+    fn attached(&self) -> &BTreeSet<NetworkId> {
+        self.attached.get_or_init(|| attached_networks(self.state, self.node))
     }
 
     /// Returns the services in the view: those with a task or a DNS name on one of the node's networks, those
@@ -140,14 +140,14 @@ impl<'a> Sight<'a> {
     fn services(&self) -> BTreeSet<ServiceId> {
         let state = self.state;
         let mut services: BTreeSet<ServiceId> = state.services_with_ports().collect();
-        let own = state.tasks_on_node(self.node).filter(|task| is_open(task));
+        let own = state.tasks_on_node(self.node).filter(|task| is_unfinished(task));
         services.extend(own.map(|task| task.plan.service));
         for network in self
-            .carried()
+            .attached()
             .iter()
-            .filter(|network| self.is_named_on(**network))
+            .filter(|network| self.resolves_names_on(**network))
         {
-            let tasks = state.tasks_on_network(*network).filter(|task| is_open(task));
+            let tasks = state.tasks_on_network(*network).filter(|task| is_unfinished(task));
             services.extend(tasks.map(|task| task.plan.service));
             let named = state.revisions_using(&ObjectKey::Network(*network));
             services.extend(
@@ -163,31 +163,31 @@ impl<'a> Sight<'a> {
     }
 
     /// Returns whether `service` is one of [`Self::services`].
-    fn sees(&self, service: &Service) -> bool {
+    fn includes_service(&self, service: &Service) -> bool {
         let publishes = service.removed_at.is_none()
             && service
                 .settings
                 .ingress_ports
                 .iter()
                 .any(|port| port.published_port != 0);
-        let here = |task: &Task| {
-            let mut on = task.plan.addresses.iter();
+        let is_visible = |task: &Task| {
+            let mut networks = task.plan.addresses.iter();
             let own = task.plan.node == Some(self.node);
-            is_open(task) && (own || on.any(|(network, _)| self.is_named_on(*network)))
+            is_unfinished(task) && (own || networks.any(|(network, _)| self.resolves_names_on(*network)))
         };
         publishes
-            || self.is_to_be_named(service)
-            || self.tasks_in_reach(service.id, false).any(|task| here(task))
+            || self.shares_network(service)
+            || self.candidate_tasks(service.id, false).any(|task| is_visible(task))
     }
 
     /// Returns the tasks of a service that can be in the view. Without a published port or a shared network
     /// these are only the node's own tasks, which saves every node a scan of a large service.
-    fn tasks_in_reach(
+    fn candidate_tasks(
         &self,
         service: ServiceId,
         publishes: bool,
     ) -> Box<dyn Iterator<Item = &'a Arc<Task>> + 'a> {
-        if publishes || self.carried().iter().any(|network| self.is_named_on(*network)) {
+        if publishes || self.attached().iter().any(|network| self.resolves_names_on(*network)) {
             return Box::new(self.state.tasks_of_service(service));
         }
         Box::new(
@@ -199,11 +199,11 @@ impl<'a> Sight<'a> {
 
     /// Returns whether the node resolves names on `network`: its tasks are attached to it, and it is not the
     /// ingress network.
-    fn is_named_on(&self, network: NetworkId) -> bool {
-        network != ingress_network() && self.carried().contains(&network)
+    fn resolves_names_on(&self, network: NetworkId) -> bool {
+        network != ingress_network() && self.attached().contains(&network)
     }
 
-    fn service(&self, service: &Service) -> view::Service {
+    fn service(&self, service: &Service) -> view::ViewService {
         let template = self
             .state
             .revision(service.revision)
@@ -219,12 +219,12 @@ impl<'a> Sight<'a> {
         let addresses = service
             .addresses
             .iter()
-            .filter(|(network, _)| mode == EndpointMode::Vip && self.is_named_on(*network));
-        view::Service {
+            .filter(|(network, _)| mode == EndpointMode::Vip && self.resolves_names_on(*network));
+        view::ViewService {
             name: service.name.clone(),
             mode,
             addresses: addresses.copied().collect(),
-            aliases: template.map(|of| self.aliases(of)).unwrap_or_default(),
+            aliases: template.map(|template| self.aliases(template)).unwrap_or_default(),
             ports,
         }
     }
@@ -232,7 +232,7 @@ impl<'a> Sight<'a> {
     fn aliases(&self, template: &TaskTemplate) -> BTreeMap<NetworkId, Vec<String>> {
         let used = template.networks.iter();
         used.filter_map(|used| match used.network {
-            NetworkTarget::Cluster(id) if self.is_named_on(id) => Some((id, used.aliases.clone())),
+            NetworkTarget::Cluster(id) if self.resolves_names_on(id) => Some((id, used.aliases.clone())),
             _ => None,
         })
         .collect()
@@ -240,21 +240,21 @@ impl<'a> Sight<'a> {
 
     /// Builds the endpoint of a task. Returns `None` if the task is terminal or has no address that this node
     /// can reach.
-    fn endpoint(&self, task: &Task, of: &view::Service) -> Option<Endpoint> {
-        let node = task.plan.node.filter(|_| is_open(task))?;
+    fn endpoint(&self, task: &Task, source: &view::ViewService) -> Option<Endpoint> {
+        let node = task.plan.node.filter(|_| is_unfinished(task))?;
         let own = node == self.node;
         let template = self.state.template_of(task);
-        let publishes = !of.ports.is_empty();
+        let publishes = !source.ports.is_empty();
         let mesh = template
             .filter(|_| publishes)
-            .and_then(|of| mesh_of(self.state, of));
-        let seen = |network: &NetworkId| own || self.is_named_on(*network) || mesh == Some(*network);
-        let addresses = task.plan.addresses.iter().filter(|(network, _)| seen(network));
+            .and_then(|source| mesh_network(self.state, source));
+        let is_visible = |network: &NetworkId| own || self.resolves_names_on(*network) || mesh == Some(*network);
+        let addresses = task.plan.addresses.iter().filter(|(network, _)| is_visible(network));
         let addresses: BTreeMap<NetworkId, Ipv4Addr> = addresses.copied().collect();
         if addresses.is_empty() {
             return None;
         }
-        let answers = self.state.node(node).is_some_and(|node| !is_lost(node));
+        let node_is_up = self.state.node(node).is_some_and(|node| !is_lost(node));
         Some(Endpoint {
             service: task.plan.service,
             slot: match task.plan.slot {
@@ -262,55 +262,55 @@ impl<'a> Sight<'a> {
                 SlotKey::Node(_) => None,
             },
             node,
-            aliases: template.map(|of| self.aliases(of)).unwrap_or_default(),
-            names: self.own_names(
+            aliases: template.map(|source| self.aliases(source)).unwrap_or_default(),
+            names: self.dns_names(
                 task,
-                of,
+                source,
                 template.and_then(|template| template.container.hostname.as_deref()),
             ),
             mesh: mesh.filter(|network| addresses.contains_key(network)),
             addresses,
-            state: if answers && takes_connections(task) {
+            state: if node_is_up && accepts_connections(task) {
                 EndpointState::Ready
             } else {
-                EndpointState::Aside
+                EndpointState::NotReady
             },
         })
     }
 
     /// Returns the task's hostname and, while it receives connections, its short container id. Omits a
     /// hostname with a placeholder that may have changed its value since the container was created.
-    fn own_names(&self, task: &Task, service: &view::Service, hostname: Option<&str>) -> Vec<String> {
-        let value = |piece| match piece {
-            Piece::Text(text) => Some(text.to_owned()),
-            Piece::Value(".Service.ID") => Some(task.plan.service.to_string()),
-            Piece::Value(".Service.Name") => Some(service.name.clone()),
-            Piece::Value(".Node.ID") => task.plan.node.map(|node| node.to_string()),
-            Piece::Value(".Node.Hostname") => Some(self.state.node(task.plan.node?)?.name().into_owned()),
-            Piece::Value(".Task.ID") => Some(task.id.to_string()),
-            Piece::Value(".Task.Name") => Some(format!("{}.{}.{}", service.name, task.plan.slot, task.id)),
-            Piece::Value(".Task.Slot") => Some(task.plan.slot.to_string()),
-            Piece::Value(_) | Piece::Label(_) => None,
+    fn dns_names(&self, task: &Task, service: &view::ViewService, hostname: Option<&str>) -> Vec<String> {
+        let value = |segment| match segment {
+            Segment::Text(text) => Some(text.to_owned()),
+            Segment::Value(".Service.ID") => Some(task.plan.service.to_string()),
+            Segment::Value(".Service.Name") => Some(service.name.clone()),
+            Segment::Value(".Node.ID") => task.plan.node.map(|node| node.to_string()),
+            Segment::Value(".Node.Hostname") => Some(self.state.node(task.plan.node?)?.name().into_owned()),
+            Segment::Value(".Task.ID") => Some(task.id.to_string()),
+            Segment::Value(".Task.Name") => Some(format!("{}.{}.{}", service.name, task.plan.slot, task.id)),
+            Segment::Value(".Task.Slot") => Some(task.plan.slot.to_string()),
+            Segment::Value(_) | Segment::Label(_) => None,
         };
         let hostname = hostname.and_then(|text| {
-            pieces(text)
+            parse_segments(text)
                 .ok()?
                 .into_iter()
                 .map(value)
                 .collect::<Option<String>>()
         });
-        let container = task.status.container.as_ref().filter(|_| takes_connections(task));
+        let container = task.status.container.as_ref().filter(|_| accepts_connections(task));
         let short_id = container.map(|id| id.to_string().chars().take(SHORT_ID_CHARS).collect());
         hostname.into_iter().chain(short_id).collect()
     }
 
     /// Returns whether `network` is one of [`Self::networks`].
-    fn uses(&self, view: &View, network: NetworkId) -> bool {
-        self.carried().contains(&network) || meshes(view).any(|mesh| mesh == network)
+    fn includes_network(&self, view: &View, network: NetworkId) -> bool {
+        self.attached().contains(&network) || meshes(view).any(|mesh| mesh == network)
     }
 
-    fn networks(&self, view: &View) -> BTreeMap<NetworkId, view::Network> {
-        let all: BTreeSet<NetworkId> = self.carried().iter().copied().chain(meshes(view)).collect();
+    fn networks(&self, view: &View) -> BTreeMap<NetworkId, view::ViewNetwork> {
+        let all: BTreeSet<NetworkId> = self.attached().iter().copied().chain(meshes(view)).collect();
         let networks = all.into_iter().filter_map(|id| self.state.network(id));
         networks
             .filter_map(|network| Some((network.id, self.network(network, view.overlay.prefix)?)))
@@ -318,54 +318,54 @@ impl<'a> Sight<'a> {
     }
 
     /// Builds the view of a network. `prefix` is the cluster's IPv6 prefix.
-    fn network(&self, network: &Network, prefix: Option<Prefix>) -> Option<view::Network> {
+    fn network(&self, network: &Network, prefix: Option<Ipv6Prefix>) -> Option<view::ViewNetwork> {
         let blocks = network
             .blocks
             .iter()
             .filter(|(node, _)| **node == self.node || network.spec.attachable);
-        Some(view::Network {
+        Some(view::ViewNetwork {
             name: network.spec.name.clone(),
             subnet: network.subnet?,
             blocks: blocks.map(|(node, block)| (*node, block.subnet)).collect(),
-            outside: if network.spec.internal {
-                Outside::Closed
+            external_access: if network.spec.internal {
+                ExternalAccess::Blocked
             } else {
-                Outside::Reachable
+                ExternalAccess::Allowed
             },
-            inside: if network.id == ingress_network() {
-                Inside::Apart
+            isolation: if network.id == ingress_network() {
+                Isolation::Isolated
             } else {
-                Inside::Together
+                Isolation::Connected
             },
             attachable: network.spec.attachable,
-            secrecy: if network.spec.is_encrypted() {
-                Secrecy::Encrypted
+            encryption: if network.spec.is_encrypted() {
+                TrafficEncryption::Encrypted
             } else {
-                Secrecy::Open
+                TrafficEncryption::Plaintext
             },
             prefix: prefix.filter(|_| network.spec.ipv6),
         })
     }
 
     /// Returns whether `event` changes an object that is in the view or belongs in it.
-    fn is_concerned(&self, view: &View, event: &Event) -> bool {
+    fn is_affected_by(&self, view: &View, event: &StateEvent) -> bool {
         let mut sides = [event.before(), event.after()].into_iter().flatten();
-        sides.any(|object| self.knows(view, object))
+        sides.any(|object| self.is_relevant(view, object))
     }
 
     /// Returns whether `object` is in the view or belongs in it.
-    fn knows(&self, view: &View, object: &Object) -> bool {
+    fn is_relevant(&self, view: &View, object: &Object) -> bool {
         match object {
             Object::Task(task) => {
-                let mut on = task.plan.addresses.iter();
+                let mut networks = task.plan.addresses.iter();
                 view.services.contains_key(&task.plan.service)
                     || task.plan.node == Some(self.node)
-                    || on.any(|(network, _)| self.is_named_on(*network))
+                    || networks.any(|(network, _)| self.resolves_names_on(*network))
             }
             Object::Service(service) => {
                 view.services.contains_key(&service.id)
                     || !service.settings.ingress_ports.is_empty()
-                    || self.is_to_be_named(service)
+                    || self.shares_network(service)
             }
             Object::Network(network) => view.networks.contains_key(&network.id),
             Object::Node(_) => true,
@@ -373,37 +373,37 @@ impl<'a> Sight<'a> {
         }
     }
 
-    fn is_to_be_named(&self, service: &Service) -> bool {
+    fn shares_network(&self, service: &Service) -> bool {
         let revision = self.state.revision(service.revision);
         revision.is_some_and(|revision| {
-            let mut on = networks_named(&revision.template);
-            on.any(|network| self.is_named_on(network))
+            let mut networks = attached_networks(&revision.template);
+            networks.any(|network| self.resolves_names_on(network))
         })
     }
 }
 
 /// Returns whether an event can change any node's view. Most events cannot. A change of the cluster object
-/// recomputes every view and never reaches this check, and `follow` compares the peers without events.
-pub(super) fn is_told_apart(event: &Event) -> bool {
+/// recomputes every view and never reaches this check, and `update` compares the peers without events.
+pub(super) fn may_change_views(event: &StateEvent) -> bool {
     match (event.before(), event.after()) {
         (Some(Object::Task(before)), Some(Object::Task(after))) => {
-            let of = |task: &Task| is_open(task).then(|| (task.plan.node, takes_connections(task)));
-            of(before) != of(after) || before.plan.addresses != after.plan.addresses
+            let key = |task: &Task| is_unfinished(task).then(|| (task.plan.node, accepts_connections(task)));
+            key(before) != key(after) || before.plan.addresses != after.plan.addresses
         }
-        (Some(Object::Task(task)), None) | (None, Some(Object::Task(task))) => is_there(task),
+        (Some(Object::Task(task)), None) | (None, Some(Object::Task(task))) => is_placed_and_active(task),
         (Some(Object::Service(before)), Some(Object::Service(after))) => {
-            let of = |service: &Service| {
+            let key = |service: &Service| {
                 let removed = service.removed_at.is_some();
                 (service.revision, removed, service.settings.endpoint)
             };
-            of(before) != of(after)
+            key(before) != key(after)
                 || before.settings.ingress_ports != after.settings.ingress_ports
                 || before.addresses != after.addresses
         }
         (Some(Object::Node(before)), Some(Object::Node(after))) => is_lost(before) != is_lost(after),
         (Some(Object::Network(before)), Some(Object::Network(after))) => {
             // Quarantined addresses and the idle times of blocks are not part of a view.
-            before.spec != after.spec || before.subnet != after.subnet || parts(before).ne(parts(after))
+            before.spec != after.spec || before.subnet != after.subnet || node_blocks(before).ne(node_blocks(after))
         }
         _ => matches!(
             event.object(),
@@ -413,18 +413,18 @@ pub(super) fn is_told_apart(event: &Event) -> bool {
 }
 
 /// Returns whether `task` is assigned and not terminal, and so can be an endpoint.
-fn is_there(task: &Task) -> bool {
-    is_open(task) && task.plan.node.is_some()
+fn is_placed_and_active(task: &Task) -> bool {
+    is_unfinished(task) && task.plan.node.is_some()
 }
 
 /// Returns each node's address block on `network`.
-fn parts(network: &Network) -> impl Iterator<Item = (NodeId, Subnet)> + '_ {
+fn node_blocks(network: &Network) -> impl Iterator<Item = (NodeId, Subnet)> + '_ {
     network.blocks.iter().map(|(node, block)| (*node, block.subnet))
 }
 
 #[path = "view_follow.rs"]
 mod follow;
-pub use follow::follow;
+pub use follow::update;
 
 #[cfg(test)]
 #[path = "view_test.rs"]

@@ -4,69 +4,69 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use shoal_proto::id::{NetworkId, ServiceId, TaskId};
-use shoal_proto::view::{Endpoint, Parts, View, ViewChange};
+use shoal_proto::view::{Endpoint, MapDiff, View, ViewChange};
 
-use super::{Sight, is_there};
+use super::{ViewBuilder, is_placed_and_active};
 use crate::orchestrator::evict::is_lost;
-use crate::state::{Event, Object, State};
+use crate::state::{StateEvent, Object, State};
 
 /// Applies `events` to `view` and returns the changes. The caller passes only the events that can change a
 /// view.
 ///
 /// Returns `None` and leaves `view` untouched if the node's set of attached networks has changed. The caller
 /// must then recompute the view.
-pub fn follow(view: &mut View, state: &State, events: &[&Event]) -> Option<ViewChange> {
-    let sight = Sight::of(state, view.node);
-    let is_own = |event: &&Event| event.object().node() == Some(view.node);
-    if events.iter().any(is_own) && *sight.carried() != carried(view) {
+pub fn update(view: &mut View, state: &State, events: &[&StateEvent]) -> Option<ViewChange> {
+    let builder = ViewBuilder::new(state, view.node);
+    let is_own = |event: &&StateEvent| event.object().node() == Some(view.node);
+    if events.iter().any(is_own) && *builder.attached() != attached_networks(view) {
         return None;
     }
-    let mut change = ViewChange::none(view.node);
-    change.peers = view.peers_change_to(state.peers());
+    let mut change = ViewChange::empty(view.node);
+    change.peers = view.diff_peers(state.peers());
     view.peers = state.peers().clone();
-    let mut touched = Touched::default();
+    let mut stale = StaleViewEntries::default();
     for event in events {
-        if sight.is_concerned(view, event) {
-            touched.note(state, event);
+        if builder.is_affected_by(view, event) {
+            stale.record(state, event);
         }
     }
-    for id in touched.peopled {
-        let is_seen = state.service(id).is_some_and(|service| sight.sees(service));
-        if is_seen != view.services.contains_key(&id) {
-            touched.services.insert(id);
+    for id in stale.task_set_changed {
+        let is_visible = state.service(id).is_some_and(|service| builder.includes_service(service));
+        if is_visible != view.services.contains_key(&id) {
+            stale.services.insert(id);
         }
     }
-    for id in touched.services {
-        follow_service(&sight, view, &mut change, (id, &mut touched.tasks));
+    for id in stale.services {
+        update_service(&builder, view, &mut change, (id, &mut stale.tasks));
     }
-    for id in touched.tasks {
+    for id in stale.tasks {
         let task = state.task(id);
         let service = task.and_then(|task| view.services.get(&task.plan.service));
         let endpoint = task
             .zip(service)
-            .and_then(|(task, service)| sight.endpoint(task, service));
+            .and_then(|(task, service)| builder.endpoint(task, service));
         let mesh = |endpoint: Option<&Endpoint>| endpoint.and_then(|endpoint| endpoint.mesh);
         let (was, is) = (mesh(view.endpoints.get(&id)), mesh(endpoint.as_ref()));
         if was != is {
-            touched.meshes.extend(was.into_iter().chain(is));
+            stale.meshes.extend(was.into_iter().chain(is));
         }
         set(&mut view.endpoints, &mut change.endpoints, id, endpoint);
     }
-    for id in touched.meshes {
-        if sight.uses(view, id) != view.networks.contains_key(&id) {
-            touched.networks.insert(id);
+    for id in stale.meshes {
+        if builder.includes_network(view, id) != view.networks.contains_key(&id) {
+            stale.networks.insert(id);
         }
     }
-    for id in touched.networks {
-        let network = state.network(id).filter(|_| sight.uses(view, id));
-        let network = network.and_then(|network| sight.network(network, view.overlay.prefix));
+    for id in stale.networks {
+        let network = state.network(id).filter(|_| builder.includes_network(view, id));
+        let network = network.and_then(|network| builder.network(network, view.overlay.prefix));
         set(&mut view.networks, &mut change.networks, id, network);
     }
     Some(change)
 }
 
 /// Returns the networks of the node's own tasks, according to `view`.
-fn carried(view: &View) -> BTreeSet<NetworkId> {
+fn attached_networks(view: &View) -> BTreeSet<NetworkId> {
     let own = view
         .endpoints
         .values()
@@ -77,26 +77,26 @@ fn carried(view: &View) -> BTreeSet<NetworkId> {
 
 /// The entries of a view that must be recomputed.
 #[derive(Default)]
-struct Touched {
+struct StaleViewEntries {
     services: BTreeSet<ServiceId>,
     /// Services that gained or lost a task. A service's visibility depends on where its tasks are, not on
     /// their readiness.
-    peopled: BTreeSet<ServiceId>,
+    task_set_changed: BTreeSet<ServiceId>,
     tasks: BTreeSet<TaskId>,
     networks: BTreeSet<NetworkId>,
     /// Routing mesh networks that gained or lost an endpoint.
     meshes: BTreeSet<NetworkId>,
 }
 
-impl Touched {
-    fn note(&mut self, state: &State, event: &Event) {
+impl StaleViewEntries {
+    fn record(&mut self, state: &State, event: &StateEvent) {
         match event.object() {
             Object::Task(task) => {
                 self.tasks.insert(task.id);
-                let there =
-                    |object: Option<&Object>| matches!(object, Some(Object::Task(task)) if is_there(task));
-                if there(event.before()) != there(event.after()) {
-                    self.peopled.insert(task.plan.service);
+                let is_active =
+                    |object: Option<&Object>| matches!(object, Some(Object::Task(task)) if is_placed_and_active(task));
+                if is_active(event.before()) != is_active(event.after()) {
+                    self.task_set_changed.insert(task.plan.service);
                 }
             }
             Object::Service(service) => drop(self.services.insert(service.id)),
@@ -116,18 +116,18 @@ impl Touched {
     }
 }
 
-fn follow_service(
-    sight: &Sight<'_>,
+fn update_service(
+    builder: &ViewBuilder<'_>,
     view: &mut View,
     change: &mut ViewChange,
     (id, tasks): (ServiceId, &mut BTreeSet<TaskId>),
 ) {
-    let found = sight.state.service(id).filter(|service| sight.sees(service));
-    let service = found.map(|service| sight.service(service));
-    let publishes = |service: Option<&shoal_proto::view::Service>| service.map(|of| !of.ports.is_empty());
+    let stored = builder.state.service(id).filter(|service| builder.includes_service(service));
+    let service = stored.map(|service| builder.service(service));
+    let publishes = |service: Option<&shoal_proto::view::ViewService>| service.map(|of| !of.ports.is_empty());
     let (before, after) = (publishes(view.services.get(&id)), publishes(service.as_ref()));
     if before != after {
-        let reachable = sight.tasks_in_reach(id, before == Some(true) || after == Some(true));
+        let reachable = builder.candidate_tasks(id, before == Some(true) || after == Some(true));
         tasks.extend(reachable.map(|task| task.id));
     }
     set(&mut view.services, &mut change.services, id, service);
@@ -135,7 +135,7 @@ fn follow_service(
 
 fn set<K: Ord + Copy, V: Clone + PartialEq>(
     all: &mut BTreeMap<K, V>,
-    parts: &mut Parts<K, V>,
+    diff: &mut MapDiff<K, V>,
     key: K,
     value: Option<V>,
 ) {
@@ -144,11 +144,11 @@ fn set<K: Ord + Copy, V: Clone + PartialEq>(
     }
     match value {
         Some(value) => {
-            parts.changed.insert(key, value.clone());
+            diff.changed.insert(key, value.clone());
             all.insert(key, value);
         }
         None => {
-            parts.removed.push(key);
+            diff.removed.push(key);
             all.remove(&key);
         }
     }

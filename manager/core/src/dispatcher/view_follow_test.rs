@@ -5,17 +5,17 @@ use std::net::{IpAddr, Ipv4Addr};
 use shoal_proto::id::{NetworkId, NodeId, RevisionId, ServiceId};
 use shoal_proto::node::{Node, NodeState};
 use shoal_proto::overlay::OverlayNumber;
-use shoal_proto::service::{IngressPort, NetworkTarget, NetworkUse, Protocol, TaskTemplate};
-use shoal_proto::task::{DesiredState, Leaving, TaskState};
+use shoal_proto::service::{IngressPort, NetworkTarget, TaskNetwork, Protocol, TaskTemplate};
+use shoal_proto::task::{DesiredState, ConnectionDrain, TaskState};
 use shoal_proto::view::View;
 
-use super::super::{is_told_apart, view_for};
-use super::follow;
+use super::super::{may_change_views, view_for};
+use super::update;
 use crate::dispatcher::assignment::{AssignmentSet, assignments_for};
-use crate::dispatcher::difference::Difference;
-use crate::dispatcher::news::News;
+use crate::dispatcher::difference::AssignmentDiff;
+use crate::dispatcher::news::ChangeSet;
 use crate::fixture::Fixture;
-use crate::state::{Change, Event, ObjectKey, State};
+use crate::state::{Change, StateEvent, ObjectKey, State};
 
 /// A cluster that applies seeded random changes.
 struct Chaos {
@@ -24,7 +24,7 @@ struct Chaos {
     networks: Vec<NetworkId>,
     services: Vec<(ServiceId, RevisionId)>,
     seed: u64,
-    given: u32,
+    counter: u32,
 }
 
 impl Chaos {
@@ -35,7 +35,7 @@ impl Chaos {
             networks: Vec::new(),
             services: Vec::new(),
             seed,
-            given: 0,
+            counter: 0,
         };
         for _ in 0..3 {
             chaos.node();
@@ -56,7 +56,7 @@ impl Chaos {
         chaos
     }
 
-    fn below(&mut self, end: usize) -> usize {
+    fn random_below(&mut self, end: usize) -> usize {
         self.seed = self
             .seed
             .wrapping_mul(6_364_136_223_846_793_005)
@@ -73,8 +73,8 @@ impl Chaos {
     }
 
     fn status(&mut self, edit: impl FnOnce(&mut Node)) {
-        let at = self.below(self.nodes.len());
-        let id = self.nodes[at];
+        let index = self.random_below(self.nodes.len());
+        let id = self.nodes[index];
         let mut node = Node::clone(self.fixture.state.node(id).unwrap());
         edit(&mut node);
         node.status.version += 1;
@@ -85,19 +85,19 @@ impl Chaos {
     }
 
     fn task(&mut self) {
-        let (service, node) = (self.below(self.services.len()), self.below(self.nodes.len()));
+        let (service, node) = (self.random_below(self.services.len()), self.random_below(self.nodes.len()));
         let web = self.services[service];
         let revision = self.fixture.state.service(web.0).unwrap().revision;
         let template = self.fixture.state.revision(revision).unwrap().template.clone();
-        self.given += 1;
-        let given = self.given;
+        self.counter += 1;
+        let counter = self.counter;
         let addresses = crate::allocator::address::networks_of(&template)
             .into_iter()
-            .map(|network| (network, Ipv4Addr::from_bits(0x0a80_0000 + given)));
+            .map(|network| (network, Ipv4Addr::from_bits(0x0a80_0000 + counter)));
         let addresses: Vec<_> = addresses.collect();
-        let (node, running) = (self.nodes[node], self.below(2) == 0);
+        let (node, running) = (self.nodes[node], self.random_below(2) == 0);
         self.fixture
-            .task_with((web.0, revision), given.into(), Some(node), |task| {
+            .task_with((web.0, revision), counter.into(), Some(node), |task| {
                 task.plan.addresses = addresses;
                 if running {
                     task.status.state = TaskState::Running;
@@ -112,13 +112,13 @@ impl Chaos {
             .tasks()
             .map(|task| (task.id, task.plan.node.unwrap()))
             .collect();
-        (!tasks.is_empty()).then(|| tasks[self.below(tasks.len())])
+        (!tasks.is_empty()).then(|| tasks[self.random_below(tasks.len())])
     }
 
     fn change(&mut self) {
-        let service = self.below(self.services.len());
+        let service = self.random_below(self.services.len());
         let service = self.services[service].0;
-        match self.below(14) {
+        match self.random_below(14) {
             0..=3 => self.task(),
             4 => self.end(TaskState::Failed),
             5 => self.end(TaskState::Running),
@@ -126,20 +126,20 @@ impl Chaos {
                 if let Some((id, _)) = self.any_task() {
                     let since = self.fixture.now;
                     self.fixture.edit_task(id, |task| {
-                        task.plan.leaving = match task.plan.leaving {
+                        task.plan.connection_drain = match task.plan.connection_drain {
                             Some(_) => None,
-                            None => Some(Box::new(Leaving {
+                            None => Some(Box::new(ConnectionDrain {
                                 since,
-                                quiet_since: None,
-                                unheard: Vec::new(),
+                                acked_at: None,
+                                unacked: Vec::new(),
                             })),
                         }
                     });
                 }
             }
             7 => {
-                self.given += 1;
-                let port = u16::try_from(8_000 + self.given).unwrap();
+                self.counter += 1;
+                let port = u16::try_from(8_000 + self.counter).unwrap();
                 self.fixture.edit_service(service, |service| {
                     service.settings.ingress_ports = match service.settings.ingress_ports.len() {
                         0 => vec![published(port)],
@@ -155,10 +155,10 @@ impl Chaos {
             }),
             9 => self.status(|node| node.status.addr = Some(IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)))),
             10 => {
-                let (network, node) = (self.below(3), self.below(self.nodes.len()));
+                let (network, node) = (self.random_below(3), self.random_below(self.nodes.len()));
                 let (network, node) = (self.networks[network], self.nodes[node]);
                 self.fixture.edit_network(network, |network| {
-                    crate::allocator::block::give(network, node).unwrap();
+                    crate::allocator::block::allocate(network, node).unwrap();
                 });
             }
             11 => self.revise(service),
@@ -171,7 +171,7 @@ impl Chaos {
             return;
         };
         let epoch = self.fixture.state.node(node).unwrap().status.epoch;
-        if self.fixture.read(id).status.state.is_terminal() {
+        if self.fixture.get_task(id).status.state.is_terminal() {
             self.fixture.change(Change::Delete(ObjectKey::Task(id)));
         } else {
             self.fixture.report(id, node, state, epoch);
@@ -186,11 +186,11 @@ impl Chaos {
             return;
         };
         let epoch = self.fixture.state.node(node).unwrap().status.epoch;
-        let state = match self.below(4) {
+        let state = match self.random_below(4) {
             0 => TaskState::Failed,
             _ => TaskState::Running,
         };
-        if !self.fixture.read(id).status.state.is_terminal() {
+        if !self.fixture.get_task(id).status.state.is_terminal() {
             self.fixture.report(id, node, state, epoch);
         }
     }
@@ -198,10 +198,10 @@ impl Chaos {
     /// Gives the service a new revision with a random set of networks.
     fn revise(&mut self, service: ServiceId) {
         let mut on = self.networks.clone();
-        on.retain(|_| self.below(2) == 0);
-        let networks = on.into_iter().map(|id| NetworkUse {
+        on.retain(|_| self.random_below(2) == 0);
+        let networks = on.into_iter().map(|id| TaskNetwork {
             network: NetworkTarget::Cluster(id),
-            aliases: vec![format!("alias{}", self.given)],
+            aliases: vec![format!("alias{}", self.counter)],
             driver_options: Default::default(),
         });
         let template = TaskTemplate {
@@ -229,8 +229,8 @@ fn published(port: u16) -> IngressPort {
 }
 
 #[test]
-fn a_view_that_follows_is_the_view_computed_anew() {
-    let (mut followed, mut anew) = (0, 0);
+fn incremental_view_matches_recomputation() {
+    let (mut incremental, mut recomputed) = (0, 0);
     for seed in 0..40 {
         let mut chaos = Chaos::new(seed);
         let mut views: Vec<View> = Vec::new();
@@ -241,36 +241,36 @@ fn a_view_that_follows_is_the_view_computed_anew() {
         for step in 0..60 {
             chaos.change();
             let events = chaos.fixture.take_events();
-            let events: Vec<&Event> = events.iter().filter(|event| is_told_apart(event)).collect();
+            let events: Vec<&StateEvent> = events.iter().filter(|event| may_change_views(event)).collect();
             for view in &mut views {
                 let expected = view_for(&chaos.fixture.state, view.node);
                 let before = view.clone();
-                let Some(change) = follow(view, &chaos.fixture.state, &events) else {
-                    anew += 1;
+                let Some(change) = update(view, &chaos.fixture.state, &events) else {
+                    recomputed += 1;
                     *view = expected;
                     continue;
                 };
-                followed += 1;
+                incremental += 1;
                 assert_eq!(*view, expected, "seed {seed}, step {step}");
-                assert_eq!(change, before.change_to(&expected), "seed {seed}, step {step}");
+                assert_eq!(change, before.diff(&expected), "seed {seed}, step {step}");
             }
         }
     }
-    assert!(followed > anew, "{followed} followed, {anew} anew");
+    assert!(incremental > recomputed, "{incremental} followed, {recomputed} anew");
 }
 
 /// Updates `set` to `state`, and asserts that the set and the diff match a full recomputation.
-fn follows(set: &mut AssignmentSet, state: &State, events: &[Event], at: &str) {
-    let (before, anew) = (set.clone(), assignments_for(state, set.view.node));
+fn assert_update_matches(set: &mut AssignmentSet, state: &State, events: &[StateEvent], context: &str) {
+    let (before, recomputed) = (set.clone(), assignments_for(state, set.view.node));
     let batches = [std::sync::Arc::new(events.to_vec().into())];
-    let difference = set.follow(state, News::of(&batches, &set.view).as_ref());
-    assert_eq!(difference, Difference::between(&before, &anew), "{at}");
-    assert_eq!(set.tasks, anew.tasks, "{at}");
-    assert!(Difference::between(set, &anew).is_empty(), "{at}");
+    let diff = set.update(state, ChangeSet::from_batches(&batches, &set.view).as_ref());
+    assert_eq!(diff, AssignmentDiff::between(&before, &recomputed), "{context}");
+    assert_eq!(set.tasks, recomputed.tasks, "{context}");
+    assert!(AssignmentDiff::between(set, &recomputed).is_empty(), "{context}");
 }
 
 #[test]
-fn a_set_that_follows_asks_what_the_set_made_anew_asks() {
+fn incremental_assignments_match_recomputation() {
     for seed in 0..40 {
         let mut chaos = Chaos::new(seed);
         let mut sets: Vec<AssignmentSet> = Vec::new();
@@ -289,9 +289,9 @@ fn a_set_that_follows_asks_what_the_set_made_anew_asks() {
             let later = chaos.fixture.take_events();
             events.extend(later.iter().cloned());
             for set in &mut sets {
-                let at = format!("seed {seed}, step {step}, node {}", set.view.node);
-                follows(set, &read, &events, &at);
-                follows(set, &chaos.fixture.state, &later, &at);
+                let context = format!("seed {seed}, step {step}, node {}", set.view.node);
+                assert_update_matches(set, &read, &events, &context);
+                assert_update_matches(set, &chaos.fixture.state, &later, &context);
             }
         }
     }
@@ -300,12 +300,12 @@ fn a_set_that_follows_asks_what_the_set_made_anew_asks() {
 #[test]
 fn the_views_of_all_nodes_share_one_map_of_peers() {
     let mut chaos = Chaos::new(1);
-    let mut followed = view_for(&chaos.fixture.state, chaos.nodes[0]);
+    let mut incremental = view_for(&chaos.fixture.state, chaos.nodes[0]);
     chaos.status(|node| node.status.addr = Some(IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1))));
-    let change = follow(&mut followed, &chaos.fixture.state, &[]).unwrap();
+    let change = update(&mut incremental, &chaos.fixture.state, &[]).unwrap();
     assert_eq!(change.peers.changed.len(), 1);
     assert!(
-        followed
+        incremental
             .peers
             .ptr_eq(&view_for(&chaos.fixture.state, chaos.nodes[1]).peers)
     );

@@ -5,12 +5,12 @@ use shoal_proto::id::{NetworkId, NodeId, ServiceId, TaskId};
 use shoal_proto::network::{ENCRYPTED_OPTION, INGRESS_NAME, Network, NetworkSpec, ingress_network};
 use shoal_proto::node::{Node, NodeState};
 use shoal_proto::overlay::OverlayNumber;
-use shoal_proto::service::{EndpointMode, IngressPort, NetworkTarget, NetworkUse, Protocol, TaskTemplate};
+use shoal_proto::service::{EndpointMode, IngressPort, NetworkTarget, TaskNetwork, Protocol, TaskTemplate};
 use shoal_proto::task::{DesiredState, TaskState};
-use shoal_proto::tunnel_key::TunnelKey;
-use shoal_proto::view::{EndpointState, Inside, Secrecy, View};
+use shoal_proto::tunnel_key::WireGuardKey;
+use shoal_proto::view::{EndpointState, Isolation, TrafficEncryption, View};
 
-use super::{Sight, is_told_apart, view_for};
+use super::{ViewBuilder, may_change_views, view_for};
 use crate::fixture::Fixture;
 use crate::state::Change;
 
@@ -71,7 +71,7 @@ fn ready(view: &View, task: TaskId) -> Option<bool> {
 }
 
 #[test]
-fn a_node_sees_all_of_the_networks_it_carries_and_nothing_of_others() {
+fn a_view_contains_only_attached_networks() {
     let mut fixture = Fixture::new();
     let (here, there) = (node(&mut fixture), node(&mut fixture));
     let (net, other) = (
@@ -82,8 +82,8 @@ fn a_node_sees_all_of_the_networks_it_carries_and_nothing_of_others() {
         fixture.service_on("web", 2, &[net]),
         fixture.service_on("api", 1, &[other]),
     );
-    let mine = task(&mut fixture, web, here, (net, 1));
-    let theirs = task(&mut fixture, web, there, (net, 2));
+    let local = task(&mut fixture, web, here, (net, 1));
+    let remote = task(&mut fixture, web, there, (net, 2));
     let hidden = fixture.task_with(api, 1, Some(there), |task| {
         task.plan.addresses = vec![(other, Ipv4Addr::new(10, 2, 0, 1))];
     });
@@ -96,9 +96,9 @@ fn a_node_sees_all_of_the_networks_it_carries_and_nothing_of_others() {
     assert_eq!(view.services.keys().copied().collect::<Vec<_>>(), [web.0]);
     assert_eq!(
         view.endpoints.keys().copied().collect::<BTreeSet<_>>(),
-        [mine, theirs].into()
+        [local, remote].into()
     );
-    assert_eq!(view.endpoints[&theirs].addresses[&net], address(2));
+    assert_eq!(view.endpoints[&remote].addresses[&net], address(2));
     assert!(
         view_for(&fixture.state, there).endpoints.contains_key(&hidden),
         "its own node sees it"
@@ -130,32 +130,32 @@ fn a_service_is_known_on_its_networks_before_it_has_a_task() {
 }
 
 #[test]
-fn an_endpoint_is_ready_while_its_task_runs_is_wanted_and_its_node_answers() {
+fn an_endpoint_is_ready_while_its_task_runs_on_a_live_node() {
     let mut fixture = Fixture::new();
     let (here, there) = (node(&mut fixture), node(&mut fixture));
     let net = fixture.network("net", "10.1.0.0/24");
     let web = fixture.service_on("web", 3, &[net]);
     task(&mut fixture, web, here, (net, 1));
-    let starts = fixture.task_with(web, 2, Some(there), |task| {
+    let starting = fixture.task_with(web, 2, Some(there), |task| {
         task.plan.addresses = vec![(net, address(2))];
     });
-    let goes = task(&mut fixture, web, there, (net, 3));
+    let stopping = task(&mut fixture, web, there, (net, 3));
     let now = |fixture: &Fixture| {
         let view = view_for(&fixture.state, here);
-        [starts, goes].map(|task| ready(&view, task))
+        [starting, stopping].map(|task| ready(&view, task))
     };
     assert_eq!(now(&fixture), [Some(false), Some(true)]);
-    fixture.report(starts, there, TaskState::Running, 1);
-    fixture.edit_task(goes, |task| task.plan.desired = DesiredState::Shutdown);
+    fixture.report(starting, there, TaskState::Running, 1);
+    fixture.edit_task(stopping, |task| task.plan.desired = DesiredState::Shutdown);
     assert_eq!(now(&fixture), [Some(true), Some(false)]);
     status(&mut fixture, there, |node| node.status.state = NodeState::Down);
     assert_eq!(now(&fixture), [Some(false), Some(false)]);
-    fixture.report(goes, there, TaskState::Shutdown, 1);
+    fixture.report(stopping, there, TaskState::Shutdown, 1);
     assert_eq!(now(&fixture), [Some(false), None]);
 }
 
 #[test]
-fn every_node_knows_who_answers_a_published_port_by_the_network_with_the_way_out() {
+fn every_view_has_published_endpoints_on_their_default_route_network() {
     let mut fixture = Fixture::new();
     let (here, there) = (node(&mut fixture), node(&mut fixture));
     let inner = fixture.network_with("a-inner", "10.3.0.0/24", |spec| spec.internal = true);
@@ -169,7 +169,7 @@ fn every_node_knows_who_answers_a_published_port_by_the_network_with_the_way_out
         (first, address(1)),
         (second, Ipv4Addr::new(10, 2, 0, 1)),
     ];
-    let serves = fixture.task_with(web, 1, Some(there), |task| {
+    let backend = fixture.task_with(web, 1, Some(there), |task| {
         task.status.state = TaskState::Running;
         task.plan.addresses = on.to_vec();
     });
@@ -178,12 +178,12 @@ fn every_node_knows_who_answers_a_published_port_by_the_network_with_the_way_out
     let view = view_for(&fixture.state, here);
     let service = &view.services[&web.0];
     assert_eq!(
-        (view.endpoints[&serves].mesh, service.ports.len()),
+        (view.endpoints[&backend].mesh, service.ports.len()),
         (Some(first), 1)
     );
     assert!(service.aliases.is_empty(), "no name is known here");
     assert_eq!(view.networks.keys().copied().collect::<Vec<_>>(), [first]);
-    let seen: Vec<_> = view.endpoints[&serves].addresses.clone().into_iter().collect();
+    let seen: Vec<_> = view.endpoints[&backend].addresses.clone().into_iter().collect();
     assert_eq!(seen, [(first, address(1))]);
     let removed_at = fixture.now;
     fixture.edit_service(web.0, |web| web.removed_at = Some(removed_at));
@@ -191,7 +191,7 @@ fn every_node_knows_who_answers_a_published_port_by_the_network_with_the_way_out
 }
 
 #[test]
-fn tasks_of_both_sides_of_an_update_that_changes_networks_answer_published_ports() {
+fn old_and_new_tasks_serve_published_ports_during_a_network_change() {
     let mut fixture = Fixture::new();
     let (here, there) = (node(&mut fixture), node(&mut fixture));
     let (before, after) = (
@@ -201,7 +201,7 @@ fn tasks_of_both_sides_of_an_update_that_changes_networks_answer_published_ports
     let web = fixture.service_on("web", 2, &[before]);
     publish(&mut fixture, web.0);
     let old = task(&mut fixture, web, there, (before, 1));
-    let use_of = |id| NetworkUse {
+    let use_of = |id| TaskNetwork {
         network: NetworkTarget::Cluster(id),
         aliases: Vec::new(),
         driver_options: Default::default(),
@@ -226,7 +226,7 @@ fn tasks_of_both_sides_of_an_update_that_changes_networks_answer_published_ports
 }
 
 #[test]
-fn on_the_network_of_those_that_share_none_nobody_has_a_name() {
+fn the_ingress_network_has_no_dns_names() {
     let mut fixture = Fixture::new();
     let here = node(&mut fixture);
     let spec = NetworkSpec {
@@ -240,19 +240,19 @@ fn on_the_network_of_those_that_share_none_nobody_has_a_name() {
     });
     let web = fixture.service_on("web", 1, &[ingress]);
     fixture.edit_service(web.0, |web| web.addresses = vec![(ingress, address(9))]);
-    let serves = task(&mut fixture, web, here, (ingress, 1));
+    let backend = task(&mut fixture, web, here, (ingress, 1));
     publish(&mut fixture, web.0);
     let view = view_for(&fixture.state, here);
-    assert_eq!(view.networks[&ingress].inside, Inside::Apart);
+    assert_eq!(view.networks[&ingress].isolation, Isolation::Isolated);
     let service = &view.services[&web.0];
-    assert_eq!(view.endpoints[&serves].mesh, Some(ingress));
+    assert_eq!(view.endpoints[&backend].mesh, Some(ingress));
     assert!(service.addresses.is_empty() && service.aliases.is_empty());
-    assert!(view.endpoints[&serves].aliases.is_empty());
-    assert_eq!(view.endpoints[&serves].addresses[&ingress], address(1));
+    assert!(view.endpoints[&backend].aliases.is_empty());
+    assert_eq!(view.endpoints[&backend].addresses[&ingress], address(1));
 }
 
 #[test]
-fn where_containers_may_join_by_hand_all_blocks_are_seen_else_the_own_one() {
+fn only_attachable_networks_include_the_blocks_of_other_nodes() {
     let mut fixture = Fixture::new();
     let (here, there) = (node(&mut fixture), node(&mut fixture));
     for (attachable, count) in [(false, 1), (true, 2)] {
@@ -272,7 +272,7 @@ fn where_containers_may_join_by_hand_all_blocks_are_seen_else_the_own_one() {
         });
         fixture.edit_network(net, |network| {
             for node in [here, there] {
-                crate::allocator::block::give(network, node).unwrap();
+                crate::allocator::block::allocate(network, node).unwrap();
             }
         });
         let view = view_for(&fixture.state, here);
@@ -283,17 +283,17 @@ fn where_containers_may_join_by_hand_all_blocks_are_seen_else_the_own_one() {
 
 /// Applies `change`. Returns whether its last entry is considered relevant to the node `here`, and whether
 /// that node's view changed.
-fn looked(fixture: &mut Fixture, here: NodeId, change: impl FnOnce(&mut Fixture)) -> (bool, bool) {
+fn effect_on_view(fixture: &mut Fixture, here: NodeId, change: impl FnOnce(&mut Fixture)) -> (bool, bool) {
     let before = view_for(&fixture.state, here);
     change(fixture);
-    let sight = Sight::of(&fixture.state, here);
-    let mut told = fixture.last_events().iter().filter(|event| is_told_apart(event));
-    let concerned = told.any(|event| sight.is_concerned(&before, event));
-    (concerned, before != view_for(&fixture.state, here))
+    let builder = ViewBuilder::new(&fixture.state, here);
+    let mut events = fixture.last_events().iter().filter(|event| may_change_views(event));
+    let affected = events.any(|event| builder.is_affected_by(&before, event));
+    (affected, before != view_for(&fixture.state, here))
 }
 
 #[test]
-fn what_happens_on_a_network_concerns_only_the_nodes_that_use_it() {
+fn network_events_affect_only_attached_nodes() {
     let mut fixture = Fixture::new();
     let (here, there) = (node(&mut fixture), node(&mut fixture));
     let (net, other) = (
@@ -312,33 +312,33 @@ fn what_happens_on_a_network_concerns_only_the_nodes_that_use_it() {
             fixture.edit_task(task, |task| task.plan.desired = DesiredState::Shutdown);
         }
     };
-    assert_eq!(looked(&mut fixture, here, stop(far)), (false, false));
-    assert_eq!(looked(&mut fixture, here, stop(near)), (true, true));
+    assert_eq!(effect_on_view(&mut fixture, here, stop(far)), (false, false));
+    assert_eq!(effect_on_view(&mut fixture, here, stop(near)), (true, true));
     let block = |network: NetworkId| {
         move |fixture: &mut Fixture| {
             fixture.edit_network(network, |network| {
-                crate::allocator::block::give(network, here).unwrap();
+                crate::allocator::block::allocate(network, here).unwrap();
             });
         }
     };
-    assert_eq!(looked(&mut fixture, here, block(other)), (false, false));
-    assert_eq!(looked(&mut fixture, here, block(net)), (true, true));
+    assert_eq!(effect_on_view(&mut fixture, here, block(other)), (false, false));
+    assert_eq!(effect_on_view(&mut fixture, here, block(net)), (true, true));
     let beat = |fixture: &mut Fixture| status(fixture, there, |node| node.status.epoch += 1);
-    assert_eq!(looked(&mut fixture, here, beat), (false, false));
+    assert_eq!(effect_on_view(&mut fixture, here, beat), (false, false));
     let lost = |fixture: &mut Fixture| {
         status(fixture, there, |node| node.status.state = NodeState::Down);
     };
-    assert!(looked(&mut fixture, here, lost).0);
+    assert!(effect_on_view(&mut fixture, here, lost).0);
     let more = |fixture: &mut Fixture| {
         task(fixture, api, there, (other, 4));
     };
-    assert_eq!(looked(&mut fixture, here, more), (false, false));
+    assert_eq!(effect_on_view(&mut fixture, here, more), (false, false));
     let opens = |fixture: &mut Fixture| publish(fixture, api.0);
-    assert_eq!(looked(&mut fixture, here, opens), (true, true));
+    assert_eq!(effect_on_view(&mut fixture, here, opens), (true, true));
     let more = |fixture: &mut Fixture| {
         task(fixture, api, there, (other, 5));
     };
-    assert_eq!(looked(&mut fixture, here, more), (true, true));
+    assert_eq!(effect_on_view(&mut fixture, here, more), (true, true));
 }
 
 #[test]
@@ -353,7 +353,7 @@ fn one_endpoint_that_changes_is_one_item_of_the_change() {
         .collect();
     let before = view_for(&fixture.state, here);
     fixture.edit_task(tasks[4], |task| task.plan.desired = DesiredState::Shutdown);
-    let change = before.change_to(&view_for(&fixture.state, here));
+    let change = before.diff(&view_for(&fixture.state, here));
     let changed: Vec<_> = change.endpoints.changed.keys().copied().collect();
     assert_eq!(changed, [tasks[4]]);
     assert!(change.peers.is_empty() && change.networks.is_empty() && change.services.is_empty());
@@ -361,7 +361,7 @@ fn one_endpoint_that_changes_is_one_item_of_the_change() {
 }
 
 #[test]
-fn a_nodes_own_ipv6_addresses_are_told_and_others_are_told_alone() {
+fn new_ipv6_addresses_change_only_that_peer() {
     let mut fixture = Fixture::new();
     let (here, there) = (node(&mut fixture), node(&mut fixture));
     let before = view_for(&fixture.state, here);
@@ -371,16 +371,16 @@ fn a_nodes_own_ipv6_addresses_are_told_and_others_are_told_alone() {
     );
     let own: BTreeSet<Ipv6Addr> = ["2001:db8::7".parse().unwrap()].into();
     status(&mut fixture, there, |node| {
-        let about = node.status.description.get_or_insert_default();
-        about.ipv6 = Some(own.clone());
+        let description = node.status.description.get_or_insert_default();
+        description.ipv6 = Some(own.clone());
     });
     let after = view_for(&fixture.state, here);
     assert_eq!(after.peers[&there].ipv6, Some(own));
-    assert!(before.change_to(&after).peers.changed.keys().eq([&there]));
+    assert!(before.diff(&after).peers.changed.keys().eq([&there]));
 }
 
 #[test]
-fn a_nodes_key_and_a_networks_secrecy_are_told_and_a_new_key_is_told_alone() {
+fn a_new_wireguard_key_changes_only_that_peer() {
     let mut fixture = Fixture::new();
     let (here, there) = (node(&mut fixture), node(&mut fixture));
     let net = fixture.network_with("net", "10.1.0.0/24", |spec| {
@@ -390,15 +390,15 @@ fn a_nodes_key_and_a_networks_secrecy_are_told_and_a_new_key_is_told_alone() {
     let web = fixture.service_on("web", 1, &[net]);
     task(&mut fixture, web, here, (net, 5));
     let before = view_for(&fixture.state, here);
-    assert_eq!(before.networks[&net].secrecy, Secrecy::Encrypted);
+    assert_eq!(before.networks[&net].encryption, TrafficEncryption::Encrypted);
     assert_eq!(before.peers[&there].key, None);
-    let key = TunnelKey::from_bytes([1; 32]);
+    let key = WireGuardKey::from_bytes([1; 32]);
     status(&mut fixture, there, |node| {
-        let about = node.status.description.get_or_insert_default();
-        about.tunnel_key = key;
+        let description = node.status.description.get_or_insert_default();
+        description.wireguard_key = key;
     });
     let after = view_for(&fixture.state, here);
     assert_eq!(after.peers[&there].key, key);
-    let change = before.change_to(&after);
+    let change = before.diff(&after);
     assert!(change.peers.changed.keys().eq([&there]) && change.networks.is_empty());
 }

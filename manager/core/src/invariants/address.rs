@@ -11,29 +11,29 @@ use shoal_proto::subnet::Subnet;
 use shoal_proto::task::Task;
 
 use super::{Transition, newly_placed};
-use crate::state::{Event, Object, ObjectKey, State};
+use crate::state::{StateEvent, Object, ObjectKey, State};
 
 /// Minimum time between two holders of an address. Deliberately duplicates the allocator's constant, so that
 /// a mistake there is detected.
-const REST_MS: u64 = 60_000;
+const QUARANTINE_MS: u64 = 60_000;
 
-pub(super) fn check(transition: &Transition<'_>, found: &mut Vec<String>) {
-    if transition.events.iter().any(gives_subnets) {
-        check_subnets(transition.after, found);
+pub(super) fn check(transition: &Transition<'_>, violations: &mut Vec<String>) {
+    if transition.events.iter().any(allocates_subnets) {
+        check_subnets(transition.after, violations);
     }
-    let given = transition.events.iter().filter_map(|event| {
-        let before = held(event.before());
-        held(event.after()).filter(|now| before != Some(*now))
+    let allocated = transition.events.iter().filter_map(|event| {
+        let before = held_addresses(event.before());
+        held_addresses(event.after()).filter(|now| before != Some(*now))
     });
-    let given: BTreeSet<(NetworkId, Ipv4Addr)> = given.flatten().copied().collect();
-    if !given.is_empty() {
-        check_holders(transition.after, &given, found);
+    let allocated: BTreeSet<(NetworkId, Ipv4Addr)> = allocated.flatten().copied().collect();
+    if !allocated.is_empty() {
+        check_holders(transition.after, &allocated, violations);
     }
-    check_rested(transition, found);
+    check_quarantine(transition, violations);
 }
 
 /// Returns whether `event` creates a network or changes its subnet or blocks.
-fn gives_subnets(event: &Event) -> bool {
+fn allocates_subnets(event: &StateEvent) -> bool {
     match (event.before(), event.after()) {
         (Some(Object::Network(before)), Some(Object::Network(after))) => {
             before.subnet != after.subnet || before.blocks != after.blocks
@@ -43,7 +43,7 @@ fn gives_subnets(event: &Event) -> bool {
 }
 
 /// Returns the addresses that `object` holds exclusively, if any.
-fn held(object: Option<&Object>) -> Option<&[(NetworkId, Ipv4Addr)]> {
+fn held_addresses(object: Option<&Object>) -> Option<&[(NetworkId, Ipv4Addr)]> {
     let addresses = match object? {
         Object::Task(task) if !task.status.state.is_terminal() => &task.plan.addresses,
         Object::Service(service) => &service.addresses,
@@ -52,19 +52,19 @@ fn held(object: Option<&Object>) -> Option<&[(NetworkId, Ipv4Addr)]> {
     Some(addresses.as_slice()).filter(|addresses| !addresses.is_empty())
 }
 
-fn check_subnets(state: &State, found: &mut Vec<String>) {
+fn check_subnets(state: &State, violations: &mut Vec<String>) {
     let subnets = state
         .networks()
         .filter_map(|network| Some((network.id, network.subnet?)));
-    apart("network", subnets, found);
+    check_disjoint("network", subnets, violations);
     for network in state.networks() {
         let blocks = network.blocks.iter().map(|(node, block)| (*node, block.subnet));
-        apart("block of node", blocks, found);
+        check_disjoint("block of node", blocks, violations);
         for (node, block) in &network.blocks {
             let upper = network.subnet.and_then(|subnet| half(subnet, 1));
-            if upper.is_none_or(|upper| !holds(upper, block.subnet)) {
+            if upper.is_none_or(|upper| !contains(upper, block.subnet)) {
                 let (id, block) = (network.id, block.subnet);
-                found.push(format!(
+                violations.push(format!(
                     "block {block} of node {node} is not of the upper half of network {id}"
                 ));
             }
@@ -72,38 +72,38 @@ fn check_subnets(state: &State, found: &mut Vec<String>) {
     }
 }
 
-fn apart<T: Ord + Display>(what: &str, subnets: impl Iterator<Item = (T, Subnet)>, found: &mut Vec<String>) {
-    let mut sorted: Vec<(Subnet, T)> = subnets.map(|(whose, subnet)| (subnet, whose)).collect();
+fn check_disjoint<T: Ord + Display>(kind: &str, subnets: impl Iterator<Item = (T, Subnet)>, violations: &mut Vec<String>) {
+    let mut sorted: Vec<(Subnet, T)> = subnets.map(|(owner, subnet)| (subnet, owner)).collect();
     sorted.sort();
     for pair in sorted.windows(2) {
         if let [(one, first), (other, second)] = pair
             && one.overlaps(*other)
         {
-            found.push(format!("{what} {first} and {second} overlap: {one} and {other}"));
+            violations.push(format!("{kind} {first} and {second} overlap: {one} and {other}"));
         }
     }
 }
 
 /// Checks that each newly allocated address has one holder and is in the half for tasks.
-fn check_holders(state: &State, given: &BTreeSet<(NetworkId, Ipv4Addr)>, found: &mut Vec<String>) {
+fn check_holders(state: &State, allocated: &BTreeSet<(NetworkId, Ipv4Addr)>, violations: &mut Vec<String>) {
     let mut holders: BTreeMap<(NetworkId, Ipv4Addr), ObjectKey> = BTreeMap::new();
     let services = state
         .services()
         .map(|service| (ObjectKey::Service(service.id), &service.addresses));
-    let open = state.tasks().filter(|task| !task.status.state.is_terminal());
-    let tasks = open.map(|task| (ObjectKey::Task(task.id), &task.plan.addresses));
+    let active = state.tasks().filter(|task| !task.status.state.is_terminal());
+    let tasks = active.map(|task| (ObjectKey::Task(task.id), &task.plan.addresses));
     for (holder, addresses) in services.chain(tasks) {
-        for (network, address) in addresses.iter().filter(|one| given.contains(one)) {
-            let whole = state
+        for (network, address) in addresses.iter().filter(|one| allocated.contains(one)) {
+            let in_range = state
                 .network(*network)
                 .is_none_or(|of| is_for_tasks(of, *address));
-            if !whole {
-                found.push(format!(
+            if !in_range {
+                violations.push(format!(
                     "{holder} has {address}, which network {network} does not give"
                 ));
             }
             if let Some(other) = holders.insert((*network, *address), holder.clone()) {
-                found.push(format!(
+                violations.push(format!(
                     "{other} and {holder} both have {address} on network {network}"
                 ));
             }
@@ -117,7 +117,7 @@ fn is_for_tasks(network: &Network, address: Ipv4Addr) -> bool {
 }
 
 /// Checks the quarantine against the terminal tasks in the previous state. Deleted tasks cannot be checked.
-fn check_rested(transition: &Transition<'_>, found: &mut Vec<String>) {
+fn check_quarantine(transition: &Transition<'_>, violations: &mut Vec<String>) {
     let placed = newly_placed(transition).filter(|task| !task.plan.addresses.is_empty());
     let placed: Vec<&Task> = placed.collect();
     if placed.is_empty() {
@@ -127,13 +127,13 @@ fn check_rested(transition: &Transition<'_>, found: &mut Vec<String>) {
     let ended = transition
         .before
         .tasks()
-        .filter(|task| task.status.state.is_terminal() && now.ms_since(task.status.since) < REST_MS);
+        .filter(|task| task.status.state.is_terminal() && now.ms_since(task.status.since) < QUARANTINE_MS);
     for task in ended {
         let addresses = &task.plan.addresses;
         for placed in &placed {
             let shared = addresses.iter().find(|one| placed.plan.addresses.contains(one));
             if let Some((_, address)) = shared {
-                found.push(format!(
+                violations.push(format!(
                     "task {} has {address}, which task {} gave back a moment ago",
                     placed.id, task.id
                 ));
@@ -143,10 +143,10 @@ fn check_rested(transition: &Transition<'_>, found: &mut Vec<String>) {
 }
 
 fn half(subnet: Subnet, which: u64) -> Option<Subnet> {
-    subnet.part(subnet.prefix() + 1, which)
+    subnet.nth_subnet(subnet.prefix() + 1, which)
 }
 
-fn holds(outer: Subnet, inner: Subnet) -> bool {
+fn contains(outer: Subnet, inner: Subnet) -> bool {
     outer.contains(inner.first()) && outer.contains(inner.last())
 }
 
@@ -155,10 +155,10 @@ mod tests {
     use std::net::Ipv4Addr;
 
     use shoal_proto::id::NetworkId;
-    use shoal_proto::network::{Block, Network, NetworkSpec};
+    use shoal_proto::network::{AddressBlock, Network, NetworkSpec};
     use shoal_proto::task::{Task, TaskState};
 
-    use super::REST_MS;
+    use super::QUARANTINE_MS;
     use crate::fixture::Fixture;
     use crate::state::Change;
 
@@ -167,28 +167,28 @@ mod tests {
     }
 
     #[test]
-    fn an_address_that_two_tasks_have_is_found() {
+    fn detects_a_duplicate_address() {
         let mut fixture = Fixture::new();
         let (node, network) = (fixture.node(), fixture.network("net", "10.1.0.0/24"));
         let web = fixture.service("web", 2);
         fixture.task_with(web, 1, Some(node), with(network, 7));
-        assert!(fixture.violated().is_empty());
+        assert!(fixture.violations().is_empty());
         fixture.task_with(web, 2, Some(node), with(network, 7));
-        assert_eq!(fixture.violated(), ["address"]);
+        assert_eq!(fixture.violations(), ["address"]);
     }
 
     #[test]
-    fn an_address_of_the_nodes_half_that_a_task_has_is_found() {
+    fn detects_a_task_address_in_the_node_half() {
         let mut fixture = Fixture::new();
         let (node, network) = (fixture.node(), fixture.network("net", "10.1.0.0/24"));
         let web = fixture.service("web", 2);
         fixture.task_with(web, 1, Some(node), with(network, 128));
-        assert_eq!(fixture.violated(), ["address"]);
+        assert_eq!(fixture.violations(), ["address"]);
     }
 
     #[test]
-    fn an_address_that_is_given_again_too_early_is_found() {
-        for (later_ms, expected) in [(REST_MS - 1, Some("address")), (REST_MS, None)] {
+    fn detects_address_reuse_during_quarantine() {
+        for (later_ms, expected) in [(QUARANTINE_MS - 1, Some("address")), (QUARANTINE_MS, None)] {
             let mut fixture = Fixture::new();
             let (node, network) = (fixture.node(), fixture.network("net", "10.1.0.0/24"));
             let web = fixture.service("web", 2);
@@ -196,12 +196,12 @@ mod tests {
             fixture.report(old, node, TaskState::Failed, 1);
             fixture.now = fixture.now + later_ms;
             fixture.task_with(web, 2, Some(node), with(network, 7));
-            assert_eq!(fixture.violated().first().copied(), expected);
+            assert_eq!(fixture.violations().first().copied(), expected);
         }
     }
 
     #[test]
-    fn networks_and_blocks_that_overlap_are_found() {
+    fn detects_overlapping_networks_and_blocks() {
         let mut fixture = Fixture::new();
         let network = fixture.network("net", "10.1.0.0/24");
         let id = fixture.ids.network(fixture.now);
@@ -214,7 +214,7 @@ mod tests {
             ..Network::new(id, None, spec)
         };
         fixture.change(Change::Put(other.into()));
-        assert_eq!(fixture.violated(), ["address"]);
+        assert_eq!(fixture.violations(), ["address"]);
         fixture.change(Change::Delete(crate::state::ObjectKey::Network(id)));
         for (block, expected) in [
             ("10.1.0.128/28", None),
@@ -222,14 +222,14 @@ mod tests {
             ("10.1.0.0/28", Some("address")),
         ] {
             let node = fixture.node();
-            let block = Block {
+            let block = AddressBlock {
                 subnet: block.parse().unwrap(),
                 idle_since: None,
             };
             fixture.edit_network(network, |network| {
                 network.blocks.insert(node, block);
             });
-            assert_eq!(fixture.violated().first().copied(), expected);
+            assert_eq!(fixture.violations().first().copied(), expected);
             fixture.edit_network(network, |network| {
                 if expected.is_some() {
                     network.blocks.remove(&node);

@@ -9,51 +9,51 @@ use shoal_proto::task::{Fault, Task};
 
 use super::{Transition, changed_slots, changed_tasks};
 
-pub(super) fn check(transition: &Transition<'_>, found: &mut Vec<String>) {
+pub(super) fn check(transition: &Transition<'_>, violations: &mut Vec<String>) {
     for (before, after) in changed_slots(transition) {
-        let known = before.filter(|slot| slot.revision == after.revision);
+        let previous = before.filter(|slot| slot.revision == after.revision);
         let counted = after
             .attempts_total
-            .saturating_sub(known.map_or(0, |slot| slot.attempts_total));
-        let ended = own_ends(transition, after);
+            .saturating_sub(previous.map_or(0, |slot| slot.attempts_total));
+        let ended = count_own_faults(transition, after);
         if counted > ended {
-            found.push(format!(
+            violations.push(format!(
                 "{counted} attempts are counted in slot {} of service {}, where {ended} tasks ended by their own fault",
                 after.key, after.service
             ));
         }
         // The count resets for a new revision, or when a policy change revives an exhausted slot.
-        let counts_on = known.filter(|slot| slot.spent.is_none());
-        let had = counts_on.map_or(0, |slot| slot.attempts_total);
-        if had > after.attempts_total {
-            found.push(format!(
-                "slot {} of service {} had {had} attempts and forgot some: {} are left",
+        let continued = previous.filter(|slot| slot.exhausted.is_none());
+        let previous_total = continued.map_or(0, |slot| slot.attempts_total);
+        if previous_total > after.attempts_total {
+            violations.push(format!(
+                "slot {} of service {} had {previous_total} attempts and forgot some: {} are left",
                 after.key, after.service, after.attempts_total
             ));
         }
     }
     for (before, after) in changed_tasks(transition) {
         match before {
-            None => check_delay(transition, after, found),
-            Some(before) => check_refusal(before, after, found),
+            None => check_delay(transition, after, violations),
+            Some(before) => check_exhausted(before, after, violations),
         }
     }
 }
 
 /// Counts the slot's tasks that ended by their own fault and that this entry handles: it stops them or, if no
 /// history is kept, deletes them.
-fn own_ends(transition: &Transition<'_>, slot: &Slot) -> u64 {
+fn count_own_faults(transition: &Transition<'_>, slot: &Slot) -> u64 {
     let wanted = transition.before.tasks_of_service(slot.service).filter(|before| {
-        before.plan.slot == slot.key && before.plan.desired.wants_to_run() && ended_by_itself(before)
+        before.plan.slot == slot.key && before.plan.desired.wants_to_run() && ended_by_own_fault(before)
     });
-    let answered = wanted.filter(|before| {
+    let handled = wanted.filter(|before| {
         let after = transition.after.task(before.id);
-        after.is_none_or(|after| is_told(before, after))
+        after.is_none_or(|after| is_stop_requested(before, after))
     });
-    answered.count() as u64
+    handled.count() as u64
 }
 
-fn check_delay(transition: &Transition<'_>, task: &Task, found: &mut Vec<String>) {
+fn check_delay(transition: &Transition<'_>, task: &Task, violations: &mut Vec<String>) {
     let Some((since, _)) = task.plan.start_after() else {
         return;
     };
@@ -64,33 +64,33 @@ fn check_delay(transition: &Transition<'_>, task: &Task, found: &mut Vec<String>
         .any(|slot| slot.attempts.contains(&since));
     let older = task.plan.replaces().map(|(older, _)| older);
     let older = older.and_then(|older| transition.before.task(older));
-    let taken_over = older.is_some_and(|older| older.plan.start_after == task.plan.start_after);
-    if !counted && !taken_over {
-        found.push(format!(
+    let inherited = older.is_some_and(|older| older.plan.start_after == task.plan.start_after);
+    if !counted && !inherited {
+        violations.push(format!(
             "task {} is held back although no task of its slot was at fault",
             task.id
         ));
     }
 }
 
-fn check_refusal(before: &Task, after: &Task, found: &mut Vec<String>) {
-    let refused = matches!(
+fn check_exhausted(before: &Task, after: &Task, violations: &mut Vec<String>) {
+    let exhausted = matches!(
         after.plan.stop_reason.as_deref(),
         Some(Reason::AttemptsExhausted { .. })
     );
-    if refused && is_told(before, after) && !ended_by_itself(after) {
-        found.push(format!(
+    if exhausted && is_stop_requested(before, after) && !ended_by_own_fault(after) {
+        violations.push(format!(
             "task {} is not replaced for its slot's attempts, and was not at fault",
             after.id
         ));
     }
 }
 
-fn is_told(before: &Task, after: &Task) -> bool {
+fn is_stop_requested(before: &Task, after: &Task) -> bool {
     before.plan.desired.wants_to_run() && !after.plan.desired.wants_to_run()
 }
 
-fn ended_by_itself(task: &Task) -> bool {
+fn ended_by_own_fault(task: &Task) -> bool {
     task.status.state.is_terminal() && task.status.fault == Fault::Own
 }
 
@@ -108,7 +108,7 @@ mod tests {
             task.status.state = TaskState::Failed;
             task.status.fault = fault;
         });
-        let mut task = fixture.read(task);
+        let mut task = fixture.get_task(task);
         task.plan.desired = DesiredState::Shutdown;
         task
     }
@@ -121,62 +121,62 @@ mod tests {
             revision: web.1,
             attempts: vec![fixture.now],
             attempts_total: 1,
-            spent: None,
-            home: None,
+            exhausted: None,
+            volume_node: None,
             update_failed_at: None,
             crashes: None,
         }
     }
 
     #[test]
-    fn an_attempt_that_is_counted_for_the_loss_of_a_node_is_found() {
+    fn detects_an_attempt_counted_for_a_node_failure() {
         for (fault, expected) in [(Fault::Own, None), (Fault::None, Some("attempts"))] {
             let mut fixture = Fixture::new();
             let node = fixture.node();
             let web = fixture.service("web", 1);
             let task = failed(&mut fixture, web, node, fault);
             let slot = counted(&fixture, web);
-            let answered = fixture.group(|group| {
+            let handled = fixture.group(|group| {
                 group.put(task).put(slot);
             });
-            answered.unwrap();
-            assert_eq!(fixture.violated().first().copied(), expected);
+            handled.unwrap();
+            assert_eq!(fixture.violations().first().copied(), expected);
         }
     }
 
     #[test]
-    fn attempts_that_are_forgotten_are_found() {
-        for (spent, expected) in [(Some(Reason::ConditionMet), None), (None, Some("attempts"))] {
+    fn detects_a_lost_attempt_count() {
+        for (exhausted, expected) in [(Some(Reason::RestartNotRequired), None), (None, Some("attempts"))] {
             let mut fixture = Fixture::new();
             let web = fixture.service("web", 1);
             let slot = Slot {
-                spent,
+                exhausted,
                 ..counted(&fixture, web)
             };
             fixture.put(slot);
             let mut slot = Slot::clone(fixture.state.slot(web.0, SlotKey::Number(1)).unwrap());
-            (slot.attempts_total, slot.spent) = (0, None);
+            (slot.attempts_total, slot.exhausted) = (0, None);
             fixture.put(slot);
-            assert_eq!(fixture.violated().first().copied(), expected);
+            assert_eq!(fixture.violations().first().copied(), expected);
         }
     }
 
     #[test]
-    fn a_delay_for_a_task_that_was_not_at_fault_is_found() {
+    fn detects_a_restart_delay_without_a_fault() {
         let mut fixture = Fixture::new();
         let node = fixture.node();
         let web = fixture.service("web", 1);
         let since = fixture.now;
-        let held = |task: &mut Task| {
+        let delayed = |task: &mut Task| {
             task.plan.start_after = Some(Box::new((since, 5_000)));
             task.plan.desired = DesiredState::Ready;
         };
-        fixture.task_with(web, 1, Some(node), held);
-        assert_eq!(fixture.violated(), ["attempts"]);
+        fixture.task_with(web, 1, Some(node), delayed);
+        assert_eq!(fixture.violations(), ["attempts"]);
     }
 
     #[test]
-    fn attempts_that_are_used_up_by_another_hand_are_found() {
+    fn detects_exhaustion_without_a_fault() {
         let mut fixture = Fixture::new();
         let node = fixture.node();
         let web = fixture.service("web", 1);
@@ -186,6 +186,6 @@ mod tests {
             max_attempts: 1,
         }));
         fixture.put(task);
-        assert_eq!(fixture.violated(), ["attempts"]);
+        assert_eq!(fixture.violations(), ["attempts"]);
     }
 }

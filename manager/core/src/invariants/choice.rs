@@ -22,8 +22,8 @@ use crate::orchestrator::surge::writes_data;
 use crate::state::State;
 use shoal_proto::constraint::parse;
 
-pub(super) fn surge(transition: &Transition<'_>, found: &mut Vec<String>) {
-    for task in given_up(transition) {
+pub(super) fn check_surge(transition: &Transition<'_>, violations: &mut Vec<String>) {
+    for task in stopped_running_tasks(transition) {
         let moves = match task.plan.stop_reason.as_deref() {
             Some(Reason::NodeDrained(_) | Reason::NodeUnsuitable(..) | Reason::Rebalanced(_)) => {
                 matches!(task.plan.slot, SlotKey::Number(_))
@@ -32,9 +32,9 @@ pub(super) fn surge(transition: &Transition<'_>, found: &mut Vec<String>) {
             _ => false,
         };
         let mut others = transition.before.tasks_of_slot(task.plan.service, task.plan.slot);
-        let another_runs = others.any(|other| other.id != task.id && runs(other));
+        let another_runs = others.any(|other| other.id != task.id && is_running(other));
         if moves && !another_runs && !stops_first(transition.before, task) {
-            found.push(format!(
+            violations.push(format!(
                 "task {} runs and is given up before another of its slot does",
                 task.id
             ));
@@ -46,7 +46,7 @@ pub(super) fn surge(transition: &Transition<'_>, found: &mut Vec<String>) {
 /// the same data, and the replacement is prepared.
 fn stops_first(state: &State, task: &Task) -> bool {
     let service = state.service(task.plan.service);
-    let in_turn = service.is_some_and(|service| order(service) == UpdateOrder::StopFirst);
+    let stop_first = service.is_some_and(|service| order(service) == UpdateOrder::StopFirst);
     let mut slot = state.tasks_of_slot(task.plan.service, task.plan.slot);
     let next = slot.find(|next| matches!(next.plan.replaces(), Some((old, _)) if old == task.id));
     next.is_some_and(|next| {
@@ -54,28 +54,28 @@ fn stops_first(state: &State, task: &Task) -> bool {
         let writes = state
             .template_of(next)
             .is_some_and(|template| writes_data(template));
-        in_turn && prepared && writes
+        stop_first && prepared && writes
     })
 }
 
-pub(super) fn scale_down(transition: &Transition<'_>, found: &mut Vec<String>) {
-    for task in given_up(transition) {
+pub(super) fn check_scale_down(transition: &Transition<'_>, violations: &mut Vec<String>) {
+    for task in stopped_running_tasks(transition) {
         let service = transition.after.service(task.plan.service);
         let scaled =
-            task.plan.stop_reason.as_deref() == Some(&Reason::ScaledDown) && is_well(transition.before, task);
+            task.plan.stop_reason.as_deref() == Some(&Reason::ScaledDown) && is_on_eligible_node(transition.before, task);
         let Some(service) = service.filter(|_| scaled) else {
             continue;
         };
-        let idle = |(_, tasks): &(SlotKey, Vec<&Arc<Task>>)| !tasks.iter().any(|task| runs(task));
+        let idle = |(_, tasks): &(SlotKey, Vec<&Arc<Task>>)| !tasks.iter().any(|task| is_running(task));
         let mut idle = slots(transition.after, service).into_iter().filter(idle);
         // A slot that this step also stops, for example for an update, was still running when the leader
         // chose.
         let was_idle = |slot: SlotKey| {
             let mut before = transition.before.tasks_of_slot(service.id, slot);
-            !before.any(|other| runs(other) && other.plan.desired.wants_to_run())
+            !before.any(|other| is_running(other) && other.plan.desired.wants_to_run())
         };
         if let Some((slot, _)) = idle.find(|(slot, _)| was_idle(*slot)) {
-            found.push(format!(
+            violations.push(format!(
                 "task {} runs and goes although slot {slot} stays, where nothing does",
                 task.id
             ));
@@ -83,24 +83,24 @@ pub(super) fn scale_down(transition: &Transition<'_>, found: &mut Vec<String>) {
     }
 }
 
-pub(super) fn update_order(transition: &Transition<'_>, found: &mut Vec<String>) {
+pub(super) fn check_update_order(transition: &Transition<'_>, violations: &mut Vec<String>) {
     let (before, after) = (transition.before, transition.after);
     for (_, task) in changed_tasks(transition).filter(|(before, _)| before.is_none()) {
         let Some((older, Reason::Updated)) = task.plan.replaces() else {
             continue;
         };
         // A task on a drained node must be replaced anyway.
-        let works = |older: &Arc<Task>| runs(older) && is_well(before, older);
+        let works = |older: &Arc<Task>| is_running(older) && is_on_eligible_node(before, older);
         let working = before.task(older).is_some_and(works);
         let rolled = |service: &&Arc<Service>| working && !service.settings.mode.is_job();
         let Some(service) = after.service(task.plan.service).filter(rolled) else {
             continue;
         };
         let waits =
-            |tasks: &Vec<&Arc<Task>>| matches!(tasks[..], [alone] if is_outdated(before, service, alone));
+            |tasks: &Vec<&Arc<Task>>| matches!(tasks[..], [alone] if is_replaceable(before, service, alone));
         let idle = slots(after, service).into_iter().find(|(_, tasks)| waits(tasks));
-        if let Some((slot, _)) = idle.filter(|_| !failed_in_it(before, service, task.plan.slot)) {
-            found.push(format!(
+        if let Some((slot, _)) = idle.filter(|_| !failed_in_rollout(before, service, task.plan.slot)) {
+            violations.push(format!(
                 "the update replaces task {older}, which runs, before slot {slot}, where nothing does"
             ));
         }
@@ -108,22 +108,22 @@ pub(super) fn update_order(transition: &Transition<'_>, found: &mut Vec<String>)
 }
 
 /// Returns the running tasks that this step stops.
-fn given_up<'a>(transition: &Transition<'a>) -> impl Iterator<Item = &'a Task> {
+fn stopped_running_tasks<'a>(transition: &Transition<'a>) -> impl Iterator<Item = &'a Task> {
     // Job tasks have no availability to protect.
-    let serves = |task: &Task| {
+    let is_not_job = |task: &Task| {
         let service = transition.before.service(task.plan.service);
         service.is_none_or(|service| !service.settings.mode.is_job())
     };
-    let told = move |before: &Task, after: &Task| {
+    let is_stopped = move |before: &Task, after: &Task| {
         let stops = before.plan.desired.wants_to_run() && !after.plan.desired.wants_to_run();
-        stops && runs(before) && serves(before)
+        stops && is_running(before) && is_not_job(before)
     };
     changed_tasks(transition)
-        .filter(move |(before, after)| before.is_some_and(|before| told(before, after)))
+        .filter(move |(before, after)| before.is_some_and(|before| is_stopped(before, after)))
         .map(|(_, after)| after)
 }
 
-fn runs(task: &Task) -> bool {
+fn is_running(task: &Task) -> bool {
     task.status.state == TaskState::Running
 }
 
@@ -139,25 +139,25 @@ fn slots<'a>(state: &'a State, service: &Service) -> BTreeMap<SlotKey, Vec<&'a A
 
 /// Returns whether the task's node is ready and active, is not being removed, and meets the task's
 /// constraints.
-fn is_well(state: &State, task: &Task) -> bool {
+fn is_on_eligible_node(state: &State, task: &Task) -> bool {
     let Some(node) = task.plan.node.and_then(|node| state.node(node)) else {
         return false;
     };
     let Some(template) = state.template_of(task) else {
         return false;
     };
-    let holds = |text: &String| parse(text).is_ok_and(|constraint| constraint.holds(node));
+    let is_satisfied = |text: &String| parse(text).is_ok_and(|constraint| constraint.matches(node));
     node.status.state == NodeState::Ready
         && node.plan.availability == Availability::Active
         && node.plan.removing_since.is_none()
-        && template.placement.constraints.iter().all(holds)
+        && template.placement.constraints.iter().all(is_satisfied)
 }
 
 /// Returns whether `task` is outdated and not running, but has no other problem and could be replaced
 /// immediately.
-fn is_outdated(state: &State, service: &Service, task: &Task) -> bool {
+fn is_replaceable(state: &State, service: &Service, task: &Task) -> bool {
     let outdated = !is_up_to_date(state, task);
-    let open = !task.status.state.is_terminal() && !runs(task);
+    let starting = !task.status.state.is_terminal() && !is_running(task);
     // A task that an earlier update stopped blocks the slot until it is terminal.
     let mut others = state.tasks_of_slot(service.id, task.plan.slot);
     let alone = !others.any(|other| other.id != task.id && !other.status.state.is_terminal());
@@ -167,23 +167,23 @@ fn is_outdated(state: &State, service: &Service, task: &Task) -> bool {
             .task(id)
             .is_none_or(|before| before.status.running_since.is_some())
     };
-    let asks = |id| {
+    let requirements = |id| {
         let template = &state.revision(id)?.template;
         Some((&template.resources, &template.generic, &template.placement))
     };
-    let has_a_place = task.plan.node.is_some() && asks(task.plan.revision) == asks(service.revision);
-    let comes_back = task
+    let is_placeable = task.plan.node.is_some() && requirements(task.plan.revision) == requirements(service.revision);
+    let falls_back = task
         .plan
         .replaces()
-        .is_some_and(|(before, why)| *why != Reason::Updated || (!has_a_place && ran(before)));
-    let waits = outdated && open && alone && !comes_back;
-    waits && is_well(state, task) && !failed_in_it(state, service, task.plan.slot)
+        .is_some_and(|(before, reason)| *reason != Reason::Updated || (!is_placeable && ran(before)));
+    let waits = outdated && starting && alone && !falls_back;
+    waits && is_on_eligible_node(state, task) && !failed_in_rollout(state, service, task.plan.slot)
 }
 
 /// Returns whether the slot is exhausted or failed during the rollout. The restart policy then controls it.
-fn failed_in_it(state: &State, service: &Service, slot: SlotKey) -> bool {
+fn failed_in_rollout(state: &State, service: &Service, slot: SlotKey) -> bool {
     let slot = state.slot(service.id, slot);
-    slot.is_some_and(|slot| slot.spent.is_some() || slot.update_failed_at.is_some())
+    slot.is_some_and(|slot| slot.exhausted.is_some() || slot.update_failed_at.is_some())
 }
 
 #[cfg(test)]
@@ -225,7 +225,7 @@ mod tests {
                 task.plan.desired = DesiredState::Shutdown;
                 task.plan.stop_reason = Some(Box::new(reason));
             });
-            self.fixture.chosen_badly()
+            self.fixture.decision_violations()
         }
 
         fn updates(&mut self, slot: u64, old: TaskId) -> Vec<&'static str> {
@@ -237,32 +237,32 @@ mod tests {
                 task.plan.replaces = Some(Box::new((old, Reason::Updated)));
                 task.plan.desired = DesiredState::Ready;
             });
-            self.fixture.chosen_badly()
+            self.fixture.decision_violations()
         }
     }
 
     #[test]
-    fn a_drain_that_stops_what_runs_before_its_replacement_does_is_found() {
+    fn detects_a_drain_that_stops_a_task_too_early() {
         let mut bed = bed();
         let (old, node) = (bed.tasks[0], bed.node);
-        let heir = bed.fixture.task_with(bed.web, 1, Some(node), |task| {
+        let replacement = bed.fixture.task_with(bed.web, 1, Some(node), |task| {
             task.plan.replaces = Some(Box::new((old, Reason::NodeDrained(node))));
         });
         let earlier = bed.fixture.state.clone();
         assert_eq!(bed.stops(1, Reason::NodeDrained(node)), ["surge"]);
         bed.fixture.state = earlier;
-        bed.fixture.report(heir, node, TaskState::Running, 1);
+        bed.fixture.report(replacement, node, TaskState::Running, 1);
         assert!(bed.stops(1, Reason::NodeDrained(node)).is_empty());
     }
 
     #[test]
-    fn a_scale_down_that_keeps_what_does_not_run_is_found() {
+    fn detects_a_scale_down_that_keeps_an_idle_slot() {
         assert_eq!(bed().stops(1, Reason::ScaledDown), ["scale_down"]);
         assert!(bed().stops(2, Reason::ScaledDown).is_empty());
     }
 
     #[test]
-    fn an_update_that_begins_with_what_runs_is_found() {
+    fn detects_an_update_that_skips_an_idle_slot() {
         for (slot, expected) in [(1, Some("update_order")), (2, None)] {
             let mut bed = bed();
             let mut template = TaskTemplate::default();

@@ -9,19 +9,19 @@ use shoal_proto::task::{DesiredState, Fault, Task};
 use super::{Transition, changed_tasks};
 
 /// Upper limit of the crash loop backoff.
-const LOOP_MAX_MS: u64 = 300_000;
+const BACKOFF_MAX_MS: u64 = 300_000;
 
-pub(super) fn check(transition: &Transition<'_>, found: &mut Vec<String>) {
+pub(super) fn check(transition: &Transition<'_>, violations: &mut Vec<String>) {
     for (before, after) in changed_tasks(transition) {
         if before.is_none() {
-            check_new(transition, after, found);
+            check_new(transition, after, violations);
         }
-        let was_held = before.is_none_or(|task| task.plan.desired == DesiredState::Ready);
-        let let_go = was_held && matches!(after.plan.desired, DesiredState::Running | DesiredState::Complete);
-        if let (true, Some((since, delay_ms))) = (let_go, after.plan.start_after())
+        let was_waiting = before.is_none_or(|task| task.plan.desired == DesiredState::Ready);
+        let promoted = was_waiting && matches!(after.plan.desired, DesiredState::Running | DesiredState::Complete);
+        if let (true, Some((since, delay_ms))) = (promoted, after.plan.start_after())
             && after.meta.updated_at < since + delay_ms
         {
-            found.push(format!(
+            violations.push(format!(
                 "task {} was let go before its delay of {delay_ms} ms was over",
                 after.id
             ));
@@ -29,7 +29,7 @@ pub(super) fn check(transition: &Transition<'_>, found: &mut Vec<String>) {
     }
 }
 
-fn check_new(transition: &Transition<'_>, task: &Task, found: &mut Vec<String>) {
+fn check_new(transition: &Transition<'_>, task: &Task, violations: &mut Vec<String>) {
     let ended = task
         .plan
         .replaces()
@@ -44,7 +44,7 @@ fn check_new(transition: &Transition<'_>, task: &Task, found: &mut Vec<String>) 
     }
     let policy = &service.settings.restart;
     if policy.delay_ms > 0 && task.plan.start_after.is_none() {
-        found.push(format!(
+        violations.push(format!(
             "task {} replaces {} without the restart delay",
             task.id, ended.id
         ));
@@ -52,18 +52,18 @@ fn check_new(transition: &Transition<'_>, task: &Task, found: &mut Vec<String>) 
     let slot = transition.after.slot(task.plan.service, task.plan.slot);
     let crashes = slot
         .and_then(|slot| slot.crashes)
-        .map_or(0, |crashes| crashes.ends);
-    let held_ms = task.plan.start_after().map_or(0, |(_, delay_ms)| delay_ms);
-    if crashes > 2 && policy.max_attempts == 0 && held_ms < LOOP_MAX_MS && held_ms <= policy.delay_ms {
-        found.push(format!(
+        .map_or(0, |crashes| crashes.count);
+    let backoff_ms = task.plan.start_after().map_or(0, |(_, delay_ms)| delay_ms);
+    if crashes > 2 && policy.max_attempts == 0 && backoff_ms < BACKOFF_MAX_MS && backoff_ms <= policy.delay_ms {
+        violations.push(format!(
             "task {} follows {crashes} failures in a row and waits no longer than after one",
             task.id
         ));
     }
-    let made = attempts(transition, task, policy);
-    if policy.max_attempts > 0 && made > policy.max_attempts {
-        found.push(format!(
-            "task {} is attempt {made} of at most {}",
+    let count = attempts(transition, task, policy);
+    if policy.max_attempts > 0 && count > policy.max_attempts {
+        violations.push(format!(
+            "task {} is attempt {count} of at most {}",
             task.id, policy.max_attempts
         ));
     }
@@ -89,7 +89,7 @@ fn attempts(transition: &Transition<'_>, task: &Task, policy: &RestartPolicy) ->
 mod tests {
     use shoal_proto::id::{RevisionId, ServiceId};
     use shoal_proto::reason::Reason;
-    use shoal_proto::service::{Crashes, Slot, SlotKey};
+    use shoal_proto::service::{CrashStreak, Slot, SlotKey};
     use shoal_proto::task::{DesiredState, TaskState};
     use shoal_proto::time::Timestamp;
 
@@ -111,15 +111,15 @@ mod tests {
             revision,
             attempts_total: attempts.len() as u64,
             attempts,
-            spent: None,
-            home: None,
+            exhausted: None,
+            volume_node: None,
             update_failed_at: None,
             crashes: None,
         }
     }
 
     #[test]
-    fn a_replacement_without_the_delay_is_found() {
+    fn detects_a_restart_without_a_delay() {
         let mut fixture = Fixture::new();
         let node = fixture.node();
         let web = fixture.service("web", 1);
@@ -127,11 +127,11 @@ mod tests {
         fixture.task_with(web, 1, Some(node), |task| {
             task.plan.replaces = Some(Box::new((old, ended())))
         });
-        assert_eq!(fixture.violated(), ["churn"]);
+        assert_eq!(fixture.violations(), ["churn"]);
     }
 
     #[test]
-    fn a_task_that_is_let_go_before_its_delay_is_found() {
+    fn detects_a_start_before_the_delay_ends() {
         let mut fixture = Fixture::new();
         let node = fixture.node();
         let web = fixture.service("web", 1);
@@ -141,21 +141,21 @@ mod tests {
             task.plan.start_after = Some(Box::new((since, 5_000)));
             task.plan.desired = DesiredState::Ready;
         });
-        assert!(fixture.violated().is_empty());
+        assert!(fixture.violations().is_empty());
         fixture.now = since + 4_999;
         fixture.edit_task(task, |task| task.plan.desired = DesiredState::Running);
-        assert_eq!(fixture.violated(), ["churn"]);
+        assert_eq!(fixture.violations(), ["churn"]);
     }
 
     #[test]
-    fn a_crash_loop_whose_delay_does_not_grow_is_found() {
+    fn detects_a_crash_loop_without_backoff() {
         for (delay_ms, expected) in [(10_000, None), (5_000, Some("churn"))] {
             let mut fixture = Fixture::new();
             let node = fixture.node();
             let web = fixture.service("web", 1);
             let since = fixture.now;
             let mut slot = attempts(web, vec![since; 3]);
-            slot.crashes = Some(Crashes { ends: 3, since });
+            slot.crashes = Some(CrashStreak { count: 3, since });
             fixture.put(slot);
             let old = fixture.task(web, 1, Some(node), TaskState::Failed);
             fixture.task_with(web, 1, Some(node), |task| {
@@ -163,12 +163,12 @@ mod tests {
                 task.plan.start_after = Some(Box::new((since, delay_ms)));
                 task.plan.desired = DesiredState::Ready;
             });
-            assert_eq!(fixture.violated().first().copied(), expected);
+            assert_eq!(fixture.violations().first().copied(), expected);
         }
     }
 
     #[test]
-    fn an_attempt_beyond_the_allowed_ones_is_found() {
+    fn detects_too_many_attempts() {
         let mut fixture = Fixture::new();
         let node = fixture.node();
         let web = fixture.service("web", 1);
@@ -181,6 +181,6 @@ mod tests {
             task.plan.start_after = Some(Box::new((since, 5_000)));
             task.plan.desired = DesiredState::Ready;
         });
-        assert_eq!(fixture.violated(), ["churn"]);
+        assert_eq!(fixture.violations(), ["churn"]);
     }
 }

@@ -18,24 +18,24 @@ pub fn check_containers(
     node: NodeId,
     running: &BTreeMap<TaskId, Vec<String>>,
 ) -> Vec<Violation> {
-    let mut found = Vec::new();
+    let mut messages = Vec::new();
     for (task, containers) in running {
         if containers.len() > 1 {
-            found.push(format!("node {node} runs {containers:?} for task {task}"));
+            messages.push(format!("node {node} runs {containers:?} for task {task}"));
         }
-        let inherits = state.task(*task).and_then(|task| task.plan.inherits);
+        let inherits = state.task(*task).and_then(|task| task.plan.inherits_from);
         if let Some(older) = inherits.filter(|older| running.contains_key(older)) {
-            found.push(format!(
+            messages.push(format!(
                 "node {node} runs task {task} beside {older}, whose place it inherits"
             ));
         }
     }
-    let violation = |what| Violation {
+    let violation = |message| Violation {
         number: 13,
         property: "container",
-        what,
+        message,
     };
-    found.into_iter().map(violation).collect()
+    messages.into_iter().map(violation).collect()
 }
 
 #[cfg(test)]
@@ -49,7 +49,7 @@ mod tests {
     use crate::fixture::Fixture;
 
     #[test]
-    fn a_second_container_of_a_task_is_found() {
+    fn detects_two_containers_for_one_task() {
         let mut fixture = Fixture::new();
         let node = fixture.node();
         let web = fixture.service("web", 1);
@@ -63,14 +63,14 @@ mod tests {
     }
 
     #[test]
-    fn a_container_beside_the_one_whose_place_it_inherits_is_found() {
+    fn detects_two_containers_on_one_reservation() {
         let mut fixture = Fixture::new();
         let node = fixture.node();
         let web = fixture.service("web", 1);
         let old = fixture.task(web, 1, Some(node), TaskState::Running);
         let new = fixture.task_with(web, 1, Some(node), |task| {
             task.plan.replaces = Some(Box::new((old, Reason::Updated)));
-            task.plan.inherits = Some(old);
+            task.plan.inherits_from = Some(old);
         });
         let container = |name: &str| vec![name.to_owned()];
         let mut running = BTreeMap::from([(new, container("c2"))]);

@@ -8,22 +8,22 @@ use shoal_proto::reason::Reason;
 use super::{Transition, changed_tasks};
 use crate::state::State;
 
-pub(super) fn check(transition: &Transition<'_>, found: &mut Vec<String>) {
+pub(super) fn check(transition: &Transition<'_>, violations: &mut Vec<String>) {
     for (before, after) in changed_tasks(transition) {
-        let told_now = before.is_some_and(|task| task.plan.stop_reason.is_none());
-        let Some(reason) = after.plan.stop_reason.as_deref().filter(|_| told_now) else {
+        let newly_stopped = before.is_some_and(|task| task.plan.stop_reason.is_none());
+        let Some(reason) = after.plan.stop_reason.as_deref().filter(|_| newly_stopped) else {
             continue;
         };
-        let Some((node, holds)) = claim(transition, reason) else {
+        let Some((node, is_true)) = claim(transition, reason) else {
             continue;
         };
         if after.plan.node.is_some() && after.plan.node != Some(node) {
-            found.push(format!(
+            violations.push(format!(
                 "task {} is stopped because of node {node}, where it is not",
                 after.id
             ));
-        } else if !holds {
-            found.push(format!(
+        } else if !is_true {
+            violations.push(format!(
                 "task {} is stopped for a reason that does not hold: {reason}",
                 after.id
             ));
@@ -34,11 +34,11 @@ pub(super) fn check(transition: &Transition<'_>, found: &mut Vec<String>) {
 /// Returns the node that `reason` refers to, and whether the reason is true before or after the entry.
 fn claim(transition: &Transition<'_>, reason: &Reason) -> Option<(NodeId, bool)> {
     let sides = [transition.before, transition.after];
-    let holds = |node: NodeId, of: fn(&State, NodeId) -> bool| sides.iter().any(|state| of(state, node));
+    let is_true = |node: NodeId, predicate: fn(&State, NodeId) -> bool| sides.iter().any(|state| predicate(state, node));
     match reason {
-        Reason::NodeDown(node) => Some((*node, holds(*node, is_lost))),
-        Reason::NodeDrained(node) => Some((*node, holds(*node, is_drained))),
-        Reason::NodeRemoved(node) => Some((*node, holds(*node, |state, node| state.node(node).is_none()))),
+        Reason::NodeDown(node) => Some((*node, is_true(*node, is_lost))),
+        Reason::NodeDrained(node) => Some((*node, is_true(*node, is_drained))),
+        Reason::NodeRemoved(node) => Some((*node, is_true(*node, |state, node| state.node(node).is_none()))),
         _ => None,
     }
 }
@@ -62,7 +62,7 @@ mod tests {
     use crate::fixture::Fixture;
 
     #[test]
-    fn a_task_that_is_stopped_for_a_node_that_is_not_down_is_found() {
+    fn detects_an_eviction_from_a_healthy_node() {
         let mut fixture = Fixture::new();
         let node = fixture.node();
         let web = fixture.service("web", 1);
@@ -71,6 +71,6 @@ mod tests {
             task.plan.desired = DesiredState::Shutdown;
             task.plan.stop_reason = Some(Box::new(Reason::NodeDown(node)));
         });
-        assert_eq!(fixture.violated(), ["evicted"]);
+        assert_eq!(fixture.violations(), ["evicted"]);
     }
 }

@@ -7,26 +7,26 @@
 use std::sync::Arc;
 
 use shoal_proto::constraint::parse;
-use shoal_proto::generic::{Portion, Quantity, Wish};
+use shoal_proto::generic::{ResourceAmount, Quantity, ResourceRequest};
 use shoal_proto::id::NodeId;
 use shoal_proto::node::Node;
 use shoal_proto::reason::Reason;
 use shoal_proto::service::{HostPort, SlotKey, TaskTemplate};
 use shoal_proto::task::Task;
 
-use super::capacity::{AMOUNTS, Amount, limit, open_tasks, promised};
-use super::placement::{runs, takes_tasks};
+use super::capacity::{RESOURCE_KINDS, ResourceAccessor, limit, active_tasks, total_reserved};
+use super::placement::{matches_platform, is_schedulable};
 use crate::state::State;
 
-pub(super) fn nowhere_to_go(state: &State, found: &mut Vec<String>) {
-    let waits = |task: &&Arc<Task>| {
-        let open = task.plan.desired.wants_to_run() && !task.status.state.is_terminal();
-        open && task.plan.node.is_none()
+pub(super) fn check_unschedulable(state: &State, violations: &mut Vec<String>) {
+    let is_pending = |task: &&Arc<Task>| {
+        let active = task.plan.desired.wants_to_run() && !task.status.state.is_terminal();
+        active && task.plan.node.is_none()
             && matches!(task.plan.pending.as_deref(), Some(Reason::NoSuitableNode(_)))
     };
-    for task in state.tasks().filter(waits) {
-        if let Some(node) = state.nodes().find(|node| could_take(state, task, node)) {
-            found.push(format!(
+    for task in state.tasks().filter(is_pending) {
+        if let Some(node) = state.nodes().find(|node| is_feasible(state, task, node)) {
+            violations.push(format!(
                 "task {} waits for a place although node {} could take it",
                 task.id, node.id
             ));
@@ -35,54 +35,54 @@ pub(super) fn nowhere_to_go(state: &State, found: &mut Vec<String>) {
 }
 
 /// Returns whether `task` can certainly be placed on `node`.
-pub(super) fn could_take(state: &State, task: &Task, node: &Node) -> bool {
-    let may_be_there = match task.plan.slot {
-        SlotKey::Node(its) => its == node.id,
+pub(super) fn is_feasible(state: &State, task: &Task, node: &Node) -> bool {
+    let slot_allows = match task.plan.slot {
+        SlotKey::Node(slot_node) => slot_node == node.id,
         SlotKey::Number(_) => true,
     };
     state.template_of(task).is_some_and(|template| {
         let bounded = template.placement.max_skew > 0;
-        may_be_there && !bounded && is_open(template, node) && has_room(state, task, template, node)
+        slot_allows && !bounded && is_eligible(template, node) && has_capacity(state, task, template, node)
     })
 }
 
 /// Returns whether `node` is certainly eligible for `template`, ignoring the tasks that are already on it.
-pub(super) fn is_open(template: &TaskTemplate, node: &Node) -> bool {
+pub(super) fn is_eligible(template: &TaskTemplate, node: &Node) -> bool {
     let mut mounts = template.container.mounts.iter();
-    let asks_for_drivers = template.log_driver.is_some() || mounts.any(|mount| mount.volume().is_some());
+    let needs_drivers = template.log_driver.is_some() || mounts.any(|mount| mount.volume().is_some());
     let (constraints, platforms) = (&template.placement.constraints, &template.placement.platforms);
-    let holds = |text: &String| parse(text).is_ok_and(|constraint| constraint.holds(node));
-    let has_platform = platforms.is_empty() || platforms.iter().any(|platform| runs(platform, node));
-    takes_tasks(node) && !asks_for_drivers && has_platform && constraints.iter().all(holds)
+    let is_satisfied = |text: &String| parse(text).is_ok_and(|constraint| constraint.matches(node));
+    let has_platform = platforms.is_empty() || platforms.iter().any(|platform| matches_platform(platform, node));
+    is_schedulable(node) && !needs_drivers && has_platform && constraints.iter().all(is_satisfied)
 }
 
-fn has_room(state: &State, task: &Task, template: &TaskTemplate, node: &Node) -> bool {
-    let asked = template.resources.reservations;
-    let taken = promised(state, node.id);
-    let fits = |amount: Amount| {
-        let all = amount(&taken) + amount(&asked);
-        amount(&asked) == 0 || limit(node, amount).is_some_and(|limit| all <= limit)
+fn has_capacity(state: &State, task: &Task, template: &TaskTemplate, node: &Node) -> bool {
+    let requested = template.resources.reservations;
+    let reserved = total_reserved(state, node.id);
+    let fits = |amount: ResourceAccessor| {
+        let all = amount(&reserved) + amount(&requested);
+        amount(&requested) == 0 || limit(node, amount).is_some_and(|limit| all <= limit)
     };
-    let copies = open_tasks(state, node.id).filter(|other| other.plan.service == task.plan.service);
-    let most = template.placement.max_replicas_per_node;
-    let few = most == 0 || (copies.count() as u64) < most;
-    let mut wishes = template.generic.iter();
-    few && AMOUNTS.iter().all(|(_, amount)| fits(*amount))
-        && wishes.all(|(kind, wish)| has_things(state, node, (kind, wish)))
+    let copies = active_tasks(state, node.id).filter(|other| other.plan.service == task.plan.service);
+    let max_replicas = template.placement.max_replicas_per_node;
+    let below_max = max_replicas == 0 || (copies.count() as u64) < max_replicas;
+    let mut requests = template.generic.iter();
+    below_max && RESOURCE_KINDS.iter().all(|(_, amount)| fits(*amount))
+        && requests.all(|(kind, request)| has_generic_resources(state, node, (kind, request)))
         && template
             .host_ports
             .iter()
             .all(|port| is_free(state, node.id, port))
 }
 
-fn has_things(state: &State, node: &Node, (kind, wish): (&str, &Wish)) -> bool {
-    let Quantity::Count(asked) = wish.quantity else {
+fn has_generic_resources(state: &State, node: &Node, (kind, request): (&str, &ResourceRequest)) -> bool {
+    let Quantity::Count(requested) = request.quantity else {
         return false;
     };
-    let known = node.status.description.as_ref();
-    let lent = known.and_then(|known| known.generic.as_ref()?.get(kind));
-    let given = open_tasks(state, node.id).filter_map(|other| other.plan.given.get(kind));
-    given.map(Portion::size).sum::<u64>() + asked <= lent.map_or(0, Portion::size)
+    let description = node.status.description.as_ref();
+    let advertised = description.and_then(|description| description.generic.as_ref()?.get(kind));
+    let allocated = active_tasks(state, node.id).filter_map(|other| other.plan.generic_resources.get(kind));
+    allocated.map(ResourceAmount::size).sum::<u64>() + requested <= advertised.map_or(0, ResourceAmount::size)
 }
 
 fn is_free(state: &State, node: NodeId, port: &HostPort) -> bool {
@@ -91,33 +91,33 @@ fn is_free(state: &State, node: NodeId, port: &HostPort) -> bool {
             && other.protocol == port.protocol
             && port.published_port != 0
     };
-    let mut templates = open_tasks(state, node).filter_map(|other| state.template_of(other));
+    let mut templates = active_tasks(state, node).filter_map(|other| state.template_of(other));
     !templates.any(|template| template.host_ports.iter().any(same))
 }
 
 #[cfg(test)]
 mod tests {
     use shoal_proto::reason::{Obstacle, Reason};
-    use shoal_proto::service::{Mode, TaskTemplate};
+    use shoal_proto::service::{SchedulingMode, TaskTemplate};
     use shoal_proto::task::TaskState;
 
     use super::super::check_settled;
     use crate::fixture::Fixture;
 
     #[test]
-    fn a_task_that_waits_beside_a_node_with_room_is_found() {
+    fn detects_a_pending_task_that_fits_on_a_node() {
         for (gib, expected) in [(9, None), (8, Some("feasible"))] {
             let mut fixture = Fixture::new();
             fixture.node();
             let mut template = TaskTemplate::default();
             template.resources.reservations.memory_bytes = gib << 30;
-            let web = fixture.service_with("web", Mode::Replicated { replicas: 1 }, template);
+            let web = fixture.service_with("web", SchedulingMode::Replicated { replicas: 1 }, template);
             fixture.task_with(web, 1, None, |task| {
                 task.status.state = TaskState::Pending;
                 task.plan.pending = Some(Box::new(Reason::NoSuitableNode(vec![(Obstacle::NotReady, 1)])));
             });
-            let found = check_settled(&fixture.state);
-            assert_eq!(found.first().map(|violation| violation.property), expected);
+            let violations = check_settled(&fixture.state);
+            assert_eq!(violations.first().map(|violation| violation.property), expected);
         }
     }
 }

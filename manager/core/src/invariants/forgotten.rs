@@ -4,27 +4,27 @@
 use shoal_proto::task::Task;
 
 use super::Transition;
-use crate::state::{Event, Object};
+use crate::state::{StateEvent, Object};
 
-pub(super) fn check(transition: &Transition<'_>, found: &mut Vec<String>) {
+pub(super) fn check(transition: &Transition<'_>, violations: &mut Vec<String>) {
     for event in transition.events {
-        let Event::Delete {
+        let StateEvent::Delete {
             before: Object::Task(task),
         } = event
         else {
             continue;
         };
-        if !may_be_forgotten(transition, task) {
+        if !may_be_deleted(transition, task) {
             let state = task.status.state;
-            found.push(format!("task {} was forgotten while it was {state}", task.id));
+            violations.push(format!("task {} was forgotten while it was {state}", task.id));
         }
     }
 }
 
 /// The tasks of a removed node may also be deleted, because no agent will report on them again.
-fn may_be_forgotten(transition: &Transition<'_>, task: &Task) -> bool {
-    let node_there = |node| transition.before.node(node).is_some();
-    task.status.state.is_terminal() || !task.plan.node.is_some_and(node_there)
+fn may_be_deleted(transition: &Transition<'_>, task: &Task) -> bool {
+    let node_exists = |node| transition.before.node(node).is_some();
+    task.status.state.is_terminal() || !task.plan.node.is_some_and(node_exists)
 }
 
 #[cfg(test)]
@@ -34,17 +34,17 @@ mod tests {
     use crate::fixture::Fixture;
 
     #[test]
-    fn a_running_task_that_is_forgotten_is_found() {
+    fn detects_the_deletion_of_a_running_task() {
         let mut fixture = Fixture::new();
         let node = fixture.node();
         let web = fixture.service("web", 1);
         let task = fixture.task(web, 1, Some(node), TaskState::Running);
-        let read = fixture.read(task);
+        let read = fixture.get_task(task);
         fixture
             .group(|group| {
                 group.delete(read);
             })
             .unwrap();
-        assert_eq!(fixture.violated(), ["forgotten"]);
+        assert_eq!(fixture.violations(), ["forgotten"]);
     }
 }

@@ -6,31 +6,31 @@ use shoal_proto::task::{Task, TaskState};
 use super::{Transition, changed_tasks};
 use crate::state::Object;
 
-pub(super) fn check(transition: &Transition<'_>, found: &mut Vec<String>) {
+pub(super) fn check(transition: &Transition<'_>, violations: &mut Vec<String>) {
     for (before, after) in changed_tasks(transition) {
         let Some(before) = before else {
             continue;
         };
         let (old, new) = (before.status.state, after.status.state);
         if new < old || (old.is_terminal() && new != old) {
-            found.push(format!("task {} went from {old} to {new}", after.id));
+            violations.push(format!("task {} went from {old} to {new}", after.id));
         }
         if new < TaskState::Running && after.status.running_since.is_some() {
-            found.push(format!("task {} is {new} and is said to have run", after.id));
+            violations.push(format!("task {} is {new} and is said to have run", after.id));
         }
         if old < TaskState::Running
             && new == TaskState::Running
             && after.status.running_since != Some(after.status.since)
         {
-            found.push(format!(
+            violations.push(format!(
                 "task {} is said to have run since another time than it does",
                 after.id
             ));
         }
-        check_epoch(transition, before, after, found);
+        check_epoch(transition, before, after, violations);
         let (old, new) = (before.plan.desired, after.plan.desired);
         if new < old {
-            found.push(format!(
+            violations.push(format!(
                 "desired state of task {} went from {old} to {new}",
                 after.id
             ));
@@ -40,7 +40,7 @@ pub(super) fn check(transition: &Transition<'_>, found: &mut Vec<String>) {
         if let (Some(Object::Node(before)), Some(Object::Node(after))) = (event.before(), event.after())
             && after.status.epoch < before.status.epoch
         {
-            found.push(format!(
+            violations.push(format!(
                 "epoch of node {} went back to {}",
                 after.id, after.status.epoch
             ));
@@ -49,12 +49,12 @@ pub(super) fn check(transition: &Transition<'_>, found: &mut Vec<String>) {
 }
 
 /// Checks that an agent's report, which is a change of only the status, is not from an old epoch.
-fn check_epoch(transition: &Transition<'_>, before: &Task, after: &Task, found: &mut Vec<String>) {
+fn check_epoch(transition: &Transition<'_>, before: &Task, after: &Task, violations: &mut Vec<String>) {
     let reported = before.meta.version == after.meta.version && before.status.version != after.status.version;
     let node = after.plan.node.and_then(|node| transition.before.node(node));
     let newest = node.map_or(0, |node| node.status.epoch).max(before.status.epoch);
     if reported && after.status.epoch < newest {
-        found.push(format!(
+        violations.push(format!(
             "task {} was changed by a report of epoch {} after epoch {newest} had begun",
             after.id, after.status.epoch
         ));
@@ -68,18 +68,18 @@ mod tests {
 
     use super::super::{Transition, Violation, check};
     use crate::fixture::Fixture;
-    use crate::state::Event;
+    use crate::state::StateEvent;
 
     #[test]
-    fn a_desired_state_that_goes_back_is_found() {
+    fn detects_a_desired_state_that_moves_backwards() {
         let mut fixture = Fixture::new();
         let node = fixture.node();
         let web = fixture.service("web", 1);
         let task = fixture.task(web, 1, Some(node), TaskState::Running);
         fixture.edit_task(task, |task| task.plan.desired = DesiredState::Shutdown);
-        assert!(fixture.violated().is_empty());
+        assert!(fixture.violations().is_empty());
         fixture.edit_task(task, |task| task.plan.desired = DesiredState::Running);
-        assert_eq!(fixture.violated(), ["forward"]);
+        assert_eq!(fixture.violations(), ["forward"]);
     }
 
     /// Returns the violations of an entry that merges a status without validating it.
@@ -88,12 +88,12 @@ mod tests {
         let node = fixture.node();
         let web = fixture.service("web", 1);
         let task = fixture.task(web, 1, Some(node), TaskState::Assigned);
-        let was = fixture.read(task);
+        let was = fixture.get_task(task);
         let mut is = was.clone();
         is.status.version += 1;
         is.status.epoch = 7;
         edit(&mut is);
-        let events = [Event::Put {
+        let events = [StateEvent::Put {
             before: Some(was.into()),
             after: is.into(),
         }];
@@ -106,14 +106,14 @@ mod tests {
     }
 
     #[test]
-    fn a_report_of_an_older_epoch_that_is_taken_is_found() {
+    fn detects_an_accepted_report_from_an_old_epoch() {
         assert!(merged(|task| task.status.state = TaskState::Ready).is_empty());
         let violations = merged(|task| task.status.epoch = 0);
         assert_eq!(violations[0].property, "forward");
     }
 
     #[test]
-    fn a_task_that_is_said_to_have_run_before_it_does_is_found() {
+    fn detects_an_inconsistent_running_since() {
         let violations = merged(|task| task.status.running_since = Some(task.status.since));
         assert_eq!(violations[0].property, "forward");
         let runs = |running_since_ms: u64| {

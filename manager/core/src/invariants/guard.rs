@@ -17,39 +17,39 @@ pub fn check_guards(before: &State, proposal: &Proposal, applied: &Applied) -> V
         return Vec::new();
     }
     let mut written = BTreeSet::new();
-    let mut found = Vec::new();
+    let mut violations = Vec::new();
     for (group, result) in proposal.groups.iter().zip(&applied.results) {
         let Ok(rows) = result else {
             continue;
         };
         for guard in &group.guards {
-            if let Some((key, what)) = broken(before, guard)
+            if let Some((key, problem)) = failed_guard(before, guard)
                 && !written.contains(key)
             {
-                found.push(Violation {
+                violations.push(Violation {
                     number: 5,
                     property: "guard",
-                    what: format!("a group was applied although {key} {what}"),
+                    message: format!("a group was applied although {key} {problem}"),
                 });
             }
         }
         written.extend(rows.iter().map(|row| row.key.clone()));
     }
-    found
+    violations
 }
 
-fn broken<'g>(before: &State, guard: &'g Guard) -> Option<(&'g ObjectKey, String)> {
+fn failed_guard<'g>(before: &State, guard: &'g Guard) -> Option<(&'g ObjectKey, String)> {
     let (key, expected, version): (_, _, fn(&Object) -> u64) = match guard {
         Guard::At { key, version } => (key, *version, |object| object.meta().version),
         Guard::StatusAt { key, version } => (key, *version, status_version),
         Guard::Absent(key) => {
-            let there = before.object(key).is_some();
-            return there.then(|| (key, "was there already".to_owned()));
+            let exists = before.object(key).is_some();
+            return exists.then(|| (key, "was there already".to_owned()));
         }
         _ => return None,
     };
-    let is = before.object(key).as_ref().map(version);
-    (is != Some(expected)).then(|| (key, format!("was at version {is:?}, not {expected}")))
+    let actual = before.object(key).as_ref().map(version);
+    (actual != Some(expected)).then(|| (key, format!("was at version {actual:?}, not {expected}")))
 }
 
 #[cfg(test)]
@@ -61,7 +61,7 @@ mod tests {
     use crate::state::{Group, Proposal};
 
     #[test]
-    fn a_group_that_was_applied_on_another_version_than_it_read_is_found() {
+    fn detects_an_ignored_version_guard() {
         let mut fixture = Fixture::new();
         let (web, _) = fixture.service("web", 1);
         let read = (**fixture.state.service(web).unwrap()).clone();

@@ -6,33 +6,33 @@
 use std::collections::BTreeSet;
 
 use shoal_proto::job::JobState;
-use shoal_proto::service::{Mode, Service, SlotKey};
+use shoal_proto::service::{SchedulingMode, Service, SlotKey};
 use shoal_proto::task::{Task, TaskState};
 
-use super::settled::is_fine;
+use super::settled::is_running_or_explained;
 use super::{Transition, changed_tasks};
 use crate::state::State;
 
-pub(super) fn check(transition: &Transition<'_>, found: &mut Vec<String>) {
+pub(super) fn check(transition: &Transition<'_>, violations: &mut Vec<String>) {
     for (_, task) in changed_tasks(transition).filter(|(before, _)| before.is_none()) {
         let service = transition.before.service(task.plan.service);
         let Some(service) = service.filter(|service| service.settings.mode.is_job()) else {
             continue;
         };
         let mut others = transition.before.tasks_of_slot(service.id, task.plan.slot);
-        if let Some(done) = others.find(|other| is_record(transition.before, other)) {
-            found.push(format!(
+        if let Some(done) = others.find(|other| is_completion_record(transition.before, other)) {
+            violations.push(format!(
                 "task {} is to do again what task {} did",
                 task.id, done.id
             ));
         }
-        let Mode::ReplicatedJob { max_concurrent, .. } = service.settings.mode else {
+        let SchedulingMode::ReplicatedJob { max_concurrent, .. } = service.settings.mode else {
             continue;
         };
         let [before, after] =
             [transition.before, transition.after].map(|state| active(state, service).len() as u64);
         if max_concurrent > 0 && after > max_concurrent.max(before) {
-            found.push(format!(
+            violations.push(format!(
                 "job {} has {after} tasks at once, {max_concurrent} are allowed",
                 service.id
             ));
@@ -49,7 +49,7 @@ fn active(state: &State, service: &Service) -> BTreeSet<SlotKey> {
 }
 
 /// Returns whether `task` proves that its job slot is complete.
-pub(super) fn is_record(state: &State, task: &Task) -> bool {
+pub(super) fn is_completion_record(state: &State, task: &Task) -> bool {
     let service = state.service(task.plan.service);
     let job = service.filter(|service| service.settings.mode.is_job());
     job.is_some_and(|job| task.plan.revision == job.revision) && task.status.state == TaskState::Complete
@@ -57,44 +57,44 @@ pub(super) fn is_record(state: &State, task: &Task) -> bool {
 
 /// Checks that a job in a settled cluster has completed all its slots, has failed with a reason, or has a
 /// task that runs or waits with a reason.
-pub(super) fn converged(state: &State, service: &Service, found: &mut Vec<String>) {
+pub(super) fn check_converged(state: &State, service: &Service, violations: &mut Vec<String>) {
     let Some(job) = service
         .job
         .as_ref()
         .filter(|job| job.iteration == service.revision)
     else {
-        return found.push(format!(
+        return violations.push(format!(
             "job {} says nothing of its newest iteration",
             service.name
         ));
     };
     let done = state
         .tasks_of_service(service.id)
-        .filter(|task| is_record(state, task));
+        .filter(|task| is_completion_record(state, task));
     let done = done.map(|task| task.plan.slot).collect::<BTreeSet<_>>().len() as u64;
     match (job.state, &service.settings.mode) {
         (
             JobState::Complete,
-            Mode::ReplicatedJob {
+            SchedulingMode::ReplicatedJob {
                 total_completions, ..
             },
         ) if done != *total_completions => {
-            found.push(format!(
+            violations.push(format!(
                 "job {} is complete with {done} of {total_completions} slots",
                 service.name
             ));
         }
         (JobState::Failed, _) if job.reason.is_none() => {
-            found.push(format!("job {} failed and does not say why", service.name));
+            violations.push(format!("job {} failed and does not say why", service.name));
         }
         (JobState::Running, _) => {
-            let open = state
+            let unfinished = state
                 .tasks_of_service(service.id)
                 .filter(|task| task.plan.desired.wants_to_run() && task.status.state != TaskState::Complete);
-            let open: Vec<_> = open.collect();
-            let nowhere = service.settings.mode == Mode::GlobalJob && done == 0 && open.is_empty();
-            if !nowhere && !open.iter().any(|task| is_fine(state, task)) {
-                found.push(format!(
+            let unfinished: Vec<_> = unfinished.collect();
+            let no_eligible_node = service.settings.mode == SchedulingMode::GlobalJob && done == 0 && unfinished.is_empty();
+            if !no_eligible_node && !unfinished.iter().any(|task| is_running_or_explained(state, task)) {
+                violations.push(format!(
                     "job {} is not done, and nothing of it runs or says why",
                     service.name
                 ));
@@ -107,7 +107,7 @@ pub(super) fn converged(state: &State, service: &Service, found: &mut Vec<String
 #[cfg(test)]
 mod tests {
     use shoal_proto::id::{NodeId, RevisionId, ServiceId};
-    use shoal_proto::service::{Mode, TaskTemplate};
+    use shoal_proto::service::{SchedulingMode, TaskTemplate};
     use shoal_proto::task::{DesiredState, TaskState};
 
     use super::super::check_settled;
@@ -116,7 +116,7 @@ mod tests {
     fn job(total_completions: u64, max_concurrent: u64) -> (Fixture, NodeId, (ServiceId, RevisionId)) {
         let mut fixture = Fixture::new();
         let node = fixture.node();
-        let mode = Mode::ReplicatedJob {
+        let mode = SchedulingMode::ReplicatedJob {
             max_concurrent,
             total_completions,
         };
@@ -125,39 +125,39 @@ mod tests {
     }
 
     #[test]
-    fn a_slot_of_a_job_that_is_done_and_runs_again_is_found() {
+    fn detects_a_repeated_job_slot() {
         let (mut fixture, node, job) = job(2, 0);
         fixture.task_with(job, 1, Some(node), |task| {
             task.plan.desired = DesiredState::Complete;
             task.status.state = TaskState::Complete;
         });
         fixture.task(job, 2, Some(node), TaskState::Assigned);
-        assert!(fixture.chosen_badly().is_empty());
+        assert!(fixture.decision_violations().is_empty());
         fixture.task(job, 1, Some(node), TaskState::Assigned);
-        assert_eq!(fixture.chosen_badly(), ["job"]);
+        assert_eq!(fixture.decision_violations(), ["job"]);
     }
 
     #[test]
-    fn a_job_with_more_tasks_at_once_than_allowed_is_found() {
+    fn detects_exceeded_job_concurrency() {
         let (mut fixture, node, job) = job(3, 1);
         fixture.task(job, 1, Some(node), TaskState::Assigned);
-        assert!(fixture.chosen_badly().is_empty());
+        assert!(fixture.decision_violations().is_empty());
         fixture.task(job, 2, Some(node), TaskState::Assigned);
-        assert_eq!(fixture.chosen_badly(), ["job"]);
+        assert_eq!(fixture.decision_violations(), ["job"]);
     }
 
     #[test]
-    fn a_job_that_stands_still_and_does_not_say_why_is_found() {
+    fn detects_a_stalled_job_without_a_reason() {
         let (mut fixture, node, job) = job(1, 0);
         fixture.edit_service(job.0, |service| {
-            service.job = Some(shoal_proto::job::JobStatus::begun(
+            service.job = Some(shoal_proto::job::JobStatus::started(
                 service.revision,
                 Default::default(),
             ));
         });
-        let numbers = |fixture: &Fixture| check_settled(&fixture.state).len();
-        assert_eq!(numbers(&fixture), 1);
+        let violation_count = |fixture: &Fixture| check_settled(&fixture.state).len();
+        assert_eq!(violation_count(&fixture), 1);
         fixture.task(job, 1, Some(node), TaskState::Running);
-        assert_eq!(numbers(&fixture), 0);
+        assert_eq!(violation_count(&fixture), 0);
     }
 }

@@ -4,7 +4,7 @@
 //! | function | runs | checks |
 //! | --- | --- | --- |
 //! | `check`, `check_guards` | after every log entry | safety, regardless of the writer |
-//! | `check_choice` | after a leader step | the step's decisions, against the state that the leader read |
+//! | `check_decisions` | after a leader step | the step's decisions, against the state that the leader read |
 //! | `check_settled` | once faults stop and the cluster is idle | convergence |
 //! | `check_containers` | in the simulation | one container per task on an agent (13) |
 //! | `check_untouched` | in the simulation | a leader change restarts no task (31) |
@@ -46,13 +46,13 @@ use std::fmt;
 
 use shoal_proto::object::Actor;
 use shoal_proto::service::Service;
-use shoal_proto::stack::OutcomeState;
+use shoal_proto::stack::DeployState;
 
 pub use container::check_containers;
 pub use guard::check_guards;
 pub use untouched::check_untouched;
 
-use crate::state::{Event, State};
+use crate::state::{StateEvent, State};
 
 /// One applied log entry: the states before and after it, and its events.
 #[derive(Debug, Clone, Copy)]
@@ -62,7 +62,7 @@ pub struct Transition<'a> {
     /// The state after the entry.
     pub after: &'a State,
     /// The entry's events, in order.
-    pub events: &'a [Event],
+    pub events: &'a [StateEvent],
 }
 
 /// A violated invariant.
@@ -73,19 +73,19 @@ pub struct Violation {
     /// The short name of the failed check.
     pub property: &'static str,
     /// A description of the violation, with the ids involved.
-    pub what: String,
+    pub message: String,
 }
 
 impl fmt::Display for Violation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "property {} ({}): {}", self.number, self.property, self.what)
+        write!(f, "property {} ({}): {}", self.number, self.property, self.message)
     }
 }
 
-type Rule = fn(&Transition<'_>, &mut Vec<String>);
+type TransitionCheck = fn(&Transition<'_>, &mut Vec<String>);
 
 /// Checked after every entry.
-const RULES: [(u8, &str, Rule); 17] = [
+const ENTRY_CHECKS: [(u8, &str, TransitionCheck); 17] = [
     (5, "version", version::check),
     (9, "slot", slot::check),
     (10, "forward", forward::check),
@@ -105,26 +105,26 @@ const RULES: [(u8, &str, Rule); 17] = [
     (34, "address", address::check),
 ];
 
-type SettledRule = fn(&State, &mut Vec<String>);
+type SettledCheck = fn(&State, &mut Vec<String>);
 
 /// Checked once the faults have stopped and the cluster has settled.
-const SETTLED: [(u8, &str, SettledRule); 5] = [
-    (16, "settled", settled::converged),
-    (18, "settled", settled::history_bounded),
-    (23, "feasible", feasible::nowhere_to_go),
-    (29, "settled", settled::one_survivor),
-    (30, "settled", settled::drained_empty),
+const SETTLED_CHECKS: [(u8, &str, SettledCheck); 5] = [
+    (16, "settled", settled::check_converged),
+    (18, "settled", settled::check_history_limit),
+    (23, "feasible", feasible::check_unschedulable),
+    (29, "settled", settled::check_one_task_per_slot),
+    (30, "settled", settled::check_drained_nodes),
 ];
 
 /// Checked for each leader step, against the state that the leader read.
-const CHOICES: [(u8, &str, Rule); 9] = [
+const DECISION_CHECKS: [(u8, &str, TransitionCheck); 9] = [
     (20, "volume", volume::check),
-    (20, "skew", spread::skew),
-    (21, "even", spread::even),
+    (20, "skew", spread::check_skew),
+    (21, "even", spread::check_even),
     (25, "update", update::check),
-    (25, "update_order", choice::update_order),
-    (16, "scale_down", choice::scale_down),
-    (30, "surge", choice::surge),
+    (25, "update_order", choice::check_update_order),
+    (16, "scale_down", choice::check_scale_down),
+    (30, "surge", choice::check_surge),
     (17, "job", job::check),
     (35, "traffic", traffic::check),
 ];
@@ -132,13 +132,13 @@ const CHOICES: [(u8, &str, Rule); 9] = [
 /// Returns the invariants that one log entry violates.
 #[must_use]
 pub fn check(transition: &Transition<'_>) -> Vec<Violation> {
-    let mut violations = run(&RULES, transition);
-    let mut found = Vec::new();
-    settings::check(transition, &mut found);
-    violations.extend(found.into_iter().map(|what| Violation {
+    let mut violations = run(&ENTRY_CHECKS, transition);
+    let mut messages = Vec::new();
+    settings::check(transition, &mut messages);
+    violations.extend(messages.into_iter().map(|message| Violation {
         number: 0,
         property: "settings",
-        what,
+        message,
     }));
     violations
 }
@@ -146,19 +146,19 @@ pub fn check(transition: &Transition<'_>) -> Vec<Violation> {
 /// Returns the decision rules that a leader step violates. `transition` must lead from the state that the
 /// leader read to that state with all of the step's groups applied and no other change.
 #[must_use]
-pub fn check_choice(transition: &Transition<'_>) -> Vec<Violation> {
-    run(&CHOICES, transition)
+pub fn check_decisions(transition: &Transition<'_>) -> Vec<Violation> {
+    run(&DECISION_CHECKS, transition)
 }
 
-fn run(rules: &[(u8, &'static str, Rule)], transition: &Transition<'_>) -> Vec<Violation> {
+fn run(rules: &[(u8, &'static str, TransitionCheck)], transition: &Transition<'_>) -> Vec<Violation> {
     let mut violations = Vec::new();
     for (number, property, rule) in rules {
-        let mut found = Vec::new();
-        rule(transition, &mut found);
-        violations.extend(found.into_iter().map(|what| Violation {
+        let mut messages = Vec::new();
+        rule(transition, &mut messages);
+        violations.extend(messages.into_iter().map(|message| Violation {
             number: *number,
             property,
-            what,
+            message,
         }));
     }
     violations
@@ -168,13 +168,13 @@ fn run(rules: &[(u8, &'static str, Rule)], transition: &Transition<'_>) -> Vec<V
 #[must_use]
 pub fn check_settled(state: &State) -> Vec<Violation> {
     let mut violations = Vec::new();
-    for (number, property, rule) in SETTLED {
-        let mut found = Vec::new();
-        rule(state, &mut found);
-        violations.extend(found.into_iter().map(|what| Violation {
+    for (number, property, rule) in SETTLED_CHECKS {
+        let mut messages = Vec::new();
+        rule(state, &mut messages);
+        violations.extend(messages.into_iter().map(|message| Violation {
             number,
             property,
-            what,
+            message,
         }));
     }
     violations
@@ -241,12 +241,12 @@ fn newly_placed<'a>(transition: &Transition<'a>) -> impl Iterator<Item = &'a sho
 /// Returns whether the leader changed `service` under the service's own policy. Excludes a stack rollback,
 /// which follows the stack's policy and reverts all changes of the failed deployment.
 fn is_by_leader(transition: &Transition<'_>, service: &Service) -> bool {
-    let turns_back = |state: &State| {
+    let is_rolling_back = |state: &State| {
         let newest = service
             .stack
             .and_then(|stack| state.stack(stack)?.revisions.last()?.outcome.as_ref());
-        newest.is_some_and(|outcome| outcome.state == OutcomeState::TurnsBack)
+        newest.is_some_and(|outcome| outcome.state == DeployState::TurnsBack)
     };
-    let with_its_stack = turns_back(transition.before) && !turns_back(transition.after);
-    service.meta.cause.actor == Actor::Leader && !with_its_stack
+    let stack_rollback = is_rolling_back(transition.before) && !is_rolling_back(transition.after);
+    service.meta.cause.actor == Actor::Leader && !stack_rollback
 }

@@ -7,24 +7,24 @@ use shoal_proto::service::{Platform, TaskTemplate};
 use shoal_proto::task::Task;
 
 use super::{Transition, newly_placed};
-use shoal_proto::constraint::{parse, plain_arch};
+use shoal_proto::constraint::{parse, normalize_arch};
 
-pub(super) fn check_suitable(transition: &Transition<'_>, found: &mut Vec<String>) {
+pub(super) fn check_suitable(transition: &Transition<'_>, violations: &mut Vec<String>) {
     for task in newly_placed(transition) {
         let node = task.plan.node.and_then(|node| transition.before.node(node));
         let template = transition.after.template_of(task);
         let (Some(node), Some(template)) = (node, template) else {
-            found.push(format!(
+            violations.push(format!(
                 "task {} was placed on a node or made of a revision that is not there",
                 task.id
             ));
             continue;
         };
-        check_node(task, template, node, found);
+        check_node(task, template, node, violations);
         let limit = template.placement.max_replicas_per_node;
         let copies = copies(transition, task, node.id);
         if limit > 0 && copies > limit {
-            found.push(format!(
+            violations.push(format!(
                 "task {} is copy {copies} of at most {limit} on node {}",
                 task.id, node.id
             ));
@@ -32,30 +32,30 @@ pub(super) fn check_suitable(transition: &Transition<'_>, found: &mut Vec<String
     }
 }
 
-fn check_node(task: &Task, template: &TaskTemplate, node: &Node, found: &mut Vec<String>) {
+fn check_node(task: &Task, template: &TaskTemplate, node: &Node, violations: &mut Vec<String>) {
     for text in &template.placement.constraints {
-        if !parse(text).is_ok_and(|constraint| constraint.holds(node)) {
-            found.push(format!(
+        if !parse(text).is_ok_and(|constraint| constraint.matches(node)) {
+            violations.push(format!(
                 "task {} was placed on node {} against {text:?}",
                 task.id, node.id
             ));
         }
     }
     let platforms = &template.placement.platforms;
-    if !platforms.is_empty() && !platforms.iter().any(|platform| runs(platform, node)) {
-        found.push(format!(
+    if !platforms.is_empty() && !platforms.iter().any(|platform| matches_platform(platform, node)) {
+        violations.push(format!(
             "task {} was placed on node {} of another platform",
             task.id, node.id
         ));
     }
 }
 
-pub(super) fn runs(platform: &Platform, node: &Node) -> bool {
+pub(super) fn matches_platform(platform: &Platform, node: &Node) -> bool {
     let Some(description) = &node.status.description else {
         return false;
     };
     (platform.os.is_empty() || platform.os.eq_ignore_ascii_case(&description.os))
-        && (platform.arch.is_empty() || plain_arch(&platform.arch) == plain_arch(&description.arch))
+        && (platform.arch.is_empty() || normalize_arch(&platform.arch) == normalize_arch(&description.arch))
 }
 
 /// Counts the service's tasks that should run on `node`, excluding those that pass their reservation to a
@@ -77,19 +77,19 @@ fn copies(transition: &Transition<'_>, task: &Task, node: NodeId) -> u64 {
             && !other.status.state.is_terminal()
     };
     let all: Vec<_> = state.tasks_of_service(task.plan.service).filter(wanted).collect();
-    let inherited =
-        |other: &&&std::sync::Arc<Task>| !all.iter().any(|heir| heir.plan.inherits == Some(other.id));
-    all.iter().filter(inherited).count() as u64
+    let is_not_inherited =
+        |other: &&&std::sync::Arc<Task>| !all.iter().any(|replacement| replacement.plan.inherits_from == Some(other.id));
+    all.iter().filter(is_not_inherited).count() as u64
 }
 
-pub(super) fn check_available(transition: &Transition<'_>, found: &mut Vec<String>) {
+pub(super) fn check_available(transition: &Transition<'_>, violations: &mut Vec<String>) {
     for task in newly_placed(transition) {
         let Some(node) = task.plan.node.and_then(|node| transition.before.node(node)) else {
             continue;
         };
-        if !takes_tasks(node) {
+        if !is_schedulable(node) {
             let (state, availability) = (node.status.state, node.plan.availability);
-            found.push(format!(
+            violations.push(format!(
                 "task {} was placed on node {}: {state}, {availability}",
                 task.id, node.id
             ));
@@ -98,7 +98,7 @@ pub(super) fn check_available(transition: &Transition<'_>, found: &mut Vec<Strin
 }
 
 /// Returns whether `node` accepts new tasks.
-pub(super) fn takes_tasks(node: &Node) -> bool {
+pub(super) fn is_schedulable(node: &Node) -> bool {
     node.status.state == NodeState::Ready
         && node.plan.availability == Availability::Active
         && node.plan.removing_since.is_none()
@@ -108,23 +108,23 @@ pub(super) fn takes_tasks(node: &Node) -> bool {
 #[cfg(test)]
 mod tests {
     use shoal_proto::node::Availability;
-    use shoal_proto::service::{Mode, Placement, TaskTemplate};
+    use shoal_proto::service::{SchedulingMode, Placement, TaskTemplate};
     use shoal_proto::task::TaskState;
 
     use crate::fixture::Fixture;
 
     #[test]
-    fn a_task_on_a_drained_node_is_found() {
+    fn detects_placement_on_a_drained_node() {
         let mut fixture = Fixture::new();
         let node = fixture.node();
         let web = fixture.service("web", 1);
         fixture.edit_node(node, |node| node.plan.availability = Availability::Drain);
         fixture.task(web, 1, Some(node), TaskState::Assigned);
-        assert_eq!(fixture.violated(), ["placement"]);
+        assert_eq!(fixture.violations(), ["placement"]);
     }
 
     #[test]
-    fn a_task_against_its_constraint_is_found() {
+    fn detects_a_violated_constraint() {
         let mut fixture = Fixture::new();
         let node = fixture.node();
         let constraints = vec!["node.hostname == elsewhere".to_owned()];
@@ -136,13 +136,13 @@ mod tests {
             placement,
             ..TaskTemplate::default()
         };
-        let web = fixture.service_with("web", Mode::default(), template);
+        let web = fixture.service_with("web", SchedulingMode::default(), template);
         fixture.task(web, 1, Some(node), TaskState::Assigned);
-        assert_eq!(fixture.violated(), ["placement"]);
+        assert_eq!(fixture.violations(), ["placement"]);
     }
 
     #[test]
-    fn a_copy_too_many_on_one_node_is_found() {
+    fn detects_too_many_replicas_on_a_node() {
         let mut fixture = Fixture::new();
         let node = fixture.node();
         let placement = Placement {
@@ -153,10 +153,10 @@ mod tests {
             placement,
             ..TaskTemplate::default()
         };
-        let web = fixture.service_with("web", Mode::default(), template);
+        let web = fixture.service_with("web", SchedulingMode::default(), template);
         fixture.task(web, 1, Some(node), TaskState::Assigned);
-        assert!(fixture.violated().is_empty());
+        assert!(fixture.violations().is_empty());
         fixture.task(web, 2, Some(node), TaskState::Assigned);
-        assert_eq!(fixture.violated(), ["placement"]);
+        assert_eq!(fixture.violations(), ["placement"]);
     }
 }

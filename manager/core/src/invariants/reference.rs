@@ -9,26 +9,26 @@ use shoal_proto::id::VersionId;
 use shoal_proto::service::{NetworkTarget, Revision, TaskTemplate};
 
 use super::Transition;
-use crate::state::{Event, Object, State};
+use crate::state::{StateEvent, Object, State};
 
-pub(super) fn check(transition: &Transition<'_>, found: &mut Vec<String>) {
+pub(super) fn check(transition: &Transition<'_>, violations: &mut Vec<String>) {
     for event in transition.events {
         let versions = [event.before(), event.after()].map(|object| object.and_then(versions));
         if let [Some(before), Some(after)] = versions {
             let changed = |old: &&ContentVersion| after.iter().any(|new| new.id == old.id && new != *old);
             if before.iter().any(|old| changed(&old)) {
-                found.push(format!("a version of {} was changed", event.key()));
+                violations.push(format!("a version of {} was changed", event.key()));
             }
         }
-        if may_unsettle(event) {
-            check_uses(transition.after, event.object(), found);
+        if may_break_references(event) {
+            check_uses(transition.after, event.object(), violations);
         }
     }
 }
 
 /// Returns whether `event` may remove a referenced object or put a revision into use. Updates of tasks and
 /// networks cannot, because a task's revision and a network's spec are immutable.
-fn may_unsettle(event: &Event) -> bool {
+fn may_break_references(event: &StateEvent) -> bool {
     match event.object() {
         Object::Task(_) => event.before().is_none(),
         Object::Network(_) => event.after().is_none(),
@@ -47,10 +47,10 @@ fn versions(object: &Object) -> Option<&[ContentVersion]> {
 
 /// Checks that the revisions in use reference only existing objects. If `changed` belongs to a service,
 /// checks only that service's revisions.
-fn check_uses(state: &State, changed: &Object, found: &mut Vec<String>) {
+fn check_uses(state: &State, changed: &Object, violations: &mut Vec<String>) {
     let check = |revision: &Arc<Revision>| {
-        if state.revision_in_use(revision.id).is_some() && !is_whole(state, &revision.template) {
-            found.push(format!(
+        if state.revision_in_use(revision.id).is_some() && !references_exist(state, &revision.template) {
+            violations.push(format!(
                 "revision {} is in use and names what is not there",
                 revision.id
             ));
@@ -62,15 +62,15 @@ fn check_uses(state: &State, changed: &Object, found: &mut Vec<String>) {
     }
 }
 
-fn is_whole(state: &State, template: &TaskTemplate) -> bool {
-    let networks_there = template.networks.iter().all(|used| match used.network {
+fn references_exist(state: &State, template: &TaskTemplate) -> bool {
+    let networks_exist = template.networks.iter().all(|used| match used.network {
         NetworkTarget::Cluster(id) => state.network(id).is_some(),
         NetworkTarget::Named(_) | NetworkTarget::Host | NetworkTarget::None => true,
     });
-    networks_there && contents_there(state, &template.container)
+    networks_exist && contents_exist(state, &template.container)
 }
 
-fn contents_there(state: &State, container: &ContainerSpec) -> bool {
+fn contents_exist(state: &State, container: &ContainerSpec) -> bool {
     let has = |versions: &[ContentVersion], id: Option<VersionId>| {
         id.is_none_or(|id| versions.iter().any(|version| version.id == id))
     };
@@ -94,12 +94,12 @@ fn contents_there(state: &State, container: &ContainerSpec) -> bool {
 #[cfg(test)]
 mod tests {
     use shoal_proto::network::{Network, NetworkSpec};
-    use shoal_proto::service::{Mode, NetworkTarget, NetworkUse, TaskTemplate};
+    use shoal_proto::service::{SchedulingMode, NetworkTarget, TaskNetwork, TaskTemplate};
 
     use crate::fixture::Fixture;
 
     #[test]
-    fn a_network_that_goes_while_a_service_uses_it_is_found() {
+    fn detects_the_deletion_of_a_network_in_use() {
         let mut fixture = Fixture::new();
         let id = fixture.ids.network(fixture.now);
         let spec = NetworkSpec {
@@ -107,7 +107,7 @@ mod tests {
             ..NetworkSpec::default()
         };
         fixture.put(Network::new(id, None, spec));
-        let networks = vec![NetworkUse {
+        let networks = vec![TaskNetwork {
             network: NetworkTarget::Cluster(id),
             aliases: vec![],
             driver_options: Default::default(),
@@ -116,14 +116,14 @@ mod tests {
             networks,
             ..TaskTemplate::default()
         };
-        fixture.service_with("web", Mode::default(), template);
-        assert!(fixture.violated().is_empty());
+        fixture.service_with("web", SchedulingMode::default(), template);
+        assert!(fixture.violations().is_empty());
         let network = fixture.state.network(id).unwrap().clone();
         fixture
             .group(|group| {
                 group.delete(network);
             })
             .unwrap();
-        assert_eq!(fixture.violated(), ["reference"]);
+        assert_eq!(fixture.violations(), ["reference"]);
     }
 }

@@ -7,11 +7,11 @@ use shoal_proto::id::{RevisionId, ServiceId};
 use shoal_proto::service::Service;
 use shoal_proto::update::RolloutState;
 
-pub(super) fn check(transition: &Transition<'_>, found: &mut Vec<String>) {
+pub(super) fn check(transition: &Transition<'_>, violations: &mut Vec<String>) {
     let state = transition.after;
     for (_, task) in changed_tasks(transition) {
-        if !is_of(state, task.plan.revision, task.plan.service) && state.task(task.id).is_some() {
-            found.push(format!(
+        if !belongs_to(state, task.plan.revision, task.plan.service) && state.task(task.id).is_some() {
+            violations.push(format!(
                 "task {} is made of a revision that its service does not have",
                 task.id
             ));
@@ -20,13 +20,13 @@ pub(super) fn check(transition: &Transition<'_>, found: &mut Vec<String>) {
     for event in transition.events {
         match (event.before(), event.after()) {
             (_, Some(Object::Service(service))) if state.service(service.id).is_some() => {
-                check_service(state, service, found);
+                check_service(state, service, violations);
             }
             (Some(Object::Revision(revision)), None) => {
-                if let Some(by) = state.tasks_of_revision(revision.id).next() {
-                    found.push(format!(
+                if let Some(task) = state.tasks_of_revision(revision.id).next() {
+                    violations.push(format!(
                         "revision {} went while task {} is made of it",
-                        revision.id, by.id
+                        revision.id, task.id
                     ));
                 }
             }
@@ -35,9 +35,9 @@ pub(super) fn check(transition: &Transition<'_>, found: &mut Vec<String>) {
     }
 }
 
-fn check_service(state: &State, service: &Service, found: &mut Vec<String>) {
-    if !is_of(state, service.revision, service.id) {
-        found.push(format!(
+fn check_service(state: &State, service: &Service, violations: &mut Vec<String>) {
+    if !belongs_to(state, service.revision, service.id) {
+        violations.push(format!(
             "service {} wants a revision that it does not have",
             service.id
         ));
@@ -47,7 +47,7 @@ fn check_service(state: &State, service: &Service, found: &mut Vec<String>) {
         .as_ref()
         .filter(|rollout| rollout.state == RolloutState::Running);
     if running.is_some_and(|rollout| rollout.to != service.revision) {
-        found.push(format!(
+        violations.push(format!(
             "the rollout of service {} leads to another revision than it wants",
             service.id
         ));
@@ -58,11 +58,11 @@ fn check_service(state: &State, service: &Service, found: &mut Vec<String>) {
         .collect();
     numbers.dedup();
     if numbers.len() != state.revisions_of(service.id).count() {
-        found.push(format!("two revisions of service {} have one number", service.id));
+        violations.push(format!("two revisions of service {} have one number", service.id));
     }
 }
 
-fn is_of(state: &State, revision: RevisionId, service: ServiceId) -> bool {
+fn belongs_to(state: &State, revision: RevisionId, service: ServiceId) -> bool {
     state
         .revision(revision)
         .is_some_and(|revision| revision.service == service)
@@ -75,20 +75,20 @@ mod tests {
     use crate::fixture::Fixture;
 
     #[test]
-    fn a_task_of_a_foreign_revision_is_found() {
+    fn detects_a_task_with_a_foreign_revision() {
         let mut fixture = Fixture::new();
         let web = fixture.service("web", 1);
         let other = fixture.service("other", 1);
         fixture.task((web.0, other.1), 1, None, TaskState::Pending);
-        assert_eq!(fixture.violated(), ["revision"]);
+        assert_eq!(fixture.violations(), ["revision"]);
     }
 
     #[test]
-    fn a_service_that_wants_a_revision_that_is_not_there_is_found() {
+    fn detects_a_missing_desired_revision() {
         let mut fixture = Fixture::new();
         let web = fixture.service("web", 1);
         let missing = fixture.ids.revision(fixture.now);
         fixture.edit_service(web.0, |web| web.revision = missing);
-        assert_eq!(fixture.violated(), ["revision"]);
+        assert_eq!(fixture.violations(), ["revision"]);
     }
 }

@@ -4,18 +4,18 @@
 
 use shoal_proto::network::ingress_network;
 use shoal_proto::service::{NetworkTarget, Service, TaskTemplate};
-use shoal_proto::update::{Direction, FailureAction, Rollout, RolloutState};
+use shoal_proto::update::{RolloutDirection, FailureAction, Rollout, RolloutState};
 
 use super::{Transition, changed_services, is_by_leader};
 
-pub(super) fn check(transition: &Transition<'_>, found: &mut Vec<String>) {
+pub(super) fn check(transition: &Transition<'_>, violations: &mut Vec<String>) {
     for (before, after) in changed_services(transition) {
         if !is_by_leader(transition, after) {
             continue;
         }
         let (Some(old), Some(new)) = (&before.rollout, &after.rollout) else {
             if before.rollout.is_none() && after.rollout.as_ref().is_some_and(is_rollback) {
-                found.push(format!(
+                violations.push(format!(
                     "the leader began a rollback of service {} by itself",
                     after.id
                 ));
@@ -23,45 +23,45 @@ pub(super) fn check(transition: &Transition<'_>, found: &mut Vec<String>) {
             continue;
         };
         if is_rollback(new) && (old.direction, old.started_at) != (new.direction, new.started_at) {
-            check_turn(transition, before, (old, new), found);
+            check_rollback(transition, before, (old, new), violations);
         }
     }
 }
 
 fn is_rollback(rollout: &Rollout) -> bool {
-    rollout.direction == Direction::Rollback
+    rollout.direction == RolloutDirection::Rollback
 }
 
-fn check_turn(
+fn check_rollback(
     transition: &Transition<'_>,
     before: &Service,
     (old, new): (&Rollout, &Rollout),
-    found: &mut Vec<String>,
+    violations: &mut Vec<String>,
 ) {
     let id = before.id;
     if is_rollback(old) {
-        found.push(format!("a rollback of service {id} was turned by the leader"));
+        violations.push(format!("a rollback of service {id} was turned by the leader"));
     }
     if old.state != RolloutState::Running || before.settings.update.failure_action != FailureAction::Rollback
     {
-        found.push(format!(
+        violations.push(format!(
             "service {id} was turned back although its rules do not ask for it"
         ));
     }
     // Ignore the ingress network, because that attachment depends on the currently published ports.
     let ingress = NetworkTarget::Cluster(ingress_network());
-    let content = |revision| {
-        let mut known = [transition.after, transition.before].into_iter();
-        let mut template = TaskTemplate::clone(&known.find_map(|state| state.revision(revision))?.template);
+    let template_for = |revision| {
+        let mut states = [transition.after, transition.before].into_iter();
+        let mut template = TaskTemplate::clone(&states.find_map(|state| state.revision(revision))?.template);
         template.networks.retain(|used| used.network != ingress);
         Some(template)
     };
     // The failed template is not a valid target. The update's starting revision is valid only if there is no
     // other good revision.
-    let back = [before.good_revision, Some(old.from)].into_iter().flatten();
-    let back = back.map(content).find(|back| *back != content(before.revision));
-    if back != Some(content(new.to)) {
-        found.push(format!(
+    let target = [before.good_revision, Some(old.from)].into_iter().flatten();
+    let target = target.map(template_for).find(|target| *target != template_for(before.revision));
+    if target != Some(template_for(new.to)) {
+        violations.push(format!(
             "service {id} was turned back to another content than its last good one"
         ));
     }
@@ -70,12 +70,12 @@ fn check_turn(
 #[cfg(test)]
 mod tests {
     use shoal_proto::service::TaskTemplate;
-    use shoal_proto::update::{Direction, FailureAction};
+    use shoal_proto::update::{RolloutDirection, FailureAction};
 
     use crate::fixture::Fixture;
 
     /// Returns a different template for each number.
-    fn content(force_update: u64) -> TaskTemplate {
+    fn template_for(force_update: u64) -> TaskTemplate {
         TaskTemplate {
             force_update,
             ..TaskTemplate::default()
@@ -83,50 +83,50 @@ mod tests {
     }
 
     #[test]
-    fn a_rollback_that_is_turned_by_the_leader_is_found() {
+    fn detects_the_rollback_of_a_rollback() {
         let mut fixture = Fixture::new();
         let web = fixture.service("web", 1);
-        let new = fixture.revision(web.0, 2, content(2));
+        let new = fixture.revision(web.0, 2, template_for(2));
         fixture.edit_service(web.0, |web| {
             web.settings.update.failure_action = FailureAction::Rollback
         });
         fixture.begin_rollout(web.0, new);
         let now = fixture.now + 1;
-        let mut turn = |from, to, at| {
+        let mut roll_back = |from, to, at| {
             fixture.edit_service(web.0, |web| {
                 web.revision = to;
                 let rollout = web.rollout.as_mut().unwrap();
-                rollout.direction = Direction::Rollback;
+                rollout.direction = RolloutDirection::Rollback;
                 (rollout.from, rollout.to, rollout.started_at) = (from, to, at);
             });
-            fixture.violated()
+            fixture.violations()
         };
-        assert!(turn(new, web.1, now).is_empty());
-        assert_eq!(turn(web.1, new, now + 1), ["rollback"]);
+        assert!(roll_back(new, web.1, now).is_empty());
+        assert_eq!(roll_back(web.1, new, now + 1), ["rollback"]);
     }
 
     #[test]
-    fn an_update_that_is_turned_back_against_its_rules_is_found() {
+    fn detects_a_rollback_against_the_policy() {
         let mut fixture = Fixture::new();
         let web = fixture.service("web", 1);
-        let new = fixture.revision(web.0, 2, content(2));
+        let new = fixture.revision(web.0, 2, template_for(2));
         fixture.begin_rollout(web.0, new);
         fixture.edit_service(web.0, |service| {
             service.revision = web.1;
             let rollout = service.rollout.as_mut().unwrap();
-            rollout.direction = Direction::Rollback;
+            rollout.direction = RolloutDirection::Rollback;
             (rollout.from, rollout.to) = (new, web.1);
         });
-        assert_eq!(fixture.violated(), ["rollback"]);
+        assert_eq!(fixture.violations(), ["rollback"]);
     }
 
     #[test]
-    fn a_way_back_that_passes_the_last_good_content_is_found() {
-        for (leads_to, expected) in [(0, None), (1, Some("rollback"))] {
+    fn detects_a_rollback_that_skips_the_good_revision() {
+        for (target_index, expected) in [(0, None), (1, Some("rollback"))] {
             let mut fixture = Fixture::new();
             let web = fixture.service("web", 1);
-            let half = fixture.revision(web.0, 2, content(2));
-            let wanted = fixture.revision(web.0, 3, content(3));
+            let half = fixture.revision(web.0, 2, template_for(2));
+            let wanted = fixture.revision(web.0, 3, template_for(3));
             fixture.edit_service(web.0, |service| {
                 service.settings.update.failure_action = FailureAction::Rollback;
                 service.good_revision = Some(web.1);
@@ -134,12 +134,12 @@ mod tests {
             fixture.begin_rollout(web.0, half);
             fixture.begin_rollout(web.0, wanted);
             fixture.edit_service(web.0, |service| {
-                service.revision = [web.1, half][leads_to];
+                service.revision = [web.1, half][target_index];
                 let rollout = service.rollout.as_mut().unwrap();
-                rollout.direction = Direction::Rollback;
+                rollout.direction = RolloutDirection::Rollback;
                 (rollout.from, rollout.to) = (wanted, service.revision);
             });
-            assert_eq!(fixture.violated().first().copied(), expected);
+            assert_eq!(fixture.violations().first().copied(), expected);
         }
     }
 }

@@ -3,10 +3,10 @@
 
 use super::{Transition, changed_services, is_by_leader};
 
-pub(super) fn check(transition: &Transition<'_>, found: &mut Vec<String>) {
+pub(super) fn check(transition: &Transition<'_>, violations: &mut Vec<String>) {
     for (before, after) in changed_services(transition) {
         if is_by_leader(transition, after) && before.settings != after.settings {
-            found.push(format!("the leader changed the settings of service {}", after.id));
+            violations.push(format!("the leader changed the settings of service {}", after.id));
         }
     }
 }
@@ -14,20 +14,20 @@ pub(super) fn check(transition: &Transition<'_>, found: &mut Vec<String>) {
 #[cfg(test)]
 mod tests {
     use shoal_proto::object::Cause;
-    use shoal_proto::service::Mode;
+    use shoal_proto::service::SchedulingMode;
 
     use crate::fixture::Fixture;
     use crate::state::{Group, Proposal};
 
     #[test]
-    fn a_leader_that_scales_a_service_is_found() {
+    fn detects_a_leader_that_scales_a_service() {
         let mut fixture = Fixture::new();
         let (web, _) = fixture.service("web", 1);
         let mut scaled = (**fixture.state.service(web).unwrap()).clone();
-        scaled.settings.mode = Mode::Replicated { replicas: 2 };
+        scaled.settings.mode = SchedulingMode::Replicated { replicas: 2 };
         let mut group = Group::new();
         group.put(scaled);
         fixture.apply(&Proposal::new(fixture.now, Cause::default(), vec![group]));
-        assert_eq!(fixture.violated(), ["settings"]);
+        assert_eq!(fixture.violations(), ["settings"]);
     }
 }

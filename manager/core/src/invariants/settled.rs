@@ -5,135 +5,135 @@ use std::collections::BTreeMap;
 
 use shoal_proto::node::{Availability, Node, NodeState};
 use shoal_proto::reason::Reason;
-use shoal_proto::service::{Mode, Service, SlotKey};
+use shoal_proto::service::{SchedulingMode, Service, SlotKey};
 use shoal_proto::task::{DesiredState, Task, TaskState};
 use shoal_proto::update::RolloutState;
 
-use super::job::is_record;
+use super::job::is_completion_record;
 use crate::state::State;
 
 /// Invariants 16 and 23: each desired slot runs or has a stored reason.
-pub(super) fn converged(state: &State, found: &mut Vec<String>) {
+pub(super) fn check_converged(state: &State, violations: &mut Vec<String>) {
     for service in state.services() {
         if service.removed_at.is_some() {
-            found.push(format!("service {} was removed and is still there", service.id));
+            violations.push(format!("service {} was removed and is still there", service.id));
             continue;
         }
         if service.settings.mode.is_job() {
-            super::job::converged(state, service, found);
+            super::job::check_converged(state, service, violations);
             continue;
         }
-        let rolls = service
+        let is_rolling = service
             .rollout
             .as_ref()
             .is_some_and(|rollout| rollout.state == RolloutState::Running);
-        if rolls && waits_for_place(state, service) {
+        if is_rolling && is_blocked_with_reason(state, service) {
             // The rollout is blocked with a reason, so its slots need not have converged.
             continue;
         }
-        if rolls {
-            found.push(format!("the rollout of service {} goes on", service.id));
+        if is_rolling {
+            violations.push(format!("the rollout of service {} goes on", service.id));
         }
-        let (has, wants) = (filled(state, service), asked(state, service));
-        if has != wants {
-            found.push(format!(
-                "service {} has {has} slots that run or say why not, not {wants}",
+        let (actual, desired) = (filled_slots(state, service), desired_slots(state, service));
+        if actual != desired {
+            violations.push(format!(
+                "service {} has {actual} slots that run or say why not, not {desired}",
                 service.name
             ));
         }
     }
     for id in state.services_with_tasks() {
         if state.service(id).is_none() {
-            found.push(format!("tasks of service {id} are left, which is gone"));
+            violations.push(format!("tasks of service {id} are left, which is gone"));
         }
     }
 }
 
 /// Returns whether the rollout, or a task that should run, has a stored reason for waiting.
-fn waits_for_place(state: &State, service: &Service) -> bool {
-    let says = |task: &std::sync::Arc<Task>| task.plan.desired.wants_to_run() && task.plan.pending.is_some();
+fn is_blocked_with_reason(state: &State, service: &Service) -> bool {
+    let has_reason = |task: &std::sync::Arc<Task>| task.plan.desired.wants_to_run() && task.plan.pending.is_some();
     service
         .rollout
         .as_ref()
         .is_some_and(|rollout| rollout.reason.is_some())
-        || state.tasks_of_service(service.id).any(says)
+        || state.tasks_of_service(service.id).any(has_reason)
 }
 
-fn asked(state: &State, service: &Service) -> usize {
+fn desired_slots(state: &State, service: &Service) -> usize {
     match service.settings.mode {
-        Mode::Replicated { replicas } => usize::try_from(replicas).unwrap_or(usize::MAX),
+        SchedulingMode::Replicated { replicas } => usize::try_from(replicas).unwrap_or(usize::MAX),
         _ => state
             .nodes()
-            .filter(|node| carries_global(state, service, node))
+            .filter(|node| needs_global_task(state, service, node))
             .count(),
     }
 }
 
 /// Returns whether a global service should have a task on `node`. A paused or down node keeps its existing
 /// task.
-fn carries_global(state: &State, service: &Service, node: &Node) -> bool {
-    let has = state
+fn needs_global_task(state: &State, service: &Service, node: &Node) -> bool {
+    let has_task = state
         .tasks_of_slot(service.id, SlotKey::Node(node.id))
         .any(|task| task.plan.desired.wants_to_run());
-    has || (node.status.state == NodeState::Ready
+    has_task || (node.status.state == NodeState::Ready
         && node.plan.availability == Availability::Active
         && node.plan.removing_since.is_none()
-        && suits(state, service, node))
+        && meets_constraints(state, service, node))
 }
 
-fn suits(state: &State, service: &Service, node: &Node) -> bool {
+fn meets_constraints(state: &State, service: &Service, node: &Node) -> bool {
     use shoal_proto::constraint::parse;
     let Some(revision) = state.revision(service.revision) else {
         return false;
     };
-    let holds = |text: &String| parse(text).is_ok_and(|constraint| constraint.holds(node));
-    revision.template.placement.constraints.iter().all(holds)
+    let is_satisfied = |text: &String| parse(text).is_ok_and(|constraint| constraint.matches(node));
+    revision.template.placement.constraints.iter().all(is_satisfied)
 }
 
 /// Counts the slots that run, that wait with a reason, or that the restart policy leaves empty.
-fn filled(state: &State, service: &Service) -> usize {
+fn filled_slots(state: &State, service: &Service) -> usize {
     let mut slots = BTreeMap::<SlotKey, bool>::new();
     for task in state
         .tasks_of_service(service.id)
         .filter(|task| task.plan.desired.wants_to_run())
     {
-        *slots.entry(task.plan.slot).or_default() |= is_fine(state, task);
+        *slots.entry(task.plan.slot).or_default() |= is_running_or_explained(state, task);
     }
     // An exhausted slot of a global service counts only if the service should have a task on that node.
     let belongs = |key: SlotKey| match key {
         SlotKey::Number(_) => true,
         SlotKey::Node(id) => state
             .node(id)
-            .is_some_and(|node| carries_global(state, service, node)),
+            .is_some_and(|node| needs_global_task(state, service, node)),
     };
-    let spent = state.slots_of(service.id).filter(|slot| slot.spent.is_some());
-    for slot in spent.filter(|slot| belongs(slot.key)) {
+    let exhausted = state.slots_of(service.id).filter(|slot| slot.exhausted.is_some());
+    for slot in exhausted.filter(|slot| belongs(slot.key)) {
         slots.insert(slot.key, true);
     }
     slots.values().filter(|fine| **fine).count()
 }
 
-pub(super) fn is_fine(state: &State, task: &Task) -> bool {
+pub(super) fn is_running_or_explained(state: &State, task: &Task) -> bool {
     let node = task.plan.node.and_then(|node| state.node(node));
     let lost = node.is_some_and(|node| node.status.state != NodeState::Ready);
     task.status.state == TaskState::Running || task.plan.pending.is_some() || lost
 }
 
 /// Invariant 18: no slot keeps more terminal tasks than the cluster's history limit.
-pub(super) fn history_bounded(state: &State, found: &mut Vec<String>) {
+pub(super) fn check_history_limit(state: &State, violations: &mut Vec<String>) {
     let limit = state.cluster_spec().task_history_limit as usize;
     let mut ended = BTreeMap::<_, usize>::new();
     for task in state.tasks() {
-        if task.status.state.is_terminal() && !task.plan.desired.wants_to_run() && !is_record(state, task) {
+        if task.status.state.is_terminal() && !task.plan.desired.wants_to_run() && !is_completion_record(state, task) {
             *ended.entry((task.plan.service, task.plan.slot)).or_default() += 1;
         }
-        if task.plan.desired == DesiredState::Remove && answers(state, task) {
-            found.push(format!("task {} was to be forgotten and is still there", task.id));
+        if task.plan.desired == DesiredState::Remove && is_node_ready(state, task) {
+            violations.push(format!("task {} was to be forgotten and is still there", task.id));
         }
     }
     for ((service, slot), count) in ended {
         if count > limit {
-            found.push(format!(
+            violations.push(format!(
                 "slot {slot} of service {service} remembers {count} tasks of at most {limit}"
             ));
         }
@@ -144,11 +144,11 @@ pub(super) fn history_bounded(state: &State, found: &mut Vec<String>) {
 ///
 /// An unassigned replacement does not count. Neither does a prepared replacement that waits for a paused
 /// update, or for a predecessor that has a stored reason to stay.
-pub(super) fn one_survivor(state: &State, found: &mut Vec<String>) {
+pub(super) fn check_one_task_per_slot(state: &State, violations: &mut Vec<String>) {
     let mut survivors = BTreeMap::<_, Vec<_>>::new();
     let placed = |task: &&std::sync::Arc<Task>| {
         let prepared = task.plan.desired == DesiredState::Ready && has_to_wait(state, task);
-        task.plan.node.is_some() && !task.status.state.is_terminal() && answers(state, task) && !prepared
+        task.plan.node.is_some() && !task.status.state.is_terminal() && is_node_ready(state, task) && !prepared
     };
     for task in state.tasks().filter(placed) {
         survivors
@@ -158,7 +158,7 @@ pub(super) fn one_survivor(state: &State, found: &mut Vec<String>) {
     }
     for ((service, slot), tasks) in survivors {
         if tasks.len() > 1 {
-            found.push(format!("slot {slot} of service {service} is left with {tasks:?}"));
+            violations.push(format!("slot {slot} of service {service} is left with {tasks:?}"));
         }
     }
 }
@@ -173,17 +173,17 @@ fn has_to_wait(state: &State, task: &Task) -> bool {
 
 /// Invariant 30: no task should run on a drained node, unless a stored reason explains it, such as a local
 /// volume or a replacement that cannot be placed.
-pub(super) fn drained_empty(state: &State, found: &mut Vec<String>) {
+pub(super) fn check_drained_nodes(state: &State, violations: &mut Vec<String>) {
     let drained = |node: &&std::sync::Arc<Node>| {
         node.plan.availability == Availability::Drain && node.status.state == NodeState::Ready
     };
     for node in state.nodes().filter(drained) {
         for task in state.tasks_on_node(node.id) {
             let explained =
-                task.plan.pending.is_some() || waiting_heir(state, task) || waits_its_turn(state, task);
+                task.plan.pending.is_some() || has_pending_replacement(state, task) || waits_for_rollout(state, task);
             let stays = task.plan.desired.wants_to_run() && !explained;
             if stays && !task.status.state.is_terminal() {
-                found.push(format!(
+                violations.push(format!(
                     "task {} stays on node {}, which is drained",
                     task.id, node.id
                 ));
@@ -194,7 +194,7 @@ pub(super) fn drained_empty(state: &State, found: &mut Vec<String>) {
 
 /// Returns whether `task` is outdated and its rollout is blocked on placement. The rollout's reason then
 /// covers all the tasks that it has yet to replace.
-fn waits_its_turn(state: &State, task: &Task) -> bool {
+fn waits_for_rollout(state: &State, task: &Task) -> bool {
     let digest = |revision| state.revision(revision).map(|revision| revision.digest);
     let service = state.service(task.plan.service);
     service.is_some_and(|service| {
@@ -209,16 +209,16 @@ fn waits_its_turn(state: &State, task: &Task) -> bool {
     })
 }
 
-fn waiting_heir(state: &State, task: &Task) -> bool {
+fn has_pending_replacement(state: &State, task: &Task) -> bool {
     state
         .tasks_of_slot(task.plan.service, task.plan.slot)
-        .any(|heir| {
-            let replaces = heir.plan.replaces().is_some_and(|(old, _)| old == task.id);
-            replaces && heir.plan.desired.wants_to_run() && heir.plan.pending.is_some()
+        .any(|replacement| {
+            let replaces = replacement.plan.replaces().is_some_and(|(old, _)| old == task.id);
+            replaces && replacement.plan.desired.wants_to_run() && replacement.plan.pending.is_some()
         })
 }
 
-fn answers(state: &State, task: &Task) -> bool {
+fn is_node_ready(state: &State, task: &Task) -> bool {
     let node = task.plan.node.and_then(|node| state.node(node));
     node.is_none_or(|node| node.status.state == NodeState::Ready)
 }
@@ -240,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slot_that_does_not_run_and_does_not_say_why_is_found() {
+    fn detects_an_idle_slot_without_a_reason() {
         let mut fixture = Fixture::new();
         let node = fixture.node();
         let web = fixture.service("web", 1);
@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn a_history_beyond_the_limit_is_found() {
+    fn detects_an_exceeded_history_limit() {
         let mut fixture = Fixture::new();
         let node = fixture.node();
         let web = fixture.service("web", 1);
@@ -267,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn a_second_survivor_of_a_slot_is_found() {
+    fn detects_a_second_task_left_in_a_slot() {
         let mut fixture = Fixture::new();
         let node = fixture.node();
         let web = fixture.service("web", 1);
@@ -278,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn a_prepared_task_may_wait_for_one_that_says_why_it_stays() {
+    fn a_prepared_task_may_wait_for_a_predecessor_with_a_reason() {
         let mut fixture = Fixture::new();
         let node = fixture.node();
         let web = fixture.service("web", 1);
@@ -290,14 +290,14 @@ mod tests {
         assert_eq!(numbers(&fixture), [29]);
         let needed = Reason::MinAvailable {
             running: 0,
-            wanted: 1,
+            required: 1,
         };
         fixture.edit_task(old, |old| old.plan.pending = Some(Box::new(needed)));
         assert!(numbers(&fixture).is_empty());
     }
 
     #[test]
-    fn a_task_that_stays_on_a_drained_node_is_found() {
+    fn detects_a_task_left_on_a_drained_node() {
         let mut fixture = Fixture::new();
         let node = fixture.node();
         let web = fixture.service("web", 1);

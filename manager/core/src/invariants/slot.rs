@@ -12,7 +12,7 @@ use shoal_proto::node::NodeState;
 use shoal_proto::reason::Reason;
 use shoal_proto::service::{Service, SlotKey};
 use shoal_proto::task::{DesiredState, Task};
-use shoal_proto::update::{Direction, Rollout, RolloutState, UpdateOrder};
+use shoal_proto::update::{RolloutDirection, Rollout, RolloutState, UpdateOrder};
 
 use super::{Transition, changed_tasks};
 use crate::orchestrator::surge::writes_data;
@@ -20,23 +20,23 @@ use crate::state::State;
 
 /// Time after which a replacement may start although its predecessor has not stopped. See the orchestrator's
 /// `STOP_WAIT_MS`.
-const STOP_PATIENCE_MS: u64 = 60_000;
+const STOP_TIMEOUT_MS: u64 = 60_000;
 
-pub(super) fn check(transition: &Transition<'_>, found: &mut Vec<String>) {
+pub(super) fn check(transition: &Transition<'_>, violations: &mut Vec<String>) {
     // Only a task that starts to occupy its slot can exceed the limit.
-    let comes =
-        changed_tasks(transition).filter(|(before, after)| fills(after) && !before.is_some_and(fills));
-    let slots: BTreeSet<(ServiceId, SlotKey)> = comes
+    let entering =
+        changed_tasks(transition).filter(|(before, after)| occupies_slot(after) && !before.is_some_and(occupies_slot));
+    let slots: BTreeSet<(ServiceId, SlotKey)> = entering
         .map(|(_, task)| (task.plan.service, task.plan.slot))
         .collect();
     for (service, slot) in slots {
-        check_slot(transition.after, service, slot, found);
+        check_slot(transition.after, service, slot, violations);
     }
     for (before, after) in changed_tasks(transition) {
-        let held = before.is_none_or(|task| task.plan.desired == DesiredState::Ready);
-        let let_go = held && matches!(after.plan.desired, DesiredState::Running | DesiredState::Complete);
-        if let (true, Some(older)) = (let_go, let_go_too_early(transition, after)) {
-            found.push(format!(
+        let was_waiting = before.is_none_or(|task| task.plan.desired == DesiredState::Ready);
+        let promoted = was_waiting && matches!(after.plan.desired, DesiredState::Running | DesiredState::Complete);
+        if let (true, Some(older)) = (promoted, overlapping_predecessor(transition, after)) {
+            violations.push(format!(
                 "task {} is let go before task {} has stopped",
                 after.id, older.id
             ));
@@ -44,11 +44,11 @@ pub(super) fn check(transition: &Transition<'_>, found: &mut Vec<String>) {
     }
 }
 
-fn check_slot(state: &State, service: ServiceId, slot: SlotKey, found: &mut Vec<String>) {
-    let tasks = state.tasks_of_slot(service, slot).filter(|task| fills(task));
+fn check_slot(state: &State, service: ServiceId, slot: SlotKey, violations: &mut Vec<String>) {
+    let tasks = state.tasks_of_slot(service, slot).filter(|task| occupies_slot(task));
     let wanted: Vec<&Task> = tasks.map(AsRef::as_ref).collect();
     if wanted.len() > 2 {
-        found.push(format!(
+        violations.push(format!(
             "slot {slot} of service {service} has {} tasks that should run",
             wanted.len()
         ));
@@ -58,14 +58,14 @@ fn check_slot(state: &State, service: ServiceId, slot: SlotKey, found: &mut Vec<
         && !replaces(older, younger)
     {
         let (one, other) = (older.id, younger.id);
-        found.push(format!(
+        violations.push(format!(
             "tasks {one} and {other} both fill slot {slot} of service {service}"
         ));
     }
 }
 
 /// Returns whether `task` should run and is not terminal.
-fn fills(task: &Task) -> bool {
+fn occupies_slot(task: &Task) -> bool {
     task.plan.desired.wants_to_run() && !task.status.state.is_terminal()
 }
 
@@ -76,40 +76,40 @@ fn replaces(younger: &Task, older: &Task) -> bool {
 /// Returns the predecessor of `younger` if it may still be running on a ready node although the two must not
 /// overlap. Overlap is forbidden in a stop-first update, in a job, and in a move of tasks that write to the
 /// same data.
-fn let_go_too_early<'a>(transition: &Transition<'a>, younger: &Task) -> Option<&'a Task> {
+fn overlapping_predecessor<'a>(transition: &Transition<'a>, younger: &Task) -> Option<&'a Task> {
     let state = transition.after;
-    let (id, why) = younger.plan.replaces()?;
+    let (id, reason) = younger.plan.replaces()?;
     let older = state.task(id)?.as_ref();
     // The promotion was decided on the service as it was before the entry.
     let service = transition.before.service(older.plan.service)?;
-    let moves = matches!(why, Reason::NodeDrained(_) | Reason::NodeUnsuitable(..));
+    let moves = matches!(reason, Reason::NodeDrained(_) | Reason::NodeUnsuitable(..));
     let writes = state
         .template_of(younger)
         .is_some_and(|template| writes_data(template));
-    let alone = service.settings.mode.is_job() || (moves && writes);
-    if *why != Reason::Updated && !alone {
+    let exclusive = service.settings.mode.is_job() || (moves && writes);
+    if *reason != Reason::Updated && !exclusive {
         return None;
     }
-    if younger.plan.inherits == Some(id) || order(service) == UpdateOrder::StartFirst {
+    if younger.plan.inherits_from == Some(id) || order(service) == UpdateOrder::StartFirst {
         return None;
     }
     let node = older.plan.node.and_then(|node| state.node(node));
-    let answers = node.is_some_and(|node| node.status.state == NodeState::Ready);
+    let node_ready = node.is_some_and(|node| node.status.state == NodeState::Ready);
     // Between ready and running, only the agent knows whether the container has started.
     let may_run = older.plan.node.is_some() && !older.status.state.is_terminal();
-    let told = older.plan.stop_since;
-    let patient = told.is_none_or(|told| state.newest_time().ms_since(told) < STOP_PATIENCE_MS);
-    let for_the_update = alone || matches!(older.plan.stop_reason.as_deref(), Some(Reason::Updated) | None);
-    (answers && may_run && patient && for_the_update).then_some(older)
+    let stop_since = older.plan.stop_since;
+    let within_timeout = stop_since.is_none_or(|stop_since| state.newest_time().ms_since(stop_since) < STOP_TIMEOUT_MS);
+    let for_the_update = exclusive || matches!(older.plan.stop_reason.as_deref(), Some(Reason::Updated) | None);
+    (node_ready && may_run && within_timeout && for_the_update).then_some(older)
 }
 
 /// Returns the update order in effect. A rollback uses its own order until it completes.
 pub(super) fn order(service: &Service) -> UpdateOrder {
     let rollout = service.rollout.as_ref();
-    let goes_back = |rollout: &Rollout| {
-        rollout.direction == Direction::Rollback && rollout.state != RolloutState::Completed
+    let is_rolling_back = |rollout: &Rollout| {
+        rollout.direction == RolloutDirection::Rollback && rollout.state != RolloutState::Completed
     };
-    if rollout.is_some_and(goes_back) {
+    if rollout.is_some_and(is_rolling_back) {
         service.settings.rollback.order
     } else {
         service.settings.update.order
@@ -119,53 +119,53 @@ pub(super) fn order(service: &Service) -> UpdateOrder {
 #[cfg(test)]
 mod tests {
     use shoal_proto::reason::Reason;
-    use shoal_proto::service::{Mode, TaskTemplate};
+    use shoal_proto::service::{SchedulingMode, TaskTemplate};
     use shoal_proto::task::{DesiredState, Task, TaskState};
 
-    use crate::fixture::{Fixture, data};
+    use crate::fixture::{Fixture, volume_mount};
 
     #[test]
-    fn two_tasks_that_fill_one_slot_are_found() {
+    fn detects_two_tasks_in_one_slot() {
         let mut fixture = Fixture::new();
         let node = fixture.node();
         let web = fixture.service("web", 1);
         fixture.task(web, 1, Some(node), TaskState::Assigned);
-        assert!(fixture.violated().is_empty());
+        assert!(fixture.violations().is_empty());
         fixture.task(web, 1, Some(node), TaskState::Assigned);
-        assert_eq!(fixture.violated(), ["slot"]);
+        assert_eq!(fixture.violations(), ["slot"]);
     }
 
     #[test]
-    fn a_stop_first_replacement_that_is_let_go_beside_the_old_task_is_found() {
+    fn detects_overlap_in_a_stop_first_update() {
         let mut fixture = Fixture::new();
         let node = fixture.node();
         let web = fixture.service("web", 1);
         let old = fixture.task(web, 1, Some(node), TaskState::Running);
-        let heir = |task: &mut Task| {
+        let replacement = |task: &mut Task| {
             task.plan.replaces = Some(Box::new((old, Reason::Updated)));
             task.plan.desired = DesiredState::Ready;
         };
-        let new = fixture.task_with(web, 1, Some(node), heir);
-        assert!(fixture.violated().is_empty());
+        let new = fixture.task_with(web, 1, Some(node), replacement);
+        assert!(fixture.violations().is_empty());
         fixture.edit_task(new, |task| task.plan.desired = DesiredState::Running);
-        assert_eq!(fixture.violated(), ["slot"]);
+        assert_eq!(fixture.violations(), ["slot"]);
     }
 
     #[test]
-    fn a_drain_that_lets_two_tasks_write_to_the_same_data_is_found() {
-        for (mounts, expected) in [(vec![], None), (vec![data("shared")], Some("slot"))] {
+    fn detects_two_writers_during_a_drain() {
+        for (mounts, expected) in [(vec![], None), (vec![volume_mount("shared")], Some("slot"))] {
             let mut fixture = Fixture::new();
             let (from, to) = (fixture.node(), fixture.node());
             let mut template = TaskTemplate::default();
             template.container.mounts = mounts;
-            let db = fixture.service_with("db", Mode::Replicated { replicas: 1 }, template);
+            let db = fixture.service_with("db", SchedulingMode::Replicated { replicas: 1 }, template);
             let old = fixture.task(db, 1, Some(from), TaskState::Running);
             let new = fixture.task_with(db, 1, Some(to), |task| {
                 task.plan.replaces = Some(Box::new((old, Reason::NodeDrained(from))));
                 task.plan.desired = DesiredState::Ready;
             });
             fixture.edit_task(new, |task| task.plan.desired = DesiredState::Running);
-            assert_eq!(fixture.violated().first().copied(), expected);
+            assert_eq!(fixture.violations().first().copied(), expected);
         }
     }
 }

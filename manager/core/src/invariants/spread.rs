@@ -12,39 +12,39 @@ use shoal_proto::reason::Reason;
 use shoal_proto::service::{SlotKey, TaskTemplate};
 use shoal_proto::task::{Task, TaskState};
 
-use super::feasible::{could_take, is_open};
+use super::feasible::{is_feasible, is_eligible};
 use super::{Transition, newly_placed};
-use crate::scheduler::spread::value_of;
+use crate::scheduler::spread::label_value;
 use crate::state::State;
 
-pub(super) fn skew(transition: &Transition<'_>, found: &mut Vec<String>) {
+pub(super) fn check_skew(transition: &Transition<'_>, violations: &mut Vec<String>) {
     for (template, tasks) in placed(transition) {
         let placement = &template.placement;
-        let over = placement.spread.first().filter(|_| placement.max_skew > 0);
-        let Some(over) = over.and_then(|text| constraint::spread(text).ok()) else {
+        let spread_key = placement.spread.first().filter(|_| placement.max_skew > 0);
+        let Some(spread_key) = spread_key.and_then(|text| constraint::parse_spread(text).ok()) else {
             continue;
         };
-        let value = |node: NodeId| Some(value_of(&over, transition.before.node(node)?));
+        let value = |node: NodeId| Some(label_value(&spread_key, transition.before.node(node)?));
         let [was, now] = [transition.before, transition.after].map(|state| {
-            let seats = seats(state, tasks[0].plan.service).into_iter();
-            let seats = seats.filter_map(|(slot, node)| Some((slot, value(node)?)));
-            seats.collect::<BTreeSet<_>>()
+            let slot_nodes = slot_nodes(state, tasks[0].plan.service).into_iter();
+            let slot_nodes = slot_nodes.filter_map(|(slot, node)| Some((slot, value(node)?)));
+            slot_nodes.collect::<BTreeSet<_>>()
         });
         // A task that counted when the last task was placed may have moved later in the step.
-        let ever = &was | &now;
-        let count = |seats: &BTreeSet<(SlotKey, &str)>, wanted: &str| {
-            seats.iter().filter(|(_, value)| *value == wanted).count() as u64
+        let combined = &was | &now;
+        let count = |slot_nodes: &BTreeSet<(SlotKey, &str)>, wanted: &str| {
+            slot_nodes.iter().filter(|(_, value)| *value == wanted).count() as u64
         };
         let nodes = transition.before.nodes();
-        let open = nodes.filter(|node| is_open(template, node));
-        let open: BTreeSet<&str> = open.map(|node| value_of(&over, node)).collect();
-        for here in tasks.iter().filter_map(|task| value(task.plan.node?)) {
-            let others = open.iter().copied().filter(|other| *other != here);
-            let least = others.map(|other| count(&ever, other)).min();
-            let ahead = least.map_or(0, |least| count(&now, here).saturating_sub(least));
+        let eligible = nodes.filter(|node| is_eligible(template, node));
+        let eligible: BTreeSet<&str> = eligible.map(|node| label_value(&spread_key, node)).collect();
+        for zone in tasks.iter().filter_map(|task| value(task.plan.node?)) {
+            let others = eligible.iter().copied().filter(|other| *other != zone);
+            let least = others.map(|other| count(&combined, other)).min();
+            let ahead = least.map_or(0, |least| count(&now, zone).saturating_sub(least));
             if ahead > placement.max_skew {
-                found.push(format!(
-                    "service {} has {ahead} tasks more in {here:?} than in another zone, {} are allowed",
+                violations.push(format!(
+                    "service {} has {ahead} tasks more in {zone:?} than in another zone, {} are allowed",
                     tasks[0].plan.service, placement.max_skew
                 ));
             }
@@ -52,25 +52,25 @@ pub(super) fn skew(transition: &Transition<'_>, found: &mut Vec<String>) {
     }
 }
 
-pub(super) fn even(transition: &Transition<'_>, found: &mut Vec<String>) {
+pub(super) fn check_even(transition: &Transition<'_>, violations: &mut Vec<String>) {
     let (before, after) = (transition.before, transition.after);
     for (template, tasks) in placed(transition) {
-        if !tasks.iter().all(|task| is_by_choice(task)) {
+        if !tasks.iter().all(|task| is_placed_by_spread(task)) {
             continue;
         }
         let service = tasks[0].plan.service;
         let level = template.placement.spread.first();
-        let level = level.and_then(|text| constraint::spread(text).ok());
-        let place = |node: &Node| match &level {
-            Some(level) => value_of(level, node).to_owned(),
+        let level = level.and_then(|text| constraint::parse_spread(text).ok());
+        let domain = |node: &Node| match &level {
+            Some(level) => label_value(level, node).to_owned(),
             None => node.id.to_string(),
         };
-        let standing = standing(after, service);
+        let unreplaced_counts = unreplaced_counts(after, service);
         let mut counts = BTreeMap::<String, u64>::new();
         for node in before.nodes() {
-            *counts.entry(place(node)).or_default() += standing.get(&node.id).copied().unwrap_or_default();
+            *counts.entry(domain(node)).or_default() += unreplaced_counts.get(&node.id).copied().unwrap_or_default();
         }
-        let count = |node: &Node| counts.get(&place(node)).copied().unwrap_or_default();
+        let count = |node: &Node| counts.get(&domain(node)).copied().unwrap_or_default();
         for task in tasks {
             let Some(node) = task.plan.node.and_then(|node| before.node(node)) else {
                 continue;
@@ -78,10 +78,10 @@ pub(super) fn even(transition: &Transition<'_>, found: &mut Vec<String>) {
             let is_better = |other: &&Arc<Node>| {
                 count(other) + 2 <= count(node)
                     && !has_failed(before, service, other.id)
-                    && could_take(after, task, other)
+                    && is_feasible(after, task, other)
             };
             if let Some(other) = before.nodes().find(is_better) {
-                found.push(format!(
+                violations.push(format!(
                     "task {} goes to node {}, where there are more than on node {}",
                     task.id, node.id, other.id
                 ));
@@ -97,25 +97,25 @@ fn placed<'a>(transition: &Transition<'a>) -> Vec<(&'a TaskTemplate, Vec<&'a Tas
     for task in newly_placed(transition) {
         services.entry(task.plan.service).or_default().push(task);
     }
-    let known = services.into_values().filter_map(|tasks| {
+    let groups = services.into_values().filter_map(|tasks| {
         let first = *tasks.first()?;
         let template: &'a TaskTemplate = transition.after.template_of(first)?;
-        let is_one = tasks.iter().all(|task| task.plan.revision == first.plan.revision);
-        is_one.then_some((template, tasks))
+        let same_revision = tasks.iter().all(|task| task.plan.revision == first.plan.revision);
+        same_revision.then_some((template, tasks))
     });
-    known.collect()
+    groups.collect()
 }
 
 /// Returns whether the scheduler placed `task` by spreading, rather than on a predetermined node such as its
 /// predecessor's.
-fn is_by_choice(task: &Task) -> bool {
-    let stays = task.plan.replaces().is_some_and(|(_, why)| {
+fn is_placed_by_spread(task: &Task) -> bool {
+    let pinned = task.plan.replaces().is_some_and(|(_, reason)| {
         matches!(
-            why,
+            reason,
             Reason::Rebalanced(_) | Reason::HostRebooted | Reason::EngineRestarted | Reason::ContainerGone
         )
     });
-    matches!(task.plan.slot, SlotKey::Number(_)) && !stays && task.plan.inherits.is_none()
+    matches!(task.plan.slot, SlotKey::Number(_)) && !pinned && task.plan.inherits_from.is_none()
 }
 
 fn wanted(state: &State, service: ServiceId) -> impl Iterator<Item = &Arc<Task>> {
@@ -124,9 +124,9 @@ fn wanted(state: &State, service: ServiceId) -> impl Iterator<Item = &Arc<Task>>
 }
 
 /// Returns the node of the newest assigned task in each slot.
-fn seats(state: &State, service: ServiceId) -> BTreeMap<SlotKey, NodeId> {
+fn slot_nodes(state: &State, service: ServiceId) -> BTreeMap<SlotKey, NodeId> {
     let placed = || wanted(state, service).filter(|task| task.plan.node.is_some());
-    let replaced: BTreeSet<TaskId> = placed().filter_map(|task| replaced_by(task)).collect();
+    let replaced: BTreeSet<TaskId> = placed().filter_map(|task| predecessor(task)).collect();
     let newest = placed().filter(|task| !replaced.contains(&task.id));
     newest
         .filter_map(|task| Some((task.plan.slot, task.plan.node?)))
@@ -134,9 +134,9 @@ fn seats(state: &State, service: ServiceId) -> BTreeMap<SlotKey, NodeId> {
 }
 
 /// Counts, per node, the tasks that have no replacement, assigned or not.
-fn standing(state: &State, service: ServiceId) -> BTreeMap<NodeId, u64> {
+fn unreplaced_counts(state: &State, service: ServiceId) -> BTreeMap<NodeId, u64> {
     let replaced: BTreeSet<TaskId> = wanted(state, service)
-        .filter_map(|task| replaced_by(task))
+        .filter_map(|task| predecessor(task))
         .collect();
     let mut counts = BTreeMap::new();
     for task in wanted(state, service).filter(|task| !replaced.contains(&task.id)) {
@@ -147,7 +147,7 @@ fn standing(state: &State, service: ServiceId) -> BTreeMap<NodeId, u64> {
     counts
 }
 
-fn replaced_by(task: &Task) -> Option<TaskId> {
+fn predecessor(task: &Task) -> Option<TaskId> {
     task.plan.replaces().map(|(old, _)| old)
 }
 
@@ -160,25 +160,25 @@ fn has_failed(state: &State, service: ServiceId, node: NodeId) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use shoal_proto::service::{Mode, TaskTemplate};
+    use shoal_proto::service::{SchedulingMode, TaskTemplate};
     use shoal_proto::task::TaskState;
 
     use crate::fixture::Fixture;
 
     #[test]
-    fn a_choice_that_leaves_the_nodes_uneven_is_found() {
+    fn detects_an_uneven_placement() {
         let mut fixture = Fixture::new();
         let node = fixture.node();
         fixture.node();
         let web = fixture.service("web", 2);
         fixture.task(web, 1, Some(node), TaskState::Assigned);
-        assert!(fixture.chosen_badly().is_empty());
+        assert!(fixture.decision_violations().is_empty());
         fixture.task(web, 2, Some(node), TaskState::Assigned);
-        assert_eq!(fixture.chosen_badly(), ["even"]);
+        assert_eq!(fixture.decision_violations(), ["even"]);
     }
 
     #[test]
-    fn a_zone_that_gets_too_far_ahead_is_found() {
+    fn detects_an_exceeded_max_skew() {
         let mut fixture = Fixture::new();
         let nodes = [fixture.node(), fixture.node()];
         for (node, zone) in nodes.into_iter().zip(["a", "b"]) {
@@ -189,10 +189,10 @@ mod tests {
         let mut template = TaskTemplate::default();
         template.placement.spread.push("node.labels.zone".to_owned());
         template.placement.max_skew = 1;
-        let web = fixture.service_with("web", Mode::Replicated { replicas: 2 }, template);
+        let web = fixture.service_with("web", SchedulingMode::Replicated { replicas: 2 }, template);
         fixture.task(web, 1, Some(nodes[0]), TaskState::Assigned);
-        assert!(fixture.chosen_badly().is_empty());
+        assert!(fixture.decision_violations().is_empty());
         fixture.task(web, 2, Some(nodes[0]), TaskState::Assigned);
-        assert_eq!(fixture.chosen_badly(), ["skew"]);
+        assert_eq!(fixture.decision_violations(), ["skew"]);
     }
 }

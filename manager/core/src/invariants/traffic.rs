@@ -10,74 +10,74 @@ use shoal_proto::task::Task;
 use shoal_proto::view::View;
 
 use super::{Transition, changed_tasks};
-use crate::dispatcher::view::{is_sent_to, sends_to, view_for};
+use crate::dispatcher::view::{receives_traffic, routes_to, view_for};
 
 /// Default minimum time between the last new connection and the stop. Deliberately duplicates the real
 /// default, so that a mistake there is detected.
 const DRAIN_MS: u64 = 2_000;
 
-pub(super) fn check(transition: &Transition<'_>, found: &mut Vec<String>) {
-    let (saw, after) = (transition.before, transition.after);
-    let ready = || saw.nodes().filter(|node| node.status.state == NodeState::Ready);
+pub(super) fn check(transition: &Transition<'_>, violations: &mut Vec<String>) {
+    let (observed, after) = (transition.before, transition.after);
+    let ready = || observed.nodes().filter(|node| node.status.state == NodeState::Ready);
     let mut views: Vec<View> = Vec::new();
     for (before, stopped) in changed_tasks(transition).filter_map(|(before, after)| Some((before?, after))) {
-        let told = before.plan.desired.wants_to_run() && !stopped.plan.desired.wants_to_run();
+        let is_stopped = before.plan.desired.wants_to_run() && !stopped.plan.desired.wants_to_run();
         let removed = stopped.plan.stop_reason.as_deref() == Some(&Reason::ServiceRemoved);
-        if !told || removed || before.plan.addresses.is_empty() {
+        if !is_stopped || removed || before.plan.addresses.is_empty() {
             continue;
         }
         // Computing every node's view is expensive, and rarely needed because most tasks have already
         // drained.
-        if views.is_empty() && is_sent_to(saw, before) {
-            views = ready().map(|node| view_for(saw, node.id)).collect();
+        if views.is_empty() && receives_traffic(observed, before) {
+            views = ready().map(|node| view_for(observed, node.id)).collect();
         }
-        let sends = views.iter().find(|view| sends_to(view, before.id));
+        let sender = views.iter().find(|view| routes_to(view, before.id));
         let others = after.tasks_of_service(before.plan.service);
         let last = !others.into_iter().any(|other| {
             let node = other.plan.node.and_then(|node| after.node(node));
-            let answers = node.is_some_and(|node| node.status.state == NodeState::Ready);
-            other.id != before.id && answers && is_ready(other)
+            let node_ready = node.is_some_and(|node| node.status.state == NodeState::Ready);
+            other.id != before.id && node_ready && is_ready(other)
         });
-        if let Some(view) = sends.filter(|_| !last) {
+        if let Some(view) = sender.filter(|_| !last) {
             let (task, node) = (before.id, view.node);
-            found.push(format!(
+            violations.push(format!(
                 "task {task} is told to stop while node {node} sends to it"
             ));
         }
-        check_drained(transition, before, found);
+        check_drained(transition, before, violations);
     }
 }
 
 fn is_ready(task: &Task) -> bool {
-    let wanted = task.plan.desired.wants_to_run() && task.plan.leaving.is_none();
+    let wanted = task.plan.desired.wants_to_run() && task.plan.connection_drain.is_none();
     wanted
         && task.status.running_since.is_some()
         && !task.status.state.is_terminal()
         && task.status.healthy != Some(false)
 }
 
-fn check_drained(transition: &Transition<'_>, task: &Task, found: &mut Vec<String>) {
+fn check_drained(transition: &Transition<'_>, task: &Task, violations: &mut Vec<String>) {
     let Some(leaving) = task
         .plan
-        .leaving
+        .connection_drain
         .as_deref()
         .filter(|_| !task.status.state.is_terminal())
     else {
         return;
     };
     let node = task.plan.node.and_then(|node| transition.before.node(node));
-    let well = task.status.healthy != Some(false);
-    let well = well && node.is_some_and(|node| node.status.state == NodeState::Ready);
+    let healthy = task.status.healthy != Some(false);
+    let healthy = healthy && node.is_some_and(|node| node.status.state == NodeState::Ready);
     let now = transition.after.newest_time();
     let service = transition.before.service(task.plan.service);
     let drain_ms = service
         .and_then(|service| service.settings.drain_ms)
         .unwrap_or(DRAIN_MS);
     let drained = leaving
-        .quiet_since
+        .acked_at
         .is_some_and(|since| now.ms_since(since) >= drain_ms);
-    if well && !drained {
-        found.push(format!("task {} is told to stop before it has drained", task.id));
+    if healthy && !drained {
+        violations.push(format!("task {} is told to stop before it has drained", task.id));
     }
 }
 
@@ -87,13 +87,13 @@ mod tests {
 
     use shoal_proto::id::TaskId;
     use shoal_proto::reason::Reason;
-    use shoal_proto::task::{DesiredState, Leaving, TaskState};
+    use shoal_proto::task::{DesiredState, ConnectionDrain, TaskState};
 
     use super::DRAIN_MS;
     use crate::fixture::Fixture;
 
     /// Creates a service with two running tasks on a network.
-    fn two() -> (Fixture, [TaskId; 2]) {
+    fn two_tasks() -> (Fixture, [TaskId; 2]) {
         let mut fixture = Fixture::new();
         let (node, net) = (fixture.node(), fixture.network("net", "10.1.0.0/24"));
         let web = fixture.service_on("web", 2, &[net]);
@@ -115,36 +115,36 @@ mod tests {
     }
 
     #[test]
-    fn a_task_that_is_stopped_in_the_midst_of_traffic_is_found() {
-        let (mut fixture, tasks) = two();
+    fn detects_a_stop_while_receiving_traffic() {
+        let (mut fixture, tasks) = two_tasks();
         stop(&mut fixture, tasks[0], Reason::Updated);
-        assert_eq!(fixture.chosen_badly(), ["traffic"]);
+        assert_eq!(fixture.decision_violations(), ["traffic"]);
     }
 
     #[test]
-    fn a_task_that_is_stopped_before_it_has_drained_is_found() {
+    fn detects_a_stop_during_the_drain_period() {
         for (later_ms, expected) in [(DRAIN_MS - 1, Some("traffic")), (DRAIN_MS, None)] {
-            let (mut fixture, tasks) = two();
+            let (mut fixture, tasks) = two_tasks();
             let now = fixture.now;
             fixture.edit_task(tasks[0], |task| {
-                task.plan.leaving = Some(Box::new(Leaving {
+                task.plan.connection_drain = Some(Box::new(ConnectionDrain {
                     since: now,
-                    quiet_since: Some(now),
-                    unheard: Vec::new(),
+                    acked_at: Some(now),
+                    unacked: Vec::new(),
                 }));
             });
             fixture.now = now + later_ms;
             stop(&mut fixture, tasks[0], Reason::Updated);
-            assert_eq!(fixture.chosen_badly().first().copied(), expected, "{later_ms}");
+            assert_eq!(fixture.decision_violations().first().copied(), expected, "{later_ms}");
         }
     }
 
     #[test]
-    fn the_last_of_a_service_and_a_service_that_was_removed_are_excused() {
-        let (mut fixture, tasks) = two();
+    fn exempts_the_last_task_and_removed_services() {
+        let (mut fixture, tasks) = two_tasks();
         stop(&mut fixture, tasks[0], Reason::ServiceRemoved);
-        assert!(fixture.chosen_badly().is_empty());
+        assert!(fixture.decision_violations().is_empty());
         stop(&mut fixture, tasks[1], Reason::Updated);
-        assert!(fixture.chosen_badly().is_empty());
+        assert!(fixture.decision_violations().is_empty());
     }
 }

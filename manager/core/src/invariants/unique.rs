@@ -5,42 +5,42 @@ use std::collections::BTreeSet;
 use std::fmt::Debug;
 
 use super::Transition;
-use crate::state::{Event, Object, State, fold_name};
+use crate::state::{StateEvent, Object, State, fold_name};
 
-pub(super) fn check(transition: &Transition<'_>, found: &mut Vec<String>) {
+pub(super) fn check(transition: &Transition<'_>, violations: &mut Vec<String>) {
     let state = transition.after;
-    let changed = |of: fn(&Object) -> bool| transition.events.iter().map(Event::object).any(of);
-    if transition.events.iter().any(is_named) {
+    let changed = |of: fn(&Object) -> bool| transition.events.iter().map(StateEvent::object).any(of);
+    if transition.events.iter().any(sets_name) {
         let names = state.objects().filter_map(|object| {
-            let name = fold_name(object.held_name()?);
+            let name = fold_name(object.unique_name()?);
             Some((object.key().kind(), name))
         });
-        unique("name", names, found);
+        check_unique("name", names, violations);
     }
     if changed(|object| matches!(object, Object::Service(_))) {
-        unique("published port", published_ports(state), found);
+        check_unique("published port", published_ports(state), violations);
     }
     if changed(|object| matches!(object, Object::Volume(_))) {
-        unique(
+        check_unique(
             "volume",
             state.volumes().map(|volume| (volume.node, volume.name.clone())),
-            found,
+            violations,
         );
     }
     if changed(|object| matches!(object, Object::Node(_))) {
-        let places = state
+        let raft_ids = state
             .nodes()
             .filter_map(|node| Some(node.plan.manager.as_ref()?.raft_id));
-        unique("place in Raft", places, found);
+        check_unique("place in Raft", raft_ids, violations);
         let numbers = state.nodes().filter_map(|node| node.plan.overlay);
-        unique("number in the overlay", numbers, found);
+        check_unique("number in the overlay", numbers, violations);
     }
 }
 
 /// Returns whether `event` gives an object a new name. An unchanged name cannot cause a duplicate.
-fn is_named(event: &Event) -> bool {
-    let before = event.before().and_then(Object::held_name);
-    let after = event.after().and_then(Object::held_name);
+fn sets_name(event: &StateEvent) -> bool {
+    let before = event.before().and_then(Object::unique_name);
+    let after = event.after().and_then(Object::unique_name);
     after.is_some() && before != after
 }
 
@@ -53,13 +53,13 @@ fn published_ports(state: &State) -> impl Iterator<Item = (shoal_proto::service:
         .map(|port| (port.protocol, port.published_port))
 }
 
-fn unique<T: Ord + Debug>(what: &str, all: impl Iterator<Item = T>, found: &mut Vec<String>) {
+fn check_unique<T: Ord + Debug>(kind: &str, all: impl Iterator<Item = T>, violations: &mut Vec<String>) {
     let mut seen = BTreeSet::new();
-    for one in all {
-        if seen.contains(&one) {
-            found.push(format!("{what} {one:?} is given twice"));
+    for value in all {
+        if seen.contains(&value) {
+            violations.push(format!("{kind} {value:?} is given twice"));
         }
-        seen.insert(one);
+        seen.insert(value);
     }
 }
 
@@ -82,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_that_is_given_twice_is_found() {
+    fn detects_a_duplicate_name() {
         let mut fixture = Fixture::new();
         fixture.service("web", 1);
         let (other, _) = fixture.service("other", 1);
@@ -92,11 +92,11 @@ mod tests {
         let revision = fixture.revision(renamed.id, 1, Default::default());
         renamed.revision = revision;
         fixture.change(Change::Put(renamed.into()));
-        assert_eq!(fixture.violated(), ["unique"]);
+        assert_eq!(fixture.violations(), ["unique"]);
     }
 
     #[test]
-    fn a_port_that_is_given_to_two_services_is_found() {
+    fn detects_a_duplicate_port() {
         for (protocol, expected) in [(Protocol::Tcp, true), (Protocol::Udp, false)] {
             let mut fixture = Fixture::new();
             let publish = |protocol| IngressPort {
@@ -111,39 +111,39 @@ mod tests {
             let (other, _) = fixture.service("other", 1);
             let tcp = publish(Protocol::Tcp);
             edit_unguarded(&mut fixture, web, |web| web.settings.ingress_ports = vec![tcp]);
-            assert!(!fixture.violated().contains(&"unique"));
+            assert!(!fixture.violations().contains(&"unique"));
             let second = publish(protocol);
             edit_unguarded(&mut fixture, other, |other| {
                 other.settings.ingress_ports = vec![second]
             });
-            assert_eq!(fixture.violated().contains(&"unique"), expected);
+            assert_eq!(fixture.violations().contains(&"unique"), expected);
         }
     }
 
     #[test]
-    fn a_volume_that_is_on_a_node_twice_is_found() {
+    fn detects_a_duplicate_volume() {
         let mut fixture = Fixture::new();
         let nodes = [fixture.node(), fixture.node()];
         let (service, _) = fixture.service("db", 1);
         for (node, expected) in [(0, None), (1, None), (1, Some("unique"))] {
             let volume = Volume::new(fixture.ids.volume(fixture.now), "data", nodes[node], service);
             fixture.change(Change::Put(volume.into()));
-            assert_eq!(fixture.violated().first().copied(), expected);
+            assert_eq!(fixture.violations().first().copied(), expected);
         }
     }
 
     #[test]
-    fn a_number_in_the_overlay_that_is_given_twice_is_found() {
+    fn detects_a_duplicate_overlay_number() {
         let mut fixture = Fixture::new();
         for expected in [None, Some("unique")] {
             let node = fixture.node();
             fixture.edit_node(node, |node| node.plan.overlay = OverlayNumber::new(7).ok());
-            assert_eq!(fixture.violated().first().copied(), expected);
+            assert_eq!(fixture.violations().first().copied(), expected);
         }
     }
 
     #[test]
-    fn a_place_in_raft_that_is_given_twice_is_found() {
+    fn detects_a_duplicate_raft_id() {
         let mut fixture = Fixture::new();
         let nodes = [fixture.node(), fixture.node()];
         for (node, expected) in [(0, None), (1, Some("unique"))] {
@@ -153,7 +153,7 @@ mod tests {
                 addr: "10.0.0.1:7420".to_owned(),
             });
             fixture.change(Change::Put(member.into()));
-            assert_eq!(fixture.violated().first().copied(), expected);
+            assert_eq!(fixture.violations().first().copied(), expected);
         }
     }
 }

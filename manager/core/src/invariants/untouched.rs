@@ -11,30 +11,30 @@ use crate::state::State;
 /// Returns a violation for each task that differs between two states that should have the same tasks.
 #[must_use]
 pub fn check_untouched(before: &State, after: &State) -> Vec<Violation> {
-    let mut found = Vec::new();
+    let mut messages = Vec::new();
     for (was, is) in after.tasks_since(before) {
         match (was, is) {
-            (None, Some(is)) => found.push(format!("task {} was made", is.id)),
-            (Some(was), None) => found.push(format!("task {} was forgotten", was.id)),
+            (None, Some(is)) => messages.push(format!("task {} was made", is.id)),
+            (Some(was), None) => messages.push(format!("task {} was forgotten", was.id)),
             (Some(was), Some(is)) => {
-                if let Some(what) = touched(was, is) {
-                    found.push(format!("{what} of task {} is not what it was", is.id));
+                if let Some(message) = changed_field(was, is) {
+                    messages.push(format!("{message} of task {} is not what it was", is.id));
                 }
             }
             (None, None) => {}
         }
     }
-    let violation = |what| Violation {
+    let violation = |message| Violation {
         number: 31,
         property: "untouched",
-        what,
+        message,
     };
-    found.into_iter().map(violation).collect()
+    messages.into_iter().map(violation).collect()
 }
 
 /// Returns the name of the first field that differs. Ignores the epoch, which increases with every new
 /// session.
-fn touched(was: &Task, is: &Task) -> Option<&'static str> {
+fn changed_field(was: &Task, is: &Task) -> Option<&'static str> {
     let (old, new) = (&was.status, &is.status);
     if was.plan != is.plan {
         Some("the plan")
@@ -69,7 +69,7 @@ mod tests {
     }
 
     #[test]
-    fn a_task_that_is_replaced_for_a_change_of_the_leader_is_found() {
+    fn detects_a_replacement_after_a_leader_change() {
         let (mut fixture, node, web, task) = one_running();
         let earlier = fixture.state.clone();
         // The agent's full report to the new leader.
@@ -85,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn a_task_that_was_started_anew_is_found() {
+    fn detects_a_changed_task_state() {
         let (mut fixture, _, _, task) = one_running();
         let earlier = fixture.state.clone();
         fixture.edit_task(task, |task| task.status.state = TaskState::Failed);

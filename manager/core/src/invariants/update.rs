@@ -9,18 +9,18 @@ use std::collections::BTreeSet;
 
 use shoal_proto::node::NodeState;
 use shoal_proto::reason::Reason;
-use shoal_proto::service::{Mode, Service, SlotKey};
+use shoal_proto::service::{SchedulingMode, Service, SlotKey};
 use shoal_proto::task::{Task, TaskState};
-use shoal_proto::update::{Direction, Rollout, RolloutState, UpdateOrder};
+use shoal_proto::update::{RolloutDirection, Rollout, RolloutState, UpdateOrder};
 
 use super::slot::order;
 use super::{Transition, changed_tasks};
 use crate::state::State;
 
-pub(super) fn check(transition: &Transition<'_>, found: &mut Vec<String>) {
+pub(super) fn check(transition: &Transition<'_>, violations: &mut Vec<String>) {
     for (before, after) in changed_tasks(transition) {
         if before.is_some_and(|before| stopped_too_early(transition, before, after)) {
-            found.push(format!(
+            violations.push(format!(
                 "task {} is told to stop before its start-first replacement runs",
                 after.id
             ));
@@ -43,29 +43,29 @@ pub(super) fn check(transition: &Transition<'_>, found: &mut Vec<String>) {
         };
         let allowed = parallelism(service, rollout);
         let slots = in_progress(transition.after, service, rollout);
-        let many = (slots.len() as u64).saturating_sub(one_too_many(transition.after, service));
-        if allowed > 0 && many > allowed {
-            found.push(format!(
-                "service {id} replaces {many} slots at once, {allowed} are allowed"
+        let count = (slots.len() as u64).saturating_sub(surplus_slots(transition.after, service));
+        if allowed > 0 && count > allowed {
+            violations.push(format!(
+                "service {id} replaces {count} slots at once, {allowed} are allowed"
             ));
         }
     }
 }
 
 fn stopped_too_early(transition: &Transition<'_>, before: &Task, after: &Task) -> bool {
-    let told = before.plan.desired.wants_to_run() && !after.plan.desired.wants_to_run();
-    let for_update = told && after.plan.stop_reason.as_deref() == Some(&Reason::Updated);
+    let is_stopped = before.plan.desired.wants_to_run() && !after.plan.desired.wants_to_run();
+    let for_update = is_stopped && after.plan.stop_reason.as_deref() == Some(&Reason::Updated);
     if !for_update || before.status.state != TaskState::Running {
         return false;
     }
     let service = transition.before.service(after.plan.service);
     let order = service.map(|service| order(service));
-    let heirs = transition
+    let replacements = transition
         .after
         .tasks_of_slot(after.plan.service, after.plan.slot)
         .filter(|task| task.plan.replaces() == Some((after.id, &Reason::Updated)));
-    let mut heirs = heirs.filter(|heir| heir.plan.desired.wants_to_run() && heir.plan.inherits.is_none());
-    order == Some(UpdateOrder::StartFirst) && heirs.any(|heir| heir.status.state < TaskState::Running)
+    let mut replacements = replacements.filter(|replacement| replacement.plan.desired.wants_to_run() && replacement.plan.inherits_from.is_none());
+    order == Some(UpdateOrder::StartFirst) && replacements.any(|replacement| replacement.status.state < TaskState::Running)
 }
 
 fn is_update(task: &Task) -> bool {
@@ -74,8 +74,8 @@ fn is_update(task: &Task) -> bool {
 
 fn parallelism(service: &Service, rollout: &Rollout) -> u64 {
     match rollout.direction {
-        Direction::Update => service.settings.update.parallelism,
-        Direction::Rollback => service.settings.rollback.parallelism,
+        RolloutDirection::Update => service.settings.update.parallelism,
+        RolloutDirection::Rollback => service.settings.rollback.parallelism,
     }
 }
 
@@ -83,7 +83,7 @@ fn parallelism(service: &Service, rollout: &Rollout) -> u64 {
 /// are not ready.
 fn in_progress(state: &State, service: &Service, rollout: &Rollout) -> BTreeSet<SlotKey> {
     let digest = |revision| state.revision(revision).map(|revision| revision.digest);
-    let under_way = |task: &&std::sync::Arc<Task>| {
+    let is_in_progress = |task: &&std::sync::Arc<Task>| {
         let node = task.plan.node.and_then(|node| state.node(node));
         let slot = state.slot(service.id, task.plan.slot);
         is_update(task)
@@ -98,19 +98,19 @@ fn in_progress(state: &State, service: &Service, rollout: &Rollout) -> BTreeSet<
             && slot
                 .and_then(|slot| slot.update_failed_at)
                 .is_none_or(|at| at < rollout.started_at)
-            && !is_late(state, service, rollout, task)
+            && !missed_deadline(state, service, rollout, task)
     };
     state
         .tasks_of_service(service.id)
-        .filter(under_way)
+        .filter(is_in_progress)
         .map(|task| task.plan.slot)
         .collect()
 }
 
 /// Returns the number of slots above the replica count. Their removal hit a conflict in this entry and is
 /// retried in the next step, so they do not count as updating.
-fn one_too_many(state: &State, service: &Service) -> u64 {
-    let Mode::Replicated { replicas } = service.settings.mode else {
+fn surplus_slots(state: &State, service: &Service) -> u64 {
+    let SchedulingMode::Replicated { replicas } = service.settings.mode else {
         return 0;
     };
     let live = state.tasks_of_service(service.id);
@@ -121,10 +121,10 @@ fn one_too_many(state: &State, service: &Service) -> u64 {
 
 /// Returns whether `task` has exceeded the rollout's progress deadline. It then counts as failed, and the
 /// next slots may proceed.
-fn is_late(state: &State, service: &Service, rollout: &Rollout, task: &Task) -> bool {
+fn missed_deadline(state: &State, service: &Service, rollout: &Rollout, task: &Task) -> bool {
     let deadline_ms = match rollout.direction {
-        Direction::Update => service.settings.update.progress_deadline_ms,
-        Direction::Rollback => service.settings.rollback.progress_deadline_ms,
+        RolloutDirection::Update => service.settings.update.progress_deadline_ms,
+        RolloutDirection::Rollback => service.settings.rollback.progress_deadline_ms,
     };
     deadline_ms > 0 && task.meta.created_at + deadline_ms <= state.newest_time()
 }
@@ -134,20 +134,20 @@ fn is_late(state: &State, service: &Service, rollout: &Rollout, task: &Task) -> 
 fn had_run(state: &State, task: &Task) -> bool {
     let old = task.plan.replaces().and_then(|(old, _)| state.task(old));
     old.is_some_and(|old| {
-        let given_up = matches!(
+        let not_restarted = matches!(
             old.plan.stop_reason.as_deref(),
-            Some(Reason::AttemptsExhausted { .. } | Reason::ConditionMet)
+            Some(Reason::AttemptsExhausted { .. } | Reason::RestartNotRequired)
         );
-        old.status.running_since.is_some() && !given_up
+        old.status.running_since.is_some() && !not_restarted
     })
 }
 
 /// Returns whether `task` is unassigned and the only non-terminal task of its slot. Such a task does not
 /// block the rollout.
 fn waits_alone(state: &State, task: &Task) -> bool {
-    let open = |other: &&std::sync::Arc<Task>| other.id != task.id && !other.status.state.is_terminal();
+    let is_active = |other: &&std::sync::Arc<Task>| other.id != task.id && !other.status.state.is_terminal();
     let mut others = state.tasks_of_slot(task.plan.service, task.plan.slot);
-    task.plan.node.is_none() && !others.any(|other| open(&other))
+    task.plan.node.is_none() && !others.any(|other| is_active(&other))
 }
 
 #[cfg(test)]
@@ -160,7 +160,7 @@ mod tests {
     use crate::fixture::Fixture;
 
     #[test]
-    fn a_task_that_stops_before_its_start_first_replacement_runs_is_found() {
+    fn detects_an_early_stop_in_a_start_first_update() {
         let mut fixture = Fixture::new();
         let node = fixture.node();
         let web = fixture.service("web", 1);
@@ -171,17 +171,17 @@ mod tests {
         fixture.task_with((web.0, new), 1, Some(node), |task| {
             task.plan.replaces = Some(Box::new((old, Reason::Updated)));
         });
-        assert!(fixture.chosen_badly().is_empty());
+        assert!(fixture.decision_violations().is_empty());
         fixture.edit_task(old, |task| {
             task.plan.desired = DesiredState::Shutdown;
             task.plan.stop_reason = Some(Box::new(Reason::Updated));
         });
-        assert_eq!(fixture.chosen_badly(), ["update"]);
+        assert_eq!(fixture.decision_violations(), ["update"]);
     }
 
     /// Replaces both slots of a service at once although the parallelism is 1, and returns the violations. If
     /// `ended` is set, the first slot's task has already ended and was stopped with that reason.
-    fn said_of_two_at_once(ended: Option<Reason>) -> Vec<&'static str> {
+    fn update_both_slots(ended: Option<Reason>) -> Vec<&'static str> {
         let mut fixture = Fixture::new();
         let node = fixture.node();
         let web = fixture.service("web", 2);
@@ -199,22 +199,22 @@ mod tests {
         let new = fixture.revision(web.0, 2, TaskTemplate::default());
         fixture.begin_rollout(web.0, new);
         for (slot, old) in [1, 2].into_iter().zip(old) {
-            assert!(fixture.chosen_badly().is_empty());
+            assert!(fixture.decision_violations().is_empty());
             fixture.task_with((web.0, new), slot, Some(node), |task| {
                 task.plan.replaces = Some(Box::new((old, Reason::Updated)));
                 task.plan.desired = DesiredState::Ready;
             });
         }
-        fixture.chosen_badly()
+        fixture.decision_violations()
     }
 
     #[test]
-    fn an_update_that_replaces_more_slots_than_allowed_is_found() {
-        assert_eq!(said_of_two_at_once(None), ["update"]);
+    fn detects_exceeded_parallelism() {
+        assert_eq!(update_both_slots(None), ["update"]);
     }
 
     #[test]
     fn a_slot_that_was_empty_before_the_update_is_not_counted() {
-        assert!(said_of_two_at_once(Some(Reason::ConditionMet)).is_empty());
+        assert!(update_both_slots(Some(Reason::RestartNotRequired)).is_empty());
     }
 }

@@ -2,20 +2,20 @@
 //! expect the same version, one is rejected.
 
 use super::Transition;
-use crate::state::{Event, Object};
+use crate::state::{StateEvent, Object};
 
-pub(super) fn check(transition: &Transition<'_>, found: &mut Vec<String>) {
+pub(super) fn check(transition: &Transition<'_>, violations: &mut Vec<String>) {
     for event in transition.events {
-        let Event::Put { before, after } = event else {
+        let StateEvent::Put { before, after } = event else {
             continue;
         };
         let old = before.as_ref().map_or(0, |object| object.meta().version);
         let new = after.meta().version;
-        let status_alone = before
+        let status_only = before
             .as_ref()
             .is_some_and(|before| new == old && status_version(after) == status_version(before) + 1);
-        if new != old + 1 && !status_alone {
-            found.push(format!("{} went from version {old} to {new}", after.key()));
+        if new != old + 1 && !status_only {
+            violations.push(format!("{} went from version {old} to {new}", after.key()));
         }
     }
 }
@@ -33,16 +33,16 @@ pub(super) fn status_version(object: &Object) -> u64 {
 mod tests {
     use super::super::{Transition, check};
     use crate::fixture::Fixture;
-    use crate::state::Event;
+    use crate::state::StateEvent;
 
     #[test]
-    fn a_change_that_skips_a_version_is_found() {
+    fn detects_a_skipped_version() {
         let mut fixture = Fixture::new();
         let (web, _) = fixture.service("web", 1);
         let mut jumped = (**fixture.state.service(web).unwrap()).clone();
         let before = Some(jumped.clone().into());
         jumped.meta.version += 2;
-        let events = [Event::Put {
+        let events = [StateEvent::Put {
             before,
             after: jumped.into(),
         }];

@@ -10,7 +10,7 @@ use shoal_proto::task::Task;
 
 use super::{Transition, newly_placed};
 
-pub(super) fn check(transition: &Transition<'_>, found: &mut Vec<String>) {
+pub(super) fn check(transition: &Transition<'_>, violations: &mut Vec<String>) {
     let replicated = |task: &&Task| matches!(task.plan.slot, SlotKey::Number(_));
     for task in newly_placed(transition).filter(replicated) {
         let (Some(node), Some(template)) = (task.plan.node, transition.after.template_of(task)) else {
@@ -19,7 +19,7 @@ pub(super) fn check(transition: &Transition<'_>, found: &mut Vec<String>) {
         for mount in &template.container.mounts {
             let name = local_volume(&mount.kind);
             if let Some(holder) = name.and_then(|name| held_elsewhere(transition, task, (name, node))) {
-                found.push(format!(
+                violations.push(format!(
                     "task {} begins on node {node} without its volume {}, which is on node {holder}",
                     task.id,
                     name.unwrap_or_default()
@@ -48,18 +48,18 @@ fn held_elsewhere(transition: &Transition<'_>, task: &Task, (name, node): (&str,
     let volumes: Vec<_> = transition.before.volumes_named(name).collect();
     // A volume that the same step creates on this node for another service can be shared, as it could be one
     // step later.
-    let begins = transition.after.volumes_named(name);
-    let mut shared = begins.filter(|volume| volume.service != service);
+    let after_step = transition.after.volumes_named(name);
+    let mut shared = after_step.filter(|volume| volume.service != service);
     if volumes.iter().any(|volume| volume.node == node) || shared.any(|volume| volume.node == node) {
         return None;
     }
-    let is_anothers = |node: NodeId| {
+    let belongs_to_other_slot = |node: NodeId| {
         let slots = [transition.before, transition.after].map(|state| state.slots_of(service));
         let mut slots = slots.into_iter().flatten();
-        slots.any(|slot| slot.key != task.plan.slot && slot.home == Some(node))
+        slots.any(|slot| slot.key != task.plan.slot && slot.volume_node == Some(node))
     };
     let mut own = volumes.iter().filter(|volume| volume.service == service);
-    let free = own.clone().find(|volume| !is_anothers(volume.node));
+    let free = own.clone().find(|volume| !belongs_to_other_slot(volume.node));
     match own.next() {
         Some(_) => free.map(|volume| volume.node),
         None => volumes.first().map(|volume| volume.node),
@@ -68,53 +68,53 @@ fn held_elsewhere(transition: &Transition<'_>, task: &Task, (name, node): (&str,
 
 #[cfg(test)]
 mod tests {
-    use shoal_proto::service::{Mode, TaskTemplate};
+    use shoal_proto::service::{SchedulingMode, TaskTemplate};
     use shoal_proto::task::TaskState;
     use shoal_proto::volume::Volume;
 
-    use crate::fixture::{Fixture, data};
+    use crate::fixture::{Fixture, volume_mount};
 
     #[test]
-    fn a_task_that_begins_empty_beside_its_data_is_found() {
+    fn detects_a_task_placed_away_from_its_volume() {
         let mut fixture = Fixture::new();
         let nodes = [fixture.node(), fixture.node()];
         let mut template = TaskTemplate::default();
-        template.container.mounts.push(data("db"));
-        let db = fixture.service_with("db", Mode::Replicated { replicas: 2 }, template);
+        template.container.mounts.push(volume_mount("db"));
+        let db = fixture.service_with("db", SchedulingMode::Replicated { replicas: 2 }, template);
         let id = fixture.ids.volume(fixture.now);
         fixture.put(Volume::new(id, "db", nodes[0], db.0));
         fixture.task(db, 1, Some(nodes[0]), TaskState::Assigned);
-        assert!(fixture.chosen_badly().is_empty());
+        assert!(fixture.decision_violations().is_empty());
         fixture.task(db, 2, Some(nodes[1]), TaskState::Assigned);
-        assert_eq!(fixture.chosen_badly(), ["volume"]);
-        fixture.home(db, 1, nodes[0]);
+        assert_eq!(fixture.decision_violations(), ["volume"]);
+        fixture.pin_slot(db, 1, nodes[0]);
         fixture.task(db, 2, Some(nodes[1]), TaskState::Assigned);
-        assert!(fixture.chosen_badly().is_empty(), "each slot has its own");
+        assert!(fixture.decision_violations().is_empty(), "each slot has its own");
     }
 
     #[test]
-    fn a_volume_that_begins_in_the_same_step_is_there_for_other_services() {
+    fn other_services_may_share_a_volume_created_in_the_same_step() {
         let mut fixture = Fixture::new();
         let nodes = [fixture.node(), fixture.node(), fixture.node()];
         let mut template = TaskTemplate::default();
-        template.container.mounts.push(data("db"));
+        template.container.mounts.push(volume_mount("db"));
         let (owner, _) = fixture.service("owner", 2);
-        let reader = fixture.service_with("reader", Mode::Replicated { replicas: 2 }, template);
+        let reader = fixture.service_with("reader", SchedulingMode::Replicated { replicas: 2 }, template);
         let id = fixture.ids.volume(fixture.now);
         fixture.put(Volume::new(id, "db", nodes[0], owner));
-        let begins = [(1, owner, nodes[1]), (2, reader.0, nodes[2])];
-        let found = begins.map(|(slot, whose, node)| {
+        let after_step = [(1, owner, nodes[1]), (2, reader.0, nodes[2])];
+        let violations = after_step.map(|(slot, service, node)| {
             let waiting = fixture.task(reader, slot, None, TaskState::Pending);
-            let mut task = fixture.read(waiting);
+            let mut task = fixture.get_task(waiting);
             (task.plan.node, task.status.state) = (Some(node), TaskState::Assigned);
-            let volume = Volume::new(fixture.ids.volume(fixture.now), "db", node, whose);
+            let volume = Volume::new(fixture.ids.volume(fixture.now), "db", node, service);
             fixture
                 .group(|group| {
                     group.put(task).put(volume);
                 })
                 .unwrap();
-            fixture.chosen_badly()
+            fixture.decision_violations()
         });
-        assert_eq!(found, [vec![], vec!["volume"]]);
+        assert_eq!(violations, [vec![], vec!["volume"]]);
     }
 }

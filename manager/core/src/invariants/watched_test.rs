@@ -34,7 +34,7 @@ fn bed() -> Bed {
     let task = fixture.task_with((web.0, new), 1, Some(node), |task| {
         task.plan.replaces = Some(Box::new((old, Reason::Updated)));
     });
-    assert!(fixture.violated().is_empty());
+    assert!(fixture.violations().is_empty());
     Bed {
         fixture,
         node,
@@ -44,26 +44,26 @@ fn bed() -> Bed {
 }
 
 impl Bed {
-    fn completes(&mut self) -> Vec<&'static str> {
+    fn complete_rollout(&mut self) -> Vec<&'static str> {
         let now = self.fixture.now;
         self.fixture.edit_service(self.web.0, |web| {
             let rollout = web.rollout.as_mut().unwrap();
             rollout.state = RolloutState::Completed;
             rollout.ended_at = Some(now);
         });
-        self.fixture.violated()
+        self.fixture.violations()
     }
 
-    fn is_good(&mut self) -> Vec<&'static str> {
-        let content = self.web.1;
+    fn mark_good(&mut self) -> Vec<&'static str> {
+        let revision = self.web.1;
         self.fixture
-            .edit_service(self.web.0, |web| web.good_revision = Some(content));
-        self.fixture.violated()
+            .edit_service(self.web.0, |web| web.good_revision = Some(revision));
+        self.fixture.violations()
     }
 
     /// Fails the task after it has run for `ran_ms` and stops it. Counts the failure against the update if
-    /// `counts` is `Some`.
-    fn fails(&mut self, ran_ms: u64, counts: Option<()>) -> Vec<&'static str> {
+    /// `counts` is `Remaining`.
+    fn fail_after(&mut self, ran_ms: u64, counts: Option<()>) -> Vec<&'static str> {
         self.fixture.report(self.task, self.node, TaskState::Running, 1);
         self.fixture.now = self.fixture.now + ran_ms;
         let now = self.fixture.now;
@@ -72,7 +72,7 @@ impl Bed {
             task.status.since = now;
             task.status.fault = Fault::Own;
         });
-        let mut task = self.fixture.read(self.task);
+        let mut task = self.fixture.get_task(self.task);
         task.plan.desired = DesiredState::Shutdown;
         task.plan.stop_reason = Some(Box::new(Reason::TaskEnded {
             exit_code: Some(1),
@@ -85,59 +85,59 @@ impl Bed {
             revision: self.web.1,
             attempts: vec![now],
             attempts_total: 1,
-            spent: None,
-            home: None,
+            exhausted: None,
+            volume_node: None,
             update_failed_at: counts.map(|()| now),
             crashes: None,
         };
-        let answered = self.fixture.group(|group| {
+        let result = self.fixture.group(|group| {
             group.put(task).put(slot);
         });
-        answered.unwrap();
-        self.fixture.violated()
+        result.unwrap();
+        self.fixture.violations()
     }
 }
 
 #[test]
-fn an_update_that_is_complete_before_its_tasks_were_watched_is_found() {
+fn detects_completion_during_the_monitor_period() {
     let mut bed = bed();
     bed.fixture.report(bed.task, bed.node, TaskState::Running, 1);
     bed.fixture.now = bed.fixture.now + (MONITOR_MS - 1);
-    assert_eq!(bed.completes(), ["watched"]);
+    assert_eq!(bed.complete_rollout(), ["watched"]);
 }
 
 #[test]
-fn an_update_that_is_complete_when_its_tasks_were_watched_is_fine() {
+fn accepts_completion_after_the_monitor_period() {
     let mut bed = bed();
     bed.fixture.report(bed.task, bed.node, TaskState::Running, 1);
     bed.fixture.now = bed.fixture.now + MONITOR_MS;
-    assert!(bed.completes().is_empty());
+    assert!(bed.complete_rollout().is_empty());
 }
 
 #[test]
-fn content_that_is_called_good_while_a_task_is_only_ready_is_found() {
+fn detects_a_good_revision_that_never_ran() {
     let mut bed = bed();
     bed.fixture.report(bed.task, bed.node, TaskState::Ready, 1);
     bed.fixture.now = bed.fixture.now + 10 * MONITOR_MS;
-    assert_eq!(bed.is_good(), ["watched"]);
+    assert_eq!(bed.mark_good(), ["watched"]);
 }
 
 #[test]
-fn content_that_ran_for_the_monitor_time_is_good() {
+fn accepts_a_good_revision_after_the_monitor_period() {
     let mut bed = bed();
     bed.fixture.report(bed.task, bed.node, TaskState::Running, 1);
     bed.fixture.now = bed.fixture.now + MONITOR_MS;
-    assert!(bed.is_good().is_empty());
+    assert!(bed.mark_good().is_empty());
 }
 
 #[test]
-fn a_failure_after_the_monitor_time_that_counts_is_found() {
-    assert_eq!(bed().fails(MONITOR_MS + 1, Some(())), ["watched"]);
-    assert!(bed().fails(MONITOR_MS + 1, None).is_empty());
+fn detects_a_counted_late_failure() {
+    assert_eq!(bed().fail_after(MONITOR_MS + 1, Some(())), ["watched"]);
+    assert!(bed().fail_after(MONITOR_MS + 1, None).is_empty());
 }
 
 #[test]
-fn a_failure_within_the_monitor_time_that_does_not_count_is_found() {
-    assert_eq!(bed().fails(MONITOR_MS, None), ["watched"]);
-    assert!(bed().fails(MONITOR_MS, Some(())).is_empty());
+fn detects_an_uncounted_early_failure() {
+    assert_eq!(bed().fail_after(MONITOR_MS, None), ["watched"]);
+    assert!(bed().fail_after(MONITOR_MS, Some(())).is_empty());
 }

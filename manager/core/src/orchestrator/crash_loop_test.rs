@@ -6,7 +6,7 @@ use shoal_proto::service::{RestartPolicy, Slot, SlotKey};
 use shoal_proto::task::{DesiredState, Task, TaskPlan, TaskState, TaskStatus};
 use shoal_proto::time::Timestamp;
 
-use super::{Crashes, delay_ms, note, of};
+use super::{CrashStreak, delay_ms, record, detect};
 
 fn at(ms: u64) -> Timestamp {
     Timestamp::from_ms(ms)
@@ -20,8 +20,8 @@ fn slot() -> Slot {
         revision: RevisionId::new(at(0), 1),
         attempts: Vec::new(),
         attempts_total: 0,
-        spent: None,
-        home: None,
+        exhausted: None,
+        volume_node: None,
         update_failed_at: None,
         crashes: None,
     }
@@ -43,17 +43,17 @@ fn ended(state: TaskState, ms: u64, ran_ms: Option<u64>) -> Task {
     }
 }
 
-fn waits(policy: &RestartPolicy, ends: u64) -> Vec<u64> {
+fn delays(policy: &RestartPolicy, failures: u64) -> Vec<u64> {
     let mut slot = slot();
-    let ends = (1..=ends).map(|nth| {
-        note(
+    let failures = (1..=failures).map(|nth| {
+        record(
             &mut slot,
             &ended(TaskState::Failed, nth * 1_000, Some(10)),
             at(nth * 1_000),
         );
         delay_ms(policy, &slot)
     });
-    ends.collect()
+    failures.collect()
 }
 
 fn policy(delay_ms: u64) -> RestartPolicy {
@@ -68,24 +68,24 @@ fn the_delay_doubles_from_the_third_failure_on_up_to_five_minutes() {
     let grown = [
         5_000, 5_000, 10_000, 20_000, 40_000, 80_000, 160_000, 300_000, 300_000,
     ];
-    assert_eq!(waits(&policy(5_000), 9), grown);
-    assert_eq!(waits(&policy(0), 5), [0, 0, 1_000, 2_000, 4_000]);
-    assert_eq!(waits(&policy(u64::MAX / 2), 100)[99], u64::MAX / 2);
-    assert_eq!(waits(&policy(3_600_000), 4), [3_600_000; 4]);
+    assert_eq!(delays(&policy(5_000), 9), grown);
+    assert_eq!(delays(&policy(0), 5), [0, 0, 1_000, 2_000, 4_000]);
+    assert_eq!(delays(&policy(u64::MAX / 2), 100)[99], u64::MAX / 2);
+    assert_eq!(delays(&policy(3_600_000), 4), [3_600_000; 4]);
 }
 
 #[test]
-fn where_attempts_are_bounded_the_delay_stays() {
+fn no_backoff_with_max_attempts() {
     let bounded = RestartPolicy {
         max_attempts: 10,
         ..policy(5_000)
     };
-    assert_eq!(waits(&bounded, 6), [5_000; 6]);
+    assert_eq!(delays(&bounded, 6), [5_000; 6]);
 }
 
 #[test]
-fn a_task_that_ran_well_or_ended_as_it_should_ends_a_loop() {
-    for (last, goes_on) in [
+fn a_stable_run_or_successful_exit_resets_the_backoff() {
+    for (last, continues) in [
         (ended(TaskState::Failed, 100_000, Some(59_999)), true),
         (ended(TaskState::Failed, 100_000, Some(60_000)), false),
         (ended(TaskState::Rejected, 100_000, None), true),
@@ -93,13 +93,13 @@ fn a_task_that_ran_well_or_ended_as_it_should_ends_a_loop() {
     ] {
         let mut slot = slot();
         for ms in [1_000, 2_000, 3_000] {
-            note(&mut slot, &ended(TaskState::Failed, ms, None), at(ms));
+            record(&mut slot, &ended(TaskState::Failed, ms, None), at(ms));
         }
-        note(&mut slot, &last, at(100_000));
-        let expected = goes_on.then(|| Crashes {
-            ends: 4,
+        record(&mut slot, &last, at(100_000));
+        let expected = continues.then(|| CrashStreak {
+            count: 4,
             since: at(1_000),
         });
-        assert_eq!(of(&slot), expected, "{last:?}");
+        assert_eq!(detect(&slot), expected, "{last:?}");
     }
 }

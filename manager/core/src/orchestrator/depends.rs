@@ -11,32 +11,32 @@ use shoal_proto::dependency::{Condition, Dependency};
 use shoal_proto::id::{RevisionId, ServiceId};
 use shoal_proto::job::JobState;
 use shoal_proto::reason::Reason;
-use shoal_proto::service::{Mode, Service, Slot, SlotKey};
+use shoal_proto::service::{SchedulingMode, Service, Slot, SlotKey};
 use shoal_proto::task::{Task, TaskState};
 use shoal_proto::time::Timestamp;
-use shoal_proto::update::{Direction, Rollout, RolloutState};
+use shoal_proto::update::{RolloutDirection, Rollout, RolloutState};
 
 use super::draft::Draft;
-use super::evict::runs;
-use super::scope::Scope;
+use super::evict::is_running;
+use super::scope::ServiceContext;
 use super::{job, restart};
 use crate::state::State;
 
 /// Whether a dependency meets its condition.
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Standing {
+enum DependencyState {
     Met,
     /// Not met yet.
-    Comes,
+    Pending,
     /// Cannot be met without an operator's action.
     Stuck(Reason),
 }
 
 /// Returns a copy of `service` without the dependencies that are now met, or `None` if none of them is met.
 #[must_use]
-pub fn strike(state: &State, service: &Service, now: Timestamp) -> Option<Service> {
-    let open = |wanted: &&Dependency| stand(state, service, wanted) != Standing::Met;
-    let waits_for: Vec<Dependency> = service.waits_for.iter().filter(open).cloned().collect();
+pub fn remove_met(state: &State, service: &Service, now: Timestamp) -> Option<Service> {
+    let is_unmet = |dependency: &&Dependency| evaluate(state, service, dependency) != DependencyState::Met;
+    let waits_for: Vec<Dependency> = service.waits_for.iter().filter(is_unmet).cloned().collect();
     if waits_for.len() == service.waits_for.len() {
         return None;
     }
@@ -60,22 +60,22 @@ pub fn strike(state: &State, service: &Service, now: Timestamp) -> Option<Servic
 /// Only the newly deployed template is blocked, so tasks of the previous one keep running and restarting. If
 /// the service has never run, all of its revisions are blocked.
 #[must_use]
-pub fn holds(state: &State, service: ServiceId, revision: RevisionId) -> bool {
+pub fn blocks_revision(state: &State, service: ServiceId, revision: RevisionId) -> bool {
     let waiting = state
         .service(service)
         .filter(|service| !service.waits_for.is_empty());
-    let content = |id| state.revision(id).map(|revision| revision.digest);
+    let digest = |id| state.revision(id).map(|revision| revision.digest);
     waiting
-        .is_some_and(|waiting| content(revision) == content(waiting.revision) || !has_run(state, waiting.id))
+        .is_some_and(|waiting| digest(revision) == digest(waiting.revision) || !has_run(state, waiting.id))
 }
 
 /// Returns whether the rollout must wait for the service's dependencies. If so, records that as the rollout's
 /// reason.
-pub(super) fn holds_rollout(draft: &mut Draft<'_>, scope: &Scope<'_>) -> bool {
-    let Some(rollout) = scope.rolling().filter(|_| has_run(scope.state, scope.service.id)) else {
+pub(super) fn blocks_rollout(draft: &mut Draft<'_>, scope: &ServiceContext<'_>) -> bool {
+    let Some(rollout) = scope.running_rollout().filter(|_| has_run(scope.state, scope.service.id)) else {
         return false;
     };
-    let Some(waits) = draft.waits_for(scope.service.id, scope.wanted.id) else {
+    let Some(waits) = draft.dependency_wait_reason(scope.service.id, scope.desired.id) else {
         return false;
     };
     if rollout.reason.as_ref() != Some(&waits) {
@@ -100,12 +100,12 @@ pub fn has_run(state: &State, service: ServiceId) -> bool {
 /// one that is still pending.
 #[must_use]
 pub fn reason(state: &State, service: &Service) -> Option<Reason> {
-    let stuck = |wanted: &&Dependency| matches!(stand(state, service, wanted), Standing::Stuck(_));
+    let stuck = |dependency: &&Dependency| matches!(evaluate(state, service, dependency), DependencyState::Stuck(_));
     let first = service.waits_for.iter().find(stuck);
     let first = first.or(service.waits_for.first())?;
-    let obstacle = match stand(state, service, first) {
-        Standing::Stuck(why) => Some(Box::new(why)),
-        Standing::Met | Standing::Comes => None,
+    let obstacle = match evaluate(state, service, first) {
+        DependencyState::Stuck(cause) => Some(Box::new(cause)),
+        DependencyState::Met | DependencyState::Pending => None,
     };
     Some(Reason::WaitsFor {
         service: first.service.clone(),
@@ -114,96 +114,96 @@ pub fn reason(state: &State, service: &Service) -> Option<Reason> {
     })
 }
 
-fn stand(state: &State, waiting: &Service, wanted: &Dependency) -> Standing {
-    let found = state.service_named(&wanted.service);
-    let Some(found) = found.filter(|found| found.removed_at.is_none()) else {
-        return if wanted.required {
-            Standing::Stuck(Reason::ServiceRemoved)
+fn evaluate(state: &State, waiting: &Service, dependency: &Dependency) -> DependencyState {
+    let target = state.service_named(&dependency.service);
+    let Some(target) = target.filter(|target| target.removed_at.is_none()) else {
+        return if dependency.required {
+            DependencyState::Stuck(Reason::ServiceRemoved)
         } else {
-            Standing::Met
+            DependencyState::Met
         };
     };
-    if let Some(unready) = rolls(waiting, found) {
+    if let Some(unready) = rollout_state(waiting, target) {
         return unready;
     }
-    let Some(scope) = Scope::of(state, found) else {
-        return Standing::Comes;
+    let Some(scope) = ServiceContext::new(state, target) else {
+        return DependencyState::Pending;
     };
-    if is_as_asked(&scope, wanted.condition) {
-        return Standing::Met;
+    if is_condition_met(&scope, dependency.condition) {
+        return DependencyState::Met;
     }
-    let last = given_up(&scope);
-    last.map_or(Standing::Comes, |last| Standing::Stuck(restart::end_reason(last)))
+    let last = last_exhausted_task(&scope);
+    last.map_or(DependencyState::Pending, |last| DependencyState::Stuck(restart::end_reason(last)))
 }
 
 /// Returns the dependency's state if its rollout determines it. A rollout must complete first. If it failed
 /// and rolled back after `waiting` was deployed, the dependency is stuck, because it lacks the version that
 /// `waiting` was deployed with.
-fn rolls(waiting: &Service, found: &Service) -> Option<Standing> {
-    let rollout = found.rollout.as_ref()?;
-    let why = || rollout.reason.clone().unwrap_or(Reason::Updated);
+fn rollout_state(waiting: &Service, target: &Service) -> Option<DependencyState> {
+    let rollout = target.rollout.as_ref()?;
+    let cause = || rollout.reason.clone().unwrap_or(Reason::Updated);
     let deployed_at = waiting
         .rollout
         .as_ref()
         .map_or(waiting.meta.created_at, |own| own.started_at);
-    let failed = rollout.direction == Direction::Rollback
+    let failed = rollout.direction == RolloutDirection::Rollback
         && rollout.started_at > deployed_at
         && matches!(rollout.reason, Some(Reason::TooManyFailures { .. }));
     match rollout.state {
-        RolloutState::Running => Some(Standing::Comes),
-        RolloutState::Paused => Some(Standing::Stuck(why())),
-        RolloutState::Completed => failed.then(|| Standing::Stuck(why())),
+        RolloutState::Running => Some(DependencyState::Pending),
+        RolloutState::Paused => Some(DependencyState::Stuck(cause())),
+        RolloutState::Completed => failed.then(|| DependencyState::Stuck(cause())),
     }
 }
 
 /// Returns whether `condition` holds for all the desired slots of the service.
-pub(super) fn is_as_asked(scope: &Scope<'_>, condition: Condition) -> bool {
+pub(super) fn is_condition_met(scope: &ServiceContext<'_>, condition: Condition) -> bool {
     if let (Some(job), Condition::Completed) = (&scope.service.job, condition) {
-        return job.iteration == scope.wanted.id && job.state == JobState::Complete;
+        return job.iteration == scope.desired.id && job.state == JobState::Complete;
     }
-    fill_slots(scope, |task| is_so(scope, task, condition))
+    all_slots_match(scope, |task| is_current_and_meets(scope, task, condition))
 }
 
 /// Returns whether `task` is up to date and meets `condition`.
-pub(super) fn is_so(scope: &Scope<'_>, task: &Task, condition: Condition) -> bool {
-    scope.is_current(task) && holds_for(scope.state, task, condition)
+pub(super) fn is_current_and_meets(scope: &ServiceContext<'_>, task: &Task, condition: Condition) -> bool {
+    scope.is_up_to_date(task) && meets_condition(scope.state, task, condition)
 }
 
 /// Returns whether all the desired slots of the service have a task for which `fits` is true.
-pub(super) fn fill_slots(scope: &Scope<'_>, fits: impl Fn(&Task) -> bool) -> bool {
+pub(super) fn all_slots_match(scope: &ServiceContext<'_>, fits: impl Fn(&Task) -> bool) -> bool {
     let mut slots = BTreeMap::<SlotKey, bool>::new();
     for task in scope.state.tasks_of_service(scope.service.id) {
         *slots.entry(task.plan.slot).or_default() |= fits(task);
     }
     let fit = slots.values().filter(|fits| **fits).count() as u64;
     match scope.service.settings.mode {
-        Mode::Replicated { replicas } => fit >= replicas,
-        Mode::ReplicatedJob {
+        SchedulingMode::Replicated { replicas } => fit >= replicas,
+        SchedulingMode::ReplicatedJob {
             total_completions, ..
         } => fit >= total_completions,
         // Ignore the slots of nodes that are no longer eligible. They hold only history.
-        Mode::Global | Mode::GlobalJob => {
-            job::nodes_of(scope).all(|node| slots.get(&SlotKey::Node(node.id)) == Some(&true))
+        SchedulingMode::Global | SchedulingMode::GlobalJob => {
+            job::eligible_nodes(scope).all(|node| slots.get(&SlotKey::Node(node.id)) == Some(&true))
         }
     }
 }
 
-fn holds_for(state: &State, task: &Task, condition: Condition) -> bool {
+fn meets_condition(state: &State, task: &Task, condition: Condition) -> bool {
     let complete = task.status.state == TaskState::Complete;
     match condition {
         Condition::Started => complete || task.status.running_since.is_some(),
-        Condition::Healthy => task.plan.desired.wants_to_run() && runs(state, task),
+        Condition::Healthy => task.plan.desired.wants_to_run() && is_running(state, task),
         Condition::Completed => complete,
     }
 }
 
 /// Returns the last task of a slot that has exhausted its restart attempts. Prefers a task that did not
 /// complete successfully.
-pub(super) fn given_up<'a>(scope: &Scope<'a>) -> Option<&'a Arc<Task>> {
+pub(super) fn last_exhausted_task<'a>(scope: &ServiceContext<'a>) -> Option<&'a Arc<Task>> {
     let (state, id) = (scope.state, scope.service.id);
     let policy = &scope.service.settings.restart;
-    let spent = |slot: &&Arc<Slot>| restart::is_spent(policy, slot) && scope.is_content_wanted(slot.revision);
-    let last = state.slots_of(id).filter(spent).filter_map(|slot| {
+    let is_exhausted = |slot: &&Arc<Slot>| restart::is_exhausted(policy, slot) && scope.has_desired_template(slot.revision);
+    let last = state.slots_of(id).filter(is_exhausted).filter_map(|slot| {
         let tasks = state.tasks_of_slot(id, slot.key);
         tasks.max_by_key(|task| task.id)
     });

@@ -18,12 +18,12 @@ use shoal_proto::time::Timestamp;
 use shoal_proto::volume::Volume;
 
 use super::depends;
-use super::evict::Allowance;
+use super::evict::EvictionBudget;
 use super::job;
-use crate::allocator::pools::Pools;
+use crate::allocator::pools::AddressPools;
 use crate::dispatcher::seen::Seen;
 use crate::ids::IdSource;
-use crate::scheduler::Nodes;
+use crate::scheduler::NodeCache;
 use crate::state::{ObjectKey, State};
 
 /// Default limit on the objects that one step changes. A large service raises it: see [`step_budget`]. When a
@@ -46,9 +46,9 @@ pub struct Draft<'a> {
     /// Cluster time of the step.
     pub now: Timestamp,
     /// Whether the scheduler retries pending tasks in this step.
-    pub(crate) retries_waiting: bool,
+    pub(crate) retries_pending: bool,
     /// Remaining budget for evictions from lost nodes. Computed on the first eviction.
-    pub(super) evictions: Option<Allowance>,
+    pub(super) evictions: Option<EvictionBudget>,
     /// Number of tasks that are moving to another node. Computed on the first move.
     pub(super) moving: Option<u64>,
     pub(super) ids: &'a mut IdSource,
@@ -62,18 +62,18 @@ pub struct Draft<'a> {
     /// The leader's in-memory reports from agents. `None` is treated as no reports.
     pub(crate) seen: Option<&'a Seen>,
     /// Tasks that this step wants to stop, but that must drain their connections first.
-    pub(super) leaves: BTreeSet<TaskId>,
+    pub(super) draining: BTreeSet<TaskId>,
     /// The draining tasks for which some node has not yet acknowledged the drain.
-    pub(crate) unheard: BTreeSet<TaskId>,
+    pub(crate) unacked: BTreeSet<TaskId>,
     /// Network address pools, including this step's allocations and releases.
-    pub(crate) pools: Pools,
+    pub(crate) pools: AddressPools,
     /// Lazily built node cache. See [`Draft::nodes`].
-    pub(super) nodes: OnceCell<Nodes>,
+    pub(super) nodes: OnceCell<NodeCache>,
     /// The node of each tentative reservation in `nodes`, one entry per reservation.
     pub(super) claimed: Vec<NodeId>,
     stopped: Vec<(TaskId, NodeId)>,
     /// Cache of the reason why each service waits for a dependency.
-    waits: RefCell<BTreeMap<ServiceId, Option<Reason>>>,
+    dependency_wait: RefCell<BTreeMap<ServiceId, Option<Reason>>>,
     wake_at: Option<Timestamp>,
     /// Maximum number of objects that this step may change.
     pub(super) budget: usize,
@@ -103,7 +103,7 @@ impl<'a> Draft<'a> {
         Self {
             state,
             now,
-            retries_waiting: true,
+            retries_pending: true,
             evictions: None,
             moving: None,
             ids,
@@ -115,13 +115,13 @@ impl<'a> Draft<'a> {
             deleted: BTreeSet::new(),
             placed: Vec::new(),
             seen: None,
-            leaves: BTreeSet::new(),
-            unheard: BTreeSet::new(),
-            pools: Pools::default(),
+            draining: BTreeSet::new(),
+            unacked: BTreeSet::new(),
+            pools: AddressPools::default(),
             nodes: OnceCell::new(),
             claimed: Vec::new(),
             stopped: Vec::new(),
-            waits: RefCell::default(),
+            dependency_wait: RefCell::default(),
             wake_at: None,
             budget: STEP_OBJECTS_MAX,
         }
@@ -144,7 +144,7 @@ impl<'a> Draft<'a> {
     }
 
     /// Returns and clears the earliest requested wake-up time.
-    pub fn take_wake(&mut self) -> Option<Timestamp> {
+    pub fn take_wake_time(&mut self) -> Option<Timestamp> {
         self.wake_at.take()
     }
 
@@ -160,40 +160,40 @@ impl<'a> Draft<'a> {
     }
 
     /// Returns the draft's version of `stored`, or `stored` itself if it is unchanged. Avoids a state lookup.
-    pub(super) fn as_decided<'t>(&'t self, stored: &'t Task) -> &'t Task {
+    pub(super) fn latest_task<'t>(&'t self, stored: &'t Task) -> &'t Task {
         self.tasks.get(&stored.id).map_or(stored, Arc::as_ref)
     }
 
     /// Returns a task for modification, copying it into the draft on first use.
     pub fn task_mut(&mut self, id: TaskId) -> Option<&mut Task> {
         let task = match self.tasks.entry(id) {
-            Entry::Occupied(known) => known.into_mut(),
-            Entry::Vacant(free) => free.insert(Arc::clone(self.state.task(id)?)),
+            Entry::Occupied(entry) => entry.into_mut(),
+            Entry::Vacant(entry) => entry.insert(Arc::clone(self.state.task(id)?)),
         };
         Some(Arc::make_mut(task))
     }
 
     /// Like `task_mut`, for a task that the caller has just read from this draft. Avoids a state lookup.
-    pub(crate) fn task_as_read(&mut self, task: Arc<Task>) -> &mut Task {
+    pub(crate) fn task_mut_from(&mut self, task: Arc<Task>) -> &mut Task {
         let task = match self.tasks.entry(task.id) {
-            Entry::Occupied(known) => {
+            Entry::Occupied(entry) => {
                 // Drop the extra reference so that `make_mut` does not have to clone.
                 drop(task);
-                known.into_mut()
+                entry.into_mut()
             }
-            Entry::Vacant(free) => free.insert(task),
+            Entry::Vacant(entry) => entry.insert(task),
         };
         Arc::make_mut(task)
     }
 
     /// Sets or clears a task's pending reason. Does not write the task if the reason is unchanged.
-    pub(super) fn set_pending(&mut self, id: TaskId, why: Option<Reason>) {
+    pub(super) fn set_pending(&mut self, id: TaskId, reason: Option<Reason>) {
         if self
             .task(id)
-            .is_some_and(|task| task.plan.pending.as_deref() != why.as_ref())
+            .is_some_and(|task| task.plan.pending.as_deref() != reason.as_ref())
             && let Some(task) = self.task_mut(id)
         {
-            task.plan.pending = why.map(Box::new);
+            task.plan.pending = reason.map(Box::new);
         }
     }
 
@@ -240,7 +240,7 @@ impl<'a> Draft<'a> {
     }
 
     /// Creates a copy of `older` with a new id and the given revision number.
-    pub fn repeat_revision(&mut self, older: &Revision, number: u64) -> RevisionId {
+    pub fn copy_revision(&mut self, older: &Revision, number: u64) -> RevisionId {
         let id = self.ids.revision(self.now);
         let revision = Revision {
             id,
@@ -255,8 +255,8 @@ impl<'a> Draft<'a> {
     /// Creates a task. If its service waits for a dependency, the task is held in desired state `Ready`.
     pub fn create(&mut self, new: NewTask) -> TaskId {
         let id = self.ids.task(self.now);
-        let waits = self.waits_for(new.service, new.revision);
-        let desired = if waits.is_some() {
+        let dependency_wait = self.dependency_wait_reason(new.service, new.revision);
+        let desired = if dependency_wait.is_some() {
             DesiredState::Ready
         } else {
             new.desired
@@ -264,7 +264,7 @@ impl<'a> Draft<'a> {
         let plan = TaskPlan {
             replaces: new.replaces.map(Box::new),
             start_after: new.start_after.map(Box::new),
-            pending: waits.map(Box::new),
+            pending: dependency_wait.map(Box::new),
             ..TaskPlan::new(new.service, new.slot, new.revision, desired)
         };
         let status = TaskStatus {
@@ -286,13 +286,13 @@ impl<'a> Draft<'a> {
     /// The task keeps running while `min_available` requires it and while its connections drain, so the
     /// caller must repeat the call in every step. A task without a node becomes terminal immediately.
     pub fn stop(&mut self, id: TaskId, desired: DesiredState, reason: Reason) {
-        if !self.is_needed(id, &reason) && self.may_stop(id) {
-            self.stop_at_once(id, desired, reason);
+        if !self.is_needed(id, &reason) && self.advance_drain(id) {
+            self.stop_immediately(id, desired, reason);
         }
     }
 
     /// Stops a task without checking `min_available` or draining its connections.
-    pub fn stop_at_once(&mut self, id: TaskId, desired: DesiredState, reason: Reason) {
+    pub fn stop_immediately(&mut self, id: TaskId, desired: DesiredState, reason: Reason) {
         let now = self.now;
         let Some(task) = self.task(id).filter(|task| task.plan.desired < desired) else {
             return;
@@ -308,43 +308,43 @@ impl<'a> Draft<'a> {
         task.plan.stop_reason.get_or_insert_with(|| Box::new(reason));
         task.plan.stop_since.get_or_insert(now);
         if task.plan.node.is_none() && !task.status.state.is_terminal() {
-            end(task, TaskState::Shutdown, now);
+            set_terminal_state(task, TaskState::Shutdown, now);
         }
     }
 
     /// Returns the dependency that holds tasks of this revision in desired state `Ready`, if any.
     #[must_use]
-    pub fn waits_for(&self, service: ServiceId, revision: RevisionId) -> Option<Reason> {
-        if !depends::holds(self.state, service, revision) {
+    pub fn dependency_wait_reason(&self, service: ServiceId, revision: RevisionId) -> Option<Reason> {
+        if !depends::blocks_revision(self.state, service, revision) {
             return None;
         }
-        let found = self.state.service(service)?;
-        let mut known = self.waits.borrow_mut();
-        let reason = known
+        let stored_service = self.state.service(service)?;
+        let mut cache = self.dependency_wait.borrow_mut();
+        let reason = cache
             .entry(service)
-            .or_insert_with(|| depends::reason(self.state, found));
+            .or_insert_with(|| depends::reason(self.state, stored_service));
         reason.clone()
     }
 
     /// Raises a task's desired state from `Ready` so that it starts, unless it waits for a dependency.
     pub fn promote(&mut self, id: TaskId) {
         let state = self.state;
-        let free = |task: &Task| !depends::holds(state, task.plan.service, task.plan.revision);
+        let is_unblocked = |task: &Task| !depends::blocks_revision(state, task.plan.service, task.plan.revision);
         if self
             .task(id)
-            .is_some_and(|task| task.plan.desired == DesiredState::Ready && free(task))
+            .is_some_and(|task| task.plan.desired == DesiredState::Ready && is_unblocked(task))
             && let Some(task) = self.task_mut(id)
         {
-            task.plan.desired = job::goal(state, task.plan.service);
+            task.plan.desired = job::started_state(state, task.plan.service);
         }
     }
 
     /// Marks a task as orphaned. Used when its node was removed, because no agent will report on it again.
     pub fn orphan(&mut self, id: TaskId, reason: Reason) {
         let now = self.now;
-        let open = self.task(id).is_some_and(|task| !task.status.state.is_terminal());
-        if open && let Some(task) = self.task_mut(id) {
-            end(task, TaskState::Orphaned, now);
+        let is_unfinished = self.task(id).is_some_and(|task| !task.status.state.is_terminal());
+        if is_unfinished && let Some(task) = self.task_mut(id) {
+            set_terminal_state(task, TaskState::Orphaned, now);
             task.status.reason = Some(Box::new(reason));
         }
     }
@@ -403,30 +403,30 @@ impl<'a> Draft<'a> {
             .state
             .volumes_named(name)
             .map(|volume| (volume.node, volume.service));
-        let made = self.volumes.values().filter(|(volume, _)| volume.name == name);
+        let created = self.volumes.values().filter(|(volume, _)| volume.name == name);
         stored
-            .chain(made.map(|(volume, _)| (volume.node, volume.service)))
+            .chain(created.map(|(volume, _)| (volume.node, volume.service)))
             .collect()
     }
 
     /// Returns the nodes to which volumes pin any slot of the service.
     #[must_use]
-    pub fn homes(&self, service: ServiceId) -> BTreeSet<NodeId> {
-        let stored = self.state.slots_of(service).map(|slot| (slot.key, slot.home));
-        let mut homes: BTreeMap<SlotKey, Option<NodeId>> = stored.collect();
+    pub fn volume_nodes(&self, service: ServiceId) -> BTreeSet<NodeId> {
+        let stored = self.state.slots_of(service).map(|slot| (slot.key, slot.volume_node));
+        let mut volume_nodes: BTreeMap<SlotKey, Option<NodeId>> = stored.collect();
         let first = (service, SlotKey::Number(0));
         for ((_, key), slot) in self
             .slots
             .range(first..)
             .take_while(|((of, _), _)| *of == service)
         {
-            homes.insert(*key, slot.home);
+            volume_nodes.insert(*key, slot.volume_node);
         }
-        homes.into_values().flatten().collect()
+        volume_nodes.into_values().flatten().collect()
     }
 
     /// Records that the named volumes are on `node`, and pins the task's slot to it if the slot is numbered.
-    pub fn hold_volumes(&mut self, task: &Task, names: &[String], node: NodeId) {
+    pub fn bind_volumes(&mut self, task: &Task, names: &[String], node: NodeId) {
         if names.is_empty() {
             return;
         }
@@ -439,14 +439,14 @@ impl<'a> Draft<'a> {
             let volume = Volume::new(id, name, node, service);
             self.volumes.insert((name.clone(), node), (volume, key));
         }
-        let home = self.slot(service, key).and_then(|slot| slot.home);
-        if home != Some(node) && matches!(key, SlotKey::Number(_)) {
-            self.slot_mut(service, key, task.plan.revision).home = Some(node);
+        let volume_node = self.slot(service, key).and_then(|slot| slot.volume_node);
+        if volume_node != Some(node) && matches!(key, SlotKey::Number(_)) {
+            self.slot_mut(service, key, task.plan.revision).volume_node = Some(node);
         }
     }
 }
 
-fn end(task: &mut Task, state: TaskState, now: Timestamp) {
+fn set_terminal_state(task: &mut Task, state: TaskState, now: Timestamp) {
     task.status.state = state;
     task.status.since = now;
     task.status.fault = Fault::None;
@@ -460,8 +460,8 @@ fn empty_slot(service: ServiceId, key: SlotKey, revision: RevisionId) -> Slot {
         revision,
         attempts: Vec::new(),
         attempts_total: 0,
-        spent: None,
-        home: None,
+        exhausted: None,
+        volume_node: None,
         update_failed_at: None,
         crashes: None,
     }

@@ -13,11 +13,11 @@ use shoal_proto::task::{DesiredState, Task};
 
 use super::draft::Draft;
 use super::evict::is_lost;
-use super::slot::is_open;
+use super::slot::is_unfinished;
 use crate::state::{Group, Guard, ObjectKey};
 
 /// A group and the slot that it changes.
-type OfSlot = ((ServiceId, SlotKey), Group);
+type SlotGroup = ((ServiceId, SlotKey), Group);
 
 impl Draft<'_> {
     /// Converts the draft into groups, in the order in which they must be applied.
@@ -32,14 +32,14 @@ impl Draft<'_> {
         self.task_changes(&mut groups);
         for ((service, key), slot) in &self.slots {
             if !self.deleted.contains(&ObjectKey::Slot(*service, *key)) {
-                group_of(&mut groups, *service, *key).put(slot.clone());
+                push_group(&mut groups, *service, *key).put(slot.clone());
             }
         }
         for (volume, key) in self.volumes.values() {
-            group_of(&mut groups, volume.service, *key).put(volume.clone());
+            push_group(&mut groups, volume.service, *key).put(volume.clone());
         }
-        join(&mut groups);
-        self.rely_on_services(&mut groups);
+        merge_by_slot(&mut groups);
+        self.guard_service_versions(&mut groups);
         let mut all = self.pools.groups();
         all.extend(groups.into_iter().map(|(_, group)| group));
         all.extend(self.deletions());
@@ -48,16 +48,16 @@ impl Draft<'_> {
         all
     }
 
-    fn rely_on_services(&self, groups: &mut [OfSlot]) {
-        let is_same = |((one, _), _): &OfSlot, ((next, _), _): &OfSlot| one == next;
-        let find = |((id, _), _): &OfSlot| self.state.service(*id);
+    fn guard_service_versions(&self, groups: &mut [SlotGroup]) {
+        let is_same = |((one, _), _): &SlotGroup, ((next, _), _): &SlotGroup| one == next;
+        let find = |((id, _), _): &SlotGroup| self.state.service(*id);
         // Look up all services before reading any, so that the cache misses overlap.
-        let services: Vec<_> = groups.chunk_by(is_same).map(|own| find(&own[0])).collect();
-        for (own, service) in groups.chunk_by_mut(is_same).zip(services) {
+        let services: Vec<_> = groups.chunk_by(is_same).map(|service_groups| find(&service_groups[0])).collect();
+        for (service_groups, service) in groups.chunk_by_mut(is_same).zip(services) {
             let Some(version) = service.map(|service| service.meta.version) else {
                 continue;
             };
-            for ((id, _), group) in own {
+            for ((id, _), group) in service_groups {
                 let key = ObjectKey::Service(*id);
                 group.guard(Guard::At { key, version });
             }
@@ -72,23 +72,23 @@ impl Draft<'_> {
         }
     }
 
-    fn task_changes(&self, groups: &mut Vec<OfSlot>) {
+    fn task_changes(&self, groups: &mut Vec<SlotGroup>) {
         for task in self.tasks.values() {
             if self.deleted.contains(&ObjectKey::Task(task.id)) {
                 continue;
             }
-            let group = group_of(groups, task.plan.service, task.plan.slot);
+            let group = push_group(groups, task.plan.service, task.plan.slot);
             group.put(task.clone());
             if task.meta.version == 0 {
                 group.guard(Guard::Exists(ObjectKey::Revision(task.plan.revision)));
             }
-            let place = self.placed.binary_search_by_key(&task.id, |(id, _)| *id).ok();
-            if let Some(node) = place.and_then(|at| self.state.node(self.placed[at].1)) {
+            let placed_index = self.placed.binary_search_by_key(&task.id, |(id, _)| *id).ok();
+            if let Some(node) = placed_index.and_then(|index| self.state.node(self.placed[index].1)) {
                 let (key, version) = (ObjectKey::Node(node.id), node.meta.version);
                 group.guard(Guard::At { key, version }).rely_on_status(node);
                 self.pools.rely_on(group, task);
             }
-            let lost = [self.lost_to(task), self.passed_over(task)];
+            let lost = [self.evicted_from(task), self.skipped_predecessor_node(task)];
             if let Some(node) = lost.into_iter().flatten().next() {
                 group.rely_on_status(node);
             }
@@ -100,8 +100,8 @@ impl Draft<'_> {
 
     /// Returns the lost node from which this step evicts the task. The eviction must conflict if the node
     /// recovers first.
-    fn lost_to(&self, task: &Task) -> Option<&Arc<Node>> {
-        match self.stopped_now(task)? {
+    fn evicted_from(&self, task: &Task) -> Option<&Arc<Node>> {
+        match self.new_stop_reason(task)? {
             Reason::NodeDown(node) => self.state.node(*node),
             _ => None,
         }
@@ -110,13 +110,13 @@ impl Draft<'_> {
     /// Returns the drained node from which this step stops the task. The stop must conflict if the drain is
     /// cancelled first.
     fn drained_from(&self, task: &Task) -> Option<&Arc<Node>> {
-        match self.stopped_now(task)? {
+        match self.new_stop_reason(task)? {
             Reason::NodeDrained(node) => self.state.node(*node),
             _ => None,
         }
     }
 
-    fn stopped_now<'t>(&self, task: &'t Task) -> Option<&'t Reason> {
+    fn new_stop_reason<'t>(&self, task: &'t Task) -> Option<&'t Reason> {
         let reason = task.plan.stop_reason.as_deref()?;
         self.state
             .task(task.id)?
@@ -128,20 +128,20 @@ impl Draft<'_> {
 
     /// Returns the lost node of the task's predecessor, if this step starts the task without waiting for the
     /// predecessor to stop. The start must conflict if the node recovers first.
-    fn passed_over(&self, task: &Task) -> Option<&Arc<Node>> {
+    fn skipped_predecessor_node(&self, task: &Task) -> Option<&Arc<Node>> {
         let (older, _) = task.plan.replaces()?;
         let before = self.state.task(task.id);
         let held = before.is_none_or(|before| before.plan.desired == DesiredState::Ready);
-        let let_go = held && matches!(task.plan.desired, DesiredState::Running | DesiredState::Complete);
-        let older = self.task(older).filter(|older| let_go && is_open(older))?;
+        let is_released = held && matches!(task.plan.desired, DesiredState::Running | DesiredState::Complete);
+        let older = self.task(older).filter(|older| is_released && is_unfinished(older))?;
         let node = older.plan.node.and_then(|node| self.state.node(node))?;
         is_lost(node).then_some(node)
     }
 
     /// Returns one group per deletion, so that a conflict on one object does not block the others.
     fn deletions(&self) -> impl Iterator<Item = Group> {
-        let known = self.deleted.iter().filter_map(|key| self.state.object(key));
-        known.map(|object| {
+        let objects = self.deleted.iter().filter_map(|key| self.state.object(key));
+        objects.map(|object| {
             let mut group = Group::new();
             group.delete(object);
             group
@@ -164,8 +164,8 @@ impl Draft<'_> {
     }
 }
 
-/// Appends an empty group for a slot. `join` later merges the groups of each slot.
-fn group_of(groups: &mut Vec<OfSlot>, service: ServiceId, key: SlotKey) -> &mut Group {
+/// Appends an empty group for a slot. `merge_by_slot` later merges the groups of each slot.
+fn push_group(groups: &mut Vec<SlotGroup>, service: ServiceId, key: SlotKey) -> &mut Group {
     // Sized for the common case: one new task, guarded by its service, its revision, and its node's plan and
     // status.
     let group = Group {
@@ -173,14 +173,14 @@ fn group_of(groups: &mut Vec<OfSlot>, service: ServiceId, key: SlotKey) -> &mut 
         changes: Vec::with_capacity(1),
         cause: None,
     };
-    let at = groups.len();
+    let index = groups.len();
     groups.push(((service, key), group));
-    &mut groups[at].1
+    &mut groups[index].1
 }
 
 /// Sorts the groups by slot and merges those of the same slot. The input is usually sorted and unique
 /// already.
-fn join(groups: &mut Vec<OfSlot>) {
+fn merge_by_slot(groups: &mut Vec<SlotGroup>) {
     groups.sort_by_key(|(slot, _)| *slot);
     groups.dedup_by(|(slot, later), (before, first)| {
         if slot == before {

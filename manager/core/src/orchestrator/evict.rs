@@ -11,16 +11,16 @@ use shoal_proto::reason::Reason;
 use shoal_proto::task::{DesiredState, Task, TaskState};
 use shoal_proto::time::Timestamp;
 
-use super::slot::is_open;
+use super::slot::is_unfinished;
 use crate::state::State;
 
 /// Length of the sliding window in which evictions are counted.
-pub const WINDOW_MS: u64 = 60_000;
+pub const EVICTION_WINDOW_MS: u64 = 60_000;
 
 /// Minimum number of lost nodes for a mass failure. More than a third of all nodes must also be lost.
-const MASS_MIN: usize = 3;
+const MASS_FAILURE_NODES_MIN: usize = 3;
 /// Evictions per minute during a mass failure, if the cluster has no configured limit.
-pub const MASS_PER_MINUTE: u32 = 60;
+pub const MASS_FAILURE_EVICTIONS_PER_MINUTE: u32 = 60;
 
 /// Returns the current limit in evictions per minute, or `None` if there is no limit.
 fn limit(state: &State) -> Option<u32> {
@@ -28,16 +28,16 @@ fn limit(state: &State) -> Option<u32> {
     if lost == 0 {
         return None;
     }
-    let is_mass = lost >= MASS_MIN && 3 * lost > state.nodes().count();
+    let is_mass_failure = lost >= MASS_FAILURE_NODES_MIN && 3 * lost > state.nodes().count();
     match state.cluster_spec().evictions_per_minute {
-        0 => is_mass.then_some(MASS_PER_MINUTE),
+        0 => is_mass_failure.then_some(MASS_FAILURE_EVICTIONS_PER_MINUTE),
         limit => Some(limit),
     }
 }
 
 /// The evictions that the rate limit still allows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Allowance {
+pub enum EvictionBudget {
     /// No limit applies, or no node is lost.
     Unlimited,
     /// A limit applies.
@@ -49,22 +49,22 @@ pub enum Allowance {
     },
 }
 
-impl Allowance {
+impl EvictionBudget {
     /// Computes the remaining budget from the evictions in the current window.
     #[must_use]
-    pub fn of(state: &State, now: Timestamp) -> Self {
+    pub fn compute(state: &State, now: Timestamp) -> Self {
         let Some(limit) = limit(state) else {
             return Self::Unlimited;
         };
         // Count each evicted task once, even if it had several replacements.
-        let mut given_up = BTreeMap::new();
-        for (old, at) in state.tasks().filter_map(|task| gives_up(state, task)) {
-            if now.ms_since(at) < WINDOW_MS {
-                given_up.entry(old).or_insert(at);
+        let mut evicted = BTreeMap::new();
+        for (old, at) in state.tasks().filter_map(|task| eviction_by(state, task)) {
+            if now.ms_since(at) < EVICTION_WINDOW_MS {
+                evicted.entry(old).or_insert(at);
             }
         }
-        let used = u32::try_from(given_up.len()).unwrap_or(u32::MAX);
-        let next_at = given_up.into_values().min().unwrap_or(now) + WINDOW_MS;
+        let used = u32::try_from(evicted.len()).unwrap_or(u32::MAX);
+        let next_at = evicted.into_values().min().unwrap_or(now) + EVICTION_WINDOW_MS;
         Self::Limited {
             left: limit.saturating_sub(used),
             next_at,
@@ -90,25 +90,25 @@ impl Allowance {
 /// Returns the task that `task` evicted from a lost node, and the time of the eviction.
 ///
 /// An update's replacement also counts if it was started without waiting for a predecessor on a lost node.
-fn gives_up(state: &State, task: &Task) -> Option<(TaskId, Timestamp)> {
-    let (old, why) = task.plan.replaces()?;
-    match why {
+fn eviction_by(state: &State, task: &Task) -> Option<(TaskId, Timestamp)> {
+    let (old, reason) = task.plan.replaces()?;
+    match reason {
         Reason::NodeDown(_) => Some((old, task.meta.created_at)),
         Reason::Updated if matches!(task.plan.desired, DesiredState::Running | DesiredState::Complete) => {
-            let before = state.task(old).filter(|old| is_open(old))?;
+            let before = state.task(old).filter(|old| is_unfinished(old))?;
             let node = state.node(before.plan.node?)?;
-            let for_the_loss = matches!(
+            let caused_by_loss = matches!(
                 before.plan.stop_reason.as_deref(),
                 None | Some(Reason::NodeDown(_))
             );
             // `updated_at` is the time when the task was allowed to start, or later if its plan changed
             // again.
-            let let_go = task.meta.updated_at;
+            let released_at = task.meta.updated_at;
             let at = task
                 .status
                 .running_since
-                .map_or(let_go, |since| since.min(let_go));
-            (is_lost(node) && for_the_loss).then_some((old, at))
+                .map_or(released_at, |since| since.min(released_at));
+            (is_lost(node) && caused_by_loss).then_some((old, at))
         }
         _ => None,
     }
@@ -116,7 +116,7 @@ fn gives_up(state: &State, task: &Task) -> Option<(TaskId, Timestamp)> {
 
 /// Returns whether a task is running on a node that is not lost.
 #[must_use]
-pub fn runs(state: &State, task: &Task) -> bool {
+pub fn is_running(state: &State, task: &Task) -> bool {
     let node = task
         .plan
         .node
@@ -140,18 +140,18 @@ pub fn is_lost(node: &Node) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::{MASS_PER_MINUTE, limit};
+    use super::{MASS_FAILURE_EVICTIONS_PER_MINUTE, limit};
     use crate::fixture::Fixture;
 
     #[test]
-    fn a_cluster_without_a_limit_has_one_while_many_nodes_are_lost() {
+    fn default_limit_applies_during_a_mass_failure() {
         let mut fixture = Fixture::new();
         let nodes: Vec<_> = (0..8).map(|_| fixture.node()).collect();
         let mut limits = vec![limit(&fixture.state)];
         for node in &nodes[..3] {
-            fixture.lose(*node);
+            fixture.mark_down(*node);
             limits.push(limit(&fixture.state));
         }
-        assert_eq!(limits, [None, None, None, Some(MASS_PER_MINUTE)]);
+        assert_eq!(limits, [None, None, None, Some(MASS_FAILURE_EVICTIONS_PER_MINUTE)]);
     }
 }

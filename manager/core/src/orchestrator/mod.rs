@@ -50,14 +50,14 @@ use std::sync::Arc;
 
 use shoal_proto::id::{ServiceId, TaskId};
 use shoal_proto::reason::Reason;
-use shoal_proto::service::{Mode, Service, SlotKey};
+use shoal_proto::service::{SchedulingMode, Service, SlotKey};
 use shoal_proto::task::{DesiredState, Task};
 use shoal_proto::update::RolloutState;
 
-use act::Actor;
+use act::SlotReconciler;
 use draft::Draft;
-use scope::Scope;
-use slot::Facts;
+use scope::ServiceContext;
+use slot::SlotTasks;
 
 use crate::state::{ObjectKey, State};
 
@@ -66,26 +66,26 @@ const DEPENDENTS_POLL_MS: u64 = 250;
 
 /// The slots that a service should have.
 #[derive(Debug, Default)]
-struct Roster {
+struct DesiredSlots {
     /// Existing slots to keep.
     kept: BTreeSet<SlotKey>,
     /// Slots that need a new task.
     create: Vec<SlotKey>,
     /// Slots to remove, each with the reason.
-    surplus: Vec<(SlotKey, Surplus)>,
+    surplus: Vec<(SlotKey, SlotRemoval)>,
     /// Whether the step budget left some slots to be created in the next step.
-    more: bool,
+    truncated: bool,
 }
 
 /// The reason why a slot is removed.
 #[derive(Debug)]
-enum Surplus {
+enum SlotRemoval {
     /// The service was scaled down. The slot's tasks are deleted.
     ScaledDown,
     /// The node is drained or unsuitable. The slot's tasks remain in the task history.
     Stopped(Reason),
     /// The node was removed from the cluster. The slot's tasks are orphaned and deleted.
-    Gone(Reason),
+    NodeRemoved(Reason),
 }
 
 /// Reconciles one service and writes the resulting changes to `draft`.
@@ -96,7 +96,7 @@ pub fn reconcile(draft: &mut Draft<'_>, id: ServiceId) {
     let kept = match state.service(id) {
         Some(service) if service.removed_at.is_none() => reconcile_live(draft, state, service, &tasks),
         _ => {
-            remove_all(draft, id);
+            remove_all_tasks(draft, id);
             BTreeSet::new()
         }
     };
@@ -109,51 +109,51 @@ fn reconcile_live(
     service: &Arc<Service>,
     tasks: &[&Arc<Task>],
 ) -> BTreeSet<SlotKey> {
-    let Some(scope) = Scope::of(state, service) else {
+    let Some(scope) = ServiceContext::new(state, service) else {
         return state.slots_of(service.id).map(|slot| slot.key).collect();
     };
-    let mut slots = slot::slots_of(&scope, tasks);
-    if let Some(released) = depends::strike(state, service, draft.now) {
+    let mut slots = slot::classify_slots(&scope, tasks);
+    if let Some(released) = depends::remove_met(state, service, draft.now) {
         // A dependency was met. Reconcile the tasks in the next step, against the updated service.
         draft.put_service(released);
         draft.wake_by(draft.now);
         return slots.into_keys().collect();
     }
-    let roster = match &service.settings.mode {
-        Mode::Replicated { replicas } => replicated::roster(draft, &scope, &slots, *replicas),
-        Mode::Global => global::roster(draft, &scope, &slots),
-        Mode::ReplicatedJob { .. } | Mode::GlobalJob => return job::reconcile(draft, &scope, &slots),
+    let desired_slots = match &service.settings.mode {
+        SchedulingMode::Replicated { replicas } => replicated::desired_slots(draft, &scope, &slots, *replicas),
+        SchedulingMode::Global => global::desired_slots(draft, &scope, &slots),
+        SchedulingMode::ReplicatedJob { .. } | SchedulingMode::GlobalJob => return job::reconcile(draft, &scope, &slots),
     };
-    let wanted: BTreeSet<SlotKey> = roster.kept.iter().chain(&roster.create).copied().collect();
-    for (key, surplus) in &roster.surplus {
-        let filled_anew = wanted.contains(key);
-        if let Some(facts) = slots.get(key).filter(|_| !filled_anew) {
-            dismiss(draft, facts, surplus);
+    let wanted: BTreeSet<SlotKey> = desired_slots.kept.iter().chain(&desired_slots.create).copied().collect();
+    for (key, surplus) in &desired_slots.surplus {
+        let is_recreated = wanted.contains(key);
+        if let Some(slot_tasks) = slots.get(key).filter(|_| !is_recreated) {
+            remove_slot(draft, slot_tasks, surplus);
         }
     }
     if !slots.keys().eq(&wanted) {
         slots.retain(|key, _| wanted.contains(key));
         for key in &wanted {
-            slots.entry(*key).or_insert_with(|| Facts::empty(*key));
+            slots.entry(*key).or_insert_with(|| SlotTasks::empty(*key));
         }
     }
-    decide(draft, &scope, &slots, &roster);
+    reconcile_slots(draft, &scope, &slots, &desired_slots);
     wanted
 }
 
-fn decide<'a>(
+fn reconcile_slots<'a>(
     draft: &mut Draft<'_>,
-    scope: &Scope<'a>,
-    slots: &BTreeMap<SlotKey, Facts<'a>>,
-    roster: &Roster,
+    scope: &ServiceContext<'a>,
+    slots: &BTreeMap<SlotKey, SlotTasks<'a>>,
+    desired_slots: &DesiredSlots,
 ) {
     let plan = update::plan(draft, scope, slots);
-    if plan.turned {
+    if plan.service_changed {
         return;
     }
-    let mut actor = Actor::new(draft, scope, &plan);
-    let full = !slots.values().all(|facts| actor.act_within_limit(facts));
-    if full || roster.more {
+    let mut actor = SlotReconciler::new(draft, scope, &plan);
+    let full = !slots.values().all(|slot_tasks| actor.reconcile_within_limit(slot_tasks));
+    if full || desired_slots.truncated {
         draft.wake_by(draft.now);
     }
 }
@@ -162,30 +162,30 @@ fn decide<'a>(
 pub fn promote_placed(draft: &mut Draft<'_>) {
     draft.placed.sort_unstable();
     for (id, _) in draft.placed.clone() {
-        if may_run(draft, id) {
+        if may_start(draft, id) {
             draft.promote(id);
         }
     }
 }
 
-fn may_run(draft: &Draft<'_>, id: TaskId) -> bool {
+fn may_start(draft: &Draft<'_>, id: TaskId) -> bool {
     let Some(task) = draft
         .task(id)
         .filter(|task| task.plan.desired == DesiredState::Ready)
     else {
         return false;
     };
-    let Some((old, why)) = task.plan.replaces() else {
+    let Some((old, reason)) = task.plan.replaces() else {
         return false;
     };
     let Some(old) = draft
         .task(old)
-        .filter(|_| restart::held_until(task, draft.now).is_none())
+        .filter(|_| restart::delayed_until(task, draft.now).is_none())
     else {
         return false;
     };
     if !old.plan.desired.wants_to_run() {
-        return slot::in_the_way(draft, task).is_none();
+        return slot::blocking_predecessor(draft, task).is_none();
     }
     let Some(service) = draft.state.service(task.plan.service) else {
         return false;
@@ -194,27 +194,27 @@ fn may_run(draft: &Draft<'_>, id: TaskId) -> bool {
         .rollout
         .as_ref()
         .is_some_and(|rollout| rollout.state == RolloutState::Paused);
-    surge::may_run_beside(draft.state, service, task, why) && !paused && slot::is_open(old)
+    surge::may_start_first(draft.state, service, task, reason) && !paused && slot::is_unfinished(old)
 }
 
-fn dismiss(draft: &mut Draft<'_>, facts: &Facts<'_>, surplus: &Surplus) {
+fn remove_slot(draft: &mut Draft<'_>, slot_tasks: &SlotTasks<'_>, surplus: &SlotRemoval) {
     let (desired, reason) = match surplus {
-        Surplus::ScaledDown => (DesiredState::Remove, Reason::ScaledDown),
-        Surplus::Stopped(reason) => (DesiredState::Shutdown, reason.clone()),
-        Surplus::Gone(reason) => (DesiredState::Remove, reason.clone()),
+        SlotRemoval::ScaledDown => (DesiredState::Remove, Reason::ScaledDown),
+        SlotRemoval::Stopped(reason) => (DesiredState::Shutdown, reason.clone()),
+        SlotRemoval::NodeRemoved(reason) => (DesiredState::Remove, reason.clone()),
     };
-    for task in &facts.all {
+    for task in &slot_tasks.all {
         if draft.is_full() {
             return draft.wake_by(draft.now);
         }
-        if matches!(surplus, Surplus::Gone(_)) {
+        if matches!(surplus, SlotRemoval::NodeRemoved(_)) {
             draft.orphan(task.id, reason.clone());
         }
         draft.stop(task.id, desired, reason.clone());
     }
 }
 
-fn remove_all(draft: &mut Draft<'_>, service: ServiceId) {
+fn remove_all_tasks(draft: &mut Draft<'_>, service: ServiceId) {
     if dependents_are_stopping(draft, service) {
         return draft.wake_by(draft.now + DEPENDENTS_POLL_MS);
     }
@@ -223,7 +223,7 @@ fn remove_all(draft: &mut Draft<'_>, service: ServiceId) {
         if draft.is_full() {
             return draft.wake_by(draft.now);
         }
-        draft.stop_at_once(task.id, DesiredState::Remove, Reason::ServiceRemoved);
+        draft.stop_immediately(task.id, DesiredState::Remove, Reason::ServiceRemoved);
     }
 }
 
@@ -257,8 +257,8 @@ fn dependents_are_stopping(draft: &Draft<'_>, id: ServiceId) -> bool {
             let is_overdue = task
                 .plan
                 .stop_since
-                .is_some_and(|since| since + slot::stop_limit_ms(state, task) <= draft.now);
-            evict::runs(state, task) && !is_overdue
+                .is_some_and(|since| since + slot::stop_timeout_ms(state, task) <= draft.now);
+            evict::is_running(state, task) && !is_overdue
         })
 }
 

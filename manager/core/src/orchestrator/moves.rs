@@ -9,42 +9,42 @@ use shoal_proto::task::Task;
 use shoal_proto::time::Timestamp;
 
 use super::draft::Draft;
-use super::slot::is_open;
+use super::slot::is_unfinished;
 
 /// Maximum number of concurrent moves in the cluster.
 pub const MOVES_MAX: u64 = 20;
 
 /// A replacement that is not running after this long stops counting against the limit.
-const MOVE_MS: u64 = 3 * 60_000;
+const MOVE_TIMEOUT_MS: u64 = 3 * 60_000;
 
 /// Pending reason of a task that the limit holds back.
-const WAITS: &str = "moves when others have moved";
+const DEFERRED_MESSAGE: &str = "moves when others have moved";
 
 /// Interval at which a held-back task checks the limit again.
-const LOOK_MS: u64 = 1_000;
+const RETRY_INTERVAL_MS: u64 = 1_000;
 
 impl Draft<'_> {
     /// Counts one more move and returns `true`, or returns `false` if the limit is reached.
-    pub(super) fn may_move(&mut self) -> bool {
+    pub(super) fn try_start_move(&mut self) -> bool {
         let (state, now) = (self.state, self.now);
-        let under_way = || state.tasks().filter(|task| is_moving(task, now)).count() as u64;
-        let moving = self.moving.get_or_insert_with(under_way);
-        let may = *moving < MOVES_MAX;
-        *moving += u64::from(may);
-        may
+        let count_moving = || state.tasks().filter(|task| is_moving(task, now)).count() as u64;
+        let moving = self.moving.get_or_insert_with(count_moving);
+        let allowed = *moving < MOVES_MAX;
+        *moving += u64::from(allowed);
+        allowed
     }
 
     /// Marks a task as waiting for its turn to move, and schedules a retry.
-    pub(super) fn waits_to_move(&mut self, id: TaskId) {
-        self.set_pending(id, Some(Reason::Other(WAITS.to_owned())));
-        self.wake_by(self.now + LOOK_MS);
+    pub(super) fn defer_move(&mut self, id: TaskId) {
+        self.set_pending(id, Some(Reason::Other(DEFERRED_MESSAGE.to_owned())));
+        self.wake_by(self.now + RETRY_INTERVAL_MS);
     }
 }
 
 /// Returns whether this replacement reason moves a task off a node that is still up.
-pub(super) const fn is_move(why: &Reason) -> bool {
+pub(super) const fn is_move(reason: &Reason) -> bool {
     matches!(
-        why,
+        reason,
         Reason::NodeDrained(_) | Reason::NodeUnsuitable(..) | Reason::Rebalanced(_)
     )
 }
@@ -52,8 +52,8 @@ pub(super) const fn is_move(why: &Reason) -> bool {
 /// Returns whether a task counts against the limit: it replaces a moving task, has a node and is not running
 /// yet. Tasks with a restart delay do not count.
 fn is_moving(task: &Task, now: Timestamp) -> bool {
-    let tries = task.plan.start_after.is_none() && now.ms_since(task.meta.created_at) < MOVE_MS;
-    let leaves = task.plan.replaces().is_some_and(|(_, why)| is_move(why));
-    let comes = is_open(task) && task.status.running_since.is_none();
-    leaves && comes && tries && task.plan.node.is_some() && task.plan.desired.wants_to_run()
+    let is_recent = task.plan.start_after.is_none() && now.ms_since(task.meta.created_at) < MOVE_TIMEOUT_MS;
+    let replaces_moved_task = task.plan.replaces().is_some_and(|(_, reason)| is_move(reason));
+    let is_starting = is_unfinished(task) && task.status.running_since.is_none();
+    replaces_moved_task && is_starting && is_recent && task.plan.node.is_some() && task.plan.desired.wants_to_run()
 }

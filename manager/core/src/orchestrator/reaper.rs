@@ -11,7 +11,7 @@ use shoal_proto::task::{DesiredState, Task};
 
 use super::draft::Draft;
 use super::job;
-use super::slot::{is_open, tasks_in};
+use super::slot::{is_unfinished, tasks_in};
 use crate::state::ObjectKey;
 
 /// Garbage-collects one service. `tasks` must hold all of its tasks, sorted by slot. `slots` holds the
@@ -19,11 +19,11 @@ use crate::state::ObjectKey;
 pub fn reap(draft: &mut Draft<'_>, service: ServiceId, tasks: &[&Arc<Task>], slots: &BTreeSet<SlotKey>) {
     let state = draft.state;
     let spec = state.cluster_spec();
-    for of_slot in tasks.chunk_by(|one, next| one.plan.slot == next.plan.slot) {
+    for slot_tasks in tasks.chunk_by(|revision, next| revision.plan.slot == next.plan.slot) {
         if draft.is_full() {
             return draft.wake_by(draft.now);
         }
-        reap_slot(draft, of_slot, spec.task_history_limit as usize);
+        reap_slot(draft, slot_tasks, spec.task_history_limit as usize);
     }
     for slot in state.slots_of(service).filter(|slot| !slots.contains(&slot.key)) {
         let mut left = tasks_in(tasks, slot.key).iter();
@@ -32,8 +32,8 @@ pub fn reap(draft: &mut Draft<'_>, service: ServiceId, tasks: &[&Arc<Task>], slo
         }
     }
     match state.service(service) {
-        Some(found) if found.removed_at.is_some() => bury(draft, found, tasks.is_empty()),
-        Some(found) => reap_revisions(draft, found, spec.revision_history_limit as usize),
+        Some(stored) if stored.removed_at.is_some() => delete_removed_service(draft, stored, tasks.is_empty()),
+        Some(stored) => reap_revisions(draft, stored, spec.revision_history_limit as usize),
         None => {}
     }
 }
@@ -49,14 +49,14 @@ fn reap_slot(draft: &mut Draft<'_>, tasks: &[&Arc<Task>], limit: usize) {
             continue;
         }
         let node = task.plan.node;
-        let gone = node.is_some_and(|node| draft.state.node(node).is_none());
-        if task.plan.desired == DesiredState::Remove && (!is_open(task) || gone || node.is_none()) {
+        let node_removed = node.is_some_and(|node| draft.state.node(node).is_none());
+        if task.plan.desired == DesiredState::Remove && (!is_unfinished(task) || node_removed || node.is_none()) {
             draft.delete(ObjectKey::Task(id));
-        } else if is_open(task) {
-            if let Some(node) = node.filter(|_| gone) {
+        } else if is_unfinished(task) {
+            if let Some(node) = node.filter(|_| node_removed) {
                 draft.orphan(id, Reason::NodeRemoved(node));
             }
-        } else if may_exceed && !job::is_record(draft.state, task) {
+        } else if may_exceed && !job::is_completion_record(draft.state, task) {
             history.push((task.status.since, id));
         }
     }
@@ -69,13 +69,13 @@ fn reap_slot(draft: &mut Draft<'_>, tasks: &[&Arc<Task>], limit: usize) {
 
 /// Deletes a removed service once its last task is deleted. Revisions in its stack's history are kept for a
 /// rollback.
-fn bury(draft: &mut Draft<'_>, service: &Arc<Service>, no_tasks: bool) {
+fn delete_removed_service(draft: &mut Draft<'_>, service: &Arc<Service>, no_tasks: bool) {
     if !no_tasks {
         return;
     }
     let state = draft.state;
-    let forgotten = |id| state.stack_remembering(id).is_none();
-    for revision in state.revisions_of(service.id).filter(|one| forgotten(one.id)) {
+    let is_unreferenced = |id| state.stack_retaining(id).is_none();
+    for revision in state.revisions_of(service.id).filter(|revision| is_unreferenced(revision.id)) {
         draft.deleted.insert(ObjectKey::Revision(revision.id));
     }
     draft.delete(ObjectKey::Service(service.id));
@@ -88,15 +88,15 @@ fn reap_revisions(draft: &mut Draft<'_>, service: &Arc<Service>, limit: usize) {
     }
     let needed = |id: RevisionId| {
         let rollout = service.rollout.as_ref().map(|rollout| [rollout.from, rollout.to]);
-        let named = [
+        let referenced = [
             Some(service.revision),
             service.previous_revision,
             service.good_revision,
         ];
-        named.contains(&Some(id))
+        referenced.contains(&Some(id))
             || rollout.is_some_and(|ends| ends.contains(&id))
             || draft.state.tasks_of_revision(id).next().is_some()
-            || draft.state.stack_remembering(id).is_some()
+            || draft.state.stack_retaining(id).is_some()
     };
     let old = draft.state.revisions_of(service.id).take(surplus);
     let old = old.map(|revision| revision.id).filter(|id| !needed(*id));
@@ -108,8 +108,8 @@ fn reap_revisions(draft: &mut Draft<'_>, service: &Arc<Service>, limit: usize) {
 
 /// Returns whether all of these tasks are terminal.
 #[must_use]
-pub fn is_idle<'t>(mut tasks: impl Iterator<Item = &'t Arc<Task>>) -> bool {
-    !tasks.any(|task| is_open(task))
+pub fn all_terminal<'t>(mut tasks: impl Iterator<Item = &'t Arc<Task>>) -> bool {
+    !tasks.any(|task| is_unfinished(task))
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use proptest::prelude::*;
 use shoal_proto::id::{NodeId, TaskId};
-use shoal_proto::service::{Mode, SlotKey, TaskTemplate};
+use shoal_proto::service::{SchedulingMode, SlotKey, TaskTemplate};
 use shoal_proto::task::{DesiredState, TaskState};
 
 use super::reap;
@@ -25,13 +25,13 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 128, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn what_should_run_is_kept_and_what_is_over_goes_when_it_has_ended(
+    fn deletes_only_removed_tasks_and_excess_history(
         tasks in prop::collection::vec((0_usize..4, any::<bool>(), 0_usize..3), 0..12),
     ) {
         let mut fixture = Fixture::new();
-        let gone: NodeId = fixture.ids.node(fixture.now);
-        let nodes = [None, Some(fixture.node()), Some(gone)];
-        let web = fixture.service_with("web", Mode::default(), TaskTemplate::default());
+        let removed_node: NodeId = fixture.ids.node(fixture.now);
+        let nodes = [None, Some(fixture.node()), Some(removed_node)];
+        let web = fixture.service_with("web", SchedulingMode::default(), TaskTemplate::default());
         let (mut expected, mut history) = (BTreeSet::<TaskId>::new(), Vec::new());
         for (desired, has_ended, node) in tasks {
             fixture.now = fixture.now + 1;
@@ -54,10 +54,10 @@ proptest! {
         let mut draft = Draft::new(&fixture.state, &mut ids, fixture.now);
         let all = tasks_by_slot(&fixture.state, web.0);
         reap(&mut draft, web.0, &all, &BTreeSet::from([SlotKey::Number(1)]));
-        let forgotten = draft.deleted.iter().map(|key| match key {
+        let deleted = draft.deleted.iter().map(|key| match key {
             ObjectKey::Task(id) => *id,
             other => panic!("{other} is forgotten"),
         });
-        prop_assert_eq!(forgotten.collect::<BTreeSet<_>>(), expected);
+        prop_assert_eq!(deleted.collect::<BTreeSet<_>>(), expected);
     }
 }

@@ -12,46 +12,46 @@ use super::crash_loop;
 
 /// Whether to replace a task that has ended.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Verdict {
+pub enum RestartDecision {
     /// Create a replacement.
     Restart,
     /// Leave the slot empty, for the given reason.
-    Refuse(Reason),
+    DoNotRestart(Reason),
 }
 
 /// Decides whether to replace an ended task. If the exit counts as an attempt, the caller must first record
 /// it in `slot`.
 #[must_use]
-pub fn verdict(policy: &RestartPolicy, slot: Option<&Slot>, ended: &Task, now: Timestamp) -> Verdict {
+pub fn decide(policy: &RestartPolicy, slot: Option<&Slot>, ended: &Task, now: Timestamp) -> RestartDecision {
     // The policy covers only exits that the task caused. A task ended by its host, the Engine or an operator
     // is always replaced, like a task on a lost node.
     if ended.status.fault == Fault::None {
-        return Verdict::Restart;
+        return RestartDecision::Restart;
     }
-    let asked = match policy.condition {
+    let should_restart = match policy.condition {
         RestartCondition::None => false,
         RestartCondition::OnFailure => ended.status.state != TaskState::Complete,
         RestartCondition::Any => true,
     };
-    if !asked {
-        return Verdict::Refuse(Reason::ConditionMet);
+    if !should_restart {
+        return RestartDecision::DoNotRestart(Reason::RestartNotRequired);
     }
     if policy.max_attempts == 0 {
-        return Verdict::Restart;
+        return RestartDecision::Restart;
     }
-    let ends = slot.map_or(0, |slot| own_ends(policy, slot, now));
-    if ends <= policy.max_attempts {
-        return Verdict::Restart;
+    let attempts = slot.map_or(0, |slot| count_attempts(policy, slot, now));
+    if attempts <= policy.max_attempts {
+        return RestartDecision::Restart;
     }
-    Verdict::Refuse(Reason::AttemptsExhausted {
-        attempts: ends - 1,
+    RestartDecision::DoNotRestart(Reason::AttemptsExhausted {
+        attempts: attempts - 1,
         max_attempts: policy.max_attempts,
     })
 }
 
 /// Returns the number of attempts in the policy's window that ends at `at`, inclusive. Without a window,
 /// returns the total.
-fn own_ends(policy: &RestartPolicy, slot: &Slot, at: Timestamp) -> u64 {
+fn count_attempts(policy: &RestartPolicy, slot: &Slot, at: Timestamp) -> u64 {
     if policy.window_ms == 0 {
         return slot.attempts_total;
     }
@@ -62,9 +62,9 @@ fn own_ends(policy: &RestartPolicy, slot: &Slot, at: Timestamp) -> u64 {
 }
 
 /// Records an exit that the task itself caused. The count restarts when the revision changes.
-pub fn record(slot: &mut Slot, revision: RevisionId, at: Timestamp) {
+pub fn record_attempt(slot: &mut Slot, revision: RevisionId, at: Timestamp) {
     if slot.revision != revision {
-        forget(slot, revision);
+        reset_attempts(slot, revision);
     }
     if slot.attempts.len() == SLOT_ATTEMPTS_MAX {
         slot.attempts.remove(0);
@@ -74,18 +74,18 @@ pub fn record(slot: &mut Slot, revision: RevisionId, at: Timestamp) {
 }
 
 /// Resets the slot's restart history and associates the slot with `revision`.
-pub fn forget(slot: &mut Slot, revision: RevisionId) {
+pub fn reset_attempts(slot: &mut Slot, revision: RevisionId) {
     slot.revision = revision;
     slot.attempts.clear();
     slot.attempts_total = 0;
-    slot.spent = None;
+    slot.exhausted = None;
     slot.crashes = None;
 }
 
 /// Returns whether the slot must stay empty under the current policy.
 #[must_use]
-pub fn is_spent(policy: &RestartPolicy, slot: &Slot) -> bool {
-    match &slot.spent {
+pub fn is_exhausted(policy: &RestartPolicy, slot: &Slot) -> bool {
+    match &slot.exhausted {
         None => false,
         // Compare with the attempts counted at exhaustion. With a window, these can be fewer than
         // `attempts_total`.
@@ -99,7 +99,7 @@ pub fn is_spent(policy: &RestartPolicy, slot: &Slot) -> bool {
 /// Returns the restart delay for the slot's next task, as its start time and its length in milliseconds.
 /// Returns `None` if the delay has passed.
 #[must_use]
-pub fn hold_back(policy: &RestartPolicy, slot: Option<&Slot>, now: Timestamp) -> Option<(Timestamp, u64)> {
+pub fn restart_delay(policy: &RestartPolicy, slot: Option<&Slot>, now: Timestamp) -> Option<(Timestamp, u64)> {
     let slot = slot?;
     let (last, delay_ms) = (*slot.attempts.last()?, crash_loop::delay_ms(policy, slot));
     (last + delay_ms > now).then_some((last, delay_ms))
@@ -107,7 +107,7 @@ pub fn hold_back(policy: &RestartPolicy, slot: Option<&Slot>, now: Timestamp) ->
 
 /// Returns the end of the task's restart delay, if it is still in the future.
 #[must_use]
-pub fn held_until(task: &Task, now: Timestamp) -> Option<Timestamp> {
+pub fn delayed_until(task: &Task, now: Timestamp) -> Option<Timestamp> {
     let (since, delay_ms) = task.plan.start_after()?;
     Some(since + delay_ms).filter(|until| *until > now)
 }
@@ -115,8 +115,8 @@ pub fn held_until(task: &Task, now: Timestamp) -> Option<Timestamp> {
 /// Returns the task's reported reason for ending, or one built from its exit code and message.
 #[must_use]
 pub fn end_reason(task: &Task) -> Reason {
-    let told = task.status.reason.as_deref().cloned();
-    told.unwrap_or_else(|| Reason::TaskEnded {
+    let reported = task.status.reason.as_deref().cloned();
+    reported.unwrap_or_else(|| Reason::TaskEnded {
         exit_code: task.status.exit_code,
         message: task.status.message.clone(),
     })

@@ -7,7 +7,7 @@ use shoal_proto::service::{RestartCondition, RestartPolicy, Slot, SlotKey};
 use shoal_proto::task::{DesiredState, Fault, Task, TaskPlan, TaskState, TaskStatus};
 use shoal_proto::time::Timestamp;
 
-use super::{Verdict, hold_back, is_spent, record, verdict};
+use super::{RestartDecision, restart_delay, is_exhausted, record_attempt, decide};
 
 fn at(ms: u64) -> Timestamp {
     Timestamp::from_ms(ms)
@@ -25,8 +25,8 @@ fn slot() -> Slot {
         revision: revision(1),
         attempts: Vec::new(),
         attempts_total: 0,
-        spent: None,
-        home: None,
+        exhausted: None,
+        volume_node: None,
         update_failed_at: None,
         crashes: None,
     }
@@ -51,42 +51,42 @@ fn ended(state: TaskState, fault: Fault, ms: u64) -> Task {
 
 fn restarts(policy: &RestartPolicy, ends_ms: &[u64]) -> Vec<bool> {
     let mut slot = slot();
-    let judged = ends_ms.iter().map(|ms| {
-        record(&mut slot, revision(1), at(*ms));
-        verdict(
+    let decisions = ends_ms.iter().map(|ms| {
+        record_attempt(&mut slot, revision(1), at(*ms));
+        decide(
             policy,
             Some(&slot),
             &ended(TaskState::Failed, Fault::Own, *ms),
             at(*ms),
-        ) == Verdict::Restart
+        ) == RestartDecision::Restart
     });
-    judged.collect()
+    decisions.collect()
 }
 
 #[test]
-fn the_condition_decides_first() {
-    let judge = |condition, state| {
+fn restart_condition_is_checked_first() {
+    let should_restart = |condition, state| {
         let policy = RestartPolicy {
             condition,
             ..RestartPolicy::default()
         };
-        verdict(&policy, None, &ended(state, Fault::Own, 0), at(0)) == Verdict::Restart
+        decide(&policy, None, &ended(state, Fault::Own, 0), at(0)) == RestartDecision::Restart
     };
-    assert!(judge(RestartCondition::Any, TaskState::Complete));
-    assert!(judge(RestartCondition::OnFailure, TaskState::Failed));
-    assert!(judge(RestartCondition::OnFailure, TaskState::Rejected));
-    assert!(!judge(RestartCondition::OnFailure, TaskState::Complete));
-    assert!(!judge(RestartCondition::None, TaskState::Failed));
+    assert!(should_restart(RestartCondition::Any, TaskState::Complete));
+    assert!(should_restart(RestartCondition::OnFailure, TaskState::Failed));
+    assert!(should_restart(RestartCondition::OnFailure, TaskState::Rejected));
+    assert!(!should_restart(RestartCondition::OnFailure, TaskState::Complete));
+    assert!(!should_restart(RestartCondition::None, TaskState::Failed));
     let policy = RestartPolicy {
         condition: RestartCondition::None,
         ..RestartPolicy::default()
     };
     let rebooted = ended(TaskState::Failed, Fault::None, 0);
-    assert_eq!(verdict(&policy, None, &rebooted, at(0)), Verdict::Restart);
+    assert_eq!(decide(&policy, None, &rebooted, at(0)), RestartDecision::Restart);
 }
 
 #[test]
-fn so_many_attempts_mean_so_many_restarts() {
+fn max_attempts_limits_restarts() {
     let policy = RestartPolicy {
         max_attempts: 2,
         ..RestartPolicy::default()
@@ -105,11 +105,11 @@ fn attempts_outside_the_window_do_not_count() {
 }
 
 #[test]
-fn a_slot_that_was_given_up_stays_so_while_the_policy_allows_no_more_than_was_tried() {
+fn slot_stays_exhausted_until_max_attempts_is_raised() {
     let mut slot = slot();
     // Most of these attempts are outside the window.
     slot.attempts_total = 50;
-    slot.spent = Some(Reason::AttemptsExhausted {
+    slot.exhausted = Some(Reason::AttemptsExhausted {
         attempts: 2,
         max_attempts: 2,
     });
@@ -118,47 +118,47 @@ fn a_slot_that_was_given_up_stays_so_while_the_policy_allows_no_more_than_was_tr
         window_ms: 100,
         ..RestartPolicy::default()
     };
-    assert!(is_spent(&allowed(2), &slot));
-    assert!(!is_spent(&allowed(3), &slot));
-    assert!(!is_spent(&allowed(0), &slot));
+    assert!(is_exhausted(&allowed(2), &slot));
+    assert!(!is_exhausted(&allowed(3), &slot));
+    assert!(!is_exhausted(&allowed(0), &slot));
 }
 
 #[test]
-fn an_end_that_is_not_the_tasks_own_never_uses_an_attempt() {
+fn external_failure_uses_no_attempt() {
     let policy = RestartPolicy {
         max_attempts: 1,
         ..RestartPolicy::default()
     };
     let mut slot = slot();
-    record(&mut slot, revision(1), at(0));
-    record(&mut slot, revision(1), at(1));
+    record_attempt(&mut slot, revision(1), at(0));
+    record_attempt(&mut slot, revision(1), at(1));
     let lost = ended(TaskState::Failed, Fault::None, 2);
-    assert_eq!(verdict(&policy, Some(&slot), &lost, at(2)), Verdict::Restart);
+    assert_eq!(decide(&policy, Some(&slot), &lost, at(2)), RestartDecision::Restart);
 }
 
 #[test]
-fn another_revision_begins_at_zero() {
+fn new_revision_resets_attempts() {
     let policy = RestartPolicy {
         max_attempts: 1,
         ..RestartPolicy::default()
     };
     let mut slot = slot();
-    record(&mut slot, revision(1), at(0));
-    record(&mut slot, revision(1), at(1));
-    let refused = verdict(
+    record_attempt(&mut slot, revision(1), at(0));
+    record_attempt(&mut slot, revision(1), at(1));
+    let decision = decide(
         &policy,
         Some(&slot),
         &ended(TaskState::Failed, Fault::Own, 1),
         at(1),
     );
     assert_eq!(
-        refused,
-        Verdict::Refuse(Reason::AttemptsExhausted {
+        decision,
+        RestartDecision::DoNotRestart(Reason::AttemptsExhausted {
             attempts: 1,
             max_attempts: 1
         })
     );
-    record(&mut slot, revision(2), at(2));
+    record_attempt(&mut slot, revision(2), at(2));
     assert_eq!(slot.attempts_total, 1);
 }
 
@@ -169,10 +169,10 @@ fn the_delay_counts_from_the_end_of_the_last_task() {
         ..RestartPolicy::default()
     };
     let mut slot = slot();
-    record(&mut slot, revision(1), at(1_000));
+    record_attempt(&mut slot, revision(1), at(1_000));
     assert_eq!(
-        hold_back(&policy, Some(&slot), at(2_000)),
+        restart_delay(&policy, Some(&slot), at(2_000)),
         Some((at(1_000), 5_000))
     );
-    assert_eq!(hold_back(&policy, Some(&slot), at(6_000)), None);
+    assert_eq!(restart_delay(&policy, Some(&slot), at(6_000)), None);
 }

@@ -8,32 +8,32 @@ use shoal_proto::object::Meta;
 use shoal_proto::task::{Task, TaskPlan, TaskStatus};
 
 use super::draft::Draft;
-use crate::scheduler::Nodes;
-use crate::scheduler::node_view::Demand;
+use crate::scheduler::NodeCache;
+use crate::scheduler::node_view::TaskDemand;
 
 impl Draft<'_> {
     /// Returns the nodes as they were before the step, plus tentative reservations. Builds them from the
     /// state if no cache was attached.
-    pub(crate) fn nodes(&self) -> &Nodes {
-        self.nodes.get_or_init(|| Nodes::of(self.state))
+    pub(crate) fn nodes(&self) -> &NodeCache {
+        self.nodes.get_or_init(|| NodeCache::new(self.state))
     }
 
-    /// Attaches an existing node cache to the draft, until `give_back` is called.
-    pub(crate) fn lend(&mut self, nodes: Nodes) {
+    /// Attaches an existing node cache to the draft, until `detach_nodes` is called.
+    pub(crate) fn attach_nodes(&mut self, nodes: NodeCache) {
         self.nodes = nodes.into();
     }
 
     /// Detaches and returns the node cache, with all tentative reservations undone.
-    pub(crate) fn give_back(&mut self) -> Nodes {
+    pub(crate) fn detach_nodes(&mut self) -> NodeCache {
         let mut nodes = self.nodes.take().unwrap_or_default();
         let claimed = std::mem::take(&mut self.claimed).into_iter().collect();
-        nodes.renew(self.state, &claimed);
+        nodes.refresh(self.state, &claimed);
         nodes
     }
 
     /// Tentatively reserves capacity on a node for a task that does not exist yet, so that no other slot
     /// counts on the same capacity.
-    pub(super) fn claim(&mut self, node: NodeId, plan: TaskPlan, demand: &Demand) {
+    pub(crate) fn reserve_tentatively(&mut self, node: NodeId, plan: TaskPlan, demand: &TaskDemand) {
         let task = Task {
             id: TaskId::new(self.now, self.claimed.len() as u128),
             meta: Meta::default(),
@@ -53,32 +53,32 @@ mod tests {
     use shoal_proto::service::SlotKey;
     use shoal_proto::task::{DesiredState, TaskPlan};
 
-    use super::{Demand, Draft};
+    use super::{TaskDemand, Draft};
     use crate::fixture::Fixture;
     use crate::ids::IdSource;
-    use crate::scheduler::Nodes;
+    use crate::scheduler::NodeCache;
 
     #[test]
-    fn what_is_claimed_counts_until_the_nodes_are_given_back() {
+    fn tentative_reservations_are_undone_on_detach() {
         let mut fixture = Fixture::new();
         let node = fixture.node();
         let (web, revision) = fixture.service("web", 1);
         let mut ids = IdSource::from_seed(7);
         let mut draft = Draft::new(&fixture.state, &mut ids, fixture.now);
-        draft.lend(Nodes::of(&fixture.state));
-        let demand = Demand {
+        draft.attach_nodes(NodeCache::new(&fixture.state));
+        let demand = TaskDemand {
             resources: Resources {
                 memory_bytes: 1 << 30,
                 ..Resources::default()
             },
-            ..Demand::default()
+            ..TaskDemand::default()
         };
-        let free = |nodes: &Nodes| nodes.get(node).unwrap().free(None).memory_bytes >> 30;
+        let free = |nodes: &NodeCache| nodes.get(node).unwrap().free(None).memory_bytes >> 30;
         for left in [7, 6] {
             let plan = TaskPlan::new(web, SlotKey::Number(left), revision, DesiredState::Ready);
-            draft.claim(node, plan, &demand);
+            draft.reserve_tentatively(node, plan, &demand);
             assert_eq!(free(draft.nodes()), left);
         }
-        assert_eq!(free(&draft.give_back()), 8);
+        assert_eq!(free(&draft.detach_nodes()), 8);
     }
 }

@@ -1,14 +1,14 @@
-//! Property test of `Scope::standing` against a simple model of the placement rules.
+//! Property test of `ServiceContext::task_node_state` against a simple model of the placement rules.
 
 use proptest::prelude::*;
-use shoal_proto::service::{Mode, TaskTemplate};
+use shoal_proto::service::{SchedulingMode, TaskTemplate};
 use shoal_proto::task::TaskState;
 
-use super::Scope;
+use super::ServiceContext;
 use crate::fixture::Fixture;
 
 /// Returns a template that is constrained to one zone, or unconstrained.
-fn content(image: u8, zone: Option<u8>) -> TaskTemplate {
+fn zoned_template(image: u8, zone: Option<u8>) -> TaskTemplate {
     let mut template = TaskTemplate::default();
     template.container.image = format!("web:{image}");
     let constraint = zone.map(|zone| format!("node.labels.zone=={zone}"));
@@ -20,7 +20,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 64, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn a_task_stays_where_its_content_may_be_or_one_that_differs_in_placement_alone(
+    fn task_stays_if_its_own_or_an_equivalent_template_allows_the_node(
         zone in 0_u8..2,
         own in prop::option::of(0_u8..2),
         wanted in prop::option::of(0_u8..2),
@@ -31,13 +31,13 @@ proptest! {
         fixture.edit_node(node, |node| {
             node.plan.labels.insert("zone".to_owned(), zone.to_string());
         });
-        let web = fixture.service_with("web", Mode::default(), content(1, own));
+        let web = fixture.service_with("web", SchedulingMode::default(), zoned_template(1, own));
         let task = fixture.task(web, 1, Some(node), TaskState::Running);
-        let revision = fixture.revision(web.0, 2, content(image, wanted));
+        let revision = fixture.revision(web.0, 2, zoned_template(image, wanted));
         fixture.edit_service(web.0, |service| service.revision = revision);
-        let scope = Scope::of(&fixture.state, fixture.state.service(web.0).unwrap()).unwrap();
-        let may_be = |asked: Option<u8>| asked.is_none_or(|asked| asked == zone);
-        let stays = may_be(own) || (image == 1 && may_be(wanted));
-        prop_assert_eq!(scope.standing(&fixture.read(task)).is_fine(), stays);
+        let scope = ServiceContext::new(&fixture.state, fixture.state.service(web.0).unwrap()).unwrap();
+        let allows_zone = |required: Option<u8>| required.is_none_or(|required| required == zone);
+        let expected = allows_zone(own) || (image == 1 && allows_zone(wanted));
+        prop_assert_eq!(scope.task_node_state(&fixture.get_task(task)).is_valid(), expected);
     }
 }

@@ -9,8 +9,8 @@ use shoal_proto::service::SlotKey;
 use shoal_proto::task::{Task, TaskState};
 
 use super::draft::Draft;
-use super::scope::Scope;
-use super::traffic::answers;
+use super::scope::ServiceContext;
+use super::traffic::is_reachable;
 use crate::state::State;
 
 /// Time that a replacement waits for its predecessor to stop, in addition to the stop grace period. Same as
@@ -18,11 +18,11 @@ use crate::state::State;
 pub const STOP_WAIT_MS: u64 = 60_000;
 
 /// Default stop grace period. Same as in Swarm.
-pub const STOP_GRACE_MS: u64 = 10_000;
+pub const DEFAULT_STOP_GRACE_MS: u64 = 10_000;
 
 /// The tasks of one slot, classified by role.
 #[derive(Debug)]
-pub struct Facts<'a> {
+pub struct SlotTasks<'a> {
     /// The slot's number or node.
     pub key: SlotKey,
     /// The active task that fills the slot.
@@ -52,21 +52,21 @@ pub fn tasks_in<'t, 'a>(tasks: &'t [&'a Arc<Task>], slot: SlotKey) -> &'t [&'a A
 /// Classifies `tasks`, which must be sorted by slot. The result also includes exhausted slots that have no
 /// tasks.
 #[must_use]
-pub fn slots_of<'a>(scope: &Scope<'a>, tasks: &[&'a Arc<Task>]) -> BTreeMap<SlotKey, Facts<'a>> {
+pub fn classify_slots<'a>(scope: &ServiceContext<'a>, tasks: &[&'a Arc<Task>]) -> BTreeMap<SlotKey, SlotTasks<'a>> {
     let mut slots = BTreeMap::new();
     for all in tasks.chunk_by(|one, next| one.plan.slot == next.plan.slot) {
         let key = all[0].plan.slot;
-        slots.insert(key, Facts::of(scope, key, all.to_vec()));
+        slots.insert(key, SlotTasks::classify(scope, key, all.to_vec()));
     }
-    let remembered = scope.state.slots_of(scope.service.id);
-    for spent in remembered.filter(|slot| slot.spent.is_some()) {
-        slots.entry(spent.key).or_insert_with(|| Facts::empty(spent.key));
+    let records = scope.state.slots_of(scope.service.id);
+    for exhausted in records.filter(|slot| slot.exhausted.is_some()) {
+        slots.entry(exhausted.key).or_insert_with(|| SlotTasks::empty(exhausted.key));
     }
     slots
 }
 
-impl<'a> Facts<'a> {
-    fn of(scope: &Scope<'a>, key: SlotKey, all: Vec<&'a Arc<Task>>) -> Self {
+impl<'a> SlotTasks<'a> {
+    fn classify(scope: &ServiceContext<'a>, key: SlotKey, all: Vec<&'a Arc<Task>>) -> Self {
         let live = all.iter().copied();
         let mut live = live.filter(|task| task.plan.desired.wants_to_run());
         let (main, second) = (live.next(), live.next());
@@ -87,8 +87,8 @@ impl<'a> Facts<'a> {
             live.iter().copied().partition(|task| replaces_live(task));
         let main = mains.iter().copied().max_by_key(|task| {
             (
-                scope.standing(task).is_fine(),
-                is_open(task),
+                scope.task_node_state(task).is_valid(),
+                is_unfinished(task),
                 task.status.state,
                 task.id,
             )
@@ -96,7 +96,7 @@ impl<'a> Facts<'a> {
         let next = nexts
             .iter()
             .copied()
-            .max_by_key(|task| (scope.is_current(task), task.id));
+            .max_by_key(|task| (scope.is_up_to_date(task), task.id));
         let kept = [main.map(|task| task.id), next.map(|task| task.id)];
         let extra = live
             .iter()
@@ -133,23 +133,23 @@ impl<'a> Facts<'a> {
 
     /// Returns the newest task that should stop but is not terminal yet.
     #[must_use]
-    pub fn leaving(&self) -> Option<&'a Arc<Task>> {
-        let stopping = |task: &&&Arc<Task>| !task.plan.desired.wants_to_run() && is_open(task);
+    pub fn stopping_task(&self) -> Option<&'a Arc<Task>> {
+        let stopping = |task: &&&Arc<Task>| !task.plan.desired.wants_to_run() && is_unfinished(task);
         self.all.iter().rev().find(stopping).copied()
     }
 }
 
 /// Returns whether a task is in a non-terminal state.
 #[must_use]
-pub fn is_open(task: &Task) -> bool {
+pub fn is_unfinished(task: &Task) -> bool {
     !task.status.state.is_terminal()
 }
 
 /// Returns the predecessor that must stop before `task` may start.
 #[must_use]
-pub fn in_the_way<'d>(draft: &'d Draft<'_>, task: &Task) -> Option<&'d Task> {
+pub fn blocking_predecessor<'d>(draft: &'d Draft<'_>, task: &Task) -> Option<&'d Task> {
     let (before, _) = task.plan.replaces()?;
-    still_there(draft, before, task.plan.inherits)
+    unfinished_predecessor(draft, before, task.plan.inherits_from)
 }
 
 /// Returns the first task in the replacement chain of `replaced` that has yet to stop.
@@ -157,10 +157,10 @@ pub fn in_the_way<'d>(draft: &'d Draft<'_>, task: &Task) -> Option<&'d Task> {
 /// The search continues only past tasks that never ran. It skips tasks on lost nodes, and the task
 /// `inherits`, because the agent itself waits for a task with an inherited reservation.
 #[must_use]
-pub fn still_there<'d>(draft: &'d Draft<'_>, replaced: TaskId, inherits: Option<TaskId>) -> Option<&'d Task> {
+pub fn unfinished_predecessor<'d>(draft: &'d Draft<'_>, replaced: TaskId, inherits: Option<TaskId>) -> Option<&'d Task> {
     let mut before = draft.task(replaced)?;
     loop {
-        if is_open(before) && inherits != Some(before.id) && answers(draft.state, before) {
+        if is_unfinished(before) && inherits != Some(before.id) && is_reachable(draft.state, before) {
             return Some(before);
         }
         if before.status.running_since.is_some() {
@@ -173,11 +173,11 @@ pub fn still_there<'d>(draft: &'d Draft<'_>, replaced: TaskId, inherits: Option<
 
 /// Returns how long a replacement waits for `task` to stop before it starts anyway.
 #[must_use]
-pub fn stop_limit_ms(state: &State, task: &Task) -> u64 {
+pub fn stop_timeout_ms(state: &State, task: &Task) -> u64 {
     let grace = state
         .template_of(task)
         .and_then(|template| template.container.stop_grace_ms);
-    STOP_WAIT_MS.saturating_add(grace.unwrap_or(STOP_GRACE_MS))
+    STOP_WAIT_MS.saturating_add(grace.unwrap_or(DEFAULT_STOP_GRACE_MS))
 }
 
 #[cfg(test)]

@@ -14,79 +14,79 @@ use std::collections::BTreeSet;
 use shoal_proto::id::{NodeId, TaskId};
 use shoal_proto::network::ingress_network;
 use shoal_proto::node::{Node, NodeState};
-use shoal_proto::service::{DRAIN_MS, Service};
-use shoal_proto::task::{Leaving, Task};
+use shoal_proto::service::{DEFAULT_DRAIN_MS, Service};
+use shoal_proto::task::{ConnectionDrain, Task};
 use shoal_proto::time::Timestamp;
 
 use super::draft::Draft;
 use super::evict::is_lost;
 use crate::dispatcher::seen::Seen;
-use crate::dispatcher::view::{takes_connections, would_take_connections};
+use crate::dispatcher::view::{accepts_connections, would_accept_connections};
 use crate::state::State;
 
 /// Maximum number of unacknowledged nodes that are recorded on a task.
-pub const UNHEARD_MAX: usize = 100;
+pub const UNACKED_MAX: usize = 100;
 
 /// The next action in draining a task.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Way {
+pub enum DrainAction {
     /// The task may be stopped now.
-    Clear,
+    Stop,
     /// Mark the task as draining.
     Mark,
     /// Wait for acknowledgements, at most until the given time.
-    Unheard(Timestamp),
+    AwaitAcks(Timestamp),
     /// Start the drain period. All nodes have acknowledged, except the listed ones, which timed out.
-    Quiet(Vec<NodeId>),
+    StartDrainPeriod(Vec<NodeId>),
     /// Let open connections finish until the given time.
-    Drains(Timestamp),
+    AwaitConnections(Timestamp),
 }
 
 /// Returns the next action in draining a task that should stop.
 #[must_use]
-pub fn way_out(draft: &Draft<'_>, task: &Task) -> Way {
+pub fn next_drain_action(draft: &Draft<'_>, task: &Task) -> DrainAction {
     let state = draft.state;
-    let Some(leaving) = &task.plan.leaving else {
-        let goes = takes_connections(task) && answers(state, task) && has_senders(state, task);
-        return if goes && another_takes_over(draft, task) {
-            Way::Mark
+    let Some(drain) = &task.plan.connection_drain else {
+        let needs_drain = accepts_connections(task) && is_reachable(state, task) && has_senders(state, task);
+        return if needs_drain && has_other_endpoint(draft, task) {
+            DrainAction::Mark
         } else {
-            Way::Clear
+            DrainAction::Stop
         };
     };
-    let still_runs = would_take_connections(task) && answers(state, task);
+    let still_runs = would_accept_connections(task) && is_reachable(state, task);
     if !still_runs {
-        return Way::Clear;
+        return DrainAction::Stop;
     }
     let service = state.service(task.plan.service);
     let drain_ms = service
         .and_then(|service| service.settings.drain_ms)
-        .unwrap_or(DRAIN_MS);
-    let until = leaving.since + state.cluster_spec().ack_timeout_ms;
-    let mut unheard = unheard(state, draft.seen, task);
-    let Some(quiet_since) = leaving.quiet_since else {
-        return if unheard.is_empty() || until <= draft.now {
-            Way::Quiet(unheard)
+        .unwrap_or(DEFAULT_DRAIN_MS);
+    let until = drain.since + state.cluster_spec().ack_timeout_ms;
+    let mut unacked = unacked(state, draft.seen, task);
+    let Some(acked_at) = drain.acked_at else {
+        return if unacked.is_empty() || until <= draft.now {
+            DrainAction::StartDrainPeriod(unacked)
         } else {
-            Way::Unheard(until)
+            DrainAction::AwaitAcks(until)
         };
     };
-    if quiet_since + drain_ms > draft.now {
-        return Way::Drains(quiet_since + drain_ms);
+    if acked_at + drain_ms > draft.now {
+        return DrainAction::AwaitConnections(acked_at + drain_ms);
     }
     // A node may have reconnected with an outdated view during the drain period. Wait for it too.
-    unheard.retain(|node| !leaving.unheard.contains(node));
-    if unheard.is_empty() || until <= draft.now {
-        Way::Clear
+    unacked.retain(|node| !drain.unacked.contains(node));
+    if unacked.is_empty() || until <= draft.now {
+        DrainAction::Stop
     } else {
-        Way::Unheard(until)
+        DrainAction::AwaitAcks(until)
     }
 }
 
 /// Returns whether every node that could send traffic to a draining task has acknowledged the drain.
 #[must_use]
-pub fn is_known(state: &State, seen: &Seen, task: &Task) -> bool {
-    unheard(state, Some(seen), task).is_empty()
+pub fn is_drain_acked(state: &State, seen: &Seen, task: &Task) -> bool {
+    unacked(state, Some(seen), task).is_empty()
 }
 
 /// Returns the ready nodes that could send traffic to a task.
@@ -106,15 +106,15 @@ pub fn senders(state: &State, task: &Task) -> BTreeSet<NodeId> {
         let ready = state.nodes().filter(|node| is_ready(node));
         return ready.map(|node| node.id).collect();
     }
-    let named = task.plan.addresses.iter().map(|(network, _)| *network);
-    named
+    let networks = task.plan.addresses.iter().map(|(network, _)| *network);
+    networks
         .filter(|network| *network != ingress_network())
         .flat_map(|id| {
             let attachable = state.network(id).filter(|network| network.spec.attachable);
-            let parts = attachable
+            let block_owners = attachable
                 .into_iter()
                 .flat_map(|network| network.blocks.keys().copied());
-            state.carriers(id).chain(parts)
+            state.nodes_on_network(id).chain(block_owners)
         })
         .filter(|id| state.node(*id).is_some_and(|node| is_ready(node)))
         .collect()
@@ -125,97 +125,97 @@ fn has_senders(state: &State, task: &Task) -> bool {
 }
 
 /// Returns whether a task is on a node that exists and is not lost.
-pub(super) fn answers(state: &State, task: &Task) -> bool {
+pub(crate) fn is_reachable(state: &State, task: &Task) -> bool {
     let node = task.plan.node.and_then(|node| state.node(node));
     node.is_some_and(|node| !is_lost(node))
 }
 
 /// Returns whether another task of the service can take the connections. If not, draining would only extend
 /// the outage.
-fn another_takes_over(draft: &Draft<'_>, task: &Task) -> bool {
+fn has_other_endpoint(draft: &Draft<'_>, task: &Task) -> bool {
     // A draining task that this step has not tried to stop may be returned to service at the end of the step.
-    let stays = |other: &Task| would_take_connections(other) && !draft.leaves.contains(&other.id);
+    let is_serving = |other: &Task| would_accept_connections(other) && !draft.draining.contains(&other.id);
     let others = draft.state.tasks_of_service(task.plan.service);
     others
         .filter(|other| other.id != task.id)
         .filter_map(|other| draft.task(other.id))
-        .any(|other| stays(other) && answers(draft.state, other))
+        .any(|other| is_serving(other) && is_reachable(draft.state, other))
 }
 
 /// Returns the senders that have not acknowledged the log entry with the drain mark. If the mark is not
 /// committed yet, these are all senders.
-fn unheard(state: &State, seen: Option<&Seen>, task: &Task) -> Vec<NodeId> {
-    let marked = state.task(task.id).filter(|stored| stored.plan.leaving.is_some());
+fn unacked(state: &State, seen: Option<&Seen>, task: &Task) -> Vec<NodeId> {
+    let marked = state.task(task.id).filter(|stored| stored.plan.connection_drain.is_some());
     let senders = senders(state, task);
     match (marked, seen) {
         (Some(marked), Some(seen)) => seen
             .lagging(senders, marked.meta.changed_at)
-            .take(UNHEARD_MAX)
+            .take(UNACKED_MAX)
             .collect(),
-        _ => senders.into_iter().take(UNHEARD_MAX).collect(),
+        _ => senders.into_iter().take(UNACKED_MAX).collect(),
     }
 }
 
 impl Draft<'_> {
     /// Advances the drain of a task, and returns whether the task may be stopped now.
-    pub(super) fn may_stop(&mut self, id: TaskId) -> bool {
+    pub(crate) fn advance_drain(&mut self, id: TaskId) -> bool {
         let Some(task) = self.task(id) else {
             return true;
         };
-        let way = way_out(self, task);
-        if way != Way::Clear {
-            self.leaves.insert(id);
+        let action = next_drain_action(self, task);
+        if action != DrainAction::Stop {
+            self.draining.insert(id);
         }
-        match way {
-            Way::Clear => return true,
-            Way::Mark => {
+        match action {
+            DrainAction::Stop => return true,
+            DrainAction::Mark => {
                 let since = self.now;
-                self.mark(id, |_| Leaving {
+                self.update_drain(id, |_| ConnectionDrain {
                     since,
-                    quiet_since: None,
-                    unheard: Vec::new(),
+                    acked_at: None,
+                    unacked: Vec::new(),
                 });
             }
-            Way::Unheard(until) => {
-                self.unheard.insert(id);
+            DrainAction::AwaitAcks(until) => {
+                self.unacked.insert(id);
                 self.wake_by(until);
             }
-            Way::Quiet(unheard) => {
-                let quiet_since = Some(self.now);
-                self.mark(id, |before| Leaving {
-                    quiet_since,
-                    unheard,
+            DrainAction::StartDrainPeriod(unacked) => {
+                let acked_at = Some(self.now);
+                self.update_drain(id, |before| ConnectionDrain {
+                    acked_at,
+                    unacked,
                     ..before
                 });
             }
-            Way::Drains(until) => self.wake_by(until),
+            DrainAction::AwaitConnections(until) => self.wake_by(until),
         }
         false
     }
 
     /// Cancels the drain of a task that this step has not tried to stop, so that it receives connections
     /// again.
-    pub(super) fn stay(&mut self, id: TaskId) {
-        let leaves = self.task(id).is_some_and(|task| task.plan.leaving.is_some());
-        let asked = self.leaves.contains(&id);
-        if leaves
-            && !asked
+    pub(crate) fn cancel_drain(&mut self, id: TaskId) {
+        let is_draining = self.task(id).is_some_and(|task| task.plan.connection_drain.is_some());
+        let stop_requested = self.draining.contains(&id);
+        if is_draining
+            && !stop_requested
             && let Some(task) = self.task_mut(id).filter(|task| task.plan.desired.wants_to_run())
         {
-            task.plan.leaving = None;
+            task.plan.connection_drain = None;
         }
     }
 
-    fn mark(&mut self, id: TaskId, how: impl FnOnce(Leaving) -> Leaving) {
+    fn update_drain(&mut self, id: TaskId, update: impl FnOnce(ConnectionDrain) -> ConnectionDrain) {
         let since = self.now;
         if let Some(task) = self.task_mut(id) {
-            let unmarked = Leaving {
+            let unmarked = ConnectionDrain {
                 since,
-                quiet_since: None,
-                unheard: Vec::new(),
+                acked_at: None,
+                unacked: Vec::new(),
             };
-            let before = task.plan.leaving.take().map_or(unmarked, |leaving| *leaving);
-            task.plan.leaving = Some(Box::new(how(before)));
+            let before = task.plan.connection_drain.take().map_or(unmarked, |drain| *drain);
+            task.plan.connection_drain = Some(Box::new(update(before)));
         }
     }
 }

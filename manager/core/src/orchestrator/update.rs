@@ -37,27 +37,27 @@ use super::depends;
 use super::draft::Draft;
 use super::evict::is_lost;
 use super::restart;
-use super::scope::{Scope, Standing, policy_of};
-use super::slot::{Facts, is_open, stop_limit_ms};
-use crate::scheduler::filter::{Request, availability};
+use super::scope::{ServiceContext, TaskNodeState, policy_of};
+use super::slot::{SlotTasks, is_unfinished, stop_timeout_ms};
+use crate::scheduler::filter::{PlacementRequest, availability};
 use crate::state::State;
 
 /// The actions that the rollout allows in this step.
 #[derive(Debug, Default)]
-pub struct Plan {
+pub struct RolloutPlan {
     /// Slots to start replacing now.
     pub begin: BTreeSet<SlotKey>,
     /// Outdated slots that wait for a later batch.
-    pub waits: BTreeSet<SlotKey>,
+    pub deferred: BTreeSet<SlotKey>,
     /// Slots in which the new task failed during this rollout. The restart policy retries them.
     pub retry: BTreeSet<SlotKey>,
     /// Whether a failure action changed the service. If so, its slots are reconciled in the next step.
-    pub turned: bool,
+    pub service_changed: bool,
 }
 
 /// Returns the update order of the unfinished rollout, or of the next update if there is none.
 #[must_use]
-pub fn order_of(service: &Service) -> UpdateOrder {
+pub fn update_order(service: &Service) -> UpdateOrder {
     let rollout = service.rollout.as_ref();
     if rollout.is_some_and(|rollout| rollout.state != RolloutState::Completed) {
         policy_of(service).order
@@ -71,59 +71,59 @@ pub fn order_of(service: &Service) -> UpdateOrder {
 /// The task must belong to the rollout, be up to date, and have failed through its own fault before it ran or
 /// during the monitoring period.
 #[must_use]
-pub fn counts_as_failure(scope: &Scope<'_>, task: &Task) -> bool {
-    let Some(rollout) = scope.rolling() else {
+pub fn counts_as_failure(scope: &ServiceContext<'_>, task: &Task) -> bool {
+    let Some(rollout) = scope.running_rollout() else {
         return false;
     };
-    let of_it = is_replacement(task) || takes_over(scope, task);
-    let made_by_it = task.meta.created_at >= rollout.started_at && of_it;
-    let answers =
-        made_by_it || (was_under_way(rollout, task) && Some(task.status.since) >= rollout.resumed_at);
+    let is_rollout_task = is_update_replacement(task) || replaces_lost_outdated(scope, task);
+    let created_by_rollout = task.meta.created_at >= rollout.started_at && is_rollout_task;
+    let belongs_to_rollout =
+        created_by_rollout || (existed_at_resume(rollout, task) && Some(task.status.since) >= rollout.resumed_at);
     let monitor_ms = scope.policy().monitor_ms;
     let early = match task.status.running_since {
         None => true,
         Some(since) => monitor_ms > 0 && task.status.since.ms_since(since) <= monitor_ms,
     };
     // A run-once task that completed has not failed.
-    let over = task.status.state == TaskState::Complete
+    let ran_once = task.status.state == TaskState::Complete
         && scope.service.settings.restart.condition != RestartCondition::Any;
-    task.status.fault == Fault::Own && answers && early && !over && scope.is_current(task)
+    task.status.fault == Fault::Own && belongs_to_rollout && early && !ran_once && scope.is_up_to_date(task)
 }
 
 /// Returns whether a task existed when an operator resumed the rollout. Only its failures after the resume
 /// count, even if the restart policy created the task.
-fn was_under_way(rollout: &Rollout, task: &Task) -> bool {
+fn existed_at_resume(rollout: &Rollout, task: &Task) -> bool {
     rollout.resumed_at.is_some_and(|at| task.meta.created_at <= at)
 }
 
 /// Advances the rollout and returns the actions allowed in this step. `slots` must hold only the desired
 /// slots.
-pub fn plan<'a>(draft: &mut Draft<'_>, scope: &Scope<'a>, slots: &BTreeMap<SlotKey, Facts<'a>>) -> Plan {
-    let mut plan = Plan::default();
-    if scope.is_paused() || depends::holds_rollout(draft, scope) {
+pub fn plan<'a>(draft: &mut Draft<'_>, scope: &ServiceContext<'a>, slots: &BTreeMap<SlotKey, SlotTasks<'a>>) -> RolloutPlan {
+    let mut plan = RolloutPlan::default();
+    if scope.is_paused() || depends::blocks_rollout(draft, scope) {
         return plan;
     }
-    let round = Round::look(draft, scope, slots);
-    if let Some(rollout) = scope.rolling()
-        && round.too_many_failures()
-        && let Some(turned) = round.act_on_failures(draft, rollout)
+    let progress = RolloutProgress::compute(draft, scope, slots);
+    if let Some(rollout) = scope.running_rollout()
+        && progress.too_many_failures()
+        && let Some(updated) = progress.apply_failure_action(draft, rollout)
     {
-        draft.put_service(turned);
+        draft.put_service(updated);
         draft.wake_by(draft.now);
-        plan.turned = true;
+        plan.service_changed = true;
         return plan;
     }
     let service = scope.service;
     let mut rollout = service.rollout.clone();
-    plan.begin = round.begin(draft, rollout.as_mut());
-    round.settle(draft, rollout.as_mut(), plan.begin.is_empty());
-    let good_revision = round.good_revision(draft);
-    plan.waits = round
-        .dirty
+    plan.begin = progress.begin(draft, rollout.as_mut());
+    progress.update_status(draft, rollout.as_mut(), plan.begin.is_empty());
+    let good_revision = progress.good_revision(draft);
+    plan.deferred = progress
+        .outdated
         .into_iter()
         .filter(|key| !plan.begin.contains(key))
         .collect();
-    plan.retry = round.retry;
+    plan.retry = progress.retry;
     if rollout != service.rollout || good_revision != service.good_revision {
         draft.put_service(Service {
             rollout,
@@ -135,11 +135,11 @@ pub fn plan<'a>(draft: &mut Draft<'_>, scope: &Scope<'a>, slots: &BTreeMap<SlotK
 }
 
 /// The rollout progress of a service's slots, computed in each step.
-struct Round<'r, 'a> {
-    scope: &'r Scope<'a>,
-    slots: &'r BTreeMap<SlotKey, Facts<'a>>,
+struct RolloutProgress<'r, 'a> {
+    scope: &'r ServiceContext<'a>,
+    slots: &'r BTreeMap<SlotKey, SlotTasks<'a>>,
     /// Outdated slots that have not been started, in replacement order.
-    dirty: Vec<SlotKey>,
+    outdated: Vec<SlotKey>,
     retry: BTreeSet<SlotKey>,
     in_progress: u64,
     /// Whether a slot is unfinished but does not count against the parallelism. For example, its new task is
@@ -148,172 +148,172 @@ struct Round<'r, 'a> {
     /// Number of pending new tasks, which the scheduler may place in this step.
     may_be_placed: u64,
     /// The time at which the rollout stops waiting for an old task to stop.
-    look_again: Option<Timestamp>,
+    stop_deadline: Option<Timestamp>,
     failed: Vec<SlotKey>,
     /// The failed slots that missed the progress deadline.
-    late: Vec<SlotKey>,
+    overdue: Vec<SlotKey>,
     /// The earliest progress deadline that is still in the future.
-    late_at: Option<Timestamp>,
+    next_deadline: Option<Timestamp>,
     /// Whether this rollout has started to replace any slot.
     begun: bool,
     /// End of the monitoring period of the most recently started new task.
-    watched_until: Option<Timestamp>,
+    monitored_until: Option<Timestamp>,
     /// Whether a slot falls back to its old template because the new one fits on no node.
-    returns: bool,
+    has_fallback: bool,
     /// Placement requirements of the new template, with this step's tentative reservations counted for
     /// `max_skew`.
-    request: Option<Request<'a>>,
+    request: Option<PlacementRequest<'a>>,
     /// Number of leading nodes, in id order, that are known not to fit the new template. Searches skip them.
-    full: usize,
+    skipped_nodes: usize,
 }
 
-impl<'r, 'a> Round<'r, 'a> {
-    fn look(draft: &mut Draft<'_>, scope: &'r Scope<'a>, slots: &'r BTreeMap<SlotKey, Facts<'a>>) -> Self {
-        let mut round = Self {
+impl<'r, 'a> RolloutProgress<'r, 'a> {
+    fn compute(draft: &mut Draft<'_>, scope: &'r ServiceContext<'a>, slots: &'r BTreeMap<SlotKey, SlotTasks<'a>>) -> Self {
+        let mut progress = Self {
             scope,
             slots,
-            dirty: Vec::new(),
+            outdated: Vec::new(),
             retry: BTreeSet::new(),
             in_progress: 0,
             lagging: false,
-            look_again: None,
+            stop_deadline: None,
             may_be_placed: 0,
             failed: Vec::new(),
-            late: Vec::new(),
-            late_at: None,
+            overdue: Vec::new(),
+            next_deadline: None,
             begun: false,
-            watched_until: None,
-            returns: false,
+            monitored_until: None,
+            has_fallback: false,
             request: None,
-            full: 0,
+            skipped_nodes: 0,
         };
-        for facts in slots.values() {
-            round.look_at(facts, draft);
+        for slot_tasks in slots.values() {
+            progress.classify_slot(slot_tasks, draft);
         }
-        round.put_in_order();
-        round
+        progress.sort_outdated();
+        progress
     }
 
-    fn look_at(&mut self, facts: &Facts<'a>, draft: &mut Draft<'_>) {
-        let (slot, now) = (draft.slot(self.scope.service.id, facts.key), draft.now);
-        let late = self.is_late(facts, draft);
-        let started = self.scope.rolling().map(|rollout| rollout.started_at);
+    fn classify_slot(&mut self, slot_tasks: &SlotTasks<'a>, draft: &mut Draft<'_>) {
+        let (slot, now) = (draft.slot(self.scope.service.id, slot_tasks.key), draft.now);
+        let overdue = self.check_deadline(slot_tasks, draft);
+        let started = self.scope.running_rollout().map(|rollout| rollout.started_at);
         let recorded = started.is_some() && slot.and_then(|slot| slot.update_failed_at) >= started;
-        let mut live = [facts.main, facts.next].into_iter().flatten();
+        let mut live = [slot_tasks.main, slot_tasks.next].into_iter().flatten();
         let failed =
-            late || recorded || live.any(|task| !is_open(task) && counts_as_failure(self.scope, task));
+            overdue || recorded || live.any(|task| !is_unfinished(task) && counts_as_failure(self.scope, task));
         if failed {
-            self.failed.push(facts.key);
+            self.failed.push(slot_tasks.key);
         }
-        let fresh = [facts.main, facts.next].into_iter().flatten();
-        let mut fresh = fresh.filter(|task| is_replacement(task) && self.scope.is_current(task));
+        let fresh = [slot_tasks.main, slot_tasks.next].into_iter().flatten();
+        let mut fresh = fresh.filter(|task| is_update_replacement(task) && self.scope.is_up_to_date(task));
         let fresh = fresh.next();
         self.begun |= failed || fresh.is_some_and(|task| Some(task.meta.created_at) >= started);
         if !failed {
-            self.watch(facts);
+            self.extend_monitoring(slot_tasks);
         }
-        if !failed && self.is_in_progress(facts, now) {
+        if !failed && self.is_in_progress(slot_tasks, now) {
             self.in_progress += 1;
-            self.look_again = self
-                .look_again
-                .or(self.leaves_until(facts).filter(|until| *until > now));
+            self.stop_deadline = self
+                .stop_deadline
+                .or(self.old_task_deadline(slot_tasks).filter(|until| *until > now));
             return;
         }
-        self.may_be_placed += u64::from(fresh.is_some() && waits_alone(self.scope.state, facts));
+        self.may_be_placed += u64::from(fresh.is_some() && is_only_pending(self.scope.state, slot_tasks));
         // A slot that missed the deadline delays completion only while its old task is still active.
-        let alone = fresh.is_some() && waits_alone(self.scope.state, facts);
-        self.lagging |= !late && (alone || self.comes_again(facts));
-        self.lagging |= (failed && facts.next.is_some()) || self.is_outdated_pair(facts);
-        if !self.is_dirty(facts, slot) {
+        let only_pending = fresh.is_some() && is_only_pending(self.scope.state, slot_tasks);
+        self.lagging |= !overdue && (only_pending || self.is_restarting(slot_tasks));
+        self.lagging |= (failed && slot_tasks.next.is_some()) || self.is_outdated_pair(slot_tasks);
+        if !self.is_outdated(slot_tasks, slot) {
             return;
         }
         if failed {
-            self.retry.insert(facts.key);
-        } else if self.is_left_alone(facts, draft) {
+            self.retry.insert(slot_tasks.key);
+        } else if self.should_skip(slot_tasks, draft) {
             self.lagging = true;
         } else {
-            self.dirty.push(facts.key);
+            self.outdated.push(slot_tasks.key);
         }
     }
 
     /// Extends the monitoring period to cover the slot's new tasks, and its tasks that existed when the
     /// rollout was resumed. The period starts when a task starts running.
-    fn watch(&mut self, facts: &Facts<'a>) {
-        let (scope, rollout) = (self.scope, self.scope.rolling());
-        let watched = |task: &&Arc<Task>| {
-            let under_way = rollout.is_some_and(|rollout| was_under_way(rollout, task));
-            scope.is_current(task) && (is_replacement(task) || under_way)
+    fn extend_monitoring(&mut self, slot_tasks: &SlotTasks<'a>) {
+        let (scope, rollout) = (self.scope, self.scope.running_rollout());
+        let is_monitored = |task: &&Arc<Task>| {
+            let is_resumed_task = rollout.is_some_and(|rollout| existed_at_resume(rollout, task));
+            scope.is_up_to_date(task) && (is_update_replacement(task) || is_resumed_task)
         };
-        let live = [facts.main, facts.next].into_iter().flatten();
-        let since = live.filter(watched).filter_map(|task| task.status.running_since);
+        let live = [slot_tasks.main, slot_tasks.next].into_iter().flatten();
+        let since = live.filter(is_monitored).filter_map(|task| task.status.running_since);
         let until = since.max().map(|since| since + scope.policy().monitor_ms);
-        self.watched_until = self.watched_until.max(until);
+        self.monitored_until = self.monitored_until.max(until);
     }
 
     /// Returns whether a slot is being replaced: from the creation of the new task until it runs and the old
     /// task has stopped.
-    fn is_in_progress(&self, facts: &Facts<'a>, now: Timestamp) -> bool {
+    fn is_in_progress(&self, slot_tasks: &SlotTasks<'a>, now: Timestamp) -> bool {
         let scope = self.scope;
         // A replacement for another reason, such as a node drain, is not part of the rollout.
-        let pair = facts.next.is_some_and(|next| is_replacement(next));
-        let mut live = [facts.main, facts.next].into_iter().flatten();
-        let comes = live.any(|task| {
-            let fresh = is_replacement(task)
-                && scope.is_current(task)
-                && is_open(task)
-                && !waits_alone(self.scope.state, facts);
+        let pair = slot_tasks.next.is_some_and(|next| is_update_replacement(next));
+        let mut live = [slot_tasks.main, slot_tasks.next].into_iter().flatten();
+        let is_starting = live.any(|task| {
+            let fresh = is_update_replacement(task)
+                && scope.is_up_to_date(task)
+                && is_unfinished(task)
+                && !is_only_pending(self.scope.state, slot_tasks);
             fresh && (task.status.running_since.is_none() || pair) && !self.on_lost_node(task)
         });
-        comes || self.leaves_until(facts).is_some_and(|until| until > now)
+        is_starting || self.old_task_deadline(slot_tasks).is_some_and(|until| until > now)
     }
 
     /// Returns whether the slot has an up-to-date task that has yet to start, such as the restart of a new
     /// task. The earlier exit need not have counted as a failure.
-    fn comes_again(&self, facts: &Facts<'a>) -> bool {
-        let main = facts.main.filter(|_| facts.next.is_none());
-        let stands_in = facts
+    fn is_restarting(&self, slot_tasks: &SlotTasks<'a>) -> bool {
+        let main = slot_tasks.main.filter(|_| slot_tasks.next.is_none());
+        let substitute = slot_tasks
             .next
-            .filter(|_| facts.main.is_some_and(|main| self.on_lost_node(main)));
-        main.or(stands_in).is_some_and(|task| {
-            let comes = is_open(task) && task.status.running_since.is_none();
-            comes && self.scope.is_current(task) && !self.on_lost_node(task)
+            .filter(|_| slot_tasks.main.is_some_and(|main| self.on_lost_node(main)));
+        main.or(substitute).is_some_and(|task| {
+            let is_starting = is_unfinished(task) && task.status.running_since.is_none();
+            is_starting && self.scope.is_up_to_date(task) && !self.on_lost_node(task)
         })
     }
 
     /// Returns the stop deadline of the slot's old tasks, after which they are treated as stopped.
-    fn leaves_until(&self, facts: &Facts<'a>) -> Option<Timestamp> {
-        let going = facts.all.iter().filter(|task| {
-            let old = task.plan.stop_reason.as_deref() == Some(&Reason::Updated) && is_open(task);
+    fn old_task_deadline(&self, slot_tasks: &SlotTasks<'a>) -> Option<Timestamp> {
+        let stopping = slot_tasks.all.iter().filter(|task| {
+            let old = task.plan.stop_reason.as_deref() == Some(&Reason::Updated) && is_unfinished(task);
             old && task.status.running_since.is_some() && !self.on_lost_node(task)
         });
-        going
-            .filter_map(|task| Some(task.plan.stop_since? + stop_limit_ms(self.scope.state, task)))
+        stopping
+            .filter_map(|task| Some(task.plan.stop_since? + stop_timeout_ms(self.scope.state, task)))
             .max()
     }
 
-    fn is_dirty(&self, facts: &Facts<'a>, slot: Option<&Slot>) -> bool {
-        let spent_for = |wanted: bool| {
+    fn is_outdated(&self, slot_tasks: &SlotTasks<'a>, slot: Option<&Slot>) -> bool {
+        let is_exhausted_with = |wanted: bool| {
             let policy = &self.scope.service.settings.restart;
             slot.is_some_and(|slot| {
-                restart::is_spent(policy, slot) && self.scope.is_content_wanted(slot.revision) == wanted
+                restart::is_exhausted(policy, slot) && self.scope.has_desired_template(slot.revision) == wanted
             })
         };
-        match (facts.main, facts.next) {
-            (None, _) => spent_for(false),
-            (Some(main), None) => !self.scope.is_current(main) && !spent_for(true) && self.can_replace(main),
+        match (slot_tasks.main, slot_tasks.next) {
+            (None, _) => is_exhausted_with(false),
+            (Some(main), None) => !self.scope.is_up_to_date(main) && !is_exhausted_with(true) && self.can_replace(main),
             // An outdated replacement created by a node drain is itself replaced when the slot's turn comes.
             (Some(_), Some(next)) => {
-                self.is_outdated_pair(facts) && !spent_for(true) && next.status.state < TaskState::Running
+                self.is_outdated_pair(slot_tasks) && !is_exhausted_with(true) && next.status.state < TaskState::Running
             }
         }
     }
 
     /// Returns whether an outdated task is being moved to another node, and its replacement is also outdated
     /// and was not created by the rollout.
-    fn is_outdated_pair(&self, facts: &Facts<'a>) -> bool {
-        let pair = facts.main.zip(facts.next);
+    fn is_outdated_pair(&self, slot_tasks: &SlotTasks<'a>) -> bool {
+        let pair = slot_tasks.main.zip(slot_tasks.next);
         pair.is_some_and(|(main, next)| {
-            !is_replacement(next) && !self.scope.is_current(main) && !self.scope.is_current(next)
+            !is_update_replacement(next) && !self.scope.is_up_to_date(main) && !self.scope.is_up_to_date(next)
         })
     }
 
@@ -324,7 +324,7 @@ impl<'r, 'a> Round<'r, 'a> {
         let Some(node) = node else {
             return true;
         };
-        let must_stay = self.scope.is_global() || self.scope.bound_by(task).is_some();
+        let must_stay = self.scope.is_global() || self.scope.pinning_volume(task).is_some();
         !must_stay || availability(node).is_none()
     }
 
@@ -340,24 +340,24 @@ impl<'r, 'a> Round<'r, 'a> {
         let policy = self.scope.policy();
         if !self.scope.service.waits_for.is_empty() {
             // The service is still waiting for dependencies, so it has no running task to protect.
-            return self.dirty.iter().copied().collect();
+            return self.outdated.iter().copied().collect();
         }
         if self.needs_approval(draft) {
             if let Some(rollout) = rollout {
-                self.ask_for_approval(draft, rollout);
+                self.pause_for_approval(draft, rollout);
             }
             return BTreeSet::new();
         }
-        let at_once = if policy.parallelism == 0 {
+        let parallelism = if policy.parallelism == 0 {
             u64::MAX
         } else {
             policy.parallelism
         };
-        let free = at_once.saturating_sub(self.in_progress);
-        if self.dirty.is_empty() || free == 0 {
+        let free = parallelism.saturating_sub(self.in_progress);
+        if self.outdated.is_empty() || free == 0 {
             return BTreeSet::new();
         }
-        if draft.retries_waiting && free <= self.may_be_placed {
+        if draft.retries_pending && free <= self.may_be_placed {
             // The scheduler may place the pending tasks in this step, which would use up the parallelism.
             // Decide in the next step.
             draft.wake_by(draft.now);
@@ -365,8 +365,8 @@ impl<'r, 'a> Round<'r, 'a> {
         }
         let due = self.is_batch_due(draft, rollout);
         let free = usize::try_from(free).unwrap_or(usize::MAX);
-        let next = self.dirty.iter().copied();
-        next.filter(|key| due || self.must_leave(*key))
+        let next = self.outdated.iter().copied();
+        next.filter(|key| due || self.is_on_drained_node(*key))
             .take(free)
             .collect()
     }
@@ -392,12 +392,12 @@ impl<'r, 'a> Round<'r, 'a> {
     }
 
     /// Returns whether the slot's node is drained. Such a slot does not wait for the delay between batches.
-    fn must_leave(&self, key: SlotKey) -> bool {
-        let main = self.slots.get(&key).and_then(|facts| facts.main);
+    fn is_on_drained_node(&self, key: SlotKey) -> bool {
+        let main = self.slots.get(&key).and_then(|slot_tasks| slot_tasks.main);
         main.is_some_and(|main| {
             matches!(
-                self.scope.standing(main),
-                Standing::Leaving(Reason::NodeDrained(_))
+                self.scope.task_node_state(main),
+                TaskNodeState::MustLeave(Reason::NodeDrained(_))
             )
         })
     }
@@ -405,36 +405,36 @@ impl<'r, 'a> Round<'r, 'a> {
 
 /// Returns whether a slot holds only a pending task and had no running task when the update reached it. Such
 /// a slot holds no resources, so the rollout can proceed without it.
-fn waits_alone(state: &State, facts: &Facts<'_>) -> bool {
-    let main = facts
+fn is_only_pending(state: &State, slot_tasks: &SlotTasks<'_>) -> bool {
+    let main = slot_tasks
         .main
-        .filter(|main| main.plan.node.is_none() && is_open(main));
+        .filter(|main| main.plan.node.is_none() && is_unfinished(main));
     let before = main
         .and_then(|main| main.plan.replaces())
         .and_then(|(before, _)| state.task(before));
-    let had_run = before.is_some_and(|before| before.status.running_since.is_some() && !was_last(before));
-    main.is_some() && !had_run && facts.next.is_none() && facts.leaving().is_none()
+    let had_run = before.is_some_and(|before| before.status.running_since.is_some() && !was_final_attempt(before));
+    main.is_some() && !had_run && slot_tasks.next.is_none() && slot_tasks.stopping_task().is_none()
 }
 
 /// Returns whether the restart policy left the slot empty after this task.
-fn was_last(task: &Task) -> bool {
+fn was_final_attempt(task: &Task) -> bool {
     matches!(
         task.plan.stop_reason.as_deref(),
-        Some(Reason::AttemptsExhausted { .. } | Reason::ConditionMet)
+        Some(Reason::AttemptsExhausted { .. } | Reason::RestartNotRequired)
     )
 }
 
 /// Returns whether an up-to-date task replaced an outdated task on a lost node. This happens when the
 /// outdated template has no restart attempts left.
-pub(super) fn takes_over(scope: &Scope<'_>, task: &Task) -> bool {
+pub(super) fn replaces_lost_outdated(scope: &ServiceContext<'_>, task: &Task) -> bool {
     let lost = match task.plan.replaces() {
         Some((old, Reason::NodeDown(_))) => scope.state.task(old),
         _ => None,
     };
-    lost.is_some_and(|old| !scope.is_current(old) && scope.is_current(task))
+    lost.is_some_and(|old| !scope.is_up_to_date(old) && scope.is_up_to_date(task))
 }
 
 /// Returns whether a rollout created the task.
-fn is_replacement(task: &Task) -> bool {
+fn is_update_replacement(task: &Task) -> bool {
     matches!(task.plan.replaces(), Some((_, Reason::Updated)))
 }

@@ -7,7 +7,7 @@ use std::collections::btree_map::Entry;
 use shoal_proto::id::TaskId;
 use shoal_proto::reason::{Obstacle, Reason};
 
-use super::filter::{Binding, Request};
+use super::filter::{VolumeBinding, PlacementRequest};
 use super::node_view::NodeView;
 
 /// Maximum number of distinct obstacles stored on a pending task.
@@ -16,8 +16,8 @@ pub const OBSTACLES_MAX: usize = 16;
 /// Returns the pending reason for a task, built from the first obstacle on each node in `views`.
 #[must_use]
 pub fn no_suitable_node<'v>(
-    request: &Request<'_>,
-    binding: &Binding,
+    request: &PlacementRequest<'_>,
+    binding: &VolumeBinding,
     inherits: Option<TaskId>,
     views: impl Iterator<Item = &'v NodeView>,
 ) -> Reason {
@@ -36,11 +36,11 @@ pub fn tally(obstacles: impl Iterator<Item = Obstacle>) -> Vec<(Obstacle, u32)> 
 pub(super) fn tally_counted(obstacles: impl Iterator<Item = (Obstacle, u32)>) -> Vec<(Obstacle, u32)> {
     let mut kinds: BTreeMap<(u8, String), (Obstacle, u32)> = BTreeMap::new();
     for (obstacle, count) in obstacles {
-        match kinds.entry(kind(&obstacle)) {
-            Entry::Occupied(mut known) => {
-                let (kept, nodes) = known.get_mut();
+        match kinds.entry(grouping_key(&obstacle)) {
+            Entry::Occupied(mut entry) => {
+                let (kept, nodes) = entry.get_mut();
                 *nodes += count;
-                keep_nearer(kept, obstacle);
+                merge_obstacle(kept, obstacle);
             }
             Entry::Vacant(new) => {
                 new.insert((obstacle, count));
@@ -53,7 +53,7 @@ pub(super) fn tally_counted(obstacles: impl Iterator<Item = (Obstacle, u32)>) ->
     all
 }
 
-fn kind(obstacle: &Obstacle) -> (u8, String) {
+fn grouping_key(obstacle: &Obstacle) -> (u8, String) {
     match obstacle {
         Obstacle::NotReady => (0, String::new()),
         Obstacle::Paused => (1, String::new()),
@@ -68,13 +68,13 @@ fn kind(obstacle: &Obstacle) -> (u8, String) {
         Obstacle::Pids { .. } => (10, String::new()),
         Obstacle::HostPort { port, .. } => (11, port.to_string()),
         Obstacle::MaxReplicas { .. } => (12, String::new()),
-        Obstacle::Things { kind, .. } => (13, kind.clone()),
-        Obstacle::Thing {
-            kind,
+        Obstacle::GenericResources { kind: resource_kind, .. } => (13, resource_kind.clone()),
+        Obstacle::NamedResource {
+            kind: resource_kind,
             name,
             holder: Some(_),
-        } => (14, format!("{kind} {name}")),
-        Obstacle::Thing { kind, name, .. } => (15, format!("{kind} {name}")),
+        } => (14, format!("{resource_kind} {name}")),
+        Obstacle::NamedResource { kind: resource_kind, name, .. } => (15, format!("{resource_kind} {name}")),
         Obstacle::Skew { value, .. } => (16, value.clone()),
         Obstacle::AgentTooOld { .. } => (17, String::new()),
         Obstacle::VolumeMoving(volume) => (18, volume.clone()),
@@ -82,7 +82,7 @@ fn kind(obstacle: &Obstacle) -> (u8, String) {
 }
 
 /// Merges `other` into `kept`, keeping the smaller shortage.
-fn keep_nearer(kept: &mut Obstacle, other: Obstacle) {
+fn merge_obstacle(kept: &mut Obstacle, other: Obstacle) {
     match (kept, other) {
         (
             Obstacle::Cpu {
@@ -94,7 +94,7 @@ fn keep_nearer(kept: &mut Obstacle, other: Obstacle) {
         ) => *one = (*one).min(other),
         (Obstacle::Memory { missing_bytes: one }, Obstacle::Memory { missing_bytes: other })
         | (Obstacle::Pids { missing: one }, Obstacle::Pids { missing: other })
-        | (Obstacle::Things { missing: one, .. }, Obstacle::Things { missing: other, .. }) => {
+        | (Obstacle::GenericResources { missing: one, .. }, Obstacle::GenericResources { missing: other, .. }) => {
             *one = (*one).min(other);
         }
         // If different tasks hold the port on different nodes, report only the port.

@@ -17,7 +17,7 @@ fn shortage(kind: u8, missing: u64) -> Obstacle {
             missing_bytes: missing,
         },
         2 => Obstacle::Pids { missing },
-        _ => Obstacle::Things {
+        _ => Obstacle::GenericResources {
             kind: format!("kind {kind}"),
             missing,
         },
@@ -28,7 +28,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 64, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn of_each_kind_the_smallest_shortage_is_told_and_how_many_nodes_have_one(
+    fn tally_reports_the_smallest_shortage_and_node_count(
         shortages in prop::collection::vec((0_u8..5, 1_u64..9), 0..30),
     ) {
         let mut kinds = BTreeMap::<u8, (u64, u32)>::new();
@@ -37,10 +37,10 @@ proptest! {
             *least = (*least).min(*missing);
             *nodes += 1;
         }
-        let told = kinds.into_iter().map(|(kind, (least, nodes))| (shortage(kind, least), nodes));
-        let mut told: Vec<(Obstacle, u32)> = told.collect();
-        told.sort_by_key(|(_, nodes)| Reverse(*nodes));
+        let expected = kinds.into_iter().map(|(kind, (least, nodes))| (shortage(kind, least), nodes));
+        let mut expected: Vec<(Obstacle, u32)> = expected.collect();
+        expected.sort_by_key(|(_, nodes)| Reverse(*nodes));
         let obstacles = shortages.into_iter().map(|(kind, missing)| shortage(kind, missing));
-        prop_assert_eq!(tally(obstacles), told);
+        prop_assert_eq!(tally(obstacles), expected);
     }
 }

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
 
-use shoal_proto::constraint::{Constraint, parse, plain_arch};
+use shoal_proto::constraint::{Constraint, parse, normalize_arch};
 use shoal_proto::container::MountKind;
 use shoal_proto::digest::Digest;
 use shoal_proto::id::{NodeId, ServiceId, TaskId};
@@ -19,48 +19,48 @@ use shoal_proto::service::{Revision, TaskTemplate};
 use shoal_proto::time::Timestamp;
 
 use super::generic;
-use super::node_view::{Demand, NodeView};
-use super::nodes::Shape;
-use super::skew::Skew;
-use super::succession::Succession;
+use super::node_view::{TaskDemand, NodeView};
+use super::nodes::RequestKey;
+use super::skew::SkewCounter;
+use super::succession::PendingReplacements;
 
 /// The placement requirements of one revision's tasks.
 #[derive(Debug, Clone)]
-pub struct Request<'a> {
+pub struct PlacementRequest<'a> {
     /// The service that owns the tasks.
     pub service: ServiceId,
     /// Digest of the template.
-    pub content: Digest,
+    pub digest: Digest,
     /// The tasks' template.
     pub template: &'a TaskTemplate,
     /// The resources and host ports that each task reserves.
-    pub demand: Demand,
-    constraints: Vec<(Parsed, &'a str)>,
+    pub demand: TaskDemand,
+    constraints: Vec<(ParsedConstraint, &'a str)>,
     plugins: Vec<(&'static str, &'a str)>,
-    /// Replica counts for `max_skew`. `None` if the template sets no limit, or before `among` is called.
-    skew: Option<Skew>,
+    /// Replica counts for `max_skew`. `None` if the template sets no limit, or before `with_skew` is called.
+    skew: Option<SkewCounter>,
     /// The agent level that the template requires. Computed only when a node has an older agent.
     level: OnceLock<u32>,
 }
 
 /// A parsed constraint, or its parse error.
-type Parsed = Result<Arc<Constraint>, String>;
+type ParsedConstraint = Result<Arc<Constraint>, String>;
 
 /// The nodes to which a task's named local volumes restrict it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub enum Binding {
+pub enum VolumeBinding {
     /// Any node is allowed.
     #[default]
     Free,
     /// Only a node that holds all of these volumes is allowed. There may be no such node.
-    To(Vec<Held>),
+    Pinned(Vec<VolumeLocation>),
     /// No node is allowed while the named volume is being moved.
     Moving(String),
 }
 
 /// The location of a volume that a task needs.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Held {
+pub struct VolumeLocation {
     /// The volume's name.
     pub volume: String,
     /// One of `nodes`, for use in messages.
@@ -69,34 +69,34 @@ pub struct Held {
     pub nodes: BTreeSet<NodeId>,
 }
 
-impl<'a> Request<'a> {
+impl<'a> PlacementRequest<'a> {
     /// Creates the requirements for a template.
     #[must_use]
-    pub fn of(service: ServiceId, content: Digest, template: &'a TaskTemplate) -> Self {
-        let mut request = Self::unread(service, content, template);
-        request.read(parsed);
+    pub fn new(service: ServiceId, digest: Digest, template: &'a TaskTemplate) -> Self {
+        let mut request = Self::without_constraints(service, digest, template);
+        request.parse_constraints(parsed);
         request
     }
 
     /// Creates the requirements for each revision. Revisions often share constraints, so each distinct one is
     /// parsed only once.
-    pub(super) fn of_each(revisions: &[&'a Revision]) -> Vec<Self> {
-        let unread = |of: &&'a Revision| Self::unread(of.service, of.digest, &of.template);
-        let mut requests: Vec<Self> = revisions.iter().map(unread).collect();
-        let mut known = BTreeMap::new();
+    pub(super) fn for_revisions(revisions: &[&'a Revision]) -> Vec<Self> {
+        let without_constraints = |revision: &&'a Revision| Self::without_constraints(revision.service, revision.digest, &revision.template);
+        let mut requests: Vec<Self> = revisions.iter().map(without_constraints).collect();
+        let mut cache = BTreeMap::new();
         for request in &mut requests {
-            request.read(|text| known.entry(text).or_insert_with(|| parsed(text)).clone());
+            request.parse_constraints(|text| cache.entry(text).or_insert_with(|| parsed(text)).clone());
         }
         requests
     }
 
-    /// Creates the requirements with an empty constraint list, for `read` to fill.
-    fn unread(service: ServiceId, content: Digest, template: &'a TaskTemplate) -> Self {
+    /// Creates the requirements with an empty constraint list, for `parse_constraints` to fill.
+    fn without_constraints(service: ServiceId, digest: Digest, template: &'a TaskTemplate) -> Self {
         Self {
             service,
-            content,
+            digest,
             template,
-            demand: Demand::of(template),
+            demand: TaskDemand::from_template(template),
             constraints: Vec::with_capacity(template.placement.constraints.len()),
             plugins: plugins(template),
             skew: None,
@@ -104,80 +104,80 @@ impl<'a> Request<'a> {
         }
     }
 
-    fn read(&mut self, mut read: impl FnMut(&'a str) -> Parsed) {
+    fn parse_constraints(&mut self, mut parse_one: impl FnMut(&'a str) -> ParsedConstraint) {
         let texts = self.template.placement.constraints.iter();
         self.constraints
-            .extend(texts.map(|text| (read(text), text.as_str())));
+            .extend(texts.map(|text| (parse_one(text), text.as_str())));
     }
 
     /// Creates the requirements for a template with a placeholder service id and digest, for checks that use
     /// neither.
     #[must_use]
-    pub fn of_anyone(template: &'a TaskTemplate) -> Self {
-        Self::of(ServiceId::new(Timestamp::ZERO, 0), Digest::of(&[]), template)
+    pub fn for_template(template: &'a TaskTemplate) -> Self {
+        Self::new(ServiceId::new(Timestamp::ZERO, 0), Digest::of(&[]), template)
     }
 
     /// Counts the service's replicas on `views`, which enables the `max_skew` filter.
     #[must_use]
-    pub fn among<'v>(mut self, views: impl Iterator<Item = &'v NodeView>, succession: &Succession) -> Self {
-        self.skew = Skew::of(&self, views, succession);
+    pub fn with_skew<'v>(mut self, views: impl Iterator<Item = &'v NodeView>, replacements: &PendingReplacements) -> Self {
+        self.skew = SkewCounter::new(&self, views, replacements);
         self
     }
 
     /// Returns whether the `max_skew` filter is enabled.
     #[must_use]
-    pub const fn must_be_even(&self) -> bool {
+    pub const fn has_skew_limit(&self) -> bool {
         self.skew.is_some()
     }
 
     /// Adds a slot on `node` to the skew counts.
-    pub fn count(&mut self, node: &Node) {
+    pub fn add_replica(&mut self, node: &Node) {
         if let Some(skew) = &mut self.skew {
-            skew.count(node);
+            skew.add_replica(node);
         }
     }
 
     /// Removes a slot on `node` from the skew counts, before the slot's replacement task is placed.
-    pub fn leave(&mut self, node: &Node) {
+    pub fn remove_replica(&mut self, node: &Node) {
         if let Some(skew) = &mut self.skew {
-            skew.leave(node);
+            skew.remove_replica(node);
         }
     }
 
     /// Runs the filters and returns the first obstacle. The reservation of the task `inherits` counts as
     /// free.
     #[must_use]
-    pub fn obstacle(&self, view: &NodeView, binding: &Binding, inherits: Option<TaskId>) -> Option<Obstacle> {
+    pub fn obstacle(&self, view: &NodeView, binding: &VolumeBinding, inherits: Option<TaskId>) -> Option<Obstacle> {
         availability(&view.node)
             .or_else(|| self.suitability(&view.node))
-            .or_else(|| bound(binding, view.id()))
+            .or_else(|| volume_obstacle(binding, view.id()))
             .or_else(|| self.resources(view, inherits))
-            .or_else(|| self.things(view, inherits).into_iter().next())
+            .or_else(|| self.generic_resources(view, inherits).into_iter().next())
             .or_else(|| self.host_ports(view, inherits))
             .or_else(|| self.max_replicas(view, inherits))
-            .or_else(|| self.unevenness(view))
+            .or_else(|| self.skew_obstacle(view))
     }
 
-    /// Returns all obstacles on a node, in the order of [`Request::obstacle`]. If the node's agent has never
+    /// Returns all obstacles on a node, in the order of [`PlacementRequest::obstacle`]. If the node's agent has never
     /// connected, only availability is checked.
     #[must_use]
-    pub fn obstacles(&self, view: &NodeView, binding: &Binding, inherits: Option<TaskId>) -> Vec<Obstacle> {
+    pub fn obstacles(&self, view: &NodeView, binding: &VolumeBinding, inherits: Option<TaskId>) -> Vec<Obstacle> {
         let node = &view.node;
-        let mut found = availabilities(node);
+        let mut obstacles = availability_obstacles(node);
         if node.status.description.is_none() {
-            return found;
+            return obstacles;
         }
-        found.extend(self.failing(node));
-        found.extend(self.platform(node));
-        found.extend(self.lacking(node));
-        found.extend(self.agent_level(node));
-        found.extend(bound(binding, view.id()));
-        found.extend(shortages(view.shortfall(&self.demand, inherits)));
-        found.extend(self.things(view, inherits));
-        found.extend(view.taken_ports(&self.demand, inherits).map(taken));
-        found.extend(self.max_replicas(view, inherits));
-        found.extend(self.unevenness(view));
-        found
+        obstacles.extend(self.failed_constraints(node));
+        obstacles.extend(self.platform(node));
+        obstacles.extend(self.missing_plugins(node));
+        obstacles.extend(self.agent_level(node));
+        obstacles.extend(volume_obstacle(binding, view.id()));
+        obstacles.extend(shortages(view.shortfall(&self.demand, inherits)));
+        obstacles.extend(self.generic_resources(view, inherits));
+        obstacles.extend(view.taken_ports(&self.demand, inherits).map(port_obstacle));
+        obstacles.extend(self.max_replicas(view, inherits));
+        obstacles.extend(self.skew_obstacle(view));
+        obstacles
     }
 
     /// Runs the filters that do not depend on the node's tasks: constraints, platform, plugins and agent
@@ -203,7 +203,7 @@ impl<'a> Request<'a> {
     }
 
     /// Returns a cache key that encodes the constraints, platforms and plugins.
-    pub(super) fn shape(&self) -> Shape {
+    pub(super) fn cache_key(&self) -> RequestKey {
         let placement = &self.template.placement;
         let constraints = placement.constraints.iter().map(|text| ["constraint", text, ""]);
         let platforms = placement
@@ -211,28 +211,28 @@ impl<'a> Request<'a> {
             .iter()
             .map(|one| ["platform", &one.os, &one.arch]);
         let plugins = self.plugins.iter().map(|(kind, name)| ["plugin", kind, name]);
-        let mut shape = Shape::with_capacity(128);
-        for word in constraints.chain(platforms).chain(plugins).flatten() {
-            shape.extend(word.as_bytes());
+        let mut cache_key = RequestKey::with_capacity(128);
+        for field in constraints.chain(platforms).chain(plugins).flatten() {
+            cache_key.extend(field.as_bytes());
             // 0xFF is a safe separator because it never occurs in UTF-8.
-            shape.push(u8::MAX);
+            cache_key.push(u8::MAX);
         }
-        shape
+        cache_key
     }
 
     /// Returns whether a constraint can distinguish nodes of the same class, as a hostname constraint does.
-    pub(super) fn singles_out(&self) -> bool {
+    pub(super) fn uses_node_identity(&self) -> bool {
         self.constraints
             .iter()
-            .any(|(parsed, _)| parsed.as_ref().is_ok_and(|constraint| constraint.singles_out()))
+            .any(|(parsed, _)| parsed.as_ref().is_ok_and(|constraint| constraint.uses_node_identity()))
     }
 
     /// Returns whether the task may suit nodes in the class of `node`. Ignores constraints that distinguish
     /// nodes within a class.
     #[must_use]
-    pub fn suits_the_like_of(&self, node: &Node) -> bool {
-        let holds = |parsed: &Parsed| match parsed {
-            Ok(constraint) => constraint.singles_out() || constraint.holds(node),
+    pub fn suits_node_class(&self, node: &Node) -> bool {
+        let holds = |parsed: &ParsedConstraint| match parsed {
+            Ok(constraint) => constraint.uses_node_identity() || constraint.matches(node),
             Err(_) => false,
         };
         let mut constraints = self.constraints.iter();
@@ -245,16 +245,16 @@ impl<'a> Request<'a> {
     /// admit a node by mistake.
     #[must_use]
     pub fn constraint(&self, node: &Node) -> Option<Obstacle> {
-        self.failing(node).next()
+        self.failed_constraints(node).next()
     }
 
-    fn failing<'s>(&'s self, node: &'s Node) -> impl Iterator<Item = Obstacle> + 's {
-        let fails = |parsed: &Parsed| match parsed {
-            Ok(constraint) => !constraint.holds(node),
+    fn failed_constraints<'s>(&'s self, node: &'s Node) -> impl Iterator<Item = Obstacle> + 's {
+        let fails = |parsed: &ParsedConstraint| match parsed {
+            Ok(constraint) => !constraint.matches(node),
             Err(_) => true,
         };
-        let failing = self.constraints.iter().filter(move |(parsed, _)| fails(parsed));
-        failing.map(|(parsed, text)| {
+        let failed_constraints = self.constraints.iter().filter(move |(parsed, _)| fails(parsed));
+        failed_constraints.map(|(parsed, text)| {
             Obstacle::Constraint(match parsed {
                 Ok(constraint) => constraint.to_string(),
                 Err(error) => format!("{text} ({error})"),
@@ -263,41 +263,41 @@ impl<'a> Request<'a> {
     }
 
     fn platform(&self, node: &Node) -> Option<Obstacle> {
-        let wanted = &self.template.placement.platforms;
-        let known = node.status.description.as_ref()?;
-        if wanted.is_empty()
-            || wanted
+        let required = &self.template.placement.platforms;
+        let description = node.status.description.as_ref()?;
+        if required.is_empty()
+            || required
                 .iter()
-                .any(|platform| platform.runs_on(&known.os, &known.arch))
+                .any(|platform| platform.runs_on(&description.os, &description.arch))
         {
             return None;
         }
-        let words: Vec<String> = wanted
+        let names: Vec<String> = required
             .iter()
-            .map(|p| format!("{}/{}", p.os, plain_arch(&p.arch)))
+            .map(|p| format!("{}/{}", p.os, normalize_arch(&p.arch)))
             .collect();
-        Some(Obstacle::Platform(words.join(" or ")))
+        Some(Obstacle::Platform(names.join(" or ")))
     }
 
     fn plugin(&self, node: &Node) -> Option<Obstacle> {
-        self.lacking(node).next()
+        self.missing_plugins(node).next()
     }
 
     /// Returns the required plugins that the node lacks. Skips a plugin type if the node lists none of that
     /// type, because older agents do not report all types.
-    fn lacking<'s>(&'s self, node: &'s Node) -> impl Iterator<Item = Obstacle> + 's {
-        let named = node.status.description.iter().flat_map(|known| &known.plugins);
+    fn missing_plugins<'s>(&'s self, node: &'s Node) -> impl Iterator<Item = Obstacle> + 's {
+        let installed = node.status.description.iter().flat_map(|description| &description.plugins);
         let lacks = move |(kind, name): &&(&str, &str)| {
             let of_kind = || {
-                named
+                installed
                     .clone()
                     .filter_map(|p| p.strip_prefix(*kind)?.strip_prefix('/'))
             };
             let latest = format!("{name}:latest");
             of_kind().next().is_some() && !of_kind().any(|p| p == *name || p == latest)
         };
-        let lacking = self.plugins.iter().filter(lacks);
-        lacking.map(|(kind, name)| Obstacle::Plugin(format!("{kind}/{name}")))
+        let missing_plugins = self.plugins.iter().filter(lacks);
+        missing_plugins.map(|(kind, name)| Obstacle::Plugin(format!("{kind}/{name}")))
     }
 
     fn resources(&self, view: &NodeView, inherits: Option<TaskId>) -> Option<Obstacle> {
@@ -305,26 +305,26 @@ impl<'a> Request<'a> {
     }
 
     /// Returns the obstacles for unavailable generic resources. Most tasks request none.
-    fn things(&self, view: &NodeView, inherits: Option<TaskId>) -> Vec<Obstacle> {
-        let wishes = &self.template.generic;
-        if wishes.is_empty() {
+    fn generic_resources(&self, view: &NodeView, inherits: Option<TaskId>) -> Vec<Obstacle> {
+        let requests = &self.template.generic;
+        if requests.is_empty() {
             return Vec::new();
         }
-        generic::give(view, wishes, inherits).err().unwrap_or_default()
+        generic::allocate(view, requests, inherits).err().unwrap_or_default()
     }
 
     fn host_ports(&self, view: &NodeView, inherits: Option<TaskId>) -> Option<Obstacle> {
-        view.taken_ports(&self.demand, inherits).next().map(taken)
+        view.taken_ports(&self.demand, inherits).next().map(port_obstacle)
     }
 
     fn max_replicas(&self, view: &NodeView, inherits: Option<TaskId>) -> Option<Obstacle> {
         let limit = self.template.placement.max_replicas_per_node;
-        let own = u32::from(inherits.is_some_and(|old| view.holds_wanted(old)));
-        let others = || u64::from(view.copies(self.service) - own);
+        let own = u32::from(inherits.is_some_and(|old| view.has_active_reservation(old)));
+        let others = || u64::from(view.replicas(self.service) - own);
         (limit > 0 && others() >= limit).then_some(Obstacle::MaxReplicas { limit })
     }
 
-    fn unevenness(&self, view: &NodeView) -> Option<Obstacle> {
+    fn skew_obstacle(&self, view: &NodeView) -> Option<Obstacle> {
         self.skew.as_ref()?.obstacle(&view.node)
     }
 }
@@ -345,17 +345,17 @@ pub fn availability(node: &Node) -> Option<Obstacle> {
 }
 
 /// Like `availability`, but returns all obstacles. For example, a drained node may also be down.
-fn availabilities(node: &Node) -> Vec<Obstacle> {
-    let mut found: Vec<Obstacle> = availability(node).into_iter().collect();
+fn availability_obstacles(node: &Node) -> Vec<Obstacle> {
+    let mut obstacles: Vec<Obstacle> = availability(node).into_iter().collect();
     let down = node.status.state != NodeState::Ready;
-    match found.first() {
-        Some(Obstacle::Drained) if down => found.push(Obstacle::NotReady),
+    match obstacles.first() {
+        Some(Obstacle::Drained) if down => obstacles.push(Obstacle::NotReady),
         Some(Obstacle::NotReady) if node.plan.availability == Availability::Pause => {
-            found.push(Obstacle::Paused);
+            obstacles.push(Obstacle::Paused);
         }
         _ => {}
     }
-    found
+    obstacles
 }
 
 /// Returns the agent level that a template requires. Level 1 agents reject placeholders in volume names.
@@ -373,7 +373,7 @@ fn required_level(template: &TaskTemplate) -> u32 {
     level::required(template).max(by_names)
 }
 
-fn parsed(text: &str) -> Parsed {
+fn parsed(text: &str) -> ParsedConstraint {
     parse(text).map(Arc::new).map_err(|error| error.to_string())
 }
 
@@ -390,20 +390,20 @@ fn shortages(missing: Resources) -> impl Iterator<Item = Obstacle> {
     [cpu, memory, pids].into_iter().flatten()
 }
 
-fn taken((port, holder): (u16, TaskId)) -> Obstacle {
+fn port_obstacle((port, holder): (u16, TaskId)) -> Obstacle {
     Obstacle::HostPort {
         port,
         holder: Some(holder),
     }
 }
 
-fn bound(binding: &Binding, node: NodeId) -> Option<Obstacle> {
+fn volume_obstacle(binding: &VolumeBinding, node: NodeId) -> Option<Obstacle> {
     let volumes = match binding {
-        Binding::Free => return None,
-        Binding::Moving(volume) => return Some(Obstacle::VolumeMoving(volume.clone())),
-        Binding::To(volumes) => volumes,
+        VolumeBinding::Free => return None,
+        VolumeBinding::Moving(volume) => return Some(Obstacle::VolumeMoving(volume.clone())),
+        VolumeBinding::Pinned(volumes) => volumes,
     };
-    let elsewhere = volumes.iter().find(|held| !held.nodes.contains(&node))?;
+    let elsewhere = volumes.iter().find(|location| !location.nodes.contains(&node))?;
     Some(Obstacle::VolumeElsewhere {
         volume: elsewhere.volume.clone(),
         node: elsewhere.holder,
@@ -413,20 +413,20 @@ fn bound(binding: &Binding, node: NodeId) -> Option<Obstacle> {
 /// Returns the volume and log plugins that a template requires, except the built-in `local` and `none`
 /// drivers.
 fn plugins(template: &TaskTemplate) -> Vec<(&'static str, &str)> {
-    let mut wanted = Vec::new();
+    let mut required = Vec::new();
     for mount in &template.container.mounts {
         if let MountKind::Volume { driver, .. } = &mount.kind
             && !driver.is_empty()
             && driver != "local"
         {
-            wanted.push(("volume", driver.as_str()));
+            required.push(("volume", driver.as_str()));
         }
     }
     if let Some(log) = &template.log_driver
         && !log.name.is_empty()
         && log.name != "none"
     {
-        wanted.push(("log", log.name.as_str()));
+        required.push(("log", log.name.as_str()));
     }
-    wanted
+    required
 }

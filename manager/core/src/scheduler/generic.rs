@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use shoal_proto::generic::{Portion, Quantity, Things, Wishes};
+use shoal_proto::generic::{ResourceAmount, Quantity, GenericResources, ResourceRequests};
 use shoal_proto::id::TaskId;
 use shoal_proto::node::Node;
 use shoal_proto::reason::Obstacle;
@@ -17,35 +17,35 @@ use super::node_view::NodeView;
 ///
 /// # Errors
 /// Returns an obstacle for each missing resource. There are no partial allocations.
-pub fn give(view: &NodeView, wishes: &Wishes, inherits: Option<TaskId>) -> Result<Things, Vec<Obstacle>> {
-    let (mut given, mut missing) = (Things::new(), Vec::new());
-    for (kind, wish) in wishes {
-        match Shelf::of(view, kind, inherits).give(&wish.quantity) {
-            Ok(portion) => drop(given.insert(kind.clone(), portion)),
+pub fn allocate(view: &NodeView, requests: &ResourceRequests, inherits: Option<TaskId>) -> Result<GenericResources, Vec<Obstacle>> {
+    let (mut allocated, mut missing) = (GenericResources::new(), Vec::new());
+    for (kind, request) in requests {
+        match Inventory::new(view, kind, inherits).allocate(&request.quantity) {
+            Ok(amount) => drop(allocated.insert(kind.clone(), amount)),
             Err(obstacles) => missing.extend(obstacles),
         }
     }
     if missing.is_empty() {
-        Ok(given)
+        Ok(allocated)
     } else {
         Err(missing)
     }
 }
 
-/// Returns an obstacle for the first named resource in `given` that the node no longer advertises. A reduced
+/// Returns an obstacle for the first named resource in `allocated` that the node no longer advertises. A reduced
 /// count does not affect existing tasks.
 #[must_use]
-pub fn vanished(node: &Node, given: &Things) -> Option<Obstacle> {
-    let has = node.status.description.as_ref()?.generic.as_ref()?;
-    given.iter().find_map(|(kind, portion)| {
-        let Portion::Named(names) = portion else {
+pub fn find_withdrawn(node: &Node, allocated: &GenericResources) -> Option<Obstacle> {
+    let advertised = node.status.description.as_ref()?.generic.as_ref()?;
+    allocated.iter().find_map(|(kind, amount)| {
+        let ResourceAmount::Named(names) = amount else {
             return None;
         };
-        let there = names_of(has.get(kind));
-        let gone = names.iter().find(|name| !there.contains(name))?;
-        Some(Obstacle::Thing {
+        let advertised_names = names_of(advertised.get(kind));
+        let withdrawn = names.iter().find(|name| !advertised_names.contains(name))?;
+        Some(Obstacle::NamedResource {
             kind: kind.clone(),
-            name: gone.clone(),
+            name: withdrawn.clone(),
             holder: None,
         })
     })
@@ -53,68 +53,68 @@ pub fn vanished(node: &Node, given: &Things) -> Option<Obstacle> {
 
 /// The supply and the holders of one kind of generic resource on a node.
 #[derive(Debug, Clone)]
-pub struct Shelf<'v> {
+pub struct Inventory<'v> {
     kind: &'v str,
-    has: Option<&'v Portion>,
+    advertised: Option<&'v ResourceAmount>,
     /// The current holders, except those in the inherited reservation.
-    others: Vec<Holder<'v>>,
+    others: Vec<ResourceHolder<'v>>,
     /// The named resources in the inherited reservation.
     own: BTreeSet<&'v str>,
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Holder<'v> {
+struct ResourceHolder<'v> {
     /// The id of the reservation, which a task shares with the tasks that inherit from it.
-    place: TaskId,
+    reservation: TaskId,
     task: TaskId,
-    portion: &'v Portion,
+    amount: &'v ResourceAmount,
 }
 
-impl<'v> Shelf<'v> {
+impl<'v> Inventory<'v> {
     /// Builds the inventory of `kind` on a node. The resources of the task `inherits` count as free.
     #[must_use]
-    pub fn of(view: &'v NodeView, kind: &'v str, inherits: Option<TaskId>) -> Self {
-        let own_place = view.place(inherits);
-        let mut shelf = Self {
+    pub fn new(view: &'v NodeView, kind: &'v str, inherits: Option<TaskId>) -> Self {
+        let own_reservation = view.reservation(inherits);
+        let mut inventory = Self {
             kind,
-            has: view.things().and_then(|things| things.get(kind)),
+            advertised: view.generic_resources().and_then(|resources| resources.get(kind)),
             others: Vec::new(),
             own: BTreeSet::new(),
         };
-        for (place, task, things) in view.given() {
-            let Some(portion) = things.get(kind) else {
+        for (reservation, task, resources) in view.generic_allocations() {
+            let Some(amount) = resources.get(kind) else {
                 continue;
             };
-            if Some(place) == own_place {
-                shelf
+            if Some(reservation) == own_reservation {
+                inventory
                     .own
-                    .extend(names_of(Some(portion)).iter().map(String::as_str));
+                    .extend(names_of(Some(amount)).iter().map(String::as_str));
                 continue;
             }
-            shelf.others.push(Holder { place, task, portion });
+            inventory.others.push(ResourceHolder { reservation, task, amount });
         }
-        shelf
+        inventory
     }
 
-    /// Returns the inventory with the resources of the tasks that match `gone` released.
+    /// Returns the inventory with the resources of the tasks that match `is_released` released.
     #[must_use]
-    pub fn without(mut self, gone: impl Fn(TaskId) -> bool) -> Self {
-        self.others.retain(|holder| !gone(holder.task));
+    pub fn without(mut self, is_released: impl Fn(TaskId) -> bool) -> Self {
+        self.others.retain(|holder| !is_released(holder.task));
         self
     }
 
     /// Returns the total number of units on the node.
     #[must_use]
-    pub fn size(&self) -> u64 {
-        self.has.map_or(0, Portion::size)
+    pub fn total(&self) -> u64 {
+        self.advertised.map_or(0, ResourceAmount::size)
     }
 
     /// Returns the number of free units.
     #[must_use]
     pub fn free(&self) -> u64 {
-        match self.has {
-            Some(Portion::Count(has)) => has.saturating_sub(self.counted()),
-            Some(Portion::Named(names)) => {
+        match self.advertised {
+            Some(ResourceAmount::Count(advertised)) => advertised.saturating_sub(self.used_count()),
+            Some(ResourceAmount::Named(names)) => {
                 names.iter().filter(|name| self.holder(name).is_none()).count() as u64
             }
             None => 0,
@@ -127,12 +127,12 @@ impl<'v> Shelf<'v> {
     }
 
     /// Returns the number of unnamed units in use. A shared reservation counts once, with its largest amount.
-    fn counted(&self) -> u64 {
+    fn used_count(&self) -> u64 {
         let mut counts = BTreeMap::<TaskId, u64>::new();
         for holder in &self.others {
-            if let Portion::Count(count) = holder.portion {
-                let of_place = counts.entry(holder.place).or_default();
-                *of_place = (*of_place).max(*count);
+            if let ResourceAmount::Count(count) = holder.amount {
+                let reserved = counts.entry(holder.reservation).or_default();
+                *reserved = (*reserved).max(*count);
             }
         }
         counts.values().sum()
@@ -142,20 +142,20 @@ impl<'v> Shelf<'v> {
     ///
     /// # Errors
     /// Returns the missing amount, or each named resource that is unavailable.
-    pub fn give(&self, quantity: &Quantity) -> Result<Portion, Vec<Obstacle>> {
+    pub fn allocate(&self, quantity: &Quantity) -> Result<ResourceAmount, Vec<Obstacle>> {
         let count = match quantity {
-            Quantity::These(names) => return self.these(names),
+            Quantity::Specific(names) => return self.allocate_specific(names),
             Quantity::Count(count) => *count,
             // `all` requires at least one unit.
-            Quantity::All => self.size().max(1),
+            Quantity::All => self.total().max(1),
         };
         let missing = count.saturating_sub(self.free());
         if missing > 0 {
             let kind = self.kind.to_owned();
-            return Err(vec![Obstacle::Things { kind, missing }]);
+            return Err(vec![Obstacle::GenericResources { kind, missing }]);
         }
-        let Some(Portion::Named(names)) = self.has else {
-            return Ok(Portion::Count(count));
+        let Some(ResourceAmount::Named(names)) = self.advertised else {
+            return Ok(ResourceAmount::Count(count));
         };
         // Prefer the predecessor's devices, which still have its caches and settings.
         let (own, others): (Vec<&String>, Vec<&String>) = names
@@ -163,46 +163,46 @@ impl<'v> Shelf<'v> {
             .filter(|name| self.holder(name).is_none())
             .partition(|name| self.own.contains(name.as_str()));
         let chosen = own.into_iter().chain(others).take(count as usize).collect();
-        Ok(Portion::Named(in_order(names, &chosen)))
+        Ok(ResourceAmount::Named(in_order(names, &chosen)))
     }
 
-    fn these(&self, asked: &[String]) -> Result<Portion, Vec<Obstacle>> {
-        let names = names_of(self.has);
-        let find = |asked: &String| {
-            let by_place = || names.get(asked.parse::<usize>().ok()?);
-            names.iter().find(|name| *name == asked).or_else(by_place)
+    fn allocate_specific(&self, requested: &[String]) -> Result<ResourceAmount, Vec<Obstacle>> {
+        let names = names_of(self.advertised);
+        let find = |requested: &String| {
+            let by_index = || names.get(requested.parse::<usize>().ok()?);
+            names.iter().find(|name| *name == requested).or_else(by_index)
         };
         let (mut chosen, mut missing) = (BTreeSet::new(), Vec::new());
-        for asked in asked {
-            let found = find(asked);
+        for requested in requested {
+            let found = find(requested);
             let holder = found.and_then(|name| self.holder(name));
             match found.filter(|_| holder.is_none()) {
                 Some(name) => drop(chosen.insert(name)),
-                None => missing.push(Obstacle::Thing {
+                None => missing.push(Obstacle::NamedResource {
                     kind: self.kind.to_owned(),
-                    name: found.unwrap_or(asked).clone(),
+                    name: found.unwrap_or(requested).clone(),
                     holder,
                 }),
             }
         }
         if missing.is_empty() {
-            Ok(Portion::Named(in_order(names, &chosen)))
+            Ok(ResourceAmount::Named(in_order(names, &chosen)))
         } else {
             Err(missing)
         }
     }
 
     fn holder(&self, name: &str) -> Option<TaskId> {
-        let has = |portion: &Portion| names_of(Some(portion)).iter().any(|held| held == name);
-        let found = self.others.iter().find(|holder| has(holder.portion));
+        let contains = |amount: &ResourceAmount| names_of(Some(amount)).iter().any(|held| held == name);
+        let found = self.others.iter().find(|holder| contains(holder.amount));
         found.map(|holder| holder.task)
     }
 }
 
-fn names_of(portion: Option<&Portion>) -> &[String] {
-    match portion {
-        Some(Portion::Named(names)) => names,
-        Some(Portion::Count(_)) | None => &[],
+fn names_of(amount: Option<&ResourceAmount>) -> &[String] {
+    match amount {
+        Some(ResourceAmount::Named(names)) => names,
+        Some(ResourceAmount::Count(_)) | None => &[],
     }
 }
 

@@ -9,48 +9,48 @@ use shoal_proto::update::UpdateOrder;
 
 use super::volumes;
 use crate::orchestrator::draft::Draft;
-use crate::orchestrator::update::order_of;
+use crate::orchestrator::update::update_order;
 
 /// Whether a replacement may reuse the reservation of the given task on the given node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Heir {
+pub enum ReservationReuse {
     /// The reservation cannot be reused.
-    No,
+    Never,
     /// Try the predecessor's reservation before any other node.
-    First(TaskId, NodeId),
+    Preferred(TaskId, NodeId),
     /// Reuse the predecessor's reservation only if no node has free capacity.
-    Last(TaskId, NodeId),
+    Fallback(TaskId, NodeId),
 }
 
-impl Heir {
+impl ReservationReuse {
     /// Determines the reuse mode for `task`. Only a replacement created by an update can reuse a reservation.
     #[must_use]
-    pub fn of(draft: &Draft<'_>, template: &TaskTemplate, task: &Task) -> Self {
+    pub fn for_task(draft: &Draft<'_>, template: &TaskTemplate, task: &Task) -> Self {
         let Some((old, Reason::Updated)) = task.plan.replaces() else {
-            return Self::No;
+            return Self::Never;
         };
         let Some(old) = draft.task(old).filter(|old| !old.status.state.is_terminal()) else {
-            return Self::No;
+            return Self::Never;
         };
         let Some(node) = old.plan.node else {
-            return Self::No;
+            return Self::Never;
         };
         let order = draft
             .service(task.plan.service)
-            .map_or(UpdateOrder::StopFirst, |s| order_of(&s));
-        let alone = volumes::is_exclusive(template);
-        if order == UpdateOrder::StopFirst || alone || !old.plan.desired.wants_to_run() {
-            return Self::First(old.id, node);
+            .map_or(UpdateOrder::StopFirst, |s| update_order(&s));
+        let is_exclusive = volumes::is_exclusive(template);
+        if order == UpdateOrder::StopFirst || is_exclusive || !old.plan.desired.wants_to_run() {
+            return Self::Preferred(old.id, node);
         }
-        Self::Last(old.id, node)
+        Self::Fallback(old.id, node)
     }
 
     /// Returns the task that holds the reusable reservation.
     #[must_use]
     pub const fn old(self) -> Option<TaskId> {
         match self {
-            Self::No => None,
-            Self::First(old, _) | Self::Last(old, _) => Some(old),
+            Self::Never => None,
+            Self::Preferred(old, _) | Self::Fallback(old, _) => Some(old),
         }
     }
 }

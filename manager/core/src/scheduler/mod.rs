@@ -18,7 +18,7 @@
 //! During an update, a replacement may share its predecessor's reservation, so an update also works on a full
 //! cluster.
 //!
-//! `Nodes` caches each node's usage between steps and indexes the nodes, so that most placements do not visit
+//! `NodeCache` caches each node's usage between steps and indexes the nodes, so that most placements do not visit
 //! every node. The scheduler never moves an assigned task. To move one, the orchestrator creates a
 //! replacement.
 
@@ -37,5 +37,5 @@ pub mod succession;
 pub mod volumes;
 pub mod waiting;
 
-pub use nodes::{Nodes, Suits};
+pub use nodes::{NodeCache, SuitabilityCache};
 pub use place::{needs_node, place};

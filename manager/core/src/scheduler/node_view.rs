@@ -5,11 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use shoal_proto::digest::Digest;
-use shoal_proto::generic::Things;
+use shoal_proto::generic::GenericResources;
 use shoal_proto::id::{NodeId, ServiceId, TaskId};
 use shoal_proto::node::Node;
 use shoal_proto::resources::Resources;
-use shoal_proto::service::{HostPort, TaskTemplate, share_an_address};
+use shoal_proto::service::{HostPort, TaskTemplate, addresses_overlap};
 use shoal_proto::task::{Fault, Task, TaskState};
 use shoal_proto::time::Timestamp;
 
@@ -20,11 +20,11 @@ use crate::vec_map::VecMap;
 pub const FAILURE_WINDOW_MS: u64 = 5 * 60 * 1_000;
 
 /// Number of failures of one service within the window at which a node is ranked last. Same as in Swarm.
-pub const FAILURES_MANY: usize = 5;
+pub const FAILURE_THRESHOLD: usize = 5;
 
 /// The resources and host ports that one task reserves.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Demand {
+pub struct TaskDemand {
     /// Reserved CPU, memory and PIDs.
     pub resources: Resources,
     /// Host ports with a fixed number.
@@ -36,27 +36,27 @@ pub struct Demand {
 /// There is one per task in the cluster, so rarely used data (ports, generic resources) is kept in separate
 /// maps.
 #[derive(Debug, Clone)]
-struct Place {
+struct Reservation {
     service: ServiceId,
     /// The maximum of each resource over the tasks that share the reservation.
-    held: Resources,
+    resources: Resources,
     /// Whether the original owner is active.
-    wanted: bool,
+    active: bool,
 }
 
 /// A task that shares another task's reservation.
 #[derive(Debug, Clone)]
-struct Guest {
+struct SharedReservation {
     /// The original owner of the reservation.
-    place: TaskId,
-    wanted: bool,
+    owner: TaskId,
+    active: bool,
 }
 
 /// The contribution of one reservation to its node's totals.
 #[derive(Debug, Clone, Copy, Default)]
-struct Share {
-    held: Resources,
-    wanted: bool,
+struct ReservationUsage {
+    resources: Resources,
+    active: bool,
 }
 
 /// A node and its current usage.
@@ -66,22 +66,22 @@ pub struct NodeView {
     pub node: Arc<Node>,
     used: Resources,
     /// Keyed by the original owner.
-    places: VecMap<TaskId, Place>,
-    guests: BTreeMap<TaskId, Guest>,
+    reservations: VecMap<TaskId, Reservation>,
+    shared: BTreeMap<TaskId, SharedReservation>,
     active_total: u32,
     active_by_service: VecMap<ServiceId, u32>,
     failures: BTreeMap<(ServiceId, Digest), Vec<Timestamp>>,
     /// Has entries only for tasks with host ports.
     ports: BTreeMap<TaskId, BTreeSet<HostPort>>,
     /// Has entries only for tasks with generic resources.
-    given: BTreeMap<TaskId, Things>,
+    generic_allocations: BTreeMap<TaskId, GenericResources>,
 }
 
-impl Demand {
+impl TaskDemand {
     /// Returns the demand of a template. Ports that the Engine assigns dynamically are left out, because they
     /// cannot conflict.
     #[must_use]
-    pub fn of(template: &TaskTemplate) -> Self {
+    pub fn from_template(template: &TaskTemplate) -> Self {
         let fixed = template.host_ports.iter().filter(|port| port.published_port != 0);
         // `extend` is faster than `collect` when there are no ports.
         let mut ports = BTreeSet::new();
@@ -93,42 +93,42 @@ impl Demand {
     }
 }
 
-impl Place {
-    fn hold(&mut self, reserved: Resources) {
-        let held = &mut self.held;
-        held.nano_cpus = held.nano_cpus.max(reserved.nano_cpus);
-        held.memory_bytes = held.memory_bytes.max(reserved.memory_bytes);
-        held.pids = held.pids.max(reserved.pids);
+impl Reservation {
+    fn grow_to(&mut self, reserved: Resources) {
+        let resources = &mut self.resources;
+        resources.nano_cpus = resources.nano_cpus.max(reserved.nano_cpus);
+        resources.memory_bytes = resources.memory_bytes.max(reserved.memory_bytes);
+        resources.pids = resources.pids.max(reserved.pids);
     }
 }
 
 impl NodeView {
     /// Builds the view of a node from its tasks in `state`.
     #[must_use]
-    pub fn of(state: &State, node: &Arc<Node>) -> Self {
+    pub fn new(state: &State, node: &Arc<Node>) -> Self {
         let mut view = Self {
             node: Arc::clone(node),
             used: Resources::default(),
-            places: VecMap::default(),
-            guests: BTreeMap::new(),
+            reservations: VecMap::default(),
+            shared: BTreeMap::new(),
             active_total: 0,
             active_by_service: VecMap::default(),
             failures: BTreeMap::new(),
             ports: BTreeMap::new(),
-            given: BTreeMap::new(),
+            generic_allocations: BTreeMap::new(),
         };
         for task in state.tasks_on_node(node.id) {
-            view.remember(state, task);
+            view.add_stored_task(state, task);
         }
         view
     }
 
-    fn remember(&mut self, state: &State, task: &Task) {
+    fn add_stored_task(&mut self, state: &State, task: &Task) {
         let Some(revision) = state.revision(task.plan.revision) else {
             return;
         };
         if !task.status.state.is_terminal() {
-            self.add_at(root_of(state, task), task, &Demand::of(&revision.template));
+            self.add_to_reservation(reservation_owner(state, task), task, &TaskDemand::from_template(&revision.template));
             return;
         }
         let failed = matches!(task.status.state, TaskState::Failed | TaskState::Rejected);
@@ -140,74 +140,74 @@ impl NodeView {
 
     /// Adds a task's reservation. A task that inherits from a task on this node shares that task's
     /// reservation.
-    pub fn add(&mut self, task: &Task, demand: &Demand) {
-        let root = self.place(task.plan.inherits).unwrap_or(task.id);
-        self.add_at(root, task, demand);
+    pub fn add(&mut self, task: &Task, demand: &TaskDemand) {
+        let root = self.reservation(task.plan.inherits_from).unwrap_or(task.id);
+        self.add_to_reservation(root, task, demand);
     }
 
-    fn add_at(&mut self, root: TaskId, task: &Task, demand: &Demand) {
-        let (service, wanted) = (task.plan.service, task.plan.desired.wants_to_run());
-        let before = self.share(root);
-        let empty = Place {
+    fn add_to_reservation(&mut self, root: TaskId, task: &Task, demand: &TaskDemand) {
+        let (service, active) = (task.plan.service, task.plan.desired.wants_to_run());
+        let before = self.usage_of(root);
+        let empty = Reservation {
             service,
-            held: Resources::default(),
-            wanted: false,
+            resources: Resources::default(),
+            active: false,
         };
-        let place = self.places.or_insert(root, empty);
-        place.hold(demand.resources);
+        let reservation = self.reservations.or_insert(root, empty);
+        reservation.grow_to(demand.resources);
         if root == task.id {
-            place.wanted = wanted;
+            reservation.active = active;
         } else {
-            self.guests.insert(task.id, Guest { place: root, wanted });
+            self.shared.insert(task.id, SharedReservation { owner: root, active });
         }
         if !demand.ports.is_empty() {
             self.ports.insert(task.id, demand.ports.clone());
         }
-        if !task.plan.given.is_empty() {
-            self.given.insert(task.id, task.plan.given.clone());
+        if !task.plan.generic_resources.is_empty() {
+            self.generic_allocations.insert(task.id, task.plan.generic_resources.clone());
         }
-        self.count(service, before, self.share(root));
+        self.update_totals(service, before, self.usage_of(root));
     }
 
     /// Marks a task as stopping. It keeps its reservation until it is terminal, but no longer counts as a
     /// replica.
-    pub fn stop_wanting(&mut self, task: TaskId) {
-        let Some(root) = self.place(Some(task)) else {
+    pub fn mark_stopping(&mut self, task: TaskId) {
+        let Some(root) = self.reservation(Some(task)) else {
             return;
         };
-        let before = self.share(root);
-        if let Some(guest) = self.guests.get_mut(&task) {
-            guest.wanted = false;
-        } else if let Some(place) = self.places.get_mut(&task) {
-            place.wanted = false;
+        let before = self.usage_of(root);
+        if let Some(sharer) = self.shared.get_mut(&task) {
+            sharer.active = false;
+        } else if let Some(reservation) = self.reservations.get_mut(&task) {
+            reservation.active = false;
         }
-        if let Some(service) = self.places.get(&root).map(|place| place.service) {
-            self.count(service, before, self.share(root));
+        if let Some(service) = self.reservations.get(&root).map(|reservation| reservation.service) {
+            self.update_totals(service, before, self.usage_of(root));
         }
     }
 
     /// Returns the contribution of the reservation owned by `root`, or zero if there is none.
-    fn share(&self, root: TaskId) -> Share {
-        let Some(place) = self.places.get(&root) else {
-            return Share::default();
+    fn usage_of(&self, root: TaskId) -> ReservationUsage {
+        let Some(reservation) = self.reservations.get(&root) else {
+            return ReservationUsage::default();
         };
-        let mut guests = self.guests.values().filter(|guest| guest.place == root);
-        Share {
-            held: place.held,
-            wanted: place.wanted || guests.any(|guest| guest.wanted),
+        let mut shared = self.shared.values().filter(|sharer| sharer.owner == root);
+        ReservationUsage {
+            resources: reservation.resources,
+            active: reservation.active || shared.any(|sharer| sharer.active),
         }
     }
 
-    fn count(&mut self, service: ServiceId, before: Share, after: Share) {
-        let follow = |used: &mut u64, before: u64, after: u64| *used = *used - before + after;
-        let (was, is) = (before.held, after.held);
-        follow(&mut self.used.nano_cpus, was.nano_cpus, is.nano_cpus);
-        follow(&mut self.used.memory_bytes, was.memory_bytes, is.memory_bytes);
-        follow(&mut self.used.pids, was.pids, is.pids);
-        if before.wanted != after.wanted {
+    fn update_totals(&mut self, service: ServiceId, before: ReservationUsage, after: ReservationUsage) {
+        let adjust = |used: &mut u64, before: u64, after: u64| *used = *used - before + after;
+        let (old, new) = (before.resources, after.resources);
+        adjust(&mut self.used.nano_cpus, old.nano_cpus, new.nano_cpus);
+        adjust(&mut self.used.memory_bytes, old.memory_bytes, new.memory_bytes);
+        adjust(&mut self.used.pids, old.pids, new.pids);
+        if before.active != after.active {
             let of_service = self.active_by_service.or_insert(service, 0);
-            for count in [of_service, &mut self.active_total] {
-                *count = if after.wanted { *count + 1 } else { *count - 1 };
+            for counter in [of_service, &mut self.active_total] {
+                *counter = if after.active { *counter + 1 } else { *counter - 1 };
             }
         }
     }
@@ -221,30 +221,30 @@ impl NodeView {
     /// Returns how much of each resource is missing for `demand`, or zero where it fits. The reservation of
     /// the task `inherits` counts as free.
     #[must_use]
-    pub fn shortfall(&self, demand: &Demand, inherits: Option<TaskId>) -> Resources {
-        let (has, held) = (self.has(), self.held(inherits));
-        let missing = |asked: u64, used: u64, held: u64, has: u64| match asked {
+    pub fn shortfall(&self, demand: &TaskDemand, inherits: Option<TaskId>) -> Resources {
+        let (capacity, inherited) = (self.capacity(), self.reserved_by(inherits));
+        let missing = |requested: u64, used: u64, inherited: u64, capacity: u64| match requested {
             0 => 0,
-            asked => (used - held + held.max(asked)).saturating_sub(has),
+            requested => (used - inherited + inherited.max(requested)).saturating_sub(capacity),
         };
-        let asked = demand.resources;
+        let requested = demand.resources;
         Resources {
             nano_cpus: missing(
-                asked.nano_cpus,
+                requested.nano_cpus,
                 self.used.nano_cpus,
-                held.nano_cpus,
-                has.nano_cpus,
+                inherited.nano_cpus,
+                capacity.nano_cpus,
             ),
             memory_bytes: missing(
-                asked.memory_bytes,
+                requested.memory_bytes,
                 self.used.memory_bytes,
-                held.memory_bytes,
-                has.memory_bytes,
+                inherited.memory_bytes,
+                capacity.memory_bytes,
             ),
             // A node that reports no PID capacity has no PID limit.
-            pids: match has.pids {
+            pids: match capacity.pids {
                 0 => 0,
-                has => missing(asked.pids, self.used.pids, held.pids, has),
+                capacity => missing(requested.pids, self.used.pids, inherited.pids, capacity),
             },
         }
     }
@@ -252,20 +252,20 @@ impl NodeView {
     /// Returns the unreserved resources. The reservation of the task `inherits` counts as free.
     #[must_use]
     pub fn free(&self, inherits: Option<TaskId>) -> Resources {
-        let (has, held) = (self.has(), self.held(inherits));
-        let free = |has: u64, used: u64, held: u64| has.saturating_sub(used - held);
+        let (capacity, inherited) = (self.capacity(), self.reserved_by(inherits));
+        let free = |capacity: u64, used: u64, inherited: u64| capacity.saturating_sub(used - inherited);
         Resources {
-            nano_cpus: free(has.nano_cpus, self.used.nano_cpus, held.nano_cpus),
-            memory_bytes: free(has.memory_bytes, self.used.memory_bytes, held.memory_bytes),
-            pids: free(has.pids, self.used.pids, held.pids),
+            nano_cpus: free(capacity.nano_cpus, self.used.nano_cpus, inherited.nano_cpus),
+            memory_bytes: free(capacity.memory_bytes, self.used.memory_bytes, inherited.memory_bytes),
+            pids: free(capacity.pids, self.used.pids, inherited.pids),
         }
     }
 
     /// Returns the capacity for tasks: the node's resources minus the amount reserved for the host.
     #[must_use]
-    pub fn has(&self) -> Resources {
-        let known = self.node.status.description.as_ref();
-        let all = known.map(|known| known.resources).unwrap_or_default();
+    pub fn capacity(&self) -> Resources {
+        let description = self.node.status.description.as_ref();
+        let all = description.map(|description| description.resources).unwrap_or_default();
         let reserved = self.node.plan.reserved;
         Resources {
             nano_cpus: all.nano_cpus.saturating_sub(reserved.nano_cpus),
@@ -277,64 +277,64 @@ impl NodeView {
 
     /// Returns the generic resources that the node advertises, or `None` if they are unknown.
     #[must_use]
-    pub fn things(&self) -> Option<&Things> {
+    pub fn generic_resources(&self) -> Option<&GenericResources> {
         self.node.status.description.as_ref()?.generic.as_ref()
     }
 
     /// Returns the generic resource allocations as (reservation owner, task, resources).
-    pub fn given(&self) -> impl Iterator<Item = (TaskId, TaskId, &Things)> {
-        let place = |task: &TaskId| self.guests.get(task).map_or(*task, |guest| guest.place);
-        self.given
+    pub fn generic_allocations(&self) -> impl Iterator<Item = (TaskId, TaskId, &GenericResources)> {
+        let reservation = |task: &TaskId| self.shared.get(task).map_or(*task, |sharer| sharer.owner);
+        self.generic_allocations
             .iter()
-            .map(move |(task, things)| (place(task), *task, things))
+            .map(move |(task, generic_resources)| (reservation(task), *task, generic_resources))
     }
 
     /// Returns the original owner of the reservation that `task` uses, if the task is on this node.
     #[must_use]
-    pub fn place(&self, task: Option<TaskId>) -> Option<TaskId> {
+    pub fn reservation(&self, task: Option<TaskId>) -> Option<TaskId> {
         let task = task?;
-        match self.guests.get(&task) {
-            Some(guest) => Some(guest.place),
-            None => self.places.get(&task).map(|_| task),
+        match self.shared.get(&task) {
+            Some(sharer) => Some(sharer.owner),
+            None => self.reservations.get(&task).map(|_| task),
         }
     }
 
     /// Returns the resources in the reservation of the task `inherits`.
     #[must_use]
-    pub fn held(&self, inherits: Option<TaskId>) -> Resources {
-        let place = self.place(inherits).and_then(|root| self.places.get(&root));
-        place.map(|place| place.held).unwrap_or_default()
+    pub fn reserved_by(&self, inherits: Option<TaskId>) -> Resources {
+        let reservation = self.reservation(inherits).and_then(|root| self.reservations.get(&root));
+        reservation.map(|reservation| reservation.resources).unwrap_or_default()
     }
 
     /// Returns the resources reserved by tasks of all other services.
     #[must_use]
-    pub fn held_by_others(&self, service: ServiceId) -> Resources {
-        let mut held = Resources::default();
-        for place in self.places.values().filter(|place| place.service != service) {
-            held.nano_cpus += place.held.nano_cpus;
-            held.memory_bytes += place.held.memory_bytes;
-            held.pids += place.held.pids;
+    pub fn reserved_by_other_services(&self, service: ServiceId) -> Resources {
+        let mut total = Resources::default();
+        for reservation in self.reservations.values().filter(|reservation| reservation.service != service) {
+            total.nano_cpus += reservation.resources.nano_cpus;
+            total.memory_bytes += reservation.resources.memory_bytes;
+            total.pids += reservation.resources.pids;
         }
-        held
+        total
     }
 
     /// Returns each port of `demand` that is in use, with the task that holds it. Ports in the inherited
     /// reservation count as free.
     pub fn taken_ports<'v>(
         &'v self,
-        demand: &'v Demand,
+        demand: &'v TaskDemand,
         inherits: Option<TaskId>,
     ) -> impl Iterator<Item = (u16, TaskId)> + 'v {
-        let own = self.place(inherits);
+        let own = self.reservation(inherits);
         // Skip the scan in the common case that no ports are requested.
-        let asks = (!demand.ports.is_empty()).then_some(&self.ports);
-        let others = asks
+        let port_holders = (!demand.ports.is_empty()).then_some(&self.ports);
+        let others = port_holders
             .into_iter()
             .flatten()
-            .filter(move |(task, _)| self.place(Some(**task)) != own);
+            .filter(move |(task, _)| self.reservation(Some(**task)) != own);
         others.flat_map(move |(task, ports)| {
-            let clashes = move |port: &&HostPort| ports.iter().any(|taken| clash(taken, port));
-            let taken = demand.ports.iter().filter(clashes);
+            let conflicts = move |port: &&HostPort| ports.iter().any(|taken| ports_conflict(taken, port));
+            let taken = demand.ports.iter().filter(conflicts);
             taken.map(move |port| (port.published_port, *task))
         })
     }
@@ -342,50 +342,50 @@ impl NodeView {
     /// Returns the number of active replicas of a service on this node. Tasks that share a reservation count
     /// once.
     #[must_use]
-    pub fn copies(&self, service: ServiceId) -> u32 {
+    pub fn replicas(&self, service: ServiceId) -> u32 {
         self.active_by_service.get(&service).copied().unwrap_or_default()
     }
 
     /// Returns whether the reservation that `task` uses counts as an active replica.
     #[must_use]
-    pub fn holds_wanted(&self, task: TaskId) -> bool {
-        self.place(Some(task)).is_some_and(|root| self.share(root).wanted)
+    pub fn has_active_reservation(&self, task: TaskId) -> bool {
+        self.reservation(Some(task)).is_some_and(|root| self.usage_of(root).active)
     }
 
     /// Returns whether a task is active, or `None` if it has no reservation on this node.
     #[must_use]
-    pub fn is_wanted(&self, task: TaskId) -> Option<bool> {
-        match self.guests.get(&task) {
-            Some(guest) => Some(guest.wanted),
-            None => self.places.get(&task).map(|place| place.wanted),
+    pub fn is_active(&self, task: TaskId) -> Option<bool> {
+        match self.shared.get(&task) {
+            Some(sharer) => Some(sharer.active),
+            None => self.reservations.get(&task).map(|reservation| reservation.active),
         }
     }
 
     /// Returns the number of active replicas of all services on this node.
     #[must_use]
-    pub fn copies_of_all(&self) -> u32 {
+    pub fn total_replicas(&self) -> u32 {
         self.active_total
     }
 
     /// Returns the number of recent failures of this service and template on the node, or zero if it is below
     /// the threshold.
     #[must_use]
-    pub fn many_failures(&self, service: ServiceId, content: Digest, now: Timestamp) -> usize {
-        let recent = self.failures.get(&(service, content)).map_or(0, |times| {
+    pub fn failure_penalty(&self, service: ServiceId, digest: Digest, now: Timestamp) -> usize {
+        let recent = self.failures.get(&(service, digest)).map_or(0, |times| {
             times
                 .iter()
                 .filter(|time| now.ms_since(**time) < FAILURE_WINDOW_MS)
                 .count()
         });
-        if recent >= FAILURES_MANY { recent } else { 0 }
+        if recent >= FAILURE_THRESHOLD { recent } else { 0 }
     }
 }
 
 /// Returns the original owner of a task's reservation, by following the inheritance chain. Iteration order
 /// cannot be used instead, because ids created at the same time are not ordered.
-fn root_of(state: &State, task: &Task) -> TaskId {
+fn reservation_owner(state: &State, task: &Task) -> TaskId {
     let mut root = task;
-    while let Some(before) = root.plan.inherits.and_then(|before| state.task(before)) {
+    while let Some(before) = root.plan.inherits_from.and_then(|before| state.task(before)) {
         if before.status.state.is_terminal() || before.plan.node != task.plan.node {
             break;
         }
@@ -395,9 +395,9 @@ fn root_of(state: &State, task: &Task) -> TaskId {
 }
 
 /// Returns whether two host ports conflict.
-fn clash(one: &HostPort, other: &HostPort) -> bool {
+fn ports_conflict(one: &HostPort, other: &HostPort) -> bool {
     let same = one.protocol == other.protocol && one.published_port == other.published_port;
-    same && share_an_address(one.host_ip, other.host_ip)
+    same && addresses_overlap(one.host_ip, other.host_ip)
 }
 
 #[cfg(test)]

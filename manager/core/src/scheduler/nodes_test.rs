@@ -6,47 +6,47 @@ use proptest::prelude::*;
 use shoal_proto::node::Availability;
 use shoal_proto::service::TaskTemplate;
 
-use super::{KINDS_PAST_MAX, Nodes};
+use super::{STALE_CLASSES_MAX, NodeCache};
 use crate::fixture::Fixture;
 use crate::scheduler::explain::no_suitable_node;
-use crate::scheduler::filter::{Binding, Request};
+use crate::scheduler::filter::{VolumeBinding, PlacementRequest};
 
 #[test]
-fn a_label_that_changes_without_end_takes_no_memory_without_end() {
+fn repeated_label_changes_use_bounded_memory() {
     let mut fixture = Fixture::new();
     let node = fixture.node();
-    let mut nodes = Nodes::of(&fixture.state);
+    let mut nodes = NodeCache::new(&fixture.state);
     let mut template = TaskTemplate::default();
     template.placement.constraints = vec!["node.labels.round!=0".to_owned()];
-    let request = Request::of_anyone(&template);
-    for round in 0..=KINDS_PAST_MAX + 2 {
+    let request = PlacementRequest::for_template(&template);
+    for round in 0..=STALE_CLASSES_MAX + 2 {
         fixture.edit_node(node, |node| {
             node.plan.labels.insert("round".to_owned(), round.to_string());
         });
-        nodes.renew(&fixture.state, &BTreeSet::from([node]));
-        let (shape, mut suits) = nodes.lend_suits(&request);
-        let found = nodes.emptiest(&request, &mut suits, &mut |_| true);
-        nodes.keep_suits((shape, suits));
+        nodes.refresh(&fixture.state, &BTreeSet::from([node]));
+        let (key_index, mut suitability) = nodes.take_suitability(&request);
+        let found = nodes.least_loaded(&request, &mut suitability, &mut |_| true);
+        nodes.return_suitability((key_index, suitability));
         assert_eq!(found, (round != 0).then_some(node), "round {round}");
     }
-    assert!(nodes.rows.kinds() < 5, "{} kinds", nodes.rows.kinds());
+    assert!(nodes.buckets.classes() < 5, "{} kinds", nodes.buckets.classes());
 }
 
 proptest! {
     #[test]
-    fn an_explanation_by_rows_equals_one_by_nodes(
+    fn explanation_by_bucket_matches_a_full_scan(
         edits in prop::collection::vec((0..6_usize, 0..12_u64, 0..12_u64, 0..8_u8), 1..30),
-        asked in (0..14_u64, 0..14_u64),
+        requested in (0..14_u64, 0..14_u64),
         constraint in prop::sample::select(vec!["node.labels.kind!=1", "node.hostname!=n1", "node.role==worker"]),
     ) {
         let mut fixture = Fixture::new();
         let ids = [(); 6].map(|()| fixture.node());
-        let mut nodes = Nodes::of(&fixture.state);
+        let mut nodes = NodeCache::new(&fixture.state);
         let mut template = TaskTemplate::default();
         template.placement.constraints = vec![constraint.to_owned()];
         let reserved = &mut template.resources.reservations;
-        (reserved.nano_cpus, reserved.memory_bytes) = asked;
-        let request = Request::of_anyone(&template);
+        (reserved.nano_cpus, reserved.memory_bytes) = requested;
+        let request = PlacementRequest::for_template(&template);
         for (node, cpu, memory, kind) in edits {
             let all = nodes.get(ids[node]).unwrap().node.status.description.as_ref().unwrap().resources;
             fixture.edit_node(ids[node], |node| {
@@ -55,8 +55,8 @@ proptest! {
                 node.plan.labels.insert("kind".to_owned(), u8::from(kind == 1).to_string());
                 node.plan.availability = if kind == 0 { Availability::Pause } else { Availability::Active };
             });
-            nodes.renew(&fixture.state, &BTreeSet::from([ids[node]]));
-            prop_assert_eq!(nodes.explain(&request), no_suitable_node(&request, &Binding::Free, None, nodes.iter()));
+            nodes.refresh(&fixture.state, &BTreeSet::from([ids[node]]));
+            prop_assert_eq!(nodes.explain(&request), no_suitable_node(&request, &VolumeBinding::Free, None, nodes.iter()));
         }
     }
 }

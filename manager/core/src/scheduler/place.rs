@@ -5,28 +5,28 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
-use shoal_proto::generic::Things;
+use shoal_proto::generic::GenericResources;
 use shoal_proto::id::{NetworkId, NodeId, ServiceId, TaskId};
 use shoal_proto::node::Node;
 use shoal_proto::reason::{Obstacle, Reason};
 use shoal_proto::service::SlotKey;
 use shoal_proto::task::{Task, TaskState};
 
-use super::filter::{Binding, Request};
-use super::heir::Heir;
+use super::filter::{VolumeBinding, PlacementRequest};
+use super::heir::ReservationReuse;
 use super::node_view::NodeView;
-use super::spread::{Tree, Whose};
-use super::succession::{self, Succession};
-use super::{Nodes, Suits, explain, generic, volumes};
+use super::spread::{SpreadTree, SpreadSubject};
+use super::succession::{self, PendingReplacements};
+use super::{NodeCache, SuitabilityCache, explain, generic, volumes};
 use crate::allocator::address::networks_of;
 use crate::orchestrator::draft::Draft;
 
 /// Number of rejected nodes in one batch after which building the spread tree is cheaper than searching the
 /// index.
-const IN_VAIN_MAX: usize = 1_000;
+const REJECTED_NODES_MAX: usize = 1_000;
 
 /// Assigns a node to each task in `unplaced` that needs one. A task that fits nowhere gets a pending reason.
-pub fn place(draft: &mut Draft<'_>, nodes: &mut Nodes, unplaced: &[TaskId]) {
+pub fn place(draft: &mut Draft<'_>, nodes: &mut NodeCache, unplaced: &[TaskId]) {
     // Use several short passes over all tasks, so that their cache misses overlap.
     let mut tasks: Vec<_> = unplaced.iter().filter_map(|id| draft.shared_task(*id)).collect();
     tasks.retain(|task| needs_node(task));
@@ -37,18 +37,18 @@ pub fn place(draft: &mut Draft<'_>, nodes: &mut Nodes, unplaced: &[TaskId]) {
     // Global tasks can run on only one node, so they reserve capacity before tasks that have a choice.
     let group_of = |task: &Task| (has_choice(task), task.plan.service, task.plan.revision);
     tasks.sort_by_key(|task| (group_of(task), task.plan.slot, task.id));
-    let (state, made) = (draft.state, draft.revisions.clone());
-    let revision = |id| made.get(&id).or_else(|| state.revision(id));
+    let (state, draft_revisions) = (draft.state, draft.revisions.clone());
+    let revision = |id| draft_revisions.get(&id).or_else(|| state.revision(id));
     let groups = tasks.chunk_by(|one, next| group_of(one) == group_of(next));
-    let groups = groups.filter_map(|alike| Some((alike, revision(alike[0].plan.revision)?.as_ref())));
+    let groups = groups.filter_map(|batch| Some((batch, revision(batch[0].plan.revision)?.as_ref())));
     let (groups, revisions): (Vec<_>, Vec<_>) = groups.unzip();
-    let sizes: Vec<usize> = groups.iter().map(|alike| alike.len()).collect();
+    let sizes: Vec<usize> = groups.iter().map(|batch| batch.len()).collect();
     let tasks: Vec<Arc<Task>> = groups.into_iter().flatten().copied().cloned().collect();
     let mut tasks = tasks.into_iter();
-    for (request, size) in Request::of_each(&revisions).into_iter().zip(sizes) {
+    for (request, size) in PlacementRequest::for_revisions(&revisions).into_iter().zip(sizes) {
         let successors = successors.get(&request.service).map_or(&[][..], Vec::as_slice);
-        let succession = Succession::of(draft, request.service, successors);
-        Round::new(draft, nodes, request, succession).run(tasks.by_ref().take(size));
+        let replacements = PendingReplacements::for_service(draft, request.service, successors);
+        PlacementBatch::new(draft, nodes, request, replacements).run(tasks.by_ref().take(size));
     }
 }
 
@@ -58,43 +58,43 @@ pub fn needs_node(task: &Task) -> bool {
     task.plan.node.is_none() && task.plan.desired.wants_to_run() && !task.status.state.is_terminal()
 }
 
-struct Round<'r, 'd> {
+struct PlacementBatch<'r, 'd> {
     draft: &'r mut Draft<'d>,
-    nodes: &'r mut Nodes,
-    request: Request<'r>,
+    nodes: &'r mut NodeCache,
+    request: PlacementRequest<'r>,
     networks: BTreeSet<NetworkId>,
-    tree: Option<Tree>,
-    succession: Succession,
-    whose: Whose,
+    tree: Option<SpreadTree>,
+    replacements: PendingReplacements,
+    subject: SpreadSubject,
     /// The request's suitability cache, taken from `nodes` on first use.
-    suits: Option<(usize, Suits)>,
+    suitability: Option<(usize, SuitabilityCache)>,
     /// Number of nodes that index searches have rejected in this batch.
-    in_vain: usize,
+    rejected_nodes: usize,
 }
 
-impl<'r, 'd> Round<'r, 'd> {
+impl<'r, 'd> PlacementBatch<'r, 'd> {
     fn new(
         draft: &'r mut Draft<'d>,
-        nodes: &'r mut Nodes,
-        request: Request<'r>,
-        succession: Succession,
+        nodes: &'r mut NodeCache,
+        request: PlacementRequest<'r>,
+        replacements: PendingReplacements,
     ) -> Self {
-        let whose = Whose {
+        let subject = SpreadSubject {
             service: request.service,
-            content: request.content,
+            digest: request.digest,
             now: draft.now,
         };
-        let request = request.among(nodes.iter(), &succession);
+        let request = request.with_skew(nodes.iter(), &replacements);
         Self {
             draft,
             nodes,
             networks: networks_of(request.template),
             request,
             tree: None,
-            succession,
-            whose,
-            suits: None,
-            in_vain: 0,
+            replacements,
+            subject,
+            suitability: None,
+            rejected_nodes: 0,
         }
     }
 
@@ -103,78 +103,78 @@ impl<'r, 'd> Round<'r, 'd> {
         for task in tasks {
             let id = task.id;
             let binding = volumes::binding(self.draft, self.request.template, &task);
-            let heir = Heir::of(self.draft, self.request.template, &task);
-            let left = self.left_by(&task);
-            if let Some(node) = &left {
-                self.request.leave(node);
+            let reuse = ReservationReuse::for_task(self.draft, self.request.template, &task);
+            let previous_node = self.vacated_node(&task);
+            if let Some(node) = &previous_node {
+                self.request.remove_replica(node);
             }
-            let asks_alike = binding == Binding::Free && heir == Heir::No && left.is_none();
-            match self.find(&task, &binding, heir) {
-                Some(place) => self.settle(task, place),
-                None if asks_alike && has_choice(&task) => {
+            let shares_reason = binding == VolumeBinding::Free && reuse == ReservationReuse::Never && previous_node.is_none();
+            match self.find_node(&task, &binding, reuse) {
+                Some(placement) => self.allocate_and_assign(task, placement),
+                None if shares_reason && has_choice(&task) => {
                     let reason = explained.get_or_insert_with(|| self.nodes.explain(&self.request));
-                    wait(self.draft, &task, reason.clone());
+                    mark_pending(self.draft, &task, reason.clone());
                 }
                 None => {
-                    let reason = self.explain(&task, &binding, heir);
-                    wait(self.draft, &task, reason);
+                    let reason = self.explain(&task, &binding, reuse);
+                    mark_pending(self.draft, &task, reason);
                 }
             }
-            if let Some(node) = left
+            if let Some(node) = previous_node
                 && self.draft.task(id).is_some_and(needs_node)
             {
-                self.request.count(&node);
+                self.request.add_replica(&node);
             }
         }
-        if let Some(suits) = self.suits.take() {
-            self.nodes.keep_suits(suits);
+        if let Some(suitability) = self.suitability.take() {
+            self.nodes.return_suitability(suitability);
         }
     }
 
     /// Returns the node on which the task's slot counts until the task is placed. Returns `None` without a
     /// `max_skew` limit.
-    fn left_by(&self, task: &Task) -> Option<Arc<Node>> {
-        let left = succession::left_by(self.draft, task).filter(|_| self.request.must_be_even())?;
-        Some(Arc::clone(&self.nodes.get(left)?.node))
+    fn vacated_node(&self, task: &Task) -> Option<Arc<Node>> {
+        let previous_node = succession::vacated_node(self.draft, task).filter(|_| self.request.has_skew_limit())?;
+        Some(Arc::clone(&self.nodes.get(previous_node)?.node))
     }
 
-    fn find(&mut self, task: &Task, binding: &Binding, heir: Heir) -> Option<(NodeId, Option<TaskId>)> {
+    fn find_node(&mut self, task: &Task, binding: &VolumeBinding, reuse: ReservationReuse) -> Option<(NodeId, Option<TaskId>)> {
         if let SlotKey::Node(node) = task.plan.slot {
-            return match heir {
-                Heir::No => self.on(node, binding, None),
-                Heir::First(old, _) => self.on(node, binding, Some(old)),
-                Heir::Last(old, _) => self
-                    .on(node, binding, None)
-                    .or_else(|| self.on(node, binding, Some(old))),
+            return match reuse {
+                ReservationReuse::Never => self.try_node(node, binding, None),
+                ReservationReuse::Preferred(old, _) => self.try_node(node, binding, Some(old)),
+                ReservationReuse::Fallback(old, _) => self
+                    .try_node(node, binding, None)
+                    .or_else(|| self.try_node(node, binding, Some(old))),
             };
         }
         if let Some((_, Reason::Rebalanced(to))) = task.plan.replaces() {
             // This choice bypasses the tree, so its counts would be stale.
             self.tree = None;
-            return self.on(*to, binding, None);
+            return self.try_node(*to, binding, None);
         }
-        if let Heir::First(old, node) = heir
-            && let Some(found) = self.on(node, binding, Some(old))
+        if let ReservationReuse::Preferred(old, node) = reuse
+            && let Some(found) = self.try_node(node, binding, Some(old))
         {
             return Some(found);
         }
-        if let Some(node) = self.same_node(task)
-            && let Some(found) = self.on(node, binding, None)
+        if let Some(node) = self.preferred_node(task)
+            && let Some(found) = self.try_node(node, binding, None)
         {
             // This choice bypasses the tree, so its counts would be stale.
             self.tree = None;
             return Some(found);
         }
-        if let Some(node) = self.best(binding) {
+        if let Some(node) = self.best_node(binding) {
             return Some((node, None));
         }
-        match heir {
-            Heir::Last(old, node) => self.on(node, binding, Some(old)),
+        match reuse {
+            ReservationReuse::Fallback(old, node) => self.try_node(node, binding, Some(old)),
             _ => None,
         }
     }
 
-    fn on(&self, node: NodeId, binding: &Binding, old: Option<TaskId>) -> Option<(NodeId, Option<TaskId>)> {
+    fn try_node(&self, node: NodeId, binding: &VolumeBinding, old: Option<TaskId>) -> Option<(NodeId, Option<TaskId>)> {
         let view = self.nodes.get(node)?;
         self.request
             .obstacle(view, binding, old)
@@ -182,74 +182,74 @@ impl<'r, 'd> Round<'r, 'd> {
             .then_some((node, old))
     }
 
-    fn best(&mut self, binding: &Binding) -> Option<NodeId> {
-        let needs_no_tree = self.needs_no_tree();
-        if needs_no_tree && let Some(node) = self.emptiest(binding) {
+    fn best_node(&mut self, binding: &VolumeBinding) -> Option<NodeId> {
+        let can_use_index = self.can_use_index();
+        if can_use_index && let Some(node) = self.least_loaded(binding) {
             return Some(node);
         }
-        if needs_no_tree && *binding == Binding::Free && !self.fits_anywhere() {
+        if can_use_index && *binding == VolumeBinding::Free && !self.fits_anywhere() {
             // No node fits. Use an empty tree, because building a real one would visit every node.
-            self.tree = Some(Tree::default());
+            self.tree = Some(SpreadTree::default());
         }
-        let (request, nodes, whose) = (&self.request, &*self.nodes, self.whose);
+        let (request, nodes, subject) = (&self.request, &*self.nodes, self.subject);
         let mut fits = |node: NodeId| {
             nodes
                 .get(node)
                 .is_some_and(|view| request.obstacle(view, binding, None).is_none())
         };
         let preferences = &request.template.placement.spread;
-        let grow = || {
+        let build_tree = || {
             // If the index was searched, every node without a replica has already been rejected.
             let views = nodes
                 .iter()
-                .filter(|view| !needs_no_tree || !whose.is_new_to(view));
-            Tree::of(preferences, whose, views, &self.succession)
+                .filter(|view| !can_use_index || !subject.is_unused_node(view));
+            SpreadTree::new(preferences, subject, views, &self.replacements)
         };
         // With a skew limit, the allowed nodes depend on where each task's slot was before.
-        let differ = request.must_be_even() && self.succession.is_waiting();
-        if *binding == Binding::Free && !differ {
-            return self.tree.get_or_insert_with(grow).choose(&mut fits);
+        let filters_differ = request.has_skew_limit() && self.replacements.has_unplaced();
+        if *binding == VolumeBinding::Free && !filters_differ {
+            return self.tree.get_or_insert_with(build_tree).choose(&mut fits);
         }
         // This task would drop nodes from the shared tree that suit other tasks, so it gets its own tree.
         self.tree = None;
-        grow().choose(&mut fits)
+        build_tree().choose(&mut fits)
     }
 
     /// Returns whether the index can be searched instead of building a tree. Without preferences or
     /// replacements, the tree would choose the least loaded node that has no replica, if one exists.
-    fn needs_no_tree(&self) -> bool {
-        let any_will_do = self.request.template.placement.spread.is_empty() && self.succession.is_empty();
-        any_will_do && self.tree.is_none() && self.in_vain <= IN_VAIN_MAX
+    fn can_use_index(&self) -> bool {
+        let is_simple = self.request.template.placement.spread.is_empty() && self.replacements.is_empty();
+        is_simple && self.tree.is_none() && self.rejected_nodes <= REJECTED_NODES_MAX
     }
 
-    fn emptiest(&mut self, binding: &Binding) -> Option<NodeId> {
-        let (request, whose, in_vain) = (&self.request, self.whose, &mut self.in_vain);
-        let (_, suits) = self.suits.get_or_insert_with(|| self.nodes.lend_suits(request));
-        let mut takes = |view: &NodeView| {
-            let takes = whose.is_new_to(view) && request.obstacle(view, binding, None).is_none();
-            *in_vain += usize::from(!takes);
-            takes
+    fn least_loaded(&mut self, binding: &VolumeBinding) -> Option<NodeId> {
+        let (request, subject, rejected_nodes) = (&self.request, self.subject, &mut self.rejected_nodes);
+        let (_, suitability) = self.suitability.get_or_insert_with(|| self.nodes.take_suitability(request));
+        let mut accepts = |view: &NodeView| {
+            let accepts = subject.is_unused_node(view) && request.obstacle(view, binding, None).is_none();
+            *rejected_nodes += usize::from(!accepts);
+            accepts
         };
-        self.nodes.emptiest(request, suits, &mut takes)
+        self.nodes.least_loaded(request, suitability, &mut accepts)
     }
 
     fn fits_anywhere(&mut self) -> bool {
         let request = &self.request;
-        let (_, suits) = self.suits.get_or_insert_with(|| self.nodes.lend_suits(request));
-        let mut takes = |view: &NodeView| request.obstacle(view, &Binding::Free, None).is_none();
-        self.nodes.emptiest(request, suits, &mut takes).is_some()
+        let (_, suitability) = self.suitability.get_or_insert_with(|| self.nodes.take_suitability(request));
+        let mut accepts = |view: &NodeView| request.obstacle(view, &VolumeBinding::Free, None).is_none();
+        self.nodes.least_loaded(request, suitability, &mut accepts).is_some()
     }
 
     /// Allocates an address on each of the task's networks and assigns the node. The task stays pending if a
     /// network is full.
-    fn settle(&mut self, task: Arc<Task>, (node, inherits): (NodeId, Option<TaskId>)) {
-        let moment = (self.draft.state, self.draft.now);
-        match self.draft.pools.take(moment, &self.networks, node) {
+    fn allocate_and_assign(&mut self, task: Arc<Task>, (node, inherits): (NodeId, Option<TaskId>)) {
+        let state_and_time = (self.draft.state, self.draft.now);
+        match self.draft.pools.allocate(state_and_time, &self.networks, node) {
             Ok(addresses) => self.assign(task, node, inherits, addresses),
             Err(full) => {
                 // The tree has counted a placement that did not happen.
                 self.tree = None;
-                wait(self.draft, &task, full.reason());
+                mark_pending(self.draft, &task, full.reason());
             }
         }
     }
@@ -264,27 +264,27 @@ impl<'r, 'd> Round<'r, 'd> {
         if inherits.is_some() || !has_choice(&task) {
             self.tree = None;
         }
-        if let Some(left) = succession::left_by(self.draft, &task).filter(|_| inherits.is_some()) {
-            self.succession.stays(left);
+        if let Some(previous_node) = succession::vacated_node(self.draft, &task).filter(|_| inherits.is_some()) {
+            self.replacements.record_reuse(previous_node);
         }
         let names: Vec<String> = volumes::node_bound(self.request.template)
             .map(str::to_owned)
             .collect();
-        self.draft.hold_volumes(&task, &names, node);
-        let given = self.things(node, inherits);
+        self.draft.bind_volumes(&task, &names, node);
+        let allocated = self.generic_resources(node, inherits);
         let now = self.draft.now;
-        let task = self.draft.task_as_read(task);
+        let task = self.draft.task_mut_from(task);
         task.plan.node = Some(node);
-        task.plan.inherits = inherits;
+        task.plan.inherits_from = inherits;
         task.plan.addresses = addresses;
-        task.plan.given = given;
-        let waits = task.plan.pending.take();
-        task.plan.pending = waits.filter(|why| matches!(**why, Reason::WaitsFor { .. }));
+        task.plan.generic_resources = allocated;
+        let pending = task.plan.pending.take();
+        task.plan.pending = pending.filter(|reason| matches!(**reason, Reason::WaitsFor { .. }));
         task.status.state = TaskState::Assigned;
         task.status.since = now;
         self.nodes.change(node, |view| {
             view.add(task, &self.request.demand);
-            self.request.count(&view.node);
+            self.request.add_replica(&view.node);
         });
         let id = task.id;
         self.draft.placed(id, node);
@@ -292,29 +292,29 @@ impl<'r, 'd> Round<'r, 'd> {
 
     /// Returns the generic resources for a task on `node`. The filters have already checked that they are
     /// free.
-    fn things(&self, node: NodeId, inherits: Option<TaskId>) -> Things {
-        let wishes = &self.request.template.generic;
-        if wishes.is_empty() {
-            return Things::new();
+    fn generic_resources(&self, node: NodeId, inherits: Option<TaskId>) -> GenericResources {
+        let requests = &self.request.template.generic;
+        if requests.is_empty() {
+            return GenericResources::new();
         }
         let view = self.nodes.get(node);
-        view.and_then(|view| generic::give(view, wishes, inherits).ok())
+        view.and_then(|view| generic::allocate(view, requests, inherits).ok())
             .unwrap_or_default()
     }
 
     /// Returns the predecessor's node if it ended through a reboot, an Engine restart or a deleted container.
     /// That node already has the image and caches.
-    fn same_node(&self, task: &Task) -> Option<NodeId> {
+    fn preferred_node(&self, task: &Task) -> Option<NodeId> {
         let (old, reason) = task.plan.replaces()?;
-        let stays = matches!(
+        let prefers_same_node = matches!(
             reason,
             Reason::HostRebooted | Reason::EngineRestarted | Reason::ContainerGone
         );
-        stays.then(|| self.draft.task(old)).flatten()?.plan.node
+        prefers_same_node.then(|| self.draft.task(old)).flatten()?.plan.node
     }
 
-    fn explain(&self, task: &Task, binding: &Binding, heir: Heir) -> Reason {
-        let old = heir.old();
+    fn explain(&self, task: &Task, binding: &VolumeBinding, reuse: ReservationReuse) -> Reason {
+        let old = reuse.old();
         let SlotKey::Node(node) = task.plan.slot else {
             return explain::no_suitable_node(&self.request, binding, old, self.nodes.iter());
         };
@@ -331,7 +331,7 @@ fn has_choice(task: &Task) -> bool {
 }
 
 /// Marks a task as pending with `reason`. Does not write the task if the reason is unchanged.
-fn wait(draft: &mut Draft<'_>, task: &Task, reason: Reason) {
+fn mark_pending(draft: &mut Draft<'_>, task: &Task, reason: Reason) {
     if task.plan.pending.as_deref() == Some(&reason) && task.status.state == TaskState::Pending {
         return;
     }

@@ -7,12 +7,12 @@ use proptest::prelude::*;
 use shoal_proto::digest::Digest;
 use shoal_proto::id::NodeId;
 use shoal_proto::node::{Availability, NodeState};
-use shoal_proto::service::{Mode, Platform, TaskTemplate};
+use shoal_proto::service::{SchedulingMode, Platform, TaskTemplate};
 use shoal_proto::task::TaskState;
 
 use crate::fixture::Fixture;
-use crate::scheduler::Nodes;
-use crate::scheduler::filter::{Binding, Request};
+use crate::scheduler::NodeCache;
+use crate::scheduler::filter::{VolumeBinding, PlacementRequest};
 use crate::scheduler::node_view::NodeView;
 use crate::state::{Change, State};
 
@@ -36,9 +36,9 @@ fn node(fixture: &mut Fixture, (zone, arch, availability, cores): (u8, u8, u8, u
         };
     });
     let mut status = fixture.state.node(id).unwrap().status.clone();
-    let known = status.description.as_mut().unwrap();
-    known.resources.nano_cpus = cores * 1_000_000_000;
-    ["x86_64", "aarch64"][usize::from(arch)].clone_into(&mut known.arch);
+    let description = status.description.as_mut().unwrap();
+    description.resources.nano_cpus = cores * 1_000_000_000;
+    ["x86_64", "aarch64"][usize::from(arch)].clone_into(&mut description.arch);
     fixture.change(Change::NodeStatus {
         node: id,
         status: Box::new(status),
@@ -46,7 +46,7 @@ fn node(fixture: &mut Fixture, (zone, arch, availability, cores): (u8, u8, u8, u
     id
 }
 
-fn content(half_cores: u64, gib: u64, constraint: &str, arch: &str) -> TaskTemplate {
+fn build_template(half_cores: u64, gib: u64, constraint: &str, arch: &str) -> TaskTemplate {
     let mut template = TaskTemplate::default();
     template.resources.reservations.nano_cpus = half_cores * 500_000_000;
     template.resources.reservations.memory_bytes = gib << 30;
@@ -64,16 +64,16 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 128, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn the_emptiest_node_is_found_as_if_all_were_asked(
+    fn index_search_matches_a_full_scan(
         hosts in prop::collection::vec((0_u8..3, 0_u8..2, 0_u8..5, 1_u64..9), 1..10),
-        asked in prop::collection::vec((0_u64..5, 0_u64..3, 0_usize..6, 0_usize..3), 1..40),
+        requests in prop::collection::vec((0_u64..5, 0_u64..3, 0_usize..6, 0_usize..3), 1..40),
         events in prop::collection::vec((0_u8..12, 0_usize..10), 40),
     ) {
         let mut fixture = Fixture::new();
         let hosts: Vec<NodeId> = hosts.into_iter().map(|host| node(&mut fixture, host)).collect();
-        let service = fixture.service_with("web", Mode::default(), TaskTemplate::default());
-        let mut nodes = Nodes::of(&fixture.state);
-        for ((half_cores, gib, constraint, arch), (event, which)) in asked.into_iter().zip(events) {
+        let service = fixture.service_with("web", SchedulingMode::default(), TaskTemplate::default());
+        let mut nodes = NodeCache::new(&fixture.state);
+        for ((half_cores, gib, constraint, arch), (event, which)) in requests.into_iter().zip(events) {
             let host = hosts[which % hosts.len()];
             match event {
                 // Change a label, or simulate the loss of the node.
@@ -81,31 +81,31 @@ proptest! {
                     fixture.edit_node(host, |node| {
                         node.plan.labels.insert("zone".to_owned(), (which % 3).to_string());
                     });
-                    nodes.renew(&fixture.state, &BTreeSet::from([host]));
+                    nodes.refresh(&fixture.state, &BTreeSet::from([host]));
                 }
                 1 => nodes.change(host, |view| Arc::make_mut(&mut view.node).status.state = NodeState::Down),
                 // Remove the node and add it back later, which renumbers the others.
-                3 | 4 => nodes.renew(&State::default(), &BTreeSet::from([host])),
-                5 | 6 => nodes.renew(&fixture.state, &BTreeSet::from([host])),
+                3 | 4 => nodes.refresh(&State::default(), &BTreeSet::from([host])),
+                5 | 6 => nodes.refresh(&fixture.state, &BTreeSet::from([host])),
                 _ => {}
             }
-            let template = content(half_cores, gib, CONSTRAINTS[constraint], ["", "amd64", "arm64"][arch]);
-            let request = Request::of(service.0, Digest::of(&[]), &template);
-            let mut takes = |view: &NodeView| request.obstacle(view, &Binding::Free, None).is_none();
-            let all = nodes.iter().filter(|view| takes(view));
-            let expected = all.min_by_key(|view| (view.copies_of_all(), view.id())).map(NodeView::id);
+            let template = build_template(half_cores, gib, CONSTRAINTS[constraint], ["", "amd64", "arm64"][arch]);
+            let request = PlacementRequest::new(service.0, Digest::of(&[]), &template);
+            let mut accepts = |view: &NodeView| request.obstacle(view, &VolumeBinding::Free, None).is_none();
+            let all = nodes.iter().filter(|view| accepts(view));
+            let expected = all.min_by_key(|view| (view.total_replicas(), view.id())).map(NodeView::id);
             // The suitability cache is reused across requests.
-            let (shape, mut suits) = nodes.lend_suits(&request);
-            prop_assert_eq!(nodes.emptiest(&request, &mut suits, &mut takes), expected);
-            nodes.keep_suits((shape, suits));
+            let (key_index, mut suitability) = nodes.take_suitability(&request);
+            prop_assert_eq!(nodes.least_loaded(&request, &mut suitability, &mut accepts), expected);
+            nodes.return_suitability((key_index, suitability));
             let Some(node) = expected else {
                 continue;
             };
             let task = fixture.task(service, 1, None, TaskState::New);
-            let task = fixture.read(task);
+            let task = fixture.get_task(task);
             nodes.change(node, |view| view.add(&task, &request.demand));
             if event == 2 {
-                nodes.change(node, |view| view.stop_wanting(task.id));
+                nodes.change(node, |view| view.mark_stopping(task.id));
             }
         }
     }

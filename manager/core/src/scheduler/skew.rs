@@ -3,48 +3,48 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use shoal_proto::constraint::{self, Subject};
+use shoal_proto::constraint::{self, NodeAttribute};
 use shoal_proto::node::Node;
 use shoal_proto::reason::Obstacle;
 
-use super::filter::{Request, availability};
+use super::filter::{PlacementRequest, availability};
 use super::node_view::NodeView;
-use super::spread::value_of;
-use super::succession::Succession;
+use super::spread::label_value;
+use super::succession::PendingReplacements;
 
 /// The replica count for each value of the spread label.
 #[derive(Debug, Clone)]
-pub struct Skew {
-    over: Subject,
+pub struct SkewCounter {
+    label: NodeAttribute,
     limit: u64,
-    copies: BTreeMap<String, u64>,
+    replicas: BTreeMap<String, u64>,
     /// Label values with an available and suitable node, regardless of free capacity. Only these are
     /// compared, so a zone that is entirely down does not block placement.
-    open: BTreeSet<String>,
+    eligible: BTreeSet<String>,
 }
 
-impl Skew {
+impl SkewCounter {
     /// Counts the replicas on `views`. Returns `None` if the template has no skew limit.
     #[must_use]
-    pub fn of<'v>(
-        request: &Request<'_>,
+    pub fn new<'v>(
+        request: &PlacementRequest<'_>,
         views: impl Iterator<Item = &'v NodeView>,
-        succession: &Succession,
+        replacements: &PendingReplacements,
     ) -> Option<Self> {
         let placement = &request.template.placement;
-        let over = placement.spread.first().filter(|_| placement.max_skew > 0)?;
+        let label = placement.spread.first().filter(|_| placement.max_skew > 0)?;
         let mut skew = Self {
-            over: constraint::spread(over).ok()?,
+            label: constraint::parse_spread(label).ok()?,
             limit: placement.max_skew,
-            copies: BTreeMap::new(),
-            open: BTreeSet::new(),
+            replicas: BTreeMap::new(),
+            eligible: BTreeSet::new(),
         };
         for view in views {
-            let value = value_of(&skew.over, &view.node).to_owned();
+            let value = label_value(&skew.label, &view.node).to_owned();
             if availability(&view.node).is_none() && request.suitability(&view.node).is_none() {
-                skew.open.insert(value.clone());
+                skew.eligible.insert(value.clone());
             }
-            *skew.copies.entry(value).or_default() += u64::from(succession.slots(view, request.service));
+            *skew.replicas.entry(value).or_default() += u64::from(replacements.slots(view, request.service));
         }
         Some(skew)
     }
@@ -52,28 +52,28 @@ impl Skew {
     /// Returns an obstacle if one more replica on `node` would exceed the limit.
     #[must_use]
     pub fn obstacle(&self, node: &Node) -> Option<Obstacle> {
-        let value = value_of(&self.over, node);
-        let copies = |value: &str| self.copies.get(value).copied().unwrap_or_default();
-        let after = copies(value) + 1;
-        let others = self.open.iter().filter(|open| *open != value);
-        let ahead = after.saturating_sub(others.map(|open| copies(open)).min()?);
-        (ahead > self.limit).then(|| Obstacle::Skew {
+        let value = label_value(&self.label, node);
+        let replicas = |value: &str| self.replicas.get(value).copied().unwrap_or_default();
+        let after = replicas(value) + 1;
+        let others = self.eligible.iter().filter(|eligible| *eligible != value);
+        let skew = after.saturating_sub(others.map(|eligible| replicas(eligible)).min()?);
+        (skew > self.limit).then(|| Obstacle::Skew {
             value: value.to_owned(),
-            ahead,
+            skew,
             limit: self.limit,
         })
     }
 
     /// Adds one replica on `node`.
-    pub fn count(&mut self, node: &Node) {
-        let value = value_of(&self.over, node).to_owned();
-        *self.copies.entry(value).or_default() += 1;
+    pub fn add_replica(&mut self, node: &Node) {
+        let value = label_value(&self.label, node).to_owned();
+        *self.replicas.entry(value).or_default() += 1;
     }
 
     /// Removes one replica on `node`.
-    pub fn leave(&mut self, node: &Node) {
-        if let Some(copies) = self.copies.get_mut(value_of(&self.over, node)) {
-            *copies = copies.saturating_sub(1);
+    pub fn remove_replica(&mut self, node: &Node) {
+        if let Some(replicas) = self.replicas.get_mut(label_value(&self.label, node)) {
+            *replicas = replicas.saturating_sub(1);
         }
     }
 }

@@ -4,76 +4,76 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
 
-use shoal_proto::constraint::{self, Subject};
+use shoal_proto::constraint::{self, NodeAttribute};
 use shoal_proto::digest::Digest;
 use shoal_proto::id::{NodeId, ServiceId};
 use shoal_proto::node::Node;
 use shoal_proto::time::Timestamp;
 
 use super::node_view::NodeView;
-use super::succession::Succession;
+use super::succession::PendingReplacements;
 
 /// The service and template for which nodes are ranked.
 #[derive(Debug, Clone, Copy)]
-pub struct Whose {
+pub struct SpreadSubject {
     /// The service being placed.
     pub service: ServiceId,
     /// Digest of the template. Failures of other templates are ignored.
-    pub content: Digest,
+    pub digest: Digest,
     /// Cluster time, for ignoring old failures.
     pub now: Timestamp,
 }
 
-impl Whose {
+impl SpreadSubject {
     /// Returns whether the node has no replica of the service and no failure penalty.
     #[must_use]
-    pub fn is_new_to(&self, view: &NodeView) -> bool {
-        view.copies(self.service) == 0 && view.many_failures(self.service, self.content, self.now) == 0
+    pub fn is_unused_node(&self, view: &NodeView) -> bool {
+        view.replicas(self.service) == 0 && view.failure_penalty(self.service, self.digest, self.now) == 0
     }
 }
 
 /// A decision tree with one level per placement preference. Each leaf is a heap with the best node on top.
 #[derive(Debug, Default)]
-pub struct Tree {
-    root: Vertex,
+pub struct SpreadTree {
+    root: SpreadVertex,
 }
 
 #[derive(Debug, Default)]
-struct Vertex {
-    copies: u32,
-    branches: BTreeMap<String, Vertex>,
-    nodes: BinaryHeap<Reverse<Rank>>,
+struct SpreadVertex {
+    replicas: u32,
+    branches: BTreeMap<String, SpreadVertex>,
+    nodes: BinaryHeap<Reverse<NodeRank>>,
 }
 
 /// The sort key of a node; lower is better. Compares the failure penalty, the service's replicas, all tasks,
 /// the tasks being replaced elsewhere (more is better), and finally the id, for determinism.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct Rank {
-    many_failures: usize,
+struct NodeRank {
+    failure_penalty: usize,
     /// Excludes tasks that are being replaced on another node.
-    copies: u32,
-    copies_of_all: u32,
-    going: Reverse<u32>,
+    replicas: u32,
+    total_replicas: u32,
+    outgoing: Reverse<u32>,
     node: NodeId,
 }
 
-impl Tree {
+impl SpreadTree {
     /// Builds the tree. `views` should include unsuitable nodes, because their replicas count towards the
     /// spread.
     #[must_use]
-    pub fn of<'v>(
+    pub fn new<'v>(
         preferences: &[String],
-        whose: Whose,
+        subject: SpreadSubject,
         views: impl Iterator<Item = &'v NodeView>,
-        succession: &Succession,
+        replacements: &PendingReplacements,
     ) -> Self {
-        let levels: Vec<Subject> = preferences
+        let levels: Vec<NodeAttribute> = preferences
             .iter()
-            .filter_map(|text| constraint::spread(text).ok())
+            .filter_map(|text| constraint::parse_spread(text).ok())
             .collect();
-        let mut root = Vertex::default();
+        let mut root = SpreadVertex::default();
         for view in views {
-            root.insert(&levels, &view.node, Rank::of(whose, view, succession));
+            root.insert(&levels, &view.node, NodeRank::new(subject, view, replacements));
         }
         Self { root }
     }
@@ -85,45 +85,45 @@ impl Tree {
     }
 }
 
-impl Rank {
-    fn of(whose: Whose, view: &NodeView, succession: &Succession) -> Self {
-        let going = succession.going(view.id());
+impl NodeRank {
+    fn new(subject: SpreadSubject, view: &NodeView, replacements: &PendingReplacements) -> Self {
+        let outgoing = replacements.outgoing(view.id());
         Self {
-            many_failures: view.many_failures(whose.service, whose.content, whose.now),
-            copies: view.copies(whose.service).saturating_sub(going),
-            copies_of_all: view.copies_of_all(),
-            going: Reverse(going),
+            failure_penalty: view.failure_penalty(subject.service, subject.digest, subject.now),
+            replicas: view.replicas(subject.service).saturating_sub(outgoing),
+            total_replicas: view.total_replicas(),
+            outgoing: Reverse(outgoing),
             node: view.id(),
         }
     }
 }
 
-impl Vertex {
-    fn insert(&mut self, levels: &[Subject], node: &Node, rank: Rank) {
-        self.copies += rank.copies;
+impl SpreadVertex {
+    fn insert(&mut self, levels: &[NodeAttribute], node: &Node, rank: NodeRank) {
+        self.replicas += rank.replicas;
         let Some((level, deeper)) = levels.split_first() else {
             return self.nodes.push(Reverse(rank));
         };
-        let value = value_of(level, node).to_owned();
+        let value = label_value(level, node).to_owned();
         self.branches.entry(value).or_default().insert(deeper, node, rank);
     }
 
     fn choose(&mut self, fits: &mut dyn FnMut(NodeId) -> bool) -> Option<NodeId> {
         let chosen = if self.branches.is_empty() {
-            self.choose_here(fits)
+            self.choose_in_leaf(fits)
         } else {
-            self.choose_below(fits)
+            self.choose_in_branches(fits)
         };
-        self.copies += u32::from(chosen.is_some());
+        self.replicas += u32::from(chosen.is_some());
         chosen
     }
 
-    fn choose_here(&mut self, fits: &mut dyn FnMut(NodeId) -> bool) -> Option<NodeId> {
+    fn choose_in_leaf(&mut self, fits: &mut dyn FnMut(NodeId) -> bool) -> Option<NodeId> {
         while let Some(Reverse(best)) = self.nodes.pop() {
             if fits(best.node) {
-                let after = Rank {
-                    copies: best.copies + 1,
-                    copies_of_all: best.copies_of_all + 1,
+                let after = NodeRank {
+                    replicas: best.replicas + 1,
+                    total_replicas: best.total_replicas + 1,
                     ..best
                 };
                 self.nodes.push(Reverse(after));
@@ -133,9 +133,9 @@ impl Vertex {
         None
     }
 
-    fn choose_below(&mut self, fits: &mut dyn FnMut(NodeId) -> bool) -> Option<NodeId> {
+    fn choose_in_branches(&mut self, fits: &mut dyn FnMut(NodeId) -> bool) -> Option<NodeId> {
         loop {
-            let least = self.branches.iter().min_by_key(|(_, branch)| branch.copies)?;
+            let least = self.branches.iter().min_by_key(|(_, branch)| branch.replicas)?;
             let value = least.0.clone();
             let branch = self.branches.get_mut(&value)?;
             if let Some(node) = branch.choose(fits) {
@@ -147,14 +147,14 @@ impl Vertex {
 }
 
 /// Returns a node's value for a spread label, or the empty string if the label is not set.
-pub(crate) fn value_of<'n>(level: &Subject, node: &'n Node) -> &'n str {
+pub(crate) fn label_value<'n>(level: &NodeAttribute, node: &'n Node) -> &'n str {
     let value = match level {
-        Subject::NodeLabel(name) => node.plan.labels.get(name),
-        Subject::EngineLabel(name) => node
+        NodeAttribute::NodeLabel(name) => node.plan.labels.get(name),
+        NodeAttribute::EngineLabel(name) => node
             .status
             .description
             .as_ref()
-            .and_then(|known| known.engine_labels.get(name)),
+            .and_then(|description| description.engine_labels.get(name)),
         _ => None,
     };
     value.map_or("", String::as_str)

@@ -10,13 +10,13 @@ use shoal_proto::id::{NodeId, ServiceId};
 use shoal_proto::service::{Slot, SlotKey, TaskTemplate};
 use shoal_proto::task::Task;
 
-use super::filter::{Binding, Held};
+use super::filter::{VolumeBinding, VolumeLocation};
 use crate::orchestrator::draft::Draft;
 use crate::orchestrator::evict::is_lost;
 use crate::state::State;
 
 /// File system types with which a `local` volume mounts remote storage. Such volumes do not pin a task.
-const REMOTE_KINDS: [&str; 8] = [
+const REMOTE_FS_TYPES: [&str; 8] = [
     "nfs",
     "nfs4",
     "cifs",
@@ -43,7 +43,7 @@ pub fn node_bound(template: &TaskTemplate) -> impl Iterator<Item = &str> {
                 let local = driver.is_empty() || driver == "local";
                 let remote = driver_options
                     .get("type")
-                    .is_some_and(|kind| REMOTE_KINDS.contains(&kind.as_str()));
+                    .is_some_and(|kind| REMOTE_FS_TYPES.contains(&kind.as_str()));
                 (local && !remote && !name.is_empty()).then_some(name.as_str())
             }
             MountKind::Bind { .. } | MountKind::Tmpfs { .. } | MountKind::Image { .. } => None,
@@ -62,33 +62,33 @@ pub fn is_exclusive(template: &TaskTemplate) -> bool {
 /// If that node is lost or removed, returns the node to which a backup has since been restored, if any. Other
 /// volumes of the same name are ignored, because they may have started empty.
 #[must_use]
-pub fn home_of(state: &State, slot: &Slot, template: &TaskTemplate) -> Option<NodeId> {
-    let home = slot.home?;
+pub fn volume_node_of(state: &State, slot: &Slot, template: &TaskTemplate) -> Option<NodeId> {
+    let volume_node = slot.volume_node?;
     let volumes = || node_bound(template).flat_map(move |name| state.volumes_named(name));
-    let before = match state.node(home) {
-        Some(node) if !is_lost(node) => return Some(home),
+    let lost_at = match state.node(volume_node) {
+        Some(node) if !is_lost(node) => return Some(volume_node),
         Some(node) => node.status.since,
         None => {
-            let held = volumes().filter(|volume| volume.node == home);
+            let held = volumes().filter(|volume| volume.node == volume_node);
             held.map(|volume| volume.meta.updated_at)
                 .max()
                 .unwrap_or_default()
         }
     };
-    let is_anothers = |node: NodeId| {
+    let belongs_to_other_slot = |node: NodeId| {
         let mut slots = state.slots_of(slot.service);
-        slots.any(|other| other.key != slot.key && other.home == Some(node))
+        slots.any(|other| other.key != slot.key && other.volume_node == Some(node))
     };
-    let brought_back = volumes().filter(|volume| {
-        let is_there = volume.node != home && state.node(volume.node).is_some();
-        is_there && volume.restored_at > Some(before) && !is_anothers(volume.node)
+    let restored = volumes().filter(|volume| {
+        let is_other_node = volume.node != volume_node && state.node(volume.node).is_some();
+        is_other_node && volume.restored_at > Some(lost_at) && !belongs_to_other_slot(volume.node)
     });
-    let newest = brought_back.max_by_key(|volume| (volume.restored_at, volume.id));
+    let newest = restored.max_by_key(|volume| (volume.restored_at, volume.id));
     // Deleting the records of a removed node's volumes is how an operator lets the slot start empty.
-    let is_abandoned = state.node(home).is_none() && volumes().all(|volume| volume.node != home);
+    let is_abandoned = state.node(volume_node).is_none() && volumes().all(|volume| volume.node != volume_node);
     newest
         .map(|volume| volume.node)
-        .or((!is_abandoned).then_some(home))
+        .or((!is_abandoned).then_some(volume_node))
 }
 
 /// Returns the volumes on a node that a replicated service or job still needs, mapped to the name of that
@@ -110,10 +110,10 @@ pub fn needed_on(state: &State, node: NodeId) -> BTreeMap<&str, &str> {
         else {
             continue;
         };
-        let is_home = || {
+        let is_volume_node = || {
             state
                 .slots_of(service.id)
-                .any(|slot| home_of(state, slot, template) == Some(node))
+                .any(|slot| volume_node_of(state, slot, template) == Some(node))
         };
         let is_only_copy = |name: &str| {
             state
@@ -121,7 +121,7 @@ pub fn needed_on(state: &State, node: NodeId) -> BTreeMap<&str, &str> {
                 .all(|volume| volume.node == node || state.node(volume.node).is_none())
         };
         let names =
-            node_bound(template).filter(|name| held.contains(name) && (is_only_copy(name) || is_home()));
+            node_bound(template).filter(|name| held.contains(name) && (is_only_copy(name) || is_volume_node()));
         needed.extend(names.map(|name| (name, service.name.as_str())));
     }
     needed
@@ -139,66 +139,66 @@ pub fn moving<'t>(state: &State, template: &'t TaskTemplate, node: Option<NodeId
 
 /// Returns the nodes to which a task's volumes restrict it.
 #[must_use]
-pub fn binding(draft: &Draft<'_>, template: &TaskTemplate, task: &Task) -> Binding {
+pub fn binding(draft: &Draft<'_>, template: &TaskTemplate, task: &Task) -> VolumeBinding {
     if node_bound(template).next().is_none() {
-        return Binding::Free;
+        return VolumeBinding::Free;
     }
     let slot = draft.slot(task.plan.service, task.plan.slot);
-    let home = match task.plan.slot {
+    let volume_node = match task.plan.slot {
         SlotKey::Node(node) => Some(node),
-        SlotKey::Number(_) => slot.and_then(|slot| home_of(draft.state, slot, template)),
+        SlotKey::Number(_) => slot.and_then(|slot| volume_node_of(draft.state, slot, template)),
     };
-    if let Some(volume) = moving(draft.state, template, home) {
-        return Binding::Moving(volume.to_owned());
+    if let Some(volume) = moving(draft.state, template, volume_node) {
+        return VolumeBinding::Moving(volume.to_owned());
     }
     if matches!(task.plan.slot, SlotKey::Node(_)) {
-        return Binding::Free;
+        return VolumeBinding::Free;
     }
-    let was = slot.and_then(|slot| slot.home);
-    let held = node_bound(template).filter_map(|name| {
+    let previous_node = slot.and_then(|slot| slot.volume_node);
+    let locations = node_bound(template).filter_map(|name| {
         let volumes = draft.volumes_named(name);
-        let at_home = home.filter(|home| volumes.iter().any(|(node, _)| node == home));
-        let mut nodes = match at_home {
-            Some(home) => BTreeSet::from([home]),
-            None => holders(draft, &volumes, task.plan.service, was),
+        let pinned_node = volume_node.filter(|volume_node| volumes.iter().any(|(node, _)| node == volume_node));
+        let mut nodes = match pinned_node {
+            Some(volume_node) => BTreeSet::from([volume_node]),
+            None => holders(draft, &volumes, task.plan.service, previous_node),
         };
         if nodes.is_empty() {
             // A new volume is created on the node that has the slot's other volumes.
-            nodes.extend(home);
+            nodes.extend(volume_node);
         }
         // Prefer to name a node that still exists, which is more useful in a message.
-        let there = nodes.iter().find(|node| draft.state.node(**node).is_some());
-        let holder = *there.or(nodes.first())?;
-        Some(Held {
+        let existing = nodes.iter().find(|node| draft.state.node(**node).is_some());
+        let holder = *existing.or(nodes.first())?;
+        Some(VolumeLocation {
             volume: name.to_owned(),
             holder,
             nodes,
         })
     });
-    let held: Vec<Held> = held.collect();
-    if held.is_empty() {
-        Binding::Free
+    let locations: Vec<VolumeLocation> = locations.collect();
+    if locations.is_empty() {
+        VolumeBinding::Free
     } else {
-        Binding::To(held)
+        VolumeBinding::Pinned(locations)
     }
 }
 
-/// Returns the nodes with a copy of a volume that a slot may use. `was` is the slot's previous volume node.
+/// Returns the nodes with a copy of a volume that a slot may use. `previous_node` is the slot's previous volume node.
 ///
 /// Each slot has its own copy, so copies that belong to other slots of the service are excluded.
 fn holders(
     draft: &Draft<'_>,
     volumes: &[(NodeId, ServiceId)],
     service: ServiceId,
-    was: Option<NodeId>,
+    previous_node: Option<NodeId>,
 ) -> BTreeSet<NodeId> {
     if volumes.iter().all(|(_, owner)| *owner != service) {
         return volumes.iter().map(|(node, _)| *node).collect();
     }
-    let claimed = draft.homes(service);
+    let claimed = draft.volume_nodes(service);
     let own = volumes.iter().filter(|(_, owner)| *owner == service);
     own.map(|(node, _)| *node)
-        .filter(|node| Some(*node) == was || !claimed.contains(node))
+        .filter(|node| Some(*node) == previous_node || !claimed.contains(node))
         .collect()
 }
 

@@ -17,7 +17,7 @@ pub enum DependencyError {
     Missing(String),
     /// A dependency is listed twice.
     #[error("it depends on {0} twice: name it once, with one condition")]
-    Twice(String),
+    Duplicate(String),
     /// The list exceeds the maximum length.
     #[error("it depends on {0} services: at most {DEPENDENCIES_MAX} are possible")]
     TooMany(usize),
@@ -31,51 +31,51 @@ pub enum DependencyError {
 ///
 /// # Errors
 /// See [`DependencyError`].
-pub fn check(state: &State, before: Option<&Service>, spec: &ServiceSpec) -> Result<(), DependencyError> {
-    let (name, wanted) = (&spec.name, &spec.settings.depends_on);
+pub fn validate(state: &State, before: Option<&Service>, spec: &ServiceSpec) -> Result<(), DependencyError> {
+    let (name, dependencies) = (&spec.name, &spec.settings.depends_on);
     let before = before.map_or(&[][..], |before| &before.settings.depends_on);
-    if wanted.len() > DEPENDENCIES_MAX {
-        return Err(DependencyError::TooMany(wanted.len()));
+    if dependencies.len() > DEPENDENCIES_MAX {
+        return Err(DependencyError::TooMany(dependencies.len()));
     }
     let mut seen = BTreeSet::new();
-    for one in wanted {
-        if !seen.insert(fold_name(&one.service)) {
-            return Err(DependencyError::Twice(one.service.clone()));
+    for dependency in dependencies {
+        if !seen.insert(fold_name(&dependency.service)) {
+            return Err(DependencyError::Duplicate(dependency.service.clone()));
         }
-        let known = before.iter().any(|known| same(&known.service, &one.service));
-        if one.required && !known && !same(&one.service, name) && live(state, &one.service).is_none() {
-            return Err(DependencyError::Missing(one.service.clone()));
+        let existing = before.iter().any(|existing| same_name(&existing.service, &dependency.service));
+        if dependency.required && !existing && !same_name(&dependency.service, name) && live_service(state, &dependency.service).is_none() {
+            return Err(DependencyError::Missing(dependency.service.clone()));
         }
     }
-    match trail(state, name, wanted) {
-        Some(trail) => Err(DependencyError::Cycle(trail.join(" → "))),
+    match find_cycle_through(state, name, dependencies) {
+        Some(path) => Err(DependencyError::Cycle(path.join(" → "))),
         None => Ok(()),
     }
 }
 
 /// A service's name and its dependencies.
-pub type Node<'a> = (&'a str, &'a [Dependency]);
+pub type DependencyNode<'a> = (&'a str, &'a [Dependency]);
 
 /// Returns the indices of `services` in topological order, dependencies first. Dependencies outside
 /// `services` are ignored.
 ///
 /// # Errors
 /// Fails if the dependencies form a cycle.
-pub fn in_order(services: &[Node<'_>]) -> Result<Vec<usize>, DependencyError> {
+pub fn topological_order(services: &[DependencyNode<'_>]) -> Result<Vec<usize>, DependencyError> {
     let mut rest: Vec<usize> = (0..services.len()).collect();
     let mut order = Vec::with_capacity(rest.len());
     while !rest.is_empty() {
-        let names: BTreeSet<String> = rest.iter().map(|at| fold_name(services[*at].0)).collect();
-        let waits = |at: &usize| {
-            let mut others = services[*at].1.iter();
-            others.any(|other| names.contains(&fold_name(&other.service)))
+        let remaining_names: BTreeSet<String> = rest.iter().map(|index| fold_name(services[*index].0)).collect();
+        let is_blocked = |index: &usize| {
+            let mut others = services[*index].1.iter();
+            others.any(|other| remaining_names.contains(&fold_name(&other.service)))
         };
-        let (later, now): (Vec<usize>, Vec<usize>) = rest.into_iter().partition(waits);
-        if now.is_empty() {
-            let waiting: Vec<Node<'_>> = later.into_iter().map(|at| services[at]).collect();
-            return Err(DependencyError::Cycle(circle(&waiting).join(" → ")));
+        let (later, ready): (Vec<usize>, Vec<usize>) = rest.into_iter().partition(is_blocked);
+        if ready.is_empty() {
+            let waiting: Vec<DependencyNode<'_>> = later.into_iter().map(|index| services[index]).collect();
+            return Err(DependencyError::Cycle(find_cycle(&waiting).join(" → ")));
         }
-        order.extend(now);
+        order.extend(ready);
         rest = later;
     }
     Ok(order)
@@ -84,86 +84,86 @@ pub fn in_order(services: &[Node<'_>]) -> Result<Vec<usize>, DependencyError> {
 /// Returns the dependencies that a template update must wait for: those that are still being deployed, and
 /// those that the service was already waiting for.
 #[must_use]
-pub(super) fn of_update(state: &State, before: &Service, settings: &ServiceSettings) -> Vec<Dependency> {
-    let changes = |one: &Dependency| {
-        let other = live(state, &one.service);
+pub(super) fn waits_after_update(state: &State, before: &Service, settings: &ServiceSettings) -> Vec<Dependency> {
+    let is_deploying = |dependency: &Dependency| {
+        let other = live_service(state, &dependency.service);
         other.is_some_and(|other| {
-            let rolls = other.rollout.as_ref().is_some_and(|rollout| {
-                rollout.state == RolloutState::Running || rollout.approval == Approval::Awaited
+            let is_rolling_out = other.rollout.as_ref().is_some_and(|rollout| {
+                rollout.state == RolloutState::Running || rollout.approval == Approval::Pending
             });
             // A dependency without a good revision is still starting. One that had a good revision and is
             // unhealthy now does not block the update.
-            rolls || !other.waits_for.is_empty() || other.good_revision.is_none()
+            is_rolling_out || !other.waits_for.is_empty() || other.good_revision.is_none()
         })
     };
-    let wanted = settings.depends_on.iter();
-    wanted
-        .filter(|one| names(&before.waits_for, one) || changes(one))
+    let dependencies = settings.depends_on.iter();
+    dependencies
+        .filter(|dependency| contains_dependency(&before.waits_for, dependency) || is_deploying(dependency))
         .cloned()
         .collect()
 }
 
 /// Returns the unmet dependencies that remain after a change of the settings alone.
 #[must_use]
-pub(super) fn of_settings(before: &Service, settings: &ServiceSettings) -> Vec<Dependency> {
-    let wanted = settings.depends_on.iter();
-    wanted
-        .filter(|one| names(&before.waits_for, one))
+pub(super) fn waits_after_settings_change(before: &Service, settings: &ServiceSettings) -> Vec<Dependency> {
+    let dependencies = settings.depends_on.iter();
+    dependencies
+        .filter(|dependency| contains_dependency(&before.waits_for, dependency))
         .cloned()
         .collect()
 }
 
-fn names(all: &[Dependency], one: &Dependency) -> bool {
-    all.iter().any(|other| same(&other.service, &one.service))
+fn contains_dependency(all: &[Dependency], dependency: &Dependency) -> bool {
+    all.iter().any(|other| same_name(&other.service, &dependency.service))
 }
 
-fn same(one: &str, other: &str) -> bool {
-    fold_name(one) == fold_name(other)
+fn same_name(first: &str, other: &str) -> bool {
+    fold_name(first) == fold_name(other)
 }
 
-fn live<'a>(state: &'a State, name: &str) -> Option<&'a Service> {
-    let found = state.service_named(name).map(AsRef::as_ref);
-    found.filter(|found| found.removed_at.is_none())
+fn live_service<'a>(state: &'a State, name: &str) -> Option<&'a Service> {
+    let service = state.service_named(name).map(AsRef::as_ref);
+    service.filter(|service| service.removed_at.is_none())
 }
 
 /// Returns a dependency path from the service `name` back to itself, if one exists.
-fn trail(state: &State, name: &str, wanted: &[Dependency]) -> Option<Vec<String>> {
-    let next = |trail: &[String], all: &[Dependency]| -> Vec<Vec<String>> {
+fn find_cycle_through(state: &State, name: &str, dependencies: &[Dependency]) -> Option<Vec<String>> {
+    let next = |path: &[String], all: &[Dependency]| -> Vec<Vec<String>> {
         let longer = all
             .iter()
-            .map(|one| [trail, std::slice::from_ref(&one.service)].concat());
+            .map(|dependency| [path, std::slice::from_ref(&dependency.service)].concat());
         longer.collect()
     };
-    let mut open = next(&[name.to_owned()], wanted);
+    let mut stack = next(&[name.to_owned()], dependencies);
     let mut seen = BTreeSet::new();
-    while let Some(trail) = open.pop() {
-        let last = trail.last()?;
-        if same(last, name) {
-            return Some(trail);
+    while let Some(path) = stack.pop() {
+        let last = path.last()?;
+        if same_name(last, name) {
+            return Some(path);
         }
-        if let Some(other) = live(state, last).filter(|other| seen.insert(other.id)) {
-            open.extend(next(&trail, &other.settings.depends_on));
+        if let Some(other) = live_service(state, last).filter(|other| seen.insert(other.id)) {
+            stack.extend(next(&path, &other.settings.depends_on));
         }
     }
     None
 }
 
 /// Returns a cycle among `waiting`, in which every service depends on another.
-fn circle<'a>(waiting: &[Node<'a>]) -> Vec<&'a str> {
-    let mut trail: Vec<Node<'a>> = waiting.iter().copied().take(1).collect();
-    while let Some((_, others)) = trail.last() {
-        let is_next = |(name, _): &Node<'a>| others.iter().any(|other| same(&other.service, name));
+fn find_cycle<'a>(waiting: &[DependencyNode<'a>]) -> Vec<&'a str> {
+    let mut path: Vec<DependencyNode<'a>> = waiting.iter().copied().take(1).collect();
+    while let Some((_, others)) = path.last() {
+        let is_next = |(name, _): &DependencyNode<'a>| others.iter().any(|other| same_name(&other.service, name));
         let Some(next) = waiting.iter().copied().find(is_next) else {
             break;
         };
-        let before = trail.iter().position(|(name, _)| *name == next.0);
-        trail.push(next);
-        if let Some(at) = before {
-            trail.drain(..at);
+        let before = path.iter().position(|(name, _)| *name == next.0);
+        path.push(next);
+        if let Some(index) = before {
+            path.drain(..index);
             break;
         }
     }
-    trail.into_iter().map(|(name, _)| name).collect()
+    path.into_iter().map(|(name, _)| name).collect()
 }
 
 #[cfg(test)]

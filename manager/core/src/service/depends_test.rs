@@ -3,7 +3,7 @@
 use shoal_proto::dependency::{Condition, Dependency};
 use shoal_proto::service::{ServiceSettings, ServiceSpec, TaskTemplate};
 
-use super::{DependencyError, check};
+use super::{DependencyError, validate};
 use crate::fixture::Fixture;
 
 fn spec(name: &str, on: &[&str]) -> ServiceSpec {
@@ -20,43 +20,43 @@ fn spec(name: &str, on: &[&str]) -> ServiceSpec {
     }
 }
 
-fn in_order(services: &[ServiceSpec]) -> Result<Vec<&str>, DependencyError> {
+fn sorted_names(services: &[ServiceSpec]) -> Result<Vec<&str>, DependencyError> {
     let nodes = services
         .iter()
         .map(|one| (one.name.as_str(), one.settings.depends_on.as_slice()));
-    let order = super::in_order(&nodes.collect::<Vec<_>>())?;
-    Ok(order.into_iter().map(|at| services[at].name.as_str()).collect())
+    let order = super::topological_order(&nodes.collect::<Vec<_>>())?;
+    Ok(order.into_iter().map(|index| services[index].name.as_str()).collect())
 }
 
 #[test]
-fn each_service_comes_after_those_it_waits_for() {
+fn sorts_dependencies_first() {
     let all = [
         spec("app", &["db", "migrate"]),
         spec("db", &[]),
         spec("migrate", &["DB", "elsewhere"]),
         spec("web", &["app"]),
     ];
-    assert_eq!(in_order(&all).unwrap(), ["db", "migrate", "app", "web"]);
+    assert_eq!(sorted_names(&all).unwrap(), ["db", "migrate", "app", "web"]);
 }
 
 #[test]
-fn services_that_wait_for_each_other_are_named_in_a_circle() {
+fn cycle_error_lists_the_cycle() {
     let all = [
         spec("web", &["a"]),
         spec("a", &["b"]),
         spec("b", &["c"]),
         spec("c", &["a"]),
     ];
-    let refused = in_order(&all).unwrap_err().to_string();
+    let error_message = sorted_names(&all).unwrap_err().to_string();
     assert_eq!(
-        refused,
+        error_message,
         "these wait for each other: a → b → c → a: take one of the dependencies away"
     );
-    assert!(in_order(&[spec("a", &["a"])]).is_err());
+    assert!(sorted_names(&[spec("a", &["a"])]).is_err());
 }
 
 #[test]
-fn what_cannot_be_waited_for_is_refused_with_what_would_be_right() {
+fn rejects_invalid_dependencies() {
     let mut fixture = Fixture::new();
     let db = fixture.service("db", 1);
     fixture.edit_service(db.0, |db| {
@@ -68,29 +68,29 @@ fn what_cannot_be_waited_for_is_refused_with_what_would_be_right() {
         ..on("cache")
     };
     let before = fixture.service("before", 1);
-    let mut refused = |before_on: &[Dependency], wanted: &[Dependency]| {
+    let mut error_message = |before_on: &[Dependency], wanted: &[Dependency]| {
         fixture.edit_service(before.0, |before| before.settings.depends_on = before_on.to_vec());
         let mut web = spec("web", &[]);
         web.settings.depends_on = wanted.to_vec();
-        let checked = check(
+        let checked = validate(
             &fixture.state,
             fixture.state.service(before.0).map(|one| &**one),
             &web,
         );
         checked.err().map(|error| error.to_string())
     };
-    assert_eq!(refused(&[], &[optional]), None);
-    assert_eq!(refused(&[on("cache")], &[on("cache")]), None);
+    assert_eq!(error_message(&[], &[optional]), None);
+    assert_eq!(error_message(&[on("cache")], &[on("cache")]), None);
     let missing =
         "it depends on cache, which does not exist: create that first, or make the dependency optional";
-    assert_eq!(refused(&[], &[on("cache")]).as_deref(), Some(missing));
+    assert_eq!(error_message(&[], &[on("cache")]).as_deref(), Some(missing));
     let cycle = "these wait for each other: web → db → web: take one of the dependencies away";
-    assert_eq!(refused(&[], &[on("db")]).as_deref(), Some(cycle));
+    assert_eq!(error_message(&[], &[on("db")]).as_deref(), Some(cycle));
     let itself = "these wait for each other: web → web: take one of the dependencies away";
-    assert_eq!(refused(&[], &[on("web")]).as_deref(), Some(itself));
+    assert_eq!(error_message(&[], &[on("web")]).as_deref(), Some(itself));
     let twice = "it depends on cache twice: name it once, with one condition";
     assert_eq!(
-        refused(&[on("cache")], &[on("cache"), on("cache")]).as_deref(),
+        error_message(&[on("cache")], &[on("cache"), on("cache")]).as_deref(),
         Some(twice)
     );
 }

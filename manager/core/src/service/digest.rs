@@ -10,8 +10,8 @@ use shoal_proto::service::TaskTemplate;
 
 /// Returns the digest of a template. Templates with equal digests produce identical tasks.
 #[must_use]
-pub fn content_digest(template: &TaskTemplate) -> Digest {
-    Digest::of(&bytes::of(template))
+pub fn template_digest(template: &TaskTemplate) -> Digest {
+    Digest::of(&bytes::encode(template))
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use shoal_proto::service::TaskTemplate;
 
-use super::{bytes, content_digest};
+use super::{bytes, template_digest};
 
 /// A template as stored by the first version that used this digest. Never add fields: old clusters do not
 /// have them.
@@ -45,14 +45,14 @@ fn stored() -> TaskTemplate {
 #[test]
 fn a_template_of_an_older_version_keeps_its_digest() {
     assert_eq!(
-        content_digest(&stored()).to_string(),
+        template_digest(&stored()).to_string(),
         DIGEST,
         "a new field has to say nothing by default: false, zero, empty, none or the first variant"
     );
 }
 
 #[test]
-fn whatever_differs_has_another_digest() {
+fn different_templates_have_different_digests() {
     type Change = fn(&mut TaskTemplate);
     let changes: &[Change] = &[
         |_| {},
@@ -78,22 +78,22 @@ fn whatever_differs_has_another_digest() {
         .map(|change| {
             let mut template = stored();
             change(&mut template);
-            content_digest(&template)
+            template_digest(&template)
         })
         .collect();
     assert_eq!(digests.len(), changes.len());
 }
 
 #[test]
-fn no_value_runs_into_the_next() {
+fn adjacent_values_are_unambiguous() {
     let pairs = [("ab", "c"), ("a", "bc"), ("", "abc"), ("abc", "")];
-    let all: BTreeSet<_> = pairs.iter().map(bytes::of).collect();
+    let all: BTreeSet<_> = pairs.iter().map(bytes::encode).collect();
     assert_eq!(all.len(), pairs.len());
     let nested = [
         vec![vec![1_u8, 2]],
         vec![vec![1], vec![2]],
         vec![vec![], vec![1, 2]],
     ];
-    let all: BTreeSet<_> = nested.iter().map(bytes::of).collect();
+    let all: BTreeSet<_> = nested.iter().map(bytes::encode).collect();
     assert_eq!(all.len(), nested.len());
 }

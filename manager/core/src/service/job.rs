@@ -7,16 +7,16 @@ use shoal_proto::time::Timestamp;
 
 /// Marks a job as running if it is new or if a change affects its result. Also clears the rollout, because
 /// jobs have no rolling updates.
-pub(super) fn begin(service: &mut Service, before: Option<&Service>, now: Timestamp) {
+pub(super) fn reset_status(service: &mut Service, before: Option<&Service>, now: Timestamp) {
     if !service.settings.mode.is_job() {
         return;
     }
     service.rollout = None;
-    let same = before.is_some_and(|before| {
-        let (was, is) = (&before.settings, &service.settings);
-        before.revision == service.revision && was.mode == is.mode && was.restart == is.restart
+    let unchanged = before.is_some_and(|before| {
+        let (old, new) = (&before.settings, &service.settings);
+        before.revision == service.revision && old.mode == new.mode && old.restart == new.restart
     });
-    if !same {
-        service.job = Some(JobStatus::begun(service.revision, now));
+    if !unchanged {
+        service.job = Some(JobStatus::started(service.revision, now));
     }
 }

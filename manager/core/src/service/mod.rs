@@ -27,23 +27,23 @@ pub use shoal_proto::validate;
 
 use crate::state::Group;
 
-pub use digest::content_digest;
-pub use doubts::doubts;
+pub use digest::template_digest;
+pub use doubts::admission_warnings;
 
 /// A planned change to a service, ready to be proposed.
 #[derive(Debug, Clone)]
-pub struct Planned {
+pub struct ServicePlan {
     /// The service after the change.
     pub service: Service,
     /// The changes to propose, guarded by the service version that was read.
     pub group: Group,
     /// Whether tasks will be replaced.
-    pub effect: Effect,
+    pub effect: ServiceEffect,
 }
 
 /// The effect of a change on a service's tasks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Effect {
+pub enum ServiceEffect {
     /// The service already matches the request.
     Unchanged,
     /// Only settings change, so no task is replaced.

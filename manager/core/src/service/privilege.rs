@@ -2,19 +2,19 @@
 //!
 //! Only new templates are checked. Running services and rollbacks are never blocked.
 
-use shoal_proto::cluster::Privileged;
+use shoal_proto::cluster::PrivilegedPolicy;
 use shoal_proto::container::{ContainerSpec, MountKind};
-use shoal_proto::engine::{IpcMode, Space};
+use shoal_proto::engine::{IpcMode, NamespaceMode};
 use shoal_proto::service::{NetworkTarget, TaskTemplate};
 
 use super::refusal::ReviseError;
 use crate::state::State;
 
 /// Capabilities that allow a process to escape its container.
-const CAPABILITIES: [&str; 5] = ["ALL", "SYS_ADMIN", "SYS_MODULE", "SYS_RAWIO", "DAC_READ_SEARCH"];
+const PRIVILEGED_CAPABILITIES: [&str; 5] = ["ALL", "SYS_ADMIN", "SYS_MODULE", "SYS_RAWIO", "DAC_READ_SEARCH"];
 /// Host paths that give full access to the host: its root (the empty string), and paths that contain the
 /// socket of the Engine or of a Shoal daemon.
-const PATHS: [&str; 9] = [
+const SENSITIVE_PATHS: [&str; 9] = [
     "",
     "/var",
     "/run",
@@ -27,11 +27,11 @@ const PATHS: [&str; 9] = [
 ];
 
 /// Rejects a privileged template unless the cluster's policy allows it.
-pub(super) fn check(state: &State, service: &str, template: &TaskTemplate) -> Result<(), ReviseError> {
-    if state.cluster_spec().privileged == Privileged::Allow {
+pub(super) fn validate(state: &State, service: &str, template: &TaskTemplate) -> Result<(), ReviseError> {
+    if state.cluster_spec().privileged == PrivilegedPolicy::Allow {
         return Ok(());
     }
-    given_away(template).map_or(Ok(()), |key| {
+    find_privileged_option(template).map_or(Ok(()), |key| {
         Err(ReviseError::Privileged {
             service: service.to_owned(),
             key,
@@ -40,7 +40,7 @@ pub(super) fn check(state: &State, service: &str, template: &TaskTemplate) -> Re
 }
 
 /// Returns the first privileged option in a template, in Compose file syntax.
-fn given_away(template: &TaskTemplate) -> Option<String> {
+fn find_privileged_option(template: &TaskTemplate) -> Option<String> {
     let container = &template.container;
     let engine = &container.engine;
     let on_host = template
@@ -56,31 +56,31 @@ fn given_away(template: &TaskTemplate) -> Option<String> {
     let mut hooks = hooks.post_start.iter().chain(&hooks.pre_stop);
     let keys = [
         (container.privileged, "privileged: true"),
-        (engine.pid == Space::Host, "pid: host"),
+        (engine.pid == NamespaceMode::Host, "pid: host"),
         (engine.ipc == IpcMode::Host, "ipc: host"),
-        (engine.uts == Space::Host, "uts: host"),
-        (engine.users == Space::Host, "userns_mode: host"),
-        (engine.cgroup == Space::Host, "cgroup: host"),
+        (engine.uts == NamespaceMode::Host, "uts: host"),
+        (engine.users == NamespaceMode::Host, "userns_mode: host"),
+        (engine.cgroup == NamespaceMode::Host, "cgroup: host"),
         (on_host, "network_mode: host"),
         (!engine.cgroup_parent.is_empty(), "cgroup_parent"),
         (!engine.device_rules.is_empty(), "device_cgroup_rules"),
         (all_paths, "security_opt: systempaths=unconfined"),
         (hooks.any(|hook| hook.privileged), "a hook with privileged: true"),
     ];
-    let key = keys.into_iter().find(|(asked, _)| *asked);
+    let key = keys.into_iter().find(|(is_set, _)| *is_set);
     key.map(|(_, key)| key.to_owned())
-        .or_else(|| capability(container))
-        .or_else(|| path(container))
+        .or_else(|| find_privileged_capability(container))
+        .or_else(|| find_sensitive_mount(container))
 }
 
-fn capability(container: &ContainerSpec) -> Option<String> {
-    let plain = |name: &str| name.to_ascii_uppercase().trim_start_matches("CAP_").to_owned();
+fn find_privileged_capability(container: &ContainerSpec) -> Option<String> {
+    let normalize = |name: &str| name.to_ascii_uppercase().trim_start_matches("CAP_").to_owned();
     let mut added = container.cap_add.iter();
-    let found = added.find(|name| CAPABILITIES.contains(&plain(name).as_str()))?;
+    let found = added.find(|name| PRIVILEGED_CAPABILITIES.contains(&normalize(name).as_str()))?;
     Some(format!("cap_add: {found}"))
 }
 
-fn path(container: &ContainerSpec) -> Option<String> {
+fn find_sensitive_mount(container: &ContainerSpec) -> Option<String> {
     container.mounts.iter().find_map(|mount| {
         let source = match &mount.kind {
             MountKind::Bind { source, .. } => source,
@@ -88,24 +88,24 @@ fn path(container: &ContainerSpec) -> Option<String> {
             MountKind::Volume { driver_options, .. } => driver_options.get("device")?,
             MountKind::Tmpfs { .. } | MountKind::Image { .. } => return None,
         };
-        leads_out(source).then(|| format!("volumes: {source}"))
+        is_sensitive_path(source).then(|| format!("volumes: {source}"))
     })
 }
 
-/// Returns whether a path is in `PATHS`, or could be after its placeholders are rendered. Only label
+/// Returns whether a path is in `SENSITIVE_PATHS`, or could be after its placeholders are rendered. Only label
 /// placeholders can expand to text with slashes.
-fn leads_out(source: &str) -> bool {
-    let written = source.split("{{").next().unwrap_or_default();
-    let is_open = written.len() < source.len();
-    let plain = plain(written);
-    let begins = |path: &&str| path.starts_with(&plain);
-    PATHS.contains(&plain.as_str()) || source.contains(".Labels") || (is_open && PATHS.iter().any(begins))
+fn is_sensitive_path(source: &str) -> bool {
+    let literal_prefix = source.split("{{").next().unwrap_or_default();
+    let has_placeholder = literal_prefix.len() < source.len();
+    let normalized = normalize_path(literal_prefix);
+    let starts_with_prefix = |sensitive: &&str| sensitive.starts_with(&normalized);
+    SENSITIVE_PATHS.contains(&normalized.as_str()) || source.contains(".Labels") || (has_placeholder && SENSITIVE_PATHS.iter().any(starts_with_prefix))
 }
 
 /// Normalizes a path by resolving `.` and `..` and removing repeated and trailing slashes.
-fn plain(path: &str) -> String {
+fn normalize_path(raw: &str) -> String {
     let mut parts = Vec::new();
-    for part in path.split('/') {
+    for part in raw.split('/') {
         match part {
             "" | "." => {}
             ".." => drop(parts.pop()),

@@ -1,14 +1,14 @@
 //! Tests that the privilege policy names the offending option and does not affect existing services.
 
-use shoal_proto::cluster::{Cluster, Privileged};
+use shoal_proto::cluster::{Cluster, PrivilegedPolicy};
 use shoal_proto::container::{Mount, MountKind};
-use shoal_proto::engine::{IpcMode, Space};
+use shoal_proto::engine::{IpcMode, NamespaceMode};
 use shoal_proto::hook::Hook;
-use shoal_proto::service::{NetworkTarget, NetworkUse, ServiceSpec, TaskTemplate};
+use shoal_proto::service::{NetworkTarget, TaskNetwork, ServiceSpec, TaskTemplate};
 
-use super::given_away;
-use crate::fixture::{Fixture, data};
-use crate::service::Effect;
+use super::find_privileged_option;
+use crate::fixture::{Fixture, volume_mount};
+use crate::service::ServiceEffect;
 use crate::service::revise::{ReviseError, create, update};
 
 fn bind(source: &str) -> Mount {
@@ -27,7 +27,7 @@ fn bind(source: &str) -> Mount {
 type Change = fn(&mut TaskTemplate);
 
 /// Indirect ways to mount the sensitive paths.
-const DETOURS: [(&str, Change); 5] = [
+const INDIRECT_MOUNTS: [(&str, Change); 5] = [
     ("volumes: //var/run/./docker.sock", |t| {
         t.container.mounts = vec![bind("//var/run/./docker.sock")];
     }),
@@ -41,7 +41,7 @@ const DETOURS: [(&str, Change); 5] = [
         t.container.mounts = vec![bind("/srv/{{.Service.Labels.x}}")];
     }),
     ("volumes: /", |t| {
-        let mut mount = data("root");
+        let mut mount = volume_mount("root");
         if let MountKind::Volume { driver_options, .. } = &mut mount.kind {
             driver_options.insert("device".to_owned(), "/".to_owned());
         }
@@ -50,16 +50,16 @@ const DETOURS: [(&str, Change); 5] = [
 ];
 
 #[test]
-fn each_key_that_gives_away_the_node_is_named() {
+fn detects_each_privileged_option() {
     let cases: [(&str, Change); 15] = [
         ("privileged: true", |t| t.container.privileged = true),
-        ("pid: host", |t| t.container.engine.pid = Space::Host),
+        ("pid: host", |t| t.container.engine.pid = NamespaceMode::Host),
         ("ipc: host", |t| t.container.engine.ipc = IpcMode::Host),
-        ("uts: host", |t| t.container.engine.uts = Space::Host),
-        ("userns_mode: host", |t| t.container.engine.users = Space::Host),
-        ("cgroup: host", |t| t.container.engine.cgroup = Space::Host),
+        ("uts: host", |t| t.container.engine.uts = NamespaceMode::Host),
+        ("userns_mode: host", |t| t.container.engine.users = NamespaceMode::Host),
+        ("cgroup: host", |t| t.container.engine.cgroup = NamespaceMode::Host),
         ("network_mode: host", |t| {
-            t.networks.push(NetworkUse {
+            t.networks.push(TaskNetwork {
                 network: NetworkTarget::Host,
                 aliases: Vec::new(),
                 driver_options: Default::default(),
@@ -90,21 +90,21 @@ fn each_key_that_gives_away_the_node_is_named() {
             t.container.mounts = vec![bind("/srv"), bind("/var/run/docker.sock")];
         }),
     ];
-    for (key, change) in cases.into_iter().chain(DETOURS) {
+    for (key, change) in cases.into_iter().chain(INDIRECT_MOUNTS) {
         let mut template = TaskTemplate::default();
         change(&mut template);
-        assert_eq!(given_away(&template).as_deref(), Some(key));
+        assert_eq!(find_privileged_option(&template).as_deref(), Some(key));
     }
     let mut plain = TaskTemplate::default();
     plain.container.mounts = vec![bind("/srv/run")];
     plain.container.cap_add = vec!["NET_ADMIN".to_owned()];
-    plain.container.engine.pid = Space::Private;
+    plain.container.engine.pid = NamespaceMode::Private;
     plain.container.engine.ipc = IpcMode::Shareable;
-    assert_eq!(given_away(&plain), None);
+    assert_eq!(find_privileged_option(&plain), None);
 }
 
 #[test]
-fn a_cluster_that_refuses_leaves_alone_what_is_there() {
+fn deny_policy_does_not_affect_existing_templates() {
     let mut fixture = Fixture::new();
     let mut spec = ServiceSpec {
         name: "web".to_owned(),
@@ -113,15 +113,15 @@ fn a_cluster_that_refuses_leaves_alone_what_is_there() {
     };
     "nginx:1".clone_into(&mut spec.template.container.image);
     spec.template.container.privileged = true;
-    let made = fixture.asked("ann", |request| create(request, spec.clone(), None));
-    let id = made.expect("allowed").0.id;
+    let created = fixture.submit("ann", |request| create(request, spec.clone(), None));
+    let id = created.expect("allowed").0.id;
     let mut cluster = Cluster::clone(fixture.state.cluster().expect("there is one"));
-    cluster.spec.privileged = Privileged::Refuse;
+    cluster.spec.privileged = PrivilegedPolicy::Deny;
     fixture.put(cluster);
     let mut other = spec.clone();
     "other".clone_into(&mut other.name);
     let error = fixture
-        .asked("ann", |request| create(request, other, None))
+        .submit("ann", |request| create(request, other, None))
         .expect_err("refused");
     assert_eq!(
         error.to_string(),
@@ -131,12 +131,12 @@ fn a_cluster_that_refuses_leaves_alone_what_is_there() {
     // Changing only the settings grants no new privilege.
     spec.settings.labels.insert("a".to_owned(), "b".to_owned());
     let mut updated = |spec: &ServiceSpec| {
-        let done = fixture.asked("ann", |request| update(request, id, spec.clone()));
-        done.map(|(_, effect)| effect)
+        let result = fixture.submit("ann", |request| update(request, id, spec.clone()));
+        result.map(|(_, effect)| effect)
     };
-    assert_eq!(updated(&spec), Ok(Effect::Settings));
+    assert_eq!(updated(&spec), Ok(ServiceEffect::Settings));
     "nginx:2".clone_into(&mut spec.template.container.image);
     assert!(matches!(updated(&spec), Err(ReviseError::Privileged { .. })));
     spec.template.container.privileged = false;
-    assert_eq!(updated(&spec), Ok(Effect::Rollout));
+    assert_eq!(updated(&spec), Ok(ServiceEffect::Rollout));
 }

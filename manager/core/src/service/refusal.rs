@@ -4,7 +4,7 @@ use shoal_proto::id::ServiceId;
 
 use super::depends::DependencyError;
 use super::resolve::ResolveError;
-use super::steer::SteerError;
+use super::steer::RolloutActionError;
 use super::validate::SpecError;
 use crate::allocator::NetworkFull;
 use crate::allocator::port::PortError;
@@ -26,10 +26,10 @@ pub enum ReviseError {
     Network(#[from] NetworkFull),
     /// Another service has this name.
     #[error("a service named {0:?} exists already: update it, or choose another name")]
-    NameUsed(String),
+    NameInUse(String),
     /// The service does not exist or is being removed.
     #[error("service {0} does not exist or was removed")]
-    Gone(ServiceId),
+    NotFound(ServiceId),
     /// The cluster's policy forbids a privileged option in the template.
     #[error(
         "service {service:?} asks for {key}, which gives away its node, and this cluster refuses that: take it out, or \
@@ -43,10 +43,10 @@ pub enum ReviseError {
     },
     /// There is no earlier revision to roll back to.
     #[error("service {0:?} has no revision before this one to roll back to")]
-    NoPrevious(String),
+    NoPreviousRevision(String),
     /// The requested revision does not exist.
     #[error("service {name:?} has no revision {number}: see its history")]
-    NoRevision {
+    RevisionNotFound {
         /// The service's name.
         name: String,
         /// The requested revision number.
@@ -54,7 +54,7 @@ pub enum ReviseError {
     },
     /// The requested revision has the same template as the current one.
     #[error("service {name:?} wants the content of revision {number} already")]
-    SameContent {
+    SameTemplate {
         /// The service's name.
         name: String,
         /// The requested revision number.
@@ -65,7 +65,7 @@ pub enum ReviseError {
     Dependency(#[from] DependencyError),
     /// The rollout's state does not allow the requested action.
     #[error(transparent)]
-    Steer(#[from] SteerError),
+    RolloutAction(#[from] RolloutActionError),
     /// The service's mode has no replica count.
     #[error("service {0:?} is not replicated and cannot be scaled")]
     NotReplicated(String),

@@ -7,8 +7,8 @@
 use shoal_proto::content::ContentVersion;
 use shoal_proto::id::{NetworkId, VersionId};
 use shoal_proto::network::{INGRESS_NAME, ingress_network};
-use shoal_proto::object::Kind;
-use shoal_proto::service::{NetworkTarget, NetworkUse, ServiceSettings, TaskTemplate};
+use shoal_proto::object::ObjectKind;
+use shoal_proto::service::{NetworkTarget, TaskNetwork, ServiceSettings, TaskTemplate};
 
 use crate::allocator::address::networks_of;
 use crate::state::{Group, Guard, ObjectKey, State, fold_name};
@@ -53,7 +53,7 @@ pub fn resolve(
             used.network = NetworkTarget::Cluster(found.id);
         }
     }
-    put_on_ingress(state, template, settings);
+    update_ingress_attachment(state, template, settings);
     for used in template
         .container
         .secrets
@@ -64,7 +64,7 @@ pub fn resolve(
             .secret_named(&used.name)
             .ok_or_else(|| ResolveError::Secret(used.name.clone()))?;
         used.secret = Some(found.id);
-        used.version = current(&found.versions);
+        used.version = current_version(&found.versions);
     }
     for used in template
         .container
@@ -76,7 +76,7 @@ pub fn resolve(
             .config_named(&used.name)
             .ok_or_else(|| ResolveError::Config(used.name.clone()))?;
         used.config = Some(found.id);
-        used.version = current(&found.versions);
+        used.version = current_version(&found.versions);
     }
     Ok(())
 }
@@ -84,18 +84,18 @@ pub fn resolve(
 /// Attaches a template to the ingress network if it has no other network, or if it publishes ports and has
 /// only internal networks. Detaches it otherwise. Templates with network mode `host` or `none` are never
 /// attached.
-pub fn put_on_ingress(state: &State, template: &mut TaskTemplate, settings: &ServiceSettings) {
+pub fn update_ingress_attachment(state: &State, template: &mut TaskTemplate, settings: &ServiceSettings) {
     let ingress = NetworkTarget::Cluster(ingress_network());
     template.networks.retain(|used| used.network != ingress);
-    let apart = |used: &NetworkUse| matches!(used.network, NetworkTarget::Host | NetworkTarget::None);
-    if template.networks.iter().any(apart) || state.network(ingress_network()).is_none() {
+    let is_host_or_none = |used: &TaskNetwork| matches!(used.network, NetworkTarget::Host | NetworkTarget::None);
+    if template.networks.iter().any(is_host_or_none) || state.network(ingress_network()).is_none() {
         return;
     }
-    let on = networks_of(template);
+    let networks = networks_of(template);
     let internal = |id: &NetworkId| state.network(*id).is_some_and(|network| network.spec.internal);
     let publishes = !settings.ingress_ports.is_empty();
-    if on.is_empty() || (publishes && on.iter().all(internal)) {
-        template.networks.push(NetworkUse {
+    if networks.is_empty() || (publishes && networks.iter().all(internal)) {
+        template.networks.push(TaskNetwork {
             network: ingress,
             aliases: Vec::new(),
             driver_options: Default::default(),
@@ -104,7 +104,7 @@ pub fn put_on_ingress(state: &State, template: &mut TaskTemplate, settings: &Ser
 }
 
 /// Adds guards that every network, secret and config in the template still exists when the group is applied.
-pub fn guard_uses(group: &mut Group, template: &TaskTemplate) {
+pub fn guard_references(group: &mut Group, template: &TaskTemplate) {
     for used in &template.networks {
         if let NetworkTarget::Cluster(id) = &used.network {
             group.guard(Guard::Exists(ObjectKey::Network(*id)));
@@ -120,11 +120,11 @@ pub fn guard_uses(group: &mut Group, template: &TaskTemplate) {
 
 /// Returns whether no service has this name, ignoring case.
 #[must_use]
-pub fn is_free(state: &State, name: &str) -> bool {
-    state.named(Kind::Service, &fold_name(name)).is_none()
+pub fn is_name_free(state: &State, name: &str) -> bool {
+    state.named(ObjectKind::Service, &fold_name(name)).is_none()
 }
 
-fn current(versions: &[ContentVersion]) -> Option<VersionId> {
+fn current_version(versions: &[ContentVersion]) -> Option<VersionId> {
     versions.last().map(|version| version.id)
 }
 

@@ -2,7 +2,7 @@
 
 use shoal_proto::id::NetworkId;
 use shoal_proto::network::ingress_network;
-use shoal_proto::service::{IngressPort, NetworkTarget, NetworkUse, Protocol, ServiceSettings, TaskTemplate};
+use shoal_proto::service::{IngressPort, NetworkTarget, TaskNetwork, Protocol, ServiceSettings, TaskTemplate};
 
 use super::{ResolveError, resolve};
 use crate::allocator::address::networks_of;
@@ -10,18 +10,18 @@ use crate::allocator::subnet;
 use crate::fixture::Fixture;
 
 /// Creates the ingress network, a network with external access, and an internal network.
-fn house() -> (Fixture, NetworkId, NetworkId) {
+fn fixture_with_networks() -> (Fixture, NetworkId, NetworkId) {
     let mut fixture = Fixture::new();
-    let own = subnet::ingress(fixture.state.cluster_spec()).unwrap();
-    fixture.put(own);
+    let ingress = subnet::ingress(fixture.state.cluster_spec()).unwrap();
+    fixture.put(ingress);
     let front = fixture.network("front", "");
     fixture.now = fixture.now + 1;
     let inner = fixture.network_with("inner", "", |spec| spec.internal = true);
     (fixture, front, inner)
 }
 
-fn on(networks: &[NetworkTarget]) -> TaskTemplate {
-    let used = networks.iter().map(|network| NetworkUse {
+fn template_on(networks: &[NetworkTarget]) -> TaskTemplate {
+    let used = networks.iter().map(|network| TaskNetwork {
         network: network.clone(),
         aliases: Vec::new(),
         driver_options: Default::default(),
@@ -47,37 +47,37 @@ fn publishing() -> ServiceSettings {
 }
 
 #[test]
-fn on_the_clusters_own_network_are_those_on_no_other_and_those_that_publish_from_internal_ones() {
-    let (fixture, front, inner) = house();
-    let own = ingress_network();
-    let silent = ServiceSettings::default();
+fn attaches_ingress_only_when_needed() {
+    let (fixture, front, inner) = fixture_with_networks();
+    let ingress = ingress_network();
+    let no_ports = ServiceSettings::default();
     let cluster = NetworkTarget::Cluster;
     for (networks, settings, expected) in [
-        (vec![], &silent, vec![own]),
-        (vec![cluster(own)], &silent, vec![own]),
+        (vec![], &no_ports, vec![ingress]),
+        (vec![cluster(ingress)], &no_ports, vec![ingress]),
         (vec![cluster(front)], &publishing(), vec![front]),
-        (vec![cluster(front), cluster(own)], &silent, vec![front]),
-        (vec![cluster(inner)], &silent, vec![inner]),
-        (vec![cluster(inner)], &publishing(), vec![own, inner]),
+        (vec![cluster(front), cluster(ingress)], &no_ports, vec![front]),
+        (vec![cluster(inner)], &no_ports, vec![inner]),
+        (vec![cluster(inner)], &publishing(), vec![ingress, inner]),
         (
             vec![cluster(inner), cluster(front)],
             &publishing(),
             vec![front, inner],
         ),
-        (vec![NetworkTarget::Host], &silent, vec![]),
-        (vec![NetworkTarget::None], &silent, vec![]),
+        (vec![NetworkTarget::Host], &no_ports, vec![]),
+        (vec![NetworkTarget::None], &no_ports, vec![]),
     ] {
-        let mut template = on(&networks);
+        let mut template = template_on(&networks);
         resolve(&fixture.state, &mut template, settings).unwrap();
-        let found: Vec<_> = networks_of(&template).into_iter().collect();
-        assert_eq!(found, expected, "{networks:?}");
+        let attached: Vec<_> = networks_of(&template).into_iter().collect();
+        assert_eq!(attached, expected, "{networks:?}");
     }
 }
 
 #[test]
-fn nobody_asks_for_the_clusters_own_network_by_its_name() {
-    let (fixture, ..) = house();
-    let mut template = on(&[NetworkTarget::Named("Ingress".to_owned())]);
-    let refused = resolve(&fixture.state, &mut template, &ServiceSettings::default());
-    assert_eq!(refused, Err(ResolveError::Ingress));
+fn rejects_an_explicit_ingress_network() {
+    let (fixture, ..) = fixture_with_networks();
+    let mut template = template_on(&[NetworkTarget::Named("Ingress".to_owned())]);
+    let result = resolve(&fixture.state, &mut template, &ServiceSettings::default());
+    assert_eq!(result, Err(ResolveError::Ingress));
 }

@@ -10,15 +10,15 @@ use shoal_proto::object::Meta;
 use shoal_proto::reason::Reason;
 use shoal_proto::service::{Revision, Service, ServiceSettings, ServiceSpec, TaskTemplate};
 use shoal_proto::time::Timestamp;
-use shoal_proto::update::{Approval, Direction, Rollout, RolloutState};
+use shoal_proto::update::{Approval, RolloutDirection, Rollout, RolloutState};
 
 use super::depends;
 use super::job;
 pub use super::refusal::ReviseError;
-use super::resolve::{guard_uses, is_free, put_on_ingress, resolve};
-use super::steer::on_anew;
+use super::resolve::{guard_references, is_name_free, update_ingress_attachment, resolve};
+use super::steer::resumed_without_failures;
 use super::validate::{validate, validate_change};
-use super::{Effect, Planned, content_digest, privilege};
+use super::{ServiceEffect, ServicePlan, template_digest, privilege};
 use crate::allocator::{address, port};
 use crate::ids::IdSource;
 use crate::orchestrator::depends::has_run;
@@ -26,7 +26,7 @@ use crate::state::{Group, State};
 
 /// The context of a request to change a service.
 #[derive(Debug)]
-pub struct Request<'a> {
+pub struct ReviseRequest<'a> {
     /// The state to plan against.
     pub state: &'a State,
     /// Source of ids for new objects.
@@ -41,9 +41,9 @@ pub struct Request<'a> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RollbackScope {
     /// Only the template.
-    Content,
+    Template,
     /// The template, and the settings from before the last update.
-    ContentAndSettings,
+    TemplateAndSettings,
 }
 
 /// Plans the creation of a service.
@@ -51,21 +51,21 @@ pub enum RollbackScope {
 /// # Errors
 /// Fails if the spec is invalid or not allowed, or if its name or a published port is in use.
 pub fn create(
-    request: &mut Request<'_>,
+    request: &mut ReviseRequest<'_>,
     mut spec: ServiceSpec,
     stack: Option<StackId>,
-) -> Result<Planned, ReviseError> {
+) -> Result<ServicePlan, ReviseError> {
     validate(&spec)?;
-    if !is_free(request.state, &spec.name) {
-        return Err(ReviseError::NameUsed(spec.name));
+    if !is_name_free(request.state, &spec.name) {
+        return Err(ReviseError::NameInUse(spec.name));
     }
-    privilege::check(request.state, &spec.name, &spec.template)?;
-    depends::check(request.state, None, &spec)?;
+    privilege::validate(request.state, &spec.name, &spec.template)?;
+    depends::validate(request.state, None, &spec)?;
     resolve(request.state, &mut spec.template, &spec.settings)?;
     let id = request.ids.service(request.now);
     let mut settings = spec.settings;
     settings.ingress_ports = port::allocate(request.state, id, &settings.ingress_ports, &[])?;
-    port::check_host_mode(request.state, id, &settings.ingress_ports, &spec.template)?;
+    port::validate_host_mode(request.state, id, &settings.ingress_ports, &spec.template)?;
     let revision = revision(request, id, 1, spec.template);
     let names = super::settings::names(&settings);
     let waits_for = settings.depends_on.clone();
@@ -91,15 +91,15 @@ pub fn create(
         job: None,
         waits_for,
     };
-    job::begin(&mut service, None, request.now);
+    job::reset_status(&mut service, None, request.now);
     service.addresses = address::virtual_ips(request.state, &service, &revision.template, request.now)?;
     let mut group = Group::new();
-    guard_uses(&mut group, &revision.template);
+    guard_references(&mut group, &revision.template);
     group.put(revision).put(service.clone());
-    Ok(Planned {
+    Ok(ServicePlan {
         service,
         group,
-        effect: Effect::Rollout,
+        effect: ServiceEffect::Rollout,
     })
 }
 
@@ -108,43 +108,43 @@ pub fn create(
 /// # Errors
 /// Fails if the spec is invalid or not allowed, changes the mode, or publishes a port that is in use.
 pub fn update(
-    request: &mut Request<'_>,
+    request: &mut ReviseRequest<'_>,
     id: ServiceId,
     mut spec: ServiceSpec,
-) -> Result<Planned, ReviseError> {
-    let before = live(request.state, id)?;
+) -> Result<ServicePlan, ReviseError> {
+    let before = live_service(request.state, id)?;
     validate(&spec)?;
     validate_change(before, &spec)?;
-    depends::check(request.state, Some(before), &spec)?;
+    depends::validate(request.state, Some(before), &spec)?;
     resolve(request.state, &mut spec.template, &spec.settings)?;
     let mut service = Service::clone(before);
     let mut settings = spec.settings;
-    let (asked, kept) = (&settings.ingress_ports, &before.settings.ingress_ports);
-    settings.ingress_ports = port::allocate(request.state, id, asked, kept)?;
-    port::check_host_mode(request.state, id, &settings.ingress_ports, &spec.template)?;
+    let (requested, allocated) = (&settings.ingress_ports, &before.settings.ingress_ports);
+    settings.ingress_ports = port::allocate(request.state, id, requested, allocated)?;
+    port::validate_host_mode(request.state, id, &settings.ingress_ports, &spec.template)?;
     change_settings(request, &mut service, settings);
     service.addresses = address::virtual_ips(request.state, &service, &spec.template, request.now)?;
     let mut group = Group::new();
     let current = request.state.revision(before.revision);
-    let same = current.is_some_and(|current| current.digest == content_digest(&spec.template));
+    let same = current.is_some_and(|current| current.digest == template_digest(&spec.template));
     if !same {
-        privilege::check(request.state, &spec.name, &spec.template)?;
+        privilege::validate(request.state, &spec.name, &spec.template)?;
         let number = before.last_revision_number + 1;
         let revision = revision(request, id, number, spec.template);
-        guard_uses(&mut group, &revision.template);
-        let from = origin(before);
-        point_to(&mut service, &revision);
+        guard_references(&mut group, &revision.template);
+        let from = update_origin(before);
+        set_revision(&mut service, &revision);
         service.previous_revision = Some(from);
-        service.waits_for = depends::of_update(request.state, before, &service.settings);
-        service.rollout = Some(rollout(Direction::Update, from, revision.id, request.now));
+        service.waits_for = depends::waits_after_update(request.state, before, &service.settings);
+        service.rollout = Some(rollout(RolloutDirection::Update, from, revision.id, request.now));
         group.put(revision);
-    } else if let Some(failed) = failed(before).filter(|_| service.settings == before.settings) {
+    } else if let Some(failed_rollout) = failed_rollout(before).filter(|_| service.settings == before.settings) {
         // Resubmitting an identical spec continues a rollout that failures paused. A rollout paused by an
         // operator needs an explicit resume.
-        service.rollout = Some(on_anew(failed, request.now));
+        service.rollout = Some(resumed_without_failures(failed_rollout, request.now));
     }
-    job::begin(&mut service, Some(before), request.now);
-    Ok(finish(before, service, group))
+    job::reset_status(&mut service, Some(before), request.now);
+    Ok(finish_plan(before, service, group))
 }
 
 /// Plans a rollback to revision number `to`, or by default to the last good or previous revision. The old
@@ -153,21 +153,21 @@ pub fn update(
 /// # Errors
 /// Fails if the revision does not exist or has the same template as the current one.
 pub fn rollback(
-    request: &mut Request<'_>,
+    request: &mut ReviseRequest<'_>,
     id: ServiceId,
     to: Option<u64>,
     scope: RollbackScope,
-) -> Result<Planned, ReviseError> {
-    let before = live(request.state, id)?;
+) -> Result<ServicePlan, ReviseError> {
+    let before = live_service(request.state, id)?;
     let older = older_revision(request.state, before, to)?;
     let mut service = Service::clone(before);
-    if scope == RollbackScope::ContentAndSettings
+    if scope == RollbackScope::TemplateAndSettings
         && let Some(settings) = before.previous_settings.clone()
     {
         change_settings(request, &mut service, *settings);
     }
     let template = TaskTemplate::clone(&older.template);
-    go_back(request, before, service, (template, Leaves::Asked))
+    plan_rollback(request, before, service, (template, ServiceRollbackCause::Requested))
 }
 
 /// Plans a rollback to `template`, and to `settings` if given. Creates no revision if the template is
@@ -176,12 +176,12 @@ pub fn rollback(
 /// # Errors
 /// Fails if the combined spec is invalid, changes the mode, or publishes a port that is in use.
 pub fn restore(
-    request: &mut Request<'_>,
+    request: &mut ReviseRequest<'_>,
     id: ServiceId,
     mut template: TaskTemplate,
     settings: Option<ServiceSettings>,
-) -> Result<Planned, ReviseError> {
-    let before = live(request.state, id)?;
+) -> Result<ServicePlan, ReviseError> {
+    let before = live_service(request.state, id)?;
     let mut service = Service::clone(before);
     let spec = ServiceSpec {
         name: before.name.clone(),
@@ -190,64 +190,64 @@ pub fn restore(
     };
     validate(&spec)?;
     validate_change(before, &spec)?;
-    depends::check(request.state, Some(before), &spec)?;
+    depends::validate(request.state, Some(before), &spec)?;
     let mut settings = spec.settings;
-    let (asked, kept) = (&settings.ingress_ports, &before.settings.ingress_ports);
-    settings.ingress_ports = port::allocate(request.state, id, asked, kept)?;
-    port::check_host_mode(request.state, id, &settings.ingress_ports, &template)?;
+    let (requested, allocated) = (&settings.ingress_ports, &before.settings.ingress_ports);
+    settings.ingress_ports = port::allocate(request.state, id, requested, allocated)?;
+    port::validate_host_mode(request.state, id, &settings.ingress_ports, &template)?;
     change_settings(request, &mut service, settings);
-    put_on_ingress(request.state, &mut template, &service.settings);
+    update_ingress_attachment(request.state, &mut template, &service.settings);
     let current = request.state.revision(before.revision);
-    if current.is_some_and(|current| current.digest == content_digest(&template)) {
+    if current.is_some_and(|current| current.digest == template_digest(&template)) {
         service.addresses = address::virtual_ips(request.state, &service, &template, request.now)?;
-        job::begin(&mut service, Some(before), request.now);
-        return Ok(finish(before, service, Group::new()));
+        job::reset_status(&mut service, Some(before), request.now);
+        return Ok(finish_plan(before, service, Group::new()));
     }
-    go_back(request, before, service, (template, Leaves::Asked))
+    plan_rollback(request, before, service, (template, ServiceRollbackCause::Requested))
 }
 
 /// The cause of an operator's rollback.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Leaves {
+pub(super) enum ServiceRollbackCause {
     /// The operator requested a rollback. A second rollback can return to the current template.
-    Asked,
+    Requested,
     /// The operator aborted an update. A later rollback does not return to the aborted template.
     Aborted,
 }
 
 /// Plans a rollback to `template`. `service` must already have its final settings.
-pub(super) fn go_back(
-    request: &mut Request<'_>,
+pub(super) fn plan_rollback(
+    request: &mut ReviseRequest<'_>,
     before: &Arc<Service>,
     mut service: Service,
-    (mut template, leaves): (TaskTemplate, Leaves),
-) -> Result<Planned, ReviseError> {
+    (mut template, cause): (TaskTemplate, ServiceRollbackCause),
+) -> Result<ServicePlan, ReviseError> {
     let number = before.last_revision_number + 1;
-    put_on_ingress(request.state, &mut template, &service.settings);
-    let again = revision(request, before.id, number, template);
-    service.addresses = address::virtual_ips(request.state, &service, &again.template, request.now)?;
+    update_ingress_attachment(request.state, &mut template, &service.settings);
+    let new_revision_copy = revision(request, before.id, number, template);
+    service.addresses = address::virtual_ips(request.state, &service, &new_revision_copy.template, request.now)?;
     let mut group = Group::new();
-    guard_uses(&mut group, &again.template);
-    point_to(&mut service, &again);
+    guard_references(&mut group, &new_revision_copy.template);
+    set_revision(&mut service, &new_revision_copy);
     if has_run(request.state, before.id) {
         // Once the service has run, a rollback never waits for dependencies.
         service.waits_for.clear();
     }
-    let words = match leaves {
-        Leaves::Asked => "rollback asked for by",
-        Leaves::Aborted => "update aborted by",
+    let prefix = match cause {
+        ServiceRollbackCause::Requested => "rollback asked for by",
+        ServiceRollbackCause::Aborted => "update aborted by",
     };
-    if leaves == Leaves::Aborted {
-        let content = |id| request.state.revision(id).map(|revision| revision.digest);
+    if cause == ServiceRollbackCause::Aborted {
+        let digest_of = |id| request.state.revision(id).map(|revision| revision.digest);
         let before_that = before.previous_revision;
-        service.previous_revision = before_that.filter(|id| content(*id) != Some(again.digest));
+        service.previous_revision = before_that.filter(|id| digest_of(*id) != Some(new_revision_copy.digest));
     }
-    let mut back = rollout(Direction::Rollback, before.revision, again.id, request.now);
-    back.reason = Some(Reason::Operator(format!("{words} {}", request.writer)));
-    service.rollout = Some(back);
-    job::begin(&mut service, Some(before), request.now);
-    group.put(again);
-    Ok(finish(before, service, group))
+    let mut rollback = rollout(RolloutDirection::Rollback, before.revision, new_revision_copy.id, request.now);
+    rollback.reason = Some(Reason::Operator(format!("{prefix} {}", request.writer)));
+    service.rollout = Some(rollback);
+    job::reset_status(&mut service, Some(before), request.now);
+    group.put(new_revision_copy);
+    Ok(finish_plan(before, service, group))
 }
 
 /// Plans a change of the replica count, or of a job's total completions. Completed job slots and all other
@@ -255,8 +255,8 @@ pub(super) fn go_back(
 ///
 /// # Errors
 /// Fails if the service's mode has no replica count, or if the count is too large.
-pub fn scale(request: &mut Request<'_>, id: ServiceId, replicas: u64) -> Result<Planned, ReviseError> {
-    let before = live(request.state, id)?;
+pub fn scale(request: &mut ReviseRequest<'_>, id: ServiceId, replicas: u64) -> Result<ServicePlan, ReviseError> {
+    let before = live_service(request.state, id)?;
     let mode = before.settings.mode.scaled(replicas);
     let mode = mode.ok_or_else(|| ReviseError::NotReplicated(before.name.clone()))?;
     super::validate::check_replicas(replicas)?;
@@ -266,21 +266,21 @@ pub fn scale(request: &mut Request<'_>, id: ServiceId, replicas: u64) -> Result<
         ..before.settings.clone()
     };
     change_settings(request, &mut service, settings);
-    job::begin(&mut service, Some(before), request.now);
-    Ok(finish(before, service, Group::new()))
+    job::reset_status(&mut service, Some(before), request.now);
+    Ok(finish_plan(before, service, Group::new()))
 }
 
 /// Marks a service as removed. The leader then stops its tasks and deletes the service after the last one.
 ///
 /// # Errors
 /// Fails if the service does not exist or was already removed.
-pub fn remove(request: &mut Request<'_>, id: ServiceId) -> Result<Planned, ReviseError> {
-    let before = live(request.state, id)?;
+pub fn remove(request: &mut ReviseRequest<'_>, id: ServiceId) -> Result<ServicePlan, ReviseError> {
+    let before = live_service(request.state, id)?;
     let service = Service {
         removed_at: Some(request.now),
         ..Service::clone(before)
     };
-    Ok(finish(before, service, Group::new()))
+    Ok(finish_plan(before, service, Group::new()))
 }
 
 /// Abandons the data in the service's node-bound volumes, so that its tasks can start on other nodes with
@@ -288,37 +288,37 @@ pub fn remove(request: &mut Request<'_>, id: ServiceId) -> Result<Planned, Revis
 ///
 /// # Errors
 /// Fails if the service does not exist or was removed.
-pub fn rehome(request: &mut Request<'_>, id: ServiceId) -> Result<Planned, ReviseError> {
-    let before = live(request.state, id)?;
+pub fn abandon_volumes(request: &mut ReviseRequest<'_>, id: ServiceId) -> Result<ServicePlan, ReviseError> {
+    let before = live_service(request.state, id)?;
     let mut group = Group::new();
     for volume in request.state.volumes_of_service(id) {
         group.delete(volume.clone());
     }
-    for slot in request.state.slots_of(id).filter(|slot| slot.home.is_some()) {
+    for slot in request.state.slots_of(id).filter(|slot| slot.volume_node.is_some()) {
         group.put(shoal_proto::service::Slot {
-            home: None,
+            volume_node: None,
             ..(**slot).clone()
         });
     }
-    Ok(Planned {
+    Ok(ServicePlan {
         service: Service::clone(before),
         group,
-        effect: Effect::Settings,
+        effect: ServiceEffect::Settings,
     })
 }
 
-pub(super) fn live(state: &State, id: ServiceId) -> Result<&Arc<Service>, ReviseError> {
-    let found = state.service(id).filter(|service| service.removed_at.is_none());
-    found.ok_or(ReviseError::Gone(id))
+pub(super) fn live_service(state: &State, id: ServiceId) -> Result<&Arc<Service>, ReviseError> {
+    let service = state.service(id).filter(|service| service.removed_at.is_none());
+    service.ok_or(ReviseError::NotFound(id))
 }
 
-fn revision(request: &mut Request<'_>, service: ServiceId, number: u64, template: TaskTemplate) -> Revision {
+fn revision(request: &mut ReviseRequest<'_>, service: ServiceId, number: u64, template: TaskTemplate) -> Revision {
     Revision {
         id: request.ids.revision(request.now),
         meta: Meta::default(),
         service,
         number,
-        digest: content_digest(&template),
+        digest: template_digest(&template),
         template: Arc::new(template),
     }
 }
@@ -329,11 +329,11 @@ fn older_revision(state: &State, service: &Service, to: Option<u64>) -> Result<R
         Some(number) => state
             .revisions_of(service.id)
             .find(|revision| revision.number == number)
-            .ok_or_else(|| ReviseError::NoRevision { name: name(), number })?,
-        None => previous(state, service).ok_or_else(|| ReviseError::NoPrevious(name()))?,
+            .ok_or_else(|| ReviseError::RevisionNotFound { name: name(), number })?,
+        None => default_rollback_target(state, service).ok_or_else(|| ReviseError::NoPreviousRevision(name()))?,
     };
-    if is_wanted(state, service, older) {
-        return Err(ReviseError::SameContent {
+    if has_current_template(state, service, older) {
+        return Err(ReviseError::SameTemplate {
             name: name(),
             number: older.number,
         });
@@ -343,16 +343,16 @@ fn older_revision(state: &State, service: &Service, to: Option<u64>) -> Result<R
 
 /// Returns the revision that a new update starts from and would roll back to. This is never the target of an
 /// unfinished update.
-fn origin(before: &Service) -> RevisionId {
+fn update_origin(before: &Service) -> RevisionId {
     let unfinished = before
         .rollout
         .as_ref()
-        .filter(|rollout| rollout.direction == Direction::Update && rollout.state != RolloutState::Completed);
+        .filter(|rollout| rollout.direction == RolloutDirection::Update && rollout.state != RolloutState::Completed);
     unfinished.map_or(before.revision, |rollout| rollout.from)
 }
 
 /// Returns the service's rollout if failures have paused it.
-fn failed(service: &Service) -> Option<&Rollout> {
+fn failed_rollout(service: &Service) -> Option<&Rollout> {
     service.rollout.as_ref().filter(|rollout| {
         let failures = matches!(rollout.reason, Some(Reason::TooManyFailures { .. }));
         rollout.state == RolloutState::Paused && failures
@@ -361,24 +361,24 @@ fn failed(service: &Service) -> Option<&Rollout> {
 
 /// Returns the default rollback target: the last good revision if its template differs from the current one,
 /// and otherwise the previous revision.
-fn previous<'s>(state: &'s State, service: &Service) -> Option<&'s Arc<Revision>> {
+fn default_rollback_target<'s>(state: &'s State, service: &Service) -> Option<&'s Arc<Revision>> {
     let good = service.good_revision.and_then(|id| state.revision(id));
-    let good = good.filter(|good| !is_wanted(state, service, good));
+    let good = good.filter(|good| !has_current_template(state, service, good));
     good.or_else(|| state.revision(service.previous_revision?))
 }
 
-fn is_wanted(state: &State, service: &Service, revision: &Revision) -> bool {
-    let wanted = state.revision(service.revision);
-    wanted.is_some_and(|wanted| wanted.digest == revision.digest)
+fn has_current_template(state: &State, service: &Service, revision: &Revision) -> bool {
+    let current = state.revision(service.revision);
+    current.is_some_and(|current| current.digest == revision.digest)
 }
 
-fn point_to(service: &mut Service, revision: &Revision) {
+fn set_revision(service: &mut Service, revision: &Revision) {
     service.previous_revision = Some(service.revision);
     service.revision = revision.id;
     service.last_revision_number = revision.number;
 }
 
-fn rollout(direction: Direction, from: RevisionId, to: RevisionId, now: Timestamp) -> Rollout {
+fn rollout(direction: RolloutDirection, from: RevisionId, to: RevisionId, now: Timestamp) -> Rollout {
     Rollout {
         direction,
         state: RolloutState::Running,
@@ -391,13 +391,13 @@ fn rollout(direction: Direction, from: RevisionId, to: RevisionId, now: Timestam
         reason: None,
         reason_before_pause: None,
         resumed_at: None,
-        approval: Approval::NotAsked,
+        approval: Approval::NotRequested,
         stop_first: None,
     }
 }
 
 /// Applies new settings, and records the writer and the time of each setting that changed.
-fn change_settings(request: &Request<'_>, service: &mut Service, settings: ServiceSettings) {
+fn change_settings(request: &ReviseRequest<'_>, service: &mut Service, settings: ServiceSettings) {
     let changed = super::settings::differences(&service.settings, &settings);
     for name in &changed {
         service
@@ -410,24 +410,24 @@ fn change_settings(request: &Request<'_>, service: &mut Service, settings: Servi
     if changed.contains(&"replicas") {
         service.stopped_replicas = None;
     }
-    service.waits_for = depends::of_settings(service, &settings);
+    service.waits_for = depends::waits_after_settings_change(service, &settings);
     if !changed.is_empty() {
         service.previous_settings = Some(Box::new(std::mem::replace(&mut service.settings, settings)));
     }
 }
 
-pub(super) fn finish(before: &Arc<Service>, service: Service, mut group: Group) -> Planned {
+pub(super) fn finish_plan(before: &Arc<Service>, service: Service, mut group: Group) -> ServicePlan {
     let effect = if service.revision != before.revision || service.rollout != before.rollout {
-        Effect::Rollout
+        ServiceEffect::Rollout
     } else if service == **before {
-        Effect::Unchanged
+        ServiceEffect::Unchanged
     } else {
-        Effect::Settings
+        ServiceEffect::Settings
     };
-    if effect != Effect::Unchanged {
+    if effect != ServiceEffect::Unchanged {
         group.put(service.clone());
     }
-    Planned {
+    ServicePlan {
         service,
         group,
         effect,

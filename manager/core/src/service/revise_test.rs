@@ -1,12 +1,12 @@
 //! Tests that service operations produce the expected settings, revisions and rollouts.
 
 use shoal_proto::reason::Reason;
-use shoal_proto::service::{Mode, Service, ServiceSpec, TaskTemplate};
-use shoal_proto::update::{Direction, RolloutState};
+use shoal_proto::service::{SchedulingMode, Service, ServiceSpec, TaskTemplate};
+use shoal_proto::update::{RolloutDirection, RolloutState};
 
-use super::{Request, ReviseError, RollbackScope, create, remove, restore, rollback, scale, update};
+use super::{ReviseRequest, ReviseError, RollbackScope, create, remove, restore, rollback, scale, update};
 use crate::fixture::Fixture;
-use crate::service::{Effect, Planned};
+use crate::service::{ServiceEffect, ServicePlan};
 
 fn spec(image: &str, replicas: u64) -> ServiceSpec {
     let mut template = TaskTemplate::default();
@@ -16,181 +16,181 @@ fn spec(image: &str, replicas: u64) -> ServiceSpec {
         settings: Default::default(),
         template,
     };
-    spec.settings.mode = Mode::Replicated { replicas };
+    spec.settings.mode = SchedulingMode::Replicated { replicas };
     spec
 }
 
-fn ask(
+fn submit(
     fixture: &mut Fixture,
     writer: &str,
-    ask: impl FnOnce(&mut Request<'_>) -> Result<Planned, ReviseError>,
-) -> Result<(Service, Effect), ReviseError> {
-    fixture.asked(writer, ask)
+    operation: impl FnOnce(&mut ReviseRequest<'_>) -> Result<ServicePlan, ReviseError>,
+) -> Result<(Service, ServiceEffect), ReviseError> {
+    fixture.submit(writer, operation)
 }
 
 fn web(fixture: &mut Fixture) -> Service {
-    ask(fixture, "ann", |request| create(request, spec("app:1", 2), None))
+    submit(fixture, "ann", |request| create(request, spec("app:1", 2), None))
         .expect("created")
         .0
 }
 
 #[test]
-fn a_name_is_used_once_whatever_its_case() {
+fn names_are_unique_ignoring_case() {
     let mut fixture = Fixture::new();
     web(&mut fixture);
     let again = ServiceSpec {
         name: "WEB".to_owned(),
         ..spec("app:1", 1)
     };
-    let refused = ask(&mut fixture, "ann", |request| create(request, again, None));
-    assert_eq!(refused.unwrap_err(), ReviseError::NameUsed("WEB".to_owned()));
+    let result = submit(&mut fixture, "ann", |request| create(request, again, None));
+    assert_eq!(result.unwrap_err(), ReviseError::NameInUse("WEB".to_owned()));
 }
 
 #[test]
 fn a_setting_remembers_its_last_writer_and_makes_no_revision() {
     let mut fixture = Fixture::new();
     let before = web(&mut fixture);
-    let (after, effect) = ask(&mut fixture, "bob", |request| scale(request, before.id, 5)).unwrap();
-    assert_eq!((effect, after.revision), (Effect::Settings, before.revision));
+    let (after, effect) = submit(&mut fixture, "bob", |request| scale(request, before.id, 5)).unwrap();
+    assert_eq!((effect, after.revision), (ServiceEffect::Settings, before.revision));
     assert_eq!(after.setting_writers["replicas"], "bob");
     assert_eq!(after.setting_writers["restart"], "ann");
-    let (_, effect) = ask(&mut fixture, "bob", |request| scale(request, before.id, 5)).unwrap();
-    assert_eq!(effect, Effect::Unchanged);
+    let (_, effect) = submit(&mut fixture, "bob", |request| scale(request, before.id, 5)).unwrap();
+    assert_eq!(effect, ServiceEffect::Unchanged);
 }
 
 #[test]
-fn another_content_is_the_next_revision_and_a_rollout() {
+fn new_template_creates_a_revision_and_a_rollout() {
     let mut fixture = Fixture::new();
     let before = web(&mut fixture);
-    let (same, effect) = ask(&mut fixture, "ann", |request| {
+    let (same, effect) = submit(&mut fixture, "ann", |request| {
         update(request, before.id, spec("app:1", 2))
     })
     .unwrap();
-    assert_eq!((effect, same.last_revision_number), (Effect::Unchanged, 1));
-    let (after, effect) = ask(&mut fixture, "ann", |request| {
+    assert_eq!((effect, same.last_revision_number), (ServiceEffect::Unchanged, 1));
+    let (after, effect) = submit(&mut fixture, "ann", |request| {
         update(request, before.id, spec("app:2", 2))
     })
     .unwrap();
-    assert_eq!((effect, after.last_revision_number), (Effect::Rollout, 2));
+    assert_eq!((effect, after.last_revision_number), (ServiceEffect::Rollout, 2));
     assert_eq!(after.previous_revision, Some(before.revision));
     let rollout = after.rollout.unwrap();
     assert_eq!(
         (rollout.direction, rollout.state),
-        (Direction::Update, RolloutState::Running)
+        (RolloutDirection::Update, RolloutState::Running)
     );
     assert_eq!((rollout.from, rollout.to), (before.revision, after.revision));
 }
 
 #[test]
-fn the_same_again_lets_a_failed_update_go_on_and_none_that_somebody_paused() {
+fn identical_update_continues_only_a_failed_rollout() {
     let failures = Reason::TooManyFailures {
         failed: 1,
         total: 2,
         last: String::new(),
     };
-    let by_hand = Reason::Operator("paused by ann".to_owned());
-    for (reason, wanted) in [(failures, RolloutState::Running), (by_hand, RolloutState::Paused)] {
+    let by_operator = Reason::Operator("paused by ann".to_owned());
+    for (reason, expected) in [(failures, RolloutState::Running), (by_operator, RolloutState::Paused)] {
         let mut fixture = Fixture::new();
         let before = web(&mut fixture);
-        let next = |request: &mut Request<'_>| update(request, before.id, spec("app:2", 2));
-        ask(&mut fixture, "ann", next).unwrap();
+        let next = |request: &mut ReviseRequest<'_>| update(request, before.id, spec("app:2", 2));
+        submit(&mut fixture, "ann", next).unwrap();
         fixture.edit_service(before.id, |web| {
             let rollout = web.rollout.as_mut().unwrap();
             (rollout.state, rollout.reason) = (RolloutState::Paused, Some(reason));
         });
-        let (after, _) = ask(&mut fixture, "bob", next).unwrap();
-        assert_eq!(after.rollout.unwrap().state, wanted);
+        let (after, _) = submit(&mut fixture, "bob", next).unwrap();
+        assert_eq!(after.rollout.unwrap().state, expected);
     }
 }
 
 #[test]
-fn a_rollback_repeats_an_older_content_and_leaves_settings_unless_asked() {
+fn rollback_keeps_settings_by_default() {
     let mut fixture = Fixture::new();
     let first = web(&mut fixture);
-    ask(&mut fixture, "ann", |request| {
+    submit(&mut fixture, "ann", |request| {
         update(request, first.id, spec("app:2", 7))
     })
     .unwrap();
-    let back = |scope| move |request: &mut Request<'_>| rollback(request, first.id, None, scope);
-    let (after, _) = ask(&mut fixture, "ann", back(RollbackScope::Content)).unwrap();
+    let back = |scope| move |request: &mut ReviseRequest<'_>| rollback(request, first.id, None, scope);
+    let (after, _) = submit(&mut fixture, "ann", back(RollbackScope::Template)).unwrap();
     let digest = |fixture: &Fixture, id| fixture.state.revision(id).unwrap().digest;
     assert_eq!(digest(&fixture, after.revision), digest(&fixture, first.revision));
     assert_eq!(
         (after.last_revision_number, &after.settings.mode),
-        (3, &Mode::Replicated { replicas: 7 })
+        (3, &SchedulingMode::Replicated { replicas: 7 })
     );
-    let (again, _) = ask(&mut fixture, "ann", back(RollbackScope::ContentAndSettings)).unwrap();
-    assert_eq!(again.settings.mode, Mode::Replicated { replicas: 2 });
+    let (again, _) = submit(&mut fixture, "ann", back(RollbackScope::TemplateAndSettings)).unwrap();
+    assert_eq!(again.settings.mode, SchedulingMode::Replicated { replicas: 2 });
 }
 
 #[test]
-fn what_cannot_be_done_is_refused_by_name() {
+fn rejects_invalid_operations() {
     let mut fixture = Fixture::new();
     let web = web(&mut fixture);
-    let back = ask(&mut fixture, "ann", |request| {
-        rollback(request, web.id, None, RollbackScope::Content)
+    let back = submit(&mut fixture, "ann", |request| {
+        rollback(request, web.id, None, RollbackScope::Template)
     });
-    assert_eq!(back.unwrap_err(), ReviseError::NoPrevious("web".to_owned()));
+    assert_eq!(back.unwrap_err(), ReviseError::NoPreviousRevision("web".to_owned()));
     let mut global = spec("app:1", 1);
-    global.settings.mode = Mode::Global;
-    let changed = ask(&mut fixture, "ann", |request| update(request, web.id, global)).unwrap_err();
+    global.settings.mode = SchedulingMode::Global;
+    let changed = submit(&mut fixture, "ann", |request| update(request, web.id, global)).unwrap_err();
     assert!(
         changed
             .to_string()
             .contains("the mode of service \"web\" cannot change")
     );
-    ask(&mut fixture, "ann", |request| remove(request, web.id)).unwrap();
-    let gone = ask(&mut fixture, "ann", |request| scale(request, web.id, 1));
-    assert_eq!(gone.unwrap_err(), ReviseError::Gone(web.id));
+    submit(&mut fixture, "ann", |request| remove(request, web.id)).unwrap();
+    let gone = submit(&mut fixture, "ann", |request| scale(request, web.id, 1));
+    assert_eq!(gone.unwrap_err(), ReviseError::NotFound(web.id));
 }
 
 #[test]
-fn a_name_inside_the_template_becomes_an_id_or_is_refused() {
+fn rejects_an_unknown_network() {
     let mut fixture = Fixture::new();
-    let mut asked = spec("app:1", 1);
-    asked.template.networks.push(shoal_proto::service::NetworkUse {
+    let mut requested = spec("app:1", 1);
+    requested.template.networks.push(shoal_proto::service::TaskNetwork {
         network: shoal_proto::service::NetworkTarget::Named("front".to_owned()),
         aliases: Vec::new(),
         driver_options: Default::default(),
     });
-    let refused = ask(&mut fixture, "ann", |request| create(request, asked, None)).unwrap_err();
-    assert!(refused.to_string().contains("network \"front\" does not exist"));
+    let result = submit(&mut fixture, "ann", |request| create(request, requested, None)).unwrap_err();
+    assert!(result.to_string().contains("network \"front\" does not exist"));
 }
 
 #[test]
-fn a_restored_content_is_a_rollback_and_settings_come_with_it_only_where_given() {
+fn restore_rolls_back_and_applies_settings_only_if_given() {
     let mut fixture = Fixture::new();
     let before = web(&mut fixture);
     let then = TaskTemplate::clone(&fixture.state.revision(before.revision).unwrap().template);
-    ask(&mut fixture, "ann", |request| {
+    submit(&mut fixture, "ann", |request| {
         update(request, before.id, spec("app:2", 5))
     })
     .unwrap();
     let back = |settings| {
         let then = then.clone();
-        move |request: &mut Request<'_>| restore(request, before.id, then, settings)
+        move |request: &mut ReviseRequest<'_>| restore(request, before.id, then, settings)
     };
-    let (after, effect) = ask(&mut fixture, "bob", back(None)).unwrap();
-    assert_eq!((effect, after.last_revision_number), (Effect::Rollout, 3));
-    assert_eq!(after.settings.mode, Mode::Replicated { replicas: 5 });
-    assert_eq!(after.rollout.unwrap().direction, Direction::Rollback);
-    let (_, effect) = ask(&mut fixture, "bob", back(None)).unwrap();
-    assert_eq!(effect, Effect::Unchanged);
-    let (after, effect) = ask(&mut fixture, "bob", back(Some(before.settings.clone()))).unwrap();
+    let (after, effect) = submit(&mut fixture, "bob", back(None)).unwrap();
+    assert_eq!((effect, after.last_revision_number), (ServiceEffect::Rollout, 3));
+    assert_eq!(after.settings.mode, SchedulingMode::Replicated { replicas: 5 });
+    assert_eq!(after.rollout.unwrap().direction, RolloutDirection::Rollback);
+    let (_, effect) = submit(&mut fixture, "bob", back(None)).unwrap();
+    assert_eq!(effect, ServiceEffect::Unchanged);
+    let (after, effect) = submit(&mut fixture, "bob", back(Some(before.settings.clone()))).unwrap();
     assert_eq!(
         (effect, after.settings.mode),
-        (Effect::Settings, before.settings.mode)
+        (ServiceEffect::Settings, before.settings.mode)
     );
 }
 
 #[test]
-fn an_update_of_one_that_has_not_ended_leads_back_to_where_that_began() {
+fn overlapping_updates_roll_back_to_the_original_revision() {
     let mut fixture = Fixture::new();
     let first = web(&mut fixture);
     let mut then = first.clone();
     for image in ["app:2", "app:3"] {
-        let asked = spec(image, 2);
-        (then, _) = ask(&mut fixture, "ann", |request| update(request, first.id, asked)).unwrap();
+        let requested = spec(image, 2);
+        (then, _) = submit(&mut fixture, "ann", |request| update(request, first.id, requested)).unwrap();
     }
     let from = then.rollout.as_ref().unwrap().from;
     assert_eq!(
@@ -203,8 +203,8 @@ fn an_update_of_one_that_has_not_ended_leads_back_to_where_that_began() {
     for (good, image) in [(None, "app:1"), (Some(good), "app:2")] {
         fixture.state = earlier.clone();
         fixture.edit_service(first.id, |web| web.good_revision = good);
-        let (back, _) = ask(&mut fixture, "ann", |request| {
-            rollback(request, first.id, None, RollbackScope::Content)
+        let (back, _) = submit(&mut fixture, "ann", |request| {
+            rollback(request, first.id, None, RollbackScope::Template)
         })
         .unwrap();
         let revision = fixture.state.revision(back.revision).unwrap();
@@ -213,29 +213,29 @@ fn an_update_of_one_that_has_not_ended_leads_back_to_where_that_began() {
 }
 
 #[test]
-fn a_paused_update_goes_on_where_the_very_same_is_asked_for_again_unless_somebody_paused_it() {
+fn settings_change_does_not_continue_a_failed_rollout() {
     let failures = Reason::TooManyFailures {
         failed: 1,
         total: 2,
         last: String::new(),
     };
-    let by_hand = Reason::Operator("paused by bob".to_owned());
-    for (reason, expected) in [(failures, RolloutState::Running), (by_hand, RolloutState::Paused)] {
+    let by_operator = Reason::Operator("paused by bob".to_owned());
+    for (reason, expected) in [(failures, RolloutState::Running), (by_operator, RolloutState::Paused)] {
         let mut fixture = Fixture::new();
         let first = web(&mut fixture);
-        let mut asked = spec("app:2", 2);
-        ask(&mut fixture, "ann", |request| {
-            update(request, first.id, asked.clone())
+        let mut requested = spec("app:2", 2);
+        submit(&mut fixture, "ann", |request| {
+            update(request, first.id, requested.clone())
         })
         .unwrap();
         fixture.edit_service(first.id, |web| {
             let rollout = web.rollout.as_mut().unwrap();
             (rollout.state, rollout.reason) = (RolloutState::Paused, Some(reason));
         });
-        asked.settings.labels.insert("a".to_owned(), "b".to_owned());
+        requested.settings.labels.insert("a".to_owned(), "b".to_owned());
         let mut again = || {
-            let asked = asked.clone();
-            let (after, _) = ask(&mut fixture, "ann", |request| update(request, first.id, asked)).unwrap();
+            let requested = requested.clone();
+            let (after, _) = submit(&mut fixture, "ann", |request| update(request, first.id, requested)).unwrap();
             after.rollout.unwrap()
         };
         assert_eq!(again().state, RolloutState::Paused, "another label says nothing");

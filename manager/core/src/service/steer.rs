@@ -6,51 +6,51 @@ use shoal_proto::id::ServiceId;
 use shoal_proto::reason::Reason;
 use shoal_proto::service::{Revision, Service, TaskTemplate};
 use shoal_proto::time::Timestamp;
-use shoal_proto::update::{Approval, Direction, Rollout, RolloutState, Steering};
+use shoal_proto::update::{Approval, RolloutDirection, Rollout, RolloutState, RolloutAction};
 
-use super::Planned;
-use super::revise::{Leaves, Request, ReviseError, finish, go_back, live};
+use super::ServicePlan;
+use super::revise::{ServiceRollbackCause, ReviseRequest, ReviseError, finish_plan, plan_rollback, live_service};
 use crate::state::Group;
 
 /// The reason why a rollout action was rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum SteerError {
+pub enum RolloutActionError {
     /// The service has no unfinished rollout.
-    #[error("service {name:?} has no update under way to {word}: see `shoal service inspect {name}`")]
-    NotUnderWay {
+    #[error("service {name:?} has no update under way to {action}: see `shoal service inspect {name}`")]
+    NotInProgress {
         /// The service's name.
         name: String,
         /// The requested action.
-        word: Steering,
+        action: RolloutAction,
     },
     /// The rollout is already paused.
-    #[error("the update of service {name:?} is paused already: {why}")]
-    Waits {
+    #[error("the update of service {name:?} is paused already: {reason}")]
+    AlreadyPaused {
         /// The service's name.
         name: String,
         /// The reason for the pause.
-        why: String,
+        reason: String,
     },
     /// The rollout is not paused.
     #[error("the update of service {name:?} is not paused: it goes on by itself")]
-    GoesOn {
+    NotPaused {
         /// The service's name.
         name: String,
     },
     /// The rollout was paused by failures, so it must be continued or aborted instead of resumed.
     #[error(
-        "the update of service {name:?} was paused because {why}: --continue goes on and no longer counts these \
+        "the update of service {name:?} was paused because {reason}: --continue goes on and no longer counts these \
          failures, --abort goes back"
     )]
-    Failed {
+    PausedByFailures {
         /// The service's name.
         name: String,
         /// A description of the failures.
-        why: String,
+        reason: String,
     },
     /// The rollout is a rollback, which cannot be aborted.
     #[error("service {name:?} is being rolled back already: pause that, or update it to what you want")]
-    GoesBack {
+    AlreadyRollingBack {
         /// The service's name.
         name: String,
     },
@@ -60,58 +60,58 @@ pub enum SteerError {
 ///
 /// # Errors
 /// Fails if the rollout's state does not allow the action, or if an abort has no revision to roll back to.
-pub fn steer(request: &mut Request<'_>, id: ServiceId, word: Steering) -> Result<Planned, ReviseError> {
-    let before = live(request.state, id)?;
+pub fn apply_rollout_action(request: &mut ReviseRequest<'_>, id: ServiceId, action: RolloutAction) -> Result<ServicePlan, ReviseError> {
+    let before = live_service(request.state, id)?;
     let name = || before.name.clone();
-    let under_way = before.rollout.as_ref();
-    let rollout = under_way
+    let current = before.rollout.as_ref();
+    let rollout = current
         .filter(|rollout| rollout.state != RolloutState::Completed)
-        .ok_or_else(|| SteerError::NotUnderWay { name: name(), word })?;
-    let waits = rollout.state == RolloutState::Paused;
-    let why = || {
+        .ok_or_else(|| RolloutActionError::NotInProgress { name: name(), action })?;
+    let is_paused = rollout.state == RolloutState::Paused;
+    let reason = || {
         rollout
             .reason
             .as_ref()
             .map(ToString::to_string)
             .unwrap_or_default()
     };
-    let steered = match word {
-        Steering::Abort => return abort(request, before, rollout),
-        Steering::Pause if waits => {
-            return Err(SteerError::Waits {
+    let updated = match action {
+        RolloutAction::Abort => return abort(request, before, rollout),
+        RolloutAction::Pause if is_paused => {
+            return Err(RolloutActionError::AlreadyPaused {
                 name: name(),
-                why: why(),
+                reason: reason(),
             }
             .into());
         }
-        Steering::Resume | Steering::Continue if !waits => {
-            return Err(SteerError::GoesOn { name: name() }.into());
+        RolloutAction::Resume | RolloutAction::Continue if !is_paused => {
+            return Err(RolloutActionError::NotPaused { name: name() }.into());
         }
-        Steering::Resume if matches!(rollout.reason, Some(Reason::TooManyFailures { .. })) => {
-            return Err(SteerError::Failed {
+        RolloutAction::Resume if matches!(rollout.reason, Some(Reason::TooManyFailures { .. })) => {
+            return Err(RolloutActionError::PausedByFailures {
                 name: name(),
-                why: why(),
+                reason: reason(),
             }
             .into());
         }
-        Steering::Pause => Rollout {
+        RolloutAction::Pause => Rollout {
             state: RolloutState::Paused,
             ended_at: Some(request.now),
             reason: Some(Reason::Operator(format!("paused by {}", request.writer))),
             reason_before_pause: rollout.reason.clone(),
             ..rollout.clone()
         },
-        Steering::Resume => on(rollout, request.now),
-        Steering::Continue => on_anew(rollout, request.now),
+        RolloutAction::Resume => resumed(rollout, request.now),
+        RolloutAction::Continue => resumed_without_failures(rollout, request.now),
     };
     let service = Service {
-        rollout: Some(steered),
+        rollout: Some(updated),
         ..Service::clone(before)
     };
-    Ok(finish(before, service, Group::new()))
+    Ok(finish_plan(before, service, Group::new()))
 }
 
-fn on(rollout: &Rollout, now: Timestamp) -> Rollout {
+fn resumed(rollout: &Rollout, now: Timestamp) -> Rollout {
     Rollout {
         state: RolloutState::Running,
         ended_at: None,
@@ -119,7 +119,7 @@ fn on(rollout: &Rollout, now: Timestamp) -> Rollout {
         reason_before_pause: None,
         resumed_at: Some(now),
         approval: match rollout.approval {
-            Approval::Awaited => Approval::Given(now),
+            Approval::Pending => Approval::Approved(now),
             other => other,
         },
         ..rollout.clone()
@@ -127,36 +127,36 @@ fn on(rollout: &Rollout, now: Timestamp) -> Rollout {
 }
 
 /// Resumes a rollout and discards its failures so far. Its source and target revisions are unchanged.
-pub(super) fn on_anew(rollout: &Rollout, now: Timestamp) -> Rollout {
+pub(super) fn resumed_without_failures(rollout: &Rollout, now: Timestamp) -> Rollout {
     Rollout {
         started_at: now,
         failed_slots: 0,
-        ..on(rollout, now)
+        ..resumed(rollout, now)
     }
 }
 
 /// Plans a rollback to the last good revision, or else to the revision from which the update started. The
 /// aborted revision never becomes a rollback target.
 fn abort(
-    request: &mut Request<'_>,
+    request: &mut ReviseRequest<'_>,
     before: &Arc<Service>,
     rollout: &Rollout,
-) -> Result<Planned, ReviseError> {
+) -> Result<ServicePlan, ReviseError> {
     let name = || before.name.clone();
-    if rollout.direction == Direction::Rollback {
-        return Err(SteerError::GoesBack { name: name() }.into());
+    if rollout.direction == RolloutDirection::Rollback {
+        return Err(RolloutActionError::AlreadyRollingBack { name: name() }.into());
     }
-    let wanted = request
+    let current_digest = request
         .state
         .revision(before.revision)
         .map(|revision| revision.digest);
     let older = [before.good_revision, Some(rollout.from)].into_iter().flatten();
     let mut older = older.filter_map(|id| request.state.revision(id));
-    let older = older.find(|older| Some(older.digest) != wanted);
-    let older: &Arc<Revision> = older.ok_or_else(|| ReviseError::NoPrevious(name()))?;
+    let older = older.find(|older| Some(older.digest) != current_digest);
+    let older: &Arc<Revision> = older.ok_or_else(|| ReviseError::NoPreviousRevision(name()))?;
     let template = TaskTemplate::clone(&older.template);
     let service = Service::clone(before);
-    go_back(request, before, service, (template, Leaves::Aborted))
+    plan_rollback(request, before, service, (template, ServiceRollbackCause::Aborted))
 }
 
 #[cfg(test)]

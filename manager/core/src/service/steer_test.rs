@@ -2,11 +2,11 @@
 
 use shoal_proto::reason::Reason;
 use shoal_proto::service::{Service, ServiceSpec, TaskTemplate};
-use shoal_proto::update::{Direction, Rollout, RolloutState, Steering};
+use shoal_proto::update::{RolloutDirection, Rollout, RolloutState, RolloutAction};
 
-use super::steer;
+use super::apply_rollout_action;
 use crate::fixture::Fixture;
-use crate::service::revise::{Request, create, update};
+use crate::service::revise::{ReviseRequest, create, update};
 use crate::state::Group;
 
 fn spec(image: &str) -> ServiceSpec {
@@ -22,9 +22,9 @@ fn spec(image: &str) -> ServiceSpec {
 /// Creates a service with an update in progress, and applies `change` to its rollout.
 fn updating(change: impl FnOnce(&mut Rollout)) -> (Fixture, Service) {
     let mut fixture = Fixture::new();
-    let made = asked(&mut fixture, |request| create(request, spec("app:1"), None)).expect("created");
+    let created = submit(&mut fixture, |request| create(request, spec("app:1"), None)).expect("created");
     let mut service =
-        asked(&mut fixture, |request| update(request, made.id, spec("app:2"))).expect("updated");
+        submit(&mut fixture, |request| update(request, created.id, spec("app:2"))).expect("updated");
     change(service.rollout.as_mut().expect("a rollout"));
     let mut group = Group::new();
     group.put(service.clone());
@@ -32,21 +32,21 @@ fn updating(change: impl FnOnce(&mut Rollout)) -> (Fixture, Service) {
     (fixture, service)
 }
 
-fn asked<E: std::fmt::Display>(
+fn submit<E: std::fmt::Display>(
     fixture: &mut Fixture,
-    ask: impl FnOnce(&mut Request<'_>) -> Result<crate::service::Planned, E>,
+    operation: impl FnOnce(&mut ReviseRequest<'_>) -> Result<crate::service::ServicePlan, E>,
 ) -> Result<Service, String> {
-    let asked = fixture.asked("ann", ask).map_err(|error| error.to_string());
-    asked.map(|(service, _)| service)
+    let result = fixture.submit("ann", operation).map_err(|error| error.to_string());
+    result.map(|(service, _)| service)
 }
 
-fn said(word: Steering, change: impl FnOnce(&mut Rollout)) -> Result<Rollout, String> {
+fn apply_action(action: RolloutAction, change: impl FnOnce(&mut Rollout)) -> Result<Rollout, String> {
     let (mut fixture, service) = updating(change);
-    let steered = asked(&mut fixture, |request| steer(request, service.id, word))?;
-    Ok(steered.rollout.expect("a rollout"))
+    let updated = submit(&mut fixture, |request| apply_rollout_action(request, service.id, action))?;
+    Ok(updated.rollout.expect("a rollout"))
 }
 
-fn by_failures(rollout: &mut Rollout) {
+fn pause_by_failures(rollout: &mut Rollout) {
     rollout.state = RolloutState::Paused;
     rollout.failed_slots = 1;
     rollout.reason = Some(Reason::TooManyFailures {
@@ -57,11 +57,11 @@ fn by_failures(rollout: &mut Rollout) {
 }
 
 #[test]
-fn a_pause_says_who_asked_for_it_and_resuming_takes_it_back() {
-    let paused = said(Steering::Pause, |_| {}).expect("paused");
+fn pause_records_the_operator_and_resume_clears_it() {
+    let paused = apply_action(RolloutAction::Pause, |_| {}).expect("paused");
     assert_eq!(paused.state, RolloutState::Paused);
     assert_eq!(paused.reason, Some(Reason::Operator("paused by ann".to_owned())));
-    let resumed = said(Steering::Resume, |rollout| *rollout = paused.clone()).expect("resumed");
+    let resumed = apply_action(RolloutAction::Resume, |rollout| *rollout = paused.clone()).expect("resumed");
     assert_eq!(
         (resumed.state, resumed.reason, resumed.ended_at),
         (RolloutState::Running, None, None)
@@ -70,30 +70,30 @@ fn a_pause_says_who_asked_for_it_and_resuming_takes_it_back() {
 }
 
 #[test]
-fn failures_are_continued_not_resumed() {
-    let refused = said(Steering::Resume, by_failures).unwrap_err();
+fn failed_rollout_needs_continue_instead_of_resume() {
+    let error = apply_action(RolloutAction::Resume, pause_by_failures).unwrap_err();
     assert!(
-        refused.contains("1 of 1 slots failed") && refused.contains("--continue goes on"),
-        "{refused}"
+        error.contains("1 of 1 slots failed") && error.contains("--continue goes on"),
+        "{error}"
     );
-    let on = said(Steering::Continue, by_failures).expect("goes on");
+    let continued = apply_action(RolloutAction::Continue, pause_by_failures).expect("goes on");
     assert_eq!(
-        (on.state, on.failed_slots, on.reason),
+        (continued.state, continued.failed_slots, continued.reason),
         (RolloutState::Running, 0, None)
     );
 }
 
 #[test]
-fn an_abort_leads_back_and_is_not_led_back_to() {
+fn abort_rolls_back_and_leaves_no_previous_revision() {
     let (mut fixture, service) = updating(|_| {});
-    let back = asked(&mut fixture, |request| {
-        steer(request, service.id, Steering::Abort)
+    let rollback = submit(&mut fixture, |request| {
+        apply_rollout_action(request, service.id, RolloutAction::Abort)
     })
     .expect("goes back");
-    let rollout = back.rollout.expect("a rollout");
+    let rollout = rollback.rollout.expect("a rollout");
     assert_eq!(
         (rollout.direction, rollout.state),
-        (Direction::Rollback, RolloutState::Running)
+        (RolloutDirection::Rollback, RolloutState::Running)
     );
     assert_eq!(
         rollout.reason,
@@ -109,28 +109,28 @@ fn an_abort_leads_back_and_is_not_led_back_to() {
             .image
             .clone()
     };
-    assert_eq!(image(back.revision), "app:1");
-    assert_eq!(back.previous_revision, None);
+    assert_eq!(image(rollback.revision), "app:1");
+    assert_eq!(rollback.previous_revision, None);
 }
 
 #[test]
-fn what_does_not_fit_is_refused_in_words_that_help() {
+fn rejects_actions_in_the_wrong_state() {
     let ended = |rollout: &mut Rollout| rollout.state = RolloutState::Completed;
-    let waits = |rollout: &mut Rollout| {
+    let paused = |rollout: &mut Rollout| {
         rollout.state = RolloutState::Paused;
         rollout.reason = Some(Reason::Operator("paused by bob".to_owned()));
     };
-    let back = |rollout: &mut Rollout| rollout.direction = Direction::Rollback;
-    let words = [
-        (said(Steering::Pause, ended), "has no update under way to pause"),
-        (said(Steering::Abort, ended), "has no update under way to abort"),
-        (said(Steering::Pause, waits), "is paused already: paused by bob"),
-        (said(Steering::Resume, |_| {}), "is not paused"),
-        (said(Steering::Continue, |_| {}), "is not paused"),
-        (said(Steering::Abort, back), "is being rolled back already"),
+    let rollback = |rollout: &mut Rollout| rollout.direction = RolloutDirection::Rollback;
+    let expected = [
+        (apply_action(RolloutAction::Pause, ended), "has no update under way to pause"),
+        (apply_action(RolloutAction::Abort, ended), "has no update under way to abort"),
+        (apply_action(RolloutAction::Pause, paused), "is paused already: paused by bob"),
+        (apply_action(RolloutAction::Resume, |_| {}), "is not paused"),
+        (apply_action(RolloutAction::Continue, |_| {}), "is not paused"),
+        (apply_action(RolloutAction::Abort, rollback), "is being rolled back already"),
     ];
-    for (refused, words) in words {
-        let refused = refused.unwrap_err();
-        assert!(refused.contains(words), "{refused}");
+    for (error, expected) in expected {
+        let error = error.unwrap_err();
+        assert!(error.contains(expected), "{error}");
     }
 }

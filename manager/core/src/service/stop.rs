@@ -1,15 +1,15 @@
 //! Stops a service by scaling it to zero, and starts it again by restoring its replica count.
 
 use shoal_proto::id::ServiceId;
-use shoal_proto::service::Mode;
+use shoal_proto::service::SchedulingMode;
 
-use super::revise::{Request, ReviseError, finish, live, scale};
-use super::{Effect, Planned};
+use super::revise::{ReviseRequest, ReviseError, finish_plan, live_service, scale};
+use super::{ServiceEffect, ServicePlan};
 use crate::state::Group;
 
 /// Whether to stop or start a service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Presence {
+pub enum RunState {
     /// Scale to zero replicas.
     Stopped,
     /// Restore the replica count from before the stop.
@@ -21,19 +21,19 @@ pub enum Presence {
 ///
 /// # Errors
 /// Fails if the service is not in replicated mode.
-pub fn stop(request: &mut Request<'_>, id: ServiceId, presence: Presence) -> Result<Planned, ReviseError> {
-    let before = live(request.state, id)?;
-    let Mode::Replicated { replicas } = before.settings.mode else {
+pub fn set_run_state(request: &mut ReviseRequest<'_>, id: ServiceId, run_state: RunState) -> Result<ServicePlan, ReviseError> {
+    let before = live_service(request.state, id)?;
+    let SchedulingMode::Replicated { replicas } = before.settings.mode else {
         return Err(ReviseError::NotReplicated(before.name.clone()));
     };
-    let wanted = match presence {
-        Presence::Stopped => 0,
-        Presence::Started => before.stopped_replicas.unwrap_or(replicas),
+    let target = match run_state {
+        RunState::Stopped => 0,
+        RunState::Started => before.stopped_replicas.unwrap_or(replicas),
     };
-    let mut planned = scale(request, id, wanted)?;
-    if planned.effect == Effect::Unchanged {
+    let mut planned = scale(request, id, target)?;
+    if planned.effect == ServiceEffect::Unchanged {
         return Ok(planned);
     }
-    planned.service.stopped_replicas = (presence == Presence::Stopped).then_some(replicas);
-    Ok(finish(before, planned.service, Group::new()))
+    planned.service.stopped_replicas = (run_state == RunState::Stopped).then_some(replicas);
+    Ok(finish_plan(before, planned.service, Group::new()))
 }

@@ -5,7 +5,7 @@
 //! until the cluster is idle. Comparing the two states gives the outcome of each task. The real state is
 //! never modified.
 //!
-//! `places` uses the same mechanism to preview a proposed change. `spare` is a cheaper check of whether the
+//! `preview_placement` uses the same mechanism to preview a proposed change. `spare` is a cheaper check of whether the
 //! cluster can lose any one node.
 
 mod compare;
@@ -16,13 +16,13 @@ pub mod spare;
 use std::collections::BTreeSet;
 
 use shoal_proto::id::{NodeId, TaskId};
-use shoal_proto::node::{Availability, Node, NodeState, Role};
+use shoal_proto::node::{Availability, Node, NodeState, NodeRole};
 use shoal_proto::time::Timestamp;
 
 use crate::ids::IdSource;
 use crate::state::State;
-pub use places::{Places, places};
-use pretence::Pretence;
+pub use places::{PlacementPreview, preview_placement};
+use pretence::DryRunCluster;
 
 /// Maximum number of leader steps in one simulation.
 pub const STEPS_MAX: usize = 5_000;
@@ -32,7 +32,7 @@ pub const HORIZON_MS: u64 = 60 * 60 * 1_000;
 
 /// A simulated event on a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Event {
+pub enum SimulatedEvent {
     /// The node fails suddenly and permanently.
     Kill(NodeId),
     /// An operator drains the node.
@@ -41,18 +41,18 @@ pub enum Event {
 
 /// The result of a simulation.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Outcome {
+pub struct SimulationResult {
     /// The outcome of each affected task, sorted by name.
-    pub fates: Vec<Fate>,
+    pub tasks: Vec<TaskOutcome>,
     /// Warnings for the operator, such as a loss of quorum.
     pub warnings: Vec<String>,
     /// Cluster time until the last change, assuming that agents respond instantly.
-    pub lasted_ms: u64,
+    pub duration_ms: u64,
 }
 
 /// The simulated outcome of one task.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Fate {
+pub struct TaskOutcome {
     /// The task's name, such as `web.1`.
     pub name: String,
     /// The affected task.
@@ -60,69 +60,69 @@ pub struct Fate {
     /// The task's current node.
     pub from: Option<NodeId>,
     /// The result for the task's slot.
-    pub end: End,
+    pub result: SlotResult,
 }
 
 /// The result for the slot of an affected task.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum End {
+pub enum SlotResult {
     /// The task is replaced on the given node.
-    Moves(NodeId),
+    Moved(NodeId),
     /// The slot has no running replacement, for the given reason.
-    Waits(String),
+    Pending(String),
     /// The task should leave its node but keeps running there, for the given reason.
-    Stays(String),
+    Stuck(String),
     /// The task stops and needs no replacement, for the given reason.
-    Stops(String),
+    Stopped(String),
 }
 
-impl End {
+impl SlotResult {
     /// Returns whether the slot needs a replacement task and does not get one.
     #[must_use]
     pub const fn is_loss(&self) -> bool {
-        matches!(self, Self::Waits(_) | Self::Stays(_))
+        matches!(self, Self::Pending(_) | Self::Stuck(_))
     }
 }
 
-impl Outcome {
+impl SimulationResult {
     /// Returns the number of tasks that need a replacement and do not get one.
     #[must_use]
     pub fn losses(&self) -> usize {
-        self.fates.iter().filter(|fate| fate.end.is_loss()).count()
+        self.tasks.iter().filter(|task| task.result.is_loss()).count()
     }
 }
 
 /// Simulates all `events` occurring together at `now`.
 #[must_use]
-pub fn simulate(state: &State, events: &BTreeSet<Event>, now: Timestamp) -> Outcome {
-    let mut pretence = Pretence::begin(state, now, IdSource::from_seed(state.index()));
+pub fn simulate(state: &State, events: &BTreeSet<SimulatedEvent>, now: Timestamp) -> SimulationResult {
+    let mut cluster = DryRunCluster::new(state, now, IdSource::from_seed(state.index()));
     // Finish work that is already in progress, so that it is not attributed to the events.
-    pretence.settle();
-    let before = pretence.state.clone();
-    let mut outcome = Outcome {
+    cluster.settle();
+    let before = cluster.state.clone();
+    let mut outcome = SimulationResult {
         warnings: warnings(&before, events),
-        ..Outcome::default()
+        ..SimulationResult::default()
     };
-    let began = pretence.now;
+    let started_at = cluster.now;
     for event in events {
         match event {
-            Event::Kill(node) => pretence.kill(*node),
-            Event::Drain(node) => pretence.drain(*node),
+            SimulatedEvent::Kill(node) => cluster.kill(*node),
+            SimulatedEvent::Drain(node) => cluster.drain(*node),
         }
     }
-    if !pretence.run() {
+    if !cluster.run() {
         outcome.warnings.push(format!(
             "it was not over after {STEPS_MAX} steps or {} minutes of the cluster's time: what is told is how far it came",
             HORIZON_MS / 60_000
         ));
     }
-    outcome.lasted_ms = pretence.settled_at.ms_since(began);
-    let touched: BTreeSet<NodeId> = events.iter().map(Event::node).collect();
-    outcome.fates = compare::fates(&before, &pretence.state, &touched, pretence.now);
+    outcome.duration_ms = cluster.settled_at.ms_since(started_at);
+    let touched: BTreeSet<NodeId> = events.iter().map(SimulatedEvent::node).collect();
+    outcome.tasks = compare::task_outcomes(&before, &cluster.state, &touched, cluster.now);
     outcome
 }
 
-impl Event {
+impl SimulatedEvent {
     const fn node(&self) -> NodeId {
         match self {
             Self::Kill(node) | Self::Drain(node) => *node,
@@ -130,16 +130,16 @@ impl Event {
     }
 }
 
-fn warnings(state: &State, events: &BTreeSet<Event>) -> Vec<String> {
+fn warnings(state: &State, events: &BTreeSet<SimulatedEvent>) -> Vec<String> {
     let mut warnings = Vec::new();
     let managers: Vec<NodeId> = state
         .nodes()
-        .filter(|node| node.plan.role == Role::Manager)
+        .filter(|node| node.plan.role == NodeRole::Manager)
         .map(|node| node.id)
         .collect();
     let killed = managers
         .iter()
-        .filter(|id| events.contains(&Event::Kill(**id)))
+        .filter(|id| events.contains(&SimulatedEvent::Kill(**id)))
         .count();
     let left = managers.len() - killed;
     if killed > 0 && left < managers.len() / 2 + 1 {
@@ -153,19 +153,19 @@ fn warnings(state: &State, events: &BTreeSet<Event>) -> Vec<String> {
         let Some(node) = state.node(event.node()) else {
             continue;
         };
-        warnings.extend(changes_nothing(node, event));
+        warnings.extend(no_op_warning(node, event));
     }
     warnings
 }
 
-fn changes_nothing(node: &Node, event: &Event) -> Option<String> {
+fn no_op_warning(node: &Node, event: &SimulatedEvent) -> Option<String> {
     let (name, state) = (node.name(), node.status.state);
     match event {
-        Event::Kill(_) if state != NodeState::Ready => Some(format!("node {name} is {state} already")),
-        Event::Drain(_) if node.plan.availability == Availability::Drain => {
+        SimulatedEvent::Kill(_) if state != NodeState::Ready => Some(format!("node {name} is {state} already")),
+        SimulatedEvent::Drain(_) if node.plan.availability == Availability::Drain => {
             Some(format!("node {name} is drained already"))
         }
-        Event::Kill(_) | Event::Drain(_) => None,
+        SimulatedEvent::Kill(_) | SimulatedEvent::Drain(_) => None,
     }
 }
 

@@ -16,7 +16,7 @@ use crate::leader::Leader;
 use crate::state::{Change, Group, Proposal, State};
 
 /// The state, leader and agent sessions of a simulation.
-pub(super) struct Pretence {
+pub(super) struct DryRunCluster {
     pub(super) state: State,
     pub(super) now: Timestamp,
     /// The time of the last change.
@@ -32,18 +32,18 @@ pub(super) struct Pretence {
 
 /// Whether a round of the simulation made progress.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Turn {
-    Something,
-    Nothing,
+enum RoundResult {
+    Progressed,
+    Idle,
 }
 
-impl Pretence {
+impl DryRunCluster {
     /// Creates a simulation of `state` with an open session for every ready node.
-    pub(super) fn begin(state: &State, now: Timestamp, mut ids: IdSource) -> Self {
+    pub(super) fn new(state: &State, now: Timestamp, mut ids: IdSource) -> Self {
         let now = now.max(state.newest_time());
         let ready = state.nodes().filter(|node| node.status.state == NodeState::Ready);
         let sessions = ready.map(|node| (node.id, ids.session(now))).collect();
-        let mut pretence = Self {
+        let mut cluster = Self {
             state: state.clone(),
             now,
             settled_at: now,
@@ -54,12 +54,12 @@ impl Pretence {
             wake_at: None,
             steps: 0,
         };
-        pretence.listen();
-        pretence
+        cluster.reset_sessions();
+        cluster
     }
 
     /// Resets the leader's session table to the nodes in `sessions`.
-    fn listen(&mut self) {
+    fn reset_sessions(&mut self) {
         self.seen = Seen::new(self.now);
         for (id, session) in &self.sessions {
             let epoch = self.state.node(*id).map_or(0, |node| node.status.epoch);
@@ -71,7 +71,7 @@ impl Pretence {
     pub(super) fn kill(&mut self, id: NodeId) {
         self.sessions.remove(&id);
         // Drop the node's heartbeats, which would make it ready again.
-        self.listen();
+        self.reset_sessions();
         let Some(node) = self.state.node(id) else {
             return;
         };
@@ -101,7 +101,7 @@ impl Pretence {
 
     /// Runs the leader and the agents until they are idle, without advancing the clock.
     pub(super) fn settle(&mut self) {
-        while self.steps < STEPS_MAX && self.turn() == Turn::Something {}
+        while self.steps < STEPS_MAX && self.run_round() == RoundResult::Progressed {}
     }
 
     /// Runs the simulation, advancing the clock. Returns `false` if it reaches the step or time limit before
@@ -120,7 +120,7 @@ impl Pretence {
         }
     }
 
-    fn turn(&mut self) -> Turn {
+    fn run_round(&mut self) -> RoundResult {
         self.steps += 1;
         let index = self.state.index();
         for (node, session) in &self.sessions {
@@ -129,34 +129,34 @@ impl Pretence {
         }
         let step = self.leader.step(&self.state, &self.seen, self.now);
         // Fake agents never miss a heartbeat, so ignore wake-ups for heartbeat deadlines.
-        let at_once = step.wake_at.filter(|at| *at <= self.now);
-        self.wake_at = at_once.or_else(|| self.leader.next_look(self.now));
+        let immediate = step.wake_at.filter(|at| *at <= self.now);
+        self.wake_at = immediate.or_else(|| self.leader.next_wake(self.now));
         let decided = self.apply(step.groups);
         let reported = self.report();
         let again = self.wake_at.is_some_and(|at| at <= self.now);
-        if decided == Turn::Something || reported == Turn::Something || again {
-            Turn::Something
+        if decided == RoundResult::Progressed || reported == RoundResult::Progressed || again {
+            RoundResult::Progressed
         } else {
-            Turn::Nothing
+            RoundResult::Idle
         }
     }
 
-    fn apply(&mut self, groups: Vec<Group>) -> Turn {
+    fn apply(&mut self, groups: Vec<Group>) -> RoundResult {
         if groups.is_empty() {
-            return Turn::Nothing;
+            return RoundResult::Idle;
         }
         let proposal = Proposal::new(self.now, Cause::default(), groups);
         self.state.apply(self.state.index() + 1, &proposal);
         self.settled_at = self.now;
-        Turn::Something
+        RoundResult::Progressed
     }
 
     /// Sends agent reports for all tasks in slots that changed. This includes tasks that wait for a
     /// predecessor.
-    fn report(&mut self) -> Turn {
+    fn report(&mut self) -> RoundResult {
         let mut tasks: BTreeSet<TaskId> = BTreeSet::new();
-        for (was, is) in self.state.tasks_since(&self.reported) {
-            let Some(task) = is.or(was) else {
+        for (old, new) in self.state.tasks_since(&self.reported) {
+            let Some(task) = new.or(old) else {
                 continue;
             };
             let slot = self.state.tasks_of_slot(task.plan.service, task.plan.slot);
@@ -197,9 +197,9 @@ impl Pretence {
         if !task.plan.desired.wants_to_run() {
             return Some(TaskState::Shutdown);
         }
-        let before = task.plan.inherits.and_then(|old| self.state.task(old));
-        let waits = before.is_some_and(|old| !old.status.state.is_terminal());
-        let next = if task.plan.desired == DesiredState::Ready || waits {
+        let before = task.plan.inherits_from.and_then(|old| self.state.task(old));
+        let is_blocked = before.is_some_and(|old| !old.status.state.is_terminal());
+        let next = if task.plan.desired == DesiredState::Ready || is_blocked {
             TaskState::Ready
         } else {
             TaskState::Running

@@ -2,12 +2,12 @@ use std::collections::BTreeSet;
 
 use shoal_proto::cluster::Cluster;
 use shoal_proto::id::{NodeId, RevisionId, ServiceId};
-use shoal_proto::node::{Availability, Role};
-use shoal_proto::service::{HostPort, Mode, SlotKey, TaskTemplate};
+use shoal_proto::node::{Availability, NodeRole};
+use shoal_proto::service::{HostPort, SchedulingMode, SlotKey, TaskTemplate};
 use shoal_proto::task::{DesiredState, TaskState};
 
-use super::{End, Event, Fate, Outcome, places, simulate};
-use crate::fixture::{Fixture, data};
+use super::{SlotResult, SimulatedEvent, TaskOutcome, SimulationResult, places, simulate};
+use crate::fixture::{Fixture, volume_mount};
 use crate::state::Group;
 
 const GIB: u64 = 1 << 30;
@@ -20,19 +20,19 @@ fn service(
 ) -> (ServiceId, RevisionId) {
     let mut template = TaskTemplate::default();
     edit(&mut template);
-    fixture.service_with(name, Mode::Replicated { replicas }, template)
+    fixture.service_with(name, SchedulingMode::Replicated { replicas }, template)
 }
 
 /// Adds one running task on each node, with slot numbers starting at 1.
-fn runs(fixture: &mut Fixture, service: (ServiceId, RevisionId), nodes: &[NodeId]) {
+fn add_running_tasks(fixture: &mut Fixture, service: (ServiceId, RevisionId), nodes: &[NodeId]) {
     for (slot, node) in (1..).zip(nodes) {
         fixture.task(service, slot, Some(*node), TaskState::Running);
     }
 }
 
-fn what_if(fixture: &Fixture, events: &[Event]) -> Outcome {
+fn what_if(fixture: &Fixture, events: &[SimulatedEvent]) -> SimulationResult {
     let before = fixture.state.clone();
-    let events: BTreeSet<Event> = events.iter().copied().collect();
+    let events: BTreeSet<SimulatedEvent> = events.iter().copied().collect();
     let outcome = simulate(&fixture.state, &events, fixture.now);
     assert_eq!(fixture.state, before, "nothing is written");
     assert_eq!(
@@ -43,11 +43,11 @@ fn what_if(fixture: &Fixture, events: &[Event]) -> Outcome {
     outcome
 }
 
-fn told(outcome: &Outcome) -> Vec<(&str, &End)> {
+fn results(outcome: &SimulationResult) -> Vec<(&str, &SlotResult)> {
     outcome
-        .fates
+        .tasks
         .iter()
-        .map(|Fate { name, end, .. }| (name.as_str(), end))
+        .map(|TaskOutcome { name, result: end, .. }| (name.as_str(), end))
         .collect()
 }
 
@@ -56,87 +56,87 @@ fn tasks_of_a_killed_node_move_to_where_the_scheduler_puts_them() {
     let mut fixture = Fixture::new();
     let nodes = [fixture.node(), fixture.node(), fixture.node()];
     let web = service(&mut fixture, "web", 2, |_| {});
-    runs(&mut fixture, web, &nodes[..2]);
-    let outcome = what_if(&fixture, &[Event::Kill(nodes[0])]);
-    assert_eq!(told(&outcome), [("web.1", &End::Moves(nodes[2]))]);
-    assert_eq!(outcome.fates[0].from, Some(nodes[0]));
+    add_running_tasks(&mut fixture, web, &nodes[..2]);
+    let outcome = what_if(&fixture, &[SimulatedEvent::Kill(nodes[0])]);
+    assert_eq!(results(&outcome), [("web.1", &SlotResult::Moved(nodes[2]))]);
+    assert_eq!(outcome.tasks[0].from, Some(nodes[0]));
     assert_eq!((outcome.losses(), outcome.warnings.len()), (0, 0), "{outcome:?}");
 }
 
 #[test]
-fn what_fits_nowhere_is_named_with_the_reason() {
+fn reports_why_a_task_fits_nowhere() {
     let mut fixture = Fixture::new();
     let nodes = [fixture.node(), fixture.node()];
     let web = service(&mut fixture, "web", 2, |template| {
         template.resources.reservations.memory_bytes = 5 * GIB
     });
-    runs(&mut fixture, web, &nodes);
-    for event in [Event::Kill(nodes[1]), Event::Drain(nodes[1])] {
+    add_running_tasks(&mut fixture, web, &nodes);
+    for event in [SimulatedEvent::Kill(nodes[1]), SimulatedEvent::Drain(nodes[1])] {
         let outcome = what_if(&fixture, &[event]);
         assert_eq!(outcome.losses(), 1, "{event:?}: {outcome:?}");
-        let [(name, End::Waits(why) | End::Stays(why))] = told(&outcome)[..] else {
+        let [(name, SlotResult::Pending(reason) | SlotResult::Stuck(reason))] = results(&outcome)[..] else {
             panic!("{event:?}: {outcome:?}");
         };
         assert_eq!(name, "web.2");
         assert!(
-            why.contains("2048 MiB memory missing on 1 node"),
-            "{event:?}: {why}"
+            reason.contains("2048 MiB memory missing on 1 node"),
+            "{event:?}: {reason}"
         );
-        let stays = matches!(outcome.fates[0].end, End::Stays(_));
+        let stays = matches!(outcome.tasks[0].result, SlotResult::Stuck(_));
         assert_eq!(
             stays,
-            matches!(event, Event::Drain(_)),
+            matches!(event, SimulatedEvent::Drain(_)),
             "what is drained runs on: {outcome:?}"
         );
     }
 }
 
 #[test]
-fn several_at_once_leave_less_room_than_one() {
+fn combined_events_leave_less_capacity() {
     let mut fixture = Fixture::new();
     let nodes = [fixture.node(), fixture.node(), fixture.node()];
     let web = service(&mut fixture, "web", 3, |template| {
         template.placement.max_replicas_per_node = 2
     });
-    runs(&mut fixture, web, &nodes);
-    let one = what_if(&fixture, &[Event::Kill(nodes[0])]);
+    add_running_tasks(&mut fixture, web, &nodes);
+    let one = what_if(&fixture, &[SimulatedEvent::Kill(nodes[0])]);
     assert_eq!(one.losses(), 0, "{one:?}");
-    let two = what_if(&fixture, &[Event::Kill(nodes[0]), Event::Drain(nodes[1])]);
-    assert_eq!((two.losses(), two.fates.len()), (1, 2), "{two:?}");
+    let two = what_if(&fixture, &[SimulatedEvent::Kill(nodes[0]), SimulatedEvent::Drain(nodes[1])]);
+    assert_eq!((two.losses(), two.tasks.len()), (1, 2), "{two:?}");
 }
 
 #[test]
 fn a_global_task_of_a_drained_node_stops_and_one_of_a_lost_node_waits() {
     let mut fixture = Fixture::new();
     let nodes = [fixture.node(), fixture.node()];
-    let log = fixture.service_with("log", Mode::Global, TaskTemplate::default());
+    let log = fixture.service_with("log", SchedulingMode::Global, TaskTemplate::default());
     for node in nodes {
         fixture.task_with(log, 1, Some(node), |task| {
             task.plan.slot = SlotKey::Node(node);
             task.status.state = TaskState::Running;
         });
     }
-    let drained = what_if(&fixture, &[Event::Drain(nodes[0])]);
+    let drained = what_if(&fixture, &[SimulatedEvent::Drain(nodes[0])]);
     assert_eq!(
-        told(&drained),
-        [("log.n1", &End::Stops("node n1 is drained".to_owned()))]
+        results(&drained),
+        [("log.n1", &SlotResult::Stopped("node n1 is drained".to_owned()))]
     );
-    let killed = what_if(&fixture, &[Event::Kill(nodes[0])]);
+    let killed = what_if(&fixture, &[SimulatedEvent::Kill(nodes[0])]);
     assert_eq!(
-        told(&killed),
+        results(&killed),
         [(
             "log.n1",
-            &End::Waits("waits for its node to come back".to_owned())
+            &SlotResult::Pending("waits for its node to come back".to_owned())
         )]
     );
 }
 
 #[test]
-fn data_on_a_lost_node_is_waited_for() {
+fn task_waits_for_its_volume_on_a_lost_node() {
     let mut fixture = Fixture::new();
     let nodes = [fixture.node(), fixture.node()];
     let db = service(&mut fixture, "db", 1, |template| {
-        template.container.mounts.push(data("db"));
+        template.container.mounts.push(volume_mount("db"));
     });
     fixture.put(shoal_proto::service::Slot {
         service: db.0,
@@ -145,21 +145,21 @@ fn data_on_a_lost_node_is_waited_for() {
         revision: db.1,
         attempts: Vec::new(),
         attempts_total: 0,
-        spent: None,
-        home: Some(nodes[0]),
+        exhausted: None,
+        volume_node: Some(nodes[0]),
         update_failed_at: None,
         crashes: None,
     });
-    runs(&mut fixture, db, &nodes[..1]);
-    let outcome = what_if(&fixture, &[Event::Kill(nodes[0])]);
-    let [(_, End::Waits(why))] = told(&outcome)[..] else {
+    add_running_tasks(&mut fixture, db, &nodes[..1]);
+    let outcome = what_if(&fixture, &[SimulatedEvent::Kill(nodes[0])]);
+    let [(_, SlotResult::Pending(reason))] = results(&outcome)[..] else {
         panic!("{outcome:?}");
     };
-    assert!(why.contains("volume db is on node n1"), "{why}");
+    assert!(reason.contains("volume db is on node n1"), "{reason}");
 }
 
 #[test]
-fn a_host_port_goes_with_the_task_and_not_to_a_node_that_has_it_taken() {
+fn host_port_conflict_blocks_a_move() {
     let mut fixture = Fixture::new();
     let nodes = [fixture.node(), fixture.node()];
     let port = HostPort {
@@ -169,40 +169,40 @@ fn a_host_port_goes_with_the_task_and_not_to_a_node_that_has_it_taken() {
         host_ip: None,
     };
     let web = service(&mut fixture, "web", 2, |template| template.host_ports.push(port));
-    runs(&mut fixture, web, &nodes);
-    let outcome = what_if(&fixture, &[Event::Drain(nodes[0])]);
+    add_running_tasks(&mut fixture, web, &nodes);
+    let outcome = what_if(&fixture, &[SimulatedEvent::Drain(nodes[0])]);
     assert_eq!(outcome.losses(), 1, "{outcome:?}");
 }
 
 #[test]
-fn the_limit_of_evictions_takes_its_time() {
+fn eviction_limit_extends_the_duration() {
     let mut fixture = Fixture::new();
     let nodes = [fixture.node(), fixture.node()];
     let mut cluster = Cluster::clone(fixture.state.cluster().unwrap());
     cluster.spec.evictions_per_minute = 1;
     fixture.put(cluster);
     let web = service(&mut fixture, "web", 3, |_| {});
-    runs(&mut fixture, web, &[nodes[0]; 3]);
-    let outcome = what_if(&fixture, &[Event::Kill(nodes[0])]);
-    assert_eq!((outcome.losses(), outcome.fates.len()), (0, 3), "{outcome:?}");
-    assert!(outcome.lasted_ms >= 120_000, "{outcome:?}");
+    add_running_tasks(&mut fixture, web, &[nodes[0]; 3]);
+    let outcome = what_if(&fixture, &[SimulatedEvent::Kill(nodes[0])]);
+    assert_eq!((outcome.losses(), outcome.tasks.len()), (0, 3), "{outcome:?}");
+    assert!(outcome.duration_ms >= 120_000, "{outcome:?}");
 }
 
 #[test]
-fn a_lost_quorum_and_events_that_change_nothing_are_told() {
+fn warns_about_quorum_loss_and_no_op_events() {
     let mut fixture = Fixture::new();
     let nodes = [fixture.node(), fixture.node(), fixture.node()];
     for node in &nodes {
-        fixture.edit_node(*node, |node| node.plan.role = Role::Manager);
+        fixture.edit_node(*node, |node| node.plan.role = NodeRole::Manager);
     }
     fixture.edit_node(nodes[2], |node| node.plan.availability = Availability::Drain);
-    assert!(what_if(&fixture, &[Event::Kill(nodes[0])]).warnings.is_empty());
+    assert!(what_if(&fixture, &[SimulatedEvent::Kill(nodes[0])]).warnings.is_empty());
     let outcome = what_if(
         &fixture,
         &[
-            Event::Kill(nodes[0]),
-            Event::Kill(nodes[1]),
-            Event::Drain(nodes[2]),
+            SimulatedEvent::Kill(nodes[0]),
+            SimulatedEvent::Kill(nodes[1]),
+            SimulatedEvent::Drain(nodes[2]),
         ],
     );
     assert_eq!(outcome.warnings.len(), 2, "{outcome:?}");
@@ -214,10 +214,10 @@ fn a_lost_quorum_and_events_that_change_nothing_are_told() {
 }
 
 #[test]
-fn the_work_of_a_job_is_repeated_elsewhere_and_what_is_done_is_not() {
+fn only_unfinished_job_tasks_move() {
     let mut fixture = Fixture::new();
     let nodes = [fixture.node(), fixture.node()];
-    let mode = Mode::ReplicatedJob {
+    let mode = SchedulingMode::ReplicatedJob {
         max_concurrent: 1,
         total_completions: 3,
     };
@@ -227,27 +227,27 @@ fn the_work_of_a_job_is_repeated_elsewhere_and_what_is_done_is_not() {
         task.status.state = TaskState::Complete;
     });
     fixture.task(job, 2, Some(nodes[0]), TaskState::Running);
-    for event in [Event::Kill(nodes[0]), Event::Drain(nodes[0])] {
+    for event in [SimulatedEvent::Kill(nodes[0]), SimulatedEvent::Drain(nodes[0])] {
         let outcome = what_if(&fixture, &[event]);
-        assert_eq!(told(&outcome), [("job.2", &End::Moves(nodes[1]))], "{event:?}");
+        assert_eq!(results(&outcome), [("job.2", &SlotResult::Moved(nodes[1]))], "{event:?}");
     }
 }
 
 #[test]
-fn a_plan_tells_where_tasks_would_be_and_what_does_not_fit() {
+fn preview_reports_nodes_and_pending_reasons() {
     let mut fixture = Fixture::new();
     let nodes = [fixture.node(), fixture.node()];
     let web = service(&mut fixture, "web", 2, |template| {
         template.resources.reservations.memory_bytes = 5 * GIB
     });
     let mut more = shoal_proto::service::Service::clone(fixture.state.service(web.0).unwrap());
-    more.settings.mode = Mode::Replicated { replicas: 3 };
+    more.settings.mode = SchedulingMode::Replicated { replicas: 3 };
     let mut group = Group::new();
     group.put(more);
     let before = fixture.state.clone();
-    let found = places(&fixture.state, group, &BTreeSet::from([web.0]), fixture.now);
+    let preview = preview_placement(&fixture.state, group, &BTreeSet::from([web.0]), fixture.now);
     assert_eq!(fixture.state, before, "nothing is written");
-    let found = &found[&web.0];
-    assert_eq!(found.nodes, nodes.map(|node| (node, 1)).into());
-    assert!(found.waits[0].contains("memory missing on 2 nodes"), "{found:?}");
+    let preview = &preview[&web.0];
+    assert_eq!(preview.nodes, nodes.map(|node| (node, 1)).into());
+    assert!(preview.pending_reasons[0].contains("memory missing on 2 nodes"), "{preview:?}");
 }

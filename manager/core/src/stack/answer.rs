@@ -8,12 +8,12 @@ use shoal_proto::object::Meta;
 use shoal_proto::service::ServiceSpec;
 use shoal_proto::time::Timestamp;
 
-use crate::plan::Done;
+use crate::plan::ChangeKind;
 use crate::state::ObjectKey;
 
 /// The result of a stack request.
 #[derive(Debug, Clone)]
-pub struct StackDeployed {
+pub struct StackResponse {
     /// The stack's id.
     pub id: StackId,
     /// The number of the stack's newest revision after the request.
@@ -34,19 +34,19 @@ pub struct StackChange {
     /// The object's name.
     pub name: String,
     /// The kind of change.
-    pub what: Done,
+    pub kind: ChangeKind,
     /// Dry run only: the service's current spec.
     pub before: Option<ServiceSpec>,
     /// Dry run only: the service's spec after the change.
     pub after: Option<ServiceSpec>,
     /// Dry run only: whether the service's tasks would be replaced.
-    pub rolls: bool,
+    pub replaces_tasks: bool,
     /// Not set in a dry run: the old and the new image digest, if they differ.
     pub digest: Option<(String, String)>,
     /// The operator who scaled the service since the last deployment, if that replica count is kept.
     pub scaled_by: Option<String>,
     /// Other settings that were changed since the last deployment and are reset to the file's values.
-    pub set_back: Vec<SettingDrift>,
+    pub reverted_settings: Vec<SettingDrift>,
     /// Metadata of a revision created since the last deployment, if this deployment reverts it.
     pub drifted_by: Option<Meta>,
 }
@@ -74,17 +74,17 @@ pub struct SpecNames {
 impl StackChange {
     /// Creates a change without any optional details.
     #[must_use]
-    pub fn new(key: ObjectKey, name: &str, what: Done) -> Self {
+    pub fn new(key: ObjectKey, name: &str, kind: ChangeKind) -> Self {
         Self {
             key,
             name: name.to_owned(),
-            what,
+            kind,
             before: None,
             after: None,
-            rolls: false,
+            replaces_tasks: false,
             digest: None,
             scaled_by: None,
-            set_back: Vec::new(),
+            reverted_settings: Vec::new(),
             drifted_by: None,
         }
     }

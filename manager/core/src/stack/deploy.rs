@@ -10,28 +10,28 @@ use std::sync::Arc;
 use shoal_proto::id::{ConfigId, SecretId, ServiceId, StackId};
 use shoal_proto::object::Meta;
 use shoal_proto::service::{Service, ServiceSettings, ServiceSpec};
-use shoal_proto::stack::{ContentSpec, OnFailure, Stack, StackRevision, StackSpec};
+use shoal_proto::stack::{ContentSpec, StackFailureAction, Stack, StackRevision, StackSpec};
 use shoal_proto::update::FailureAction;
 
-use super::draft::{Asker, Draft, StackPlan, Telling, each_in_turn};
+use super::draft::{StackCaller, StackTransaction, StackPlan, RequestMode, plan_services};
 use super::{drift, history, outcome, settings};
-use crate::content::{Bytes, ContentId, put_changed, put_new};
+use crate::content::{BlobCheck, ContentId, put_changed, put_new};
 use crate::network;
 use crate::orchestrator::evict::lost_since;
-use crate::plan::{Done, Ground, Plan, Refused};
+use crate::plan::{ChangeKind, ErrorKind, PlanContext, PlanError};
 use crate::service::{depends, revise};
 use crate::state::limit::TRANSACTION_OBJECTS_MAX;
 use crate::state::{Group, Guard, ObjectKey, State, fold_name};
 
 /// A request to deploy a stack.
 #[derive(Debug, Clone, Copy)]
-pub struct StackOrder<'a> {
+pub struct DeployRequest<'a> {
     /// The stack as defined in the file.
     pub spec: &'a StackSpec,
     /// Whether to remove objects that are not in the file.
     pub prune: Prune,
     /// The caller and the response mode.
-    pub asker: Asker<'a>,
+    pub caller: StackCaller<'a>,
 }
 
 /// The objects to remove when they are no longer in the file.
@@ -47,9 +47,9 @@ pub enum Prune {
 ///
 /// # Errors
 /// Fails if any part of the stack is rejected. The message names that part.
-pub fn deploy(plan: &mut Plan<'_>, order: &StackOrder<'_>) -> Result<StackPlan, Refused> {
-    let spec = order.spec;
-    check_names(spec)?;
+pub fn deploy(plan: &mut PlanContext<'_>, request: &DeployRequest<'_>) -> Result<StackPlan, PlanError> {
+    let spec = request.spec;
+    validate_unique_names(spec)?;
     let mut former_history = Vec::new();
     let mut stack = match (
         plan.state.stack_named(&spec.name),
@@ -57,7 +57,7 @@ pub fn deploy(plan: &mut Plan<'_>, order: &StackOrder<'_>) -> Result<StackPlan, 
     ) {
         (Some(stored), _) => Stack::clone(stored),
         (None, Some(removed)) => {
-            former_history = plan.state.only_named_by(&removed.revisions, &[]);
+            former_history = plan.state.orphaned_revisions(&removed.revisions, &[]);
             Stack {
                 meta: removed.meta.clone(),
                 ..new_stack(removed.id, spec)
@@ -65,23 +65,23 @@ pub fn deploy(plan: &mut Plan<'_>, order: &StackOrder<'_>) -> Result<StackPlan, 
         }
         (None, None) => new_stack(plan.ids.stack(plan.now), spec),
     };
-    outcome::close(&mut stack, plan.state, plan.now);
-    let mut draft = Draft::new(plan, order.asker, stack.id);
-    networks(&mut draft, plan, spec)?;
-    contents(&mut draft, plan, spec)?;
+    outcome::finalize_newest(&mut stack, plan.state, plan.now);
+    let mut draft = StackTransaction::new(plan, request.caller, stack.id);
+    plan_networks(&mut draft, plan, spec)?;
+    plan_secrets_and_configs(&mut draft, plan, spec)?;
     let last = stack.revisions.last();
-    if order.prune == Prune::Services {
+    if request.prune == Prune::Services {
         // Remove services first, to free their ports.
-        let named: BTreeSet<String> = spec.services.iter().map(|one| fold_name(&one.name)).collect();
+        let named: BTreeSet<String> = spec.services.iter().map(|item| fold_name(&item.name)).collect();
         draft.remove_others(plan.ids, &named)?;
     }
-    each_in_turn(&mut draft, in_order(&spec.services)?, |draft, wanted| {
-        service(draft, plan, wanted, last)
+    plan_services(&mut draft, sort_by_dependencies(&spec.services)?, |draft, desired| {
+        plan_service(draft, plan, desired, last)
     })?;
-    if order.prune == Prune::Services {
+    if request.prune == Prune::Services {
         remove_unused(&mut draft, spec)?;
     }
-    let settings = asked(&draft, spec, last);
+    let settings = declared_settings(&draft, spec, last);
     if let Some(last) = last.filter(|last| draft.group.is_empty() && last.settings == settings) {
         return Ok(draft.finish(last.number));
     }
@@ -90,18 +90,18 @@ pub fn deploy(plan: &mut Plan<'_>, order: &StackOrder<'_>) -> Result<StackPlan, 
     let revision = StackRevision {
         number,
         created_at: plan.now,
-        by: order.asker.writer.to_owned(),
+        deployed_by: request.caller.writer.to_owned(),
         services,
         settings,
         names,
         restores: None,
-        on_failure: spec.on_failure.unwrap_or_else(|| on_failure(&draft)),
-        outcome: Some(history::begun(plan.now)),
+        on_failure: spec.on_failure.unwrap_or_else(|| default_failure_action(&draft)),
+        outcome: Some(history::initial_outcome(plan.now)),
     };
     for orphan in former_history {
         draft.group.delete(orphan);
     }
-    check_size(&draft.group)?;
+    validate_size(&draft.group)?;
     if history::add(&mut draft.group, plan.state, stack, revision) == 1 && number > 1 {
         draft.warnings.push("the stack is too large to keep its previous revision, so it cannot be rolled back as a whole; split it into smaller stacks".to_owned());
     }
@@ -127,12 +127,12 @@ fn held_by_lost_nodes<'s>(state: &'s State, name: &str) -> Option<&'s Arc<Stack>
 }
 
 /// Checks the transaction size limit. `group` must hold every change except that of the stack object itself.
-fn check_size(group: &Group) -> Result<(), Refused> {
+fn validate_size(group: &Group) -> Result<(), PlanError> {
     let objects = group.changes.len() + 1;
     if objects <= TRANSACTION_OBJECTS_MAX {
         return Ok(());
     }
-    Err(Ground::Limit.refuse(format!(
+    Err(ErrorKind::LimitExceeded.error(format!(
         "this deploy changes {objects} objects, and the limit is {TRANSACTION_OBJECTS_MAX}: a service counts as two, and a \
          network, secret or config as one. Split the stack, or deploy it in parts with --only"
     )))
@@ -140,44 +140,44 @@ fn check_size(group: &Group) -> Result<(), Refused> {
 
 /// Returns the stack's default failure action: roll back if any changed service has that failure action, and
 /// otherwise pause.
-fn on_failure(draft: &Draft<'_>) -> OnFailure {
+fn default_failure_action(draft: &StackTransaction<'_>) -> StackFailureAction {
     let changed = draft
         .changes
         .iter()
-        .filter(|change| change.what != Done::Unchanged);
+        .filter(|change| change.kind != ChangeKind::Unchanged);
     let services = changed.filter_map(|change| draft.scratch.service_named(&change.name));
-    let mut actions = services.map(|service| service.settings.update.failure_action);
+    let mut actions = services.map(|stored| stored.settings.update.failure_action);
     if actions.any(|action| action == FailureAction::Rollback) {
-        OnFailure::Rollback
+        StackFailureAction::Rollback
     } else {
-        OnFailure::Pause
+        StackFailureAction::Pause
     }
 }
 
 /// Rejects duplicate names, which would change the same object twice.
-fn check_names(spec: &StackSpec) -> Result<(), Refused> {
+fn validate_unique_names(spec: &StackSpec) -> Result<(), PlanError> {
     let kinds: [(&str, Vec<&str>); 4] = [
         (
             "service",
-            spec.services.iter().map(|one| one.name.as_str()).collect(),
+            spec.services.iter().map(|item| item.name.as_str()).collect(),
         ),
         (
             "network",
-            spec.networks.iter().map(|one| one.name.as_str()).collect(),
+            spec.networks.iter().map(|item| item.name.as_str()).collect(),
         ),
         (
             "secret",
-            spec.secrets.iter().map(|one| one.name.as_str()).collect(),
+            spec.secrets.iter().map(|item| item.name.as_str()).collect(),
         ),
         (
             "config",
-            spec.configs.iter().map(|one| one.name.as_str()).collect(),
+            spec.configs.iter().map(|item| item.name.as_str()).collect(),
         ),
     ];
     for (kind, names) in kinds {
         let mut seen = BTreeSet::new();
-        if let Some(twice) = names.iter().find(|name| !seen.insert(fold_name(name))) {
-            return Err(Ground::Invalid.refuse(format!("{kind} {twice:?} is in the stack twice")));
+        if let Some(duplicate) = names.iter().find(|name| !seen.insert(fold_name(name))) {
+            return Err(ErrorKind::Invalid.error(format!("{kind} {duplicate:?} is in the stack twice")));
         }
     }
     Ok(())
@@ -185,13 +185,13 @@ fn check_names(spec: &StackSpec) -> Result<(), Refused> {
 
 /// Sorts services so that dependencies come first. Planning a service depends on the planned changes to its
 /// dependencies.
-pub(super) fn in_order(services: &[ServiceSpec]) -> Result<Vec<&ServiceSpec>, Refused> {
+pub(super) fn sort_by_dependencies(services: &[ServiceSpec]) -> Result<Vec<&ServiceSpec>, PlanError> {
     let nodes = services
         .iter()
-        .map(|one| (one.name.as_str(), one.settings.depends_on.as_slice()));
-    let order = depends::in_order(&nodes.collect::<Vec<_>>());
-    let order = order.map_err(|error| Ground::Invalid.refuse(error.to_string()))?;
-    Ok(order.into_iter().map(|at| &services[at]).collect())
+        .map(|item| (item.name.as_str(), item.settings.depends_on.as_slice()));
+    let order = depends::topological_order(&nodes.collect::<Vec<_>>());
+    let order = order.map_err(|error| ErrorKind::Invalid.error(error.to_string()))?;
+    Ok(order.into_iter().map(|index| &services[index]).collect())
 }
 
 fn new_stack(id: StackId, spec: &StackSpec) -> Stack {
@@ -204,78 +204,78 @@ fn new_stack(id: StackId, spec: &StackSpec) -> Stack {
     }
 }
 
-fn networks(draft: &mut Draft<'_>, plan: &mut Plan<'_>, spec: &StackSpec) -> Result<(), Refused> {
-    for wanted in &spec.networks {
-        let stored = draft.scratch.network_named(&wanted.name).cloned();
+fn plan_networks(draft: &mut StackTransaction<'_>, plan: &mut PlanContext<'_>, spec: &StackSpec) -> Result<(), PlanError> {
+    for desired in &spec.networks {
+        let stored = draft.scratch.network_named(&desired.name).cloned();
         if let Some(stored) = stored {
-            draft.check_owner("network", &wanted.name, stored.stack)?;
-            if stored.spec != *wanted {
-                return Err(Ground::Unfit.refuse(format!(
+            draft.check_owner("network", &desired.name, stored.stack)?;
+            if stored.spec != *desired {
+                return Err(ErrorKind::FailedPrecondition.error(format!(
                     "network {} exists with other settings ({}), and a network never changes: remove it first, or \
                      give it another name",
-                    wanted.name,
-                    network::differences(&stored.spec, wanted).join(", ")
+                    desired.name,
+                    network::differences(&stored.spec, desired).join(", ")
                 )));
             }
-            draft.note(ObjectKey::Network(stored.id), &wanted.name, Done::Unchanged);
+            draft.record_change(ObjectKey::Network(stored.id), &desired.name, ChangeKind::Unchanged);
             continue;
         }
         let id = plan.ids.network(plan.now);
-        let mut part = Group::new();
-        part.put(network::made(
+        let mut group = Group::new();
+        group.put(network::create(
             &draft.scratch,
             id,
             Some(draft.stack),
-            wanted.clone(),
+            desired.clone(),
         )?);
-        draft.take(part)?;
-        draft.note(ObjectKey::Network(id), &wanted.name, Done::Created);
+        draft.add_part(group)?;
+        draft.record_change(ObjectKey::Network(id), &desired.name, ChangeKind::Created);
     }
     Ok(())
 }
 
-fn contents(draft: &mut Draft<'_>, plan: &mut Plan<'_>, spec: &StackSpec) -> Result<(), Refused> {
-    for wanted in &spec.secrets {
-        content::<SecretId>(draft, plan, wanted)?;
+fn plan_secrets_and_configs(draft: &mut StackTransaction<'_>, plan: &mut PlanContext<'_>, spec: &StackSpec) -> Result<(), PlanError> {
+    for desired in &spec.secrets {
+        plan_content::<SecretId>(draft, plan, desired)?;
     }
-    for wanted in &spec.configs {
-        content::<ConfigId>(draft, plan, wanted)?;
+    for desired in &spec.configs {
+        plan_content::<ConfigId>(draft, plan, desired)?;
     }
     Ok(())
 }
 
-fn content<I: ContentId>(
-    draft: &mut Draft<'_>,
-    plan: &mut Plan<'_>,
-    wanted: &ContentSpec,
-) -> Result<(), Refused> {
-    let bytes = match draft.asker.telling {
-        Telling::Outcome => Bytes::Uploaded,
-        Telling::Plan => Bytes::Promised,
+fn plan_content<I: ContentId>(
+    draft: &mut StackTransaction<'_>,
+    plan: &mut PlanContext<'_>,
+    desired: &ContentSpec,
+) -> Result<(), PlanError> {
+    let bytes = match draft.caller.mode {
+        RequestMode::Apply => BlobCheck::Required,
+        RequestMode::DryRun => BlobCheck::Skipped,
     };
-    let mut part = Group::new();
-    let (id, what) = match I::named(&draft.scratch, &wanted.name).cloned() {
+    let mut group = Group::new();
+    let (id, kind) = match I::named(&draft.scratch, &desired.name).cloned() {
         None => (
-            put_new::<I>(&mut part, plan, (wanted, bytes), Some(draft.stack))?,
-            Done::Created,
+            put_new::<I>(&mut group, plan, (desired, bytes), Some(draft.stack))?,
+            ChangeKind::Created,
         ),
         Some(stored) => {
-            draft.check_owner(I::NAME, &wanted.name, stored.stack)?;
-            (stored.id, put_changed(&mut part, plan, &stored, (wanted, bytes))?)
+            draft.check_owner(I::NAME, &desired.name, stored.stack)?;
+            (stored.id, put_changed(&mut group, plan, &stored, (desired, bytes))?)
         }
     };
-    draft.take(part)?;
-    draft.note(id.key(), &wanted.name, what);
+    draft.add_part(group)?;
+    draft.record_change(id.key(), &desired.name, kind);
     Ok(())
 }
 
 /// Removes the stack's networks, secrets and configs that are neither in the file nor used by a revision. A
 /// dry run warns about those that are kept for a rollback.
-fn remove_unused(draft: &mut Draft<'_>, spec: &StackSpec) -> Result<(), Refused> {
-    let networks = spec.networks.iter().map(|one| ("network", &one.name));
-    let secrets = spec.secrets.iter().map(|one| ("secret", &one.name));
-    let configs = spec.configs.iter().map(|one| ("config", &one.name));
-    let named = networks.chain(secrets).chain(configs);
+fn remove_unused(draft: &mut StackTransaction<'_>, spec: &StackSpec) -> Result<(), PlanError> {
+    let network_names = spec.networks.iter().map(|item| ("network", &item.name));
+    let secrets = spec.secrets.iter().map(|item| ("secret", &item.name));
+    let configs = spec.configs.iter().map(|item| ("config", &item.name));
+    let named = network_names.chain(secrets).chain(configs);
     let named: BTreeSet<(&str, String)> = named.map(|(kind, name)| (kind, fold_name(name))).collect();
     let members: Vec<ObjectKey> = draft.scratch.stack_members(draft.stack).cloned().collect();
     let mut kept = Vec::new();
@@ -289,7 +289,7 @@ fn remove_unused(draft: &mut Draft<'_>, spec: &StackSpec) -> Result<(), Refused>
         let Some(object) = draft.scratch.object(key) else {
             continue;
         };
-        let name = object.held_name().unwrap_or_default().to_owned();
+        let name = object.unique_name().unwrap_or_default().to_owned();
         if named.contains(&(kind, fold_name(&name))) {
             continue;
         }
@@ -297,12 +297,12 @@ fn remove_unused(draft: &mut Draft<'_>, spec: &StackSpec) -> Result<(), Refused>
             kept.push(format!("{kind} {name}"));
             continue;
         }
-        let mut part = Group::new();
-        part.guard(Guard::Unreferenced(key.clone())).delete(object);
-        draft.take(part)?;
-        draft.note(key.clone(), &name, Done::Removed);
+        let mut group = Group::new();
+        group.guard(Guard::Unreferenced(key.clone())).delete(object);
+        draft.add_part(group)?;
+        draft.record_change(key.clone(), &name, ChangeKind::Removed);
     }
-    if draft.asker.telling == Telling::Plan && !kept.is_empty() {
+    if draft.caller.mode == RequestMode::DryRun && !kept.is_empty() {
         draft.warnings.push(format!(
             "not in the file any more, but kept for as long as a rollback may need it: {}",
             kept.join(", ")
@@ -311,56 +311,56 @@ fn remove_unused(draft: &mut Draft<'_>, spec: &StackSpec) -> Result<(), Refused>
     Ok(())
 }
 
-fn service(
-    draft: &mut Draft<'_>,
-    plan: &mut Plan<'_>,
-    wanted: &ServiceSpec,
+fn plan_service(
+    draft: &mut StackTransaction<'_>,
+    plan: &mut PlanContext<'_>,
+    desired: &ServiceSpec,
     last: Option<&StackRevision>,
-) -> Result<(), Refused> {
-    let name = &wanted.name;
+) -> Result<(), PlanError> {
+    let name = &desired.name;
     let Some(stored) = draft.scratch.service_named(name).cloned() else {
         let stack = draft.stack;
-        draft.revise(plan.ids, (name, Done::Created), |request| {
-            revise::create(request, wanted.clone(), Some(stack))
+        draft.revise(plan.ids, (name, ChangeKind::Created), |request| {
+            revise::create(request, desired.clone(), Some(stack))
         })?;
         return Ok(());
     };
     draft.check_owner("service", name, stored.stack)?;
     let before = last.and_then(|last| last.settings.get(&stored.id));
     let mut spec = ServiceSpec {
-        settings: settings::deployed(&stored.settings, &wanted.settings, before),
-        ..wanted.clone()
+        settings: settings::for_deployment(&stored.settings, &desired.settings, before),
+        ..desired.clone()
     };
     let restarts = draft.force_update(&stored, &spec.settings);
     spec.template.force_update = spec.template.force_update.max(restarts);
-    draft.revise(plan.ids, (name, Done::Updated), |request| {
+    draft.revise(plan.ids, (name, ChangeKind::Updated), |request| {
         revise::update(request, stored.id, spec)
     })?;
     if let (Some(change), Some(last)) = (draft.changes.last_mut(), last) {
-        drift::tell(change, &draft.scratch, &stored, &wanted.settings, last);
+        drift::record_drift(change, &draft.scratch, &stored, &desired.settings, last);
     }
     Ok(())
 }
 
 /// Returns the declared settings of each service: from this file, or from the last deployment for services
 /// that this file omits.
-fn asked(
-    draft: &Draft<'_>,
+fn declared_settings(
+    draft: &StackTransaction<'_>,
     spec: &StackSpec,
     last: Option<&StackRevision>,
 ) -> BTreeMap<ServiceId, ServiceSettings> {
     let by_file: BTreeMap<String, &ServiceSettings> = spec
         .services
         .iter()
-        .map(|one| (fold_name(&one.name), &one.settings))
+        .map(|item| (fold_name(&item.name), &item.settings))
         .collect();
-    let of = |service: &Service| {
-        let said = by_file.get(&fold_name(&service.name)).copied();
-        said.or_else(|| last?.settings.get(&service.id)).cloned()
+    let settings_of = |stored: &Service| {
+        let from_file = by_file.get(&fold_name(&stored.name)).copied();
+        from_file.or_else(|| last?.settings.get(&stored.id)).cloned()
     };
     let live = draft.live_services();
-    let asked = live.iter().filter_map(|service| Some((service.id, of(service)?)));
-    asked.collect()
+    let declared = live.iter().filter_map(|stored| Some((stored.id, settings_of(stored)?)));
+    declared.collect()
 }
 
 #[cfg(test)]

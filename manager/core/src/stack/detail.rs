@@ -11,22 +11,22 @@ use crate::state::State;
 /// Returns the name of a service in a stack revision. Old revisions did not store names, so this falls back
 /// to the stored service and then to the id.
 #[must_use]
-pub fn name(state: &State, revision: &StackRevision, id: ServiceId) -> String {
-    let kept = revision.names.get(&id).cloned();
+pub fn service_name(state: &State, revision: &StackRevision, id: ServiceId) -> String {
+    let recorded = revision.names.get(&id).cloned();
     let stored = || state.service(id).map(|service| service.name.clone());
-    kept.or_else(stored).unwrap_or_else(|| id.to_string())
+    recorded.or_else(stored).unwrap_or_else(|| id.to_string())
 }
 
 /// Returns a service's spec as of a stack revision, or `None` if its template or settings are no longer
 /// stored.
 #[must_use]
 pub fn service(state: &State, revision: &StackRevision, id: ServiceId) -> Option<ServiceSpec> {
-    let made_of = state.revision(*revision.services.get(&id)?)?;
+    let service_revision = state.revision(*revision.services.get(&id)?)?;
     let stored = || state.service(id).map(|service| service.settings.clone());
     Some(ServiceSpec {
-        name: name(state, revision, id),
+        name: service_name(state, revision, id),
         settings: revision.settings.get(&id).cloned().or_else(stored)?,
-        template: TaskTemplate::clone(&made_of.template),
+        template: TaskTemplate::clone(&service_revision.template),
     })
 }
 
@@ -44,18 +44,18 @@ pub fn names<'t>(state: &State, templates: impl Iterator<Item = &'t TaskTemplate
         }
         let secrets = template.container.secrets.iter().filter_map(|used| {
             let secret = state.secret(used.secret?)?;
-            number(&secret.versions, used.version?)
+            version_number(&secret.versions, used.version?)
         });
         let configs = template.container.configs.iter().filter_map(|used| {
             let config = state.config(used.config?)?;
-            number(&config.versions, used.version?)
+            version_number(&config.versions, used.version?)
         });
         names.versions.extend(secrets.chain(configs));
     }
     names
 }
 
-fn number(versions: &[ContentVersion], id: VersionId) -> Option<(VersionId, u64)> {
+fn version_number(versions: &[ContentVersion], id: VersionId) -> Option<(VersionId, u64)> {
     let version = versions.iter().find(|version| version.id == id)?;
     Some((id, version.number))
 }

@@ -9,34 +9,34 @@ use shoal_proto::object::Cause;
 use shoal_proto::service::{Service, ServiceSettings};
 use shoal_proto::time::Timestamp;
 
-use super::answer::{StackChange, StackDeployed};
+use super::answer::{StackChange, StackResponse};
 use super::detail;
 use crate::allocator::port;
 use crate::ids::IdSource;
-use crate::plan::{Done, Ground, Plan, Refused};
+use crate::plan::{ChangeKind, ErrorKind, PlanContext, PlanError};
 use crate::service::revise::{self, ReviseError};
-use crate::service::{Effect, Planned};
+use crate::service::{ServiceEffect, ServicePlan};
 use crate::state::{Change, Group, Guard, ObjectKey, Proposal, State, fold_name};
 
 /// Whether a stack request is applied or only previewed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Telling {
+pub enum RequestMode {
     /// Apply the request and report the effect on each object.
-    Outcome,
+    Apply,
     /// Dry run that also reports each service's old and new spec. Secret and config data need not be
     /// uploaded.
-    Plan,
+    DryRun,
 }
 
 /// The caller of a stack request.
 #[derive(Debug, Clone, Copy)]
-pub struct Asker<'a> {
+pub struct StackCaller<'a> {
     /// The operator's name, recorded with each changed setting.
     pub writer: &'a str,
     /// The cause to attach to the proposal.
     pub cause: &'a Cause,
     /// Whether the request is a dry run.
-    pub telling: Telling,
+    pub mode: RequestMode,
 }
 
 /// A planned stack request.
@@ -45,45 +45,45 @@ pub struct StackPlan {
     /// The changes to propose.
     pub group: Group,
     /// The response to return once the changes are committed.
-    pub answer: StackDeployed,
+    pub response: StackResponse,
 }
 
 /// A stack transaction under construction, and the state that it would produce.
-pub(super) struct Draft<'a> {
+pub(super) struct StackTransaction<'a> {
     pub(super) scratch: State,
     pub(super) group: Group,
     pub(super) changes: Vec<StackChange>,
     /// Warnings for the operator.
     pub(super) warnings: Vec<String>,
     pub(super) stack: StackId,
-    pub(super) asker: Asker<'a>,
+    pub(super) caller: StackCaller<'a>,
     before: &'a State,
     now: Timestamp,
     /// Case-folded names of the existing services that get new tasks.
-    rolled: BTreeSet<String>,
+    restarted: BTreeSet<String>,
 }
 
-impl<'a> Draft<'a> {
-    pub(super) fn new(plan: &Plan<'a>, asker: Asker<'a>, stack: StackId) -> Self {
+impl<'a> StackTransaction<'a> {
+    pub(super) fn new(plan: &PlanContext<'a>, caller: StackCaller<'a>, stack: StackId) -> Self {
         Self {
             scratch: plan.state.clone(),
             group: Group::new(),
             changes: Vec::new(),
             warnings: Vec::new(),
             stack,
-            asker,
+            caller,
             before: plan.state,
             now: plan.now,
-            rolled: BTreeSet::new(),
+            restarted: BTreeSet::new(),
         }
     }
 
     /// Applies `part` to the scratch state and, if that succeeds, adds it to the transaction.
-    pub(super) fn take(&mut self, part: Group) -> Result<(), Refused> {
+    pub(super) fn add_part(&mut self, part: Group) -> Result<(), PlanError> {
         if part.is_empty() {
             return Ok(());
         }
-        let proposal = Proposal::new(self.now, self.asker.cause.clone(), vec![part.clone()]);
+        let proposal = Proposal::new(self.now, self.caller.cause.clone(), vec![part.clone()]);
         let applied = self.scratch.apply(self.scratch.index() + 1, &proposal);
         for result in &applied.results {
             result.as_ref()?;
@@ -93,47 +93,47 @@ impl<'a> Draft<'a> {
         Ok(())
     }
 
-    pub(super) fn note(&mut self, key: ObjectKey, name: &str, what: Done) {
-        self.changes.push(StackChange::new(key, name, what));
+    pub(super) fn record_change(&mut self, key: ObjectKey, name: &str, change_kind: ChangeKind) {
+        self.changes.push(StackChange::new(key, name, change_kind));
     }
 
-    /// Plans a change to one service and adds it to the transaction. Records it as `what`, or as unchanged if
+    /// Plans a change to one service and adds it to the transaction. Records it as `change_kind`, or as unchanged if
     /// it has no effect.
     pub(super) fn revise(
         &mut self,
         ids: &mut IdSource,
-        (name, what): (&str, Done),
-        change: impl FnOnce(&mut revise::Request<'_>) -> Result<Planned, ReviseError>,
-    ) -> Result<Effect, Refused> {
-        let planned = change(&mut revise::Request {
+        (name, change_kind): (&str, ChangeKind),
+        change: impl FnOnce(&mut revise::ReviseRequest<'_>) -> Result<ServicePlan, ReviseError>,
+    ) -> Result<ServiceEffect, PlanError> {
+        let planned = change(&mut revise::ReviseRequest {
             state: &self.scratch,
             ids,
             now: self.now,
-            writer: self.asker.writer,
+            writer: self.caller.writer,
         });
         let planned = planned.map_err(|error| {
-            let Refused { ground, words } = error.into();
-            ground.refuse(format!("service {name}: {words}"))
+            let PlanError { kind, message } = error.into();
+            kind.error(format!("service {name}: {message}"))
         })?;
-        let Planned {
+        let ServicePlan {
             service,
             group,
             effect,
         } = planned;
-        self.take(group)?;
-        let what = if effect == Effect::Unchanged {
-            Done::Unchanged
+        self.add_part(group)?;
+        let change_kind = if effect == ServiceEffect::Unchanged {
+            ChangeKind::Unchanged
         } else {
-            what
+            change_kind
         };
-        self.note(ObjectKey::Service(service.id), &service.name, what);
-        if effect == Effect::Rollout && self.before.service(service.id).is_some() {
-            self.rolled.insert(fold_name(&service.name));
+        self.record_change(ObjectKey::Service(service.id), &service.name, change_kind);
+        if effect == ServiceEffect::Rollout && self.before.service(service.id).is_some() {
+            self.restarted.insert(fold_name(&service.name));
         }
-        match (effect, self.asker.telling) {
-            (Effect::Unchanged, _) => {}
-            (_, Telling::Plan) => self.tell_how(service.id, effect),
-            (_, Telling::Outcome) => self.tell_digest(service.id),
+        match (effect, self.caller.mode) {
+            (ServiceEffect::Unchanged, _) => {}
+            (_, RequestMode::DryRun) => self.record_specs(service.id, effect),
+            (_, RequestMode::Apply) => self.record_image_digests(service.id),
         }
         Ok(effect)
     }
@@ -150,24 +150,24 @@ impl<'a> Draft<'a> {
     /// tasks.
     pub(super) fn restarts(&self, settings: &ServiceSettings) -> bool {
         let mut others = settings.depends_on.iter();
-        others.any(|other| other.restart && self.rolled.contains(&fold_name(&other.service)))
+        others.any(|other| other.restart && self.restarted.contains(&fold_name(&other.service)))
     }
 
     /// Adds the service's old and new spec to the last recorded change.
-    fn tell_how(&mut self, id: ServiceId, effect: Effect) {
+    fn record_specs(&mut self, id: ServiceId, effect: ServiceEffect) {
         let stored = self.before.service(id);
         let before = stored.and_then(|stored| self.before.spec_of(stored));
-        let live = self.scratch.service(id).filter(|one| one.removed_at.is_none());
+        let live = self.scratch.service(id).filter(|service| service.removed_at.is_none());
         let after = live.and_then(|live| self.scratch.spec_of(live));
         if let Some(change) = self.changes.last_mut() {
-            change.rolls = effect == Effect::Rollout && before.is_some() && after.is_some();
+            change.replaces_tasks = effect == ServiceEffect::Rollout && before.is_some() && after.is_some();
             change.before = before;
             change.after = after;
         }
     }
 
     /// Adds the old and new image digest to the last recorded change, if they differ.
-    fn tell_digest(&mut self, id: ServiceId) {
+    fn record_image_digests(&mut self, id: ServiceId) {
         let digest = |state: &State| {
             let revision = state.revision(state.service(id)?.revision)?;
             revision.template.container.image_digest.clone()
@@ -179,13 +179,13 @@ impl<'a> Draft<'a> {
     }
 
     /// Rejects an existing object that does not belong to this stack.
-    pub(super) fn check_owner(&self, kind: &str, name: &str, owner: Option<StackId>) -> Result<(), Refused> {
+    pub(super) fn check_owner(&self, kind: &str, name: &str, owner: Option<StackId>) -> Result<(), PlanError> {
         if owner == Some(self.stack) {
             return Ok(());
         }
-        let whose = match owner.and_then(|owner| self.scratch.stack(owner)) {
+        let ownership = match owner.and_then(|owner| self.scratch.stack(owner)) {
             Some(stack) if stack.removed_at.is_some() => {
-                return Err(Ground::Passing.refuse(format!(
+                return Err(ErrorKind::Transient.error(format!(
                     "{kind} {name} belongs to stack {}, which is still being removed: try again when it is gone",
                     stack.name
                 )));
@@ -193,8 +193,8 @@ impl<'a> Draft<'a> {
             Some(stack) => format!("belongs to stack {}", stack.name),
             None => "belongs to no stack".to_owned(),
         };
-        Err(Ground::Taken.refuse(format!(
-            "{kind} {name} exists already and {whose}: choose another name, or remove it"
+        Err(ErrorKind::AlreadyInUse.error(format!(
+            "{kind} {name} exists already and {ownership}: choose another name, or remove it"
         )))
     }
 
@@ -203,12 +203,12 @@ impl<'a> Draft<'a> {
         &mut self,
         ids: &mut IdSource,
         named: &BTreeSet<String>,
-    ) -> Result<(), Refused> {
+    ) -> Result<(), PlanError> {
         for service in self.live_services() {
             if named.contains(&fold_name(&service.name)) {
                 continue;
             }
-            self.revise(ids, (&service.name, Done::Removed), |request| {
+            self.revise(ids, (&service.name, ChangeKind::Removed), |request| {
                 revise::remove(request, service.id)
             })?;
         }
@@ -222,30 +222,30 @@ impl<'a> Draft<'a> {
     /// Returns the desired revision and the name of each service in the stack.
     pub(super) fn services(&self) -> (BTreeMap<ServiceId, RevisionId>, BTreeMap<ServiceId, String>) {
         let live = self.live_services();
-        let runs = live.iter().map(|service| (service.id, service.revision));
+        let revisions = live.iter().map(|service| (service.id, service.revision));
         let named = live.iter().map(|service| (service.id, service.name.clone()));
-        (runs.collect(), named.collect())
+        (revisions.collect(), named.collect())
     }
 
     /// Returns the finished plan, with removals listed last. `revision` is the stack's newest revision number
     /// after the request.
     pub(super) fn finish(mut self, revision: u64) -> StackPlan {
-        self.changes.sort_by_key(|change| change.what == Done::Removed);
-        let told = self
+        self.changes.sort_by_key(|change| change.kind == ChangeKind::Removed);
+        let specs = self
             .changes
             .iter()
             .flat_map(|change| [&change.before, &change.after]);
-        let names = detail::names(&self.scratch, told.flatten().map(|spec| &spec.template));
-        let answer = StackDeployed {
+        let names = detail::names(&self.scratch, specs.flatten().map(|spec| &spec.template));
+        let response = StackResponse {
             id: self.stack,
             revision,
             changes: std::mem::take(&mut self.changes),
             warnings: std::mem::take(&mut self.warnings),
-            names: (self.asker.telling == Telling::Plan).then_some(names),
+            names: (self.caller.mode == RequestMode::DryRun).then_some(names),
         };
         StackPlan {
-            group: self.whole(),
-            answer,
+            group: self.into_group(),
+            response,
         }
     }
 
@@ -254,9 +254,9 @@ impl<'a> Draft<'a> {
     /// Each part's guards assume that the earlier parts are applied, but the combined guards are checked
     /// against the original state. So guards on objects that the transaction creates, and on ports that it
     /// releases, are dropped.
-    fn whole(self) -> Group {
+    fn into_group(self) -> Group {
         let (mut group, before) = (self.group, self.before);
-        let made: BTreeSet<ObjectKey> = group
+        let created: BTreeSet<ObjectKey> = group
             .changes
             .iter()
             .filter_map(|change| match change {
@@ -264,8 +264,8 @@ impl<'a> Draft<'a> {
                 _ => None,
             })
             .collect();
-        let goes_without_saying = |guard: &Guard| match guard {
-            Guard::Exists(key) => made.contains(key),
+        let is_satisfied_internally = |guard: &Guard| match guard {
+            Guard::Exists(key) => created.contains(key),
             Guard::PortFree {
                 service,
                 protocol,
@@ -276,37 +276,37 @@ impl<'a> Draft<'a> {
             }
             _ => false,
         };
-        group.guards.retain(|guard| !goes_without_saying(guard));
+        group.guards.retain(|guard| !is_satisfied_internally(guard));
         group
     }
 }
 
-/// Plans each service with `act`, resolving port conflicts within the stack.
+/// Plans each service with `plan_one`, resolving port conflicts within the stack.
 ///
 /// A service that fails because another holds its port is retried after the others. If services swap ports,
 /// no order works. The rest are then planned as if all ports were free, and only the final state is checked.
-pub(super) fn each_in_turn<'a, T: Copy>(
-    draft: &mut Draft<'a>,
-    all: impl IntoIterator<Item = T>,
-    mut act: impl FnMut(&mut Draft<'a>, T) -> Result<(), Refused>,
-) -> Result<(), Refused> {
-    let mut again = Vec::new();
-    for one in all {
-        match act(draft, one) {
+pub(super) fn plan_services<'a, T: Copy>(
+    draft: &mut StackTransaction<'a>,
+    services: impl IntoIterator<Item = T>,
+    mut plan_one: impl FnMut(&mut StackTransaction<'a>, T) -> Result<(), PlanError>,
+) -> Result<(), PlanError> {
+    let mut deferred = Vec::new();
+    for service in services {
+        match plan_one(draft, service) {
             // Once a service is deferred, later ones may fail because they depend on it. Defer those too.
-            Err(refused) if refused.ground == Ground::Taken || !again.is_empty() => again.push(one),
-            done => done?,
+            Err(error) if error.kind == ErrorKind::AlreadyInUse || !deferred.is_empty() => deferred.push(service),
+            result => result?,
         }
     }
     let mut conflict = None;
-    for one in again {
-        match act(draft, one) {
-            Err(refused) if refused.ground == Ground::Taken => {
-                conflict.get_or_insert(refused);
+    for service in deferred {
+        match plan_one(draft, service) {
+            Err(error) if error.kind == ErrorKind::AlreadyInUse => {
+                conflict.get_or_insert(error);
                 draft.scratch.clear_port_index();
-                act(draft, one)?;
+                plan_one(draft, service)?;
             }
-            done => done?,
+            result => result?,
         }
     }
     conflict

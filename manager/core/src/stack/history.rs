@@ -2,11 +2,11 @@
 
 use serde::Serialize;
 use shoal_proto::stack::{
-    Outcome, OutcomeState, STACK_HISTORY_BYTES_MAX, STACK_REVISIONS_MAX, Stack, StackRevision,
+    DeployOutcome, DeployState, STACK_HISTORY_BYTES_MAX, STACK_REVISIONS_MAX, Stack, StackRevision,
 };
 use shoal_proto::time::Timestamp;
 
-use crate::plan::{Ground, Refused};
+use crate::plan::{ErrorKind, PlanError};
 use crate::state::limit::ENTRY_BYTES_MAX;
 use crate::state::{Group, State};
 
@@ -14,11 +14,11 @@ use crate::state::{Group, State};
 ///
 /// # Errors
 /// Fails if the history does not contain the revision.
-pub fn find(stack: &Stack, number: u64) -> Result<&StackRevision, Refused> {
+pub fn find(stack: &Stack, number: u64) -> Result<&StackRevision, PlanError> {
     let revisions = &stack.revisions;
     let newest = revisions
         .last()
-        .ok_or_else(|| Ground::Broken.refuse(format!("stack {} has no revision", stack.name)))?;
+        .ok_or_else(|| ErrorKind::Internal.error(format!("stack {} has no revision", stack.name)))?;
     if number == 0 {
         return Ok(newest);
     }
@@ -29,7 +29,7 @@ pub fn find(stack: &Stack, number: u64) -> Result<&StackRevision, Refused> {
             [oldest, ..] => format!("revisions {} to {} are kept", oldest.number, newest.number),
             [] => String::new(),
         };
-        Ground::Missing.refuse(format!(
+        ErrorKind::NotFound.error(format!(
             "stack {} has no revision {number}: {kept}, `shoal stack history {}` lists them",
             stack.name, stack.name
         ))
@@ -38,7 +38,7 @@ pub fn find(stack: &Stack, number: u64) -> Result<&StackRevision, Refused> {
 
 /// Returns the revision to roll back to. If `number` is zero, this is the newest earlier revision that did
 /// not fail.
-pub(super) fn target(stack: &Stack, number: u64) -> Result<&StackRevision, Refused> {
+pub(super) fn rollback_target(stack: &Stack, number: u64) -> Result<&StackRevision, PlanError> {
     if number != 0 {
         return find(stack, number);
     }
@@ -48,7 +48,7 @@ pub(super) fn target(stack: &Stack, number: u64) -> Result<&StackRevision, Refus
         return Ok(found);
     }
     let name = &stack.name;
-    Err(Ground::Unfit.refuse(match older.next() {
+    Err(ErrorKind::FailedPrecondition.error(match older.next() {
         None => format!("stack {name} has no revision before revision {newest} to roll back to"),
         Some(_) => format!(
             "all revisions of stack {name} before revision {newest} failed: name one with `--to`, `shoal stack history \
@@ -61,7 +61,7 @@ fn has_failed(revision: &StackRevision) -> bool {
     let state = revision.outcome.as_ref().map(|outcome| outcome.state);
     matches!(
         state,
-        Some(OutcomeState::Failed | OutcomeState::TurnsBack | OutcomeState::RolledBack)
+        Some(DeployState::Failed | DeployState::TurnsBack | DeployState::RolledBack)
     )
 }
 
@@ -70,16 +70,16 @@ pub(super) fn next_number(stack: &Stack) -> u64 {
 }
 
 /// Returns the outcome that a new revision starts with.
-pub(super) const fn begun(now: Timestamp) -> Outcome {
-    Outcome {
-        state: OutcomeState::Going,
+pub(super) const fn initial_outcome(now: Timestamp) -> DeployOutcome {
+    DeployOutcome {
+        state: DeployState::Going,
         since: now,
         failure: None,
     }
 }
 
 /// Space reserved in a log entry for its header and for the data that accompanies a deployment.
-const REST_BYTES: usize = 64 * 1024;
+const ENTRY_OVERHEAD_BYTES: usize = 64 * 1024;
 
 /// Appends `revision` to the stack's history and adds the stack to `group`. Returns the number of revisions
 /// kept.
@@ -90,12 +90,12 @@ pub(super) fn add(group: &mut Group, state: &State, mut stack: Stack, revision: 
     stack.revisions.push(revision);
     let surplus = stack.revisions.len().saturating_sub(STACK_REVISIONS_MAX);
     let mut dropped: Vec<StackRevision> = stack.revisions.drain(..surplus).collect();
-    let room = (ENTRY_BYTES_MAX - REST_BYTES).saturating_sub(stored_bytes(group));
-    let room = room.min(STACK_HISTORY_BYTES_MAX);
-    while stack.revisions.len() > 1 && stored_bytes(&stack) > room {
+    let budget = (ENTRY_BYTES_MAX - ENTRY_OVERHEAD_BYTES).saturating_sub(stored_bytes(group));
+    let budget = budget.min(STACK_HISTORY_BYTES_MAX);
+    while stack.revisions.len() > 1 && stored_bytes(&stack) > budget {
         dropped.push(stack.revisions.remove(0));
     }
-    for orphan in state.only_named_by(&dropped, &stack.revisions) {
+    for orphan in state.orphaned_revisions(&dropped, &stack.revisions) {
         group.delete(orphan);
     }
     let kept = stack.revisions.len();
@@ -103,8 +103,8 @@ pub(super) fn add(group: &mut Group, state: &State, mut stack: Stack, revision: 
     kept
 }
 
-fn stored_bytes(what: &impl Serialize) -> usize {
-    rmp_serde::to_vec(what)
+fn stored_bytes(value: &impl Serialize) -> usize {
+    rmp_serde::to_vec(value)
         .expect("stacks and groups are made of plain data")
         .len()
 }

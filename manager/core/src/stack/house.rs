@@ -6,34 +6,34 @@ use shoal_proto::digest::Digest;
 use shoal_proto::network::NetworkSpec;
 use shoal_proto::object::Cause;
 use shoal_proto::service::{
-    IngressPort, Mode, NetworkTarget, NetworkUse, Protocol, ServiceSettings, ServiceSpec, TaskTemplate,
+    IngressPort, SchedulingMode, NetworkTarget, TaskNetwork, Protocol, ServiceSettings, ServiceSpec, TaskTemplate,
 };
-use shoal_proto::stack::{ContentSpec, OutcomeState, Stack, StackSpec};
+use shoal_proto::stack::{ContentSpec, DeployState, Stack, StackSpec};
 use shoal_proto::time::Timestamp;
 
 use super::answer::StackChange;
-use super::deploy::{Prune, StackOrder, deploy};
-use super::draft::{Asker, StackPlan, Telling};
-use super::rollback::{self, Motive, RollbackOrder};
+use super::deploy::{Prune, DeployRequest, deploy};
+use super::draft::{StackCaller, StackPlan, RequestMode};
+use super::rollback::{self, RollbackCause, StackRollbackRequest};
 use super::stop;
 use crate::dispatcher::seen::Seen;
 use crate::ids::IdSource;
 use crate::leader::Leader;
-use crate::plan::{Plan, Refused};
+use crate::plan::{PlanContext, PlanError};
 use crate::service::revise::{self, RollbackScope};
-use crate::service::stop::Presence;
-use crate::state::blob::{Bytes, Chunk};
+use crate::service::stop::RunState;
+use crate::state::blob::{BlobBytes, Chunk};
 use crate::state::{Change, Group, Proposal, State};
 
 /// A state to which tests apply stack operations.
-pub(super) struct House {
+pub(super) struct StackFixture {
     pub(super) state: State,
     pub(super) ids: IdSource,
     /// Number of leaders so far. Gives each leader its own id seed.
     leaders: u64,
 }
 
-impl House {
+impl StackFixture {
     pub(super) fn new() -> Self {
         Self {
             state: State::default(),
@@ -56,60 +56,60 @@ impl House {
             digest,
             total_bytes: bytes.len() as u64,
             offset: 0,
-            bytes: Bytes::from(bytes.to_vec()),
+            bytes: BlobBytes::from(bytes.to_vec()),
         }));
         self.apply(group);
         digest
     }
 
     /// Plans and applies a deployment. Returns one line per object.
-    pub(super) fn deploy(&mut self, spec: &StackSpec, prune: Prune) -> Result<Vec<String>, Refused> {
-        let planned = self.order(spec, prune, Telling::Outcome)?;
-        Ok(self.carry_out(planned))
+    pub(super) fn deploy(&mut self, spec: &StackSpec, prune: Prune) -> Result<Vec<String>, PlanError> {
+        let planned = self.plan_deploy(spec, prune, RequestMode::Apply)?;
+        Ok(self.commit(planned))
     }
 
-    pub(super) fn order(
+    pub(super) fn plan_deploy(
         &mut self,
         spec: &StackSpec,
         prune: Prune,
-        telling: Telling,
-    ) -> Result<StackPlan, Refused> {
-        self.planned(telling, |plan, asker| {
-            deploy(plan, &StackOrder { spec, prune, asker })
+        mode: RequestMode,
+    ) -> Result<StackPlan, PlanError> {
+        self.planned(mode, |plan, caller| {
+            deploy(plan, &DeployRequest { spec, prune, caller })
         })
     }
 
     /// Runs `make` against the current state, without applying the resulting plan.
     pub(super) fn planned(
         &mut self,
-        telling: Telling,
-        make: impl FnOnce(&mut Plan<'_>, Asker<'_>) -> Result<StackPlan, Refused>,
-    ) -> Result<StackPlan, Refused> {
+        mode: RequestMode,
+        make: impl FnOnce(&mut PlanContext<'_>, StackCaller<'_>) -> Result<StackPlan, PlanError>,
+    ) -> Result<StackPlan, PlanError> {
         let state = self.state.clone();
-        let mut plan = Plan {
+        let mut plan = PlanContext {
             state: &state,
             ids: &mut self.ids,
             now: Timestamp::from_ms(1_000),
         };
         let cause = Cause::default();
-        let asker = Asker {
+        let caller = StackCaller {
             writer: "me",
             cause: &cause,
-            telling,
+            mode,
         };
-        make(&mut plan, asker)
+        make(&mut plan, caller)
     }
 
-    pub(super) fn carry_out(&mut self, planned: StackPlan) -> Vec<String> {
+    pub(super) fn commit(&mut self, planned: StackPlan) -> Vec<String> {
         if !planned.group.is_empty() {
             self.apply(planned.group);
         }
-        planned.answer.changes.iter().map(told).collect()
+        planned.response.changes.iter().map(describe_change).collect()
     }
 }
 
-pub(super) fn told(change: &StackChange) -> String {
-    format!("{} {} {}", change.what, change.key.kind(), change.name)
+pub(super) fn describe_change(change: &StackChange) -> String {
+    format!("{} {} {}", change.kind, change.key.kind(), change.name)
 }
 
 pub(super) fn service(name: &str, image: &str) -> ServiceSpec {
@@ -151,7 +151,7 @@ pub(super) fn shop(secret: Digest, config: Digest) -> StackSpec {
     };
     web.settings.ingress_ports = vec![port.clone()];
     let network = NetworkTarget::Named("shop_net".to_owned());
-    web.template.networks = vec![NetworkUse {
+    web.template.networks = vec![TaskNetwork {
         network,
         aliases: vec!["web".to_owned()],
         driver_options: Default::default(),
@@ -185,31 +185,31 @@ pub(super) fn shop(secret: Digest, config: Digest) -> StackSpec {
     }
 }
 
-pub(super) fn house_with_shop() -> (House, StackSpec) {
-    let mut house = House::new();
-    let (secret, config) = (house.upload(b"secret"), house.upload(b"config"));
+pub(super) fn fixture_with_shop() -> (StackFixture, StackSpec) {
+    let mut fixture = StackFixture::new();
+    let (secret, config) = (fixture.upload(b"secret"), fixture.upload(b"config"));
     let spec = shop(secret, config);
-    house.deploy(&spec, Prune::Nothing).unwrap();
-    (house, spec)
+    fixture.deploy(&spec, Prune::Nothing).unwrap();
+    (fixture, spec)
 }
 
-pub(super) fn replicas(house: &House, name: &str) -> Mode {
-    house.state.service_named(name).unwrap().settings.mode.clone()
+pub(super) fn replicas(fixture: &StackFixture, name: &str) -> SchedulingMode {
+    fixture.state.service_named(name).unwrap().settings.mode.clone()
 }
 
-pub(super) fn image(house: &House, name: &str) -> String {
-    let service = house.state.service_named(name).unwrap();
-    let revision = house.state.revision(service.revision).unwrap();
+pub(super) fn image(fixture: &StackFixture, name: &str) -> String {
+    let service = fixture.state.service_named(name).unwrap();
+    let revision = fixture.state.revision(service.revision).unwrap();
     revision.template.container.image.clone()
 }
 
-impl House {
+impl StackFixture {
     pub(super) fn stack(&self) -> &Stack {
         self.state.stack_named("shop").unwrap()
     }
 
     /// Sets the outcome of a stack revision.
-    pub(super) fn end(&mut self, number: u64, state: OutcomeState) {
+    pub(super) fn set_outcome(&mut self, number: u64, state: DeployState) {
         let mut stack = self.stack().clone();
         let mut revisions = stack.revisions.iter_mut();
         let revision = revisions.find(|revision| revision.number == number).unwrap();
@@ -225,7 +225,7 @@ impl House {
         let (id, mut spec) = (service.id, self.state.spec_of(service).unwrap());
         edit(&mut spec);
         let state = self.state.clone();
-        let mut request = revise::Request {
+        let mut request = revise::ReviseRequest {
             state: &state,
             ids: &mut self.ids,
             now: Timestamp::from_ms(1_000),
@@ -236,7 +236,7 @@ impl House {
     }
 
     pub(super) fn scale(&mut self, name: &str, replicas: u64) {
-        self.edit(name, |spec| spec.settings.mode = Mode::Replicated { replicas });
+        self.edit(name, |spec| spec.settings.mode = SchedulingMode::Replicated { replicas });
     }
 
     /// Runs a new leader until it proposes no more changes.
@@ -254,46 +254,46 @@ impl House {
         panic!("the leader finds no end");
     }
 
-    pub(super) fn plan_rollback(&mut self, to: u64, scope: RollbackScope) -> Result<StackPlan, Refused> {
-        self.planned(Telling::Plan, |plan, asker| {
-            let order = RollbackOrder {
+    pub(super) fn plan_rollback(&mut self, to: u64, scope: RollbackScope) -> Result<StackPlan, PlanError> {
+        self.planned(RequestMode::DryRun, |plan, caller| {
+            let request = StackRollbackRequest {
                 stack: plan.state.stack_named("shop").unwrap(),
                 to,
-                motive: Motive::Asked(scope),
-                asker,
+                cause: RollbackCause::Requested(scope),
+                caller,
             };
-            rollback::rollback(plan, &order)
+            rollback::rollback(plan, &request)
         })
     }
 
     /// Plans and applies a rollback. Returns one line per object.
-    pub(super) fn rollback(&mut self, to: u64, scope: RollbackScope) -> Result<Vec<String>, Refused> {
+    pub(super) fn rollback(&mut self, to: u64, scope: RollbackScope) -> Result<Vec<String>, PlanError> {
         let planned = self.plan_rollback(to, scope)?;
-        Ok(self.carry_out(planned))
+        Ok(self.commit(planned))
     }
 
-    pub(super) fn restart(&mut self, services: &[&str]) -> Result<Vec<String>, Refused> {
+    pub(super) fn restart(&mut self, services: &[&str]) -> Result<Vec<String>, PlanError> {
         let services: Vec<String> = services.iter().map(|one| (*one).to_owned()).collect();
-        let planned = self.planned(Telling::Outcome, |plan, asker| {
-            rollback::restart(plan, (plan.state.stack_named("shop").unwrap(), &services), asker)
+        let planned = self.planned(RequestMode::Apply, |plan, caller| {
+            rollback::restart(plan, (plan.state.stack_named("shop").unwrap(), &services), caller)
         })?;
-        Ok(self.carry_out(planned))
+        Ok(self.commit(planned))
     }
 
-    pub(super) fn plan_stop(&mut self, services: &[&str], presence: Presence) -> Result<StackPlan, Refused> {
+    pub(super) fn plan_stop(&mut self, services: &[&str], presence: RunState) -> Result<StackPlan, PlanError> {
         let services: Vec<String> = services.iter().map(|one| (*one).to_owned()).collect();
-        self.planned(Telling::Outcome, |plan, asker| {
+        self.planned(RequestMode::Apply, |plan, caller| {
             stop::stop(
                 plan,
                 (plan.state.stack_named("shop").unwrap(), &services),
                 presence,
-                asker,
+                caller,
             )
         })
     }
 
-    pub(super) fn stop(&mut self, services: &[&str], presence: Presence) -> Result<Vec<String>, Refused> {
+    pub(super) fn stop(&mut self, services: &[&str], presence: RunState) -> Result<Vec<String>, PlanError> {
         let planned = self.plan_stop(services, presence)?;
-        Ok(self.carry_out(planned))
+        Ok(self.commit(planned))
     }
 }

@@ -22,4 +22,4 @@ pub mod rollback;
 mod settings;
 pub mod stop;
 
-pub use draft::{Asker, StackPlan, Telling, live_services};
+pub use draft::{StackCaller, StackPlan, RequestMode, live_services};

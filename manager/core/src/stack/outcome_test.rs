@@ -1,44 +1,44 @@
 //! Tests for deployment outcomes and automatic stack rollback.
 
 use shoal_proto::reason::Reason;
-use shoal_proto::service::{Mode, Service, ServiceSettings};
-use shoal_proto::stack::{OnFailure, OutcomeState, StackSpec};
+use shoal_proto::service::{SchedulingMode, Service, ServiceSettings};
+use shoal_proto::stack::{StackFailureAction, DeployState, StackSpec};
 use shoal_proto::time::Timestamp;
 use shoal_proto::update::{FailureAction, RolloutState};
 
-use super::follow;
+use super::reconcile_stack;
 use crate::stack::deploy::Prune;
-use crate::stack::house::{House, house_with_shop, image, service};
+use crate::stack::house::{StackFixture, fixture_with_shop, image, service};
 use crate::state::Group;
 
 /// Applies the leader's changes to the stack until none is left, and returns their descriptions. Only the
 /// state carries over between steps.
-fn drive(house: &mut House) -> Vec<String> {
+fn drive(fixture: &mut StackFixture) -> Vec<String> {
     let mut done = Vec::new();
     loop {
-        let (state, stack) = (house.state.clone(), house.stack().clone());
-        let next = follow(&state, &mut house.ids, Timestamp::from_ms(1_000), &stack);
-        let Some((group, what)) = next else {
+        let (state, stack) = (fixture.state.clone(), fixture.stack().clone());
+        let next = reconcile_stack(&state, &mut fixture.ids, Timestamp::from_ms(1_000), &stack);
+        let Some((group, action)) = next else {
             return done;
         };
-        house.apply(group);
-        done.push(what);
+        fixture.apply(group);
+        done.push(action);
     }
 }
 
 /// Returns a converged stack. Its services have zero replicas, because the fixture has no nodes.
-fn good_shop() -> (House, StackSpec) {
-    let (mut house, mut spec) = house_with_shop();
+fn converged_shop() -> (StackFixture, StackSpec) {
+    let (mut fixture, mut spec) = fixture_with_shop();
     for service in &mut spec.services {
-        service.settings.mode = Mode::Replicated { replicas: 0 };
+        service.settings.mode = SchedulingMode::Replicated { replicas: 0 };
     }
-    house.deploy(&spec, Prune::Nothing).unwrap();
-    assert_eq!(drive(&mut house), ["stack shop converged"]);
-    (house, spec)
+    fixture.deploy(&spec, Prune::Nothing).unwrap();
+    assert_eq!(drive(&mut fixture), ["stack shop converged"]);
+    (fixture, spec)
 }
 
-fn fail(house: &mut House, name: &str) {
-    let mut service = Service::clone(house.state.service_named(name).unwrap());
+fn fail(fixture: &mut StackFixture, name: &str) {
+    let mut service = Service::clone(fixture.state.service_named(name).unwrap());
     let rollout = service.rollout.as_mut().unwrap();
     rollout.state = RolloutState::Paused;
     rollout.reason = Some(Reason::TooManyFailures {
@@ -48,7 +48,7 @@ fn fail(house: &mut House, name: &str) {
     });
     let mut group = Group::new();
     group.put(service);
-    house.apply(group);
+    fixture.apply(group);
 }
 
 fn next_version(spec: &mut StackSpec) {
@@ -57,33 +57,33 @@ fn next_version(spec: &mut StackSpec) {
     }
 }
 
-fn outcomes(house: &House) -> Vec<(u64, OutcomeState)> {
-    let all = house.stack().revisions.iter();
+fn outcomes(fixture: &StackFixture) -> Vec<(u64, DeployState)> {
+    let all = fixture.stack().revisions.iter();
     all.map(|revision| (revision.number, revision.outcome.as_ref().unwrap().state))
         .collect()
 }
 
 #[test]
-fn one_service_that_fails_takes_the_whole_stack_back() {
-    let (mut house, mut spec) = good_shop();
+fn one_failed_service_rolls_back_the_stack() {
+    let (mut fixture, mut spec) = converged_shop();
     next_version(&mut spec);
-    spec.on_failure = Some(OnFailure::Rollback);
-    house.deploy(&spec, Prune::Nothing).unwrap();
-    assert_eq!(drive(&mut house), [""; 0]);
-    fail(&mut house, "shop_api");
+    spec.on_failure = Some(StackFailureAction::Rollback);
+    fixture.deploy(&spec, Prune::Nothing).unwrap();
+    assert_eq!(drive(&mut fixture), [""; 0]);
+    fail(&mut fixture, "shop_api");
     assert_eq!(
-        drive(&mut house),
+        drive(&mut fixture),
         ["stack shop turns back", "stack rollback --to 2 shop"]
     );
-    let images = ["shop_web", "shop_api"].map(|name| image(&house, name));
+    let images = ["shop_web", "shop_api"].map(|name| image(&fixture, name));
     assert_eq!(images, ["nginx:1", "nginx:1"]);
-    let newest = house.stack().revisions.last().unwrap();
-    assert_eq!((newest.restores, newest.on_failure), (Some(2), OnFailure::Pause));
+    let newest = fixture.stack().revisions.last().unwrap();
+    assert_eq!((newest.restores, newest.on_failure), (Some(2), StackFailureAction::Pause));
     assert_eq!(
-        outcomes(&house)[2..],
-        [(3, OutcomeState::RolledBack), (4, OutcomeState::Going)]
+        outcomes(&fixture)[2..],
+        [(3, DeployState::RolledBack), (4, DeployState::Going)]
     );
-    let failed = house.stack().revisions[2]
+    let failed = fixture.stack().revisions[2]
         .outcome
         .clone()
         .unwrap()
@@ -94,164 +94,164 @@ fn one_service_that_fails_takes_the_whole_stack_back() {
 }
 
 #[test]
-fn a_failed_deployment_takes_its_settings_with_it_and_leaves_what_somebody_wrote_since() {
-    let (mut house, mut spec) = good_shop();
-    let settings = |house: &House| house.state.service_named("shop_web").unwrap().settings.clone();
-    let before = settings(&house);
+fn rollback_reverts_deployed_settings_and_keeps_later_edits() {
+    let (mut fixture, mut spec) = converged_shop();
+    let settings = |fixture: &StackFixture| fixture.state.service_named("shop_web").unwrap().settings.clone();
+    let before = settings(&fixture);
     next_version(&mut spec);
-    spec.on_failure = Some(OnFailure::Rollback);
-    let asked = &mut spec.services[0].settings;
-    asked.ingress_ports[0].container_port = 9_000;
-    asked.drain_ms = Some(7_000);
-    house.deploy(&spec, Prune::Nothing).unwrap();
-    house.scale("shop_web", 4);
-    fail(&mut house, "shop_api");
-    assert_eq!(drive(&mut house).len(), 2);
-    let mode = Mode::Replicated { replicas: 4 };
-    assert_eq!(settings(&house), ServiceSettings { mode, ..before });
+    spec.on_failure = Some(StackFailureAction::Rollback);
+    let file_settings = &mut spec.services[0].settings;
+    file_settings.ingress_ports[0].container_port = 9_000;
+    file_settings.drain_ms = Some(7_000);
+    fixture.deploy(&spec, Prune::Nothing).unwrap();
+    fixture.scale("shop_web", 4);
+    fail(&mut fixture, "shop_api");
+    assert_eq!(drive(&mut fixture).len(), 2);
+    let mode = SchedulingMode::Replicated { replicas: 4 };
+    assert_eq!(settings(&fixture), ServiceSettings { mode, ..before });
     // Deploying the same file again reapplies its settings.
-    house.deploy(&spec, Prune::Nothing).unwrap();
-    let again = settings(&house);
+    fixture.deploy(&spec, Prune::Nothing).unwrap();
+    let again = settings(&fixture);
     assert_eq!(
         (again.ingress_ports[0].container_port, again.drain_ms, again.mode),
-        (9_000, Some(7_000), Mode::Replicated { replicas: 4 })
+        (9_000, Some(7_000), SchedulingMode::Replicated { replicas: 4 })
     );
 }
 
 #[test]
-fn a_port_that_a_failed_deployment_gave_to_a_new_service_comes_back() {
-    let (mut house, mut spec) = good_shop();
+fn rollback_restores_a_port_moved_to_a_new_service() {
+    let (mut fixture, mut spec) = converged_shop();
     spec.services[0].settings.ingress_ports[0].published_port = 80;
-    house.deploy(&spec, Prune::Nothing).unwrap();
-    assert_eq!(drive(&mut house), ["stack shop converged"]);
+    fixture.deploy(&spec, Prune::Nothing).unwrap();
+    assert_eq!(drive(&mut fixture), ["stack shop converged"]);
     let mut proxy = service("shop_proxy", "proxy:1");
     proxy.settings.ingress_ports = std::mem::take(&mut spec.services[0].settings.ingress_ports);
     spec.services.push(proxy);
     spec.services[1].template.container.image = "next:1".to_owned();
-    spec.on_failure = Some(OnFailure::Rollback);
-    house.deploy(&spec, Prune::Nothing).unwrap();
-    fail(&mut house, "shop_api");
-    assert_eq!(drive(&mut house).len(), 2);
-    let web = house.state.service_named("shop_web").unwrap();
+    spec.on_failure = Some(StackFailureAction::Rollback);
+    fixture.deploy(&spec, Prune::Nothing).unwrap();
+    fail(&mut fixture, "shop_api");
+    assert_eq!(drive(&mut fixture).len(), 2);
+    let web = fixture.state.service_named("shop_web").unwrap();
     assert_eq!(web.settings.ingress_ports[0].published_port, 80);
-    assert!(house.state.service_named("shop_proxy").is_none());
+    assert!(fixture.state.service_named("shop_proxy").is_none());
 }
 
 #[test]
-fn what_stood_when_the_next_deployment_came_is_good_enough_to_go_back_to() {
-    let (mut house, mut spec) = good_shop();
+fn revision_complete_when_superseded_is_a_rollback_target() {
+    let (mut fixture, mut spec) = converged_shop();
     spec.services[0].template.container.image = "nginx:2".to_owned();
-    house.deploy(&spec, Prune::Nothing).unwrap();
-    let mut service = Service::clone(house.state.service_named("shop_web").unwrap());
+    fixture.deploy(&spec, Prune::Nothing).unwrap();
+    let mut service = Service::clone(fixture.state.service_named("shop_web").unwrap());
     service.rollout.as_mut().unwrap().state = RolloutState::Completed;
     let mut group = Group::new();
     group.put(service);
-    house.apply(group);
+    fixture.apply(group);
     // The next deployment arrives before the leader has evaluated this one.
     next_version(&mut spec);
-    spec.on_failure = Some(OnFailure::Rollback);
-    house.deploy(&spec, Prune::Nothing).unwrap();
-    assert_eq!(outcomes(&house)[2], (3, OutcomeState::Converged));
-    fail(&mut house, "shop_api");
+    spec.on_failure = Some(StackFailureAction::Rollback);
+    fixture.deploy(&spec, Prune::Nothing).unwrap();
+    assert_eq!(outcomes(&fixture)[2], (3, DeployState::Converged));
+    fail(&mut fixture, "shop_api");
     assert_eq!(
-        drive(&mut house),
+        drive(&mut fixture),
         ["stack shop turns back", "stack rollback --to 3 shop"]
     );
 }
 
 #[test]
-fn without_being_asked_for_a_failure_leaves_everything_as_it_is() {
-    let (mut house, mut spec) = good_shop();
+fn failure_does_not_roll_back_by_default() {
+    let (mut fixture, mut spec) = converged_shop();
     next_version(&mut spec);
-    house.deploy(&spec, Prune::Nothing).unwrap();
-    fail(&mut house, "shop_api");
-    assert_eq!(drive(&mut house), ["stack shop failed"]);
-    assert_eq!(image(&house, "shop_web"), "next:1");
+    fixture.deploy(&spec, Prune::Nothing).unwrap();
+    fail(&mut fixture, "shop_api");
+    assert_eq!(drive(&mut fixture), ["stack shop failed"]);
+    assert_eq!(image(&fixture, "shop_web"), "next:1");
 }
 
 #[test]
-fn a_service_that_would_go_back_by_itself_takes_the_others_with_it_when_it_changes() {
-    let (mut house, mut spec) = good_shop();
+fn changed_service_with_rollback_policy_enables_stack_rollback() {
+    let (mut fixture, mut spec) = converged_shop();
     spec.services[0].settings.update.failure_action = FailureAction::Rollback;
-    house.deploy(&spec, Prune::Nothing).unwrap();
+    fixture.deploy(&spec, Prune::Nothing).unwrap();
     spec.services[1].template.container.image = "next:1".to_owned();
-    house.deploy(&spec, Prune::Nothing).unwrap();
-    let asked = |house: &House| house.stack().revisions.last().unwrap().on_failure;
+    fixture.deploy(&spec, Prune::Nothing).unwrap();
+    let on_failure = |fixture: &StackFixture| fixture.stack().revisions.last().unwrap().on_failure;
     assert_eq!(
-        asked(&house),
-        OnFailure::Pause,
+        on_failure(&fixture),
+        StackFailureAction::Pause,
         "the one that asks for it did not change"
     );
     next_version(&mut spec);
-    house.deploy(&spec, Prune::Nothing).unwrap();
-    assert_eq!(asked(&house), OnFailure::Rollback);
-    spec.on_failure = Some(OnFailure::Pause);
+    fixture.deploy(&spec, Prune::Nothing).unwrap();
+    assert_eq!(on_failure(&fixture), StackFailureAction::Rollback);
+    spec.on_failure = Some(StackFailureAction::Pause);
     spec.services[0].template.container.image = "next:2".to_owned();
-    house.deploy(&spec, Prune::Nothing).unwrap();
+    fixture.deploy(&spec, Prune::Nothing).unwrap();
     assert_eq!(
-        asked(&house),
-        OnFailure::Pause,
+        on_failure(&fixture),
+        StackFailureAction::Pause,
         "what is said of the whole goes first"
     );
 }
 
 #[test]
-fn a_stack_that_never_was_good_has_nowhere_to_go_back_to() {
-    let (mut house, mut spec) = house_with_shop();
+fn no_rollback_without_a_converged_revision() {
+    let (mut fixture, mut spec) = fixture_with_shop();
     next_version(&mut spec);
-    spec.on_failure = Some(OnFailure::Rollback);
-    house.deploy(&spec, Prune::Nothing).unwrap();
-    fail(&mut house, "shop_web");
-    assert_eq!(drive(&mut house), ["stack shop failed"]);
+    spec.on_failure = Some(StackFailureAction::Rollback);
+    fixture.deploy(&spec, Prune::Nothing).unwrap();
+    fail(&mut fixture, "shop_web");
+    assert_eq!(drive(&mut fixture), ["stack shop failed"]);
 }
 
 #[test]
-fn what_somebody_mends_after_a_failure_is_good_again() {
-    let (mut house, mut spec) = good_shop();
+fn failed_deployment_converges_after_repair() {
+    let (mut fixture, mut spec) = converged_shop();
     next_version(&mut spec);
-    house.deploy(&spec, Prune::Nothing).unwrap();
-    fail(&mut house, "shop_api");
-    assert_eq!(drive(&mut house), ["stack shop failed"]);
+    fixture.deploy(&spec, Prune::Nothing).unwrap();
+    fail(&mut fixture, "shop_api");
+    assert_eq!(drive(&mut fixture), ["stack shop failed"]);
     for name in ["shop_api", "shop_web"] {
-        let mut service = Service::clone(house.state.service_named(name).unwrap());
+        let mut service = Service::clone(fixture.state.service_named(name).unwrap());
         let rollout = service.rollout.as_mut().unwrap();
         (rollout.state, rollout.reason) = (RolloutState::Completed, None);
         service.good_revision = Some(service.revision);
         let mut group = Group::new();
         group.put(service);
-        house.apply(group);
+        fixture.apply(group);
     }
-    assert_eq!(drive(&mut house), ["stack shop converged"]);
+    assert_eq!(drive(&mut fixture), ["stack shop converged"]);
 }
 
 #[test]
-fn a_job_is_not_done_again_because_others_go_back() {
-    let (mut house, mut spec) = house_with_shop();
-    spec.services[0].settings.mode = Mode::Replicated { replicas: 0 };
+fn automatic_rollback_does_not_rerun_jobs() {
+    let (mut fixture, mut spec) = fixture_with_shop();
+    spec.services[0].settings.mode = SchedulingMode::Replicated { replicas: 0 };
     spec.services[1].settings.ingress_ports.clear();
-    spec.services[1].settings.mode = Mode::ReplicatedJob {
+    spec.services[1].settings.mode = SchedulingMode::ReplicatedJob {
         max_concurrent: 1,
         total_completions: 0,
     };
     spec.services[1].name = "shop_migrate".to_owned();
-    house.deploy(&spec, Prune::Nothing).unwrap();
+    fixture.deploy(&spec, Prune::Nothing).unwrap();
     next_version(&mut spec);
-    spec.on_failure = Some(OnFailure::Rollback);
-    house.deploy(&spec, Prune::Nothing).unwrap();
-    let last = house.stack().revisions.last().unwrap().number;
-    let mut stack = house.stack().clone();
+    spec.on_failure = Some(StackFailureAction::Rollback);
+    fixture.deploy(&spec, Prune::Nothing).unwrap();
+    let last = fixture.stack().revisions.last().unwrap().number;
+    let mut stack = fixture.stack().clone();
     for revision in &mut stack.revisions {
         let outcome = revision.outcome.as_mut().unwrap();
         outcome.state = if revision.number == last {
-            OutcomeState::TurnsBack
+            DeployState::TurnsBack
         } else {
-            OutcomeState::Converged
+            DeployState::Converged
         };
     }
     let mut group = Group::new();
     group.put(stack);
-    house.apply(group);
-    assert!(drive(&mut house)[0].starts_with("stack rollback --to"));
-    assert_eq!(image(&house, "shop_web"), "nginx:1");
-    assert_eq!(image(&house, "shop_migrate"), "next:1");
+    fixture.apply(group);
+    assert!(drive(&mut fixture)[0].starts_with("stack rollback --to"));
+    assert_eq!(image(&fixture, "shop_web"), "nginx:1");
+    assert_eq!(image(&fixture, "shop_migrate"), "next:1");
 }

@@ -1,25 +1,25 @@
 //! Stack removal. Services are removed immediately; the other members are deleted after the last task that
 //! uses them has ended.
 
-use shoal_proto::object::Kind;
+use shoal_proto::object::ObjectKind;
 use shoal_proto::stack::Stack;
 
 use super::draft::live_services;
-use crate::plan::{Plan, Refused};
+use crate::plan::{PlanContext, PlanError};
 use crate::service::revise;
 use crate::state::{Group, Guard, ObjectKey, State};
 
 /// Maximum number of members, and of service revisions, deleted in one log entry.
-const MEMBERS_AT_ONCE: usize = 100;
+const DELETE_BATCH_MAX: usize = 100;
 
 /// Removes the stack's services and marks the stack as removed.
 ///
 /// # Errors
 /// Fails if a service cannot be removed.
-pub fn remove(plan: &mut Plan<'_>, stack: &Stack, writer: &str) -> Result<Group, Refused> {
+pub fn remove(plan: &mut PlanContext<'_>, stack: &Stack, writer: &str) -> Result<Group, PlanError> {
     let mut group = Group::new();
     for service in live_services(plan.state, stack.id) {
-        let planned = revise::remove(&mut plan.by(writer), service.id)?;
+        let planned = revise::remove(&mut plan.revise_as(writer), service.id)?;
         group.guards.extend(planned.group.guards);
         group.changes.extend(planned.group.changes);
     }
@@ -32,18 +32,18 @@ pub fn remove(plan: &mut Plan<'_>, stack: &Stack, writer: &str) -> Result<Group,
 
 /// Returns the next cleanup step for a removed stack. Deletes its unreferenced networks, secrets and configs,
 /// and the service revisions that only its history retains. Deletes the stack itself last.
-pub(super) fn take_down(state: &State, stack: &Stack) -> Group {
+pub(super) fn clean_up(state: &State, stack: &Stack) -> Group {
     let members: Vec<ObjectKey> = state.stack_members(stack.id).cloned().collect();
-    let left = members.iter().filter(|key| key.kind() != Kind::Service);
-    let free: Vec<&ObjectKey> = left.filter(|key| state.referrer(key).is_none()).collect();
+    let non_services = members.iter().filter(|key| key.kind() != ObjectKind::Service);
+    let unreferenced: Vec<&ObjectKey> = non_services.filter(|key| state.referrer(key).is_none()).collect();
     let mut group = Group::new();
-    for key in free.iter().take(MEMBERS_AT_ONCE) {
+    for key in unreferenced.iter().take(DELETE_BATCH_MAX) {
         if let Some(object) = state.object(key) {
             group.guard(Guard::Unreferenced((*key).clone())).delete(object);
         }
     }
-    let history = state.only_named_by(&stack.revisions, &[]);
-    for revision in history.iter().take(MEMBERS_AT_ONCE) {
+    let history = state.orphaned_revisions(&stack.revisions, &[]);
+    for revision in history.iter().take(DELETE_BATCH_MAX) {
         group.delete(revision.clone());
     }
     if members.is_empty() && history.is_empty() {

@@ -8,23 +8,23 @@ use shoal_proto::content::ContentVersion;
 use shoal_proto::id::{ServiceId, VersionId};
 use shoal_proto::network::ingress_network;
 use shoal_proto::service::{NetworkTarget, Service, ServiceSettings, ServiceSpec, TaskTemplate};
-use shoal_proto::stack::{OnFailure, OutcomeState, Stack, StackRevision};
+use shoal_proto::stack::{StackFailureAction, DeployState, Stack, StackRevision};
 
-use super::deploy::in_order;
-use super::draft::{Asker, Draft, StackPlan, each_in_turn, live_services};
-use super::settings::undone;
+use super::deploy::sort_by_dependencies;
+use super::draft::{StackCaller, StackTransaction, StackPlan, plan_services, live_services};
+use super::settings::revert;
 use super::{detail, history, outcome};
 use crate::ids::IdSource;
-use crate::plan::{Done, Ground, Plan, Refused};
+use crate::plan::{ChangeKind, ErrorKind, PlanContext, PlanError};
 use crate::service::revise::{self, RollbackScope};
-use crate::service::{Effect, depends};
+use crate::service::{ServiceEffect, depends};
 use crate::state::{ObjectKey, State, fold_name};
 
 /// The trigger of a stack rollback.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Motive {
+pub enum RollbackCause {
     /// An operator requested the rollback. Jobs run again with their earlier spec.
-    Asked(RollbackScope),
+    Requested(RollbackScope),
     /// The newest deployment failed. Its changes are reverted, including settings. Jobs are left unchanged,
     /// so that earlier work such as a migration is not repeated.
     Failure,
@@ -32,15 +32,15 @@ pub enum Motive {
 
 /// A request to roll back a stack.
 #[derive(Debug, Clone, Copy)]
-pub struct RollbackOrder<'a> {
+pub struct StackRollbackRequest<'a> {
     /// The stack to roll back.
     pub stack: &'a Stack,
     /// The target revision. Zero selects the newest earlier revision that did not fail.
     pub to: u64,
     /// The trigger, which determines how settings and jobs are treated.
-    pub motive: Motive,
+    pub cause: RollbackCause,
     /// The caller.
-    pub asker: Asker<'a>,
+    pub caller: StackCaller<'a>,
 }
 
 /// Plans a rollback. Restores each service's template from the target revision, recreates services that were
@@ -51,38 +51,38 @@ pub struct RollbackOrder<'a> {
 /// # Errors
 /// Fails if the revision does not exist, an object that it needs was deleted, or the stack already matches
 /// it.
-pub fn rollback(plan: &mut Plan<'_>, order: &RollbackOrder<'_>) -> Result<StackPlan, Refused> {
-    let stack = order.stack;
-    let target = history::target(stack, order.to)?;
-    let mut draft = Draft::new(plan, order.asker, stack.id);
-    let mut back = Back {
+pub fn rollback(plan: &mut PlanContext<'_>, request: &StackRollbackRequest<'_>) -> Result<StackPlan, PlanError> {
+    let stack = request.stack;
+    let target = history::rollback_target(stack, request.to)?;
+    let mut draft = StackTransaction::new(plan, request.caller, stack.id);
+    let mut restorer = StackRestorer {
         stack,
         target,
-        motive: order.motive,
+        cause: request.cause,
         settings: BTreeMap::new(),
     };
     let mut wanted: Vec<(String, ServiceId)> = target
         .services
         .keys()
-        .map(|id| (detail::name(plan.state, target, *id), *id))
+        .map(|id| (detail::service_name(plan.state, target, *id), *id))
         .collect();
     wanted.sort();
-    let then = wanted
+    let target_specs = wanted
         .iter()
         .filter_map(|(_, id)| detail::service(plan.state, target, *id));
-    let then: Vec<ServiceSpec> = then.collect();
-    let in_turn = in_order(&then)?;
-    wanted.sort_by_key(|(name, _)| in_turn.iter().position(|one| one.name == *name));
+    let target_specs: Vec<ServiceSpec> = target_specs.collect();
+    let ordered = sort_by_dependencies(&target_specs)?;
+    wanted.sort_by_key(|(name, _)| ordered.iter().position(|one| one.name == *name));
     // Remove services first, to free their ports.
     let named: BTreeSet<String> = wanted.iter().map(|(name, _)| fold_name(name)).collect();
     draft.remove_others(plan.ids, &named)?;
-    each_in_turn(&mut draft, &wanted, |draft, (name, id)| {
-        back.bring(draft, plan, (name, *id))
+    plan_services(&mut draft, &wanted, |draft, (name, id)| {
+        restorer.restore_service(draft, plan, (name, *id))
     })?;
     let (services, names) = draft.services();
     let newest = history::find(stack, 0)?;
-    if draft.group.is_empty() && newest.services == services && newest.settings == back.settings {
-        return Err(Ground::Unfit.refuse(format!(
+    if draft.group.is_empty() && newest.services == services && newest.settings == restorer.settings {
+        return Err(ErrorKind::FailedPrecondition.error(format!(
             "stack {0} has the content of revision {1} already: name another one with `--to`, `shoal stack history {0}` \
              lists them",
             stack.name, target.number
@@ -92,94 +92,94 @@ pub fn rollback(plan: &mut Plan<'_>, order: &RollbackOrder<'_>) -> Result<StackP
     let revision = StackRevision {
         number,
         created_at: plan.now,
-        by: order.asker.writer.to_owned(),
+        deployed_by: request.caller.writer.to_owned(),
         services,
-        settings: back.settings,
+        settings: restorer.settings,
         names,
         restores: Some(target.number),
         // A failed rollback must not trigger another rollback.
-        on_failure: OnFailure::Pause,
-        outcome: Some(history::begun(plan.now)),
+        on_failure: StackFailureAction::Pause,
+        outcome: Some(history::initial_outcome(plan.now)),
     };
     let mut next = Stack::clone(stack);
-    outcome::close(&mut next, plan.state, plan.now);
+    outcome::finalize_newest(&mut next, plan.state, plan.now);
     let before = next.revisions.last_mut().and_then(|last| last.outcome.as_mut());
-    if let Some(before) = before.filter(|before| before.state == OutcomeState::TurnsBack) {
-        (before.state, before.since) = (OutcomeState::RolledBack, plan.now);
+    if let Some(before) = before.filter(|before| before.state == DeployState::TurnsBack) {
+        (before.state, before.since) = (DeployState::RolledBack, plan.now);
     }
     history::add(&mut draft.group, plan.state, next, revision);
     Ok(draft.finish(number))
 }
 
 /// The working state of a rollback that is being planned.
-struct Back<'s> {
+struct StackRestorer<'s> {
     stack: &'s Stack,
     target: &'s StackRevision,
-    motive: Motive,
+    cause: RollbackCause,
     /// The baseline settings to record in the new revision. They remain those of the newest stack file unless
     /// the rollback restores settings too. Otherwise, the next deployment would compare the file's replica
     /// count with the wrong baseline.
     settings: BTreeMap<ServiceId, ServiceSettings>,
 }
 
-impl Back<'_> {
-    fn bring(
+impl StackRestorer<'_> {
+    fn restore_service(
         &mut self,
-        draft: &mut Draft<'_>,
-        plan: &mut Plan<'_>,
+        draft: &mut StackTransaction<'_>,
+        plan: &mut PlanContext<'_>,
         (name, id): (&str, ServiceId),
-    ) -> Result<(), Refused> {
-        let then = detail::service(plan.state, self.target, id).ok_or_else(|| {
-            self.impossible(&format!(
+    ) -> Result<(), PlanError> {
+        let target_spec = detail::service(plan.state, self.target, id).ok_or_else(|| {
+            self.cannot_roll_back(&format!(
                 "what service {name} was made of then is not kept any more"
             ))
         })?;
-        if let Some(missing) = missing(&draft.scratch, &then.template) {
-            return Err(self.impossible(&format!("service {name} used {missing} then, which is gone")));
+        if let Some(missing) = missing(&draft.scratch, &target_spec.template) {
+            return Err(self.cannot_roll_back(&format!("service {name} used {missing} then, which is gone")));
         }
         let ServiceSpec {
             settings,
             mut template,
             ..
-        } = then.clone();
+        } = target_spec.clone();
         let Some(live) = draft.scratch.service_named(name).cloned() else {
-            draft.revise(plan.ids, (name, Done::Created), |request| {
-                revise::create(request, then.clone(), Some(self.stack.id))
+            draft.revise(plan.ids, (name, ChangeKind::Created), |request| {
+                revise::create(request, target_spec.clone(), Some(self.stack.id))
             })?;
-            if let Some(made) = draft.scratch.service_named(name) {
-                self.settings.insert(made.id, settings);
+            if let Some(created) = draft.scratch.service_named(name) {
+                self.settings.insert(created.id, settings);
             }
             return Ok(());
         };
         draft.check_owner("service", name, live.stack)?;
         let last = self.stack.revisions.last();
         let last = last.and_then(|last| last.settings.get(&live.id));
-        let stays = self.motive == Motive::Failure && live.settings.mode.is_job();
-        let (asked, counts) = match (self.motive, last) {
-            (Motive::Asked(RollbackScope::ContentAndSettings), _) => (Some(settings.clone()), settings),
-            (Motive::Failure, Some(last)) if !stays => {
-                let (asked, counts) = undone(&live.settings, last, &settings);
-                (Some(asked), counts)
+        let skip_job = self.cause == RollbackCause::Failure && live.settings.mode.is_job();
+        let (new_settings, baseline) = match (self.cause, last) {
+            (RollbackCause::Requested(RollbackScope::TemplateAndSettings), _) => (Some(settings.clone()), settings),
+            (RollbackCause::Failure, Some(last)) if !skip_job => {
+                let (new_settings, baseline) = revert(&live.settings, last, &settings);
+                (Some(new_settings), baseline)
             }
             _ => (None, last.cloned().unwrap_or(settings)),
         };
-        self.settings.insert(live.id, counts);
-        if stays {
+        self.settings.insert(live.id, baseline);
+        if skip_job {
             return Ok(());
         }
-        template.force_update = draft.force_update(&live, asked.as_ref().unwrap_or(&live.settings));
-        let effect = draft.revise(plan.ids, (name, Done::Updated), |request| {
-            revise::restore(request, live.id, template, asked)
+        template.force_update = draft.force_update(&live, new_settings.as_ref().unwrap_or(&live.settings));
+        let effect = draft.revise(plan.ids, (name, ChangeKind::Updated), |request| {
+            revise::restore(request, live.id, template, new_settings)
         })?;
-        if let (Effect::Rollout, Some(change)) = (effect, draft.changes.last_mut()) {
-            change.what = Done::RolledBack;
+        if let (ServiceEffect::Rollout, Some(change)) = (effect, draft.changes.last_mut()) {
+            change.kind = ChangeKind::RolledBack;
         }
         Ok(())
     }
 
-    fn impossible(&self, why: &str) -> Refused {
-        Ground::Unfit.refuse(format!(
-            "stack {} cannot go back to revision {}: {why}",
+    fn cannot_roll_back(&self, reason: &str) -> PlanError {
+        ErrorKind::FailedPrecondition.error(format!(
+            "stack {} cannot go back to revision {}: {reason}",
             self.stack.name, self.target.number
         ))
     }
@@ -221,21 +221,21 @@ fn missing(state: &State, template: &TaskTemplate) -> Option<String> {
 /// # Errors
 /// Fails if a name matches no service of the stack.
 pub fn restart(
-    plan: &mut Plan<'_>,
+    plan: &mut PlanContext<'_>,
     (stack, services): (&Stack, &[String]),
-    asker: Asker<'_>,
-) -> Result<StackPlan, Refused> {
+    caller: StackCaller<'_>,
+) -> Result<StackPlan, PlanError> {
     let live = live_services(plan.state, stack.id);
-    let meant = meant(&stack.name, &live, services)?;
-    let mut draft = Draft::new(plan, asker, stack.id);
-    let nodes: Vec<depends::Node<'_>> = live
+    let selected = select_services(&stack.name, &live, services)?;
+    let mut draft = StackTransaction::new(plan, caller, stack.id);
+    let nodes: Vec<depends::DependencyNode<'_>> = live
         .iter()
         .map(|service| (service.name.as_str(), service.settings.depends_on.as_slice()))
         .collect();
-    let order = depends::in_order(&nodes).map_err(|error| Ground::Broken.refuse(error.to_string()))?;
+    let order = depends::topological_order(&nodes).map_err(|error| ErrorKind::Internal.error(error.to_string()))?;
     // Restart in dependency order. A dependent service restarts too if its `depends_on` entry requests that.
-    for service in order.into_iter().map(|at| &live[at]) {
-        if meant.contains(&service.id) || draft.restarts(&service.settings) {
+    for service in order.into_iter().map(|index| &live[index]) {
+        if selected.contains(&service.id) || draft.restarts(&service.settings) {
             restart_one(&mut draft, plan.ids, (&service.name, service.id))?;
         }
     }
@@ -244,42 +244,42 @@ pub fn restart(
 }
 
 /// Resolves service names, with or without the stack prefix, to ids. An empty list selects all services.
-pub(super) fn meant(
+pub(super) fn select_services(
     stack: &str,
     live: &[Arc<Service>],
     services: &[String],
-) -> Result<Vec<ServiceId>, Refused> {
+) -> Result<Vec<ServiceId>, PlanError> {
     if services.is_empty() {
         return Ok(live.iter().map(|service| service.id).collect());
     }
-    let mut meant = Vec::new();
+    let mut selected = Vec::new();
     for wanted in services {
         let full = fold_name(&format!("{stack}_{wanted}"));
-        let is = |name: &str| fold_name(name) == fold_name(wanted) || fold_name(name) == full;
-        let found = live.iter().find(|service| is(&service.name)).ok_or_else(|| {
+        let matches_name = |name: &str| fold_name(name) == fold_name(wanted) || fold_name(name) == full;
+        let found = live.iter().find(|service| matches_name(&service.name)).ok_or_else(|| {
             let names: Vec<&str> = live.iter().map(|service| service.name.as_str()).collect();
-            Ground::Missing.refuse(format!(
+            ErrorKind::NotFound.error(format!(
                 "stack {stack} has no service {wanted:?}: it has {}",
                 names.join(", ")
             ))
         })?;
-        if meant.iter().all(|one: &ServiceId| *one != found.id) {
-            meant.push(found.id);
+        if selected.iter().all(|one: &ServiceId| *one != found.id) {
+            selected.push(found.id);
         }
     }
-    Ok(meant)
+    Ok(selected)
 }
 
 fn restart_one(
-    draft: &mut Draft<'_>,
+    draft: &mut StackTransaction<'_>,
     ids: &mut IdSource,
     (name, id): (&str, ServiceId),
-) -> Result<(), Refused> {
-    let gone = || Ground::Broken.refuse(format!("service {name} has no revision"));
-    let service = draft.scratch.service(id).ok_or_else(gone)?;
-    let mut spec = draft.scratch.spec_of(service).ok_or_else(gone)?;
+) -> Result<(), PlanError> {
+    let no_revision = || ErrorKind::Internal.error(format!("service {name} has no revision"));
+    let service = draft.scratch.service(id).ok_or_else(no_revision)?;
+    let mut spec = draft.scratch.spec_of(service).ok_or_else(no_revision)?;
     spec.template.force_update += 1;
-    draft.revise(ids, (name, Done::Restarted), |request| {
+    draft.revise(ids, (name, ChangeKind::Restarted), |request| {
         revise::update(request, id, spec)
     })?;
     Ok(())

@@ -6,18 +6,18 @@ use crate::service::settings::differences;
 
 /// Returns the settings to deploy. These are the file's, except that a manually scaled replica count is kept
 /// while the count in the file is unchanged.
-pub(super) fn deployed(
+pub(super) fn for_deployment(
     current: &ServiceSettings,
-    asked: &ServiceSettings,
-    asked_before: Option<&ServiceSettings>,
+    requested: &ServiceSettings,
+    previously_requested: Option<&ServiceSettings>,
 ) -> ServiceSettings {
-    let is_as_before = asked_before.is_some_and(|before| before.mode.scale() == asked.mode.scale());
-    let stays = current.mode.scale().filter(|_| is_as_before);
+    let is_scale_unchanged = previously_requested.is_some_and(|before| before.mode.scale() == requested.mode.scale());
+    let kept_scale = current.mode.scale().filter(|_| is_scale_unchanged);
     ServiceSettings {
-        mode: stays
-            .and_then(|number| asked.mode.scaled(number))
-            .unwrap_or_else(|| asked.mode.clone()),
-        ..asked.clone()
+        mode: kept_scale
+            .and_then(|number| requested.mode.scaled(number))
+            .unwrap_or_else(|| requested.mode.clone()),
+        ..requested.clone()
     }
 }
 
@@ -26,40 +26,40 @@ pub(super) fn deployed(
 pub(super) fn overwritten(
     current: &ServiceSettings,
     next: &ServiceSettings,
-    asked_before: &ServiceSettings,
+    previously_requested: &ServiceSettings,
 ) -> Vec<&'static str> {
-    let by_others = differences(&as_asked(current, asked_before), asked_before);
+    let drifted = differences(&without_assigned_ports(current, previously_requested), previously_requested);
     let mut names = differences(current, next);
-    names.retain(|name| by_others.contains(name));
+    names.retain(|name| drifted.contains(name));
     names
 }
 
-/// Reverts the settings that a deployment changed from `asked_before` to `asked`, and keeps later changes by
+/// Reverts the settings that a deployment changed from `previously_requested` to `requested`, and keeps later changes by
 /// other writers. Returns the new settings and the baseline for the next deployment.
-pub(super) fn undone(
+pub(super) fn revert(
     current: &ServiceSettings,
-    asked: &ServiceSettings,
-    asked_before: &ServiceSettings,
+    requested: &ServiceSettings,
+    previously_requested: &ServiceSettings,
 ) -> (ServiceSettings, ServiceSettings) {
-    let current = as_asked(current, asked);
+    let current = without_assigned_ports(current, requested);
     (
-        merged(asked, &current, asked_before),
-        merged(&current, asked, asked_before),
+        merge(requested, &current, previously_requested),
+        merge(&current, requested, previously_requested),
     )
 }
 
 /// Returns `current` with automatically assigned port numbers cleared, so that it can be compared with
-/// `asked`.
-fn as_asked(current: &ServiceSettings, asked: &ServiceSettings) -> ServiceSettings {
+/// `requested`.
+fn without_assigned_ports(current: &ServiceSettings, requested: &ServiceSettings) -> ServiceSettings {
     let mut current = current.clone();
-    if is_answer(&asked.ingress_ports, &current.ingress_ports) {
-        current.ingress_ports.clone_from(&asked.ingress_ports);
+    if ports_match(&requested.ingress_ports, &current.ingress_ports) {
+        current.ingress_ports.clone_from(&requested.ingress_ports);
     }
     current
 }
 
 /// Three-way merge by field. Takes `theirs` where `ours` equals `base`, and `ours` otherwise.
-fn merged(base: &ServiceSettings, ours: &ServiceSettings, theirs: &ServiceSettings) -> ServiceSettings {
+fn merge(base: &ServiceSettings, ours: &ServiceSettings, theirs: &ServiceSettings) -> ServiceSettings {
     macro_rules! each {
         ($($field:ident),+) => {
             ServiceSettings {
@@ -81,18 +81,18 @@ fn merged(base: &ServiceSettings, ours: &ServiceSettings, theirs: &ServiceSettin
     )
 }
 
-/// Returns whether `given` equals `asked`, apart from automatically assigned port numbers.
-fn is_answer(asked: &[IngressPort], given: &[IngressPort]) -> bool {
-    let fits = |(asked, given): (&IngressPort, &IngressPort)| {
-        let published_port = match asked.published_port {
-            0 => given.published_port,
-            named => named,
+/// Returns whether `assigned` equals `requested`, apart from automatically assigned port numbers.
+fn ports_match(requested: &[IngressPort], assigned: &[IngressPort]) -> bool {
+    let fits = |(requested, assigned): (&IngressPort, &IngressPort)| {
+        let published_port = match requested.published_port {
+            0 => assigned.published_port,
+            explicit => explicit,
         };
-        *given
+        *assigned
             == IngressPort {
                 published_port,
-                ..asked.clone()
+                ..requested.clone()
             }
     };
-    asked.len() == given.len() && asked.iter().zip(given).all(fits)
+    requested.len() == assigned.len() && requested.iter().zip(assigned).all(fits)
 }

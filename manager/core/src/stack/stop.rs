@@ -1,14 +1,14 @@
 //! Stops and starts a stack. A stopped service is scaled to zero and keeps its other settings. Starting it
 //! restores its previous replica count.
 
-use shoal_proto::service::Mode;
+use shoal_proto::service::SchedulingMode;
 use shoal_proto::stack::Stack;
 
-use super::draft::{Asker, Draft, StackPlan, live_services};
+use super::draft::{StackCaller, StackTransaction, StackPlan, live_services};
 use super::history;
-use super::rollback::meant;
-use crate::plan::{Done, Plan, Refused};
-use crate::service::stop::{self, Presence};
+use super::rollback::select_services;
+use crate::plan::{ChangeKind, PlanContext, PlanError};
+use crate::service::stop::{self, RunState};
 
 /// Stops or starts the named services, or all services if `services` is empty. Skips services that are not
 /// replicated, with a warning.
@@ -16,28 +16,28 @@ use crate::service::stop::{self, Presence};
 /// # Errors
 /// Fails if a name matches no service of the stack.
 pub fn stop(
-    plan: &mut Plan<'_>,
+    plan: &mut PlanContext<'_>,
     (stack, services): (&Stack, &[String]),
-    presence: Presence,
-    asker: Asker<'_>,
-) -> Result<StackPlan, Refused> {
+    presence: RunState,
+    caller: StackCaller<'_>,
+) -> Result<StackPlan, PlanError> {
     let live = live_services(plan.state, stack.id);
-    let meant = meant(&stack.name, &live, services)?;
-    let mut draft = Draft::new(plan, asker, stack.id);
-    let what = match presence {
-        Presence::Stopped => Done::Stopped,
-        Presence::Started => Done::Started,
+    let selected = select_services(&stack.name, &live, services)?;
+    let mut draft = StackTransaction::new(plan, caller, stack.id);
+    let action = match presence {
+        RunState::Stopped => ChangeKind::Stopped,
+        RunState::Started => ChangeKind::Started,
     };
-    for service in live.iter().filter(|service| meant.contains(&service.id)) {
-        if !matches!(service.settings.mode, Mode::Replicated { .. }) {
+    for service in live.iter().filter(|service| selected.contains(&service.id)) {
+        if !matches!(service.settings.mode, SchedulingMode::Replicated { .. }) {
             draft.warnings.push(format!(
                 "service {} has no number of replicas and is left as it is: `shoal service rm` ends it",
                 service.name
             ));
             continue;
         }
-        draft.revise(plan.ids, (&service.name, what), |request| {
-            stop::stop(request, service.id, presence)
+        draft.revise(plan.ids, (&service.name, action), |request| {
+            stop::set_run_state(request, service.id, presence)
         })?;
     }
     let newest = history::find(stack, 0)?.number;

@@ -18,7 +18,7 @@ impl State {
         network: NetworkId,
         address: Ipv4Addr,
     ) -> impl Iterator<Item = &ObjectKey> + use<'_> {
-        self.indexes.addresses.of(&(network, address))
+        self.indexes.addresses.get(&(network, address))
     }
 
     /// Returns the addresses in use on a network, in ascending order.
@@ -26,16 +26,16 @@ impl State {
         self.indexes
             .addresses
             .keys_from(&(network, Ipv4Addr::UNSPECIFIED))
-            .take_while(move |(of, _)| *of == network)
+            .take_while(move |(key_network, _)| *key_network == network)
             .map(|(_, address)| *address)
     }
 
     /// Returns the nodes that have a non-terminal task on the network.
-    pub fn carriers(&self, network: NetworkId) -> impl Iterator<Item = NodeId> + use<'_> {
+    pub fn nodes_on_network(&self, network: NetworkId) -> impl Iterator<Item = NodeId> + use<'_> {
         self.indexes
-            .carriers
+            .tasks_by_network_node
             .keys_from(&(network, NodeId::new(Timestamp::ZERO, 0)))
-            .take_while(move |(of, _)| *of == network)
+            .take_while(move |(key_network, _)| *key_network == network)
             .map(|(_, node)| *node)
     }
 
@@ -46,7 +46,7 @@ impl State {
     ) -> impl DoubleEndedIterator<Item = &Arc<Task>> + use<'_> {
         self.indexes
             .tasks_by_network
-            .of(&network)
+            .get(&network)
             .filter_map(|id| self.task(*id))
     }
 
@@ -58,7 +58,7 @@ impl State {
     ) -> impl Iterator<Item = &Arc<Task>> + use<'_> {
         self.indexes
             .ended_by_network
-            .of(&network)
+            .get(&network)
             .rev()
             .take_while(move |(ended, _)| *ended > since)
             .filter_map(|(_, id)| self.task(*id))

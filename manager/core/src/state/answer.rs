@@ -7,29 +7,32 @@ use shoal_proto::id::RequestId;
 use shoal_proto::time::Timestamp;
 
 use super::conflict::Conflict;
-use super::limit::{ANSWERS_KEPT_MS, ANSWERS_MAX};
+use super::limit::{IDEMPOTENCY_TTL_MS, IDEMPOTENCY_RECORDS_MAX};
 use super::object::ObjectKey;
 
 /// The result of one group: the objects that it wrote, or the conflict that rejected it.
-pub type GroupResult = Result<Vec<Written>, Conflict>;
+pub type GroupResult = Result<Vec<WriteResult>, Conflict>;
 
 /// The result of one change in an applied group. Blob changes produce none.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Written {
+#[serde(rename = "Written")]
+pub struct WriteResult {
     /// The object that the change addressed.
     pub key: ObjectKey,
     /// The resulting version: that of the status for a status change. Zero if the object was deleted or does
     /// not exist.
     pub version: u64,
     /// Whether the change took effect.
-    pub effect: Effect,
+    pub effect: WriteEffect,
 }
 
 /// Whether a change in an applied group took effect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Effect {
+#[serde(rename = "Effect")]
+pub enum WriteEffect {
     /// The change was stored.
-    Written,
+    #[serde(rename = "Written")]
+Applied,
     /// A status report was ignored because it is stale, moves backwards, changes no field or refers to a
     /// missing object.
     Ignored,
@@ -37,7 +40,8 @@ pub enum Effect {
 
 /// The stored result of a write request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Answer {
+#[serde(rename = "Answer")]
+pub struct IdempotencyRecord {
     /// The log index at which the request was applied.
     pub index: u64,
     /// The cluster time of the proposal.
@@ -46,21 +50,21 @@ pub struct Answer {
     pub results: Vec<GroupResult>,
 }
 
-/// The most recent results, bounded by [`ANSWERS_MAX`] and [`ANSWERS_KEPT_MS`].
+/// The most recent results, bounded by [`IDEMPOTENCY_RECORDS_MAX`] and [`IDEMPOTENCY_TTL_MS`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Answers {
-    by_request: OrdMap<RequestId, Answer>,
+pub(crate) struct IdempotencyCache {
+    by_request: OrdMap<RequestId, IdempotencyRecord>,
     by_index: OrdMap<u64, RequestId>,
 }
 
-impl Answers {
-    pub(crate) fn get(&self, request: RequestId) -> Option<&Answer> {
+impl IdempotencyCache {
+    pub(crate) fn get(&self, request: RequestId) -> Option<&IdempotencyRecord> {
         self.by_request.get(&request)
     }
 
-    pub(crate) fn keep(&mut self, request: RequestId, answer: Answer) {
-        self.by_index.insert(answer.index, request);
-        if let Some(old) = self.by_request.insert(request, answer) {
+    pub(crate) fn insert(&mut self, request: RequestId, record: IdempotencyRecord) {
+        self.by_index.insert(record.index, request);
+        if let Some(old) = self.by_request.insert(request, record) {
             self.by_index.remove(&old.index);
         }
     }
@@ -68,10 +72,10 @@ impl Answers {
     /// Drops the oldest records until the age and count limits hold at `now`.
     pub(crate) fn expire(&mut self, now: Timestamp) {
         while let Some(&(index, request)) = self.by_index.get_min() {
-            let old = self
+            let is_expired = self
                 .get(request)
-                .is_none_or(|answer| now.ms_since(answer.at) > ANSWERS_KEPT_MS);
-            if !old && self.by_index.len() <= ANSWERS_MAX {
+                .is_none_or(|record| now.ms_since(record.at) > IDEMPOTENCY_TTL_MS);
+            if !is_expired && self.by_index.len() <= IDEMPOTENCY_RECORDS_MAX {
                 return;
             }
             self.by_index.remove(&index);
@@ -80,7 +84,7 @@ impl Answers {
     }
 
     /// Iterates in log order.
-    pub(crate) fn iter(&self) -> impl Iterator<Item = (RequestId, &Answer)> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (RequestId, &IdempotencyRecord)> {
         self.by_index
             .values()
             .filter_map(|request| Some((*request, self.get(*request)?)))

@@ -11,10 +11,10 @@ use shoal_proto::subnet::Subnet;
 use shoal_proto::time::Timestamp;
 
 use super::State;
-use super::answer::{Answer, GroupResult};
-use super::change::{Change, Group, Guard, Proposal, Touched};
+use super::answer::{IdempotencyRecord, GroupResult};
+use super::change::{Change, Group, Guard, Proposal, WriteTarget};
 use super::conflict::Conflict;
-use super::event::Event;
+use super::event::StateEvent;
 use super::object::ObjectKey;
 
 /// The result of applying a proposal.
@@ -25,14 +25,14 @@ pub struct Applied {
     /// One result per group, in proposal order.
     pub results: Vec<GroupResult>,
     /// The resulting events, in the order of the changes.
-    pub events: Vec<Event>,
+    pub events: Vec<StateEvent>,
     /// Whether the request id was seen before. If so, the results are the stored ones and the state is
     /// unchanged.
     pub repeated: bool,
 }
 
 /// The log index, time and cause shared by all writes of one group.
-pub(super) struct Entry {
+pub(super) struct WriteContext {
     pub(super) index: u64,
     pub(super) now: Timestamp,
     pub(super) cause: Arc<Cause>,
@@ -44,13 +44,13 @@ impl State {
     /// # Panics
     /// Panics if `index` was already applied. Entries must be applied once and in order.
     pub fn apply(&mut self, index: u64, proposal: &Proposal) -> Applied {
-        self.pass(index);
+        self.skip_entry(index);
         self.newest_time = self.newest_time.max(proposal.now);
-        self.answers.expire(self.newest_time);
-        if let Some(answer) = proposal.request.and_then(|request| self.answers.get(request)) {
+        self.idempotency.expire(self.newest_time);
+        if let Some(record) = proposal.request.and_then(|request| self.idempotency.get(request)) {
             return Applied {
                 index,
-                results: answer.results.clone(),
+                results: record.results.clone(),
                 events: Vec::new(),
                 repeated: true,
             };
@@ -58,11 +58,11 @@ impl State {
         let groups = proposal.groups.len();
         let (mut events, mut results) = (Vec::with_capacity(groups), Vec::with_capacity(groups));
         // Few proposals change an object twice, so track the written objects only for those.
-        let mut touched = touches_twice(proposal).then(BTreeSet::new);
+        let mut touched = has_duplicate_targets(proposal).then(BTreeSet::new);
         let shared = Arc::new(proposal.cause.clone());
         for group in &proposal.groups {
             let own = group.cause.clone().map(Arc::new);
-            let entry = Entry {
+            let entry = WriteContext {
                 index,
                 now: proposal.now,
                 cause: own.unwrap_or_else(|| Arc::clone(&shared)),
@@ -70,16 +70,16 @@ impl State {
             results.push(self.apply_group(&entry, group, touched.as_mut(), &mut events));
         }
         if let (Some(request), true) = (proposal.request, results.iter().any(Result::is_ok)) {
-            self.answers.keep(
+            self.idempotency.insert(
                 request,
-                Answer {
+                IdempotencyRecord {
                     index,
                     at: proposal.now,
                     results: results.clone(),
                 },
             );
         }
-        self.follow_trail(index, &results, &events);
+        self.update_checksum(index, &results, &events);
         Applied {
             index,
             results,
@@ -92,7 +92,7 @@ impl State {
     ///
     /// # Panics
     /// Panics if `index` was already applied. Entries must be applied once and in order.
-    pub fn pass(&mut self, index: u64) {
+    pub fn skip_entry(&mut self, index: u64) {
         assert!(
             index > self.index,
             "entry {index} comes after entry {}",
@@ -104,26 +104,26 @@ impl State {
     /// Returns the stored result of a write request, until it expires. A result is stored only if at least
     /// one group was applied, so a request that failed with a conflict can be retried under the same id.
     #[must_use]
-    pub fn answer(&self, request: shoal_proto::id::RequestId) -> Option<&Answer> {
-        self.answers.get(request)
+    pub fn idempotency_record(&self, request: shoal_proto::id::RequestId) -> Option<&IdempotencyRecord> {
+        self.idempotency.get(request)
     }
 
     fn apply_group(
         &mut self,
-        entry: &Entry,
+        entry: &WriteContext,
         group: &Group,
-        touched: Option<&mut BTreeSet<Touched>>,
-        events: &mut Vec<Event>,
+        touched: Option<&mut BTreeSet<WriteTarget>>,
+        events: &mut Vec<StateEvent>,
     ) -> GroupResult {
         for guard in &group.guards {
-            self.check(guard)?;
+            self.check_guard(guard)?;
         }
         match touched {
-            Some(touched) => self.touch(group, touched)?,
+            Some(touched) => self.claim_targets(group, touched)?,
             None => group
                 .changes
                 .iter()
-                .try_for_each(|change| self.check_possible(change))?,
+                .try_for_each(|change| self.validate_change(change))?,
         }
         let mut written = Vec::with_capacity(group.changes.len());
         written.extend(
@@ -137,25 +137,25 @@ impl State {
 
     /// Validates the group's changes and adds their targets to `touched`. Fails if a change is invalid or its
     /// target is already in the set.
-    fn touch(&self, group: &Group, touched: &mut BTreeSet<Touched>) -> Result<(), Conflict> {
-        for (nth, change) in group.changes.iter().enumerate() {
-            let is_first = touched.insert(change.touches());
-            let possible = match is_first {
-                true => self.check_possible(change),
-                false => Err(Conflict::ChangedTwice(change.about())),
+    fn claim_targets(&self, group: &Group, touched: &mut BTreeSet<WriteTarget>) -> Result<(), Conflict> {
+        for (index, change) in group.changes.iter().enumerate() {
+            let is_first = touched.insert(change.target());
+            let result = match is_first {
+                true => self.validate_change(change),
+                false => Err(Conflict::ChangedTwice(change.describe_target())),
             };
-            if possible.is_err() {
+            if result.is_err() {
                 // The group is rejected, so release the targets that it added.
-                for change in &group.changes[..nth + usize::from(is_first)] {
-                    touched.remove(&change.touches());
+                for change in &group.changes[..index + usize::from(is_first)] {
+                    touched.remove(&change.target());
                 }
-                return possible;
+                return result;
             }
         }
         Ok(())
     }
 
-    fn check(&self, guard: &Guard) -> Result<(), Conflict> {
+    fn check_guard(&self, guard: &Guard) -> Result<(), Conflict> {
         match guard {
             Guard::At { key, version } => self.check_version(key, *version),
             Guard::StatusAt { key, version } => self.check_status_version(key, *version),
@@ -241,10 +241,10 @@ impl State {
     fn check_subnet(&self, network: NetworkId, subnet: Subnet) -> Result<(), Conflict> {
         let others = self.networks().filter(|other| other.id != network);
         for other in others {
-            if let Some(theirs) = other.subnet.filter(|theirs| theirs.overlaps(subnet)) {
+            if let Some(other_subnet) = other.subnet.filter(|other_subnet| other_subnet.overlaps(subnet)) {
                 return Err(Conflict::SubnetTaken {
                     subnet,
-                    theirs,
+                    theirs: other_subnet,
                     holder: other.id,
                 });
             }
@@ -294,7 +294,7 @@ impl State {
     }
 
     /// Validates a change. Runs before any write of the group, so that the group cannot fail halfway.
-    fn check_possible(&self, change: &Change) -> Result<(), Conflict> {
+    fn validate_change(&self, change: &Change) -> Result<(), Conflict> {
         match change {
             Change::Delete(key) if self.object(key).is_none() => Err(Conflict::Missing(key.clone())),
             Change::BlobChunk(chunk) => self.check_chunk(chunk),
@@ -304,13 +304,13 @@ impl State {
     }
 }
 
-fn touches_twice(proposal: &Proposal) -> bool {
+fn has_duplicate_targets(proposal: &Proposal) -> bool {
     let changes = proposal.groups.iter().flat_map(|group| &group.changes);
-    let touched = changes.map(Change::touches);
+    let touched = changes.map(Change::target);
     if touched.clone().is_sorted_by(|one, next| one < next) {
         return false;
     }
-    let mut touched: Vec<Touched> = touched.collect();
+    let mut touched: Vec<WriteTarget> = touched.collect();
     touched.sort();
     touched.windows(2).any(|pair| pair[0] == pair[1])
 }

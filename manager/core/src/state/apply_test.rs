@@ -1,15 +1,15 @@
 use std::sync::Arc;
 
 use shoal_proto::node::Availability;
-use shoal_proto::object::{Actor, Cause, Kind};
+use shoal_proto::object::{Actor, Cause, ObjectKind};
 use shoal_proto::registry::Registry;
 use shoal_proto::service::{IngressPort, Protocol};
 use shoal_proto::task::{DesiredState, TaskState};
 
 use crate::fixture::{Fixture, discard};
-use crate::state::Effect;
-use crate::state::limit::{ANSWERS_KEPT_MS, ANSWERS_MAX};
-use crate::state::{Change, Conflict, Event, Group, Guard, ObjectKey, Proposal};
+use crate::state::WriteEffect;
+use crate::state::limit::{IDEMPOTENCY_TTL_MS, IDEMPOTENCY_RECORDS_MAX};
+use crate::state::{Change, Conflict, StateEvent, Group, Guard, ObjectKey, Proposal};
 
 fn registry(host: &str) -> Registry {
     Registry {
@@ -21,10 +21,10 @@ fn registry(host: &str) -> Registry {
 }
 
 #[test]
-fn the_state_counts_versions_and_writes_down_when_and_by_whom() {
+fn write_updates_version_time_and_cause() {
     let mut fixture = Fixture::new();
     let (web, _) = fixture.service("web", 1);
-    let made = fixture.state.service(web).unwrap().meta.clone();
+    let created = fixture.state.service(web).unwrap().meta.clone();
     let mut changed = (**fixture.state.service(web).unwrap()).clone();
     changed.settings.labels.insert("a".to_owned(), "b".to_owned());
     fixture.now = fixture.now + 5;
@@ -36,13 +36,13 @@ fn the_state_counts_versions_and_writes_down_when_and_by_whom() {
     group.put(changed);
     let applied = fixture.apply(&Proposal::new(fixture.now, cause.clone(), vec![group]));
     let meta = &fixture.state.service(web).unwrap().meta;
-    assert_eq!((made.version, meta.version), (1, 2));
-    assert_eq!((meta.created_at, meta.updated_at), (made.created_at, fixture.now));
+    assert_eq!((created.version, meta.version), (1, 2));
+    assert_eq!((meta.created_at, meta.updated_at), (created.created_at, fixture.now));
     assert_eq!((meta.changed_at, &*meta.cause), (applied.index, &cause));
 }
 
 #[test]
-fn all_that_one_entry_writes_shares_its_cause() {
+fn objects_of_one_entry_share_their_cause() {
     let mut fixture = Fixture::new();
     let groups = ["a", "b"].map(|host| {
         let mut group = Group::new();
@@ -55,7 +55,7 @@ fn all_that_one_entry_writes_shares_its_cause() {
 }
 
 #[test]
-fn of_two_writers_that_read_the_same_version_one_is_refused() {
+fn second_write_at_the_same_version_conflicts() {
     let mut fixture = Fixture::new();
     let (web, _) = fixture.service("web", 1);
     let read = fixture.state.service(web).unwrap().clone();
@@ -75,7 +75,7 @@ fn of_two_writers_that_read_the_same_version_one_is_refused() {
 }
 
 #[test]
-fn a_group_that_relies_on_an_object_is_refused_once_that_object_changed_or_went() {
+fn guard_fails_after_the_object_changes_or_is_deleted() {
     let mut fixture = Fixture::new();
     let node = fixture.node();
     let seen = fixture.state.node(node).unwrap().clone();
@@ -103,7 +103,7 @@ fn a_group_that_relies_on_an_object_is_refused_once_that_object_changed_or_went(
 }
 
 #[test]
-fn what_rests_on_the_status_of_a_node_is_refused_once_that_changed() {
+fn status_guard_fails_after_the_status_changes() {
     let mut fixture = Fixture::new();
     let node = fixture.node();
     let seen = fixture.state.node(node).unwrap().clone();
@@ -125,7 +125,7 @@ fn what_rests_on_the_status_of_a_node_is_refused_once_that_changed() {
 }
 
 #[test]
-fn an_object_that_must_not_exist_is_made_once() {
+fn creating_an_existing_object_conflicts() {
     let mut fixture = Fixture::new();
     fixture.put(registry("hub"));
     let exists = Err(Conflict::Exists(ObjectKey::Registry("hub".to_owned())));
@@ -133,19 +133,19 @@ fn an_object_that_must_not_exist_is_made_once() {
 }
 
 #[test]
-fn names_are_unique_per_kind_whatever_their_case_and_free_again_after_removal() {
+fn names_are_unique_per_kind_ignoring_case_until_removal() {
     let mut fixture = Fixture::new();
     let (web, _) = fixture.service("Web", 1);
     let taken = Guard::NameFree {
-        kind: Kind::Service,
+        kind: ObjectKind::Service,
         name: "wEB".to_owned(),
     };
     let other_kind = Guard::NameFree {
-        kind: Kind::Secret,
+        kind: ObjectKind::Secret,
         name: "web".to_owned(),
     };
     let conflict = Conflict::NameTaken {
-        kind: Kind::Service,
+        kind: ObjectKind::Service,
         name: "wEB".to_owned(),
         holder: ObjectKey::Service(web),
     };
@@ -184,7 +184,7 @@ fn two_services_cannot_publish_one_port() {
 }
 
 #[test]
-fn a_group_is_applied_whole_or_not_at_all_and_does_not_touch_the_others() {
+fn groups_are_atomic_and_independent() {
     let mut fixture = Fixture::new();
     fixture.put(registry("taken"));
     let mut bad = Group::new();
@@ -205,8 +205,8 @@ fn a_proposal_changes_an_object_at_most_once() {
             .change(Change::Put(registry("a").into()))
             .change(Change::Put(registry("a").into()));
     };
-    let refused = Err(Conflict::ChangedTwice("registry a".to_owned()));
-    assert_eq!(fixture.group(twice), refused);
+    let conflict_result = Err(Conflict::ChangedTwice("registry a".to_owned()));
+    assert_eq!(fixture.group(twice), conflict_result);
     let groups = [(); 2].map(|()| {
         let mut group = Group::new();
         group.change(Change::Put(registry("a").into()));
@@ -214,7 +214,7 @@ fn a_proposal_changes_an_object_at_most_once() {
     });
     let results = fixture.groups(groups.into()).results;
     assert!(results[0].is_ok());
-    assert_eq!(results[1], refused);
+    assert_eq!(results[1], conflict_result);
 }
 
 #[test]
@@ -223,7 +223,7 @@ fn plan_and_status_of_a_task_may_change_in_one_proposal() {
     let node = fixture.node();
     let web = fixture.service("web", 1);
     let task = fixture.task(web, 1, Some(node), TaskState::Assigned);
-    let mut planned = fixture.read(task);
+    let mut planned = fixture.get_task(task);
     planned.plan.desired = DesiredState::Shutdown;
     let status = shoal_proto::task::TaskStatus {
         state: TaskState::Running,
@@ -241,9 +241,9 @@ fn plan_and_status_of_a_task_may_change_in_one_proposal() {
     assert!(
         written
             .iter()
-            .all(|row| row.effect == Effect::Written && row.version == 2)
+            .all(|row| row.effect == WriteEffect::Applied && row.version == 2)
     );
-    let task = fixture.read(task);
+    let task = fixture.get_task(task);
     assert_eq!(
         (task.plan.desired, task.status.state),
         (DesiredState::Shutdown, TaskState::Running)
@@ -251,7 +251,7 @@ fn plan_and_status_of_a_task_may_change_in_one_proposal() {
 }
 
 #[test]
-fn deleting_what_is_not_there_is_a_conflict() {
+fn deleting_a_missing_object_conflicts() {
     let mut fixture = Fixture::new();
     let key = ObjectKey::Registry("none".to_owned());
     let missing = Err(Conflict::Missing(key.clone()));
@@ -272,7 +272,7 @@ fn events_carry_the_object_before_and_after() {
     let after = fixture.state.object(&ObjectKey::Service(web)).unwrap();
     assert_eq!(
         put,
-        [Event::Put {
+        [StateEvent::Put {
             before,
             after: after.clone()
         }]
@@ -281,12 +281,12 @@ fn events_carry_the_object_before_and_after() {
     group.delete(fixture.state.service(web).unwrap().clone());
     assert_eq!(
         fixture.groups(vec![group]).events,
-        [Event::Delete { before: after }]
+        [StateEvent::Delete { before: after }]
     );
 }
 
 #[test]
-fn a_repeated_call_gets_the_first_answer_and_does_nothing() {
+fn repeated_request_returns_the_stored_result() {
     let mut fixture = Fixture::new();
     let request = fixture.ids.request(fixture.now);
     let mut group = Group::new();
@@ -298,11 +298,11 @@ fn a_repeated_call_gets_the_first_answer_and_does_nothing() {
     assert_eq!(first.results, again.results);
     assert!(again.events.is_empty());
     assert_eq!(fixture.state.registry("a").unwrap().meta.version, 1);
-    assert_eq!(fixture.state.answer(request).unwrap().index, first.index);
+    assert_eq!(fixture.state.idempotency_record(request).unwrap().index, first.index);
 }
 
 #[test]
-fn a_call_that_met_a_conflict_may_be_tried_again_under_its_id() {
+fn request_id_is_reusable_after_a_conflict() {
     let mut fixture = Fixture::new();
     fixture.put(registry("a"));
     let request = fixture.ids.request(fixture.now);
@@ -317,7 +317,7 @@ fn a_call_that_met_a_conflict_may_be_tried_again_under_its_id() {
 }
 
 #[test]
-fn answers_are_forgotten_by_age_and_by_number() {
+fn idempotency_records_expire_by_age_and_count() {
     let mut fixture = Fixture::new();
     let call = |fixture: &mut Fixture| {
         let request = fixture.ids.request(fixture.now);
@@ -327,18 +327,18 @@ fn answers_are_forgotten_by_age_and_by_number() {
         request
     };
     let first = call(&mut fixture);
-    fixture.now = fixture.now + ANSWERS_KEPT_MS;
+    fixture.now = fixture.now + IDEMPOTENCY_TTL_MS;
     let second = call(&mut fixture);
-    assert!(fixture.state.answer(first).is_some());
+    assert!(fixture.state.idempotency_record(first).is_some());
     fixture.now = fixture.now + 1;
-    for _ in 0..ANSWERS_MAX {
+    for _ in 0..IDEMPOTENCY_RECORDS_MAX {
         call(&mut fixture);
     }
-    assert!(fixture.state.answer(first).is_none());
-    assert!(fixture.state.answer(second).is_some());
+    assert!(fixture.state.idempotency_record(first).is_none());
+    assert!(fixture.state.idempotency_record(second).is_some());
     call(&mut fixture);
     call(&mut fixture);
-    assert!(fixture.state.answer(second).is_none());
+    assert!(fixture.state.idempotency_record(second).is_none());
 }
 
 #[test]
@@ -362,11 +362,11 @@ fn indexes_follow_a_task_from_node_to_removal() {
     assert_eq!(
         fixture
             .state
-            .tasks_of_slot(web.0, fixture.read(task).plan.slot)
+            .tasks_of_slot(web.0, fixture.get_task(task).plan.slot)
             .count(),
         1
     );
-    let read = fixture.read(task);
+    let read = fixture.get_task(task);
     fixture.group(|group| discard(group.delete(read))).unwrap();
     assert_eq!(fixture.state.tasks_on_node(node).count(), 0);
     assert_eq!(fixture.state.tasks_of_service(web.0).count(), 0);

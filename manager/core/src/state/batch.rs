@@ -11,20 +11,20 @@ use shoal_proto::network::ingress_network;
 use shoal_proto::task::Task;
 use shoal_proto::view::View;
 
-use super::event::Event;
+use super::event::StateEvent;
 use super::object::Object;
 
 /// The events of one log entry, in order.
 #[derive(Debug)]
-pub struct Batch {
-    events: Box<[Event]>,
+pub struct EventBatch {
+    events: Box<[StateEvent]>,
     /// Built on first use, so followers never build it.
-    index: OnceLock<Index>,
+    index: OnceLock<BatchIndex>,
 }
 
 /// Positions of events in the batch.
 #[derive(Debug, Default)]
-struct Index {
+struct BatchIndex {
     /// Events that may concern every node.
     general: Vec<u32>,
     /// Task events, sorted by the task's node.
@@ -35,15 +35,15 @@ struct Index {
     by_network: BTreeMap<NetworkId, Vec<u32>>,
 }
 
-impl Batch {
+impl EventBatch {
     /// Returns the cluster, registry, node, service and network events.
-    pub fn general(&self) -> impl Iterator<Item = &Event> {
-        self.index().general.iter().map(|at| &self.events[*at as usize])
+    pub fn general(&self) -> impl Iterator<Item = &StateEvent> {
+        self.index().general.iter().map(|position| &self.events[*position as usize])
     }
 
     /// Returns every event that may change the assignments or the view of the node with this view. The result
     /// is unordered and may contain duplicates.
-    pub fn concerning<'b>(&'b self, view: &View) -> impl Iterator<Item = &'b Event> {
+    pub fn relevant_to<'b>(&'b self, view: &View) -> impl Iterator<Item = &'b StateEvent> {
         let index = self.index();
         let first = index.by_node.partition_point(|(node, _)| *node < view.node);
         let own = index.by_node[first..]
@@ -60,18 +60,18 @@ impl Batch {
             .iter()
             .filter(|(id, _)| view.networks.contains_key(id));
         let tasks = own
-            .map(|(_, at)| at)
+            .map(|(_, position)| position)
             .chain(published.flat_map(|(_, all)| all))
             .chain(neighbours.flat_map(|(_, all)| all));
-        self.general().chain(tasks.map(|at| &self.events[*at as usize]))
+        self.general().chain(tasks.map(|position| &self.events[*position as usize]))
     }
 
-    fn index(&self) -> &Index {
+    fn index(&self) -> &BatchIndex {
         self.index.get_or_init(|| {
-            let mut index = Index::default();
-            for (at, event) in (0..).zip(&self.events) {
+            let mut index = BatchIndex::default();
+            for (position, event) in (0..).zip(&self.events) {
                 for object in [event.before(), event.after()].into_iter().flatten() {
-                    index.add(at, object);
+                    index.add(position, object);
                 }
             }
             index.by_node.sort_unstable();
@@ -81,38 +81,38 @@ impl Batch {
     }
 }
 
-impl Index {
-    fn add(&mut self, at: u32, object: &Object) {
+impl BatchIndex {
+    fn add(&mut self, position: u32, object: &Object) {
         match object {
-            Object::Task(task) => self.add_task(at, task),
+            Object::Task(task) => self.add_task(position, task),
             Object::Cluster(_)
             | Object::Registry(_)
             | Object::Node(_)
             | Object::Service(_)
-            | Object::Network(_) => push_once(&mut self.general, at),
+            | Object::Network(_) => push_once(&mut self.general, position),
             _ => {}
         }
     }
 
-    fn add_task(&mut self, at: u32, task: &Task) {
-        self.by_node.extend(task.plan.node.map(|node| (node, at)));
+    fn add_task(&mut self, position: u32, task: &Task) {
+        self.by_node.extend(task.plan.node.map(|node| (node, position)));
         for (network, _) in &task.plan.addresses {
-            push_once(self.by_service.entry(task.plan.service).or_default(), at);
+            push_once(self.by_service.entry(task.plan.service).or_default(), position);
             if *network != ingress_network() {
-                push_once(self.by_network.entry(*network).or_default(), at);
+                push_once(self.by_network.entry(*network).or_default(), position);
             }
         }
     }
 }
 
-fn push_once(positions: &mut Vec<u32>, at: u32) {
-    if positions.last() != Some(&at) {
-        positions.push(at);
+fn push_once(positions: &mut Vec<u32>, position: u32) {
+    if positions.last() != Some(&position) {
+        positions.push(position);
     }
 }
 
-impl From<Vec<Event>> for Batch {
-    fn from(events: Vec<Event>) -> Self {
+impl From<Vec<StateEvent>> for EventBatch {
+    fn from(events: Vec<StateEvent>) -> Self {
         Self {
             events: events.into(),
             index: OnceLock::new(),
@@ -120,10 +120,10 @@ impl From<Vec<Event>> for Batch {
     }
 }
 
-impl Deref for Batch {
-    type Target = [Event];
+impl Deref for EventBatch {
+    type Target = [StateEvent];
 
-    fn deref(&self) -> &[Event] {
+    fn deref(&self) -> &[StateEvent] {
         &self.events
     }
 }

@@ -12,7 +12,7 @@ use shoal_proto::digest::Digest;
 use shoal_proto::time::Timestamp;
 
 /// How long an unreferenced blob is retained.
-pub const BLOB_UNUSED_MS: u64 = 3_600 * 1_000;
+pub const BLOB_RETENTION_MS: u64 = 3_600 * 1_000;
 
 /// Maximum chunk size, chosen to keep a log entry below its size limit.
 pub const BLOB_CHUNK_BYTES_MAX: usize = 512 * 1024;
@@ -21,11 +21,11 @@ pub const BLOB_CHUNK_BYTES_MAX: usize = 512 * 1024;
 pub const BLOB_BYTES_MAX: usize = shoal_proto::config::CONFIG_BYTES_MAX;
 
 /// Maximum total size of all blobs.
-pub const BLOBS_BYTES_MAX: u64 = 256 * 1024 * 1024;
+pub const BLOB_STORE_BYTES_MAX: u64 = 256 * 1024 * 1024;
 
 /// Reference-counted bytes. The `Debug` output shows only the length.
 #[derive(Clone, Default, PartialEq, Eq)]
-pub struct Bytes(pub Arc<[u8]>);
+pub struct BlobBytes(pub Arc<[u8]>);
 
 /// One part of a blob upload.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -37,7 +37,7 @@ pub struct Chunk {
     /// The chunk's byte offset in the blob. Resending a stored chunk is harmless.
     pub offset: u64,
     /// The data, at most [`BLOB_CHUNK_BYTES_MAX`] bytes.
-    pub bytes: Bytes,
+    pub bytes: BlobBytes,
 }
 
 /// A complete or partially uploaded blob.
@@ -46,7 +46,7 @@ pub struct Blob {
     /// The size of the complete blob.
     pub total_bytes: u64,
     /// The prefix uploaded so far.
-    pub bytes: Bytes,
+    pub bytes: BlobBytes,
     /// The time of the last chunk, or of the last change to a secret or config that uses the blob. The
     /// retention period starts here.
     pub touched_at: Timestamp,
@@ -60,48 +60,48 @@ impl Blob {
     }
 }
 
-impl From<Vec<u8>> for Bytes {
+impl From<Vec<u8>> for BlobBytes {
     fn from(bytes: Vec<u8>) -> Self {
         Self(bytes.into())
     }
 }
 
-impl fmt::Debug for Bytes {
+impl fmt::Debug for BlobBytes {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} bytes", self.0.len())
     }
 }
 
-impl Serialize for Bytes {
+impl Serialize for BlobBytes {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.serialize_bytes(&self.0)
     }
 }
 
-impl<'de> Deserialize<'de> for Bytes {
+impl<'de> Deserialize<'de> for BlobBytes {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_byte_buf(BytesVisitor)
+        deserializer.deserialize_byte_buf(BlobBytesVisitor)
     }
 }
 
-struct BytesVisitor;
+struct BlobBytesVisitor;
 
-impl<'de> Visitor<'de> for BytesVisitor {
-    type Value = Bytes;
+impl<'de> Visitor<'de> for BlobBytesVisitor {
+    type Value = BlobBytes;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("bytes")
     }
 
-    fn visit_bytes<E: serde::de::Error>(self, bytes: &[u8]) -> Result<Bytes, E> {
-        Ok(Bytes(bytes.into()))
+    fn visit_bytes<E: serde::de::Error>(self, bytes: &[u8]) -> Result<BlobBytes, E> {
+        Ok(BlobBytes(bytes.into()))
     }
 
-    fn visit_byte_buf<E: serde::de::Error>(self, bytes: Vec<u8>) -> Result<Bytes, E> {
-        Ok(Bytes(bytes.into()))
+    fn visit_byte_buf<E: serde::de::Error>(self, bytes: Vec<u8>) -> Result<BlobBytes, E> {
+        Ok(BlobBytes(bytes.into()))
     }
 
-    fn visit_seq<A: SeqAccess<'de>>(self, mut seq: A) -> Result<Bytes, A::Error> {
+    fn visit_seq<A: SeqAccess<'de>>(self, mut seq: A) -> Result<BlobBytes, A::Error> {
         let mut bytes = Vec::new();
         while let Some(byte) = seq.next_element()? {
             if bytes.len() == BLOB_BYTES_MAX {
@@ -111,6 +111,6 @@ impl<'de> Visitor<'de> for BytesVisitor {
             }
             bytes.push(byte);
         }
-        Ok(Bytes(bytes.into()))
+        Ok(BlobBytes(bytes.into()))
     }
 }

@@ -8,7 +8,7 @@ use shoal_proto::digest::Digest;
 use shoal_proto::id::{NetworkId, NodeId, RequestId, ServiceId, TaskId};
 use shoal_proto::level;
 use shoal_proto::node::{Node, NodeStatus};
-use shoal_proto::object::{Cause, Kind};
+use shoal_proto::object::{Cause, ObjectKind};
 use shoal_proto::service::{Protocol, Service};
 use shoal_proto::subnet::Subnet;
 use shoal_proto::task::{Task, TaskStatus};
@@ -88,7 +88,7 @@ impl Group {
         let key = object.key();
         match object.meta().version {
             0 => {
-                if let Some(name) = object.held_name() {
+                if let Some(name) = object.unique_name() {
                     self.guards.push(Guard::NameFree {
                         kind: key.kind(),
                         name: name.to_owned(),
@@ -225,7 +225,7 @@ pub enum Guard {
     /// No object of this kind has this name, ignoring case.
     NameFree {
         /// A kind with unique names: service, network, secret, config or stack.
-        kind: Kind,
+        kind: ObjectKind,
         /// The name in its original case.
         name: String,
     },
@@ -298,29 +298,29 @@ pub enum Change {
 
 /// The target of a change. A proposal may write each target at most once.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Touched {
+pub(crate) enum WriteTarget {
     Object(ObjectKey),
     Status(ObjectKey),
     Blob(Digest),
 }
 
 impl Change {
-    pub(crate) fn touches(&self) -> Touched {
+    pub(crate) fn target(&self) -> WriteTarget {
         match self {
-            Self::Put(object) => Touched::Object(object.key()),
-            Self::Delete(key) => Touched::Object(key.clone()),
-            Self::TaskStatus { task, .. } => Touched::Status(ObjectKey::Task(*task)),
-            Self::NodeStatus { node, .. } => Touched::Status(ObjectKey::Node(*node)),
-            Self::BlobChunk(chunk) => Touched::Blob(chunk.digest),
-            Self::BlobDelete(digest) => Touched::Blob(*digest),
+            Self::Put(object) => WriteTarget::Object(object.key()),
+            Self::Delete(key) => WriteTarget::Object(key.clone()),
+            Self::TaskStatus { task, .. } => WriteTarget::Status(ObjectKey::Task(*task)),
+            Self::NodeStatus { node, .. } => WriteTarget::Status(ObjectKey::Node(*node)),
+            Self::BlobChunk(chunk) => WriteTarget::Blob(chunk.digest),
+            Self::BlobDelete(digest) => WriteTarget::Blob(*digest),
         }
     }
     /// Describes the target of the change, for error messages.
-    pub(crate) fn about(&self) -> String {
-        match self.touches() {
-            Touched::Object(key) => key.to_string(),
-            Touched::Status(key) => format!("status of {key}"),
-            Touched::Blob(digest) => format!("content {digest}"),
+    pub(crate) fn describe_target(&self) -> String {
+        match self.target() {
+            WriteTarget::Object(key) => key.to_string(),
+            WriteTarget::Status(key) => format!("status of {key}"),
+            WriteTarget::Blob(digest) => format!("content {digest}"),
         }
     }
 }

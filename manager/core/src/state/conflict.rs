@@ -5,7 +5,7 @@ use std::net::Ipv4Addr;
 use serde::{Deserialize, Serialize};
 use shoal_proto::digest::Digest;
 use shoal_proto::id::{NetworkId, ServiceId};
-use shoal_proto::object::Kind;
+use shoal_proto::object::ObjectKind;
 use shoal_proto::service::Protocol;
 use shoal_proto::subnet::Subnet;
 
@@ -44,7 +44,7 @@ pub enum Conflict {
     #[error("name {name:?} is used already by {holder}")]
     NameTaken {
         /// The object kind within which the name must be unique.
-        kind: Kind,
+        kind: ObjectKind,
         /// The requested name.
         name: String,
         /// The object that has the name.

@@ -12,41 +12,41 @@ use shoal_proto::volume::Volume;
 use super::State;
 
 /// An object before and after a change. `None` means that it did not exist on that side.
-pub type Difference<'a, T> = (Option<&'a Arc<T>>, Option<&'a Arc<T>>);
+pub type ObjectDiff<'a, T> = (Option<&'a Arc<T>>, Option<&'a Arc<T>>);
 
 impl State {
     /// Returns the nodes that differ from `older`.
-    pub fn nodes_since<'a>(&'a self, older: &'a Self) -> impl Iterator<Item = Difference<'a, Node>> {
+    pub fn nodes_since<'a>(&'a self, older: &'a Self) -> impl Iterator<Item = ObjectDiff<'a, Node>> {
         self.nodes.differences(&older.nodes)
     }
 
     /// Returns the services that differ from `older`.
-    pub fn services_since<'a>(&'a self, older: &'a Self) -> impl Iterator<Item = Difference<'a, Service>> {
+    pub fn services_since<'a>(&'a self, older: &'a Self) -> impl Iterator<Item = ObjectDiff<'a, Service>> {
         self.services.differences(&older.services)
     }
 
     /// Returns the revisions that differ from `older`.
-    pub fn revisions_since<'a>(&'a self, older: &'a Self) -> impl Iterator<Item = Difference<'a, Revision>> {
+    pub fn revisions_since<'a>(&'a self, older: &'a Self) -> impl Iterator<Item = ObjectDiff<'a, Revision>> {
         self.revisions.differences(&older.revisions)
     }
 
     /// Returns the slots that differ from `older`.
-    pub fn slots_since<'a>(&'a self, older: &'a Self) -> impl Iterator<Item = Difference<'a, Slot>> {
+    pub fn slots_since<'a>(&'a self, older: &'a Self) -> impl Iterator<Item = ObjectDiff<'a, Slot>> {
         self.slots.differences(&older.slots)
     }
 
     /// Returns the tasks that differ from `older`.
-    pub fn tasks_since<'a>(&'a self, older: &'a Self) -> impl Iterator<Item = Difference<'a, Task>> {
+    pub fn tasks_since<'a>(&'a self, older: &'a Self) -> impl Iterator<Item = ObjectDiff<'a, Task>> {
         self.tasks.differences(&older.tasks)
     }
 
     /// Returns the networks that differ from `older`.
-    pub fn networks_since<'a>(&'a self, older: &'a Self) -> impl Iterator<Item = Difference<'a, Network>> {
+    pub fn networks_since<'a>(&'a self, older: &'a Self) -> impl Iterator<Item = ObjectDiff<'a, Network>> {
         self.networks.differences(&older.networks)
     }
 
     /// Returns the volumes that differ from `older`.
-    pub fn volumes_since<'a>(&'a self, older: &'a Self) -> impl Iterator<Item = Difference<'a, Volume>> {
+    pub fn volumes_since<'a>(&'a self, older: &'a Self) -> impl Iterator<Item = ObjectDiff<'a, Volume>> {
         self.volumes.differences(&older.volumes)
     }
 }

@@ -10,7 +10,7 @@ use serde::de::DeserializeOwned;
 use shoal_proto::level::{self, Layout};
 
 use super::change::{Change, FORMAT, Proposal};
-use super::limit::{ENTRY_BYTES_MAX, LimitError, within};
+use super::limit::{ENTRY_BYTES_MAX, LimitError, check_limit};
 use super::{LEVEL, Object, State};
 
 const HEADER_BYTES: usize = 6;
@@ -49,24 +49,24 @@ pub enum DecodeError {
         found: usize,
     },
     /// The input has an unsupported format, such as that of a newer build.
-    #[error("{what} has format {found}, this build reads up to {known}: install a newer one")]
+    #[error("{what} has format {found}, this build reads up to {supported}: install a newer one")]
     Format {
         /// `snapshot` or `proposal`.
         what: &'static str,
         /// The format in the header.
         found: u16,
         /// The format that this build supports.
-        known: u16,
+        supported: u16,
     },
     /// The input was written at a newer level.
-    #[error("{what} has level {found}, this build understands up to {known}: install a newer one")]
+    #[error("{what} has level {found}, this build understands up to {supported}: install a newer one")]
     Level {
         /// `snapshot` or `proposal`.
         what: &'static str,
         /// The level in the header.
         found: u32,
         /// The newest level that this build supports.
-        known: u32,
+        supported: u32,
     },
     /// The input is corrupt, or contains a field or variant that this build does not know.
     #[error("{what} of format {format} and level {level} holds what this build does not know")]
@@ -117,7 +117,7 @@ impl Proposal {
     pub fn to_bytes(&self) -> Result<Vec<u8>, EncodeError> {
         self.check_limits()?;
         let bytes = encode(self.level, self)?;
-        within("bytes of an entry", bytes.len(), ENTRY_BYTES_MAX)?;
+        check_limit("bytes of an entry", bytes.len(), ENTRY_BYTES_MAX)?;
         Ok(bytes)
     }
 
@@ -177,14 +177,14 @@ pub(super) fn decode<T: DeserializeOwned>(
         return Err(DecodeError::Format {
             what,
             found: format,
-            known: FORMAT,
+            supported: FORMAT,
         });
     }
     if level > LEVEL {
         return Err(DecodeError::Level {
             what,
             found: level,
-            known: LEVEL,
+            supported: LEVEL,
         });
     }
     let unknown = |source| DecodeError::Unknown {

@@ -45,13 +45,13 @@ fn proposal() -> Proposal {
 }
 
 #[test]
-fn a_proposal_comes_back_as_it_was() {
+fn proposal_round_trips() {
     let bytes = proposal().to_bytes().unwrap();
     assert_eq!(Proposal::from_bytes(&bytes).unwrap(), proposal());
 }
 
 #[test]
-fn a_field_that_this_build_does_not_know_is_an_error_with_format_and_level() {
+fn unknown_field_error_names_format_and_level() {
     let newer = New {
         a: 1,
         kind: NewKind::First,
@@ -65,7 +65,7 @@ fn a_field_that_this_build_does_not_know_is_an_error_with_format_and_level() {
 }
 
 #[test]
-fn a_kind_that_this_build_does_not_know_is_an_error() {
+fn unknown_variant_is_an_error() {
     let newer = (1, NewKind::Second(3));
     let bytes = encode(1, &newer).unwrap();
     assert!(matches!(
@@ -75,7 +75,7 @@ fn a_kind_that_this_build_does_not_know_is_an_error() {
 }
 
 #[test]
-fn a_field_that_an_older_build_did_not_write_takes_its_default() {
+fn missing_field_takes_its_default() {
     let older = Old {
         a: 1,
         kind: OldKind::First,
@@ -92,7 +92,7 @@ fn a_field_that_an_older_build_did_not_write_takes_its_default() {
 }
 
 #[test]
-fn newer_formats_and_levels_are_refused_with_both_numbers() {
+fn rejects_newer_formats_and_levels() {
     let mut bytes = proposal().to_bytes().unwrap();
     bytes[..2].copy_from_slice(&(FORMAT + 1).to_be_bytes());
     let error = Proposal::from_bytes(&bytes).unwrap_err().to_string();
@@ -104,7 +104,7 @@ fn newer_formats_and_levels_are_refused_with_both_numbers() {
 }
 
 #[test]
-fn damage_anywhere_is_an_error_and_never_a_panic() {
+fn rejects_truncated_input_and_trailing_bytes() {
     let bytes = proposal().to_bytes().unwrap();
     for end in 0..bytes.len() {
         assert!(Proposal::from_bytes(&bytes[..end]).is_err());
@@ -114,7 +114,7 @@ fn damage_anywhere_is_an_error_and_never_a_panic() {
 }
 
 #[test]
-fn an_entry_over_the_limit_is_refused_before_it_is_written() {
+fn rejects_an_oversized_entry() {
     let mut proposal = proposal();
     let mut group = Group::new();
     group.put(Registry {
@@ -130,7 +130,7 @@ fn an_entry_over_the_limit_is_refused_before_it_is_written() {
 }
 
 #[test]
-fn the_id_of_a_container_is_written_as_its_text() {
+fn container_id_encodes_as_text() {
     let text = "0af".repeat(22)[..64].to_owned();
     let bytes = rmp_serde::to_vec(&ContainerId::from(text.as_str())).unwrap();
     assert_eq!(bytes, rmp_serde::to_vec(&text).unwrap());
@@ -139,7 +139,7 @@ fn the_id_of_a_container_is_written_as_its_text() {
 }
 
 #[test]
-fn ids_are_written_as_their_bytes_and_read_from_their_text_too() {
+fn ids_encode_as_bytes_and_also_decode_from_text() {
     let id = TaskId::new(Timestamp::from_ms(3), 7);
     let bytes = rmp_serde::to_vec(&id).unwrap();
     assert_eq!(bytes.len(), 18);

@@ -5,7 +5,7 @@ use super::object::{Object, ObjectKey};
 /// A write or deletion of one object. It carries the complete object before and after, so consumers need no
 /// further lookup.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Event {
+pub enum StateEvent {
     /// The object was created or updated.
     Put {
         /// The previous value. `None` if the object was created.
@@ -20,7 +20,7 @@ pub enum Event {
     },
 }
 
-impl Event {
+impl StateEvent {
     /// Returns the key of the affected object.
     #[must_use]
     pub fn key(&self) -> ObjectKey {

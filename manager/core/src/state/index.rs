@@ -8,14 +8,14 @@ use imbl::OrdMap;
 use shoal_proto::digest::Digest;
 use shoal_proto::id::{NetworkId, NodeId, RevisionId, ServiceId, StackId, TaskId, VolumeId};
 use shoal_proto::node::Node;
-use shoal_proto::object::Kind;
+use shoal_proto::object::ObjectKind;
 use shoal_proto::service::{NetworkTarget, Protocol, Revision, SlotKey};
 use shoal_proto::task::Task;
 use shoal_proto::time::Timestamp;
 use shoal_proto::view::Peer;
 
 use super::object::{Object, ObjectKey};
-use super::table::{Lists, Multi};
+use super::table::{ListIndex, MultiIndex};
 
 /// The number of consecutive slots that share one task list.
 const PAGE_SLOTS: u64 = 64;
@@ -37,53 +37,53 @@ pub(crate) const fn page_of(slot: SlotKey) -> u64 {
 /// All secondary indexes of a state.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Indexes {
-    pub(crate) names: OrdMap<(Kind, String), ObjectKey>,
+    pub(crate) names: OrdMap<(ObjectKind, String), ObjectKey>,
     /// Keyed by service and by the [`page_of`] the slot.
-    pub(crate) tasks_by_slot: Lists<(ServiceId, u64), (SlotKey, TaskId)>,
-    pub(crate) tasks_by_node: Lists<NodeId, TaskId>,
+    pub(crate) tasks_by_slot: ListIndex<(ServiceId, u64), (SlotKey, TaskId)>,
+    pub(crate) tasks_by_node: ListIndex<NodeId, TaskId>,
     /// The number of tasks per revision.
-    pub(crate) made_of: OrdMap<RevisionId, u64>,
+    pub(crate) task_counts: OrdMap<RevisionId, u64>,
     /// The number of replacement tasks per service.
-    pub(crate) successors: OrdMap<ServiceId, u64>,
-    pub(crate) revisions_by_service: Multi<ServiceId, (u64, RevisionId)>,
-    pub(crate) volumes_by_name: Multi<String, (NodeId, VolumeId)>,
-    pub(crate) volumes_by_node: Multi<NodeId, VolumeId>,
-    pub(crate) volumes_by_service: Multi<ServiceId, VolumeId>,
+    pub(crate) replacement_counts: OrdMap<ServiceId, u64>,
+    pub(crate) revisions_by_service: MultiIndex<ServiceId, (u64, RevisionId)>,
+    pub(crate) volumes_by_name: MultiIndex<String, (NodeId, VolumeId)>,
+    pub(crate) volumes_by_node: MultiIndex<NodeId, VolumeId>,
+    pub(crate) volumes_by_service: MultiIndex<ServiceId, VolumeId>,
     /// Published ports of services that are not removed.
-    pub(crate) ports: Multi<(Protocol, u16), ServiceId>,
-    pub(crate) stack_members: Multi<StackId, ObjectKey>,
+    pub(crate) ports: MultiIndex<(Protocol, u16), ServiceId>,
+    pub(crate) stack_members: MultiIndex<StackId, ObjectKey>,
     /// Service revisions retained by the history of a stack that is not removed.
-    pub(crate) stack_history: Multi<RevisionId, StackId>,
+    pub(crate) stack_history: MultiIndex<RevisionId, StackId>,
     /// The revisions that refer to each secret, config and network.
-    pub(crate) uses: Multi<ObjectKey, RevisionId>,
+    pub(crate) uses: MultiIndex<ObjectKey, RevisionId>,
     /// The holder of each address: a service or a non-terminal task.
-    pub(crate) addresses: Multi<(NetworkId, Ipv4Addr), ObjectKey>,
+    pub(crate) addresses: MultiIndex<(NetworkId, Ipv4Addr), ObjectKey>,
     /// Non-terminal tasks by network and node.
-    pub(crate) carriers: Multi<(NetworkId, NodeId), TaskId>,
+    pub(crate) tasks_by_network_node: MultiIndex<(NetworkId, NodeId), TaskId>,
     /// All tasks with an address on a network, including terminal ones.
-    pub(crate) tasks_by_network: Multi<NetworkId, TaskId>,
+    pub(crate) tasks_by_network: MultiIndex<NetworkId, TaskId>,
     /// Terminal tasks with an address on a network, ordered by end time.
-    pub(crate) ended_by_network: Multi<NetworkId, (Timestamp, TaskId)>,
+    pub(crate) ended_by_network: MultiIndex<NetworkId, (Timestamp, TaskId)>,
     /// The secrets and configs that refer to each blob.
-    pub(crate) blob_holders: Multi<Digest, ObjectKey>,
+    pub(crate) blob_holders: MultiIndex<Digest, ObjectKey>,
     /// The nodes in the overlay.
     pub(crate) peers: OrdMap<NodeId, Peer>,
 }
 
 impl Indexes {
     pub(crate) fn insert(&mut self, object: &Object) {
-        if let Some(name) = object.held_name() {
+        if let Some(name) = object.unique_name() {
             self.names
                 .insert((object.key().kind(), fold_name(name)), object.key());
         }
         if let (Some(stack), false) = (object.stack(), matches!(object, Object::Stack(_))) {
             self.stack_members.insert(stack, object.key());
         }
-        self.each_entry(object, Edit::Insert);
+        self.update_entries(object, IndexEdit::Insert);
     }
 
     pub(crate) fn remove(&mut self, object: &Object) {
-        if let Some(name) = object.held_name() {
+        if let Some(name) = object.unique_name() {
             let entry = (object.key().kind(), fold_name(name));
             if self.names.get(&entry) == Some(&object.key()) {
                 self.names.remove(&entry);
@@ -92,13 +92,13 @@ impl Indexes {
         if let (Some(stack), false) = (object.stack(), matches!(object, Object::Stack(_))) {
             self.stack_members.remove(stack, object.key());
         }
-        self.each_entry(object, Edit::Remove);
+        self.update_entries(object, IndexEdit::Remove);
     }
 
     /// Updates the indexes after a write. Tasks have a fast path, because most writes are either status
     /// reports, which affect no index, or node assignments.
     pub(crate) fn replace(&mut self, before: &Object, after: &Object) {
-        let made_of = |Task { id, plan, .. }: &Task| {
+        let identity = |Task { id, plan, .. }: &Task| {
             (
                 *id,
                 plan.service,
@@ -108,13 +108,13 @@ impl Indexes {
             )
         };
         match (before, after) {
-            (Object::Task(was), Object::Task(is)) if made_of(was) == made_of(is) => {
-                if !is_placed_alike(was, is) {
-                    self.each_place(was, Edit::Remove);
-                    self.each_place(is, Edit::Insert);
+            (Object::Task(old), Object::Task(new)) if identity(old) == identity(new) => {
+                if !has_same_placement(old, new) {
+                    self.update_placement(old, IndexEdit::Remove);
+                    self.update_placement(new, IndexEdit::Insert);
                 }
             }
-            (Object::Node(was), Object::Node(is)) if peer_of(was) == peer_of(is) => {}
+            (Object::Node(old), Object::Node(new)) if peer_of(old) == peer_of(new) => {}
             _ => {
                 self.remove(before);
                 self.insert(after);
@@ -122,32 +122,32 @@ impl Indexes {
         }
     }
 
-    fn each_entry(&mut self, object: &Object, edit: Edit) {
+    fn update_entries(&mut self, object: &Object, edit: IndexEdit) {
         match object {
             Object::Task(task) => {
                 let plan = &task.plan;
                 let page = (plan.service, page_of(plan.slot));
                 edit.on_list(&mut self.tasks_by_slot, page, (plan.slot, task.id));
-                edit.on_count(&mut self.made_of, plan.revision);
+                edit.on_count(&mut self.task_counts, plan.revision);
                 if plan.replaces.is_some() {
-                    edit.on_count(&mut self.successors, plan.service);
+                    edit.on_count(&mut self.replacement_counts, plan.service);
                 }
-                self.each_place(task, edit);
+                self.update_placement(task, edit);
             }
             Object::Node(node) => edit.on_entry(&mut self.peers, node.id, peer_of(node)),
             Object::Revision(revision) => {
-                edit.on(
+                edit.on_multi(
                     &mut self.revisions_by_service,
                     revision.service,
                     (revision.number, revision.id),
                 );
                 for used in used_by(revision) {
-                    edit.on(&mut self.uses, used, revision.id);
+                    edit.on_multi(&mut self.uses, used, revision.id);
                 }
             }
             Object::Service(service) => {
                 for (network, address) in &service.addresses {
-                    edit.on(&mut self.addresses, (*network, *address), object.key());
+                    edit.on_multi(&mut self.addresses, (*network, *address), object.key());
                 }
                 let live = service.removed_at.is_none();
                 for port in service
@@ -156,56 +156,56 @@ impl Indexes {
                     .iter()
                     .filter(|port| live && port.published_port != 0)
                 {
-                    edit.on(&mut self.ports, (port.protocol, port.published_port), service.id);
+                    edit.on_multi(&mut self.ports, (port.protocol, port.published_port), service.id);
                 }
             }
             Object::Volume(volume) => {
-                edit.on(
+                edit.on_multi(
                     &mut self.volumes_by_name,
                     volume.name.clone(),
                     (volume.node, volume.id),
                 );
-                edit.on(&mut self.volumes_by_node, volume.node, volume.id);
-                edit.on(&mut self.volumes_by_service, volume.service, volume.id);
+                edit.on_multi(&mut self.volumes_by_node, volume.node, volume.id);
+                edit.on_multi(&mut self.volumes_by_service, volume.service, volume.id);
             }
             Object::Secret(secret) => {
                 for version in &secret.versions {
-                    edit.on(&mut self.blob_holders, version.digest, object.key());
+                    edit.on_multi(&mut self.blob_holders, version.digest, object.key());
                 }
             }
             Object::Config(config) => {
                 for version in &config.versions {
-                    edit.on(&mut self.blob_holders, version.digest, object.key());
+                    edit.on_multi(&mut self.blob_holders, version.digest, object.key());
                 }
             }
             Object::Stack(stack) if stack.removed_at.is_none() => {
-                let named = stack.revisions.iter().flat_map(|one| one.services.values());
+                let referenced = stack.revisions.iter().flat_map(|one| one.services.values());
                 // Stack revisions share unchanged service revisions, so insert or remove each id only once.
-                for revision in named.collect::<BTreeSet<_>>() {
-                    edit.on(&mut self.stack_history, *revision, stack.id);
+                for revision in referenced.collect::<BTreeSet<_>>() {
+                    edit.on_multi(&mut self.stack_history, *revision, stack.id);
                 }
             }
             _ => {}
         }
     }
 
-    /// Updates the indexes that depend on a task's node, addresses and end time. `is_placed_alike` must
+    /// Updates the indexes that depend on a task's node, addresses and end time. `has_same_placement` must
     /// compare the same fields.
-    fn each_place(&mut self, task: &Task, edit: Edit) {
+    fn update_placement(&mut self, task: &Task, edit: IndexEdit) {
         if let Some(node) = task.plan.node {
             edit.on_list(&mut self.tasks_by_node, node, task.id);
         }
         for (network, address) in &task.plan.addresses {
-            edit.on(&mut self.tasks_by_network, *network, task.id);
+            edit.on_multi(&mut self.tasks_by_network, *network, task.id);
             if task.status.state.is_terminal() {
                 let ended = (task.status.since, task.id);
-                edit.on(&mut self.ended_by_network, *network, ended);
+                edit.on_multi(&mut self.ended_by_network, *network, ended);
                 continue;
             }
             let holder = ObjectKey::Task(task.id);
-            edit.on(&mut self.addresses, (*network, *address), holder);
+            edit.on_multi(&mut self.addresses, (*network, *address), holder);
             if let Some(node) = task.plan.node {
-                edit.on(&mut self.carriers, (*network, node), task.id);
+                edit.on_multi(&mut self.tasks_by_network_node, (*network, node), task.id);
             }
         }
     }
@@ -216,28 +216,28 @@ fn peer_of(node: &Node) -> Option<Peer> {
     let Some(IpAddr::V4(host)) = node.status.addr else {
         return None;
     };
-    let about = node.status.description.as_ref();
+    let description = node.status.description.as_ref();
     Some(Peer {
         number: node.plan.overlay?,
         host,
         name: node.name().into_owned(),
-        key: about.and_then(|about| about.tunnel_key),
-        ipv6: about.and_then(|about| about.ipv6.clone()),
+        key: description.and_then(|description| description.wireguard_key),
+        ipv6: description.and_then(|description| description.ipv6.clone()),
     })
 }
 
-fn is_placed_alike(was: &Task, is: &Task) -> bool {
+fn has_same_placement(old: &Task, new: &Task) -> bool {
     let ended = |task: &Task| task.status.state.is_terminal().then_some(task.status.since);
-    was.plan.node == is.plan.node && was.plan.addresses == is.plan.addresses && ended(was) == ended(is)
+    old.plan.node == new.plan.node && old.plan.addresses == new.plan.addresses && ended(old) == ended(new)
 }
 
 #[derive(Clone, Copy)]
-enum Edit {
+enum IndexEdit {
     Insert,
     Remove,
 }
 
-impl Edit {
+impl IndexEdit {
     fn on_count<K: Ord + Copy>(self, index: &mut OrdMap<K, u64>, key: K) {
         match (self, index.get_mut(&key)) {
             (Self::Insert, Some(count)) => *count += 1,
@@ -255,14 +255,14 @@ impl Edit {
         }
     }
 
-    fn on_list<K: Ord + Copy, V: Ord + Copy>(self, index: &mut Lists<K, V>, key: K, value: V) {
+    fn on_list<K: Ord + Copy, V: Ord + Copy>(self, index: &mut ListIndex<K, V>, key: K, value: V) {
         match self {
             Self::Insert => index.insert(key, value),
             Self::Remove => index.remove(key, value),
         }
     }
 
-    fn on<K: Ord + Clone, V: Ord + Clone>(self, index: &mut Multi<K, V>, key: K, value: V) {
+    fn on_multi<K: Ord + Clone, V: Ord + Clone>(self, index: &mut MultiIndex<K, V>, key: K, value: V) {
         match self {
             Self::Insert => index.insert(key, value),
             Self::Remove => index.remove(key, value),

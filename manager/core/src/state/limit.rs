@@ -19,10 +19,10 @@ pub const PROPOSAL_GROUPS_MAX: usize = 1_000;
 pub const GROUP_GUARDS_MAX: usize = 4_000;
 
 /// Maximum number of stored request results.
-pub const ANSWERS_MAX: usize = 10_000;
+pub const IDEMPOTENCY_RECORDS_MAX: usize = 10_000;
 
 /// How long the result of a write request is stored for retries.
-pub const ANSWERS_KEPT_MS: u64 = 15 * 60 * 1_000;
+pub const IDEMPOTENCY_TTL_MS: u64 = 15 * 60 * 1_000;
 
 /// Maximum number of events that a manager buffers for watchers.
 pub const WATCH_EVENTS_MAX: usize = 20_000;
@@ -43,7 +43,7 @@ pub struct LimitError {
 ///
 /// # Errors
 /// Fails if `found` exceeds `limit`.
-pub fn within(what: &'static str, found: usize, limit: usize) -> Result<(), LimitError> {
+pub fn check_limit(what: &'static str, found: usize, limit: usize) -> Result<(), LimitError> {
     if found > limit {
         return Err(LimitError { what, found, limit });
     }
@@ -57,26 +57,26 @@ impl Proposal {
     /// # Errors
     /// Returns the first limit that is exceeded.
     pub fn check_limits(&self) -> Result<(), LimitError> {
-        within(
+        check_limit(
             "number of groups in a proposal",
             self.groups.len(),
             PROPOSAL_GROUPS_MAX,
         )?;
         let objects = self.groups.iter().map(|group| group.changes.len()).sum();
-        within(
+        check_limit(
             "number of objects in a transaction",
             objects,
             TRANSACTION_OBJECTS_MAX,
         )?;
         for group in &self.groups {
-            within(
+            check_limit(
                 "number of guards in a group",
                 group.guards.len(),
                 GROUP_GUARDS_MAX,
             )?;
             for change in &group.changes {
                 if let Change::BlobChunk(chunk) = change {
-                    within(
+                    check_limit(
                         "bytes of a piece of content",
                         chunk.bytes.0.len(),
                         BLOB_CHUNK_BYTES_MAX,

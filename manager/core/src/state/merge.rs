@@ -16,8 +16,8 @@ pub(crate) fn task_report(
     report: &TaskStatus,
 ) -> Option<TaskStatus> {
     let stored = &task.status;
-    let older = report.epoch < stored.epoch || report.epoch < node_epoch;
-    if task.plan.node != Some(node) || older || stored.state.is_terminal() || report.state < stored.state {
+    let is_stale = report.epoch < stored.epoch || report.epoch < node_epoch;
+    if task.plan.node != Some(node) || is_stale || stored.state.is_terminal() || report.state < stored.state {
         return None;
     }
     let mut merged = report.clone();
@@ -25,7 +25,7 @@ pub(crate) fn task_report(
     if merged.state == stored.state {
         merged.since = stored.since;
     }
-    keep_facts(&mut merged, stored);
+    carry_over_fields(&mut merged, stored);
     if merged == *stored {
         return None;
     }
@@ -42,12 +42,12 @@ pub(crate) fn task_plan(stored: &TaskStatus, planned: &TaskStatus) -> TaskStatus
     let mut merged = planned.clone();
     merged.version = stored.version + 1;
     merged.epoch = merged.epoch.max(stored.epoch);
-    keep_facts(&mut merged, stored);
+    carry_over_fields(&mut merged, stored);
     merged
 }
 
 /// Carries the container id and the start time over to later states.
-fn keep_facts(merged: &mut TaskStatus, stored: &TaskStatus) {
+fn carry_over_fields(merged: &mut TaskStatus, stored: &TaskStatus) {
     if merged.container.is_none() {
         merged.container.clone_from(&stored.container);
     }

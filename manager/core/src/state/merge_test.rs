@@ -6,17 +6,17 @@ use crate::fixture::Fixture;
 use crate::state::Change;
 
 #[test]
-fn a_report_moves_a_task_on_and_never_back() {
+fn report_never_moves_a_task_backwards() {
     let mut fixture = Fixture::new();
     let node = fixture.node();
     let web = fixture.service("web", 1);
     let task = fixture.task(web, 1, Some(node), TaskState::Assigned);
     fixture.report(task, node, TaskState::Running, 1);
     fixture.report(task, node, TaskState::Ready, 1);
-    assert_eq!(fixture.read(task).status.state, TaskState::Running);
+    assert_eq!(fixture.get_task(task).status.state, TaskState::Running);
     fixture.report(task, node, TaskState::Failed, 1);
     fixture.report(task, node, TaskState::Orphaned, 1);
-    let status = fixture.read(task).status;
+    let status = fixture.get_task(task).status;
     assert_eq!((status.state, status.version), (TaskState::Failed, 3));
 }
 
@@ -27,10 +27,10 @@ fn a_report_of_an_older_epoch_or_of_another_node_is_ignored() {
     let web = fixture.service("web", 1);
     let task = fixture.task(web, 1, Some(node), TaskState::Assigned);
     fixture.report(task, other, TaskState::Running, 9);
-    assert_eq!(fixture.read(task).status.state, TaskState::Assigned);
+    assert_eq!(fixture.get_task(task).status.state, TaskState::Assigned);
     fixture.report(task, node, TaskState::Ready, 3);
     fixture.report(task, node, TaskState::Running, 2);
-    assert_eq!(fixture.read(task).status.state, TaskState::Ready);
+    assert_eq!(fixture.get_task(task).status.state, TaskState::Ready);
     let status = Box::new(NodeStatus {
         epoch: 7,
         state: NodeState::Ready,
@@ -38,26 +38,26 @@ fn a_report_of_an_older_epoch_or_of_another_node_is_ignored() {
     });
     fixture.change(Change::NodeStatus { node, status });
     fixture.report(task, node, TaskState::Running, 6);
-    assert_eq!(fixture.read(task).status.state, TaskState::Ready);
+    assert_eq!(fixture.get_task(task).status.state, TaskState::Ready);
     fixture.report(task, node, TaskState::Running, 7);
-    assert_eq!(fixture.read(task).status.state, TaskState::Running);
+    assert_eq!(fixture.get_task(task).status.state, TaskState::Running);
 }
 
 #[test]
-fn a_report_that_says_nothing_new_is_not_a_change() {
+fn duplicate_report_is_not_a_change() {
     let mut fixture = Fixture::new();
     let node = fixture.node();
     let web = fixture.service("web", 1);
     let task = fixture.task(web, 1, Some(node), TaskState::Assigned);
     fixture.report(task, node, TaskState::Running, 1);
-    let before = fixture.read(task);
+    let before = fixture.get_task(task);
     fixture.now = fixture.now + 1_000;
     fixture.report(task, node, TaskState::Running, 1);
-    assert_eq!(fixture.read(task), before);
+    assert_eq!(fixture.get_task(task), before);
 }
 
 #[test]
-fn what_was_said_once_outlives_the_state_it_was_said_in() {
+fn container_id_and_start_time_survive_later_reports() {
     let mut fixture = Fixture::new();
     let node = fixture.node();
     let web = fixture.service("web", 1);
@@ -77,7 +77,7 @@ fn what_was_said_once_outlives_the_state_it_was_said_in() {
     });
     fixture.now = fixture.now + 1_000;
     fixture.report(task, node, TaskState::Failed, 1);
-    let status = fixture.read(task).status;
+    let status = fixture.get_task(task).status;
     assert_eq!(
         (status.container, status.running_since),
         (Some(ContainerId::from("c1")), Some(started))
@@ -86,15 +86,15 @@ fn what_was_said_once_outlives_the_state_it_was_said_in() {
 }
 
 #[test]
-fn a_plan_made_from_an_old_look_does_not_undo_a_report() {
+fn stale_plan_does_not_undo_a_report() {
     let mut fixture = Fixture::new();
     let node = fixture.node();
     let web = fixture.service("web", 1);
     let task = fixture.task(web, 1, Some(node), TaskState::Assigned);
-    let old = fixture.read(task);
+    let old = fixture.get_task(task);
     fixture.report(task, node, TaskState::Running, 1);
     fixture.put(old);
-    let stored = fixture.read(task);
+    let stored = fixture.get_task(task);
     assert_eq!(
         (stored.status.state, stored.meta.version),
         (TaskState::Running, 2)
@@ -111,14 +111,14 @@ fn managers_end_a_task_whose_agent_is_gone() {
         task.status.state = TaskState::Orphaned;
         task.status.fault = Fault::None;
     });
-    let status = fixture.read(task).status;
+    let status = fixture.get_task(task).status;
     assert_eq!((status.state, status.fault), (TaskState::Orphaned, Fault::None));
     fixture.edit_task(task, |task| task.status.state = TaskState::Failed);
-    assert_eq!(fixture.read(task).status.state, TaskState::Orphaned);
+    assert_eq!(fixture.get_task(task).status.state, TaskState::Orphaned);
 }
 
 #[test]
-fn a_node_keeps_what_a_report_leaves_empty_and_ignores_older_epochs() {
+fn node_report_keeps_empty_fields_and_ignores_older_epochs() {
     let mut fixture = Fixture::new();
     let node = fixture.node();
     let down = |epoch, state| NodeStatus {
@@ -140,7 +140,7 @@ fn a_node_keeps_what_a_report_leaves_empty_and_ignores_older_epochs() {
 }
 
 #[test]
-fn a_plan_of_a_node_leaves_its_status_alone() {
+fn node_plan_write_keeps_the_status() {
     let mut fixture = Fixture::new();
     let node = fixture.node();
     fixture.edit_node(node, |node| node.status = NodeStatus::default());

@@ -67,16 +67,16 @@ use shoal_proto::task::Task;
 use shoal_proto::time::Timestamp;
 use shoal_proto::volume::Volume;
 
-use answer::Answers;
-pub use answer::{Answer, Effect, GroupResult, Written};
+use answer::IdempotencyCache;
+pub use answer::{IdempotencyRecord, WriteEffect, GroupResult, WriteResult};
 pub use apply::Applied;
-pub use batch::Batch;
+pub use batch::EventBatch;
 use blob::Blob;
 pub use change::{Change, FORMAT, Group, Guard, Proposal};
 pub use conflict::Conflict;
-pub use diff::Difference;
+pub use diff::ObjectDiff;
 pub use encode::{DecodeError, EncodeError};
-pub use event::Event;
+pub use event::StateEvent;
 use index::Indexes;
 pub use index::fold_name;
 pub use object::{Object, ObjectKey};
@@ -101,7 +101,7 @@ pub struct State {
     stacks: Table<StackId, Stack>,
     registries: Table<String, Registry>,
     blobs: Table<Digest, Blob>,
-    answers: Answers,
-    trail: Digest,
+    idempotency: IdempotencyCache,
+    checksum: Digest,
     indexes: Indexes,
 }

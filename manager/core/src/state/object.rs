@@ -11,7 +11,7 @@ use shoal_proto::id::{
 };
 use shoal_proto::network::Network;
 use shoal_proto::node::Node;
-use shoal_proto::object::{Kind, Meta};
+use shoal_proto::object::{ObjectKind, Meta};
 use shoal_proto::registry::Registry;
 use shoal_proto::secret::Secret;
 use shoal_proto::service::{Revision, Service, Slot, SlotKey};
@@ -80,20 +80,20 @@ pub enum Object {
 impl ObjectKey {
     /// Returns the kind of the object.
     #[must_use]
-    pub fn kind(&self) -> Kind {
+    pub fn kind(&self) -> ObjectKind {
         match self {
-            Self::Cluster => Kind::Cluster,
-            Self::Node(_) => Kind::Node,
-            Self::Service(_) => Kind::Service,
-            Self::Revision(_) => Kind::Revision,
-            Self::Slot(..) => Kind::Slot,
-            Self::Task(_) => Kind::Task,
-            Self::Network(_) => Kind::Network,
-            Self::Secret(_) => Kind::Secret,
-            Self::Config(_) => Kind::Config,
-            Self::Volume(_) => Kind::Volume,
-            Self::Stack(_) => Kind::Stack,
-            Self::Registry(_) => Kind::Registry,
+            Self::Cluster => ObjectKind::Cluster,
+            Self::Node(_) => ObjectKind::Node,
+            Self::Service(_) => ObjectKind::Service,
+            Self::Revision(_) => ObjectKind::Revision,
+            Self::Slot(..) => ObjectKind::Slot,
+            Self::Task(_) => ObjectKind::Task,
+            Self::Network(_) => ObjectKind::Network,
+            Self::Secret(_) => ObjectKind::Secret,
+            Self::Config(_) => ObjectKind::Config,
+            Self::Volume(_) => ObjectKind::Volume,
+            Self::Stack(_) => ObjectKind::Stack,
+            Self::Registry(_) => ObjectKind::Registry,
         }
     }
 }
@@ -153,7 +153,7 @@ impl Object {
     /// Returns the unique name that the object reserves. `None` if its kind has no unique names or it is
     /// marked as removed.
     #[must_use]
-    pub fn held_name(&self) -> Option<&str> {
+    pub fn unique_name(&self) -> Option<&str> {
         match self {
             Self::Service(service) if service.removed_at.is_none() => Some(&service.name),
             Self::Network(network) => Some(&network.spec.name),

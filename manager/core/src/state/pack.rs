@@ -5,7 +5,7 @@ use shoal_proto::time::Timestamp;
 
 use super::change::{Group, Proposal};
 use super::encode::{EncodeError, encode};
-use super::limit::{ENTRY_BYTES_MAX, PROPOSAL_GROUPS_MAX, TRANSACTION_OBJECTS_MAX, within};
+use super::limit::{ENTRY_BYTES_MAX, PROPOSAL_GROUPS_MAX, TRANSACTION_OBJECTS_MAX, check_limit};
 
 /// The space for groups in a log entry. The remainder is reserved for the proposal's other fields.
 const GROUPS_BYTES_MAX: usize = ENTRY_BYTES_MAX - 64 * 1024;
@@ -21,7 +21,7 @@ impl Proposal {
         let (mut batch, mut objects, mut bytes) = (Vec::new(), 0, 0);
         for group in groups {
             let size = encode(super::LEVEL, &group)?.len();
-            within("bytes of a group", size, GROUPS_BYTES_MAX)?;
+            check_limit("bytes of a group", size, GROUPS_BYTES_MAX)?;
             let full = objects + group.changes.len() > TRANSACTION_OBJECTS_MAX
                 || bytes + size > GROUPS_BYTES_MAX
                 || batch.len() == PROPOSAL_GROUPS_MAX;
@@ -68,7 +68,7 @@ mod tests {
     }
 
     #[test]
-    fn groups_keep_their_order_over_as_many_entries_as_they_need() {
+    fn preserves_group_order_across_entries() {
         let groups: Vec<_> = (0..2_500).map(|number| group(format!("{number:05}"))).collect();
         let proposals = pack(groups.clone());
         assert_eq!(proposals.len(), 3);
@@ -82,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn large_groups_go_into_entries_of_their_own_and_one_too_large_is_refused() {
+    fn splits_by_size_and_rejects_an_oversized_group() {
         let large = || group("x".repeat(300_000));
         assert_eq!(pack(vec![large(), large(), large()]).len(), 3);
         let huge = vec![group("x".repeat(1 << 20))];

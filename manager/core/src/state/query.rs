@@ -13,8 +13,8 @@ use shoal_proto::id::{
 };
 use shoal_proto::network::Network;
 use shoal_proto::node::Node;
-use shoal_proto::object::Kind;
-use shoal_proto::prefix::Prefix;
+use shoal_proto::object::ObjectKind;
+use shoal_proto::prefix::Ipv6Prefix;
 use shoal_proto::registry::Registry;
 use shoal_proto::secret::Secret;
 use shoal_proto::service::{Protocol, Revision, Service, ServiceSpec, Slot, SlotKey, TaskTemplate};
@@ -57,13 +57,13 @@ impl State {
 
     /// Returns the cluster's IPv6 prefix, or `None` before the cluster is initialized.
     #[must_use]
-    pub fn prefix(&self) -> Option<Prefix> {
-        self.cluster().map(|cluster| Prefix::of_cluster(cluster.id))
+    pub fn prefix(&self) -> Option<Ipv6Prefix> {
+        self.cluster().map(|cluster| Ipv6Prefix::of_cluster(cluster.id))
     }
 
     /// Returns the prefix of the IPv6 addresses on a network, or `None` if the network is IPv4-only.
     #[must_use]
-    pub fn prefix_of(&self, network: &Network) -> Option<Prefix> {
+    pub fn prefix_of(&self, network: &Network) -> Option<Ipv6Prefix> {
         self.prefix().filter(|_| network.spec.ipv6)
     }
 
@@ -113,14 +113,14 @@ impl State {
 
     /// Looks up an object by kind and name, ignoring case. Removed services and stacks are excluded.
     #[must_use]
-    pub fn named(&self, kind: Kind, name: &str) -> Option<&ObjectKey> {
+    pub fn named(&self, kind: ObjectKind, name: &str) -> Option<&ObjectKey> {
         self.indexes.names.get(&(kind, fold_name(name)))
     }
 
     /// Looks up a service by name. Removed services are excluded.
     #[must_use]
     pub fn service_named(&self, name: &str) -> Option<&Arc<Service>> {
-        match self.named(Kind::Service, name)? {
+        match self.named(ObjectKind::Service, name)? {
             ObjectKey::Service(id) => self.services.get(id),
             _ => None,
         }
@@ -129,7 +129,7 @@ impl State {
     /// Looks up a network by name.
     #[must_use]
     pub fn network_named(&self, name: &str) -> Option<&Arc<Network>> {
-        match self.named(Kind::Network, name)? {
+        match self.named(ObjectKind::Network, name)? {
             ObjectKey::Network(id) => self.networks.get(id),
             _ => None,
         }
@@ -138,7 +138,7 @@ impl State {
     /// Looks up a secret by name.
     #[must_use]
     pub fn secret_named(&self, name: &str) -> Option<&Arc<Secret>> {
-        match self.named(Kind::Secret, name)? {
+        match self.named(ObjectKind::Secret, name)? {
             ObjectKey::Secret(id) => self.secrets.get(id),
             _ => None,
         }
@@ -147,7 +147,7 @@ impl State {
     /// Looks up a config by name.
     #[must_use]
     pub fn config_named(&self, name: &str) -> Option<&Arc<Config>> {
-        match self.named(Kind::Config, name)? {
+        match self.named(ObjectKind::Config, name)? {
             ObjectKey::Config(id) => self.configs.get(id),
             _ => None,
         }
@@ -156,7 +156,7 @@ impl State {
     /// Looks up a stack by name. Removed stacks are excluded.
     #[must_use]
     pub fn stack_named(&self, name: &str) -> Option<&Arc<Stack>> {
-        match self.named(Kind::Stack, name)? {
+        match self.named(ObjectKind::Stack, name)? {
             ObjectKey::Stack(id) => self.stacks.get(id),
             _ => None,
         }
@@ -166,18 +166,18 @@ impl State {
     pub fn tasks_of_service(&self, service: ServiceId) -> impl DoubleEndedIterator<Item = &Arc<Task>> {
         self.indexes
             .tasks_by_slot
-            .within((service, 0)..=(service, u64::MAX))
+            .range((service, 0)..=(service, u64::MAX))
             .filter_map(|(_, id)| self.tasks.get(id))
     }
 
     /// Returns the tasks of a service that were created to replace another task.
-    pub(crate) fn successors_of(&self, service: ServiceId) -> Vec<TaskId> {
-        if !self.indexes.successors.contains_key(&service) {
+    pub(crate) fn replacements_of(&self, service: ServiceId) -> Vec<TaskId> {
+        if !self.indexes.replacement_counts.contains_key(&service) {
             return Vec::new();
         }
         let tasks = self.tasks_of_service(service);
-        let successors = tasks.filter(|task| task.plan.replaces.is_some());
-        successors.map(|task| task.id).collect()
+        let replacements = tasks.filter(|task| task.plan.replaces.is_some());
+        replacements.map(|task| task.id).collect()
     }
 
     /// Returns all tasks of a slot, oldest id first.
@@ -186,7 +186,7 @@ impl State {
         service: ServiceId,
         slot: SlotKey,
     ) -> impl DoubleEndedIterator<Item = &Arc<Task>> {
-        let page = self.indexes.tasks_by_slot.of((service, page_of(slot)));
+        let page = self.indexes.tasks_by_slot.get((service, page_of(slot)));
         let first = page.partition_point(|(other, _)| *other < slot);
         let end = page.partition_point(|(other, _)| *other <= slot);
         page[first..end].iter().filter_map(|(_, id)| self.tasks.get(id))
@@ -194,13 +194,13 @@ impl State {
 
     /// Returns all tasks assigned to a node, oldest id first.
     pub fn tasks_on_node(&self, node: NodeId) -> impl DoubleEndedIterator<Item = &Arc<Task>> {
-        let listed = self.indexes.tasks_by_node.of(node);
-        listed.iter().filter_map(|id| self.tasks.get(id))
+        let ids = self.indexes.tasks_by_node.get(node);
+        ids.iter().filter_map(|id| self.tasks.get(id))
     }
 
     /// Returns all tasks of a revision, ordered by slot and then by id.
     pub fn tasks_of_revision(&self, revision: RevisionId) -> impl DoubleEndedIterator<Item = &Arc<Task>> {
-        let is_used = self.indexes.made_of.contains_key(&revision);
+        let is_used = self.indexes.task_counts.contains_key(&revision);
         let service = self.revision(revision).filter(|_| is_used);
         let tasks = service
             .into_iter()
@@ -218,7 +218,7 @@ impl State {
     pub fn revisions_of(&self, service: ServiceId) -> impl DoubleEndedIterator<Item = &Arc<Revision>> {
         self.indexes
             .revisions_by_service
-            .of(&service)
+            .get(&service)
             .filter_map(|(_, id)| self.revisions.get(id))
     }
 
@@ -266,7 +266,7 @@ impl State {
     pub fn volumes_named<'a>(&'a self, name: &str) -> impl Iterator<Item = &'a Arc<Volume>> + use<'a> {
         self.indexes
             .volumes_by_name
-            .of(name)
+            .get(name)
             .filter_map(|(_, id)| self.volumes.get(id))
     }
 
@@ -274,7 +274,7 @@ impl State {
     pub fn volumes_on_node(&self, node: NodeId) -> impl Iterator<Item = &Arc<Volume>> {
         self.indexes
             .volumes_by_node
-            .of(&node)
+            .get(&node)
             .filter_map(|id| self.volumes.get(id))
     }
 
@@ -282,13 +282,13 @@ impl State {
     pub fn volumes_of_service(&self, service: ServiceId) -> impl Iterator<Item = &Arc<Volume>> {
         self.indexes
             .volumes_by_service
-            .of(&service)
+            .get(&service)
             .filter_map(|id| self.volumes.get(id))
     }
 
     /// Returns the service that publishes this port; there is at most one. Removed services are excluded.
     pub fn port_holders(&self, protocol: Protocol, port: u16) -> impl Iterator<Item = ServiceId> + use<'_> {
-        self.indexes.ports.of(&(protocol, port)).copied()
+        self.indexes.ports.get(&(protocol, port)).copied()
     }
 
     /// Makes every port appear free. Use this only on a scratch copy for planning a transaction.
@@ -303,18 +303,18 @@ impl State {
 
     /// Returns the revisions that refer to a secret, config or network.
     pub fn revisions_using(&self, used: &ObjectKey) -> impl Iterator<Item = &Arc<Revision>> + use<'_> {
-        self.indexes.uses.of(used).filter_map(|id| self.revisions.get(id))
+        self.indexes.uses.get(used).filter_map(|id| self.revisions.get(id))
     }
 
     /// Returns the services, networks, secrets and configs of a stack.
     pub fn stack_members(&self, stack: StackId) -> impl Iterator<Item = &ObjectKey> {
-        self.indexes.stack_members.of(&stack)
+        self.indexes.stack_members.get(&stack)
     }
 
     /// Returns the stack that retains this service revision in its history for rollback.
     #[must_use]
-    pub fn stack_remembering(&self, revision: RevisionId) -> Option<StackId> {
-        self.indexes.stack_history.of(&revision).next().copied()
+    pub fn stack_retaining(&self, revision: RevisionId) -> Option<StackId> {
+        self.indexes.stack_history.get(&revision).next().copied()
     }
 
     /// Looks up a blob, which may be incomplete.

@@ -36,15 +36,15 @@ impl State {
             ObjectKey::Secret(_) | ObjectKey::Config(_) | ObjectKey::Network(_) => self
                 .indexes
                 .uses
-                .of(key)
+                .get(key)
                 .find_map(|revision| self.revision_in_use(*revision)),
-            ObjectKey::Revision(id) => self.revision_remembered(*id),
-            ObjectKey::Node(id) => first_alive(self.tasks_on_node(*id)),
+            ObjectKey::Revision(id) => self.revision_referrer(*id),
+            ObjectKey::Node(id) => first_non_terminal(self.tasks_on_node(*id)),
             ObjectKey::Service(id) => self
                 .tasks_of_service(*id)
                 .next()
                 .map(|task| ObjectKey::Task(task.id)),
-            ObjectKey::Slot(service, slot) => first_alive(self.tasks_of_slot(*service, *slot)),
+            ObjectKey::Slot(service, slot) => first_non_terminal(self.tasks_of_slot(*service, *slot)),
             ObjectKey::Stack(id) => self.stack_members(*id).next().cloned(),
             ObjectKey::Volume(id) => self.volume(*id).and_then(|volume| self.volume_user(volume)),
             ObjectKey::Task(_) | ObjectKey::Cluster | ObjectKey::Registry(_) => None,
@@ -54,7 +54,7 @@ impl State {
     /// Returns the first secret or config that has a version with this content.
     #[must_use]
     pub fn blob_holder(&self, digest: &Digest) -> Option<&ObjectKey> {
-        self.indexes.blob_holders.of(digest).next()
+        self.indexes.blob_holders.get(digest).next()
     }
 
     /// Returns a service or non-terminal task that still needs this revision in order to run.
@@ -63,46 +63,46 @@ impl State {
         let revision: &Revision = self.revision(id)?;
         let service = self
             .service(revision.service)
-            .filter(|service| goes_to(service, id));
+            .filter(|service| service_uses(service, id));
         match service {
             Some(service) => Some(ObjectKey::Service(service.id)),
-            None => first_alive(self.tasks_of_revision(id)),
+            None => first_non_terminal(self.tasks_of_revision(id)),
         }
     }
 
     /// Returns the revisions of deleted services that `dropped` refers to and `kept` does not. The caller
     /// must delete them, because no other cleanup does.
     #[must_use]
-    pub fn only_named_by(&self, dropped: &[StackRevision], kept: &[StackRevision]) -> Vec<Arc<Revision>> {
-        let named = |deployments: &[StackRevision]| -> BTreeSet<RevisionId> {
+    pub fn orphaned_revisions(&self, dropped: &[StackRevision], kept: &[StackRevision]) -> Vec<Arc<Revision>> {
+        let referenced = |deployments: &[StackRevision]| -> BTreeSet<RevisionId> {
             let all = deployments.iter().flat_map(|one| one.services.values());
             all.copied().collect()
         };
-        let kept = named(kept);
-        let free = named(dropped).into_iter().filter(|id| !kept.contains(id));
-        let found = free.filter_map(|id| self.revision(id));
+        let kept = referenced(kept);
+        let unreferenced = referenced(dropped).into_iter().filter(|id| !kept.contains(id));
+        let found = unreferenced.filter_map(|id| self.revision(id));
         found
             .filter(|revision| self.service(revision.service).is_none())
             .cloned()
             .collect()
     }
 
-    fn revision_remembered(&self, id: RevisionId) -> Option<ObjectKey> {
+    fn revision_referrer(&self, id: RevisionId) -> Option<ObjectKey> {
         let service = self
             .revision(id)
             .and_then(|revision| self.service(revision.service));
-        match service.filter(|service| goes_to(service, id) || service.previous_revision == Some(id)) {
+        match service.filter(|service| service_uses(service, id) || service.previous_revision == Some(id)) {
             Some(service) => Some(ObjectKey::Service(service.id)),
             None => self
                 .tasks_of_revision(id)
                 .next()
                 .map(|task| ObjectKey::Task(task.id))
-                .or_else(|| self.stack_remembering(id).map(ObjectKey::Stack)),
+                .or_else(|| self.stack_retaining(id).map(ObjectKey::Stack)),
         }
     }
 
     fn volume_user(&self, volume: &Volume) -> Option<ObjectKey> {
-        let mounts_it = |task: &&Arc<Task>| {
+        let mounts_volume = |task: &&Arc<Task>| {
             task.plan.node == Some(volume.node)
                 && self.template_of(task).is_some_and(|template| {
                     template.container.mounts.iter().any(
@@ -110,24 +110,24 @@ impl State {
                     )
                 })
         };
-        first_alive(self.tasks_of_service(volume.service).filter(mounts_it))
+        first_non_terminal(self.tasks_of_service(volume.service).filter(mounts_volume))
     }
 }
 
 /// Returns whether the revision is the service's desired or last good one, or part of its unfinished rollout.
 /// Always false for a removed service.
-fn goes_to(service: &Service, id: RevisionId) -> bool {
-    let under_way = service
+fn service_uses(service: &Service, id: RevisionId) -> bool {
+    let unfinished = service
         .rollout
         .as_ref()
         .filter(|rollout| rollout.state != RolloutState::Completed);
     service.removed_at.is_none()
         && (service.revision == id
             || service.good_revision == Some(id)
-            || under_way.is_some_and(|rollout| rollout.from == id || rollout.to == id))
+            || unfinished.is_some_and(|rollout| rollout.from == id || rollout.to == id))
 }
 
-fn first_alive<'a>(mut tasks: impl Iterator<Item = &'a Arc<Task>>) -> Option<ObjectKey> {
+fn first_non_terminal<'a>(mut tasks: impl Iterator<Item = &'a Arc<Task>>) -> Option<ObjectKey> {
     tasks
         .find(|task| !task.status.state.is_terminal())
         .map(|task| ObjectKey::Task(task.id))

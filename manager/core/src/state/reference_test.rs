@@ -3,13 +3,13 @@ use shoal_proto::content::ContentVersion;
 use shoal_proto::digest::Digest;
 use shoal_proto::id::{RevisionId, SecretId, ServiceId};
 use shoal_proto::secret::Secret;
-use shoal_proto::service::{Mode, TaskTemplate};
+use shoal_proto::service::{SchedulingMode, TaskTemplate};
 use shoal_proto::stack::{Stack, StackRevision};
 use shoal_proto::task::TaskState;
-use shoal_proto::update::{Approval, Direction, Rollout, RolloutState};
+use shoal_proto::update::{Approval, RolloutDirection, Rollout, RolloutState};
 use shoal_proto::volume::Volume;
 
-use crate::fixture::{Fixture, data};
+use crate::fixture::{Fixture, volume_mount};
 use crate::state::{Conflict, Guard, ObjectKey};
 
 fn secret(fixture: &mut Fixture) -> SecretId {
@@ -59,13 +59,13 @@ fn using(fixture: &Fixture, id: SecretId) -> TaskTemplate {
 }
 
 #[test]
-fn a_secret_of_a_wanted_revision_cannot_go() {
+fn desired_revision_pins_its_secret() {
     let mut fixture = Fixture::new();
     let secret = secret(&mut fixture);
     let template = using(&fixture, secret);
-    let (web, _) = fixture.service_with("web", Mode::default(), template);
+    let (web, _) = fixture.service_with("web", SchedulingMode::default(), template);
     let key = ObjectKey::Secret(secret);
-    let refused = Err(Conflict::Referenced {
+    let conflict = Err(Conflict::Referenced {
         key: key.clone(),
         by: Box::new(ObjectKey::Service(web)),
     });
@@ -74,23 +74,23 @@ fn a_secret_of_a_wanted_revision_cannot_go() {
         fixture.group(|group| {
             group.guard(guard);
         }),
-        refused
+        conflict
     );
 }
 
 #[test]
-fn a_rotated_secret_may_go_once_the_rollout_is_complete_and_its_tasks_ended() {
+fn rotated_secret_is_released_after_rollout_and_task_exit() {
     let mut fixture = Fixture::new();
     let secret = secret(&mut fixture);
     let key = ObjectKey::Secret(secret);
     let template = using(&fixture, secret);
-    let (web, old) = fixture.service_with("web", Mode::default(), template);
+    let (web, old) = fixture.service_with("web", SchedulingMode::default(), template);
     let node = fixture.node();
     let task = fixture.task((web, old), 1, Some(node), TaskState::Running);
     let new = fixture.revision(web, 2, TaskTemplate::default());
     let started_at = fixture.now;
     let rollout = move |state| Rollout {
-        direction: Direction::Update,
+        direction: RolloutDirection::Update,
         state,
         from: old,
         to: new,
@@ -101,7 +101,7 @@ fn a_rotated_secret_may_go_once_the_rollout_is_complete_and_its_tasks_ended() {
         reason: None,
         reason_before_pause: None,
         resumed_at: None,
-        approval: Approval::NotAsked,
+        approval: Approval::NotRequested,
         stop_first: None,
     };
     fixture.edit_service(web, |web| {
@@ -145,7 +145,7 @@ fn a_node_is_referred_to_by_tasks_that_have_not_ended() {
 fn a_volume_is_held_by_the_task_that_mounts_it() {
     let mut fixture = Fixture::new();
     let container = ContainerSpec {
-        mounts: vec![data("data")],
+        mounts: vec![volume_mount("data")],
         ..ContainerSpec::default()
     };
     let template = TaskTemplate {
@@ -153,7 +153,7 @@ fn a_volume_is_held_by_the_task_that_mounts_it() {
         ..TaskTemplate::default()
     };
     let node = fixture.node();
-    let db = fixture.service_with("db", Mode::default(), template);
+    let db = fixture.service_with("db", SchedulingMode::default(), template);
     let id = fixture.ids.volume(fixture.now);
     fixture.put(Volume::new(id, "data", node, db.0));
     assert_eq!(fixture.state.referrer(&ObjectKey::Volume(id)), None);
@@ -167,10 +167,10 @@ fn a_volume_is_held_by_the_task_that_mounts_it() {
 
 /// Builds a stack with one deployment per given service revision.
 fn stack(fixture: &mut Fixture, deployed: &[(ServiceId, RevisionId)]) -> Stack {
-    let one = |(at, (service, revision)): (usize, &(ServiceId, RevisionId))| StackRevision {
-        number: at as u64 + 1,
+    let one = |(index, (service, revision)): (usize, &(ServiceId, RevisionId))| StackRevision {
+        number: index as u64 + 1,
         created_at: fixture.now,
-        by: "ann".to_owned(),
+        deployed_by: "ann".to_owned(),
         services: [(*service, *revision)].into(),
         settings: Default::default(),
         names: Default::default(),
@@ -188,7 +188,7 @@ fn stack(fixture: &mut Fixture, deployed: &[(ServiceId, RevisionId)]) -> Stack {
 }
 
 #[test]
-fn a_revision_is_remembered_by_the_stack_that_deployed_it_until_that_forgets_it() {
+fn stack_history_pins_a_revision_until_removal() {
     let mut fixture = Fixture::new();
     let (web, first) = fixture.service("web", 1);
     let second = fixture.revision(web, 2, TaskTemplate::default());
@@ -212,24 +212,24 @@ fn a_revision_is_remembered_by_the_stack_that_deployed_it_until_that_forgets_it(
 }
 
 #[test]
-fn only_revisions_of_services_that_are_gone_are_left_alone() {
+fn only_revisions_of_deleted_services_are_orphaned() {
     let mut fixture = Fixture::new();
     let (web, web_first) = fixture.service("web", 1);
     let (old, old_first) = fixture.service("old", 1);
     let shop = stack(&mut fixture, &[(web, web_first), (old, old_first)]);
     let gone = fixture.state.service(old).unwrap().clone();
-    assert!(fixture.state.only_named_by(&shop.revisions, &[]).is_empty());
+    assert!(fixture.state.orphaned_revisions(&shop.revisions, &[]).is_empty());
     fixture
         .group(|group| {
             group.delete(gone);
         })
         .unwrap();
-    let left = fixture.state.only_named_by(&shop.revisions, &[]);
+    let left = fixture.state.orphaned_revisions(&shop.revisions, &[]);
     assert_eq!(left.iter().map(|one| one.id).collect::<Vec<_>>(), [old_first]);
     assert!(
         fixture
             .state
-            .only_named_by(&shop.revisions, &shop.revisions)
+            .orphaned_revisions(&shop.revisions, &shop.revisions)
             .is_empty()
     );
 }

@@ -12,26 +12,28 @@ use shoal_proto::object::Cause;
 use shoal_proto::time::Timestamp;
 
 use super::State;
-use super::answer::Answer;
+use super::answer::IdempotencyRecord;
 use super::answer::GroupResult;
 use super::blob::Blob;
 use super::encode::{DecodeError, EncodeError, decode, encode_to};
-use super::event::Event;
+use super::event::StateEvent;
 use super::object::Object;
 
 /// Log entries are hashed in chunks of about this size. Allocating a buffer for a whole large entry costs
 /// more than hashing it.
-const TRAIL_PIECE_BYTES: usize = 4 * 1_024;
+const CHECKSUM_CHUNK_BYTES: usize = 4 * 1_024;
 
 /// The serialized form of a state. New fields must go last and have a default.
 #[derive(Serialize, Deserialize)]
 struct Snapshot {
     index: u64,
     newest_time: Timestamp,
-    trail: Digest,
+    #[serde(rename = "trail")]
+checksum: Digest,
     objects: Vec<Object>,
     blobs: Vec<(Digest, Arc<Blob>)>,
-    answers: Vec<(RequestId, Answer)>,
+    #[serde(rename = "answers")]
+idempotency_records: Vec<(RequestId, IdempotencyRecord)>,
 }
 
 impl State {
@@ -53,17 +55,17 @@ impl State {
         let snapshot = Snapshot {
             index: self.index,
             newest_time: self.newest_time,
-            trail: self.trail,
+            checksum: self.checksum,
             objects: self.objects().collect(),
             blobs: self
                 .blobs
                 .entries()
                 .map(|(digest, blob)| (*digest, blob.clone()))
                 .collect(),
-            answers: self
-                .answers
+            idempotency_records: self
+                .idempotency
                 .iter()
-                .map(|(request, answer)| (request, answer.clone()))
+                .map(|(request, record)| (request, record.clone()))
                 .collect(),
         };
         encode_to(&mut out, self.level(), &snapshot)
@@ -87,19 +89,19 @@ impl State {
         let mut state = Self {
             index: snapshot.index,
             newest_time: snapshot.newest_time,
-            trail: snapshot.trail,
+            checksum: snapshot.checksum,
             ..Self::default()
         };
         let mut causes = BTreeSet::new();
         for object in snapshot.objects {
-            let object = sharing_cause(object, &mut causes);
+            let object = intern_cause(object, &mut causes);
             state.insert_row(object);
         }
         for (digest, blob) in snapshot.blobs {
             state.blobs.put(digest, blob);
         }
-        for (request, answer) in snapshot.answers {
-            state.answers.keep(request, answer);
+        for (request, record) in snapshot.idempotency_records {
+            state.idempotency.insert(request, record);
         }
         Ok(state)
     }
@@ -108,8 +110,8 @@ impl State {
     /// managers at the same index exactly if they made the same writes. The value is maintained during apply,
     /// so this call is free.
     #[must_use]
-    pub fn trail(&self) -> Digest {
-        self.trail
+    pub fn checksum(&self) -> Digest {
+        self.checksum
     }
 
     /// Returns all objects: the cluster first, then each kind in key order.
@@ -130,29 +132,29 @@ impl State {
     }
 
     /// Folds the conflicts and writes of one log entry into the checksum.
-    pub(super) fn follow_trail(&mut self, index: u64, results: &[GroupResult], events: &[Event]) {
-        let refused: Vec<_> = results.iter().map(|result| result.as_ref().err()).collect();
-        let mut bytes = Vec::with_capacity(2 * TRAIL_PIECE_BYTES);
-        rmp_serde::encode::write(&mut bytes, &(self.trail, index, refused))
+    pub(super) fn update_checksum(&mut self, index: u64, results: &[GroupResult], events: &[StateEvent]) {
+        let conflicts: Vec<_> = results.iter().map(|result| result.as_ref().err()).collect();
+        let mut bytes = Vec::with_capacity(2 * CHECKSUM_CHUNK_BYTES);
+        rmp_serde::encode::write(&mut bytes, &(self.checksum, index, conflicts))
             .expect("results can always be encoded");
         for event in events {
-            if bytes.len() > TRAIL_PIECE_BYTES {
+            if bytes.len() > CHECKSUM_CHUNK_BYTES {
                 let so_far = Digest::of(&bytes);
                 bytes.clear();
                 bytes.extend(so_far.as_bytes());
             }
-            let left = event.after().ok_or_else(|| event.key());
+            let written = event.after().ok_or_else(|| event.key());
             // Managers of different releases must compute the same checksum. Encoding fails only in a dry run
             // with content above the cluster's level, and a dry run's checksum is never used.
-            let _dry_run = level::encode(&mut bytes, self.level(), Layout::Positional, &left);
+            let _dry_run = level::encode(&mut bytes, self.level(), Layout::Positional, &written);
         }
-        self.trail = Digest::of(&bytes);
+        self.checksum = Digest::of(&bytes);
     }
 }
 
 /// Deduplicates an object's cause. Objects that were written together share one allocation, but decoding
 /// gives each its own copy.
-fn sharing_cause(object: Object, known: &mut BTreeSet<Arc<Cause>>) -> Object {
+fn intern_cause(object: Object, known: &mut BTreeSet<Arc<Cause>>) -> Object {
     let mut meta = object.meta().clone();
     if let Some(cause) = known.get(&meta.cause) {
         meta.cause = Arc::clone(cause);

@@ -151,7 +151,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 64, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn a_snapshot_comes_back_as_the_same_state(actions in prop::collection::vec(action(), 0..40)) {
+    fn snapshot_round_trips(actions in prop::collection::vec(action(), 0..40)) {
         let mut fixture = Fixture::new();
         for action in actions {
             act(&mut fixture, action);
@@ -163,34 +163,34 @@ proptest! {
     }
 
     #[test]
-    fn managers_that_apply_the_same_entries_have_the_same_trail_and_bytes(
+    fn same_entries_give_the_same_checksum_and_snapshot(
         actions in prop::collection::vec(action(), 0..40),
     ) {
         let (mut one, mut other) = (Fixture::new(), Fixture::new());
         for action in actions {
             act(&mut one, action.clone());
             act(&mut other, action);
-            prop_assert_eq!(one.state.trail(), other.state.trail());
+            prop_assert_eq!(one.state.checksum(), other.state.checksum());
         }
         prop_assert_eq!(one.state.to_snapshot().unwrap(), other.state.to_snapshot().unwrap());
     }
 }
 
 #[test]
-fn tasks_of_many_slots_are_found_in_order_after_reading_too() {
+fn restored_state_keeps_task_order_across_pages() {
     let mut fixture = Fixture::new();
     let web = fixture.service("web", 200);
-    let made = [200, 64, 1, 63, 64].map(|slot| fixture.task(web, slot, None, TaskState::New));
+    let task_ids = [200, 64, 1, 63, 64].map(|slot| fixture.task(web, slot, None, TaskState::New));
     let read = State::from_snapshot(&fixture.state.to_snapshot().unwrap()).unwrap();
     assert_eq!(read, fixture.state);
     let all: Vec<_> = read.tasks_of_service(web.0).map(|task| task.id).collect();
-    assert_eq!(all, [2, 3, 1, 4, 0].map(|nth| made[nth]));
-    let of_one = read.tasks_of_slot(web.0, read.task(made[1]).unwrap().plan.slot);
-    assert!(of_one.map(|task| task.id).eq([made[1], made[4]]));
+    assert_eq!(all, [2, 3, 1, 4, 0].map(|nth| task_ids[nth]));
+    let of_one = read.tasks_of_slot(web.0, read.task(task_ids[1]).unwrap().plan.slot);
+    assert!(of_one.map(|task| task.id).eq([task_ids[1], task_ids[4]]));
 }
 
 #[test]
-fn what_has_one_cause_shares_it_after_reading_too() {
+fn restored_objects_share_their_cause() {
     let mut fixture = Fixture::new();
     let node = fixture.node();
     let web = fixture.service("web", 2);
@@ -201,7 +201,7 @@ fn what_has_one_cause_shares_it_after_reading_too() {
 }
 
 #[test]
-fn a_state_that_was_read_goes_on_like_the_one_that_was_written() {
+fn restored_state_applies_entries_identically() {
     let mut fixture = Fixture::new();
     let node = fixture.node();
     let web = fixture.service("web", 1);
@@ -210,7 +210,7 @@ fn a_state_that_was_read_goes_on_like_the_one_that_was_written() {
     let mut group = Group::new();
     group.put(shoal_proto::task::Task {
         meta: Default::default(),
-        ..fixture.read(task)
+        ..fixture.get_task(task)
     });
     let entry = Proposal::new(fixture.now, Default::default(), vec![group]);
     read.apply(fixture.state.index(), &entry);

@@ -12,7 +12,7 @@ use imbl::ordmap::DiffItem;
 use imbl::{OrdMap, OrdSet};
 use serde::{Deserialize, Serialize};
 
-use crate::vec_map::insert_tightly;
+use crate::vec_map::insert_compact;
 
 /// The objects of one kind, by key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -97,24 +97,24 @@ impl<K: Ord + Clone, V> Default for Table<K, V> {
 /// An ordered multimap, stored as one flat set of pairs. Most keys have one or two values, and a separate set
 /// for each would take 400 bytes.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Multi<K: Ord, V: Ord>(OrdSet<(K, V)>);
+pub(crate) struct MultiIndex<K: Ord, V: Ord>(OrdSet<(K, V)>);
 
 /// A range bound that sorts before or after all values of a key.
-struct Edge<'k, K: ?Sized>(&'k K, Ordering);
+struct KeyBound<'k, K: ?Sized>(&'k K, Ordering);
 
-impl<K: Borrow<Q>, V, Q: Ord + ?Sized> Equivalent<(K, V)> for Edge<'_, Q> {
+impl<K: Borrow<Q>, V, Q: Ord + ?Sized> Equivalent<(K, V)> for KeyBound<'_, Q> {
     fn equivalent(&self, _: &(K, V)) -> bool {
         false
     }
 }
 
-impl<K: Borrow<Q>, V, Q: Ord + ?Sized> Comparable<(K, V)> for Edge<'_, Q> {
+impl<K: Borrow<Q>, V, Q: Ord + ?Sized> Comparable<(K, V)> for KeyBound<'_, Q> {
     fn compare(&self, (key, _): &(K, V)) -> Ordering {
         self.0.cmp(key.borrow()).then(self.1)
     }
 }
 
-impl<K: Ord + Clone, V: Ord + Clone> Multi<K, V> {
+impl<K: Ord + Clone, V: Ord + Clone> MultiIndex<K, V> {
     pub(crate) fn insert(&mut self, key: K, value: V) {
         self.0.insert((key, value));
     }
@@ -124,13 +124,13 @@ impl<K: Ord + Clone, V: Ord + Clone> Multi<K, V> {
     }
 
     /// Returns the values of a key, in order.
-    pub(crate) fn of<'a, Q>(&'a self, key: &Q) -> impl DoubleEndedIterator<Item = &'a V> + use<'a, K, V, Q>
+    pub(crate) fn get<'a, Q>(&'a self, key: &Q) -> impl DoubleEndedIterator<Item = &'a V> + use<'a, K, V, Q>
     where
         K: Borrow<Q>,
         Q: Ord + ?Sized,
     {
-        let edges = Edge(key, Ordering::Less)..=Edge(key, Ordering::Greater);
-        self.0.range(edges).map(|(_, value)| value)
+        let bounds = KeyBound(key, Ordering::Less)..=KeyBound(key, Ordering::Greater);
+        self.0.range(bounds).map(|(_, value)| value)
     }
 
     /// Returns all values in key order.
@@ -140,26 +140,26 @@ impl<K: Ord + Clone, V: Ord + Clone> Multi<K, V> {
 
     /// Returns the distinct keys, starting at `key`.
     pub(crate) fn keys_from<'a>(&'a self, key: &K) -> impl Iterator<Item = &'a K> + use<'a, K, V> {
-        let first = self.0.range(Edge(key, Ordering::Less)..).next();
+        let first = self.0.range(KeyBound(key, Ordering::Less)..).next();
         // Skip the remaining values of each key.
-        let next = |(key, _): &&'a (K, V)| self.0.range(Edge(key, Ordering::Greater)..).next();
+        let next = |(key, _): &&'a (K, V)| self.0.range(KeyBound(key, Ordering::Greater)..).next();
         iter::successors(first, next).map(|(key, _)| key)
     }
 }
 
-impl<K: Ord + Clone, V: Ord + Clone> Default for Multi<K, V> {
+impl<K: Ord + Clone, V: Ord + Clone> Default for MultiIndex<K, V> {
     fn default() -> Self {
         Self(OrdSet::new())
     }
 }
 
-/// A compact alternative to [`Multi`] for indexes with an entry per task. It stores a sorted list per key,
+/// A compact alternative to [`MultiIndex`] for indexes with an entry per task. It stores a sorted list per key,
 /// which takes a third of the memory. Lists are copied on write, so a key must not have more than a few
 /// thousand values.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Lists<K: Ord, V>(OrdMap<K, Arc<Vec<V>>>);
+pub(crate) struct ListIndex<K: Ord, V>(OrdMap<K, Arc<Vec<V>>>);
 
-impl<K: Ord + Copy, V: Ord + Copy> Lists<K, V> {
+impl<K: Ord + Copy, V: Ord + Copy> ListIndex<K, V> {
     pub(crate) fn insert(&mut self, key: K, value: V) {
         let Some(list) = self.0.get_mut(&key) else {
             self.0.insert(key, Arc::new(vec![value]));
@@ -170,13 +170,13 @@ impl<K: Ord + Copy, V: Ord + Copy> Lists<K, V> {
             Some(last) if *last >= value => list.binary_search(&value),
             _ => Err(list.len()),
         };
-        let Err(at) = found else {
+        let Err(index) = found else {
             return;
         };
         match Arc::get_mut(list) {
-            Some(own) => insert_tightly(own, at, value),
+            Some(unshared) => insert_compact(unshared, index, value),
             // A plain clone would have no spare capacity, and the insert would copy it again.
-            None => *list = Arc::new([&list[..at], &[value], &list[at..]].concat()),
+            None => *list = Arc::new([&list[..index], &[value], &list[index..]].concat()),
         }
     }
 
@@ -184,8 +184,8 @@ impl<K: Ord + Copy, V: Ord + Copy> Lists<K, V> {
         let Some(list) = self.0.get_mut(&key) else {
             return;
         };
-        if let Ok(at) = list.binary_search(&value) {
-            Arc::make_mut(list).remove(at);
+        if let Ok(index) = list.binary_search(&value) {
+            Arc::make_mut(list).remove(index);
         }
         if list.is_empty() {
             self.0.remove(&key);
@@ -193,17 +193,17 @@ impl<K: Ord + Copy, V: Ord + Copy> Lists<K, V> {
     }
 
     /// Returns the values of a key, in order.
-    pub(crate) fn of(&self, key: K) -> &[V] {
+    pub(crate) fn get(&self, key: K) -> &[V] {
         self.0.get(&key).map_or(&[], |list| list)
     }
 
     /// Returns the values of a range of keys, in key order.
-    pub(crate) fn within(&self, keys: RangeInclusive<K>) -> impl DoubleEndedIterator<Item = &V> {
+    pub(crate) fn range(&self, keys: RangeInclusive<K>) -> impl DoubleEndedIterator<Item = &V> {
         self.0.range(keys).flat_map(|(_, list)| list.iter())
     }
 }
 
-impl<K: Ord, V> Default for Lists<K, V> {
+impl<K: Ord, V> Default for ListIndex<K, V> {
     fn default() -> Self {
         Self(OrdMap::new())
     }

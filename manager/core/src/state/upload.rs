@@ -7,7 +7,7 @@ use shoal_proto::time::Timestamp;
 
 use super::State;
 use super::blob::{
-    BLOB_BYTES_MAX, BLOB_CHUNK_BYTES_MAX, BLOB_UNUSED_MS, BLOBS_BYTES_MAX, Blob, Bytes, Chunk,
+    BLOB_BYTES_MAX, BLOB_CHUNK_BYTES_MAX, BLOB_RETENTION_MS, BLOB_STORE_BYTES_MAX, Blob, BlobBytes, Chunk,
 };
 use super::conflict::Conflict;
 
@@ -15,17 +15,17 @@ impl State {
     /// Returns the blobs that have been unreferenced for an hour at `now`, and the time at which the next one
     /// expires. The caller deletes each with `BlobDelete`, guarded by `BlobUnused`.
     #[must_use]
-    pub fn blobs_to_forget(&self, now: Timestamp) -> (Vec<Digest>, Option<Timestamp>) {
+    pub fn expired_blobs(&self, now: Timestamp) -> (Vec<Digest>, Option<Timestamp>) {
         let (mut due, mut next) = (Vec::new(), None::<Timestamp>);
         for (digest, blob) in self.blobs.entries() {
             if self.blob_holder(digest).is_some() {
                 continue;
             }
-            let ends = blob.touched_at + BLOB_UNUSED_MS;
-            if ends <= now {
+            let expires_at = blob.touched_at + BLOB_RETENTION_MS;
+            if expires_at <= now {
                 due.push(*digest);
             } else {
-                next = Some(next.map_or(ends, |earlier| earlier.min(ends)));
+                next = Some(next.map_or(expires_at, |earlier| earlier.min(expires_at)));
             }
         }
         (due, next)
@@ -35,7 +35,7 @@ impl State {
     /// Empty if they already fit, or would not fit even then.
     #[must_use]
     pub fn blobs_to_evict(&self, bytes: u64) -> Vec<Digest> {
-        let mut excess = (self.blobs_bytes() + bytes).saturating_sub(BLOBS_BYTES_MAX);
+        let mut excess = (self.blobs_bytes() + bytes).saturating_sub(BLOB_STORE_BYTES_MAX);
         let mut unused: Vec<_> = self
             .blobs
             .entries()
@@ -56,8 +56,8 @@ impl State {
     /// Validates a chunk's size and offset. For the last chunk, also verifies the blob's digest.
     pub(super) fn check_chunk(&self, chunk: &Chunk) -> Result<(), Conflict> {
         let length = chunk.bytes.0.len() as u64;
-        within("bytes of a piece of content", length, BLOB_CHUNK_BYTES_MAX as u64)?;
-        within(
+        check_limit("bytes of a piece of content", length, BLOB_CHUNK_BYTES_MAX as u64)?;
+        check_limit(
             "bytes of content",
             chunk.total_bytes.max(chunk.offset + length),
             BLOB_BYTES_MAX as u64,
@@ -65,25 +65,25 @@ impl State {
         let stored = self.blob(&chunk.digest);
         if stored.is_none() {
             let all = self.blobs_bytes() + chunk.total_bytes;
-            within("bytes of all content", all, BLOBS_BYTES_MAX)?;
+            check_limit("bytes of all content", all, BLOB_STORE_BYTES_MAX)?;
         }
-        let have = stored.map_or(0, |blob| blob.bytes.0.len() as u64);
-        if stored.is_some_and(|blob| blob.is_complete() || chunk.offset + length <= have) {
+        let uploaded = stored.map_or(0, |blob| blob.bytes.0.len() as u64);
+        if stored.is_some_and(|blob| blob.is_complete() || chunk.offset + length <= uploaded) {
             return Ok(());
         }
         let total = stored.map_or(chunk.total_bytes, |blob| blob.total_bytes);
-        if chunk.offset != have {
+        if chunk.offset != uploaded {
             return Err(Conflict::BlobGap {
                 digest: chunk.digest,
-                have,
+                have: uploaded,
                 offset: chunk.offset,
             });
         }
-        let ends = have + length;
-        if total != chunk.total_bytes || ends > total {
+        let end = uploaded + length;
+        if total != chunk.total_bytes || end > total {
             return Err(Conflict::BlobDigest(chunk.digest));
         }
-        if ends == total && Digest::of(&self.extended(chunk)) != chunk.digest {
+        if end == total && Digest::of(&self.with_chunk_appended(chunk)) != chunk.digest {
             return Err(Conflict::BlobDigest(chunk.digest));
         }
         Ok(())
@@ -91,25 +91,25 @@ impl State {
 
     /// Stores a validated chunk. A duplicate chunk only restarts the blob's retention period.
     pub(super) fn write_chunk(&mut self, chunk: &Chunk, now: Timestamp) {
-        let ends = chunk.offset + chunk.bytes.0.len() as u64;
-        let known = self
+        let end = chunk.offset + chunk.bytes.0.len() as u64;
+        let existing = self
             .blob(&chunk.digest)
-            .filter(|blob| blob.bytes.0.len() as u64 >= ends || blob.is_complete());
-        let blob = match known {
-            Some(known) => Blob {
+            .filter(|blob| blob.bytes.0.len() as u64 >= end || blob.is_complete());
+        let blob = match existing {
+            Some(existing) => Blob {
                 touched_at: now,
-                ..Blob::clone(known)
+                ..Blob::clone(existing)
             },
             None => Blob {
                 total_bytes: chunk.total_bytes,
-                bytes: Bytes::from(self.extended(chunk)),
+                bytes: BlobBytes::from(self.with_chunk_appended(chunk)),
                 touched_at: now,
             },
         };
         self.blobs.put(chunk.digest, Arc::new(blob));
     }
 
-    fn extended(&self, chunk: &Chunk) -> Vec<u8> {
+    fn with_chunk_appended(&self, chunk: &Chunk) -> Vec<u8> {
         let mut bytes = self
             .blob(&chunk.digest)
             .map(|blob| blob.bytes.0.to_vec())
@@ -124,7 +124,7 @@ impl State {
     }
 }
 
-fn within(what: &str, found: u64, limit: u64) -> Result<(), Conflict> {
+fn check_limit(what: &str, found: u64, limit: u64) -> Result<(), Conflict> {
     if found > limit {
         return Err(Conflict::Limit {
             what: what.to_owned(),

@@ -3,7 +3,7 @@ use shoal_proto::content::ContentVersion;
 use shoal_proto::digest::Digest;
 
 use crate::fixture::Fixture;
-use crate::state::blob::{BLOB_BYTES_MAX, BLOB_UNUSED_MS, Chunk};
+use crate::state::blob::{BLOB_BYTES_MAX, BLOB_RETENTION_MS, Chunk};
 use crate::state::{Change, Conflict, Group, GroupResult, Guard, ObjectKey};
 
 fn chunk(whole: &[u8], from: usize, to: usize) -> Chunk {
@@ -21,31 +21,31 @@ fn upload(fixture: &mut Fixture, chunk: Chunk) -> GroupResult {
     })
 }
 
-fn holds(fixture: &mut Fixture, guard: Guard) -> GroupResult {
+fn check_guard(fixture: &mut Fixture, guard: Guard) -> GroupResult {
     fixture.group(|group| {
         group.guard(guard);
     })
 }
 
 #[test]
-fn content_comes_in_pieces_and_counts_when_it_is_whole() {
+fn blob_is_available_after_its_last_chunk() {
     let mut fixture = Fixture::new();
     let whole = b"0123456789";
     let digest = Digest::of(whole);
     upload(&mut fixture, chunk(whole, 0, 4)).unwrap();
     assert_eq!(
-        holds(&mut fixture, Guard::HasBlob(digest)),
+        check_guard(&mut fixture, Guard::HasBlob(digest)),
         Err(Conflict::BlobMissing(digest))
     );
     upload(&mut fixture, chunk(whole, 0, 4)).unwrap();
     upload(&mut fixture, chunk(whole, 4, 10)).unwrap();
     upload(&mut fixture, chunk(whole, 4, 10)).unwrap();
-    assert!(holds(&mut fixture, Guard::HasBlob(digest)).is_ok());
+    assert!(check_guard(&mut fixture, Guard::HasBlob(digest)).is_ok());
     assert_eq!(&*fixture.state.blob(&digest).unwrap().bytes.0, whole);
 }
 
 #[test]
-fn a_gap_and_wrong_bytes_are_refused() {
+fn rejects_gaps_and_digest_mismatches() {
     let mut fixture = Fixture::new();
     let whole = b"0123456789";
     let digest = Digest::of(whole);
@@ -65,7 +65,7 @@ fn a_gap_and_wrong_bytes_are_refused() {
 }
 
 #[test]
-fn content_over_the_limit_is_refused_with_the_limit() {
+fn rejects_an_oversized_blob() {
     let mut fixture = Fixture::new();
     let large = Chunk {
         total_bytes: BLOB_BYTES_MAX as u64 + 1,
@@ -79,7 +79,7 @@ fn content_over_the_limit_is_refused_with_the_limit() {
 }
 
 #[test]
-fn content_is_forgotten_an_hour_after_its_last_user_went() {
+fn blob_expires_an_hour_after_its_last_reference() {
     let mut fixture = Fixture::new();
     let digest = Digest::of(b"ab");
     upload(&mut fixture, chunk(b"ab", 0, 2)).unwrap();
@@ -100,20 +100,20 @@ fn content_is_forgotten_an_hour_after_its_last_user_went() {
         labels: Default::default(),
         versions: vec![version],
     });
-    fixture.now = fixture.now + 2 * BLOB_UNUSED_MS;
-    assert_eq!(fixture.state.blobs_to_forget(fixture.now), (vec![], None));
+    fixture.now = fixture.now + 2 * BLOB_RETENTION_MS;
+    assert_eq!(fixture.state.expired_blobs(fixture.now), (vec![], None));
     let used = Err(Conflict::BlobUsed {
         digest,
         by: ObjectKey::Config(id),
     });
-    assert_eq!(holds(&mut fixture, Guard::BlobUnused(digest)), used);
+    assert_eq!(check_guard(&mut fixture, Guard::BlobUnused(digest)), used);
     let config = fixture.state.config(id).unwrap().clone();
     let mut group = Group::new();
     group.delete(config);
     fixture.groups(vec![group]);
-    let ends = fixture.now + BLOB_UNUSED_MS;
-    assert_eq!(fixture.state.blobs_to_forget(fixture.now), (vec![], Some(ends)));
-    assert_eq!(fixture.state.blobs_to_forget(ends), (vec![digest], None));
+    let ends = fixture.now + BLOB_RETENTION_MS;
+    assert_eq!(fixture.state.expired_blobs(fixture.now), (vec![], Some(ends)));
+    assert_eq!(fixture.state.expired_blobs(ends), (vec![digest], None));
     fixture
         .group(|group| {
             group
@@ -125,7 +125,7 @@ fn content_is_forgotten_an_hour_after_its_last_user_went() {
 }
 
 #[test]
-fn bytes_never_show_when_a_change_is_printed() {
+fn debug_output_hides_blob_content() {
     let printed = format!("{:?}", Change::BlobChunk(chunk(b"hunter2", 0, 7)));
     assert!(
         printed.contains("7 bytes") && !printed.contains("104, 117"),
@@ -134,7 +134,7 @@ fn bytes_never_show_when_a_change_is_printed() {
 }
 
 #[test]
-fn unused_content_makes_room_for_new_content() {
+fn evicts_unused_blobs_for_a_new_upload() {
     let mut fixture = Fixture::new();
     let size = BLOB_BYTES_MAX as u64;
     let begin = |number: u64| Chunk {
@@ -144,7 +144,7 @@ fn unused_content_makes_room_for_new_content() {
         bytes: vec![0].into(),
     };
     assert_eq!(fixture.state.blobs_to_evict(size), []);
-    let refused = (0..)
+    let rejected = (0..)
         .find(|number| upload(&mut fixture, begin(*number)).is_err())
         .unwrap();
     let evicted = fixture.state.blobs_to_evict(size);
@@ -154,5 +154,5 @@ fn unused_content_makes_room_for_new_content() {
             group.change(Change::BlobDelete(evicted[0]));
         })
         .unwrap();
-    upload(&mut fixture, begin(refused)).unwrap();
+    upload(&mut fixture, begin(rejected)).unwrap();
 }

@@ -7,41 +7,41 @@ use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use shoal_proto::id::{NodeId, ServiceId, StackId};
-use shoal_proto::object::Kind;
+use shoal_proto::object::ObjectKind;
 use shoal_proto::time::Timestamp;
 
-use super::event::Event;
+use super::event::StateEvent;
 use super::object::Object;
-use super::{Batch, State};
+use super::{EventBatch, State};
 
 /// A ring buffer of one manager's most recent events.
 #[derive(Debug, Clone)]
-pub struct Ring {
+pub struct EventRing {
     events_max: usize,
     events: usize,
     /// Events up to and including this index have been discarded.
-    forgotten: u64,
+    discarded_index: u64,
     newest: u64,
-    entries: VecDeque<(u64, Arc<Batch>)>,
+    entries: VecDeque<(u64, Arc<EventBatch>)>,
     /// The cluster time of each element of `entries`.
     times: VecDeque<Timestamp>,
-    /// The cluster time of the entry at `forgotten`.
-    forgotten_at: Timestamp,
+    /// The cluster time of the entry at `discarded_index`.
+    discarded_at: Timestamp,
 }
 
 /// The events of several log entries, in order. Batches are shared, because copying them for each node's
 /// session is slow.
-pub type Entries = Vec<Arc<Batch>>;
+pub type EventBatches = Vec<Arc<EventBatch>>;
 
 /// The result of reading the events after a log index.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Since {
+pub enum WatchResult {
     /// All matching events through `upto`, without gaps.
     Events {
         /// The index to resume from.
         upto: u64,
         /// The events with their log indexes, in order.
-        events: Vec<(u64, Event)>,
+        events: Vec<(u64, StateEvent)>,
     },
     /// The index is older than the buffer or ahead of it. The watcher must read the full state at `newest` or
     /// later.
@@ -53,9 +53,9 @@ pub enum Since {
 
 /// An event filter. An object must match every field that is set.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Interest {
+pub struct WatchFilter {
     /// The object kinds to match. Empty matches all kinds.
-    pub kinds: BTreeSet<Kind>,
+    pub kinds: BTreeSet<ObjectKind>,
     /// Matches this service and its objects.
     pub service: Option<ServiceId>,
     /// Matches this node and the objects on it.
@@ -64,18 +64,18 @@ pub struct Interest {
     pub stack: Option<StackId>,
 }
 
-impl Ring {
+impl EventRing {
     /// Creates an empty buffer that starts after `index` and holds at most `events_max` events.
     #[must_use]
     pub fn new(index: u64, events_max: usize) -> Self {
         Self {
             events_max,
             events: 0,
-            forgotten: index,
+            discarded_index: index,
             newest: index,
             entries: VecDeque::new(),
             times: VecDeque::new(),
-            forgotten_at: Timestamp::ZERO,
+            discarded_at: Timestamp::ZERO,
         }
     }
 
@@ -83,7 +83,7 @@ impl Ring {
     #[must_use]
     pub fn after(state: &State, events_max: usize) -> Self {
         Self {
-            forgotten_at: state.newest_time(),
+            discarded_at: state.newest_time(),
             ..Self::new(state.index(), events_max)
         }
     }
@@ -91,31 +91,31 @@ impl Ring {
     /// Returns the cluster time of the entry at `index`, if it is buffered.
     #[must_use]
     pub fn time_of(&self, index: u64) -> Option<Timestamp> {
-        let position = self.entries.binary_search_by_key(&index, |(at, _)| *at).ok()?;
+        let position = self.entries.binary_search_by_key(&index, |(entry_index, _)| *entry_index).ok()?;
         self.times.get(position).copied()
     }
 
     /// Returns the time up to which events were discarded, or zero if none were.
     #[must_use]
     pub fn discarded_until(&self) -> Timestamp {
-        self.forgotten_at
+        self.discarded_at
     }
 
     /// Appends the events of an applied entry, and discards the oldest entries if the buffer is full. An
     /// entry without events only advances the index.
-    pub fn push(&mut self, index: u64, at: Timestamp, events: Vec<Event>) {
+    pub fn push(&mut self, index: u64, time: Timestamp, events: Vec<StateEvent>) {
         self.newest = index;
         if !events.is_empty() {
             self.events += events.len();
             self.entries.push_back((index, Arc::new(events.into())));
-            self.times.push_back(at);
+            self.times.push_back(time);
         }
         while self.events > self.events_max {
             let Some((index, events)) = self.entries.pop_front() else {
                 return;
             };
-            self.forgotten = index;
-            self.forgotten_at = self.times.pop_front().unwrap_or_default();
+            self.discarded_index = index;
+            self.discarded_at = self.times.pop_front().unwrap_or_default();
             self.events -= events.len();
         }
     }
@@ -129,21 +129,21 @@ impl Ring {
     /// Returns the oldest index from which a watcher can resume.
     #[must_use]
     pub fn oldest(&self) -> u64 {
-        self.forgotten
+        self.discarded_index
     }
 
     /// Returns the matching events after `index`.
     #[must_use]
-    pub fn since(&self, index: u64, interest: &Interest) -> Since {
+    pub fn since(&self, index: u64, filter: &WatchFilter) -> WatchResult {
         let Some(entries) = self.entries_since(index) else {
-            return Since::Resync { newest: self.newest };
+            return WatchResult::Resync { newest: self.newest };
         };
         let mut events = Vec::new();
-        for (at, batch) in entries {
-            let wanted = batch.iter().filter(|event| interest.covers(event));
-            events.extend(wanted.map(|event| (*at, event.clone())));
+        for (entry_index, batch) in entries {
+            let matching = batch.iter().filter(|event| filter.matches(event));
+            events.extend(matching.map(|event| (*entry_index, event.clone())));
         }
-        Since::Events {
+        WatchResult::Events {
             upto: self.newest,
             events,
         }
@@ -152,7 +152,7 @@ impl Ring {
     /// Returns the index to resume from and all batches after `index`. `None` means that the caller must
     /// resync.
     #[must_use]
-    pub fn all_since(&self, index: u64) -> Option<(u64, Entries)> {
+    pub fn all_since(&self, index: u64) -> Option<(u64, EventBatches)> {
         let entries = self.entries_since(index)?;
         let events = entries.map(|(_, events)| Arc::clone(events)).collect();
         Some((self.newest, events))
@@ -160,28 +160,28 @@ impl Ring {
 
     /// Returns the buffered entries after `index`, or `None` if the index is older than the buffer or ahead
     /// of it.
-    fn entries_since(&self, index: u64) -> Option<impl Iterator<Item = &(u64, Arc<Batch>)>> {
-        let reaches = (self.forgotten..=self.newest).contains(&index);
-        let first = self.entries.partition_point(|(at, _)| *at <= index);
-        reaches.then(|| self.entries.range(first..))
+    fn entries_since(&self, index: u64) -> Option<impl Iterator<Item = &(u64, Arc<EventBatch>)>> {
+        let in_range = (self.discarded_index..=self.newest).contains(&index);
+        let first = self.entries.partition_point(|(entry_index, _)| *entry_index <= index);
+        in_range.then(|| self.entries.range(first..))
     }
 }
 
-impl Interest {
+impl WatchFilter {
     /// Returns whether the object matches before or after the event, so that a watcher also sees an object
     /// leave its filter.
     #[must_use]
-    pub fn covers(&self, event: &Event) -> bool {
+    pub fn matches(&self, event: &StateEvent) -> bool {
         let sides = [event.before(), event.after()];
         sides
             .into_iter()
             .flatten()
-            .any(|object| self.covers_object(object))
+            .any(|object| self.matches_object(object))
     }
 
     /// Returns whether the object matches the filter.
     #[must_use]
-    pub fn covers_object(&self, object: &Object) -> bool {
+    pub fn matches_object(&self, object: &Object) -> bool {
         (self.kinds.is_empty() || self.kinds.contains(&object.key().kind()))
             && self
                 .service

@@ -1,18 +1,18 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use shoal_proto::object::Kind;
+use shoal_proto::object::ObjectKind;
 use shoal_proto::task::TaskState;
 
-use super::{Interest, Ring, Since};
+use super::{WatchFilter, EventRing, WatchResult};
 use crate::fixture::Fixture;
 use crate::state::{Group, ObjectKey};
 
 /// Creates three registries. Returns a buffer that received their events, and the log index before the first.
-fn filled(events_max: usize) -> (Ring, u64) {
+fn filled(events_max: usize) -> (EventRing, u64) {
     let mut fixture = Fixture::new();
     let first = fixture.state.index();
-    let mut ring = Ring::new(first, events_max);
+    let mut ring = EventRing::new(first, events_max);
     for host in ["a", "b", "c"] {
         let mut group = Group::new();
         group.put(shoal_proto::registry::Registry {
@@ -30,43 +30,43 @@ fn filled(events_max: usize) -> (Ring, u64) {
 #[test]
 fn a_watcher_gets_everything_after_its_index_in_order() {
     let (ring, first) = filled(10);
-    let Since::Events { upto, events } = ring.since(first + 1, &Interest::default()) else {
+    let WatchResult::Events { upto, events } = ring.since(first + 1, &WatchFilter::default()) else {
         panic!("the ring reaches back");
     };
-    let told: Vec<_> = events
+    let received: Vec<_> = events
         .iter()
         .map(|(index, event)| (*index, event.key()))
         .collect();
     let registry = |host: &str| ObjectKey::Registry(host.to_owned());
-    assert_eq!(told, [(first + 2, registry("b")), (first + 3, registry("c"))]);
+    assert_eq!(received, [(first + 2, registry("b")), (first + 3, registry("c"))]);
     assert_eq!(upto, first + 3);
     assert_eq!(
-        ring.since(upto, &Interest::default()),
-        Since::Events { upto, events: vec![] }
+        ring.since(upto, &WatchFilter::default()),
+        WatchResult::Events { upto, events: vec![] }
     );
 }
 
 #[test]
-fn an_index_that_the_ring_forgot_or_never_saw_is_answered_with_resync() {
+fn index_outside_the_buffer_requires_a_resync() {
     let (ring, first) = filled(2);
     let newest = ring.newest();
-    assert_eq!(ring.since(first, &Interest::default()), Since::Resync { newest });
+    assert_eq!(ring.since(first, &WatchFilter::default()), WatchResult::Resync { newest });
     assert!(matches!(
-        ring.since(first + 1, &Interest::default()),
-        Since::Events { .. }
+        ring.since(first + 1, &WatchFilter::default()),
+        WatchResult::Events { .. }
     ));
     assert_eq!(
-        ring.since(newest + 1, &Interest::default()),
-        Since::Resync { newest }
+        ring.since(newest + 1, &WatchFilter::default()),
+        WatchResult::Resync { newest }
     );
     assert_eq!(
-        ring.since(first - 1, &Interest::default()),
-        Since::Resync { newest }
+        ring.since(first - 1, &WatchFilter::default()),
+        WatchResult::Resync { newest }
     );
 }
 
 #[test]
-fn those_who_ask_for_everything_share_it() {
+fn unfiltered_readers_share_batches() {
     let (ring, first) = filled(2);
     let (upto, entries) = ring.all_since(first + 1).unwrap();
     assert_eq!((upto, entries.len()), (first + 3, 2));
@@ -77,57 +77,57 @@ fn those_who_ask_for_everything_share_it() {
 }
 
 #[test]
-fn a_watcher_is_told_only_of_what_concerns_it_and_also_of_what_leaves_its_sight() {
+fn filter_matches_deleted_objects() {
     let mut fixture = Fixture::new();
     let node = fixture.node();
     let web = fixture.service("web", 1);
     let other = fixture.service("other", 1);
-    let mut ring = Ring::new(fixture.state.index(), 100);
+    let mut ring = EventRing::new(fixture.state.index(), 100);
     let task = fixture.task(web, 1, Some(node), TaskState::Running);
     fixture.task(other, 1, None, TaskState::Pending);
-    let read = fixture.read(task);
+    let read = fixture.get_task(task);
     let mut group = Group::new();
     group.delete(read);
     let applied = fixture.groups(vec![group]);
     ring.push(applied.index, fixture.now, applied.events.clone());
-    let told = |interest: Interest| match ring.since(applied.index - 2, &interest) {
-        Since::Events { events, .. } => events.len(),
-        Since::Resync { .. } => panic!("the ring reaches back"),
+    let count_events = |filter: WatchFilter| match ring.since(applied.index - 2, &filter) {
+        WatchResult::Events { events, .. } => events.len(),
+        WatchResult::Resync { .. } => panic!("the ring reaches back"),
     };
     let kinds = |kind| BTreeSet::from([kind]);
     assert_eq!(
-        told(Interest {
+        count_events(WatchFilter {
             node: Some(node),
-            ..Interest::default()
+            ..WatchFilter::default()
         }),
         1
     );
     assert_eq!(
-        told(Interest {
+        count_events(WatchFilter {
             service: Some(web.0),
-            ..Interest::default()
+            ..WatchFilter::default()
         }),
         1
     );
     assert_eq!(
-        told(Interest {
+        count_events(WatchFilter {
             service: Some(other.0),
-            ..Interest::default()
+            ..WatchFilter::default()
         }),
         0
     );
     assert_eq!(
-        told(Interest {
-            kinds: kinds(Kind::Task),
+        count_events(WatchFilter {
+            kinds: kinds(ObjectKind::Task),
             node: Some(node),
-            ..Interest::default()
+            ..WatchFilter::default()
         }),
         1
     );
     assert_eq!(
-        told(Interest {
-            kinds: kinds(Kind::Node),
-            ..Interest::default()
+        count_events(WatchFilter {
+            kinds: kinds(ObjectKind::Node),
+            ..WatchFilter::default()
         }),
         0
     );

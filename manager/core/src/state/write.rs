@@ -10,10 +10,10 @@ use shoal_proto::task::{Task, TaskStatus};
 use shoal_proto::time::Timestamp;
 
 use super::State;
-use super::answer::{Effect, Written};
-use super::apply::Entry;
+use super::answer::{WriteEffect, WriteResult};
+use super::apply::WriteContext;
 use super::change::Change;
-use super::event::Event;
+use super::event::StateEvent;
 use super::merge;
 use super::object::{Object, ObjectKey};
 
@@ -21,10 +21,10 @@ impl State {
     /// Writes a change. Returns `None` for blob changes.
     pub(super) fn write(
         &mut self,
-        entry: &Entry,
+        entry: &WriteContext,
         change: &Change,
-        events: &mut Vec<Event>,
-    ) -> Option<Written> {
+        events: &mut Vec<StateEvent>,
+    ) -> Option<WriteResult> {
         match change {
             Change::Put(object) => Some(self.write_put(entry, object, events)),
             Change::Delete(key) => Some(self.write_delete(entry, key, events)),
@@ -43,7 +43,7 @@ impl State {
         }
     }
 
-    fn write_put(&mut self, entry: &Entry, object: &Object, events: &mut Vec<Event>) -> Written {
+    fn write_put(&mut self, entry: &WriteContext, object: &Object, events: &mut Vec<StateEvent>) -> WriteResult {
         let key = object.key();
         let before = self.object(&key);
         let old = before.as_ref().map(Object::meta);
@@ -59,25 +59,25 @@ impl State {
         self.touch_blobs(before.as_ref(), entry.now);
         self.touch_blobs(Some(&after), entry.now);
         self.replace(before.as_ref(), after.clone());
-        events.push(Event::Put { before, after });
-        Written {
+        events.push(StateEvent::Put { before, after });
+        WriteResult {
             key,
             version,
-            effect: Effect::Written,
+            effect: WriteEffect::Applied,
         }
     }
 
-    fn write_delete(&mut self, entry: &Entry, key: &ObjectKey, events: &mut Vec<Event>) -> Written {
+    fn write_delete(&mut self, entry: &WriteContext, key: &ObjectKey, events: &mut Vec<StateEvent>) -> WriteResult {
         if let Some(before) = self.object(key) {
             self.touch_blobs(Some(&before), entry.now);
             self.indexes.remove(&before);
             self.remove_row(key);
-            events.push(Event::Delete { before });
+            events.push(StateEvent::Delete { before });
         }
-        Written {
+        WriteResult {
             key: key.clone(),
             version: 0,
-            effect: Effect::Written,
+            effect: WriteEffect::Applied,
         }
     }
 
@@ -86,65 +86,65 @@ impl State {
         id: TaskId,
         node: NodeId,
         report: &TaskStatus,
-        events: &mut Vec<Event>,
-    ) -> Written {
+        events: &mut Vec<StateEvent>,
+    ) -> WriteResult {
         let key = ObjectKey::Task(id);
         let Some(task) = self.task(id).cloned() else {
-            return Written {
+            return WriteResult {
                 key,
                 version: 0,
-                effect: Effect::Ignored,
+                effect: WriteEffect::Ignored,
             };
         };
         let node_epoch = self.node(node).map_or(0, |node| node.status.epoch);
         let Some(status) = merge::task_report(&task, node, node_epoch, report) else {
-            return Written {
+            return WriteResult {
                 key,
                 version: task.status.version,
-                effect: Effect::Ignored,
+                effect: WriteEffect::Ignored,
             };
         };
         let version = status.version;
         let mut after = Arc::unwrap_or_clone(task.clone());
         after.status = status;
-        self.replace_and_tell(Object::Task(task), after.into(), events);
-        Written {
+        self.replace_and_emit(Object::Task(task), after.into(), events);
+        WriteResult {
             key,
             version,
-            effect: Effect::Written,
+            effect: WriteEffect::Applied,
         }
     }
 
-    fn write_node_status(&mut self, id: NodeId, report: &NodeStatus, events: &mut Vec<Event>) -> Written {
+    fn write_node_status(&mut self, id: NodeId, report: &NodeStatus, events: &mut Vec<StateEvent>) -> WriteResult {
         let key = ObjectKey::Node(id);
         let Some(node) = self.node(id).cloned() else {
-            return Written {
+            return WriteResult {
                 key,
                 version: 0,
-                effect: Effect::Ignored,
+                effect: WriteEffect::Ignored,
             };
         };
         let Some(status) = merge::node_report(&node, report) else {
-            return Written {
+            return WriteResult {
                 key,
                 version: node.status.version,
-                effect: Effect::Ignored,
+                effect: WriteEffect::Ignored,
             };
         };
         let version = status.version;
         let mut after = Arc::unwrap_or_clone(node.clone());
         after.status = status;
-        self.replace_and_tell(Object::Node(node), after.into(), events);
-        Written {
+        self.replace_and_emit(Object::Node(node), after.into(), events);
+        WriteResult {
             key,
             version,
-            effect: Effect::Written,
+            effect: WriteEffect::Applied,
         }
     }
 
-    fn replace_and_tell(&mut self, before: Object, after: Object, events: &mut Vec<Event>) {
+    fn replace_and_emit(&mut self, before: Object, after: Object, events: &mut Vec<StateEvent>) {
         self.replace(Some(&before), after.clone());
-        events.push(Event::Put {
+        events.push(StateEvent::Put {
             before: Some(before),
             after,
         });

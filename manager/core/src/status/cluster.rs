@@ -5,7 +5,7 @@ use std::cmp::Reverse;
 use shoal_proto::health::HealthState::{Degraded, Down, Healthy, Paused, Updating};
 use shoal_proto::health::{Health, Problem};
 
-use super::Status;
+use super::StatusEvaluator;
 
 /// Raft's view of one voting manager.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -54,7 +54,7 @@ pub struct ClusterHealth {
     pub problems: Vec<Problem>,
 }
 
-impl Status<'_> {
+impl StatusEvaluator<'_> {
     /// Returns the health of the cluster.
     #[must_use]
     pub fn cluster(&self, managers: &[ManagerReport]) -> ClusterHealth {
@@ -98,7 +98,7 @@ impl Status<'_> {
                 "no quorum: {working} of {voters} managers reachable and working, {} needed",
                 voters / 2 + 1
             );
-            return Down.because(reason, self.unconfirmed_since.unwrap_or(self.now));
+            return Down.with_reason(reason, self.unconfirmed_since.unwrap_or(self.now));
         }
         if let Some(restore) = self
             .state
@@ -106,7 +106,7 @@ impl Status<'_> {
             .and_then(|cluster| cluster.restore)
             .filter(|restore| restore.paused)
         {
-            return Paused.because("scheduling is paused after a restore", restore.restored_at);
+            return Paused.with_reason("scheduling is paused after a restore", restore.restored_at);
         }
         let problems = all.iter().filter(|entry| entry.health.state.is_problem());
         let latest = all
@@ -126,16 +126,16 @@ impl Status<'_> {
                         Degraded
                     };
                     let count = problems.count();
-                    state.because(
+                    state.with_reason(
                         format!("{count} problem{}", if count == 1 { "" } else { "s" }),
                         since,
                     )
                 }
-                (Some(first), None) if first.health.state == Updating => Updating.because(
+                (Some(first), None) if first.health.state == Updating => Updating.with_reason(
                     format!("{} {}: {}", first.kind, first.name, first.health.reason),
                     first.health.since,
                 ),
-                _ => Healthy.because("", latest),
+                _ => Healthy.with_reason("", latest),
             },
         )
     }

@@ -1,4 +1,4 @@
-//! Health evaluation. Listings, `shoal why`, events and metrics all display the health that [`Status`]
+//! Health evaluation. Listings, `shoal why`, events and metrics all display the health that [`StatusEvaluator`]
 //! derives from the state.
 //!
 //! ```text
@@ -31,14 +31,14 @@ use crate::text;
 
 /// Derives health from a state at a given time.
 #[derive(Debug, Clone, Copy)]
-pub struct Status<'a> {
+pub struct StatusEvaluator<'a> {
     state: &'a State,
     now: Timestamp,
     unconfirmed_since: Option<Timestamp>,
     seen: Option<&'a Seen>,
 }
 
-impl<'a> Status<'a> {
+impl<'a> StatusEvaluator<'a> {
     /// Creates an evaluator for a state that is known to be current.
     #[must_use]
     pub const fn new(state: &'a State, now: Timestamp) -> Self {
@@ -69,7 +69,7 @@ impl<'a> Status<'a> {
     /// Replaces `health` with `unknown` if the state cannot be confirmed.
     fn confirmed(&self, health: Health) -> Health {
         self.unconfirmed_since.map_or(health, |since| {
-            HealthState::Unknown.because("this manager's copy of the state may be out of date", since)
+            HealthState::Unknown.with_reason("this manager's copy of the state may be out of date", since)
         })
     }
 
@@ -82,36 +82,36 @@ impl<'a> Status<'a> {
             && status.state == NodeState::Ready
             && seen.node(node.id).is_none()
         {
-            return HealthState::Unknown.because(
+            return HealthState::Unknown.with_reason(
                 "its agent has not connected to the new leader yet",
-                seen.led_since(),
+                seen.leader_since(),
             );
         }
         let network = status
             .description
             .as_ref()
-            .and_then(|known| known.network_problems.first());
+            .and_then(|description| description.network_problems.first());
         self.confirmed(match (status.state, node.full_disk(), network) {
             (NodeState::Down | NodeState::EngineDown, ..) => {
                 let reason = status
                     .reason
                     .as_ref()
                     .map(|reason| text::reason(self.state, reason));
-                HealthState::Down.because(reason.unwrap_or_default(), since)
+                HealthState::Down.with_reason(reason.unwrap_or_default(), since)
             }
             (NodeState::Unknown, ..) if node.plan.keys.agent.is_some() => {
-                HealthState::Unknown.because("its agent has not connected yet", since)
+                HealthState::Unknown.with_reason("its agent has not connected yet", since)
             }
-            (_, Some(path), _) => HealthState::Degraded.because(
+            (_, Some(path), _) => HealthState::Degraded.with_reason(
                 format!("the disk of {path} is full, so it gets no new tasks"),
                 since,
             ),
             (_, _, Some(problem)) => {
-                HealthState::Degraded.because(format!("its tasks may be unreachable: {problem}"), since)
+                HealthState::Degraded.with_reason(format!("its tasks may be unreachable: {problem}"), since)
             }
             _ => match node.plan.removing_since {
-                Some(since) => HealthState::Updating.because("it is being removed", since),
-                None => HealthState::Healthy.because("", since),
+                Some(since) => HealthState::Updating.with_reason("it is being removed", since),
+                None => HealthState::Healthy.with_reason("", since),
             },
         })
     }
@@ -131,9 +131,9 @@ impl<'a> Status<'a> {
                 .into_iter()
                 .max_by_key(|(_, health)| (health.state, health.since))
             {
-                None => HealthState::Healthy.because("", stack.meta.updated_at),
+                None => HealthState::Healthy.with_reason("", stack.meta.updated_at),
                 Some((_, worst)) if worst.state == HealthState::Healthy => {
-                    HealthState::Healthy.because("", worst.since)
+                    HealthState::Healthy.with_reason("", worst.since)
                 }
                 Some((name, worst)) => {
                     let state = if all_down {
@@ -141,7 +141,7 @@ impl<'a> Status<'a> {
                     } else {
                         worst.state.min(HealthState::Degraded)
                     };
-                    state.because(format!("service {name} is {worst}"), worst.since)
+                    state.with_reason(format!("service {name} is {worst}"), worst.since)
                 }
             },
         )

@@ -6,14 +6,14 @@ use std::sync::Arc;
 use shoal_proto::health::HealthState::{Degraded, Down, Healthy, Paused, Unknown, Updating};
 use shoal_proto::health::{Health, ServiceHealth};
 use shoal_proto::job::{JobState, JobStatus};
-use shoal_proto::service::{Mode, Service, SlotKey};
+use shoal_proto::service::{SchedulingMode, Service, SlotKey};
 use shoal_proto::task::{Task, TaskState};
-use shoal_proto::update::{Direction, RolloutState};
+use shoal_proto::update::{RolloutDirection, RolloutState};
 
-use super::Status;
-use crate::orchestrator::evict::{lost_since, runs};
+use super::StatusEvaluator;
+use crate::orchestrator::evict::{lost_since, is_running};
 use crate::orchestrator::job;
-use crate::orchestrator::scope::Scope;
+use crate::orchestrator::scope::ServiceContext;
 use crate::orchestrator::slot::tasks_by_slot;
 use crate::text;
 
@@ -30,34 +30,34 @@ pub struct ServiceStatus {
     pub health: ServiceHealth,
 }
 
-impl Status<'_> {
+impl StatusEvaluator<'_> {
     /// Returns the task counts and the health of a service.
     #[must_use]
     pub fn service(&self, service: &Arc<Service>) -> ServiceStatus {
-        let Some(scope) = Scope::of(self.state, service) else {
+        let Some(scope) = ServiceContext::new(self.state, service) else {
             return ServiceStatus::default();
         };
         let tasks = tasks_by_slot(self.state, service.id);
         let slots: Vec<_> = tasks
             .chunk_by(|one, next| one.plan.slot == next.plan.slot)
             .collect();
-        let count = |counts: &dyn Fn(&Task) -> bool| tasks.iter().filter(|task| counts(task)).count() as u64;
-        let count_slots = |counts: &dyn Fn(&Task) -> bool| {
+        let count = |predicate: &dyn Fn(&Task) -> bool| tasks.iter().filter(|task| predicate(task)).count() as u64;
+        let count_slots = |predicate: &dyn Fn(&Task) -> bool| {
             slots
                 .iter()
-                .filter(|slot| slot.iter().any(|task| counts(task)))
+                .filter(|slot| slot.iter().any(|task| predicate(task)))
                 .count() as u64
         };
-        let is_new = |task: &Task| task.plan.desired.wants_to_run() && scope.is_current(task);
+        let is_new = |task: &Task| task.plan.desired.wants_to_run() && scope.is_up_to_date(task);
         let desired = match service.settings.mode {
-            Mode::Replicated { replicas } => replicas,
-            Mode::ReplicatedJob {
+            SchedulingMode::Replicated { replicas } => replicas,
+            SchedulingMode::ReplicatedJob {
                 max_concurrent: 0,
                 total_completions,
             } => total_completions,
-            Mode::ReplicatedJob { max_concurrent, .. } => max_concurrent,
-            Mode::Global => self.global_slots(&scope, &tasks),
-            Mode::GlobalJob => count_slots(&|task| task.plan.desired.wants_to_run()),
+            SchedulingMode::ReplicatedJob { max_concurrent, .. } => max_concurrent,
+            SchedulingMode::Global => self.global_slots(&scope, &tasks),
+            SchedulingMode::GlobalJob => count_slots(&|task| task.plan.desired.wants_to_run()),
         };
         let slot_health: Vec<Health> = slots.iter().filter_map(|slot| self.slot(&scope, slot)).collect();
         let available = slot_health.iter().filter(|slot| slot.state == Healthy).count() as u64;
@@ -67,9 +67,9 @@ impl Status<'_> {
         };
         ServiceStatus {
             desired,
-            running: count(&|task| runs(self.state, task)),
+            running: count(&|task| is_running(self.state, task)),
             completed: if service.settings.mode.is_job() {
-                count_slots(&|task| job::is_record(self.state, task))
+                count_slots(&|task| job::is_completion_record(self.state, task))
             } else {
                 count(&|task| task.status.state == TaskState::Complete)
             },
@@ -90,12 +90,12 @@ impl Status<'_> {
     }
 
     /// Counts the slots that would be available without the tasks of other revisions.
-    fn updated_slots(&self, scope: &Scope<'_>, slots: &[&[&Arc<Task>]]) -> u64 {
+    fn updated_slots(&self, scope: &ServiceContext<'_>, slots: &[&[&Arc<Task>]]) -> u64 {
         let updated = slots.iter().filter(|slot| {
             let current: Vec<_> = slot
                 .iter()
                 .copied()
-                .filter(|task| scope.is_current(task))
+                .filter(|task| scope.is_up_to_date(task))
                 .collect();
             self.slot(scope, &current)
                 .is_some_and(|health| health.state == Healthy)
@@ -105,23 +105,23 @@ impl Status<'_> {
 
     /// Counts the desired slots of a global service. Includes slots that the leader has yet to fill, so that
     /// a new service does not look complete.
-    fn global_slots(&self, scope: &Scope<'_>, tasks: &[&Arc<Task>]) -> u64 {
+    fn global_slots(&self, scope: &ServiceContext<'_>, tasks: &[&Arc<Task>]) -> u64 {
         let wanted = tasks
             .iter()
             .filter(|task| task.plan.desired.wants_to_run() && lost_since(self.state, task).is_none());
         let mut slots: BTreeSet<SlotKey> = wanted.map(|task| task.plan.slot).collect();
-        slots.extend(job::nodes_of(scope).map(|node| SlotKey::Node(node.id)));
+        slots.extend(job::eligible_nodes(scope).map(|node| SlotKey::Node(node.id)));
         slots.len() as u64
     }
 
     fn job(&self, job: &JobStatus, slots: &[Health]) -> Health {
         match (job.state, slots.iter().find(|slot| slot.state == Down)) {
-            (JobState::Complete, _) => Healthy.because("", job.since),
-            (JobState::Running, None) => Updating.because("the job is running", job.since),
-            (JobState::Running, Some(slot)) => Degraded.because(&slot.reason, slot.since),
+            (JobState::Complete, _) => Healthy.with_reason("", job.since),
+            (JobState::Running, None) => Updating.with_reason("the job is running", job.since),
+            (JobState::Running, Some(slot)) => Degraded.with_reason(&slot.reason, slot.since),
             (JobState::Failed, _) => {
                 let reason = job.reason.as_ref().map(|reason| text::reason(self.state, reason));
-                Down.because(
+                Down.with_reason(
                     format!("the job failed: {}", reason.unwrap_or_default()),
                     job.since,
                 )
@@ -129,7 +129,7 @@ impl Status<'_> {
         }
     }
 
-    fn combine(&self, scope: &Scope<'_>, slots: &[Health], available: u64, desired: u64) -> Health {
+    fn combine(&self, scope: &ServiceContext<'_>, slots: &[Health], available: u64, desired: u64) -> Health {
         let is_short = available < desired || (scope.is_global() && available == 0);
         // For a global service, a slot on a lost node counts against the node, unless no other slot is left.
         let is_broken = |slot: &&Health| {
@@ -142,9 +142,9 @@ impl Status<'_> {
             .filter(|_| is_short);
         let update = self.update(scope).filter(|_| desired > 0);
         match (broken, update) {
-            (Some(slot), _) if available == 0 => Down.because(&slot.reason, slot.since),
+            (Some(slot), _) if available == 0 => Down.with_reason(&slot.reason, slot.since),
             (_, Some(update)) if update.state == Paused => update,
-            (Some(slot), _) => Degraded.because(
+            (Some(slot), _) => Degraded.with_reason(
                 format!("{available} of {desired} tasks are available: {}", slot.reason),
                 slot.since,
             ),
@@ -152,9 +152,9 @@ impl Status<'_> {
             (None, None) if available < desired => {
                 let starting = slots.iter().find(|slot| slot.state == Updating).cloned();
                 starting
-                    .unwrap_or_else(|| Updating.because("tasks are starting", scope.service.meta.updated_at))
+                    .unwrap_or_else(|| Updating.with_reason("tasks are starting", scope.service.meta.updated_at))
             }
-            (None, None) => Healthy.because(
+            (None, None) => Healthy.with_reason(
                 "",
                 slots
                     .iter()
@@ -166,11 +166,11 @@ impl Status<'_> {
     }
 
     /// Returns the health implied by an unfinished update or rollback.
-    fn update(&self, scope: &Scope<'_>) -> Option<Health> {
+    fn update(&self, scope: &ServiceContext<'_>) -> Option<Health> {
         let rollout = scope.service.rollout.as_ref()?;
         let kind = match rollout.direction {
-            Direction::Update => "update",
-            Direction::Rollback => "rollback",
+            RolloutDirection::Update => "update",
+            RolloutDirection::Rollback => "rollback",
         };
         let cause = rollout
             .reason
@@ -179,14 +179,14 @@ impl Status<'_> {
         let describe = |verb: &str| {
             format!(
                 "the {kind} to revision {} {verb}{}",
-                scope.wanted.number,
+                scope.desired.number,
                 cause.unwrap_or_default()
             )
         };
         match rollout.state {
             RolloutState::Completed => None,
-            RolloutState::Running => Some(Updating.because(describe("is in progress"), rollout.started_at)),
-            RolloutState::Paused => Some(Paused.because(
+            RolloutState::Running => Some(Updating.with_reason(describe("is in progress"), rollout.started_at)),
+            RolloutState::Paused => Some(Paused.with_reason(
                 describe("has stopped"),
                 rollout.ended_at.unwrap_or(rollout.started_at),
             )),

@@ -5,56 +5,56 @@ use std::sync::Arc;
 use shoal_proto::health::Health;
 use shoal_proto::health::HealthState::{Down, Healthy, Unknown, Updating};
 use shoal_proto::reason::Reason;
-use shoal_proto::service::Crashes;
+use shoal_proto::service::CrashStreak;
 use shoal_proto::task::{Task, TaskState};
 
-use super::Status;
+use super::StatusEvaluator;
 use crate::orchestrator::evict::lost_since;
-use crate::orchestrator::scope::Scope;
+use crate::orchestrator::scope::ServiceContext;
 use crate::orchestrator::{crash_loop, restart};
 use crate::text;
 
 /// A task in a crash loop counts as available once it has run for this long.
 const STABLE_MS: u64 = 10_000;
 
-impl Status<'_> {
+impl StatusEvaluator<'_> {
     /// Returns the health of a task of the service in `scope`.
     #[must_use]
-    pub fn task(&self, scope: &Scope<'_>, task: &Task) -> Health {
+    pub fn task(&self, scope: &ServiceContext<'_>, task: &Task) -> Health {
         let status = &task.status;
         if let Some((node, since)) = task.plan.node.zip(lost_since(self.state, task)) {
             let node = text::node_name(self.state, node);
-            let reason = match scope.bound_by(task) {
+            let reason = match scope.pinning_volume(task) {
                 Some(volume) => format!("its volume {volume} is on node {node}, which is down"),
                 None => format!("node {node} is down"),
             };
-            return Unknown.because(reason, since);
+            return Unknown.with_reason(reason, since);
         }
         match status.state {
             TaskState::Running if status.healthy == Some(false) => {
-                Down.because("its health check fails", status.since)
+                Down.with_reason("its health check fails", status.since)
             }
             TaskState::Running | TaskState::Complete | TaskState::Shutdown => {
-                Healthy.because("", status.since)
+                Healthy.with_reason("", status.since)
             }
             TaskState::Failed | TaskState::Rejected | TaskState::Orphaned => {
-                Down.because(text::reason(self.state, &restart::end_reason(task)), status.since)
+                Down.with_reason(text::reason(self.state, &restart::end_reason(task)), status.since)
             }
             _ => self.starting(scope, task),
         }
     }
 
     /// Returns the health of a task that is not running yet.
-    fn starting(&self, scope: &Scope<'_>, task: &Task) -> Health {
+    fn starting(&self, scope: &ServiceContext<'_>, task: &Task) -> Health {
         let since = task.meta.created_at;
         let explain = |reason: &Reason| text::reason(self.state, reason);
         let deadline_ms = scope.policy().progress_deadline_ms;
         match (task.plan.pending.as_deref(), task.plan.replaces()) {
             (Some(reason @ Reason::WaitsFor { obstacle: None, .. }), _) => {
-                Updating.because(explain(reason), since)
+                Updating.with_reason(explain(reason), since)
             }
-            (_, Some((_, reason @ Reason::VolumeMoving(_)))) => Updating.because(explain(reason), since),
-            (Some(reason), _) => Down.because(explain(reason), since),
+            (_, Some((_, reason @ Reason::VolumeMoving(_)))) => Updating.with_reason(explain(reason), since),
+            (Some(reason), _) => Down.with_reason(explain(reason), since),
             // A task that exits 0 and restarts after a delay is a periodic job.
             (
                 None,
@@ -64,28 +64,28 @@ impl Status<'_> {
                         exit_code: Some(0), ..
                     },
                 )),
-            ) => Healthy.because("", since),
-            (None, Some((_, reason))) if is_failure(reason) => Down.because(explain(reason), since),
+            ) => Healthy.with_reason("", since),
+            (None, Some((_, reason))) if is_failure(reason) => Down.with_reason(explain(reason), since),
             _ if deadline_ms > 0 && since + deadline_ms <= self.now => {
                 let reason = format!(
                     "a task has not started in {}; {}",
                     text::since(self.now, since),
                     task.status.message
                 );
-                Down.because(reason.trim_end_matches("; "), since)
+                Down.with_reason(reason.trim_end_matches("; "), since)
             }
-            _ => Updating.because("tasks are starting", since),
+            _ => Updating.with_reason("tasks are starting", since),
         }
     }
 
     /// Returns the health of the slot that holds `tasks`, which are ordered oldest first. `None` if the slot
     /// holds only history.
-    pub(super) fn slot(&self, scope: &Scope<'_>, tasks: &[&Arc<Task>]) -> Option<Health> {
+    pub(super) fn slot(&self, scope: &ServiceContext<'_>, tasks: &[&Arc<Task>]) -> Option<Health> {
         let last = tasks.last()?;
         let wanted = || tasks.iter().filter(|task| task.plan.desired.wants_to_run());
         if wanted().next().is_none() {
             let record = self.state.slot(last.plan.service, last.plan.slot)?;
-            return restart::is_spent(&scope.service.settings.restart, record)
+            return restart::is_exhausted(&scope.service.settings.restart, record)
                 .then(|| self.task(scope, last));
         }
         // An old task that still runs keeps the slot available. Otherwise the newest task explains it best.
@@ -93,7 +93,7 @@ impl Status<'_> {
         each.min_by_key(|health| health.state != Healthy)
     }
 
-    fn task_or_crash_loop(&self, scope: &Scope<'_>, task: &Task) -> Health {
+    fn task_or_crash_loop(&self, scope: &ServiceContext<'_>, task: &Task) -> Health {
         let Some(crashes) = self
             .crash_loop(task)
             .filter(|_| lost_since(self.state, task).is_none())
@@ -104,17 +104,17 @@ impl Status<'_> {
             .plan
             .replaces()
             .map(|(_, reason)| format!(" ({})", text::reason(self.state, reason)));
-        Down.because(
-            format!("crashed {} times{}", crashes.ends, last.unwrap_or_default()),
+        Down.with_reason(
+            format!("crashed {} times{}", crashes.count, last.unwrap_or_default()),
             crashes.since,
         )
     }
 
     /// Returns the crash loop that a task is part of, unless the task has run for `STABLE_MS`.
-    pub(super) fn crash_loop(&self, task: &Task) -> Option<Crashes> {
+    pub(super) fn crash_loop(&self, task: &Task) -> Option<CrashStreak> {
         let record = self.state.slot(task.plan.service, task.plan.slot)?;
         let is_stable = task.status.state == TaskState::Running && task.status.since + STABLE_MS <= self.now;
-        crash_loop::of(record).filter(|_| record.revision == task.plan.revision && !is_stable)
+        crash_loop::detect(record).filter(|_| record.revision == task.plan.revision && !is_stable)
     }
 }
 

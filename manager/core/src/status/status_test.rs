@@ -1,17 +1,17 @@
 use shoal_proto::health::HealthState::{self, Degraded, Down, Healthy, Paused, Unknown, Updating};
 use shoal_proto::id::{ServiceId, SessionId};
-use shoal_proto::service::{Crashes, Mode, Slot, SlotKey, TaskTemplate};
+use shoal_proto::service::{CrashStreak, SchedulingMode, Slot, SlotKey, TaskTemplate};
 use shoal_proto::task::TaskState;
 use shoal_proto::update::RolloutState;
 
-use super::{ManagerReport, ServiceStatus, Status};
+use super::{ManagerReport, ServiceStatus, StatusEvaluator};
 use crate::dispatcher::seen::Seen;
-use crate::fixture::{Fixture, data};
+use crate::fixture::{Fixture, volume_mount};
 use crate::ids::IdSource;
 use crate::leader::Leader;
 
 fn status(fixture: &Fixture, service: ServiceId) -> ServiceStatus {
-    Status::new(&fixture.state, fixture.now).service(fixture.state.service(service).unwrap())
+    StatusEvaluator::new(&fixture.state, fixture.now).service(fixture.state.service(service).unwrap())
 }
 
 fn summary(fixture: &Fixture, service: ServiceId) -> (HealthState, u64, u64) {
@@ -22,7 +22,7 @@ fn summary(fixture: &Fixture, service: ServiceId) -> (HealthState, u64, u64) {
 fn managers(working: usize, voters: usize) -> Vec<ManagerReport> {
     let report = |number| ManagerReport {
         name: format!("m{number}"),
-        failure: (number >= working).then(|| Down.because("unreachable", Default::default())),
+        failure: (number >= working).then(|| Down.with_reason("unreachable", Default::default())),
     };
     (0..voters).map(report).collect()
 }
@@ -33,23 +33,23 @@ fn a_lost_node_takes_its_volume_bound_service_down_and_degrades_the_others() {
     let mut leader = Leader::new(IdSource::from_seed(2));
     let lost = fixture.node();
     let mut template = TaskTemplate::default();
-    template.container.mounts.push(data("data"));
-    let (db, _) = fixture.service_with("db", Mode::Replicated { replicas: 1 }, template);
+    template.container.mounts.push(volume_mount("data"));
+    let (db, _) = fixture.service_with("db", SchedulingMode::Replicated { replicas: 1 }, template);
     assert_eq!(summary(&fixture, db), (Updating, 0, 1));
     fixture.settle(&mut leader);
     fixture.node();
-    let (each, _) = fixture.service_with("each", Mode::Global, TaskTemplate::default());
+    let (each, _) = fixture.service_with("each", SchedulingMode::Global, TaskTemplate::default());
     let (web, _) = fixture.service("web", 4);
     fixture.settle(&mut leader);
     assert_eq!(
-        Status::new(&fixture.state, fixture.now)
+        StatusEvaluator::new(&fixture.state, fixture.now)
             .cluster(&managers(1, 1))
             .health
             .state,
         Healthy
     );
 
-    fixture.lose(lost);
+    fixture.mark_down(lost);
     assert_eq!(summary(&fixture, web), (Degraded, 2, 4));
     fixture.settle(&mut leader);
     assert_eq!(summary(&fixture, web), (Healthy, 4, 4));
@@ -57,10 +57,10 @@ fn a_lost_node_takes_its_volume_bound_service_down_and_degrades_the_others() {
     let health = status(&fixture, db).health.health;
     assert_eq!(
         health,
-        Down.because("its volume data is on node n1, which is down", fixture.now)
+        Down.with_reason("its volume data is on node n1, which is down", fixture.now)
     );
 
-    let cluster = Status::new(&fixture.state, fixture.now).cluster(&managers(1, 1));
+    let cluster = StatusEvaluator::new(&fixture.state, fixture.now).cluster(&managers(1, 1));
     let names: Vec<&str> = cluster
         .problems
         .iter()
@@ -75,11 +75,11 @@ fn a_crash_loop_is_down_until_a_task_keeps_running() {
     let node = fixture.node();
     let web = fixture.service("web", 1);
     fixture.task(web, 1, Some(node), TaskState::Running);
-    fixture.home(web, 1, node);
+    fixture.pin_slot(web, 1, node);
     let record = Slot::clone(fixture.state.slot(web.0, SlotKey::Number(1)).unwrap());
     fixture.put(Slot {
-        crashes: Some(Crashes {
-            ends: 4,
+        crashes: Some(CrashStreak {
+            count: 4,
             since: fixture.now,
         }),
         ..record
@@ -94,7 +94,7 @@ fn a_crash_loop_is_down_until_a_task_keeps_running() {
 }
 
 #[test]
-fn a_paused_update_shows_although_every_task_runs() {
+fn paused_update_is_reported_although_every_task_runs() {
     let mut fixture = Fixture::new();
     let node = fixture.node();
     let web = fixture.service("web", 2);
@@ -119,10 +119,10 @@ fn a_running_task_that_fails_its_health_check_has_not_converged() {
     let web = fixture.service("web", 1);
     let task = fixture.task(web, 1, Some(node), TaskState::Running);
     let is_converged = |fixture: &Fixture| {
-        Status::new(&fixture.state, fixture.now).is_converged(fixture.state.service(web.0).unwrap())
+        StatusEvaluator::new(&fixture.state, fixture.now).is_converged(fixture.state.service(web.0).unwrap())
     };
     assert!(is_converged(&fixture));
-    let mut status = Box::new(fixture.read(task).status);
+    let mut status = Box::new(fixture.get_task(task).status);
     status.healthy = Some(false);
     fixture.change(crate::state::Change::TaskStatus { task, node, status });
     assert!(!is_converged(&fixture));
@@ -133,7 +133,7 @@ fn without_a_quorum_the_cluster_is_down_and_everything_else_is_unknown() {
     let mut fixture = Fixture::new();
     let node = fixture.node();
     let (web, _) = fixture.service("web", 0);
-    let stale = Status::new(&fixture.state, fixture.now).with_age(5_000);
+    let stale = StatusEvaluator::new(&fixture.state, fixture.now).with_age(5_000);
     assert_eq!(stale.node(fixture.state.node(node).unwrap()).state, Unknown);
     assert_eq!(
         stale
@@ -167,7 +167,7 @@ fn a_node_with_a_full_disk_is_degraded_and_gets_no_tasks() {
     fixture.settle(&mut Leader::new(IdSource::from_seed(2)));
     assert_eq!(fixture.running_on(), [other, other]);
     assert_eq!(
-        Status::new(&fixture.state, fixture.now)
+        StatusEvaluator::new(&fixture.state, fixture.now)
             .node(fixture.state.node(full).unwrap())
             .state,
         Degraded
@@ -179,7 +179,7 @@ fn a_node_is_unknown_until_it_connects_to_a_new_leader() {
     let mut fixture = Fixture::new();
     let node = fixture.node();
     let health = |seen: &Seen| {
-        let status = Status::new(&fixture.state, fixture.now).with_sessions(Some(seen));
+        let status = StatusEvaluator::new(&fixture.state, fixture.now).with_sessions(Some(seen));
         let of_node = status.node(fixture.state.node(node).unwrap());
         (of_node.state, status.cluster(&managers(1, 1)).health.state)
     };

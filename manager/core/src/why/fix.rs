@@ -14,23 +14,23 @@ use shoal_proto::reason::Obstacle;
 use shoal_proto::resources::Resources;
 use shoal_proto::service::{Platform, SlotKey, TaskTemplate};
 
-use super::amount::{AMOUNTS, Amount};
-use super::remedy::{Newcomer, NodeEdit, Remedy, ServiceEdit};
-use super::verdict::{Asked, shortfalls};
-use super::{Look, things};
-use crate::scheduler::filter::Binding;
+use super::amount::{RESOURCE_KINDS, ResourceKind};
+use super::remedy::{SuggestedNode, NodeEdit, Remedy, ServiceEdit};
+use super::verdict::{PlacementQuery, shortfalls};
+use super::{ExplainContext, things};
+use crate::scheduler::filter::VolumeBinding;
 use crate::scheduler::node_view::NodeView;
-use shoal_proto::constraint::{self, Operator, Subject};
+use shoal_proto::constraint::{self, Operator, NodeAttribute};
 
 /// Maximum number of placement fixes in an explanation.
 pub const FIXES_MAX: usize = 5;
 
 /// Maximum number of candidates to verify, cheapest first.
-const TRIED_MAX: usize = 400;
+const CANDIDATES_MAX: usize = 400;
 
 /// The cost of each additional change. It exceeds every weight below, so fixes with fewer changes are
 /// preferred.
-const ANOTHER_THING: u64 = 1_000;
+const EXTRA_CHANGE_COST: u64 = 1_000;
 
 /// The cost of each kind of change, from routine to disruptive. Only the order matters.
 mod weight {
@@ -40,12 +40,12 @@ mod weight {
     pub(super) const CHANGE_LABEL: u64 = 45;
     /// A base cost. One point is added for each 2% of the reservation that is missing.
     pub(super) const RESERVE_LESS: u64 = 50;
-    pub(super) const ROOM: u64 = 120;
+    pub(super) const FREE_CAPACITY: u64 = 120;
     pub(super) const MAX_REPLICAS: u64 = 160;
     pub(super) const PORT: u64 = 200;
     pub(super) const RESERVE_NOTHING: u64 = 240;
     pub(super) const PLUGIN: u64 = 260;
-    pub(super) const RETURN: u64 = 280;
+    pub(super) const RECOVER_NODE: u64 = 280;
     pub(super) const DROP_CONSTRAINT: u64 = 300;
     pub(super) const PLATFORM: u64 = 600;
 }
@@ -56,14 +56,14 @@ pub struct Fix {
     /// The changes, which must all be made.
     pub changes: Vec<Remedy>,
     /// A description for the operator.
-    pub words: String,
+    pub description: String,
     /// The CLI commands for those changes that have one.
     pub commands: Vec<String>,
 }
 
 /// The preferred target of a change, if an obstacle can be removed in several ways.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Side {
+enum FixTarget {
     Node,
     Service,
     Host,
@@ -71,96 +71,96 @@ enum Side {
 
 /// The changes that remove all obstacles on one node.
 #[derive(Debug, Clone)]
-struct Candidate {
+struct FixCandidate {
     node: NodeEdit,
     service: ServiceEdit,
-    returns: bool,
-    room: Resources,
+    recovers_node: bool,
+    freed_capacity: Resources,
     ports: Vec<(u16, shoal_proto::id::TaskId)>,
-    things: Vec<(Obstacle, Vec<shoal_proto::id::TaskId>)>,
+    generic_resources: Vec<(Obstacle, Vec<shoal_proto::id::TaskId>)>,
     plugins: Vec<String>,
     weight: u64,
 }
 
 /// Returns the verified fixes for a pending task, cheapest first.
-pub(super) fn fixes(look: &Look<'_>, asked: &Asked<'_>) -> Vec<Fix> {
-    let request = asked.request(look);
-    let mut candidates: Vec<(u64, &NodeView, Candidate)> = Vec::new();
-    for view in asked.views(look) {
-        let obstacles = request.obstacles(view, &asked.binding, asked.old);
-        for side in [Side::Node, Side::Service, Side::Host] {
-            let found = Candidate::of(look, asked, view, (&obstacles, side));
+pub(super) fn fixes(ctx: &ExplainContext<'_>, query: &PlacementQuery<'_>) -> Vec<Fix> {
+    let request = query.request(ctx);
+    let mut candidates: Vec<(u64, &NodeView, FixCandidate)> = Vec::new();
+    for view in query.candidate_nodes(ctx) {
+        let obstacles = request.obstacles(view, &query.binding, query.predecessor);
+        for target in [FixTarget::Node, FixTarget::Service, FixTarget::Host] {
+            let found = FixCandidate::of(ctx, query, view, (&obstacles, target));
             candidates.extend(found.map(|found| (found.cost(), view, found)));
         }
     }
     candidates.sort_by(|a, b| (a.0, a.1.node.name(), a.1.id()).cmp(&(b.0, b.1.node.name(), b.1.id())));
     let mut found: Vec<Vec<Remedy>> = Vec::new();
-    for (_, view, candidate) in candidates.into_iter().take(TRIED_MAX) {
+    for (_, view, candidate) in candidates.into_iter().take(CANDIDATES_MAX) {
         let changes = candidate.changes(view.id());
-        if found.len() < FIXES_MAX && !found.contains(&changes) && candidate.helps(look, asked, view) {
+        if found.len() < FIXES_MAX && !found.contains(&changes) && candidate.is_effective(ctx, query, view) {
             found.push(changes);
         }
     }
-    if let Some(newcomer) = newcomer(look, asked).filter(|_| found.len() < FIXES_MAX) {
-        found.push(vec![Remedy::NewNode(newcomer)]);
+    if let Some(suggested) = new_node(ctx, query).filter(|_| found.len() < FIXES_MAX) {
+        found.push(vec![Remedy::NewNode(suggested)]);
     }
-    let template = &asked.revision.template;
+    let template = &query.revision.template;
     found
         .into_iter()
-        .map(|changes| Fix::of(look, template, changes))
+        .map(|changes| Fix::of(ctx, template, changes))
         .collect()
 }
 
 impl Fix {
     /// Creates a fix that changes a node, independent of any task.
-    pub(super) fn of_node(look: &Look<'_>, change: Remedy) -> Self {
-        Self::of(look, &TaskTemplate::default(), vec![change])
+    pub(super) fn of_node(ctx: &ExplainContext<'_>, change: Remedy) -> Self {
+        Self::of(ctx, &TaskTemplate::default(), vec![change])
     }
 
-    fn of(look: &Look<'_>, template: &TaskTemplate, changes: Vec<Remedy>) -> Self {
-        let words: Vec<String> = changes
+    fn of(ctx: &ExplainContext<'_>, template: &TaskTemplate, changes: Vec<Remedy>) -> Self {
+        let descriptions: Vec<String> = changes
             .iter()
-            .map(|change| change.words(look, template))
+            .map(|change| change.describe(ctx, template))
             .collect();
-        let commands = changes.iter().filter_map(|change| change.command(look, template));
+        let commands = changes.iter().filter_map(|change| change.command(ctx, template));
         Self {
-            words: words.join(", and "),
+            description: descriptions.join(", and "),
             commands: commands.collect(),
             changes,
         }
     }
 }
 
-impl Candidate {
+impl FixCandidate {
     /// Builds a candidate. Returns `None` if there are no obstacles or one cannot be removed.
     fn of(
-        look: &Look<'_>,
-        asked: &Asked<'_>,
+        ctx: &ExplainContext<'_>,
+        query: &PlacementQuery<'_>,
         view: &NodeView,
-        (all, side): (&[Obstacle], Side),
+        (all, target): (&[Obstacle], FixTarget),
     ) -> Option<Self> {
         let mut candidate = Self {
-            node: NodeEdit::nothing(view.id()),
-            service: ServiceEdit::nothing(asked.task.plan.service),
-            returns: false,
-            room: Resources::default(),
+            node: NodeEdit::empty(view.id()),
+            service: ServiceEdit::empty(query.task.plan.service),
+            recovers_node: false,
+            freed_capacity: Resources::default(),
             ports: Vec::new(),
-            things: Vec::new(),
+            generic_resources: Vec::new(),
             plugins: Vec::new(),
             weight: 0,
         };
         for obstacle in all {
-            candidate.take_away(look, asked, view, (obstacle, side))?;
+            candidate.remove_obstacle(ctx, query, view, (obstacle, target))?;
         }
         (!all.is_empty()).then_some(candidate)
     }
 
-    fn take_away(
+    fn remove_obstacle(
         &mut self,
-        look: &Look<'_>,
-        asked: &Asked<'_>,
+        ctx: &ExplainContext<'_>,
+        query: &PlacementQuery<'_>,
         view: &NodeView,
-        (obstacle, side): (&Obstacle, Side),
+        (obstacle, target): (&Obstacle, FixTarget),
     ) -> Option<()> {
         self.weight += match obstacle {
             Obstacle::NoAgent
@@ -177,15 +177,15 @@ impl Candidate {
                 }
             }
             Obstacle::NotReady => {
-                self.returns = true;
-                weight::RETURN
+                self.recovers_node = true;
+                weight::RECOVER_NODE
             }
-            Obstacle::Constraint(text) => self.meet(asked, view, (text, side))?,
+            Obstacle::Constraint(text) => self.satisfy_constraint(query, view, (text, target))?,
             Obstacle::Platform(_) => {
-                let known = view.node.status.description.as_ref()?;
+                let description = view.node.status.description.as_ref()?;
                 self.service.platforms_add = vec![Platform {
-                    os: known.os.clone(),
-                    arch: constraint::plain_arch(&known.arch).into_owned(),
+                    os: description.os.clone(),
+                    arch: constraint::normalize_arch(&description.arch).into_owned(),
                 }];
                 weight::PLATFORM
             }
@@ -194,27 +194,27 @@ impl Candidate {
                 weight::PLUGIN
             }
             Obstacle::Cpu { .. } | Obstacle::Memory { .. } | Obstacle::Pids { .. } => {
-                self.fit(look, asked, view, side)?
+                self.resolve_shortfalls(ctx, query, view, target)?
             }
-            Obstacle::Things { kind, .. } | Obstacle::Thing { kind, .. } => {
-                self.count(look, asked, view, (obstacle, kind, side))?
+            Obstacle::GenericResources { kind, .. } | Obstacle::NamedResource { kind, .. } => {
+                self.resolve_generic_shortage(ctx, query, view, (obstacle, kind, target))?
             }
             Obstacle::HostPort { port, holder } => {
                 let holder = (*holder).filter(|id| {
                     let of_others =
-                        |task: &Arc<shoal_proto::task::Task>| task.plan.service != asked.task.plan.service;
-                    look.task(*id).is_some_and(of_others)
+                        |task: &Arc<shoal_proto::task::Task>| task.plan.service != query.task.plan.service;
+                    ctx.task(*id).is_some_and(of_others)
                 })?;
                 self.ports.push((*port, holder));
                 weight::PORT
             }
             Obstacle::MaxReplicas { .. } => {
-                let own = u32::from(asked.old.is_some_and(|old| view.holds_wanted(old)));
-                let copies = u64::from(view.copies(asked.task.plan.service) - own);
+                let own = u32::from(query.predecessor.is_some_and(|old| view.has_active_reservation(old)));
+                let copies = u64::from(view.replicas(query.task.plan.service) - own);
                 self.service.max_replicas = Some(copies + 1);
                 weight::MAX_REPLICAS
             }
-            Obstacle::Skew { ahead, .. } => {
+            Obstacle::Skew { skew: ahead, .. } => {
                 self.service.max_skew = Some(*ahead);
                 weight::MAX_REPLICAS
             }
@@ -224,15 +224,15 @@ impl Candidate {
 
     /// Satisfies a constraint by changing a node label if possible, and otherwise drops the constraint.
     /// Returns the cost.
-    fn meet(&mut self, asked: &Asked<'_>, view: &NodeView, (shown, side): (&str, Side)) -> Option<u64> {
-        let written = asked.revision.template.placement.constraints.iter();
+    fn satisfy_constraint(&mut self, query: &PlacementQuery<'_>, view: &NodeView, (shown, target): (&str, FixTarget)) -> Option<u64> {
+        let written = query.revision.template.placement.constraints.iter();
         let written = written.map(|text| (text, constraint::parse(text)));
         let (text, parsed) = written.into_iter().find(|(text, parsed)| match parsed {
             Ok(parsed) => parsed.to_string() == shown,
             Err(_) => shown.starts_with(text.as_str()),
         })?;
         let label = parsed.as_ref().ok().and_then(constraint::Constraint::node_label);
-        let Some((name, operator, value)) = label.filter(|_| side != Side::Service) else {
+        let Some((name, operator, value)) = label.filter(|_| target != FixTarget::Service) else {
             self.service.constraints_rm.push(text.clone());
             return Some(weight::DROP_CONSTRAINT);
         };
@@ -247,132 +247,132 @@ impl Candidate {
 
     /// Resolves all CPU, memory and PID shortfalls at once, by lowering the reservations or by freeing
     /// capacity on the node. Returns the cost.
-    fn fit(&mut self, look: &Look<'_>, asked: &Asked<'_>, view: &NodeView, side: Side) -> Option<u64> {
-        if self.service.reservations.is_some() || self.room != Resources::default() {
+    fn resolve_shortfalls(&mut self, ctx: &ExplainContext<'_>, query: &PlacementQuery<'_>, view: &NodeView, target: FixTarget) -> Option<u64> {
+        if self.service.reservations.is_some() || self.freed_capacity != Resources::default() {
             return Some(0);
         }
-        let mut short = shortfalls(&asked.request(look), view, asked.old);
+        let mut short = shortfalls(&query.request(ctx), view, query.predecessor);
         let percent = short
             .iter()
-            .map(|short| short.missing.saturating_mul(50) / short.needs.max(1))
+            .map(|short| short.missing.saturating_mul(50) / short.needed.max(1))
             .max()?;
-        if side == Side::Host {
+        if target == FixTarget::Host {
             for short in &mut short {
-                short.missing += short.needs * (asked.pending(look) - 1);
+                short.missing += short.needed * (query.pending_count(ctx) - 1);
             }
             // Only other services can free capacity. Evicting this service's own tasks would make them
             // pending instead.
-            let others = view.held_by_others(asked.task.plan.service);
-            if short.iter().any(|short| short.missing > short.what.of(&others)) {
+            let others = view.reserved_by_other_services(query.task.plan.service);
+            if short.iter().any(|short| short.missing > short.kind.get(&others)) {
                 return None;
             }
             for short in &short {
-                *short.what.of_mut(&mut self.room) = short.missing;
+                *short.kind.get_mut(&mut self.freed_capacity) = short.missing;
             }
-            return Some(weight::ROOM + percent.min(weight::MAX_REPLICAS - weight::ROOM));
+            return Some(weight::FREE_CAPACITY + percent.min(weight::MAX_REPLICAS - weight::FREE_CAPACITY));
         }
-        let mut less = asked.revision.template.resources.reservations;
+        let mut reservations = query.revision.template.resources.reservations;
         let mut weight = weight::RESERVE_LESS;
         for short in &short {
-            let free = match asked.pending(look) {
+            let free = match query.pending_count(ctx) {
                 1 => short.free,
-                _ => share_for_all(look, asked, short.what).unwrap_or(short.free),
+                _ => largest_fitting_reservation(ctx, query, short.kind).unwrap_or(short.free),
             };
-            let left = short.what.rounded(free);
-            *short.what.of_mut(&mut less) = left;
+            let left = short.kind.round_down(free);
+            *short.kind.get_mut(&mut reservations) = left;
             weight = if left == 0 {
                 weight::RESERVE_NOTHING
             } else {
                 weight
             };
         }
-        self.service.reservations = Some(less);
-        Some(weight + percent.min(weight::ROOM - weight::RESERVE_LESS))
+        self.service.reservations = Some(reservations);
+        Some(weight + percent.min(weight::FREE_CAPACITY - weight::RESERVE_LESS))
     }
 
     /// Resolves a shortage of a generic resource, by requesting less or by freeing units that other services
     /// hold. Returns the cost.
-    fn count(
+    fn resolve_generic_shortage(
         &mut self,
-        look: &Look<'_>,
-        asked: &Asked<'_>,
+        ctx: &ExplainContext<'_>,
+        query: &PlacementQuery<'_>,
         view: &NodeView,
-        (obstacle, kind, side): (&Obstacle, &str, Side),
+        (obstacle, kind, target): (&Obstacle, &str, FixTarget),
     ) -> Option<u64> {
-        if side == Side::Host {
-            let holders = things::in_the_way(look, asked, view, kind)?;
-            self.things.push((obstacle.clone(), holders));
-            return Some(weight::ROOM);
+        if target == FixTarget::Host {
+            let holders = things::blocking_tasks(ctx, query, view, kind)?;
+            self.generic_resources.push((obstacle.clone(), holders));
+            return Some(weight::FREE_CAPACITY);
         }
-        let free = things::fewer(asked, view, kind)?;
-        self.service.things.insert(kind.to_owned(), free);
+        let free = things::reduced_count(query, view, kind)?;
+        self.service.generic_resources.insert(kind.to_owned(), free);
         Some(weight::RESERVE_LESS)
     }
 
     fn cost(&self) -> u64 {
-        let things = self.changes(self.node.node).len() as u64;
-        self.weight + things.saturating_sub(1) * ANOTHER_THING
+        let change_count = self.changes(self.node.node).len() as u64;
+        self.weight + change_count.saturating_sub(1) * EXTRA_CHANGE_COST
     }
 
     fn changes(&self, node: NodeId) -> Vec<Remedy> {
         let mut all = Vec::new();
-        if !self.node.is_nothing() {
+        if !self.node.is_empty() {
             all.push(Remedy::Node(self.node.clone()));
         }
-        if !self.service.is_nothing() {
+        if !self.service.is_empty() {
             all.push(Remedy::Service(self.service.clone()));
         }
-        if self.returns {
-            all.push(Remedy::Return(node));
+        if self.recovers_node {
+            all.push(Remedy::RecoverNode(node));
         }
-        if self.room != Resources::default() {
-            let missing = self.room;
-            all.push(Remedy::Room { node, missing });
+        if self.freed_capacity != Resources::default() {
+            let missing = self.freed_capacity;
+            all.push(Remedy::FreeCapacity { node, missing });
         }
         if !self.ports.is_empty() {
             let taken = self.ports.clone();
-            all.push(Remedy::Ports { node, taken });
+            all.push(Remedy::FreePorts { node, taken });
         }
-        if !self.things.is_empty() {
-            let held = self.things.clone();
-            all.push(Remedy::Things { node, held });
+        if !self.generic_resources.is_empty() {
+            let held = self.generic_resources.clone();
+            all.push(Remedy::FreeGenericResources { node, held });
         }
         if !self.plugins.is_empty() {
             let names = self.plugins.clone();
-            all.push(Remedy::Plugins { node, names });
+            all.push(Remedy::InstallPlugins { node, names });
         }
         all
     }
 
     /// Returns whether the scheduler's filters accept the node after all changes are applied.
-    fn helps(&self, look: &Look<'_>, asked: &Asked<'_>, view: &NodeView) -> bool {
+    fn is_effective(&self, ctx: &ExplainContext<'_>, query: &PlacementQuery<'_>, view: &NodeView) -> bool {
         let mut view = view.clone();
         let node = Arc::make_mut(&mut view.node);
         self.node.apply(&mut node.plan);
-        if self.returns {
+        if self.recovers_node {
             node.status.state = NodeState::Ready;
         }
-        if let Some(known) = &mut node.status.description {
-            known.plugins.extend(self.plugins.iter().cloned());
+        if let Some(description) = &mut node.status.description {
+            description.plugins.extend(self.plugins.iter().cloned());
         }
-        let mut template = TaskTemplate::clone(&asked.revision.template);
+        let mut template = TaskTemplate::clone(&query.revision.template);
         self.service.apply(&mut template);
         // A node that becomes eligible also affects `max_skew` for the other nodes, so rebuild the request.
-        let request = asked.request_for(look, &template, Some(&view));
-        let left = request.obstacles(&view, &asked.binding, asked.old);
-        left.iter().all(|obstacle| self.gives_way(obstacle))
+        let request = query.request_for(ctx, &template, Some(&view));
+        let left = request.obstacles(&view, &query.binding, query.predecessor);
+        left.iter().all(|obstacle| self.is_released(obstacle))
     }
 
     /// Returns whether the obstacle disappears once other tasks release the resources that this candidate
     /// lists.
-    fn gives_way(&self, obstacle: &Obstacle) -> bool {
+    fn is_released(&self, obstacle: &Obstacle) -> bool {
         match obstacle {
-            Obstacle::Cpu { missing_nano_cpus } => *missing_nano_cpus <= self.room.nano_cpus,
-            Obstacle::Memory { missing_bytes } => *missing_bytes <= self.room.memory_bytes,
-            Obstacle::Pids { missing } => *missing <= self.room.pids,
+            Obstacle::Cpu { missing_nano_cpus } => *missing_nano_cpus <= self.freed_capacity.nano_cpus,
+            Obstacle::Memory { missing_bytes } => *missing_bytes <= self.freed_capacity.memory_bytes,
+            Obstacle::Pids { missing } => *missing <= self.freed_capacity.pids,
             Obstacle::HostPort { port, .. } => self.ports.iter().any(|(freed, _)| freed == port),
-            Obstacle::Things { .. } | Obstacle::Thing { .. } => {
-                self.things.iter().any(|(freed, _)| freed == obstacle)
+            Obstacle::GenericResources { .. } | Obstacle::NamedResource { .. } => {
+                self.generic_resources.iter().any(|(freed, _)| freed == obstacle)
             }
             _ => false,
         }
@@ -380,10 +380,10 @@ impl Candidate {
 }
 
 /// Returns the largest reservation with which every replica fits on the nodes that lack only capacity.
-fn share_for_all(look: &Look<'_>, asked: &Asked<'_>, what: Amount) -> Option<u64> {
-    let (service, template) = (asked.task.plan.service, &asked.revision.template);
-    let replicas = look.state.service(service)?.settings.mode.scale()?;
-    let request = asked.request(look);
+fn largest_fitting_reservation(ctx: &ExplainContext<'_>, query: &PlacementQuery<'_>, kind: ResourceKind) -> Option<u64> {
+    let (service, template) = (query.task.plan.service, &query.revision.template);
+    let replicas = ctx.state.service(service)?.settings.mode.scale()?;
+    let request = query.request(ctx);
     let is_capacity = |obstacle: &Obstacle| {
         matches!(
             obstacle,
@@ -393,15 +393,15 @@ fn share_for_all(look: &Look<'_>, asked: &Asked<'_>, what: Amount) -> Option<u64
                 | Obstacle::MaxReplicas { .. }
         )
     };
-    let suitable = asked.views(look).filter(|view| {
+    let suitable = query.candidate_nodes(ctx).filter(|view| {
         request
-            .obstacles(view, &asked.binding, asked.old)
+            .obstacles(view, &query.binding, query.predecessor)
             .iter()
             .all(is_capacity)
     });
     let capacity = |view: &NodeView| {
-        what.of(&view.has())
-            .saturating_sub(what.of(&view.held_by_others(service)))
+        kind.get(&view.capacity())
+            .saturating_sub(kind.get(&view.reserved_by_other_services(service)))
     };
     let capacities: Vec<u64> = suitable.map(capacity).collect();
     let per_node = Some(template.placement.max_replicas_per_node)
@@ -414,7 +414,7 @@ fn share_for_all(look: &Look<'_>, asked: &Asked<'_>, what: Amount) -> Option<u64
             .sum::<u64>()
             >= replicas
     };
-    let (mut low, mut high) = (0, what.of(&template.resources.reservations));
+    let (mut low, mut high) = (0, kind.get(&template.resources.reservations));
     while low < high {
         let middle = high - (high - low) / 2;
         (low, high) = if fits(middle) {
@@ -427,76 +427,76 @@ fn share_for_all(look: &Look<'_>, asked: &Asked<'_>, what: Amount) -> Option<u64
 }
 
 /// Describes a new node that would accept the task. Returns `None` if no new node could.
-fn newcomer(look: &Look<'_>, asked: &Asked<'_>) -> Option<Newcomer> {
-    if asked.binding != Binding::Free || matches!(asked.task.plan.slot, SlotKey::Node(_)) {
+fn new_node(ctx: &ExplainContext<'_>, query: &PlacementQuery<'_>) -> Option<SuggestedNode> {
+    if query.binding != VolumeBinding::Free || matches!(query.task.plan.slot, SlotKey::Node(_)) {
         return None;
     }
-    let template = &asked.revision.template;
-    let mut newcomer = Newcomer {
+    let template = &query.revision.template;
+    let mut suggested = SuggestedNode {
         labels: Default::default(),
         resources: template.resources.reservations,
         platform: template.placement.platforms.first().cloned(),
-        things: things::enough(&template.generic),
+        generic_resources: things::minimum_for(&template.generic),
     };
     for text in &template.placement.constraints {
         let parsed = constraint::parse(text).ok()?;
         if let Some((name, Operator::Equal, value)) = parsed.node_label() {
-            newcomer.labels.insert(name.to_owned(), value.to_owned());
+            suggested.labels.insert(name.to_owned(), value.to_owned());
         }
     }
-    for what in AMOUNTS {
-        *what.of_mut(&mut newcomer.resources) =
-            what.of(&newcomer.resources).saturating_mul(asked.pending(look));
+    for kind in RESOURCE_KINDS {
+        *kind.get_mut(&mut suggested.resources) =
+            kind.get(&suggested.resources).saturating_mul(query.pending_count(ctx));
     }
-    let request = asked.request(look);
-    let fits = |newcomer: &Newcomer| {
-        let node = Arc::new(newcomer.node(look, asked));
-        let view = NodeView::of(look.state, &node);
-        request.obstacle(&view, &asked.binding, None).is_none()
+    let request = query.request(ctx);
+    let fits = |suggested: &SuggestedNode| {
+        let node = Arc::new(suggested.node(ctx, query));
+        let view = NodeView::new(ctx.state, &node);
+        request.obstacle(&view, &query.binding, None).is_none()
     };
     let in_zone = |(label, value): (String, String)| {
-        let mut newcomer = newcomer.clone();
-        newcomer.labels.entry(label).or_insert(value);
-        newcomer
+        let mut suggested = suggested.clone();
+        suggested.labels.entry(label).or_insert(value);
+        suggested
     };
-    let in_zones = zones(look, template).into_iter().map(in_zone);
-    std::iter::once(newcomer.clone()).chain(in_zones).find(fits)
+    let in_zones = zones(ctx, template).into_iter().map(in_zone);
+    std::iter::once(suggested.clone()).chain(in_zones).find(fits)
 }
 
 /// Returns the existing values of the spread label if `max_skew` is set. A new node may help in only some of
 /// these zones.
-fn zones(look: &Look<'_>, template: &TaskTemplate) -> BTreeSet<(String, String)> {
+fn zones(ctx: &ExplainContext<'_>, template: &TaskTemplate) -> BTreeSet<(String, String)> {
     let placement = &template.placement;
     let over = placement.spread.first().filter(|_| placement.max_skew > 0);
-    let Some(Ok(Subject::NodeLabel(name))) = over.map(|over| constraint::spread(over)) else {
+    let Some(Ok(NodeAttribute::NodeLabel(name))) = over.map(|over| constraint::parse_spread(over)) else {
         return BTreeSet::new();
     };
-    let values = look
+    let values = ctx
         .nodes
         .iter()
         .filter_map(|view| view.node.plan.labels.get(&name));
     values.map(|value| (name.clone(), value.clone())).collect()
 }
 
-impl Newcomer {
+impl SuggestedNode {
     /// Builds the node as it would be right after joining.
-    fn node(&self, look: &Look<'_>, asked: &Asked<'_>) -> Node {
+    fn node(&self, ctx: &ExplainContext<'_>, query: &PlacementQuery<'_>) -> Node {
         let mut resources = self.resources;
-        for what in AMOUNTS {
-            let least = what.of(&resources).max(1);
-            *what.of_mut(&mut resources) = least;
+        for kind in RESOURCE_KINDS {
+            let least = kind.get(&resources).max(1);
+            *kind.get_mut(&mut resources) = least;
         }
         let platform = self.platform.clone().unwrap_or_default();
         let description = shoal_proto::node::NodeDescription {
-            hostname: asked.task.id.to_string(),
+            hostname: query.task.id.to_string(),
             os: platform.os,
             arch: platform.arch,
             resources,
-            generic: Some(self.things.clone()),
+            generic: Some(self.generic_resources.clone()),
             ..Default::default()
         };
         Node {
-            id: NodeId::new(look.now, u128::MAX),
+            id: NodeId::new(ctx.now, u128::MAX),
             meta: Default::default(),
             plan: NodePlan {
                 labels: self.labels.clone(),

@@ -24,24 +24,24 @@ use shoal_proto::reason::Reason;
 use shoal_proto::service::SlotKey;
 use shoal_proto::time::Timestamp;
 
-use crate::scheduler::Nodes;
+use crate::scheduler::NodeCache;
 use crate::state::State;
 use crate::text as words;
 
-pub use cause::Cause;
+pub use cause::TimelineEntry;
 pub use fix::Fix;
-pub use verdict::Verdict;
-pub(crate) use words::span;
+pub use verdict::NodeFilterResult;
+pub(crate) use words::duration;
 
 /// Maximum number of slots, tasks or other items of one kind in an explanation.
 pub const LISTED_MAX: usize = 100;
 
 /// A read-only view of the cluster at one point in time, from which explanations are built.
 #[derive(Debug)]
-pub struct Look<'a> {
+pub struct ExplainContext<'a> {
     state: &'a State,
     now: Timestamp,
-    nodes: Nodes,
+    nodes: NodeCache,
 }
 
 /// The explanation of a task, service or node.
@@ -54,20 +54,20 @@ pub struct Explanation {
     /// Supporting details, one line each.
     pub facts: Vec<String>,
     /// For a pending task, each node's filter result, fewest obstacles first.
-    pub verdicts: Vec<Verdict>,
-    /// The number of nodes omitted from `verdicts`.
-    pub verdicts_left_out: usize,
+    pub node_results: Vec<NodeFilterResult>,
+    /// The number of nodes omitted from `node_results`.
+    pub node_results_omitted: usize,
     /// Suggested fixes, least disruptive first.
     pub fixes: Vec<Fix>,
     /// The slots of a service, or the tasks related to a node, that are not in their desired state.
-    pub matters: Vec<Matter>,
+    pub issues: Vec<Issue>,
     /// The events that led to the current state, oldest first.
-    pub causes: Vec<Cause>,
+    pub causes: Vec<TimelineEntry>,
 }
 
 /// A slot or task that is not in its desired state.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Matter {
+pub struct Issue {
     /// The slot's name, such as `web.1`.
     pub name: String,
     /// The affected task, if there is one.
@@ -75,19 +75,19 @@ pub struct Matter {
     /// The affected node, if there is one.
     pub node: Option<NodeId>,
     /// A short state label, such as `pending`.
-    pub stands: String,
+    pub status: String,
     /// The explanation for the operator.
     pub reason: String,
 }
 
-impl<'a> Look<'a> {
+impl<'a> ExplainContext<'a> {
     /// Creates a context for `state` at cluster time `now`.
     #[must_use]
-    pub fn at(state: &'a State, now: Timestamp) -> Self {
+    pub fn new(state: &'a State, now: Timestamp) -> Self {
         Self {
             state,
             now,
-            nodes: Nodes::of(state),
+            nodes: NodeCache::new(state),
         }
     }
 

@@ -5,53 +5,53 @@ use shoal_proto::id::NodeId;
 use shoal_proto::node::{Availability, Node, NodeState};
 use shoal_proto::task::Task;
 
-use super::amount::AMOUNTS;
+use super::amount::RESOURCE_KINDS;
 use super::fix::Fix;
 use super::remedy::{NodeEdit, Remedy};
-use super::verdict::Asked;
-use super::{Cause, Explanation, LISTED_MAX, Look, Matter, task, things, words};
-use crate::orchestrator::slot::is_open;
+use super::verdict::PlacementQuery;
+use super::{TimelineEntry, Explanation, LISTED_MAX, ExplainContext, Issue, task, things, words};
+use crate::orchestrator::slot::is_unfinished;
 use crate::scheduler::needs_node;
 
-impl<'a> Look<'a> {
+impl<'a> ExplainContext<'a> {
     /// Explains a node. Returns `None` if it does not exist.
     #[must_use]
-    pub fn why_node(&self, id: NodeId) -> Option<Explanation> {
+    pub fn explain_node(&self, id: NodeId) -> Option<Explanation> {
         let node: &'a Node = self.state.node(id)?;
-        let mut said = Explanation {
+        let mut explanation = Explanation {
             name: node.name().into_owned(),
             summary: summary(self, node),
             facts: facts(self, node),
             fixes: fixes(self, node),
             ..Explanation::default()
         };
-        for task in self.state.tasks_on_node(id).filter(|task| is_open(task)) {
-            said.matters.extend(stays(self, node, task));
+        for task in self.state.tasks_on_node(id).filter(|task| is_unfinished(task)) {
+            explanation.issues.extend(stuck_task_issue(self, node, task));
         }
         let waiting = self.state.tasks().filter(|task| needs_node(task));
         for task in waiting.take(LISTED_MAX) {
-            said.matters.extend(refused(self, id, task));
+            explanation.issues.extend(rejected_task_issue(self, id, task));
         }
-        let left = said.matters.len().saturating_sub(LISTED_MAX);
-        if left > 0 {
-            said.facts.push(format!("{left} more tasks have to do with it"));
-            said.matters.truncate(LISTED_MAX);
+        let omitted = explanation.issues.len().saturating_sub(LISTED_MAX);
+        if omitted > 0 {
+            explanation.facts.push(format!("{omitted} more tasks have to do with it"));
+            explanation.issues.truncate(LISTED_MAX);
         }
-        said.causes.extend(changed(node));
-        Some(said)
+        explanation.causes.extend(timeline(node));
+        Some(explanation)
     }
 }
 
-fn summary(look: &Look<'_>, node: &Node) -> String {
+fn summary(ctx: &ExplainContext<'_>, node: &Node) -> String {
     let status = &node.status;
-    let since = words::since(look.now, status.since);
-    let why = status
+    let since = words::since(ctx.now, status.since);
+    let reason = status
         .reason
         .as_ref()
-        .map(|why| format!(": {}", words::reason(look.state, why)));
-    let why = why.unwrap_or_default();
-    let allowed = match (node.plan.removing_since, node.plan.availability) {
-        (Some(at), _) => format!("it is being removed since {}", words::since(look.now, at)),
+        .map(|reason| format!(": {}", words::reason(ctx.state, reason)));
+    let reason = reason.unwrap_or_default();
+    let availability = match (node.plan.removing_since, node.plan.availability) {
+        (Some(at), _) => format!("it is being removed since {}", words::since(ctx.now, at)),
         (None, Availability::Active) => "takes tasks".to_owned(),
         (None, Availability::Pause) => "paused: keeps its tasks and takes no new ones".to_owned(),
         (None, Availability::Drain) => "drained: its tasks move elsewhere".to_owned(),
@@ -60,18 +60,18 @@ fn summary(look: &Look<'_>, node: &Node) -> String {
         return "has no agent that has ever spoken, and takes no tasks".to_owned();
     }
     match status.state {
-        NodeState::Ready => format!("ready for {since}, {allowed}"),
-        state if node.plan.availability == Availability::Active => format!("{state} for {since}{why}"),
-        state => format!("{state} for {since}{why}; {allowed}"),
+        NodeState::Ready => format!("ready for {since}, {availability}"),
+        state if node.plan.availability == Availability::Active => format!("{state} for {since}{reason}"),
+        state => format!("{state} for {since}{reason}; {availability}"),
     }
 }
 
-fn facts(look: &Look<'_>, node: &Node) -> Vec<String> {
+fn facts(ctx: &ExplainContext<'_>, node: &Node) -> Vec<String> {
     let mut facts = Vec::new();
-    let tasks: Vec<&std::sync::Arc<Task>> = look
+    let tasks: Vec<&std::sync::Arc<Task>> = ctx
         .state
         .tasks_on_node(node.id)
-        .filter(|task| is_open(task))
+        .filter(|task| is_unfinished(task))
         .collect();
     let leaving = tasks
         .iter()
@@ -81,21 +81,21 @@ fn facts(look: &Look<'_>, node: &Node) -> Vec<String> {
         0 => format!("{} tasks are on it", tasks.len()),
         leaving => format!("{} tasks are on it, {leaving} of them are to stop", tasks.len()),
     });
-    if let Some(view) = look.nodes.get(node.id) {
-        let (free, has) = (view.free(None), view.has());
-        let amounts = AMOUNTS.into_iter().filter(|what| what.of(&has) > 0);
+    if let Some(view) = ctx.nodes.get(node.id) {
+        let (free, capacity) = (view.free(None), view.capacity());
+        let amounts = RESOURCE_KINDS.into_iter().filter(|kind| kind.get(&capacity) > 0);
         let mut amounts: Vec<String> = amounts
-            .map(|what| {
-                let (free, has) = (what.of(&free), what.of(&has));
-                format!("{} of {} {what}", what.show(free), what.show(has))
+            .map(|kind| {
+                let (free, capacity) = (kind.get(&free), kind.get(&capacity));
+                format!("{} of {} {kind}", kind.format(free), kind.format(capacity))
             })
             .collect();
-        amounts.extend(things::left(view));
+        amounts.extend(things::free_summary(view));
         if !amounts.is_empty() {
             facts.push(format!("not reserved: {}", amounts.join(", ")));
         }
     }
-    let volumes: Vec<&str> = look
+    let volumes: Vec<&str> = ctx
         .state
         .volumes_on_node(node.id)
         .map(|volume| volume.name.as_str())
@@ -108,74 +108,74 @@ fn facts(look: &Look<'_>, node: &Node) -> Vec<String> {
 }
 
 /// Returns an issue for a task that should leave the node or is waiting for it to recover.
-fn stays(look: &Look<'_>, node: &Node, task: &Task) -> Option<Matter> {
+fn stuck_task_issue(ctx: &ExplainContext<'_>, node: &Node, task: &Task) -> Option<Issue> {
     let lost = node.status.state != NodeState::Ready && task.plan.desired.wants_to_run();
-    let should_go = node.plan.availability == Availability::Drain || node.plan.removing_since.is_some();
+    let should_leave = node.plan.availability == Availability::Drain || node.plan.removing_since.is_some();
     let reason = match &task.plan.pending {
-        Some(_) => task::line(look, task),
+        Some(_) => task::status_line(ctx, task),
         None if lost => "waits for the node to come back".to_owned(),
-        None if should_go => task::line(look, task),
+        None if should_leave => task::status_line(ctx, task),
         None => return None,
     };
-    Some(Matter {
-        name: look.task_name(task),
+    Some(Issue {
+        name: ctx.task_name(task),
         task: Some(task.id),
         node: Some(node.id),
-        stands: task.status.state.to_string(),
+        status: task.status.state.to_string(),
         reason,
     })
 }
 
 /// Returns an issue for a pending task that this node rejects.
-fn refused<'a>(look: &Look<'a>, id: NodeId, task: &'a Task) -> Option<Matter> {
-    let asked = Asked::of(look, task)?;
-    let verdict = asked.verdict(look, id)?;
-    if verdict.obstacles.is_empty() {
+fn rejected_task_issue<'a>(ctx: &ExplainContext<'a>, id: NodeId, task: &'a Task) -> Option<Issue> {
+    let query = PlacementQuery::of(ctx, task)?;
+    let result = query.node_result(ctx, id)?;
+    if result.obstacles.is_empty() {
         return None;
     }
-    Some(Matter {
-        name: look.task_name(task),
+    Some(Issue {
+        name: ctx.task_name(task),
         task: Some(task.id),
         node: None,
-        stands: task.status.state.to_string(),
-        reason: format!("waits, and cannot come here: {}", verdict.words.join("; ")),
+        status: task.status.state.to_string(),
+        reason: format!("waits, and cannot come here: {}", result.messages.join("; ")),
     })
 }
 
-fn fixes(look: &Look<'_>, node: &Node) -> Vec<Fix> {
+fn fixes(ctx: &ExplainContext<'_>, node: &Node) -> Vec<Fix> {
     let mut changes = Vec::new();
     if node.status.state != NodeState::Ready && node.status.description.is_some() {
-        changes.push(Remedy::Return(node.id));
+        changes.push(Remedy::RecoverNode(node.id));
     }
     if node.plan.availability != Availability::Active && node.plan.removing_since.is_none() {
         changes.push(Remedy::Node(NodeEdit {
             availability: Some(Availability::Active),
-            ..NodeEdit::nothing(node.id)
+            ..NodeEdit::empty(node.id)
         }));
     }
     changes
         .into_iter()
-        .map(|change| Fix::of_node(look, change))
+        .map(|change| Fix::of_node(ctx, change))
         .collect()
 }
 
 /// Returns the node's timeline: when it joined, the last change to its plan, and when it stopped being ready.
-fn changed(node: &Node) -> Vec<Cause> {
-    let mut all = vec![Cause {
+fn timeline(node: &Node) -> Vec<TimelineEntry> {
+    let mut all = vec![TimelineEntry {
         at: node.meta.created_at,
-        what: "joined".to_owned(),
+        description: "joined".to_owned(),
     }];
-    let words = words::cause(&node.meta.cause);
-    if node.meta.version > 1 && !words.is_empty() {
-        all.push(Cause {
+    let origin = words::cause(&node.meta.cause);
+    if node.meta.version > 1 && !origin.is_empty() {
+        all.push(TimelineEntry {
             at: node.meta.updated_at,
-            what: format!("last change of its plan: {words}"),
+            description: format!("last change of its plan: {origin}"),
         });
     }
     if node.status.state != NodeState::Ready {
-        all.push(Cause {
+        all.push(TimelineEntry {
             at: node.status.since,
-            what: format!("is {}", node.status.state),
+            description: format!("is {}", node.status.state),
         });
     }
     all.sort();

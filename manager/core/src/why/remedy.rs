@@ -3,15 +3,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use shoal_proto::generic::{Quantity, Things};
+use shoal_proto::generic::{Quantity, GenericResources};
 use shoal_proto::id::{NodeId, ServiceId, TaskId};
 use shoal_proto::node::Availability;
 use shoal_proto::reason::Obstacle;
 use shoal_proto::resources::Resources;
 use shoal_proto::service::{Platform, TaskTemplate};
 
-use super::amount::{AMOUNTS, Amount};
-use super::{Look, things, words};
+use super::amount::{RESOURCE_KINDS, ResourceKind};
+use super::{ExplainContext, things, words};
 
 /// One suggested change.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -21,37 +21,37 @@ pub enum Remedy {
     /// Change the service's template.
     Service(ServiceEdit),
     /// Recover a node that is down.
-    Return(NodeId),
+    RecoverNode(NodeId),
     /// Free CPU, memory or PIDs on a node.
-    Room {
+    FreeCapacity {
         /// The node that lacks capacity.
         node: NodeId,
         /// The amounts to free.
         missing: Resources,
     },
     /// Free host ports that other tasks hold.
-    Ports {
+    FreePorts {
         /// The node on which the ports are taken.
         node: NodeId,
         /// Each port and the task that holds it.
         taken: Vec<(u16, TaskId)>,
     },
     /// Free generic resources that other tasks hold.
-    Things {
+    FreeGenericResources {
         /// The node that has the resources.
         node: NodeId,
         /// Each shortage and the tasks that hold the resource.
         held: Vec<(Obstacle, Vec<TaskId>)>,
     },
     /// Install missing plugins on a node.
-    Plugins {
+    InstallPlugins {
         /// The node that lacks the plugins.
         node: NodeId,
         /// The plugins, as `kind/name`.
         names: Vec<String>,
     },
     /// Add a node to the cluster.
-    NewNode(Newcomer),
+    NewNode(SuggestedNode),
 }
 
 /// A suggested change to a node's plan.
@@ -83,12 +83,12 @@ pub struct ServiceEdit {
     /// Additional platforms that the image must support.
     pub platforms_add: Vec<Platform>,
     /// The new count to request of each generic resource kind.
-    pub things: BTreeMap<String, u64>,
+    pub generic_resources: BTreeMap<String, u64>,
 }
 
 /// The requirements for a new node that would accept the task.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Newcomer {
+pub struct SuggestedNode {
     /// The required labels.
     pub labels: BTreeMap<String, String>,
     /// The required free capacity.
@@ -96,13 +96,13 @@ pub struct Newcomer {
     /// The required platform. `None` means any.
     pub platform: Option<Platform>,
     /// The generic resources that the node must advertise.
-    pub things: Things,
+    pub generic_resources: GenericResources,
 }
 
 impl NodeEdit {
     /// Creates an edit with no changes.
     #[must_use]
-    pub const fn nothing(node: NodeId) -> Self {
+    pub const fn empty(node: NodeId) -> Self {
         Self {
             node,
             availability: None,
@@ -111,8 +111,8 @@ impl NodeEdit {
         }
     }
 
-    pub(super) fn is_nothing(&self) -> bool {
-        *self == Self::nothing(self.node)
+    pub(super) fn is_empty(&self) -> bool {
+        *self == Self::empty(self.node)
     }
 
     /// Applies the edit to a copy of the node's plan.
@@ -122,8 +122,8 @@ impl NodeEdit {
         plan.labels.retain(|name, _| !self.labels_rm.contains(name));
     }
 
-    fn words(&self, look: &Look<'_>) -> String {
-        let name = look.node_name(self.node);
+    fn describe(&self, ctx: &ExplainContext<'_>) -> String {
+        let name = ctx.node_name(self.node);
         let add = self
             .labels_add
             .iter()
@@ -132,7 +132,7 @@ impl NodeEdit {
             .labels_rm
             .iter()
             .map(|key| format!("remove the label {key} from node {name}"));
-        let activate = self.availability.map(|to| match look.state.node(self.node) {
+        let activate = self.availability.map(|to| match ctx.state.node(self.node) {
             Some(node) => format!("make node {name} {to} (it is on {})", node.plan.availability),
             None => format!("make node {name} {to}"),
         });
@@ -144,25 +144,25 @@ impl NodeEdit {
             .join(", ")
     }
 
-    fn command(&self, look: &Look<'_>) -> String {
+    fn command(&self, ctx: &ExplainContext<'_>) -> String {
         let mut line = "shoal node update".to_owned();
         if let Some(to) = self.availability {
             line += &format!(" --availability {to}");
         }
         for (key, value) in &self.labels_add {
-            line += &format!(" --label-add {}", words::quoted(&format!("{key}={value}")));
+            line += &format!(" --label-add {}", words::shell_quote(&format!("{key}={value}")));
         }
         for key in &self.labels_rm {
-            line += &format!(" --label-rm {}", words::quoted(key));
+            line += &format!(" --label-rm {}", words::shell_quote(key));
         }
-        format!("{line} {}", words::node_for_command(look.state, self.node))
+        format!("{line} {}", words::node_for_command(ctx.state, self.node))
     }
 }
 
 impl ServiceEdit {
     /// Creates an edit with no changes.
     #[must_use]
-    pub const fn nothing(service: ServiceId) -> Self {
+    pub const fn empty(service: ServiceId) -> Self {
         Self {
             service,
             constraints_rm: Vec::new(),
@@ -170,12 +170,12 @@ impl ServiceEdit {
             max_replicas: None,
             max_skew: None,
             platforms_add: Vec::new(),
-            things: BTreeMap::new(),
+            generic_resources: BTreeMap::new(),
         }
     }
 
-    pub(super) fn is_nothing(&self) -> bool {
-        *self == Self::nothing(self.service)
+    pub(super) fn is_empty(&self) -> bool {
+        *self == Self::empty(self.service)
     }
 
     /// Applies the edit to a copy of the service's template.
@@ -187,34 +187,34 @@ impl ServiceEdit {
         placement.platforms.extend(self.platforms_add.iter().cloned());
         placement.max_replicas_per_node = self.max_replicas.unwrap_or(placement.max_replicas_per_node);
         placement.max_skew = self.max_skew.unwrap_or(placement.max_skew);
-        let asked = &mut template.resources.reservations;
-        *asked = self.reservations.unwrap_or(*asked);
-        for (kind, count) in &self.things {
-            if let Some(wish) = template.generic.get_mut(kind) {
-                wish.quantity = Quantity::Count(*count);
+        let current = &mut template.resources.reservations;
+        *current = self.reservations.unwrap_or(*current);
+        for (kind, count) in &self.generic_resources {
+            if let Some(request) = template.generic.get_mut(kind) {
+                request.quantity = Quantity::Count(*count);
             }
         }
     }
 
     /// Returns the kind, old amount and new amount of each reservation that changes.
-    fn amounts(&self, before: &Resources) -> Vec<(Amount, u64, u64)> {
+    fn changed_reservations(&self, before: &Resources) -> Vec<(ResourceKind, u64, u64)> {
         let Some(after) = self.reservations else {
             return Vec::new();
         };
-        let both = AMOUNTS
+        let both = RESOURCE_KINDS
             .into_iter()
-            .map(|what| (what, what.of(before), what.of(&after)));
+            .map(|resource| (resource, resource.get(before), resource.get(&after)));
         both.filter(|(_, before, after)| before != after).collect()
     }
 
-    fn words(&self, look: &Look<'_>, template: &TaskTemplate) -> String {
+    fn describe(&self, ctx: &ExplainContext<'_>, template: &TaskTemplate) -> String {
         let mut all: Vec<String> = Vec::new();
-        for (what, before, after) in self.amounts(&template.resources.reservations) {
-            let (before, after) = (what.show(before), what.show(after));
-            all.push(format!("reserve {after} {what} instead of {before}"));
+        for (resource, before, after) in self.changed_reservations(&template.resources.reservations) {
+            let (before, after) = (resource.format(before), resource.format(after));
+            all.push(format!("reserve {after} {resource} instead of {before}"));
         }
-        for (kind, count) in &self.things {
-            let before = template.generic.get(kind).map(|wish| wish.quantity.to_string());
+        for (kind, count) in &self.generic_resources {
+            let before = template.generic.get(kind).map(|request| request.quantity.to_string());
             let before = before.unwrap_or_default();
             all.push(format!("ask for {count} {kind} instead of {before}"));
         }
@@ -234,29 +234,29 @@ impl ServiceEdit {
                 platform.os, platform.arch
             ));
         }
-        let service = look.state.service(self.service);
+        let service = ctx.state.service(self.service);
         let name = service.map_or_else(|| self.service.to_string(), |service| service.name.clone());
         format!("service {name}: {}", all.join(", "))
     }
 
     /// Returns the `shoal service update` command, or `None` if part of the edit has no flag.
-    fn command(&self, look: &Look<'_>, template: &TaskTemplate) -> Option<String> {
+    fn command(&self, ctx: &ExplainContext<'_>, template: &TaskTemplate) -> Option<String> {
         let mut line = "shoal service update".to_owned();
-        for (what, _, after) in self.amounts(&template.resources.reservations) {
-            line += &match what {
-                Amount::Cpus => format!(" --reserve-cpu {}", what.show(after)),
-                Amount::Memory if after.is_multiple_of(1 << 20) => {
+        for (resource, _, after) in self.changed_reservations(&template.resources.reservations) {
+            line += &match resource {
+                ResourceKind::Cpus => format!(" --reserve-cpu {}", resource.format(after)),
+                ResourceKind::Memory if after.is_multiple_of(1 << 20) => {
                     format!(" --reserve-memory {}m", after >> 20)
                 }
-                Amount::Memory => format!(" --reserve-memory {after}"),
-                Amount::Pids => return None,
+                ResourceKind::Memory => format!(" --reserve-memory {after}"),
+                ResourceKind::Pids => return None,
             };
         }
-        for (kind, count) in &self.things {
+        for (kind, count) in &self.generic_resources {
             line += &format!(" --generic-resource-add {kind}={count}");
         }
         for text in &self.constraints_rm {
-            line += &format!(" --constraint-rm {}", words::quoted(text));
+            line += &format!(" --constraint-rm {}", words::shell_quote(text));
         }
         if let Some(to) = self.max_replicas {
             line += &format!(" --replicas-max-per-node {to}");
@@ -264,24 +264,24 @@ impl ServiceEdit {
         if let Some(to) = self.max_skew {
             line += &format!(" --max-skew {to}");
         }
-        let name = &look.state.service(self.service)?.name;
+        let name = &ctx.state.service(self.service)?.name;
         self.platforms_add.is_empty().then(|| format!("{line} {name}"))
     }
 }
 
-impl Newcomer {
-    fn words(&self) -> String {
+impl SuggestedNode {
+    fn describe(&self) -> String {
         let mut needs: Vec<String> = Vec::new();
         if let Some(platform) = &self.platform {
             needs.push(format!("platform {}/{}", platform.os, platform.arch));
         }
-        for what in AMOUNTS.into_iter().filter(|what| what.of(&self.resources) > 0) {
-            needs.push(format!("{} {what}", what.show(what.of(&self.resources))));
+        for resource in RESOURCE_KINDS.into_iter().filter(|resource| resource.get(&self.resources) > 0) {
+            needs.push(format!("{} {resource}", resource.format(resource.get(&self.resources))));
         }
         needs.extend(
-            self.things
+            self.generic_resources
                 .iter()
-                .map(|(kind, portion)| things::one_kind(kind, portion)),
+                .map(|(kind, amount)| things::format_amount(kind, amount)),
         );
         needs.extend(
             self.labels
@@ -298,75 +298,75 @@ impl Newcomer {
 impl Remedy {
     /// Describes the change for the operator.
     #[must_use]
-    pub fn words(&self, look: &Look<'_>, template: &TaskTemplate) -> String {
+    pub fn describe(&self, ctx: &ExplainContext<'_>, template: &TaskTemplate) -> String {
         match self {
-            Self::Node(edit) => edit.words(look),
-            Self::Service(edit) => edit.words(look, template),
-            Self::Return(id) => {
-                let name = look.node_name(*id);
-                let state = look.state.node(*id).map(|node| node.status.state);
+            Self::Node(edit) => edit.describe(ctx),
+            Self::Service(edit) => edit.describe(ctx, template),
+            Self::RecoverNode(id) => {
+                let name = ctx.node_name(*id);
+                let state = ctx.state.node(*id).map(|node| node.status.state);
                 let state = state.map(|state| format!(" (it is {state})")).unwrap_or_default();
                 format!("bring node {name} back{state}: its host, its shoal-agent, its Engine")
             }
-            Self::Room { node, missing } => {
-                let short = AMOUNTS.into_iter().filter(|what| what.of(missing) > 0);
+            Self::FreeCapacity { node, missing } => {
+                let short = RESOURCE_KINDS.into_iter().filter(|resource| resource.get(missing) > 0);
                 let short: Vec<String> = short
-                    .map(|what| format!("{} {what}", what.show(what.of(missing))))
+                    .map(|resource| format!("{} {resource}", resource.format(resource.get(missing))))
                     .collect();
-                format!("free {} on node {}", short.join(" and "), look.node_name(*node))
+                format!("free {} on node {}", short.join(" and "), ctx.node_name(*node))
             }
-            Self::Ports { node, taken } => {
+            Self::FreePorts { node, taken } => {
                 let holder = |id: &TaskId| {
-                    look.task(*id)
-                        .map_or_else(|| id.to_string(), |task| look.task_name(task))
+                    ctx.task(*id)
+                        .map_or_else(|| id.to_string(), |task| ctx.task_name(task))
                 };
                 let taken: Vec<String> = taken
                     .iter()
                     .map(|(port, id)| format!("host port {port}, which {} has", holder(id)))
                     .collect();
-                format!("free on node {}: {}", look.node_name(*node), taken.join(", "))
+                format!("free on node {}: {}", ctx.node_name(*node), taken.join(", "))
             }
-            Self::Things { node, held } => {
+            Self::FreeGenericResources { node, held } => {
                 let held: Vec<String> = held
                     .iter()
-                    .map(|(what, holders)| {
-                        format!("{}, held by {}", lacking(what), things::names(look, holders))
+                    .map(|(resource, holders)| {
+                        format!("{}, held by {}", format_shortage(resource), things::task_names(ctx, holders))
                     })
                     .collect();
-                format!("free on node {}: {}", look.node_name(*node), held.join("; "))
+                format!("free on node {}: {}", ctx.node_name(*node), held.join("; "))
             }
-            Self::Plugins { node, names } => {
+            Self::InstallPlugins { node, names } => {
                 format!(
                     "install on the host of node {}: plugin {}",
-                    look.node_name(*node),
+                    ctx.node_name(*node),
                     names.join(", ")
                 )
             }
-            Self::NewNode(newcomer) => newcomer.words(),
+            Self::NewNode(suggested) => suggested.describe(),
         }
     }
 
     /// Returns the CLI command for the change, if there is one.
     #[must_use]
-    pub fn command(&self, look: &Look<'_>, template: &TaskTemplate) -> Option<String> {
+    pub fn command(&self, ctx: &ExplainContext<'_>, template: &TaskTemplate) -> Option<String> {
         match self {
-            Self::Node(edit) => Some(edit.command(look)),
-            Self::Service(edit) => edit.command(look, template),
+            Self::Node(edit) => Some(edit.command(ctx)),
+            Self::Service(edit) => edit.command(ctx, template),
             Self::NewNode(_) => Some("shoal cluster join-token worker".to_owned()),
-            Self::Return(_)
-            | Self::Room { .. }
-            | Self::Ports { .. }
-            | Self::Things { .. }
-            | Self::Plugins { .. } => None,
+            Self::RecoverNode(_)
+            | Self::FreeCapacity { .. }
+            | Self::FreePorts { .. }
+            | Self::FreeGenericResources { .. }
+            | Self::InstallPlugins { .. } => None,
         }
     }
 }
 
 /// Formats the generic resources to free, such as `1 gpu` or `gpu GPU-1`.
-fn lacking(what: &Obstacle) -> String {
-    match what {
-        Obstacle::Things { kind, missing } => format!("{missing} {kind}"),
-        Obstacle::Thing { kind, name, .. } => format!("{kind} {name}"),
+fn format_shortage(obstacle: &Obstacle) -> String {
+    match obstacle {
+        Obstacle::GenericResources { kind, missing } => format!("{missing} {kind}"),
+        Obstacle::NamedResource { kind, name, .. } => format!("{kind} {name}"),
         other => other.to_string(),
     }
 }

@@ -8,64 +8,64 @@ use shoal_proto::reason::Reason;
 use shoal_proto::task::{DesiredState, Task, TaskState};
 use shoal_proto::time::Timestamp;
 
-use super::verdict::{Asked, VERDICTS_MAX};
-use super::{Explanation, Fix, Look, cause, fix, words};
+use super::verdict::{PlacementQuery, NODE_RESULTS_MAX};
+use super::{Explanation, Fix, ExplainContext, cause, fix, words};
 use crate::orchestrator::evict::{is_lost, lost_since};
-use crate::orchestrator::slot::is_open;
+use crate::orchestrator::slot::is_unfinished;
 use crate::orchestrator::{crash_loop, restart};
 use crate::relocation;
 use crate::scheduler::{needs_node, volumes};
 use crate::state::State;
 
-impl<'a> Look<'a> {
+impl<'a> ExplainContext<'a> {
     /// Explains a task. Returns `None` if it does not exist.
     #[must_use]
-    pub fn why_task(&self, id: TaskId) -> Option<Explanation> {
+    pub fn explain_task(&self, id: TaskId) -> Option<Explanation> {
         let task: &'a Arc<Task> = self.state.task(id)?;
-        let mut said = Explanation {
+        let mut explanation = Explanation {
             name: self.task_name(task),
-            summary: line(self, task),
+            summary: status_line(self, task),
             facts: facts(self, task),
             causes: cause::of_task(self, task),
             ..Explanation::default()
         };
         if needs_node(task) {
-            said.judge(self, task);
+            explanation.add_placement(self, task);
         }
-        said.fixes.extend(volume_fixes(self, task));
-        Some(said)
+        explanation.fixes.extend(volume_fixes(self, task));
+        Some(explanation)
     }
 }
 
 /// Suggests fixes for a task that cannot use its volumes, because their node is lost or is excluded by the
 /// task's constraints.
-pub(super) fn volume_fixes(look: &Look<'_>, task: &Task) -> Vec<Fix> {
-    let state = look.state;
+pub(super) fn volume_fixes(ctx: &ExplainContext<'_>, task: &Task) -> Vec<Fix> {
+    let state = ctx.state;
     let slot = state
         .slot(task.plan.service, task.plan.slot)
         .filter(|_| task.plan.desired.wants_to_run());
     let Some((slot, template)) = slot.zip(state.template_of(task)) else {
         return Vec::new();
     };
-    let names: Vec<String> = volumes::node_bound(template).map(words::quoted).collect();
-    let home = volumes::home_of(state, slot, template).filter(|_| !names.is_empty());
+    let names: Vec<String> = volumes::node_bound(template).map(words::shell_quote).collect();
+    let home = volumes::volume_node_of(state, slot, template).filter(|_| !names.is_empty());
     let Some((home, service)) = home.zip(state.service(task.plan.service)) else {
         return Vec::new();
     };
-    let (node, list) = (look.node_name(home), names.join(" "));
+    let (node, list) = (ctx.node_name(home), names.join(" "));
     let (target, unpin) = relocation::suggest_destination(state, home, &[service]);
-    let fix = |words, commands| Fix {
+    let fix = |description, commands| Fix {
         changes: Vec::new(),
-        words,
+        description,
         commands,
     };
     if let Some(alive) = state.node(home).filter(|node| !is_lost(node)) {
-        let is_sent_away = unpin.is_empty() && relocation::unpin_command(state, service, alive).is_some();
+        let is_excluded = unpin.is_empty() && relocation::unpin_command(state, service, alive).is_some();
         let command = format!(
             "shoal volume move --from {} --to {target} {list}",
             words::node_for_command(state, home)
         );
-        return Vec::from_iter(is_sent_away.then(|| {
+        return Vec::from_iter(is_excluded.then(|| {
             fix(
                 format!("move {list} to a node that meets the constraints"),
                 vec![command],
@@ -104,96 +104,96 @@ pub(super) fn volume_fixes(look: &Look<'_>, task: &Task) -> Vec<Fix> {
 impl Explanation {
     /// Runs the scheduler for a pending task, and adds the outcome, each node's filter result and the
     /// suggested fixes.
-    pub(super) fn judge<'a>(&mut self, look: &Look<'a>, task: &'a Task) {
-        let Some(asked) = Asked::of(look, task) else {
+    pub(super) fn add_placement<'a>(&mut self, ctx: &ExplainContext<'a>, task: &'a Task) {
+        let Some(query) = PlacementQuery::of(ctx, task) else {
             return self.facts.push("its revision is not there any more".to_owned());
         };
-        let placed = asked.placed(look);
+        let placed = query.dry_run(ctx);
         if let Some(node) = placed.as_ref().and_then(|task| task.plan.node) {
-            let name = look.node_name(node);
+            let name = ctx.node_name(node);
             self.summary =
                 format!("can be placed now, on node {name}: the leader does so when it looks next");
         } else if let Some(reason) = placed.and_then(|task| task.plan.pending) {
-            self.summary = format!("waits for a place: {}", words::reason(look.state, &reason));
+            self.summary = format!("waits for a place: {}", words::reason(ctx.state, &reason));
             if !matches!(*reason, Reason::NetworkFull { .. }) {
-                self.fixes = fix::fixes(look, &asked);
+                self.fixes = fix::fixes(ctx, &query);
             }
         }
-        self.verdicts = asked.verdicts(look);
-        self.verdicts_left_out = self.verdicts.len().saturating_sub(VERDICTS_MAX);
-        self.verdicts.truncate(VERDICTS_MAX);
+        self.node_results = query.node_results(ctx);
+        self.node_results_omitted = self.node_results.len().saturating_sub(NODE_RESULTS_MAX);
+        self.node_results.truncate(NODE_RESULTS_MAX);
     }
 }
 
 /// Describes a task's status in one line, using only stored data.
-pub(super) fn line(look: &Look<'_>, task: &Task) -> String {
-    let place = task
+pub(super) fn status_line(ctx: &ExplainContext<'_>, task: &Task) -> String {
+    let location = task
         .plan
         .node
-        .map(|node| format!(" on node {}", look.node_name(node)));
-    let place = place.unwrap_or_default();
-    let (state, since) = (task.status.state, words::since(look.now, task.status.since));
+        .map(|node| format!(" on node {}", ctx.node_name(node)));
+    let location = location.unwrap_or_default();
+    let (state, since) = (task.status.state, words::since(ctx.now, task.status.since));
     if state.is_terminal() {
-        return ended(look, task, &place);
+        return describe_end(ctx, task, &location);
     }
     if !task.plan.desired.wants_to_run() {
-        let why = task
+        let reason = task
             .plan
             .stop_reason
             .as_deref()
-            .map(|why| words::reason(look.state, why));
+            .map(|reason| words::reason(ctx.state, reason));
         return format!(
-            "stops{place}: {}",
-            why.unwrap_or_else(|| "it was told to".to_owned())
+            "stops{location}: {}",
+            reason.unwrap_or_else(|| "it was told to".to_owned())
         );
     }
-    if let Some(since) = lost_since(look.state, task) {
+    if let Some(since) = lost_since(ctx.state, task) {
         return format!(
-            "is unknown{place}, which has been down for {}",
-            words::since(look.now, since)
+            "is unknown{location}, which has been down for {}",
+            words::since(ctx.now, since)
         );
     }
     if let Some(reason) = task.plan.pending.as_deref() {
-        let reason = words::reason(look.state, reason);
+        let reason = words::reason(ctx.state, reason);
         return match task.plan.node {
             Some(_) if matches!(task.plan.pending.as_deref(), Some(Reason::WaitsFor { .. })) => {
-                format!("{state}{place}: {reason}")
+                format!("{state}{location}: {reason}")
             }
             None => format!("waits for a place: {reason}"),
-            Some(_) => format!("stays{place} although it should leave: {reason}"),
+            Some(_) => format!("stays{location} although it should leave: {reason}"),
         };
     }
-    if let Some(held) = held(look, task) {
-        return held;
+    if let Some(hold_reason) = hold_reason(ctx, task) {
+        return hold_reason;
     }
-    let said = match task.status.message.as_str() {
+    let message_suffix = match task.status.message.as_str() {
         "" => String::new(),
         message => format!(": {message}"),
     };
     match state {
         TaskState::New | TaskState::Pending => "waits for the leader to look at it".to_owned(),
-        TaskState::Running => format!("runs{place} for {since}"),
-        TaskState::Ready => format!("prepared{place} for {since}{said}"),
-        state => format!("{state}{place} for {since}{said}"),
+        TaskState::Running => format!("runs{location} for {since}"),
+        TaskState::Ready => format!("prepared{location} for {since}{message_suffix}"),
+        state => format!("{state}{location} for {since}{message_suffix}"),
     }
 }
 
 /// Describes why a task is held before starting: a crash loop, a restart delay or a predecessor that has not
 /// ended.
-fn held(look: &Look<'_>, task: &Task) -> Option<String> {
+fn hold_reason(ctx: &ExplainContext<'_>, task: &Task) -> Option<String> {
     if task.plan.desired != DesiredState::Ready {
         return None;
     }
-    if let Some(told) = crash_loop(look.state, task, look.now) {
-        return Some(told);
+    if let Some(description) = crash_loop(ctx.state, task, ctx.now) {
+        return Some(description);
     }
-    if let Some(until) = restart::held_until(task, look.now) {
-        let left = words::span(until.ms_since(look.now));
+    if let Some(until) = restart::delayed_until(task, ctx.now) {
+        let left = words::duration(until.ms_since(ctx.now));
         return Some(format!("waits {left} more: the restart delay"));
     }
     let (before, _) = task.plan.replaces()?;
-    let before = look.task(before).filter(|before| is_open(before))?;
-    let id = words::short(before.id);
+    let before = ctx.task(before).filter(|before| is_unfinished(before))?;
+    let id = words::short_id(before.id);
     task.plan.node?;
     Some(format!(
         "{} and waits for the task it replaces, {id}, which is {}",
@@ -205,56 +205,56 @@ fn held(look: &Look<'_>, task: &Task) -> Option<String> {
 /// Returns `None` if there is none.
 #[must_use]
 pub fn crash_loop(state: &State, task: &Task, now: Timestamp) -> Option<String> {
-    let until = restart::held_until(task, now).filter(|_| task.plan.desired == DesiredState::Ready)?;
+    let until = restart::delayed_until(task, now).filter(|_| task.plan.desired == DesiredState::Ready)?;
     let slot = state.slot(task.plan.service, task.plan.slot)?;
-    let crashes = crash_loop::of(slot)?;
+    let crashes = crash_loop::detect(slot)?;
     let within = slot.attempts.last()?.ms_since(crashes.since);
     Some(format!(
         "crash loop: {} ends in {}, next start in {}",
-        crashes.ends,
-        words::span(within),
-        words::span(until.ms_since(now))
+        crashes.count,
+        words::duration(within),
+        words::duration(until.ms_since(now))
     ))
 }
 
-fn ended(look: &Look<'_>, task: &Task, place: &str) -> String {
+fn describe_end(ctx: &ExplainContext<'_>, task: &Task, location: &str) -> String {
     let state = task.status.state;
-    let why = match (task.plan.stop_reason.as_deref(), state) {
-        (Some(stop), TaskState::Shutdown) => words::reason(look.state, stop),
-        _ => words::reason(look.state, &restart::end_reason(task)),
+    let reason = match (task.plan.stop_reason.as_deref(), state) {
+        (Some(stop), TaskState::Shutdown) => words::reason(ctx.state, stop),
+        _ => words::reason(ctx.state, &restart::end_reason(task)),
     };
-    let refused = task
+    let no_restart = task
         .plan
         .stop_reason
         .as_deref()
-        .filter(|stop| matches!(stop, Reason::AttemptsExhausted { .. } | Reason::ConditionMet));
-    let refused = refused.map(|stop| format!("; {stop}")).unwrap_or_default();
-    format!("ended{place}, {state}: {why}{refused}")
+        .filter(|stop| matches!(stop, Reason::AttemptsExhausted { .. } | Reason::RestartNotRequired));
+    let no_restart = no_restart.map(|stop| format!("; {stop}")).unwrap_or_default();
+    format!("ended{location}, {state}: {reason}{no_restart}")
 }
 
-fn facts(look: &Look<'_>, task: &Task) -> Vec<String> {
+fn facts(ctx: &ExplainContext<'_>, task: &Task) -> Vec<String> {
     let mut facts = Vec::new();
-    let heir = look
+    let replacement = ctx
         .state
         .tasks_of_slot(task.plan.service, task.plan.slot)
         .find(|other| other.plan.replaces().is_some_and(|(old, _)| old == task.id));
-    if let Some(heir) = heir {
-        let id = words::short(heir.id);
-        facts.push(format!("task {id} takes its place: {}", line(look, heir)));
+    if let Some(replacement) = replacement {
+        let id = words::short_id(replacement.id);
+        facts.push(format!("task {id} takes its place: {}", status_line(ctx, replacement)));
     }
-    if task.status.healthy == Some(false) && is_open(task) {
+    if task.status.healthy == Some(false) && is_unfinished(task) {
         facts.push("its health check does not hold".to_owned());
     }
-    if let Some(slot) = look.state.slot(task.plan.service, task.plan.slot) {
+    if let Some(slot) = ctx.state.slot(task.plan.service, task.plan.slot) {
         if slot.attempts_total > 0 {
-            let (total, revision) = (slot.attempts_total, look.state.revision(slot.revision));
+            let (total, revision) = (slot.attempts_total, ctx.state.revision(slot.revision));
             let number = revision.map_or(0, |revision| revision.number);
             facts.push(format!(
                 "{total} tasks of revision {number} ended in this slot by their own fault"
             ));
         }
-        if let Some(home) = slot.home {
-            facts.push(format!("its data is on node {}", look.node_name(home)));
+        if let Some(home) = slot.volume_node {
+            facts.push(format!("its data is on node {}", ctx.node_name(home)));
         }
     }
     facts

@@ -9,22 +9,22 @@ use shoal_proto::reason::Obstacle;
 use shoal_proto::service::{Revision, SlotKey, TaskTemplate};
 use shoal_proto::task::Task;
 
-use super::amount::{AMOUNTS, Amount, Shortfall};
-use super::{Look, things, words};
+use super::amount::{RESOURCE_KINDS, ResourceKind, Shortfall};
+use super::{ExplainContext, things, words};
 use crate::ids::IdSource;
 use crate::orchestrator::draft::Draft;
-use crate::scheduler::filter::{Binding, Request};
-use crate::scheduler::heir::Heir;
+use crate::scheduler::filter::{VolumeBinding, PlacementRequest};
+use crate::scheduler::heir::ReservationReuse;
 use crate::scheduler::node_view::NodeView;
-use crate::scheduler::succession::{self, Succession};
+use crate::scheduler::succession::{self, PendingReplacements};
 use crate::scheduler::{self, volumes};
 
 /// Maximum number of node results in an explanation.
-pub const VERDICTS_MAX: usize = 200;
+pub const NODE_RESULTS_MAX: usize = 200;
 
 /// The result of running the scheduler's filters for one task on one node.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Verdict {
+pub struct NodeFilterResult {
     /// The node's id.
     pub node: NodeId,
     /// The node's name.
@@ -34,41 +34,41 @@ pub struct Verdict {
     /// The resources of which the node has too little.
     pub shortfalls: Vec<Shortfall>,
     /// One message per obstacle, including the amounts for a shortfall.
-    pub words: Vec<String>,
+    pub messages: Vec<String>,
 }
 
 /// A pending task and the inputs that determine its placement.
 #[derive(Debug)]
-pub(super) struct Asked<'a> {
+pub(super) struct PlacementQuery<'a> {
     pub(super) task: &'a Task,
     pub(super) revision: &'a Arc<Revision>,
-    pub(super) binding: Binding,
+    pub(super) binding: VolumeBinding,
     /// The predecessor with a reservation that this task may reuse.
-    pub(super) old: Option<TaskId>,
-    succession: Succession,
+    pub(super) predecessor: Option<TaskId>,
+    replacements: PendingReplacements,
     /// The node of the running predecessor, where the slot counts for spreading until this task is placed.
-    left: Option<NodeId>,
+    previous_node: Option<NodeId>,
 }
 
-impl<'a> Asked<'a> {
+impl<'a> PlacementQuery<'a> {
     /// Returns `None` if the task's revision no longer exists.
-    pub(super) fn of(look: &Look<'a>, task: &'a Task) -> Option<Self> {
-        let revision = look.state.revision(task.plan.revision)?;
+    pub(super) fn of(ctx: &ExplainContext<'a>, task: &'a Task) -> Option<Self> {
+        let revision = ctx.state.revision(task.plan.revision)?;
         let mut ids = IdSource::from_seed(0);
-        let draft = Draft::new(look.state, &mut ids, look.now);
+        let draft = Draft::new(ctx.state, &mut ids, ctx.now);
         Some(Self {
             task,
             revision,
             binding: volumes::binding(&draft, &revision.template, task),
-            old: Heir::of(&draft, &revision.template, task).old(),
-            succession: Succession::of(&draft, task.plan.service, &[]),
-            left: succession::left_by(&draft, task),
+            predecessor: ReservationReuse::for_task(&draft, &revision.template, task).old(),
+            replacements: PendingReplacements::for_service(&draft, task.plan.service, &[]),
+            previous_node: succession::vacated_node(&draft, task),
         })
     }
 
     /// Counts the service's tasks that have no node, including this one. A fix must place all of them.
-    pub(super) fn pending(&self, look: &Look<'_>) -> u64 {
-        let tasks = look.state.tasks_of_service(self.task.plan.service);
+    pub(super) fn pending_count(&self, ctx: &ExplainContext<'_>) -> u64 {
+        let tasks = ctx.state.tasks_of_service(self.task.plan.service);
         let is_numbered = |task: &Task| matches!(task.plan.slot, SlotKey::Number(_));
         (tasks
             .filter(|task| is_numbered(task) && scheduler::needs_node(task))
@@ -76,80 +76,80 @@ impl<'a> Asked<'a> {
             .max(1)
     }
 
-    pub(super) fn request(&self, look: &Look<'_>) -> Request<'a> {
-        self.request_for(look, &self.revision.template, None)
+    pub(super) fn request(&self, ctx: &ExplainContext<'_>) -> PlacementRequest<'a> {
+        self.request_for(ctx, &self.revision.template, None)
     }
 
     /// Builds the filter request for a modified template. `changed` overrides the view of one node.
     pub(super) fn request_for<'t>(
         &self,
-        look: &Look<'_>,
+        ctx: &ExplainContext<'_>,
         template: &'t TaskTemplate,
         changed: Option<&NodeView>,
-    ) -> Request<'t> {
-        let request = Request::of(self.task.plan.service, self.revision.digest, template);
-        let views = look.nodes.iter().map(|view| newer(view, changed));
-        let mut request = request.among(views, &self.succession);
-        if let Some(left) = self.left.and_then(|node| look.nodes.get(node)) {
-            request.leave(&newer(left, changed).node);
+    ) -> PlacementRequest<'t> {
+        let request = PlacementRequest::new(self.task.plan.service, self.revision.digest, template);
+        let node_views = ctx.nodes.iter().map(|view| overridden(view, changed));
+        let mut request = request.with_skew(node_views, &self.replacements);
+        if let Some(previous_node) = self.previous_node.and_then(|node| ctx.nodes.get(node)) {
+            request.remove_replica(&overridden(previous_node, changed).node);
         }
         request
     }
 
     /// Returns the candidate nodes: all nodes, or only the slot's own node for a global service.
-    pub(super) fn views<'l>(&self, look: &'l Look<'_>) -> impl Iterator<Item = &'l NodeView> + use<'l> {
+    pub(super) fn candidate_nodes<'l>(&self, ctx: &'l ExplainContext<'_>) -> impl Iterator<Item = &'l NodeView> + use<'l> {
         let only = match self.task.plan.slot {
             SlotKey::Node(node) => Some(node),
             SlotKey::Number(_) => None,
         };
-        look.nodes
+        ctx.nodes
             .iter()
             .filter(move |view| only.is_none_or(|only| view.id() == only))
     }
 
     /// Returns the results of all candidate nodes, fewest obstacles first.
-    pub(super) fn verdicts(&self, look: &Look<'_>) -> Vec<Verdict> {
-        let request = self.request(look);
-        let mut all: Vec<Verdict> = self
-            .views(look)
-            .map(|view| Verdict::of(look, &request, self, view))
+    pub(super) fn node_results(&self, ctx: &ExplainContext<'_>) -> Vec<NodeFilterResult> {
+        let request = self.request(ctx);
+        let mut all: Vec<NodeFilterResult> = self
+            .candidate_nodes(ctx)
+            .map(|view| NodeFilterResult::of(ctx, &request, self, view))
             .collect();
         all.sort_by(|a, b| (a.obstacles.len(), &a.name, a.node).cmp(&(b.obstacles.len(), &b.name, b.node)));
         all
     }
 
     /// Returns the result of one node, or `None` if it is not a candidate.
-    pub(super) fn verdict(&self, look: &Look<'_>, node: NodeId) -> Option<Verdict> {
-        let view = self.views(look).find(|view| view.id() == node)?;
-        Some(Verdict::of(look, &self.request(look), self, view))
+    pub(super) fn node_result(&self, ctx: &ExplainContext<'_>, node: NodeId) -> Option<NodeFilterResult> {
+        let view = self.candidate_nodes(ctx).find(|view| view.id() == node)?;
+        Some(NodeFilterResult::of(ctx, &self.request(ctx), self, view))
     }
 
     /// Runs the scheduler on a scratch copy. Returns the task with its assigned node, or with the reason why
     /// it has none.
-    pub(super) fn placed(&self, look: &Look<'_>) -> Option<Task> {
+    pub(super) fn dry_run(&self, ctx: &ExplainContext<'_>) -> Option<Task> {
         let mut ids = IdSource::from_seed(0);
-        let mut draft = Draft::new(look.state, &mut ids, look.now);
-        let mut nodes = look.nodes.clone();
+        let mut draft = Draft::new(ctx.state, &mut ids, ctx.now);
+        let mut nodes = ctx.nodes.clone();
         scheduler::place(&mut draft, &mut nodes, &[self.task.id]);
         draft.task(self.task.id).cloned()
     }
 }
 
 /// Returns `changed` if it is the same node as `view`, and `view` otherwise.
-fn newer<'v>(view: &'v NodeView, changed: Option<&'v NodeView>) -> &'v NodeView {
+fn overridden<'v>(view: &'v NodeView, changed: Option<&'v NodeView>) -> &'v NodeView {
     changed
         .filter(|changed| changed.id() == view.id())
         .unwrap_or(view)
 }
 
-impl Verdict {
-    fn of(look: &Look<'_>, request: &Request<'_>, asked: &Asked<'_>, view: &NodeView) -> Self {
-        let obstacles = request.obstacles(view, &asked.binding, asked.old);
-        let shortfalls = shortfalls(request, view, asked.old);
-        let words = obstacles
+impl NodeFilterResult {
+    fn of(ctx: &ExplainContext<'_>, request: &PlacementRequest<'_>, query: &PlacementQuery<'_>, view: &NodeView) -> Self {
+        let obstacles = request.obstacles(view, &query.binding, query.predecessor);
+        let shortfalls = shortfalls(request, view, query.predecessor);
+        let messages = obstacles
             .iter()
-            .map(|one| {
-                things::say(look, asked, view, one).unwrap_or_else(|| say(look, &view.node, one, &shortfalls))
+            .map(|obstacle| {
+                things::describe_obstacle(ctx, query, view, obstacle).unwrap_or_else(|| describe_obstacle(ctx, &view.node, obstacle, &shortfalls))
             })
             .collect();
         Self {
@@ -157,46 +157,46 @@ impl Verdict {
             name: view.node.name().into_owned(),
             obstacles,
             shortfalls,
-            words,
+            messages,
         }
     }
 }
 
 /// Returns the resources of which a node has too little for the request.
-pub(super) fn shortfalls(request: &Request<'_>, view: &NodeView, old: Option<TaskId>) -> Vec<Shortfall> {
+pub(super) fn shortfalls(request: &PlacementRequest<'_>, view: &NodeView, predecessor: Option<TaskId>) -> Vec<Shortfall> {
     if view.node.status.description.is_none() {
         return Vec::new();
     }
-    let (missing, held) = (view.shortfall(&request.demand, old), view.held(old));
-    let (free, has) = (view.free(old), view.has());
-    let short = |what: &Amount| what.of(&missing) > 0;
-    let of = |what: Amount| Shortfall {
-        what,
+    let (missing, held) = (view.shortfall(&request.demand, predecessor), view.reserved_by(predecessor));
+    let (free, capacity) = (view.free(predecessor), view.capacity());
+    let short = |kind: &ResourceKind| kind.get(&missing) > 0;
+    let of = |kind: ResourceKind| Shortfall {
+        kind,
         // A reused reservation may be larger than the request.
-        needs: what.of(&request.demand.resources).max(what.of(&held)),
-        free: what.of(&free),
-        has: what.of(&has),
-        missing: what.of(&missing),
+        needed: kind.get(&request.demand.resources).max(kind.get(&held)),
+        free: kind.get(&free),
+        capacity: kind.get(&capacity),
+        missing: kind.get(&missing),
     };
-    AMOUNTS.into_iter().filter(short).map(of).collect()
+    RESOURCE_KINDS.into_iter().filter(short).map(of).collect()
 }
 
-fn say(look: &Look<'_>, node: &Node, obstacle: &Obstacle, shortfalls: &[Shortfall]) -> String {
-    let short = |what: Amount| shortfalls.iter().find(|short| short.what == what);
+fn describe_obstacle(ctx: &ExplainContext<'_>, node: &Node, obstacle: &Obstacle, shortfalls: &[Shortfall]) -> String {
+    let short = |kind: ResourceKind| shortfalls.iter().find(|short| short.kind == kind);
     let numbers = match obstacle {
-        Obstacle::Cpu { .. } => short(Amount::Cpus),
-        Obstacle::Memory { .. } => short(Amount::Memory),
-        Obstacle::Pids { .. } => short(Amount::Pids),
+        Obstacle::Cpu { .. } => short(ResourceKind::Cpus),
+        Obstacle::Memory { .. } => short(ResourceKind::Memory),
+        Obstacle::Pids { .. } => short(ResourceKind::Pids),
         _ => None,
     };
     match (obstacle, numbers) {
         (_, Some(numbers)) => numbers.to_string(),
-        (Obstacle::HostPort { port, holder }, _) => match holder.and_then(|id| look.task(id)) {
-            Some(task) => format!("host port {port} is taken by {}", look.task_name(task)),
+        (Obstacle::HostPort { port, holder }, _) => match holder.and_then(|id| ctx.task(id)) {
+            Some(task) => format!("host port {port} is taken by {}", ctx.task_name(task)),
             None => obstacle.to_string(),
         },
         (Obstacle::VolumeElsewhere { volume, node }, _) => {
-            format!("volume {volume} is on node {}", look.node_name(*node))
+            format!("volume {volume} is on node {}", ctx.node_name(*node))
         }
         (Obstacle::Drained, _) if node.plan.removing_since.is_some() => "is being removed".to_owned(),
         (Obstacle::NotReady, _) if node.full_disk().is_some() => "not ready: its disk is full".to_owned(),
@@ -205,7 +205,7 @@ fn say(look: &Look<'_>, node: &Node, obstacle: &Obstacle, shortfalls: &[Shortfal
             None => obstacle.to_string(),
         },
         (Obstacle::NotReady, _) => {
-            let (state, since) = (node.status.state, words::since(look.now, node.status.since));
+            let (state, since) = (node.status.state, words::since(ctx.now, node.status.since));
             format!("not ready: {state} for {since}")
         }
         (Obstacle::NoAgent, _) => "no agent: it takes no tasks".to_owned(),
@@ -214,7 +214,7 @@ fn say(look: &Look<'_>, node: &Node, obstacle: &Obstacle, shortfalls: &[Shortfal
                 .status
                 .description
                 .as_ref()
-                .map_or("", |known| &known.agent_version);
+                .map_or("", |description| &description.agent_version);
             format!(
                 "the service needs level {level}, which agent {version} does not support: upgrade Shoal on this node"
             )

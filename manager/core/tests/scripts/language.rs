@@ -2,48 +2,48 @@
 
 use std::collections::BTreeMap;
 
-use shoal_core::plan::Plan;
+use shoal_core::plan::PlanContext;
 use shoal_core::scheduler::rebalance;
 use shoal_core::service::revise::{self, RollbackScope};
 use shoal_core::service::steer;
-use shoal_core::stack::deploy::{Prune, StackOrder, deploy};
-use shoal_core::stack::{Asker, Telling};
+use shoal_core::stack::deploy::{Prune, DeployRequest, deploy};
+use shoal_core::stack::{StackCaller, RequestMode};
 use shoal_core::state::Group;
 use shoal_proto::cluster::ClusterSpec;
 use shoal_proto::container::{LogDriver, Mount, MountKind};
 use shoal_proto::dependency::{Condition, Dependency};
 use shoal_proto::id::ServiceId;
-use shoal_proto::node::{Availability, Role};
+use shoal_proto::node::{Availability, NodeRole};
 use shoal_proto::object::{Actor, Cause};
 use shoal_proto::reason::Reason;
 use shoal_proto::resources::Resources;
 use shoal_proto::service::{
-    HostPort, Mode, Placement, Platform, Protocol, RestartCondition, ServiceSpec, TaskTemplate,
+    HostPort, SchedulingMode, Placement, Platform, Protocol, RestartCondition, ServiceSpec, TaskTemplate,
 };
 use shoal_proto::stack::StackSpec;
 use shoal_proto::task::{Fault, Task, TaskState};
-use shoal_proto::update::{FailureAction, Steering, UpdateOrder, UpdatePolicy};
+use shoal_proto::update::{FailureAction, RolloutAction, UpdateOrder, UpdatePolicy};
 use shoal_proto::volume::Volume;
 
-use crate::world::agent::{Habit, Rebooted};
+use crate::world::agent::{ImageBehavior, Rebooted};
 use crate::world::net;
 use crate::world::tell;
-use crate::world::{Patience, World, lent, needs};
+use crate::world::{FailoverTimeouts, World, parse_generic_resources, parse_generic_request};
 
-pub(crate) struct Story {
+pub(crate) struct Scenario {
     world: World,
 }
 
-impl Story {
+impl Scenario {
     pub(crate) fn new() -> Self {
         Self { world: World::new(1) }
     }
 
     /// Creates a scenario in which the leader changes just before the given reconcile pass.
-    pub(crate) fn cut_at(look: usize, patience: Patience) -> Self {
-        let mut story = Self::new();
-        story.world.cut_at = Some((look, patience));
-        story
+    pub(crate) fn with_failover_at(pass: usize, timeouts: FailoverTimeouts) -> Self {
+        let mut scenario = Self::new();
+        scenario.world.failover_at = Some((pass, timeouts));
+        scenario
     }
 
     /// Returns the reconcile passes so far that saw a new state or proposed changes.
@@ -57,16 +57,16 @@ impl Story {
     }
 
     /// Executes one line and returns its output.
-    pub(crate) fn play(&mut self, line: &str) -> Vec<String> {
-        self.world.told.clear();
+    pub(crate) fn run_line(&mut self, line: &str) -> Vec<String> {
+        self.world.log.clear();
         let line = self.with_ids(line);
-        let words: Vec<&str> = line.split_whitespace().collect();
-        let (command, rest) = words.split_first().expect("a command");
+        let tokens: Vec<&str> = line.split_whitespace().collect();
+        let (command, rest) = tokens.split_first().expect("a command");
         self.command(command, rest);
         if rest.last() == Some(&"quietly") {
-            self.world.told.clear();
+            self.world.log.clear();
         }
-        std::mem::take(&mut self.world.told)
+        std::mem::take(&mut self.world.log)
     }
 
     /// Replaces `id(n1)` with the node's id, which a script cannot know in advance.
@@ -100,7 +100,7 @@ impl Story {
             "steer" => self.steer(first, rest[1]),
             "rehome" => {
                 let id = self.id(first);
-                self.world.operator(|request| revise::rehome(request, id));
+                self.world.operator(|request| revise::abandon_volumes(request, id));
             }
             "restore" => self.restore(first, &rest[1..]),
             "remove" => {
@@ -117,7 +117,7 @@ impl Story {
                     let node = task.plan.node.expect("a node");
                     *nodes.entry(&self.world.nodes[&node]).or_default() += 1;
                 }
-                self.world.told.push(format!("{} run: {nodes:?}", running.len()));
+                self.world.log.push(format!("{} run: {nodes:?}", running.len()));
             }
             "step" => {
                 self.world.step();
@@ -127,15 +127,15 @@ impl Story {
             }
             "advance" => self.world.advance(duration_ms(first)),
             "leader-change" => self.world.change_leader(),
-            "image" => self.habit(first, &rest[1..]),
+            "image" => self.behavior(first, &rest[1..]),
             "show" => self.show(first),
             "network" => drop(
                 self.world
                     .add_network(first, rest.get(1).copied().unwrap_or_default()),
             ),
             "show-network" => {
-                let words = self.world.network_in_words(first);
-                self.world.told.push(words);
+                let description = self.world.describe_network(first);
+                self.world.log.push(description);
             }
             _ => self.event(command, first),
         }
@@ -168,9 +168,9 @@ impl Story {
                 let agent = self.world.agents.get_mut(&node).expect("an agent");
                 agent.lags_since = (command == "lag").then_some(index);
             }
-            "lose" => self.world.lose(first),
-            "return" => self.world.bring_back(first, Rebooted::No),
-            "reboot" => self.world.bring_back(first, Rebooted::Yes),
+            "lose" => self.world.disconnect(first),
+            "return" => self.world.reconnect(first, Rebooted::No),
+            "reboot" => self.world.reconnect(first, Rebooted::Yes),
             "removing" => {
                 let now = self.world.now;
                 self.world
@@ -178,7 +178,7 @@ impl Story {
             }
             "rebalance" => {
                 let plan = rebalance::rebalance(&self.world.state, self.world.now);
-                let group = rebalance::ordered(&self.world.state, &plan.moves);
+                let group = rebalance::request_moves(&self.world.state, &plan.moves);
                 self.world.apply(vec![group]);
             }
             "remove-node" => {
@@ -206,27 +206,27 @@ impl Story {
                 });
             } else if key == "role" {
                 let role = if value == "manager" {
-                    Role::Manager
+                    NodeRole::Manager
                 } else {
-                    Role::Worker
+                    NodeRole::Worker
                 };
                 self.world.change_node(name, |node| node.plan.role = role);
             } else if let Some(label) = key.strip_prefix("engine.") {
                 let label = label.to_owned();
-                self.world.change_description(name, |known| {
-                    known.engine_labels.insert(label, value);
+                self.world.change_description(name, |description| {
+                    description.engine_labels.insert(label, value);
                 });
             } else if key == "arch" {
-                self.world.change_description(name, |known| known.arch = value);
+                self.world.change_description(name, |description| description.arch = value);
             } else if key == "os" {
-                self.world.change_description(name, |known| known.os = value);
+                self.world.change_description(name, |description| description.os = value);
             } else if key == "plugin" {
                 self.world
-                    .change_description(name, |known| known.plugins.push(value));
+                    .change_description(name, |description| description.plugins.push(value));
             } else if key == "lends" {
-                let things = lent(&value);
+                let generic_resources = parse_generic_resources(&value);
                 self.world
-                    .change_description(name, |known| known.generic = Some(things));
+                    .change_description(name, |description| description.generic = Some(generic_resources));
             } else if key == "ip" {
                 let addr = value.parse().expect("an address");
                 self.world
@@ -234,21 +234,21 @@ impl Story {
             } else if exists && ["cpu", "memory", "pids"].contains(&key) {
                 let amounts = resources(&settings);
                 self.world
-                    .change_description(name, |known| known.resources = amounts);
+                    .change_description(name, |description| description.resources = amounts);
             }
         }
     }
 
     fn create(&mut self, name: &str, rest: &[&str]) {
         self.world
-            .operator(|request| revise::create(request, written(name, rest), None));
+            .operator(|request| revise::create(request, parse_spec(name, rest), None));
     }
 
     /// Handles `deploy shop db image=db:1 + web replicas=2`.
     fn deploy(&mut self, name: &str, rest: &[&str]) {
         let services = rest
             .split(|word| *word == "+")
-            .map(|words| written(words[0], &words[1..]));
+            .map(|tokens| parse_spec(tokens[0], &tokens[1..]));
         let spec = StackSpec {
             name: name.to_owned(),
             services: services.collect(),
@@ -258,22 +258,22 @@ impl Story {
             actor: Actor::Operator("ann".to_owned()),
             action: String::new(),
         };
-        let order = StackOrder {
+        let stack_request = DeployRequest {
             spec: &spec,
             prune: Prune::Services,
-            asker: Asker {
+            caller: StackCaller {
                 writer: "ann",
                 cause: &cause,
-                telling: Telling::Outcome,
+                mode: RequestMode::Apply,
             },
         };
         let world = &mut self.world;
-        let mut plan = Plan {
+        let mut plan = PlanContext {
             state: &world.state,
             ids: &mut world.ids,
             now: world.now,
         };
-        let planned = deploy(&mut plan, &order).expect("a stack that can be deployed");
+        let planned = deploy(&mut plan, &stack_request).expect("a stack that can be deployed");
         world.apply_for(cause, vec![planned.group]);
     }
 
@@ -295,9 +295,9 @@ impl Story {
         };
         let (name, node) = (value("volume"), self.world.node_named(&value("node")).id);
         let state = &self.world.state;
-        let known = state.volumes_named(&name).find(|volume| volume.node == node);
-        let volume = match known {
-            Some(known) => Volume::clone(known),
+        let existing = state.volumes_named(&name).find(|volume| volume.node == node);
+        let volume = match existing {
+            Some(existing) => Volume::clone(existing),
             None => Volume::new(
                 self.world.ids.volume(self.world.now),
                 &name,
@@ -320,19 +320,19 @@ impl Story {
             .find(|(key, _)| key == "to")
             .map(|(_, to)| to.parse().expect("a number"));
         self.world
-            .operator(|request| revise::rollback(request, id, to, RollbackScope::Content));
+            .operator(|request| revise::rollback(request, id, to, RollbackScope::Template));
     }
 
-    fn steer(&mut self, name: &str, word: &str) {
+    fn steer(&mut self, name: &str, action: &str) {
         let id = self.id(name);
-        let word = match word {
-            "pause" => Steering::Pause,
-            "resume" => Steering::Resume,
-            "continue" => Steering::Continue,
-            "abort" => Steering::Abort,
-            _ => panic!("unknown word {word}"),
+        let action = match action {
+            "pause" => RolloutAction::Pause,
+            "resume" => RolloutAction::Resume,
+            "continue" => RolloutAction::Continue,
+            "abort" => RolloutAction::Abort,
+            _ => panic!("unknown word {action}"),
         };
-        self.world.operator(|request| steer::steer(request, id, word));
+        self.world.operator(|request| steer::apply_rollout_action(request, id, action));
     }
 
     fn cluster(&mut self, settings: &[(String, String)]) {
@@ -350,20 +350,20 @@ impl Story {
         self.world.apply(vec![group]);
     }
 
-    fn habit(&mut self, image: &str, rest: &[&str]) {
-        let habit = match rest {
-            ["no-pull"] => Some(Habit::NoPull),
-            ["slow-pull"] => Some(Habit::SlowPull),
-            ["crash"] => Some(Habit::Crash),
-            ["never-stops"] => Some(Habit::NeverStops),
-            ["fail-after", after] => Some(Habit::FailAfter(duration_ms(after))),
-            ["complete-after", after] => Some(Habit::CompleteAfter(duration_ms(after))),
+    fn behavior(&mut self, image: &str, rest: &[&str]) {
+        let behavior = match rest {
+            ["no-pull"] => Some(ImageBehavior::PullFails),
+            ["slow-pull"] => Some(ImageBehavior::SlowPull),
+            ["crash"] => Some(ImageBehavior::Crash),
+            ["never-stops"] => Some(ImageBehavior::NeverStops),
+            ["fail-after", after] => Some(ImageBehavior::FailAfter(duration_ms(after))),
+            ["complete-after", after] => Some(ImageBehavior::CompleteAfter(duration_ms(after))),
             ["good"] => None,
             _ => panic!("unknown habit {rest:?}"),
         };
-        match habit {
-            Some(habit) => self.world.habits.insert(image.to_owned(), habit),
-            None => self.world.habits.remove(image),
+        match behavior {
+            Some(behavior) => self.world.image_behaviors.insert(image.to_owned(), behavior),
+            None => self.world.image_behaviors.remove(image),
         };
     }
 
@@ -377,7 +377,7 @@ impl Story {
             .tasks()
             .find(|task| task.status.state == TaskState::Running && tell::slot(state_now, task) == slot);
         let Some(task) = found.map(|task| Task::clone(task)) else {
-            self.world.told.push(format!("no running task in {slot}"));
+            self.world.log.push(format!("no running task in {slot}"));
             return;
         };
         self.world.end_task(&task, state, fault, reason);
@@ -398,29 +398,29 @@ impl Story {
             }
             let node = task.plan.node.and_then(|node| self.world.state.node(node));
             let node = node.map_or_else(|| "-".to_owned(), |node| node.name().into_owned());
-            let mut words = format!("{} {}", self.world.names[&task.id], task.status.state);
+            let mut entry = format!("{} {}", self.world.names[&task.id], task.status.state);
             for (_, address) in &task.plan.addresses {
-                words += &format!(" {address}");
+                entry += &format!(" {address}");
             }
             if task.plan.desired != shoal_proto::task::DesiredState::Running {
-                words += &format!(" (desired {})", task.plan.desired);
+                entry += &format!(" (desired {})", task.plan.desired);
             }
-            lines.entry(node).or_default().push(words);
+            lines.entry(node).or_default().push(entry);
         }
         for (node, tasks) in lines {
-            self.world.told.push(format!("{node}: {}", tasks.join(", ")));
+            self.world.log.push(format!("{node}: {}", tasks.join(", ")));
         }
     }
 }
 
-fn settings(words: &[&str]) -> Vec<(String, String)> {
+fn settings(tokens: &[&str]) -> Vec<(String, String)> {
     let pair = |word: &&str| {
         let (key, value) = word
             .split_once('=')
             .unwrap_or_else(|| panic!("{word:?} is no key=value"));
         (key.to_owned(), value.to_owned())
     };
-    words.iter().map(pair).collect()
+    tokens.iter().map(pair).collect()
 }
 
 fn resources(settings: &[(String, String)]) -> Resources {
@@ -452,17 +452,17 @@ fn setting(spec: &mut ServiceSpec, key: &str, value: &str) -> bool {
     let settings = &mut spec.settings;
     match key {
         "replicas" => {
-            settings.mode = Mode::Replicated {
+            settings.mode = SchedulingMode::Replicated {
                 replicas: value.parse().expect("a number"),
             }
         }
         "publish" => settings.ingress_ports.push(net::published(value)),
-        "mode" if value == "global-job" => settings.mode = Mode::GlobalJob,
-        "mode" => settings.mode = Mode::Global,
+        "mode" if value == "global-job" => settings.mode = SchedulingMode::GlobalJob,
+        "mode" => settings.mode = SchedulingMode::Global,
         "completions" | "at-once" => {
             let number = value.parse().expect("a number");
             let (mut total_completions, mut max_concurrent) = match settings.mode {
-                Mode::ReplicatedJob {
+                SchedulingMode::ReplicatedJob {
                     max_concurrent,
                     total_completions,
                 } => (total_completions, max_concurrent),
@@ -473,7 +473,7 @@ fn setting(spec: &mut ServiceSpec, key: &str, value: &str) -> bool {
             } else {
                 max_concurrent = number;
             }
-            settings.mode = Mode::ReplicatedJob {
+            settings.mode = SchedulingMode::ReplicatedJob {
                 max_concurrent,
                 total_completions,
             };
@@ -551,10 +551,10 @@ fn template(template: &mut TaskTemplate, key: &str, value: &str) -> bool {
         "reserve-cpu" => template.resources.reservations.nano_cpus = nano_cpus(value),
         "reserve-memory" => template.resources.reservations.memory_bytes = mebibytes(value),
         "reserve-pids" => template.resources.reservations.pids = value.parse().expect("a number"),
-        "needs" => template.generic = needs(value),
+        "needs" => template.generic = parse_generic_request(value),
         "stop-grace" => template.container.stop_grace_ms = Some(duration_ms(value)),
         "host-port" => template.host_ports.push(host_port(value)),
-        "network" => template.networks.push(net::on(value)),
+        "network" => template.networks.push(net::attachment(value)),
         "log-driver" => {
             template.log_driver = Some(LogDriver {
                 name: value.to_owned(),
@@ -630,7 +630,7 @@ fn duration_ms(text: &str) -> u64 {
 }
 
 /// Builds a service spec from the `key=value` arguments of a line.
-fn written(name: &str, rest: &[&str]) -> ServiceSpec {
+fn parse_spec(name: &str, rest: &[&str]) -> ServiceSpec {
     let mut spec = ServiceSpec {
         name: name.to_owned(),
         settings: Default::default(),

@@ -13,9 +13,9 @@ use super::World;
 
 /// The simulated behavior of an image's containers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Habit {
+pub(crate) enum ImageBehavior {
     /// The image cannot be pulled.
-    NoPull,
+    PullFails,
     /// The container fails as soon as it starts.
     Crash,
     /// The container fails after this many milliseconds.
@@ -41,7 +41,7 @@ pub(crate) struct Agent {
     /// The tasks with a running container.
     pub(crate) containers: BTreeSet<TaskId>,
     /// The exit times of containers that run for a fixed duration.
-    ends: BTreeMap<TaskId, Timestamp>,
+    exit_times: BTreeMap<TaskId, Timestamp>,
 }
 
 impl Agent {
@@ -53,13 +53,13 @@ impl Agent {
             alive: true,
             lags_since: None,
             containers: BTreeSet::new(),
-            ends: BTreeMap::new(),
+            exit_times: BTreeMap::new(),
         }
     }
 
     pub(crate) fn wakes_at(&self, now: Timestamp) -> Option<Timestamp> {
         let next = self
-            .ends
+            .exit_times
             .iter()
             .filter(|(task, _)| self.containers.contains(task))
             .map(|(_, at)| *at);
@@ -113,19 +113,19 @@ impl World {
         if task.status.state.is_terminal() {
             return None;
         }
-        let habit = self.habit_of(task);
+        let behavior = self.behavior_of(task);
         let runs = self.agents[&id].containers.contains(&task.id);
         if task.plan.desired > DesiredState::Complete {
-            let refuses = runs && habit == Some(Habit::NeverStops);
-            return (!refuses).then(|| self.ended(TaskState::Shutdown, Fault::None, None, ""));
+            let ignores_stop = runs && behavior == Some(ImageBehavior::NeverStops);
+            return (!ignores_stop).then(|| self.ended(TaskState::Shutdown, Fault::None, None, ""));
         }
         if runs {
-            return self.next_of_running(id, task, habit);
+            return self.next_of_running(id, task, behavior);
         }
         if task.status.state < TaskState::Ready {
-            return match habit {
-                Some(Habit::SlowPull) => None,
-                Some(Habit::NoPull) => {
+            return match behavior {
+                Some(ImageBehavior::SlowPull) => None,
+                Some(ImageBehavior::PullFails) => {
                     Some(self.ended(TaskState::Rejected, Fault::Own, None, "no such image"))
                 }
                 _ => Some(self.status(TaskState::Ready)),
@@ -133,24 +133,24 @@ impl World {
         }
         let before = task
             .plan
-            .inherits
+            .inherits_from
             .filter(|old| self.agents[&id].containers.contains(old));
         if task.plan.desired == DesiredState::Ready || before.is_some() {
             return None;
         }
-        if habit == Some(Habit::Crash) {
+        if behavior == Some(ImageBehavior::Crash) {
             return Some(self.ended(TaskState::Failed, Fault::Own, Some(1), ""));
         }
         Some(self.status(TaskState::Running))
     }
 
-    fn next_of_running(&mut self, id: NodeId, task: &Task, habit: Option<Habit>) -> Option<TaskStatus> {
+    fn next_of_running(&mut self, id: NodeId, task: &Task, behavior: Option<ImageBehavior>) -> Option<TaskStatus> {
         if task.status.state < TaskState::Running {
             return Some(self.status(TaskState::Running));
         }
-        let (after_ms, state, code) = match habit? {
-            Habit::FailAfter(ms) => (ms, TaskState::Failed, 1),
-            Habit::CompleteAfter(ms) => (ms, TaskState::Complete, 0),
+        let (after_ms, state, code) = match behavior? {
+            ImageBehavior::FailAfter(ms) => (ms, TaskState::Failed, 1),
+            ImageBehavior::CompleteAfter(ms) => (ms, TaskState::Complete, 0),
             _ => return None,
         };
         let since = task.status.running_since.unwrap_or(task.status.since);
@@ -158,14 +158,14 @@ impl World {
         self.agents
             .get_mut(&id)
             .expect("an agent")
-            .ends
+            .exit_times
             .insert(task.id, end);
         (end <= self.now).then(|| self.ended(state, Fault::Own, Some(code), ""))
     }
 
-    fn habit_of(&self, task: &Task) -> Option<Habit> {
+    fn behavior_of(&self, task: &Task) -> Option<ImageBehavior> {
         let template = self.state.template_of(task)?;
-        self.habits.get(&template.container.image).copied()
+        self.image_behaviors.get(&template.container.image).copied()
     }
 
     fn status(&self, state: TaskState) -> TaskStatus {
@@ -204,13 +204,13 @@ impl World {
     }
 
     /// Disconnects a node. Its containers keep running.
-    pub(crate) fn lose(&mut self, name: &str) {
+    pub(crate) fn disconnect(&mut self, name: &str) {
         let id = self.node_named(name).id;
         self.agents.get_mut(&id).expect("an agent").alive = false;
     }
 
     /// Reconnects a node with a new epoch. After a reboot, its containers are reported as failed.
-    pub(crate) fn bring_back(&mut self, name: &str, rebooted: Rebooted) {
+    pub(crate) fn reconnect(&mut self, name: &str, rebooted: Rebooted) {
         let node = self.node_named(name);
         let epoch = node.status.epoch + 1;
         let session = self.ids.session(self.now);

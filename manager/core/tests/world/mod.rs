@@ -15,12 +15,12 @@ use shoal_core::dispatcher::seen::Seen;
 use shoal_core::ids::IdSource;
 use shoal_core::invariants::{self, Transition};
 use shoal_core::leader::Leader;
-use shoal_core::service::Planned;
-use shoal_core::service::revise::Request;
-use shoal_core::stack::outcome::follow;
+use shoal_core::service::ServicePlan;
+use shoal_core::service::revise::ReviseRequest;
+use shoal_core::stack::outcome::reconcile_stack;
 use shoal_core::state::{Change, Group, Proposal, State};
 use shoal_proto::cluster::{Cluster, RootCa};
-use shoal_proto::generic::{self, Things, Wish, Wishes};
+use shoal_proto::generic::{self, GenericResources, ResourceRequest, ResourceRequests};
 use shoal_proto::id::{NodeId, ServiceId, TaskId};
 use shoal_proto::node::{Node, NodeDescription, NodePlan, NodeState, NodeStatus};
 use shoal_proto::object::{Actor, Cause, Meta};
@@ -29,7 +29,7 @@ use shoal_proto::service::Service;
 use shoal_proto::task::Task;
 use shoal_proto::time::Timestamp;
 
-use agent::{Agent, Habit};
+use agent::{Agent, ImageBehavior};
 
 /// Step limit for settling. Exceeding it means that two components keep undoing each other's changes.
 const STEPS_MAX: usize = 400;
@@ -39,11 +39,11 @@ pub(crate) type Watcher = Box<dyn FnMut(&State)>;
 
 /// How a new leader times out unresponsive nodes and slow tasks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Patience {
+pub(crate) enum FailoverTimeouts {
     /// Timeouts restart at the election, as in production.
-    Anew,
+    Restart,
     /// Timeouts continue from the previous leader.
-    AsBefore,
+    Keep,
 }
 
 /// The simulated cluster.
@@ -53,30 +53,30 @@ pub(crate) struct World {
     pub(crate) leader: Leader,
     pub(crate) ids: IdSource,
     pub(crate) now: Timestamp,
-    pub(crate) began: Timestamp,
+    pub(crate) started_at: Timestamp,
     pub(crate) agents: BTreeMap<NodeId, Agent>,
     /// Container behavior by image name.
-    pub(crate) habits: BTreeMap<String, Habit>,
+    pub(crate) image_behaviors: BTreeMap<String, ImageBehavior>,
     /// Short task names, numbered per slot in order of creation.
     pub(crate) names: BTreeMap<TaskId, String>,
     /// The number of tasks created in each slot.
-    pub(crate) made: BTreeMap<String, usize>,
+    pub(crate) tasks_created: BTreeMap<String, usize>,
     /// Hostnames, including those of removed nodes.
     pub(crate) nodes: BTreeMap<NodeId, String>,
     /// The event log since it was last cleared.
-    pub(crate) told: Vec<String>,
+    pub(crate) log: Vec<String>,
     /// Called after every applied entry.
     pub(crate) watcher: Option<Watcher>,
     /// Drops every nth group that the leader proposes, to simulate a conflict. Zero disables this.
     pub(crate) contention: usize,
     /// The number of reconcile passes so far.
-    pub(crate) looks: usize,
+    pub(crate) passes: usize,
     /// The passes that saw a new state or proposed changes.
     pub(crate) steps: Vec<usize>,
     /// The pass before which the leader changes.
-    pub(crate) cut_at: Option<(usize, Patience)>,
+    pub(crate) failover_at: Option<(usize, FailoverTimeouts)>,
     /// The state's index at the last pass.
-    looked_at: u64,
+    last_index: u64,
     decided: usize,
     wake_at: Option<Timestamp>,
     leaders: u64,
@@ -91,24 +91,24 @@ impl World {
             leader: Leader::new(IdSource::from_seed(seed)),
             ids: IdSource::from_seed(seed ^ 0xfeed),
             now,
-            began: now,
+            started_at: now,
             agents: BTreeMap::new(),
-            habits: BTreeMap::new(),
+            image_behaviors: BTreeMap::new(),
             names: BTreeMap::new(),
             nodes: BTreeMap::new(),
-            made: BTreeMap::new(),
-            told: Vec::new(),
+            tasks_created: BTreeMap::new(),
+            log: Vec::new(),
             watcher: None,
             contention: 0,
-            looks: 0,
+            passes: 0,
             steps: Vec::new(),
-            cut_at: None,
-            looked_at: 0,
+            failover_at: None,
+            last_index: 0,
             decided: 0,
             wake_at: None,
             leaders: seed,
         };
-        let cluster = Cluster::founded(world.ids.cluster(now), 1, RootCa::default());
+        let cluster = Cluster::new(world.ids.cluster(now), 1, RootCa::default());
         let mut group = Group::new();
         group.put(cluster);
         world.apply(vec![group]);
@@ -130,20 +130,20 @@ impl World {
         let applied = self.state.apply(before.index() + 1, &proposal);
         let conflict = applied.results.iter().find_map(|result| result.as_ref().err());
         if let Some(conflict) = conflict.filter(|_| self.contention == 0) {
-            panic!("conflict without another writer: {conflict}\n{}", self.story());
+            panic!("conflict without another writer: {conflict}\n{}", self.log_text());
         }
         let transition = Transition {
             before: &before,
             after: &self.state,
             events: &applied.events,
         };
-        let mut broken = invariants::check(&transition);
-        broken.extend(invariants::check_guards(&before, &proposal, &applied));
+        let mut violations = invariants::check(&transition);
+        violations.extend(invariants::check_guards(&before, &proposal, &applied));
         if self.contention == 0 {
-            broken.extend(invariants::check_choice(&transition));
+            violations.extend(invariants::check_decisions(&transition));
         }
-        tell::tell(self, &before);
-        assert!(broken.is_empty(), "{}\n{}", join(&broken), self.story());
+        tell::log_changes(self, &before);
+        assert!(violations.is_empty(), "{}\n{}", join(&violations), self.log_text());
         if let Some(mut watcher) = self.watcher.take() {
             watcher(&self.state);
             self.watcher = Some(watcher);
@@ -151,42 +151,42 @@ impl World {
     }
 
     /// Returns the event log as text.
-    pub(crate) fn story(&self) -> String {
-        self.told.join("\n")
+    pub(crate) fn log_text(&self) -> String {
+        self.log.join("\n")
     }
 
     /// Runs one reconcile pass. Returns whether it proposed any change.
     pub(crate) fn step(&mut self) -> bool {
-        self.looks += 1;
-        if let Some((_, patience)) = self.cut_at.filter(|(look, _)| *look == self.looks) {
+        self.passes += 1;
+        if let Some((_, timeouts)) = self.failover_at.filter(|(pass, _)| *pass == self.passes) {
             let seen = self.seen.clone();
             self.change_leader();
-            if patience == Patience::AsBefore {
+            if timeouts == FailoverTimeouts::Keep {
                 self.seen = seen;
             }
         }
         let index = self.state.index();
-        let any = self.follow_stacks() || self.decide();
-        if std::mem::replace(&mut self.looked_at, index) != index || any {
-            self.steps.push(self.looks);
+        let any = self.reconcile_stacks() || self.reconcile();
+        if std::mem::replace(&mut self.last_index, index) != index || any {
+            self.steps.push(self.passes);
         }
         any
     }
 
-    fn follow_stacks(&mut self) -> bool {
+    fn reconcile_stacks(&mut self) -> bool {
         let due = self
             .state
             .stacks()
-            .find_map(|stack| follow(&self.state, &mut self.ids, self.now, stack));
-        let Some((group, words)) = due else {
+            .find_map(|stack| reconcile_stack(&self.state, &mut self.ids, self.now, stack));
+        let Some((group, action)) = due else {
             return false;
         };
-        tell::say(self, words);
+        tell::log_line(self, action);
         self.apply(vec![group]);
         true
     }
 
-    fn decide(&mut self) -> bool {
+    fn reconcile(&mut self) -> bool {
         self.heartbeats();
         let step = self.leader.step(&self.state, &self.seen, self.now);
         self.wake_at = step.wake_at;
@@ -194,7 +194,7 @@ impl World {
         if self.contention > 0 {
             self.check_choice(&step.groups);
         }
-        let groups = self.contended(step.groups);
+        let groups = self.drop_conflicting(step.groups);
         self.apply(groups);
         any
     }
@@ -204,17 +204,17 @@ impl World {
         let mut after = self.state.clone();
         let proposal = Proposal::new(self.now, Cause::default(), groups.to_vec());
         let applied = after.apply(self.state.index() + 1, &proposal);
-        let broken = invariants::check_choice(&Transition {
+        let violations = invariants::check_decisions(&Transition {
             before: &self.state,
             after: &after,
             events: &applied.events,
         });
-        assert!(broken.is_empty(), "{}\n{}", join(&broken), self.story());
+        assert!(violations.is_empty(), "{}\n{}", join(&violations), self.log_text());
     }
 
     /// Drops the groups that are chosen to conflict. Groups that depend on them then fail with a real
     /// conflict.
-    fn contended(&mut self, mut groups: Vec<Group>) -> Vec<Group> {
+    fn drop_conflicting(&mut self, mut groups: Vec<Group>) -> Vec<Group> {
         if self.contention > 0 {
             groups.retain(|_| {
                 self.decided += 1;
@@ -233,7 +233,7 @@ impl World {
                 return;
             }
         }
-        panic!("no end after {STEPS_MAX} steps:\n{}", self.story());
+        panic!("no end after {STEPS_MAX} steps:\n{}", self.log_text());
     }
 
     /// Advances time by `ms`, and settles the cluster at every wake-up on the way.
@@ -345,16 +345,16 @@ impl World {
     /// Plans and applies an operator request. Logs the error and returns `None` if it is rejected.
     pub(crate) fn operator<E: std::fmt::Display>(
         &mut self,
-        ask: impl FnOnce(&mut Request<'_>) -> Result<Planned, E>,
+        operation: impl FnOnce(&mut ReviseRequest<'_>) -> Result<ServicePlan, E>,
     ) -> Option<ServiceId> {
         let state = self.state.clone();
-        let mut request = Request {
+        let mut request = ReviseRequest {
             state: &state,
             ids: &mut self.ids,
             now: self.now,
             writer: "ann",
         };
-        match ask(&mut request) {
+        match operation(&mut request) {
             Ok(planned) => {
                 if !planned.group.is_empty() {
                     let actor = Actor::Operator("ann".to_owned());
@@ -369,7 +369,7 @@ impl World {
                 Some(planned.service.id)
             }
             Err(error) => {
-                tell::say(self, format!("refused: {error}"));
+                tell::log_line(self, format!("refused: {error}"));
                 None
             }
         }
@@ -388,7 +388,7 @@ fn join<T: std::fmt::Display>(all: &[T]) -> String {
 }
 
 /// Parses a node's generic resources, such as `gpu=a,b,licence=2`. The text may be empty.
-pub(crate) fn lent(text: &str) -> Things {
+pub(crate) fn parse_generic_resources(text: &str) -> GenericResources {
     let read = |text| generic::parse(text).expect("things such as gpu=a,b");
     Some(text)
         .filter(|text| !text.is_empty())
@@ -397,9 +397,9 @@ pub(crate) fn lent(text: &str) -> Things {
 }
 
 /// Parses a task's request for one generic resource kind, such as `gpu=1`. The text may be empty.
-pub(crate) fn needs(text: &str) -> Wishes {
-    let read = |text| generic::wish(text).expect("a wish such as gpu=1");
-    let wish = Some(text).filter(|text| !text.is_empty()).map(read);
-    let wish = wish.map(|(kind, quantity)| (kind, Wish::of(quantity)));
-    wish.into_iter().collect()
+pub(crate) fn parse_generic_request(text: &str) -> ResourceRequests {
+    let read = |text| generic::parse_request(text).expect("a wish such as gpu=1");
+    let request = Some(text).filter(|text| !text.is_empty()).map(read);
+    let request = request.map(|(kind, quantity)| (kind, ResourceRequest::new(quantity)));
+    request.into_iter().collect()
 }

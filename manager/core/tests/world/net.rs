@@ -4,7 +4,7 @@ use shoal_core::allocator::{address, subnet};
 use shoal_core::state::Group;
 use shoal_proto::id::NetworkId;
 use shoal_proto::network::{Network, NetworkSpec};
-use shoal_proto::service::{IngressPort, NetworkTarget, NetworkUse, Protocol};
+use shoal_proto::service::{IngressPort, NetworkTarget, TaskNetwork, Protocol};
 
 use super::World;
 
@@ -19,7 +19,7 @@ impl World {
             subnet: subnet.to_owned(),
             ..NetworkSpec::default()
         };
-        let subnet = subnet::choose(&self.state, &spec).expect("a subnet that is free");
+        let subnet = subnet::allocate(&self.state, &spec).expect("a subnet that is free");
         let mut group = Group::new();
         group.put(Network {
             subnet: Some(subnet),
@@ -30,11 +30,11 @@ impl World {
     }
 
     /// Describes a network's address usage and gateways, such as `10.1.0.0/24: 3 of 127 used; n1 10.1.0.128`.
-    pub(crate) fn network_in_words(&self, name: &str) -> String {
+    pub(crate) fn describe_network(&self, name: &str) -> String {
         let network = self.state.network_named(name).expect("a network");
         let usage = address::usage(&self.state, network).expect("a network with addresses");
         let subnet = network.subnet.expect("a network with addresses");
-        let mut words = format!("{subnet}: {} of {} used", usage.used, usage.size);
+        let mut description = format!("{subnet}: {} of {} used", usage.used, usage.size);
         let mut gateways: Vec<_> = network
             .blocks
             .iter()
@@ -42,15 +42,15 @@ impl World {
             .collect();
         gateways.sort();
         for (node, gateway) in gateways {
-            words += &format!("; {node} {gateway}");
+            description += &format!("; {node} {gateway}");
         }
-        words
+        description
     }
 }
 
 /// Returns a service's attachment to the named network.
-pub(crate) fn on(name: &str) -> NetworkUse {
-    NetworkUse {
+pub(crate) fn attachment(name: &str) -> TaskNetwork {
+    TaskNetwork {
         network: NetworkTarget::Named(name.to_owned()),
         aliases: vec![],
         driver_options: Default::default(),

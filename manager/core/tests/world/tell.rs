@@ -7,49 +7,49 @@ use shoal_proto::id::NodeId;
 use shoal_proto::reason::Reason;
 use shoal_proto::service::{Service, SlotKey};
 use shoal_proto::task::{Task, TaskState};
-use shoal_proto::update::{Direction, RolloutState};
+use shoal_proto::update::{RolloutDirection, RolloutState};
 
 use super::World;
 
-pub(crate) fn say(world: &mut World, words: String) {
-    let ms = world.now.ms_since(world.began);
-    world.told.push(format!("{:>6.1}s {words}", ms as f64 / 1e3));
+pub(crate) fn log_line(world: &mut World, message: String) {
+    let ms = world.now.ms_since(world.started_at);
+    world.log.push(format!("{:>6.1}s {message}", ms as f64 / 1e3));
 }
 
-pub(crate) fn tell(world: &mut World, before: &State) {
+pub(crate) fn log_changes(world: &mut World, before: &State) {
     let state = world.state.clone();
-    for (was, is) in state.nodes_since(before) {
-        if let (Some(was), Some(is)) = (was, is)
-            && was.status.state != is.status.state
+    for (old, new) in state.nodes_since(before) {
+        if let (Some(old), Some(new)) = (old, new)
+            && old.status.state != new.status.state
         {
-            say(world, format!("{} is {}", is.name(), is.status.state));
+            log_line(world, format!("{} is {}", new.name(), new.status.state));
         }
     }
     // Ids with the same timestamp sort randomly, so order the output by slot.
     let mut tasks: Vec<_> = state.tasks_since(before).collect();
-    tasks.sort_by_key(|(was, is)| {
-        was.or(*is)
-            .map(|task| (task.plan.service, task.plan.slot, was.is_none()))
+    tasks.sort_by_key(|(old, new)| {
+        old.or(*new)
+            .map(|task| (task.plan.service, task.plan.slot, old.is_none()))
     });
-    for (was, is) in tasks {
-        match (was, is) {
+    for (old, new) in tasks {
+        match (old, new) {
             (None, Some(task)) => {
                 name(world, &state, task);
-                let words = made(world, &state, task);
-                say(world, words);
+                let message = describe_new_task(world, &state, task);
+                log_line(world, message);
             }
-            (Some(was), Some(is)) => changed(world, &state, was, is),
-            (Some(was), None) => {
-                let words = format!("{} forgotten", world.names[&was.id]);
-                say(world, words);
+            (Some(old), Some(new)) => log_task_change(world, &state, old, new),
+            (Some(old), None) => {
+                let message = format!("{} forgotten", world.names[&old.id]);
+                log_line(world, message);
             }
             (None, None) => {}
         }
     }
-    for (was, is) in state.services_since(before) {
-        match (was, is) {
-            (Some(was), Some(is)) => service(world, &state, was, is),
-            (Some(was), None) => say(world, format!("{}: forgotten", was.name)),
+    for (old, new) in state.services_since(before) {
+        match (old, new) {
+            (Some(old), Some(new)) => service(world, &state, old, new),
+            (Some(old), None) => log_line(world, format!("{}: forgotten", old.name)),
             _ => {}
         }
     }
@@ -57,7 +57,7 @@ pub(crate) fn tell(world: &mut World, before: &State) {
 
 fn name(world: &mut World, state: &State, task: &Task) {
     let slot = slot(state, task);
-    let nth = world.made.entry(slot.clone()).or_insert(0_usize);
+    let nth = world.tasks_created.entry(slot.clone()).or_insert(0_usize);
     *nth += 1;
     world.names.insert(task.id, format!("{slot}/{nth}"));
 }
@@ -72,129 +72,129 @@ pub(crate) fn slot(state: &State, task: &Task) -> String {
     }
 }
 
-fn made(world: &World, state: &State, task: &Task) -> String {
+fn describe_new_task(world: &World, state: &State, task: &Task) -> String {
     let number = state
         .revision(task.plan.revision)
         .map_or(0, |revision| revision.number);
-    let mut words = format!(
+    let mut message = format!(
         "{} of r{number}, desired {}",
         world.names[&task.id], task.plan.desired
     );
     match (task.plan.node, task.plan.pending.as_deref()) {
         (Some(node), waits) => {
-            words += &format!(", on {}{}", node_name(state, node), given(task));
-            words += &waits
-                .map(|why| format!(", {}", short(world, why)))
+            message += &format!(", on {}{}", node_name(state, node), describe_generic_resources(task));
+            message += &waits
+                .map(|cause| format!(", {}", format_reason(world, cause)))
                 .unwrap_or_default();
         }
-        (None, Some(reason)) => words += &format!(", waits: {}", short(world, reason)),
-        (None, None) => words += ", unplaced",
+        (None, Some(reason)) => message += &format!(", waits: {}", format_reason(world, reason)),
+        (None, None) => message += ", unplaced",
     }
     if let Some((old, reason)) = task.plan.replaces() {
-        words += &format!(", for {}: {}", task_name(world, &old), short(world, reason));
+        message += &format!(", for {}: {}", task_name(world, &old), format_reason(world, reason));
     }
-    if task.plan.inherits.is_some() {
-        words += ", in its place";
+    if task.plan.inherits_from.is_some() {
+        message += ", in its place";
     }
     if let Some((since, delay_ms)) = task.plan.start_after() {
-        let until = (since + delay_ms).ms_since(world.began);
-        words += &format!(", held until {:.1}s", until as f64 / 1e3);
+        let until = (since + delay_ms).ms_since(world.started_at);
+        message += &format!(", held until {:.1}s", until as f64 / 1e3);
     }
-    words
+    message
 }
 
-fn changed(world: &mut World, state: &State, was: &Task, is: &Task) {
-    let name = world.names[&is.id].clone();
-    if was.plan.desired != is.plan.desired {
-        let mut words = format!("{name} desired {}", is.plan.desired);
-        if let Some(reason) = is
+fn log_task_change(world: &mut World, state: &State, old: &Task, new: &Task) {
+    let task_label = world.names[&new.id].clone();
+    if old.plan.desired != new.plan.desired {
+        let mut message = format!("{task_label} desired {}", new.plan.desired);
+        if let Some(reason) = new
             .plan
             .stop_reason
             .as_deref()
-            .filter(|_| was.plan.stop_reason.is_none())
+            .filter(|_| old.plan.stop_reason.is_none())
         {
-            words += &format!(": {}", short(world, reason));
+            message += &format!(": {}", format_reason(world, reason));
         }
-        say(world, words);
+        log_line(world, message);
     }
-    leaves(world, &name, was, is);
-    if was.plan.node != is.plan.node
-        && let Some(node) = is.plan.node
+    log_drain(world, &task_label, old, new);
+    if old.plan.node != new.plan.node
+        && let Some(node) = new.plan.node
     {
-        let place = if is.plan.inherits.is_some() {
+        let reuse_note = if new.plan.inherits_from.is_some() {
             ", in its predecessor's place"
         } else {
             ""
         };
-        say(
+        log_line(
             world,
-            format!("{name} placed on {}{}{place}", node_name(state, node), given(is)),
+            format!("{task_label} placed on {}{}{reuse_note}", node_name(state, node), describe_generic_resources(new)),
         );
     }
-    if was.plan.pending != is.plan.pending
-        && let Some(reason) = is.plan.pending.as_deref()
+    if old.plan.pending != new.plan.pending
+        && let Some(reason) = new.plan.pending.as_deref()
     {
-        let words = format!("{name} waits: {}", short(world, reason));
-        say(world, words);
+        let message = format!("{task_label} waits: {}", format_reason(world, reason));
+        log_line(world, message);
     }
     let bad = matches!(
-        is.status.state,
+        new.status.state,
         TaskState::Failed | TaskState::Rejected | TaskState::Orphaned | TaskState::Complete
     );
-    if was.status.state != is.status.state && bad {
-        say(world, format!("{name} {}", is.status.state));
+    if old.status.state != new.status.state && bad {
+        log_line(world, format!("{task_label} {}", new.status.state));
     }
 }
 
 /// Formats a task's generic resources as ` with gpu=a`. Empty if it has none.
-fn given(task: &Task) -> String {
-    match task.plan.given.is_empty() {
+fn describe_generic_resources(task: &Task) -> String {
+    match task.plan.generic_resources.is_empty() {
         true => String::new(),
-        false => format!(" with {}", generic::words(&task.plan.given)),
+        false => format!(" with {}", generic::format_resources(&task.plan.generic_resources)),
     }
 }
 
-fn leaves(world: &mut World, name: &str, was: &Task, is: &Task) {
-    match (&was.plan.leaving, &is.plan.leaving) {
-        (None, Some(_)) => say(world, format!("{name} leaves")),
-        (Some(_), None) => say(world, format!("{name} stays")),
-        (Some(was), Some(is)) if was != is => {
-            let unheard: Vec<String> = is.unheard.iter().map(|node| world.nodes[node].clone()).collect();
-            let words = match unheard.as_slice() {
+fn log_drain(world: &mut World, name: &str, old: &Task, new: &Task) {
+    match (&old.plan.connection_drain, &new.plan.connection_drain) {
+        (None, Some(_)) => log_line(world, format!("{name} leaves")),
+        (Some(_), None) => log_line(world, format!("{name} stays")),
+        (Some(old), Some(new)) if old != new => {
+            let unacked: Vec<String> = new.unacked.iter().map(|node| world.nodes[node].clone()).collect();
+            let message = match unacked.as_slice() {
                 [] => format!("{name} drains"),
                 some => format!("{name} drains, {} not waited for any longer", some.join(" ")),
             };
-            say(world, words);
+            log_line(world, message);
         }
         _ => {}
     }
 }
 
-fn service(world: &mut World, state: &State, was: &Service, is: &Service) {
+fn service(world: &mut World, state: &State, old: &Service, new: &Service) {
     let number = |id| state.revision(id).map_or(0, |revision| revision.number);
-    if was.revision != is.revision {
-        say(world, format!("{}: wants r{}", is.name, number(is.revision)));
+    if old.revision != new.revision {
+        log_line(world, format!("{}: wants r{}", new.name, number(new.revision)));
     }
     let stage = |service: &Service| service.rollout.as_ref().map(|r| (r.state, r.direction, r.to));
-    if stage(was) != stage(is)
-        && let Some(rollout) = &is.rollout
+    if stage(old) != stage(new)
+        && let Some(rollout) = &new.rollout
     {
         let direction = match rollout.direction {
-            Direction::Update => "update",
-            Direction::Rollback => "rollback",
+            RolloutDirection::Update => "update",
+            RolloutDirection::Rollback => "rollback",
         };
-        let words = match rollout.state {
+        let message = match rollout.state {
             RolloutState::Running => "begins",
             RolloutState::Paused => "paused",
             RolloutState::Completed => "completed",
         };
-        let why = rollout
+        let cause = rollout
             .reason
             .as_ref()
-            .map(|reason| format!(": {}", short(world, reason)));
-        say(
+            .map(|reason| format!(": {}", format_reason(world, reason)));
+        log_line(
             world,
-            format!("{}: {direction} {words}{}", is.name, why.unwrap_or_default()),
+            format!("{}: {direction} {message}{}", new.name, cause.unwrap_or_default()),
         );
     }
     let waits_for = |service: &Service| {
@@ -205,51 +205,51 @@ fn service(world: &mut World, state: &State, was: &Service, is: &Service) {
         running.and_then(|rollout| rollout.reason.clone())
     };
     if let (true, Some(reason)) = (
-        stage(was) == stage(is) && waits_for(was) != waits_for(is),
-        waits_for(is),
+        stage(old) == stage(new) && waits_for(old) != waits_for(new),
+        waits_for(new),
     ) {
-        say(
+        log_line(
             world,
-            format!("{}: update waits: {}", is.name, short(world, &reason)),
+            format!("{}: update waits: {}", new.name, format_reason(world, &reason)),
         );
     }
-    let stands = |service: &Service| service.job.as_ref().map(|job| (job.iteration, job.state));
-    if stands(was) != stands(is)
-        && let Some(job) = &is.job
+    let job_state = |service: &Service| service.job.as_ref().map(|job| (job.iteration, job.state));
+    if job_state(old) != job_state(new)
+        && let Some(job) = &new.job
     {
-        let why = job
+        let cause = job
             .reason
             .as_ref()
-            .map(|reason| format!(": {}", short(world, reason)));
-        let why = why.unwrap_or_default();
-        say(world, format!("{}: job {}{why}", is.name, job.state));
+            .map(|reason| format!(": {}", format_reason(world, reason)));
+        let cause = cause.unwrap_or_default();
+        log_line(world, format!("{}: job {}{cause}", new.name, job.state));
     }
     let stops_first = |service: &Service| service.rollout.as_ref().and_then(|it| it.stop_first.clone());
-    if let (None, Some(reason)) = (stops_first(was), stops_first(is)) {
-        let why = short(world, &reason);
-        say(world, format!("{}: stops old tasks first: {why}", is.name));
+    if let (None, Some(reason)) = (stops_first(old), stops_first(new)) {
+        let cause = format_reason(world, &reason);
+        log_line(world, format!("{}: stops old tasks first: {cause}", new.name));
     }
-    if was.good_revision != is.good_revision {
-        say(
+    if old.good_revision != new.good_revision {
+        log_line(
             world,
-            format!("{}: r{} is good", is.name, is.good_revision.map_or(0, number)),
+            format!("{}: r{} is good", new.name, new.good_revision.map_or(0, number)),
         );
     }
 }
 
 /// Formats a reason with names instead of ids.
-fn short(world: &World, reason: &Reason) -> String {
-    let mut words = reason.to_string();
+fn format_reason(world: &World, reason: &Reason) -> String {
+    let mut message = reason.to_string();
     for (id, name) in &world.nodes {
-        words = words.replace(&format!("node {id}"), name);
+        message = message.replace(&format!("node {id}"), name);
     }
     // Ids start with a timestamp, which has a leading zero in these tests.
-    if words.contains("task 0") {
+    if message.contains("task 0") {
         for (id, name) in &world.names {
-            words = words.replace(&format!("task {id}"), name);
+            message = message.replace(&format!("task {id}"), name);
         }
     }
-    words
+    message
 }
 
 fn task_name(world: &World, id: &shoal_proto::id::TaskId) -> String {
@@ -300,9 +300,9 @@ pub(crate) fn outcome(world: &World) -> Vec<String> {
     }
     lines.extend(
         world
-            .made
+            .tasks_created
             .iter()
-            .map(|(slot, many)| format!("{slot} had {many} tasks")),
+            .map(|(slot, count)| format!("{slot} had {count} tasks")),
     );
     lines.sort();
     lines

@@ -9,28 +9,28 @@ use std::time::Duration;
 use shoal_core::state::{Group, State};
 use shoal_proto::id::NodeId;
 use shoal_proto::identity::Caller;
-use shoal_proto::node::{ManagerMembership, Node, Role as NodeRole};
+use shoal_proto::node::{ManagerMembership, Node, NodeRole as NodeRole};
 use shoal_proto::object::Cause;
 use shoal_proto::wire;
 use tonic::Status;
 
-use super::{ATTEMPTS, CaService, is_conflict, now, refused};
+use super::{ATTEMPTS_MAX, CaService, is_conflict, now, refusal_status};
 use crate::api::fault;
-use crate::ca::Refusal;
+use crate::ca::AdmissionError;
 use crate::keeper;
-use crate::raft::{Manager, MembershipError};
+use crate::raft::{RaftMember, MembershipError};
 
 /// Time limit for a new manager to catch up with the Raft log.
-const CATCH_UP: Duration = Duration::from_secs(60);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl CaService {
-    pub(super) async fn take_in(
+    pub(super) async fn admit_manager(
         &self,
         caller: &Caller,
         request: &wire::JoinRaftRequest,
     ) -> Result<(), Status> {
         let node = caller.node()?;
-        let manager = Manager {
+        let manager = RaftMember {
             raft_id: request.raft_id,
             node: node.to_string(),
             address: request.advertise.clone(),
@@ -42,67 +42,67 @@ impl CaService {
         let plan = state
             .node(node)
             .map(|node| node.plan.clone())
-            .ok_or_else(|| refused(&Refusal::Gone(node)))?;
+            .ok_or_else(|| refusal_status(&AdmissionError::NodeRemoved(node)))?;
         if plan.desired_role != NodeRole::Manager {
             return Err(Status::failed_precondition(format!(
                 "node {node} is being demoted"
             )));
         }
-        self.place_in_group(manager)
+        self.ensure_voter(manager)
             .await
-            .map_err(|error| fault::membership(&error))?;
-        let place = ManagerMembership {
+            .map_err(|error| fault::from_membership_error(&error))?;
+        let membership = ManagerMembership {
             raft_id: request.raft_id,
             addr: request.advertise.clone(),
         };
-        if plan.role == NodeRole::Manager && plan.manager.as_ref() == Some(&place) {
+        if plan.role == NodeRole::Manager && plan.manager.as_ref() == Some(&membership) {
             return Ok(());
         }
         self.write_node(caller, node, "join of a manager", |group, _, node| {
             let mut node = Node::clone(node);
             node.plan.role = NodeRole::Manager;
-            node.plan.manager = Some(place.clone());
+            node.plan.manager = Some(membership.clone());
             group.put(node);
         })
         .await
     }
 
-    async fn place_in_group(&self, manager: Manager) -> Result<(), MembershipError> {
+    async fn ensure_voter(&self, manager: RaftMember) -> Result<(), MembershipError> {
         let raft = &self.inner.raft;
         let members = raft.members();
-        let votes = members
+        let is_voter = members
             .voters
             .iter()
             .any(|voter| voter.raft_id == manager.raft_id);
         match members.of_node(&manager.node) {
-            Some(known) if known.raft_id != manager.raft_id => {
+            Some(member) if member.raft_id != manager.raft_id => {
                 // The node joins with a new Raft id and an empty log, so its previous member is gone.
                 // Removing that member ensures that a join which restarted after a lost response is not
                 // blocked forever by its first attempt.
-                raft.remove_manager(known.raft_id).await?;
-                raft.add_manager(manager, CATCH_UP).await
+                raft.remove_manager(member.raft_id).await?;
+                raft.add_manager(manager, CATCH_UP_TIMEOUT).await
             }
-            Some(known) if votes && known.address != manager.address => raft.move_manager(manager).await,
-            _ => raft.add_manager(manager, CATCH_UP).await,
+            Some(member) if is_voter && member.address != manager.address => raft.update_address(manager).await,
+            _ => raft.add_manager(manager, CATCH_UP_TIMEOUT).await,
         }
     }
 
-    pub(super) async fn let_go(&self, caller: &Caller) -> Result<(), Status> {
+    pub(super) async fn release_manager(&self, caller: &Caller) -> Result<(), Status> {
         let id = caller.node()?;
         if self.inner.machine.state().node(id).is_none() {
-            return Err(refused(&Refusal::Gone(id)));
+            return Err(refusal_status(&AdmissionError::NodeRemoved(id)));
         }
         if let Some(member) = self.inner.raft.members().of_node(&id.to_string()) {
             let removed = self.inner.raft.remove_manager(member.raft_id).await;
             match removed {
                 Ok(()) | Err(MembershipError::Unknown(_)) => {}
-                Err(error) => return Err(fault::membership(&error)),
+                Err(error) => return Err(fault::from_membership_error(&error)),
             }
         }
         self.write_node(caller, id, "leave of a manager", |group, state, node| {
             if node.plan.keys.agent.is_none() {
                 // Without an agent, the host has no Shoal daemon left, so the node is deleted.
-                keeper::forget(group, state, node, now(state));
+                keeper::delete_node(group, state, node, now(state));
                 return;
             }
             group.put(keeper::demoted(node));
@@ -124,11 +124,11 @@ impl CaService {
         let mut attempt = 1;
         loop {
             let state = self.inner.machine.state();
-            let node = state.node(id).ok_or_else(|| refused(&Refusal::Gone(id)))?;
+            let node = state.node(id).ok_or_else(|| refusal_status(&AdmissionError::NodeRemoved(id)))?;
             let mut group = Group::new();
             change(&mut group, &state, node);
             match self.propose(&cause, group).await {
-                Err(status) if is_conflict(&status) && attempt < ATTEMPTS => attempt += 1,
+                Err(status) if is_conflict(&status) && attempt < ATTEMPTS_MAX => attempt += 1,
                 other => return other,
             }
         }

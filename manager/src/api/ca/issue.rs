@@ -6,32 +6,32 @@ use std::time::Instant;
 
 use shoal_core::state::State;
 use shoal_proto::digest::Digest;
-use shoal_proto::identity::{Caller, Identity, Standing, Subject, Validity, Who};
+use shoal_proto::identity::{Caller, Identity, MembershipState, Subject, Validity, Principal};
 use shoal_proto::object::Cause;
 use shoal_proto::time::Timestamp;
 use shoal_proto::{level, wire};
 use tonic::Status;
 
-use super::{ATTEMPTS, CaService, is_conflict, managers, now, refused};
+use super::{ATTEMPTS_MAX, CaService, is_conflict, manager_addresses, now, refusal_status};
 use crate::api::fault;
 use crate::ca::{
-    Admission, Application, Authority, AuthorityError, Held, PublicKey, Reconnection, Refusal, admit, moment,
-    rotation, standing,
+    Admission, AdmissionRequest, Authority, AuthorityError, HeldCredentials, PublicKey, Reconnection, AdmissionError, admit, log_position,
+    rotation, membership_state,
 };
 
 impl CaService {
     /// Makes the admission decision and commits it, retrying on conflicts, then signs the certificate.
-    async fn carry_out(
+    async fn commit_and_sign(
         &self,
         cause: &Cause,
         key: &PublicKey,
-        decide: impl Fn(&State, &Authority) -> Result<Admission, Refusal>,
+        decide: impl Fn(&State, &Authority) -> Result<Admission, AdmissionError>,
     ) -> Result<(wire::Issued, Vec<String>), Status> {
         let mut attempt = 1;
         loop {
             let state = self.inner.machine.state();
             let authority = Self::authority(&state)?;
-            let admission = decide(&state, &authority).map_err(|refusal| refused(&refusal))?;
+            let admission = decide(&state, &authority).map_err(|refusal| refusal_status(&refusal))?;
             if admission.group.is_empty() {
                 // Without a write, leadership must be confirmed: a deposed leader would hand out outdated
                 // root certificates.
@@ -39,10 +39,10 @@ impl CaService {
                     .raft
                     .read_barrier()
                     .await
-                    .map_err(|error| fault::read(&error))?;
+                    .map_err(|error| fault::from_read_error(&error))?;
             } else {
                 match self.propose(cause, admission.group).await {
-                    Err(status) if is_conflict(&status) && attempt < ATTEMPTS => {
+                    Err(status) if is_conflict(&status) && attempt < ATTEMPTS_MAX => {
                         attempt += 1;
                         continue;
                     }
@@ -61,7 +61,7 @@ impl CaService {
         caller: &Caller,
         key: Digest,
         request: wire::IssueCertificateRequest,
-    ) -> Result<Application, Status> {
+    ) -> Result<AdmissionRequest, Status> {
         let token = match request.token.as_str() {
             "" => None,
             text => Some(
@@ -79,12 +79,12 @@ impl CaService {
                 has_manager: claim.has_manager,
             })
         });
-        Ok(Application {
+        Ok(AdmissionRequest {
             level: level::of_peer(request.level),
             reconnection: reconnection.transpose()?,
             token,
             key,
-            caller: self.voucher(caller)?,
+            caller: self.vouching_identity(caller)?,
             address: caller.address.map(|address| address.ip()),
             hostname: request.hostname,
             machine: request.machine.try_into().ok().map(Digest::from_bytes),
@@ -96,19 +96,19 @@ impl CaService {
     /// Returns the identity that vouches for the joining host, if any: the manager that received the call on
     /// its local socket, or the member that presented a certificate. Fails if that certificate is expired or
     /// no longer valid.
-    fn voucher(&self, caller: &Caller) -> Result<Option<Identity>, Status> {
-        if let Who::Local { .. } = caller.who {
+    fn vouching_identity(&self, caller: &Caller) -> Result<Option<Identity>, Status> {
+        if let Principal::Local { .. } = caller.principal {
             let me = self.inner.identity;
-            let subject = caller.via.map_or(me.subject, Subject::Manager);
+            let subject = caller.forwarded_by.map_or(me.subject, Subject::Manager);
             return Ok(Some(Identity { subject, ..me }));
         }
-        let (Who::Member(identity), Some(key)) = (&caller.who, &caller.key) else {
+        let (Principal::Member(identity), Some(key)) = (&caller.principal, &caller.key) else {
             return Ok(None);
         };
-        let known = standing(&self.inner.machine.state(), identity, key);
-        match (known, caller.validity) {
-            (Standing::Current, Validity::Valid) => Ok(Some(*identity)),
-            (Standing::Current, Validity::Expired) => Err(Status::failed_precondition(format!(
+        let certificate_status = membership_state(&self.inner.machine.state(), identity, key);
+        match (certificate_status, caller.validity) {
+            (MembershipState::Current, Validity::Valid) => Ok(Some(*identity)),
+            (MembershipState::Current, Validity::Expired) => Err(Status::failed_precondition(format!(
                 "the certificate of {identity} has expired: wait until that daemon has renewed it, then join again"
             ))),
             _ => Err(Status::permission_denied(format!(
@@ -117,10 +117,10 @@ impl CaService {
         }
     }
 
-    fn limit(&self, caller: &Caller) -> Result<(), Status> {
+    fn check_rate_limit(&self, caller: &Caller) -> Result<(), Status> {
         let source = caller.address.map(|address| address.ip());
-        let taken = self.inner.limit.take(source, Instant::now());
-        taken.map_err(|limited| Status::resource_exhausted(limited.to_string()))
+        let result = self.inner.limit.try_acquire(source, Instant::now());
+        result.map_err(|limited| Status::resource_exhausted(limited.to_string()))
     }
 
     pub(super) async fn issue(
@@ -128,8 +128,8 @@ impl CaService {
         caller: &Caller,
         request: wire::IssueCertificateRequest,
     ) -> Result<wire::IssueCertificateResponse, Status> {
-        self.limit(caller)?;
-        let key = public_key(&request.csr)?;
+        self.check_rate_limit(caller)?;
+        let key = parse_csr(&request.csr)?;
         let application = self.application(caller, key.digest(), request)?;
         let cause = Cause {
             actor: caller.actor(),
@@ -139,8 +139,8 @@ impl CaService {
             let mut ids = self.inner.ids.lock().unwrap_or_else(PoisonError::into_inner);
             admit(state, authority, &application, &mut ids, now(state))
         };
-        let (issued, warnings) = self.carry_out(&cause, &key, decide).await?;
-        let managers = managers(&self.inner.machine.state());
+        let (issued, warnings) = self.commit_and_sign(&cause, &key, decide).await?;
+        let managers = manager_addresses(&self.inner.machine.state());
         Ok(wire::IssueCertificateResponse {
             issued: Some(issued),
             managers,
@@ -153,25 +153,25 @@ impl CaService {
         caller: &Caller,
         request: &wire::RenewCertificateRequest,
     ) -> Result<wire::RenewCertificateResponse, Status> {
-        self.limit(caller)?;
+        self.check_rate_limit(caller)?;
         let identity = *caller
             .identity()
             .ok_or_else(|| Status::unauthenticated("only a member renews"))?;
-        let key = public_key(&request.csr)?;
+        let key = parse_csr(&request.csr)?;
         let cause = Cause {
             actor: caller.actor(),
             action: "renewal of a certificate".to_owned(),
         };
         let clock = Timestamp::from_ms(request.clock_ms);
-        let held = Held {
+        let held = HeldCredentials {
             key: key.digest(),
-            shown: caller.key,
+            presented_key: caller.key,
             roots: request.roots.as_slice().try_into().ok().map(Digest::from_bytes),
         };
         let decide =
             |state: &State, _: &Authority| crate::ca::renew(state, &identity, held, clock, now(state));
-        let (issued, warnings) = self.carry_out(&cause, &key, decide).await?;
-        let managers = managers(&self.inner.machine.state());
+        let (issued, warnings) = self.commit_and_sign(&cause, &key, decide).await?;
+        let managers = manager_addresses(&self.inner.machine.state());
         Ok(wire::RenewCertificateResponse {
             issued: Some(issued),
             managers,
@@ -180,20 +180,20 @@ impl CaService {
     }
 }
 
-fn public_key(csr: &[u8]) -> Result<PublicKey, Status> {
-    PublicKey::from_request(csr).map_err(|error| Status::invalid_argument(error.to_string()))
+fn parse_csr(csr: &[u8]) -> Result<PublicKey, Status> {
+    PublicKey::from_csr(csr).map_err(|error| Status::invalid_argument(error.to_string()))
 }
 
 fn sign(state: &State, key: &PublicKey, identity: &Identity) -> Result<wire::Issued, Status> {
-    let broken = |error: AuthorityError| Status::internal(error.to_string());
-    let cluster = state.cluster().ok_or_else(|| refused(&Refusal::NoCluster))?;
+    let internal_error = |error: AuthorityError| Status::internal(error.to_string());
+    let cluster = state.cluster().ok_or_else(|| refusal_status(&AdmissionError::NoCluster))?;
     let authority = Authority::from_state(rotation::signer(cluster, identity.role()))
-        .map_err(broken)?
-        .at(moment(state));
+        .map_err(internal_error)?
+        .signed_at(log_position(state));
     let lifetime_ms = cluster.spec.certificate_lifetime_ms;
     let certificate = authority
         .sign(key, identity, now(state), lifetime_ms)
-        .map_err(broken)?;
+        .map_err(internal_error)?;
     Ok(wire::Issued {
         certificate: certificate.der().to_vec(),
         root: authority.root().der().to_vec(),

@@ -4,45 +4,45 @@
 use futures::StreamExt as _;
 use shoal_core::state::State;
 use shoal_proto::cluster_backup::Manifest;
-use shoal_proto::limits::PIECE_BYTES_MAX;
+use shoal_proto::limits::CHUNK_BYTES_MAX;
 use shoal_proto::time::Timestamp;
 use shoal_proto::{level, wire};
 use tonic::{Request, Response, Status};
 
-use super::cluster::{self, the_cluster};
+use super::cluster::{self, require_cluster};
 use super::volume_copy::operator;
-use super::{Answer, Answers};
-use crate::api::read::Freshness;
-use crate::api::write::Intent;
-use crate::api::{Api, fault, one_of};
+use super::{RpcResult, ResponseStream};
+use crate::api::read::ReadConsistency;
+use crate::api::write::WriteContext;
+use crate::api::{Api, fault, try_acquire};
 
 /// Maximum number of concurrent backups. Each holds an encoded copy of the state in memory.
 pub(crate) const BACKUPS_MAX: usize = 3;
 
-pub(super) async fn stream(
+pub(crate) async fn stream(
     api: &Api,
     request: Request<wire::BackupClusterRequest>,
-) -> Answer<Answers<wire::BackupChunk>> {
+) -> RpcResult<ResponseStream<wire::BackupChunk>> {
     let operator = operator(&request)?;
-    let permit = one_of(&api.inner.backups, "cluster backups", BACKUPS_MAX)?;
+    let permit = try_acquire(&api.inner.backups, "cluster backups", BACKUPS_MAX)?;
     // Take the timestamp before reading the state, so that the backup contains every write up to that time.
     let created_at = api.inner.leader.now();
-    let state = api.view(Freshness::Linearizable).await?.state;
+    let state = api.view(ReadConsistency::Linearizable).await?.state;
     tracing::info!(operator, index = state.index(), "sending a cluster backup");
     let manifest = manifest(&state, created_at)?.to_line();
     let snapshot = tokio::task::spawn_blocking(move || state.to_snapshot()).await;
     let snapshot = snapshot.map_err(|error| Status::internal(error.to_string()))?;
-    let snapshot = snapshot.map_err(|error| fault::encode(&error))?;
+    let snapshot = snapshot.map_err(|error| fault::from_encode_error(&error))?;
 
     let total_bytes = (manifest.len() + snapshot.len()) as u64;
-    let pieces = (0..snapshot.len()).step_by(PIECE_BYTES_MAX).map(move |start| {
+    let snapshot_chunks = (0..snapshot.len()).step_by(CHUNK_BYTES_MAX).map(move |start| {
         let _held_until_the_stream_ends = &permit;
-        snapshot[start..snapshot.len().min(start + PIECE_BYTES_MAX)].to_vec()
+        snapshot[start..snapshot.len().min(start + CHUNK_BYTES_MAX)].to_vec()
     });
     let chunks = std::iter::once(manifest)
-        .chain(pieces)
+        .chain(snapshot_chunks)
         .map(move |bytes| Ok(wire::BackupChunk { bytes, total_bytes }));
-    let recorded = futures::stream::once(record(api.clone(), created_at)).filter_map(async |()| None);
+    let recorded = futures::stream::once(record_backup_time(api.clone(), created_at)).filter_map(async |()| None);
     Ok(Response::new(Box::pin(
         futures::stream::iter(chunks).chain(recorded),
     )))
@@ -50,12 +50,12 @@ pub(super) async fn stream(
 
 /// Records the backup time after the last chunk has been sent. A failure is only logged, because the backup
 /// is still valid.
-async fn record(api: Api, created_at: Timestamp) {
+async fn record_backup_time(api: Api, created_at: Timestamp) {
     if api.inner.machine.state().level() < 2 {
         return;
     }
-    let intent = Intent::of_leader(&api, "cluster backup".to_owned());
-    let written = cluster::change(&api, &intent, |cluster| {
+    let intent = WriteContext::for_leader(&api, "cluster backup".to_owned());
+    let written = cluster::modify_cluster(&api, &intent, |cluster| {
         cluster.last_backup_at = Some(created_at);
         Ok(())
     });
@@ -87,7 +87,7 @@ fn manifest(state: &State, created_at: Timestamp) -> Result<Manifest, Status> {
     Ok(Manifest {
         version: level::VERSION.to_owned(),
         level: state.level(),
-        cluster: the_cluster(state)?.id,
+        cluster: require_cluster(state)?.id,
         created_at,
         index: state.index(),
         contents: contents

@@ -3,42 +3,42 @@
 use std::time::Duration;
 
 use shoal_core::allocator::{overlay, warn};
-use shoal_core::orchestrator::evict::runs;
+use shoal_core::orchestrator::evict::is_running;
 use shoal_core::state::{Group, State};
 use shoal_core::status::{ClusterHealth, Quorum};
 use shoal_proto::cluster::{Cluster, ClusterSpec, Recovery};
 use shoal_proto::identity::{Caller, JoinToken, Role};
 use shoal_proto::limits::ONE_USE_TOKEN_MS;
 use shoal_proto::node::NodeState;
-use shoal_proto::wire::{self, Invalid};
+use shoal_proto::wire::{self, InvalidField};
 use tonic::{Request, Response, Status};
 
-use super::{Answer, resume, spare, upgrade};
-use crate::api::read::{Freshness, View};
-use crate::api::write::{Intent, Outcome, check_version, client_level, keep_newer_fields, open};
+use super::{RpcResult, resume, spare, upgrade};
+use crate::api::read::{ReadConsistency, ReadView};
+use crate::api::write::{WriteContext, WriteOutcome, check_version, client_level, keep_newer_fields, split_request};
 use crate::api::{Api, managers};
-use crate::ca::{Authority, kept, open_token, requested_token, reusable_token, rotate_token, rotation};
+use crate::ca::{Authority, token_record, add_one_use_token, token_for_request, reusable_token, rotate_token, rotation};
 
 /// Maximum number of problems in a status response.
 const PROBLEMS_MAX: usize = 100;
 /// A manager that is more than this many log entries behind is reported as lagging.
-const LAG_ENTRIES: u64 = 5_000;
+const LAG_ENTRIES_MAX: u64 = 5_000;
 
 pub(super) async fn status(
     api: &Api,
     request: Request<wire::GetClusterStatusRequest>,
-) -> Answer<wire::ClusterStatus> {
-    let asked = request.into_inner();
-    let view = api.view(Freshness::of(asked.stale)).await?;
-    let spare = if asked.brief {
+) -> RpcResult<wire::ClusterStatus> {
+    let request = request.into_inner();
+    let view = api.view(ReadConsistency::from_stale_flag(request.stale)).await?;
+    let spare = if request.brief {
         None
     } else {
-        Some(spare::ask(api, &view).await?)
+        Some(spare::check(api, &view).await?)
     };
-    let cluster = the_cluster(&view.state)?;
+    let cluster = require_cluster(&view.state)?;
     let managers = managers::rows(api, &view.state);
     let reports = managers::reports(api, &view);
-    let (health, problems) = if asked.brief {
+    let (health, problems) = if request.brief {
         (None, Vec::new())
     } else {
         let ClusterHealth { health, problems } = view.status().cluster(&reports);
@@ -48,7 +48,7 @@ pub(super) async fn status(
         )
     };
     let tolerance = Quorum::of(&reports).tolerance();
-    let running = view.state.tasks().filter(|task| runs(&view.state, task)).count();
+    let running = view.state.tasks().filter(|task| is_running(&view.state, task)).count();
     let message = wire::ClusterStatus {
         cluster_id: cluster.id.to_string(),
         spec: Some((&cluster.spec).into()),
@@ -77,24 +77,24 @@ pub(super) async fn status(
         answered_by: api.inner.node.to_string(),
         version: cluster.meta.version,
         spare,
-        paused: resume::status(api, &view.state, !asked.brief && !asked.stale).await,
+        paused: resume::status(api, &view.state, !request.brief && !request.stale).await,
         autolock: cluster.autolock.key.is_some(),
         ca: Some(wire::CaStatus {
             roots: cluster.roots_pem(),
             rotation: rotation::progress(&view.state).unwrap_or_default(),
         }),
     };
-    Ok(view.answer(message))
+    Ok(view.respond(message))
 }
 
 /// Applies `edit` to the cluster object and writes the result if it changed.
-pub(super) async fn change(
+pub(super) async fn modify_cluster(
     api: &Api,
-    intent: &Intent,
+    intent: &WriteContext,
     edit: impl Fn(&mut Cluster) -> Result<(), Status> + Send + Sync,
-) -> Result<Outcome, Status> {
+) -> Result<WriteOutcome, Status> {
     let written = api.write(intent, |plan| {
-        let before = the_cluster(plan.state)?;
+        let before = require_cluster(plan.state)?;
         let (mut next, mut group) = (before.clone(), Group::new());
         edit(&mut next)?;
         if next != *before {
@@ -105,12 +105,12 @@ pub(super) async fn change(
     written.await
 }
 
-pub(super) fn the_cluster(state: &State) -> Result<&Cluster, Status> {
+pub(super) fn require_cluster(state: &State) -> Result<&Cluster, Status> {
     let cluster = state.cluster().map(AsRef::as_ref);
     cluster.ok_or_else(|| Status::unavailable("this manager holds no cluster yet"))
 }
 
-fn warnings(api: &Api, view: &View, managers: &[wire::ManagerStatus]) -> Vec<String> {
+fn warnings(api: &Api, view: &ReadView, managers: &[wire::ManagerStatus]) -> Vec<String> {
     let mut warnings = Vec::new();
     if let Some(full) = api.inner.raft.disk().borrow().as_ref() {
         let (path, missing) = (full.path.display(), full.missing_bytes);
@@ -132,7 +132,7 @@ fn warnings(api: &Api, view: &View, managers: &[wire::ManagerStatus]) -> Vec<Str
                 "the disk of manager {name} at {} is full: it takes no new entries",
                 manager.addr
             ));
-        } else if newest.saturating_sub(manager.applied_index) > LAG_ENTRIES && view.age_ms.is_none() {
+        } else if newest.saturating_sub(manager.applied_index) > LAG_ENTRIES_MAX && view.age_ms.is_none() {
             warnings.push(format!(
                 "manager {name} is lagging: it lacks {} entries",
                 newest - manager.applied_index
@@ -145,17 +145,17 @@ fn warnings(api: &Api, view: &View, managers: &[wire::ManagerStatus]) -> Vec<Str
         );
     }
     warnings.extend(warn::warnings(&view.state));
-    warnings.extend(lagging(api, view));
+    warnings.extend(lag_warnings(api, view));
     warnings.extend(api.inner.sessions.warnings());
-    warnings.extend(network_problems(&view.state));
+    warnings.extend(network_warnings(&view.state));
     warnings.extend(upgrade::reminder(&view.state, managers));
     if !view.state.is_paused() {
-        warnings.extend(strays(api, &view.state));
+        warnings.extend(stray_task_warnings(api, &view.state));
     }
     warnings
 }
 
-fn network_problems(state: &State) -> impl Iterator<Item = String> {
+fn network_warnings(state: &State) -> impl Iterator<Item = String> {
     let ready = state.nodes().filter(|node| node.status.state == NodeState::Ready);
     ready.filter_map(|node| {
         let problem = node.status.description.as_ref()?.network_problems.first()?;
@@ -166,34 +166,34 @@ fn network_problems(state: &State) -> impl Iterator<Item = String> {
     })
 }
 
-fn strays(api: &Api, state: &State) -> impl Iterator<Item = String> {
+fn stray_task_warnings(api: &Api, state: &State) -> impl Iterator<Item = String> {
     state.nodes().filter_map(|node| {
         let tasks: Vec<_> = api.inner.sessions.strays(node.id).into_values().collect();
-        let way_out = "deploy again what is missing, then `shoal cluster purge` removes them";
+        let remedy = "deploy again what is missing, then `shoal cluster purge` removes them";
         let (name, tasks) = (node.name(), tasks.join(", "));
         (!tasks.is_empty())
-            .then(|| format!("node {name} has tasks that only the lost managers knew ({tasks}): {way_out}"))
+            .then(|| format!("node {name} has tasks that only the lost managers knew ({tasks}): {remedy}"))
     })
 }
 
-pub(super) async fn purge(api: &Api, request: Request<wire::PurgeClusterRequest>) -> Answer<wire::Done> {
-    let (caller, asked) = open(request)?;
-    let intent = Intent::new(&caller, &asked.request_id, "cluster purge".to_owned())?;
-    let outcome = change(api, &intent, |cluster| {
-        let never =
+pub(super) async fn purge(api: &Api, request: Request<wire::PurgeClusterRequest>) -> RpcResult<wire::Done> {
+    let (caller, request) = split_request(request)?;
+    let intent = WriteContext::new(&caller, &request.request_id, "cluster purge".to_owned())?;
+    let outcome = modify_cluster(api, &intent, |cluster| {
+        let never_recovered =
             || Status::failed_precondition("this cluster was never recovered: there is nothing to purge");
-        *cluster.recovery.as_mut().ok_or_else(never)? = Recovery::Purged;
+        *cluster.recovery.as_mut().ok_or_else(never_recovered)? = Recovery::Purged;
         Ok(())
     });
-    Ok(Response::new(outcome.await?.done()))
+    Ok(Response::new(outcome.await?.to_done()))
 }
 
 /// Returns a warning for each node that has made no progress on its assignments for longer than the
 /// acknowledgement timeout.
-fn lagging(api: &Api, view: &View) -> Vec<String> {
+fn lag_warnings(api: &Api, view: &ReadView) -> Vec<String> {
     let limit = Duration::from_millis(view.state.cluster_spec().ack_timeout_ms);
-    let lagging = api.inner.sessions.lagging(limit).into_iter();
-    lagging
+    let nodes = api.inner.sessions.lagging(limit).into_iter();
+    nodes
         .map(|(id, since)| {
             let node = view.state.node(id);
             let name = node.map_or_else(|| id.to_string(), |node| node.name().into_owned());
@@ -203,19 +203,19 @@ fn lagging(api: &Api, view: &View) -> Vec<String> {
         .collect()
 }
 
-pub(super) async fn update(api: &Api, request: Request<wire::UpdateClusterRequest>) -> Answer<wire::Done> {
+pub(super) async fn update(api: &Api, request: Request<wire::UpdateClusterRequest>) -> RpcResult<wire::Done> {
     let level = client_level(&request);
-    let (caller, asked) = open(request)?;
-    let spec = asked.spec.ok_or_else(|| Invalid::new("spec", "is missing"))?;
+    let (caller, request) = split_request(request)?;
+    let spec = request.spec.ok_or_else(|| InvalidField::new("spec", "is missing"))?;
     let spec = keep_newer_fields(&api.inner.machine.state().cluster_spec().into(), spec, level)?;
     let spec = ClusterSpec::try_from(spec).map_err(|error| error.within("spec"))?;
-    let intent = Intent::new(&caller, &asked.request_id, "cluster update".to_owned())?;
+    let intent = WriteContext::new(&caller, &request.request_id, "cluster update".to_owned())?;
     let outcome = api
         .write(&intent, |plan| {
-            let cluster = the_cluster(plan.state)?;
-            check_version("the cluster", asked.version, cluster.meta.version)?;
+            let cluster = require_cluster(plan.state)?;
+            check_version("the cluster", request.version, cluster.meta.version)?;
             if cluster.spec.overlay_subnet != spec.overlay_subnet {
-                overlay::check(plan.state, spec.overlay_subnet)
+                overlay::validate_subnet(plan.state, spec.overlay_subnet)
                     .map_err(|error| Status::failed_precondition(error.to_string()))?;
             }
             let mut group = Group::new();
@@ -228,38 +228,38 @@ pub(super) async fn update(api: &Api, request: Request<wire::UpdateClusterReques
             Ok(group)
         })
         .await?;
-    Ok(Response::new(outcome.done()))
+    Ok(Response::new(outcome.to_done()))
 }
 
 pub(super) async fn join_token(
     api: &Api,
     request: Request<wire::GetJoinTokenRequest>,
-) -> Answer<wire::JoinToken> {
-    let (caller, asked) = open(request)?;
-    let role: Role = asked
+) -> RpcResult<wire::JoinToken> {
+    let (caller, request) = split_request(request)?;
+    let role: Role = request
         .role
         .parse()
-        .map_err(|error| Invalid::new("role", format!("{error}")))?;
-    if asked.one_use_ms > 0 {
-        return one_use_token(api, &caller, role, &asked).await;
+        .map_err(|error| InvalidField::new("role", format!("{error}")))?;
+    if request.one_use_ms > 0 {
+        return one_use_token(api, &caller, role, &request).await;
     }
-    let state = if asked.rotate {
-        let intent = Intent::new(
+    let state = if request.rotate {
+        let intent = WriteContext::new(
             &caller,
-            &asked.request_id,
+            &request.request_id,
             format!("cluster join-token --rotate {role}"),
         )?;
-        let outcome = change(api, &intent, |cluster| {
+        let outcome = modify_cluster(api, &intent, |cluster| {
             rotate_token(cluster, role);
             Ok(())
         });
         outcome.await?.state
     } else {
-        api.view(Freshness::Linearizable).await?.state
+        api.view(ReadConsistency::Linearizable).await?.state
     };
-    let cluster = the_cluster(&state)?;
+    let cluster = require_cluster(&state)?;
     let token = reusable_token(&authority(cluster)?, cluster, role);
-    Ok(revealed(api, &token))
+    Ok(token_response(api, &token))
 }
 
 /// Creates a one-use join token. Retrying the request returns the same token.
@@ -267,32 +267,32 @@ async fn one_use_token(
     api: &Api,
     caller: &Caller,
     role: Role,
-    asked: &wire::GetJoinTokenRequest,
-) -> Answer<wire::JoinToken> {
-    if asked.rotate {
-        return Err(Invalid::new("rotate", "is for the token that is good until it is rotated").into());
+    request: &wire::GetJoinTokenRequest,
+) -> RpcResult<wire::JoinToken> {
+    if request.rotate {
+        return Err(InvalidField::new("rotate", "is for the token that is good until it is rotated").into());
     }
-    if !ONE_USE_TOKEN_MS.contains(&asked.one_use_ms) {
-        return Err(Invalid::new("one_use_ms", "a one-use token is good for 1 second to 30 days").into());
+    if !ONE_USE_TOKEN_MS.contains(&request.one_use_ms) {
+        return Err(InvalidField::new("one_use_ms", "a one-use token is good for 1 second to 30 days").into());
     }
     let action = format!("cluster join-token --one-use {role}");
-    let intent = Intent::new(caller, &asked.request_id, action)?;
+    let intent = WriteContext::new(caller, &request.request_id, action)?;
     let outcome = api
         .write(&intent, |plan| {
-            let mut cluster = the_cluster(plan.state)?.clone();
-            let token = requested_token(&authority(&cluster)?, role, intent.request);
-            let fresh = kept(&token, None, plan.now + asked.one_use_ms);
-            open_token(&mut cluster, fresh, plan.now)
+            let mut cluster = require_cluster(plan.state)?.clone();
+            let token = token_for_request(&authority(&cluster)?, role, intent.request);
+            let stored = token_record(&token, None, plan.now + request.one_use_ms);
+            add_one_use_token(&mut cluster, stored, plan.now)
                 .map_err(|error| Status::resource_exhausted(error.to_string()))?;
             let mut group = Group::new();
             group.put(cluster);
             Ok(group)
         })
         .await?;
-    let cluster = the_cluster(&outcome.state)?;
-    Ok(revealed(
+    let cluster = require_cluster(&outcome.state)?;
+    Ok(token_response(
         api,
-        &requested_token(&authority(cluster)?, role, intent.request),
+        &token_for_request(&authority(cluster)?, role, intent.request),
     ))
 }
 
@@ -300,7 +300,7 @@ fn authority(cluster: &Cluster) -> Result<Authority, Status> {
     Authority::from_state(&cluster.ca).map_err(|error| Status::internal(error.to_string()))
 }
 
-fn revealed(api: &Api, token: &JoinToken) -> Response<wire::JoinToken> {
+fn token_response(api: &Api, token: &JoinToken) -> Response<wire::JoinToken> {
     Response::new(wire::JoinToken {
         token: token.reveal().to_string(),
         managers: api.inner.raft.members().addresses(),

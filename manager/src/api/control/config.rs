@@ -7,28 +7,28 @@ use shoal_proto::id::ConfigId;
 use shoal_proto::wire;
 use tonic::{Request, Status};
 
-use super::{Answer, content};
-use crate::api::read::Freshness;
+use super::{RpcResult, content};
+use crate::api::read::ReadConsistency;
 use crate::api::{Api, refs};
 
 pub(super) async fn list(
     api: &Api,
     request: Request<wire::ListRequest>,
-) -> Answer<wire::ListConfigsResponse> {
+) -> RpcResult<wire::ListConfigsResponse> {
     let (view, configs, users) = content::list::<ConfigId, _>(api, request).await?;
-    Ok(view.answer(wire::ListConfigsResponse {
+    Ok(view.respond(wire::ListConfigsResponse {
         configs,
         index: view.index(),
         users,
     }))
 }
 
-pub(super) async fn get(api: &Api, request: Request<wire::GetRequest>) -> Answer<wire::ConfigDetail> {
-    let asked = request.into_inner();
-    let view = api.view(Freshness::of(asked.stale)).await?;
-    let config = refs::content::<ConfigId>(&view.state, &asked.r#ref)?;
+pub(super) async fn get(api: &Api, request: Request<wire::GetRequest>) -> RpcResult<wire::ConfigDetail> {
+    let request = request.into_inner();
+    let view = api.view(ReadConsistency::from_stale_flag(request.stale)).await?;
+    let config = refs::content::<ConfigId>(&view.state, &request.r#ref)?;
     let data = current_bytes(&view.state, &config.versions)?;
-    Ok(view.answer(wire::ConfigDetail {
+    Ok(view.respond(wire::ConfigDetail {
         config: Some(config.as_ref().into()),
         data,
     }))

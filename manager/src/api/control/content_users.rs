@@ -11,15 +11,15 @@ use shoal_proto::wire;
 
 /// Returns one entry per version and service, newest version first.
 pub(super) fn users<I: ContentId>(state: &State, content: &Content<I>) -> Vec<wire::ContentUser> {
-    let mut found: BTreeMap<(u64, String), bool> = BTreeMap::new();
+    let mut in_use: BTreeMap<(u64, String), bool> = BTreeMap::new();
     for revision in state.revisions_using(&content.id.key()) {
         let service = service_name(state, revision);
-        let now = is_run(state, revision);
+        let now = is_active(state, revision);
         for version in content.id.versions_in(&revision.template.container) {
-            let Some(version) = content.versions.iter().find(|one| one.id == version) else {
+            let Some(version) = content.versions.iter().find(|entry| entry.id == version) else {
                 continue;
             };
-            *found.entry((version.number, service.clone())).or_default() |= now;
+            *in_use.entry((version.number, service.clone())).or_default() |= now;
         }
     }
     let user = |((version, service), now)| wire::ContentUser {
@@ -28,13 +28,13 @@ pub(super) fn users<I: ContentId>(state: &State, content: &Content<I>) -> Vec<wi
         service,
         now,
     };
-    let mut users: Vec<_> = found.into_iter().map(user).collect();
+    let mut users: Vec<_> = in_use.into_iter().map(user).collect();
     users.sort_by_key(|user| std::cmp::Reverse(user.version));
     users
 }
 
 /// Returns whether the revision is its service's current one, or still has active tasks.
-fn is_run(state: &State, revision: &Revision) -> bool {
+fn is_active(state: &State, revision: &Revision) -> bool {
     let service = state.service(revision.service);
     service.is_some_and(|service| service.removed_at.is_none() && service.revision == revision.id)
         || state
@@ -49,10 +49,10 @@ fn service_name(state: &State, revision: &Revision) -> String {
         return service.name.clone();
     }
     let stack = state
-        .stack_remembering(revision.id)
+        .stack_retaining(revision.id)
         .and_then(|stack| state.stack(stack));
     let mut names = stack.iter().flat_map(|stack| stack.revisions.iter().rev());
     names
-        .find_map(|one| one.names.get(&revision.service).cloned())
+        .find_map(|entry| entry.names.get(&revision.service).cloned())
         .unwrap_or_else(|| revision.service.to_string())
 }

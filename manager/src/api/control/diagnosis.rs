@@ -8,77 +8,77 @@ use futures::future::join_all;
 use shoal_core::state::State;
 use shoal_proto::id::NodeId;
 use shoal_proto::node::{Node, NodeState};
-use shoal_proto::reach::Reach;
+use shoal_proto::reach::Reachability;
 use shoal_proto::wire;
 use tonic::{Request, Response, Status};
 
-use super::Answer;
-use super::finding::{Heard, findings};
+use super::RpcResult;
+use super::finding::{NodeNetworkReport, findings};
 use crate::api::Api;
-use crate::api::dispatcher::{BulkAnswer, Question, ask_once};
-use crate::api::read::Freshness;
+use crate::api::dispatcher::{AgentResponse, AgentRequest, query_agent};
+use crate::api::read::ReadConsistency;
 
 /// Time that a node has to apply the changes committed before the request. After that it is reported as late.
-const APPLY_WAIT: Duration = Duration::from_millis(1_500);
-const LOOK_EVERY: Duration = Duration::from_millis(50);
+const APPLY_TIMEOUT: Duration = Duration::from_millis(1_500);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-pub(super) async fn diagnose(
+pub(crate) async fn diagnose(
     api: &Api,
     request: Request<wire::DiagnoseNetworkRequest>,
-) -> Answer<wire::NetworkDiagnosis> {
+) -> RpcResult<wire::NetworkDiagnosis> {
     let wire::DiagnoseNetworkRequest {} = request.into_inner();
-    let view = api.view(Freshness::of(false)).await?;
+    let view = api.view(ReadConsistency::from_stale_flag(false)).await?;
     let state = &view.state;
     let mut nodes: Vec<&Node> = state.nodes().map(AsRef::as_ref).collect();
     nodes.sort_by_key(|node| (node.name(), node.id));
     let late = late(api, state);
-    let asked = nodes.iter().map(|node| ask_one(api, node));
-    let (seen, late) = tokio::join!(join_all(asked), late);
-    let heard: Vec<Heard> = nodes
+    let queries = nodes.iter().map(|node| query_network(api, node));
+    let (response, late) = tokio::join!(join_all(queries), late);
+    let reports: Vec<NodeNetworkReport> = nodes
         .iter()
-        .zip(&seen)
-        .map(|(node, seen)| heard(node, seen, late.contains(&node.id)))
+        .zip(&response)
+        .map(|(node, response)| node_report(node, response, late.contains(&node.id)))
         .collect::<Result<_, _>>()?;
     let nodes = nodes
         .into_iter()
-        .zip(seen)
-        .map(|(node, seen)| {
-            let (silent, seen) = match seen {
-                Ok(seen) => (String::new(), Some(seen)),
-                Err(words) => (words, None),
+        .zip(response)
+        .map(|(node, response)| {
+            let (silent, response) = match response {
+                Ok(response) => (String::new(), Some(response)),
+                Err(error) => (error, None),
             };
             wire::NodeNetwork {
                 node_id: node.id.to_string(),
                 hostname: node.name().into_owned(),
                 silent,
-                seen,
+                seen: response,
                 late: late.contains(&node.id),
             }
         })
         .collect();
     Ok(Response::new(wire::NetworkDiagnosis {
         nodes,
-        findings: findings(&heard),
+        findings: findings(&reports),
         index: state.index(),
     }))
 }
 
-fn heard(node: &Node, seen: &Result<wire::NetworkReport, String>, late: bool) -> Result<Heard, Status> {
-    let reaches = seen.as_ref().map(|seen| seen.reaches.clone()).unwrap_or_default();
+fn node_report(node: &Node, report: &Result<wire::NetworkReport, String>, late: bool) -> Result<NodeNetworkReport, Status> {
+    let reaches = report.as_ref().map(|report| report.reaches.clone()).unwrap_or_default();
     let reaches = reaches
         .into_iter()
-        .map(Reach::try_from)
+        .map(Reachability::try_from)
         .collect::<Result<_, _>>()?;
-    Ok(Heard {
+    Ok(NodeNetworkReport {
         node: node.id,
         name: node.name().into_owned(),
-        silent: seen.as_ref().err().cloned(),
-        problems: seen
+        error: report.as_ref().err().cloned(),
+        problems: report
             .as_ref()
-            .map(|seen| seen.problems.clone())
+            .map(|report| report.problems.clone())
             .unwrap_or_default(),
-        tunnel_mtu: seen.as_ref().map_or(0, |seen| seen.tunnel_mtu),
-        late_at: late.then(|| seen.as_ref().map_or(0, |seen| seen.applied_index)),
+        tunnel_mtu: report.as_ref().map_or(0, |report| report.tunnel_mtu),
+        late_at: late.then(|| report.as_ref().map_or(0, |report| report.applied_index)),
         reaches,
     })
 }
@@ -97,22 +97,22 @@ async fn late(api: &Api, state: &State) -> BTreeSet<NodeId> {
         let late = api
             .inner
             .leader
-            .hear(|seen, _| {
+            .with_seen(|seen, _| {
                 seen.lagging(ready.iter().copied(), index)
                     .collect::<BTreeSet<_>>()
             })
             .unwrap_or_default();
-        if late.is_empty() || since.elapsed() >= APPLY_WAIT {
+        if late.is_empty() || since.elapsed() >= APPLY_TIMEOUT {
             return late;
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Requests a node's network report. The error is a message for the operator.
-pub(super) async fn ask_one(api: &Api, node: &Node) -> Result<wire::NetworkReport, String> {
-    match ask_once(api, node.id, Question::Network).await? {
-        BulkAnswer::Network(seen) => Ok(seen),
+pub(crate) async fn query_network(api: &Api, node: &Node) -> Result<wire::NetworkReport, String> {
+    match query_agent(api, node.id, AgentRequest::Network).await? {
+        AgentResponse::Network(report) => Ok(report),
         _ => Err("its agent answers something else".to_owned()),
     }
 }

@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures::future::join_all;
-use shoal_core::scheduler::filter::Request as Fit;
+use shoal_core::scheduler::filter::PlacementRequest as Fit;
 use shoal_core::state::State;
 use shoal_proto::container::MountKind;
 use shoal_proto::id::NodeId;
@@ -14,12 +14,12 @@ use shoal_proto::service::{ServiceSpec, TaskTemplate};
 use shoal_proto::wire;
 
 use crate::api::Api;
-use crate::api::dispatcher::{BulkAnswer, Question, ask_once};
+use crate::api::dispatcher::{AgentResponse, AgentRequest, query_agent};
 
 /// Returns the active, connected nodes that are suitable for the template, regardless of the tasks that
 /// already run on them.
-pub(super) fn takers(api: &Api, state: &State, template: &TaskTemplate) -> Vec<NodeId> {
-    let fit = Fit::of_anyone(template);
+pub(super) fn eligible_nodes(api: &Api, state: &State, template: &TaskTemplate) -> Vec<NodeId> {
+    let fit = Fit::for_template(template);
     let nodes = state.nodes().filter(|node| {
         node.plan.availability == Availability::Active
             && api.inner.sessions.is_open(node.id)
@@ -29,42 +29,42 @@ pub(super) fn takers(api: &Api, state: &State, template: &TaskTemplate) -> Vec<N
 }
 
 /// Returns a warning for each bind mount source that is missing on a node eligible for its service.
-pub(super) async fn missing(api: &Api, state: &State, services: &[ServiceSpec]) -> Vec<String> {
-    let mut asked: BTreeMap<NodeId, BTreeSet<&str>> = BTreeMap::new();
-    let mut wanted = Vec::new();
+pub(super) async fn missing_path_warnings(api: &Api, state: &State, services: &[ServiceSpec]) -> Vec<String> {
+    let mut paths_by_node: BTreeMap<NodeId, BTreeSet<&str>> = BTreeMap::new();
+    let mut checks = Vec::new();
     for service in services {
         let paths: BTreeSet<&str> = paths(&service.template).collect();
         if paths.is_empty() {
             continue;
         }
-        let nodes = takers(api, state, &service.template);
+        let nodes = eligible_nodes(api, state, &service.template);
         for node in &nodes {
-            asked.entry(*node).or_default().extend(&paths);
+            paths_by_node.entry(*node).or_default().extend(&paths);
         }
-        wanted.extend(
+        checks.extend(
             paths
                 .into_iter()
                 .map(|path| (service.name.as_str(), path, nodes.clone())),
         );
     }
-    let looks = asked.into_iter().map(async |(node, paths)| {
+    let queries = paths_by_node.into_iter().map(async |(node, paths)| {
         let paths = paths.into_iter().map(str::to_owned).collect();
-        let look = Question::Paths(wire::LookForPaths { paths });
-        match ask_once(api, node, look).await {
-            Ok(BulkAnswer::Paths(seen)) => (node, seen.missing),
+        let query = AgentRequest::Paths(wire::LookForPaths { paths });
+        match query_agent(api, node, query).await {
+            Ok(AgentResponse::Paths(report)) => (node, report.missing),
             _ => (node, Vec::new()),
         }
     });
-    let lacks: BTreeMap<NodeId, Vec<String>> = join_all(looks).await.into_iter().collect();
+    let missing_paths: BTreeMap<NodeId, Vec<String>> = join_all(queries).await.into_iter().collect();
     let mut warnings = Vec::new();
-    for (service, path, nodes) in wanted {
-        let without = nodes.iter().filter(|node| {
-            let lacks = lacks.get(node);
-            lacks.is_some_and(|lacks| lacks.iter().any(|one| one == path))
+    for (service, path, nodes) in checks {
+        let lacking_nodes = nodes.iter().filter(|node| {
+            let missing_paths = missing_paths.get(node);
+            missing_paths.is_some_and(|missing_paths| missing_paths.iter().any(|missing_path| missing_path == path))
         });
-        let without: Vec<_> = without.filter_map(|id| Some(state.node(*id)?.name())).collect();
-        if !without.is_empty() {
-            warnings.push(told(service, path, &without, nodes.len()));
+        let lacking_nodes: Vec<_> = lacking_nodes.filter_map(|id| Some(state.node(*id)?.name())).collect();
+        if !lacking_nodes.is_empty() {
+            warnings.push(format_warning(service, path, &lacking_nodes, nodes.len()));
         }
     }
     warnings
@@ -84,8 +84,8 @@ fn paths(template: &TaskTemplate) -> impl Iterator<Item = &str> {
     })
 }
 
-fn told(service: &str, path: &str, without: &[Cow<'_, str>], of: usize) -> String {
-    if without.len() == of {
+fn format_warning(service: &str, path: &str, lacking_nodes: &[Cow<'_, str>], eligible_count: usize) -> String {
+    if lacking_nodes.len() == eligible_count {
         return format!(
             "service {service}: no node that could run it has {path}, and its tasks fail until one does: make it there"
         );
@@ -93,6 +93,6 @@ fn told(service: &str, path: &str, without: &[Cow<'_, str>], of: usize) -> Strin
     format!(
         "service {service}: {path} is not on {}, where its tasks could come and would fail: make it there, or name the nodes \
          that have it in a constraint",
-        without.join(", ")
+        lacking_nodes.join(", ")
     )
 }

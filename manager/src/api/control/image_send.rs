@@ -4,15 +4,15 @@ use futures::StreamExt as _;
 use shoal_proto::wire::{self, bulk_down, bulk_up, send_image_up as up};
 use tonic::{Request, Response, Status, Streaming};
 
-use super::Answer;
+use super::RpcResult;
 use super::volume_copy::operator;
-use crate::api::dispatcher::{Pipe, Talk};
+use crate::api::dispatcher::{Pipe, PipeProtocol};
 use crate::api::{Api, refs};
 
-pub(super) async fn send(api: &Api, request: Request<Streaming<wire::SendImageUp>>) -> Answer<wire::Done> {
+pub(crate) async fn send(api: &Api, request: Request<Streaming<wire::SendImageUp>>) -> RpcResult<wire::Done> {
     let operator = operator(&request)?;
-    let mut said = request.into_inner();
-    let Some(up::Message::Start(start)) = said.message().await?.and_then(|up| up.message) else {
+    let mut requests = request.into_inner();
+    let Some(up::Message::Start(start)) = requests.message().await?.and_then(|up| up.message) else {
         return Err(Status::invalid_argument(
             "the first message says which image is sent, and to which node",
         ));
@@ -24,9 +24,9 @@ pub(super) async fn send(api: &Api, request: Request<Streaming<wire::SendImageUp
         operator,
     };
     let pipe = Pipe::open(api, node, bulk_down::Message::LoadImage(load)).await?;
-    let mut end = pipe.join::<Sending>((), said);
-    while let Some(heard) = end.next().await {
-        heard?;
+    let mut responses = pipe.relay::<ImageUpload>((), requests);
+    while let Some(response) = responses.next().await {
+        response?;
     }
     Ok(Response::new(wire::Done {
         index: state.index(),
@@ -35,14 +35,14 @@ pub(super) async fn send(api: &Api, request: Request<Streaming<wire::SendImageUp
 }
 
 /// Pipe protocol for an image upload.
-struct Sending;
+struct ImageUpload;
 
-impl Talk for Sending {
-    type Said = wire::SendImageUp;
-    type Heard = ();
+impl PipeProtocol for ImageUpload {
+    type Request = wire::SendImageUp;
+    type Response = ();
 
-    fn to_node(said: wire::SendImageUp) -> Result<bulk_down::Message, Status> {
-        match said.message {
+    fn to_node(request: wire::SendImageUp) -> Result<bulk_down::Message, Status> {
+        match request.message {
             Some(up::Message::Piece(bytes)) => Ok(bulk_down::Message::Input(bytes)),
             _ => Err(Status::invalid_argument(
                 "after the first message come the bytes of the image",
@@ -50,7 +50,7 @@ impl Talk for Sending {
         }
     }
 
-    fn to_operator(_: bulk_up::Message) -> Option<()> {
+    fn to_client(_: bulk_up::Message) -> Option<()> {
         None
     }
 }

@@ -11,9 +11,9 @@ use shoal_proto::node::{Node, NodeState};
 use shoal_proto::wire;
 use tonic::{Request, Response};
 
-use super::{Answer, registry, volume};
+use super::{RpcResult, registry, volume};
 use crate::api::Api;
-use crate::api::dispatcher::{BulkAnswer, Question, ask_once};
+use crate::api::dispatcher::{AgentResponse, AgentRequest, query_agent};
 
 /// Interval between checks for changes to the set of images to keep.
 const PRUNE_INTERVAL: Duration = Duration::from_secs(10);
@@ -21,9 +21,9 @@ const PRUNE_INTERVAL: Duration = Duration::from_secs(10);
 /// after its revision.
 const PRUNE_ROUNDS: u32 = 3;
 /// Number of checks after which pruning runs even without a change, to cover nodes that were down.
-const PRUNE_ANYWAY_EVERY: u32 = 360;
+const PERIODIC_PRUNE_CHECKS: u32 = 360;
 /// Time limit for a node to prune, or to pull an image for an inspection.
-const NODE_WAIT: Duration = Duration::from_secs(300);
+const NODE_TIMEOUT: Duration = Duration::from_secs(300);
 
 fn is_ready(node: &Node) -> bool {
     node.status.state == NodeState::Ready
@@ -34,26 +34,26 @@ fn is_supported(node: &Node) -> bool {
     node.status
         .description
         .as_ref()
-        .is_some_and(|known| known.level >= 2)
+        .is_some_and(|description| description.level >= 2)
 }
 
 pub(super) async fn inspect(
     api: &Api,
     request: Request<wire::InspectImageRequest>,
-) -> Answer<wire::ImageInspection> {
-    let asked = request.into_inner();
+) -> RpcResult<wire::ImageInspection> {
+    let request = request.into_inner();
     let state = api.inner.machine.state();
-    let found = inspect_on_all(api, &state, &asked.image).await;
+    let inspection = inspect_on_all(api, &state, &request.image).await;
     let puller = state.nodes().find(|node| is_ready(node) && is_supported(node));
-    let Some(node) = puller.filter(|_| asked.pull && found.node_ids.is_empty()) else {
-        return Ok(Response::new(found));
+    let Some(node) = puller.filter(|_| request.pull && inspection.node_ids.is_empty()) else {
+        return Ok(Response::new(inspection));
     };
-    let pull = Question::Pull(registry::with_credential(&state, &asked.image, asked.credential));
+    let pull = AgentRequest::Pull(registry::with_credential(&state, &request.image, request.credential));
     Ok(Response::new(
-        match volume::asked(api, node.id, (pull, NODE_WAIT), |_| {}).await {
-            Ok(()) => inspect_on_all(api, &state, &asked.image).await,
+        match volume::request_with_timeout(api, node.id, (pull, NODE_TIMEOUT), |_| {}).await {
+            Ok(()) => inspect_on_all(api, &state, &request.image).await,
             // The task will report the failed pull.
-            Err(_) => found,
+            Err(_) => inspection,
         },
     ))
 }
@@ -61,14 +61,14 @@ pub(super) async fn inspect(
 async fn inspect_on_all(api: &Api, state: &State, image: &str) -> wire::ImageInspection {
     let inspect = async |node: &Node| {
         let response = match is_supported(node) {
-            true => ask_once(api, node.id, Question::InspectImage(image.to_owned()))
+            true => query_agent(api, node.id, AgentRequest::InspectImage(image.to_owned()))
                 .await
                 .ok(),
             false => None,
         };
         (node.id.to_string(), response)
     };
-    let mut found = wire::ImageInspection::default();
+    let mut inspection = wire::ImageInspection::default();
     let requests: Vec<_> = state
         .nodes()
         .filter(|node| is_ready(node))
@@ -76,21 +76,21 @@ async fn inspect_on_all(api: &Api, state: &State, image: &str) -> wire::ImageIns
         .collect();
     for (node, response) in join_all(requests).await {
         match response {
-            Some(BulkAnswer::LocalImage(image)) if image.present => {
-                found.node_ids.push(node);
-                found.volumes = image.volumes;
+            Some(AgentResponse::LocalImage(image)) if image.present => {
+                inspection.node_ids.push(node);
+                inspection.volumes = image.volumes;
             }
-            Some(BulkAnswer::LocalImage(_)) => {}
-            _ => found.unknown_node_ids.push(node),
+            Some(AgentResponse::LocalImage(_)) => {}
+            _ => inspection.unknown_node_ids.push(node),
         }
     }
-    found
+    inspection
 }
 
 /// Background loop that sends every node the list of images to keep. Active only on the leader, with image
 /// pruning enabled and scheduling not paused.
 pub(crate) async fn prune(api: Api) {
-    let (mut last, mut quiet_checks) = (BTreeSet::new(), 0_u32);
+    let (mut last, mut unchanged_checks) = (BTreeSet::new(), 0_u32);
     while api
         .inner
         .stop
@@ -101,22 +101,22 @@ pub(crate) async fn prune(api: Api) {
         let state = api.inner.machine.state();
         if !state.cluster_spec().prune_images
             || state.is_paused()
-            || api.inner.leader.leads().borrow().is_none()
+            || api.inner.leader.watch_term().borrow().is_none()
         {
-            quiet_checks = 0;
+            unchanged_checks = 0;
             continue;
         }
         let keep = kept_images(&state);
-        quiet_checks = if keep == last {
-            quiet_checks.wrapping_add(1)
+        unchanged_checks = if keep == last {
+            unchanged_checks.wrapping_add(1)
         } else {
             0
         };
         last = keep;
-        if quiet_checks % PRUNE_ANYWAY_EVERY > PRUNE_ROUNDS {
+        if unchanged_checks % PERIODIC_PRUNE_CHECKS > PRUNE_ROUNDS {
             continue;
         }
-        let request = Question::PruneImages(wire::PruneImages {
+        let request = AgentRequest::PruneImages(wire::PruneImages {
             keep: last.iter().cloned().collect(),
         });
         let nodes: Vec<_> = state
@@ -128,7 +128,7 @@ pub(crate) async fn prune(api: Api) {
         join_all(
             nodes
                 .into_iter()
-                .map(|node| volume::asked(&api, node, (request.clone(), NODE_WAIT), |_| {})),
+                .map(|node| volume::request_with_timeout(&api, node, (request.clone(), NODE_TIMEOUT), |_| {})),
         )
         .await;
     }

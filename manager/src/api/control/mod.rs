@@ -6,7 +6,7 @@
 //!
 //! - A read takes a `View` of the state, which is linearizable unless the request allows stale data, and
 //!   converts objects to their wire types.
-//! - A write validates the request, builds an `Intent` from the caller and the request id, and passes a
+//! - A write validates the request, builds an `WriteContext` from the caller and the request id, and passes a
 //!   planning closure to `Api::write`. The closure may run several times, for example after a conflict, and
 //!   does not run at all for a retry of a request that was already committed.
 //! - A request for data that only the nodes have, such as volumes, images or resource usage, goes to the
@@ -63,12 +63,12 @@ use super::Api;
 pub(crate) use backup::BACKUPS_MAX;
 pub(super) use images::prune as prune_images;
 pub(crate) use simulate::SIMULATIONS_MAX;
-pub(crate) use task::{Progress, Runs, progress, row as task_row, service_or_task};
+pub(crate) use task::{TaskProgress, ServiceOrTask, progress, row as task_row, service_or_task};
 pub(super) use volume_mover::run as move_volumes;
 
 /// Implements the `shoal.v1.Control` gRPC service.
 #[derive(Clone)]
 pub struct ControlService(pub(crate) Api);
 
-pub(crate) type Answers<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
-pub(crate) type Answer<T> = Result<Response<T>, Status>;
+pub(crate) type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
+pub(crate) type RpcResult<T> = Result<Response<T>, Status>;

@@ -3,57 +3,57 @@
 
 use futures::future::join_all;
 use shoal_core::allocator::address;
-use shoal_core::network::made;
+use shoal_core::network::create;
 use shoal_core::state::{Group, Guard, ObjectKey, State};
 use shoal_proto::network::{INGRESS_NAME, Network, NetworkSpec, OPTION_MTU, ingress_network};
-use shoal_proto::object::Kind;
-use shoal_proto::wire::{self, Invalid};
+use shoal_proto::object::ObjectKind;
+use shoal_proto::wire::{self, InvalidField};
 use tonic::{Request, Status};
 
-use super::Answer;
-use super::diagnosis::ask_one;
-use crate::api::fault::refused;
+use super::RpcResult;
+use super::diagnosis::query_network;
+use crate::api::fault::from_rejection;
 use crate::api::filters::Filters;
-use crate::api::read::Freshness;
-use crate::api::write::{Intent, open};
+use crate::api::read::ReadConsistency;
+use crate::api::write::{WriteContext, split_request};
 use crate::api::{Api, refs};
 
 pub(super) async fn list(
     api: &Api,
     request: Request<wire::ListRequest>,
-) -> Answer<wire::ListNetworksResponse> {
-    let asked = request.into_inner();
-    let filters = Filters::parse(&asked.filters, &["id", "name", "label", "driver", "stack"])?;
-    let view = api.view(Freshness::of(asked.stale)).await?;
-    let fits = |network: &&std::sync::Arc<Network>| {
-        filters.holds_id(&network.id.text())
-            && filters.holds_name("name", &network.spec.name)
-            && filters.holds_labels("label", &network.spec.labels)
-            && filters.holds("driver", |driver| driver == network.spec.driver)
-            && filters.holds("stack", |stack| {
+) -> RpcResult<wire::ListNetworksResponse> {
+    let request = request.into_inner();
+    let filters = Filters::parse(&request.filters, &["id", "name", "label", "driver", "stack"])?;
+    let view = api.view(ReadConsistency::from_stale_flag(request.stale)).await?;
+    let is_match = |network: &&std::sync::Arc<Network>| {
+        filters.matches_id(&network.id.text())
+            && filters.matches_name("name", &network.spec.name)
+            && filters.matches_labels("label", &network.spec.labels)
+            && filters.matches("driver", |driver| driver == network.spec.driver)
+            && filters.matches("stack", |stack| {
                 stack == refs::stack_name(&view.state, network.stack)
             })
     };
     let networks = view
         .state
         .networks()
-        .filter(fits)
-        .map(|network| told(&view.state, network))
+        .filter(is_match)
+        .map(|network| to_wire(&view.state, network))
         .collect();
-    Ok(view.answer(wire::ListNetworksResponse {
+    Ok(view.respond(wire::ListNetworksResponse {
         networks,
         index: view.index(),
     }))
 }
 
-pub(super) async fn get(api: &Api, request: Request<wire::GetRequest>) -> Answer<wire::Network> {
-    let asked = request.into_inner();
-    let view = api.view(Freshness::of(asked.stale)).await?;
-    let network = refs::network(&view.state, &asked.r#ref)?;
-    Ok(view.answer(told(&view.state, &network)))
+pub(super) async fn get(api: &Api, request: Request<wire::GetRequest>) -> RpcResult<wire::Network> {
+    let request = request.into_inner();
+    let view = api.view(ReadConsistency::from_stale_flag(request.stale)).await?;
+    let network = refs::network(&view.state, &request.r#ref)?;
+    Ok(view.respond(to_wire(&view.state, &network)))
 }
 
-fn told(state: &State, network: &Network) -> wire::Network {
+fn to_wire(state: &State, network: &Network) -> wire::Network {
     let usage = address::usage(state, network).map(|usage| wire::AddressUsage {
         used: usage.used,
         size: usage.size,
@@ -66,13 +66,13 @@ fn told(state: &State, network: &Network) -> wire::Network {
     }
 }
 
-pub(super) async fn create(api: &Api, request: Request<wire::CreateNetworkRequest>) -> Answer<wire::Created> {
-    let (caller, asked) = open(request)?;
-    let spec = asked.spec.ok_or_else(|| Invalid::new("spec", "is missing"))?;
+pub(super) async fn create(api: &Api, request: Request<wire::CreateNetworkRequest>) -> RpcResult<wire::Created> {
+    let (caller, request) = split_request(request)?;
+    let spec = request.spec.ok_or_else(|| InvalidField::new("spec", "is missing"))?;
     let spec = NetworkSpec::try_from(spec).map_err(|error| error.within("spec"))?;
-    let intent = Intent::new(
+    let intent = WriteContext::new(
         &caller,
-        &asked.request_id,
+        &request.request_id,
         format!("network create {}", spec.name),
     )?;
     check_mtu(api, &[&spec]).await?;
@@ -80,52 +80,52 @@ pub(super) async fn create(api: &Api, request: Request<wire::CreateNetworkReques
         .write(&intent, |plan| {
             let mut group = Group::new();
             let id = plan.ids.network(plan.now);
-            group.put(made(plan.state, id, None, spec.clone()).map_err(refused)?);
+            group.put(create(plan.state, id, None, spec.clone()).map_err(from_rejection)?);
             Ok(group)
         })
         .await?;
-    outcome.created(Kind::Network).map(tonic::Response::new)
+    outcome.to_created(ObjectKind::Network).map(tonic::Response::new)
 }
 
 /// Rejects new networks with an MTU option above the tunnel MTU of any node, because each of their tasks
 /// would fail. Nodes that do not respond are ignored.
-pub(super) async fn check_mtu(api: &Api, made: &[&NetworkSpec]) -> Result<(), Status> {
-    let asks = |spec: &&NetworkSpec| {
+pub(super) async fn check_mtu(api: &Api, new_networks: &[&NetworkSpec]) -> Result<(), Status> {
+    let requested_mtu = |spec: &&NetworkSpec| {
         let text = spec.driver_options.get(OPTION_MTU)?;
         Some((spec.name.clone(), spec.is_encrypted(), text.parse::<u32>().ok()?))
     };
-    let wanted: Vec<_> = made.iter().filter_map(asks).collect();
-    if wanted.is_empty() {
+    let requested: Vec<_> = new_networks.iter().filter_map(requested_mtu).collect();
+    if requested.is_empty() {
         return Ok(());
     }
     let state = api.inner.machine.state();
-    let looks = state
+    let queries = state
         .nodes()
-        .map(async |node| Some((ask_one(api, node).await.ok()?, node.name())));
-    let seen: Vec<_> = join_all(looks).await.into_iter().flatten().collect();
-    for (name, sealed, mtu) in wanted {
-        let most = seen.iter().map(|(seen, node)| {
-            let most = if sealed { seen.sealed_mtu } else { seen.tunnel_mtu };
-            (most, node)
+        .map(async |node| Some((query_network(api, node).await.ok()?, node.name())));
+    let report: Vec<_> = join_all(queries).await.into_iter().flatten().collect();
+    for (name, encrypted, mtu) in requested {
+        let limit = report.iter().map(|(report, node)| {
+            let limit = if encrypted { report.sealed_mtu } else { report.tunnel_mtu };
+            (limit, node)
         });
         // Zero means that the node does not know its MTU yet.
-        let least = most.filter(|(most, _)| *most > 0).min();
-        if let Some((most, node)) = least.filter(|(most, _)| mtu > *most) {
+        let lowest = limit.filter(|(limit, _)| *limit > 0).min();
+        if let Some((limit, node)) = lowest.filter(|(limit, _)| mtu > *limit) {
             return Err(Status::invalid_argument(format!(
-                "network {name} asks for packets of {mtu} bytes, and between the nodes {most} fit, as on {node}: write \
-                 {OPTION_MTU}={most} or leave it out"
+                "network {name} asks for packets of {mtu} bytes, and between the nodes {limit} fit, as on {node}: write \
+                 {OPTION_MTU}={limit} or leave it out"
             )));
         }
     }
     Ok(())
 }
 
-pub(super) async fn remove(api: &Api, request: Request<wire::RemoveRequest>) -> Answer<wire::Done> {
-    let (caller, asked) = open(request)?;
-    let intent = Intent::new(&caller, &asked.request_id, format!("network rm {}", asked.r#ref))?;
+pub(super) async fn remove(api: &Api, request: Request<wire::RemoveRequest>) -> RpcResult<wire::Done> {
+    let (caller, request) = split_request(request)?;
+    let intent = WriteContext::new(&caller, &request.request_id, format!("network rm {}", request.r#ref))?;
     let outcome = api
         .write(&intent, |plan| {
-            let network = refs::network(plan.state, &asked.r#ref)?;
+            let network = refs::network(plan.state, &request.r#ref)?;
             if network.id == ingress_network() {
                 return Err(Status::failed_precondition(format!(
                     "network {INGRESS_NAME} is the cluster's own and stays as long as the cluster does"
@@ -138,5 +138,5 @@ pub(super) async fn remove(api: &Api, request: Request<wire::RemoveRequest>) -> 
             Ok(group)
         })
         .await?;
-    Ok(tonic::Response::new(outcome.done()))
+    Ok(tonic::Response::new(outcome.to_done()))
 }

@@ -3,18 +3,18 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use shoal_core::orchestrator::evict::runs;
+use shoal_core::orchestrator::evict::is_running;
 use shoal_core::scheduler::node_view::NodeView;
 use shoal_core::state::{Group, State};
 use shoal_proto::limits::{KEY_BYTES_MAX, MAP_ENTRIES_MAX};
-use shoal_proto::node::{Availability, Node, NodePlan, Role};
-use shoal_proto::wire::{self, Invalid};
+use shoal_proto::node::{Availability, Node, NodePlan, NodeRole};
+use shoal_proto::wire::{self, InvalidField};
 use tonic::{Request, Response, Status};
 
-use super::{Answer, node_role};
+use super::{RpcResult, node_role};
 use crate::api::filters::Filters;
-use crate::api::read::{Freshness, View};
-use crate::api::write::{Intent, check_version, open};
+use crate::api::read::{ReadConsistency, ReadView};
+use crate::api::write::{WriteContext, check_version, split_request};
 use crate::api::{Api, managers, refs};
 
 const FILTERS: &[&str] = &[
@@ -27,41 +27,41 @@ const FILTERS: &[&str] = &[
     "role",
 ];
 
-pub(super) async fn list(api: &Api, request: Request<wire::ListRequest>) -> Answer<wire::ListNodesResponse> {
-    let asked = request.into_inner();
-    let filters = Filters::parse(&asked.filters, FILTERS)?;
-    filters.only("role", &["manager", "worker"])?;
-    filters.only("membership", &["accepted"])?;
-    let view = api.view(Freshness::of(asked.stale)).await?;
+pub(super) async fn list(api: &Api, request: Request<wire::ListRequest>) -> RpcResult<wire::ListNodesResponse> {
+    let request = request.into_inner();
+    let filters = Filters::parse(&request.filters, FILTERS)?;
+    filters.validate_values("role", &["manager", "worker"])?;
+    filters.validate_values("membership", &["accepted"])?;
+    let view = api.view(ReadConsistency::from_stale_flag(request.stale)).await?;
     let managers = managers::rows(api, &view.state);
-    let nodes = view.state.nodes().filter(|node| fits(&filters, node));
+    let nodes = view.state.nodes().filter(|node| matches_filters(&filters, node));
     let nodes = nodes.map(|node| row(api, &view, &managers, node)).collect();
-    Ok(view.answer(wire::ListNodesResponse {
+    Ok(view.respond(wire::ListNodesResponse {
         nodes,
         index: view.index(),
     }))
 }
 
-fn fits(filters: &Filters, node: &Node) -> bool {
+fn matches_filters(filters: &Filters, node: &Node) -> bool {
     let none = BTreeMap::new();
     let engine_labels = node
         .status
         .description
         .as_ref()
-        .map_or(&none, |known| &known.engine_labels);
-    filters.holds_id(&node.id.text())
-        && filters.holds_name("name", &node.name())
-        && filters.holds_labels("label", engine_labels)
-        && filters.holds_labels("engine.label", engine_labels)
-        && filters.holds_labels("node.label", &node.plan.labels)
-        && filters.holds("role", |role| role == node.plan.role.to_string())
+        .map_or(&none, |description| &description.engine_labels);
+    filters.matches_id(&node.id.text())
+        && filters.matches_name("name", &node.name())
+        && filters.matches_labels("label", engine_labels)
+        && filters.matches_labels("engine.label", engine_labels)
+        && filters.matches_labels("node.label", &node.plan.labels)
+        && filters.matches("role", |role| role == node.plan.role.to_string())
 }
 
-fn row(api: &Api, view: &View, managers: &[wire::ManagerStatus], node: &Arc<Node>) -> wire::NodeRow {
+fn row(api: &Api, view: &ReadView, managers: &[wire::ManagerStatus], node: &Arc<Node>) -> wire::NodeRow {
     let state = &view.state;
     let running = state
         .tasks_on_node(node.id)
-        .filter(|task| runs(state, task))
+        .filter(|task| is_running(state, task))
         .count();
     let id = node.id.to_string();
     wire::NodeRow {
@@ -70,75 +70,75 @@ fn row(api: &Api, view: &View, managers: &[wire::ManagerStatus], node: &Arc<Node
         self_: node.id == api.inner.node,
         tasks_running: running as u64,
         health: Some(view.status().node(node).into()),
-        unreserved: Some((&NodeView::of(state, node).free(None)).into()),
+        unreserved: Some((&NodeView::new(state, node).free(None)).into()),
         silent_ms: api
             .inner
             .leader
-            .hear(|seen, now| Some(now.ms_since(seen.node(node.id)?.heard_at)))
+            .with_seen(|seen, now| Some(now.ms_since(seen.node(node.id)?.last_heartbeat_at)))
             .flatten(),
     }
 }
 
-pub(super) async fn get(api: &Api, request: Request<wire::GetRequest>) -> Answer<wire::Node> {
-    let asked = request.into_inner();
-    let view = api.view(Freshness::of(asked.stale)).await?;
-    let node = meant(api, &view.state, &asked.r#ref)?;
-    Ok(view.answer(node.as_ref().into()))
+pub(super) async fn get(api: &Api, request: Request<wire::GetRequest>) -> RpcResult<wire::Node> {
+    let request = request.into_inner();
+    let view = api.view(ReadConsistency::from_stale_flag(request.stale)).await?;
+    let node = resolve(api, &view.state, &request.r#ref)?;
+    Ok(view.respond(node.as_ref().into()))
 }
 
 /// Resolves a node reference. `self` is the node of the manager that serves the request, as in `docker node
 /// inspect self`.
-pub(super) fn meant(api: &Api, state: &State, wanted: &str) -> Result<Arc<Node>, Status> {
-    if wanted != "self" {
-        return refs::node(state, wanted);
+pub(super) fn resolve(api: &Api, state: &State, reference: &str) -> Result<Arc<Node>, Status> {
+    if reference != "self" {
+        return refs::node(state, reference);
     }
     let own = state.node(api.inner.node).cloned();
     own.ok_or_else(|| Status::not_found("this manager's own node is not known"))
 }
 
 /// The parsed changes of an `UpdateNode` request.
-struct Wanted {
+struct NodeChanges {
     availability: Option<Availability>,
-    role: Option<Role>,
+    role: Option<NodeRole>,
     labels_add: BTreeMap<String, String>,
     labels_rm: Vec<String>,
     reserved_nano_cpus: Option<u64>,
     reserved_memory_bytes: Option<u64>,
 }
 
-pub(super) async fn update(api: &Api, request: Request<wire::UpdateNodeRequest>) -> Answer<wire::Done> {
-    let (caller, asked) = open(request)?;
-    let intent = Intent::new(&caller, &asked.request_id, format!("node update {}", asked.r#ref))?;
-    let wanted = Wanted {
-        availability: availability(&asked.availability)?,
-        role: role(&asked.role)?,
-        labels_add: asked.labels_add,
-        labels_rm: asked.labels_rm,
-        reserved_nano_cpus: asked.reserved_nano_cpus,
-        reserved_memory_bytes: asked.reserved_memory_bytes,
+pub(super) async fn update(api: &Api, request: Request<wire::UpdateNodeRequest>) -> RpcResult<wire::Done> {
+    let (caller, request) = split_request(request)?;
+    let intent = WriteContext::new(&caller, &request.request_id, format!("node update {}", request.r#ref))?;
+    let changes = NodeChanges {
+        availability: availability(&request.availability)?,
+        role: role(&request.role)?,
+        labels_add: request.labels_add,
+        labels_rm: request.labels_rm,
+        reserved_nano_cpus: request.reserved_nano_cpus,
+        reserved_memory_bytes: request.reserved_memory_bytes,
     };
-    check_labels(&wanted.labels_add)?;
-    if let Some(role) = wanted.role {
-        let node = refs::node(&api.inner.machine.state(), &asked.r#ref)?;
+    validate_labels(&changes.labels_add)?;
+    if let Some(role) = changes.role {
+        let node = refs::node(&api.inner.machine.state(), &request.r#ref)?;
         node_role::check(api, &node, role).await?;
     }
     let mut promotion = None;
     let outcome = api
         .write(&intent, |plan| {
-            let node = refs::node(plan.state, &asked.r#ref)?;
-            check_version(&format!("node {}", node.id), asked.version, node.meta.version)?;
-            if node.plan.removing_since.is_some() && wanted.availability.is_none() {
+            let node = refs::node(plan.state, &request.r#ref)?;
+            check_version(&format!("node {}", node.id), request.version, node.meta.version)?;
+            if node.plan.removing_since.is_some() && changes.availability.is_none() {
                 let name = node.name();
                 return Err(Status::failed_precondition(format!(
                     "node {name} is being removed; `shoal node rm --cancel {name}` keeps it"
                 )));
             }
             let mut group = Group::new();
-            let mut next = changed(&node.plan, &wanted)?;
-            if wanted.role == Some(Role::Manager) && node.plan.role == Role::Worker {
+            let mut next = apply_changes(&node.plan, &changes)?;
+            if changes.role == Some(NodeRole::Manager) && node.plan.role == NodeRole::Worker {
                 promotion = Some(node_role::token(&mut group, plan, &node)?);
             }
-            next.desired_role = wanted.role.unwrap_or(next.desired_role);
+            next.desired_role = changes.role.unwrap_or(next.desired_role);
             if next != node.plan {
                 group.put(Node {
                     plan: next,
@@ -148,62 +148,62 @@ pub(super) async fn update(api: &Api, request: Request<wire::UpdateNodeRequest>)
             Ok(group)
         })
         .await?;
-    let mut done = outcome.done();
-    if let Some(role) = wanted.role {
-        let node = refs::node(&outcome.state, &asked.r#ref)?.id;
-        done.warnings = node_role::follow(api, node, role, promotion).await?;
+    let mut done = outcome.to_done();
+    if let Some(role) = changes.role {
+        let node = refs::node(&outcome.state, &request.r#ref)?.id;
+        done.warnings = node_role::wait_for_role(api, node, role, promotion).await?;
     }
     Ok(Response::new(done))
 }
 
-fn availability(text: &str) -> Result<Option<Availability>, Invalid> {
-    let known = [Availability::Active, Availability::Pause, Availability::Drain];
-    choose("availability", text, &known)
+fn availability(text: &str) -> Result<Option<Availability>, InvalidField> {
+    let allowed = [Availability::Active, Availability::Pause, Availability::Drain];
+    parse_choice("availability", text, &allowed)
 }
 
-fn role(text: &str) -> Result<Option<Role>, Invalid> {
-    choose("role", text, &[Role::Worker, Role::Manager])
+fn role(text: &str) -> Result<Option<NodeRole>, InvalidField> {
+    parse_choice("role", text, &[NodeRole::Worker, NodeRole::Manager])
 }
 
-fn choose<T: ToString + Copy>(field: &str, text: &str, known: &[T]) -> Result<Option<T>, Invalid> {
+fn parse_choice<T: ToString + Copy>(field: &str, text: &str, allowed: &[T]) -> Result<Option<T>, InvalidField> {
     if text.is_empty() {
         return Ok(None);
     }
-    let found = known.iter().find(|value| value.to_string() == text).copied();
-    let names: Vec<String> = known.iter().map(ToString::to_string).collect();
+    let found = allowed.iter().find(|value| value.to_string() == text).copied();
+    let names: Vec<String> = allowed.iter().map(ToString::to_string).collect();
     found
         .map(Some)
-        .ok_or_else(|| Invalid::new(field, format!("{text:?}: expected {}", names.join(", "))))
+        .ok_or_else(|| InvalidField::new(field, format!("{text:?}: expected {}", names.join(", "))))
 }
 
-fn check_labels(labels: &BTreeMap<String, String>) -> Result<(), Invalid> {
+fn validate_labels(labels: &BTreeMap<String, String>) -> Result<(), InvalidField> {
     match labels
         .iter()
         .find(|(key, value)| key.is_empty() || key.len().max(value.len()) > KEY_BYTES_MAX)
     {
         None => Ok(()),
         Some((key, _)) => {
-            let why = format!(
+            let reason = format!(
                 "{key:?}: key and value have at most {KEY_BYTES_MAX} bytes, and the key is not empty"
             );
-            Err(Invalid::new("labels_add", why))
+            Err(InvalidField::new("labels_add", reason))
         }
     }
 }
 
-fn changed(plan: &NodePlan, wanted: &Wanted) -> Result<NodePlan, Status> {
+fn apply_changes(plan: &NodePlan, changes: &NodeChanges) -> Result<NodePlan, Status> {
     let mut next = plan.clone();
     next.removing_since = None;
-    next.availability = wanted.availability.unwrap_or(next.availability);
+    next.availability = changes.availability.unwrap_or(next.availability);
     let reserved = &mut next.reserved;
-    reserved.nano_cpus = wanted.reserved_nano_cpus.unwrap_or(reserved.nano_cpus);
-    reserved.memory_bytes = wanted.reserved_memory_bytes.unwrap_or(reserved.memory_bytes);
-    for label in &wanted.labels_rm {
-        if next.labels.remove(label).is_none() && !wanted.labels_add.contains_key(label) {
+    reserved.nano_cpus = changes.reserved_nano_cpus.unwrap_or(reserved.nano_cpus);
+    reserved.memory_bytes = changes.reserved_memory_bytes.unwrap_or(reserved.memory_bytes);
+    for label in &changes.labels_rm {
+        if next.labels.remove(label).is_none() && !changes.labels_add.contains_key(label) {
             return Err(Status::not_found(format!("the node has no label {label:?}")));
         }
     }
-    next.labels.extend(wanted.labels_add.clone());
+    next.labels.extend(changes.labels_add.clone());
     if next.labels.len() > MAP_ENTRIES_MAX {
         let text = format!(
             "{} labels: a node has at most {MAP_ENTRIES_MAX}",

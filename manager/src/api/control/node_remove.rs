@@ -16,21 +16,21 @@ use shoal_proto::node::Node;
 use shoal_proto::wire;
 use tonic::{Request, Response, Status};
 
-use super::Answer;
-use crate::api::write::{Intent, open};
+use super::RpcResult;
+use crate::api::write::{WriteContext, split_request};
 use crate::api::{Api, fault, refs};
 use crate::keeper;
 
 /// Time that a request without `detach` waits for the drain.
-const WAIT: Duration = Duration::from_secs(10 * 60);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 
-pub(super) async fn remove(api: &Api, request: Request<wire::RemoveNodeRequest>) -> Answer<wire::Done> {
-    let (caller, asked) = open(request)?;
-    let intent = Intent::new(&caller, &asked.request_id, format!("node rm {}", asked.r#ref))?;
+pub(crate) async fn remove(api: &Api, request: Request<wire::RemoveNodeRequest>) -> RpcResult<wire::Done> {
+    let (caller, request) = split_request(request)?;
+    let intent = WriteContext::new(&caller, &request.request_id, format!("node rm {}", request.r#ref))?;
     let state = api.inner.machine.state();
-    if state.answer(intent.request).is_none() {
-        let node = refs::node(&state, &asked.r#ref)?;
-        if !asked.force {
+    if state.idempotency_record(intent.request).is_none() {
+        let node = refs::node(&state, &request.r#ref)?;
+        if !request.force {
             check_volumes(&state, &node)?;
         }
         if let Some(manager) = &node.plan.manager {
@@ -38,21 +38,21 @@ pub(super) async fn remove(api: &Api, request: Request<wire::RemoveNodeRequest>)
                 .raft
                 .check_removal(manager.raft_id)
                 .await
-                .map_err(|error| fault::membership(&error))?;
+                .map_err(|error| fault::from_membership_error(&error))?;
         }
-        if asked.force || is_lost(&node) {
-            let mut done = force(api, &intent, &node).await?;
+        if request.force || is_lost(&node) {
+            let mut done = force_remove(api, &intent, &node).await?;
             done.warnings.extend(needed_on(&state, node.id).into_iter().map(|(volume, service)| {
                 format!("{service} cannot start without its volume {volume}; `shoal why {service}` shows how to restore it or start empty")
             }));
             return Ok(Response::new(done));
         }
     }
-    let mut meant = None;
+    let mut node_id = None;
     let outcome = api
         .write(&intent, |plan| {
-            let node = refs::node(plan.state, &asked.r#ref)?;
-            meant = Some(node.id);
+            let node = refs::node(plan.state, &request.r#ref)?;
+            node_id = Some(node.id);
             let mut next = Node::clone(&node);
             next.plan.removing_since.get_or_insert(plan.now);
             let mut group = Group::new();
@@ -63,10 +63,10 @@ pub(super) async fn remove(api: &Api, request: Request<wire::RemoveNodeRequest>)
         })
         .await?;
     // A retried request skips the closure above, so resolve the node here and wait again.
-    let meant = meant.or_else(|| refs::node(&outcome.state, &asked.r#ref).ok().map(|node| node.id));
-    let mut done = outcome.done();
-    if let Some(meant) = meant.filter(|_| !asked.detach) {
-        done.warnings.extend(wait(api, meant).await?);
+    let node_id = node_id.or_else(|| refs::node(&outcome.state, &request.r#ref).ok().map(|node| node.id));
+    let mut done = outcome.to_done();
+    if let Some(node_id) = node_id.filter(|_| !request.detach) {
+        done.warnings.extend(wait_for_removal(api, node_id).await?);
         done.index = api.inner.machine.state().index();
     }
     Ok(Response::new(done))
@@ -93,22 +93,22 @@ fn check_volumes(state: &State, node: &Node) -> Result<(), Status> {
         "shoal volume move --from {name} --to {target} {}",
         needed.into_keys().collect::<Vec<_>>().join(" ")
     ));
-    let keep = if is_lost(node) {
+    let remedy = if is_lost(node) {
         "Bring the node back to keep the data".to_owned()
     } else {
         format!("To keep the data, first run `{}`", commands.join(" && "))
     };
     Err(Status::failed_precondition(format!(
-        "node {name} was not removed, because it holds {}. {keep}. To go on without it, run `shoal node rm --force {name}`",
+        "node {name} was not removed, because it holds {}. {remedy}. To go on without it, run `shoal node rm --force {name}`",
         list.join(", ")
     )))
 }
 
 /// Waits until the node is removed. Returns a warning if leadership moves first, in which case the new leader
 /// finishes the removal.
-async fn wait(api: &Api, id: NodeId) -> Result<Option<String>, Status> {
+async fn wait_for_removal(api: &Api, id: NodeId) -> Result<Option<String>, Status> {
     let machine = api.inner.machine.clone();
-    let (mut applied, mut leads) = (machine.applied(), api.inner.leader.leads());
+    let (mut applied, mut leads) = (machine.applied(), api.inner.leader.watch_term());
     let has_ended = |_: &u64| {
         machine
             .state()
@@ -116,7 +116,7 @@ async fn wait(api: &Api, id: NodeId) -> Result<Option<String>, Status> {
             .is_none_or(|node| node.plan.removing_since.is_none())
     };
     tokio::select! {
-        _ = tokio::time::timeout(WAIT, applied.wait_for(has_ended)) => {}
+        _ = tokio::time::timeout(DRAIN_TIMEOUT, applied.wait_for(has_ended)) => {}
         // A leader that removes its own node transfers leadership first, and never sees the removal complete.
         _ = leads.wait_for(Option::is_none) => {
             return Ok(Some(format!("the leadership moved meanwhile; the new leader goes on, see `shoal node ls` for node {id}")));
@@ -129,18 +129,18 @@ async fn wait(api: &Api, id: NodeId) -> Result<Option<String>, Status> {
             node.name()
         ))),
         Some(node) => Err(Status::deadline_exceeded(format!(
-            "node {} still has tasks after {WAIT:?}; the removal continues",
+            "node {} still has tasks after {DRAIN_TIMEOUT:?}; the removal continues",
             node.name()
         ))),
     }
 }
 
-async fn force(api: &Api, intent: &Intent, node: &Node) -> Result<wire::Done, Status> {
+async fn force_remove(api: &Api, intent: &WriteContext, node: &Node) -> Result<wire::Done, Status> {
     if let Some(manager) = &node.plan.manager {
         let removed = api.inner.raft.remove_manager(manager.raft_id).await;
         match removed {
             Ok(()) | Err(crate::raft::MembershipError::Unknown(_)) => {}
-            Err(error) => return Err(fault::membership(&error)),
+            Err(error) => return Err(fault::from_membership_error(&error)),
         }
     }
     let id = node.id;
@@ -151,9 +151,9 @@ async fn force(api: &Api, intent: &Intent, node: &Node) -> Result<wire::Done, St
                 .node(id)
                 .ok_or_else(|| Status::not_found(format!("node {id} is not there any more")))?;
             let mut group = Group::new();
-            keeper::forget(&mut group, plan.state, node, plan.now);
+            keeper::delete_node(&mut group, plan.state, node, plan.now);
             Ok(group)
         })
         .await?;
-    Ok(outcome.done())
+    Ok(outcome.to_done())
 }

@@ -5,37 +5,37 @@
 
 use std::time::Duration;
 
-use shoal_core::plan::Plan;
+use shoal_core::plan::PlanContext;
 use shoal_core::state::Group;
 use shoal_proto::cluster::Cluster;
 use shoal_proto::id::NodeId;
 use shoal_proto::identity::Role as TokenRole;
-use shoal_proto::node::{Node, Role};
+use shoal_proto::node::{Node, NodeRole};
 use shoal_proto::wire::{self, session_down::Message};
 use tonic::Status;
 
 use crate::api::{Api, fault};
-use crate::ca::{Authority, one_use_token, open_token};
+use crate::ca::{Authority, one_use_token, add_one_use_token};
 
 /// Lifetime of a promotion token.
-const TOKEN_MS: u64 = 10 * 60 * 1_000;
+const TOKEN_LIFETIME_MS: u64 = 10 * 60 * 1_000;
 /// Time that a request waits for the role change. The change continues in the background afterwards.
-const FOLLOW: Duration = Duration::from_secs(60);
+const ROLE_CHANGE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Validates that the node can take the role. The error includes the remedy.
-pub(super) async fn check(api: &Api, node: &Node, role: Role) -> Result<(), Status> {
+pub(super) async fn check(api: &Api, node: &Node, role: NodeRole) -> Result<(), Status> {
     if node.plan.role == role {
         return Ok(());
     }
     match (role, &node.plan.manager) {
-        (Role::Worker, Some(manager)) => api
+        (NodeRole::Worker, Some(manager)) => api
             .inner
             .raft
             .check_removal(manager.raft_id)
             .await
-            .map_err(|error| fault::membership(&error)),
-        (Role::Worker, None) => Ok(()),
-        (Role::Manager, _) => check_promotion(api, node),
+            .map_err(|error| fault::from_membership_error(&error)),
+        (NodeRole::Worker, None) => Ok(()),
+        (NodeRole::Manager, _) => check_promotion(api, node),
     }
 }
 
@@ -52,7 +52,7 @@ fn check_promotion(api: &Api, node: &Node) -> Result<(), Status> {
         .status
         .description
         .as_ref()
-        .is_some_and(|known| known.manager_waits)
+        .is_some_and(|description| description.has_standby_manager)
     {
         return Ok(());
     }
@@ -64,48 +64,48 @@ fn check_promotion(api: &Api, node: &Node) -> Result<(), Status> {
 }
 
 /// Creates the one-use join token for a promotion, and adds its registration to `group`.
-pub(super) fn token(group: &mut Group, plan: &Plan<'_>, node: &Node) -> Result<String, Status> {
+pub(super) fn token(group: &mut Group, plan: &PlanContext<'_>, node: &Node) -> Result<String, Status> {
     let cluster = plan
         .state
         .cluster()
         .ok_or_else(|| Status::unavailable("this manager holds no cluster yet"))?;
     let authority =
         Authority::from_state(&cluster.ca).map_err(|error| Status::internal(error.to_string()))?;
-    let (token, kept) = one_use_token(&authority, TokenRole::Manager, Some(node.id), plan.now + TOKEN_MS);
+    let (token, stored) = one_use_token(&authority, TokenRole::Manager, Some(node.id), plan.now + TOKEN_LIFETIME_MS);
     let mut next = Cluster::clone(cluster);
-    open_token(&mut next, kept, plan.now).map_err(|error| Status::resource_exhausted(error.to_string()))?;
+    add_one_use_token(&mut next, stored, plan.now).map_err(|error| Status::resource_exhausted(error.to_string()))?;
     group.put(next);
     Ok(token.reveal().to_string())
 }
 
 /// Sends the promotion token, if any, to the agent and waits until the node has the role. Returns a warning
 /// on a timeout or a leader change.
-pub(super) async fn follow(
+pub(super) async fn wait_for_role(
     api: &Api,
     node: NodeId,
-    role: Role,
+    role: NodeRole,
     promotion: Option<String>,
 ) -> Result<Vec<String>, Status> {
     if let Some(token) = promotion {
         let managers = api.inner.raft.members().addresses();
         api.inner
             .sessions
-            .order(node, Message::Promote(wire::Promote { token, managers }))?;
+            .send_command(node, Message::Promote(wire::Promote { token, managers }))?;
     }
     let machine = api.inner.machine.clone();
     let mut applied = machine.applied();
-    let mut leads = api.inner.leader.leads();
+    let mut leads = api.inner.leader.watch_term();
     let reached = async {
-        let is_there = |_: &u64| {
+        let has_role = |_: &u64| {
             machine
                 .state()
                 .node(node)
                 .is_none_or(|node| node.plan.role == role)
         };
-        applied.wait_for(is_there).await.is_ok()
+        applied.wait_for(has_role).await.is_ok()
     };
     let reached = tokio::select! {
-        reached = tokio::time::timeout(FOLLOW, reached) => reached,
+        reached = tokio::time::timeout(ROLE_CHANGE_TIMEOUT, reached) => reached,
         () = async { _ = leads.wait_for(Option::is_none).await } => {
             return Ok(vec![format!("the leadership moved meanwhile; the new leader goes on, see `shoal node ls` for node {node}")]);
         }
@@ -113,20 +113,20 @@ pub(super) async fn follow(
     if reached.is_ok() {
         return Ok(Vec::new());
     }
-    let why = standstill(api, node, role).await;
+    let suffix = blocked_reason(api, node, role).await;
     Ok(vec![format!(
-        "node {node} is not a {role} after {FOLLOW:?}{why}; it goes on, see `shoal node ls`"
+        "node {node} is not a {role} after {ROLE_CHANGE_TIMEOUT:?}{suffix}; it goes on, see `shoal node ls`"
     )])
 }
 
 /// Returns the reason that a demotion is blocked, as a message suffix. Empty if the reason is unknown.
-async fn standstill(api: &Api, node: NodeId, role: Role) -> String {
+async fn blocked_reason(api: &Api, node: NodeId, role: NodeRole) -> String {
     let state = api.inner.machine.state();
     let Some(node) = state.node(node) else {
         return String::new();
     };
     match check(api, node, role).await {
-        Err(reason) if role == Role::Worker => format!(": {}", reason.message()),
+        Err(reason) if role == NodeRole::Worker => format!(": {}", reason.message()),
         _ => String::new(),
     }
 }

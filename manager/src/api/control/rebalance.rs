@@ -1,55 +1,55 @@
 //! Handles `Rebalance`: finds the tasks that the scheduler would place on other nodes given the current
 //! state, and marks them to be moved.
 
-use shoal_core::scheduler::rebalance::{self, Move};
-use shoal_core::simulate::{End, Fate};
+use shoal_core::scheduler::rebalance::{self, TaskMove};
+use shoal_core::simulate::{SlotResult, TaskOutcome};
 use shoal_core::state::State;
-use shoal_core::why::Look;
+use shoal_core::why::ExplainContext;
 use shoal_proto::wire;
 use tonic::{Request, Response};
 
-use super::{Answer, simulate};
+use super::{RpcResult, simulate};
 use crate::api::Api;
-use crate::api::read::Freshness;
-use crate::api::write::{Intent, open};
+use crate::api::read::ReadConsistency;
+use crate::api::write::{WriteContext, split_request};
 
 pub(super) async fn rebalance(
     api: &Api,
     request: Request<wire::RebalanceRequest>,
-) -> Answer<wire::Rebalanced> {
-    let (caller, asked) = open(request)?;
-    let intent = Intent::new(&caller, &asked.request_id, "rebalance".to_owned())?;
-    let view = api.view(Freshness::Linearizable).await?;
+) -> RpcResult<wire::Rebalanced> {
+    let (caller, request) = split_request(request)?;
+    let intent = WriteContext::new(&caller, &request.request_id, "rebalance".to_owned())?;
+    let view = api.view(ReadConsistency::Linearizable).await?;
     let now = api.inner.leader.now();
-    let planned = simulate::played(api, &view.state, move |state| rebalance::rebalance(state, now)).await?;
-    if asked.dry_run {
-        let moves = (&planned.moves[..], planned.more);
-        return Ok(view.answer(answer(&view.state, moves, view.index())));
+    let planned = simulate::run_blocking(api, &view.state, move |state| rebalance::rebalance(state, now)).await?;
+    if request.dry_run {
+        let moves = (&planned.moves[..], planned.truncated);
+        return Ok(view.respond(to_response(&view.state, moves, view.index())));
     }
     let outcome = api
-        .write(&intent, |plan| Ok(rebalance::ordered(plan.state, &planned.moves)))
+        .write(&intent, |plan| Ok(rebalance::request_moves(plan.state, &planned.moves)))
         .await?;
-    let under_way = rebalance::under_way(&outcome.state);
-    let moves = (&under_way[..], planned.more);
-    Ok(Response::new(answer(&outcome.state, moves, outcome.index)))
+    let in_progress = rebalance::moves_in_progress(&outcome.state);
+    let moves = (&in_progress[..], planned.truncated);
+    Ok(Response::new(to_response(&outcome.state, moves, outcome.index)))
 }
 
-fn answer(state: &State, (moves, more): (&[Move], bool), index: u64) -> wire::Rebalanced {
-    let look = Look::at(state, state.newest_time());
-    let tasks = moves.iter().filter_map(|one| state.task(one.task).zip(Some(one)));
-    let mut tasks: Vec<Fate> = tasks
-        .map(|(task, one)| Fate {
-            name: look.task_name(task),
-            task: one.task,
-            from: Some(one.from),
-            end: End::Moves(one.to),
+fn to_response(state: &State, (moves, more): (&[TaskMove], bool), index: u64) -> wire::Rebalanced {
+    let context = ExplainContext::new(state, state.newest_time());
+    let tasks = moves.iter().filter_map(|task_move| state.task(task_move.task).zip(Some(task_move)));
+    let mut tasks: Vec<TaskOutcome> = tasks
+        .map(|(task, task_move)| TaskOutcome {
+            name: context.task_name(task),
+            task: task_move.task,
+            from: Some(task_move.from),
+            result: SlotResult::Moved(task_move.to),
         })
         .collect();
     tasks.sort_by(|a, b| (&a.name, a.task).cmp(&(&b.name, b.task)));
     wire::Rebalanced {
         tasks: tasks
             .into_iter()
-            .map(|fate| simulate::fate(state, fate))
+            .map(|outcome| simulate::outcome_to_wire(state, outcome))
             .collect(),
         index,
         more,

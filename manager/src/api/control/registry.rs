@@ -4,18 +4,18 @@
 use shoal_core::state::{Group, Object, State};
 use shoal_proto::object::Meta;
 use shoal_proto::registry::{Registry, registry_of};
-use shoal_proto::wire::{self, Invalid};
+use shoal_proto::wire::{self, InvalidField};
 use tonic::{Request, Response, Status};
 
-use super::Answer;
+use super::RpcResult;
 use crate::api::Api;
-use crate::api::dispatcher::{BulkAnswer, Question, ask};
+use crate::api::dispatcher::{AgentResponse, AgentRequest, send_request};
 use crate::api::filters::Filters;
-use crate::api::read::Freshness;
-use crate::api::write::{Intent, open};
+use crate::api::read::ReadConsistency;
+use crate::api::write::{WriteContext, split_request};
 
 /// Time limit for resolving a tag through one node. At most `RESOLVE_NODES_MAX` nodes are tried.
-const RESOLVE_WAIT: std::time::Duration = std::time::Duration::from_secs(20);
+const RESOLVE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(20);
 const RESOLVE_NODES_MAX: usize = 3;
 /// Maximum length of a password or token.
 const PASSWORD_BYTES_MAX: usize = 16 * 1024;
@@ -23,48 +23,48 @@ const PASSWORD_BYTES_MAX: usize = 16 * 1024;
 pub(super) async fn list(
     api: &Api,
     request: Request<wire::ListRequest>,
-) -> Answer<wire::ListRegistriesResponse> {
-    let asked = request.into_inner();
-    let filters = Filters::parse(&asked.filters, &["host"])?;
-    let view = api.view(Freshness::of(asked.stale)).await?;
-    let known = view
+) -> RpcResult<wire::ListRegistriesResponse> {
+    let request = request.into_inner();
+    let filters = Filters::parse(&request.filters, &["host"])?;
+    let view = api.view(ReadConsistency::from_stale_flag(request.stale)).await?;
+    let matching = view
         .state
         .registries()
-        .filter(|registry| filters.holds("host", |host| host == registry.host));
-    let registries = known.map(|registry| wire::RegistryRow {
+        .filter(|registry| filters.matches("host", |host| host == registry.host));
+    let registries = matching.map(|registry| wire::RegistryRow {
         host: registry.host.clone(),
         username: registry.username.clone(),
         updated_at_ms: registry.meta.updated_at.as_ms(),
     });
     let registries = registries.collect();
-    Ok(view.answer(wire::ListRegistriesResponse { registries }))
+    Ok(view.respond(wire::ListRegistriesResponse { registries }))
 }
 
-pub(super) async fn login(api: &Api, request: Request<wire::LoginRegistryRequest>) -> Answer<wire::Done> {
-    let (caller, asked) = open(request)?;
-    let credential = asked
+pub(super) async fn login(api: &Api, request: Request<wire::LoginRegistryRequest>) -> RpcResult<wire::Done> {
+    let (caller, request) = split_request(request)?;
+    let credential = request
         .credential
-        .ok_or_else(|| Invalid::new("credential", "is missing"))?;
-    let wanted = read(credential).map_err(|error| error.within("credential"))?;
-    let intent = Intent::new(
+        .ok_or_else(|| InvalidField::new("credential", "is missing"))?;
+    let credentials = parse_credential(credential).map_err(|error| error.within("credential"))?;
+    let intent = WriteContext::new(
         &caller,
-        &asked.request_id,
-        format!("registry login {}", wanted.host),
+        &request.request_id,
+        format!("registry login {}", credentials.host),
     )?;
     let outcome = api
         .write(&intent, |plan| {
             let mut group = Group::new();
-            put(&mut group, plan.state, wanted.clone());
+            put(&mut group, plan.state, credentials.clone());
             Ok(group)
         })
         .await?;
-    Ok(Response::new(outcome.done()))
+    Ok(Response::new(outcome.to_done()))
 }
 
-pub(super) async fn logout(api: &Api, request: Request<wire::RemoveRequest>) -> Answer<wire::Done> {
-    let (caller, asked) = open(request)?;
-    let host = canonical(&asked.r#ref).to_owned();
-    let intent = Intent::new(&caller, &asked.request_id, format!("registry logout {host}"))?;
+pub(super) async fn logout(api: &Api, request: Request<wire::RemoveRequest>) -> RpcResult<wire::Done> {
+    let (caller, request) = split_request(request)?;
+    let host = canonical_host(&request.r#ref).to_owned();
+    let intent = WriteContext::new(&caller, &request.request_id, format!("registry logout {host}"))?;
     let outcome = api
         .write(&intent, |plan| {
             let stored = plan.state.registry(&host);
@@ -75,11 +75,11 @@ pub(super) async fn logout(api: &Api, request: Request<wire::RemoveRequest>) -> 
             Ok(group)
         })
         .await?;
-    Ok(Response::new(outcome.done()))
+    Ok(Response::new(outcome.to_done()))
 }
 
 /// Normalizes a registry address to the host name that its credentials are stored under.
-fn canonical(host: &str) -> &str {
+fn canonical_host(host: &str) -> &str {
     let bare = host.trim_start_matches("https://").trim_start_matches("http://");
     let bare = bare.split('/').next().unwrap_or(bare);
     match bare {
@@ -88,36 +88,36 @@ fn canonical(host: &str) -> &str {
     }
 }
 
-fn read(credential: wire::RegistryCredential) -> Result<Registry, Invalid> {
+fn parse_credential(credential: wire::RegistryCredential) -> Result<Registry, InvalidField> {
     if credential.password.len() > PASSWORD_BYTES_MAX {
-        return Err(Invalid::new(
+        return Err(InvalidField::new(
             "password",
             format!("is longer than {PASSWORD_BYTES_MAX} bytes"),
         ));
     }
     if credential.username.is_empty() || credential.password.is_empty() {
-        return Err(Invalid::new("", "username and password are both needed"));
+        return Err(InvalidField::new("", "username and password are both needed"));
     }
     Ok(Registry {
         meta: Meta::default(),
-        host: canonical(&credential.host).to_owned(),
+        host: canonical_host(&credential.host).to_owned(),
         username: credential.username,
         password: credential.password,
     })
 }
 
-fn put(group: &mut Group, state: &State, wanted: Registry) {
-    match state.registry(&wanted.host) {
-        Some(stored) if stored.username == wanted.username && stored.password == wanted.password => {}
+fn put(group: &mut Group, state: &State, credentials: Registry) {
+    match state.registry(&credentials.host) {
+        Some(stored) if stored.username == credentials.username && stored.password == credentials.password => {}
         stored => {
             let meta = stored.map(|stored| stored.meta.clone()).unwrap_or_default();
-            group.put(Object::from(Registry { meta, ..wanted }));
+            group.put(Object::from(Registry { meta, ..credentials }));
         }
     }
 }
 
 /// Stores a credential that is attached to another request. Ignores one that is absent or has no host.
-pub(super) fn keep(
+pub(super) fn store_credential(
     group: &mut Group,
     state: &State,
     credential: Option<&wire::RegistryCredential>,
@@ -125,32 +125,32 @@ pub(super) fn keep(
     let Some(credential) = credential.filter(|credential| !credential.host.is_empty()) else {
         return Ok(());
     };
-    let wanted = read(credential.clone()).map_err(|error| error.within("credential"))?;
-    put(group, state, wanted);
+    let credentials = parse_credential(credential.clone()).map_err(|error| error.within("credential"))?;
+    put(group, state, credentials);
     Ok(())
 }
 
 pub(super) async fn resolve_image(
     api: &Api,
     request: Request<wire::ResolveImageRequest>,
-) -> Answer<wire::ResolvedImage> {
-    let asked = request.into_inner();
-    if asked.image.is_empty() {
-        return Err(Invalid::new("image", "is empty: expected a name such as nginx:1.27").into());
+) -> RpcResult<wire::ResolvedImage> {
+    let request = request.into_inner();
+    if request.image.is_empty() {
+        return Err(InvalidField::new("image", "is empty: expected a name such as nginx:1.27").into());
     }
     let state = api.inner.machine.state();
-    let question = with_credential(&state, &asked.image, asked.credential);
+    let query = with_credential(&state, &request.image, request.credential);
     let nodes = state
         .nodes()
         .map(|node| node.id)
         .filter(|node| api.inner.sessions.is_open(*node));
     let mut warning = "no node with an agent is there to ask the registry".to_owned();
     for node in nodes.take(RESOLVE_NODES_MAX) {
-        let answered = tokio::time::timeout(RESOLVE_WAIT, ask_one(api, node, question.clone())).await;
-        match answered {
+        let result = tokio::time::timeout(RESOLVE_TIMEOUT, resolve_on_node(api, node, query.clone())).await;
+        match result {
             Ok(Ok(image)) => return Ok(Response::new(image)),
-            Ok(Err(words)) => warning = words,
-            Err(_) => warning = format!("node {node} did not answer within {RESOLVE_WAIT:?}"),
+            Ok(Err(error)) => warning = error,
+            Err(_) => warning = format!("node {node} did not answer within {RESOLVE_TIMEOUT:?}"),
         }
     }
     Ok(Response::new(wire::ResolvedImage {
@@ -167,7 +167,7 @@ pub(super) fn with_credential(
     image: &str,
     given: Option<wire::RegistryCredential>,
 ) -> wire::ResolveImageOnNode {
-    let kept = || {
+    let stored = || {
         state
             .registry(registry_of(image))
             .map(|registry| wire::RegistryCredential {
@@ -180,53 +180,53 @@ pub(super) fn with_credential(
         image: image.to_owned(),
         credential: given
             .filter(|credential| !credential.host.is_empty())
-            .or_else(kept),
+            .or_else(stored),
     }
 }
 
 /// Resolves a tag through one node. If the registry rejects the request, returns the registry's error
 /// message.
-async fn ask_one(
+async fn resolve_on_node(
     api: &Api,
     node: shoal_proto::id::NodeId,
-    question: wire::ResolveImageOnNode,
+    query: wire::ResolveImageOnNode,
 ) -> Result<wire::ResolvedImage, String> {
-    let asked = ask(api, node, Question::Resolve(question)).await;
-    let mut answers = asked.map_err(|status| status.message().to_owned())?;
-    let mut found = None;
-    while let Some(answer) = answers.recv().await {
-        match answer {
-            BulkAnswer::Image(image) => found = Some(image),
-            BulkAnswer::End(error) if error.is_empty() => break,
-            BulkAnswer::End(error) => return Err(error),
+    let sent = send_request(api, node, AgentRequest::Resolve(query)).await;
+    let mut responses = sent.map_err(|status| status.message().to_owned())?;
+    let mut resolved = None;
+    while let Some(response) = responses.recv().await {
+        match response {
+            AgentResponse::Image(image) => resolved = Some(image),
+            AgentResponse::End(error) if error.is_empty() => break,
+            AgentResponse::End(error) => return Err(error),
             _ => {}
         }
     }
-    let found = found.filter(|image| !image.digest.is_empty());
-    let found = found.ok_or_else(|| format!("node {node} could not ask the registry"))?;
+    let resolved = resolved.filter(|image| !image.digest.is_empty());
+    let resolved = resolved.ok_or_else(|| format!("node {node} could not ask the registry"))?;
     Ok(wire::ResolvedImage {
-        digest: found.digest,
-        platforms: found.platforms,
+        digest: resolved.digest,
+        platforms: resolved.platforms,
         warning: String::new(),
     })
 }
 
 #[cfg(test)]
 mod tests {
-    use super::canonical;
+    use super::canonical_host;
 
     #[test]
-    fn docker_hub_has_one_name() {
+    fn normalizes_registry_hosts() {
         for name in [
             "",
             "docker.io",
             "https://index.docker.io/v1/",
             "registry-1.docker.io",
         ] {
-            assert_eq!(canonical(name), "docker.io");
+            assert_eq!(canonical_host(name), "docker.io");
         }
         assert_eq!(
-            canonical("https://registry.example:5000/v2/"),
+            canonical_host("https://registry.example:5000/v2/"),
             "registry.example:5000"
         );
     }

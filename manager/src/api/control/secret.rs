@@ -5,25 +5,25 @@ use shoal_proto::id::SecretId;
 use shoal_proto::wire;
 use tonic::Request;
 
-use super::{Answer, content};
-use crate::api::read::Freshness;
+use super::{RpcResult, content};
+use crate::api::read::ReadConsistency;
 use crate::api::{Api, refs};
 
 pub(super) async fn list(
     api: &Api,
     request: Request<wire::ListRequest>,
-) -> Answer<wire::ListSecretsResponse> {
+) -> RpcResult<wire::ListSecretsResponse> {
     let (view, secrets, users) = content::list::<SecretId, _>(api, request).await?;
-    Ok(view.answer(wire::ListSecretsResponse {
+    Ok(view.respond(wire::ListSecretsResponse {
         secrets,
         index: view.index(),
         users,
     }))
 }
 
-pub(super) async fn get(api: &Api, request: Request<wire::GetRequest>) -> Answer<wire::Secret> {
-    let asked = request.into_inner();
-    let view = api.view(Freshness::of(asked.stale)).await?;
-    let secret = refs::content::<SecretId>(&view.state, &asked.r#ref)?;
-    Ok(view.answer(secret.as_ref().into()))
+pub(super) async fn get(api: &Api, request: Request<wire::GetRequest>) -> RpcResult<wire::Secret> {
+    let request = request.into_inner();
+    let view = api.view(ReadConsistency::from_stale_flag(request.stale)).await?;
+    let secret = refs::content::<SecretId>(&view.state, &request.r#ref)?;
+    Ok(view.respond(secret.as_ref().into()))
 }

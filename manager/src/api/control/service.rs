@@ -2,25 +2,25 @@
 
 use std::sync::Arc;
 
-use shoal_core::plan::Plan;
+use shoal_core::plan::PlanContext;
 use shoal_core::service::revise::{self, ReviseError, RollbackScope};
 use shoal_core::service::steer;
-use shoal_core::service::{Planned, doubts};
+use shoal_core::service::{ServicePlan, admission_warnings};
 use shoal_core::state::{Group, ObjectKey, State};
 use shoal_proto::id::ServiceId;
 use shoal_proto::level;
-use shoal_proto::object::Kind;
-use shoal_proto::service::{Mode, Revision, Service, ServiceSpec};
-use shoal_proto::update::Steering;
-use shoal_proto::wire::{self, Invalid};
+use shoal_proto::object::ObjectKind;
+use shoal_proto::service::{SchedulingMode, Revision, Service, ServiceSpec};
+use shoal_proto::update::RolloutAction;
+use shoal_proto::wire::{self, InvalidField};
 use tonic::{Request, Response, Status};
 
-use super::volume_found::{self, Found};
-use super::{Answer, registry, taken_ports};
-use crate::api::fault::refused;
+use super::volume_found::{self, DiscoveredVolumes};
+use super::{RpcResult, registry, taken_ports};
+use crate::api::fault::from_rejection;
 use crate::api::filters::Filters;
-use crate::api::read::{Freshness, View};
-use crate::api::write::{Intent, Outcome, check_version, client_level, keep_newer_fields, open};
+use crate::api::read::{ReadConsistency, ReadView};
+use crate::api::write::{WriteContext, WriteOutcome, check_version, client_level, keep_newer_fields, split_request};
 use crate::api::{Api, refs};
 
 /// Maximum number of services in one scale request.
@@ -29,43 +29,43 @@ const SCALES_MAX: usize = 200;
 pub(super) async fn list(
     api: &Api,
     request: Request<wire::ListRequest>,
-) -> Answer<wire::ListServicesResponse> {
-    let asked = request.into_inner();
-    let filters = Filters::parse(&asked.filters, &["id", "name", "label", "mode", "stack"])?;
-    filters.only("mode", &["replicated", "global", "replicated-job", "global-job"])?;
-    let view = api.view(Freshness::of(asked.stale)).await?;
-    let fits = |service: &&Arc<Service>| {
+) -> RpcResult<wire::ListServicesResponse> {
+    let request = request.into_inner();
+    let filters = Filters::parse(&request.filters, &["id", "name", "label", "mode", "stack"])?;
+    filters.validate_values("mode", &["replicated", "global", "replicated-job", "global-job"])?;
+    let view = api.view(ReadConsistency::from_stale_flag(request.stale)).await?;
+    let is_match = |service: &&Arc<Service>| {
         service.removed_at.is_none()
-            && filters.holds_id(&service.id.text())
-            && filters.holds_name("name", &service.name)
-            && filters.holds_labels("label", &service.settings.labels)
-            && filters.holds("mode", |mode| mode == mode_name(&service.settings.mode))
-            && filters.holds("stack", |stack| {
+            && filters.matches_id(&service.id.text())
+            && filters.matches_name("name", &service.name)
+            && filters.matches_labels("label", &service.settings.labels)
+            && filters.matches("mode", |mode| mode == mode_name(&service.settings.mode))
+            && filters.matches("stack", |stack| {
                 stack == refs::stack_name(&view.state, service.stack)
             })
     };
     let services = view
         .state
         .services()
-        .filter(fits)
+        .filter(is_match)
         .map(|service| row(&view, service))
         .collect();
-    Ok(view.answer(wire::ListServicesResponse {
+    Ok(view.respond(wire::ListServicesResponse {
         services,
         index: view.index(),
     }))
 }
 
-const fn mode_name(mode: &Mode) -> &'static str {
+const fn mode_name(mode: &SchedulingMode) -> &'static str {
     match mode {
-        Mode::Replicated { .. } => "replicated",
-        Mode::Global => "global",
-        Mode::ReplicatedJob { .. } => "replicated-job",
-        Mode::GlobalJob => "global-job",
+        SchedulingMode::Replicated { .. } => "replicated",
+        SchedulingMode::Global => "global",
+        SchedulingMode::ReplicatedJob { .. } => "replicated-job",
+        SchedulingMode::GlobalJob => "global-job",
     }
 }
 
-fn row(view: &View, service: &Arc<Service>) -> wire::ServiceRow {
+fn row(view: &ReadView, service: &Arc<Service>) -> wire::ServiceRow {
     let (state, status) = (&view.state, view.status().service(service));
     let template = state
         .revision(service.revision)
@@ -93,10 +93,10 @@ fn row(view: &View, service: &Arc<Service>) -> wire::ServiceRow {
     }
 }
 
-pub(super) async fn get(api: &Api, request: Request<wire::GetRequest>) -> Answer<wire::ServiceDetail> {
-    let asked = request.into_inner();
-    let view = api.view(Freshness::of(asked.stale)).await?;
-    let service = refs::service_or_removed(&view.state, &asked.r#ref)?;
+pub(super) async fn get(api: &Api, request: Request<wire::GetRequest>) -> RpcResult<wire::ServiceDetail> {
+    let request = request.into_inner();
+    let view = api.view(ReadConsistency::from_stale_flag(request.stale)).await?;
+    let service = refs::service_or_removed(&view.state, &request.r#ref)?;
     let revision = |id| {
         view.state
             .revision(id)
@@ -108,72 +108,72 @@ pub(super) async fn get(api: &Api, request: Request<wire::GetRequest>) -> Answer
         previous_revision: service.previous_revision.and_then(revision),
         index: view.index(),
     };
-    Ok(view.answer(detail))
+    Ok(view.respond(detail))
 }
 
 pub(super) async fn revisions(
     api: &Api,
     request: Request<wire::GetRequest>,
-) -> Answer<wire::ListRevisionsResponse> {
-    let asked = request.into_inner();
-    let view = api.view(Freshness::of(asked.stale)).await?;
-    let service = refs::service_or_removed(&view.state, &asked.r#ref)?;
+) -> RpcResult<wire::ListRevisionsResponse> {
+    let request = request.into_inner();
+    let view = api.view(ReadConsistency::from_stale_flag(request.stale)).await?;
+    let service = refs::service_or_removed(&view.state, &request.r#ref)?;
     let revisions = view
         .state
         .revisions_of(service.id)
         .map(|revision| revision.as_ref().into())
         .collect();
-    Ok(view.answer(wire::ListRevisionsResponse { revisions }))
+    Ok(view.respond(wire::ListRevisionsResponse { revisions }))
 }
 
-fn read_spec(spec: Option<wire::ServiceSpec>) -> Result<ServiceSpec, Invalid> {
-    let spec = spec.ok_or_else(|| Invalid::new("spec", "is missing"))?;
+fn parse_spec(spec: Option<wire::ServiceSpec>) -> Result<ServiceSpec, InvalidField> {
+    let spec = spec.ok_or_else(|| InvalidField::new("spec", "is missing"))?;
     ServiceSpec::try_from(spec).map_err(|error| error.within("spec"))
 }
 
 pub(super) async fn create(
     api: &Api,
     request: Request<wire::CreateServiceRequest>,
-) -> Answer<wire::ServiceWritten> {
-    let (caller, asked) = open(request)?;
-    let spec = read_spec(asked.spec)?;
-    let intent = Intent::new(
+) -> RpcResult<wire::ServiceWritten> {
+    let (caller, request) = split_request(request)?;
+    let spec = parse_spec(request.spec)?;
+    let intent = WriteContext::new(
         &caller,
-        &asked.request_id,
+        &request.request_id,
         format!("service create {}", spec.name),
     )?
-    .only_planned_if(asked.dry_run);
+    .with_dry_run(request.dry_run);
     let writer = intent.writer();
-    let volumes = volume_found::look(api, std::slice::from_ref(&spec), &[]).await?;
-    let taken = match asked.dry_run {
+    let volumes = volume_found::discover(api, std::slice::from_ref(&spec), &[]).await?;
+    let port_warnings = match request.dry_run {
         true => Vec::new(),
-        false => taken(api, &spec).await,
+        false => port_warnings(api, &spec).await,
     };
     let outcome = api
         .write(&intent, |plan| {
-            let planned = revise::create(&mut plan.by(&writer), spec.clone(), None).map_err(refused)?;
+            let planned = revise::create(&mut plan.revise_as(&writer), spec.clone(), None).map_err(from_rejection)?;
             let mut group = planned.group;
             volumes.adopt(plan, &mut group);
-            registry::keep(&mut group, plan.state, asked.credential.as_ref())?;
+            registry::store_credential(&mut group, plan.state, request.credential.as_ref())?;
             Ok(group)
         })
         .await?;
-    if asked.dry_run {
+    if request.dry_run {
         return Ok(Response::new(wire::ServiceWritten::default()));
     }
-    warned(written(&outcome, None), taken)
+    with_warnings(to_response(&outcome, None), port_warnings)
 }
 
 /// Returns warnings for newly published ports that are already in use on a node.
-async fn taken(api: &Api, spec: &ServiceSpec) -> Vec<String> {
+async fn port_warnings(api: &Api, spec: &ServiceSpec) -> Vec<String> {
     let state = api.inner.machine.state();
     taken_ports::warnings(api, &state, std::slice::from_ref(spec)).await
 }
 
-fn warned(answer: Answer<wire::ServiceWritten>, warnings: Vec<String>) -> Answer<wire::ServiceWritten> {
-    let mut answer = answer?;
-    answer.get_mut().warnings.extend(warnings);
-    Ok(answer)
+fn with_warnings(response: RpcResult<wire::ServiceWritten>, warnings: Vec<String>) -> RpcResult<wire::ServiceWritten> {
+    let mut response = response?;
+    response.get_mut().warnings.extend(warnings);
+    Ok(response)
 }
 
 fn stored_spec(state: &State, reference: &str) -> Option<wire::ServiceSpec> {
@@ -188,57 +188,57 @@ fn stored_spec(state: &State, reference: &str) -> Option<wire::ServiceSpec> {
 pub(super) async fn update(
     api: &Api,
     request: Request<wire::UpdateServiceRequest>,
-) -> Answer<wire::ServiceWritten> {
+) -> RpcResult<wire::ServiceWritten> {
     let level = client_level(&request);
-    let (caller, mut asked) = open(request)?;
+    let (caller, mut request) = split_request(request)?;
     if level < level::CURRENT
-        && let Some(stored) = stored_spec(&api.inner.machine.state(), &asked.r#ref)
+        && let Some(stored) = stored_spec(&api.inner.machine.state(), &request.r#ref)
     {
-        asked.spec = asked
+        request.spec = request
             .spec
             .map(|spec| keep_newer_fields(&stored, spec, level))
             .transpose()?;
     }
-    let spec = read_spec(asked.spec)?;
-    let intent = Intent::new(
+    let spec = parse_spec(request.spec)?;
+    let intent = WriteContext::new(
         &caller,
-        &asked.request_id,
+        &request.request_id,
         format!("service update {}", spec.name),
     )?
-    .only_planned_if(asked.dry_run);
-    let taken = taken(api, &spec).await;
-    let found = Findings {
-        credential: asked.credential.as_ref(),
-        volumes: volume_found::look(api, std::slice::from_ref(&spec), &[]).await?,
+    .with_dry_run(request.dry_run);
+    let port_warnings = port_warnings(api, &spec).await;
+    let side_writes = SideWrites {
+        credential: request.credential.as_ref(),
+        volumes: volume_found::discover(api, std::slice::from_ref(&spec), &[]).await?,
     };
-    let changed = change(
+    let changed = revise_service(
         api,
         &intent,
-        (&asked.r#ref, asked.version),
-        &found,
-        |asking, id| revise::update(asking, id, spec.clone()),
+        (&request.r#ref, request.version),
+        &side_writes,
+        |context, id| revise::update(context, id, spec.clone()),
     );
-    warned(changed.await, taken)
+    with_warnings(changed.await, port_warnings)
 }
 
 pub(super) async fn rollback(
     api: &Api,
     request: Request<wire::RollbackServiceRequest>,
-) -> Answer<wire::ServiceWritten> {
-    let (caller, asked) = open(request)?;
-    let intent = Intent::new(
+) -> RpcResult<wire::ServiceWritten> {
+    let (caller, request) = split_request(request)?;
+    let intent = WriteContext::new(
         &caller,
-        &asked.request_id,
-        format!("service rollback {}", asked.r#ref),
+        &request.request_id,
+        format!("service rollback {}", request.r#ref),
     )?;
-    let to = (asked.to_revision != 0).then_some(asked.to_revision);
-    let scope = scope(asked.settings);
-    change(
+    let to = (request.to_revision != 0).then_some(request.to_revision);
+    let scope = scope(request.settings);
+    revise_service(
         api,
         &intent,
-        (&asked.r#ref, asked.version),
-        &Findings::default(),
-        |asking, id| revise::rollback(asking, id, to, scope),
+        (&request.r#ref, request.version),
+        &SideWrites::default(),
+        |context, id| revise::rollback(context, id, to, scope),
     )
     .await
 }
@@ -246,82 +246,82 @@ pub(super) async fn rollback(
 /// Converts a request's `settings` flag to a rollback scope.
 pub(super) const fn scope(settings: bool) -> RollbackScope {
     if settings {
-        RollbackScope::ContentAndSettings
+        RollbackScope::TemplateAndSettings
     } else {
-        RollbackScope::Content
+        RollbackScope::Template
     }
 }
 
 pub(super) async fn steer(
     api: &Api,
     request: Request<wire::SteerServiceRequest>,
-) -> Answer<wire::ServiceWritten> {
-    let (caller, asked) = open(request)?;
-    let known = wire::Steering::try_from(asked.steering);
-    let word = known.map(Steering::from).map_err(|_unknown| {
-        let why = format!("{} is no word that this version knows", asked.steering);
-        Invalid::new("steering", why)
+) -> RpcResult<wire::ServiceWritten> {
+    let (caller, request) = split_request(request)?;
+    let parsed = wire::Steering::try_from(request.steering);
+    let action_kind = parsed.map(RolloutAction::from).map_err(|_unknown| {
+        let reason = format!("{} is no word that this version knows", request.steering);
+        InvalidField::new("steering", reason)
     })?;
-    let action = format!("service update --{word} {}", asked.r#ref);
-    let intent = Intent::new(&caller, &asked.request_id, action)?;
-    change(
+    let action = format!("service update --{action_kind} {}", request.r#ref);
+    let intent = WriteContext::new(&caller, &request.request_id, action)?;
+    revise_service(
         api,
         &intent,
-        (&asked.r#ref, 0),
-        &Findings::default(),
-        |asking, id| steer::steer(asking, id, word),
+        (&request.r#ref, 0),
+        &SideWrites::default(),
+        |context, id| steer::apply_rollout_action(context, id, action_kind),
     )
     .await
 }
 
-pub(super) async fn remove(api: &Api, request: Request<wire::RemoveRequest>) -> Answer<wire::Done> {
-    let (caller, asked) = open(request)?;
-    let intent = Intent::new(&caller, &asked.request_id, format!("service rm {}", asked.r#ref))?;
+pub(super) async fn remove(api: &Api, request: Request<wire::RemoveRequest>) -> RpcResult<wire::Done> {
+    let (caller, request) = split_request(request)?;
+    let intent = WriteContext::new(&caller, &request.request_id, format!("service rm {}", request.r#ref))?;
     let writer = intent.writer();
     let outcome = api
         .write(&intent, |plan| {
-            let service = refs::service(plan.state, &asked.r#ref)?;
-            revise::remove(&mut plan.by(&writer), service.id)
+            let service = refs::service(plan.state, &request.r#ref)?;
+            revise::remove(&mut plan.revise_as(&writer), service.id)
                 .map(|planned| planned.group)
-                .map_err(refused)
+                .map_err(from_rejection)
         })
         .await?;
-    Ok(Response::new(outcome.done()))
+    Ok(Response::new(outcome.to_done()))
 }
 
-pub(super) async fn scale(api: &Api, request: Request<wire::ScaleServicesRequest>) -> Answer<wire::Done> {
-    let (caller, asked) = open(request)?;
-    if asked.scales.is_empty() || asked.scales.len() > SCALES_MAX {
-        let why = format!("{} services: 1 to {SCALES_MAX} at once", asked.scales.len());
-        return Err(Invalid::new("scales", why).into());
+pub(super) async fn scale(api: &Api, request: Request<wire::ScaleServicesRequest>) -> RpcResult<wire::Done> {
+    let (caller, request) = split_request(request)?;
+    if request.scales.is_empty() || request.scales.len() > SCALES_MAX {
+        let reason = format!("{} services: 1 to {SCALES_MAX} at once", request.scales.len());
+        return Err(InvalidField::new("scales", reason).into());
     }
-    let named: Vec<String> = asked
+    let named: Vec<String> = request
         .scales
         .iter()
-        .map(|one| format!("{}={}", one.r#ref, one.replicas))
+        .map(|entry| format!("{}={}", entry.r#ref, entry.replicas))
         .collect();
-    let intent = Intent::new(
+    let intent = WriteContext::new(
         &caller,
-        &asked.request_id,
+        &request.request_id,
         format!("service scale {}", named.join(" ")),
     )?;
     let writer = intent.writer();
     let outcome = api
-        .write(&intent, |plan| scaled(plan, &asked.scales, &writer))
+        .write(&intent, |plan| plan_scaling(plan, &request.scales, &writer))
         .await?;
-    Ok(Response::new(outcome.done()))
+    Ok(Response::new(outcome.to_done()))
 }
 
-fn scaled(plan: &mut Plan<'_>, scales: &[wire::Scale], writer: &str) -> Result<Group, Status> {
+fn plan_scaling(plan: &mut PlanContext<'_>, scales: &[wire::Scale], writer: &str) -> Result<Group, Status> {
     let mut all = Group::new();
     let mut seen = Vec::new();
-    for one in scales {
-        let service = refs::service(plan.state, &one.r#ref)?;
+    for entry in scales {
+        let service = refs::service(plan.state, &entry.r#ref)?;
         if seen.contains(&service.id) {
-            return Err(Invalid::new("scales", format!("service {} is named twice", service.name)).into());
+            return Err(InvalidField::new("scales", format!("service {} is named twice", service.name)).into());
         }
         seen.push(service.id);
-        let planned = revise::scale(&mut plan.by(writer), service.id, one.replicas).map_err(refused)?;
+        let planned = revise::scale(&mut plan.revise_as(writer), service.id, entry.replicas).map_err(from_rejection)?;
         all.guards.extend(planned.group.guards);
         all.changes.extend(planned.group.changes);
     }
@@ -330,48 +330,48 @@ fn scaled(plan: &mut Plan<'_>, scales: &[wire::Scale], writer: &str) -> Result<G
 
 /// Records that are written in the same transaction as a service change.
 #[derive(Default)]
-struct Findings<'a> {
+struct SideWrites<'a> {
     credential: Option<&'a wire::RegistryCredential>,
-    volumes: Found,
+    volumes: DiscoveredVolumes,
 }
 
 /// Applies `revise` to one service. Fails unless the service is at `version`; 0 matches any version.
-async fn change(
+async fn revise_service(
     api: &Api,
-    intent: &Intent,
-    (wanted, version): (&str, u64),
-    found: &Findings<'_>,
-    mut revise: impl FnMut(&mut revise::Request<'_>, ServiceId) -> Result<Planned, ReviseError> + Send,
-) -> Answer<wire::ServiceWritten> {
+    intent: &WriteContext,
+    (reference, version): (&str, u64),
+    side_writes: &SideWrites<'_>,
+    mut revise: impl FnMut(&mut revise::ReviseRequest<'_>, ServiceId) -> Result<ServicePlan, ReviseError> + Send,
+) -> RpcResult<wire::ServiceWritten> {
     let writer = intent.writer();
-    let mut meant = None;
+    let mut service_id = None;
     let outcome = api
         .write(intent, |plan| {
-            let service = refs::service(plan.state, wanted)?;
+            let service = refs::service(plan.state, reference)?;
             check_version(
                 &format!("service {}", service.name),
                 version,
                 service.meta.version,
             )?;
-            meant = Some(service.id);
-            let planned = revise(&mut plan.by(&writer), service.id).map_err(refused)?;
+            service_id = Some(service.id);
+            let planned = revise(&mut plan.revise_as(&writer), service.id).map_err(from_rejection)?;
             let mut group = planned.group;
-            found.volumes.adopt(plan, &mut group);
-            registry::keep(&mut group, plan.state, found.credential)?;
+            side_writes.volumes.adopt(plan, &mut group);
+            registry::store_credential(&mut group, plan.state, side_writes.credential)?;
             Ok(group)
         })
         .await?;
-    written(&outcome, meant)
+    to_response(&outcome, service_id)
 }
 
-fn written(outcome: &Outcome, meant: Option<ServiceId>) -> Answer<wire::ServiceWritten> {
+fn to_response(outcome: &WriteOutcome, service_id: Option<ServiceId>) -> RpcResult<wire::ServiceWritten> {
     let wrote = outcome
-        .first(Kind::Service)
-        .and_then(|written| match written.key {
-            ObjectKey::Service(id) => Some((id, written.version)),
+        .first(ObjectKind::Service)
+        .and_then(|object| match object.key {
+            ObjectKey::Service(id) => Some((id, object.version)),
             _ => None,
         });
-    let (id, version) = match (wrote, meant) {
+    let (id, version) = match (wrote, service_id) {
         (Some((id, version)), _) => (id, Some(version)),
         (None, Some(id)) => (id, None),
         (None, None) => return Err(Status::internal("the write of a service wrote none")),
@@ -380,7 +380,7 @@ fn written(outcome: &Outcome, meant: Option<ServiceId>) -> Answer<wire::ServiceW
     let revision = service.and_then(|service| outcome.state.revision(service.revision));
     let warnings = service
         .zip(revision)
-        .map(|(service, revision)| doubts(&outcome.state, &service.settings, &revision.template));
+        .map(|(service, revision)| admission_warnings(&outcome.state, &service.settings, &revision.template));
     Ok(Response::new(wire::ServiceWritten {
         id: id.to_string(),
         version: version

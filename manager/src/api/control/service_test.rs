@@ -1,15 +1,15 @@
 //! Tests of service rows on a state that the leader has not reconciled yet.
 
 use shoal_core::ids::IdSource;
-use shoal_core::service::revise::{Request, create};
+use shoal_core::service::revise::{ReviseRequest, create};
 use shoal_core::state::{Group, Proposal, State};
 use shoal_proto::id::NodeId;
 use shoal_proto::node::{Availability, Node, NodeDescription, NodePlan, NodeState, NodeStatus};
 use shoal_proto::object::{Cause, Meta};
-use shoal_proto::service::{Mode, ServiceSpec};
+use shoal_proto::service::{SchedulingMode, ServiceSpec};
 use shoal_proto::time::Timestamp;
 
-use super::{View, row};
+use super::{ReadView, row};
 
 fn node(id: NodeId, availability: Availability) -> Group {
     let mut group = Group::new();
@@ -30,7 +30,7 @@ fn node(id: NodeId, availability: Availability) -> Group {
 }
 
 #[test]
-fn a_new_service_on_every_node_wants_a_task_on_each_that_takes_one() {
+fn new_global_service_desires_one_task_per_active_node() {
     let (mut state, mut ids, now) = (
         State::default(),
         IdSource::from_seed(1),
@@ -43,8 +43,8 @@ fn a_new_service_on_every_node_wants_a_task_on_each_that_takes_one() {
         settings: Default::default(),
         template: Default::default(),
     };
-    (spec.settings.mode, spec.template.container.image) = (Mode::Global, "agent:1".to_owned());
-    let mut request = Request {
+    (spec.settings.mode, spec.template.container.image) = (SchedulingMode::Global, "agent:1".to_owned());
+    let mut request = ReviseRequest {
         state: &state,
         ids: &mut ids,
         now,
@@ -52,12 +52,12 @@ fn a_new_service_on_every_node_wants_a_task_on_each_that_takes_one() {
     };
     groups.push(create(&mut request, spec, None).unwrap().group);
     state.apply(1, &Proposal::new(now, Cause::default(), groups));
-    let view = View {
+    let view = ReadView {
         state: state.into(),
         age_ms: None,
         now,
         seen: None,
     };
-    let told = row(&view, view.state.service_named("agent").unwrap());
-    assert_eq!((told.running_tasks, told.desired_tasks), (0, 2));
+    let service_row = row(&view, view.state.service_named("agent").unwrap());
+    assert_eq!((service_row.running_tasks, service_row.desired_tasks), (0, 2));
 }

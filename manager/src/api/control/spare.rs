@@ -3,27 +3,27 @@
 
 use std::sync::Arc;
 
-use shoal_core::simulate::spare::{Spare, spare};
+use shoal_core::simulate::spare::{SpareCapacity, check_spare_capacity};
 use shoal_proto::wire;
 use tonic::Status;
 
 use crate::api::Api;
-use crate::api::read::View;
+use crate::api::read::ReadView;
 
-pub(super) async fn ask(api: &Api, view: &View) -> Result<wire::Spare, Status> {
+pub(super) async fn check(api: &Api, view: &ReadView) -> Result<wire::Spare, Status> {
     let (state, now) = (Arc::clone(&view.state), api.inner.leader.now());
-    let found = tokio::task::spawn_blocking(move || spare(&state, now)).await;
-    let found = found.map_err(|error| Status::internal(error.to_string()))?;
-    Ok(message(view, found))
+    let result = tokio::task::spawn_blocking(move || check_spare_capacity(&state, now)).await;
+    let result = result.map_err(|error| Status::internal(error.to_string()))?;
+    Ok(message(view, result))
 }
 
-fn message(view: &View, found: Spare) -> wire::Spare {
+fn message(view: &ReadView, result: SpareCapacity) -> wire::Spare {
     let mut message = wire::Spare {
-        nodes: found.nodes as u64,
-        checked: found.checked as u64,
+        nodes: result.nodes as u64,
+        checked: result.checked as u64,
         ..wire::Spare::default()
     };
-    if let Some(loss) = found.loss {
+    if let Some(loss) = result.loss {
         let service = view.state.service(loss.service);
         message.service_name = service.map(|service| service.name.clone()).unwrap_or_default();
         message.service_id = loss.service.to_string();
@@ -31,7 +31,7 @@ fn message(view: &View, found: Spare) -> wire::Spare {
         message.hostname = loss.node_name;
         message.task_name = loss.task_name;
         message.reason = loss.reason;
-        message.bound = loss.is_bound;
+        message.bound = loss.is_pinned;
     }
     message
 }

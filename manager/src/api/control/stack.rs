@@ -2,114 +2,114 @@
 
 use std::sync::Arc;
 
-use shoal_core::plan::{Done, Plan};
-use shoal_core::service::doubts;
-use shoal_core::service::stop::Presence;
-use shoal_core::stack::answer::{StackChange, StackDeployed};
-use shoal_core::stack::deploy::{Prune, StackOrder};
-use shoal_core::stack::rollback::{Motive, RollbackOrder};
-use shoal_core::stack::{self, Asker, StackPlan, Telling, live_services};
-use shoal_core::state::{ObjectKey, State, Written};
+use shoal_core::plan::{ChangeKind, PlanContext};
+use shoal_core::service::admission_warnings;
+use shoal_core::service::stop::RunState;
+use shoal_core::stack::answer::{StackChange, StackResponse};
+use shoal_core::stack::deploy::{Prune, DeployRequest};
+use shoal_core::stack::rollback::{RollbackCause, StackRollbackRequest};
+use shoal_core::stack::{self, StackCaller, StackPlan, RequestMode, live_services};
+use shoal_core::state::{ObjectKey, State, WriteResult};
 use shoal_proto::stack::{Stack, StackSpec};
-use shoal_proto::wire::{self, Invalid};
+use shoal_proto::wire::{self, InvalidField};
 use tonic::{Request, Response, Status};
 
 use super::network::check_mtu;
 use super::service::scope;
-use super::{Answer, host_paths, registry, stack_answer, stack_places, taken_ports, volume_found};
-use crate::api::fault::refused;
+use super::{RpcResult, host_paths, registry, stack_answer, stack_places, taken_ports, volume_found};
+use crate::api::fault::from_rejection;
 use crate::api::filters::Filters;
-use crate::api::read::Freshness;
-use crate::api::write::{Intent, Outcome, open};
+use crate::api::read::ReadConsistency;
+use crate::api::write::{WriteContext, WriteOutcome, split_request};
 use crate::api::{Api, refs};
 
-pub(super) async fn list(api: &Api, request: Request<wire::ListRequest>) -> Answer<wire::ListStacksResponse> {
-    let asked = request.into_inner();
-    let filters = Filters::parse(&asked.filters, &["id", "name"])?;
-    let view = api.view(Freshness::of(asked.stale)).await?;
-    let fits = |stack: &&Arc<Stack>| {
+pub(super) async fn list(api: &Api, request: Request<wire::ListRequest>) -> RpcResult<wire::ListStacksResponse> {
+    let request = request.into_inner();
+    let filters = Filters::parse(&request.filters, &["id", "name"])?;
+    let view = api.view(ReadConsistency::from_stale_flag(request.stale)).await?;
+    let is_match = |stack: &&Arc<Stack>| {
         stack.removed_at.is_none()
-            && filters.holds_id(&stack.id.text())
-            && filters.holds_name("name", &stack.name)
+            && filters.matches_id(&stack.id.text())
+            && filters.matches_name("name", &stack.name)
     };
-    let stacks = view.state.stacks().filter(fits);
+    let stacks = view.state.stacks().filter(is_match);
     let stacks = stacks.map(|stack| wire::StackRow {
         stack: Some(stack.as_ref().into()),
         services: live_services(&view.state, stack.id).len() as u64,
         health: Some(view.status().stack(stack).into()),
     });
     let stacks = stacks.collect();
-    Ok(view.answer(wire::ListStacksResponse { stacks }))
+    Ok(view.respond(wire::ListStacksResponse { stacks }))
 }
 
-pub(super) async fn get(api: &Api, request: Request<wire::GetRequest>) -> Answer<wire::Stack> {
-    let asked = request.into_inner();
-    let view = api.view(Freshness::of(asked.stale)).await?;
-    let stack = refs::stack_or_removed(&view.state, &asked.r#ref)?;
-    Ok(view.answer(stack.as_ref().into()))
+pub(super) async fn get(api: &Api, request: Request<wire::GetRequest>) -> RpcResult<wire::Stack> {
+    let request = request.into_inner();
+    let view = api.view(ReadConsistency::from_stale_flag(request.stale)).await?;
+    let stack = refs::stack_or_removed(&view.state, &request.r#ref)?;
+    Ok(view.respond(stack.as_ref().into()))
 }
 
 pub(super) async fn deploy(
     api: &Api,
     request: Request<wire::DeployStackRequest>,
-) -> Answer<wire::StackDeployed> {
-    let (caller, asked) = open(request)?;
-    let spec = asked.spec.ok_or_else(|| Invalid::new("spec", "is missing"))?;
+) -> RpcResult<wire::StackDeployed> {
+    let (caller, request) = split_request(request)?;
+    let spec = request.spec.ok_or_else(|| InvalidField::new("spec", "is missing"))?;
     let spec = StackSpec::try_from(spec).map_err(|error| error.within("spec"))?;
-    let intent = Intent::new(&caller, &asked.request_id, format!("stack deploy {}", spec.name))?
-        .only_planned_if(asked.dry_run);
+    let intent = WriteContext::new(&caller, &request.request_id, format!("stack deploy {}", spec.name))?
+        .with_dry_run(request.dry_run);
     let writer = intent.writer();
-    let order = StackOrder {
+    let command = DeployRequest {
         spec: &spec,
-        prune: if asked.prune {
+        prune: if request.prune {
             Prune::Services
         } else {
             Prune::Nothing
         },
-        asker: asker(&intent, &writer, asked.dry_run),
+        caller: stack_caller(&intent, &writer, request.dry_run),
     };
     let state = api.inner.machine.state();
-    let made = spec.networks.iter();
-    let made: Vec<_> = made
-        .filter(|one| state.network_named(&one.name).is_none())
+    let new_networks = spec.networks.iter();
+    let new_networks: Vec<_> = new_networks
+        .filter(|network| state.network_named(&network.name).is_none())
         .collect();
-    check_mtu(api, &made).await?;
-    let taken = taken_ports::warnings(api, &state, &spec.services).await;
-    let volumes = volume_found::look(api, &spec.services, &asked.external_volumes).await?;
-    let mut tried = None;
-    let mut answer = carry_out(api, &intent, &spec.name, |plan| {
-        check_revision(plan.state, &spec.name, asked.if_revision)?;
-        let mut planned = stack::deploy::deploy(plan, &order).map_err(refused)?;
+    check_mtu(api, &new_networks).await?;
+    let port_warnings = taken_ports::warnings(api, &state, &spec.services).await;
+    let volumes = volume_found::discover(api, &spec.services, &request.external_volumes).await?;
+    let mut dry_run_plan = None;
+    let mut response = commit_plan(api, &intent, &spec.name, |plan| {
+        check_revision(plan.state, &spec.name, request.if_revision)?;
+        let mut planned = stack::deploy::deploy(plan, &command).map_err(from_rejection)?;
         volumes.adopt(plan, &mut planned.group);
-        if asked.dry_run {
-            tried = Some((plan.state.clone(), planned.group.clone()));
+        if request.dry_run {
+            dry_run_plan = Some((plan.state.clone(), planned.group.clone()));
         }
-        for credential in &asked.credentials {
-            registry::keep(&mut planned.group, plan.state, Some(credential))?;
+        for credential in &request.credentials {
+            registry::store_credential(&mut planned.group, plan.state, Some(credential))?;
         }
         Ok(planned)
     })
     .await
-    .map_err(|status| overtaken(api, &state, &spec.name, status))?;
+    .map_err(|status| explain_deploy_race(api, &state, &spec.name, status))?;
     let state = api.inner.machine.state();
-    let missing = host_paths::missing(api, &state, &spec.services).await;
-    let doubtful = spec.services.iter().flat_map(|service| {
-        let doubts = doubts(&state, &service.settings, &service.template);
-        doubts
+    let missing = host_paths::missing_path_warnings(api, &state, &spec.services).await;
+    let spec_warnings = spec.services.iter().flat_map(|service| {
+        let messages = admission_warnings(&state, &service.settings, &service.template);
+        messages
             .into_iter()
-            .map(|doubt| format!("service {}: {doubt}", service.name))
+            .map(|message| format!("service {}: {message}", service.name))
     });
-    let warnings = doubtful.chain(missing).chain(taken);
-    answer.get_mut().warnings.extend(warnings);
-    if let Some((state, group)) = tried {
-        stack_places::tell(api, (state, group), answer.get_mut()).await?;
+    let warnings = spec_warnings.chain(missing).chain(port_warnings);
+    response.get_mut().warnings.extend(warnings);
+    if let Some((state, group)) = dry_run_plan {
+        stack_places::add_predictions(api, (state, group), response.get_mut()).await?;
     }
-    Ok(answer)
+    Ok(response)
 }
 
 /// Replaces the name conflict of two concurrent first deploys of a stack with an error that explains the
 /// race. Returns other errors unchanged.
-fn overtaken(api: &Api, before: &State, stack: &str, status: Status) -> Status {
+fn explain_deploy_race(api: &Api, before: &State, stack: &str, status: Status) -> Status {
     let is_new =
         before.stack_named(stack).is_none() && api.inner.machine.state().stack_named(stack).is_some();
     if !is_new || status.code() != tonic::Code::AlreadyExists {
@@ -122,12 +122,12 @@ fn overtaken(api: &Api, before: &State, stack: &str, status: Status) -> Status {
 
 /// Implements `--if-revision`: fails if the stack's latest revision is not the one that the plan was made
 /// for.
-fn check_revision(state: &State, stack: &str, wanted: Option<u64>) -> Result<(), Status> {
+fn check_revision(state: &State, stack: &str, expected: Option<u64>) -> Result<(), Status> {
     let newest = state.stack_named(stack).and_then(|stack| stack.revisions.last());
     let newest = newest.map_or(0, |revision| revision.number);
-    match wanted {
-        Some(wanted) if wanted != newest => Err(Status::out_of_range(format!(
-            "the plan is stale: it was made of revision {wanted} of stack {stack}, which is at revision {newest} now"
+    match expected {
+        Some(expected) if expected != newest => Err(Status::out_of_range(format!(
+            "the plan is stale: it was made of revision {expected} of stack {stack}, which is at revision {newest} now"
         ))),
         _ => Ok(()),
     }
@@ -136,20 +136,20 @@ fn check_revision(state: &State, stack: &str, wanted: Option<u64>) -> Result<(),
 pub(super) async fn rollback(
     api: &Api,
     request: Request<wire::RollbackStackRequest>,
-) -> Answer<wire::StackDeployed> {
-    let (caller, asked) = open(request)?;
-    let what = format!("stack rollback {}", asked.r#ref);
-    let intent = Intent::new(&caller, &asked.request_id, what)?.only_planned_if(asked.dry_run);
+) -> RpcResult<wire::StackDeployed> {
+    let (caller, request) = split_request(request)?;
+    let action = format!("stack rollback {}", request.r#ref);
+    let intent = WriteContext::new(&caller, &request.request_id, action)?.with_dry_run(request.dry_run);
     let writer = intent.writer();
-    carry_out(api, &intent, &asked.r#ref, |plan| {
-        let stack = refs::stack(plan.state, &asked.r#ref)?;
-        let order = RollbackOrder {
+    commit_plan(api, &intent, &request.r#ref, |plan| {
+        let stack = refs::stack(plan.state, &request.r#ref)?;
+        let command = StackRollbackRequest {
             stack: &stack,
-            to: asked.to_revision,
-            motive: Motive::Asked(scope(asked.settings)),
-            asker: asker(&intent, &writer, asked.dry_run),
+            to: request.to_revision,
+            cause: RollbackCause::Requested(scope(request.settings)),
+            caller: stack_caller(&intent, &writer, request.dry_run),
         };
-        stack::rollback::rollback(plan, &order).map_err(refused)
+        stack::rollback::rollback(plan, &command).map_err(from_rejection)
     })
     .await
 }
@@ -157,75 +157,75 @@ pub(super) async fn rollback(
 pub(super) async fn restart(
     api: &Api,
     request: Request<wire::RestartStackRequest>,
-) -> Answer<wire::StackDeployed> {
-    let (caller, asked) = open(request)?;
-    let what = format!("stack restart {}", asked.r#ref);
-    let intent = Intent::new(&caller, &asked.request_id, what)?;
+) -> RpcResult<wire::StackDeployed> {
+    let (caller, request) = split_request(request)?;
+    let action = format!("stack restart {}", request.r#ref);
+    let intent = WriteContext::new(&caller, &request.request_id, action)?;
     let writer = intent.writer();
-    let asker = asker(&intent, &writer, false);
-    carry_out(api, &intent, &asked.r#ref, |plan| {
-        let stack = refs::stack(plan.state, &asked.r#ref)?;
-        stack::rollback::restart(plan, (&stack, &asked.services), asker).map_err(refused)
+    let stack_caller = stack_caller(&intent, &writer, false);
+    commit_plan(api, &intent, &request.r#ref, |plan| {
+        let stack = refs::stack(plan.state, &request.r#ref)?;
+        stack::rollback::restart(plan, (&stack, &request.services), stack_caller).map_err(from_rejection)
     })
     .await
 }
 
-pub(super) async fn stop(api: &Api, request: Request<wire::StopStackRequest>) -> Answer<wire::StackDeployed> {
-    let (caller, asked) = open(request)?;
-    let (verb, presence) = match asked.start {
-        true => ("start", Presence::Started),
-        false => ("stop", Presence::Stopped),
+pub(super) async fn stop(api: &Api, request: Request<wire::StopStackRequest>) -> RpcResult<wire::StackDeployed> {
+    let (caller, request) = split_request(request)?;
+    let (verb, presence) = match request.start {
+        true => ("start", RunState::Started),
+        false => ("stop", RunState::Stopped),
     };
-    let intent = Intent::new(
+    let intent = WriteContext::new(
         &caller,
-        &asked.request_id,
-        format!("stack {verb} {}", asked.r#ref),
+        &request.request_id,
+        format!("stack {verb} {}", request.r#ref),
     )?;
     let writer = intent.writer();
-    let asker = asker(&intent, &writer, false);
-    carry_out(api, &intent, &asked.r#ref, |plan| {
-        let stack = refs::stack(plan.state, &asked.r#ref)?;
-        stack::stop::stop(plan, (&stack, &asked.services), presence, asker).map_err(refused)
+    let stack_caller = stack_caller(&intent, &writer, false);
+    commit_plan(api, &intent, &request.r#ref, |plan| {
+        let stack = refs::stack(plan.state, &request.r#ref)?;
+        stack::stop::stop(plan, (&stack, &request.services), presence, stack_caller).map_err(from_rejection)
     })
     .await
 }
 
-fn asker<'a>(intent: &'a Intent, writer: &'a str, dry_run: bool) -> Asker<'a> {
-    Asker {
+fn stack_caller<'a>(intent: &'a WriteContext, writer: &'a str, dry_run: bool) -> StackCaller<'a> {
+    StackCaller {
         writer,
         cause: &intent.cause,
-        telling: if dry_run { Telling::Plan } else { Telling::Outcome },
+        mode: if dry_run { RequestMode::DryRun } else { RequestMode::Apply },
     }
 }
 
 /// Commits the plan that `make` returns, and responds with the change to each object.
-async fn carry_out(
+async fn commit_plan(
     api: &Api,
-    intent: &Intent,
+    intent: &WriteContext,
     stack: &str,
-    mut make: impl FnMut(&mut Plan<'_>) -> Result<StackPlan, Status> + Send,
-) -> Answer<wire::StackDeployed> {
-    let mut told = None;
+    mut make: impl FnMut(&mut PlanContext<'_>) -> Result<StackPlan, Status> + Send,
+) -> RpcResult<wire::StackDeployed> {
+    let mut planned_response = None;
     let outcome = api
         .write(intent, |plan| {
             let planned = make(plan)?;
-            told = Some(planned.answer);
+            planned_response = Some(planned.response);
             Ok(planned.group)
         })
         .await?;
-    let answer = match told {
-        Some(told) => told,
+    let response = match planned_response {
+        Some(planned_response) => planned_response,
         // The closure did not run, so this is a retry of a request that was already committed.
-        None => again(&outcome, stack)?,
+        None => rebuild_response(&outcome, stack)?,
     };
-    Ok(Response::new(stack_answer::deployed(answer, outcome.index)))
+    Ok(Response::new(stack_answer::deployed(response, outcome.index)))
 }
 
 /// Rebuilds the response for a retried request from the objects that the original request wrote.
-fn again(outcome: &Outcome, stack: &str) -> Result<StackDeployed, Status> {
+fn rebuild_response(outcome: &WriteOutcome, stack: &str) -> Result<StackResponse, Status> {
     let state = &outcome.state;
     let stack = refs::stack(state, stack)?;
-    let change = |written: &Written| {
+    let change = |written: &WriteResult| {
         let (name, removed) = match &written.key {
             ObjectKey::Service(id) => {
                 let service = state.service(*id)?;
@@ -236,14 +236,14 @@ fn again(outcome: &Outcome, stack: &str) -> Result<StackDeployed, Status> {
             ObjectKey::Config(id) => (&state.config(*id)?.name, false),
             _ => return None,
         };
-        let what = match (removed, written.version) {
-            (true, _) => Done::Removed,
-            (false, 1) => Done::Created,
-            (false, _) => Done::Updated,
+        let action = match (removed, written.version) {
+            (true, _) => ChangeKind::Removed,
+            (false, 1) => ChangeKind::Created,
+            (false, _) => ChangeKind::Updated,
         };
-        Some(StackChange::new(written.key.clone(), name, what))
+        Some(StackChange::new(written.key.clone(), name, action))
     };
-    Ok(StackDeployed {
+    Ok(StackResponse {
         id: stack.id,
         revision: stack.revisions.last().map_or(0, |newest| newest.number),
         changes: outcome.written.iter().filter_map(change).collect(),
@@ -252,15 +252,15 @@ fn again(outcome: &Outcome, stack: &str) -> Result<StackDeployed, Status> {
     })
 }
 
-pub(super) async fn remove(api: &Api, request: Request<wire::RemoveRequest>) -> Answer<wire::Done> {
-    let (caller, asked) = open(request)?;
-    let intent = Intent::new(&caller, &asked.request_id, format!("stack rm {}", asked.r#ref))?;
+pub(super) async fn remove(api: &Api, request: Request<wire::RemoveRequest>) -> RpcResult<wire::Done> {
+    let (caller, request) = split_request(request)?;
+    let intent = WriteContext::new(&caller, &request.request_id, format!("stack rm {}", request.r#ref))?;
     let writer = intent.writer();
     let outcome = api
         .write(&intent, |plan| {
-            let stack = refs::stack(plan.state, &asked.r#ref)?;
-            stack::remove::remove(plan, &stack, &writer).map_err(refused)
+            let stack = refs::stack(plan.state, &request.r#ref)?;
+            stack::remove::remove(plan, &stack, &writer).map_err(from_rejection)
         })
         .await?;
-    Ok(Response::new(outcome.done()))
+    Ok(Response::new(outcome.to_done()))
 }

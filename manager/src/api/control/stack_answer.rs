@@ -1,19 +1,19 @@
 //! Converts the results of stack operations to their wire types.
 
-use shoal_core::stack::answer::{SpecNames, StackChange, StackDeployed};
+use shoal_core::stack::answer::{SpecNames, StackChange, StackResponse};
 use shoal_proto::wire;
 
 use crate::api::write::id_of;
 
 /// Converts the result of a stack operation that was committed at log index `index`.
-pub(super) fn deployed(answer: StackDeployed, index: u64) -> wire::StackDeployed {
+pub(super) fn deployed(result: StackResponse, index: u64) -> wire::StackDeployed {
     wire::StackDeployed {
-        id: answer.id.to_string(),
-        revision: answer.revision,
+        id: result.id.to_string(),
+        revision: result.revision,
         index,
-        changes: answer.changes.into_iter().map(change).collect(),
-        warnings: answer.warnings,
-        names: answer.names.map(names),
+        changes: result.changes.into_iter().map(change).collect(),
+        warnings: result.warnings,
+        names: result.names.map(names),
     }
 }
 
@@ -26,7 +26,7 @@ pub(super) fn names(names: SpecNames) -> wire::SpecNames {
 }
 
 fn change(change: StackChange) -> wire::StackChange {
-    let set_back = change.set_back.into_iter().map(|drift| wire::SettingDrift {
+    let set_back = change.reverted_settings.into_iter().map(|drift| wire::SettingDrift {
         setting: drift.setting,
         writer: drift.writer,
         changed_at_ms: drift.changed_at.as_ms(),
@@ -35,10 +35,10 @@ fn change(change: StackChange) -> wire::StackChange {
         kind: change.key.kind().to_string(),
         name: change.name,
         id: id_of(&change.key),
-        what: change.what.to_string(),
+        what: change.kind.to_string(),
         before: change.before.as_ref().map(Into::into),
         after: change.after.as_ref().map(Into::into),
-        rolls: change.rolls,
+        rolls: change.replaces_tasks,
         scaled_by: change.scaled_by,
         set_back: set_back.collect(),
         digest: change

@@ -1,28 +1,28 @@
 //! Handles `GetStackRevision`: returns one stack revision with the full specs of its services.
 
-use shoal_core::stack::detail::{name, names, service};
+use shoal_core::stack::detail::{service_name, names, service};
 use shoal_core::stack::history;
 use shoal_proto::wire;
 use tonic::Request;
 
-use super::{Answer, stack_answer};
-use crate::api::fault::refused;
-use crate::api::read::Freshness;
+use super::{RpcResult, stack_answer};
+use crate::api::fault::from_rejection;
+use crate::api::read::ReadConsistency;
 use crate::api::{Api, refs};
 
-pub(super) async fn get(
+pub(crate) async fn get(
     api: &Api,
     request: Request<wire::GetStackRevisionRequest>,
-) -> Answer<wire::StackRevisionDetail> {
-    let asked = request.into_inner();
-    let view = api.view(Freshness::of(asked.stale)).await?;
-    let stack = refs::stack_or_removed(&view.state, &asked.r#ref)?;
-    let revision = history::find(&stack, asked.revision).map_err(refused)?;
+) -> RpcResult<wire::StackRevisionDetail> {
+    let request = request.into_inner();
+    let view = api.view(ReadConsistency::from_stale_flag(request.stale)).await?;
+    let stack = refs::stack_or_removed(&view.state, &request.r#ref)?;
+    let revision = history::find(&stack, request.revision).map_err(from_rejection)?;
     let (mut services, mut lost) = (Vec::new(), Vec::new());
     for id in revision.services.keys() {
         match service(&view.state, revision, *id) {
             Some(spec) => services.push(spec),
-            None => lost.push(name(&view.state, revision, *id)),
+            None => lost.push(service_name(&view.state, revision, *id)),
         }
     }
     services.sort_by(|a, b| a.name.cmp(&b.name));
@@ -38,5 +38,5 @@ pub(super) async fn get(
         names: Some(stack_answer::names(names)),
         newest,
     };
-    Ok(view.answer(detail))
+    Ok(view.respond(detail))
 }

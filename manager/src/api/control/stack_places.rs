@@ -2,43 +2,43 @@
 
 use std::collections::BTreeSet;
 
-use shoal_core::simulate::{Places, places};
+use shoal_core::simulate::{PlacementPreview, preview_placement};
 use shoal_core::state::{Group, State};
 use shoal_proto::id::ServiceId;
 use shoal_proto::wire;
 use tonic::Status;
 
-use crate::api::{Api, one_of};
+use crate::api::{Api, try_acquire};
 
 /// Adds to each changed service the nodes that its tasks would run on, and the reasons that tasks would stay
 /// pending. Adds only a warning if the manager is at its simulation limit.
-pub(super) async fn tell(
+pub(super) async fn add_predictions(
     api: &Api,
     (state, group): (State, Group),
-    answer: &mut wire::StackDeployed,
+    response: &mut wire::StackDeployed,
 ) -> Result<(), Status> {
-    let changes = answer.changes.iter();
+    let changes = response.changes.iter();
     let services = changes.filter(|change| change.kind == "service" && change.after.is_some());
     let services: BTreeSet<ServiceId> = services.filter_map(|change| change.id.parse().ok()).collect();
     if services.is_empty() {
         return Ok(());
     }
-    let Ok(place) = one_of(&api.inner.simulations, "simulations", super::SIMULATIONS_MAX) else {
-        answer
+    let Ok(permit) = try_acquire(&api.inner.simulations, "simulations", super::SIMULATIONS_MAX) else {
+        response
             .warnings
             .push("where tasks would be is not told: the manager simulates for others just now".to_owned());
         return Ok(());
     };
     let now = api.inner.leader.now();
-    let found = tokio::task::spawn_blocking(move || {
-        let found = places(&state, group, &services, now);
-        drop(place);
-        (state, found)
+    let placements = tokio::task::spawn_blocking(move || {
+        let placements = preview_placement(&state, group, &services, now);
+        drop(permit);
+        (state, placements)
     });
-    let (state, found) = found.await.map_err(|error| Status::internal(error.to_string()))?;
-    for change in &mut answer.changes {
+    let (state, placements) = placements.await.map_err(|error| Status::internal(error.to_string()))?;
+    for change in &mut response.changes {
         let id = change.id.parse::<ServiceId>().ok();
-        let Some(Places { nodes, waits }) = id.and_then(|id| found.get(&id)) else {
+        let Some(PlacementPreview { nodes, pending_reasons: waits }) = id.and_then(|id| placements.get(&id)) else {
             continue;
         };
         let name = |(id, tasks): (&shoal_proto::id::NodeId, &u64)| {

@@ -3,8 +3,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use shoal_core::stack::deploy::{Prune, StackOrder, deploy};
-use shoal_core::stack::{Asker, Telling, live_services};
+use shoal_core::stack::deploy::{Prune, DeployRequest, deploy};
+use shoal_core::stack::{StackCaller, RequestMode, live_services};
 use shoal_core::state::{Proposal, State};
 use shoal_proto::container::PullPolicy;
 use shoal_proto::id::NodeId;
@@ -15,87 +15,87 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
-use super::host_paths::takers;
-use super::{Answer, Answers};
-use crate::api::dispatcher::{BulkAnswer, Question, ask};
-use crate::api::fault::refused;
+use super::host_paths::eligible_nodes;
+use super::{RpcResult, ResponseStream};
+use crate::api::dispatcher::{AgentResponse, AgentRequest, send_request};
+use crate::api::fault::from_rejection;
 use crate::api::logs::READERS_MAX;
-use crate::api::read::Freshness;
-use crate::api::write::{Intent, open};
-use crate::api::{Api, one_of, refs};
+use crate::api::read::ReadConsistency;
+use crate::api::write::{WriteContext, split_request};
+use crate::api::{Api, try_acquire, refs};
 
 /// Number of results buffered for a slow client.
-const WAITING_MAX: usize = 64;
+const RESULT_BUFFER: usize = 64;
 
-pub(super) async fn pull(
+pub(crate) async fn pull(
     api: &Api,
     request: Request<wire::PullStackRequest>,
-) -> Answer<Answers<wire::ImagePulled>> {
-    let place = one_of(&api.inner.readers, "calls for output", READERS_MAX)?;
-    let (caller, mut asked) = open(request)?;
-    let (state, stack) = match asked.spec.take() {
+) -> RpcResult<ResponseStream<wire::ImagePulled>> {
+    let permit = try_acquire(&api.inner.log_readers, "calls for output", READERS_MAX)?;
+    let (caller, mut request) = split_request(request)?;
+    let (state, stack) = match request.spec.take() {
         Some(spec) => {
             let spec = StackSpec::try_from(spec).map_err(|error| error.within("spec"))?;
-            let what = format!("stack pull {}", spec.name);
-            let intent = Intent::new(&caller, &asked.request_id, what)?.only_planned_if(true);
-            (planned(api, &intent, &spec).await?, spec.name)
+            let action = format!("stack pull {}", spec.name);
+            let intent = WriteContext::new(&caller, &request.request_id, action)?.with_dry_run(true);
+            (state_after_deploy(api, &intent, &spec).await?, spec.name)
         }
         None => (
-            State::clone(&api.view(Freshness::of(false)).await?.state),
-            asked.r#ref.clone(),
+            State::clone(&api.view(ReadConsistency::from_stale_flag(false)).await?.state),
+            request.r#ref.clone(),
         ),
     };
-    let wanted = wanted(api, &state, &stack)?;
-    let total = wanted.values().map(|images| images.len() as u64).sum();
-    let (out, pulled) = mpsc::channel(WAITING_MAX);
-    let place = std::sync::Arc::new(place);
-    for (node, images) in wanted {
+    let images_by_node = images_by_node(api, &state, &stack)?;
+    let total = images_by_node.values().map(|images| images.len() as u64).sum();
+    let (out, pulled) = mpsc::channel(RESULT_BUFFER);
+    let permit = std::sync::Arc::new(permit);
+    for (node, images) in images_by_node {
         let name = state
             .node(node)
-            .map_or_else(|| node.to_string(), |found| found.name().into_owned());
-        let questions: Vec<_> = images
+            .map_or_else(|| node.to_string(), |known_node| known_node.name().into_owned());
+        let queries: Vec<_> = images
             .into_iter()
-            .map(|image| question(&state, &asked, image))
+            .map(|image| pull_request(&state, &request, image))
             .collect();
-        let (api, out, place) = (api.clone(), out.clone(), place.clone());
+        let (api, out, permit) = (api.clone(), out.clone(), permit.clone());
         tokio::spawn(async move {
-            for question in questions {
-                let image = question.image.clone();
+            for pull_request in queries {
+                let image = pull_request.image.clone();
                 let error = tokio::select! {
-                    pulled = pull_one(&api, node, question) => pulled.err().unwrap_or_default(),
+                    pulled = pull_one(&api, node, pull_request) => pulled.err().unwrap_or_default(),
                     () = out.closed() => return,
                 };
-                let news = wire::ImagePulled {
+                let result = wire::ImagePulled {
                     node_name: name.clone(),
                     image,
                     error,
                     total,
                 };
-                if out.send(Ok(news)).await.is_err() {
+                if out.send(Ok(result)).await.is_err() {
                     return;
                 }
             }
-            drop(place);
+            drop(permit);
         });
     }
     Ok(Response::new(Box::pin(ReceiverStream::new(pulled))))
 }
 
 /// Returns the state that would result from deploying `spec`.
-async fn planned(api: &Api, intent: &Intent, spec: &StackSpec) -> Result<State, Status> {
+async fn state_after_deploy(api: &Api, intent: &WriteContext, spec: &StackSpec) -> Result<State, Status> {
     let writer = intent.writer();
-    let order = StackOrder {
+    let command = DeployRequest {
         spec,
         prune: Prune::Nothing,
-        asker: Asker {
+        caller: StackCaller {
             writer: &writer,
             cause: &intent.cause,
-            telling: Telling::Plan,
+            mode: RequestMode::DryRun,
         },
     };
     let mut after = None;
     api.write(intent, |plan| {
-        let group = deploy(plan, &order).map_err(refused)?.group;
+        let group = deploy(plan, &command).map_err(from_rejection)?.group;
         let mut state = plan.state.clone();
         let proposal = Proposal::new(plan.now, intent.cause.clone(), vec![group.clone()]);
         state.apply(state.index() + 1, &proposal);
@@ -107,16 +107,16 @@ async fn planned(api: &Api, intent: &Intent, spec: &StackSpec) -> Result<State, 
 }
 
 /// Returns the images to pull on each node that is eligible for at least one of the stack's services.
-fn wanted(api: &Api, state: &State, stack: &str) -> Result<BTreeMap<NodeId, BTreeSet<String>>, Status> {
+fn images_by_node(api: &Api, state: &State, stack: &str) -> Result<BTreeMap<NodeId, BTreeSet<String>>, Status> {
     let stack = refs::stack(state, stack)?;
-    let mut wanted: BTreeMap<NodeId, BTreeSet<String>> = BTreeMap::new();
+    let mut images_by_node: BTreeMap<NodeId, BTreeSet<String>> = BTreeMap::new();
     let services = live_services(state, stack.id);
     let revisions = services
         .iter()
         .filter_map(|service| state.revision(service.revision));
     let images = revisions.map(|revision| &revision.template);
     let images: Vec<_> = images
-        .filter(|one| one.container.pull != PullPolicy::Never)
+        .filter(|template| template.container.pull != PullPolicy::Never)
         .collect();
     if images.is_empty() && !services.is_empty() {
         return Err(Status::failed_precondition(format!(
@@ -125,47 +125,47 @@ fn wanted(api: &Api, state: &State, stack: &str) -> Result<BTreeMap<NodeId, BTre
         )));
     }
     for template in images {
-        for node in takers(api, state, template) {
-            wanted
+        for node in eligible_nodes(api, state, template) {
+            images_by_node
                 .entry(node)
                 .or_default()
                 .insert(template.container.image_reference());
         }
     }
-    if wanted.is_empty() {
+    if images_by_node.is_empty() {
         return Err(Status::failed_precondition(format!(
             "no node that is ready could run a task of stack {}: `shoal why` says more",
             stack.name
         )));
     }
-    Ok(wanted)
+    Ok(images_by_node)
 }
 
-fn question(state: &State, asked: &wire::PullStackRequest, image: String) -> wire::ResolveImageOnNode {
+fn pull_request(state: &State, request: &wire::PullStackRequest, image: String) -> wire::ResolveImageOnNode {
     let registry = registry_of(&image);
-    let given = asked
+    let given = request
         .credentials
         .iter()
         .find(|credential| credential.host == registry)
         .cloned();
-    let kept = || {
-        state.registry(registry).map(|kept| wire::RegistryCredential {
-            host: kept.host.clone(),
-            username: kept.username.clone(),
-            password: kept.password.clone(),
+    let stored = || {
+        state.registry(registry).map(|stored| wire::RegistryCredential {
+            host: stored.host.clone(),
+            username: stored.username.clone(),
+            password: stored.password.clone(),
         })
     };
-    let credential = given.or_else(kept);
+    let credential = given.or_else(stored);
     wire::ResolveImageOnNode { image, credential }
 }
 
-async fn pull_one(api: &Api, node: NodeId, question: wire::ResolveImageOnNode) -> Result<(), String> {
-    let asked = ask(api, node, Question::Pull(question)).await;
-    let mut answers = asked.map_err(|status| status.message().to_owned())?;
-    while let Some(answer) = answers.recv().await {
-        match answer {
-            BulkAnswer::End(error) if error.is_empty() => return Ok(()),
-            BulkAnswer::End(error) => return Err(error),
+async fn pull_one(api: &Api, node: NodeId, pull_request: wire::ResolveImageOnNode) -> Result<(), String> {
+    let sent = send_request(api, node, AgentRequest::Pull(pull_request)).await;
+    let mut responses = sent.map_err(|status| status.message().to_owned())?;
+    while let Some(response) = responses.recv().await {
+        match response {
+            AgentResponse::End(error) if error.is_empty() => return Ok(()),
+            AgentResponse::End(error) => return Err(error),
             _ => {}
         }
     }

@@ -14,9 +14,9 @@ use shoal_proto::task::{DesiredState, Task};
 use shoal_proto::wire;
 use tonic::{Code, Request, Status};
 
-use super::{Answer, Answers, node};
+use super::{RpcResult, ResponseStream, node};
 use crate::api::filters::Filters;
-use crate::api::read::{Freshness, View};
+use crate::api::read::{ReadConsistency, ReadView};
 use crate::api::{Api, refs};
 
 const FILTERS: &[&str] = &[
@@ -34,20 +34,20 @@ const FILTERS: &[&str] = &[
 const PAGE_TASKS: usize = 500;
 
 /// Progress messages by task. The leader holds them in memory; they are not replicated.
-pub(crate) type Progress = BTreeMap<TaskId, String>;
+pub(crate) type TaskProgress = BTreeMap<TaskId, String>;
 
 pub(super) async fn list(
     api: &Api,
     request: Request<wire::ListTasksRequest>,
-) -> Answer<wire::ListTasksResponse> {
+) -> RpcResult<wire::ListTasksResponse> {
     let (view, tasks) = select(api, request.into_inner()).await?;
-    Ok(view.answer(page(api, &view.state, &tasks)))
+    Ok(view.respond(page(api, &view.state, &tasks)))
 }
 
 pub(super) async fn list_pages(
     api: &Api,
     request: Request<wire::ListTasksRequest>,
-) -> Answer<Answers<wire::ListTasksResponse>> {
+) -> RpcResult<ResponseStream<wire::ListTasksResponse>> {
     let (view, tasks) = select(api, request.into_inner()).await?;
     let (api, state) = (api.clone(), Arc::clone(&view.state));
     let starts = (0..tasks.len()).step_by(PAGE_TASKS);
@@ -58,64 +58,64 @@ pub(super) async fn list_pages(
             &tasks[start..tasks.len().min(start + PAGE_TASKS)],
         ))
     });
-    Ok(view.answer(Box::pin(futures::stream::iter(pages))))
+    Ok(view.respond(Box::pin(futures::stream::iter(pages))))
 }
 
 fn page(api: &Api, state: &State, tasks: &[Arc<Task>]) -> wire::ListTasksResponse {
-    let heard = progress(api, tasks.iter().map(|task| task.id));
+    let task_progress = progress(api, tasks.iter().map(|task| task.id));
     wire::ListTasksResponse {
-        tasks: tasks.iter().map(|task| row(state, task, &heard)).collect(),
+        tasks: tasks.iter().map(|task| row(state, task, &task_progress)).collect(),
         index: state.index(),
     }
 }
 
 /// Returns the view that was read and the tasks in it that match the request's filters.
-async fn select(api: &Api, asked: wire::ListTasksRequest) -> Result<(View, Vec<Arc<Task>>), Status> {
-    let filters = Filters::parse(&asked.filters, FILTERS)?;
-    filters.only("up-to-date", &["true", "false"])?;
-    filters.only(
+async fn select(api: &Api, request: wire::ListTasksRequest) -> Result<(ReadView, Vec<Arc<Task>>), Status> {
+    let filters = Filters::parse(&request.filters, FILTERS)?;
+    filters.validate_values("up-to-date", &["true", "false"])?;
+    filters.validate_values(
         "desired-state",
         &["ready", "running", "complete", "shutdown", "remove"],
     )?;
-    let view = api.view(Freshness::of(asked.stale)).await?;
-    let wanted = Wanted::read(api, &view.state, &filters)?;
-    let tasks: Vec<Arc<Task>> = wanted
+    let view = api.view(ReadConsistency::from_stale_flag(request.stale)).await?;
+    let selector = TaskSelector::resolve(api, &view.state, &filters)?;
+    let tasks: Vec<Arc<Task>> = selector
         .candidates(&view.state)
-        .filter(|task| wanted.fits(&view.state, &filters, task))
+        .filter(|task| selector.matches(&view.state, &filters, task))
         .collect();
     Ok((view, tasks))
 }
 
-pub(super) async fn get(api: &Api, request: Request<wire::GetRequest>) -> Answer<wire::TaskDetail> {
-    let asked = request.into_inner();
-    let view = api.view(Freshness::of(asked.stale)).await?;
+pub(super) async fn get(api: &Api, request: Request<wire::GetRequest>) -> RpcResult<wire::TaskDetail> {
+    let request = request.into_inner();
+    let view = api.view(ReadConsistency::from_stale_flag(request.stale)).await?;
     let task =
-        by_name(&view.state, &asked.r#ref).map_or_else(|| refs::task(&view.state, &asked.r#ref), Ok)?;
-    let heard = progress(api, [task.id]);
+        by_name(&view.state, &request.r#ref).map_or_else(|| refs::task(&view.state, &request.r#ref), Ok)?;
+    let task_progress = progress(api, [task.id]);
     let detail = wire::TaskDetail {
-        row: Some(row(&view.state, &task, &heard)),
+        row: Some(row(&view.state, &task, &task_progress)),
         template: view
             .state
             .template_of(&task)
             .map(|template| template.as_ref().into()),
         index: view.index(),
     };
-    Ok(view.answer(detail))
+    Ok(view.respond(detail))
 }
 
 /// Resolves a name such as `web.2`, or `web.HOST` for a global service, to the newest task of that slot.
-pub(crate) fn by_name(state: &State, wanted: &str) -> Option<Arc<Task>> {
-    let (service, slot) = wanted.split_once('.')?;
+pub(crate) fn by_name(state: &State, reference: &str) -> Option<Arc<Task>> {
+    let (service, slot) = reference.split_once('.')?;
     let service = state.service_named(service)?;
-    let is_meant = |task: &&Arc<Task>| {
-        fold_name(&name(state, task)) == fold_name(wanted) || task.plan.slot.to_string() == slot
+    let is_match = |task: &&Arc<Task>| {
+        fold_name(&name(state, task)) == fold_name(reference) || task.plan.slot.to_string() == slot
     };
-    state.tasks_of_service(service.id).rev().find(is_meant).cloned()
+    state.tasks_of_service(service.id).rev().find(is_match).cloned()
 }
 
 /// The target of a command that accepts either a service or a task.
 #[derive(Debug)]
-pub(crate) enum Runs {
+pub(crate) enum ServiceOrTask {
     /// All tasks of a service.
     Service(Arc<Service>),
     /// A single task.
@@ -123,30 +123,30 @@ pub(crate) enum Runs {
 }
 
 /// Resolves a name, an id or a partial id to a service or, failing that, to a task.
-pub(crate) fn service_or_task(state: &State, wanted: &str) -> Result<Runs, Status> {
-    let no_service = match refs::service_or_removed(state, wanted) {
-        Ok(service) => return Ok(Runs::Service(service)),
+pub(crate) fn service_or_task(state: &State, reference: &str) -> Result<ServiceOrTask, Status> {
+    let no_service = match refs::service_or_removed(state, reference) {
+        Ok(service) => return Ok(ServiceOrTask::Service(service)),
         Err(status) => status,
     };
-    match by_name(state, wanted).map_or_else(|| refs::task(state, wanted), Ok) {
-        Ok(task) => Ok(Runs::Task(task)),
+    match by_name(state, reference).map_or_else(|| refs::task(state, reference), Ok) {
+        Ok(task) => Ok(ServiceOrTask::Task(task)),
         Err(no_task) if no_task.code() != Code::NotFound => Err(no_task),
         Err(_) if no_service.code() != Code::NotFound => Err(no_service),
         Err(_) => Err(Status::not_found(format!(
-            "no service and no task {wanted:?} is known: `shoal service ls` and `shoal service ps SERVICE` list them{}",
-            refs::near_service(state, wanted)
+            "no service and no task {reference:?} is known: `shoal service ls` and `shoal service ps SERVICE` list them{}",
+            refs::suggest_service(state, reference)
         ))),
     }
 }
 
 /// The `service` and `node` filters, resolved to ids. `None` means that the filter is absent.
-struct Wanted {
+struct TaskSelector {
     services: Option<Vec<ServiceId>>,
     nodes: Option<Vec<NodeId>>,
 }
 
-impl Wanted {
-    fn read(api: &Api, state: &State, filters: &Filters) -> Result<Self, Status> {
+impl TaskSelector {
+    fn resolve(api: &Api, state: &State, filters: &Filters) -> Result<Self, Status> {
         let services: Result<Vec<_>, _> = filters
             .values("service")
             .iter()
@@ -155,7 +155,7 @@ impl Wanted {
         let nodes: Result<Vec<_>, _> = filters
             .values("node")
             .iter()
-            .map(|name| node::meant(api, state, name).map(|node| node.id))
+            .map(|name| node::resolve(api, state, name).map(|node| node.id))
             .collect();
         let some = |ids: Vec<_>| (!ids.is_empty()).then_some(ids);
         Ok(Self {
@@ -178,7 +178,7 @@ impl Wanted {
         }
     }
 
-    fn fits(&self, state: &State, filters: &Filters, task: &Task) -> bool {
+    fn matches(&self, state: &State, filters: &Filters, task: &Task) -> bool {
         let on_node = |nodes: &Vec<NodeId>| task.plan.node.is_some_and(|node| nodes.contains(&node));
         let service = state.service(task.plan.service);
         let stack = || {
@@ -192,19 +192,19 @@ impl Wanted {
             .template_of(task)
             .map_or(&none, |template| &template.container.labels);
         self.nodes.as_ref().is_none_or(on_node)
-            && filters.holds_id(&task.id.text())
-            && filters.holds_name("name", &name(state, task))
-            && filters.holds("desired-state", |wanted| desired_fits(wanted, task.plan.desired))
-            && filters.holds("up-to-date", |wanted| (wanted == "true") == current)
-            && filters.holds("stack", |wanted| wanted == stack())
-            && filters.holds_labels("label", labels)
+            && filters.matches_id(&task.id.text())
+            && filters.matches_name("name", &name(state, task))
+            && filters.matches("desired-state", |value| matches_desired_state(value, task.plan.desired))
+            && filters.matches("up-to-date", |value| (value == "true") == current)
+            && filters.matches("stack", |value| value == stack())
+            && filters.matches_labels("label", labels)
     }
 }
 
 /// Matches the `desired-state` filter. As in Swarm, `running` also matches tasks with the desired state
 /// `ready`.
-fn desired_fits(wanted: &str, desired: DesiredState) -> bool {
-    desired.to_string() == wanted || (wanted == "running" && desired == DesiredState::Ready)
+fn matches_desired_state(value: &str, desired: DesiredState) -> bool {
+    desired.to_string() == value || (value == "running" && desired == DesiredState::Ready)
 }
 
 /// Returns the task's display name: `web.1`, or `web.HOST` for a global service.
@@ -225,22 +225,22 @@ pub(super) fn name(state: &State, task: &Task) -> String {
 
 /// Returns the unreplicated progress of tasks: the latest agent report, or a description of the crash loop
 /// that delays the task. Empty on a follower.
-pub(crate) fn progress(api: &Api, tasks: impl IntoIterator<Item = TaskId>) -> Progress {
+pub(crate) fn progress(api: &Api, tasks: impl IntoIterator<Item = TaskId>) -> TaskProgress {
     let tasks: Vec<TaskId> = tasks.into_iter().collect();
-    let mut progress = heard(api, tasks.iter().copied());
-    let (state, now) = (api.inner.machine.state(), api.inner.leader.hear(|_, now| now));
+    let mut progress = reported_progress(api, tasks.iter().copied());
+    let (state, now) = (api.inner.machine.state(), api.inner.leader.with_seen(|_, now| now));
     let loops = tasks.into_iter().filter_map(|id| {
-        let told = crash_loop(&state, state.task(id)?, now?)?;
-        Some((id, told))
+        let message = crash_loop(&state, state.task(id)?, now?)?;
+        Some((id, message))
     });
     progress.extend(loops);
     progress
 }
 
 /// Returns the progress that the agents last reported for these tasks.
-pub(super) fn heard(api: &Api, tasks: impl IntoIterator<Item = TaskId>) -> Progress {
-    let heard = api.inner.leader.hear(|seen, _| {
-        let of = |task: TaskId| {
+pub(super) fn reported_progress(api: &Api, tasks: impl IntoIterator<Item = TaskId>) -> TaskProgress {
+    let reported = api.inner.leader.with_seen(|seen, _| {
+        let progress_of = |task: TaskId| {
             let progress = seen.progress(task)?;
             let text = match progress.message.as_str() {
                 "" => progress.state.to_string(),
@@ -249,13 +249,13 @@ pub(super) fn heard(api: &Api, tasks: impl IntoIterator<Item = TaskId>) -> Progr
             };
             Some((task, text))
         };
-        tasks.into_iter().filter_map(of).collect()
+        tasks.into_iter().filter_map(progress_of).collect()
     });
-    heard.unwrap_or_default()
+    reported.unwrap_or_default()
 }
 
 /// Builds a task's row, with the names of its service, stack and node.
-pub(crate) fn row(state: &State, task: &Arc<Task>, heard: &Progress) -> wire::TaskRow {
+pub(crate) fn row(state: &State, task: &Arc<Task>, task_progress: &TaskProgress) -> wire::TaskRow {
     let service = state.service(task.plan.service);
     let revision = state.revision(task.plan.revision);
     let template = revision.map(|revision| &revision.template);
@@ -273,24 +273,24 @@ pub(crate) fn row(state: &State, task: &Arc<Task>, heard: &Progress) -> wire::Ta
         stack_name: service
             .map(|service| refs::stack_name(state, service.stack))
             .unwrap_or_default(),
-        progress: heard
+        progress: task_progress
             .get(&task.id)
             .filter(|_| !task.status.state.is_terminal())
             .cloned()
             .unwrap_or_default(),
         host_ports: ports.unwrap_or_default(),
         up_to_date: is_up_to_date(state, task),
-        unheard_names: unheard_names(state, task),
+        unheard_names: unacked_node_names(state, task),
         unknown_since_ms: lost_since(state, task).map(|since| since.as_ms()),
     }
 }
 
-fn unheard_names(state: &State, task: &Task) -> Vec<String> {
-    let unheard = task.plan.leaving.iter().flat_map(|leaving| &leaving.unheard);
+fn unacked_node_names(state: &State, task: &Task) -> Vec<String> {
+    let unacked = task.plan.connection_drain.iter().flat_map(|leaving| &leaving.unacked);
     let name = |id| {
         state
             .node(id)
             .map_or_else(|| id.to_string(), |node| node.name().into_owned())
     };
-    unheard.map(|id| name(*id)).collect()
+    unacked.map(|id| name(*id)).collect()
 }

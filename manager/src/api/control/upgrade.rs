@@ -4,15 +4,15 @@ use shoal_core::state::State;
 use shoal_proto::{level, wire};
 use tonic::{Request, Response, Status};
 
-use super::Answer;
-use super::cluster::change;
-use crate::api::write::{Intent, open};
+use super::RpcResult;
+use super::cluster::modify_cluster;
+use crate::api::write::{WriteContext, split_request};
 use crate::api::{Api, managers};
 
-pub(super) async fn finish(api: &Api, request: Request<wire::FinishUpgradeRequest>) -> Answer<wire::Done> {
-    let (caller, asked) = open(request)?;
-    let intent = Intent::new(&caller, &asked.request_id, "cluster upgrade --finish".to_owned())?;
-    let outcome = change(api, &intent, |cluster| {
+pub(crate) async fn finish(api: &Api, request: Request<wire::FinishUpgradeRequest>) -> RpcResult<wire::Done> {
+    let (caller, request) = split_request(request)?;
+    let intent = WriteContext::new(&caller, &request.request_id, "cluster upgrade --finish".to_owned())?;
+    let outcome = modify_cluster(api, &intent, |cluster| {
         if cluster.level < level::CURRENT {
             let blockers = blockers(&managers::rows(api, &api.inner.machine.state()));
             if !blockers.is_empty() {
@@ -25,7 +25,7 @@ pub(super) async fn finish(api: &Api, request: Request<wire::FinishUpgradeReques
         }
         Ok(())
     });
-    Ok(Response::new(outcome.await?.done()))
+    Ok(Response::new(outcome.await?.to_done()))
 }
 
 /// Returns a message for each manager that blocks the upgrade. An unreachable manager blocks it too, because
@@ -50,7 +50,7 @@ fn blockers(managers: &[wire::ManagerStatus]) -> Vec<String> {
 }
 
 /// Returns the next step of an unfinished upgrade, for `cluster status`.
-pub(super) fn reminder(state: &State, managers: &[wire::ManagerStatus]) -> Option<String> {
+pub(crate) fn reminder(state: &State, managers: &[wire::ManagerStatus]) -> Option<String> {
     (state.level() < level::CURRENT).then(|| match blockers(managers).as_slice() {
         [] => format!(
             "every manager supports level {}: run `shoal cluster upgrade --finish` to enable it; managers cannot be downgraded \

@@ -13,52 +13,52 @@ use shoal_proto::node::Node;
 use shoal_proto::wire;
 use tonic::{Request, Response, Status};
 
-use super::Answer;
-use super::volume_rows::{self, Heard};
+use super::RpcResult;
+use super::volume_rows::{self, NodeVolumes};
 use crate::api::Api;
-use crate::api::dispatcher::{BulkAnswer, Question, ask};
+use crate::api::dispatcher::{AgentResponse, AgentRequest, send_request};
 use crate::api::filters::Filters;
-use crate::api::read::Freshness;
-use crate::api::write::{Intent, open};
+use crate::api::read::ReadConsistency;
+use crate::api::write::{WriteContext, split_request};
 
 /// Time limit for an agent to list its volumes. The agent may spend 3 s of it on computing sizes.
-const ANSWER_WAIT: Duration = Duration::from_secs(8);
+const LIST_TIMEOUT: Duration = Duration::from_secs(8);
 /// Time limit for an agent to delete a volume, which can be slow on a large file system.
-const REMOVE_WAIT: Duration = Duration::from_secs(300);
+const REMOVE_TIMEOUT: Duration = Duration::from_secs(300);
 const FILTERS: [&str; 6] = ["name", "node", "service", "stack", "label", "driver"];
 
 pub(super) async fn list(
     api: &Api,
     request: Request<wire::ListVolumesRequest>,
-) -> Answer<wire::ListVolumesResponse> {
-    let asked = request.into_inner();
-    let filters = Filters::parse(&asked.filters, &FILTERS)?;
-    let view = api.view(Freshness::of(asked.stale)).await?;
-    let heard = if asked.stale {
-        Heard::new()
+) -> RpcResult<wire::ListVolumesResponse> {
+    let request = request.into_inner();
+    let filters = Filters::parse(&request.filters, &FILTERS)?;
+    let view = api.view(ReadConsistency::from_stale_flag(request.stale)).await?;
+    let node_volumes = if request.stale {
+        NodeVolumes::new()
     } else {
-        ask_all(api, &view.state, asked.sizes).await
+        list_on_all_nodes(api, &view.state, request.sizes).await
     };
-    let silent = silent(&view.state, &heard);
-    let mut volumes = volume_rows::rows(&view.state, heard);
-    volumes.retain(|row| volume_rows::fits(&filters, row));
-    Ok(view.answer(wire::ListVolumesResponse {
+    let unresponsive_nodes = unresponsive_nodes(&view.state, &node_volumes);
+    let mut volumes = volume_rows::rows(&view.state, node_volumes);
+    volumes.retain(|row| volume_rows::matches_filters(&filters, row));
+    Ok(view.respond(wire::ListVolumesResponse {
         volumes,
-        silent,
+        silent: unresponsive_nodes,
         index: view.index(),
     }))
 }
 
-pub(super) async fn ask_all(api: &Api, state: &State, sizes: bool) -> Heard {
+pub(super) async fn list_on_all_nodes(api: &Api, state: &State, sizes: bool) -> NodeVolumes {
     let nodes: Vec<NodeId> = state
         .nodes()
         .filter(|node| has_agent(node))
         .map(|node| node.id)
         .collect();
-    let look = Question::Volumes(wire::LookAtVolumes { sizes });
-    let asked = nodes.iter().map(|node| seen(api, *node, look.clone()));
-    let seen = join_all(asked).await;
-    nodes.into_iter().zip(seen).collect()
+    let query = AgentRequest::Volumes(wire::LookAtVolumes { sizes });
+    let queries = nodes.iter().map(|node| list_on_node(api, *node, query.clone()));
+    let results = join_all(queries).await;
+    nodes.into_iter().zip(results).collect()
 }
 
 /// Returns whether the node has an agent. A manager-only host holds no cluster volumes.
@@ -66,66 +66,66 @@ pub(super) fn has_agent(node: &Node) -> bool {
     node.plan.keys.agent.is_some()
 }
 
-async fn seen(api: &Api, node: NodeId, look: Question) -> Result<Vec<wire::VolumeSeen>, String> {
-    let mut found = None;
-    asked(api, node, (look, ANSWER_WAIT), |answer| {
-        if let BulkAnswer::Volumes(report) = answer {
-            found = Some(report.volumes);
+async fn list_on_node(api: &Api, node: NodeId, query: AgentRequest) -> Result<Vec<wire::VolumeSeen>, String> {
+    let mut volumes = None;
+    request_with_timeout(api, node, (query, LIST_TIMEOUT), |response| {
+        if let AgentResponse::Volumes(report) = response {
+            volumes = Some(report.volumes);
         }
     })
     .await?;
-    found.ok_or_else(|| "its agent ended the answer before it began".to_owned())
+    volumes.ok_or_else(|| "its agent ended the answer before it began".to_owned())
 }
 
 /// Sends a request to a node's agent and passes each response to the callback, until the agent ends the
 /// request or the timeout expires.
-pub(super) async fn asked(
+pub(super) async fn request_with_timeout(
     api: &Api,
     node: NodeId,
-    (question, within): (Question, Duration),
-    mut hear: impl FnMut(BulkAnswer),
+    (query, timeout): (AgentRequest, Duration),
+    mut on_response: impl FnMut(AgentResponse),
 ) -> Result<(), String> {
     if !api.inner.sessions.is_open(node) {
         return Err("its agent has no session with the managers".to_owned());
     }
-    let answered = async {
-        let answers = ask(api, node, question).await;
-        let mut answers = answers.map_err(|status| status.message().to_owned())?;
-        while let Some(answer) = answers.recv().await {
-            match answer {
-                BulkAnswer::End(error) if error.is_empty() => return Ok(()),
-                BulkAnswer::End(error) => return Err(error),
-                other => hear(other),
+    let result = async {
+        let responses = send_request(api, node, query).await;
+        let mut responses = responses.map_err(|status| status.message().to_owned())?;
+        while let Some(response) = responses.recv().await {
+            match response {
+                AgentResponse::End(error) if error.is_empty() => return Ok(()),
+                AgentResponse::End(error) => return Err(error),
+                other => on_response(other),
             }
         }
         Err("its agent went out of touch".to_owned())
     };
-    let answered = tokio::time::timeout(within, answered).await;
-    answered.unwrap_or_else(|_| Err(format!("its agent did not answer within {within:?}")))
+    let result = tokio::time::timeout(timeout, result).await;
+    result.unwrap_or_else(|_| Err(format!("its agent did not answer within {timeout:?}")))
 }
 
-fn silent(state: &State, heard: &Heard) -> Vec<wire::SilentNode> {
-    let silent = heard.iter().filter_map(|(node, seen)| {
+fn unresponsive_nodes(state: &State, node_volumes: &NodeVolumes) -> Vec<wire::SilentNode> {
+    let unresponsive_nodes = node_volumes.iter().filter_map(|(node, result)| {
         let hostname = state.node(*node).map(|node| node.name().into_owned());
         Some(wire::SilentNode {
             node_id: node.to_string(),
             hostname: hostname.unwrap_or_default(),
-            why: seen.as_ref().err()?.clone(),
+            why: result.as_ref().err()?.clone(),
         })
     });
-    silent.collect()
+    unresponsive_nodes.collect()
 }
 
-pub(super) async fn remove(api: &Api, request: Request<wire::RemoveVolumeRequest>) -> Answer<wire::Done> {
-    let (caller, asked_for) = open(request)?;
-    let intent = Intent::new(
+pub(super) async fn remove(api: &Api, request: Request<wire::RemoveVolumeRequest>) -> RpcResult<wire::Done> {
+    let (caller, request) = split_request(request)?;
+    let intent = WriteContext::new(
         &caller,
-        &asked_for.request_id,
-        format!("volume rm {}", asked_for.name),
+        &request.request_id,
+        format!("volume rm {}", request.name),
     )?;
-    let row = meant(api, (&asked_for.name, &asked_for.node), Candidates::All).await?;
+    let row = resolve(api, (&request.name, &request.node), VolumeCandidates::All).await?;
     let node = node_of(&row)?;
-    let used = |state: &State| match volume_rows::user(state, &row.name, node) {
+    let check_no_task_or_move = |state: &State| match volume_rows::mounting_task(state, &row.name, node) {
         Some(task) => Err(in_use(&row, &format!("task {task}"))),
         None if state
             .volumes_named(&row.name)
@@ -138,17 +138,17 @@ pub(super) async fn remove(api: &Api, request: Request<wire::RemoveVolumeRequest
         }
         None => Ok(()),
     };
-    used(&api.inner.machine.state())?;
-    refuse_used(&row)?;
+    check_no_task_or_move(&api.inner.machine.state())?;
+    check_no_container(&row)?;
     // Delete the record first, unless a task has started to use the volume. If deleting the data then fails,
     // the volume is still listed and the removal can be retried.
     let outcome = api
         .write(&intent, |plan| {
-            used(plan.state)?;
+            check_no_task_or_move(plan.state)?;
             let mut group = Group::new();
-            let known = plan.state.volumes_named(&row.name);
+            let records = plan.state.volumes_named(&row.name);
             // Two concurrent deploys may each have created a record.
-            for volume in known.filter(|volume| volume.node == node) {
+            for volume in records.filter(|volume| volume.node == node) {
                 group
                     .guard(Guard::Unreferenced(ObjectKey::Volume(volume.id)))
                     .delete(volume.clone());
@@ -157,24 +157,24 @@ pub(super) async fn remove(api: &Api, request: Request<wire::RemoveVolumeRequest
         })
         .await?;
     if row.seen.is_some() {
-        remove_on_node(api, node, &row.name).await.map_err(|why| {
-            Status::failed_precondition(format!("node {} keeps volume {}: {why}", row.hostname, row.name))
+        remove_on_node(api, node, &row.name).await.map_err(|reason| {
+            Status::failed_precondition(format!("node {} keeps volume {}: {reason}", row.hostname, row.name))
         })?;
     }
-    Ok(Response::new(outcome.done()))
+    Ok(Response::new(outcome.to_done()))
 }
 
 /// Deletes a volume and its data on one node.
 pub(super) async fn remove_on_node(api: &Api, node: NodeId, name: &str) -> Result<(), String> {
-    let question = Question::RemoveVolume(wire::RemoveVolumeOnNode {
+    let query = AgentRequest::RemoveVolume(wire::RemoveVolumeOnNode {
         name: name.to_owned(),
     });
-    asked(api, node, (question, REMOVE_WAIT), |_| {}).await
+    request_with_timeout(api, node, (query, REMOVE_TIMEOUT), |_| {}).await
 }
 
 /// The volumes that a name may resolve to.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Candidates {
+pub(super) enum VolumeCandidates {
     All,
     /// Considers the record on a removed node only if no current member has a volume of that name.
     PreferMembers,
@@ -182,27 +182,27 @@ pub(super) enum Candidates {
 
 /// Resolves a volume name and an optional node to one volume. Fails if the volume's node is a member that did
 /// not respond.
-pub(super) async fn meant(
+pub(super) async fn resolve(
     api: &Api,
-    wanted: (&str, &str),
-    candidates: Candidates,
+    reference: (&str, &str),
+    candidates: VolumeCandidates,
 ) -> Result<wire::VolumeRow, Status> {
-    let view = api.view(Freshness::Linearizable).await?;
-    let heard = ask_all(api, &view.state, false).await;
-    let silent = silent(&view.state, &heard);
-    let mut rows = volume_rows::rows(&view.state, heard);
-    let is_on_member = |row: &wire::VolumeRow| row.name == wanted.0 && !row.hostname.is_empty();
-    if candidates == Candidates::PreferMembers && rows.iter().any(is_on_member) {
+    let view = api.view(ReadConsistency::Linearizable).await?;
+    let node_volumes = list_on_all_nodes(api, &view.state, false).await;
+    let unresponsive_nodes = unresponsive_nodes(&view.state, &node_volumes);
+    let mut rows = volume_rows::rows(&view.state, node_volumes);
+    let is_on_member = |row: &wire::VolumeRow| row.name == reference.0 && !row.hostname.is_empty();
+    if candidates == VolumeCandidates::PreferMembers && rows.iter().any(is_on_member) {
         rows.retain(is_on_member);
     }
-    let row = volume_rows::only(rows, &silent, wanted)?;
+    let row = volume_rows::select_one(rows, &unresponsive_nodes, reference)?;
     if row.answered || row.hostname.is_empty() {
         return Ok(row);
     }
-    let why = silent.iter().find(|node| node.node_id == row.node_id);
-    let why = why.map_or("it was not asked", |node| &node.why);
+    let reason = unresponsive_nodes.iter().find(|node| node.node_id == row.node_id);
+    let reason = reason.map_or("it was not asked", |node| &node.why);
     let text = format!(
-        "volume {} is on node {}, which cannot be reached: {why}",
+        "volume {} is on node {}, which cannot be reached: {reason}",
         row.name, row.hostname
     );
     Err(Status::failed_precondition(text))
@@ -214,17 +214,17 @@ pub(super) fn node_of(row: &wire::VolumeRow) -> Result<NodeId, Status> {
         .map_err(|_| Status::internal("a volume has no node"))
 }
 
-fn in_use(row: &wire::VolumeRow, who: &str) -> Status {
+fn in_use(row: &wire::VolumeRow, user: &str) -> Status {
     Status::failed_precondition(format!(
-        "volume {} on node {} is in use by {who}: remove that first",
+        "volume {} on node {} is in use by {user}: remove that first",
         row.name, row.hostname
     ))
 }
 
 /// Fails if a container on the node holds the volume: a task container that has not ended, or any container
 /// that is not a task.
-fn refuse_used(row: &wire::VolumeRow) -> Result<(), Status> {
-    let users = row.seen.iter().flat_map(|seen| &seen.users);
+fn check_no_container(row: &wire::VolumeRow) -> Result<(), Status> {
+    let users = row.seen.iter().flat_map(|volume| &volume.users);
     let mut holding = users.filter(|user| !user.ended || user.task_id.is_empty());
     match holding.next() {
         None => Ok(()),

@@ -12,18 +12,18 @@ use shoal_proto::wire::{self, bulk_down, bulk_up, restore_volume_up as up};
 use tonic::{Request, Response, Status, Streaming};
 
 use super::volume::{self, node_of};
-use super::{Answer, Answers};
-use crate::api::dispatcher::{Pipe, Talk};
-use crate::api::write::Intent;
+use super::{RpcResult, ResponseStream};
+use crate::api::dispatcher::{Pipe, PipeProtocol};
+use crate::api::write::WriteContext;
 use crate::api::{Api, refs};
 
-pub(super) async fn backup(
+pub(crate) async fn backup(
     api: &Api,
     request: Request<wire::BackupVolumeRequest>,
-) -> Answer<Answers<wire::VolumePiece>> {
+) -> RpcResult<ResponseStream<wire::VolumePiece>> {
     let operator = operator(&request)?;
-    let asked = request.into_inner();
-    let row = volume::meant(api, (&asked.name, &asked.node), volume::Candidates::PreferMembers).await?;
+    let request = request.into_inner();
+    let row = volume::resolve(api, (&request.name, &request.node), volume::VolumeCandidates::PreferMembers).await?;
     tracing::info!(
         operator,
         volume = row.name,
@@ -31,22 +31,22 @@ pub(super) async fn backup(
         "backup of a volume"
     );
     let save = wire::SaveVolumeOnNode {
-        name: asked.name,
-        live: asked.live,
-        before: asked.before,
-        after: asked.after,
+        name: request.name,
+        live: request.live,
+        before: request.before,
+        after: request.after,
         operator,
     };
     let pipe = Pipe::open(api, node_of(&row)?, bulk_down::Message::SaveVolume(save)).await?;
     // The client sends no further messages. The input never ends, so the call lasts until the node has sent
     // all data.
-    let silence = futures::stream::pending();
+    let no_input = futures::stream::pending();
     Ok(Response::new(
-        pipe.join::<Backup>(wire::VolumePiece::default(), silence),
+        pipe.relay::<VolumeBackup>(wire::VolumePiece::default(), no_input),
     ))
 }
 
-pub(super) fn operator<T>(request: &Request<T>) -> Result<String, Status> {
+pub(crate) fn operator<T>(request: &Request<T>) -> Result<String, Status> {
     match Caller::from_request(request)?.actor() {
         Actor::Operator(name) => Ok(name),
         other => Err(Status::permission_denied(format!("{other:?} is no operator"))),
@@ -54,17 +54,17 @@ pub(super) fn operator<T>(request: &Request<T>) -> Result<String, Status> {
 }
 
 /// Pipe protocol for a volume backup.
-pub(super) struct Backup;
+pub(crate) struct VolumeBackup;
 
-impl Talk for Backup {
-    type Said = ();
-    type Heard = wire::VolumePiece;
+impl PipeProtocol for VolumeBackup {
+    type Request = ();
+    type Response = wire::VolumePiece;
 
     fn to_node((): ()) -> Result<bulk_down::Message, Status> {
         Err(Status::invalid_argument("nothing is said to a backup"))
     }
 
-    fn to_operator(up: bulk_up::Message) -> Option<wire::VolumePiece> {
+    fn to_client(up: bulk_up::Message) -> Option<wire::VolumePiece> {
         match up {
             bulk_up::Message::Piece(piece) => Some(wire::VolumePiece { bytes: piece.bytes }),
             _ => None,
@@ -73,14 +73,14 @@ impl Talk for Backup {
 }
 
 /// Pipe protocol for a volume restore.
-pub(super) struct Restore;
+pub(crate) struct VolumeRestore;
 
-impl Talk for Restore {
-    type Said = wire::RestoreVolumeUp;
-    type Heard = ();
+impl PipeProtocol for VolumeRestore {
+    type Request = wire::RestoreVolumeUp;
+    type Response = ();
 
-    fn to_node(said: wire::RestoreVolumeUp) -> Result<bulk_down::Message, Status> {
-        match said.message {
+    fn to_node(request: wire::RestoreVolumeUp) -> Result<bulk_down::Message, Status> {
+        match request.message {
             Some(up::Message::Piece(bytes)) => Ok(bulk_down::Message::Input(bytes)),
             _ => Err(Status::invalid_argument(
                 "after the first message come the bytes of a backup",
@@ -88,29 +88,29 @@ impl Talk for Restore {
         }
     }
 
-    fn to_operator(_: bulk_up::Message) -> Option<()> {
+    fn to_client(_: bulk_up::Message) -> Option<()> {
         None
     }
 }
 
-pub(super) async fn restore(
+pub(crate) async fn restore(
     api: &Api,
     request: Request<Streaming<wire::RestoreVolumeUp>>,
-) -> Answer<wire::Done> {
+) -> RpcResult<wire::Done> {
     let operator = operator(&request)?;
     let caller = Caller::from_request(&request)?.clone();
-    let mut said = request.into_inner();
-    let Some(up::Message::Start(start)) = said.message().await?.and_then(|up| up.message) else {
+    let mut requests = request.into_inner();
+    let Some(up::Message::Start(start)) = requests.message().await?.and_then(|up| up.message) else {
         return Err(Status::invalid_argument(
             "the first message says which volume is restored",
         ));
     };
-    let intent = Intent::new(
+    let intent = WriteContext::new(
         &caller,
         &start.request_id,
         format!("volume restore {}", start.name),
     )?;
-    let node = place(api, &start).await?;
+    let node = target_node(api, &start).await?;
     tracing::info!(operator, volume = start.name, %node, "restore of a volume");
     let name = start.name.clone();
     let fill = wire::FillVolumeOnNode {
@@ -119,17 +119,17 @@ pub(super) async fn restore(
         operator,
     };
     let pipe = Pipe::open(api, node, bulk_down::Message::FillVolume(fill)).await?;
-    let mut end = pipe.join::<Restore>((), said);
-    while let Some(heard) = end.next().await {
-        heard?;
+    let mut responses = pipe.relay::<VolumeRestore>((), requests);
+    while let Some(response) = responses.next().await {
+        response?;
     }
     // Record the volume only after all data has arrived, because a task that waits for the volume is
     // scheduled immediately.
     let outcome = api
         .write(&intent, |plan| {
             let mut group = Group::new();
-            let known = plan.state.volumes_named(&name).find(|volume| volume.node == node);
-            let volume = known.map_or_else(
+            let existing = plan.state.volumes_named(&name).find(|volume| volume.node == node);
+            let volume = existing.map_or_else(
                 || {
                     let id = plan.ids.volume(plan.now);
                     // If no service mounts the volume, use an id that belongs to no service. Any service that
@@ -137,7 +137,7 @@ pub(super) async fn restore(
                     let user = user(plan.state, &name).unwrap_or_else(|| plan.ids.service(plan.now));
                     Volume::new(id, &name, node, user)
                 },
-                |known| Volume::clone(known),
+                |existing| Volume::clone(existing),
             );
             group.put(Volume {
                 restored_at: Some(plan.now),
@@ -146,7 +146,7 @@ pub(super) async fn restore(
             Ok(group)
         })
         .await?;
-    Ok(Response::new(outcome.done()))
+    Ok(Response::new(outcome.to_done()))
 }
 
 /// Returns a service that mounts the volume in its current revision.
@@ -164,9 +164,9 @@ fn user(state: &State, name: &str) -> Option<ServiceId> {
 
 /// Returns the node to restore to: the node that has the volume, else the requested node, else the only node
 /// with an agent.
-async fn place(api: &Api, start: &wire::RestoreVolumeStart) -> Result<NodeId, Status> {
+async fn target_node(api: &Api, start: &wire::RestoreVolumeStart) -> Result<NodeId, Status> {
     let missing =
-        match volume::meant(api, (&start.name, &start.node), volume::Candidates::PreferMembers).await {
+        match volume::resolve(api, (&start.name, &start.node), volume::VolumeCandidates::PreferMembers).await {
             Ok(row) => return node_of(&row),
             Err(status) if status.code() == tonic::Code::NotFound => status,
             Err(status) => return Err(status),

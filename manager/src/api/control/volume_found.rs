@@ -8,28 +8,28 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use shoal_core::orchestrator::evict::is_lost;
-use shoal_core::plan::Plan;
-use shoal_core::scheduler::filter::Request as Fit;
+use shoal_core::plan::PlanContext;
+use shoal_core::scheduler::filter::PlacementRequest as Fit;
 use shoal_core::scheduler::volumes::node_bound;
 use shoal_core::state::{Group, State};
 use shoal_proto::container::MountKind;
 use shoal_proto::id::NodeId;
-use shoal_proto::service::{Mode, ServiceSpec, TaskTemplate};
+use shoal_proto::service::{SchedulingMode, ServiceSpec, TaskTemplate};
 use shoal_proto::volume::Volume;
 use shoal_proto::wire;
 use tonic::Status;
 
-use super::volume::ask_all;
-use super::volume_rows::Heard;
+use super::volume::list_on_all_nodes;
+use super::volume_rows::NodeVolumes;
 use crate::api::Api;
 
 /// Time that a write waits for an unresponsive node. Longer than it takes to declare a node down.
-const LATE_NODE_WAIT: Duration = Duration::from_secs(14);
-const LATE_NODE_POLL: Duration = Duration::from_millis(250);
+const UNRESPONSIVE_NODE_TIMEOUT: Duration = Duration::from_secs(14);
+const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Discovered volumes, as pairs of name and node.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Found(BTreeSet<(String, NodeId)>);
+pub(crate) struct DiscoveredVolumes(BTreeSet<(String, NodeId)>);
 
 /// Searches the nodes for unrecorded node-local volumes that `services` mount. The volumes in `external` must
 /// exist on some node.
@@ -37,13 +37,13 @@ pub(super) struct Found(BTreeSet<(String, NodeId)>);
 /// Fails if an unresponsive node that is not yet down could hold one of the volumes, because starting a task
 /// with an empty volume cannot be undone. Also fails if a volume exists with other driver options, or on more
 /// nodes than the service has slots.
-pub(super) async fn look(api: &Api, services: &[ServiceSpec], external: &[String]) -> Result<Found, Status> {
+pub(crate) async fn discover(api: &Api, services: &[ServiceSpec], external: &[String]) -> Result<DiscoveredVolumes, Status> {
     let state = api.inner.machine.state();
-    let unknown = |name: &str| !name.contains("{{") && !is_known(&state, name);
-    let of_slots = services
+    let unknown = |name: &str| !name.contains("{{") && !is_recorded(&state, name);
+    let with_slots = services
         .iter()
         .filter_map(|service| Some((service, slots(&service.settings.mode)?)));
-    let mounts: Vec<(&ServiceSpec, u64, &str)> = of_slots
+    let mounts: Vec<(&ServiceSpec, u64, &str)> = with_slots
         .flat_map(|(service, slots)| node_bound(&service.template).map(move |name| (service, slots, name)))
         .filter(|(.., name)| unknown(name))
         .collect();
@@ -54,49 +54,49 @@ pub(super) async fn look(api: &Api, services: &[ServiceSpec], external: &[String
         .collect();
     let changed = changed_options(&state, services);
     if mounts.is_empty() && external.is_empty() && changed.is_empty() {
-        return Ok(Found::default());
+        return Ok(DiscoveredVolumes::default());
     }
-    let heard = ask_patiently(api).await;
+    let inventory = query_with_retries(api).await;
     let state = api.inner.machine.state();
     for mount in changed {
-        heard.check_options(&state, mount)?;
+        inventory.check_options(&state, mount)?;
     }
     for name in mounts.iter().map(|(.., name)| name).chain(&external) {
-        heard.check(&state, name, external.contains(name))?;
+        inventory.check(&state, name, external.contains(name))?;
     }
-    let mut found = Found::default();
+    let mut discovered = DiscoveredVolumes::default();
     for (service, slots, name) in mounts {
-        let fit = Fit::of_anyone(&service.template);
-        let fits = |node: &NodeId| {
+        let fit = Fit::for_template(&service.template);
+        let is_suitable = |node: &NodeId| {
             state
                 .node(*node)
                 .is_some_and(|node| fit.suitability(node).is_none())
         };
-        let nodes: Vec<NodeId> = heard.nodes(name).filter(fits).collect();
+        let nodes: Vec<NodeId> = inventory.nodes(name).filter(is_suitable).collect();
         if nodes.len() as u64 > slots {
-            return Err(several(&service.name, name, &names(&state, nodes.iter())));
+            return Err(ambiguous_volume_error(&service.name, name, &node_names(&state, nodes.iter())));
         }
-        found
+        discovered
             .0
             .extend(nodes.into_iter().map(|node| (name.to_owned(), node)));
     }
-    Ok(found)
+    Ok(discovered)
 }
 
 /// Queries all nodes, and retries while any node has neither responded nor been declared down. Such a node
 /// may have just joined or failed.
-async fn ask_patiently(api: &Api) -> Seen {
-    let deadline = Instant::now() + LATE_NODE_WAIT;
+async fn query_with_retries(api: &Api) -> VolumeInventory {
+    let deadline = Instant::now() + UNRESPONSIVE_NODE_TIMEOUT;
     loop {
-        let heard = ask_all(api, &api.inner.machine.state(), false).await;
+        let inventory = list_on_all_nodes(api, &api.inner.machine.state(), false).await;
         let state = api.inner.machine.state();
-        let is_late = |(id, seen): (&NodeId, &Result<_, _>)| {
-            seen.is_err() && state.node(*id).is_some_and(|node| !is_lost(node))
+        let is_pending = |(id, result): (&NodeId, &Result<_, _>)| {
+            result.is_err() && state.node(*id).is_some_and(|node| !is_lost(node))
         };
-        if !heard.iter().any(is_late) || Instant::now() >= deadline {
-            return Seen(heard);
+        if !inventory.iter().any(is_pending) || Instant::now() >= deadline {
+            return VolumeInventory(inventory);
         }
-        tokio::time::sleep(LATE_NODE_POLL).await;
+        tokio::time::sleep(RETRY_INTERVAL).await;
     }
 }
 
@@ -141,12 +141,12 @@ fn changed_options<'a>(state: &State, services: &'a [ServiceSpec]) -> Vec<Volume
 }
 
 /// The volumes that each node reported.
-struct Seen(Heard);
+struct VolumeInventory(NodeVolumes);
 
-impl Seen {
+impl VolumeInventory {
     fn nodes(&self, name: &str) -> impl Iterator<Item = NodeId> {
-        let has = move |(_, seen): &(&NodeId, &Result<Vec<wire::VolumeSeen>, String>)| {
-            seen.iter().flatten().any(|volume| volume.name == name)
+        let has = move |(_, result): &(&NodeId, &Result<Vec<wire::VolumeSeen>, String>)| {
+            result.iter().flatten().any(|volume| volume.name == name)
         };
         self.0.iter().filter(has).map(|(node, _)| *node)
     }
@@ -158,8 +158,8 @@ impl Seen {
         let nodes = self
             .0
             .iter()
-            .filter(|(_, seen)| seen.iter().flatten().any(differs));
-        let nodes = names(state, nodes.map(|(node, _)| node));
+            .filter(|(_, result)| result.iter().flatten().any(differs));
+        let nodes = node_names(state, nodes.map(|(node, _)| node));
         if nodes.is_empty() {
             return Ok(());
         }
@@ -171,25 +171,25 @@ impl Seen {
 
     /// Checks a volume that no node reported. It counts as absent only if every node that is not down has
     /// responded, and absence is an error only for an external volume.
-    fn check(&self, state: &State, name: &str, must_be: bool) -> Result<(), Status> {
+    fn check(&self, state: &State, name: &str, is_external: bool) -> Result<(), Status> {
         if self.nodes(name).next().is_some() {
             return Ok(());
         }
-        let silent = self
+        let unresponsive = self
             .0
             .iter()
-            .filter(|(_, seen)| seen.is_err())
+            .filter(|(_, result)| result.is_err())
             .map(|(node, _)| node);
-        let (lost, late): (Vec<&NodeId>, Vec<&NodeId>) =
-            silent.partition(|node| state.node(**node).is_none_or(|node| is_lost(node)));
-        if !late.is_empty() {
-            let late = names(state, late.into_iter());
+        let (lost, pending): (Vec<&NodeId>, Vec<&NodeId>) =
+            unresponsive.partition(|node| state.node(**node).is_none_or(|node| is_lost(node)));
+        if !pending.is_empty() {
+            let pending = node_names(state, pending.into_iter());
             return Err(Status::aborted(format!(
-                "whether {late} has volume {name} is not known, for it does not answer: try again in a moment"
+                "whether {pending} has volume {name} is not known, for it does not answer: try again in a moment"
             )));
         }
-        if must_be {
-            return Err(missing(name, &names(state, lost.into_iter())));
+        if is_external {
+            return Err(missing_external_error(name, &node_names(state, lost.into_iter())));
         }
         Ok(())
     }
@@ -197,54 +197,54 @@ impl Seen {
 
 /// Returns the number of tasks that can each have a separate copy of a volume. `None` for global modes, where
 /// each task uses the volume on its own node.
-const fn slots(mode: &Mode) -> Option<u64> {
+const fn slots(mode: &SchedulingMode) -> Option<u64> {
     match mode {
-        Mode::Replicated { replicas } => Some(if *replicas == 0 { 1 } else { *replicas }),
-        Mode::ReplicatedJob { .. } => Some(1),
-        Mode::Global | Mode::GlobalJob => None,
+        SchedulingMode::Replicated { replicas } => Some(if *replicas == 0 { 1 } else { *replicas }),
+        SchedulingMode::ReplicatedJob { .. } => Some(1),
+        SchedulingMode::Global | SchedulingMode::GlobalJob => None,
     }
 }
 
-fn names<'n>(state: &State, nodes: impl Iterator<Item = &'n NodeId>) -> String {
-    let names: Vec<_> = nodes.filter_map(|id| Some(state.node(*id)?.name())).collect();
-    names.join(", ")
+fn node_names<'n>(state: &State, nodes: impl Iterator<Item = &'n NodeId>) -> String {
+    let node_names: Vec<_> = nodes.filter_map(|id| Some(state.node(*id)?.name())).collect();
+    node_names.join(", ")
 }
 
-fn missing(name: &str, lost: &str) -> Status {
-    let but = if lost.is_empty() {
+fn missing_external_error(name: &str, lost: &str) -> Status {
+    let lost_note = if lost.is_empty() {
         String::new()
     } else {
         format!(" (lost: {lost})")
     };
     Status::failed_precondition(format!(
-        "volume {name} is external and no node has it{but}: bring its data with `shoal volume restore`, make it with `docker \
+        "volume {name} is external and no node has it{lost_note}: bring its data with `shoal volume restore`, make it with `docker \
          volume create` on the node that is to have it, or take external: out to begin with an empty one"
     ))
 }
 
-fn several(service: &str, name: &str, nodes: &str) -> Status {
+fn ambiguous_volume_error(service: &str, name: &str, nodes: &str) -> Status {
     Status::failed_precondition(format!(
         "volume {name} is on several nodes, each with data of its own: {nodes}; name the right one in a constraint of \
          {service}, such as node.hostname==NODE, or remove the others with `shoal volume rm --node NODE {name}`"
     ))
 }
 
-impl Found {
+impl DiscoveredVolumes {
     /// Adds records for the discovered volumes to `group`, so that tasks are scheduled on the nodes that have
     /// their data.
-    pub(super) fn adopt(&self, plan: &mut Plan<'_>, group: &mut Group) {
+    pub(crate) fn adopt(&self, plan: &mut PlanContext<'_>, group: &mut Group) {
         for (name, node) in &self.0 {
-            if is_known(plan.state, name) {
+            if is_recorded(plan.state, name) {
                 continue;
             }
             let id = plan.ids.volume(plan.now);
             // This id belongs to no service, so any service that mounts the volume can use the data.
-            let nobody = plan.ids.service(plan.now);
-            group.put(Volume::new(id, name, *node, nobody));
+            let placeholder_service = plan.ids.service(plan.now);
+            group.put(Volume::new(id, name, *node, placeholder_service));
         }
     }
 }
 
-fn is_known(state: &State, name: &str) -> bool {
+fn is_recorded(state: &State, name: &str) -> bool {
     state.volumes_named(name).next().is_some()
 }

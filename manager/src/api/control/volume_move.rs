@@ -10,59 +10,59 @@ use shoal_proto::id::{NodeId, VolumeId};
 use shoal_proto::level;
 use shoal_proto::node::Node;
 use shoal_proto::volume::{RelocationState, Volume};
-use shoal_proto::wire::{self, Invalid};
+use shoal_proto::wire::{self, InvalidField};
 use tonic::{Request, Response, Status};
 
-use super::volume_rows::Heard;
-use super::{Answer, volume};
-use crate::api::read::Freshness;
-use crate::api::write::{Intent, open};
+use super::volume_rows::NodeVolumes;
+use super::{RpcResult, volume};
+use crate::api::read::ReadConsistency;
+use crate::api::write::{WriteContext, split_request};
 use crate::api::{Api, fault, refs};
 
 /// Minimum cluster level for volume moves. The write would be rejected below this level anyway, but only
 /// after the nodes have been queried.
-const LEVEL: u32 = 2;
+const LEVEL_MIN: u32 = 2;
 const VOLUMES_MAX: usize = 100;
 
-pub(super) async fn handle(
+pub(crate) async fn handle(
     api: &Api,
     request: Request<wire::MoveVolumesRequest>,
-) -> Answer<wire::MoveVolumesResponse> {
-    let (caller, asked) = open(request)?;
-    let names: BTreeSet<&str> = asked.names.iter().map(String::as_str).collect();
+) -> RpcResult<wire::MoveVolumesResponse> {
+    let (caller, request) = split_request(request)?;
+    let names: BTreeSet<&str> = request.names.iter().map(String::as_str).collect();
     if !(1..=VOLUMES_MAX).contains(&names.len()) {
-        return Err(Invalid::new("names", format!("must name 1 to {VOLUMES_MAX} volumes")).into());
+        return Err(InvalidField::new("names", format!("must name 1 to {VOLUMES_MAX} volumes")).into());
     }
-    let action = format!("volume move {}", asked.names.join(" "));
-    let intent = Intent::new(&caller, &asked.request_id, action)?;
-    let state = api.view(Freshness::Linearizable).await?.state;
-    if state.level() < LEVEL {
-        let message = level::upgrade_needed("`shoal volume move`", LEVEL);
+    let action = format!("volume move {}", request.names.join(" "));
+    let intent = WriteContext::new(&caller, &request.request_id, action)?;
+    let state = api.view(ReadConsistency::Linearizable).await?.state;
+    if state.level() < LEVEL_MIN {
+        let message = level::upgrade_needed("`shoal volume move`", LEVEL_MIN);
         return Err(Status::failed_precondition(message));
     }
-    let from = (!asked.from.is_empty())
-        .then(|| refs::node(&state, &asked.from))
+    let from = (!request.from.is_empty())
+        .then(|| refs::node(&state, &request.from))
         .transpose()?
         .map(|node| node.id);
-    let heard = volume::ask_all(api, &state, false).await;
-    let volumes = names.iter().map(|name| find(&state, &heard, name, from));
+    let node_volumes = volume::list_on_all_nodes(api, &state, false).await;
+    let volumes = names.iter().map(|name| find(&state, &node_volumes, name, from));
     let volumes = volumes.collect::<Result<Vec<_>, _>>()?;
 
-    let outcome = if asked.cancel {
-        api.write(&intent, |plan| cancel(&current(plan.state, &volumes)?))
+    let outcome = if request.cancel {
+        api.write(&intent, |plan| cancel(&reload(plan.state, &volumes)?))
             .await?
     } else {
-        let to = refs::node(&state, &asked.to)?;
+        let to = refs::node(&state, &request.to)?;
         for volume in volumes
             .iter()
             .filter(|volume| needs_copy(volume, to.id) && volume.copying().is_none())
         {
-            check_nodes(&state, &heard, volume, &to).map_err(Status::failed_precondition)?;
+            check_nodes(&state, &node_volumes, volume, &to).map_err(Status::failed_precondition)?;
         }
         let begin = |state: &State| {
-            let mut volumes = current(state, &volumes)?;
+            let mut volumes = reload(state, &volumes)?;
             volumes.retain(|volume| needs_copy(volume, to.id));
-            relocation::begin(state, &volumes, &to, asked.remove_source).map_err(fault::refused)
+            relocation::begin(state, &volumes, &to, request.remove_source).map_err(fault::from_rejection)
         };
         api.write(&intent, |plan| begin(plan.state)).await?
     };
@@ -83,7 +83,7 @@ fn needs_copy(volume: &Volume, to: NodeId) -> bool {
     volume.node != to
 }
 
-fn current(state: &State, volumes: &[Arc<Volume>]) -> Result<Vec<Arc<Volume>>, Status> {
+fn reload(state: &State, volumes: &[Arc<Volume>]) -> Result<Vec<Arc<Volume>>, Status> {
     let read = |id: VolumeId| {
         state
             .volume(id)
@@ -93,23 +93,23 @@ fn current(state: &State, volumes: &[Arc<Volume>]) -> Result<Vec<Arc<Volume>>, S
     volumes.iter().map(|volume| read(volume.id)).collect()
 }
 
-fn find(state: &State, heard: &Heard, name: &str, from: Option<NodeId>) -> Result<Arc<Volume>, Status> {
-    let mut known = state
+fn find(state: &State, node_volumes: &NodeVolumes, name: &str, from: Option<NodeId>) -> Result<Arc<Volume>, Status> {
+    let mut records = state
         .volumes_named(name)
         .filter(|volume| state.node(volume.node).is_some() && from.is_none_or(|from| volume.node == from));
-    match (known.next(), known.next()) {
+    match (records.next(), records.next()) {
         (Some(volume), None) => Ok(volume.clone()),
         (Some(_), Some(_)) => Err(Status::invalid_argument(format!(
             "several nodes have a volume {name}: choose the source with --from"
         ))),
         (None, _) => {
-            let mut seen = heard
+            let mut reported = node_volumes
                 .values()
                 .flatten()
                 .flatten()
-                .filter(|seen| seen.name == name);
-            Err(match seen.find(|seen| !is_plain_directory(seen)) {
-                Some(seen) => Status::failed_precondition(driver_backed(seen)),
+                .filter(|reported| reported.name == name);
+            Err(match reported.find(|reported| !is_plain_directory(reported)) {
+                Some(reported) => Status::failed_precondition(driver_backed_message(reported)),
                 None => Status::not_found(format!(
                     "no service has used a local volume {name:?} on a node of the cluster: `shoal volume ls` lists the volumes and their nodes"
                 )),
@@ -118,26 +118,26 @@ fn find(state: &State, heard: &Heard, name: &str, from: Option<NodeId>) -> Resul
     }
 }
 
-fn is_plain_directory(seen: &wire::VolumeSeen) -> bool {
-    seen.driver == "local"
+fn is_plain_directory(reported: &wire::VolumeSeen) -> bool {
+    reported.driver == "local"
         && !["type", "device", "o"]
             .iter()
-            .any(|key| seen.options.contains_key(*key))
+            .any(|key| reported.options.contains_key(*key))
 }
 
-fn driver_backed(seen: &wire::VolumeSeen) -> String {
+fn driver_backed_message(reported: &wire::VolumeSeen) -> String {
     format!(
         "volume {} is backed by a driver or a mounted device, so its data is not the node's to move: use the storage's own tools",
-        seen.name
+        reported.name
     )
 }
 
-fn check_nodes(state: &State, heard: &Heard, volume: &Volume, to: &Node) -> Result<(), String> {
+fn check_nodes(state: &State, node_volumes: &NodeVolumes, volume: &Volume, to: &Node) -> Result<(), String> {
     let name = &volume.name;
-    let on = |node: &Node| match heard.get(&node.id) {
-        Some(Ok(volumes)) => Ok(volumes.iter().find(|seen| seen.name == *name)),
-        Some(Err(why)) => Err(format!(
-            "cannot move volume {name}, because node {} is unreachable: {why}",
+    let find_on = |node: &Node| match node_volumes.get(&node.id) {
+        Some(Ok(volumes)) => Ok(volumes.iter().find(|reported| reported.name == *name)),
+        Some(Err(error)) => Err(format!(
+            "cannot move volume {name}, because node {} is unreachable: {error}",
             node.name()
         )),
         None => Err(format!(
@@ -153,9 +153,9 @@ fn check_nodes(state: &State, heard: &Heard, volume: &Volume, to: &Node) -> Resu
         .node(volume.node)
         .ok_or_else(|| format!("the node of volume {name} was removed: {restore}"))?;
     let source =
-        on(from)?.ok_or_else(|| format!("volume {name} is gone from node {}: {restore}", from.name()))?;
+        find_on(from)?.ok_or_else(|| format!("volume {name} is gone from node {}: {restore}", from.name()))?;
     if !is_plain_directory(source) {
-        return Err(driver_backed(source));
+        return Err(driver_backed_message(source));
     }
     if let Some(user) = source
         .users
@@ -168,7 +168,7 @@ fn check_nodes(state: &State, heard: &Heard, volume: &Volume, to: &Node) -> Resu
             from.name()
         ));
     }
-    if on(to)?.is_some() || state.volumes_named(name).any(|other| other.node == to.id) {
+    if find_on(to)?.is_some() || state.volumes_named(name).any(|other| other.node == to.id) {
         return Err(format!(
             "node {0} already has a volume {name}: if its data can go, run `shoal volume rm --node {0} {name}` first",
             to.name()

@@ -20,9 +20,9 @@ use tonic::Status;
 use super::{volume, volume_copy};
 use crate::api::Api;
 use crate::api::dispatcher::Pipe;
-use crate::api::write::Intent;
+use crate::api::write::WriteContext;
 
-const ATTEMPTS: u32 = 4;
+const ATTEMPTS_MAX: u32 = 4;
 const RETRY_INTERVAL: Duration = Duration::from_secs(3);
 const SESSION_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The operator name that the agents log for the copy.
@@ -31,7 +31,7 @@ const OPERATOR: &str = "volume move";
 /// Runs one job for each volume that is being moved. Any change to the volume or to the leadership term
 /// restarts the job.
 pub(in crate::api) async fn run(api: Api) {
-    let (mut leads, mut applied) = (api.inner.leader.leads(), api.inner.machine.applied());
+    let (mut leads, mut applied) = (api.inner.leader.watch_term(), api.inner.machine.applied());
     let mut jobs: BTreeMap<(VolumeId, u64, u64), AbortOnDropHandle<()>> = BTreeMap::new();
     loop {
         let state = api.inner.machine.state();
@@ -79,7 +79,7 @@ async fn job(api: Api, volume: Arc<Volume>, relocation: Relocation) {
         };
         group
     };
-    let intent = Intent::of_leader(&api, format!("volume move {}", volume.name));
+    let intent = WriteContext::for_leader(&api, format!("volume move {}", volume.name));
     while let Err(status) = api.write(&intent, |plan| Ok(next(plan.state))).await {
         tracing::warn!(
             volume = volume.name,
@@ -104,7 +104,7 @@ async fn with_retries(api: &Api, volume: &Volume, relocation: &Relocation) -> Re
             _ => volume::remove_on_node(api, relocation.from, &volume.name).await,
         };
         match result {
-            Err(error) if attempt < ATTEMPTS => {
+            Err(error) if attempt < ATTEMPTS_MAX => {
                 tracing::warn!(volume = volume.name, error, "a volume move failed; retrying")
             }
             result => return result,
@@ -123,8 +123,8 @@ fn needed_nodes(relocation: &Relocation) -> impl Iterator<Item = shoal_proto::id
 async fn wait_for<T>(api: &Api, check: impl Fn(&State) -> Option<T>) -> T {
     let mut applied = api.inner.machine.applied();
     loop {
-        if let Some(found) = check(&api.inner.machine.state()) {
-            return found;
+        if let Some(value) = check(&api.inner.machine.state()) {
+            return value;
         }
         applied.changed().await.expect("the API holds the state machine");
     }
@@ -165,12 +165,12 @@ async fn copy(api: &Api, volume: &Volume, relocation: &Relocation) -> Result<(),
     };
     let source = Pipe::open(api, relocation.from, bulk_down::Message::SaveVolume(save)).await?;
     let destination = Pipe::open(api, relocation.to, bulk_down::Message::FillVolume(fill)).await?;
-    let pieces = source.join::<volume_copy::Backup>(wire::VolumePiece::default(), futures::stream::pending());
-    let pieces = pieces.skip(1).map_ok(|piece| wire::RestoreVolumeUp {
-        message: Some(restore_volume_up::Message::Piece(piece.bytes)),
+    let chunks = source.relay::<volume_copy::VolumeBackup>(wire::VolumePiece::default(), futures::stream::pending());
+    let chunks = chunks.skip(1).map_ok(|chunk| wire::RestoreVolumeUp {
+        message: Some(restore_volume_up::Message::Piece(chunk.bytes)),
     });
     destination
-        .join::<volume_copy::Restore>((), pieces)
+        .relay::<volume_copy::VolumeRestore>((), chunks)
         .try_for_each(|()| future::ok(()))
         .await?;
 

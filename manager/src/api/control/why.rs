@@ -5,20 +5,20 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use shoal_core::state::{State, fold_name};
-use shoal_core::why::amount::{Amount, Shortfall};
-use shoal_core::why::{Cause, Explanation, Fix, LISTED_MAX, Look, Matter, Verdict};
+use shoal_core::why::amount::{ResourceKind, Shortfall};
+use shoal_core::why::{TimelineEntry, Explanation, Fix, LISTED_MAX, ExplainContext, Issue, NodeFilterResult};
 use shoal_proto::id::{NodeId, ServiceId, TaskId};
 use shoal_proto::node::Node;
 use shoal_proto::{level, wire};
 use tonic::{Code, Request, Status};
 
-use super::{Answer, node, task};
-use crate::api::read::{Freshness, View};
+use super::{RpcResult, node, task};
+use crate::api::read::{ReadConsistency, ReadView};
 use crate::api::{Api, refs};
 
 /// The object to explain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum About {
+enum ExplainTarget {
     Task(TaskId),
     Service(ServiceId),
     Node(NodeId),
@@ -27,54 +27,54 @@ enum About {
 pub(super) async fn explain(
     api: &Api,
     request: Request<wire::GetExplanationRequest>,
-) -> Answer<wire::Explanation> {
-    let asked = request.into_inner();
-    let view = api.view(Freshness::of(asked.stale)).await?;
-    let about = About::read(api, &view.state, &asked)?;
+) -> RpcResult<wire::Explanation> {
+    let request = request.into_inner();
+    let view = api.view(ReadConsistency::from_stale_flag(request.stale)).await?;
+    let target = ExplainTarget::resolve(api, &view.state, &request)?;
     let (state, now) = (Arc::clone(&view.state), api.inner.leader.now());
     // The explanation scans all nodes and tasks, which is too slow for an async worker thread.
-    let said = tokio::task::spawn_blocking(move || {
-        let look = Look::at(&state, now);
-        match about {
-            About::Task(id) => look.why_task(id),
-            About::Service(id) => look.why_service(id),
-            About::Node(id) => look.why_node(id),
+    let explanation = tokio::task::spawn_blocking(move || {
+        let context = ExplainContext::new(&state, now);
+        match target {
+            ExplainTarget::Task(id) => context.explain_task(id),
+            ExplainTarget::Service(id) => context.explain_service(id),
+            ExplainTarget::Node(id) => context.explain_node(id),
         }
     });
-    let said = said.await.map_err(|error| Status::internal(error.to_string()))?;
-    let mut said = said.ok_or_else(|| Status::not_found(format!("{:?} is gone", asked.r#ref)))?;
-    said.facts.extend(heard(api, &view, about));
-    Ok(view.answer(message(&view, about, said)))
+    let explanation = explanation.await.map_err(|error| Status::internal(error.to_string()))?;
+    let mut explanation = explanation.ok_or_else(|| Status::not_found(format!("{:?} is gone", request.r#ref)))?;
+    explanation.facts.extend(unreplicated_facts(api, &view, target));
+    Ok(view.respond(message(&view, target, explanation)))
 }
 
-impl About {
-    fn read(api: &Api, state: &State, asked: &wire::GetExplanationRequest) -> Result<Self, Status> {
-        let wanted = asked.r#ref.as_str();
-        let found = match asked.kind.as_str() {
-            "task" => return Self::task(state, wanted),
-            "service" => return Self::service(state, wanted),
-            "node" => return Self::node(api, state, wanted),
-            "" if wanted.is_empty() => {
+impl ExplainTarget {
+    fn resolve(api: &Api, state: &State, request: &wire::GetExplanationRequest) -> Result<Self, Status> {
+        let reference = request.r#ref.as_str();
+        let resolved = match request.kind.as_str() {
+            "task" => return Self::task(state, reference),
+            "service" => return Self::service(state, reference),
+            "node" => return Self::node(api, state, reference),
+            "" if reference.is_empty() => {
                 let message = "nothing named: give a task such as web.2, a service or a node";
                 return Err(Status::invalid_argument(message));
             }
-            "" => Self::any(api, state, wanted)?,
+            "" => Self::resolve_any_kind(api, state, reference)?,
             other => {
                 let message = format!("kind {other:?} is none: task, service or node");
                 return Err(Status::invalid_argument(message));
             }
         };
-        match found.as_slice() {
-            [one] => Ok(*one),
+        match resolved.as_slice() {
+            [candidate] => Ok(*candidate),
             [] => Err(Status::not_found(format!(
-                "no service, node or task {wanted:?} is known: `shoal service ls`, `shoal node ls` and `shoal service ps \
+                "no service, node or task {reference:?} is known: `shoal service ls`, `shoal node ls` and `shoal service ps \
                  SERVICE` list them{}",
-                refs::near_service(state, wanted)
+                refs::suggest_service(state, reference)
             ))),
             several => {
-                let kinds: Vec<&str> = several.iter().map(|one| one.kind()).collect();
+                let kinds: Vec<&str> = several.iter().map(|candidate| candidate.kind()).collect();
                 Err(Status::invalid_argument(format!(
-                    "{wanted:?} is ambiguous: it may mean a {}; say which with --kind",
+                    "{reference:?} is ambiguous: it may mean a {}; say which with --kind",
                     kinds.join(" or a ")
                 )))
             }
@@ -82,50 +82,50 @@ impl About {
     }
 
     /// Returns all objects with this name or, if there are none, all objects with this full or partial id.
-    fn any(api: &Api, state: &State, wanted: &str) -> Result<Vec<Self>, Status> {
+    fn resolve_any_kind(api: &Api, state: &State, reference: &str) -> Result<Vec<Self>, Status> {
         let mut named = Vec::new();
         named.extend(
             state
-                .service_named(wanted)
+                .service_named(reference)
                 .map(|service| Self::Service(service.id)),
         );
-        let is_named = |node: &Node| fold_name(&node.name()) == fold_name(wanted);
-        if wanted == "self" || state.nodes().any(|node| is_named(node)) {
-            named.push(Self::node(api, state, wanted)?);
+        let is_named = |node: &Node| fold_name(&node.name()) == fold_name(reference);
+        if reference == "self" || state.nodes().any(|node| is_named(node)) {
+            named.push(Self::node(api, state, reference)?);
         }
-        let task = task::by_name(state, wanted);
+        let task = task::by_name(state, reference);
         named.extend(task.map(|task| Self::Task(task.id)));
         if !named.is_empty() {
             return Ok(named);
         }
-        let parts = [
-            Self::service(state, wanted),
-            Self::node(api, state, wanted),
-            Self::task(state, wanted),
+        let by_id = [
+            Self::service(state, reference),
+            Self::node(api, state, reference),
+            Self::task(state, reference),
         ];
-        let mut found = Vec::new();
-        for one in parts {
-            match one {
-                Ok(one) => found.push(one),
+        let mut resolved = Vec::new();
+        for candidate in by_id {
+            match candidate {
+                Ok(candidate) => resolved.push(candidate),
                 // The reference may still match another kind of object.
                 Err(status) if status.code() == Code::NotFound => {}
                 Err(status) => return Err(status),
             }
         }
-        Ok(found)
+        Ok(resolved)
     }
 
-    fn task(state: &State, wanted: &str) -> Result<Self, Status> {
-        let found = task::by_name(state, wanted).map_or_else(|| refs::task(state, wanted), Ok)?;
-        Ok(Self::Task(found.id))
+    fn task(state: &State, reference: &str) -> Result<Self, Status> {
+        let resolved = task::by_name(state, reference).map_or_else(|| refs::task(state, reference), Ok)?;
+        Ok(Self::Task(resolved.id))
     }
 
-    fn service(state: &State, wanted: &str) -> Result<Self, Status> {
-        Ok(Self::Service(refs::service_or_removed(state, wanted)?.id))
+    fn service(state: &State, reference: &str) -> Result<Self, Status> {
+        Ok(Self::Service(refs::service_or_removed(state, reference)?.id))
     }
 
-    fn node(api: &Api, state: &State, wanted: &str) -> Result<Self, Status> {
-        Ok(Self::Node(node::meant(api, state, wanted)?.id))
+    fn node(api: &Api, state: &State, reference: &str) -> Result<Self, Status> {
+        Ok(Self::Node(node::resolve(api, state, reference)?.id))
     }
 
     const fn kind(self) -> &'static str {
@@ -146,31 +146,31 @@ impl About {
 }
 
 /// Returns facts that are not replicated: the agents' latest progress reports, or a node's lag.
-fn heard(api: &Api, view: &View, about: About) -> Vec<String> {
-    match about {
-        About::Task(id) => {
-            let progress = task::heard(api, [id]);
+fn unreplicated_facts(api: &Api, view: &ReadView, target: ExplainTarget) -> Vec<String> {
+    match target {
+        ExplainTarget::Task(id) => {
+            let progress = task::reported_progress(api, [id]);
             let ended = view
                 .state
                 .task(id)
                 .is_none_or(|task| task.status.state.is_terminal());
-            let said = progress.get(&id).filter(|_| !ended);
-            said.map(|said| format!("its agent says: {said}"))
+            let report = progress.get(&id).filter(|_| !ended);
+            report.map(|report| format!("its agent says: {report}"))
                 .into_iter()
                 .collect()
         }
-        About::Service(id) => {
+        ExplainTarget::Service(id) => {
             let tasks = view.state.tasks_of_service(id);
-            let open = tasks.filter(|task| !task.status.state.is_terminal());
-            let open: BTreeSet<TaskId> = open.map(|task| task.id).collect();
-            let progress = task::heard(api, open.into_iter().rev().take(LISTED_MAX));
+            let active = tasks.filter(|task| !task.status.state.is_terminal());
+            let active: BTreeSet<TaskId> = active.map(|task| task.id).collect();
+            let progress = task::reported_progress(api, active.into_iter().rev().take(LISTED_MAX));
             let short = |id: &TaskId| id.text()[13..].to_owned();
             progress
                 .iter()
-                .map(|(id, said)| format!("the agent of task {} says: {said}", short(id)))
+                .map(|(id, report)| format!("the agent of task {} says: {report}", short(id)))
                 .collect()
         }
-        About::Node(id) => {
+        ExplainTarget::Node(id) => {
             let limit = std::time::Duration::from_millis(view.state.cluster_spec().ack_timeout_ms);
             let lagging = api.inner.sessions.lagging(limit).into_iter();
             lagging
@@ -184,79 +184,79 @@ fn heard(api: &Api, view: &View, about: About) -> Vec<String> {
     }
 }
 
-fn message(view: &View, about: About, said: Explanation) -> wire::Explanation {
+fn message(view: &ReadView, target: ExplainTarget, explanation: Explanation) -> wire::Explanation {
     wire::Explanation {
-        kind: about.kind().to_owned(),
-        id: about.id(),
-        name: said.name,
-        summary: said.summary,
-        facts: said.facts,
-        verdicts: said.verdicts.into_iter().map(verdict).collect(),
-        verdicts_left_out: said.verdicts_left_out as u64,
-        fixes: said.fixes.into_iter().map(fix).collect(),
-        matters: said
-            .matters
+        kind: target.kind().to_owned(),
+        id: target.id(),
+        name: explanation.name,
+        summary: explanation.summary,
+        facts: explanation.facts,
+        verdicts: explanation.node_results.into_iter().map(node_result_to_wire).collect(),
+        verdicts_left_out: explanation.node_results_omitted as u64,
+        fixes: explanation.fixes.into_iter().map(fix).collect(),
+        matters: explanation
+            .issues
             .into_iter()
-            .map(|one| matter(&view.state, one))
+            .map(|candidate| issue_to_wire(&view.state, candidate))
             .collect(),
-        causes: said.causes.into_iter().map(link).collect(),
+        causes: explanation.causes.into_iter().map(cause_to_wire).collect(),
         index: view.index(),
     }
 }
 
-fn verdict(said: Verdict) -> wire::NodeVerdict {
-    let is_known_to_all = |obstacle: &&_| level::required(obstacle) == level::FIRST;
+fn node_result_to_wire(result: NodeFilterResult) -> wire::NodeVerdict {
+    let is_base_level = |obstacle: &&_| level::required(obstacle) == level::FIRST;
     wire::NodeVerdict {
-        node_id: said.node.to_string(),
-        hostname: said.name,
-        obstacles: said
+        node_id: result.node.to_string(),
+        hostname: result.name,
+        obstacles: result
             .obstacles
             .iter()
-            .filter(is_known_to_all)
+            .filter(is_base_level)
             .map(Into::into)
             .collect(),
-        words: said.words,
-        shortfalls: said.shortfalls.iter().map(shortfall).collect(),
+        words: result.messages,
+        shortfalls: result.shortfalls.iter().map(shortfall).collect(),
     }
 }
 
 fn shortfall(short: &Shortfall) -> wire::Shortfall {
-    let what = match short.what {
-        Amount::Cpus => "cpus",
-        Amount::Memory => "memory",
-        Amount::Pids => "pids",
+    let resource = match short.kind {
+        ResourceKind::Cpus => "cpus",
+        ResourceKind::Memory => "memory",
+        ResourceKind::Pids => "pids",
     };
     wire::Shortfall {
-        what: what.to_owned(),
-        needs: short.needs,
+        what: resource.to_owned(),
+        needs: short.needed,
         free: short.free,
-        has: short.has,
+        has: short.capacity,
         missing: short.missing,
     }
 }
 
 fn fix(fix: Fix) -> wire::Fix {
     wire::Fix {
-        words: fix.words,
+        words: fix.description,
         commands: fix.commands,
     }
 }
 
-fn matter(state: &State, matter: Matter) -> wire::Matter {
-    let node = matter.node.and_then(|id| state.node(id));
+fn issue_to_wire(state: &State, issue: Issue) -> wire::Matter {
+    let node = issue.node.and_then(|id| state.node(id));
     wire::Matter {
-        name: matter.name,
-        task_id: matter.task.map(|id| id.to_string()).unwrap_or_default(),
-        node_id: matter.node.map(|id| id.to_string()).unwrap_or_default(),
+        name: issue.name,
+        task_id: issue.task.map(|id| id.to_string()).unwrap_or_default(),
+        node_id: issue.node.map(|id| id.to_string()).unwrap_or_default(),
         node_name: node.map(|node| node.name().into_owned()).unwrap_or_default(),
-        stands: matter.stands,
-        reason: matter.reason,
+        stands: issue.status,
+        reason: issue.reason,
     }
 }
 
-fn link(cause: Cause) -> wire::CausalLink {
+fn cause_to_wire(cause: TimelineEntry) -> wire::CausalLink {
     wire::CausalLink {
         at_ms: cause.at.as_ms(),
-        what: cause.what,
+        what: cause.description,
     }
 }

@@ -1,7 +1,7 @@
 //! Converts assignment sets to their wire types.
 
 use shoal_core::dispatcher::assignment::{Assignment, AssignmentSet};
-use shoal_core::dispatcher::difference::Difference;
+use shoal_core::dispatcher::difference::AssignmentDiff;
 use shoal_proto::view::ViewChange;
 use shoal_proto::{level, wire};
 
@@ -20,12 +20,12 @@ pub(super) fn complete(set: &AssignmentSet, agent_level: u32) -> wire::Assignmen
             .map(|network| network.as_ref().into())
             .collect(),
         removed_networks: Vec::new(),
-        view: Some((&ViewChange::whole(&set.view)).into()),
+        view: Some((&ViewChange::full(&set.view)).into()),
     }
 }
 
 /// Builds an incremental update.
-pub(super) fn increment(difference: &Difference, agent_level: u32) -> wire::Assignments {
+pub(super) fn incremental(difference: &AssignmentDiff, agent_level: u32) -> wire::Assignments {
     wire::Assignments {
         cluster_id: difference
             .cluster

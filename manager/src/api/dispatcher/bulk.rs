@@ -14,27 +14,27 @@ use tokio::sync::{mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
-use super::Down;
-use super::pipe::Awaited;
+use super::DownStream;
+use super::pipe::PendingPipe;
 use crate::api::Api;
 
 /// Time limit for an agent to open the connection.
-pub(super) const OPEN_WAIT: Duration = Duration::from_secs(5);
+pub(super) const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time limit for a request with a single response.
-const ANSWER_WAIT: Duration = Duration::from_secs(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// A request is cancelled if its receiver stays full for this long, so that it does not block other requests
 /// on the connection.
-const READER_WAIT: Duration = Duration::from_secs(10);
+const RECEIVER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Number of responses buffered per request.
-const ANSWERS_MAX: usize = 1_024;
+const RESPONSE_BUFFER: usize = 1_024;
 /// Number of outgoing requests buffered per connection.
-const QUESTIONS_MAX: usize = 64;
+const REQUEST_BUFFER: usize = 64;
 /// Maximum number of requests in flight per node.
-const OPEN_QUESTIONS_MAX: usize = 256;
+const IN_FLIGHT_MAX: usize = 256;
 
 /// A request from the manager to an agent.
 #[derive(Debug, Clone)]
-pub(crate) enum Question {
+pub(crate) enum AgentRequest {
     /// Resolves an image tag to a digest.
     Resolve(wire::ResolveImageOnNode),
     /// Pulls an image.
@@ -59,7 +59,7 @@ pub(crate) enum Question {
 
 /// One message of an agent's response.
 #[derive(Debug, Clone)]
-pub(crate) enum BulkAnswer {
+pub(crate) enum AgentResponse {
     /// The digest and platforms that the registry returned.
     Image(wire::ImageResolved),
     /// The node's network status.
@@ -80,110 +80,110 @@ pub(crate) enum BulkAnswer {
 
 /// This manager's bulk connections.
 #[derive(Debug, Default)]
-pub(crate) struct Bulk(Mutex<Lines>);
+pub(crate) struct BulkConnections(Mutex<BulkState>);
 
 #[derive(Debug, Default)]
-pub(super) struct Lines {
-    last_number: u64,
-    lines: BTreeMap<NodeId, Line>,
+pub(super) struct BulkState {
+    last_id: u64,
+    connections: BTreeMap<NodeId, BulkConnection>,
     /// Pipes that agents have yet to open, by the id that the agent attaches with.
-    pub(super) pipes: BTreeMap<u64, Awaited>,
+    pub(super) pipes: BTreeMap<u64, PendingPipe>,
 }
 
-impl Lines {
+impl BulkState {
     /// Returns an unused id for a connection, pipe or request.
-    pub(super) fn number(&mut self) -> u64 {
-        self.last_number += 1;
-        self.last_number
+    pub(super) fn next_id(&mut self) -> u64 {
+        self.last_id += 1;
+        self.last_id
     }
 }
 
 /// A node's shared bulk connection, either requested or open.
 #[derive(Debug)]
-struct Line {
+struct BulkConnection {
     bulk_id: u64,
     open: watch::Sender<bool>,
     down: Option<mpsc::Sender<Result<wire::BulkDown, Status>>>,
-    readers: BTreeMap<u64, mpsc::Sender<BulkAnswer>>,
+    readers: BTreeMap<u64, mpsc::Sender<AgentResponse>>,
 }
 
 /// Sends a request to a node's agent and returns a receiver for the responses. The last response is `End`,
 /// unless the connection closes first.
-pub(crate) async fn ask(
+pub(crate) async fn send_request(
     api: &Api,
     node: NodeId,
-    question: Question,
-) -> Result<mpsc::Receiver<BulkAnswer>, Status> {
-    let mut open = wanted(api, node)?;
-    let opened = tokio::time::timeout(OPEN_WAIT, open.wait_for(|open| *open))
+    request: AgentRequest,
+) -> Result<mpsc::Receiver<AgentResponse>, Status> {
+    let mut open = ensure_connection(api, node)?;
+    let opened = tokio::time::timeout(OPEN_TIMEOUT, open.wait_for(|open| *open))
         .await
         .is_ok_and(|open| open.is_ok());
     if !opened {
-        api.inner.bulk.forget_unopened(node);
+        api.inner.bulk.remove_unopened(node);
         return Err(Status::unavailable(format!(
-            "node {node} did not open its second connection within {OPEN_WAIT:?}"
+            "node {node} did not open its second connection within {OPEN_TIMEOUT:?}"
         )));
     }
-    let (reader, answers) = mpsc::channel(ANSWERS_MAX);
-    let (number, down) = api.inner.bulk.register(node, reader)?;
-    let what = match question {
-        Question::Resolve(resolve) => bulk_down::Message::Resolve(resolve),
-        Question::Pull(pull) => bulk_down::Message::Pull(pull),
-        Question::Network => bulk_down::Message::LookAtNetwork(true),
-        Question::Usage => bulk_down::Message::Measure(true),
-        Question::Volumes(volumes) => bulk_down::Message::LookAtVolumes(volumes),
-        Question::RemoveVolume(volume) => bulk_down::Message::RemoveVolume(volume),
-        Question::Paths(paths) => bulk_down::Message::LookForPaths(paths),
-        Question::Ports(ports) => bulk_down::Message::LookForPorts(ports),
-        Question::InspectImage(image) => bulk_down::Message::InspectImage(image),
-        Question::PruneImages(keep) => bulk_down::Message::PruneImages(keep),
+    let (reader, responses) = mpsc::channel(RESPONSE_BUFFER);
+    let (request_id, down) = api.inner.bulk.register(node, reader)?;
+    let message = match request {
+        AgentRequest::Resolve(resolve) => bulk_down::Message::Resolve(resolve),
+        AgentRequest::Pull(pull) => bulk_down::Message::Pull(pull),
+        AgentRequest::Network => bulk_down::Message::LookAtNetwork(true),
+        AgentRequest::Usage => bulk_down::Message::Measure(true),
+        AgentRequest::Volumes(volumes) => bulk_down::Message::LookAtVolumes(volumes),
+        AgentRequest::RemoveVolume(volume) => bulk_down::Message::RemoveVolume(volume),
+        AgentRequest::Paths(paths) => bulk_down::Message::LookForPaths(paths),
+        AgentRequest::Ports(ports) => bulk_down::Message::LookForPorts(ports),
+        AgentRequest::InspectImage(image) => bulk_down::Message::InspectImage(image),
+        AgentRequest::PruneImages(keep) => bulk_down::Message::PruneImages(keep),
     };
     let sent = down
         .send(Ok(wire::BulkDown {
-            request: number,
-            message: Some(what),
+            request: request_id,
+            message: Some(message),
         }))
         .await;
     sent.map_err(|_| Status::unavailable(format!("the second connection of node {node} has just ended")))?;
-    Ok(answers)
+    Ok(responses)
 }
 
 /// Sends a request that has a single response, and waits for it. The error is a message for the operator.
-pub(crate) async fn ask_once(api: &Api, node: NodeId, question: Question) -> Result<BulkAnswer, String> {
+pub(crate) async fn query_agent(api: &Api, node: NodeId, request: AgentRequest) -> Result<AgentResponse, String> {
     if !api.inner.sessions.is_open(node) {
         return Err("its agent has no session with the managers".to_owned());
     }
-    let answered = async {
-        let asked = ask(api, node, question).await;
-        let mut answers = asked.map_err(|status| status.message().to_owned())?;
-        let mut found = None;
-        while let Some(answer) = answers.recv().await {
-            match answer {
-                BulkAnswer::End(error) if error.is_empty() => break,
-                BulkAnswer::End(error) => return Err(error),
-                answer => found = Some(answer),
+    let result = async {
+        let sent = send_request(api, node, request).await;
+        let mut responses = sent.map_err(|status| status.message().to_owned())?;
+        let mut last_response = None;
+        while let Some(response) = responses.recv().await {
+            match response {
+                AgentResponse::End(error) if error.is_empty() => break,
+                AgentResponse::End(error) => return Err(error),
+                response => last_response = Some(response),
             }
         }
-        found.ok_or_else(|| "its agent ended the answer before it began".to_owned())
+        last_response.ok_or_else(|| "its agent ended the answer before it began".to_owned())
     };
-    let answered = tokio::time::timeout(ANSWER_WAIT, answered).await;
-    answered.unwrap_or_else(|_| Err(format!("its agent did not answer within {ANSWER_WAIT:?}")))
+    let result = tokio::time::timeout(RESPONSE_TIMEOUT, result).await;
+    result.unwrap_or_else(|_| Err(format!("its agent did not answer within {RESPONSE_TIMEOUT:?}")))
 }
 
 /// Returns a watch that turns true once the node's connection is open. Requests a connection from the agent
 /// if there is none.
-fn wanted(api: &Api, node: NodeId) -> Result<watch::Receiver<bool>, Status> {
+fn ensure_connection(api: &Api, node: NodeId) -> Result<watch::Receiver<bool>, Status> {
     let (bulk_id, receiver) = {
-        let mut all = api.inner.bulk.lock();
-        if let Some(line) = all.lines.get(&node).filter(|line| line.is_usable()) {
-            return Ok(line.open.subscribe());
+        let mut state = api.inner.bulk.lock();
+        if let Some(connection) = state.connections.get(&node).filter(|connection| connection.is_usable()) {
+            return Ok(connection.open.subscribe());
         }
-        let bulk_id = all.number();
+        let bulk_id = state.next_id();
         let open = watch::Sender::new(false);
         let receiver = open.subscribe();
-        all.lines.insert(
+        state.connections.insert(
             node,
-            Line {
+            BulkConnection {
                 bulk_id,
                 open,
                 down: None,
@@ -192,66 +192,66 @@ fn wanted(api: &Api, node: NodeId) -> Result<watch::Receiver<bool>, Status> {
         );
         (bulk_id, receiver)
     };
-    let asked = api
+    let sent = api
         .inner
         .sessions
-        .order(node, session_down::Message::OpenBulk(wire::OpenBulk { bulk_id }));
-    if let Err(status) = asked {
-        api.inner.bulk.forget_unopened(node);
+        .send_command(node, session_down::Message::OpenBulk(wire::OpenBulk { bulk_id }));
+    if let Err(status) = sent {
+        api.inner.bulk.remove_unopened(node);
         return Err(status);
     }
     Ok(receiver)
 }
 
-/// Handles the `Bulk` call with which an agent opens a requested shared connection or pipe.
+/// Handles the `BulkConnections` call with which an agent opens a requested shared connection or pipe.
 pub(super) async fn attach(
     api: &Api,
     node: NodeId,
-    mut from: Streaming<wire::BulkUp>,
-) -> Result<Down<wire::BulkDown>, Status> {
-    let first = tokio::time::timeout(OPEN_WAIT, from.message()).await;
-    let first = first.map_err(|_| Status::deadline_exceeded(format!("no attach within {OPEN_WAIT:?}")))??;
+    mut inbound: Streaming<wire::BulkUp>,
+) -> Result<DownStream<wire::BulkDown>, Status> {
+    let first = tokio::time::timeout(OPEN_TIMEOUT, inbound.message()).await;
+    let first = first.map_err(|_| Status::deadline_exceeded(format!("no attach within {OPEN_TIMEOUT:?}")))??;
     let Some(bulk_up::Message::Attach(bulk_id)) = first.and_then(|up| up.message) else {
         return Err(Status::invalid_argument(
             "the first message of a bulk connection is attach",
         ));
     };
-    if let Some(pipe) = api.inner.bulk.awaited(node, bulk_id) {
-        return pipe.open(from);
+    if let Some(pipe) = api.inner.bulk.take_pending_pipe(node, bulk_id) {
+        return pipe.open(inbound);
     }
-    let (down, waiting) = mpsc::channel(QUESTIONS_MAX);
-    if !api.inner.bulk.opened(node, bulk_id, down.clone()) {
+    let (down, outbound) = mpsc::channel(REQUEST_BUFFER);
+    if !api.inner.bulk.mark_open(node, bulk_id, down.clone()) {
         let text = format!("nobody asked node {node} for bulk connection {bulk_id}, or not any more");
         return Err(Status::failed_precondition(text));
     }
     let (api, stop) = (api.clone(), api.inner.stop.clone());
     tokio::spawn(async move {
         tokio::select! {
-            () = pump(&api, node, &mut from, &down) => {}
+            () = route_responses(&api, node, &mut inbound, &down) => {}
             () = down.closed() => {}
             () = stop.cancelled() => {}
         }
-        api.inner.bulk.closed(node, bulk_id);
+        api.inner.bulk.remove_connection(node, bulk_id);
     });
-    Ok(Box::pin(ReceiverStream::new(waiting)))
+    Ok(Box::pin(ReceiverStream::new(outbound)))
 }
 
-async fn pump(
+async fn route_responses(
     api: &Api,
     node: NodeId,
-    from: &mut Streaming<wire::BulkUp>,
+    inbound: &mut Streaming<wire::BulkUp>,
     down: &mpsc::Sender<Result<wire::BulkDown, Status>>,
 ) {
-    while let Ok(Some(up)) = from.message().await {
-        let (number, answer) = match up.message {
-            Some(bulk_up::Message::Image(image)) => (image.request, BulkAnswer::Image(image)),
-            Some(bulk_up::Message::Network(seen)) => (seen.request, BulkAnswer::Network(seen)),
-            Some(bulk_up::Message::Usage(usage)) => (usage.request, BulkAnswer::Usage(usage)),
-            Some(bulk_up::Message::Volumes(seen)) => (seen.request, BulkAnswer::Volumes(seen)),
-            Some(bulk_up::Message::Paths(seen)) => (seen.request, BulkAnswer::Paths(seen)),
-            Some(bulk_up::Message::Ports(seen)) => (seen.request, BulkAnswer::Ports(seen)),
-            Some(bulk_up::Message::LocalImage(image)) => (image.request, BulkAnswer::LocalImage(image)),
-            Some(bulk_up::Message::End(end)) => (end.request, BulkAnswer::End(end.error)),
+    while let Ok(Some(up)) = inbound.message().await {
+        let (request_id, response) = match up.message {
+            Some(bulk_up::Message::Image(image)) => (image.request, AgentResponse::Image(image)),
+            Some(bulk_up::Message::Network(report)) => (report.request, AgentResponse::Network(report)),
+            Some(bulk_up::Message::Usage(usage)) => (usage.request, AgentResponse::Usage(usage)),
+            Some(bulk_up::Message::Volumes(report)) => (report.request, AgentResponse::Volumes(report)),
+            Some(bulk_up::Message::Paths(report)) => (report.request, AgentResponse::Paths(report)),
+            Some(bulk_up::Message::Ports(report)) => (report.request, AgentResponse::Ports(report)),
+            Some(bulk_up::Message::LocalImage(image)) => (image.request, AgentResponse::LocalImage(image)),
+            Some(bulk_up::Message::End(end)) => (end.request, AgentResponse::End(end.error)),
             // These messages are valid only in a pipe or as the first message, so close the connection.
             Some(
                 bulk_up::Message::Attach(_)
@@ -262,17 +262,17 @@ async fn pump(
             )
             | None => return,
         };
-        let last = matches!(answer, BulkAnswer::End(_));
-        let Some(reader) = api.inner.bulk.reader(node, number) else {
+        let last = matches!(response, AgentResponse::End(_));
+        let Some(reader) = api.inner.bulk.reader(node, request_id) else {
             continue;
         };
-        let taken = reader.send_timeout(answer, READER_WAIT).await.is_ok();
-        if last || !taken {
-            api.inner.bulk.finished(node, number);
+        let delivered = reader.send_timeout(response, RECEIVER_TIMEOUT).await.is_ok();
+        if last || !delivered {
+            api.inner.bulk.finish_request(node, request_id);
         }
-        if !taken && !last {
+        if !delivered && !last {
             let cancel = wire::BulkDown {
-                request: number,
+                request: request_id,
                 message: Some(bulk_down::Message::Cancel(true)),
             };
             if down.send(Ok(cancel)).await.is_err() {
@@ -282,69 +282,69 @@ async fn pump(
     }
 }
 
-impl Line {
+impl BulkConnection {
     /// Returns whether the connection is open or has been requested.
     fn is_usable(&self) -> bool {
         self.down.as_ref().is_none_or(|down| !down.is_closed())
     }
 }
 
-impl Bulk {
-    pub(super) fn lock(&self) -> MutexGuard<'_, Lines> {
+impl BulkConnections {
+    pub(super) fn lock(&self) -> MutexGuard<'_, BulkState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn opened(&self, node: NodeId, bulk_id: u64, down: mpsc::Sender<Result<wire::BulkDown, Status>>) -> bool {
-        let mut all = self.lock();
-        let Some(line) = all.lines.get_mut(&node).filter(|line| line.bulk_id == bulk_id) else {
+    fn mark_open(&self, node: NodeId, bulk_id: u64, down: mpsc::Sender<Result<wire::BulkDown, Status>>) -> bool {
+        let mut state = self.lock();
+        let Some(connection) = state.connections.get_mut(&node).filter(|connection| connection.bulk_id == bulk_id) else {
             return false;
         };
-        line.down = Some(down);
-        line.open.send_replace(true);
+        connection.down = Some(down);
+        connection.open.send_replace(true);
         true
     }
 
-    fn closed(&self, node: NodeId, bulk_id: u64) {
-        let mut all = self.lock();
-        if all.lines.get(&node).is_some_and(|line| line.bulk_id == bulk_id) {
+    fn remove_connection(&self, node: NodeId, bulk_id: u64) {
+        let mut state = self.lock();
+        if state.connections.get(&node).is_some_and(|connection| connection.bulk_id == bulk_id) {
             // This drops the response senders, which notifies the pending requests.
-            all.lines.remove(&node);
+            state.connections.remove(&node);
         }
     }
 
-    fn forget_unopened(&self, node: NodeId) {
-        let mut all = self.lock();
-        if all.lines.get(&node).is_some_and(|line| line.down.is_none()) {
-            all.lines.remove(&node);
+    fn remove_unopened(&self, node: NodeId) {
+        let mut state = self.lock();
+        if state.connections.get(&node).is_some_and(|connection| connection.down.is_none()) {
+            state.connections.remove(&node);
         }
     }
 
     fn register(
         &self,
         node: NodeId,
-        reader: mpsc::Sender<BulkAnswer>,
+        reader: mpsc::Sender<AgentResponse>,
     ) -> Result<(u64, mpsc::Sender<Result<wire::BulkDown, Status>>), Status> {
-        let mut all = self.lock();
-        let number = all.number();
+        let mut state = self.lock();
+        let request_id = state.next_id();
         let gone = || Status::unavailable(format!("the second connection of node {node} has just ended"));
-        let line = all.lines.get_mut(&node).ok_or_else(gone)?;
-        if line.readers.len() >= OPEN_QUESTIONS_MAX {
+        let connection = state.connections.get_mut(&node).ok_or_else(gone)?;
+        if connection.readers.len() >= IN_FLIGHT_MAX {
             let text =
-                format!("node {node} answers {OPEN_QUESTIONS_MAX} questions already, which is the limit");
+                format!("node {node} answers {IN_FLIGHT_MAX} questions already, which is the limit");
             return Err(Status::resource_exhausted(text));
         }
-        let down = line.down.clone().ok_or_else(gone)?;
-        line.readers.insert(number, reader);
-        Ok((number, down))
+        let down = connection.down.clone().ok_or_else(gone)?;
+        connection.readers.insert(request_id, reader);
+        Ok((request_id, down))
     }
 
-    fn reader(&self, node: NodeId, number: u64) -> Option<mpsc::Sender<BulkAnswer>> {
-        self.lock().lines.get(&node)?.readers.get(&number).cloned()
+    fn reader(&self, node: NodeId, request_id: u64) -> Option<mpsc::Sender<AgentResponse>> {
+        self.lock().connections.get(&node)?.readers.get(&request_id).cloned()
     }
 
-    fn finished(&self, node: NodeId, number: u64) {
-        if let Some(line) = self.lock().lines.get_mut(&node) {
-            line.readers.remove(&number);
+    fn finish_request(&self, node: NodeId, request_id: u64) {
+        if let Some(connection) = self.lock().connections.get_mut(&node) {
+            connection.readers.remove(&request_id);
         }
     }
 }

@@ -1,11 +1,11 @@
 //! Handles the messages that an agent sends in a session. Replicated task states go to the report queue;
-//! transient states only update the leader's in-memory `Seen`.
+//! transient states only update the leader's in-memory `VolumeInventory`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use shoal_core::dispatcher::report::{Obeyed, Verdict, is_stray, judge};
-use shoal_core::dispatcher::seen::{EngineVoice, Progress, is_transient};
+use shoal_core::dispatcher::report::{AppliedVersion, ContainerDecision, is_stray, decide};
+use shoal_core::dispatcher::seen::{EngineHealth, TaskProgress, is_transient};
 use shoal_core::state::State;
 use shoal_core::state::{Change, Group, Guard, ObjectKey, Proposal};
 use shoal_proto::id::{NodeId, SessionId, TaskId};
@@ -13,11 +13,11 @@ use shoal_proto::limits::{KEY_BYTES_MAX, LIST_ENTRIES_MAX};
 use shoal_proto::node::{HOST_SHUTDOWN, Node, NodeDescription};
 use shoal_proto::object::{Actor, Cause};
 use shoal_proto::task::{TaskState, TaskStatus};
-use shoal_proto::wire::{self, Invalid, session_up::Message};
+use shoal_proto::wire::{self, InvalidField, session_up::Message};
 use tonic::Status;
 
 use super::arrival::reports;
-use super::reports::Report;
+use super::reports::QueuedReport;
 use crate::api::{Api, fault};
 
 /// The receiving side of one session.
@@ -27,24 +27,24 @@ pub(super) struct Inbox {
     pub(super) session: SessionId,
     pub(super) epoch: u64,
     /// The highest assignment version that the agent had applied when it connected.
-    pub(super) obeyed: Obeyed,
+    pub(super) applied_version: AppliedVersion,
     /// The latest node description from the agent.
     pub(super) description: NodeDescription,
 }
 
 impl Inbox {
     /// Handles one message. Returns keep-or-remove verdicts if the message lists unknown tasks.
-    pub(super) async fn take(&mut self, message: Option<Message>) -> Result<Option<wire::Verdicts>, Status> {
+    pub(super) async fn handle_message(&mut self, message: Option<Message>) -> Result<Option<wire::Verdicts>, Status> {
         match message {
             Some(Message::Reports(list)) => {
                 for (task, status) in reports(list).map_err(|error| error.within("reports"))? {
-                    self.report(task, status).await?;
+                    self.handle_report(task, status).await?;
                 }
                 Ok(None)
             }
-            Some(Message::Unknown(list)) => self.unknown(&list).map(Some),
-            Some(Message::Engine(engine)) => {
-                self.engine(&engine);
+            Some(Message::Unknown(list)) => self.handle_unknown(&list).map(Some),
+            Some(Message::Engine(engine_report)) => {
+                self.handle_engine_report(&engine_report);
                 Ok(None)
             }
             Some(Message::Description(description)) => {
@@ -64,46 +64,46 @@ impl Inbox {
 
     /// Handles the full task report of a hello. Returns verdicts for the tasks that the agent must remove, if
     /// any.
-    pub(super) async fn full_report(
+    pub(super) async fn handle_full_report(
         &self,
         all: Vec<(TaskId, TaskStatus)>,
     ) -> Result<Option<wire::Verdicts>, Status> {
         let ids: Vec<TaskId> = all.iter().map(|(task, _)| *task).collect();
         for (task, status) in all {
-            self.report(task, status).await?;
+            self.handle_report(task, status).await?;
         }
         let state = self.api.inner.machine.state();
-        let judged = judge(&state, self.node, self.obeyed, &ids);
+        let judged = decide(&state, self.node, self.applied_version, &ids);
         let removed: Vec<_> = judged
             .into_iter()
-            .filter(|(_, verdict)| *verdict == Verdict::Remove)
+            .filter(|(_, verdict)| *verdict == ContainerDecision::Remove)
             .collect();
         Ok((!removed.is_empty()).then(|| verdicts(&removed)))
     }
 
-    async fn report(&self, task: TaskId, status: TaskStatus) -> Result<(), Status> {
+    async fn handle_report(&self, task: TaskId, status: TaskStatus) -> Result<(), Status> {
         // A node may report only on its own tasks. Other reports are ignored here, though the task may still
         // get a verdict.
         let state = self.api.inner.machine.state();
         if state
             .task(task)
-            .is_none_or(|known| known.plan.node != Some(self.node))
+            .is_none_or(|stored| stored.plan.node != Some(self.node))
         {
             return Ok(());
         }
-        let heard = self.api.inner.leader.hear(|seen, now| {
-            let progress = Progress {
+        let recorded = self.api.inner.leader.with_seen(|seen, now| {
+            let progress = TaskProgress {
                 node: self.node,
                 state: status.state,
                 message: status.message.clone(),
                 since: now,
-                moved_at: now,
+                changed_at: now,
             };
             // This fails for a session that has been replaced and is about to end, and the report is then
             // dropped.
-            seen.task(task, self.session, progress).map(|()| now)
+            seen.set_progress(task, self.session, progress).map(|()| now)
         });
-        let Some(Ok(now)) = heard else { return Ok(()) };
+        let Some(Ok(now)) = recorded else { return Ok(()) };
         if is_transient(status.state) || status.state < TaskState::Ready {
             return Ok(());
         }
@@ -119,7 +119,7 @@ impl Inbox {
         self.api
             .inner
             .reports
-            .put(Report {
+            .push(QueuedReport {
                 node: self.node,
                 task,
                 status,
@@ -127,29 +127,29 @@ impl Inbox {
             .await
     }
 
-    fn unknown(&self, list: &wire::UnknownTasks) -> Result<wire::Verdicts, Status> {
+    fn handle_unknown(&self, list: &wire::UnknownTasks) -> Result<wire::Verdicts, Status> {
         let ids = &list.task_ids;
         if ids.len() > LIST_ENTRIES_MAX {
-            let why = format!("{} unknown tasks: at most {LIST_ENTRIES_MAX} at once", ids.len());
-            return Err(Invalid::new("unknown.task_ids", why).into());
+            let reason = format!("{} unknown tasks: at most {LIST_ENTRIES_MAX} at once", ids.len());
+            return Err(InvalidField::new("unknown.task_ids", reason).into());
         }
         let parse = |id: &String| {
             let task = id
                 .parse()
-                .map_err(|error| Invalid::new("unknown.task_ids", format!("{error}")))?;
+                .map_err(|error| InvalidField::new("unknown.task_ids", format!("{error}")))?;
             let name = list.container_names.get(id).unwrap_or(id);
             Ok((task, name.escape_debug().take(KEY_BYTES_MAX).collect()))
         };
-        let ids: Result<BTreeMap<TaskId, String>, Invalid> = ids.iter().map(parse).collect();
+        let ids: Result<BTreeMap<TaskId, String>, InvalidField> = ids.iter().map(parse).collect();
         let state = self.api.inner.machine.state();
         Ok(self.judge(&state, &ids?))
     }
 
-    fn judge(&self, state: &State, unknown: &BTreeMap<TaskId, String>) -> wire::Verdicts {
+    fn judge(&self, state: &State, unknown_tasks: &BTreeMap<TaskId, String>) -> wire::Verdicts {
         // An agent reports each unknown task only once per session, so add to the strays that are already
         // known.
         let mut strays = self.api.inner.sessions.strays(self.node);
-        strays.extend(unknown.clone());
+        strays.extend(unknown_tasks.clone());
         let strays = strays
             .into_iter()
             .filter(|(id, _)| is_stray(state, *id))
@@ -158,13 +158,13 @@ impl Inbox {
         self.api
             .inner
             .sessions
-            .note_strays(self.node, self.session, strays);
-        let unknown: Vec<TaskId> = unknown.keys().copied().collect();
-        verdicts(&judge(state, self.node, self.obeyed, &unknown))
+            .set_strays(self.node, self.session, strays);
+        let unknown_tasks: Vec<TaskId> = unknown_tasks.keys().copied().collect();
+        verdicts(&decide(state, self.node, self.applied_version, &unknown_tasks))
     }
 
     /// Returns new verdicts for the node's stray tasks after an operator has purged them.
-    pub(super) fn purged(&self, state: &State) -> Option<wire::Verdicts> {
+    pub(super) fn verdicts_after_purge(&self, state: &State) -> Option<wire::Verdicts> {
         let strays = self.api.inner.sessions.strays(self.node);
         strays
             .keys()
@@ -172,24 +172,24 @@ impl Inbox {
             .then(|| self.judge(state, &strays))
     }
 
-    fn engine(&self, report: &wire::EngineReport) {
-        let voice = if report.answering {
-            EngineVoice::Answering
+    fn handle_engine_report(&self, engine_report: &wire::EngineReport) {
+        let engine_state = if engine_report.answering {
+            EngineHealth::Responsive
         } else {
-            EngineVoice::Silent
+            EngineHealth::Unresponsive
         };
         let leader = &self.api.inner.leader;
-        let fed = if report.host_shutdown {
+        let recorded = if engine_report.host_shutdown {
             tracing::info!(node = %self.node, "{HOST_SHUTDOWN}");
-            leader.hear(|seen, _| seen.host_shutdown(self.node, self.session))
+            leader.with_seen(|seen, _| seen.host_shutdown(self.node, self.session))
         } else {
-            if !report.answering {
-                tracing::warn!(node = %self.node, "the engine does not answer: {}", report.message);
+            if !engine_report.answering {
+                tracing::warn!(node = %self.node, "the engine does not answer: {}", engine_report.message);
             }
-            leader.hear(|seen, now| seen.engine(self.node, self.session, voice, now))
+            leader.with_seen(|seen, now| seen.set_engine_health(self.node, self.session, engine_state, now))
         };
-        if let Some(Ok(())) = fed {
-            self.api.inner.leader.nudge();
+        if let Some(Ok(())) = recorded {
+            self.api.inner.leader.wake();
         }
     }
 
@@ -225,18 +225,18 @@ impl Inbox {
             .propose(Proposal::new(self.api.inner.leader.now(), cause, vec![group]))
             .await?;
         for result in &reply.results {
-            result.as_ref().map_err(fault::refused)?;
+            result.as_ref().map_err(fault::from_rejection)?;
         }
         Ok(())
     }
 }
 
-fn verdicts(judged: &[(TaskId, Verdict)]) -> wire::Verdicts {
-    let one = |(task, verdict): &(TaskId, Verdict)| wire::Verdict {
+fn verdicts(judged: &[(TaskId, ContainerDecision)]) -> wire::Verdicts {
+    let to_wire = |(task, verdict): &(TaskId, ContainerDecision)| wire::Verdict {
         task_id: task.to_string(),
-        remove: *verdict == Verdict::Remove,
+        remove: *verdict == ContainerDecision::Remove,
     };
     wire::Verdicts {
-        verdicts: judged.iter().map(one).collect(),
+        verdicts: judged.iter().map(to_wire).collect(),
     }
 }

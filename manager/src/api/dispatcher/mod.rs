@@ -7,11 +7,11 @@
 //! | `Session` | hello, task reports | welcome, assignments, commands |
 //! | `Heartbeat` | applied index | heartbeat period |
 //! | `FetchContent` | version id | content of a secret or config |
-//! | `Bulk` | responses, stream output | requests, stream input |
+//! | `BulkConnections` | responses, stream output | requests, stream input |
 //!
 //! Each node has at most one live session. The leader sends the complete assignment set at the start and
 //! incremental updates afterwards. A follower, or a leader that loses leadership, redirects the agent, which
-//! then opens a new session with a full task report. Slow or large exchanges use the `Bulk` call: either the
+//! then opens a new session with a full task report. Slow or large exchanges use the `BulkConnections` call: either the
 //! node's shared connection, or a dedicated pipe for a stream such as exec, logs or volume data.
 //!
 //! The calling node is always taken from its certificate, so an agent can act only for its own node.
@@ -34,12 +34,12 @@ use shoal_proto::id::{NodeId, SessionId};
 use shoal_proto::identity::Caller;
 use shoal_proto::node::NodeState;
 use shoal_proto::wire::dispatcher_server::Dispatcher;
-use shoal_proto::wire::{self, Invalid};
+use shoal_proto::wire::{self, InvalidField};
 use tonic::{Request, Response, Status, Streaming};
 
 use super::Api;
-pub(crate) use bulk::{Bulk, BulkAnswer, Question, ask, ask_once};
-pub(crate) use pipe::{LOG_PIPES_MAX, PIPES_MAX, Pipe, Talk};
+pub(crate) use bulk::{BulkConnections, AgentResponse, AgentRequest, send_request, query_agent};
+pub(crate) use pipe::{LOG_PIPES_MAX, PIPES_MAX, Pipe, PipeProtocol};
 pub(crate) use reports::ReportQueue;
 pub(crate) use sessions::Sessions;
 
@@ -47,13 +47,13 @@ pub(crate) use sessions::Sessions;
 #[derive(Clone)]
 pub struct DispatcherService(pub(crate) Api);
 
-type Down<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
+type DownStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 #[tonic::async_trait]
 impl Dispatcher for DispatcherService {
-    type SessionStream = Down<wire::SessionDown>;
-    type FetchContentStream = Down<wire::ContentChunk>;
-    type BulkStream = Down<wire::BulkDown>;
+    type SessionStream = DownStream<wire::SessionDown>;
+    type FetchContentStream = DownStream<wire::ContentChunk>;
+    type BulkStream = DownStream<wire::BulkDown>;
 
     async fn session(
         &self,
@@ -71,15 +71,15 @@ impl Dispatcher for DispatcherService {
         request: Request<wire::HeartbeatRequest>,
     ) -> Result<Response<wire::HeartbeatResponse>, Status> {
         let node = Caller::from_request(&request)?.node()?;
-        let beat = request.into_inner();
-        let session: SessionId = beat
+        let message = request.into_inner();
+        let session: SessionId = message
             .session_id
             .parse()
-            .map_err(|error| Invalid::new("session_id", format!("{error}")))?;
-        let known = self.0.beat(node, session, beat.applied_index);
+            .map_err(|error| InvalidField::new("session_id", format!("{error}")))?;
+        let period_ms = self.0.record_heartbeat(node, session, message.applied_index);
         Ok(Response::new(wire::HeartbeatResponse {
-            known: known.is_some(),
-            heartbeat_period_ms: known.unwrap_or_default(),
+            known: period_ms.is_some(),
+            heartbeat_period_ms: period_ms.unwrap_or_default(),
         }))
     }
 
@@ -105,29 +105,29 @@ impl Dispatcher for DispatcherService {
 impl Api {
     /// Records a heartbeat and returns the heartbeat period in milliseconds. Returns `None` if the session is
     /// not the node's current one on this manager.
-    fn beat(&self, node: NodeId, session: SessionId, carried_out: u64) -> Option<u64> {
-        let applied = self.inner.sessions.carried_out(node, session, carried_out)?;
+    fn record_heartbeat(&self, node: NodeId, session: SessionId, reported_index: u64) -> Option<u64> {
+        let applied = self.inner.sessions.record_applied(node, session, reported_index)?;
         let state = self.inner.machine.state();
         let period_ms = state.cluster_spec().heartbeat_period_ms;
-        let fed = self.inner.leader.hear(|seen, now| {
-            let known = seen.node(node);
-            let moved = known.is_some_and(|known| known.applied_index < applied);
-            let is_told = known.is_some_and(|known| known.period_ms == Some(period_ms));
+        let recorded = self.inner.leader.with_seen(|seen, now| {
+            let entry = seen.node(node);
+            let advanced = entry.is_some_and(|entry| entry.applied_index < applied);
+            let same_period = entry.is_some_and(|entry| entry.period_ms == Some(period_ms));
             seen.heartbeat(node, session, applied, now)?;
-            seen.told_period(node, session, period_ms)?;
-            Ok::<_, SeenError>((moved, is_told))
+            seen.set_heartbeat_period(node, session, period_ms)?;
+            Ok::<_, SeenError>((advanced, same_period))
         });
-        let (moved, is_told) = fed?.ok()?;
-        if moved {
-            self.inner.leader.acknowledged();
+        let (advanced, same_period) = recorded?.ok()?;
+        if advanced {
+            self.inner.leader.notify_ack();
         }
         let ready = state
             .node(node)
             .is_some_and(|node| node.status.state == NodeState::Ready);
         // Wake the leader if the node is not ready or its period changed. A new period can bring the liveness
         // deadline forward.
-        if !is_told || !ready {
-            self.inner.leader.nudge();
+        if !same_period || !ready {
+            self.inner.leader.wake();
         }
         Some(period_ms)
     }

@@ -13,85 +13,85 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::{Status, Streaming};
 
-use super::Down;
-use super::bulk::{Bulk, OPEN_WAIT};
-use crate::api::{Api, one_of};
+use super::DownStream;
+use super::bulk::{BulkConnections, OPEN_TIMEOUT};
+use crate::api::{Api, try_acquire};
 
 /// Maximum number of open pipes per manager, excluding log pipes.
 pub(crate) const PIPES_MAX: usize = 200;
 /// Maximum number of open log pipes per manager. Each log reader uses one pipe per node.
 pub(crate) const LOG_PIPES_MAX: usize = 1_000;
 /// Time limit for a node to start executing a request.
-const BEGIN_WAIT: Duration = Duration::from_secs(30);
+const START_TIMEOUT: Duration = Duration::from_secs(30);
 /// Number of chunks buffered in each direction. The connections' flow control windows hold as many again.
-const PIECES_MAX: usize = 4;
+const CHUNK_BUFFER: usize = 4;
 
 /// An open connection to a node that is executing one request.
 #[derive(Debug)]
 pub(crate) struct Pipe {
     node: NodeId,
-    request: u64,
+    request_id: u64,
     down: mpsc::Sender<Result<wire::BulkDown, Status>>,
     up: Streaming<wire::BulkUp>,
     stop: CancellationToken,
-    _place: OwnedSemaphorePermit,
+    _permit: OwnedSemaphorePermit,
 }
 
 /// Translates between the messages of a client's streaming call and those of a pipe.
-pub(crate) trait Talk {
+pub(crate) trait PipeProtocol {
     /// A message from the client.
-    type Said: Send + 'static;
+    type Request: Send + 'static;
     /// A message to the client.
-    type Heard: Send + 'static;
+    type Response: Send + 'static;
 
     /// Converts a client message for the node.
-    fn to_node(said: Self::Said) -> Result<bulk_down::Message, Status>;
+    fn to_node(request: Self::Request) -> Result<bulk_down::Message, Status>;
     /// Converts a node message for the client. Returns `None` to drop it.
-    fn to_operator(up: bulk_up::Message) -> Option<Self::Heard>;
+    fn to_client(up: bulk_up::Message) -> Option<Self::Response>;
 }
 
 /// A pipe that has been requested from an agent and is not open yet.
 #[derive(Debug)]
-pub(super) struct Awaited {
+pub(super) struct PendingPipe {
     node: NodeId,
-    opened: oneshot::Sender<Ends>,
+    opened: oneshot::Sender<PipeStreams>,
 }
 
 #[derive(Debug)]
-struct Ends {
+struct PipeStreams {
     down: mpsc::Sender<Result<wire::BulkDown, Status>>,
     up: Streaming<wire::BulkUp>,
 }
 
 /// Removes a pending pipe from the table on drop, whether or not it was opened.
-struct Asked<'a> {
-    bulk: &'a Bulk,
-    number: u64,
+struct PendingPipeGuard<'a> {
+    bulk: &'a BulkConnections,
+    id: u64,
 }
 
-impl Drop for Asked<'_> {
+impl Drop for PendingPipeGuard<'_> {
     fn drop(&mut self) {
-        self.bulk.lock().pipes.remove(&self.number);
+        self.bulk.lock().pipes.remove(&self.id);
     }
 }
 
-impl Bulk {
+impl BulkConnections {
     /// Takes the pending pipe with this id, if it was requested from `node`.
-    pub(super) fn awaited(&self, node: NodeId, number: u64) -> Option<Awaited> {
-        let mut all = self.lock();
-        all.pipes.get(&number).filter(|pipe| pipe.node == node)?;
-        all.pipes.remove(&number)
+    pub(super) fn take_pending_pipe(&self, node: NodeId, id: u64) -> Option<PendingPipe> {
+        let mut state = self.lock();
+        state.pipes.get(&id).filter(|pipe| pipe.node == node)?;
+        state.pipes.remove(&id)
     }
 }
 
-impl Awaited {
+impl PendingPipe {
     /// Hands the agent's connection to the caller that waits for the pipe, and returns the stream to the
     /// agent.
-    pub(super) fn open(self, up: Streaming<wire::BulkUp>) -> Result<Down<wire::BulkDown>, Status> {
-        let (down, waiting) = mpsc::channel(PIECES_MAX);
-        let taken = self.opened.send(Ends { down, up });
-        taken.map_err(|_| Status::cancelled("whoever asked for this pipe is gone"))?;
-        Ok(Box::pin(ReceiverStream::new(waiting)))
+    pub(super) fn open(self, up: Streaming<wire::BulkUp>) -> Result<DownStream<wire::BulkDown>, Status> {
+        let (down, outbound) = mpsc::channel(CHUNK_BUFFER);
+        let sent = self.opened.send(PipeStreams { down, up });
+        sent.map_err(|_| Status::cancelled("whoever asked for this pipe is gone"))?;
+        Ok(Box::pin(ReceiverStream::new(outbound)))
     }
 }
 
@@ -102,42 +102,42 @@ impl Pipe {
     /// Returns `Aborted` if the agent does not open the connection or the connection is lost. Returns
     /// `FailedPrecondition` if the node has no session, or with the agent's message if the agent cannot
     /// execute the request.
-    pub(crate) async fn open(api: &Api, node: NodeId, what: bulk_down::Message) -> Result<Self, Status> {
-        let place = match what {
-            bulk_down::Message::Logs(_) => one_of(&api.inner.log_pipes, "pipes for output", LOG_PIPES_MAX)?,
-            _ => one_of(&api.inner.pipes, "pipes to nodes", PIPES_MAX)?,
+    pub(crate) async fn open(api: &Api, node: NodeId, message: bulk_down::Message) -> Result<Self, Status> {
+        let permit = match message {
+            bulk_down::Message::Logs(_) => try_acquire(&api.inner.log_pipes, "pipes for output", LOG_PIPES_MAX)?,
+            _ => try_acquire(&api.inner.pipes, "pipes to nodes", PIPES_MAX)?,
         };
-        let ends = ends(api, node).await?;
+        let streams = connect(api, node).await?;
         let mut pipe = Self {
             node,
-            request: 1,
-            down: ends.down,
-            up: ends.up,
+            request_id: 1,
+            down: streams.down,
+            up: streams.up,
             stop: api.inner.stop.clone(),
-            _place: place,
+            _permit: permit,
         };
-        pipe.say(what).await?;
-        match tokio::time::timeout(BEGIN_WAIT, pipe.hear()).await {
+        pipe.send(message).await?;
+        match tokio::time::timeout(START_TIMEOUT, pipe.recv()).await {
             Ok(Ok(Some(bulk_up::Message::Open(_)))) => Ok(pipe),
             Ok(Ok(_)) => Err(Status::internal(format!("node {node} answers before it begins"))),
             Ok(Err(status)) => Err(status),
             Err(_) => Err(Status::deadline_exceeded(format!(
-                "node {node} has not begun within {BEGIN_WAIT:?}: its agent may be older than this manager"
+                "node {node} has not begun within {START_TIMEOUT:?}: its agent may be older than this manager"
             ))),
         }
     }
 
     /// Sends a message to the node. Waits while the buffer is full.
-    pub(crate) async fn say(&mut self, what: bulk_down::Message) -> Result<(), Status> {
+    pub(crate) async fn send(&mut self, message: bulk_down::Message) -> Result<(), Status> {
         let down = wire::BulkDown {
-            request: self.request,
-            message: Some(what),
+            request: self.request_id,
+            message: Some(message),
         };
-        self.down.send(Ok(down)).await.map_err(|_| lost(self.node))
+        self.down.send(Ok(down)).await.map_err(|_| connection_lost(self.node))
     }
 
     /// Receives the node's next message. Returns `None` once the request has completed successfully.
-    pub(crate) async fn hear(&mut self) -> Result<Option<bulk_up::Message>, Status> {
+    pub(crate) async fn recv(&mut self) -> Result<Option<bulk_up::Message>, Status> {
         match self.up.message().await.ok().flatten().map(|up| up.message) {
             Some(Some(bulk_up::Message::End(end))) if end.error.is_empty() => Ok(None),
             Some(Some(bulk_up::Message::End(end))) => Err(Status::failed_precondition(end.error)),
@@ -146,45 +146,45 @@ impl Pipe {
                 "node {} says something that this manager does not know: it may be older than the agent",
                 self.node
             ))),
-            None => Err(lost(self.node)),
+            None => Err(connection_lost(self.node)),
         }
     }
 
     /// Relays messages between a client's call and the node, until the node ends the request or either side
     /// disconnects. The returned stream yields `first` before any other message.
-    pub(crate) fn join<T: Talk + 'static>(
+    pub(crate) fn relay<T: PipeProtocol + 'static>(
         self,
-        first: T::Heard,
-        said: impl Stream<Item = Result<T::Said, Status>> + Send + Unpin + 'static,
-    ) -> Down<T::Heard> {
-        let (out, heard) = mpsc::channel(PIECES_MAX);
+        first: T::Response,
+        requests: impl Stream<Item = Result<T::Request, Status>> + Send + Unpin + 'static,
+    ) -> DownStream<T::Response> {
+        let (out, responses) = mpsc::channel(CHUNK_BUFFER);
         tokio::spawn(async move {
             let stop = self.stop.clone();
-            let ended = tokio::select! {
-                ended = self.carry::<T>(said, &out) => ended,
+            let result = tokio::select! {
+                result = self.forward::<T>(requests, &out) => result,
                 () = out.closed() => return,
                 () = stop.cancelled() => Err(Status::unavailable("this manager stops: try another")),
             };
-            if let Err(status) = ended {
+            if let Err(status) = result {
                 // The send fails only if the client has disconnected.
                 out.send(Err(status)).await.ok();
             }
         });
         let first = futures::stream::iter([Ok(first)]);
-        Box::pin(first.chain(ReceiverStream::new(heard)))
+        Box::pin(first.chain(ReceiverStream::new(responses)))
     }
 
-    async fn carry<T: Talk>(
+    async fn forward<T: PipeProtocol>(
         mut self,
-        said: impl Stream<Item = Result<T::Said, Status>> + Send + Unpin,
-        out: &mpsc::Sender<Result<T::Heard, Status>>,
+        requests: impl Stream<Item = Result<T::Request, Status>> + Send + Unpin,
+        out: &mpsc::Sender<Result<T::Response, Status>>,
     ) -> Result<(), Status> {
-        let (down, request) = (self.down.clone(), self.request);
-        let input = feed::<T>(said, down, request);
+        let (down, request_id) = (self.down.clone(), self.request_id);
+        let input = forward_input::<T>(requests, down, request_id);
         let output = async {
-            while let Some(up) = self.hear().await? {
-                if let Some(heard) = T::to_operator(up)
-                    && out.send(Ok(heard)).await.is_err()
+            while let Some(up) = self.recv().await? {
+                if let Some(response) = T::to_client(up)
+                    && out.send(Ok(response)).await.is_err()
                 {
                     break;
                 }
@@ -193,61 +193,61 @@ impl Pipe {
         };
         tokio::pin!(output);
         tokio::select! {
-            ended = &mut output => return ended,
-            fed = input => fed?,
+            result = &mut output => return result,
+            result = input => result?,
         }
         output.await
     }
 }
 
 /// Forwards the client's messages to the node, followed by `InputEnd`.
-async fn feed<T: Talk>(
-    mut said: impl Stream<Item = Result<T::Said, Status>> + Send + Unpin,
+async fn forward_input<T: PipeProtocol>(
+    mut input: impl Stream<Item = Result<T::Request, Status>> + Send + Unpin,
     down: mpsc::Sender<Result<wire::BulkDown, Status>>,
-    request: u64,
+    request_id: u64,
 ) -> Result<(), Status> {
     loop {
-        let next = said.next().await.transpose()?;
+        let next = input.next().await.transpose()?;
         let last = next.is_none();
         let message = match next {
-            Some(said) => T::to_node(said)?,
+            Some(input) => T::to_node(input)?,
             None => bulk_down::Message::InputEnd(true),
         };
-        let piece = wire::BulkDown {
-            request,
+        let chunk = wire::BulkDown {
+            request: request_id,
             message: Some(message),
         };
         // A lost node is reported by the receiving side.
-        if down.send(Ok(piece)).await.is_err() || last {
+        if down.send(Ok(chunk)).await.is_err() || last {
             return Ok(());
         }
     }
 }
 
 /// Requests a dedicated connection from the node's agent and waits for it to open.
-async fn ends(api: &Api, node: NodeId) -> Result<Ends, Status> {
-    let (opened, ends) = oneshot::channel();
+async fn connect(api: &Api, node: NodeId) -> Result<PipeStreams, Status> {
+    let (opened, streams) = oneshot::channel();
     let bulk = &api.inner.bulk;
-    let number = {
-        let mut all = bulk.lock();
-        let number = all.number();
-        all.pipes.insert(number, Awaited { node, opened });
-        number
+    let id = {
+        let mut state = bulk.lock();
+        let id = state.next_id();
+        state.pipes.insert(id, PendingPipe { node, opened });
+        id
     };
-    let _asked = Asked { bulk, number };
-    let open = wire::OpenBulk { bulk_id: number };
+    let _guard = PendingPipeGuard { bulk, id };
+    let open = wire::OpenBulk { bulk_id: id };
     api.inner
         .sessions
-        .order(node, session_down::Message::OpenBulk(open))?;
-    match tokio::time::timeout(OPEN_WAIT, ends).await {
-        Ok(Ok(ends)) => Ok(ends),
+        .send_command(node, session_down::Message::OpenBulk(open))?;
+    match tokio::time::timeout(OPEN_TIMEOUT, streams).await {
+        Ok(Ok(streams)) => Ok(streams),
         _ => Err(Status::aborted(format!(
-            "node {node} did not open a connection for it within {OPEN_WAIT:?}"
+            "node {node} did not open a connection for it within {OPEN_TIMEOUT:?}"
         ))),
     }
 }
 
 /// Returns the error for a lost connection. Avoids `Unavailable`, which means that the cluster has no leader.
-fn lost(node: NodeId) -> Status {
+fn connection_lost(node: NodeId) -> Status {
     Status::aborted(format!("node {node} is lost: its connection has ended"))
 }

@@ -18,24 +18,24 @@ use crate::leader::LeaderHandle;
 use crate::raft::{ProposeError, RaftHandle};
 
 /// Capacity of the queue. Sessions block while it is full.
-const WAITING_MAX: usize = 10_000;
+const QUEUE_CAPACITY: usize = 10_000;
 /// Maximum number of reports per proposal.
 const BATCH_MAX: usize = 500;
 /// Delay before retrying a proposal that failed temporarily or has an unknown outcome.
-const RETRY: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Number of attempts before a batch is dropped. The full report of each node's next session makes up for the
 /// loss.
-const TRIES_MAX: usize = 20;
+const ATTEMPTS_MAX: usize = 20;
 
 /// A task status report that is waiting to be written.
 #[derive(Debug, Clone)]
-pub(crate) struct Report {
+pub(crate) struct QueuedReport {
     pub(crate) node: NodeId,
     pub(crate) task: TaskId,
     pub(crate) status: TaskStatus,
 }
 
-impl Report {
+impl QueuedReport {
     /// Returns whether `earlier` need not be written, because the task has started since it was ready.
     fn supersedes(&self, earlier: &Self) -> bool {
         (earlier.status.state, self.status.state) == (TaskState::Ready, TaskState::Running)
@@ -45,14 +45,14 @@ impl Report {
 
 /// The sending side of the queue, shared by all sessions.
 #[derive(Debug, Clone)]
-pub(crate) struct ReportQueue(mpsc::Sender<Report>);
+pub(crate) struct ReportQueue(mpsc::Sender<QueuedReport>);
 
 impl ReportQueue {
     pub(crate) fn start(raft: RaftHandle, leader: LeaderHandle, stop: CancellationToken) -> Self {
-        let (queue, waiting) = mpsc::channel(WAITING_MAX);
+        let (queue, receiver) = mpsc::channel(QUEUE_CAPACITY);
         tokio::spawn(async move {
             tokio::select! {
-                () = drain(waiting, &raft, &leader) => {}
+                () = drain(receiver, &raft, &leader) => {}
                 () = stop.cancelled() => {}
             }
         });
@@ -60,7 +60,7 @@ impl ReportQueue {
     }
 
     /// Enqueues a report. Waits while the queue is full.
-    pub(crate) async fn put(&self, report: Report) -> Result<(), Status> {
+    pub(crate) async fn push(&self, report: QueuedReport) -> Result<(), Status> {
         self.0
             .send(report)
             .await
@@ -68,38 +68,38 @@ impl ReportQueue {
     }
 }
 
-async fn drain(mut waiting: mpsc::Receiver<Report>, raft: &RaftHandle, leader: &LeaderHandle) {
-    let mut held = Vec::new();
+async fn drain(mut receiver: mpsc::Receiver<QueuedReport>, raft: &RaftHandle, leader: &LeaderHandle) {
+    let mut pending = Vec::new();
     loop {
-        if held.is_empty() && waiting.recv_many(&mut held, BATCH_MAX).await == 0 {
+        if pending.is_empty() && receiver.recv_many(&mut pending, BATCH_MAX).await == 0 {
             return;
         }
-        let batch = next_batch(&mut held);
+        let batch = next_batch(&mut pending);
         write(&batch, raft, leader).await;
     }
 }
 
 /// Takes the first report of each task, because a proposal may change an object only once. Later reports of
 /// the same task supersede it or stay queued, in order.
-fn next_batch(held: &mut Vec<Report>) -> BTreeMap<TaskId, Report> {
+fn next_batch(pending: &mut Vec<QueuedReport>) -> BTreeMap<TaskId, QueuedReport> {
     let mut batch = BTreeMap::new();
     let mut later = Vec::new();
-    for report in held.drain(..) {
+    for report in pending.drain(..) {
         match batch.entry(report.task) {
             Entry::Occupied(mut first) if report.supersedes(first.get()) => drop(first.insert(report)),
             Entry::Occupied(_) => later.push(report),
-            Entry::Vacant(place) => {
-                place.insert(report);
+            Entry::Vacant(entry) => {
+                entry.insert(report);
             }
         }
     }
-    *held = later;
+    *pending = later;
     batch
 }
 
-async fn write(batch: &BTreeMap<TaskId, Report>, raft: &RaftHandle, leader: &LeaderHandle) {
-    for _ in 0..TRIES_MAX {
-        if leader.leads().borrow().is_none() {
+async fn write(batch: &BTreeMap<TaskId, QueuedReport>, raft: &RaftHandle, leader: &LeaderHandle) {
+    for _ in 0..ATTEMPTS_MAX {
+        if leader.watch_term().borrow().is_none() {
             // Sessions end when leadership is lost, and the next leader receives full reports.
             return;
         }
@@ -115,7 +115,7 @@ async fn write(batch: &BTreeMap<TaskId, Report>, raft: &RaftHandle, leader: &Lea
             Err(ProposeError::NotLeader { .. } | ProposeError::Stopped { .. }) => return,
             Err(error) => {
                 tracing::warn!(%error, reports = batch.len(), "reports wait");
-                tokio::time::sleep(RETRY).await;
+                tokio::time::sleep(RETRY_DELAY).await;
             }
         }
     }
@@ -125,7 +125,7 @@ async fn write(batch: &BTreeMap<TaskId, Report>, raft: &RaftHandle, leader: &Lea
     );
 }
 
-fn proposal(batch: &BTreeMap<TaskId, Report>, leader: &LeaderHandle) -> Proposal {
+fn proposal(batch: &BTreeMap<TaskId, QueuedReport>, leader: &LeaderHandle) -> Proposal {
     let groups = batch.values().map(|report| {
         let mut group = Group::new();
         group.change(Change::TaskStatus {
@@ -148,15 +148,15 @@ mod tests {
     use shoal_proto::task::{TaskState, TaskStatus};
     use shoal_proto::time::Timestamp;
 
-    use super::{Report, next_batch};
+    use super::{QueuedReport, next_batch};
 
-    fn report(task: u128, state: TaskState) -> Report {
+    fn report(task: u128, state: TaskState) -> QueuedReport {
         let now = Timestamp::from_ms(1);
         let status = TaskStatus {
             state,
             ..TaskStatus::default()
         };
-        Report {
+        QueuedReport {
             node: NodeId::new(now, 1),
             task: TaskId::new(now, task),
             status,
@@ -165,30 +165,30 @@ mod tests {
 
     #[test]
     fn a_running_report_supersedes_a_queued_ready_report() {
-        let mut held = vec![report(1, TaskState::Ready), report(1, TaskState::Running)];
-        let states: Vec<_> = next_batch(&mut held)
+        let mut pending = vec![report(1, TaskState::Ready), report(1, TaskState::Running)];
+        let states: Vec<_> = next_batch(&mut pending)
             .values()
             .map(|report| report.status.state)
             .collect();
         assert_eq!(states, [TaskState::Running]);
-        assert!(held.is_empty());
+        assert!(pending.is_empty());
     }
 
     #[test]
-    fn two_reports_of_one_task_go_into_two_batches_in_their_order() {
-        let mut held = vec![
+    fn reports_of_one_task_go_into_separate_batches_in_order() {
+        let mut pending = vec![
             report(1, TaskState::Running),
             report(2, TaskState::Running),
             report(1, TaskState::Complete),
         ];
-        let first = next_batch(&mut held);
+        let first = next_batch(&mut pending);
         assert_eq!(first.len(), 2);
-        let second = next_batch(&mut held);
+        let second = next_batch(&mut pending);
         assert!(
             second
                 .values()
                 .all(|report| report.status.state == TaskState::Complete)
         );
-        assert!(held.is_empty());
+        assert!(pending.is_empty());
     }
 }

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use futures::{StreamExt as _, TryStreamExt as _};
 use shoal_core::dispatcher::assignment::{AssignmentSet, assignments_for};
-use shoal_core::dispatcher::liveness::silence_max_ms;
-use shoal_core::dispatcher::news::News;
+use shoal_core::dispatcher::liveness::heartbeat_timeout_ms;
+use shoal_core::dispatcher::news::ChangeSet;
 use shoal_core::dispatcher::seen::Seen;
-use shoal_core::state::{Batch, Event, Object, State};
+use shoal_core::state::{EventBatch, StateEvent, Object, State};
 use shoal_proto::digest::Digest;
 use shoal_proto::id::{NodeId, SessionId};
 use shoal_proto::identity::{Caller, Role};
@@ -19,87 +19,87 @@ use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
-use super::Down;
+use super::DownStream;
 use super::arrival::{self, Hello};
-use super::assignments::{complete, increment};
+use super::assignments::{complete, incremental};
 use super::inbox::Inbox;
-use super::sessions::{Place, Told};
+use super::sessions::{AgentInstance, AssignmentUpdate};
 use crate::api::Api;
 use crate::ca::rotation;
 
 /// Number of outgoing messages buffered for a slow agent.
-const DOWN_MAX: usize = 16;
+const SEND_BUFFER: usize = 16;
 /// Time that a redirect waits for a new leader to become known.
-const REDIRECT_WAIT: Duration = Duration::from_millis(1_500);
+const REDIRECT_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 /// Target rate of assignment updates across all sessions. It holds until the per-session interval reaches its
 /// maximum.
-const FOLLOWS_PER_S: f64 = 1_000.0;
-const FOLLOW_INTERVAL_MAX: Duration = Duration::from_millis(500);
+const UPDATES_PER_S: f64 = 1_000.0;
+const UPDATE_INTERVAL_MAX: Duration = Duration::from_millis(500);
 
 /// Sender for messages to the agent. They are boxed because a channel allocates space for 32 messages at a
 /// time.
-type Out = mpsc::Sender<Result<Box<Message>, Status>>;
+type SessionSender = mpsc::Sender<Result<Box<Message>, Status>>;
 
 /// Starts a session, or redirects the agent if this manager is not the leader.
 pub(super) async fn open(
     api: &Api,
     caller: &Caller,
     node: NodeId,
-    mut from: Streaming<wire::SessionUp>,
-) -> Result<Down<wire::SessionDown>, Status> {
-    let leads = api.inner.leader.leads();
+    mut inbound: Streaming<wire::SessionUp>,
+) -> Result<DownStream<wire::SessionDown>, Status> {
+    let leads = api.inner.leader.watch_term();
     if leads.borrow().is_none() {
-        return Ok(redirected(api).await);
+        return Ok(redirect_stream(api).await);
     }
-    let hello = arrival::hello(caller, &mut from).await?;
+    let hello = arrival::hello(caller, &mut inbound).await?;
     let state = api.inner.machine.state();
     let session = api.with_ids(|ids| ids.session(api.inner.leader.now()));
-    let place = Place {
+    let registration = AgentInstance {
         address: caller.address,
         machine: hello.description.machine,
         boot_id: hello.boot_id.clone(),
     };
-    let silence_max = Duration::from_millis(silence_max_ms(state.cluster_spec()));
-    let orders = api.inner.sessions.enter(node, session, place, silence_max)?;
-    let place = Held {
+    let liveness_timeout = Duration::from_millis(heartbeat_timeout_ms(state.cluster_spec()));
+    let commands = api.inner.sessions.register(node, session, registration, liveness_timeout)?;
+    let registration = SessionRegistration {
         api: api.clone(),
         node,
         session,
     };
-    let epoch = arrival::announce(api, node, &hello).await?;
-    let opened = api.inner.leader.hear(|seen, now| {
+    let epoch = arrival::record_arrival(api, node, &hello).await?;
+    let opened = api.inner.leader.with_seen(|seen, now| {
         seen.session_opened(node, session, epoch, now);
         now
     });
     let Some(now) = opened else {
-        return Ok(redirected(api).await);
+        return Ok(redirect_stream(api).await);
     };
-    api.inner.leader.nudge();
+    api.inner.leader.wake();
     let warnings = arrival::warnings(&state, node, &hello, now);
     for warning in &warnings {
         tracing::warn!("{warning}");
     }
-    api.inner.sessions.warn(node, session, warnings.clone());
-    let (out, down) = mpsc::channel(DOWN_MAX);
+    api.inner.sessions.set_warnings(node, session, warnings.clone());
+    let (out, down) = mpsc::channel(SEND_BUFFER);
     let inbox = Inbox {
         api: api.clone(),
         node,
         session,
         epoch,
-        obeyed: hello.obeyed,
+        applied_version: hello.applied_version,
         description: hello.description.clone(),
     };
-    let running = Session::new(inbox, out, place, leads);
+    let running = AgentSession::new(inbox, out, registration, leads);
     tracing::info!(%node, %session, epoch, hostname = hello.description.hostname, "session begins");
-    tokio::spawn(running.run(Box::new(hello), warnings, from, orders));
+    tokio::spawn(running.run(Box::new(hello), warnings, inbound, commands));
     Ok(ReceiverStream::new(down)
-        .map_ok(|message| wrapped(*message))
+        .map_ok(|message| wrap(*message))
         .boxed())
 }
 
 /// Waits until this manager is no longer the leader of `term`.
-async fn ended(leads: &mut watch::Receiver<Option<u64>>, term: Option<u64>) {
+async fn term_ended(leads: &mut watch::Receiver<Option<u64>>, term: Option<u64>) {
     // An error means that the leader task has stopped, which also ends the term.
     let _changed = leads.wait_for(|now| *now != term).await;
 }
@@ -108,11 +108,11 @@ async fn ended(leads: &mut watch::Receiver<Option<u64>>, term: Option<u64>) {
 ///
 /// Every log entry wakes every session, so the interval grows with the number of sessions. A busy cluster
 /// then sends each agent fewer, larger messages, while an idle cluster still sends immediately.
-fn follow_interval(sessions: usize) -> Duration {
-    Duration::from_secs_f64(sessions as f64 / FOLLOWS_PER_S).min(FOLLOW_INTERVAL_MAX)
+fn update_interval(sessions: usize) -> Duration {
+    Duration::from_secs_f64(sessions as f64 / UPDATES_PER_S).min(UPDATE_INTERVAL_MAX)
 }
 
-async fn changed_from(
+async fn changed_after(
     not_before: Instant,
     applied: &mut watch::Receiver<u64>,
 ) -> Result<(), watch::error::RecvError> {
@@ -123,24 +123,24 @@ async fn changed_from(
 }
 
 /// A session's registration in `Sessions`. Dropping it unregisters the session and notifies the leader.
-struct Held {
+struct SessionRegistration {
     api: Api,
     node: NodeId,
     session: SessionId,
 }
 
-impl Drop for Held {
+impl Drop for SessionRegistration {
     fn drop(&mut self) {
-        self.api.inner.sessions.leave(self.node, self.session);
+        self.api.inner.sessions.unregister(self.node, self.session);
         let (node, session) = (self.node, self.session);
         if self
             .api
             .inner
             .leader
-            .hear(|seen, _| seen.session_closed(node, session))
+            .with_seen(|seen, _| seen.session_closed(node, session))
             .is_some()
         {
-            self.api.inner.leader.nudge();
+            self.api.inner.leader.wake();
         }
     }
 }
@@ -151,70 +151,70 @@ async fn redirect(api: &Api) -> Message {
     let mut leadership = api.inner.raft.leadership();
     let me = api.inner.raft.id();
     let elsewhere = leadership.wait_for(|now| now.leader.as_ref().is_some_and(|leader| leader.raft_id != me));
-    let known = tokio::time::timeout(REDIRECT_WAIT, elsewhere).await;
-    let leader = known.ok().and_then(Result::ok).and_then(|now| now.leader.clone());
+    let result = tokio::time::timeout(REDIRECT_TIMEOUT, elsewhere).await;
+    let leader = result.ok().and_then(Result::ok).and_then(|now| now.leader.clone());
     Message::Redirect(wire::Redirect {
         leader: leader.map(|leader| leader.address).unwrap_or_default(),
     })
 }
 
-async fn redirected(api: &Api) -> Down<wire::SessionDown> {
-    futures::stream::iter([Ok(wrapped(redirect(api).await))]).boxed()
+async fn redirect_stream(api: &Api) -> DownStream<wire::SessionDown> {
+    futures::stream::iter([Ok(wrap(redirect(api).await))]).boxed()
 }
 
-fn wrapped(message: Message) -> wire::SessionDown {
+fn wrap(message: Message) -> wire::SessionDown {
     wire::SessionDown {
         message: Some(message),
     }
 }
 
 /// The reason that a session ends.
-enum End {
+enum SessionEnd {
     /// The agent disconnected.
-    Gone,
+    Disconnected,
     /// This manager lost leadership or is shutting down. The agent receives a redirect.
-    Moved,
+    Redirect,
     /// The agent receives this final message.
-    Last(Box<Message>),
+    FinalMessage(Box<Message>),
     /// The agent receives this error.
-    Refused(Status),
+    Failed(Status),
 }
 
 /// Returns whether the entries change a node or the cluster object. `None` means that the entries are
 /// unknown, and counts as a change.
-fn touches_members(entries: Option<&[Arc<Batch>]>) -> bool {
-    let counts = |event: &Event| matches!(event.object(), Object::Node(_) | Object::Cluster(_));
-    entries.is_none_or(|entries| entries.iter().flat_map(|batch| batch.general()).any(counts))
+fn touches_members(entries: Option<&[Arc<EventBatch>]>) -> bool {
+    let is_relevant = |event: &StateEvent| matches!(event.object(), Object::Node(_) | Object::Cluster(_));
+    entries.is_none_or(|entries| entries.iter().flat_map(|batch| batch.general()).any(is_relevant))
 }
 
-struct Session {
+struct AgentSession {
     inbox: Inbox,
-    out: Out,
-    place: Held,
+    out: SessionSender,
+    registration: SessionRegistration,
     leads: watch::Receiver<Option<u64>>,
     term: Option<u64>,
     set: AssignmentSet,
     /// The log index up to which changes have been processed.
-    upto: u64,
+    processed_index: u64,
     managers: Vec<String>,
     /// Digest of the root certificates for which the agent was last sent `Renew`.
     roots: Option<Digest>,
 }
 
-impl Session {
-    fn new(inbox: Inbox, out: Out, place: Held, leads: watch::Receiver<Option<u64>>) -> Self {
+impl AgentSession {
+    fn new(inbox: Inbox, out: SessionSender, registration: SessionRegistration, leads: watch::Receiver<Option<u64>>) -> Self {
         let state = inbox.api.inner.machine.state();
         let set = assignments_for(&state, inbox.node);
         let term = *leads.borrow();
-        let upto = state.index();
+        let processed_index = state.index();
         Self {
             inbox,
             out,
-            place,
+            registration,
             leads,
             term,
             set,
-            upto,
+            processed_index,
             managers: Vec::new(),
             roots: None,
         }
@@ -224,41 +224,41 @@ impl Session {
         mut self,
         hello: Box<Hello>,
         warnings: Vec<String>,
-        mut from: Streaming<wire::SessionUp>,
-        mut orders: mpsc::Receiver<Box<Message>>,
+        mut inbound: Streaming<wire::SessionUp>,
+        mut commands: mpsc::Receiver<Box<Message>>,
     ) {
         // This future is large. Boxing it frees its memory once the session has started.
         let end = match Box::pin(self.begin(*hello, warnings)).await {
-            Ok(()) => self.serve(&mut from, &mut orders).await,
+            Ok(()) => self.serve(&mut inbound, &mut commands).await,
             Err(end) => end,
         };
         let (node, session) = (self.inbox.node, self.inbox.session);
         let end = match end {
-            End::Moved => End::Last(Box::new(redirect(self.api()).await)),
+            SessionEnd::Redirect => SessionEnd::FinalMessage(Box::new(redirect(self.api()).await)),
             other => other,
         };
         match end {
-            End::Gone | End::Moved => tracing::info!(%node, %session, "session ended"),
-            End::Last(message) => {
+            SessionEnd::Disconnected | SessionEnd::Redirect => tracing::info!(%node, %session, "session ended"),
+            SessionEnd::FinalMessage(message) => {
                 tracing::info!(%node, %session, "session ends: {message:?}");
                 // The send fails only if the agent has already disconnected.
                 let _gone = self.out.send(Ok(message)).await;
             }
-            End::Refused(status) => {
+            SessionEnd::Failed(status) => {
                 tracing::warn!(%node, %session, "session ends: {}", status.message());
                 let _gone = self.out.send(Err(status)).await;
             }
         }
-        drop(self.place);
+        drop(self.registration);
     }
 
-    async fn begin(&mut self, hello: Hello, warnings: Vec<String>) -> Result<(), End> {
+    async fn begin(&mut self, hello: Hello, warnings: Vec<String>) -> Result<(), SessionEnd> {
         let (node, session) = (self.inbox.node, self.inbox.session);
         let state = self.api().inner.machine.state();
         let heartbeat_period_ms = state.cluster_spec().heartbeat_period_ms;
-        let told = |seen: &mut Seen, _| seen.told_period(node, session, heartbeat_period_ms);
+        let set_period = |seen: &mut Seen, _| seen.set_heartbeat_period(node, session, heartbeat_period_ms);
         // A superseded session finds out at its first heartbeat, so the error can be ignored.
-        let _superseded = self.api().inner.leader.hear(told);
+        let _superseded = self.api().inner.leader.with_seen(set_period);
         let welcome = wire::Welcome {
             session_id: session.to_string(),
             epoch: self.inbox.epoch,
@@ -272,12 +272,12 @@ impl Session {
         self.send_renew(&state).await?;
         let verdicts = self
             .inbox
-            .full_report(hello.reports)
+            .handle_full_report(hello.reports)
             .await
-            .map_err(End::Refused)?;
+            .map_err(SessionEnd::Failed)?;
         let first = complete(&self.set, self.agent_level());
         self.send(Message::Assignments(first)).await?;
-        self.told(Told::Sent(self.set.index));
+        self.record_update(AssignmentUpdate::Sent(self.set.index));
         match verdicts {
             Some(verdicts) => self.send(Message::Verdicts(verdicts)).await,
             None => Ok(()),
@@ -286,9 +286,9 @@ impl Session {
 
     async fn serve(
         &mut self,
-        from: &mut Streaming<wire::SessionUp>,
-        orders: &mut mpsc::Receiver<Box<Message>>,
-    ) -> End {
+        inbound: &mut Streaming<wire::SessionUp>,
+        commands: &mut mpsc::Receiver<Box<Message>>,
+    ) -> SessionEnd {
         let mut applied = self.api().inner.machine.applied();
         let stop = self.api().inner.stop.clone();
         let mut leads = self.leads.clone();
@@ -298,18 +298,18 @@ impl Session {
         let mut not_before = Instant::now();
         loop {
             let done = tokio::select! {
-                up = from.message() => self.take(up).await,
-                changed = changed_from(not_before, &mut applied) => match changed {
+                up = inbound.message() => self.handle_message(up).await,
+                changed = changed_after(not_before, &mut applied) => match changed {
                     Ok(()) => {
-                        not_before = Instant::now() + follow_interval(self.api().inner.sessions.count());
-                        self.follow().await
+                        not_before = Instant::now() + update_interval(self.api().inner.sessions.count());
+                        self.send_updates().await
                     }
-                    Err(_) => Err(End::Gone),
+                    Err(_) => Err(SessionEnd::Disconnected),
                 },
-                order = orders.recv() => self.pass(order.map(|order| *order)).await,
-                () = ended(&mut leads, term) => Err(End::Moved),
-                () = stop.cancelled() => Err(End::Moved),
-                () = self.out.closed() => Err(End::Gone),
+                command = commands.recv() => self.forward_command(command.map(|command| *command)).await,
+                () = term_ended(&mut leads, term) => Err(SessionEnd::Redirect),
+                () = stop.cancelled() => Err(SessionEnd::Redirect),
+                () = self.out.closed() => Err(SessionEnd::Disconnected),
             };
             if let Err(end) = done {
                 return end;
@@ -317,21 +317,21 @@ impl Session {
         }
     }
 
-    async fn take(&mut self, up: Result<Option<wire::SessionUp>, Status>) -> Result<(), End> {
+    async fn handle_message(&mut self, up: Result<Option<wire::SessionUp>, Status>) -> Result<(), SessionEnd> {
         let message = match up {
             Ok(Some(up)) => up.message,
-            Ok(None) | Err(_) => return Err(End::Gone),
+            Ok(None) | Err(_) => return Err(SessionEnd::Disconnected),
         };
-        match self.inbox.take(message).await.map_err(End::Refused)? {
+        match self.inbox.handle_message(message).await.map_err(SessionEnd::Failed)? {
             Some(verdicts) => self.send(Message::Verdicts(verdicts)).await,
             None => Ok(()),
         }
     }
 
-    async fn pass(&mut self, order: Option<Message>) -> Result<(), End> {
-        match order {
-            Some(order) => self.send(order).await,
-            None => Err(End::Refused(Status::already_exists(format!(
+    async fn forward_command(&mut self, command: Option<Message>) -> Result<(), SessionEnd> {
+        match command {
+            Some(command) => self.send(command).await,
+            None => Err(SessionEnd::Failed(Status::already_exists(format!(
                 "another session of node {} took this one's place",
                 self.inbox.node
             )))),
@@ -339,12 +339,12 @@ impl Session {
     }
 
     /// Processes newly applied entries and sends the resulting changes to the agent.
-    async fn follow(&mut self) -> Result<(), End> {
+    async fn send_updates(&mut self) -> Result<(), SessionEnd> {
         // Read the state before the events. The events then cover the whole state, unless an entry is being
         // applied at this moment.
         let state = self.api().inner.machine.state();
-        let since = self.api().inner.machine.all_since(self.upto);
-        if since.as_ref().is_some_and(|(upto, _)| *upto < state.index()) {
+        let since = self.api().inner.machine.all_events_since(self.processed_index);
+        if since.as_ref().is_some_and(|(processed_index, _)| *processed_index < state.index()) {
             // The missing events are about to be published, which triggers another call.
             return Ok(());
         }
@@ -354,54 +354,54 @@ impl Session {
             if state.node(node).is_none() {
                 let message = format!("node {node} was removed from the cluster");
                 let removed = Message::Removed(wire::Removed { message });
-                return Err(End::Last(Box::new(removed)));
+                return Err(SessionEnd::FinalMessage(Box::new(removed)));
             }
             self.send_managers().await?;
             self.send_renew(&state).await?;
-            self.inbox.store_description().await.map_err(End::Refused)?;
-            if let Some(verdicts) = self.inbox.purged(&state) {
+            self.inbox.store_description().await.map_err(SessionEnd::Failed)?;
+            if let Some(verdicts) = self.inbox.verdicts_after_purge(&state) {
                 self.send(Message::Verdicts(verdicts)).await?;
             }
         }
-        self.upto = state.index();
-        let Some(message) = self.next_set(&state, entries) else {
-            self.told(Told::Unchanged(self.upto));
+        self.processed_index = state.index();
+        let Some(message) = self.next_assignments(&state, entries) else {
+            self.record_update(AssignmentUpdate::Unchanged(self.processed_index));
             return Ok(());
         };
         // Record the update before sending it, because the agent may acknowledge it before this task runs
         // again.
-        self.told(Told::Sent(self.set.index));
+        self.record_update(AssignmentUpdate::Sent(self.set.index));
         self.send(Message::Assignments(message)).await
     }
 
     /// Updates the node's assignment set. Returns the message for the agent, or `None` if the assignments are
     /// unchanged.
-    fn next_set(&mut self, state: &State, entries: Option<&[Arc<Batch>]>) -> Option<wire::Assignments> {
+    fn next_assignments(&mut self, state: &State, entries: Option<&[Arc<EventBatch>]>) -> Option<wire::Assignments> {
         let before = self.set.incarnation;
-        let news = entries.and_then(|entries| News::of(entries, &self.set.view));
-        let difference = self.set.follow(state, news.as_ref());
+        let changes = entries.and_then(|entries| ChangeSet::from_batches(entries, &self.set.view));
+        let difference = self.set.update(state, changes.as_ref());
         if self.set.incarnation != before {
             return Some(complete(&self.set, self.agent_level()));
         }
-        (!difference.is_empty()).then(|| increment(&difference, self.agent_level()))
+        (!difference.is_empty()).then(|| incremental(&difference, self.agent_level()))
     }
 
     /// Records an assignment update, and passes the node's resulting acknowledged index to the leader.
-    fn told(&self, told: Told) {
+    fn record_update(&self, update: AssignmentUpdate) {
         let (node, session) = (self.inbox.node, self.inbox.session);
-        let acknowledged = self.api().inner.sessions.told(node, session, told);
-        let moved = self.api().inner.leader.hear(|seen, _| {
-            let before = seen.node(node).map(|known| known.applied_index);
+        let acknowledged = self.api().inner.sessions.record_update(node, session, update);
+        let advanced = self.api().inner.leader.with_seen(|seen, _| {
+            let before = seen.node(node).map(|entry| entry.applied_index);
             // This is not a real heartbeat. The zero timestamp leaves the node's last-seen time unchanged.
-            let fed = seen.heartbeat(node, session, acknowledged, shoal_proto::time::Timestamp::ZERO);
-            fed.is_ok() && before.is_some_and(|before| before < acknowledged)
+            let recorded = seen.heartbeat(node, session, acknowledged, shoal_proto::time::Timestamp::ZERO);
+            recorded.is_ok() && before.is_some_and(|before| before < acknowledged)
         });
-        if moved == Some(true) {
-            self.api().inner.leader.acknowledged();
+        if advanced == Some(true) {
+            self.api().inner.leader.notify_ack();
         }
     }
 
-    async fn send_managers(&mut self) -> Result<(), End> {
+    async fn send_managers(&mut self) -> Result<(), SessionEnd> {
         let managers = self.api().inner.raft.members().addresses();
         if managers == self.managers {
             return Ok(());
@@ -410,18 +410,18 @@ impl Session {
         self.send(Message::Managers(wire::ManagerList { managers })).await
     }
 
-    async fn send_renew(&mut self, state: &State) -> Result<(), End> {
-        let both = state.cluster().zip(state.node(self.inbox.node));
-        let behind = both.filter(|(cluster, node)| rotation::is_behind(cluster, node, Role::Worker));
-        let wanted = behind.map(|(cluster, _)| rotation::wanted(cluster));
-        if std::mem::replace(&mut self.roots, wanted) == wanted || wanted.is_none() {
+    async fn send_renew(&mut self, state: &State) -> Result<(), SessionEnd> {
+        let cluster_and_node = state.cluster().zip(state.node(self.inbox.node));
+        let behind = cluster_and_node.filter(|(cluster, node)| rotation::needs_renewal(cluster, node, Role::Worker));
+        let target_roots = behind.map(|(cluster, _)| rotation::roots_digest(cluster));
+        if std::mem::replace(&mut self.roots, target_roots) == target_roots || target_roots.is_none() {
             return Ok(());
         }
         self.send(Message::Renew(wire::Renew {})).await
     }
 
-    async fn send(&self, message: Message) -> Result<(), End> {
-        self.out.send(Ok(Box::new(message))).await.map_err(|_| End::Gone)
+    async fn send(&self, message: Message) -> Result<(), SessionEnd> {
+        self.out.send(Ok(Box::new(message))).await.map_err(|_| SessionEnd::Disconnected)
     }
 
     fn agent_level(&self) -> u32 {

@@ -7,7 +7,7 @@ use std::path::Path;
 use redb::{Database, ReadableDatabase, ReadableTable};
 
 use super::table::{
-    ENTRIES, FORMAT, Found, KEY_COMMITTED, KEY_FORMAT, KEY_PURGED, KEY_RAFT_ID, KEY_VOTE, KEY_WRITES, META,
+    ENTRIES, FORMAT, LogSummary, KEY_COMMITTED, KEY_FORMAT, KEY_PURGED, KEY_RAFT_ID, KEY_VOTE, KEY_WRITES, META,
     TableError, from_redb, meta_context, open_entry,
 };
 use crate::raft::error::OpenError;
@@ -16,34 +16,34 @@ use crate::raft::seal::{SealError, Sealer};
 use crate::raft::types::LogId;
 
 /// A validation error that does not have the file's path yet.
-enum Wrong {
-    Newer(u32),
+enum LogCheckError {
+    NewerFormat(u32),
     Seal(SealError),
     Damage(String),
 }
 
-from_redb!(Wrong, error => Wrong::Damage(error.to_string()),
+from_redb!(LogCheckError, error => LogCheckError::Damage(error.to_string()),
     redb::TransactionError, redb::TableError, redb::StorageError);
 
-impl Wrong {
-    fn at(self, path: &Path) -> OpenError {
+impl LogCheckError {
+    fn with_path(self, path: &Path) -> OpenError {
         let path = path.to_path_buf();
         match self {
-            Wrong::Newer(found) => OpenError::Newer {
+            LogCheckError::NewerFormat(found) => OpenError::NewerFormat {
                 path,
                 found,
-                known: FORMAT,
+                supported: FORMAT,
             },
-            Wrong::Seal(SealError::Newer { found, known }) => OpenError::Newer {
+            LogCheckError::Seal(SealError::NewerFormat { found, supported: known }) => OpenError::NewerFormat {
                 path,
                 found: u32::from(found),
-                known: u32::from(known),
+                supported: u32::from(known),
             },
-            Wrong::Seal(other) => OpenError::Damaged {
+            LogCheckError::Seal(other) => OpenError::Damaged {
                 path,
                 reason: other.to_string(),
             },
-            Wrong::Damage(reason) => OpenError::Damaged { path, reason },
+            LogCheckError::Damage(reason) => OpenError::Damaged { path, reason },
         }
     }
 }
@@ -55,58 +55,58 @@ impl From<TableError> for OpenError {
 }
 
 /// Validates the format version and every record, and returns a summary of the log.
-pub(super) fn read_all(db: &Database, path: &Path, sealer: &Sealer) -> Result<Found, OpenError> {
-    format_of(db).map_err(|w| w.at(path))?;
-    found(db, sealer).map_err(|w| w.at(path))
+pub(super) fn validate(db: &Database, path: &Path, sealer: &Sealer) -> Result<LogSummary, OpenError> {
+    check_format(db).map_err(|w| w.with_path(path))?;
+    read_summary(db, sealer).map_err(|w| w.with_path(path))
 }
 
 /// Returns the number of batches ever written to the file.
-pub(super) fn writes_of(db: &Database, path: &Path) -> Result<u64, OpenError> {
+pub(super) fn read_write_count(db: &Database, path: &Path) -> Result<u64, OpenError> {
     let read = || {
-        let bytes = plain_meta(db, KEY_WRITES)?.ok_or_else(|| damage("its write count is missing"))?;
+        let bytes = read_plain_meta(db, KEY_WRITES)?.ok_or_else(|| damage("its write count is missing"))?;
         Ok(u64::from_le_bytes(
             bytes
                 .try_into()
                 .map_err(|_| damage("its write count is no number"))?,
         ))
     };
-    read().map_err(|w: Wrong| w.at(path))
+    read().map_err(|w: LogCheckError| w.with_path(path))
 }
 
-fn format_of(db: &Database) -> Result<(), Wrong> {
-    let bytes = plain_meta(db, KEY_FORMAT)?.ok_or_else(|| damage("its format number is missing"))?;
+fn check_format(db: &Database) -> Result<(), LogCheckError> {
+    let bytes = read_plain_meta(db, KEY_FORMAT)?.ok_or_else(|| damage("its format number is missing"))?;
     match u32::from_le_bytes(
         bytes
             .try_into()
             .map_err(|_| damage("its format number is no number"))?,
     ) {
         FORMAT => Ok(()),
-        newer if newer > FORMAT => Err(Wrong::Newer(newer)),
+        newer if newer > FORMAT => Err(LogCheckError::NewerFormat(newer)),
         other => Err(damage(&format!("there never was a format {other}"))),
     }
 }
 
-fn found(db: &Database, sealer: &Sealer) -> Result<Found, Wrong> {
-    let raft_id = meta(db, sealer, KEY_RAFT_ID)?.ok_or_else(|| damage("its raft id is missing"))?;
+fn read_summary(db: &Database, sealer: &Sealer) -> Result<LogSummary, LogCheckError> {
+    let raft_id = read_meta(db, sealer, KEY_RAFT_ID)?.ok_or_else(|| damage("its raft id is missing"))?;
     let raft_id = u64::from_le_bytes(
         raft_id
             .try_into()
             .map_err(|_| damage("its raft id is no number"))?,
     );
-    let writes = plain_meta(db, KEY_WRITES)?.ok_or_else(|| damage("its write count is missing"))?;
+    let writes = read_plain_meta(db, KEY_WRITES)?.ok_or_else(|| damage("its write count is missing"))?;
     let writes = u64::from_le_bytes(
         writes
             .try_into()
             .map_err(|_| damage("its write count is no number"))?,
     );
-    let vote = meta(db, sealer, KEY_VOTE)?
+    let vote = read_meta(db, sealer, KEY_VOTE)?
         .map(|b| decode_vote(&b))
         .transpose()
         .map_err(|e| damage(&e.to_string()))?;
-    let committed = position(db, sealer, KEY_COMMITTED)?;
-    let purged = position(db, sealer, KEY_PURGED)?;
-    let last = entries(db, sealer, purged)?;
-    Ok(Found {
+    let committed = read_log_id(db, sealer, KEY_COMMITTED)?;
+    let purged = read_log_id(db, sealer, KEY_PURGED)?;
+    let last = check_entries(db, sealer, purged)?;
+    Ok(LogSummary {
         raft_id,
         writes,
         vote,
@@ -117,7 +117,7 @@ fn found(db: &Database, sealer: &Sealer) -> Result<Found, Wrong> {
 }
 
 // Checks that indexes are consecutive and terms never decrease. Returns the last log id.
-fn entries(db: &Database, sealer: &Sealer, purged: Option<LogId>) -> Result<Option<LogId>, Wrong> {
+fn check_entries(db: &Database, sealer: &Sealer, purged: Option<LogId>) -> Result<Option<LogId>, LogCheckError> {
     let table = db.begin_read()?.open_table(ENTRIES)?;
     let mut last = purged;
     for item in table.iter()? {
@@ -125,9 +125,9 @@ fn entries(db: &Database, sealer: &Sealer, purged: Option<LogId>) -> Result<Opti
         let (index, sealed) = (index.value(), sealed.value());
         let entry = open_entry(sealer, index, sealed).map_err(|e| match e {
             TableError::Seal {
-                source: newer @ SealError::Newer { .. },
+                source: newer @ SealError::NewerFormat { .. },
                 ..
-            } => Wrong::Seal(newer),
+            } => LogCheckError::Seal(newer),
             other => damage(&other.to_string()),
         })?;
         let expected = last.map_or(0, |l| l.index + 1);
@@ -146,29 +146,29 @@ fn entries(db: &Database, sealer: &Sealer, purged: Option<LogId>) -> Result<Opti
     Ok(last)
 }
 
-fn position(db: &Database, sealer: &Sealer, key: &str) -> Result<Option<LogId>, Wrong> {
-    meta(db, sealer, key)?
+fn read_log_id(db: &Database, sealer: &Sealer, key: &str) -> Result<Option<LogId>, LogCheckError> {
+    read_meta(db, sealer, key)?
         .map(|b| decode_log_id(&b))
         .transpose()
         .map_err(|e| damage(&format!("{key}: {e}")))
 }
 
-fn meta(db: &Database, sealer: &Sealer, key: &str) -> Result<Option<Vec<u8>>, Wrong> {
-    let Some(sealed) = plain_meta(db, key)? else {
+fn read_meta(db: &Database, sealer: &Sealer, key: &str) -> Result<Option<Vec<u8>>, LogCheckError> {
+    let Some(sealed) = read_plain_meta(db, key)? else {
         return Ok(None);
     };
     match sealer.open_record(&meta_context(key), &sealed) {
         Ok(plain) => Ok(Some(plain)),
-        Err(newer @ SealError::Newer { .. }) => Err(Wrong::Seal(newer)),
+        Err(newer @ SealError::NewerFormat { .. }) => Err(LogCheckError::Seal(newer)),
         Err(e) => Err(damage(&format!("{key}: {e}"))),
     }
 }
 
-fn plain_meta(db: &Database, key: &str) -> Result<Option<Vec<u8>>, Wrong> {
+fn read_plain_meta(db: &Database, key: &str) -> Result<Option<Vec<u8>>, LogCheckError> {
     let table = db.begin_read()?.open_table(META)?;
     Ok(table.get(key)?.map(|v| v.value().to_vec()))
 }
 
-fn damage(reason: &str) -> Wrong {
-    Wrong::Damage(reason.to_owned())
+fn damage(reason: &str) -> LogCheckError {
+    LogCheckError::Damage(reason.to_owned())
 }

@@ -7,24 +7,24 @@ use openraft::storage::RaftLogStorageExt;
 use openraft::testing::log::{StoreBuilder, Suite};
 
 use super::*;
-use crate::raft::disk::Room;
-use crate::raft::snapshot::Snapshots;
+use crate::raft::disk::DiskReserve;
+use crate::raft::snapshot::SnapshotStore;
 use crate::raft::store::MachineStore;
-use crate::raft::types::{Command, Payload, log_id};
+use crate::raft::types::{RaftCommand, Payload, log_id};
 
-const ROOM: Room = Room {
+const RESERVE: DiskReserve = DiskReserve {
     reserve_bytes: 256 * 1024,
     floor_bytes: 16 * 1024,
 };
 
-fn open_with(dir: &Path, layer: Option<Arc<dyn Layer>>) -> Result<Log, OpenError> {
+fn open_with(dir: &Path, fault_injector: Option<Arc<dyn FaultInjector>>) -> Result<Log, OpenError> {
     let sealer = Arc::new(crate::raft::Keyring::open(dir, None)?.sealer());
-    let disk = Arc::new(Disk::open(dir, ROOM, None));
+    let disk = Arc::new(DiskMonitor::open(dir, RESERVE, None));
     let config = LogConfig {
         dir: dir.to_path_buf(),
         new_raft_id: 7,
         snapshot: None,
-        layer,
+        fault_injector,
     };
     Log::open(config, sealer, disk)
 }
@@ -36,7 +36,7 @@ fn open(dir: &Path) -> Result<Log, OpenError> {
 fn entry(term: u64, index: u64, text: &str) -> Entry {
     Entry {
         log_id: log_id(term, index),
-        payload: Payload::Normal(Command(Arc::from(text.as_bytes()))),
+        payload: Payload::Normal(RaftCommand(Arc::from(text.as_bytes()))),
     }
 }
 
@@ -62,23 +62,23 @@ impl StoreBuilder<Types, Log, MachineStore, tempfile::TempDir> for Stores {
         let key = dir.path().join("key");
         let sealer = Arc::new(crate::raft::Keyring::open(self.0.path(), None).unwrap().sealer());
         fs::copy(self.0.path().join("key"), key).unwrap();
-        let disk = Arc::new(Disk::open(dir.path(), ROOM, None));
-        let snapshots = Arc::new(Snapshots::open(&dir.path().join("snapshots"), sealer).unwrap());
+        let disk = Arc::new(DiskMonitor::open(dir.path(), RESERVE, None));
+        let snapshots = Arc::new(SnapshotStore::open(&dir.path().join("snapshots"), sealer).unwrap());
         let log = open(dir.path()).unwrap();
-        let store = MachineStore::new(Arc::new(BlankLedger), snapshots, None, disk);
+        let store = MachineStore::new(Arc::new(NoopMachine), snapshots, None, disk);
         Ok((dir, log, store))
     }
 }
 
 // A no-op state machine. The suite applies entries in orders that `Ledger` would reject.
-struct BlankLedger;
+struct NoopMachine;
 
-impl crate::raft::Machine for BlankLedger {
+impl crate::raft::Machine for NoopMachine {
     fn apply(&self, _: u64, _: &[u8]) -> Result<Vec<u8>, crate::raft::MachineError> {
         Ok(Vec::new())
     }
 
-    fn snapshot(&self) -> crate::raft::Frozen {
+    fn snapshot(&self) -> crate::raft::SnapshotEncoder {
         Box::new(|_| Ok(()))
     }
 
@@ -92,14 +92,14 @@ impl crate::raft::Machine for BlankLedger {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn openrafts_own_suite_passes() {
+async fn passes_the_openraft_storage_suite() {
     Suite::test_all(Stores(tempfile::tempdir().unwrap()))
         .await
         .unwrap();
 }
 
 #[tokio::test]
-async fn what_was_acknowledged_is_there_after_a_restart() {
+async fn acknowledged_writes_survive_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     let mut log = open(dir.path()).unwrap();
     assert_eq!((log.raft_id(), log.is_pristine()), (7, true));
@@ -133,13 +133,13 @@ async fn what_was_acknowledged_is_there_after_a_restart() {
 async fn a_log_in_use_is_not_opened_twice() {
     let dir = tempfile::tempdir().unwrap();
     let log = open(dir.path()).unwrap();
-    let said = open(dir.path()).err().unwrap();
-    assert!(matches!(said, OpenError::InUse { .. }), "{said}");
+    let error = open(dir.path()).err().unwrap();
+    assert!(matches!(error, OpenError::InUse { .. }), "{error}");
     log.close().await;
 }
 
 #[tokio::test]
-async fn entries_larger_than_the_cache_are_read_back_in_order_and_in_bounded_messages() {
+async fn reads_uncached_entries_in_bounded_pages() {
     let dir = tempfile::tempdir().unwrap();
     let mut log = open(dir.path()).unwrap();
     let big = "x".repeat(400 * 1024);
@@ -151,7 +151,7 @@ async fn entries_larger_than_the_cache_are_read_back_in_order_and_in_bounded_mes
     let mut next = 0;
     while next < 30 {
         let entries = log.limited_get_log_entries(next, 30).await.unwrap();
-        assert!(entries.iter().map(cost).sum::<usize>() <= READ_BYTES && !entries.is_empty());
+        assert!(entries.iter().map(entry_size).sum::<usize>() <= READ_BYTES && !entries.is_empty());
         for e in entries {
             assert_eq!(e.log_id.index, next);
             next += 1;
@@ -162,7 +162,7 @@ async fn entries_larger_than_the_cache_are_read_back_in_order_and_in_bounded_mes
 }
 
 /// Creates and closes a log with a vote, entries and a commit index. Returns its directory and entries.
-async fn written() -> (tempfile::TempDir, Vec<String>) {
+async fn populated_log() -> (tempfile::TempDir, Vec<String>) {
     let dir = tempfile::tempdir().unwrap();
     let mut log = open(dir.path()).unwrap();
     log.save_vote(&Vote::new_committed(1, 7)).await.unwrap();
@@ -190,44 +190,44 @@ fn copy_of(dir: &Path) -> tempfile::TempDir {
 
 /// Corrupts the log in `dir` one byte at a time. Each copy must either open intact or be rejected unmodified.
 /// Returns the number of rejections.
-async fn whole_or_refused(dir: &Path, all: &[String]) -> usize {
-    let whole = fs::read(log_path(dir)).unwrap();
-    let mut refused = 0;
+async fn assert_intact_or_rejected(dir: &Path, all: &[String]) -> usize {
+    let original = fs::read(log_path(dir)).unwrap();
+    let mut rejected = 0;
     // Cover every used byte of the header, then a sample of the other nonzero bytes.
-    let places = (0..320)
-        .chain((512..whole.len()).step_by(389))
-        .filter(|at| *at < 320 || whole[*at] != 0);
-    for at in places {
+    let offsets = (0..320)
+        .chain((512..original.len()).step_by(389))
+        .filter(|offset| *offset < 320 || original[*offset] != 0);
+    for offset in offsets {
         let copy = copy_of(dir);
-        let mut changed = whole.clone();
-        changed[at] ^= 0x55;
+        let mut changed = original.clone();
+        changed[offset] ^= 0x55;
         fs::write(log_path(copy.path()), &changed).unwrap();
         let Ok(mut log) = open(copy.path()) else {
-            refused += 1;
-            let left = fs::read(log_path(copy.path())).unwrap();
-            assert!(left == changed, "byte {at}: the refused file was written to");
+            rejected += 1;
+            let after = fs::read(log_path(copy.path())).unwrap();
+            assert!(after == changed, "byte {offset}: the refused file was written to");
             continue;
         };
-        assert_eq!(texts(&mut log).await, all, "byte {at} changed the log unnoticed");
+        assert_eq!(texts(&mut log).await, all, "byte {offset} changed the log unnoticed");
         assert_eq!(
             log.read_vote().await.unwrap(),
             Some(Vote::new_committed(1, 7)),
-            "byte {at}"
+            "byte {offset}"
         );
         log.close().await;
     }
-    refused
+    rejected
 }
 
 #[tokio::test]
-async fn a_damaged_log_is_refused_or_whole_but_never_shorter() {
-    let (dir, all) = written().await;
-    let refused = whole_or_refused(dir.path(), &all).await;
-    assert!(refused > 50, "only {refused} changes were noticed");
+async fn corruption_never_truncates_the_log() {
+    let (dir, all) = populated_log().await;
+    let rejected = assert_intact_or_rejected(dir.path(), &all).await;
+    assert!(rejected > 50, "only {rejected} changes were noticed");
 }
 
 #[tokio::test]
-async fn a_log_that_a_crash_left_open_and_that_is_damaged_is_not_taken_back_to_an_earlier_write() {
+async fn corruption_after_a_crash_never_rolls_back_the_log() {
     let dir = tempfile::tempdir().unwrap();
     let mut log = open(dir.path()).unwrap();
     log.save_vote(&Vote::new_committed(1, 7)).await.unwrap();
@@ -240,36 +240,36 @@ async fn a_log_that_a_crash_left_open_and_that_is_damaged_is_not_taken_back_to_a
     let crashed = copy_of(dir.path());
     log.close().await;
     let all: Vec<String> = (0..20).map(|n| format!("entry {n}")).collect();
-    let refused = whole_or_refused(crashed.path(), &all).await;
-    assert!(refused > 50, "only {refused} changes were noticed");
+    let rejected = assert_intact_or_rejected(crashed.path(), &all).await;
+    assert!(rejected > 50, "only {rejected} changes were noticed");
 }
 
 #[tokio::test]
-async fn a_log_cut_at_any_length_is_refused() {
-    let (dir, _) = written().await;
-    let whole = fs::read(log_path(dir.path())).unwrap();
-    for len in (0..whole.len()).step_by(whole.len() / 60) {
+async fn rejects_a_truncated_file() {
+    let (dir, _) = populated_log().await;
+    let original = fs::read(log_path(dir.path())).unwrap();
+    for len in (0..original.len()).step_by(original.len() / 60) {
         let copy = copy_of(dir.path());
-        fs::write(log_path(copy.path()), &whole[..len]).unwrap();
-        let said = open(copy.path())
+        fs::write(log_path(copy.path()), &original[..len]).unwrap();
+        let error = open(copy.path())
             .err()
             .unwrap_or_else(|| panic!("cut to {len} and taken"))
             .to_string();
-        assert!(said.contains("ways out") || said.contains("log.redb"), "{said}");
+        assert!(error.contains("ways out") || error.contains("log.redb"), "{error}");
     }
 }
 
 #[tokio::test]
-async fn a_missing_log_is_refused_and_not_made_anew() {
-    let (dir, _) = written().await;
+async fn does_not_recreate_a_missing_log() {
+    let (dir, _) = populated_log().await;
     fs::remove_file(log_path(dir.path())).unwrap();
-    let said = open(dir.path()).err().unwrap().to_string();
-    assert!(said.contains("missing") && said.contains("ways out"), "{said}");
+    let error = open(dir.path()).err().unwrap().to_string();
+    assert!(error.contains("missing") && error.contains("ways out"), "{error}");
 }
 
 #[tokio::test]
-async fn an_older_copy_of_the_log_is_refused_naming_both_ends() {
-    let (dir, _) = written().await;
+async fn rejects_an_older_copy_of_the_log() {
+    let (dir, _) = populated_log().await;
     let older = fs::read(log_path(dir.path())).unwrap();
     let mut log = open(dir.path()).unwrap();
     append(&mut log, vec![entry(1, 20, "acknowledged")])
@@ -277,16 +277,16 @@ async fn an_older_copy_of_the_log_is_refused_naming_both_ends() {
         .unwrap();
     log.close().await;
     fs::write(log_path(dir.path()), older).unwrap();
-    let said = open(dir.path()).err().unwrap();
+    let error = open(dir.path()).err().unwrap();
     assert!(
-        matches!(said, OpenError::Shortened { found, acknowledged, .. } if acknowledged > found),
-        "{said}"
+        matches!(error, OpenError::Truncated { found: recovered, acknowledged, .. } if acknowledged > recovered),
+        "{error}"
     );
 }
 
 #[tokio::test]
-async fn a_newer_format_is_refused_naming_both() {
-    let (dir, _) = written().await;
+async fn rejects_a_newer_format() {
+    let (dir, _) = populated_log().await;
     let db = redb::Database::open(log_path(dir.path())).unwrap();
     let tx = db.begin_write().unwrap();
     tx.open_table(table::META)
@@ -295,85 +295,85 @@ async fn a_newer_format_is_refused_naming_both() {
         .unwrap();
     tx.commit().unwrap();
     drop(db);
-    let said = open(dir.path()).err().unwrap().to_string();
-    assert!(said.contains("format 5") && said.contains("up to 1"), "{said}");
+    let error = open(dir.path()).err().unwrap().to_string();
+    assert!(error.contains("format 5") && error.contains("up to 1"), "{error}");
 }
 
 #[tokio::test]
-async fn a_hole_between_entries_is_refused() {
-    let (dir, _) = written().await;
+async fn rejects_a_gap_between_entries() {
+    let (dir, _) = populated_log().await;
     let db = redb::Database::open(log_path(dir.path())).unwrap();
     let tx = db.begin_write().unwrap();
     tx.open_table(table::ENTRIES).unwrap().remove(5).unwrap();
     tx.commit().unwrap();
     drop(db);
-    let said = open(dir.path()).err().unwrap().to_string();
-    assert!(said.contains("entry 5 is missing"), "{said}");
+    let error = open(dir.path()).err().unwrap().to_string();
+    assert!(error.contains("entry 5 is missing"), "{error}");
 }
 
 #[tokio::test]
-async fn a_log_under_another_key_is_refused() {
-    let (dir, _) = written().await;
+async fn rejects_a_log_sealed_with_another_key() {
+    let (dir, _) = populated_log().await;
     fs::remove_file(dir.path().join("key")).unwrap();
-    let said = open(dir.path()).err().unwrap().to_string();
-    assert!(said.contains("another key"), "{said}");
+    let error = open(dir.path()).err().unwrap().to_string();
+    assert!(error.contains("another key"), "{error}");
 }
 
 /// Records all file operations, so that a test can simulate a crash at any point.
 #[derive(Debug, Default)]
 struct Recorder {
-    steps: Mutex<Vec<Step>>,
+    steps: Mutex<Vec<FileOp>>,
 }
 
 #[derive(Debug, Clone)]
-enum Step {
+enum FileOp {
     Write(u64, Vec<u8>),
     Len(u64),
     Sync,
 }
 
-impl Layer for Recorder {
+impl FaultInjector for Recorder {
     fn before_write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
         self.steps
             .lock()
             .unwrap()
-            .push(Step::Write(offset, data.to_vec()));
+            .push(FileOp::Write(offset, data.to_vec()));
         Ok(())
     }
 
     fn before_set_len(&self, len: u64) -> io::Result<()> {
-        self.steps.lock().unwrap().push(Step::Len(len));
+        self.steps.lock().unwrap().push(FileOp::Len(len));
         Ok(())
     }
 
     fn before_sync(&self) -> io::Result<()> {
-        self.steps.lock().unwrap().push(Step::Sync);
+        self.steps.lock().unwrap().push(FileOp::Sync);
         Ok(())
     }
 }
 
 /// The contents of the log file at a simulated crash.
 #[derive(Clone)]
-struct Crashed(Vec<u8>);
+struct FileImage(Vec<u8>);
 
-impl Crashed {
-    fn take(&mut self, step: &Step, part: usize) {
+impl FileImage {
+    fn apply(&mut self, step: &FileOp, part: usize) {
         match step {
-            Step::Write(offset, data) => {
+            FileOp::Write(offset, data) => {
                 let end = *offset as usize + part;
                 if self.0.len() < end {
                     self.0.resize(end, 0);
                 }
                 self.0[*offset as usize..end].copy_from_slice(&data[..part]);
             }
-            Step::Len(len) => self.0.resize(*len as usize, 0),
-            Step::Sync => {}
+            FileOp::Len(len) => self.0.resize(*len as usize, 0),
+            FileOp::Sync => {}
         }
     }
 }
 
-fn whole(step: &Step) -> usize {
-    if let Step::Write(_, data) = step {
+fn write_len(step: &FileOp) -> usize {
+    if let FileOp::Write(_, data) = step {
         data.len()
     } else {
         0
@@ -382,10 +382,10 @@ fn whole(step: &Step) -> usize {
 
 /// Appends a few entries through a `Recorder`. Returns the initial file, the recorded steps, the data
 /// directory, and the step count at which each entry was acknowledged.
-async fn recorded() -> (Crashed, Vec<Step>, tempfile::TempDir, Vec<usize>) {
+async fn record_appends() -> (FileImage, Vec<FileOp>, tempfile::TempDir, Vec<usize>) {
     let dir = tempfile::tempdir().unwrap();
     open(dir.path()).unwrap().close().await;
-    let begin = Crashed(fs::read(log_path(dir.path())).unwrap());
+    let begin = FileImage(fs::read(log_path(dir.path())).unwrap());
     let recorder = Arc::new(Recorder::default());
     let mut log = open_with(dir.path(), Some(recorder.clone())).unwrap();
     let mut acknowledged = Vec::new();
@@ -402,37 +402,37 @@ async fn recorded() -> (Crashed, Vec<Step>, tempfile::TempDir, Vec<usize>) {
     (begin, steps, dir, acknowledged)
 }
 
-async fn recovers(dir: &Path, file: &Crashed, at_least: usize, when: &str) {
+async fn assert_recovers(dir: &Path, file: &FileImage, at_least: usize, when: &str) {
     let copy = copy_of(dir);
     fs::write(log_path(copy.path()), &file.0).unwrap();
     let mut log = match open(copy.path()) {
         Ok(log) => log,
         Err(e) => panic!("{when}: {e}"),
     };
-    let found = texts(&mut log).await;
-    let expected: Vec<String> = (0..found.len()).map(|n| format!("entry {n}")).collect();
-    assert_eq!(found, expected, "{when}");
+    let recovered = texts(&mut log).await;
+    let expected: Vec<String> = (0..recovered.len()).map(|n| format!("entry {n}")).collect();
+    assert_eq!(recovered, expected, "{when}");
     assert!(
-        found.len() >= at_least,
+        recovered.len() >= at_least,
         "{when}: {} of {at_least} acknowledged entries are left",
-        found.len()
+        recovered.len()
     );
-    let next = found.len() as u64;
+    let next = recovered.len() as u64;
     append(&mut log, vec![entry(1, next, "goes on")]).await.unwrap();
     log.close().await;
 }
 
 #[tokio::test]
-async fn a_crash_at_any_write_recovers_with_all_that_was_acknowledged() {
-    let (mut file, steps, dir, acknowledged) = recorded().await;
+async fn recovers_from_a_crash_at_any_write() {
+    let (mut file, steps, dir, acknowledged) = record_appends().await;
     for (n, step) in steps.iter().enumerate() {
         let at_least = acknowledged.iter().filter(|a| **a <= n).count();
-        recovers(dir.path(), &file, at_least, &format!("before step {n}")).await;
-        for part in [1, whole(step) / 2, whole(step).saturating_sub(1)] {
-            if part < whole(step) {
+        assert_recovers(dir.path(), &file, at_least, &format!("before step {n}")).await;
+        for part in [1, write_len(step) / 2, write_len(step).saturating_sub(1)] {
+            if part < write_len(step) {
                 let mut torn = file.clone();
-                torn.take(step, part);
-                recovers(
+                torn.apply(step, part);
+                assert_recovers(
                     dir.path(),
                     &torn,
                     at_least,
@@ -441,17 +441,17 @@ async fn a_crash_at_any_write_recovers_with_all_that_was_acknowledged() {
                 .await;
             }
         }
-        file.take(step, whole(step));
+        file.apply(step, write_len(step));
     }
 }
 
 #[tokio::test]
-async fn a_power_cut_that_keeps_any_part_of_what_was_not_synced_recovers() {
-    let (mut synced, steps, dir, acknowledged) = recorded().await;
-    let mut dice = 0x2545_f491_4f6c_dd1d_u64;
+async fn recovers_from_losing_any_unsynced_writes() {
+    let (mut synced, steps, dir, acknowledged) = record_appends().await;
+    let mut rng = 0x2545_f491_4f6c_dd1d_u64;
     let mut from = 0;
     for n in 0..steps.len() {
-        if !matches!(steps[n], Step::Sync) {
+        if !matches!(steps[n], FileOp::Sync) {
             continue;
         }
         let at_least = acknowledged.iter().filter(|a| **a <= n).count();
@@ -459,15 +459,15 @@ async fn a_power_cut_that_keeps_any_part_of_what_was_not_synced_recovers() {
             let mut file = synced.clone();
             // File systems keep metadata such as the length in order. Any subset of the page writes may
             // survive.
-            let mut kept = |step: &&Step| {
-                dice = dice.rotate_left(13).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-                dice & 1 == 1 || matches!(step, Step::Len(_))
+            let mut kept = |step: &&FileOp| {
+                rng = rng.rotate_left(13).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+                rng & 1 == 1 || matches!(step, FileOp::Len(_))
             };
             steps[from..n]
                 .iter()
                 .filter(|s| kept(s))
-                .for_each(|s| file.take(s, whole(s)));
-            recovers(
+                .for_each(|s| file.apply(s, write_len(s)));
+            assert_recovers(
                 dir.path(),
                 &file,
                 at_least,
@@ -475,39 +475,39 @@ async fn a_power_cut_that_keeps_any_part_of_what_was_not_synced_recovers() {
             )
             .await;
         }
-        steps[from..n].iter().for_each(|s| synced.take(s, whole(s)));
+        steps[from..n].iter().for_each(|s| synced.apply(s, write_len(s)));
         from = n + 1;
     }
 }
 
 /// Injects sync failures and disk-full errors on demand.
 #[derive(Debug, Default)]
-struct Faulty {
+struct FaultyDisk {
     sync_fails: AtomicBool,
     syncs: AtomicU64,
     /// Writes beyond this offset fail with a disk-full error.
-    room_ends: AtomicU64,
+    capacity: AtomicU64,
 }
 
-impl Faulty {
-    fn roomy() -> Self {
-        Faulty {
-            room_ends: AtomicU64::new(u64::MAX),
-            ..Faulty::default()
+impl FaultyDisk {
+    fn unlimited() -> Self {
+        FaultyDisk {
+            capacity: AtomicU64::new(u64::MAX),
+            ..FaultyDisk::default()
         }
     }
 }
 
-impl Layer for Faulty {
+impl FaultInjector for FaultyDisk {
     fn before_write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        if offset + data.len() as u64 > self.room_ends.load(Ordering::SeqCst) {
+        if offset + data.len() as u64 > self.capacity.load(Ordering::SeqCst) {
             return Err(io::ErrorKind::StorageFull.into());
         }
         Ok(())
     }
 
     fn before_set_len(&self, len: u64) -> io::Result<()> {
-        if len > self.room_ends.load(Ordering::SeqCst) {
+        if len > self.capacity.load(Ordering::SeqCst) {
             return Err(io::ErrorKind::StorageFull.into());
         }
         Ok(())
@@ -523,9 +523,9 @@ impl Layer for Faulty {
 }
 
 #[tokio::test]
-async fn a_failed_sync_is_never_tried_again_on_the_same_file_and_the_next_start_writes_it_anew() {
+async fn failed_sync_stops_writes_and_rewrites_the_log_at_startup() {
     let dir = tempfile::tempdir().unwrap();
-    let faulty = Arc::new(Faulty::roomy());
+    let faulty = Arc::new(FaultyDisk::unlimited());
     let mut log = open_with(dir.path(), Some(faulty.clone())).unwrap();
     log.save_vote(&Vote::new(1, 7)).await.unwrap();
     append(&mut log, vec![entry(1, 0, "kept")]).await.unwrap();
@@ -560,15 +560,15 @@ async fn a_failed_sync_is_never_tried_again_on_the_same_file_and_the_next_start_
 }
 
 #[tokio::test]
-async fn a_write_that_finds_no_room_frees_the_reserve_and_succeeds_with_it() {
+async fn write_on_a_full_disk_uses_the_reserve() {
     let dir = tempfile::tempdir().unwrap();
-    let faulty = Arc::new(Faulty::roomy());
+    let faulty = Arc::new(FaultyDisk::unlimited());
     let mut log = open_with(dir.path(), Some(faulty.clone())).unwrap();
     append(&mut log, vec![entry(1, 0, "before")]).await.unwrap();
     assert!(dir.path().join("reserve").exists());
 
     let end = fs::metadata(log_path(dir.path())).unwrap().len();
-    faulty.room_ends.store(end, Ordering::SeqCst);
+    faulty.capacity.store(end, Ordering::SeqCst);
     let big = "x".repeat(200 * 1024);
     let reserve = dir.path().join("reserve");
     let freed = faulty.clone();
@@ -578,7 +578,7 @@ async fn a_write_that_finds_no_room_frees_the_reserve_and_succeeds_with_it() {
         while reserve.exists() && std::time::Instant::now() < until {
             std::thread::yield_now();
         }
-        freed.room_ends.store(u64::MAX, Ordering::SeqCst);
+        freed.capacity.store(u64::MAX, Ordering::SeqCst);
     });
     let mut index = 1;
     while dir.path().join("reserve").exists() && index < 60 {

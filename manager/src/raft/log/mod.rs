@@ -38,15 +38,15 @@ use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use openraft::{OptionalSend, RaftLogReader};
 use tokio::sync::oneshot;
 
-use self::table::{Change, Found, Table};
-use self::view::{View, cost};
-use self::witness::Witness;
-use self::writer::{Done, Queue, next_index};
-use super::disk::Disk;
+use self::table::{LogChange, LogSummary, LogTable};
+use self::view::{LogView, entry_size};
+use self::witness::HighWaterMark;
+use self::writer::{WriteCompletion, WriteQueue, next_index};
+use super::disk::DiskMonitor;
 use super::error::OpenError;
-use super::file::{Layer, sync_dir_of};
+use super::file::{FaultInjector, sync_parent_dir};
 use super::seal::Sealer;
-use super::types::{Entry, LogId, Manager, Membership, Payload, Types, Vote, log_id};
+use super::types::{Entry, LogId, RaftMember, Membership, Payload, Types, Vote, log_id};
 
 /// Maximum size of the entries in one replication message, or in one read while applying.
 const READ_BYTES: usize = 1024 * 1024 + 64 * 1024;
@@ -70,35 +70,35 @@ pub(crate) struct LogConfig {
     /// The last entry in the newest snapshot on disk.
     pub(crate) snapshot: Option<LogId>,
     /// Test hooks for file I/O. `None` in production.
-    pub(crate) layer: Option<Arc<dyn Layer>>,
+    pub(crate) fault_injector: Option<Arc<dyn FaultInjector>>,
 }
 
 /// A handle to the log. Clones share the same log.
 #[derive(Clone)]
 pub(crate) struct Log {
-    shared: Arc<Shared>,
-    queue: Arc<Queue>,
+    shared: Arc<LogShared>,
+    queue: Arc<WriteQueue>,
     raft_id: u64,
 }
 
-struct Shared {
+struct LogShared {
     dir: PathBuf,
-    table: Table,
+    table: LogTable,
     sealer: Arc<Sealer>,
-    disk: Arc<Disk>,
-    view: Mutex<View>,
+    disk: Arc<DiskMonitor>,
+    view: Mutex<LogView>,
 }
 
-impl Shared {
-    fn view(&self) -> MutexGuard<'_, View> {
+impl LogShared {
+    fn view(&self) -> MutexGuard<'_, LogView> {
         self.view.lock().expect("no holder of this lock panics")
     }
 
     // Marks the log for a rewrite at the next start. After a failed sync, the page cache may differ from the
     // disk.
-    fn suspect(&self) {
+    fn mark_suspect(&self) {
         let path = suspect_path(&self.dir);
-        if let Err(error) = fs::write(&path, b"a sync of the log failed\n").and_then(|()| sync_dir_of(&path))
+        if let Err(error) = fs::write(&path, b"a sync of the log failed\n").and_then(|()| sync_parent_dir(&path))
         {
             tracing::error!(path = %path.display(), %error, "cannot mark the log as suspect");
         }
@@ -115,40 +115,40 @@ fn suspect_path(dir: &Path) -> PathBuf {
 
 impl Log {
     /// Opens and validates the log, or creates it, and starts the writer thread.
-    pub(crate) fn open(config: LogConfig, sealer: Arc<Sealer>, disk: Arc<Disk>) -> Result<Self, OpenError> {
+    pub(crate) fn open(config: LogConfig, sealer: Arc<Sealer>, disk: Arc<DiskMonitor>) -> Result<Self, OpenError> {
         let path = log_path(&config.dir);
         let existed = path.exists();
-        let at = |path: &Path, source| OpenError::Io {
+        let io_error = |path: &Path, source| OpenError::Io {
             path: path.to_path_buf(),
             source,
         };
-        let witness_path = config.dir.join("log.witness");
+        let mark_path = config.dir.join("log.witness");
         // An empty high-water mark file proves no writes, because it is created before the log.
-        if !existed && fs::metadata(&witness_path).is_ok_and(|m| m.len() > 0) {
+        if !existed && fs::metadata(&mark_path).is_ok_and(|m| m.len() > 0) {
             return Err(OpenError::Damaged {
                 path,
                 reason: "it is missing, though it was written to".into(),
             });
         }
         if suspect_path(&config.dir).exists() && existed {
-            write_anew(&config.dir, &sealer)?;
+            rewrite_log(&config.dir, &sealer)?;
         }
-        let (witness, seen) = Witness::open(&witness_path, &sealer).map_err(|e| at(&witness_path, e))?;
-        let accept = |found: &Found| compare(&path, found, seen, config.snapshot);
-        let (table, found) = Table::open(&path, sealer.clone(), config.layer, config.new_raft_id, accept)?;
-        let shared = Arc::new(Shared {
+        let (mark_file, high_water_mark) = HighWaterMark::open(&mark_path, &sealer).map_err(|e| io_error(&mark_path, e))?;
+        let validate = |summary: &LogSummary| check_no_lost_writes(&path, summary, high_water_mark, config.snapshot);
+        let (table, summary) = LogTable::open(&path, sealer.clone(), config.fault_injector, config.new_raft_id, validate)?;
+        let shared = Arc::new(LogShared {
             dir: config.dir,
             table,
             sealer,
             disk,
-            view: Mutex::new(View::new(&found)),
+            view: Mutex::new(LogView::new(&summary)),
         });
         let (queue, _thread) =
-            Queue::start(shared.clone(), witness, found.writes).map_err(|e| at(&path, e))?;
+            WriteQueue::start(shared.clone(), mark_file, summary.writes).map_err(|e| io_error(&path, e))?;
         Ok(Log {
             shared,
             queue: Arc::new(queue),
-            raft_id: found.raft_id,
+            raft_id: summary.raft_id,
         })
     }
 
@@ -175,7 +175,7 @@ impl Log {
         // Cover all indexes: the file may still hold entries that the view has already dropped.
         let mut from = 0;
         for upto in (first..last).step_by(RESEAL_ENTRIES as usize).chain([u64::MAX]) {
-            self.written(vec![Change::Reseal(from..upto)]).await?;
+            self.write_and_wait(vec![LogChange::Reseal(from..upto)]).await?;
             from = upto;
         }
         Ok(())
@@ -185,7 +185,7 @@ impl Log {
     ///
     /// This also commits all uncommitted entries in the log, because the other managers may have acknowledged
     /// them.
-    pub(crate) async fn go_alone(&self, me: Manager) -> io::Result<()> {
+    pub(crate) async fn force_sole_member(&self, me: RaftMember) -> io::Result<()> {
         let (vote, last) = {
             let view = self.shared.view();
             view.vote
@@ -193,26 +193,26 @@ impl Log {
                 .ok_or_else(|| io::Error::other("the log is empty: there is nothing to recover"))?
         };
         let (raft_id, term) = (self.raft_id, vote.leader_id.term + TERMS_SKIPPED);
-        let members = BTreeMap::from([(raft_id, Manager { raft_id, ..me })]);
+        let members = BTreeMap::from([(raft_id, RaftMember { raft_id, ..me })]);
         let group = Membership::new(vec![BTreeSet::from([raft_id])], members).map_err(io::Error::other)?;
         let entry = Entry {
             log_id: log_id(term, last.index + 1),
             payload: Payload::Membership(group),
         };
         let vote = Vote::new(term, raft_id);
-        self.written(vec![Change::Vote(vote), Change::Put(entry.clone())])
+        self.write_and_wait(vec![LogChange::Vote(vote), LogChange::Put(entry.clone())])
             .await?;
         let mut view = self.shared.view();
         view.vote = Some(vote);
         view.append(&entry);
-        view.flushed(entry.log_id.index + 1);
+        view.mark_flushed(entry.log_id.index + 1);
         Ok(())
     }
 
     /// Initializes an empty log to continue after a snapshot that ends at `last`.
     pub(crate) async fn continue_after(&self, last: LogId) -> io::Result<()> {
         let vote = Vote::new(last.leader_id.term, self.raft_id);
-        self.written(vec![Change::Vote(vote), Change::Purge(last)]).await
+        self.write_and_wait(vec![LogChange::Vote(vote), LogChange::Purge(last)]).await
     }
 
     /// Flushes the queued writes and closes the file.
@@ -220,49 +220,49 @@ impl Log {
         self.queue.close().await;
     }
 
-    async fn written(&self, changes: Vec<Change>) -> io::Result<()> {
-        let (told, done) = oneshot::channel();
-        self.queue.write(changes, 0, Done::Told(told)).await?;
+    async fn write_and_wait(&self, changes: Vec<LogChange>) -> io::Result<()> {
+        let (sender, done) = oneshot::channel();
+        self.queue.write(changes, 0, WriteCompletion::Notify(sender)).await?;
         done.await.map_err(|_| io::Error::other("the log is closed"))?
     }
 
     async fn read(&self, range: Range<u64>, max_bytes: usize) -> io::Result<Vec<Entry>> {
-        let (on_disk, newest) = self.shared.view().read(range, max_bytes);
+        let (on_disk, cached) = self.shared.view().read(range, max_bytes);
         if on_disk.is_empty() {
-            return Ok(newest);
+            return Ok(cached);
         }
         let shared = self.shared.clone();
         let read = tokio::task::spawn_blocking(move || shared.table.read(on_disk, max_bytes)).await;
         let mut entries = read.map_err(io::Error::other)?.map_err(io::Error::other)?;
         // If the disk read hit the size limit, the cached entries do not follow on and are left for the next
         // read.
-        let follows = match (entries.last(), newest.first()) {
+        let is_contiguous = match (entries.last(), cached.first()) {
             (Some(last), Some(first)) => last.log_id.index + 1 == first.log_id.index,
             _ => true,
         };
-        if !follows {
+        if !is_contiguous {
             return Ok(entries);
         }
-        let mut bytes: usize = entries.iter().map(cost).sum();
-        entries.extend(newest.into_iter().take_while(|entry| {
-            bytes = bytes.saturating_add(cost(entry));
+        let mut bytes: usize = entries.iter().map(entry_size).sum();
+        entries.extend(cached.into_iter().take_while(|entry| {
+            bytes = bytes.saturating_add(entry_size(entry));
             bytes <= max_bytes
         }));
         Ok(entries)
     }
 }
 
-fn compare(path: &Path, found: &Found, seen: Option<u64>, snapshot: Option<LogId>) -> Result<(), OpenError> {
-    if let Some(acknowledged) = seen.filter(|seen| *seen > found.writes) {
-        return Err(OpenError::Shortened {
+fn check_no_lost_writes(path: &Path, summary: &LogSummary, high_water_mark: Option<u64>, snapshot: Option<LogId>) -> Result<(), OpenError> {
+    if let Some(acknowledged) = high_water_mark.filter(|high_water_mark| *high_water_mark > summary.writes) {
+        return Err(OpenError::Truncated {
             path: path.to_path_buf(),
-            found: found.writes,
+            found: summary.writes,
             acknowledged,
         });
     }
     // A crash can happen while a snapshot from the leader is ahead of the log.
-    let end = found.last.max(snapshot);
-    match found.committed {
+    let end = summary.last.max(snapshot);
+    match summary.committed {
         Some(committed) if Some(committed) > end => Err(OpenError::Damaged {
             path: path.to_path_buf(),
             reason: format!(
@@ -276,38 +276,38 @@ fn compare(path: &Path, found: &Found, seen: Option<u64>, snapshot: Option<LogId
 
 // Validates the log, copies every record to a new file and replaces the old file with it. Runs at startup
 // after a failed sync.
-fn write_anew(dir: &Path, sealer: &Arc<Sealer>) -> Result<(), OpenError> {
+fn rewrite_log(dir: &Path, sealer: &Arc<Sealer>) -> Result<(), OpenError> {
     let (path, new_path) = (log_path(dir), dir.join("log.redb.new"));
-    let at = |path: &Path, source| OpenError::Io {
+    let io_error = |path: &Path, source| OpenError::Io {
         path: path.to_path_buf(),
         source,
     };
     if new_path.exists() {
-        fs::remove_file(&new_path).map_err(|e| at(&new_path, e))?;
+        fs::remove_file(&new_path).map_err(|e| io_error(&new_path, e))?;
     }
-    let (old, found) = Table::open(&path, sealer.clone(), None, 0, |_| Ok(()))?;
-    let (new, _) = Table::open(&new_path, sealer.clone(), None, found.raft_id, |_| Ok(()))?;
-    let mut changes: Vec<Change> = found.purged.map(Change::Purge).into_iter().collect();
-    changes.extend(found.vote.map(Change::Vote));
-    changes.push(Change::Committed(found.committed));
-    new.write(&changes, found.writes)?;
-    let end = found.last.map_or(0, |l| l.index + 1);
-    let mut next = found.purged.map_or(0, |p| p.index + 1);
+    let (old, summary) = LogTable::open(&path, sealer.clone(), None, 0, |_| Ok(()))?;
+    let (new, _) = LogTable::open(&new_path, sealer.clone(), None, summary.raft_id, |_| Ok(()))?;
+    let mut changes: Vec<LogChange> = summary.purged.map(LogChange::Purge).into_iter().collect();
+    changes.extend(summary.vote.map(LogChange::Vote));
+    changes.push(LogChange::Committed(summary.committed));
+    new.write(&changes, summary.writes)?;
+    let end = summary.last.map_or(0, |l| l.index + 1);
+    let mut next = summary.purged.map_or(0, |p| p.index + 1);
     while next < end {
         let entries = old.read(next..end, READ_BYTES)?;
         next = next_index(&entries);
-        let puts: Vec<Change> = entries.into_iter().map(Change::Put).collect();
-        new.write(&puts, found.writes)?;
+        let puts: Vec<LogChange> = entries.into_iter().map(LogChange::Put).collect();
+        new.write(&puts, summary.writes)?;
     }
     old.close();
     new.close();
     fs::rename(&new_path, &path)
-        .and_then(|()| sync_dir_of(&path))
-        .map_err(|e| at(&path, e))?;
+        .and_then(|()| sync_parent_dir(&path))
+        .map_err(|e| io_error(&path, e))?;
     let mark = suspect_path(dir);
     fs::remove_file(&mark)
-        .and_then(|()| sync_dir_of(&mark))
-        .map_err(|e| at(&mark, e))?;
+        .and_then(|()| sync_parent_dir(&mark))
+        .map_err(|e| io_error(&mark, e))?;
     tracing::warn!(path = %path.display(), "the log was written anew, after a sync of it had failed");
     Ok(())
 }
@@ -317,7 +317,7 @@ impl RaftLogReader<Types> for Log {
         &mut self,
         range: RB,
     ) -> io::Result<Vec<Entry>> {
-        let range = bounds(&range);
+        let range = to_range(&range);
         let mut out: Vec<Entry> = Vec::new();
         let mut next = range.start;
         while next < range.end {
@@ -339,7 +339,7 @@ impl RaftLogReader<Types> for Log {
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
         // Read in pages, so that a manager that is catching up does not hold all entries in memory.
-        let pages = futures::stream::try_unfold((self.clone(), bounds(&range)), |(log, range)| async move {
+        let pages = futures::stream::try_unfold((self.clone(), to_range(&range)), |(log, range)| async move {
             if range.start >= range.end {
                 return Ok(None);
             }
@@ -379,7 +379,7 @@ impl RaftLogStorage<Types> for Log {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
-        self.written(vec![Change::Vote(*vote)]).await?;
+        self.write_and_wait(vec![LogChange::Vote(*vote)]).await?;
         self.shared.view().vote = Some(*vote);
         Ok(())
     }
@@ -387,7 +387,7 @@ impl RaftLogStorage<Types> for Log {
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
         self.shared.view().committed = committed;
         // A stale commit index after a crash is harmless, because the leader sends the current one.
-        self.queue.lazy(Change::Committed(committed))
+        self.queue.write_lazily(LogChange::Committed(committed))
     }
 
     async fn read_committed(&mut self) -> io::Result<Option<LogId>> {
@@ -400,21 +400,21 @@ impl RaftLogStorage<Types> for Log {
         I::IntoIter: OptionalSend,
     {
         let entries: Vec<Entry> = entries.into_iter().collect();
-        let bytes = entries.iter().map(cost).sum();
+        let bytes = entries.iter().map(entry_size).sum();
         let next = next_index(&entries);
         {
             let mut view = self.shared.view();
             entries.iter().for_each(|e| view.append(e));
         }
-        let changes = entries.into_iter().map(Change::Put).collect();
+        let changes = entries.into_iter().map(LogChange::Put).collect();
         self.queue
-            .write(changes, bytes, Done::Flushed(callback, next))
+            .write(changes, bytes, WriteCompletion::Flushed(callback, next))
             .await
     }
 
     async fn truncate_after(&mut self, last: Option<LogId>) -> io::Result<()> {
         self.shared.view().truncate_after(last);
-        self.written(vec![Change::TruncateAfter(last.map(|l| l.index))])
+        self.write_and_wait(vec![LogChange::TruncateAfter(last.map(|l| l.index))])
             .await
     }
 
@@ -422,19 +422,19 @@ impl RaftLogStorage<Types> for Log {
         self.shared.view().purge(upto);
         // There is no need to wait: the purge is queued before any later append and is durable no later than
         // that append. Entries that reappear after a crash are covered by the snapshot and purged again.
-        self.queue.write(vec![Change::Purge(upto)], 0, Done::Nobody).await
+        self.queue.write(vec![LogChange::Purge(upto)], 0, WriteCompletion::Ignore).await
     }
 }
 
-fn bounds(range: &impl RangeBounds<u64>) -> Range<u64> {
+fn to_range(range: &impl RangeBounds<u64>) -> Range<u64> {
     let start = match range.start_bound() {
-        Bound::Included(&at) => at,
-        Bound::Excluded(&at) => at + 1,
+        Bound::Included(&index) => index,
+        Bound::Excluded(&index) => index + 1,
         Bound::Unbounded => 0,
     };
     let end = match range.end_bound() {
-        Bound::Included(&at) => at.saturating_add(1),
-        Bound::Excluded(&at) => at,
+        Bound::Included(&index) => index.saturating_add(1),
+        Bound::Excluded(&index) => index,
         Bound::Unbounded => u64::MAX,
     };
     start..end

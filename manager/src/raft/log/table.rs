@@ -16,8 +16,8 @@ use redb::{
 
 use super::check;
 use crate::raft::error::OpenError;
-use crate::raft::file::{Failure, Health, Layer, LogFile, sync_dir_of};
-use crate::raft::overlay::Overlay;
+use crate::raft::file::{IoFailure, FileHealth, FaultInjector, LogFile, sync_parent_dir};
+use crate::raft::overlay::CopyOnWriteFile;
 use crate::raft::record::{RecordError, decode_entry, encode_entry, encode_log_id, encode_vote};
 use crate::raft::seal::{SealError, Sealer};
 use crate::raft::types::{Entry, LogId, Vote};
@@ -40,7 +40,7 @@ const PAGE_CACHE_BYTES: usize = 2 * 1024 * 1024;
 
 /// One change to the log file. A batch of changes is written atomically.
 #[derive(Debug, Clone)]
-pub(crate) enum Change {
+pub(crate) enum LogChange {
     Put(Entry),
     Vote(Vote),
     Committed(Option<LogId>),
@@ -84,7 +84,7 @@ from_redb!(TableError, error => TableError::Redb(Box::new(error)),
 
 /// The metadata and last log id of a log file, read when it is opened.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct Found {
+pub(crate) struct LogSummary {
     pub(crate) raft_id: u64,
     pub(crate) writes: u64,
     pub(crate) vote: Option<Vote>,
@@ -93,69 +93,69 @@ pub(crate) struct Found {
     pub(crate) last: Option<LogId>,
 }
 
-struct Opened {
+struct OpenDatabase {
     db: Database,
-    health: Health,
+    health: FileHealth,
 }
 
 /// The open log file. Readers share it, and the single writer may close and reopen it.
-pub(crate) struct Table {
+pub(crate) struct LogTable {
     path: PathBuf,
     sealer: Arc<Sealer>,
-    layer: Option<Arc<dyn Layer>>,
-    opened: RwLock<Option<Opened>>,
+    fault_injector: Option<Arc<dyn FaultInjector>>,
+    opened: RwLock<Option<OpenDatabase>>,
 }
 
-impl Table {
+impl LogTable {
     /// Opens the file and validates every record. A missing file is created for `new_raft_id`. A file that
-    /// fails validation or the `accept` check is left unmodified.
+    /// fails validation or the `validate` check is left unmodified.
     pub(crate) fn open(
         path: &Path,
         sealer: Arc<Sealer>,
-        layer: Option<Arc<dyn Layer>>,
+        fault_injector: Option<Arc<dyn FaultInjector>>,
         new_raft_id: u64,
-        accept: impl FnOnce(&Found) -> Result<(), OpenError>,
-    ) -> Result<(Self, Found), OpenError> {
+        validate: impl FnOnce(&LogSummary) -> Result<(), OpenError>,
+    ) -> Result<(Self, LogSummary), OpenError> {
         if !path.exists() {
             Self::create(path, &sealer, new_raft_id)?;
         }
-        let found = try_on(path, &sealer)?;
-        accept(&found)?;
-        Ok((Self::of(path, sealer, layer)?, found))
+        let summary = validate_read_only(path, &sealer)?;
+        validate(&summary)?;
+        Ok((Self::open_unchecked(path, sealer, fault_injector)?, summary))
     }
 
     // Creates the file under a temporary name and renames it, so that a crash never leaves a partial log.
     fn create(path: &Path, sealer: &Arc<Sealer>, raft_id: u64) -> Result<(), OpenError> {
-        let at = |source| OpenError::Io {
+        let io_error = |source| OpenError::Io {
             path: path.to_path_buf(),
             source,
         };
-        let beside = path.with_extension("part");
-        match fs::remove_file(&beside) {
-            Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(at(e)),
+        let temp_path = path.with_extension("part");
+        match fs::remove_file(&temp_path) {
+            Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(io_error(e)),
             _ => {}
         }
-        let table = Self::of(&beside, sealer.clone(), None)?;
-        table.found(raft_id)?;
+        let table = Self::open_unchecked(&temp_path, sealer.clone(), None)?;
+        table.initialize(raft_id)?;
         table.close();
-        fs::rename(&beside, path)
-            .and_then(|()| sync_dir_of(path))
-            .map_err(at)
+        fs::rename(&temp_path, path)
+            .and_then(|()| sync_parent_dir(path))
+            .map_err(io_error)
     }
 
-    fn of(path: &Path, sealer: Arc<Sealer>, layer: Option<Arc<dyn Layer>>) -> Result<Self, OpenError> {
-        let opened = RwLock::new(Some(open_file(path, layer.clone())?));
-        Ok(Table {
+    fn open_unchecked(path: &Path, sealer: Arc<Sealer>, fault_injector: Option<Arc<dyn FaultInjector>>) -> Result<Self, OpenError> {
+        let opened = RwLock::new(Some(open_file(path, fault_injector.clone())?));
+        Ok(LogTable {
             path: path.to_path_buf(),
             sealer,
-            layer,
+            fault_injector,
             opened,
         })
     }
 
     /// Writes and syncs a batch. `writes` is the number of batches ever written, including this one.
-    pub(crate) fn write(&self, changes: &[Change], writes: u64) -> Result<(), TableError> {
-        self.with(|db| {
+    pub(crate) fn write(&self, changes: &[LogChange], writes: u64) -> Result<(), TableError> {
+        self.with_db(|db| {
             let tx = db.begin_write()?;
             for change in changes {
                 self.put(&tx, change)?;
@@ -169,7 +169,7 @@ impl Table {
     /// Reads the stored entries in `range`, in order, up to `max_bytes`. The first entry is returned even if
     /// it exceeds the limit.
     pub(crate) fn read(&self, range: Range<u64>, max_bytes: usize) -> Result<Vec<Entry>, TableError> {
-        self.with(|db| {
+        self.with_db(|db| {
             let entries = db.begin_read()?.open_table(ENTRIES)?;
             let mut out = Vec::new();
             let mut bytes = 0;
@@ -187,7 +187,7 @@ impl Table {
     }
 
     /// Returns the last I/O failure on the file.
-    pub(crate) fn last_failure(&self) -> Option<Failure> {
+    pub(crate) fn last_failure(&self) -> Option<IoFailure> {
         let opened = self.opened.read().expect("no holder of this lock panics");
         opened.as_ref().and_then(|o| o.health.last_failure())
     }
@@ -196,9 +196,9 @@ impl Table {
     pub(crate) fn reopen(&self) -> Result<u64, OpenError> {
         let mut opened = self.opened.write().expect("no holder of this lock panics");
         drop(opened.take());
-        let again = open_file(&self.path, self.layer.clone())?;
-        let writes = check::writes_of(&again.db, &self.path)?;
-        *opened = Some(again);
+        let reopened = open_file(&self.path, self.fault_injector.clone())?;
+        let writes = check::read_write_count(&reopened.db, &self.path)?;
+        *opened = Some(reopened);
         Ok(writes)
     }
 
@@ -207,7 +207,7 @@ impl Table {
         drop(self.opened.write().expect("no holder of this lock panics").take());
     }
 
-    fn with<T, E: From<TableError>>(&self, f: impl FnOnce(&Database) -> Result<T, E>) -> Result<T, E> {
+    fn with_db<T, E: From<TableError>>(&self, f: impl FnOnce(&Database) -> Result<T, E>) -> Result<T, E> {
         match self
             .opened
             .read()
@@ -219,8 +219,8 @@ impl Table {
         }
     }
 
-    fn found(&self, raft_id: u64) -> Result<(), TableError> {
-        self.with(|db| {
+    fn initialize(&self, raft_id: u64) -> Result<(), TableError> {
+        self.with_db(|db| {
             let tx = db.begin_write()?;
             tx.open_table(ENTRIES)?;
             {
@@ -233,24 +233,24 @@ impl Table {
         })
     }
 
-    fn put(&self, tx: &WriteTransaction, change: &Change) -> Result<(), TableError> {
+    fn put(&self, tx: &WriteTransaction, change: &LogChange) -> Result<(), TableError> {
         match change {
-            Change::Put(entry) => {
+            LogChange::Put(entry) => {
                 let index = entry.log_id.index;
                 let sealed = self.sealer.seal(&entry_context(index), &encode_entry(entry));
                 tx.open_table(ENTRIES)?.insert(index, sealed.as_slice())?;
             }
-            Change::Vote(vote) => self.put_meta(tx, KEY_VOTE, &encode_vote(vote))?,
-            Change::Committed(Some(id)) => self.put_meta(tx, KEY_COMMITTED, &encode_log_id(id))?,
-            Change::Committed(None) => {
+            LogChange::Vote(vote) => self.put_meta(tx, KEY_VOTE, &encode_vote(vote))?,
+            LogChange::Committed(Some(id)) => self.put_meta(tx, KEY_COMMITTED, &encode_log_id(id))?,
+            LogChange::Committed(None) => {
                 tx.open_table(META)?.remove(KEY_COMMITTED)?;
             }
-            Change::TruncateAfter(last) => {
+            LogChange::TruncateAfter(last) => {
                 let from = last.map_or(0, |index| index + 1);
                 tx.open_table(ENTRIES)?.retain_in(from.., |_, _| false)?;
             }
-            Change::Reseal(range) => self.reseal(tx, range.clone())?,
-            Change::Purge(upto) => {
+            LogChange::Reseal(range) => self.reseal(tx, range.clone())?,
+            LogChange::Purge(upto) => {
                 tx.open_table(ENTRIES)?.retain_in(..=upto.index, |_, _| false)?;
                 self.put_meta(tx, KEY_PURGED, &encode_log_id(upto))?;
             }
@@ -265,7 +265,7 @@ impl Table {
             entries.push(open_entry(&self.sealer, index.value(), sealed.value())?);
         }
         for entry in entries {
-            self.put(tx, &Change::Put(entry))?;
+            self.put(tx, &LogChange::Put(entry))?;
         }
         for key in [KEY_RAFT_ID, KEY_VOTE, KEY_COMMITTED, KEY_PURGED] {
             let sealed = tx
@@ -307,15 +307,15 @@ pub(super) fn open_entry(sealer: &Sealer, index: u64, sealed: &[u8]) -> Result<E
 }
 
 // Validates the file without modifying it. Any repair by redb happens in memory only.
-fn try_on(path: &Path, sealer: &Sealer) -> Result<Found, OpenError> {
-    let overlay = Overlay::open(path).map_err(|e| refused(path, e))?;
+fn validate_read_only(path: &Path, sealer: &Sealer) -> Result<LogSummary, OpenError> {
+    let overlay = CopyOnWriteFile::open(path).map_err(|e| open_error(path, e))?;
     let db = open_backend(path, overlay)?;
-    check::read_all(&db, path, sealer)
+    check::validate(&db, path, sealer)
 }
 
-fn open_file(path: &Path, layer: Option<Arc<dyn Layer>>) -> Result<Opened, OpenError> {
-    let (file, health) = LogFile::open(path, layer).map_err(|e| refused(path, e))?;
-    Ok(Opened {
+fn open_file(path: &Path, fault_injector: Option<Arc<dyn FaultInjector>>) -> Result<OpenDatabase, OpenError> {
+    let (file, health) = LogFile::open(path, fault_injector).map_err(|e| open_error(path, e))?;
+    Ok(OpenDatabase {
         db: open_backend(path, file)?,
         health,
     })
@@ -330,7 +330,7 @@ fn open_backend(path: &Path, backend: impl StorageBackend) -> Result<Database, O
             .create_with_backend(backend)
     });
     match catch_unwind(opening) {
-        Ok(opened) => opened.map_err(|e| refused(path, e.into())),
+        Ok(opened) => opened.map_err(|e| open_error(path, e.into())),
         Err(_) => Err(OpenError::Damaged {
             path: path.to_path_buf(),
             reason: "its pages contradict each other".into(),
@@ -338,7 +338,7 @@ fn open_backend(path: &Path, backend: impl StorageBackend) -> Result<Database, O
     }
 }
 
-fn refused(path: &Path, error: redb::Error) -> OpenError {
+fn open_error(path: &Path, error: redb::Error) -> OpenError {
     let path = path.to_path_buf();
     match error {
         redb::Error::DatabaseAlreadyOpen => OpenError::InUse { path },

@@ -6,60 +6,60 @@
 use std::collections::VecDeque;
 use std::ops::Range;
 
-use super::table::Found;
-use crate::raft::types::{Command, Entry, LogId, Payload, Vote};
+use super::table::LogSummary;
+use crate::raft::types::{RaftCommand, Entry, LogId, Payload, Vote};
 
 /// Cache size above which durable entries are evicted.
 const CACHE_BYTES: usize = 4 * 1024 * 1024;
 
 /// Size charged for an entry in addition to its command.
-const ENTRY_BYTES: usize = 96;
+const ENTRY_OVERHEAD_BYTES: usize = 96;
 
 #[derive(Debug)]
-pub(crate) struct View {
+pub(crate) struct LogView {
     pub(crate) vote: Option<Vote>,
     pub(crate) committed: Option<LogId>,
     pub(crate) purged: Option<LogId>,
     pub(crate) last: Option<LogId>,
     // The newest entries, consecutive and ending at `last`.
-    newest: VecDeque<Entry>,
-    bytes: usize,
+    cache: VecDeque<Entry>,
+    total_bytes: usize,
     // All entries before this index are on disk.
     durable: u64,
 }
 
-impl View {
-    pub(crate) fn new(found: &Found) -> Self {
-        View {
-            vote: found.vote,
-            committed: found.committed,
-            purged: found.purged,
-            last: found.last,
-            newest: VecDeque::new(),
-            bytes: 0,
-            durable: found.last.map_or(0, |l| l.index + 1),
+impl LogView {
+    pub(crate) fn new(summary: &LogSummary) -> Self {
+        LogView {
+            vote: summary.vote,
+            committed: summary.committed,
+            purged: summary.purged,
+            last: summary.last,
+            cache: VecDeque::new(),
+            total_bytes: 0,
+            durable: summary.last.map_or(0, |l| l.index + 1),
         }
     }
 
     pub(crate) fn append(&mut self, entry: &Entry) {
-        self.bytes += cost(entry);
+        self.total_bytes += entry_size(entry);
         self.last = Some(entry.log_id);
-        self.newest.push_back(entry.clone());
+        self.cache.push_back(entry.clone());
     }
 
     /// Records that all entries before `next` are on disk, and shrinks the cache to its limit.
-    pub(crate) fn flushed(&mut self, next: u64) {
+    pub(crate) fn mark_flushed(&mut self, next: u64) {
         self.durable = self.durable.max(next);
-        while self.bytes > CACHE_BYTES && self.newest.front().is_some_and(|e| e.log_id.index < self.durable) {
-            self.drop_oldest();
+        while self.total_bytes > CACHE_BYTES && self.cache.front().is_some_and(|e| e.log_id.index < self.durable) {
+            self.evict_oldest();
         }
     }
 
     pub(crate) fn truncate_after(&mut self, last: Option<LogId>) {
         let keep = last.map_or(0, |l| l.index + 1);
-        while self.newest.back().is_some_and(|e| e.log_id.index >= keep) {
-            let gone = self.newest.pop_back().expect("it was just seen");
-            self.bytes -= cost(&gone);
+        while self.cache.back().is_some_and(|e| e.log_id.index >= keep) {
+            let removed = self.cache.pop_back().expect("it was just seen");
+            self.total_bytes -= entry_size(&removed);
         }
         if self.last > last {
             self.last = last;
@@ -71,8 +71,8 @@ impl View {
         self.purged = self.purged.max(Some(upto));
         self.last = self.last.max(Some(upto));
         self.durable = self.durable.max(upto.index + 1);
-        while self.newest.front().is_some_and(|e| e.log_id.index <= upto.index) {
-            self.drop_oldest();
+        while self.cache.front().is_some_and(|e| e.log_id.index <= upto.index) {
+            self.evict_oldest();
         }
     }
 
@@ -81,22 +81,22 @@ impl View {
     pub(crate) fn read(&self, range: Range<u64>, max_bytes: usize) -> (Range<u64>, Vec<Entry>) {
         let end = range.end.min(self.last.map_or(0, |l| l.index + 1));
         let start = range.start.max(self.purged.map_or(0, |p| p.index + 1));
-        let cached_from = self.newest.front().map_or(end, |e| e.log_id.index);
+        let cached_from = self.cache.front().map_or(end, |e| e.log_id.index);
         let on_disk = start..end.min(cached_from).max(start);
         if start >= end || cached_from >= end {
             return (on_disk, Vec::new());
         }
         let skip = start.max(cached_from) - cached_from;
         let mut out = Vec::new();
-        let mut bytes = 0;
+        let mut total_bytes = 0;
         for entry in self
-            .newest
+            .cache
             .iter()
             .skip(skip as usize)
             .take_while(|e| e.log_id.index < end)
         {
-            bytes += cost(entry);
-            if bytes > max_bytes && !out.is_empty() {
+            total_bytes += entry_size(entry);
+            if total_bytes > max_bytes && !out.is_empty() {
                 break;
             }
             out.push(entry.clone());
@@ -104,17 +104,17 @@ impl View {
         (on_disk, out)
     }
 
-    fn drop_oldest(&mut self) {
-        if let Some(gone) = self.newest.pop_front() {
-            self.bytes -= cost(&gone);
+    fn evict_oldest(&mut self) {
+        if let Some(removed) = self.cache.pop_front() {
+            self.total_bytes -= entry_size(&removed);
         }
     }
 }
 
-pub(crate) fn cost(entry: &Entry) -> usize {
-    ENTRY_BYTES
+pub(crate) fn entry_size(entry: &Entry) -> usize {
+    ENTRY_OVERHEAD_BYTES
         + match &entry.payload {
-            Payload::Normal(Command(bytes)) => bytes.len(),
+            Payload::Normal(RaftCommand(command)) => command.len(),
             _ => 0,
         }
 }

@@ -14,29 +14,29 @@ use crate::raft::seal::Sealer;
 const CONTEXT: &[u8] = b"raft witness";
 
 /// The open high-water mark file.
-pub(crate) struct Witness {
+pub(crate) struct HighWaterMark {
     file: File,
 }
 
-impl Witness {
+impl HighWaterMark {
     /// Opens the file and returns the stored batch count. The count is `None` if the file is new or was torn
     /// by a power failure.
     pub(crate) fn open(path: &Path, sealer: &Sealer) -> io::Result<(Self, Option<u64>)> {
         let mut file = open_private(path)?;
         let mut bytes = Vec::new();
         file.read_to_end(&mut bytes)?;
-        let seen = sealer
+        let count = sealer
             .open_record(CONTEXT, &bytes)
             .ok()
             .and_then(|plain| <[u8; 8]>::try_from(plain).ok());
-        if seen.is_none() && !bytes.is_empty() {
+        if count.is_none() && !bytes.is_empty() {
             tracing::warn!(path = %path.display(), "the log's witness does not read, the log is taken by itself");
         }
-        Ok((Witness { file }, seen.map(u64::from_le_bytes)))
+        Ok((HighWaterMark { file }, count.map(u64::from_le_bytes)))
     }
 
     /// Records that `writes` batches are durable.
-    pub(crate) fn saw(&self, sealer: &Sealer, writes: u64) -> io::Result<()> {
+    pub(crate) fn record(&self, sealer: &Sealer, writes: u64) -> io::Result<()> {
         // The record has a fixed length and fits in one sector.
         self.file
             .write_all_at(&sealer.seal(CONTEXT, &writes.to_le_bytes()), 0)

@@ -11,15 +11,15 @@ use std::time::Duration;
 use openraft::storage::IOFlushed;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
-use super::Shared;
-use super::table::{Change, TableError};
-use super::witness::Witness;
-use crate::raft::file::Failure;
+use super::LogShared;
+use super::table::{LogChange, TableError};
+use super::witness::HighWaterMark;
+use crate::raft::file::IoFailure;
 use crate::raft::types::{Entry, Types};
 
-/// Maximum size of the queued writes. Each write counts as at least [`MIN_ORDER_BYTES`].
+/// Maximum size of the queued writes. Each write counts as at least [`MIN_WRITE_BYTES`].
 const QUEUE_BYTES: usize = 64 * 1024 * 1024;
-const MIN_ORDER_BYTES: usize = 1024;
+const MIN_WRITE_BYTES: usize = 1024;
 
 /// Size at which a batch stops taking more writes.
 const BATCH_BYTES: usize = 4 * 1024 * 1024;
@@ -28,140 +28,140 @@ const BATCH_BYTES: usize = 4 * 1024 * 1024;
 const COMMITTED_WAIT: Duration = Duration::from_millis(100);
 
 /// The notification to send when a write is durable or has failed.
-pub(crate) enum Done {
+pub(crate) enum WriteCompletion {
     /// openraft's flush callback, and the index before which all entries are then on disk.
     Flushed(IOFlushed<Types>, u64),
-    Told(oneshot::Sender<io::Result<()>>),
-    Nobody,
+    Notify(oneshot::Sender<io::Result<()>>),
+    Ignore,
 }
 
-impl Done {
+impl WriteCompletion {
     fn next_index(&self) -> Option<u64> {
         match self {
-            Done::Flushed(_, next) => Some(*next),
-            Done::Told(_) | Done::Nobody => None,
+            WriteCompletion::Flushed(_, next) => Some(*next),
+            WriteCompletion::Notify(_) | WriteCompletion::Ignore => None,
         }
     }
 }
 
-enum Order {
+enum WriterCommand {
     Write {
-        changes: Vec<Change>,
+        changes: Vec<LogChange>,
         bytes: usize,
-        done: Done,
-        _room: OwnedSemaphorePermit,
+        completion: WriteCompletion,
+        _permit: OwnedSemaphorePermit,
     },
     // A change that does not need its own sync.
-    Lazy(Change),
+    Lazy(LogChange),
     Close(oneshot::Sender<()>),
 }
 
 /// The sending side of the writer thread's queue.
-pub(crate) struct Queue {
-    orders: Sender<Order>,
-    room: Arc<Semaphore>,
+pub(crate) struct WriteQueue {
+    commands: Sender<WriterCommand>,
+    capacity: Arc<Semaphore>,
 }
 
-impl Queue {
+impl WriteQueue {
     pub(crate) fn start(
-        shared: Arc<Shared>,
-        witness: Witness,
+        shared: Arc<LogShared>,
+        high_water_mark: HighWaterMark,
         writes: u64,
     ) -> io::Result<(Self, JoinHandle<()>)> {
-        let (orders, waiting) = channel();
-        let writer = Writer {
+        let (commands, receiver) = channel();
+        let writer = LogWriter {
             shared,
-            witness,
+            high_water_mark,
             writes,
             lazy: None,
-            broken: None,
+            fatal_error: None,
         };
         let thread = std::thread::Builder::new()
             .name("raft-log".into())
-            .spawn(move || writer.run(&waiting))?;
+            .spawn(move || writer.run(&receiver))?;
         Ok((
-            Queue {
-                orders,
-                room: Arc::new(Semaphore::new(QUEUE_BYTES)),
+            WriteQueue {
+                commands,
+                capacity: Arc::new(Semaphore::new(QUEUE_BYTES)),
             },
             thread,
         ))
     }
 
     /// Queues a write. Waits while the queue is full.
-    pub(crate) async fn write(&self, changes: Vec<Change>, bytes: usize, done: Done) -> io::Result<()> {
-        let permits = bytes.clamp(MIN_ORDER_BYTES, QUEUE_BYTES) as u32;
-        let room = self
-            .room
+    pub(crate) async fn write(&self, changes: Vec<LogChange>, bytes: usize, completion: WriteCompletion) -> io::Result<()> {
+        let permits = bytes.clamp(MIN_WRITE_BYTES, QUEUE_BYTES) as u32;
+        let permit = self
+            .capacity
             .clone()
             .acquire_many_owned(permits)
             .await
-            .map_err(|_| gone())?;
-        self.orders
-            .send(Order::Write {
+            .map_err(|_| closed_error())?;
+        self.commands
+            .send(WriterCommand::Write {
                 changes,
                 bytes,
-                done,
-                _room: room,
+                completion,
+                _permit: permit,
             })
-            .map_err(|_| gone())
+            .map_err(|_| closed_error())
     }
 
     /// Queues a change to be written with the next batch. It replaces an earlier lazy change.
-    pub(crate) fn lazy(&self, change: Change) -> io::Result<()> {
-        self.orders.send(Order::Lazy(change)).map_err(|_| gone())
+    pub(crate) fn write_lazily(&self, change: LogChange) -> io::Result<()> {
+        self.commands.send(WriterCommand::Lazy(change)).map_err(|_| closed_error())
     }
 
     /// Flushes the queued writes and stops the thread.
     pub(crate) async fn close(&self) {
-        let (told, closed) = oneshot::channel();
-        if self.orders.send(Order::Close(told)).is_ok() {
+        let (sender, closed) = oneshot::channel();
+        if self.commands.send(WriterCommand::Close(sender)).is_ok() {
             // An error means that the thread has already stopped.
             let _ = closed.await;
         }
     }
 }
 
-fn gone() -> io::Error {
+fn closed_error() -> io::Error {
     io::Error::other("the log is closed")
 }
 
-struct Writer {
-    shared: Arc<Shared>,
-    witness: Witness,
+struct LogWriter {
+    shared: Arc<LogShared>,
+    high_water_mark: HighWaterMark,
     writes: u64,
-    lazy: Option<Change>,
+    lazy: Option<LogChange>,
     // The first permanent write error. All later writes fail with it.
-    broken: Option<String>,
+    fatal_error: Option<String>,
 }
 
 #[derive(Default)]
-struct Batch {
-    changes: Vec<Change>,
+struct WriteBatch {
+    changes: Vec<LogChange>,
     bytes: usize,
-    done: Vec<(Done, OwnedSemaphorePermit)>,
+    completions: Vec<(WriteCompletion, OwnedSemaphorePermit)>,
     close: Option<oneshot::Sender<()>>,
 }
 
-impl Writer {
-    fn run(mut self, waiting: &Receiver<Order>) {
+impl LogWriter {
+    fn run(mut self, receiver: &Receiver<WriterCommand>) {
         loop {
-            let Some(batch) = self.gather(waiting) else { break };
+            let Some(batch) = self.next_batch(receiver) else { break };
             let result = self.write(batch.changes, batch.bytes);
             if result.is_ok() {
                 // Update the view before notifying the callers, so that a reader never misses both the cache
                 // and the file.
-                if let Some(next) = batch.done.iter().filter_map(|(done, _)| done.next_index()).max() {
-                    self.shared.view().flushed(next);
+                if let Some(next) = batch.completions.iter().filter_map(|(completion, _)| completion.next_index()).max() {
+                    self.shared.view().mark_flushed(next);
                 }
             }
-            for (done, _room) in batch.done {
-                tell(done, &result);
+            for (completion, _permit) in batch.completions {
+                notify(completion, &result);
             }
-            if let Some(told) = batch.close {
+            if let Some(sender) = batch.close {
                 self.finish();
                 // The caller may have been cancelled.
-                let _ = told.send(());
+                let _ = sender.send(());
                 return;
             }
         }
@@ -170,13 +170,13 @@ impl Writer {
 
     // Waits for a write and collects the queued ones into a batch. Returns `None` once all senders are
     // dropped.
-    fn gather(&mut self, waiting: &Receiver<Order>) -> Option<Batch> {
-        let mut batch = Batch::default();
+    fn next_batch(&mut self, receiver: &Receiver<WriterCommand>) -> Option<WriteBatch> {
+        let mut batch = WriteBatch::default();
         let first = if self.lazy.is_none() {
-            waiting.recv().ok()?
+            receiver.recv().ok()?
         } else {
-            match waiting.recv_timeout(COMMITTED_WAIT) {
-                Ok(order) => order,
+            match receiver.recv_timeout(COMMITTED_WAIT) {
+                Ok(command) => command,
                 Err(RecvTimeoutError::Timeout) => {
                     batch.changes.extend(self.lazy.take());
                     return Some(batch);
@@ -184,10 +184,10 @@ impl Writer {
                 Err(RecvTimeoutError::Disconnected) => return None,
             }
         };
-        self.take(first, &mut batch);
+        self.add_to_batch(first, &mut batch);
         while batch.bytes < BATCH_BYTES && batch.close.is_none() {
-            match waiting.try_recv() {
-                Ok(order) => self.take(order, &mut batch),
+            match receiver.try_recv() {
+                Ok(command) => self.add_to_batch(command, &mut batch),
                 Err(TryRecvError::Empty | TryRecvError::Disconnected) => break,
             }
         }
@@ -197,44 +197,44 @@ impl Writer {
         Some(batch)
     }
 
-    fn take(&mut self, order: Order, batch: &mut Batch) {
-        match order {
-            Order::Write {
+    fn add_to_batch(&mut self, command: WriterCommand, batch: &mut WriteBatch) {
+        match command {
+            WriterCommand::Write {
                 changes,
                 bytes,
-                done,
-                _room,
+                completion,
+                _permit,
             } => {
                 batch.changes.extend(changes);
                 batch.bytes += bytes;
-                batch.done.push((done, _room));
+                batch.completions.push((completion, _permit));
             }
-            Order::Lazy(change) => self.lazy = Some(change),
-            Order::Close(told) => batch.close = Some(told),
+            WriterCommand::Lazy(change) => self.lazy = Some(change),
+            WriterCommand::Close(sender) => batch.close = Some(sender),
         }
     }
 
-    fn write(&mut self, changes: Vec<Change>, bytes: usize) -> Result<(), String> {
-        if let Some(why) = &self.broken {
-            return Err(why.clone());
+    fn write(&mut self, changes: Vec<LogChange>, bytes: usize) -> Result<(), String> {
+        if let Some(message) = &self.fatal_error {
+            return Err(message.clone());
         }
         if changes.is_empty() {
             return Ok(());
         }
-        self.shared.disk.look(bytes as u64);
+        self.shared.disk.check(bytes as u64);
         let mut result = self.shared.table.write(&changes, self.writes + 1);
-        if result.is_err() && self.shared.table.last_failure() == Some(Failure::NoSpace) {
+        if result.is_err() && self.shared.table.last_failure() == Some(IoFailure::NoSpace) {
             result = self.write_from_reserve(&changes, result);
         }
         match result {
             Ok(()) => {
                 self.writes += 1;
-                if let Err(error) = self.witness.saw(&self.shared.sealer, self.writes) {
+                if let Err(error) = self.high_water_mark.record(&self.shared.sealer, self.writes) {
                     tracing::warn!(%error, "the log's witness was not written");
                 }
                 Ok(())
             }
-            Err(error) => Err(self.broke(&error)),
+            Err(error) => Err(self.record_fatal_error(&error)),
         }
     }
 
@@ -243,10 +243,10 @@ impl Writer {
     // never retried, because it leaves the disk in an unknown state.
     fn write_from_reserve(
         &mut self,
-        changes: &[Change],
+        changes: &[LogChange],
         first: Result<(), TableError>,
     ) -> Result<(), TableError> {
-        self.shared.disk.ran_out();
+        self.shared.disk.handle_no_space();
         match self.shared.table.reopen() {
             Ok(writes) if writes == self.writes => self.shared.table.write(changes, self.writes + 1),
             // The batch was committed, and only a later step failed.
@@ -266,35 +266,35 @@ impl Writer {
         }
     }
 
-    fn broke(&mut self, error: &TableError) -> String {
-        let why = format!("the log takes no more writes: {error}");
+    fn record_fatal_error(&mut self, error: &TableError) -> String {
+        let message = format!("the log takes no more writes: {error}");
         tracing::error!(%error, "the log takes no more writes");
-        if self.shared.table.last_failure() == Some(Failure::Sync) {
-            self.shared.suspect();
+        if self.shared.table.last_failure() == Some(IoFailure::Sync) {
+            self.shared.mark_suspect();
         }
-        self.broken = Some(why.clone());
-        why
+        self.fatal_error = Some(message.clone());
+        message
     }
 
     fn finish(&mut self) {
         self.shared.table.close();
-        if self.broken.is_none()
-            && let Err(error) = self.witness.sync()
+        if self.fatal_error.is_none()
+            && let Err(error) = self.high_water_mark.sync()
         {
             tracing::warn!(%error, "the log's witness was not synced");
         }
     }
 }
 
-fn tell(done: Done, result: &Result<(), String>) {
+fn notify(completion: WriteCompletion, result: &Result<(), String>) {
     let result = result.clone().map_err(io::Error::other);
-    match done {
-        Done::Flushed(callback, _) => callback.io_completed(result),
-        Done::Told(sender) => {
+    match completion {
+        WriteCompletion::Flushed(callback, _) => callback.io_completed(result),
+        WriteCompletion::Notify(sender) => {
             // The caller may have been cancelled. The write is unaffected.
             let _ = sender.send(result);
         }
-        Done::Nobody => {}
+        WriteCompletion::Ignore => {}
     }
 }
 

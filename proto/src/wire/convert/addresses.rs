@@ -2,11 +2,11 @@
 
 use std::net::Ipv4Addr;
 
-use super::Invalid;
+use super::InvalidField;
 use super::checks::{self, id, ipv4, list, map, message, name, optional_id, optional_time};
 use crate::id::{NetworkId, NodeId};
 use crate::limits::NAME_MAX;
-use crate::network::{Block, Network, NetworkSpec, Resting};
+use crate::network::{AddressBlock, Network, NetworkSpec, QuarantinedAddress};
 use crate::time::Timestamp;
 use crate::wire;
 
@@ -22,7 +22,7 @@ impl From<&Network> for wire::Network {
                 .map(|subnet| subnet.to_string())
                 .unwrap_or_default(),
             blocks: network.blocks.iter().map(Into::into).collect(),
-            resting: network.resting.iter().map(Into::into).collect(),
+            resting: network.quarantined.iter().map(Into::into).collect(),
             usage: None,
             prefix: String::new(),
         }
@@ -30,9 +30,9 @@ impl From<&Network> for wire::Network {
 }
 
 impl TryFrom<wire::Network> for Network {
-    type Error = Invalid;
-    fn try_from(network: wire::Network) -> Result<Self, Invalid> {
-        let blocks: Vec<(NodeId, Block)> = list(network.blocks, "blocks")?;
+    type Error = InvalidField;
+    fn try_from(network: wire::Network) -> Result<Self, InvalidField> {
+        let blocks: Vec<(NodeId, AddressBlock)> = list(network.blocks, "blocks")?;
         Ok(Self {
             id: id(&network.id, "id")?,
             meta: message(network.meta, "meta")?,
@@ -43,7 +43,7 @@ impl TryFrom<wire::Network> for Network {
                 text => Some(checks::subnet(text, "subnet")?),
             },
             blocks: blocks.into_iter().collect(),
-            resting: list(network.resting, "resting")?,
+            quarantined: list(network.resting, "resting")?,
         })
     }
 }
@@ -65,8 +65,8 @@ impl From<&NetworkSpec> for wire::NetworkSpec {
 }
 
 impl TryFrom<wire::NetworkSpec> for NetworkSpec {
-    type Error = Invalid;
-    fn try_from(spec: wire::NetworkSpec) -> Result<Self, Invalid> {
+    type Error = InvalidField;
+    fn try_from(spec: wire::NetworkSpec) -> Result<Self, InvalidField> {
         Ok(Self {
             name: name(spec.name, NAME_MAX, "name")?,
             labels: map(spec.labels, "labels")?,
@@ -74,24 +74,24 @@ impl TryFrom<wire::NetworkSpec> for NetworkSpec {
             driver_options: map(spec.driver_options, "driver_options")?,
             internal: spec.internal,
             attachable: spec.attachable,
-            subnet: asked_subnet(spec.subnet)?,
+            subnet: requested_subnet(spec.subnet)?,
             gateway: gateway(spec.gateway)?,
             ipv6: spec.ipv6,
         })
     }
 }
 
-fn driver(value: String) -> Result<String, Invalid> {
+fn driver(value: String) -> Result<String, InvalidField> {
     match value.as_str() {
         "" | "overlay" | "bridge" => Ok(value),
-        _ => Err(Invalid::new(
+        _ => Err(InvalidField::new(
             "driver",
             format!("{value:?} is not a driver of the cluster: expected overlay or bridge"),
         )),
     }
 }
 
-fn asked_subnet(value: String) -> Result<String, Invalid> {
+fn requested_subnet(value: String) -> Result<String, InvalidField> {
     if value.is_empty() {
         return Ok(value);
     }
@@ -102,19 +102,19 @@ fn asked_subnet(value: String) -> Result<String, Invalid> {
     });
     match parts {
         Some((std::net::IpAddr::V4(_), 1..=30)) | Some((std::net::IpAddr::V6(_), 1..=126)) => Ok(value),
-        _ => Err(Invalid::new(
+        _ => Err(InvalidField::new(
             "subnet",
             format!("{value:?} is not a subnet: expected one such as 10.1.0.0/24"),
         )),
     }
 }
 
-fn gateway(value: String) -> Result<String, Invalid> {
+fn gateway(value: String) -> Result<String, InvalidField> {
     checks::optional_ip(&value, "gateway").map(|_| value)
 }
 
-impl From<(&NodeId, &Block)> for wire::NetworkBlock {
-    fn from((node, block): (&NodeId, &Block)) -> Self {
+impl From<(&NodeId, &AddressBlock)> for wire::NetworkBlock {
+    fn from((node, block): (&NodeId, &AddressBlock)) -> Self {
         Self {
             node: node.to_string(),
             subnet: block.subnet.to_string(),
@@ -123,13 +123,13 @@ impl From<(&NodeId, &Block)> for wire::NetworkBlock {
     }
 }
 
-impl TryFrom<wire::NetworkBlock> for (NodeId, Block) {
-    type Error = Invalid;
-    fn try_from(block: wire::NetworkBlock) -> Result<Self, Invalid> {
+impl TryFrom<wire::NetworkBlock> for (NodeId, AddressBlock) {
+    type Error = InvalidField;
+    fn try_from(block: wire::NetworkBlock) -> Result<Self, InvalidField> {
         let node = id(&block.node, "node")?;
         Ok((
             node,
-            Block {
+            AddressBlock {
                 subnet: checks::subnet(&block.subnet, "subnet")?,
                 idle_since: optional_time(block.idle_since_ms),
             },
@@ -137,8 +137,8 @@ impl TryFrom<wire::NetworkBlock> for (NodeId, Block) {
     }
 }
 
-impl From<&Resting> for wire::RestingAddress {
-    fn from(resting: &Resting) -> Self {
+impl From<&QuarantinedAddress> for wire::RestingAddress {
+    fn from(resting: &QuarantinedAddress) -> Self {
         Self {
             address: resting.address.to_string(),
             until_ms: resting.until.as_ms(),
@@ -146,9 +146,9 @@ impl From<&Resting> for wire::RestingAddress {
     }
 }
 
-impl TryFrom<wire::RestingAddress> for Resting {
-    type Error = Invalid;
-    fn try_from(resting: wire::RestingAddress) -> Result<Self, Invalid> {
+impl TryFrom<wire::RestingAddress> for QuarantinedAddress {
+    type Error = InvalidField;
+    fn try_from(resting: wire::RestingAddress) -> Result<Self, InvalidField> {
         Ok(Self {
             address: ipv4(&resting.address, "address")?,
             until: Timestamp::from_ms(resting.until_ms),
@@ -160,24 +160,24 @@ impl TryFrom<wire::RestingAddress> for Resting {
 struct Address((NetworkId, Ipv4Addr));
 
 impl TryFrom<wire::NetworkAddress> for Address {
-    type Error = Invalid;
-    fn try_from(value: wire::NetworkAddress) -> Result<Self, Invalid> {
+    type Error = InvalidField;
+    fn try_from(value: wire::NetworkAddress) -> Result<Self, InvalidField> {
         let network = id(&value.network, "network")?;
         Ok(Self((network, ipv4(&value.address, "address")?)))
     }
 }
 
-pub(super) fn addresses_out(addresses: &[(NetworkId, Ipv4Addr)]) -> Vec<wire::NetworkAddress> {
-    let one = |(network, address): &(NetworkId, Ipv4Addr)| wire::NetworkAddress {
+pub(super) fn addresses_to_wire(addresses: &[(NetworkId, Ipv4Addr)]) -> Vec<wire::NetworkAddress> {
+    let to_wire = |(network, address): &(NetworkId, Ipv4Addr)| wire::NetworkAddress {
         network: network.to_string(),
         address: address.to_string(),
     };
-    addresses.iter().map(one).collect()
+    addresses.iter().map(to_wire).collect()
 }
 
-pub(super) fn addresses_in(
+pub(super) fn addresses_from_wire(
     addresses: Vec<wire::NetworkAddress>,
-) -> Result<Vec<(NetworkId, Ipv4Addr)>, Invalid> {
+) -> Result<Vec<(NetworkId, Ipv4Addr)>, InvalidField> {
     let addresses: Vec<Address> = list(addresses, "addresses")?;
     Ok(addresses.into_iter().map(|Address(pair)| pair).collect())
 }

@@ -5,27 +5,27 @@ use std::str::FromStr;
 use std::sync::Arc;
 
 use super::arbitrary_spec::{
-    Gen, dependency, network_spec, on_failure, resources, settings, template, things,
+    Gen, dependency, network_spec, on_failure, resources, settings, template, generic_resources,
 };
 use crate::config::Config;
 use crate::content::{ContentForm, ContentVersion};
 use crate::dependency::Condition;
 use crate::id::{InvalidId, NodeId};
 use crate::job::{JobState, JobStatus};
-use crate::network::{Block, Network, Resting};
+use crate::network::{AddressBlock, Network, QuarantinedAddress};
 use crate::node::{
-    Availability, ManagerMembership, Node, NodeDescription, NodeKeys, NodePlan, NodeState, NodeStatus, Role,
+    Availability, ManagerMembership, Node, NodeDescription, NodeKeys, NodePlan, NodeState, NodeStatus, NodeRole,
 };
 use crate::object::{Actor, Cause, Meta};
 use crate::overlay::OverlayNumber;
 use crate::reason::{NetworkPart, Obstacle, Reason};
 use crate::secret::Secret;
 use crate::service::{Revision, Service, SlotKey};
-use crate::stack::{Outcome, OutcomeState, Stack, StackRevision};
+use crate::stack::{DeployOutcome, DeployState, Stack, StackRevision};
 use crate::subnet::Subnet;
-use crate::task::{DesiredState, Fault, Leaving, Task, TaskPlan, TaskState, TaskStatus};
+use crate::task::{DesiredState, Fault, ConnectionDrain, Task, TaskPlan, TaskState, TaskStatus};
 use crate::time::Timestamp;
-use crate::update::{Approval, Direction, Rollout, RolloutState};
+use crate::update::{Approval, RolloutDirection, Rollout, RolloutState};
 use crate::volume::{Relocation, RelocationState, Volume};
 
 impl Gen {
@@ -43,7 +43,7 @@ pub(super) fn address(g: &mut Gen) -> Ipv4Addr {
 
 pub(super) fn subnet(g: &mut Gen) -> Subnet {
     let prefix = g.below(33) as u8;
-    Subnet::around(address(g), prefix).unwrap()
+    Subnet::containing(address(g), prefix).unwrap()
 }
 
 fn meta(g: &mut Gen) -> Meta {
@@ -85,7 +85,7 @@ pub(super) fn obstacles(g: &mut Gen) -> Vec<Obstacle> {
         Obstacle::MaxReplicas { limit: g.number() },
         Obstacle::Skew {
             value: g.word(),
-            ahead: g.number(),
+            skew: g.number(),
             limit: g.number(),
         },
         Obstacle::VolumeElsewhere {
@@ -96,11 +96,11 @@ pub(super) fn obstacles(g: &mut Gen) -> Vec<Obstacle> {
         Obstacle::NoAgent,
         Obstacle::AgentTooOld { level: 2 },
         Obstacle::VolumeMoving(g.word()),
-        Obstacle::Things {
+        Obstacle::GenericResources {
             kind: g.word(),
             missing: g.number(),
         },
-        Obstacle::Thing {
+        Obstacle::NamedResource {
             kind: g.word(),
             name: g.word(),
             holder: g.maybe(Gen::id),
@@ -122,7 +122,7 @@ pub(super) fn reasons(g: &mut Gen) -> Vec<Reason> {
             attempts: g.number(),
             max_attempts: g.number(),
         },
-        Reason::ConditionMet,
+        Reason::RestartNotRequired,
         Reason::TaskEnded {
             exit_code: g.maybe(|g| g.number() as i64),
             message: g.word(),
@@ -149,7 +149,7 @@ pub(super) fn reasons(g: &mut Gen) -> Vec<Reason> {
         Reason::Other(g.word()),
         Reason::NetworkFull {
             network: g.word(),
-            part: g.one(&[NetworkPart::Tasks, NetworkPart::Nodes]),
+            part: g.choose(&[NetworkPart::Tasks, NetworkPart::Nodes]),
             used: g.number(),
             size: g.number(),
         },
@@ -160,13 +160,13 @@ pub(super) fn reasons(g: &mut Gen) -> Vec<Reason> {
         },
         Reason::MinAvailable {
             running: g.number(),
-            wanted: g.number(),
+            required: g.number(),
         },
     ]
 }
 
 pub(super) fn condition(g: &mut Gen) -> Condition {
-    g.one(&[Condition::Started, Condition::Healthy, Condition::Completed])
+    g.choose(&[Condition::Started, Condition::Healthy, Condition::Completed])
 }
 
 fn reason(g: &mut Gen) -> Reason {
@@ -179,9 +179,9 @@ pub(super) fn node(g: &mut Gen) -> Node {
         id: g.id(),
         meta: meta(g),
         plan: NodePlan {
-            desired_role: g.one(&[Role::Worker, Role::Manager]),
-            role: g.one(&[Role::Worker, Role::Manager]),
-            availability: g.one(&[Availability::Active, Availability::Pause, Availability::Drain]),
+            desired_role: g.choose(&[NodeRole::Worker, NodeRole::Manager]),
+            role: g.choose(&[NodeRole::Worker, NodeRole::Manager]),
+            availability: g.choose(&[Availability::Active, Availability::Pause, Availability::Drain]),
             labels: g.map(),
             manager: g.maybe(|g| ManagerMembership {
                 raft_id: g.number(),
@@ -198,7 +198,7 @@ pub(super) fn node(g: &mut Gen) -> Node {
         },
         status: NodeStatus {
             version: g.number(),
-            state: g.one(&[
+            state: g.choose(&[
                 NodeState::Unknown,
                 NodeState::Ready,
                 NodeState::Down,
@@ -226,11 +226,11 @@ fn description(g: &mut Gen) -> NodeDescription {
         plugins: g.list(Gen::word),
         agent_version: g.word(),
         live_restore: g.flag(),
-        manager_waits: g.flag(),
+        has_standby_manager: g.flag(),
         routes: g.list(subnet),
-        tunnel_key: g.maybe(Gen::tunnel_key),
+        wireguard_key: g.maybe(Gen::tunnel_key),
         ipv6: g.maybe(Gen::ipv6_addresses),
-        generic: g.maybe(things),
+        generic: g.maybe(generic_resources),
         level: g.below(9) as u32,
         network_problems: g.list(Gen::word),
         full_disk: g.list(Gen::word).pop(),
@@ -263,7 +263,7 @@ pub(super) fn service(g: &mut Gen) -> Service {
 fn job(g: &mut Gen) -> JobStatus {
     JobStatus {
         iteration: g.id(),
-        state: g.one(&[JobState::Running, JobState::Complete, JobState::Failed]),
+        state: g.choose(&[JobState::Running, JobState::Complete, JobState::Failed]),
         since: g.time(),
         reason: g.maybe(reason),
     }
@@ -271,8 +271,8 @@ fn job(g: &mut Gen) -> JobStatus {
 
 fn rollout(g: &mut Gen) -> Rollout {
     Rollout {
-        direction: g.one(&[Direction::Update, Direction::Rollback]),
-        state: g.one(&[
+        direction: g.choose(&[RolloutDirection::Update, RolloutDirection::Rollback]),
+        state: g.choose(&[
             RolloutState::Running,
             RolloutState::Paused,
             RolloutState::Completed,
@@ -288,7 +288,7 @@ fn rollout(g: &mut Gen) -> Rollout {
         resumed_at: g.maybe(Gen::time),
         approval: g
             .maybe(Gen::time)
-            .map_or(g.one(&[Approval::NotAsked, Approval::Awaited]), Approval::Given),
+            .map_or(g.choose(&[Approval::NotRequested, Approval::Pending]), Approval::Approved),
         stop_first: g.maybe(reason),
     }
 }
@@ -318,28 +318,28 @@ pub(super) fn task(g: &mut Gen) -> Task {
             slot,
             revision: g.id(),
             node: g.maybe(Gen::id),
-            desired: g.one(&[
+            desired: g.choose(&[
                 DesiredState::Ready,
                 DesiredState::Running,
                 DesiredState::Complete,
                 DesiredState::Shutdown,
                 DesiredState::Remove,
             ]),
-            inherits: g.maybe(Gen::id),
+            inherits_from: g.maybe(Gen::id),
             replaces: g.maybe(|g| Box::new((g.id(), reason(g)))),
             start_after: g.maybe(|g| Box::new((g.time(), g.number()))),
             pending: g.maybe(reason).map(Box::new),
             stop_reason: g.maybe(reason).map(Box::new),
             stop_since: g.maybe(Gen::time),
             addresses: g.list(|g| (g.id(), address(g))),
-            leaving: g.maybe(|g| {
-                Box::new(Leaving {
+            connection_drain: g.maybe(|g| {
+                Box::new(ConnectionDrain {
                     since: g.time(),
-                    quiet_since: g.maybe(Gen::time),
-                    unheard: g.list(Gen::id),
+                    acked_at: g.maybe(Gen::time),
+                    unacked: g.list(Gen::id),
                 })
             }),
-            given: things(g),
+            generic_resources: generic_resources(g),
             moves_to: g.maybe(Gen::id),
         },
         status: status(g),
@@ -365,13 +365,13 @@ const STATES: [TaskState; 13] = [
 fn status(g: &mut Gen) -> TaskStatus {
     TaskStatus {
         version: g.number(),
-        state: g.one(&STATES),
+        state: g.choose(&STATES),
         since: g.time(),
         running_since: g.maybe(Gen::time),
         epoch: g.number(),
         message: g.word(),
         reason: g.maybe(reason).map(Box::new),
-        fault: g.one(&[Fault::Own, Fault::None]),
+        fault: g.choose(&[Fault::Own, Fault::None]),
         exit_code: g.maybe(|g| g.number() as i64),
         container: g.maybe(|g| g.word().as_str().into()),
         healthy: g.maybe(Gen::flag),
@@ -386,7 +386,7 @@ fn versions(g: &mut Gen) -> Vec<ContentVersion> {
         digest: g.digest(),
         size_bytes: g.number(),
         created_at: g.time(),
-        form: ContentForm::of(g.flag()),
+        form: ContentForm::from_template_flag(g.flag()),
     })
 }
 
@@ -423,11 +423,11 @@ pub(super) fn network(g: &mut Gen) -> Network {
             .list(|g| {
                 let subnet = subnet(g);
                 let idle_since = g.maybe(Gen::time);
-                (g.id(), Block { subnet, idle_since })
+                (g.id(), AddressBlock { subnet, idle_since })
             })
             .into_iter()
             .collect(),
-        resting: g.list(|g| Resting {
+        quarantined: g.list(|g| QuarantinedAddress {
             address: address(g),
             until: g.time(),
         }),
@@ -463,19 +463,19 @@ pub(super) fn stack(g: &mut Gen) -> Stack {
         revisions: g.list(|g| StackRevision {
             number: g.number(),
             created_at: g.time(),
-            by: g.word(),
+            deployed_by: g.word(),
             services: g.list(|g| (g.id(), g.id())).into_iter().collect(),
             settings: g.list(|g| (g.id(), settings(g))).into_iter().collect(),
             names: g.list(|g| (g.id(), g.name())).into_iter().collect(),
             restores: g.maybe(Gen::number),
             on_failure: on_failure(g),
-            outcome: g.maybe(|g| Outcome {
-                state: g.one(&[
-                    OutcomeState::Going,
-                    OutcomeState::Converged,
-                    OutcomeState::Failed,
-                    OutcomeState::TurnsBack,
-                    OutcomeState::RolledBack,
+            outcome: g.maybe(|g| DeployOutcome {
+                state: g.choose(&[
+                    DeployState::Going,
+                    DeployState::Converged,
+                    DeployState::Failed,
+                    DeployState::TurnsBack,
+                    DeployState::RolledBack,
                 ]),
                 since: g.time(),
                 failure: g.maybe(|g| (g.word(), reason(g))),

@@ -5,32 +5,32 @@ use std::net::{IpAddr, Ipv6Addr};
 
 use super::arbitrary::condition;
 use super::arbitrary_engine;
-use crate::cluster::{ClusterSpec, Privileged};
+use crate::cluster::{ClusterSpec, PrivilegedPolicy};
 use crate::container::{
     ConfigUse, ContainerSpec, Device, DnsConfig, FileTarget, HealthCheck, LogDriver, Mount, MountKind,
-    PullPolicy, Recursion, SecretUse, Ulimit,
+    PullPolicy, BindRecursion, SecretUse, Ulimit,
 };
 use crate::content::ContentForm;
 use crate::dependency::Dependency;
 use crate::digest::Digest;
-use crate::generic::{Portion, Quantity, Things, Wish};
+use crate::generic::{ResourceAmount, Quantity, GenericResources, ResourceRequest};
 use crate::hook::{Hook, Hooks};
 use crate::network::NetworkSpec;
 use crate::resources::{ResourceSpec, Resources};
 use crate::service::{
-    EndpointMode, HostPort, IngressPort, Mode, NetworkTarget, NetworkUse, Placement, Platform, Prefer,
+    EndpointMode, HostPort, IngressPort, SchedulingMode, NetworkTarget, TaskNetwork, Placement, Platform, RoutingPreference,
     Protocol, RestartCondition, RestartPolicy, ServiceSettings, ServiceSpec, TaskTemplate,
 };
-use crate::stack::{ContentSpec, OnFailure, StackSpec};
+use crate::stack::{ContentSpec, StackFailureAction, StackSpec};
 use crate::time::Timestamp;
-use crate::tunnel_key::TunnelKey;
+use crate::tunnel_key::WireGuardKey;
 use crate::update::{FailureAction, PauseAfter, UpdateOrder, UpdatePolicy};
 
 /// A deterministic pseudo-random generator (SplitMix64).
-pub(super) struct Gen(pub(super) u64);
+pub(crate) struct Gen(pub(crate) u64);
 
 impl Gen {
-    pub(super) fn number(&mut self) -> u64 {
+    pub(crate) fn number(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.0;
         z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -38,62 +38,62 @@ impl Gen {
         z ^ (z >> 31)
     }
 
-    pub(super) fn below(&mut self, end: u64) -> u64 {
+    pub(crate) fn below(&mut self, end: u64) -> u64 {
         self.number() % end
     }
 
-    pub(super) fn flag(&mut self) -> bool {
+    pub(crate) fn flag(&mut self) -> bool {
         self.below(2) == 1
     }
 
-    pub(super) fn one<T: Copy>(&mut self, of: &[T]) -> T {
-        of[self.below(of.len() as u64) as usize]
+    pub(crate) fn choose<T: Copy>(&mut self, choices: &[T]) -> T {
+        choices[self.below(choices.len() as u64) as usize]
     }
 
-    pub(super) fn maybe<T>(&mut self, make: impl FnOnce(&mut Self) -> T) -> Option<T> {
+    pub(crate) fn maybe<T>(&mut self, make: impl FnOnce(&mut Self) -> T) -> Option<T> {
         if self.flag() { Some(make(self)) } else { None }
     }
 
-    pub(super) fn list<T>(&mut self, mut make: impl FnMut(&mut Self) -> T) -> Vec<T> {
+    pub(crate) fn list<T>(&mut self, mut make: impl FnMut(&mut Self) -> T) -> Vec<T> {
         (0..self.below(3)).map(|_| make(self)).collect()
     }
 
-    pub(super) fn word(&mut self) -> String {
-        self.one(&["a", "web", "über", "x=y", "with space", ""])
+    pub(crate) fn word(&mut self) -> String {
+        self.choose(&["a", "web", "über", "x=y", "with space", ""])
             .to_owned()
             + &self.below(1_000).to_string()
     }
 
-    pub(super) fn name(&mut self) -> String {
+    pub(crate) fn name(&mut self) -> String {
         format!("n{}_{}.x", self.below(1_000), self.below(10))
     }
 
-    pub(super) fn path(&mut self) -> String {
+    pub(crate) fn path(&mut self) -> String {
         format!("/srv/{}", self.name())
     }
 
-    pub(super) fn map(&mut self) -> BTreeMap<String, String> {
+    pub(crate) fn map(&mut self) -> BTreeMap<String, String> {
         self.list(|g| (g.word(), g.word())).into_iter().collect()
     }
 
-    pub(super) fn digest(&mut self) -> Digest {
+    pub(crate) fn digest(&mut self) -> Digest {
         Digest::of(&self.number().to_le_bytes())
     }
 
-    pub(super) fn tunnel_key(&mut self) -> TunnelKey {
-        TunnelKey::from_bytes(*self.digest().as_bytes()).expect("a digest is not all zero")
+    pub(crate) fn tunnel_key(&mut self) -> WireGuardKey {
+        WireGuardKey::from_bytes(*self.digest().as_bytes()).expect("a digest is not all zero")
     }
 
-    pub(super) fn ipv6_addresses(&mut self) -> BTreeSet<Ipv6Addr> {
+    pub(crate) fn ipv6_addresses(&mut self) -> BTreeSet<Ipv6Addr> {
         let addresses = self.list(|g| Ipv6Addr::from_bits(g.number().into()));
         addresses.into_iter().collect()
     }
 
-    pub(super) fn time(&mut self) -> Timestamp {
+    pub(crate) fn time(&mut self) -> Timestamp {
         Timestamp::from_ms(self.below(1 << 50))
     }
 
-    pub(super) fn ip(&mut self) -> IpAddr {
+    pub(crate) fn ip(&mut self) -> IpAddr {
         if self.flag() {
             IpAddr::from((self.number() as u32).to_be_bytes())
         } else {
@@ -108,7 +108,7 @@ impl Gen {
         }
     }
 
-    pub(super) fn port(&mut self) -> u16 {
+    pub(crate) fn port(&mut self) -> u16 {
         1 + self.below(65_535) as u16
     }
 
@@ -117,7 +117,7 @@ impl Gen {
     }
 }
 
-pub(super) fn container(g: &mut Gen) -> ContainerSpec {
+pub(crate) fn container(g: &mut Gen) -> ContainerSpec {
     ContainerSpec {
         image: "nginx:1.27".to_owned(),
         image_digest: g.maybe(|g| g.digest().to_string()),
@@ -172,7 +172,7 @@ pub(super) fn container(g: &mut Gen) -> ContainerSpec {
         }),
         shm_bytes: g.maybe(Gen::number),
         oom_score_adj: g.maybe(|g| g.below(2_001) as i64 - 1_000),
-        pull: g.one(&[PullPolicy::Missing, PullPolicy::Always, PullPolicy::Never]),
+        pull: g.choose(&[PullPolicy::Missing, PullPolicy::Always, PullPolicy::Never]),
         engine: arbitrary_engine::options(g),
         hooks: Hooks {
             post_start: g.list(hook),
@@ -183,7 +183,7 @@ pub(super) fn container(g: &mut Gen) -> ContainerSpec {
 
 fn hook(g: &mut Gen) -> Hook {
     Hook {
-        words: vec![g.name()],
+        argv: vec![g.name()],
         env: g.list(|g| format!("K{}=1", g.word())),
         user: g.word(),
         directory: g.path(),
@@ -214,11 +214,11 @@ fn mount(g: &mut Gen) -> Mount {
             source: g.path(),
             propagation: "rshared".to_owned(),
             create: g.flag(),
-            recursion: g.one(&[
-                Recursion::Enabled,
-                Recursion::Disabled,
-                Recursion::Writable,
-                Recursion::ReadOnly,
+            recursion: g.choose(&[
+                BindRecursion::Enabled,
+                BindRecursion::Disabled,
+                BindRecursion::Writable,
+                BindRecursion::ReadOnly,
             ]),
         },
         1 => MountKind::Volume {
@@ -255,7 +255,7 @@ fn file(g: &mut Gen) -> FileTarget {
     }
 }
 
-pub(super) fn resources(g: &mut Gen) -> Resources {
+pub(crate) fn resources(g: &mut Gen) -> Resources {
     Resources {
         nano_cpus: g.below(1 << 40),
         memory_bytes: g.below(1 << 40),
@@ -263,7 +263,7 @@ pub(super) fn resources(g: &mut Gen) -> Resources {
     }
 }
 
-pub(super) fn log_driver(g: &mut Gen) -> LogDriver {
+pub(crate) fn log_driver(g: &mut Gen) -> LogDriver {
     LogDriver {
         name: g.word(),
         options: g.map(),
@@ -271,10 +271,10 @@ pub(super) fn log_driver(g: &mut Gen) -> LogDriver {
 }
 
 fn protocol(g: &mut Gen) -> Protocol {
-    g.one(&[Protocol::Tcp, Protocol::Udp, Protocol::Sctp])
+    g.choose(&[Protocol::Tcp, Protocol::Udp, Protocol::Sctp])
 }
 
-pub(super) fn template(g: &mut Gen) -> TaskTemplate {
+pub(crate) fn template(g: &mut Gen) -> TaskTemplate {
     TaskTemplate {
         container: container(g),
         resources: ResourceSpec {
@@ -286,7 +286,7 @@ pub(super) fn template(g: &mut Gen) -> TaskTemplate {
             spread: g.list(Gen::word),
             max_replicas_per_node: g.below(9),
             max_skew: g.below(9),
-            platforms_asked: g.flag(),
+            platforms_explicit: g.flag(),
             platforms: g.list(|g| Platform {
                 os: g.word(),
                 arch: g.word(),
@@ -301,45 +301,45 @@ pub(super) fn template(g: &mut Gen) -> TaskTemplate {
         }),
         log_driver: g.maybe(log_driver),
         force_update: g.number(),
-        generic: g.list(wish).into_iter().collect(),
+        generic: g.list(resource_request).into_iter().collect(),
     }
 }
 
-fn wish(g: &mut Gen) -> (String, Wish) {
+fn resource_request(g: &mut Gen) -> (String, ResourceRequest) {
     let quantity = match g.below(3) {
         0 => Quantity::Count(1 + g.below(9)),
         1 => Quantity::All,
-        _ => Quantity::These(vec!["0".to_owned(), g.name()]),
+        _ => Quantity::Specific(vec!["0".to_owned(), g.name()]),
     };
-    let wish = Wish {
+    let resource_request = ResourceRequest {
         quantity,
         driver: g.word(),
         capabilities: g.list(Gen::word),
         options: g.map(),
     };
-    (g.name(), wish)
+    (g.name(), resource_request)
 }
 
-pub(super) fn things(g: &mut Gen) -> Things {
+pub(crate) fn generic_resources(g: &mut Gen) -> GenericResources {
     let kind = |g: &mut Gen| {
-        let portion = if g.flag() {
-            Portion::Count(1 + g.below(9))
+        let amount = if g.flag() {
+            ResourceAmount::Count(1 + g.below(9))
         } else {
-            Portion::Named(vec![format!("a{}", g.name()), format!("b{}", g.name())])
+            ResourceAmount::Named(vec![format!("a{}", g.name()), format!("b{}", g.name())])
         };
-        (g.name(), portion)
+        (g.name(), amount)
     };
     g.list(kind).into_iter().collect()
 }
 
-fn network_use(g: &mut Gen) -> NetworkUse {
+fn network_use(g: &mut Gen) -> TaskNetwork {
     let network = match g.below(4) {
         0 => NetworkTarget::Named(g.name()),
         1 => NetworkTarget::Cluster(g.id()),
         2 => NetworkTarget::Host,
         _ => NetworkTarget::None,
     };
-    NetworkUse {
+    TaskNetwork {
         network,
         aliases: g.list(Gen::word),
         driver_options: g.map(),
@@ -350,26 +350,26 @@ fn policy(g: &mut Gen, actions: &[FailureAction]) -> UpdatePolicy {
     UpdatePolicy {
         parallelism: g.below(9),
         delay_ms: g.ms(),
-        failure_action: g.one(actions),
+        failure_action: g.choose(actions),
         monitor_ms: g.ms(),
         max_failure_ratio_ppm: g.below(1_000_001) as u32,
-        order: g.one(&[UpdateOrder::StopFirst, UpdateOrder::StartFirst]),
+        order: g.choose(&[UpdateOrder::StopFirst, UpdateOrder::StartFirst]),
         progress_deadline_ms: g.ms(),
-        pause_after: g.one(&[PauseAfter::Never, PauseAfter::FirstBatch, PauseAfter::EachBatch]),
+        pause_after: g.choose(&[PauseAfter::Never, PauseAfter::FirstBatch, PauseAfter::EachBatch]),
     }
 }
 
-pub(super) fn settings(g: &mut Gen) -> ServiceSettings {
+pub(crate) fn settings(g: &mut Gen) -> ServiceSettings {
     let mode = match g.below(4) {
-        0 => Mode::Replicated {
+        0 => SchedulingMode::Replicated {
             replicas: g.below(100),
         },
-        1 => Mode::Global,
-        2 => Mode::ReplicatedJob {
+        1 => SchedulingMode::Global,
+        2 => SchedulingMode::ReplicatedJob {
             max_concurrent: g.below(9),
             total_completions: g.below(9),
         },
-        _ => Mode::GlobalJob,
+        _ => SchedulingMode::GlobalJob,
     };
     ServiceSettings {
         mode,
@@ -384,7 +384,7 @@ pub(super) fn settings(g: &mut Gen) -> ServiceSettings {
         ),
         rollback: policy(g, &[FailureAction::Pause, FailureAction::Continue]),
         restart: RestartPolicy {
-            condition: g.one(&[
+            condition: g.choose(&[
                 RestartCondition::None,
                 RestartCondition::OnFailure,
                 RestartCondition::Any,
@@ -393,14 +393,14 @@ pub(super) fn settings(g: &mut Gen) -> ServiceSettings {
             max_attempts: g.below(9),
             window_ms: g.ms(),
         },
-        endpoint: g.one(&[EndpointMode::Vip, EndpointMode::DnsRoundRobin]),
+        endpoint: g.choose(&[EndpointMode::Vip, EndpointMode::DnsRoundRobin]),
         ingress_ports: g.list(|g| IngressPort {
             name: g.word(),
             protocol: protocol(g),
             container_port: g.port(),
             published_port: g.maybe(Gen::port).unwrap_or(0),
             host_ip: g.maybe(Gen::ip),
-            prefer: g.maybe(|_| Prefer::Local),
+            prefer: g.maybe(|_| RoutingPreference::Local),
         }),
         drain_ms: g.maybe(Gen::ms),
         min_available: g.below(9),
@@ -408,7 +408,7 @@ pub(super) fn settings(g: &mut Gen) -> ServiceSettings {
     }
 }
 
-pub(super) fn dependency(g: &mut Gen) -> Dependency {
+pub(crate) fn dependency(g: &mut Gen) -> Dependency {
     Dependency {
         service: g.name(),
         condition: condition(g),
@@ -417,7 +417,7 @@ pub(super) fn dependency(g: &mut Gen) -> Dependency {
     }
 }
 
-pub(super) fn service_spec(g: &mut Gen) -> ServiceSpec {
+pub(crate) fn service_spec(g: &mut Gen) -> ServiceSpec {
     ServiceSpec {
         name: g.name(),
         settings: settings(g),
@@ -425,16 +425,16 @@ pub(super) fn service_spec(g: &mut Gen) -> ServiceSpec {
     }
 }
 
-pub(super) fn network_spec(g: &mut Gen) -> NetworkSpec {
+pub(crate) fn network_spec(g: &mut Gen) -> NetworkSpec {
     NetworkSpec {
         name: g.name(),
         labels: g.map(),
-        driver: g.one(&["", "overlay", "bridge"]).to_owned(),
+        driver: g.choose(&["", "overlay", "bridge"]).to_owned(),
         driver_options: g.map(),
         internal: g.flag(),
         attachable: g.flag(),
-        subnet: g.one(&["", "10.1.0.0/24", "fd00::/64"]).to_owned(),
-        gateway: g.one(&["", "10.1.0.1"]).to_owned(),
+        subnet: g.choose(&["", "10.1.0.0/24", "fd00::/64"]).to_owned(),
+        gateway: g.choose(&["", "10.1.0.1"]).to_owned(),
         ipv6: g.flag(),
     }
 }
@@ -444,11 +444,11 @@ fn content_spec(g: &mut Gen) -> ContentSpec {
         name: g.name(),
         labels: g.map(),
         digest: g.digest(),
-        form: ContentForm::of(g.flag()),
+        form: ContentForm::from_template_flag(g.flag()),
     }
 }
 
-pub(super) fn stack_spec(g: &mut Gen) -> StackSpec {
+pub(crate) fn stack_spec(g: &mut Gen) -> StackSpec {
     StackSpec {
         name: g.name(),
         services: g.list(service_spec),
@@ -459,11 +459,11 @@ pub(super) fn stack_spec(g: &mut Gen) -> StackSpec {
     }
 }
 
-pub(super) fn on_failure(g: &mut Gen) -> OnFailure {
-    g.one(&[OnFailure::Pause, OnFailure::Rollback])
+pub(crate) fn on_failure(g: &mut Gen) -> StackFailureAction {
+    g.choose(&[StackFailureAction::Pause, StackFailureAction::Rollback])
 }
 
-pub(super) fn cluster_spec(g: &mut Gen) -> ClusterSpec {
+pub(crate) fn cluster_spec(g: &mut Gen) -> ClusterSpec {
     ClusterSpec {
         heartbeat_period_ms: 100 + g.below(1_000),
         heartbeat_misses: 1 + g.below(9) as u32,
@@ -476,13 +476,13 @@ pub(super) fn cluster_spec(g: &mut Gen) -> ClusterSpec {
         evictions_per_minute: g.below(9) as u32,
         address_pools: {
             let pools: [&[&str]; 2] = [&["10.128.0.0/9"], &["10.0.0.0/16", "172.16.0.0/12"]];
-            g.one(&pools).iter().map(|text| text.parse().unwrap()).collect()
+            g.choose(&pools).iter().map(|text| text.parse().unwrap()).collect()
         },
         address_pool_prefix: 16 + g.below(11) as u8,
-        overlay_subnet: g.one(&["10.255.0.0/16", "100.64.0.0/10"]).parse().unwrap(),
+        overlay_subnet: g.choose(&["10.255.0.0/16", "100.64.0.0/10"]).parse().unwrap(),
         content_history_limit: 1 + g.below(9) as u32,
-        privileged: g.one(&[Privileged::Allow, Privileged::Refuse]),
-        always_resolve_images: g.one(&[false, true]),
-        prune_images: g.one(&[false, true]),
+        privileged: g.choose(&[PrivilegedPolicy::Allow, PrivilegedPolicy::Deny]),
+        always_resolve_images: g.choose(&[false, true]),
+        prune_images: g.choose(&[false, true]),
     }
 }

@@ -3,46 +3,46 @@
 use super::arbitrary::{address, subnet};
 use super::arbitrary_spec::{Gen, settings};
 use crate::overlay::{OVERLAY_NUMBER_MAX, OverlayNumber};
-use crate::prefix::Prefix;
+use crate::prefix::Ipv6Prefix;
 use crate::service::EndpointMode;
 use crate::view::{
-    Endpoint, EndpointState, Inside, Network, Outside, Overlay, Parts, Peer, Secrecy, Service, ViewChange,
+    Endpoint, EndpointState, Isolation, ViewNetwork, ExternalAccess, Overlay, MapDiff, Peer, TrafficEncryption, ViewService, ViewChange,
 };
 
-pub(super) fn view_change(g: &mut Gen) -> ViewChange {
+pub(crate) fn view_change(g: &mut Gen) -> ViewChange {
     ViewChange {
         node: g.id(),
         overlay: g.maybe(|g| Overlay {
             subnet: subnet(g),
-            identifier: g.below(1 << 24) as u32,
+            vni: g.below(1 << 24) as u32,
             port: g.port(),
-            prefix: g.maybe(|g| Prefix::of_cluster(g.id())),
+            prefix: g.maybe(|g| Ipv6Prefix::of_cluster(g.id())),
         }),
-        peers: parts(g, |g| Peer {
+        peers: map_diff(g, |g| Peer {
             number: OverlayNumber::new(1 + g.below(OVERLAY_NUMBER_MAX.into()) as u16).unwrap(),
             host: address(g),
             name: g.name(),
             key: g.maybe(Gen::tunnel_key),
             ipv6: g.maybe(Gen::ipv6_addresses),
         }),
-        networks: parts(g, |g| Network {
+        networks: map_diff(g, |g| ViewNetwork {
             name: g.name(),
             subnet: subnet(g),
             blocks: g.list(|g| (g.id(), subnet(g))).into_iter().collect(),
-            outside: g.one(&[Outside::Reachable, Outside::Closed]),
-            inside: g.one(&[Inside::Together, Inside::Apart]),
+            external_access: g.choose(&[ExternalAccess::Allowed, ExternalAccess::Blocked]),
+            isolation: g.choose(&[Isolation::Connected, Isolation::Isolated]),
             attachable: g.flag(),
-            secrecy: g.one(&[Secrecy::Open, Secrecy::Encrypted]),
-            prefix: g.maybe(|g| Prefix::of_cluster(g.id())),
+            encryption: g.choose(&[TrafficEncryption::Plaintext, TrafficEncryption::Encrypted]),
+            prefix: g.maybe(|g| Ipv6Prefix::of_cluster(g.id())),
         }),
-        services: parts(g, |g| Service {
+        services: map_diff(g, |g| ViewService {
             name: g.name(),
-            mode: g.one(&[EndpointMode::Vip, EndpointMode::DnsRoundRobin]),
+            mode: g.choose(&[EndpointMode::Vip, EndpointMode::DnsRoundRobin]),
             addresses: g.list(|g| (g.id(), address(g))).into_iter().collect(),
             aliases: g.list(|g| (g.id(), g.list(Gen::word))).into_iter().collect(),
             ports: settings(g).ingress_ports,
         }),
-        endpoints: parts(g, |g| Endpoint {
+        endpoints: map_diff(g, |g| Endpoint {
             names: g.list(Gen::word),
             service: g.id(),
             slot: g.maybe(Gen::number),
@@ -50,16 +50,16 @@ pub(super) fn view_change(g: &mut Gen) -> ViewChange {
             addresses: g.list(|g| (g.id(), address(g))).into_iter().collect(),
             aliases: g.list(|g| (g.id(), g.list(Gen::word))).into_iter().collect(),
             mesh: g.maybe(Gen::id),
-            state: g.one(&[EndpointState::Ready, EndpointState::Aside]),
+            state: g.choose(&[EndpointState::Ready, EndpointState::NotReady]),
         }),
     }
 }
 
-fn parts<K, V>(g: &mut Gen, mut value: impl FnMut(&mut Gen) -> V) -> Parts<K, V>
+fn map_diff<K, V>(g: &mut Gen, mut value: impl FnMut(&mut Gen) -> V) -> MapDiff<K, V>
 where
     K: Ord + std::str::FromStr<Err = crate::id::InvalidId>,
 {
-    Parts {
+    MapDiff {
         changed: g.list(|g| (g.id(), value(g))).into_iter().collect(),
         removed: g.list(Gen::id),
     }

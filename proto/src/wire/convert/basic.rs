@@ -1,25 +1,25 @@
 //! Wire conversions for enums, resources, log drivers, platforms, ports and slot keys.
 
 use super::checks::{enumeration, id, map, message, optional_ip, port, port_or_zero, required, text};
-use super::{Invalid, enums};
-use crate::cluster::Privileged;
-use crate::container::{LogDriver, PullPolicy, Recursion};
+use super::{InvalidField, enums};
+use crate::cluster::PrivilegedPolicy;
+use crate::container::{LogDriver, PullPolicy, BindRecursion};
 use crate::dependency::Condition;
-use crate::engine::{IpcMode, Space};
+use crate::engine::{IpcMode, NamespaceMode};
 use crate::job::JobState;
-use crate::node::{Availability, NodeState, Role};
+use crate::node::{Availability, NodeState, NodeRole};
 use crate::reason::NetworkPart;
 use crate::resources::{ResourceSpec, Resources};
 use crate::service::{
-    EndpointMode, HostPort, IngressPort, Platform, Prefer, Protocol, RestartCondition, SlotKey,
+    EndpointMode, HostPort, IngressPort, Platform, RoutingPreference, Protocol, RestartCondition, SlotKey,
 };
-use crate::stack::{OnFailure, OutcomeState};
+use crate::stack::{StackFailureAction, DeployState};
 use crate::task::{DesiredState, Fault, TaskState};
-use crate::update::{Direction, FailureAction, PauseAfter, RolloutState, Steering, UpdateOrder};
+use crate::update::{RolloutDirection, FailureAction, PauseAfter, RolloutState, RolloutAction, UpdateOrder};
 use crate::wire;
 
 enums! {
-    NodeRole = Role { Worker, Manager }
+    NodeRole = NodeRole { Worker, Manager }
     Availability = Availability { Active, Pause, Drain }
     NodeState = NodeState { Unknown, Ready, Down, EngineDown }
     TaskState = TaskState {
@@ -35,18 +35,18 @@ enums! {
     EndpointMode = EndpointMode { Vip, DnsRoundRobin }
     Protocol = Protocol { Tcp, Udp, Sctp }
     PullPolicy = PullPolicy { Missing, Always, Never }
-    Recursion = Recursion { Enabled, Disabled, Writable, ReadOnly }
-    Space = Space { Engine, Private, Host }
+    Recursion = BindRecursion { Enabled, Disabled, Writable, ReadOnly }
+    Space = NamespaceMode { Engine, Private, Host }
     IpcMode = IpcMode { Engine, None, Private, Shareable, Host }
-    Privileged = Privileged { Allow, Refuse }
-    Direction = Direction { Update, Rollback }
+    Privileged = PrivilegedPolicy { Allow, Deny }
+    Direction = RolloutDirection { Update, Rollback }
     RolloutState = RolloutState { Running, Paused, Completed }
     JobState = JobState { Running, Complete, Failed }
-    Steering = Steering { Pause, Resume, Continue, Abort }
+    Steering = RolloutAction { Pause, Resume, Continue, Abort }
     NetworkPart = NetworkPart { Tasks, Nodes }
     Condition = Condition { Started, Healthy, Completed }
-    OnFailure = OnFailure { Pause, Rollback }
-    OutcomeState = OutcomeState { Going, Converged, Failed, TurnsBack, RolledBack }
+    OnFailure = StackFailureAction { Pause, Rollback }
+    OutcomeState = DeployState { Going, Converged, Failed, TurnsBack, RolledBack }
 }
 
 impl From<&Resources> for wire::Resources {
@@ -63,11 +63,11 @@ impl From<&Resources> for wire::Resources {
 const AMOUNT_MAX: u64 = 1 << 53;
 
 impl TryFrom<wire::Resources> for Resources {
-    type Error = Invalid;
-    fn try_from(amounts: wire::Resources) -> Result<Self, Invalid> {
+    type Error = InvalidField;
+    fn try_from(amounts: wire::Resources) -> Result<Self, InvalidField> {
         let bounded = |value: u64, field: &str| match value {
             0..=AMOUNT_MAX => Ok(value),
-            _ => Err(Invalid::new(
+            _ => Err(InvalidField::new(
                 field,
                 format!("{value} is too much: at most {AMOUNT_MAX}"),
             )),
@@ -90,8 +90,8 @@ impl From<&ResourceSpec> for wire::ResourceSpec {
 }
 
 impl TryFrom<wire::ResourceSpec> for ResourceSpec {
-    type Error = Invalid;
-    fn try_from(spec: wire::ResourceSpec) -> Result<Self, Invalid> {
+    type Error = InvalidField;
+    fn try_from(spec: wire::ResourceSpec) -> Result<Self, InvalidField> {
         Ok(Self {
             reservations: message(spec.reservations, "reservations")?,
             limits: message(spec.limits, "limits")?,
@@ -109,8 +109,8 @@ impl From<&LogDriver> for wire::LogDriver {
 }
 
 impl TryFrom<wire::LogDriver> for LogDriver {
-    type Error = Invalid;
-    fn try_from(driver: wire::LogDriver) -> Result<Self, Invalid> {
+    type Error = InvalidField;
+    fn try_from(driver: wire::LogDriver) -> Result<Self, InvalidField> {
         Ok(Self {
             name: text(driver.name, "name")?,
             options: map(driver.options, "options")?,
@@ -128,8 +128,8 @@ impl From<&Platform> for wire::Platform {
 }
 
 impl TryFrom<wire::Platform> for Platform {
-    type Error = Invalid;
-    fn try_from(platform: wire::Platform) -> Result<Self, Invalid> {
+    type Error = InvalidField;
+    fn try_from(platform: wire::Platform) -> Result<Self, InvalidField> {
         Ok(Self {
             os: text(platform.os, "os")?,
             arch: text(platform.arch, "arch")?,
@@ -145,21 +145,21 @@ impl From<&IngressPort> for wire::IngressPort {
             container_port: port.container_port.into(),
             published_port: port.published_port.into(),
             host_ip: port.host_ip.map(|ip| ip.to_string()).unwrap_or_default(),
-            prefer_local: port.prefer == Some(Prefer::Local),
+            prefer_local: port.prefer == Some(RoutingPreference::Local),
         }
     }
 }
 
 impl TryFrom<wire::IngressPort> for IngressPort {
-    type Error = Invalid;
-    fn try_from(value: wire::IngressPort) -> Result<Self, Invalid> {
+    type Error = InvalidField;
+    fn try_from(value: wire::IngressPort) -> Result<Self, InvalidField> {
         Ok(Self {
             name: text(value.name, "name")?,
             protocol: enumeration::<wire::Protocol, _>(value.protocol, "protocol")?,
             container_port: port(value.container_port, "container_port")?,
             published_port: port_or_zero(value.published_port, "published_port")?,
             host_ip: optional_ip(&value.host_ip, "host_ip")?,
-            prefer: value.prefer_local.then_some(Prefer::Local),
+            prefer: value.prefer_local.then_some(RoutingPreference::Local),
         })
     }
 }
@@ -176,8 +176,8 @@ impl From<&HostPort> for wire::HostPort {
 }
 
 impl TryFrom<wire::HostPort> for HostPort {
-    type Error = Invalid;
-    fn try_from(value: wire::HostPort) -> Result<Self, Invalid> {
+    type Error = InvalidField;
+    fn try_from(value: wire::HostPort) -> Result<Self, InvalidField> {
         Ok(Self {
             protocol: enumeration::<wire::Protocol, _>(value.protocol, "protocol")?,
             container_port: port(value.container_port, "container_port")?,
@@ -198,8 +198,8 @@ impl From<&SlotKey> for wire::SlotKey {
 }
 
 impl TryFrom<wire::SlotKey> for SlotKey {
-    type Error = Invalid;
-    fn try_from(slot: wire::SlotKey) -> Result<Self, Invalid> {
+    type Error = InvalidField;
+    fn try_from(slot: wire::SlotKey) -> Result<Self, InvalidField> {
         Ok(match required(slot.key, "key")? {
             wire::slot_key::Key::Number(number) => Self::Number(number),
             wire::slot_key::Key::NodeId(node) => Self::Node(id(&node, "node_id")?),

@@ -2,7 +2,7 @@
 
 use std::ops::RangeInclusive;
 
-use super::Invalid;
+use super::InvalidField;
 use super::checks::{duration_ms, enumeration, message, subnet, subnets};
 use crate::cluster::{ADDRESS_POOLS_MAX, ClusterSpec, default_content_history_limit};
 use crate::subnet::Subnet;
@@ -36,15 +36,15 @@ const HOUR_MS: u64 = 3_600_000;
 /// The allowed prefix lengths of a network's subnet, from 32,767 task addresses down to 31.
 const PREFIXES: RangeInclusive<u32> = 16..=26;
 
-fn within(value: u64, range: RangeInclusive<u64>, field: &str) -> Result<u64, Invalid> {
+fn within(value: u64, range: RangeInclusive<u64>, field: &str) -> Result<u64, InvalidField> {
     if range.contains(&value) {
         return Ok(value);
     }
-    let why = format!("{value} is out of range: {} to {}", range.start(), range.end());
-    Err(Invalid::new(field, why))
+    let problem = format!("{value} is out of range: {} to {}", range.start(), range.end());
+    Err(InvalidField::new(field, problem))
 }
 
-fn within_u32(value: u32, range: RangeInclusive<u32>, field: &str) -> Result<u32, Invalid> {
+fn within_u32(value: u32, range: RangeInclusive<u32>, field: &str) -> Result<u32, InvalidField> {
     let wide = u64::from(*range.start())..=u64::from(*range.end());
     within(value.into(), wide, field).map(|_| value)
 }
@@ -58,34 +58,34 @@ struct Addressing {
 
 impl Addressing {
     /// Parses and validates the address settings. Fields that an older client omits get their defaults.
-    fn of(spec: &wire::ClusterSpec) -> Result<Self, Invalid> {
+    fn from_spec(spec: &wire::ClusterSpec) -> Result<Self, InvalidField> {
         let default = ClusterSpec::default();
         let pools = match spec.address_pools.as_slice() {
             [] => default.address_pools,
-            some => subnets(some, ADDRESS_POOLS_MAX, "address_pools")?,
+            value => subnets(value, ADDRESS_POOLS_MAX, "address_pools")?,
         };
         let prefix = match spec.address_pool_prefix {
             0 => default.address_pool_prefix,
-            some => within_u32(some, PREFIXES, "address_pool_prefix")? as u8,
+            value => within_u32(value, PREFIXES, "address_pool_prefix")? as u8,
         };
         let overlay = match spec.overlay_subnet.as_str() {
             "" => default.overlay_subnet,
-            some => subnet(some, "overlay_subnet")?,
+            value => subnet(value, "overlay_subnet")?,
         };
-        for (at, pool) in pools.iter().enumerate() {
-            let field = || format!("address_pools[{at}]");
-            if pool.parts(prefix) == 0 {
-                let why = format!("{pool} holds no /{prefix}, the length of address_pool_prefix");
-                return Err(Invalid::new(field(), why));
+        for (index, pool) in pools.iter().enumerate() {
+            let field = || format!("address_pools[{index}]");
+            if pool.subnet_count(prefix) == 0 {
+                let problem = format!("{pool} holds no /{prefix}, the length of address_pool_prefix");
+                return Err(InvalidField::new(field(), problem));
             }
-            if let Some(other) = pools[..at].iter().find(|other| other.overlaps(*pool)) {
-                let why = format!("{pool} overlaps {other}: name each address once");
-                return Err(Invalid::new(field(), why));
+            if let Some(other) = pools[..index].iter().find(|other| other.overlaps(*pool)) {
+                let problem = format!("{pool} overlaps {other}: name each address once");
+                return Err(InvalidField::new(field(), problem));
             }
         }
         if !(8..=24).contains(&overlay.prefix()) {
-            let why = format!("{overlay} is out of range: /8 to /24");
-            return Err(Invalid::new("overlay_subnet", why));
+            let problem = format!("{overlay} is out of range: /8 to /24");
+            return Err(InvalidField::new("overlay_subnet", problem));
         }
         Ok(Self {
             pools,
@@ -96,13 +96,13 @@ impl Addressing {
 }
 
 impl TryFrom<wire::ClusterSpec> for ClusterSpec {
-    type Error = Invalid;
-    fn try_from(spec: wire::ClusterSpec) -> Result<Self, Invalid> {
+    type Error = InvalidField;
+    fn try_from(spec: wire::ClusterSpec) -> Result<Self, InvalidField> {
         let Addressing {
             pools: address_pools,
             prefix: address_pool_prefix,
             overlay: overlay_subnet,
-        } = Addressing::of(&spec)?;
+        } = Addressing::from_spec(&spec)?;
         let lifetime = 2 * HOUR_MS..=10 * 365 * 24 * HOUR_MS;
         Ok(Self {
             heartbeat_period_ms: within(spec.heartbeat_period_ms, 100..=60_000, "heartbeat_period_ms")?,

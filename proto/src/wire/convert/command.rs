@@ -1,67 +1,67 @@
 //! Wire conversions for commands that run in a task's container: `exec` commands and lifecycle hooks.
 
-use super::Invalid;
-use super::checks::{list, optional, text, texts};
-use crate::command::{CommandSpec, TerminalSize, Tie};
+use super::InvalidField;
+use super::checks::{list, optional, text, strings};
+use crate::command::{CommandSpec, TerminalSize, AttachMode};
 use crate::hook::{Hook, Hooks};
 use crate::wire;
 
 impl From<&CommandSpec> for wire::CommandSpec {
     fn from(spec: &CommandSpec) -> Self {
         Self {
-            words: spec.words.clone(),
+            words: spec.argv.clone(),
             env: spec.env.clone(),
             user: spec.user.clone(),
             directory: spec.directory.clone(),
             privileged: spec.privileged,
-            input: spec.tie == Tie::InputAndOutput,
+            input: spec.attach == AttachMode::InputAndOutput,
             terminal: spec.terminal.map(Into::into),
-            detached: spec.tie == Tie::Nothing,
+            detached: spec.attach == AttachMode::Detached,
         }
     }
 }
 
 impl TryFrom<wire::CommandSpec> for CommandSpec {
-    type Error = Invalid;
-    fn try_from(spec: wire::CommandSpec) -> Result<Self, Invalid> {
-        let tie = match (spec.input, spec.detached) {
-            (false, false) => Tie::Output,
-            (true, false) => Tie::InputAndOutput,
-            (false, true) => Tie::Nothing,
+    type Error = InvalidField;
+    fn try_from(spec: wire::CommandSpec) -> Result<Self, InvalidField> {
+        let attach_mode = match (spec.input, spec.detached) {
+            (false, false) => AttachMode::Output,
+            (true, false) => AttachMode::InputAndOutput,
+            (false, true) => AttachMode::Detached,
             (true, true) => {
-                let why = "a detached command has nobody's input: ask for one of the two";
-                return Err(Invalid::new("detached", why));
+                let problem = "a detached command has nobody's input: ask for one of the two";
+                return Err(InvalidField::new("detached", problem));
             }
         };
         Ok(Self {
-            words: program(spec.words)?,
-            env: variables(spec.env)?,
+            argv: command_args(spec.words)?,
+            env: env_vars(spec.env)?,
             user: text(spec.user, "user")?,
             directory: text(spec.directory, "directory")?,
             privileged: spec.privileged,
-            tie,
+            attach: attach_mode,
             terminal: optional(spec.terminal, "terminal")?,
         })
     }
 }
 
-fn program(words: Vec<String>) -> Result<Vec<String>, Invalid> {
+fn command_args(words: Vec<String>) -> Result<Vec<String>, InvalidField> {
     if words.first().is_none_or(String::is_empty) {
-        return Err(Invalid::new("words", "names no program: say what to run"));
+        return Err(InvalidField::new("words", "names no program: say what to run"));
     }
-    texts(words, "words")
+    strings(words, "words")
 }
 
-fn variables(env: Vec<String>) -> Result<Vec<String>, Invalid> {
+fn env_vars(env: Vec<String>) -> Result<Vec<String>, InvalidField> {
     let unnamed = |entry: &&String| entry.split('=').next().is_none_or(str::is_empty);
     if let Some(entry) = env.iter().find(unnamed) {
-        let why = format!(
+        let problem = format!(
             "holds an entry without a name, of {} bytes: write NAME=value",
             entry.len()
         );
-        return Err(Invalid::new("env", why));
+        return Err(InvalidField::new("env", problem));
     }
-    texts(env, "env")
+    strings(env, "env")
 }
 
 impl From<&Hooks> for wire::Hooks {
@@ -74,8 +74,8 @@ impl From<&Hooks> for wire::Hooks {
 }
 
 impl TryFrom<wire::Hooks> for Hooks {
-    type Error = Invalid;
-    fn try_from(hooks: wire::Hooks) -> Result<Self, Invalid> {
+    type Error = InvalidField;
+    fn try_from(hooks: wire::Hooks) -> Result<Self, InvalidField> {
         Ok(Self {
             post_start: list(hooks.post_start, "post_start")?,
             pre_stop: list(hooks.pre_stop, "pre_stop")?,
@@ -86,7 +86,7 @@ impl TryFrom<wire::Hooks> for Hooks {
 impl From<&Hook> for wire::Hook {
     fn from(hook: &Hook) -> Self {
         Self {
-            words: hook.words.clone(),
+            words: hook.argv.clone(),
             env: hook.env.clone(),
             user: hook.user.clone(),
             directory: hook.directory.clone(),
@@ -96,11 +96,11 @@ impl From<&Hook> for wire::Hook {
 }
 
 impl TryFrom<wire::Hook> for Hook {
-    type Error = Invalid;
-    fn try_from(hook: wire::Hook) -> Result<Self, Invalid> {
+    type Error = InvalidField;
+    fn try_from(hook: wire::Hook) -> Result<Self, InvalidField> {
         Ok(Self {
-            words: program(hook.words)?,
-            env: variables(hook.env)?,
+            argv: command_args(hook.words)?,
+            env: env_vars(hook.env)?,
             user: text(hook.user, "user")?,
             directory: text(hook.directory, "directory")?,
             privileged: hook.privileged,
@@ -118,32 +118,32 @@ impl From<TerminalSize> for wire::TerminalSize {
 }
 
 impl TryFrom<wire::TerminalSize> for TerminalSize {
-    type Error = Invalid;
-    fn try_from(size: wire::TerminalSize) -> Result<Self, Invalid> {
-        let short = |value: u32, field| {
+    type Error = InvalidField;
+    fn try_from(size: wire::TerminalSize) -> Result<Self, InvalidField> {
+        let to_u16 = |value: u32, field| {
             u16::try_from(value)
-                .map_err(|_| Invalid::new(field, format!("is {value}: at most {} are taken", u16::MAX)))
+                .map_err(|_| InvalidField::new(field, format!("is {value}: at most {} are taken", u16::MAX)))
         };
         Ok(Self {
-            rows: short(size.rows, "rows")?,
-            columns: short(size.columns, "columns")?,
+            rows: to_u16(size.rows, "rows")?,
+            columns: to_u16(size.columns, "columns")?,
         })
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use crate::command::{CommandSpec, TerminalSize, Tie};
+    use crate::command::{CommandSpec, TerminalSize, AttachMode};
     use crate::wire;
 
     fn command() -> CommandSpec {
         CommandSpec {
-            words: vec!["sh".to_owned(), "-c".to_owned(), "true".to_owned()],
+            argv: vec!["sh".to_owned(), "-c".to_owned(), "true".to_owned()],
             env: vec!["KEY=hunter2".to_owned(), "HOME".to_owned()],
             user: "1000:1000".to_owned(),
             directory: "/srv".to_owned(),
             privileged: true,
-            tie: Tie::InputAndOutput,
+            attach: AttachMode::InputAndOutput,
             terminal: Some(TerminalSize {
                 rows: 24,
                 columns: 80,
@@ -152,9 +152,9 @@ mod tests {
     }
 
     #[test]
-    fn a_command_comes_back_as_it_was_and_shows_no_value_of_its_environment() {
-        for tie in [Tie::Output, Tie::InputAndOutput, Tie::Nothing] {
-            let command = CommandSpec { tie, ..command() };
+    fn round_trips_and_redacts_env_values() {
+        for attach_mode in [AttachMode::Output, AttachMode::InputAndOutput, AttachMode::Detached] {
+            let command = CommandSpec { attach: attach_mode, ..command() };
             let sent = wire::CommandSpec::from(&command);
             assert!(!format!("{sent:?}{command:?}").contains("hunter2"));
             assert_eq!(CommandSpec::try_from(sent), Ok(command));
@@ -162,16 +162,16 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_run_is_refused_with_what_would_be_right() {
-        let refused = |change: fn(&mut wire::CommandSpec)| {
+    fn rejects_invalid_commands() {
+        let error_for = |change: fn(&mut wire::CommandSpec)| {
             let mut sent = wire::CommandSpec::from(&command());
             change(&mut sent);
             CommandSpec::try_from(sent).unwrap_err().to_string()
         };
-        assert!(refused(|sent| sent.words.clear()).starts_with("words: names no program"));
-        assert!(refused(|sent| sent.detached = true).starts_with("detached: "));
-        assert!(refused(|sent| sent.env.push("=x".to_owned())).ends_with("write NAME=value"));
-        let size = refused(|sent| {
+        assert!(error_for(|sent| sent.words.clear()).starts_with("words: names no program"));
+        assert!(error_for(|sent| sent.detached = true).starts_with("detached: "));
+        assert!(error_for(|sent| sent.env.push("=x".to_owned())).ends_with("write NAME=value"));
+        let size = error_for(|sent| {
             sent.terminal = Some(wire::TerminalSize {
                 rows: 70_000,
                 columns: 1,

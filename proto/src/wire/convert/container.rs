@@ -1,7 +1,7 @@
 //! Wire conversions for container specs.
 
-use super::Invalid;
-use super::checks::{absolute, duration_ms, list, map, message, optional, optional_text, text, texts};
+use super::InvalidField;
+use super::checks::{absolute_path, duration_ms, list, map, message, optional, optional_text, text, strings};
 use crate::container::{ContainerSpec, Device, DnsConfig, HealthCheck, Ulimit};
 use crate::wire;
 
@@ -53,10 +53,10 @@ fn string_list(values: &[String]) -> wire::StringList {
 }
 
 impl TryFrom<wire::ContainerSpec> for ContainerSpec {
-    type Error = Invalid;
-    fn try_from(spec: wire::ContainerSpec) -> Result<Self, Invalid> {
+    type Error = InvalidField;
+    fn try_from(spec: wire::ContainerSpec) -> Result<Self, InvalidField> {
         let arguments = |list: Option<wire::StringList>, field: &str| {
-            list.map(|list| texts(list.values, field)).transpose()
+            list.map(|list| strings(list.values, field)).transpose()
         };
         Ok(Self {
             image: image(spec.image)?,
@@ -68,7 +68,7 @@ impl TryFrom<wire::ContainerSpec> for ContainerSpec {
             hostname: optional_text(spec.hostname, "hostname")?,
             dir: optional_text(spec.dir, "dir")?,
             user: optional_text(spec.user, "user")?,
-            groups: texts(spec.groups, "groups")?,
+            groups: strings(spec.groups, "groups")?,
             tty: spec.tty,
             open_stdin: spec.open_stdin,
             read_only: spec.read_only,
@@ -82,12 +82,12 @@ impl TryFrom<wire::ContainerSpec> for ContainerSpec {
             mounts: list(spec.mounts, "mounts")?,
             secrets: list(spec.secrets, "secrets")?,
             configs: list(spec.configs, "configs")?,
-            hosts: texts(spec.hosts, "hosts")?,
+            hosts: strings(spec.hosts, "hosts")?,
             dns: message(spec.dns, "dns")?,
-            cap_add: texts(spec.cap_add, "cap_add")?,
-            cap_drop: texts(spec.cap_drop, "cap_drop")?,
+            cap_add: strings(spec.cap_add, "cap_add")?,
+            cap_drop: strings(spec.cap_drop, "cap_drop")?,
             privileged: spec.privileged,
-            security_opt: texts(spec.security_opt, "security_opt")?,
+            security_opt: strings(spec.security_opt, "security_opt")?,
             sysctls: map(spec.sysctls, "sysctls")?,
             ulimits: list(spec.ulimits, "ulimits")?,
             devices: list(spec.devices, "devices")?,
@@ -100,37 +100,37 @@ impl TryFrom<wire::ContainerSpec> for ContainerSpec {
     }
 }
 
-fn image(value: String) -> Result<String, Invalid> {
-    let right = !value.is_empty() && value.len() <= 1_024 && !value.contains(char::is_whitespace);
-    if right {
+fn image(value: String) -> Result<String, InvalidField> {
+    let is_valid = !value.is_empty() && value.len() <= 1_024 && !value.contains(char::is_whitespace);
+    if is_valid {
         return Ok(value);
     }
-    Err(Invalid::new(
+    Err(InvalidField::new(
         "image",
         format!("{value:?} is not an image: expected a name such as nginx:1.27"),
     ))
 }
 
 /// Validates the digest's format and keeps the string as the registry returned it.
-fn image_digest(value: String) -> Result<String, Invalid> {
+fn image_digest(value: String) -> Result<String, InvalidField> {
     super::checks::digest(&value, "image_digest").map(|_| value)
 }
 
-fn env(values: Vec<String>) -> Result<Vec<String>, Invalid> {
-    for (at, value) in values.iter().enumerate() {
+fn env(values: Vec<String>) -> Result<Vec<String>, InvalidField> {
+    for (index, value) in values.iter().enumerate() {
         if value.is_empty() || value.starts_with('=') || value.contains('\0') {
-            let why = format!("{value:?} is not an environment entry: expected NAME=value or NAME");
-            return Err(Invalid::new(format!("env[{at}]"), why));
+            let problem = format!("{value:?} is not an environment entry: expected NAME=value or NAME");
+            return Err(InvalidField::new(format!("env[{index}]"), problem));
         }
     }
-    texts(values, "env")
+    strings(values, "env")
 }
 
-fn oom_score_adj(value: i64) -> Result<i64, Invalid> {
+fn oom_score_adj(value: i64) -> Result<i64, InvalidField> {
     if (-1_000..=1_000).contains(&value) {
         return Ok(value);
     }
-    Err(Invalid::new(
+    Err(InvalidField::new(
         "oom_score_adj",
         format!("{value} is out of range: -1000 to 1000"),
     ))
@@ -150,8 +150,8 @@ impl From<&HealthCheck> for wire::HealthCheck {
 }
 
 impl TryFrom<wire::HealthCheck> for HealthCheck {
-    type Error = Invalid;
-    fn try_from(health: wire::HealthCheck) -> Result<Self, Invalid> {
+    type Error = InvalidField;
+    fn try_from(health: wire::HealthCheck) -> Result<Self, InvalidField> {
         let known = match health.test.first().map(String::as_str) {
             None => true,
             Some("NONE") => health.test.len() == 1,
@@ -160,14 +160,14 @@ impl TryFrom<wire::HealthCheck> for HealthCheck {
             Some(_) => false,
         };
         if !known {
-            let why = format!(
+            let problem = format!(
                 "{:?} is not a test: expected NONE, CMD with arguments, or CMD-SHELL with one line",
                 health.test
             );
-            return Err(Invalid::new("test", why));
+            return Err(InvalidField::new("test", problem));
         }
         Ok(Self {
-            test: texts(health.test, "test")?,
+            test: strings(health.test, "test")?,
             interval_ms: duration_ms(health.interval_ms, "interval_ms")?,
             timeout_ms: duration_ms(health.timeout_ms, "timeout_ms")?,
             start_period_ms: duration_ms(health.start_period_ms, "start_period_ms")?,
@@ -188,12 +188,12 @@ impl From<&DnsConfig> for wire::DnsConfig {
 }
 
 impl TryFrom<wire::DnsConfig> for DnsConfig {
-    type Error = Invalid;
-    fn try_from(dns: wire::DnsConfig) -> Result<Self, Invalid> {
+    type Error = InvalidField;
+    fn try_from(dns: wire::DnsConfig) -> Result<Self, InvalidField> {
         Ok(Self {
-            nameservers: texts(dns.nameservers, "nameservers")?,
-            search: texts(dns.search, "search")?,
-            options: texts(dns.options, "options")?,
+            nameservers: strings(dns.nameservers, "nameservers")?,
+            search: strings(dns.search, "search")?,
+            options: strings(dns.options, "options")?,
         })
     }
 }
@@ -209,10 +209,10 @@ impl From<&Ulimit> for wire::Ulimit {
 }
 
 impl TryFrom<wire::Ulimit> for Ulimit {
-    type Error = Invalid;
-    fn try_from(limit: wire::Ulimit) -> Result<Self, Invalid> {
+    type Error = InvalidField;
+    fn try_from(limit: wire::Ulimit) -> Result<Self, InvalidField> {
         if limit.name.is_empty() {
-            return Err(Invalid::new(
+            return Err(InvalidField::new(
                 "name",
                 "is empty: expected nofile, nproc or another limit's name",
             ));
@@ -236,19 +236,19 @@ impl From<&Device> for wire::Device {
 }
 
 impl TryFrom<wire::Device> for Device {
-    type Error = Invalid;
-    fn try_from(device: wire::Device) -> Result<Self, Invalid> {
+    type Error = InvalidField;
+    fn try_from(device: wire::Device) -> Result<Self, InvalidField> {
         let known = device.permissions.chars().all(|c| matches!(c, 'r' | 'w' | 'm'));
         if !known {
-            let why = format!(
+            let problem = format!(
                 "{:?} are not device permissions: expected rwm or part of it",
                 device.permissions
             );
-            return Err(Invalid::new("permissions", why));
+            return Err(InvalidField::new("permissions", problem));
         }
         Ok(Self {
-            host: absolute(device.host, "host")?,
-            container: absolute(device.container, "container")?,
+            host: absolute_path(device.host, "host")?,
+            container: absolute_path(device.container, "container")?,
             permissions: device.permissions,
         })
     }

@@ -1,6 +1,6 @@
 //! Wire conversions for secrets, configs and volumes.
 
-use super::Invalid;
+use super::InvalidField;
 use super::checks::{digest, id, list, map, message, name, optional_id, optional_time, text};
 use crate::config::Config;
 use crate::content::{ContentForm, ContentVersion};
@@ -27,8 +27,8 @@ macro_rules! contents {
         }
 
         impl TryFrom<wire::$kind> for $kind {
-            type Error = Invalid;
-            fn try_from(content: wire::$kind) -> Result<Self, Invalid> {
+            type Error = InvalidField;
+            fn try_from(content: wire::$kind) -> Result<Self, InvalidField> {
                 Ok(Self {
                     id: id(&content.id, "id")?,
                     meta: message(content.meta, "meta")?,
@@ -58,15 +58,15 @@ impl From<&ContentVersion> for wire::ContentVersion {
 }
 
 impl TryFrom<wire::ContentVersion> for ContentVersion {
-    type Error = Invalid;
-    fn try_from(version: wire::ContentVersion) -> Result<Self, Invalid> {
+    type Error = InvalidField;
+    fn try_from(version: wire::ContentVersion) -> Result<Self, InvalidField> {
         Ok(Self {
             id: id(&version.id, "id")?,
             number: version.number,
             digest: digest(&version.digest, "digest")?,
             size_bytes: version.size_bytes,
             created_at: Timestamp::from_ms(version.created_at_ms),
-            form: ContentForm::of(version.template),
+            form: ContentForm::from_template_flag(version.template),
         })
     }
 }
@@ -83,13 +83,13 @@ impl From<&ContentSpec> for wire::ContentSpec {
 }
 
 impl TryFrom<wire::ContentSpec> for ContentSpec {
-    type Error = Invalid;
-    fn try_from(spec: wire::ContentSpec) -> Result<Self, Invalid> {
+    type Error = InvalidField;
+    fn try_from(spec: wire::ContentSpec) -> Result<Self, InvalidField> {
         Ok(Self {
             name: name(spec.name, NAME_MAX, "name")?,
             labels: map(spec.labels, "labels")?,
             digest: digest(&spec.digest, "digest")?,
-            form: ContentForm::of(spec.template),
+            form: ContentForm::from_template_flag(spec.template),
         })
     }
 }
@@ -109,8 +109,8 @@ impl From<&Volume> for wire::Volume {
 }
 
 impl TryFrom<wire::Volume> for Volume {
-    type Error = Invalid;
-    fn try_from(volume: wire::Volume) -> Result<Self, Invalid> {
+    type Error = InvalidField;
+    fn try_from(volume: wire::Volume) -> Result<Self, InvalidField> {
         Ok(Self {
             id: id(&volume.id, "id")?,
             meta: message(volume.meta, "meta")?,
@@ -143,8 +143,8 @@ impl From<&Relocation> for wire::Relocation {
 }
 
 impl TryFrom<wire::Relocation> for Relocation {
-    type Error = Invalid;
-    fn try_from(relocation: wire::Relocation) -> Result<Self, Invalid> {
+    type Error = InvalidField;
+    fn try_from(relocation: wire::Relocation) -> Result<Self, InvalidField> {
         Ok(Self {
             from: id(&relocation.from, "from")?,
             to: id(&relocation.to, "to")?,

@@ -1,7 +1,7 @@
 //! Wire conversions for the Engine's container options that Swarm services do not support.
 
-use super::Invalid;
-use super::checks::{absolute, enumeration, list, map, message, text, texts};
+use super::InvalidField;
+use super::checks::{absolute_path, enumeration, list, map, message, text, strings};
 use crate::engine::{self, BlockIo, DeviceRate, EngineOptions};
 use crate::wire;
 
@@ -30,27 +30,27 @@ impl From<&EngineOptions> for wire::EngineOptions {
 }
 
 impl TryFrom<wire::EngineOptions> for EngineOptions {
-    type Error = Invalid;
-    fn try_from(options: wire::EngineOptions) -> Result<Self, Invalid> {
-        let space = |value, field| enumeration::<wire::Space, _>(value, field);
-        for (at, rule) in options.device_rules.iter().enumerate() {
-            checked(engine::device_rule(rule), &format!("device_rules[{at}]"))?;
+    type Error = InvalidField;
+    fn try_from(options: wire::EngineOptions) -> Result<Self, InvalidField> {
+        let namespace_mode = |value, field| enumeration::<wire::Space, _>(value, field);
+        for (index, rule) in options.device_rules.iter().enumerate() {
+            checked(engine::validate_device_rule(rule), &format!("device_rules[{index}]"))?;
         }
         if !options.cpuset.is_empty() {
             checked(engine::cpuset(&options.cpuset), "cpuset")?;
         }
         if options.memory_swap_bytes.is_some_and(|bytes| bytes < -1) {
-            return Err(Invalid::new(
+            return Err(InvalidField::new(
                 "memory_swap_bytes",
                 "is less than -1, which means as much as there is",
             ));
         }
         Ok(Self {
             ipc: enumeration::<wire::IpcMode, _>(options.ipc, "ipc")?,
-            pid: space(options.pid, "pid")?,
-            uts: space(options.uts, "uts")?,
-            users: space(options.users, "users")?,
-            cgroup: space(options.cgroup, "cgroup")?,
+            pid: namespace_mode(options.pid, "pid")?,
+            uts: namespace_mode(options.uts, "uts")?,
+            users: namespace_mode(options.users, "users")?,
+            cgroup: namespace_mode(options.cgroup, "cgroup")?,
             cgroup_parent: text(options.cgroup_parent, "cgroup_parent")?,
             cpuset: options.cpuset,
             cpu_shares: options.cpu_shares,
@@ -61,7 +61,7 @@ impl TryFrom<wire::EngineOptions> for EngineOptions {
             )?,
             oom_kill_disable: options.oom_kill_disable,
             block_io: message(options.block_io, "block_io")?,
-            device_rules: texts(options.device_rules, "device_rules")?,
+            device_rules: strings(options.device_rules, "device_rules")?,
             storage: map(options.storage, "storage")?,
             runtime: checked(engine::runtime(&options.runtime), "runtime")?,
             annotations: map(options.annotations, "annotations")?,
@@ -70,13 +70,13 @@ impl TryFrom<wire::EngineOptions> for EngineOptions {
     }
 }
 
-fn checked<T>(value: Result<T, String>, field: &str) -> Result<T, Invalid> {
-    value.map_err(|why| Invalid::new(field, why))
+fn checked<T>(value: Result<T, String>, field: &str) -> Result<T, InvalidField> {
+    value.map_err(|problem| InvalidField::new(field, problem))
 }
 
 impl From<&BlockIo> for wire::BlockIo {
     fn from(io: &BlockIo) -> Self {
-        let rates = |of: &[DeviceRate]| of.iter().map(Into::into).collect();
+        let rates = |device_rates: &[DeviceRate]| device_rates.iter().map(Into::into).collect();
         Self {
             weight: io.weight,
             device_weights: rates(&io.device_weights),
@@ -89,11 +89,11 @@ impl From<&BlockIo> for wire::BlockIo {
 }
 
 impl TryFrom<wire::BlockIo> for BlockIo {
-    type Error = Invalid;
-    fn try_from(io: wire::BlockIo) -> Result<Self, Invalid> {
-        for (at, weight) in io.device_weights.iter().enumerate() {
+    type Error = InvalidField;
+    fn try_from(io: wire::BlockIo) -> Result<Self, InvalidField> {
+        for (index, weight) in io.device_weights.iter().enumerate() {
             let weight = u32::try_from(weight.rate).unwrap_or(u32::MAX);
-            checked(engine::weight(weight), &format!("device_weights[{at}]"))?;
+            checked(engine::weight(weight), &format!("device_weights[{index}]"))?;
         }
         Ok(Self {
             weight: checked(engine::weight(io.weight), "weight")?,
@@ -116,10 +116,10 @@ impl From<&DeviceRate> for wire::DeviceRate {
 }
 
 impl TryFrom<wire::DeviceRate> for DeviceRate {
-    type Error = Invalid;
-    fn try_from(rate: wire::DeviceRate) -> Result<Self, Invalid> {
+    type Error = InvalidField;
+    fn try_from(rate: wire::DeviceRate) -> Result<Self, InvalidField> {
         Ok(Self {
-            path: absolute(rate.path, "path")?,
+            path: absolute_path(rate.path, "path")?,
             rate: rate.rate,
         })
     }

@@ -2,22 +2,22 @@
 
 use std::collections::BTreeMap;
 
-use super::checks::{map, required, text, texts};
-use super::{At as _, Invalid};
-use crate::generic::{self, InvalidThings, KINDS_MAX, Portion, Quantity, Things, Wish, Wishes};
+use super::checks::{map, required, text, strings};
+use super::{FieldContext as _, InvalidField};
+use crate::generic::{self, GenericResourceError, KINDS_MAX, ResourceAmount, Quantity, GenericResources, ResourceRequest, ResourceRequests};
 use crate::wire::{self, Nothing, generic_wish};
 
-impl From<InvalidThings> for Invalid {
-    fn from(error: InvalidThings) -> Self {
+impl From<GenericResourceError> for InvalidField {
+    fn from(error: GenericResourceError) -> Self {
         Self::new("", error.to_string())
     }
 }
 
-pub(super) fn things_out(things: &Things) -> wire::GenericResources {
-    let kinds = things.iter().map(|(kind, portion)| {
-        let (count, names) = match portion {
-            Portion::Count(count) => (*count, Vec::new()),
-            Portion::Named(names) => (0, names.clone()),
+pub(super) fn resources_to_wire(resources: &GenericResources) -> wire::GenericResources {
+    let kinds = resources.iter().map(|(kind, amount)| {
+        let (count, names) = match amount {
+            ResourceAmount::Count(count) => (*count, Vec::new()),
+            ResourceAmount::Named(names) => (0, names.clone()),
         };
         wire::GenericResource {
             kind: kind.clone(),
@@ -30,76 +30,76 @@ pub(super) fn things_out(things: &Things) -> wire::GenericResources {
     }
 }
 
-pub(super) fn things_in(things: wire::GenericResources) -> Result<Things, Invalid> {
-    by_kind(things.kinds, |one| {
-        let portion = match (one.count, one.names) {
-            (count, names) if names.is_empty() => Portion::Count(count),
-            (0, names) => Portion::Named(names),
+pub(super) fn resources_from_wire(resources: wire::GenericResources) -> Result<GenericResources, InvalidField> {
+    by_kind(resources.kinds, |entry| {
+        let amount = match (entry.count, entry.names) {
+            (count, names) if names.is_empty() => ResourceAmount::Count(count),
+            (0, names) => ResourceAmount::Named(names),
             _ => {
-                return Err(Invalid::new(
+                return Err(InvalidField::new(
                     "names",
                     "are there beside a count: one of them counts",
                 ));
             }
         };
-        let kind = generic::kind(&one.kind).at("kind")?;
-        portion.check(&kind)?;
-        Ok((kind, portion))
+        let kind = generic::kind(&entry.kind).in_field("kind")?;
+        amount.validate(&kind)?;
+        Ok((kind, amount))
     })
-    .at("kinds")
+    .in_field("kinds")
 }
 
-pub(super) fn wishes_out(wishes: &Wishes) -> Vec<wire::GenericWish> {
-    let out = wishes.iter().map(|(kind, wish)| wire::GenericWish {
+pub(super) fn requests_to_wire(requests: &ResourceRequests) -> Vec<wire::GenericWish> {
+    let out = requests.iter().map(|(kind, request)| wire::GenericWish {
         kind: kind.clone(),
-        quantity: Some(match &wish.quantity {
+        quantity: Some(match &request.quantity {
             Quantity::Count(count) => generic_wish::Quantity::Count(*count),
             Quantity::All => generic_wish::Quantity::All(Nothing {}),
-            Quantity::These(names) => generic_wish::Quantity::These(wire::StringList {
+            Quantity::Specific(names) => generic_wish::Quantity::These(wire::StringList {
                 values: names.clone(),
             }),
         }),
-        driver: wish.driver.clone(),
-        capabilities: wish.capabilities.clone(),
-        options: wish.options.clone(),
+        driver: request.driver.clone(),
+        capabilities: request.capabilities.clone(),
+        options: request.options.clone(),
     });
     out.collect()
 }
 
-pub(super) fn wishes_in(wishes: Vec<wire::GenericWish>) -> Result<Wishes, Invalid> {
-    by_kind(wishes, |one| {
-        let quantity = match required(one.quantity, "quantity")? {
+pub(super) fn requests_from_wire(requests: Vec<wire::GenericWish>) -> Result<ResourceRequests, InvalidField> {
+    by_kind(requests, |entry| {
+        let quantity = match required(entry.quantity, "quantity")? {
             generic_wish::Quantity::Count(count) => Quantity::Count(count),
             generic_wish::Quantity::All(_) => Quantity::All,
-            generic_wish::Quantity::These(names) => Quantity::These(names.values),
+            generic_wish::Quantity::These(names) => Quantity::Specific(names.values),
         };
-        let kind = generic::kind(&one.kind).at("kind")?;
-        quantity.check(&kind)?;
-        let wish = Wish {
+        let kind = generic::kind(&entry.kind).in_field("kind")?;
+        quantity.validate(&kind)?;
+        let request = ResourceRequest {
             quantity,
-            driver: text(one.driver, "driver")?,
-            capabilities: texts(one.capabilities, "capabilities")?,
-            options: map(one.options, "options")?,
+            driver: text(entry.driver, "driver")?,
+            capabilities: strings(entry.capabilities, "capabilities")?,
+            options: map(entry.options, "options")?,
         };
-        Ok((kind, wish))
+        Ok((kind, request))
     })
-    .at("generic")
+    .in_field("generic")
 }
 
 /// Converts a list into a map keyed by resource kind. Rejects duplicate kinds and too many kinds.
 fn by_kind<W, D>(
     list: Vec<W>,
-    convert: impl Fn(W) -> Result<(String, D), Invalid>,
-) -> Result<BTreeMap<String, D>, Invalid> {
+    convert: impl Fn(W) -> Result<(String, D), InvalidField>,
+) -> Result<BTreeMap<String, D>, InvalidField> {
     if list.len() > KINDS_MAX {
-        let why = format!("holds {} kinds: at most {KINDS_MAX} are taken", list.len());
-        return Err(Invalid::new("", why));
+        let problem = format!("holds {} kinds: at most {KINDS_MAX} are taken", list.len());
+        return Err(InvalidField::new("", problem));
     }
     let mut out = BTreeMap::new();
-    for (at, one) in list.into_iter().enumerate() {
-        let (kind, value) = convert(one).at(&format!("[{at}]"))?;
+    for (index, entry) in list.into_iter().enumerate() {
+        let (kind, value) = convert(entry).in_field(&format!("[{index}]"))?;
         if out.contains_key(&kind) {
-            return Err(Invalid::new(format!("[{at}]"), format!("{kind} is named twice")));
+            return Err(InvalidField::new(format!("[{index}]"), format!("{kind} is named twice")));
         }
         out.insert(kind, value);
     }

@@ -21,7 +21,7 @@ impl From<wire::Health> for Health {
             .find(|state| state.as_str() == health.state);
         state
             .unwrap_or_default()
-            .because(health.reason, Timestamp::from_ms(health.since_ms))
+            .with_reason(health.reason, Timestamp::from_ms(health.since_ms))
     }
 }
 

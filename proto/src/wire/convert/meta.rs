@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::Invalid;
+use super::InvalidField;
 use super::checks::{id, message, required, text};
 use crate::object::{Actor, Cause, Meta};
 use crate::time::Timestamp;
@@ -21,8 +21,8 @@ impl From<&Meta> for wire::Meta {
 }
 
 impl TryFrom<wire::Meta> for Meta {
-    type Error = Invalid;
-    fn try_from(meta: wire::Meta) -> Result<Self, Invalid> {
+    type Error = InvalidField;
+    fn try_from(meta: wire::Meta) -> Result<Self, InvalidField> {
         Ok(Self {
             version: meta.version,
             changed_at: meta.changed_at,
@@ -48,8 +48,8 @@ impl From<&Cause> for wire::Cause {
 }
 
 impl TryFrom<wire::Cause> for Cause {
-    type Error = Invalid;
-    fn try_from(cause: wire::Cause) -> Result<Self, Invalid> {
+    type Error = InvalidField;
+    fn try_from(cause: wire::Cause) -> Result<Self, InvalidField> {
         let actor = match required(cause.actor, "actor")? {
             wire::cause::Actor::Leader(_) => Actor::Leader,
             wire::cause::Actor::Operator(name) => Actor::Operator(text(name, "operator")?),

@@ -1,7 +1,7 @@
 //! Conversions between domain types and wire types.
 //!
-//! A domain type converts to its wire type with `From`. The reverse is a `TryFrom` that validates the input.
-//! All validation failures use one error type, `Invalid`, which names the field's path and the expected
+//! A domain type converts to its wire type with `Origin`. The reverse is a `TryFrom` that validates the input.
+//! All validation failures use one error type, `InvalidField`, which names the field's path and the expected
 //! value. The path is built from the inside out, as each enclosing message prepends its field name.
 
 mod addresses;
@@ -46,12 +46,12 @@ use crate::id::InvalidId;
 
 /// An invalid value in an incoming message.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{}{why}", prefix(path))]
-pub struct Invalid {
+#[error("{}{problem}", prefix(path))]
+pub struct InvalidField {
     /// The field's path, such as `template.container.mounts[2].destination`. Empty for the message itself.
     pub path: String,
     /// The problem and the expected value.
-    pub why: String,
+    pub problem: String,
 }
 
 fn prefix(path: &str) -> String {
@@ -62,13 +62,13 @@ fn prefix(path: &str) -> String {
     }
 }
 
-impl Invalid {
+impl InvalidField {
     /// Creates an error for the field at `path`.
     #[must_use]
-    pub fn new(path: impl Into<String>, why: impl Into<String>) -> Self {
+    pub fn new(path: impl Into<String>, problem: impl Into<String>) -> Self {
         Self {
             path: path.into(),
-            why: why.into(),
+            problem: problem.into(),
         }
     }
 
@@ -84,36 +84,36 @@ impl Invalid {
     }
 }
 
-impl From<InvalidId> for Invalid {
+impl From<InvalidId> for InvalidField {
     fn from(error: InvalidId) -> Self {
         Self::new("", error.to_string())
     }
 }
 
-impl From<InvalidDigest> for Invalid {
+impl From<InvalidDigest> for InvalidField {
     fn from(error: InvalidDigest) -> Self {
         Self::new("", error.to_string())
     }
 }
 
-impl From<Invalid> for tonic::Status {
-    fn from(error: Invalid) -> Self {
+impl From<InvalidField> for tonic::Status {
+    fn from(error: InvalidField) -> Self {
         Self::invalid_argument(error.to_string())
     }
 }
 
 /// Prepends a field name to the path of a result's error.
-trait At<T> {
-    fn at(self, field: &str) -> Result<T, Invalid>;
+trait FieldContext<T> {
+    fn in_field(self, field: &str) -> Result<T, InvalidField>;
 }
 
-impl<T, E: Into<Invalid>> At<T> for Result<T, E> {
-    fn at(self, field: &str) -> Result<T, Invalid> {
+impl<T, E: Into<InvalidField>> FieldContext<T> for Result<T, E> {
+    fn in_field(self, field: &str) -> Result<T, InvalidField> {
         self.map_err(|error| error.into().within(field))
     }
 }
 
-/// Implements `From` in both directions for domain and wire enums with identical variant names.
+/// Implements `Origin` in both directions for domain and wire enums with identical variant names.
 macro_rules! enums {
     ($($wire:ident = $domain:path { $($variant:ident),+ $(,)? })+) => {$(
         impl From<$domain> for crate::wire::$wire {

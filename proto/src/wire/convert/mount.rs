@@ -1,10 +1,10 @@
 //! Wire conversions for mounts, and for the secret and config files in a container.
 
-use super::Invalid;
-use super::checks::{absolute, enumeration, map, name, optional_id, required, text};
+use super::InvalidField;
+use super::checks::{absolute_path, enumeration, map, name, optional_id, required, text};
 use crate::container::{ConfigUse, FileTarget, Mount, MountKind, SecretUse};
 use crate::limits::NAME_MAX;
-use crate::placeholder::{self, Piece};
+use crate::placeholder::{self, Segment};
 use crate::wire::{self, mount};
 
 impl From<&Mount> for wire::Mount {
@@ -59,11 +59,11 @@ impl From<&Mount> for wire::Mount {
 }
 
 impl TryFrom<wire::Mount> for Mount {
-    type Error = Invalid;
-    fn try_from(mount: wire::Mount) -> Result<Self, Invalid> {
+    type Error = InvalidField;
+    fn try_from(mount: wire::Mount) -> Result<Self, InvalidField> {
         let kind = match required(mount.kind, "kind")? {
             mount::Kind::Bind(bind) => MountKind::Bind {
-                source: absolute(bind.source, "bind.source")?,
+                source: absolute_path(bind.source, "bind.source")?,
                 propagation: propagation(bind.propagation)?,
                 create: bind.create,
                 recursion: enumeration::<wire::Recursion, _>(bind.recursion, "bind.recursion")?,
@@ -82,7 +82,7 @@ impl TryFrom<wire::Mount> for Mount {
                 options: text(tmpfs.options, "tmpfs.options")?,
             },
             mount::Kind::Image(image) if image.image.is_empty() => {
-                return Err(Invalid::new("image.image", "is empty: name the image to mount"));
+                return Err(InvalidField::new("image.image", "is empty: name the image to mount"));
             }
             mount::Kind::Image(image) => MountKind::Image {
                 image: text(image.image, "image.image")?,
@@ -90,7 +90,7 @@ impl TryFrom<wire::Mount> for Mount {
             },
         };
         Ok(Self {
-            destination: absolute(mount.destination, "destination")?,
+            destination: absolute_path(mount.destination, "destination")?,
             read_only: mount.read_only,
             kind,
         })
@@ -99,37 +99,37 @@ impl TryFrom<wire::Mount> for Mount {
 
 /// Validates a volume name. An empty name denotes an anonymous volume. Placeholders such as `{{.Task.Slot}}`
 /// are rendered on the node, so a sample value stands in for them here.
-fn volume_name(value: String) -> Result<String, Invalid> {
+fn volume_name(value: String) -> Result<String, InvalidField> {
     if value.is_empty() {
         return Ok(value);
     }
-    let pieces =
-        placeholder::pieces(&value).map_err(|error| Invalid::new("volume.name", error.to_string()))?;
-    let sample = pieces.into_iter().map(|piece| match piece {
-        Piece::Text(text) => text,
-        Piece::Value(_) | Piece::Label(_) => "1",
+    let segments =
+        placeholder::parse_segments(&value).map_err(|error| InvalidField::new("volume.name", error.to_string()))?;
+    let sample = segments.into_iter().map(|segment| match segment {
+        Segment::Text(text) => text,
+        Segment::Value(_) | Segment::Label(_) => "1",
     });
     name(sample.collect(), 255, "volume.name")?;
     Ok(value)
 }
 
-fn propagation(value: String) -> Result<String, Invalid> {
+fn propagation(value: String) -> Result<String, InvalidField> {
     match value.as_str() {
         "" | "private" | "rprivate" | "shared" | "rshared" | "slave" | "rslave" => Ok(value),
         _ => {
-            let why = format!(
+            let problem = format!(
                 "{value:?} is not a propagation: expected private, shared, slave, or one of these with r"
             );
-            Err(Invalid::new("bind.propagation", why))
+            Err(InvalidField::new("bind.propagation", problem))
         }
     }
 }
 
-fn mode(value: u32, field: &str) -> Result<u32, Invalid> {
+fn mode(value: u32, field: &str) -> Result<u32, InvalidField> {
     if value <= 0o7777 {
         return Ok(value);
     }
-    Err(Invalid::new(
+    Err(InvalidField::new(
         field,
         format!("{value:o} is not a file mode: at most 7777 (octal)"),
     ))
@@ -147,15 +147,15 @@ impl From<&FileTarget> for wire::FileTarget {
 }
 
 impl TryFrom<wire::FileTarget> for FileTarget {
-    type Error = Invalid;
-    fn try_from(file: wire::FileTarget) -> Result<Self, Invalid> {
-        let climbs = file.path.split('/').any(|part| part == "..");
-        if file.path.is_empty() || climbs || file.path.contains('\0') || file.path.len() > 4_096 {
-            let why = format!(
+    type Error = InvalidField;
+    fn try_from(file: wire::FileTarget) -> Result<Self, InvalidField> {
+        let has_parent_dir = file.path.split('/').any(|part| part == "..");
+        if file.path.is_empty() || has_parent_dir || file.path.contains('\0') || file.path.len() > 4_096 {
+            let problem = format!(
                 "{:?} is not a path in the container: expected a name or an absolute path without ..",
                 file.path
             );
-            return Err(Invalid::new("path", why));
+            return Err(InvalidField::new("path", problem));
         }
         Ok(Self {
             path: file.path,
@@ -167,47 +167,47 @@ impl TryFrom<wire::FileTarget> for FileTarget {
 }
 
 impl From<&SecretUse> for wire::SecretUse {
-    fn from(used: &SecretUse) -> Self {
+    fn from(reference: &SecretUse) -> Self {
         Self {
-            name: used.name.clone(),
-            secret: used.secret.map(|id| id.to_string()),
-            version: used.version.map(|id| id.to_string()),
-            file: Some((&used.file).into()),
+            name: reference.name.clone(),
+            secret: reference.secret.map(|id| id.to_string()),
+            version: reference.version.map(|id| id.to_string()),
+            file: Some((&reference.file).into()),
         }
     }
 }
 
 impl TryFrom<wire::SecretUse> for SecretUse {
-    type Error = Invalid;
-    fn try_from(used: wire::SecretUse) -> Result<Self, Invalid> {
+    type Error = InvalidField;
+    fn try_from(reference: wire::SecretUse) -> Result<Self, InvalidField> {
         Ok(Self {
-            name: name(used.name, NAME_MAX, "name")?,
-            secret: optional_id(used.secret, "secret")?,
-            version: optional_id(used.version, "version")?,
-            file: super::checks::message(used.file, "file")?,
+            name: name(reference.name, NAME_MAX, "name")?,
+            secret: optional_id(reference.secret, "secret")?,
+            version: optional_id(reference.version, "version")?,
+            file: super::checks::message(reference.file, "file")?,
         })
     }
 }
 
 impl From<&ConfigUse> for wire::ConfigUse {
-    fn from(used: &ConfigUse) -> Self {
+    fn from(reference: &ConfigUse) -> Self {
         Self {
-            name: used.name.clone(),
-            config: used.config.map(|id| id.to_string()),
-            version: used.version.map(|id| id.to_string()),
-            file: Some((&used.file).into()),
+            name: reference.name.clone(),
+            config: reference.config.map(|id| id.to_string()),
+            version: reference.version.map(|id| id.to_string()),
+            file: Some((&reference.file).into()),
         }
     }
 }
 
 impl TryFrom<wire::ConfigUse> for ConfigUse {
-    type Error = Invalid;
-    fn try_from(used: wire::ConfigUse) -> Result<Self, Invalid> {
+    type Error = InvalidField;
+    fn try_from(reference: wire::ConfigUse) -> Result<Self, InvalidField> {
         Ok(Self {
-            name: name(used.name, NAME_MAX, "name")?,
-            config: optional_id(used.config, "config")?,
-            version: optional_id(used.version, "version")?,
-            file: super::checks::message(used.file, "file")?,
+            name: name(reference.name, NAME_MAX, "name")?,
+            config: optional_id(reference.config, "config")?,
+            version: optional_id(reference.version, "version")?,
+            file: super::checks::message(reference.file, "file")?,
         })
     }
 }

@@ -1,12 +1,12 @@
 //! Wire conversions for nodes.
 
-use super::At as _;
-use super::Invalid;
+use super::FieldContext as _;
+use super::InvalidField;
 use super::checks::{
-    bytes_at_most, digest, enumeration, host_ipv6, host_ipv6_sent, id, map, message, optional, optional_ip,
-    optional_time, subnets, text, texts, tunnel_key,
+    bytes_at_most, digest, enumeration, host_ipv6, host_ipv6_to_wire, id, map, message, optional, optional_ip,
+    optional_time, subnets, text, strings, wireguard_key,
 };
-use super::generic::{things_in, things_out};
+use super::generic::{resources_from_wire, resources_to_wire};
 use crate::digest::Digest;
 use crate::limits::HOSTNAME_MAX;
 use crate::node::{ManagerMembership, Node, NodeDescription, NodeKeys, NodePlan, NodeStatus, ROUTES_MAX};
@@ -26,8 +26,8 @@ impl From<&Node> for wire::Node {
 }
 
 impl TryFrom<wire::Node> for Node {
-    type Error = Invalid;
-    fn try_from(node: wire::Node) -> Result<Self, Invalid> {
+    type Error = InvalidField;
+    fn try_from(node: wire::Node) -> Result<Self, InvalidField> {
         Ok(Self {
             id: id(&node.id, "id")?,
             meta: message(node.meta, "meta")?,
@@ -54,8 +54,8 @@ impl From<&NodePlan> for wire::NodePlan {
 }
 
 impl TryFrom<wire::NodePlan> for NodePlan {
-    type Error = Invalid;
-    fn try_from(plan: wire::NodePlan) -> Result<Self, Invalid> {
+    type Error = InvalidField;
+    fn try_from(plan: wire::NodePlan) -> Result<Self, InvalidField> {
         Ok(Self {
             desired_role: enumeration::<wire::NodeRole, _>(plan.desired_role, "desired_role")?,
             role: enumeration::<wire::NodeRole, _>(plan.role, "role")?,
@@ -70,7 +70,7 @@ impl TryFrom<wire::NodePlan> for NodePlan {
     }
 }
 
-fn overlay_number(value: u32) -> Result<Option<OverlayNumber>, Invalid> {
+fn overlay_number(value: u32) -> Result<Option<OverlayNumber>, InvalidField> {
     if value == 0 {
         return Ok(None);
     }
@@ -78,7 +78,7 @@ fn overlay_number(value: u32) -> Result<Option<OverlayNumber>, Invalid> {
     let number = number.and_then(OverlayNumber::new);
     number
         .map(Some)
-        .map_err(|error| Invalid::new("overlay", error.to_string()))
+        .map_err(|error| InvalidField::new("overlay", error.to_string()))
 }
 
 impl From<&NodeKeys> for wire::NodeKeys {
@@ -91,9 +91,9 @@ impl From<&NodeKeys> for wire::NodeKeys {
 }
 
 impl TryFrom<wire::NodeKeys> for NodeKeys {
-    type Error = Invalid;
-    fn try_from(keys: wire::NodeKeys) -> Result<Self, Invalid> {
-        let key = |value: Option<String>, field: &str| -> Result<Option<Digest>, Invalid> {
+    type Error = InvalidField;
+    fn try_from(keys: wire::NodeKeys) -> Result<Self, InvalidField> {
+        let key = |value: Option<String>, field: &str| -> Result<Option<Digest>, InvalidField> {
             value.map(|value| digest(&value, field)).transpose()
         };
         Ok(Self {
@@ -114,8 +114,8 @@ impl From<&ManagerMembership> for wire::ManagerMembership {
 }
 
 impl TryFrom<wire::ManagerMembership> for ManagerMembership {
-    type Error = Invalid;
-    fn try_from(membership: wire::ManagerMembership) -> Result<Self, Invalid> {
+    type Error = InvalidField;
+    fn try_from(membership: wire::ManagerMembership) -> Result<Self, InvalidField> {
         Ok(Self {
             raft_id: membership.raft_id,
             addr: text(membership.addr, "addr")?,
@@ -139,8 +139,8 @@ impl From<&NodeStatus> for wire::NodeStatus {
 }
 
 impl TryFrom<wire::NodeStatus> for NodeStatus {
-    type Error = Invalid;
-    fn try_from(status: wire::NodeStatus) -> Result<Self, Invalid> {
+    type Error = InvalidField;
+    fn try_from(status: wire::NodeStatus) -> Result<Self, InvalidField> {
         Ok(Self {
             version: status.version,
             state: enumeration::<wire::NodeState, _>(status.state, "state")?,
@@ -167,11 +167,11 @@ impl From<&NodeDescription> for wire::NodeDescription {
             plugins: node.plugins.clone(),
             agent_version: node.agent_version.clone(),
             live_restore: node.live_restore,
-            manager_waits: node.manager_waits,
+            manager_waits: node.has_standby_manager,
             routes: node.routes.iter().map(ToString::to_string).collect(),
-            tunnel_key: node.tunnel_key.map(|key| key.to_string()).unwrap_or_default(),
-            ipv6: host_ipv6_sent(node.ipv6.as_ref()),
-            generic: node.generic.as_ref().map(things_out),
+            tunnel_key: node.wireguard_key.map(|key| key.to_string()).unwrap_or_default(),
+            ipv6: host_ipv6_to_wire(node.ipv6.as_ref()),
+            generic: node.generic.as_ref().map(resources_to_wire),
             level: node.level,
             network_problems: node.network_problems.clone(),
             full_disk: node.full_disk.clone(),
@@ -180,12 +180,12 @@ impl From<&NodeDescription> for wire::NodeDescription {
 }
 
 impl TryFrom<wire::NodeDescription> for NodeDescription {
-    type Error = Invalid;
-    fn try_from(node: wire::NodeDescription) -> Result<Self, Invalid> {
+    type Error = InvalidField;
+    fn try_from(node: wire::NodeDescription) -> Result<Self, InvalidField> {
         if node.hostname.is_empty() {
-            return Err(Invalid::new("hostname", "is empty: a host has a name"));
+            return Err(InvalidField::new("hostname", "is empty: a host has a name"));
         }
-        bytes_at_most(&node.hostname, HOSTNAME_MAX).at("hostname")?;
+        bytes_at_most(&node.hostname, HOSTNAME_MAX).in_field("hostname")?;
         Ok(Self {
             hostname: node.hostname,
             os: text(node.os, "os")?,
@@ -194,16 +194,16 @@ impl TryFrom<wire::NodeDescription> for NodeDescription {
             resources: message(node.resources, "resources")?,
             engine_version: text(node.engine_version, "engine_version")?,
             engine_labels: map(node.engine_labels, "engine_labels")?,
-            plugins: texts(node.plugins, "plugins")?,
+            plugins: strings(node.plugins, "plugins")?,
             agent_version: text(node.agent_version, "agent_version")?,
             live_restore: node.live_restore,
-            manager_waits: node.manager_waits,
+            has_standby_manager: node.manager_waits,
             routes: subnets(&node.routes, ROUTES_MAX, "routes")?,
-            tunnel_key: tunnel_key(&node.tunnel_key, "tunnel_key")?,
+            wireguard_key: wireguard_key(&node.tunnel_key, "tunnel_key")?,
             ipv6: host_ipv6(node.ipv6, "ipv6")?,
-            generic: node.generic.map(things_in).transpose().at("generic")?,
+            generic: node.generic.map(resources_from_wire).transpose().in_field("generic")?,
             level: node.level,
-            network_problems: texts(node.network_problems, "network_problems")?,
+            network_problems: strings(node.network_problems, "network_problems")?,
             full_disk: node.full_disk.map(|path| text(path, "full_disk")).transpose()?,
         })
     }

@@ -1,64 +1,64 @@
 //! Wire conversions for the results of connectivity probes.
 
-use super::Invalid;
+use super::InvalidField;
 use super::checks::{id, message, optional};
-use crate::reach::{Answers, Reach};
+use crate::reach::{ProbeStats, Reachability};
 use crate::wire;
 
-impl From<&Reach> for wire::Reach {
-    fn from(reach: &Reach) -> Self {
+impl From<&Reachability> for wire::Reach {
+    fn from(reach: &Reachability) -> Self {
         Self {
             node_id: reach.node.to_string(),
             host: Some((&reach.host).into()),
             overlay: Some((&reach.overlay).into()),
             overlay_full: Some((&reach.overlay_full).into()),
-            sealed: Some((&reach.sealed).into()),
+            sealed: Some((&reach.encrypted).into()),
         }
     }
 }
 
-impl TryFrom<wire::Reach> for Reach {
-    type Error = Invalid;
-    fn try_from(reach: wire::Reach) -> Result<Self, Invalid> {
+impl TryFrom<wire::Reach> for Reachability {
+    type Error = InvalidField;
+    fn try_from(reach: wire::Reach) -> Result<Self, InvalidField> {
         Ok(Self {
             node: id(&reach.node_id, "node_id")?,
             host: message(reach.host, "host")?,
             overlay: message(reach.overlay, "overlay")?,
             overlay_full: message(reach.overlay_full, "overlay_full")?,
             // Older agents do not probe the WireGuard path.
-            sealed: optional(reach.sealed, "sealed")?.unwrap_or_default(),
+            encrypted: optional(reach.sealed, "sealed")?.unwrap_or_default(),
         })
     }
 }
 
-impl From<&Answers> for wire::ProbeAnswers {
-    fn from(answers: &Answers) -> Self {
+impl From<&ProbeStats> for wire::ProbeAnswers {
+    fn from(stats: &ProbeStats) -> Self {
         Self {
-            asked: answers.asked,
-            answered: answers.answered,
-            lost_in_a_row: answers.lost_in_a_row,
-            median_us: answers.median_us,
+            asked: stats.sent,
+            answered: stats.received,
+            lost_in_a_row: stats.consecutive_losses,
+            median_us: stats.median_us,
         }
     }
 }
 
-impl TryFrom<wire::ProbeAnswers> for Answers {
-    type Error = Invalid;
-    fn try_from(answers: wire::ProbeAnswers) -> Result<Self, Invalid> {
+impl TryFrom<wire::ProbeAnswers> for ProbeStats {
+    type Error = InvalidField;
+    fn try_from(stats: wire::ProbeAnswers) -> Result<Self, InvalidField> {
         let wire::ProbeAnswers {
             asked,
             answered,
             lost_in_a_row,
             median_us,
-        } = answers;
+        } = stats;
         if answered > asked || lost_in_a_row > asked - answered {
-            let why = format!("{answered} answers and {lost_in_a_row} lost of {asked} asked do not add up");
-            return Err(Invalid::new("answered", why));
+            let problem = format!("{answered} answers and {lost_in_a_row} lost of {asked} asked do not add up");
+            return Err(InvalidField::new("answered", problem));
         }
         Ok(Self {
-            asked,
-            answered,
-            lost_in_a_row,
+            sent: asked,
+            received: answered,
+            consecutive_losses: lost_in_a_row,
             median_us,
         })
     }
@@ -67,34 +67,34 @@ impl TryFrom<wire::ProbeAnswers> for Answers {
 #[cfg(test)]
 mod tests {
     use crate::id::NodeId;
-    use crate::reach::{Answers, Reach};
+    use crate::reach::{ProbeStats, Reachability};
     use crate::time::Timestamp;
     use crate::wire;
 
     #[test]
-    fn a_reach_comes_back_as_it_was() {
-        let overlay = Answers {
-            asked: 20,
-            answered: 17,
-            lost_in_a_row: 2,
+    fn probe_results_round_trip() {
+        let overlay = ProbeStats {
+            sent: 20,
+            received: 17,
+            consecutive_losses: 2,
             median_us: Some(310),
         };
-        let reach = Reach {
+        let reach = Reachability {
             overlay,
-            ..Reach::unknown(NodeId::new(Timestamp::from_ms(5), 1))
+            ..Reachability::unknown(NodeId::new(Timestamp::from_ms(5), 1))
         };
-        assert_eq!(Reach::try_from(wire::Reach::from(&reach)), Ok(reach));
+        assert_eq!(Reachability::try_from(wire::Reach::from(&reach)), Ok(reach));
     }
 
     #[test]
-    fn counts_that_do_not_add_up_are_refused() {
-        let wrong = wire::ProbeAnswers {
+    fn rejects_inconsistent_counts() {
+        let inconsistent = wire::ProbeAnswers {
             asked: 3,
             answered: 2,
             lost_in_a_row: 2,
             median_us: None,
         };
-        let refused = Answers::try_from(wrong).unwrap_err();
-        assert!(refused.to_string().contains("2 lost of 3"), "{refused}");
+        let error = ProbeStats::try_from(inconsistent).unwrap_err();
+        assert!(error.to_string().contains("2 lost of 3"), "{error}");
     }
 }

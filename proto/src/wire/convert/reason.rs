@@ -4,31 +4,31 @@
 //! the kind `other`, and as structured data in the field `exact`, which they ignore.
 
 use super::checks::{enumeration, id, list, message, optional_id, port_or_zero, required, text};
-use super::{At as _, Invalid};
+use super::{FieldContext as _, InvalidField};
 use crate::level;
 use crate::reason::{Obstacle, Reason};
 use crate::wire::{self, Nothing, obstacle, reason};
 
 impl From<&Reason> for wire::Reason {
-    fn from(why: &Reason) -> Self {
+    fn from(value: &Reason) -> Self {
         let exact = Self {
-            kind: Some(why.into()),
+            kind: Some(value.into()),
             exact: None,
         };
-        if level::required(why) == level::FIRST {
+        if level::required(value) == level::FIRST {
             return exact;
         }
         Self {
-            kind: Some(reason::Kind::Other(why.to_string())),
+            kind: Some(reason::Kind::Other(value.to_string())),
             exact: Some(Box::new(exact)),
         }
     }
 }
 
 impl From<&Reason> for reason::Kind {
-    fn from(why: &Reason) -> Self {
+    fn from(value: &Reason) -> Self {
         use reason::Kind;
-        match why {
+        match value {
             Reason::NoSuitableNode(obstacles) => Kind::NoSuitableNode(wire::NoSuitableNode {
                 obstacles: obstacles.iter().map(Into::into).collect(),
             }),
@@ -40,7 +40,7 @@ impl From<&Reason> for reason::Kind {
                 attempts: *attempts,
                 max_attempts: *max_attempts,
             }),
-            Reason::ConditionMet => Kind::ConditionMet(Nothing {}),
+            Reason::RestartNotRequired => Kind::ConditionMet(Nothing {}),
             Reason::TaskEnded { exit_code, message } => Kind::TaskEnded(wire::TaskEnded {
                 exit_code: *exit_code,
                 message: message.clone(),
@@ -66,8 +66,8 @@ impl From<&Reason> for reason::Kind {
                 total: *total,
                 last: last.clone(),
             }),
-            Reason::Operator(words) => Kind::Operator(words.clone()),
-            Reason::Other(words) => Kind::Other(words.clone()),
+            Reason::Operator(string) => Kind::Operator(string.clone()),
+            Reason::Other(string) => Kind::Other(string.clone()),
             Reason::NetworkFull {
                 network,
                 part,
@@ -86,9 +86,9 @@ impl From<&Reason> for reason::Kind {
             } => Kind::WaitsFor(Box::new(wire::WaitsFor {
                 service: service.clone(),
                 condition: wire::Condition::from(*condition).into(),
-                obstacle: obstacle.as_deref().map(|why| Box::new(why.into())),
+                obstacle: obstacle.as_deref().map(|value| Box::new(value.into())),
             })),
-            Reason::MinAvailable { running, wanted } => Kind::MinAvailable(wire::MinAvailable {
+            Reason::MinAvailable { running, required: wanted } => Kind::MinAvailable(wire::MinAvailable {
                 running: *running,
                 wanted: *wanted,
             }),
@@ -97,21 +97,21 @@ impl From<&Reason> for reason::Kind {
 }
 
 impl TryFrom<wire::Reason> for Reason {
-    type Error = Invalid;
-    fn try_from(why: wire::Reason) -> Result<Self, Invalid> {
+    type Error = InvalidField;
+    fn try_from(value: wire::Reason) -> Result<Self, InvalidField> {
         use reason::Kind;
         // Fall back to the text if `exact` comes from a newer release and cannot be converted.
-        if let Some(Ok(exact)) = why.exact.map(|exact| Self::try_from(*exact)) {
+        if let Some(Ok(exact)) = value.exact.map(|exact| Self::try_from(*exact)) {
             return Ok(exact);
         }
-        Ok(match required(why.kind, "kind")? {
-            Kind::NoSuitableNode(none) => Self::NoSuitableNode(list(none.obstacles, "obstacles")?),
+        Ok(match required(value.kind, "kind")? {
+            Kind::NoSuitableNode(no_node) => Self::NoSuitableNode(list(no_node.obstacles, "obstacles")?),
             Kind::RestartDelayMs(delay_ms) => Self::RestartDelay { delay_ms },
             Kind::AttemptsExhausted(counts) => Self::AttemptsExhausted {
                 attempts: counts.attempts,
                 max_attempts: counts.max_attempts,
             },
-            Kind::ConditionMet(_) => Self::ConditionMet,
+            Kind::ConditionMet(_) => Self::RestartNotRequired,
             Kind::TaskEnded(end) => Self::TaskEnded {
                 exit_code: end.exit_code,
                 message: text(end.message, "task_ended.message")?,
@@ -137,8 +137,8 @@ impl TryFrom<wire::Reason> for Reason {
                 total: counts.total,
                 last: text(counts.last, "too_many_failures.last")?,
             },
-            Kind::Operator(words) => Self::Operator(text(words, "operator")?),
-            Kind::Other(words) => Self::Other(text(words, "other")?),
+            Kind::Operator(string) => Self::Operator(text(string, "operator")?),
+            Kind::Other(string) => Self::Other(text(string, "other")?),
             Kind::NetworkFull(full) => Self::NetworkFull {
                 network: text(full.network, "network_full.network")?,
                 part: enumeration::<wire::NetworkPart, _>(full.part, "network_full.part")?,
@@ -147,14 +147,14 @@ impl TryFrom<wire::Reason> for Reason {
             },
             Kind::MinAvailable(counts) => Self::MinAvailable {
                 running: counts.running,
-                wanted: counts.wanted,
+                required: counts.wanted,
             },
             Kind::WaitsFor(waits) => {
-                let obstacle = waits.obstacle.map(|why| Self::try_from(*why)).transpose();
+                let obstacle = waits.obstacle.map(|value| Self::try_from(*value)).transpose();
                 Self::WaitsFor {
                     service: text(waits.service, "waits_for.service")?,
                     condition: enumeration::<wire::Condition, _>(waits.condition, "waits_for.condition")?,
-                    obstacle: obstacle.at("waits_for.obstacle")?.map(Box::new),
+                    obstacle: obstacle.in_field("waits_for.obstacle")?.map(Box::new),
                 }
             }
         })
@@ -171,16 +171,16 @@ impl From<&(Obstacle, u32)> for wire::ObstacleCount {
 }
 
 impl TryFrom<wire::ObstacleCount> for (Obstacle, u32) {
-    type Error = Invalid;
-    fn try_from(count: wire::ObstacleCount) -> Result<Self, Invalid> {
+    type Error = InvalidField;
+    fn try_from(count: wire::ObstacleCount) -> Result<Self, InvalidField> {
         Ok((message(count.obstacle, "obstacle")?, count.nodes))
     }
 }
 
 impl From<&Obstacle> for wire::Obstacle {
-    fn from(what: &Obstacle) -> Self {
+    fn from(value: &Obstacle) -> Self {
         use obstacle::Kind;
-        let kind = match what {
+        let kind = match value {
             Obstacle::NotReady => Kind::NotReady(Nothing {}),
             Obstacle::Paused => Kind::Paused(Nothing {}),
             Obstacle::Drained => Kind::Drained(Nothing {}),
@@ -202,16 +202,16 @@ impl From<&Obstacle> for wire::Obstacle {
             Obstacle::NoAgent => Kind::NoAgent(Nothing {}),
             Obstacle::AgentTooOld { level } => Kind::AgentTooOld(*level),
             Obstacle::VolumeMoving(volume) => Kind::VolumeMoving(volume.clone()),
-            Obstacle::Things { kind, missing } => Kind::Things(wire::ThingsMissing {
+            Obstacle::GenericResources { kind, missing } => Kind::Things(wire::ThingsMissing {
                 kind: kind.clone(),
                 missing: *missing,
             }),
-            Obstacle::Skew { value, ahead, limit } => Kind::Skew(wire::SkewReached {
+            Obstacle::Skew { value, skew: ahead, limit } => Kind::Skew(wire::SkewReached {
                 value: value.clone(),
                 ahead: *ahead,
                 limit: *limit,
             }),
-            Obstacle::Thing { kind, name, holder } => Kind::Thing(wire::ThingMissing {
+            Obstacle::NamedResource { kind, name, holder } => Kind::Thing(wire::ThingMissing {
                 kind: kind.clone(),
                 name: name.clone(),
                 holder: holder.map(|task| task.to_string()),
@@ -222,19 +222,19 @@ impl From<&Obstacle> for wire::Obstacle {
 }
 
 impl TryFrom<wire::Obstacle> for Obstacle {
-    type Error = Invalid;
-    fn try_from(what: wire::Obstacle) -> Result<Self, Invalid> {
+    type Error = InvalidField;
+    fn try_from(value: wire::Obstacle) -> Result<Self, InvalidField> {
         use obstacle::Kind;
-        Ok(match required(what.kind, "kind")? {
+        Ok(match required(value.kind, "kind")? {
             Kind::NotReady(_) => Self::NotReady,
             Kind::Paused(_) => Self::Paused,
             Kind::Drained(_) => Self::Drained,
-            Kind::Constraint(words) => Self::Constraint(text(words, "constraint")?),
-            Kind::Platform(words) => Self::Platform(text(words, "platform")?),
+            Kind::Constraint(string) => Self::Constraint(text(string, "constraint")?),
+            Kind::Platform(string) => Self::Platform(text(string, "platform")?),
             Kind::MissingNanoCpus(missing_nano_cpus) => Self::Cpu { missing_nano_cpus },
             Kind::MissingMemoryBytes(missing_bytes) => Self::Memory { missing_bytes },
             Kind::MissingPids(missing) => Self::Pids { missing },
-            Kind::HostPort(taken) => host_port(taken).at("host_port")?,
+            Kind::HostPort(taken) => host_port(taken).in_field("host_port")?,
             Kind::MaxReplicas(limit) => Self::MaxReplicas { limit },
             Kind::VolumeElsewhere(elsewhere) => Self::VolumeElsewhere {
                 volume: text(elsewhere.volume, "volume_elsewhere.volume")?,
@@ -244,25 +244,25 @@ impl TryFrom<wire::Obstacle> for Obstacle {
             Kind::NoAgent(_) => Self::NoAgent,
             Kind::AgentTooOld(level) => Self::AgentTooOld { level },
             Kind::VolumeMoving(volume) => Self::VolumeMoving(text(volume, "volume_moving")?),
-            Kind::Things(things) => Self::Things {
-                kind: text(things.kind, "things.kind")?,
-                missing: things.missing,
+            Kind::Things(shortfall) => Self::GenericResources {
+                kind: text(shortfall.kind, "things.kind")?,
+                missing: shortfall.missing,
             },
             Kind::Skew(skew) => Self::Skew {
                 value: skew.value,
-                ahead: skew.ahead,
+                skew: skew.ahead,
                 limit: skew.limit,
             },
-            Kind::Thing(thing) => Self::Thing {
-                kind: text(thing.kind, "thing.kind")?,
-                name: text(thing.name, "thing.name")?,
-                holder: optional_id(thing.holder, "thing.holder")?,
+            Kind::Thing(resource) => Self::NamedResource {
+                kind: text(resource.kind, "thing.kind")?,
+                name: text(resource.name, "thing.name")?,
+                holder: optional_id(resource.holder, "thing.holder")?,
             },
         })
     }
 }
 
-fn host_port(taken: wire::HostPortTaken) -> Result<Obstacle, Invalid> {
+fn host_port(taken: wire::HostPortTaken) -> Result<Obstacle, InvalidField> {
     let holder = if taken.holder.is_empty() {
         None
     } else {

@@ -1,10 +1,10 @@
 //! Wire conversions for update policies, restart policies and rollouts.
 
-use super::Invalid;
+use super::InvalidField;
 use super::checks::{duration_ms, enumeration, id, optional, optional_time};
 use crate::service::RestartPolicy;
 use crate::time::Timestamp;
-use crate::update::{Approval, PROGRESS_DEADLINE_MS, Rollout, UpdatePolicy};
+use crate::update::{Approval, DEFAULT_PROGRESS_DEADLINE_MS, Rollout, UpdatePolicy};
 use crate::wire;
 
 impl From<&UpdatePolicy> for wire::UpdatePolicy {
@@ -23,13 +23,13 @@ impl From<&UpdatePolicy> for wire::UpdatePolicy {
 }
 
 impl TryFrom<wire::UpdatePolicy> for UpdatePolicy {
-    type Error = Invalid;
-    fn try_from(policy: wire::UpdatePolicy) -> Result<Self, Invalid> {
-        let deadline_ms = policy.progress_deadline_ms.unwrap_or(PROGRESS_DEADLINE_MS);
+    type Error = InvalidField;
+    fn try_from(policy: wire::UpdatePolicy) -> Result<Self, InvalidField> {
+        let deadline_ms = policy.progress_deadline_ms.unwrap_or(DEFAULT_PROGRESS_DEADLINE_MS);
         let ppm = policy.max_failure_ratio_ppm;
         if ppm > 1_000_000 {
-            let why = format!("{ppm} millionths is more than all: 0 to 1000000");
-            return Err(Invalid::new("max_failure_ratio_ppm", why));
+            let problem = format!("{ppm} millionths is more than all: 0 to 1000000");
+            return Err(InvalidField::new("max_failure_ratio_ppm", problem));
         }
         Ok(Self {
             parallelism: policy.parallelism,
@@ -56,8 +56,8 @@ impl From<&RestartPolicy> for wire::RestartPolicy {
 }
 
 impl TryFrom<wire::RestartPolicy> for RestartPolicy {
-    type Error = Invalid;
-    fn try_from(policy: wire::RestartPolicy) -> Result<Self, Invalid> {
+    type Error = InvalidField;
+    fn try_from(policy: wire::RestartPolicy) -> Result<Self, InvalidField> {
         Ok(Self {
             condition: enumeration::<wire::RestartCondition, _>(policy.condition, "condition")?,
             delay_ms: duration_ms(policy.delay_ms, "delay_ms")?,
@@ -80,10 +80,10 @@ impl From<&Rollout> for wire::Rollout {
             failed_slots: rollout.failed_slots,
             reason: rollout.reason.as_ref().map(Into::into),
             reason_before_pause: rollout.reason_before_pause.as_ref().map(Into::into),
-            awaits_approval: rollout.approval == Approval::Awaited,
+            awaits_approval: rollout.approval == Approval::Pending,
             approved_at_ms: match rollout.approval {
-                Approval::Given(at) => Some(at.as_ms()),
-                Approval::NotAsked | Approval::Awaited => None,
+                Approval::Approved(approved_at) => Some(approved_at.as_ms()),
+                Approval::NotRequested | Approval::Pending => None,
             },
             resumed_at_ms: rollout.resumed_at.map(Timestamp::as_ms),
             stop_first: rollout.stop_first.as_ref().map(Into::into),
@@ -92,8 +92,8 @@ impl From<&Rollout> for wire::Rollout {
 }
 
 impl TryFrom<wire::Rollout> for Rollout {
-    type Error = Invalid;
-    fn try_from(rollout: wire::Rollout) -> Result<Self, Invalid> {
+    type Error = InvalidField;
+    fn try_from(rollout: wire::Rollout) -> Result<Self, InvalidField> {
         Ok(Self {
             direction: enumeration::<wire::Direction, _>(rollout.direction, "direction")?,
             state: enumeration::<wire::RolloutState, _>(rollout.state, "state")?,
@@ -106,8 +106,8 @@ impl TryFrom<wire::Rollout> for Rollout {
             reason: optional(rollout.reason, "reason")?,
             reason_before_pause: optional(rollout.reason_before_pause, "reason_before_pause")?,
             approval: match optional_time(rollout.approved_at_ms) {
-                _ if rollout.awaits_approval => Approval::Awaited,
-                at => at.map_or(Approval::NotAsked, Approval::Given),
+                _ if rollout.awaits_approval => Approval::Pending,
+                approved_at => approved_at.map_or(Approval::NotRequested, Approval::Approved),
             },
             resumed_at: optional_time(rollout.resumed_at_ms),
             stop_first: optional(rollout.stop_first, "stop_first")?,

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use super::Invalid;
-use super::addresses::{addresses_in, addresses_out};
+use super::InvalidField;
+use super::addresses::{addresses_from_wire, addresses_to_wire};
 use super::checks::{
     digest, enumeration, id, list, map, message, name, optional, optional_id, optional_time,
 };
@@ -30,18 +30,18 @@ impl From<&Service> for wire::Service {
             previous_settings: service.previous_settings.as_deref().map(Into::into),
             rollout: service.rollout.as_ref().map(Into::into),
             removed_at_ms: service.removed_at.map(Timestamp::as_ms),
-            addresses: addresses_out(&service.addresses),
+            addresses: addresses_to_wire(&service.addresses),
             job: service.job.as_ref().map(Into::into),
             stopped_replicas: service.stopped_replicas,
             waits_for: service.waits_for.iter().map(Into::into).collect(),
-            settings_changed_at_ms: changed.map(|(name, at)| (name.clone(), at.as_ms())).collect(),
+            settings_changed_at_ms: changed.map(|(name, time)| (name.clone(), time.as_ms())).collect(),
         }
     }
 }
 
 impl TryFrom<wire::Service> for Service {
-    type Error = Invalid;
-    fn try_from(service: wire::Service) -> Result<Self, Invalid> {
+    type Error = InvalidField;
+    fn try_from(service: wire::Service) -> Result<Self, InvalidField> {
         let previous: Option<ServiceSettings> = optional(service.previous_settings, "previous_settings")?;
         let changed = service.settings_changed_at_ms.into_iter();
         Ok(Self {
@@ -58,7 +58,7 @@ impl TryFrom<wire::Service> for Service {
             previous_settings: previous.map(Box::new),
             rollout: optional(service.rollout, "rollout")?,
             removed_at: optional_time(service.removed_at_ms),
-            addresses: addresses_in(service.addresses)?,
+            addresses: addresses_from_wire(service.addresses)?,
             job: optional(service.job, "job")?,
             stopped_replicas: service.stopped_replicas,
             waits_for: list(service.waits_for, "waits_for")?,
@@ -79,8 +79,8 @@ impl From<&JobStatus> for wire::JobStatus {
 }
 
 impl TryFrom<wire::JobStatus> for JobStatus {
-    type Error = Invalid;
-    fn try_from(job: wire::JobStatus) -> Result<Self, Invalid> {
+    type Error = InvalidField;
+    fn try_from(job: wire::JobStatus) -> Result<Self, InvalidField> {
         Ok(Self {
             iteration: id(&job.iteration, "iteration")?,
             state: enumeration::<wire::JobState, _>(job.state, "state")?,
@@ -104,8 +104,8 @@ impl From<&Revision> for wire::Revision {
 }
 
 impl TryFrom<wire::Revision> for Revision {
-    type Error = Invalid;
-    fn try_from(revision: wire::Revision) -> Result<Self, Invalid> {
+    type Error = InvalidField;
+    fn try_from(revision: wire::Revision) -> Result<Self, InvalidField> {
         Ok(Self {
             id: id(&revision.id, "id")?,
             meta: message(revision.meta, "meta")?,

@@ -1,10 +1,10 @@
 //! Wire conversions for service specs and their settings.
 
 use super::checks::{duration_ms, enumeration, list, map, message, name};
-use super::{At as _, Invalid};
+use super::{FieldContext as _, InvalidField};
 use crate::dependency::Dependency;
 use crate::limits::{REPLICAS_MAX, SERVICE_NAME_MAX};
-use crate::service::{Mode, RestartPolicy, ServiceSettings, ServiceSpec};
+use crate::service::{SchedulingMode, RestartPolicy, ServiceSettings, ServiceSpec};
 use crate::update::{FailureAction, UpdatePolicy};
 use crate::wire::{self, mode};
 
@@ -19,8 +19,8 @@ impl From<&ServiceSpec> for wire::ServiceSpec {
 }
 
 impl TryFrom<wire::ServiceSpec> for ServiceSpec {
-    type Error = Invalid;
-    fn try_from(spec: wire::ServiceSpec) -> Result<Self, Invalid> {
+    type Error = InvalidField;
+    fn try_from(spec: wire::ServiceSpec) -> Result<Self, InvalidField> {
         Ok(Self {
             name: name(spec.name, SERVICE_NAME_MAX, "name")?,
             settings: message(spec.settings, "settings")?,
@@ -47,18 +47,18 @@ impl From<&ServiceSettings> for wire::ServiceSettings {
 }
 
 impl TryFrom<wire::ServiceSettings> for ServiceSettings {
-    type Error = Invalid;
-    fn try_from(settings: wire::ServiceSettings) -> Result<Self, Invalid> {
+    type Error = InvalidField;
+    fn try_from(settings: wire::ServiceSettings) -> Result<Self, InvalidField> {
         let rollback = policy(settings.rollback, "rollback")?;
         if rollback.failure_action == FailureAction::Rollback {
-            let why = "a rollback that fails cannot be rolled back: expected pause or continue";
-            return Err(Invalid::new("rollback.failure_action", why));
+            let problem = "a rollback that fails cannot be rolled back: expected pause or continue";
+            return Err(InvalidField::new("rollback.failure_action", problem));
         }
         let restart = settings
             .restart
             .map(RestartPolicy::try_from)
             .transpose()
-            .at("restart")?;
+            .in_field("restart")?;
         Ok(Self {
             mode: message(settings.mode, "mode")?,
             labels: map(settings.labels, "labels")?,
@@ -77,48 +77,48 @@ impl TryFrom<wire::ServiceSettings> for ServiceSettings {
     }
 }
 
-fn policy(value: Option<wire::UpdatePolicy>, field: &str) -> Result<UpdatePolicy, Invalid> {
-    let policy = value.map(UpdatePolicy::try_from).transpose().at(field)?;
+fn policy(value: Option<wire::UpdatePolicy>, field: &str) -> Result<UpdatePolicy, InvalidField> {
+    let policy = value.map(UpdatePolicy::try_from).transpose().in_field(field)?;
     Ok(policy.unwrap_or_default())
 }
 
-impl From<&Mode> for wire::Mode {
-    fn from(how: &Mode) -> Self {
-        let kind = match how {
-            Mode::Replicated { replicas } => mode::Kind::Replicated(wire::Replicated { replicas: *replicas }),
-            Mode::Global => mode::Kind::Global(wire::Nothing {}),
-            Mode::ReplicatedJob {
+impl From<&SchedulingMode> for wire::Mode {
+    fn from(value: &SchedulingMode) -> Self {
+        let kind = match value {
+            SchedulingMode::Replicated { replicas } => mode::Kind::Replicated(wire::Replicated { replicas: *replicas }),
+            SchedulingMode::Global => mode::Kind::Global(wire::Nothing {}),
+            SchedulingMode::ReplicatedJob {
                 max_concurrent,
                 total_completions,
             } => mode::Kind::ReplicatedJob(wire::ReplicatedJob {
                 max_concurrent: *max_concurrent,
                 total_completions: *total_completions,
             }),
-            Mode::GlobalJob => mode::Kind::GlobalJob(wire::Nothing {}),
+            SchedulingMode::GlobalJob => mode::Kind::GlobalJob(wire::Nothing {}),
         };
         Self { kind: Some(kind) }
     }
 }
 
-impl TryFrom<wire::Mode> for Mode {
-    type Error = Invalid;
-    fn try_from(how: wire::Mode) -> Result<Self, Invalid> {
+impl TryFrom<wire::Mode> for SchedulingMode {
+    type Error = InvalidField;
+    fn try_from(value: wire::Mode) -> Result<Self, InvalidField> {
         let bounded = |count: u64, field: &str| match count {
             0..=REPLICAS_MAX => Ok(count),
-            _ => Err(Invalid::new(
+            _ => Err(InvalidField::new(
                 field,
                 format!("{count} is too many: at most {REPLICAS_MAX} tasks a service"),
             )),
         };
-        Ok(match how.kind {
+        Ok(match value.kind {
             None => Self::default(),
-            Some(mode::Kind::Replicated(how)) => Self::Replicated {
-                replicas: bounded(how.replicas, "replicas")?,
+            Some(mode::Kind::Replicated(value)) => Self::Replicated {
+                replicas: bounded(value.replicas, "replicas")?,
             },
             Some(mode::Kind::Global(_)) => Self::Global,
-            Some(mode::Kind::ReplicatedJob(how)) => Self::ReplicatedJob {
-                max_concurrent: bounded(how.max_concurrent, "max_concurrent")?,
-                total_completions: bounded(how.total_completions, "total_completions")?,
+            Some(mode::Kind::ReplicatedJob(value)) => Self::ReplicatedJob {
+                max_concurrent: bounded(value.max_concurrent, "max_concurrent")?,
+                total_completions: bounded(value.total_completions, "total_completions")?,
             },
             Some(mode::Kind::GlobalJob(_)) => Self::GlobalJob,
         })
@@ -137,8 +137,8 @@ impl From<&Dependency> for wire::Dependency {
 }
 
 impl TryFrom<wire::Dependency> for Dependency {
-    type Error = Invalid;
-    fn try_from(dependency: wire::Dependency) -> Result<Self, Invalid> {
+    type Error = InvalidField;
+    fn try_from(dependency: wire::Dependency) -> Result<Self, InvalidField> {
         Ok(Self {
             service: name(dependency.service, SERVICE_NAME_MAX, "service")?,
             condition: enumeration::<wire::Condition, _>(dependency.condition, "condition")?,

@@ -1,11 +1,11 @@
 //! Wire conversions for stacks, stack specs and deployment outcomes.
 
 use super::checks::{enumeration, id, list, message, name, optional, optional_time, text};
-use super::{At as _, Invalid};
+use super::{FieldContext as _, InvalidField};
 use crate::limits::{NAME_MAX, SERVICE_NAME_MAX};
 use crate::reason::Reason;
 use crate::service::ServiceSettings;
-use crate::stack::{Outcome, Stack, StackRevision, StackSpec};
+use crate::stack::{DeployOutcome, Stack, StackRevision, StackSpec};
 use crate::time::Timestamp;
 use crate::wire;
 
@@ -23,8 +23,8 @@ impl From<&StackSpec> for wire::StackSpec {
 }
 
 impl TryFrom<wire::StackSpec> for StackSpec {
-    type Error = Invalid;
-    fn try_from(spec: wire::StackSpec) -> Result<Self, Invalid> {
+    type Error = InvalidField;
+    fn try_from(spec: wire::StackSpec) -> Result<Self, InvalidField> {
         Ok(Self {
             name: name(spec.name, NAME_MAX, "name")?,
             services: list(spec.services, "services")?,
@@ -52,8 +52,8 @@ impl From<&Stack> for wire::Stack {
 }
 
 impl TryFrom<wire::Stack> for Stack {
-    type Error = Invalid;
-    fn try_from(stack: wire::Stack) -> Result<Self, Invalid> {
+    type Error = InvalidField;
+    fn try_from(stack: wire::Stack) -> Result<Self, InvalidField> {
         Ok(Self {
             id: id(&stack.id, "id")?,
             meta: message(stack.meta, "meta")?,
@@ -72,7 +72,7 @@ impl From<&StackRevision> for wire::StackRevision {
         Self {
             number: revision.number,
             created_at_ms: revision.created_at.as_ms(),
-            by: revision.by.clone(),
+            by: revision.deployed_by.clone(),
             services: services
                 .map(|(service, revision)| (service.to_string(), revision.to_string()))
                 .collect(),
@@ -89,55 +89,55 @@ impl From<&StackRevision> for wire::StackRevision {
     }
 }
 
-impl From<&Outcome> for wire::Outcome {
-    fn from(outcome: &Outcome) -> Self {
+impl From<&DeployOutcome> for wire::Outcome {
+    fn from(outcome: &DeployOutcome) -> Self {
         let failure = outcome.failure.as_ref();
         Self {
             state: wire::OutcomeState::from(outcome.state).into(),
             since_ms: outcome.since.as_ms(),
             service: failure.map(|(service, _)| service.clone()).unwrap_or_default(),
-            reason: failure.map(|(_, why)| why.into()),
+            reason: failure.map(|(_, reason)| reason.into()),
         }
     }
 }
 
-impl TryFrom<wire::Outcome> for Outcome {
-    type Error = Invalid;
-    fn try_from(outcome: wire::Outcome) -> Result<Self, Invalid> {
+impl TryFrom<wire::Outcome> for DeployOutcome {
+    type Error = InvalidField;
+    fn try_from(outcome: wire::Outcome) -> Result<Self, InvalidField> {
         let service = text(outcome.service, "service")?;
         let reason: Option<Reason> = optional(outcome.reason, "reason")?;
         Ok(Self {
             state: enumeration::<wire::OutcomeState, _>(outcome.state, "state")?,
             since: Timestamp::from_ms(outcome.since_ms),
-            failure: reason.map(|why| (service, why)),
+            failure: reason.map(|reason| (service, reason)),
         })
     }
 }
 
 impl TryFrom<wire::StackRevision> for StackRevision {
-    type Error = Invalid;
-    fn try_from(revision: wire::StackRevision) -> Result<Self, Invalid> {
-        let pair = |(service, revision): (String, String)| -> Result<_, Invalid> {
+    type Error = InvalidField;
+    fn try_from(revision: wire::StackRevision) -> Result<Self, InvalidField> {
+        let parse_revision = |(service, revision): (String, String)| -> Result<_, InvalidField> {
             Ok((id(&service, "service")?, id(&revision, &service)?))
         };
-        let asked = |(service, settings): (String, wire::ServiceSettings)| -> Result<_, Invalid> {
-            let settings = ServiceSettings::try_from(settings).at(&service)?;
+        let parse_settings = |(service, settings): (String, wire::ServiceSettings)| -> Result<_, InvalidField> {
+            let settings = ServiceSettings::try_from(settings).in_field(&service)?;
             Ok((id(&service, "service")?, settings))
         };
-        let named = |(service, called): (String, String)| -> Result<_, Invalid> {
-            let called = name(called, SERVICE_NAME_MAX, &service)?;
-            Ok((id(&service, "service")?, called))
+        let parse_name = |(service, service_name): (String, String)| -> Result<_, InvalidField> {
+            let service_name = name(service_name, SERVICE_NAME_MAX, &service)?;
+            Ok((id(&service, "service")?, service_name))
         };
-        let services: Result<_, Invalid> = revision.services.into_iter().map(pair).collect();
-        let settings: Result<_, Invalid> = revision.settings.into_iter().map(asked).collect();
-        let names: Result<_, Invalid> = revision.names.into_iter().map(named).collect();
+        let services: Result<_, InvalidField> = revision.services.into_iter().map(parse_revision).collect();
+        let settings: Result<_, InvalidField> = revision.settings.into_iter().map(parse_settings).collect();
+        let names: Result<_, InvalidField> = revision.names.into_iter().map(parse_name).collect();
         Ok(Self {
             number: revision.number,
             created_at: Timestamp::from_ms(revision.created_at_ms),
-            by: text(revision.by, "by")?,
-            services: services.at("services")?,
-            settings: settings.at("settings")?,
-            names: names.at("names")?,
+            deployed_by: text(revision.by, "by")?,
+            services: services.in_field("services")?,
+            settings: settings.in_field("settings")?,
+            names: names.in_field("names")?,
             restores: revision.restores,
             on_failure: enumeration::<wire::OnFailure, _>(revision.on_failure, "on_failure")?,
             outcome: optional(revision.outcome, "outcome")?,

@@ -1,18 +1,18 @@
 //! Wire conversions for tasks.
 
-use super::At as _;
-use super::Invalid;
-use super::addresses::{addresses_in, addresses_out};
+use super::FieldContext as _;
+use super::InvalidField;
+use super::addresses::{addresses_from_wire, addresses_to_wire};
 use super::checks::{
     bytes_at_most, enumeration, id, list, message, optional, optional_id, optional_text, optional_time, port,
     required, text,
 };
-use super::generic::{things_in, things_out};
+use super::generic::{resources_from_wire, resources_to_wire};
 use crate::container_id::ContainerId;
 use crate::id::TaskId;
 use crate::limits::MESSAGE_BYTES_MAX;
 use crate::reason::Reason;
-use crate::task::{Leaving, Task, TaskPlan, TaskStatus};
+use crate::task::{ConnectionDrain, Task, TaskPlan, TaskStatus};
 use crate::time::Timestamp;
 use crate::wire;
 
@@ -28,12 +28,12 @@ impl From<&Task> for wire::Task {
 }
 
 impl TryFrom<wire::Task> for Task {
-    type Error = Invalid;
-    fn try_from(task: wire::Task) -> Result<Self, Invalid> {
+    type Error = InvalidField;
+    fn try_from(task: wire::Task) -> Result<Self, InvalidField> {
         Ok(Self {
             id: id(&task.id, "id")?,
             meta: message(task.meta, "meta")?,
-            plan: TaskPlan::try_from(required(task.plan, "plan")?).at("plan")?,
+            plan: TaskPlan::try_from(required(task.plan, "plan")?).in_field("plan")?,
             status: message(task.status, "status")?,
         })
     }
@@ -47,7 +47,7 @@ impl From<&TaskPlan> for wire::TaskPlan {
             revision: plan.revision.to_string(),
             node: plan.node.map(|node| node.to_string()),
             desired: wire::DesiredState::from(plan.desired).into(),
-            inherits: plan.inherits.map(|task| task.to_string()),
+            inherits: plan.inherits_from.map(|task| task.to_string()),
             replaces: plan.replaces().map(|(task, reason)| wire::Replaces {
                 task: task.to_string(),
                 reason: Some(reason.into()),
@@ -59,62 +59,62 @@ impl From<&TaskPlan> for wire::TaskPlan {
             pending: plan.pending.as_deref().map(Into::into),
             stop_reason: plan.stop_reason.as_deref().map(Into::into),
             stop_since_ms: plan.stop_since.map(Timestamp::as_ms),
-            addresses: addresses_out(&plan.addresses),
-            leaving: plan.leaving.as_deref().map(Into::into),
-            given: (!plan.given.is_empty()).then(|| things_out(&plan.given)),
+            addresses: addresses_to_wire(&plan.addresses),
+            leaving: plan.connection_drain.as_deref().map(Into::into),
+            given: (!plan.generic_resources.is_empty()).then(|| resources_to_wire(&plan.generic_resources)),
             moves_to: plan.moves_to.map(|node| node.to_string()),
         }
     }
 }
 
 impl TryFrom<wire::TaskPlan> for TaskPlan {
-    type Error = Invalid;
-    fn try_from(plan: wire::TaskPlan) -> Result<Self, Invalid> {
+    type Error = InvalidField;
+    fn try_from(plan: wire::TaskPlan) -> Result<Self, InvalidField> {
         Ok(Self {
             service: id(&plan.service, "service")?,
             slot: message(plan.slot, "slot")?,
             revision: id(&plan.revision, "revision")?,
             node: optional_id(plan.node, "node")?,
             desired: enumeration::<wire::DesiredState, _>(plan.desired, "desired")?,
-            inherits: optional_id(plan.inherits, "inherits")?,
-            replaces: plan.replaces.map(replaces).transpose().at("replaces")?,
+            inherits_from: optional_id(plan.inherits, "inherits")?,
+            replaces: plan.replaces.map(replaces).transpose().in_field("replaces")?,
             start_after: plan
                 .start_after
                 .map(|after| Box::new((Timestamp::from_ms(after.since_ms), after.delay_ms))),
             pending: optional(plan.pending, "pending")?.map(Box::new),
             stop_reason: optional(plan.stop_reason, "stop_reason")?.map(Box::new),
             stop_since: optional_time(plan.stop_since_ms),
-            addresses: addresses_in(plan.addresses)?,
-            leaving: optional(plan.leaving, "leaving")?.map(Box::new),
-            given: things_in(plan.given.unwrap_or_default()).at("given")?,
+            addresses: addresses_from_wire(plan.addresses)?,
+            connection_drain: optional(plan.leaving, "leaving")?.map(Box::new),
+            generic_resources: resources_from_wire(plan.given.unwrap_or_default()).in_field("given")?,
             moves_to: optional_id(plan.moves_to, "moves_to")?,
         })
     }
 }
 
-impl From<&Leaving> for wire::Leaving {
-    fn from(leaving: &Leaving) -> Self {
+impl From<&ConnectionDrain> for wire::Leaving {
+    fn from(drain: &ConnectionDrain) -> Self {
         Self {
-            since_ms: leaving.since.as_ms(),
-            quiet_since_ms: leaving.quiet_since.map(Timestamp::as_ms),
-            unheard: leaving.unheard.iter().map(ToString::to_string).collect(),
+            since_ms: drain.since.as_ms(),
+            quiet_since_ms: drain.acked_at.map(Timestamp::as_ms),
+            unheard: drain.unacked.iter().map(ToString::to_string).collect(),
         }
     }
 }
 
-impl TryFrom<wire::Leaving> for Leaving {
-    type Error = Invalid;
-    fn try_from(leaving: wire::Leaving) -> Result<Self, Invalid> {
-        let unheard = leaving.unheard.iter().map(|node| id(node, "unheard"));
+impl TryFrom<wire::Leaving> for ConnectionDrain {
+    type Error = InvalidField;
+    fn try_from(drain: wire::Leaving) -> Result<Self, InvalidField> {
+        let unacked = drain.unheard.iter().map(|node| id(node, "unheard"));
         Ok(Self {
-            since: Timestamp::from_ms(leaving.since_ms),
-            quiet_since: optional_time(leaving.quiet_since_ms),
-            unheard: unheard.collect::<Result<_, _>>()?,
+            since: Timestamp::from_ms(drain.since_ms),
+            acked_at: optional_time(drain.quiet_since_ms),
+            unacked: unacked.collect::<Result<_, _>>()?,
         })
     }
 }
 
-fn replaces(value: wire::Replaces) -> Result<Box<(TaskId, Reason)>, Invalid> {
+fn replaces(value: wire::Replaces) -> Result<Box<(TaskId, Reason)>, InvalidField> {
     let task = id(&value.task, "task")?;
     Ok(Box::new((task, message(value.reason, "reason")?)))
 }
@@ -146,9 +146,9 @@ impl From<&TaskStatus> for wire::TaskStatus {
 }
 
 impl TryFrom<wire::TaskStatus> for TaskStatus {
-    type Error = Invalid;
-    fn try_from(status: wire::TaskStatus) -> Result<Self, Invalid> {
-        bytes_at_most(&status.message, MESSAGE_BYTES_MAX).at("message")?;
+    type Error = InvalidField;
+    fn try_from(status: wire::TaskStatus) -> Result<Self, InvalidField> {
+        bytes_at_most(&status.message, MESSAGE_BYTES_MAX).in_field("message")?;
         let ports: Vec<ChosenPort> = list(status.host_ports, "host_ports")?;
         Ok(Self {
             version: status.version,
@@ -173,8 +173,8 @@ impl TryFrom<wire::TaskStatus> for TaskStatus {
 struct ChosenPort((u16, u16));
 
 impl TryFrom<wire::ChosenPort> for ChosenPort {
-    type Error = Invalid;
-    fn try_from(value: wire::ChosenPort) -> Result<Self, Invalid> {
+    type Error = InvalidField;
+    fn try_from(value: wire::ChosenPort) -> Result<Self, InvalidField> {
         let container_port = port(value.container_port, "container_port")?;
         Ok(Self((container_port, port(value.node_port, "node_port")?)))
     }

@@ -1,10 +1,10 @@
 //! Wire conversions for task templates, placement and network attachments.
 
-use super::Invalid;
-use super::checks::{id, list, map, message, name, optional, required, texts};
-use super::generic::{wishes_in, wishes_out};
+use super::InvalidField;
+use super::checks::{id, list, map, message, name, optional, required, strings};
+use super::generic::{requests_from_wire, requests_to_wire};
 use crate::limits::NAME_MAX;
-use crate::service::{NetworkTarget, NetworkUse, Placement, TaskTemplate};
+use crate::service::{NetworkTarget, TaskNetwork, Placement, TaskTemplate};
 use crate::wire::{self, network_use};
 
 impl From<&TaskTemplate> for wire::TaskTemplate {
@@ -17,14 +17,14 @@ impl From<&TaskTemplate> for wire::TaskTemplate {
             host_ports: template.host_ports.iter().map(Into::into).collect(),
             log_driver: template.log_driver.as_ref().map(Into::into),
             force_update: template.force_update,
-            generic: wishes_out(&template.generic),
+            generic: requests_to_wire(&template.generic),
         }
     }
 }
 
 impl TryFrom<wire::TaskTemplate> for TaskTemplate {
-    type Error = Invalid;
-    fn try_from(template: wire::TaskTemplate) -> Result<Self, Invalid> {
+    type Error = InvalidField;
+    fn try_from(template: wire::TaskTemplate) -> Result<Self, InvalidField> {
         Ok(Self {
             container: message(template.container, "container")?,
             resources: message(template.resources, "resources")?,
@@ -33,7 +33,7 @@ impl TryFrom<wire::TaskTemplate> for TaskTemplate {
             host_ports: list(template.host_ports, "host_ports")?,
             log_driver: optional(template.log_driver, "log_driver")?,
             force_update: template.force_update,
-            generic: wishes_in(template.generic)?,
+            generic: requests_from_wire(template.generic)?,
         })
     }
 }
@@ -46,28 +46,28 @@ impl From<&Placement> for wire::Placement {
             max_replicas_per_node: placement.max_replicas_per_node,
             platforms: placement.platforms.iter().map(Into::into).collect(),
             max_skew: placement.max_skew,
-            platforms_asked: placement.platforms_asked,
+            platforms_asked: placement.platforms_explicit,
         }
     }
 }
 
 impl TryFrom<wire::Placement> for Placement {
-    type Error = Invalid;
-    fn try_from(placement: wire::Placement) -> Result<Self, Invalid> {
+    type Error = InvalidField;
+    fn try_from(placement: wire::Placement) -> Result<Self, InvalidField> {
         Ok(Self {
-            constraints: texts(placement.constraints, "constraints")?,
-            spread: texts(placement.spread, "spread")?,
+            constraints: strings(placement.constraints, "constraints")?,
+            spread: strings(placement.spread, "spread")?,
             max_replicas_per_node: placement.max_replicas_per_node,
             platforms: list(placement.platforms, "platforms")?,
             max_skew: placement.max_skew,
-            platforms_asked: placement.platforms_asked,
+            platforms_explicit: placement.platforms_asked,
         })
     }
 }
 
-impl From<&NetworkUse> for wire::NetworkUse {
-    fn from(used: &NetworkUse) -> Self {
-        let network = match &used.network {
+impl From<&TaskNetwork> for wire::NetworkUse {
+    fn from(attachment: &TaskNetwork) -> Self {
+        let network = match &attachment.network {
             NetworkTarget::Named(name) => network_use::Network::Named(name.clone()),
             NetworkTarget::Cluster(id) => network_use::Network::Cluster(id.to_string()),
             NetworkTarget::Host => network_use::Network::Host(wire::Nothing {}),
@@ -75,16 +75,16 @@ impl From<&NetworkUse> for wire::NetworkUse {
         };
         Self {
             network: Some(network),
-            aliases: used.aliases.clone(),
-            driver_options: used.driver_options.clone(),
+            aliases: attachment.aliases.clone(),
+            driver_options: attachment.driver_options.clone(),
         }
     }
 }
 
-impl TryFrom<wire::NetworkUse> for NetworkUse {
-    type Error = Invalid;
-    fn try_from(used: wire::NetworkUse) -> Result<Self, Invalid> {
-        let network = match required(used.network, "network")? {
+impl TryFrom<wire::NetworkUse> for TaskNetwork {
+    type Error = InvalidField;
+    fn try_from(attachment: wire::NetworkUse) -> Result<Self, InvalidField> {
+        let network = match required(attachment.network, "network")? {
             network_use::Network::Named(named) => NetworkTarget::Named(name(named, NAME_MAX, "named")?),
             network_use::Network::Cluster(cluster) => NetworkTarget::Cluster(id(&cluster, "cluster")?),
             network_use::Network::Host(_) => NetworkTarget::Host,
@@ -92,8 +92,8 @@ impl TryFrom<wire::NetworkUse> for NetworkUse {
         };
         Ok(Self {
             network,
-            aliases: texts(used.aliases, "aliases")?,
-            driver_options: map(used.driver_options, "driver_options")?,
+            aliases: strings(attachment.aliases, "aliases")?,
+            driver_options: map(attachment.driver_options, "driver_options")?,
         })
     }
 }

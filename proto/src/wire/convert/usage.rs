@@ -7,7 +7,7 @@ use crate::wire;
 impl wire::TaskUsage {
     /// Builds the usage message for `task`.
     #[must_use]
-    pub fn of(task: TaskId, usage: Usage) -> Self {
+    pub fn new(task: TaskId, usage: Usage) -> Self {
         Self {
             task_id: task.to_string(),
             at_ns: usage.at_ns,

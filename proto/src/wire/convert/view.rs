@@ -3,15 +3,15 @@
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
-use super::checks::{self, enumeration, id, ipv4, list, optional_id, port, texts};
-use super::{At as _, Invalid};
+use super::checks::{self, enumeration, id, ipv4, list, optional_id, port, strings};
+use super::{FieldContext as _, InvalidField};
 use crate::id::{InvalidId, NetworkId, NodeId, ServiceId, TaskId};
 use crate::limits::{HOSTNAME_MAX, VIEW_ENTRIES_MAX};
 use crate::overlay::OverlayNumber;
 use crate::service::EndpointMode;
 use crate::subnet::Subnet;
 use crate::view::{
-    Endpoint, EndpointState, Inside, Network, Outside, Overlay, Parts, Peer, Secrecy, Service, ViewChange,
+    Endpoint, EndpointState, Isolation, ViewNetwork, ExternalAccess, Overlay, MapDiff, Peer, TrafficEncryption, ViewService, ViewChange,
 };
 use crate::wire;
 
@@ -20,55 +20,55 @@ impl From<&ViewChange> for wire::NetworkView {
         Self {
             node: change.node.to_string(),
             overlay: change.overlay.as_ref().map(Into::into),
-            peers: out(&change.peers),
-            removed_peers: ids_out(&change.peers.removed),
-            networks: out(&change.networks),
-            removed_networks: ids_out(&change.networks.removed),
-            services: out(&change.services),
-            removed_services: ids_out(&change.services.removed),
-            endpoints: out(&change.endpoints),
-            removed_endpoints: ids_out(&change.endpoints.removed),
+            peers: changed_to_wire(&change.peers),
+            removed_peers: ids_to_wire(&change.peers.removed),
+            networks: changed_to_wire(&change.networks),
+            removed_networks: ids_to_wire(&change.networks.removed),
+            services: changed_to_wire(&change.services),
+            removed_services: ids_to_wire(&change.services.removed),
+            endpoints: changed_to_wire(&change.endpoints),
+            removed_endpoints: ids_to_wire(&change.endpoints.removed),
         }
     }
 }
 
 impl TryFrom<wire::NetworkView> for ViewChange {
-    type Error = Invalid;
-    fn try_from(view: wire::NetworkView) -> Result<Self, Invalid> {
+    type Error = InvalidField;
+    fn try_from(view: wire::NetworkView) -> Result<Self, InvalidField> {
         Ok(Self {
             node: id(&view.node, "node")?,
-            overlay: view.overlay.map(Overlay::try_from).transpose().at("overlay")?,
-            peers: parts(view.peers, &view.removed_peers, "peers")?,
-            networks: parts(view.networks, &view.removed_networks, "networks")?,
-            services: parts(view.services, &view.removed_services, "services")?,
-            endpoints: parts(view.endpoints, &view.removed_endpoints, "endpoints")?,
+            overlay: view.overlay.map(Overlay::try_from).transpose().in_field("overlay")?,
+            peers: map_diff(view.peers, &view.removed_peers, "peers")?,
+            networks: map_diff(view.networks, &view.removed_networks, "networks")?,
+            services: map_diff(view.services, &view.removed_services, "services")?,
+            endpoints: map_diff(view.endpoints, &view.removed_endpoints, "endpoints")?,
         })
     }
 }
 
-fn out<K, V, W: for<'a> From<(&'a K, &'a V)>>(parts: &Parts<K, V>) -> Vec<W> {
-    parts.changed.iter().map(W::from).collect()
+fn changed_to_wire<K, V, W: for<'a> From<(&'a K, &'a V)>>(map_diff: &MapDiff<K, V>) -> Vec<W> {
+    map_diff.changed.iter().map(W::from).collect()
 }
 
-fn ids_out<K: ToString>(ids: &[K]) -> Vec<String> {
+fn ids_to_wire<K: ToString>(ids: &[K]) -> Vec<String> {
     ids.iter().map(ToString::to_string).collect()
 }
 
-fn parts<W, K, V>(changed: Vec<W>, removed: &[String], field: &str) -> Result<Parts<K, V>, Invalid>
+fn map_diff<W, K, V>(changed: Vec<W>, removed: &[String], field: &str) -> Result<MapDiff<K, V>, InvalidField>
 where
-    (K, V): TryFrom<W, Error = Invalid>,
+    (K, V): TryFrom<W, Error = InvalidField>,
     K: Ord + std::str::FromStr<Err = InvalidId>,
 {
     let entries = changed.len() + removed.len();
     if entries > VIEW_ENTRIES_MAX {
-        let found = format!("holds {entries} entries: at most {VIEW_ENTRIES_MAX} are taken");
-        return Err(Invalid::new(field, found));
+        let problem = format!("holds {entries} entries: at most {VIEW_ENTRIES_MAX} are taken");
+        return Err(InvalidField::new(field, problem));
     }
     let changed = changed.into_iter().map(<(K, V)>::try_from);
     let removed = removed.iter().map(|removed| id(removed, "removed"));
-    Ok(Parts {
-        changed: changed.collect::<Result<_, _>>().at(field)?,
-        removed: removed.collect::<Result<_, _>>().at(field)?,
+    Ok(MapDiff {
+        changed: changed.collect::<Result<_, _>>().in_field(field)?,
+        removed: removed.collect::<Result<_, _>>().in_field(field)?,
     })
 }
 
@@ -76,7 +76,7 @@ impl From<&Overlay> for wire::Overlay {
     fn from(overlay: &Overlay) -> Self {
         Self {
             subnet: overlay.subnet.to_string(),
-            identifier: overlay.identifier,
+            identifier: overlay.vni,
             port: overlay.port.into(),
             prefix: overlay
                 .prefix
@@ -88,11 +88,11 @@ impl From<&Overlay> for wire::Overlay {
 }
 
 impl TryFrom<wire::Overlay> for Overlay {
-    type Error = Invalid;
-    fn try_from(overlay: wire::Overlay) -> Result<Self, Invalid> {
+    type Error = InvalidField;
+    fn try_from(overlay: wire::Overlay) -> Result<Self, InvalidField> {
         Ok(Self {
             subnet: checks::subnet(&overlay.subnet, "subnet")?,
-            identifier: overlay.identifier,
+            vni: overlay.identifier,
             port: port(overlay.port, "port")?,
             prefix: checks::prefix(&overlay.prefix, "prefix")?,
         })
@@ -107,16 +107,16 @@ impl From<(&NodeId, &Peer)> for wire::Peer {
             host: peer.host.to_string(),
             name: peer.name.clone(),
             key: peer.key.map(|key| key.to_string()).unwrap_or_default(),
-            ipv6: checks::host_ipv6_sent(peer.ipv6.as_ref()),
+            ipv6: checks::host_ipv6_to_wire(peer.ipv6.as_ref()),
         }
     }
 }
 
 impl TryFrom<wire::Peer> for (NodeId, Peer) {
-    type Error = Invalid;
-    fn try_from(peer: wire::Peer) -> Result<Self, Invalid> {
+    type Error = InvalidField;
+    fn try_from(peer: wire::Peer) -> Result<Self, InvalidField> {
         let number = u16::try_from(peer.number).unwrap_or_default();
-        let number = OverlayNumber::new(number).map_err(|error| Invalid::new("number", error.to_string()))?;
+        let number = OverlayNumber::new(number).map_err(|error| InvalidField::new("number", error.to_string()))?;
         let node = id(&peer.node, "node")?;
         Ok((
             node,
@@ -124,28 +124,28 @@ impl TryFrom<wire::Peer> for (NodeId, Peer) {
                 number,
                 host: ipv4(&peer.host, "host")?,
                 name: checks::name(peer.name, HOSTNAME_MAX, "name")?,
-                key: checks::tunnel_key(&peer.key, "key")?,
+                key: checks::wireguard_key(&peer.key, "key")?,
                 ipv6: checks::host_ipv6(peer.ipv6, "ipv6")?,
             },
         ))
     }
 }
 
-impl From<(&NetworkId, &Network)> for wire::NetworkSeen {
-    fn from((of, network): (&NetworkId, &Network)) -> Self {
+impl From<(&NetworkId, &ViewNetwork)> for wire::NetworkSeen {
+    fn from((key, network): (&NetworkId, &ViewNetwork)) -> Self {
         let block = |(node, subnet): (&NodeId, &Subnet)| wire::BlockSeen {
             node: node.to_string(),
             subnet: subnet.to_string(),
         };
         Self {
-            id: of.to_string(),
+            id: key.to_string(),
             name: network.name.clone(),
             subnet: network.subnet.to_string(),
             blocks: network.blocks.iter().map(block).collect(),
-            closed: network.outside == Outside::Closed,
-            apart: network.inside == Inside::Apart,
+            closed: network.external_access == ExternalAccess::Blocked,
+            apart: network.isolation == Isolation::Isolated,
             attachable: network.attachable,
-            encrypted: network.secrecy == Secrecy::Encrypted,
+            encrypted: network.encryption == TrafficEncryption::Encrypted,
             prefix: network
                 .prefix
                 .as_ref()
@@ -155,36 +155,36 @@ impl From<(&NetworkId, &Network)> for wire::NetworkSeen {
     }
 }
 
-impl TryFrom<wire::NetworkSeen> for (NetworkId, Network) {
-    type Error = Invalid;
-    fn try_from(network: wire::NetworkSeen) -> Result<Self, Invalid> {
+impl TryFrom<wire::NetworkSeen> for (NetworkId, ViewNetwork) {
+    type Error = InvalidField;
+    fn try_from(network: wire::NetworkSeen) -> Result<Self, InvalidField> {
         let block = |block: wire::BlockSeen| {
             let node: NodeId = id(&block.node, "blocks.node")?;
             Ok((node, checks::subnet(&block.subnet, "blocks.subnet")?))
         };
-        let of = id(&network.id, "id")?;
-        let blocks: Result<_, Invalid> = network.blocks.into_iter().map(block).collect();
+        let key = id(&network.id, "id")?;
+        let blocks: Result<_, InvalidField> = network.blocks.into_iter().map(block).collect();
         Ok((
-            of,
-            Network {
+            key,
+            ViewNetwork {
                 name: network.name,
                 subnet: checks::subnet(&network.subnet, "subnet")?,
                 blocks: blocks?,
-                outside: if network.closed {
-                    Outside::Closed
+                external_access: if network.closed {
+                    ExternalAccess::Blocked
                 } else {
-                    Outside::Reachable
+                    ExternalAccess::Allowed
                 },
-                inside: if network.apart {
-                    Inside::Apart
+                isolation: if network.apart {
+                    Isolation::Isolated
                 } else {
-                    Inside::Together
+                    Isolation::Connected
                 },
                 attachable: network.attachable,
-                secrecy: if network.encrypted {
-                    Secrecy::Encrypted
+                encryption: if network.encrypted {
+                    TrafficEncryption::Encrypted
                 } else {
-                    Secrecy::Open
+                    TrafficEncryption::Plaintext
                 },
                 prefix: checks::prefix(&network.prefix, "prefix")?,
             },
@@ -192,26 +192,26 @@ impl TryFrom<wire::NetworkSeen> for (NetworkId, Network) {
     }
 }
 
-impl From<(&ServiceId, &Service)> for wire::ServiceSeen {
-    fn from((of, service): (&ServiceId, &Service)) -> Self {
+impl From<(&ServiceId, &ViewService)> for wire::ServiceSeen {
+    fn from((key, service): (&ServiceId, &ViewService)) -> Self {
         Self {
-            id: of.to_string(),
+            id: key.to_string(),
             name: service.name.clone(),
             mode: wire::EndpointMode::from(service.mode).into(),
-            on: on_networks(&service.addresses, &service.aliases),
+            on: attachments_to_wire(&service.addresses, &service.aliases),
             ports: service.ports.iter().map(Into::into).collect(),
         }
     }
 }
 
-impl TryFrom<wire::ServiceSeen> for (ServiceId, Service) {
-    type Error = Invalid;
-    fn try_from(service: wire::ServiceSeen) -> Result<Self, Invalid> {
-        let (addresses, aliases) = from_networks(service.on).at("on")?;
-        let of = id(&service.id, "id")?;
+impl TryFrom<wire::ServiceSeen> for (ServiceId, ViewService) {
+    type Error = InvalidField;
+    fn try_from(service: wire::ServiceSeen) -> Result<Self, InvalidField> {
+        let (addresses, aliases) = attachments_from_wire(service.on).in_field("on")?;
+        let key = id(&service.id, "id")?;
         Ok((
-            of,
-            Service {
+            key,
+            ViewService {
                 name: service.name,
                 mode: enumeration::<wire::EndpointMode, EndpointMode>(service.mode, "mode")?,
                 addresses,
@@ -229,7 +229,7 @@ impl From<(&TaskId, &Endpoint)> for wire::Endpoint {
             service: endpoint.service.to_string(),
             slot: endpoint.slot,
             node: endpoint.node.to_string(),
-            on: on_networks(&endpoint.addresses, &endpoint.aliases),
+            on: attachments_to_wire(&endpoint.addresses, &endpoint.aliases),
             mesh: endpoint.mesh.map(|network| network.to_string()),
             ready: endpoint.state == EndpointState::Ready,
             names: endpoint.names.clone(),
@@ -238,9 +238,9 @@ impl From<(&TaskId, &Endpoint)> for wire::Endpoint {
 }
 
 impl TryFrom<wire::Endpoint> for (TaskId, Endpoint) {
-    type Error = Invalid;
-    fn try_from(endpoint: wire::Endpoint) -> Result<Self, Invalid> {
-        let (addresses, aliases) = from_networks(endpoint.on).at("on")?;
+    type Error = InvalidField;
+    fn try_from(endpoint: wire::Endpoint) -> Result<Self, InvalidField> {
+        let (addresses, aliases) = attachments_from_wire(endpoint.on).in_field("on")?;
         let task = id(&endpoint.task, "task")?;
         Ok((
             task,
@@ -251,11 +251,11 @@ impl TryFrom<wire::Endpoint> for (TaskId, Endpoint) {
                 addresses,
                 aliases,
                 mesh: optional_id(endpoint.mesh, "mesh")?,
-                names: super::checks::texts(endpoint.names, "names")?,
+                names: super::checks::strings(endpoint.names, "names")?,
                 state: if endpoint.ready {
                     EndpointState::Ready
                 } else {
-                    EndpointState::Aside
+                    EndpointState::NotReady
                 },
             },
         ))
@@ -266,31 +266,31 @@ type Addresses = BTreeMap<NetworkId, Ipv4Addr>;
 type Aliases = BTreeMap<NetworkId, Vec<String>>;
 
 /// Merges addresses and aliases into one entry for each network that appears in either map.
-fn on_networks(addresses: &Addresses, aliases: &Aliases) -> Vec<wire::OnNetwork> {
-    let mut on: BTreeMap<NetworkId, wire::OnNetwork> = BTreeMap::new();
+fn attachments_to_wire(addresses: &Addresses, aliases: &Aliases) -> Vec<wire::OnNetwork> {
+    let mut attachments: BTreeMap<NetworkId, wire::OnNetwork> = BTreeMap::new();
     let entry = |network: &NetworkId| wire::OnNetwork {
         network: network.to_string(),
         ..wire::OnNetwork::default()
     };
     for (network, address) in addresses {
-        on.entry(*network).or_insert_with(|| entry(network)).address = Some(address.to_string());
+        attachments.entry(*network).or_insert_with(|| entry(network)).address = Some(address.to_string());
     }
     for (network, names) in aliases {
-        on.entry(*network).or_insert_with(|| entry(network)).names =
+        attachments.entry(*network).or_insert_with(|| entry(network)).names =
             Some(wire::Names { names: names.clone() });
     }
-    on.into_values().collect()
+    attachments.into_values().collect()
 }
 
-fn from_networks(on: Vec<wire::OnNetwork>) -> Result<(Addresses, Aliases), Invalid> {
+fn attachments_from_wire(attachments: Vec<wire::OnNetwork>) -> Result<(Addresses, Aliases), InvalidField> {
     let (mut addresses, mut aliases) = (Addresses::new(), Aliases::new());
-    for one in on {
-        let network = id(&one.network, "network")?;
-        if let Some(address) = one.address {
+    for item in attachments {
+        let network = id(&item.network, "network")?;
+        if let Some(address) = item.address {
             addresses.insert(network, ipv4(&address, "address")?);
         }
-        if let Some(names) = one.names {
-            aliases.insert(network, texts(names.names, "names")?);
+        if let Some(names) = item.names {
+            aliases.insert(network, strings(names.names, "names")?);
         }
     }
     Ok((addresses, aliases))

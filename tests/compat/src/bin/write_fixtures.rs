@@ -5,11 +5,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result};
-use shoal_agent::store::{Saved, Store};
+use shoal_agent::store::{PersistedState, StateStore};
 use shoal_compat::fixtures::{self, Entry, Log, Snapshot, SnapshotLayout, StoredTypes};
 use shoal_compat::sampler::Sampler;
 use shoal_compat::{interface, manager_dir};
-use shoal_core::service::content_digest;
+use shoal_core::service::template_digest;
 use shoal_core::state::{Change, FORMAT, LEVEL, Object, Proposal, State};
 use shoal_manager::raft::RaftConfig;
 
@@ -82,7 +82,7 @@ fn snapshot() -> Result<Snapshot> {
     rmp_serde::encode::write(&mut bytes, &whole)?;
     let state = State::from_snapshot(&bytes)?;
     let digest = |object| match object {
-        Object::Revision(revision) => Some(content_digest(&revision.template)),
+        Object::Revision(revision) => Some(template_digest(&revision.template)),
         _ => None,
     };
     Ok(Snapshot {
@@ -94,8 +94,8 @@ fn snapshot() -> Result<Snapshot> {
 
 fn agent_stores() -> Result<Vec<Vec<u8>>> {
     let directory = tempfile::tempdir()?;
-    let file = |saved: Saved| {
-        Store::new(directory.path()).save(&saved)?;
+    let file = |saved: PersistedState| {
+        StateStore::new(directory.path()).save(&saved)?;
         Ok(fs::read(directory.path().join("agent.state"))?)
     };
     Sampler::new(3).cover().into_iter().map(file).collect()

@@ -107,12 +107,12 @@ fn unreadable(old: &DescriptorPool, message: &DynamicMessage) -> Vec<String> {
     let released = old
         .get_message_by_name(message.descriptor().full_name())
         .expect("a released message");
-    let mut found = Vec::new();
+    let mut rejected = Vec::new();
     for (field, value) in message.fields() {
         let Some(known) = released.get_field(field.number()) else {
             let is_in_old_oneof =
                 oneof_of(&field).is_some_and(|name| released.oneofs().any(|oneof| oneof.name() == name));
-            found.extend(is_in_old_oneof.then(|| field.full_name().to_owned()));
+            rejected.extend(is_in_old_oneof.then(|| field.full_name().to_owned()));
             continue;
         };
         let values: Vec<&Value> = match value {
@@ -122,15 +122,15 @@ fn unreadable(old: &DescriptorPool, message: &DynamicMessage) -> Vec<String> {
         };
         for value in values {
             match (value, known.kind().as_enum()) {
-                (Value::Message(nested), _) => found.extend(unreadable(old, nested)),
+                (Value::Message(nested), _) => rejected.extend(unreadable(old, nested)),
                 (Value::EnumNumber(number), Some(values)) if values.get_value(*number).is_none() => {
-                    found.push(format!("value {number} of {}", field.full_name()));
+                    rejected.push(format!("value {number} of {}", field.full_name()));
                 }
                 _ => {}
             }
         }
     }
-    found
+    rejected
 }
 
 #[test]
@@ -155,8 +155,8 @@ fn every_object_is_sent_in_a_form_that_old_peers_can_read() -> Result<()> {
                 Object::Slot(_) | Object::Registry(_) => continue,
             };
             let descriptor = new.get_message_by_name(&name).expect("a current message");
-            let found = unreadable(&old, &DynamicMessage::decode(descriptor, bytes.as_slice())?);
-            assert!(found.is_empty(), "{} cannot read {found:?}", release.version);
+            let rejected = unreadable(&old, &DynamicMessage::decode(descriptor, bytes.as_slice())?);
+            assert!(rejected.is_empty(), "{} cannot read {rejected:?}", release.version);
         }
     }
     Ok(())

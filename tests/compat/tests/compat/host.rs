@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use clap::Parser as _;
-use shoal_agent::store::Store;
+use shoal_agent::store::StateStore;
 use shoal_compat::manager_dir;
 use shoal_manager::config::{self, Cli};
 use shoal_manager::raft::RaftConfig;
 use shoal_manager::{autolock, daemon};
-use shoal_proto::identity::{Folder, Role, dial_local};
+use shoal_proto::identity::{IdentityDir, Role, dial_local};
 use shoal_proto::service::ServiceSpec;
 use shoal_proto::task::TaskState;
 use shoal_proto::wire::control_client::ControlClient;
@@ -54,7 +54,7 @@ async fn a_plain_manager_directory_holds_the_same_state() -> Result<()> {
             &fs::read(data.join("expected-state"))?,
         );
         assert_eq!(state.services().count(), 4);
-        let identity = Folder::new(data.join("identity"));
+        let identity = IdentityDir::new(data.join("identity"));
         for role in [Role::Manager, Role::Worker] {
             let credentials = identity.credentials(role)?.context("no credentials")?;
             assert_eq!(
@@ -76,8 +76,8 @@ async fn an_autolocked_manager_directory_opens_only_with_its_key() -> Result<()>
         let key = fs::read_to_string(data.join("unlock-key"))?.trim().parse()?;
         let keys = autolock::private_keys(&config.dir, &key)?;
         assert!(
-            Folder::new(data.join("identity"))
-                .credentials_with(Role::Manager, keys)?
+            IdentityDir::new(data.join("identity"))
+                .credentials_with_keys(Role::Manager, keys)?
                 .is_some()
         );
         config.unlock = Some(key);
@@ -96,7 +96,7 @@ fn an_agent_store_holds_the_same_tasks() -> Result<()> {
     for release in &RELEASES {
         let host = unpack(release)?;
         let directory = host.path().join("plain/agent");
-        let (store, file) = (Store::new(&directory), fs::read(directory.join("agent.state"))?);
+        let (store, file) = (StateStore::new(&directory), fs::read(directory.join("agent.state"))?);
         let saved = store.load()?;
         let running = saved
             .records
@@ -117,7 +117,7 @@ fn an_agent_store_holds_the_same_tasks() -> Result<()> {
 fn a_context_holds_its_manager_and_its_certificate() -> Result<()> {
     for release in &RELEASES {
         let host = unpack(release)?;
-        let contexts = shoal_ctl::context::Contexts::in_dir(&host.path().join("contexts"));
+        let contexts = shoal_ctl::context::ContextStore::in_dir(&host.path().join("contexts"));
         assert_eq!(contexts.current().as_deref(), Some("sample"));
         let folder = contexts.folder("sample")?;
         let membership = folder.membership(None)?.context("no membership")?;
@@ -133,9 +133,9 @@ fn a_volume_archive_passes_its_checksum_and_holds_its_file() -> Result<()> {
     for release in &RELEASES {
         let host = unpack(release)?;
         let archive = host.path().join("volume.tar.gz");
-        let mut check = backup::Check::default();
-        check.add(&fs::read(&archive)?);
-        check.end()?;
+        let mut check = backup::BackupVerifier::default();
+        check.update(&fs::read(&archive)?);
+        check.finish()?;
         assert_eq!(
             tar(&["--to-stdout", "--wildcards", "*rows"], &archive)?,
             b"sample-row\n"

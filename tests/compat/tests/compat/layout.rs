@@ -24,7 +24,7 @@ fn differences(old: &StoredTypes, new: &StoredTypes, declared: &[&Addition]) -> 
         .zip(&new.roots)
         .map(|(old, new)| (&**old, &**new))
         .collect();
-    let (mut compared, mut found) = (BTreeSet::new(), Vec::new());
+    let (mut compared, mut changes) = (BTreeSet::new(), Vec::new());
     while let Some(pair) = pending.pop() {
         if !compared.insert(pair) {
             continue;
@@ -40,10 +40,10 @@ fn differences(old: &StoredTypes, new: &StoredTypes, declared: &[&Addition]) -> 
             .iter()
             .skip(old.members.len())
             .filter(|(member, _)| !is_declared(member));
-        found.extend(added.map(|(member, _)| format!("{}.{member} is not listed in ADDITIONS", new.name)));
+        changes.extend(added.map(|(member, _)| format!("{}.{member} is not listed in ADDITIONS", new.name)));
         for (position, (member, old_type)) in old.members.iter().enumerate() {
             let Some((_, new_type)) = new.members.get(position).filter(|(name, _)| name == member) else {
-                found.push(format!("{}.{member} was removed, renamed or moved", new.name));
+                changes.push(format!("{}.{member} was removed, renamed or moved", new.name));
                 continue;
             };
             let (old_type, new_type) = (
@@ -53,24 +53,24 @@ fn differences(old: &StoredTypes, new: &StoredTypes, declared: &[&Addition]) -> 
             if without_paths(old_type) == without_paths(new_type) {
                 pending.extend(paths(old_type).zip(paths(new_type)));
             } else {
-                found.push(format!(
+                changes.push(format!(
                     "{}.{member} changed its type from `{old_type}` to `{new_type}`",
                     new.name
                 ));
             }
         }
     }
-    found
+    changes
 }
 
-fn paths(words: &str) -> impl Iterator<Item = &str> {
-    words.split(' ').filter_map(|word| word.strip_prefix('@'))
+fn paths(type_tokens: &str) -> impl Iterator<Item = &str> {
+    type_tokens.split(' ').filter_map(|token| token.strip_prefix('@'))
 }
 
-fn without_paths(words: &str) -> Vec<&str> {
-    words
+fn without_paths(type_tokens: &str) -> Vec<&str> {
+    type_tokens
         .split(' ')
-        .map(|word| if word.starts_with('@') { "@" } else { word })
+        .map(|token| if token.starts_with('@') { "@" } else { token })
         .collect()
 }
 
@@ -81,8 +81,8 @@ fn stored_types_change_only_by_declared_additions() {
             .iter()
             .filter(|added| added.level > release.level)
             .collect();
-        let found = differences(&stored_types(release), &StoredTypes::current(), &declared);
-        assert!(found.is_empty(), "since {}: {found:#?}", release.version);
+        let changes = differences(&stored_types(release), &StoredTypes::current(), &declared);
+        assert!(changes.is_empty(), "since {}: {changes:#?}", release.version);
     }
 }
 

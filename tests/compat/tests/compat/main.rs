@@ -35,8 +35,8 @@ impl Release {
 /// Asserts that the bytes are equal. On failure, prints the context of the first difference, in which
 /// MessagePack's names and strings are readable.
 #[track_caller]
-fn assert_same_bytes(what: &str, found: &[u8], expected: &[u8]) {
-    let same = found
+fn assert_same_bytes(label: &str, actual: &[u8], expected: &[u8]) {
+    let same = actual
         .iter()
         .zip(expected)
         .take_while(|(one, other)| one == other)
@@ -47,9 +47,9 @@ fn assert_same_bytes(what: &str, found: &[u8], expected: &[u8]) {
             .to_string()
     };
     assert!(
-        found == expected,
-        "{what} differs at byte {same}\n   found: {}\nexpected: {}",
-        around(found),
+        actual == expected,
+        "{label} differs at byte {same}\n   found: {}\nexpected: {}",
+        around(actual),
         around(expected)
     );
 }

@@ -3,9 +3,9 @@
 
 use anyhow::Result;
 use serde::Serialize;
-use shoal_agent::store::Store;
+use shoal_agent::store::StateStore;
 use shoal_compat::fixtures::{self, Log, Snapshot};
-use shoal_core::service::content_digest;
+use shoal_core::service::template_digest;
 use shoal_core::state::{Object, Proposal, State};
 use shoal_proto::level::{self, Layout};
 
@@ -68,7 +68,7 @@ fn task_templates_keep_their_digests() -> Result<()> {
     for release in &RELEASES {
         let snapshot: Snapshot = fixtures::read(&release.path("snapshot.msgpack.gz"))?;
         let digest = |object| match object {
-            Object::Revision(revision) => Some(content_digest(&revision.template)),
+            Object::Revision(revision) => Some(template_digest(&revision.template)),
             _ => None,
         };
         let digests: Vec<_> = State::from_snapshot(&snapshot.bytes)?
@@ -84,7 +84,7 @@ fn task_templates_keep_their_digests() -> Result<()> {
 #[test]
 fn agent_stores_keep_their_values_and_their_bytes() -> Result<()> {
     let directory = tempfile::tempdir()?;
-    let (store, path) = (Store::new(directory.path()), directory.path().join("agent.state"));
+    let (store, path) = (StateStore::new(directory.path()), directory.path().join("agent.state"));
     for release in &RELEASES {
         for file in fixtures::read::<Vec<Vec<u8>>>(&release.path("agent-stores.msgpack.gz"))? {
             std::fs::write(&path, &file)?;

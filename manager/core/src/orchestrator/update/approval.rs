@@ -4,45 +4,45 @@ use shoal_proto::reason::Reason;
 use shoal_proto::update::{Approval, PauseAfter, Rollout, RolloutState};
 
 use super::super::draft::Draft;
-use super::super::slot::Facts;
-use super::{Round, is_replacement};
+use super::super::slot::SlotTasks;
+use super::{RolloutProgress, is_update_replacement};
 
-impl Round<'_, '_> {
+impl RolloutProgress<'_, '_> {
     /// Returns whether the approved batch has started and further slots are outdated, so that the next batch
     /// needs approval.
     pub(super) fn needs_approval(&self, draft: &Draft<'_>) -> bool {
-        let Some(rollout) = self.scope.rolling().filter(|_| !self.dirty.is_empty()) else {
+        let Some(rollout) = self.scope.running_rollout().filter(|_| !self.outdated.is_empty()) else {
             return false;
         };
         let since = match (self.scope.policy().pause_after, rollout.approval) {
-            (PauseAfter::Never, _) | (PauseAfter::FirstBatch, Approval::Given(_)) => return false,
-            (_, Approval::Given(at)) => at.max(rollout.started_at),
-            (_, Approval::NotAsked | Approval::Awaited) => rollout.started_at,
+            (PauseAfter::Never, _) | (PauseAfter::FirstBatch, Approval::Approved(_)) => return false,
+            (_, Approval::Approved(at)) => at.max(rollout.started_at),
+            (_, Approval::NotRequested | Approval::Pending) => rollout.started_at,
         };
-        let has_begun = |facts: &Facts<'_>| {
-            let slot = draft.slot(self.scope.service.id, facts.key);
-            let mut fresh = facts.all.iter().filter(|task| task.meta.created_at >= since);
+        let has_begun = |slot_tasks: &SlotTasks<'_>| {
+            let slot = draft.slot(self.scope.service.id, slot_tasks.key);
+            let mut fresh = slot_tasks.all.iter().filter(|task| task.meta.created_at >= since);
             slot.and_then(|slot| slot.update_failed_at) >= Some(since)
-                || fresh.any(|task| is_replacement(task) && self.scope.is_current(task))
+                || fresh.any(|task| is_update_replacement(task) && self.scope.is_up_to_date(task))
         };
         self.slots.values().any(has_begun)
     }
 
     /// Pauses the rollout once the batch is running and has passed the monitoring period. Until then, its
     /// failures count as usual.
-    pub(super) fn ask_for_approval(&self, draft: &mut Draft<'_>, rollout: &mut Rollout) {
+    pub(super) fn pause_for_approval(&self, draft: &mut Draft<'_>, rollout: &mut Rollout) {
         if self.in_progress > 0 {
             return;
         }
-        if let Some(until) = self.watched_until.filter(|until| *until > draft.now) {
+        if let Some(until) = self.monitored_until.filter(|until| *until > draft.now) {
             return draft.wake_by(until);
         }
-        let (left, all, name) = (self.dirty.len(), self.slots.len(), &self.scope.service.name);
-        let words =
-            format!("{left} of {all} tasks wait for `shoal service update --resume {name}`, or --abort");
-        rollout.reason_before_pause = rollout.reason.replace(Reason::Operator(words));
+        let (left, total, name) = (self.outdated.len(), self.slots.len(), &self.scope.service.name);
+        let message =
+            format!("{left} of {total} tasks wait for `shoal service update --resume {name}`, or --abort");
+        rollout.reason_before_pause = rollout.reason.replace(Reason::Operator(message));
         rollout.state = RolloutState::Paused;
-        rollout.approval = Approval::Awaited;
+        rollout.approval = Approval::Pending;
         rollout.ended_at = Some(draft.now);
         // The delay between batches runs during the pause.
         rollout.batch_done_at = Some(draft.now);

@@ -9,91 +9,91 @@ use shoal_proto::time::Timestamp;
 
 use super::super::depends;
 use super::super::draft::Draft;
-use super::super::slot::{Facts, is_open};
-use super::Round;
-use crate::why::span;
+use super::super::slot::{SlotTasks, is_unfinished};
+use super::RolloutProgress;
+use crate::why::duration;
 
-impl<'a> Round<'_, 'a> {
+impl<'a> RolloutProgress<'_, 'a> {
     /// Returns whether the slot has missed its deadline. Records the slot if so, and otherwise records the
     /// deadline for a wake-up.
-    pub(super) fn is_late(&mut self, facts: &Facts<'a>, draft: &Draft<'_>) -> bool {
-        let Some(at) = self.deadline(facts, draft) else {
+    pub(super) fn check_deadline(&mut self, slot_tasks: &SlotTasks<'a>, draft: &Draft<'_>) -> bool {
+        let Some(at) = self.deadline(slot_tasks, draft) else {
             return false;
         };
         if at <= draft.now {
-            self.late.push(facts.key);
+            self.overdue.push(slot_tasks.key);
             return true;
         }
-        self.late_at = Some(self.late_at.map_or(at, |earlier| earlier.min(at)));
+        self.next_deadline = Some(self.next_deadline.map_or(at, |earlier| earlier.min(at)));
         false
     }
 
     /// Returns the time by which the slot's new task must be running. Returns `None` if no deadline applies,
     /// or while a dependency or `min_available` holds the task back.
-    fn deadline(&self, facts: &Facts<'a>, draft: &Draft<'_>) -> Option<Timestamp> {
-        let rollout = self.scope.rolling()?;
-        let time_ms = Some(self.scope.policy().progress_deadline_ms).filter(|ms| *ms > 0)?;
-        let task = self.coming(facts)?;
-        let held = depends::holds(self.scope.state, self.scope.service.id, task.plan.revision);
-        if held || stays_needed(facts).is_some() {
+    fn deadline(&self, slot_tasks: &SlotTasks<'a>, draft: &Draft<'_>) -> Option<Timestamp> {
+        let rollout = self.scope.running_rollout()?;
+        let deadline_ms = Some(self.scope.policy().progress_deadline_ms).filter(|ms| *ms > 0)?;
+        let task = self.starting_task(slot_tasks)?;
+        let held = depends::blocks_revision(self.scope.state, self.scope.service.id, task.plan.revision);
+        if held || min_available_wait(slot_tasks).is_some() {
             return None;
         }
         let before = task.plan.replaces();
         let before = before.and_then(|(before, _)| self.scope.state.task(before));
-        let begins = [
+        let start_times = [
             Some(task.meta.created_at),
             Some(rollout.started_at),
             rollout.resumed_at,
             task.plan.start_after().map(|(since, delay_ms)| since + delay_ms),
             // The time that the old task takes to stop does not count.
-            self.leaves_until(facts),
+            self.old_task_deadline(slot_tasks),
             before
-                .filter(|before| !is_open(before))
+                .filter(|before| !is_unfinished(before))
                 .map(|before| before.status.since),
-            moved_at(draft, task),
+            last_progress_at(draft, task),
         ];
-        Some(begins.into_iter().flatten().max()? + time_ms)
+        Some(start_times.into_iter().flatten().max()? + deadline_ms)
     }
 
     /// Returns the slot's up-to-date replacement task if it has yet to start and is not on a lost node.
-    fn coming(&self, facts: &Facts<'a>) -> Option<&'a Task> {
-        let newest = facts.next.or(facts.main)?;
-        let comes = is_open(newest) && newest.status.running_since.is_none();
-        let wanted = comes && newest.plan.replaces.is_some() && self.scope.is_current(newest);
-        (wanted && !self.on_lost_node(newest)).then_some(newest)
+    fn starting_task(&self, slot_tasks: &SlotTasks<'a>) -> Option<&'a Task> {
+        let newest = slot_tasks.next.or(slot_tasks.main)?;
+        let is_starting = is_unfinished(newest) && newest.status.running_since.is_none();
+        let is_new_task = is_starting && newest.plan.replaces.is_some() && self.scope.is_up_to_date(newest);
+        (is_new_task && !self.on_lost_node(newest)).then_some(newest)
     }
 
     /// Returns an error message for the first slot that missed its deadline.
-    pub(super) fn late_words(&self, draft: &Draft<'_>) -> Option<String> {
-        let facts = self.slots.get(self.late.first()?)?;
-        let task = self.coming(facts)?;
-        let heard = draft.seen.and_then(|seen| seen.progress(task.id));
-        let heard = heard
-            .map(|heard| heard.message.clone())
-            .filter(|said| !said.is_empty());
+    pub(super) fn deadline_error(&self, draft: &Draft<'_>) -> Option<String> {
+        let slot_tasks = self.slots.get(self.overdue.first()?)?;
+        let task = self.starting_task(slot_tasks)?;
+        let progress = draft.seen.and_then(|seen| seen.progress(task.id));
+        let progress = progress
+            .map(|progress| progress.message.clone())
+            .filter(|message| !message.is_empty());
         let pending = task.plan.pending.as_deref().map(ToString::to_string);
-        let why = pending
-            .or(heard)
+        let reason = pending
+            .or(progress)
             .unwrap_or_else(|| match task.status.message.as_str() {
                 "" => format!("it is {}", task.status.state),
-                said => said.to_owned(),
+                message => message.to_owned(),
             });
-        let time = span(self.scope.policy().progress_deadline_ms);
-        Some(format!("no progress for {time}: {why}"))
+        let time = duration(self.scope.policy().progress_deadline_ms);
+        Some(format!("no progress for {time}: {reason}"))
     }
 }
 
 /// Returns the pending reason if `min_available` keeps the old task running although its replacement is
 /// ready. That delay does not count against the replacement.
-pub(super) fn stays_needed<'f>(facts: &Facts<'f>) -> Option<&'f Reason> {
-    let pending = facts.main?.plan.pending.as_deref();
-    pending.filter(|why| facts.next.is_some() && matches!(why, Reason::MinAvailable { .. }))
+pub(super) fn min_available_wait<'f>(slot_tasks: &SlotTasks<'f>) -> Option<&'f Reason> {
+    let pending = slot_tasks.main?.plan.pending.as_deref();
+    pending.filter(|reason| slot_tasks.next.is_some() && matches!(reason, Reason::MinAvailable { .. }))
 }
 
 /// Returns the time of the agent's last progress report for an assigned task. Reports are kept only in
 /// memory, so the result is never earlier than the start of this leader's term.
-fn moved_at(draft: &Draft<'_>, task: &Task) -> Option<Timestamp> {
+fn last_progress_at(draft: &Draft<'_>, task: &Task) -> Option<Timestamp> {
     let seen = draft.seen.filter(|_| task.plan.node.is_some())?;
-    let heard = seen.progress(task.id).map(|progress| progress.moved_at);
-    heard.max(Some(seen.led_since()))
+    let progress = seen.progress(task.id).map(|progress| progress.changed_at);
+    progress.max(Some(seen.leader_since()))
 }

@@ -7,47 +7,47 @@ use shoal_proto::id::RevisionId;
 use shoal_proto::reason::Reason;
 use shoal_proto::service::{Revision, Service, TaskTemplate};
 use shoal_proto::task::Fault;
-use shoal_proto::update::{Approval, Direction, FailureAction, Rollout, RolloutState};
+use shoal_proto::update::{Approval, RolloutDirection, FailureAction, Rollout, RolloutState};
 
 use super::super::draft::Draft;
 use super::super::restart;
-use super::super::scope::Scope;
-use super::super::slot::is_open;
-use super::Round;
-use crate::service::content_digest;
-use crate::service::resolve::put_on_ingress;
+use super::super::scope::ServiceContext;
+use super::super::slot::is_unfinished;
+use super::RolloutProgress;
+use crate::service::template_digest;
+use crate::service::resolve::update_ingress_attachment;
 
 /// 100% in parts per million, the unit of `max_failure_ratio_ppm`.
 const WHOLE_PPM: u64 = 1_000_000;
 
-impl Round<'_, '_> {
+impl RolloutProgress<'_, '_> {
     pub(super) fn too_many_failures(&self) -> bool {
         let accepted = u64::from(self.scope.policy().max_failure_ratio_ppm) * self.slots.len() as u64;
         self.failed.len() as u64 * WHOLE_PPM > accepted
     }
 
     /// Applies the failure action and returns the changed service, or `None` if the action is to continue.
-    pub(super) fn act_on_failures(&self, draft: &mut Draft<'_>, rollout: &Rollout) -> Option<Service> {
+    pub(super) fn apply_failure_action(&self, draft: &mut Draft<'_>, rollout: &Rollout) -> Option<Service> {
         let mut service = Service::clone(self.scope.service);
         let reason = Reason::TooManyFailures {
             failed: self.failed.len() as u64,
             total: self.slots.len() as u64,
-            last: self.last_words(draft),
+            last: self.last_error(draft),
         };
-        let back = match (self.scope.policy().failure_action, rollout.direction) {
+        let rollback = match (self.scope.policy().failure_action, rollout.direction) {
             (FailureAction::Continue, _) => return None,
-            (FailureAction::Rollback, Direction::Update) => turn_back(draft, self.scope, rollout, &reason),
+            (FailureAction::Rollback, RolloutDirection::Update) => start_rollback(draft, self.scope, rollout, &reason),
             // A failed rollback pauses instead of starting another rollback.
-            (FailureAction::Rollback, Direction::Rollback) | (FailureAction::Pause, _) => None,
+            (FailureAction::Rollback, RolloutDirection::Rollback) | (FailureAction::Pause, _) => None,
         };
-        if let Some(back) = back {
+        if let Some(rollback) = rollback {
             // The failed revision does not become `previous_revision`, so a later rollback never returns to
             // it.
-            let same = |id: &RevisionId| content_of(draft, *id) == content_of(draft, back.to);
+            let same = |id: &RevisionId| digest_of(draft, *id) == digest_of(draft, rollback.to);
             service.previous_revision = service.previous_revision.filter(|id| !same(id));
-            service.revision = back.to;
+            service.revision = rollback.to;
             service.last_revision_number += 1;
-            service.rollout = Some(back);
+            service.rollout = Some(rollback);
             return Some(service);
         }
         service.rollout = Some(Rollout {
@@ -61,40 +61,40 @@ impl Round<'_, '_> {
     }
 
     /// Returns the exit reason of the most recently failed task, or else the progress deadline error.
-    fn last_words(&self, draft: &Draft<'_>) -> String {
+    fn last_error(&self, draft: &Draft<'_>) -> String {
         let tasks = self
             .failed
             .iter()
             .filter_map(|key| self.slots.get(key))
-            .flat_map(|facts| &facts.all);
-        let failed = tasks.filter(|task| self.scope.is_current(task) && task.status.fault == Fault::Own);
+            .flat_map(|slot_tasks| &slot_tasks.all);
+        let failed = tasks.filter(|task| self.scope.is_up_to_date(task) && task.status.fault == Fault::Own);
         let last = failed
-            .filter(|task| !is_open(task))
+            .filter(|task| !is_unfinished(task))
             .max_by_key(|task| (task.status.since, task.id));
         last.map(|task| restart::end_reason(task).to_string())
-            .or_else(|| self.late_words(draft))
+            .or_else(|| self.deadline_error(draft))
             .unwrap_or_default()
     }
 }
 
 /// Creates a rollback to the last good revision, or else to the revision from which the rollout started.
 /// Returns `None` if neither differs from the failed template.
-fn turn_back(
+fn start_rollback(
     draft: &mut Draft<'_>,
-    scope: &Scope<'_>,
+    scope: &ServiceContext<'_>,
     rollout: &Rollout,
     reason: &Reason,
 ) -> Option<Rollout> {
     let candidates = [scope.service.good_revision, Some(rollout.from)].into_iter();
-    let others = candidates.flatten().filter(|id| !scope.is_content_wanted(*id));
+    let others = candidates.flatten().filter(|id| !scope.has_desired_template(*id));
     let mut others = others
         .filter_map(|id| draft.revision(id))
-        .map(|older| as_now(scope, &older));
+        .map(|older| with_current_ports(scope, &older));
     // After adjustment for the current ports, the older template may equal the one that failed.
-    let older = others.find(|older| older.digest != scope.wanted.digest)?;
-    let to = draft.repeat_revision(&older, scope.service.last_revision_number + 1);
+    let older = others.find(|older| older.digest != scope.desired.digest)?;
+    let to = draft.copy_revision(&older, scope.service.last_revision_number + 1);
     Some(Rollout {
-        direction: Direction::Rollback,
+        direction: RolloutDirection::Rollback,
         state: RolloutState::Running,
         from: scope.service.revision,
         to,
@@ -105,25 +105,25 @@ fn turn_back(
         reason: Some(reason.clone()),
         reason_before_pause: None,
         resumed_at: None,
-        approval: Approval::NotAsked,
+        approval: Approval::NotRequested,
         stop_first: None,
     })
 }
 
 /// Returns an older revision adjusted for the currently published ports, which determine whether it needs the
 /// ingress network.
-fn as_now(scope: &Scope<'_>, older: &Revision) -> Revision {
+fn with_current_ports(scope: &ServiceContext<'_>, older: &Revision) -> Revision {
     let mut template = TaskTemplate::clone(&older.template);
-    put_on_ingress(scope.state, &mut template, &scope.service.settings);
+    update_ingress_attachment(scope.state, &mut template, &scope.service.settings);
     let mut revision = older.clone();
     if template != *older.template {
-        revision.digest = content_digest(&template);
+        revision.digest = template_digest(&template);
         revision.template = Arc::new(template);
     }
     revision
 }
 
-fn content_of(draft: &Draft<'_>, revision: RevisionId) -> Option<Digest> {
+fn digest_of(draft: &Draft<'_>, revision: RevisionId) -> Option<Digest> {
     draft.revision(revision).map(|revision| revision.digest)
 }
 
@@ -134,7 +134,7 @@ mod tests {
     use shoal_proto::reason::Reason;
     use shoal_proto::service::{IngressPort, Protocol, Revision};
 
-    use super::{Draft, Scope, as_now, turn_back};
+    use super::{Draft, ServiceContext, with_current_ports, start_rollback};
     use crate::allocator::address::networks_of;
     use crate::allocator::subnet;
     use crate::fixture::Fixture;
@@ -143,8 +143,8 @@ mod tests {
     /// Creates a service on an internal network, and publishes a port after its revision was created.
     fn published() -> (Fixture, (ServiceId, RevisionId), NetworkId) {
         let mut fixture = Fixture::new();
-        let own = subnet::ingress(fixture.state.cluster_spec()).unwrap();
-        fixture.put(own);
+        let ingress = subnet::ingress(fixture.state.cluster_spec()).unwrap();
+        fixture.put(ingress);
         let inner = fixture.network_with("inner", "", |spec| spec.internal = true);
         let web = fixture.service_on("web", 1, &[inner]);
         fixture.edit_service(web.0, |web| {
@@ -161,35 +161,35 @@ mod tests {
     }
 
     #[test]
-    fn an_older_content_gets_the_clusters_network_where_ports_are_published_since() {
+    fn old_template_joins_ingress_if_ports_were_published_since() {
         let (fixture, web, inner) = published();
         let service = fixture.state.service(web.0).unwrap();
-        let scope = Scope::of(&fixture.state, service).unwrap();
-        let now = as_now(&scope, scope.wanted);
-        let on: Vec<_> = networks_of(&now.template).into_iter().collect();
-        assert_eq!(on, [ingress_network(), inner]);
-        assert_ne!(now.digest, scope.wanted.digest);
+        let scope = ServiceContext::new(&fixture.state, service).unwrap();
+        let adjusted = with_current_ports(&scope, scope.desired);
+        let networks: Vec<_> = networks_of(&adjusted.template).into_iter().collect();
+        assert_eq!(networks, [ingress_network(), inner]);
+        assert_ne!(adjusted.digest, scope.desired.digest);
     }
 
     #[test]
-    fn what_failed_is_no_way_back_to_itself() {
+    fn never_rolls_back_to_the_failed_template() {
         let (mut fixture, web, _) = published();
         let service = fixture.state.service(web.0).unwrap();
-        let scope = Scope::of(&fixture.state, service).unwrap();
+        let scope = ServiceContext::new(&fixture.state, service).unwrap();
         let failed = Revision {
             id: fixture.ids.revision(fixture.now),
             meta: Default::default(),
             number: 2,
-            ..as_now(&scope, scope.wanted)
+            ..with_current_ports(&scope, scope.desired)
         };
         let to = failed.id;
         fixture.put(failed);
         fixture.begin_rollout(web.0, to);
         let service = fixture.state.service(web.0).unwrap();
-        let scope = Scope::of(&fixture.state, service).unwrap();
+        let scope = ServiceContext::new(&fixture.state, service).unwrap();
         let mut ids = IdSource::from_seed(7);
         let mut draft = Draft::new(&fixture.state, &mut ids, fixture.now);
-        let back = turn_back(&mut draft, &scope, scope.rolling().unwrap(), &Reason::Updated);
-        assert_eq!(back, None);
+        let rollback = start_rollback(&mut draft, &scope, scope.running_rollout().unwrap(), &Reason::Updated);
+        assert_eq!(rollback, None);
     }
 }

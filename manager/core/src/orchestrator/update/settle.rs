@@ -6,44 +6,44 @@ use shoal_proto::task::TaskState;
 use shoal_proto::update::{Rollout, RolloutState};
 
 use super::super::draft::Draft;
-use super::deadline::stays_needed;
-use super::returns::LOOK_MS;
-use super::{Round, is_replacement};
+use super::deadline::min_available_wait;
+use super::returns::CAPACITY_POLL_MS;
+use super::{RolloutProgress, is_update_replacement};
 
-impl Round<'_, '_> {
+impl RolloutProgress<'_, '_> {
     /// Updates the rollout's failure count, reason and state, and schedules the next wake-up.
-    pub(super) fn settle(&self, draft: &mut Draft<'_>, rollout: Option<&mut Rollout>, nothing_begins: bool) {
+    pub(super) fn update_status(&self, draft: &mut Draft<'_>, rollout: Option<&mut Rollout>, no_slots_started: bool) {
         if let Some(rollout) = rollout.filter(|rollout| rollout.state == RolloutState::Running) {
             rollout.failed_slots = self.failed.len() as u64;
-            self.say_what_waits(rollout);
-            self.say_what_takes_places(draft, rollout);
-            let watching = self.watched_until.filter(|until| *until > draft.now);
-            let over = nothing_begins && self.dirty.is_empty() && self.in_progress == 0;
-            let over = over && self.retry.is_empty() && !self.lagging;
-            match watching {
-                Some(until) if over => draft.wake_by(until),
-                None if over => {
+            self.update_wait_reason(rollout);
+            self.record_stop_first_reason(draft, rollout);
+            let monitoring = self.monitored_until.filter(|until| *until > draft.now);
+            let is_done = no_slots_started && self.outdated.is_empty() && self.in_progress == 0;
+            let is_done = is_done && self.retry.is_empty() && !self.lagging;
+            match monitoring {
+                Some(until) if is_done => draft.wake_by(until),
+                None if is_done => {
                     rollout.state = RolloutState::Completed;
                     rollout.ended_at = Some(draft.now);
                 }
                 _ => {}
             }
         }
-        let place_at = self.returns.then(|| draft.now + LOOK_MS);
-        for at in [self.look_again, self.late_at, place_at].into_iter().flatten() {
+        let capacity_poll_at = self.has_fallback.then(|| draft.now + CAPACITY_POLL_MS);
+        for at in [self.stop_deadline, self.next_deadline, capacity_poll_at].into_iter().flatten() {
             draft.wake_by(at);
         }
     }
 
-    fn say_what_waits(&self, rollout: &mut Rollout) {
+    fn update_wait_reason(&self, rollout: &mut Rollout) {
         let newest = self.slots.values();
-        let newest = newest.filter_map(|facts| Some((facts, facts.next.or(facts.main)?)));
-        let mut fresh = newest.filter(|(_, task)| is_replacement(task) && self.scope.is_current(task));
-        let waits = fresh.find_map(|(facts, task)| {
+        let newest = newest.filter_map(|slot_tasks| Some((slot_tasks, slot_tasks.next.or(slot_tasks.main)?)));
+        let mut fresh = newest.filter(|(_, task)| is_update_replacement(task) && self.scope.is_up_to_date(task));
+        let wait_reason = fresh.find_map(|(slot_tasks, task)| {
             let pending = task.plan.pending.as_deref();
-            pending.or_else(|| stays_needed(facts))
+            pending.or_else(|| min_available_wait(slot_tasks))
         });
-        if waits.is_none() && self.returns {
+        if wait_reason.is_none() && self.has_fallback {
             // Keep the previous reason. The new template still does not fit, but no pending task reports that
             // during the fallback.
             return;
@@ -57,7 +57,7 @@ impl Round<'_, '_> {
                     | Reason::MinAvailable { .. }
             )
         ) {
-            rollout.reason = waits.cloned();
+            rollout.reason = wait_reason.cloned();
         }
     }
 
@@ -65,19 +65,19 @@ impl Round<'_, '_> {
     /// passed the monitoring period.
     pub(super) fn good_revision(&self, draft: &mut Draft<'_>) -> Option<RevisionId> {
         let service = self.scope.service;
-        let known = service.good_revision;
-        if known.is_some_and(|good| self.scope.is_content_wanted(good)) {
-            return known;
+        let last_good = service.good_revision;
+        if last_good.is_some_and(|good| self.scope.has_desired_template(good)) {
+            return last_good;
         }
         let monitor_ms = self.scope.policy().monitor_ms;
         let mut until = None;
-        for facts in self.slots.values() {
-            let main = facts
+        for slot_tasks in self.slots.values() {
+            let main = slot_tasks
                 .main
-                .filter(|main| facts.next.is_none() && self.scope.is_current(main));
+                .filter(|main| slot_tasks.next.is_none() && self.scope.is_up_to_date(main));
             let running = main.filter(|main| main.status.state == TaskState::Running);
             let Some(since) = running.and_then(|main| main.status.running_since) else {
-                return known;
+                return last_good;
             };
             until = until.max(Some(since + monitor_ms));
         }
@@ -86,6 +86,6 @@ impl Round<'_, '_> {
             Some(until) => draft.wake_by(until),
             None => {}
         }
-        known
+        last_good
     }
 }

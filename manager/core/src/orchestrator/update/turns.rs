@@ -5,23 +5,23 @@ use std::collections::{BTreeMap, BTreeSet};
 use shoal_proto::constraint;
 use shoal_proto::service::SlotKey;
 
-use super::super::slot::Facts;
-use super::Round;
-use crate::scheduler::spread::value_of;
+use super::super::slot::SlotTasks;
+use super::RolloutProgress;
+use crate::scheduler::spread::label_value;
 
-impl Round<'_, '_> {
+impl RolloutProgress<'_, '_> {
     /// Sorts the outdated slots: first those that are not running, then those that must leave their node.
     /// Ties alternate between zones.
-    pub(super) fn put_in_order(&mut self) {
-        let (scope, slots, turns) = (self.scope, self.slots, self.turns());
-        self.dirty.sort_by_cached_key(|key| {
-            let facts = slots.get(key);
-            let stays = facts.and_then(|facts| facts.main);
-            let stays = stays.is_some_and(|main| scope.standing(main).is_fine());
+    pub(super) fn sort_outdated(&mut self) {
+        let (scope, slots, zone_positions) = (self.scope, self.slots, self.zone_positions());
+        self.outdated.sort_by_cached_key(|key| {
+            let slot_tasks = slots.get(key);
+            let can_stay = slot_tasks.and_then(|slot_tasks| slot_tasks.main);
+            let can_stay = can_stay.is_some_and(|main| scope.task_node_state(main).is_valid());
             (
-                facts.is_some_and(Facts::is_running),
-                stays,
-                turns.get(key).copied(),
+                slot_tasks.is_some_and(SlotTasks::is_running),
+                can_stay,
+                zone_positions.get(key).copied(),
                 *key,
             )
         });
@@ -29,27 +29,27 @@ impl Round<'_, '_> {
 
     /// Returns each slot's position within its zone, counting up-to-date slots first. A zone is a value of
     /// the service's first spread preference.
-    fn turns(&self) -> BTreeMap<SlotKey, u32> {
+    fn zone_positions(&self) -> BTreeMap<SlotKey, u32> {
         let first = self
             .scope
-            .wanted
+            .desired
             .template
             .placement
             .spread
             .first()
-            .filter(|_| !self.dirty.is_empty());
-        let Some(level) = first.and_then(|text| constraint::spread(text).ok()) else {
+            .filter(|_| !self.outdated.is_empty());
+        let Some(level) = first.and_then(|text| constraint::parse_spread(text).ok()) else {
             return BTreeMap::new();
         };
-        let dirty: BTreeSet<&SlotKey> = self.dirty.iter().collect();
-        let done = self.slots.keys().filter(|key| !dirty.contains(key));
+        let outdated: BTreeSet<&SlotKey> = self.outdated.iter().collect();
+        let done = self.slots.keys().filter(|key| !outdated.contains(key));
         let mut counts = BTreeMap::new();
-        let turn = |key: &SlotKey| {
+        let position = |key: &SlotKey| {
             let node = self.scope.state.node(self.slots.get(key)?.main?.plan.node?)?;
-            let count = counts.entry(value_of(&level, node)).or_insert(0);
+            let count = counts.entry(label_value(&level, node)).or_insert(0);
             *count += 1;
             Some((*key, *count))
         };
-        done.chain(&self.dirty).filter_map(turn).collect()
+        done.chain(&self.outdated).filter_map(position).collect()
     }
 }

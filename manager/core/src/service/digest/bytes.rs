@@ -2,7 +2,7 @@
 //!
 //! Struct fields with an *empty* value are omitted: `false`, zero, `None`, an empty string or collection, a
 //! struct with only empty fields, or the first variant of an enum if it has no data. Each type has at most
-//! one empty value, so different values never share an encoding. `Some` is never empty: an empty command
+//! one empty value, so different values never share an encoding. `Remaining` is never empty: an empty command
 //! differs from the image's default command.
 
 use std::fmt::Display;
@@ -13,183 +13,183 @@ use serde::ser::{
 };
 
 /// Returns the canonical encoding of a value. Panics if the value contains a float.
-pub(super) fn of(value: &impl Serialize) -> Vec<u8> {
+pub(super) fn encode(value: &impl Serialize) -> Vec<u8> {
     let mut out = Vec::new();
     value
-        .serialize(Writer(&mut out))
+        .serialize(CanonicalEncoder(&mut out))
         .expect("plain data, written to memory");
     out
 }
 
 /// Whether a value is empty, and is therefore omitted as a struct field.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Say {
-    Nothing,
-    Something,
+enum Emptiness {
+    Empty,
+    NonEmpty,
 }
 
-impl Say {
-    fn unless(nothing: bool) -> Self {
-        if nothing { Self::Nothing } else { Self::Something }
+impl Emptiness {
+    fn empty_if(is_empty: bool) -> Self {
+        if is_empty { Self::Empty } else { Self::NonEmpty }
     }
 }
 
 /// The error for a value that has no canonical encoding.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-struct NotPlain(String);
+struct CanonicalEncodeError(String);
 
-impl serde::ser::Error for NotPlain {
-    fn custom<T: Display>(words: T) -> Self {
-        Self(words.to_string())
+impl serde::ser::Error for CanonicalEncodeError {
+    fn custom<T: Display>(message: T) -> Self {
+        Self(message.to_string())
     }
 }
 
-type Written = Result<Say, NotPlain>;
+type EncodeResult = Result<Emptiness, CanonicalEncodeError>;
 
 /// The serializer. Each value starts with a type tag and has a fixed size, a length prefix or a terminator,
 /// so adjacent values are unambiguous.
-struct Writer<'a>(&'a mut Vec<u8>);
+struct CanonicalEncoder<'a>(&'a mut Vec<u8>);
 
-impl<'a> Writer<'a> {
-    fn number(self, kind: u8, bytes: [u8; 8]) -> Written {
-        self.0.push(kind);
+impl<'a> CanonicalEncoder<'a> {
+    fn number(self, tag: u8, bytes: [u8; 8]) -> EncodeResult {
+        self.0.push(tag);
         self.0.extend(bytes);
-        Ok(Say::unless(bytes == [0; 8]))
+        Ok(Emptiness::empty_if(bytes == [0; 8]))
     }
 
-    fn text(self, kind: u8, bytes: &[u8]) -> Written {
-        self.0.push(kind);
+    fn text(self, tag: u8, bytes: &[u8]) -> EncodeResult {
+        self.0.push(tag);
         self.0.extend((bytes.len() as u64).to_le_bytes());
         self.0.extend(bytes);
-        Ok(Say::unless(bytes.is_empty()))
+        Ok(Emptiness::empty_if(bytes.is_empty()))
     }
 
-    fn parts(self, end: u8) -> Parts<'a> {
-        Parts {
+    fn compound(self, end: u8) -> CompoundEncoder<'a> {
+        CompoundEncoder {
             out: self.0,
             end,
-            say: Say::Nothing,
+            emptiness: Emptiness::Empty,
         }
     }
 
     /// Starts an enum variant with data. Such a variant is never empty.
-    fn variant(self, name: &str) -> Result<Parts<'a>, NotPlain> {
-        let Writer(out) = self;
-        Writer(out).text(b'v', name.as_bytes())?;
+    fn variant(self, name: &str) -> Result<CompoundEncoder<'a>, CanonicalEncodeError> {
+        let CanonicalEncoder(out) = self;
+        CanonicalEncoder(out).text(b'v', name.as_bytes())?;
         out.push(b'(');
-        Ok(Parts {
+        Ok(CompoundEncoder {
             out,
             end: b')',
-            say: Say::Something,
+            emptiness: Emptiness::NonEmpty,
         })
     }
 }
 
 /// Serializes the elements of a sequence, map or struct.
-struct Parts<'a> {
+struct CompoundEncoder<'a> {
     out: &'a mut Vec<u8>,
     end: u8,
-    say: Say,
+    emptiness: Emptiness,
 }
 
-impl Parts<'_> {
-    fn item<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), NotPlain> {
-        value.serialize(Writer(self.out))?;
-        self.say = Say::Something;
+impl CompoundEncoder<'_> {
+    fn item<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), CanonicalEncodeError> {
+        value.serialize(CanonicalEncoder(self.out))?;
+        self.emptiness = Emptiness::NonEmpty;
         Ok(())
     }
 
-    fn field<T: Serialize + ?Sized>(&mut self, name: &str, value: &T) -> Result<(), NotPlain> {
+    fn field<T: Serialize + ?Sized>(&mut self, name: &str, value: &T) -> Result<(), CanonicalEncodeError> {
         let before = self.out.len();
-        Writer(self.out).text(b'f', name.as_bytes())?;
-        match value.serialize(Writer(self.out))? {
-            Say::Nothing => self.out.truncate(before),
-            Say::Something => self.say = Say::Something,
+        CanonicalEncoder(self.out).text(b'f', name.as_bytes())?;
+        match value.serialize(CanonicalEncoder(self.out))? {
+            Emptiness::Empty => self.out.truncate(before),
+            Emptiness::NonEmpty => self.emptiness = Emptiness::NonEmpty,
         }
         Ok(())
     }
 
-    fn close(self) -> Written {
+    fn close(self) -> EncodeResult {
         self.out.push(self.end);
-        Ok(self.say)
+        Ok(self.emptiness)
     }
 }
 
-impl<'a> Serializer for Writer<'a> {
-    type Ok = Say;
-    type Error = NotPlain;
-    type SerializeSeq = Parts<'a>;
-    type SerializeTuple = Parts<'a>;
-    type SerializeTupleStruct = Parts<'a>;
-    type SerializeTupleVariant = Parts<'a>;
-    type SerializeMap = Parts<'a>;
-    type SerializeStruct = Parts<'a>;
-    type SerializeStructVariant = Parts<'a>;
+impl<'a> Serializer for CanonicalEncoder<'a> {
+    type Ok = Emptiness;
+    type Error = CanonicalEncodeError;
+    type SerializeSeq = CompoundEncoder<'a>;
+    type SerializeTuple = CompoundEncoder<'a>;
+    type SerializeTupleStruct = CompoundEncoder<'a>;
+    type SerializeTupleVariant = CompoundEncoder<'a>;
+    type SerializeMap = CompoundEncoder<'a>;
+    type SerializeStruct = CompoundEncoder<'a>;
+    type SerializeStructVariant = CompoundEncoder<'a>;
 
-    fn serialize_bool(self, v: bool) -> Written {
+    fn serialize_bool(self, v: bool) -> EncodeResult {
         self.serialize_u64(v.into())
     }
-    fn serialize_i8(self, v: i8) -> Written {
+    fn serialize_i8(self, v: i8) -> EncodeResult {
         self.serialize_i64(v.into())
     }
-    fn serialize_i16(self, v: i16) -> Written {
+    fn serialize_i16(self, v: i16) -> EncodeResult {
         self.serialize_i64(v.into())
     }
-    fn serialize_i32(self, v: i32) -> Written {
+    fn serialize_i32(self, v: i32) -> EncodeResult {
         self.serialize_i64(v.into())
     }
-    fn serialize_i64(self, v: i64) -> Written {
+    fn serialize_i64(self, v: i64) -> EncodeResult {
         self.number(b'i', v.to_le_bytes())
     }
-    fn serialize_u8(self, v: u8) -> Written {
+    fn serialize_u8(self, v: u8) -> EncodeResult {
         self.serialize_u64(v.into())
     }
-    fn serialize_u16(self, v: u16) -> Written {
+    fn serialize_u16(self, v: u16) -> EncodeResult {
         self.serialize_u64(v.into())
     }
-    fn serialize_u32(self, v: u32) -> Written {
+    fn serialize_u32(self, v: u32) -> EncodeResult {
         self.serialize_u64(v.into())
     }
-    fn serialize_u64(self, v: u64) -> Written {
+    fn serialize_u64(self, v: u64) -> EncodeResult {
         self.number(b'u', v.to_le_bytes())
     }
     /// Floats are rejected, because they have two zeros and no total equality.
-    fn serialize_f32(self, v: f32) -> Written {
-        Err(NotPlain::custom(format!("{v} has a point")))
+    fn serialize_f32(self, v: f32) -> EncodeResult {
+        Err(CanonicalEncodeError::custom(format!("{v} has a point")))
     }
-    fn serialize_f64(self, v: f64) -> Written {
-        Err(NotPlain::custom(format!("{v} has a point")))
+    fn serialize_f64(self, v: f64) -> EncodeResult {
+        Err(CanonicalEncodeError::custom(format!("{v} has a point")))
     }
-    fn serialize_char(self, v: char) -> Written {
+    fn serialize_char(self, v: char) -> EncodeResult {
         self.serialize_u64(u32::from(v).into())
     }
-    fn serialize_str(self, v: &str) -> Written {
+    fn serialize_str(self, v: &str) -> EncodeResult {
         self.text(b's', v.as_bytes())
     }
-    fn serialize_bytes(self, v: &[u8]) -> Written {
+    fn serialize_bytes(self, v: &[u8]) -> EncodeResult {
         self.text(b'b', v)
     }
-    fn serialize_none(self) -> Written {
+    fn serialize_none(self) -> EncodeResult {
         self.0.push(b'-');
-        Ok(Say::Nothing)
+        Ok(Emptiness::Empty)
     }
-    fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Written {
+    fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> EncodeResult {
         self.0.push(b'+');
-        value.serialize(Writer(self.0))?;
-        Ok(Say::Something)
+        value.serialize(CanonicalEncoder(self.0))?;
+        Ok(Emptiness::NonEmpty)
     }
-    fn serialize_unit(self) -> Written {
+    fn serialize_unit(self) -> EncodeResult {
         self.serialize_none()
     }
-    fn serialize_unit_struct(self, _: &'static str) -> Written {
+    fn serialize_unit_struct(self, _: &'static str) -> EncodeResult {
         self.serialize_none()
     }
-    fn serialize_unit_variant(self, _: &'static str, index: u32, variant: &'static str) -> Written {
+    fn serialize_unit_variant(self, _: &'static str, index: u32, variant: &'static str) -> EncodeResult {
         self.text(b'v', variant.as_bytes())?;
-        Ok(Say::unless(index == 0))
+        Ok(Emptiness::empty_if(index == 0))
     }
-    fn serialize_newtype_struct<T: Serialize + ?Sized>(self, _: &'static str, value: &T) -> Written {
+    fn serialize_newtype_struct<T: Serialize + ?Sized>(self, _: &'static str, value: &T) -> EncodeResult {
         value.serialize(self)
     }
     fn serialize_newtype_variant<T: Serialize + ?Sized>(
@@ -198,19 +198,19 @@ impl<'a> Serializer for Writer<'a> {
         _: u32,
         variant: &'static str,
         value: &T,
-    ) -> Written {
-        let mut parts = self.variant(variant)?;
-        parts.item(value)?;
-        parts.close()
+    ) -> EncodeResult {
+        let mut compound = self.variant(variant)?;
+        compound.item(value)?;
+        compound.close()
     }
-    fn serialize_seq(self, _: Option<usize>) -> Result<Parts<'a>, NotPlain> {
+    fn serialize_seq(self, _: Option<usize>) -> Result<CompoundEncoder<'a>, CanonicalEncodeError> {
         self.0.push(b'[');
-        Ok(self.parts(b']'))
+        Ok(self.compound(b']'))
     }
-    fn serialize_tuple(self, _: usize) -> Result<Parts<'a>, NotPlain> {
+    fn serialize_tuple(self, _: usize) -> Result<CompoundEncoder<'a>, CanonicalEncodeError> {
         self.serialize_seq(None)
     }
-    fn serialize_tuple_struct(self, _: &'static str, _: usize) -> Result<Parts<'a>, NotPlain> {
+    fn serialize_tuple_struct(self, _: &'static str, _: usize) -> Result<CompoundEncoder<'a>, CanonicalEncodeError> {
         self.serialize_seq(None)
     }
     fn serialize_tuple_variant(
@@ -219,16 +219,16 @@ impl<'a> Serializer for Writer<'a> {
         _: u32,
         variant: &'static str,
         _: usize,
-    ) -> Result<Parts<'a>, NotPlain> {
+    ) -> Result<CompoundEncoder<'a>, CanonicalEncodeError> {
         self.variant(variant)
     }
-    fn serialize_map(self, _: Option<usize>) -> Result<Parts<'a>, NotPlain> {
+    fn serialize_map(self, _: Option<usize>) -> Result<CompoundEncoder<'a>, CanonicalEncodeError> {
         self.0.push(b'{');
-        Ok(self.parts(b'}'))
+        Ok(self.compound(b'}'))
     }
-    fn serialize_struct(self, _: &'static str, _: usize) -> Result<Parts<'a>, NotPlain> {
+    fn serialize_struct(self, _: &'static str, _: usize) -> Result<CompoundEncoder<'a>, CanonicalEncodeError> {
         self.0.push(b'(');
-        Ok(self.parts(b')'))
+        Ok(self.compound(b')'))
     }
     fn serialize_struct_variant(
         self,
@@ -236,95 +236,95 @@ impl<'a> Serializer for Writer<'a> {
         _: u32,
         variant: &'static str,
         _: usize,
-    ) -> Result<Parts<'a>, NotPlain> {
+    ) -> Result<CompoundEncoder<'a>, CanonicalEncodeError> {
         self.variant(variant)
     }
 }
 
-impl SerializeSeq for Parts<'_> {
-    type Ok = Say;
-    type Error = NotPlain;
-    fn serialize_element<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), NotPlain> {
+impl SerializeSeq for CompoundEncoder<'_> {
+    type Ok = Emptiness;
+    type Error = CanonicalEncodeError;
+    fn serialize_element<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), CanonicalEncodeError> {
         self.item(value)
     }
-    fn end(self) -> Written {
+    fn end(self) -> EncodeResult {
         self.close()
     }
 }
 
-impl SerializeTuple for Parts<'_> {
-    type Ok = Say;
-    type Error = NotPlain;
-    fn serialize_element<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), NotPlain> {
+impl SerializeTuple for CompoundEncoder<'_> {
+    type Ok = Emptiness;
+    type Error = CanonicalEncodeError;
+    fn serialize_element<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), CanonicalEncodeError> {
         self.item(value)
     }
-    fn end(self) -> Written {
+    fn end(self) -> EncodeResult {
         self.close()
     }
 }
 
-impl SerializeTupleStruct for Parts<'_> {
-    type Ok = Say;
-    type Error = NotPlain;
-    fn serialize_field<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), NotPlain> {
+impl SerializeTupleStruct for CompoundEncoder<'_> {
+    type Ok = Emptiness;
+    type Error = CanonicalEncodeError;
+    fn serialize_field<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), CanonicalEncodeError> {
         self.item(value)
     }
-    fn end(self) -> Written {
+    fn end(self) -> EncodeResult {
         self.close()
     }
 }
 
-impl SerializeTupleVariant for Parts<'_> {
-    type Ok = Say;
-    type Error = NotPlain;
-    fn serialize_field<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), NotPlain> {
+impl SerializeTupleVariant for CompoundEncoder<'_> {
+    type Ok = Emptiness;
+    type Error = CanonicalEncodeError;
+    fn serialize_field<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), CanonicalEncodeError> {
         self.item(value)
     }
-    fn end(self) -> Written {
+    fn end(self) -> EncodeResult {
         self.close()
     }
 }
 
-impl SerializeMap for Parts<'_> {
-    type Ok = Say;
-    type Error = NotPlain;
-    fn serialize_key<T: Serialize + ?Sized>(&mut self, key: &T) -> Result<(), NotPlain> {
+impl SerializeMap for CompoundEncoder<'_> {
+    type Ok = Emptiness;
+    type Error = CanonicalEncodeError;
+    fn serialize_key<T: Serialize + ?Sized>(&mut self, key: &T) -> Result<(), CanonicalEncodeError> {
         self.item(key)
     }
-    fn serialize_value<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), NotPlain> {
+    fn serialize_value<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), CanonicalEncodeError> {
         self.item(value)
     }
-    fn end(self) -> Written {
+    fn end(self) -> EncodeResult {
         self.close()
     }
 }
 
-impl SerializeStruct for Parts<'_> {
-    type Ok = Say;
-    type Error = NotPlain;
+impl SerializeStruct for CompoundEncoder<'_> {
+    type Ok = Emptiness;
+    type Error = CanonicalEncodeError;
     fn serialize_field<T: Serialize + ?Sized>(
         &mut self,
         name: &'static str,
         value: &T,
-    ) -> Result<(), NotPlain> {
+    ) -> Result<(), CanonicalEncodeError> {
         self.field(name, value)
     }
-    fn end(self) -> Written {
+    fn end(self) -> EncodeResult {
         self.close()
     }
 }
 
-impl SerializeStructVariant for Parts<'_> {
-    type Ok = Say;
-    type Error = NotPlain;
+impl SerializeStructVariant for CompoundEncoder<'_> {
+    type Ok = Emptiness;
+    type Error = CanonicalEncodeError;
     fn serialize_field<T: Serialize + ?Sized>(
         &mut self,
         name: &'static str,
         value: &T,
-    ) -> Result<(), NotPlain> {
+    ) -> Result<(), CanonicalEncodeError> {
         self.field(name, value)
     }
-    fn end(self) -> Written {
+    fn end(self) -> EncodeResult {
         self.close()
     }
 }
