@@ -57,7 +57,7 @@ const RESTRICTED_NAMES: [(&str, &[&str]); 8] = [
             "proto/build.rs",
             "proto/src",
             "manager/src/api",
-            "manager/src/raft/network",
+            "manager/src/raft/transport",
             // The daemons' local sockets, which serve `init`, `join` and `leave`.
             "proto/daemon/src/local",
             "agent/src/session",
@@ -83,8 +83,7 @@ struct Source {
 impl Source {
     /// Returns whether the file contains only test code.
     fn is_test(&self) -> bool {
-        let name = self.path.rsplit('/').next().unwrap_or_default();
-        name.ends_with("_test.rs") || self.path.contains("/tests/") || self.path.starts_with("tests/")
+        self.path.ends_with("/tests.rs") || self.path.contains("/tests/") || self.path.starts_with("tests/")
     }
 
     /// Returns the numbered lines before any inline test module, with comments removed. String literals are
@@ -153,11 +152,14 @@ fn every_file_has_a_module_header() {
         let is_crate = source
             .text
             .starts_with("#![doc = include_str!(\"../README.md\")]");
-        if !is_crate && !source.path.ends_with("_test.rs") && !source.text.starts_with("//!") {
+        if !is_crate && !source.path.ends_with("/tests.rs") && !source.text.starts_with("//!") {
             violations.push(source.path);
         }
     }
-    assert_no_violations("a file opens with a //! header that explains its job", &violations);
+    assert_no_violations(
+        "a file opens with a //! header that explains its job",
+        &violations,
+    );
 }
 
 #[test]
@@ -220,10 +222,12 @@ fn restricted_names_stay_in_their_modules() {
     let mut violations = Vec::new();
     for source in sources(&[".rs"]).iter().filter(|source| !source.is_test()) {
         for (name, allowed_paths) in RESTRICTED_NAMES {
-            let is_allowed = allowed_paths.iter().any(|pattern| match pattern.strip_prefix('*') {
-                Some(suffix) => source.path.ends_with(suffix),
-                None => source.path.starts_with(pattern),
-            });
+            let is_allowed = allowed_paths
+                .iter()
+                .any(|pattern| match pattern.strip_prefix('*') {
+                    Some(suffix) => source.path.ends_with(suffix),
+                    None => source.path.starts_with(pattern),
+                });
             let mentions = |(_, line): &(usize, &str)| contains_name(line, name);
             violations.extend(
                 source
@@ -369,7 +373,7 @@ fn every_invariant_has_a_violation_test() {
     let mut violations = Vec::new();
     for row in rows {
         let cells: Vec<&str> = row.split('|').map(|cell| cell.trim().trim_matches('`')).collect();
-        let test_file = cells[2].replace(".rs", "_test.rs");
+        let test_file = cells[2].replace(".rs", "/tests.rs");
         let text: String = [cells[2], &test_file]
             .iter()
             .filter_map(|file| fs::read_to_string(core.join(file)).ok())

@@ -23,21 +23,23 @@ use std::time::Duration;
 use shoal_proto::id::TaskId;
 use tokio::sync::{mpsc, watch};
 
-pub use self::handle::{AgentHandle, Outbox, AgentProgress, ManagerCommand};
-use crate::assignments::{ApplyResult, UpdateKind};
+pub use self::handle::{AgentHandle, AgentProgress, ManagerCommand, Outbox};
 use crate::clock;
+use crate::daemon::shutdown::ShutdownProgress;
+use crate::engine::watcher::{self, EngineObservation};
 use crate::engine::{Engine, ListedContainer, NodeInfo};
-use crate::executor::{ContentSource, Executor, ExecutorEvent};
-use crate::network::way_out::refresh_default_routes;
+use crate::network::default_route::refresh_default_routes;
 use crate::network::{Kernel, NodeNetwork, wireguard};
-use crate::reconcile::{LocalState, tasks_needing_files, apply_outcome, reconcile, accepts_connections};
-use crate::reporter::EngineStatus;
 use crate::secrets::SecretFiles;
-use crate::shutdown::ShutdownProgress;
-use crate::store::{PersistedState, StateStore};
-use crate::sweeper::Sweeper;
+use crate::session::reporter::EngineStatus;
 use crate::task::NodeEnv;
-use crate::watcher::{self, EngineObservation};
+use crate::task::assignments::{ApplyResult, UpdateKind};
+use crate::task::executor::{ContentSource, Executor, ExecutorEvent};
+use crate::task::reconcile::{
+    LocalState, accepts_connections, apply_outcome, reconcile, tasks_needing_files,
+};
+use crate::task::store::{PersistedState, StateStore};
+use crate::task::sweeper::Sweeper;
 
 /// Maximum interval between two reconcile passes.
 const TICK_MS: u64 = 2_000;
@@ -206,7 +208,9 @@ impl Agent {
                 let (extent, index) = (update.kind, update.index);
                 match assignments.apply(*update) {
                     ApplyResult::Applied => self.local.has_complete_set |= extent == UpdateKind::Complete,
-                    rejection => tracing::warn!(?rejection, ?index, ours = ?assignments.index, "set not obeyed"),
+                    rejection => {
+                        tracing::warn!(?rejection, ?index, ours = ?assignments.index, "set not obeyed")
+                    }
                 }
             }
             ManagerCommand::Remove(task) => assignments.mark_removed(task),
@@ -260,7 +264,9 @@ impl Agent {
                 self.local.unreadable.insert(task);
                 self.mark_inspected(&container);
             }
-            ExecutorEvent::Outcome(task, result) => apply_outcome(&mut self.local, task, result, clock::now()),
+            ExecutorEvent::Outcome(task, result) => {
+                apply_outcome(&mut self.local, task, result, clock::now())
+            }
             ExecutorEvent::EngineUnreachable(error) => self.mark_engine_unreachable(error),
         }
     }
@@ -305,7 +311,8 @@ impl Agent {
             .containers
             .values()
             .filter(|seen| !listed.contains(seen.id.as_str()));
-        let mut to_inspect: BTreeMap<String, TaskId> = known.map(|seen| (seen.id.clone(), seen.task)).collect();
+        let mut to_inspect: BTreeMap<String, TaskId> =
+            known.map(|seen| (seen.id.clone(), seen.task)).collect();
         let differs = list
             .iter()
             .filter(|one| one.differs(self.local.containers.get(&one.id)));
@@ -328,13 +335,18 @@ impl Agent {
             tracing::warn!(error, "engine is silent");
         }
         self.cache_sync = CacheSync::Stale;
-        self.outbox.reporter().record_engine(EngineStatus::Unresponsive(error));
+        self.outbox
+            .reporter()
+            .record_engine(EngineStatus::Unresponsive(error));
     }
 
     /// Runs one reconcile pass and dispatches its results. Returns the time until the next pass is due.
     fn run_pass(&mut self) -> Duration {
         let now = clock::now();
-        let instance = self.instance.clone().filter(|_| self.cache_sync == CacheSync::Synced);
+        let instance = self
+            .instance
+            .clone()
+            .filter(|_| self.cache_sync == CacheSync::Synced);
         let world = NodeEnv {
             now,
             boot: self.deps.node_info.boot.clone(),
@@ -363,8 +375,11 @@ impl Agent {
             .collect();
         self.report(unknown, world.instance.is_some());
         if world.instance.is_some() {
-            self.sweeper
-                .sweep(&tasks_needing_files(&self.local), &self.local.assignments.networks, now);
+            self.sweeper.sweep(
+                &tasks_needing_files(&self.local),
+                &self.local.assignments.networks,
+                now,
+            );
         }
         self.publish_progress(world.instance.is_some());
         self.save();
@@ -415,7 +430,10 @@ impl Agent {
                 engine_reachable,
                 cleared,
                 network,
-                shutdown: self.local.shutdown.map(|_| ShutdownProgress::from_state(&self.local)),
+                shutdown: self
+                    .local
+                    .shutdown
+                    .map(|_| ShutdownProgress::from_state(&self.local)),
             };
             let changed = *progress != next;
             *progress = next;
@@ -458,5 +476,4 @@ async fn save(store: StateStore, mut states: watch::Receiver<Arc<PersistedState>
 }
 
 #[cfg(test)]
-#[path = "agent_test.rs"]
 mod tests;

@@ -13,20 +13,26 @@
 //!
 //! A `leave` without `--force` fails if the cleanup is incomplete, and the host then stays a member.
 
+pub mod config;
+pub mod identity;
+pub mod leave;
+pub mod shutdown;
+
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::sync::{Arc, Mutex};
 
 use futures::FutureExt as _;
 use shoal_daemon::args::label_map;
+use shoal_daemon::command::{
+    DaemonCommand, DaemonPhase, DaemonState, JoinCommand, LeaveMode, MembershipChange, MembershipOutcome,
+    Responder, reject, respond,
+};
 use shoal_daemon::data_dir::{DataDirError, lock, make_dir};
 use shoal_daemon::health::{self, HealthError};
-use shoal_daemon::home::{IdentityStore, IdentityStoreError, Member};
+use shoal_daemon::identity_store::{IdentityStore, IdentityStoreError, Member};
 use shoal_daemon::kind::DaemonKind;
-use shoal_daemon::local::{LocalService, CommandReceiver};
-use shoal_daemon::order::{
-    Responder, MembershipChange, DaemonState, JoinCommand, LeaveMode, DaemonCommand, MembershipOutcome, DaemonPhase, respond, reject,
-};
+use shoal_daemon::local::{CommandReceiver, LocalService};
 use shoal_daemon::program::{Exit, FatalError, notify_ready};
 use shoal_daemon::socket::LocalSocket;
 use shoal_proto::identity::{JoinOutcome, LiveCredentials, Membership};
@@ -36,19 +42,19 @@ use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use tonic::transport::Server;
 
-use crate::agent::{Agent, AgentHandle, AgentDeps, ManagerCommand};
-use crate::config::RunArgs;
+use self::config::RunArgs;
+use self::identity::{IdentityError, JoinResult};
+use self::leave::{CleanupResult, FORCED, GRACEFUL, LeaveTimeouts};
+use crate::agent::{Agent, AgentDeps, AgentHandle, ManagerCommand};
 use crate::engine::docker::DockerEngine;
 use crate::engine::{Engine, EngineError, NodeInfo, support};
-use crate::identity::{self, IdentityError, JoinResult};
-use crate::leave::{self, CleanupResult, FORCED, GRACEFUL, LeaveTimeouts};
 use crate::network::ipv6::Ipv6State;
 use crate::network::kernel::KernelError;
 use crate::network::kernel::linux::LinuxKernel;
 use crate::secrets::{SecretFiles, SecretsError};
-use crate::session::{self, ContentFetcher, SessionExit, SessionContext, SessionStatus};
-use crate::shutdown;
-use crate::store::{StateStore, StoreError};
+use crate::session::{self, ContentFetcher, SessionContext, SessionExit, SessionStatus};
+
+use crate::task::store::{StateStore, StoreError};
 
 /// Holds a random id that changes with every boot.
 const BOOT_ID_FILE: &str = "/proc/sys/kernel/random/boot_id";
@@ -252,9 +258,10 @@ impl Daemon {
                 () = self.stop.cancelled() => return None,
             };
             match request {
-                DaemonCommand::Init(..) | DaemonCommand::Unlock(..) | DaemonCommand::Recover(..) | DaemonCommand::Restore(..) => {
-                    request.reject(MANAGER_ONLY_MESSAGE)
-                }
+                DaemonCommand::Init(..)
+                | DaemonCommand::Unlock(..)
+                | DaemonCommand::Recover(..)
+                | DaemonCommand::Restore(..) => request.reject(MANAGER_ONLY_MESSAGE),
                 DaemonCommand::Leave(_, responder) => reject(responder, "this host belongs to no cluster"),
                 DaemonCommand::Reconnect(_, responder) => reject(
                     responder,
@@ -310,13 +317,19 @@ impl Daemon {
     }
 
     /// Stores the new identity. The old session has stopped, so it cannot overwrite the list of managers.
-    fn reconnect(&self, joined: JoinOutcome, responder: Responder<MembershipOutcome>) -> Result<Option<Member>, DaemonError> {
+    fn reconnect(
+        &self,
+        joined: JoinOutcome,
+        responder: Responder<MembershipOutcome>,
+    ) -> Result<Option<Member>, DaemonError> {
         self.state.send_modify(|state| state.phase = DaemonPhase::Joining);
         let stored = self
             .identity_store
             .save(&joined.credentials, &joined.managers)
             .map(|()| MembershipOutcome {
-                membership: self.identity_store.membership(&joined.credentials, joined.managers),
+                membership: self
+                    .identity_store
+                    .membership(&joined.credentials, joined.managers),
                 change: MembershipChange::Unchanged,
                 warnings: joined.warnings,
             });
@@ -400,7 +413,9 @@ impl Daemon {
             os: std::env::consts::OS.to_owned(),
             arch: std::env::consts::ARCH.to_owned(),
             ipv6: Ipv6State::detect(),
-            resource_sources: crate::things::ResourceSources::with_file(self.args.resources.clone()),
+            resource_sources: crate::task::generic_resources::ResourceSources::with_file(
+                self.args.resources.clone(),
+            ),
         };
         let engine: Arc<dyn Engine> = Arc::new(
             DockerEngine::new(&self.args.engine)
@@ -453,7 +468,8 @@ impl Daemon {
     /// Publishes the daemon's status and handles local requests until an event ends or interrupts the
     /// membership.
     async fn supervise(&mut self, running: &ActiveMembership) -> MembershipEnd {
-        let (mut session_status, mut progress) = (running.session_status.clone(), running.handle.progress.clone());
+        let (mut session_status, mut progress) =
+            (running.session_status.clone(), running.handle.progress.clone());
         loop {
             self.publish_status(running);
             tokio::select! {
@@ -523,7 +539,8 @@ impl ActiveMembership {
 
     fn problems(&self) -> Vec<String> {
         let progress = self.handle.progress.borrow();
-        let unreachable = (!progress.engine_reachable).then(|| "the Docker Engine does not answer".to_owned());
+        let unreachable =
+            (!progress.engine_reachable).then(|| "the Docker Engine does not answer".to_owned());
         unreachable
             .into_iter()
             .chain(progress.network.problems.iter().cloned())

@@ -4,16 +4,16 @@
 use std::process::ExitCode;
 
 use clap::Parser as _;
-use shoal_agent::config::{
+use shoal_agent::daemon;
+use shoal_agent::daemon::config::{
     Cli, Command, JoinArgs, LeaveArgs, ReconnectArgs, RunArgs, SocketArgs, TunnelArgs,
 };
-use shoal_agent::daemon;
-use shoal_agent::network::wireguard::program;
+use shoal_agent::network::wireguard::userspace;
 use shoal_daemon::args::label_map;
+use shoal_daemon::command::LeaveMode;
 use shoal_daemon::kind::DaemonKind;
 use shoal_daemon::local_client::{DaemonCallError, DaemonClient, JoinOptions};
-use shoal_daemon::order::LeaveMode;
-use shoal_daemon::program::{exit_code, log_to_stderr, stopped_by_signal, print_warnings};
+use shoal_daemon::program::{exit_code, log_to_stderr, print_warnings, stopped_by_signal};
 
 /// Two threads are enough, because the Engine does the heavy work.
 const WORKER_THREADS: usize = 2;
@@ -55,7 +55,7 @@ async fn run(args: RunArgs) -> ExitCode {
 
 async fn tunnel(args: &TunnelArgs) -> anyhow::Result<ExitCode> {
     log_to_stderr("warn");
-    program::run(&args.device, &args.socket).await?;
+    userspace::run(&args.device, &args.socket).await?;
     Ok(ExitCode::SUCCESS)
 }
 
@@ -74,8 +74,15 @@ async fn join(args: JoinArgs) -> anyhow::Result<ExitCode> {
     };
     let response = connect(&args.socket).await?.join(options).await?;
     print_warnings(&response.warnings);
-    let state = if response.already_member { "is already" } else { "is now" };
-    println!("this host {state} node {} of cluster {}", response.node, response.cluster);
+    let state = if response.already_member {
+        "is already"
+    } else {
+        "is now"
+    };
+    println!(
+        "this host {state} node {} of cluster {}",
+        response.node, response.cluster
+    );
     Ok(ExitCode::SUCCESS)
 }
 
@@ -87,7 +94,10 @@ async fn reconnect(args: ReconnectArgs) -> anyhow::Result<ExitCode> {
         .await?;
     print_warnings(&response.warnings);
     DaemonClient::wait_until_running(DaemonKind::Agent, &args.socket.socket).await?;
-    println!("node {} is connected to cluster {}", response.node, response.cluster);
+    println!(
+        "node {} is connected to cluster {}",
+        response.node, response.cluster
+    );
     Ok(ExitCode::SUCCESS)
 }
 

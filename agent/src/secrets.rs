@@ -4,6 +4,8 @@
 //! Secrets are written only to a tmpfs. Configs are stored on disk with the agent's data. The caller decides
 //! which tasks still need their files.
 
+pub(crate) mod template;
+
 use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, OpenOptions};
 use std::io::{self, Write as _};
@@ -12,8 +14,8 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::statfs;
 use rustix::mount::{MountFlags, mount};
-use shoal_proto::container::FileTarget;
 use shoal_proto::id::TaskId;
+use shoal_proto::spec::container::FileTarget;
 
 /// Default directory for secret files.
 pub const SECRETS_DIR: &str = "/run/shoal/secrets";
@@ -239,7 +241,7 @@ mod tests {
     use std::collections::BTreeSet;
     use std::os::unix::fs::MetadataExt as _;
 
-    use shoal_proto::container::FileTarget;
+    use shoal_proto::spec::container::FileTarget;
 
     use super::{FileKind, NewFile, SecretFiles, lookup_id};
     use crate::testing::task_id;

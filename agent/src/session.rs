@@ -25,8 +25,9 @@ mod exec;
 mod heartbeat;
 mod image;
 mod logs;
-mod pump;
 mod renewal;
+pub mod reporter;
+mod stream;
 mod usage;
 mod volume;
 
@@ -35,7 +36,9 @@ use std::time::Duration;
 
 use rand::seq::SliceRandom as _;
 use shoal_proto::digest::Digest;
-use shoal_proto::identity::{ExpectedPeer, IdentityDir, LiveCredentials, MANAGERS_MAX, dial, is_expired, is_removed};
+use shoal_proto::identity::{
+    ExpectedPeer, IdentityDir, LiveCredentials, MANAGERS_MAX, dial, is_expired, is_removed,
+};
 use tokio::sync::watch;
 use tonic::Status;
 use tonic::transport::Channel;
@@ -172,7 +175,11 @@ pub async fn run(context: SessionContext, mut stop: watch::Receiver<bool>) -> Se
     let describer = tokio::spawn(describe::run(context.clone(), description_tx));
     let (engine, cluster) = (Arc::clone(&context.engine), context.facts.cluster);
     let sweeper = tokio::spawn(async move { crate::volumes::sweep(&*engine, cluster).await });
-    let heartbeats = heartbeat::start(context.credentials.clone(), context.expected_peer(), context.agent.progress.clone());
+    let heartbeats = heartbeat::start(
+        context.credentials.clone(),
+        context.expected_peer(),
+        context.agent.progress.clone(),
+    );
     let ended = tokio::select! {
         _ = stop.wait_for(|stop| *stop) => SessionExit::Stopped,
         message = reconnect_loop(&context, &heartbeats, &description) => SessionExit::Removed(message),
@@ -187,7 +194,11 @@ pub async fn run(context: SessionContext, mut stop: watch::Receiver<bool>) -> Se
 }
 
 /// Runs sessions one after another until the node is removed. Returns the manager's removal message.
-async fn reconnect_loop(context: &SessionContext, heartbeats: &heartbeat::HeartbeatHandle, description: &describe::DescriptionReceiver) -> String {
+async fn reconnect_loop(
+    context: &SessionContext,
+    heartbeats: &heartbeat::HeartbeatHandle,
+    description: &describe::DescriptionReceiver,
+) -> String {
     let (mut backoff, mut log_limiter) = (Backoff::new(), FailureLogLimiter::default());
     let mut hint: Option<String> = None;
     let mut previous: Option<String> = None;
@@ -238,11 +249,18 @@ enum NextStep {
     TryNextManager,
 }
 
-async fn handle_disconnect(context: &SessionContext, log_limiter: &mut FailureLogLimiter, address: &str, reason: DisconnectReason) -> NextStep {
+async fn handle_disconnect(
+    context: &SessionContext,
+    log_limiter: &mut FailureLogLimiter,
+    address: &str,
+    reason: DisconnectReason,
+) -> NextStep {
     match reason {
         DisconnectReason::Removed(error) => NextStep::Removed(error),
         DisconnectReason::Redirect(leader) if leader.is_empty() => {
-            context.update_status(|session_status| session_status.message = "no manager leads at this moment".to_owned());
+            context.update_status(|session_status| {
+                session_status.message = "no manager leads at this moment".to_owned()
+            });
             tokio::time::sleep(Duration::from_millis(NO_LEADER_MS)).await;
             NextStep::TryNextManager
         }
@@ -254,7 +272,9 @@ async fn handle_disconnect(context: &SessionContext, log_limiter: &mut FailureLo
             context.update_status(|session_status| session_status.message = error);
             NextStep::TryNextManager
         }
-        DisconnectReason::Rejected(status) if is_removed(&status) => NextStep::Removed(status.message().to_owned()),
+        DisconnectReason::Rejected(status) if is_removed(&status) => {
+            NextStep::Removed(status.message().to_owned())
+        }
         DisconnectReason::Rejected(status) => {
             if let Some(suppressed) = log_limiter.should_log(address, status.message(), clock::now()) {
                 tracing::warn!(address, code = ?status.code(), message = status.message(), suppressed, "session refused");
@@ -279,7 +299,7 @@ async fn run_session(
         Ok(channel) => channel,
         Err(error) => return (DisconnectReason::Lost(error), false),
     };
-    let mut pump = pump::SessionStream::new(context, heartbeats, address, channel, description.clone());
+    let mut pump = stream::SessionStream::new(context, heartbeats, address, channel, description.clone());
     let reason = pump.run().await;
     heartbeats.pause();
     context.contents.set_channel(None);

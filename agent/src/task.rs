@@ -23,20 +23,27 @@
 //!   or the Engine is unresponsive.
 
 mod action;
-mod end;
-mod notice;
+pub mod assignments;
+pub mod executor;
+pub mod generic_resources;
+mod hook;
+mod observe;
+pub mod reconcile;
 mod shutdown;
+pub mod store;
+pub mod sweeper;
+mod termination;
 
 use serde::{Deserialize, Serialize};
 use shoal_proto::id::TaskId;
-use shoal_proto::reason::Reason;
-use shoal_proto::task::{DesiredState, Fault, TaskState, TaskStatus};
+use shoal_proto::object::reason::Reason;
+use shoal_proto::object::task::{DesiredState, Fault, TaskState, TaskStatus};
 use shoal_proto::time::Timestamp;
 
-pub use self::action::{TaskAction, TaskJob, JobOutcome};
-use self::end::{Termination, truncate_message};
+pub use self::action::{JobOutcome, TaskAction, TaskJob};
+use self::assignments::AssignedTask;
 pub use self::shutdown::ShutdownPhase;
-use crate::assignments::AssignedTask;
+use self::termination::{Termination, truncate_message};
 use crate::engine::{ContainerState, EngineError, ObservedContainer};
 
 /// Base delay of the exponential backoff for retrying a job, for example while the Engine is unresponsive.
@@ -59,7 +66,7 @@ pub struct TaskRecord {
     pub started: Option<RunEnvironment>,
     /// Why the container is being stopped, once a stop has begun.
     #[serde(rename = "ending")]
-pub stop_cause: Option<StopCause>,
+    pub stop_cause: Option<StopCause>,
     /// Progress of the `post_start` hooks.
     #[serde(default)]
     pub post_start: PostStartState,
@@ -97,11 +104,11 @@ pub enum PostStartState {
     /// No hook has started.
     #[default]
     #[serde(rename = "Waits")]
-Pending,
+    Pending,
     /// The hooks are running, or were running when the agent stopped. In the latter case their result is
     /// unknown.
     #[serde(rename = "Begun")]
-InProgress,
+    InProgress,
     /// All hooks have finished, or the task has none.
     Done,
 }
@@ -112,7 +119,7 @@ InProgress,
 pub enum StopCause {
     /// The managers requested the stop.
     #[serde(rename = "Word")]
-Requested,
+    Requested,
     /// The health check failed. Holds its last output.
     Unhealthy(String),
     /// A `post_start` hook failed. Holds the error message, which names the hook.
@@ -278,7 +285,9 @@ impl TaskRecord {
         match self.job {
             // The container or its network disappeared during the start. Retry a limited number of times; the
             // next observation shows which of them is missing.
-            Some(TaskJob::Start) if matches!(error, EngineError::NotFound(_)) && self.tries < START_TRIES_MAX => {
+            Some(TaskJob::Start)
+                if matches!(error, EngineError::NotFound(_)) && self.tries < START_TRIES_MAX =>
+            {
                 self.tries += 1;
                 self.not_before = Some(now + RETRY_FIRST_MS);
                 self.advance(self.status.state, &message, now);
@@ -340,7 +349,8 @@ impl TaskRecord {
     }
 
     fn cancel_if_unneeded(&self, desired: DesiredTask<'_>) -> Option<TaskAction> {
-        let should_run = matches!(desired, DesiredTask::Assigned(assigned, _) if assigned.desired.wants_to_run());
+        let should_run =
+            matches!(desired, DesiredTask::Assigned(assigned, _) if assigned.desired.wants_to_run());
         let is_cancellable = matches!(self.job, Some(TaskJob::Prepare | TaskJob::PostStart));
         let should_run = should_run && self.stop_cause.is_none();
         (is_cancellable && !should_run).then_some(TaskAction::Cancel(self.task))
@@ -464,7 +474,12 @@ impl TaskRecord {
         Some(TaskAction::Remove(self.task, seen.id.clone()))
     }
 
-    fn shut_down(&mut self, assigned: Option<&AssignedTask>, container: Option<&ObservedContainer>, now: Timestamp) {
+    fn shut_down(
+        &mut self,
+        assigned: Option<&AssignedTask>,
+        container: Option<&ObservedContainer>,
+        now: Timestamp,
+    ) {
         let reason = assigned.and_then(|assigned| assigned.stop_reason.clone());
         let message = reason
             .as_ref()
@@ -480,5 +495,4 @@ impl TaskRecord {
 }
 
 #[cfg(test)]
-#[path = "task_test.rs"]
 mod tests;

@@ -4,16 +4,16 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use shoal_proto::id::{ClusterId, NodeId, RevisionId, ServiceId, TaskId};
-use shoal_proto::service::{SlotKey, TaskTemplate};
-use shoal_proto::task::{DesiredState, TaskStatus};
+use shoal_proto::object::service::{SlotKey, TaskTemplate};
+use shoal_proto::object::task::{DesiredState, TaskStatus};
 use shoal_proto::time::Timestamp;
 
-use crate::assignments::{AssignedTask, AssignmentUpdate};
 use crate::engine::NodeInfo;
 use crate::engine::fake::FakeCore;
-use crate::reconcile::{LocalState, ReconcilePlan, apply_outcome, reconcile};
 use crate::task::NodeEnv;
-use crate::things::ResourceSources;
+use crate::task::assignments::{AssignedTask, AssignmentUpdate};
+use crate::task::generic_resources::ResourceSources;
+use crate::task::reconcile::{LocalState, ReconcilePlan, apply_outcome, reconcile};
 
 pub(crate) const IMAGE: &str = "web:1";
 

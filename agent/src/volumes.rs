@@ -8,8 +8,8 @@
 //! A volume is never modified or removed while a container may use it. It is backed up while a container
 //! writes to it only if the operator passes `--live`.
 
+mod archive;
 mod hook;
-mod pack;
 mod restore;
 mod size;
 
@@ -22,7 +22,8 @@ use shoal_proto::id::ClusterId;
 use tokio::sync::mpsc;
 
 use crate::engine::{
-    ContainerState, Engine, EngineError, LABEL_CLUSTER, LABEL_STAGED, ContainerOwner, ObservedVolume, VolumeUser,
+    ContainerOwner, ContainerState, Engine, EngineError, LABEL_CLUSTER, LABEL_STAGED, ObservedVolume,
+    VolumeUser,
 };
 
 pub use hook::BackupHooks;
@@ -124,7 +125,10 @@ pub async fn list(
 /// Returns whether this is a staging volume of a running or interrupted restore in this cluster.
 fn is_staged(volume: &ObservedVolume, cluster: ClusterId) -> bool {
     let labels = &volume.plan.labels;
-    labels.contains_key(LABEL_STAGED) && labels.get(LABEL_CLUSTER).is_some_and(|label| cluster.text() == **label)
+    labels.contains_key(LABEL_STAGED)
+        && labels
+            .get(LABEL_CLUSTER)
+            .is_some_and(|label| cluster.text() == **label)
 }
 
 async fn find(
@@ -160,7 +164,8 @@ pub async fn remove(engine: &dyn Engine, cluster: ClusterId, name: &str) -> Resu
     let Some(volume) = find(engine, cluster, name).await? else {
         return Ok(());
     };
-    let blocks_removal = |user: &&VolumeUser| user.state != ContainerState::Exited || user.owner == ContainerOwner::Foreign;
+    let blocks_removal =
+        |user: &&VolumeUser| user.state != ContainerState::Exited || user.owner == ContainerOwner::Foreign;
     if let Some(user) = volume.users.iter().find(blocks_removal) {
         return Err(in_use_error(&volume, user, "stop and remove that first"));
     }
@@ -183,7 +188,7 @@ pub async fn backup(
 ) -> Result<(), VolumeError> {
     let volume = ensure_no_writer(engine, cluster, (name, live)).await?;
     let mut files = engine.read_volume(cluster, name).await?;
-    let mut pack = pack::BackupEncoder::new(&volume.plan.labels);
+    let mut pack = archive::BackupEncoder::new(&volume.plan.labels);
     while let Some(chunk) = files.next().await {
         for packed in pack.add(&chunk?) {
             out.send(packed).await.map_err(|_| VolumeError::Interrupted)?;
@@ -250,7 +255,9 @@ async fn ensure_no_writer(
 pub async fn sweep(engine: &dyn Engine, cluster: ClusterId) {
     loop {
         match sweep_once(engine, cluster).await {
-            Err(VolumeError::Engine(error)) if error.is_unreachable() => tokio::time::sleep(SWEEP_RETRY_DELAY).await,
+            Err(VolumeError::Engine(error)) if error.is_unreachable() => {
+                tokio::time::sleep(SWEEP_RETRY_DELAY).await
+            }
             Err(error) => {
                 return tracing::warn!(%error, "leftovers of a backup or restore could not be removed");
             }
@@ -261,7 +268,11 @@ pub async fn sweep(engine: &dyn Engine, cluster: ClusterId) {
 
 async fn sweep_once(engine: &dyn Engine, cluster: ClusterId) -> Result<(), VolumeError> {
     for volume in engine.volumes(cluster).await? {
-        for user in volume.users.iter().filter(|user| user.owner == ContainerOwner::VolumeHelper) {
+        for user in volume
+            .users
+            .iter()
+            .filter(|user| user.owner == ContainerOwner::VolumeHelper)
+        {
             engine.remove(&user.container).await?;
         }
         if is_staged(&volume, cluster) {
@@ -272,5 +283,4 @@ async fn sweep_once(engine: &dyn Engine, cluster: ClusterId) -> Result<(), Volum
 }
 
 #[cfg(test)]
-#[path = "volumes_test.rs"]
 mod tests;

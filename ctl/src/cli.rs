@@ -7,7 +7,7 @@ use crate::command::{
     cluster, completion, content, context, events, exec, network, node, rebalance, registry, run, service,
     simulate, stack, top, version, volume, why,
 };
-use crate::exit::{ExitError, Exit};
+use crate::exit::{Exit, ExitError};
 use crate::session::Session;
 
 /// Shoal: a cluster scheduler for Docker Engines
@@ -144,7 +144,9 @@ impl Cli {
             TopLevelCommand::Context(command) => command.run().await,
             TopLevelCommand::Version(args) => version::run(&session, &args).await,
             TopLevelCommand::Completion(args) => Ok(completion::print_script(&args)),
-            TopLevelCommand::Complete(args) => Ok(completion::print_candidates(Self::command(), session.host, args).await),
+            TopLevelCommand::Complete(args) => {
+                Ok(completion::print_candidates(Self::command(), session.host, args).await)
+            }
         }
     }
 }
@@ -186,7 +188,10 @@ impl TopLevelCommand {
                     content::ContentCommand::Ls(_) | content::ContentCommand::Inspect { .. }
                 )
             }
-            Self::Volume(command) => matches!(command, volume::VolumeCommand::Ls(_) | volume::VolumeCommand::Inspect(_)),
+            Self::Volume(command) => matches!(
+                command,
+                volume::VolumeCommand::Ls(_) | volume::VolumeCommand::Inspect(_)
+            ),
             Self::Why(_) | Self::Version(_) => true,
             Self::Exec(_)
             | Self::Top(_)
@@ -210,7 +215,10 @@ mod tests {
 
     /// Collects the commands that take positional arguments but have no example in their help.
     fn collect_without_example(command: &Command, path: &str, missing: &mut Vec<String>) {
-        for subcommand in command.get_subcommands().filter(|subcommand| !subcommand.is_hide_set()) {
+        for subcommand in command
+            .get_subcommands()
+            .filter(|subcommand| !subcommand.is_hide_set())
+        {
             collect_without_example(subcommand, &format!("{path} {}", subcommand.get_name()), missing);
         }
         let help = command.get_after_help().map(ToString::to_string);

@@ -4,7 +4,7 @@ use std::io::{BufRead, BufReader, IsTerminal as _, Write as _};
 
 use clap::Args;
 
-use crate::exit::{ExitError, Exit};
+use crate::exit::{Exit, ExitError};
 
 /// The option that skips the confirmation prompt.
 #[derive(Debug, Clone, Copy, Args)]

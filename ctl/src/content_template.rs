@@ -4,8 +4,8 @@
 //! function names.
 
 use gotmpl::{Template, TemplateError, Value};
-use shoal_proto::content::{ContentForm, TEMPLATE_FUNCTIONS};
-use shoal_proto::nearest::did_you_mean;
+use shoal_proto::object::content::{ContentForm, TEMPLATE_FUNCTIONS};
+use shoal_proto::suggest::did_you_mean;
 
 /// Docker's name for the only supported template driver.
 pub(crate) const TEMPLATE_DRIVER: &str = "golang";
@@ -56,7 +56,7 @@ pub(crate) fn validate(driver: Option<&str>, bytes: &[u8]) -> anyhow::Result<Con
 
 #[cfg(test)]
 mod tests {
-    use shoal_proto::content::ContentForm;
+    use shoal_proto::object::content::ContentForm;
 
     use super::validate;
 

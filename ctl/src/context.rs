@@ -127,7 +127,13 @@ mod tests {
     fn errors_name_the_missing_context() {
         let dir = tempfile::tempdir().unwrap();
         let contexts = ContextStore::in_dir(dir.path());
-        assert!(contexts.set_current("prod").unwrap_err().to_string().contains("prod"));
+        assert!(
+            contexts
+                .set_current("prod")
+                .unwrap_err()
+                .to_string()
+                .contains("prod")
+        );
         assert!(contexts.remove("prod").unwrap_err().to_string().contains("prod"));
     }
 

@@ -42,9 +42,12 @@ pub(crate) fn validate(text: &str) -> Result<(), String> {
         return invalid("names of images are lowercase");
     }
     let part = |part: &str| {
-        let is_inner_char = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || matches!(c, '.' | '_' | '-');
+        let is_inner_char =
+            |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || matches!(c, '.' | '_' | '-');
         let is_edge_char = |c: Option<char>| c.is_some_and(|c| c.is_ascii_lowercase() || c.is_ascii_digit());
-        is_edge_char(part.chars().next()) && is_edge_char(part.chars().last()) && part.chars().all(is_inner_char)
+        is_edge_char(part.chars().next())
+            && is_edge_char(part.chars().last())
+            && part.chars().all(is_inner_char)
     };
     if !path.split('/').all(part) {
         return invalid("expected [registry/]name[:tag][@digest]");

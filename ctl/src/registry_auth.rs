@@ -10,7 +10,7 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context as _, anyhow, bail};
 use serde::Deserialize;
-use shoal_proto::registry::{IDENTITY_TOKEN_USER, registry_of};
+use shoal_proto::object::registry::{IDENTITY_TOKEN_USER, registry_of};
 
 use crate::client::RegistryCredential;
 

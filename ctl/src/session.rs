@@ -1,6 +1,6 @@
 //! Connection settings shared by all commands of one invocation.
 
-use crate::client::{ClusterClient, Freshness, ConnectTarget};
+use crate::client::{ClusterClient, ConnectTarget, Freshness};
 
 /// Selects the target cluster. The connection is opened on demand, so that file errors are reported without a
 /// cluster.

@@ -1,6 +1,6 @@
 //! Local terminal handling for interactive remote commands: raw mode, window size and signals.
 
-use shoal_proto::command::TerminalSize;
+use shoal_proto::spec::command::TerminalSize;
 
 /// Fallback when the terminal size is unavailable.
 const DEFAULT_SIZE: TerminalSize = TerminalSize {
@@ -16,7 +16,7 @@ pub(crate) fn size() -> TerminalSize {
     size.map_or(DEFAULT_SIZE, |(rows, columns)| TerminalSize { rows, columns })
 }
 
-pub(crate) use system::{TerminalSignals, RawModeGuard};
+pub(crate) use system::{RawModeGuard, TerminalSignals};
 
 #[cfg(unix)]
 mod system {
@@ -79,7 +79,7 @@ mod system {
     pub(crate) struct RawModeGuard;
 
     impl RawModeGuard {
-        pub(crate) fn begin() -> std::io::Result<Self> {
+        pub(crate) fn enable() -> std::io::Result<Self> {
             let words = "this system's terminals are not known here: leave out -t";
             Err(std::io::Error::new(std::io::ErrorKind::Unsupported, words))
         }

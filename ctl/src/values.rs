@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use shoal_proto::container::BindRecursion;
+use shoal_proto::spec::container::BindRecursion;
 
 /// An error from parsing a value. Each variant holds the input text.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -157,7 +157,7 @@ pub fn parse_bind_recursion(text: &str) -> Result<BindRecursion, String> {
 
 #[cfg(test)]
 mod tests {
-    use super::{parse_bytes, parse_duration_ms, parse_nano_cpus, format_bytes, format_duration};
+    use super::{format_bytes, format_duration, parse_bytes, parse_duration_ms, parse_nano_cpus};
 
     #[test]
     fn parses_go_durations() {

@@ -13,8 +13,10 @@
 //! Ctrl-C and timeouts end only the wait. The operation continues in the cluster.
 
 mod args;
-mod look;
+mod poll;
+pub mod progress;
 mod report;
+mod stall;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -23,10 +25,10 @@ pub use args::WaitArgs;
 pub use report::CrashLoop;
 use tokio::time::Instant;
 
+use self::progress::{Progress, ProgressState, TaskFailure};
+use self::stall::StallDetector;
 use crate::client::{ChangeWatcher, ClusterClient};
-use crate::exit::{ExitError, Exit};
-use crate::novelty::StallDetector;
-use crate::progress::{TaskFailure, Progress, ProgressState};
+use crate::exit::{Exit, ExitError};
 use crate::render::output::Format;
 use crate::render::progress::{ProgressDisplay, ProgressMode};
 
@@ -145,8 +147,12 @@ where
     tokio::pin!(interrupted);
     loop {
         let step = async {
-            let mut snapshots = look::poll(cluster, &waiting.goals).await?;
-            if snapshots.iter().any(|progress| waiting.has_preexisting_problem(progress)) && is_complete(cluster).await {
+            let mut snapshots = poll::poll(cluster, &waiting.goals).await?;
+            if snapshots
+                .iter()
+                .any(|progress| waiting.has_preexisting_problem(progress))
+                && is_complete(cluster).await
+            {
                 waiting.skip_unhealthy(&mut snapshots);
             }
             if let Some(end) = waiting.step(snapshots) {
@@ -231,7 +237,10 @@ impl WaitState {
 
     /// Returns true if the service is unhealthy but the request did not change its tasks.
     fn has_preexisting_problem(&self, progress: &Progress) -> bool {
-        let is_healthy = matches!(progress.state, ProgressState::Converged | ProgressState::RolledBack(_));
+        let is_healthy = matches!(
+            progress.state,
+            ProgressState::Converged | ProgressState::RolledBack(_)
+        );
         !is_healthy && self.goals.get(&progress.id) == Some(&Goal::Unchanged)
     }
 
@@ -267,7 +276,10 @@ impl WaitState {
             self.display.show(&self.last);
         }
         let end = self.end().or_else(|| self.crash_loop());
-        if end.is_none() && self.last_progress_at.elapsed() > STILL_WAITING_AFTER && !self.printed_still_waiting {
+        if end.is_none()
+            && self.last_progress_at.elapsed() > STILL_WAITING_AFTER
+            && !self.printed_still_waiting
+        {
             self.printed_still_waiting = true;
             self.display.print_still_waiting(&self.last);
         }
@@ -337,7 +349,9 @@ impl WaitState {
             match &progress.state {
                 ProgressState::Paused(reason) => failed.push(format!("{name} is paused: {reason}")),
                 ProgressState::Failed(reason) => failed.push(format!("{name}: {reason}")),
-                ProgressState::RolledBack(reason) if self.goals.get(&progress.id) == Some(&Goal::Converged) => {
+                ProgressState::RolledBack(reason)
+                    if self.goals.get(&progress.id) == Some(&Goal::Converged) =>
+                {
                     rolled_back.push(format!("{name} was rolled back: {reason}"));
                 }
                 ProgressState::Blocked(blocker) => waits.push(format!("{name} {blocker}")),
@@ -377,7 +391,8 @@ impl WaitState {
                 .map_or_else(|| progress.summary(), |failure| failure.message.clone())
         };
         let has_lasted = self.crashing_since.get_or_insert_with(Instant::now).elapsed() >= self.crash_timeout;
-        has_lasted.then(|| WaitOutcome::Crashing(in_progress.iter().map(describe).collect::<Vec<_>>().join("; ")))
+        has_lasted
+            .then(|| WaitOutcome::Crashing(in_progress.iter().map(describe).collect::<Vec<_>>().join("; ")))
     }
 
     /// Returns the failed services, each with its most recent failed task. That task may already have been
@@ -402,5 +417,4 @@ impl WaitState {
 }
 
 #[cfg(test)]
-#[path = "wait_test.rs"]
 mod tests;

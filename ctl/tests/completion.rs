@@ -1,13 +1,13 @@
 //! End-to-end tests of shell completion, with the real binary, the real script and a mock manager.
 
-#[path = "../src/complete/manager_test.rs"]
+#[path = "../src/complete/tests/fake_manager.rs"]
 mod manager;
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 use std::time::{Duration, Instant};
 
-use manager::Manager;
+use manager::FakeManager;
 use tokio::runtime::Runtime;
 
 /// How long to retry. On a busy machine, single attempts can exceed the CLI's short completion timeout.
@@ -20,7 +20,7 @@ struct Fixture {
 }
 
 impl Fixture {
-    fn new(manager: Manager) -> Self {
+    fn new(manager: FakeManager) -> Self {
         let folder = tempfile::tempdir().expect("there is room for a folder");
         let runtime = Runtime::new().expect("a runtime starts");
         let _inside = runtime.enter();
@@ -92,7 +92,7 @@ fn retry_until(expected: &str, complete: impl Fn() -> String) {
 
 #[test]
 fn bash_completes_cluster_object_names() {
-    let fixture = Fixture::new(Manager::Full);
+    let fixture = Fixture::new(FakeManager::Populated);
     let cases: &[(&str, &[&str], &str)] = &[
         ("shoal serv", &["shoal", "serv"], "[service]"),
         (
@@ -140,8 +140,8 @@ fn bash_completes_cluster_object_names() {
 
 #[test]
 fn queries_the_host_on_the_command_line() {
-    let fixture = Fixture::new(Manager::Full);
-    let other = Fixture::new(Manager::Holds("elsewhere"));
+    let fixture = Fixture::new(FakeManager::Populated);
+    let other = Fixture::new(FakeManager::OneService("elsewhere"));
     let socket = other.folder.path().join("sock");
     let socket = socket.display();
     let line = format!("shoal --host unix://{socket} service ps ");
@@ -152,7 +152,7 @@ fn queries_the_host_on_the_command_line() {
 
 #[test]
 fn bash_completes_the_word_up_to_the_cursor() {
-    let fixture = Fixture::new(Manager::Full);
+    let fixture = Fixture::new(FakeManager::Populated);
     let text = "source <(shoal completion bash)
          COMP_LINE='shoal nodes ls' COMP_POINT=8 COMP_WORDS=(shoal nodes ls) COMP_CWORD=1
          _shoal shoal; printf '%s' \"${COMPREPLY[*]}\"; complete -p shoal";
@@ -165,7 +165,7 @@ fn bash_completes_the_word_up_to_the_cursor() {
 
 #[test]
 fn unresponsive_manager_produces_no_output() {
-    let fixture = Fixture::new(Manager::Silent);
+    let fixture = Fixture::new(FakeManager::Unresponsive);
     let missing_host = ["--host", "unix:///nowhere/sock"];
     let line = ["__complete", "--", "service", "inspect", ""];
     let lines = [line.to_vec(), [&missing_host[..], &line[..]].concat()];
@@ -178,7 +178,7 @@ fn unresponsive_manager_produces_no_output() {
 
 #[test]
 fn each_shell_has_a_script_and_install_help() {
-    let fixture = Fixture::new(Manager::Silent);
+    let fixture = Fixture::new(FakeManager::Unresponsive);
     for (shell, install_path) in [
         ("bash", "/usr/local/share/bash-completion/completions/shoal"),
         ("zsh", "/usr/local/share/zsh/site-functions/_shoal"),

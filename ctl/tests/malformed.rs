@@ -61,13 +61,23 @@ fn mismatches(subcommand: &str) -> Vec<String> {
 fn check_rejects_every_malformed_file() {
     let failures = mismatches("check");
     assert!(corpus::FILES.len() >= 100, "the corpus shrank");
-    assert!(failures.is_empty(), "{} files:\n{}", failures.len(), failures.join("\n"));
+    assert!(
+        failures.is_empty(),
+        "{} files:\n{}",
+        failures.len(),
+        failures.join("\n")
+    );
 }
 
 #[test]
 fn deploy_rejects_malformed_files_before_connecting() {
     let failures = mismatches("deploy");
-    assert!(failures.is_empty(), "{} files:\n{}", failures.len(), failures.join("\n"));
+    assert!(
+        failures.is_empty(),
+        "{} files:\n{}",
+        failures.len(),
+        failures.join("\n")
+    );
 }
 
 #[test]
@@ -79,5 +89,10 @@ fn large_deep_and_binary_files_are_refused_within_their_limits() {
         let mismatch = mismatch(&run("check", folder.path(), name), expected);
         failures.extend(mismatch.map(|mismatch| format!("{name}\n  {mismatch}")));
     }
-    assert!(failures.is_empty(), "{} files:\n{}", failures.len(), failures.join("\n"));
+    assert!(
+        failures.is_empty(),
+        "{} files:\n{}",
+        failures.len(),
+        failures.join("\n")
+    );
 }

@@ -143,7 +143,10 @@ fn loads_dotenv_next_to_the_file_named_by_compose_file() {
 
 #[test]
 fn prune_rejects_an_empty_file_and_only() {
-    let folder = folder(&[("compose.yaml", FILE_WITH_WARNING), ("empty.yaml", "services: {}\n")]);
+    let folder = folder(&[
+        ("compose.yaml", FILE_WITH_WARNING),
+        ("empty.yaml", "services: {}\n"),
+    ]);
     for (options, expected) in [
         (["-c", "empty.yaml"], "would remove the whole stack"),
         (["--only", "web"], "leaves the other services as they are"),

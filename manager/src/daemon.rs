@@ -12,24 +12,37 @@
 //! | `recover --force` | kept | resume as the only manager |
 //! | failed `init` or `join` | deleted | wait for a command |
 
+pub mod addresses;
+pub mod autolock;
+pub mod config;
+pub mod gauges;
+pub mod identity;
+mod lifecycle;
+pub(crate) mod membership;
+pub mod overlay_subnet;
+pub(crate) mod recovery;
+pub(crate) mod reject_log;
+mod restore;
+
 use std::fs;
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use futures::StreamExt as _;
+use shoal_daemon::command::{
+    DaemonCommand, DaemonPhase, DaemonState, ExistingMembership, InitCommand, JoinCommand, LeaveMode,
+    MembershipChange, MembershipOutcome, Responder, RestoreCommand, RestoreOutcome, reject, respond,
+};
 use shoal_daemon::data_dir::{DataDirError, lock, make_dir, sync_dir, wipe_dir};
 use shoal_daemon::health::{self, HealthError};
-use shoal_daemon::home::{IdentityStore, IdentityStoreError, Member};
+use shoal_daemon::identity_store::{IdentityStore, IdentityStoreError, Member};
 use shoal_daemon::kind::DaemonKind;
-use shoal_daemon::local::{LocalService, CommandReceiver};
-use shoal_daemon::order::{
-    Responder, MembershipChange, DaemonState, ExistingMembership, InitCommand, JoinCommand, LeaveMode, DaemonCommand, MembershipOutcome, DaemonPhase,
-    RestoreCommand, RestoreOutcome, respond, reject,
-};
+use shoal_daemon::local::{CommandReceiver, LocalService};
 use shoal_daemon::program::{Exit, FatalError, notify_ready};
 use shoal_daemon::socket::LocalSocket;
 use shoal_proto::identity::{
-    AcceptLimits, AuthorizationLayer, Credentials, Identity, MembershipLookup, Membership, SignedAt, MembershipState, with_default_port,
+    AcceptLimits, AuthorizationLayer, Credentials, Identity, Membership, MembershipLookup, MembershipState,
+    SignedAt, with_default_port,
 };
 use shoal_proto::unlock_key::UnlockKey;
 use tokio::sync::watch;
@@ -37,14 +50,13 @@ use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use tonic::transport::Server;
 
-use crate::addresses::{AddressError, advertise_address};
-use crate::autolock;
-use crate::config::RunArgs;
-use crate::identity::{NewCluster, IdentityError};
+use self::addresses::{AddressError, advertise_address};
+
+use self::config::RunArgs;
+use self::identity::{IdentityError, NewCluster};
+use self::lifecycle::MembershipEnd;
 use crate::manager::{Manager, ManagerConfig, StartError};
-use crate::member::{self, MembershipEnd};
 use crate::raft::{Keyring, SealError};
-use crate::restore;
 
 const LOCKED_MESSAGE: &str = "this manager is locked: run `shoal-manager unlock`";
 
@@ -181,7 +193,7 @@ impl Daemon {
                     None => return Ok(Exit::Stopped),
                 },
             };
-            match member::run(self, start_mode, commands).await? {
+            match lifecycle::run(self, start_mode, commands).await? {
                 MembershipEnd::Stopped => return Ok(Exit::Stopped),
                 MembershipEnd::Removed => {
                     self.wipe()?;
@@ -195,7 +207,9 @@ impl Daemon {
                     self.wipe()?;
                     next = self.handle_join(command, responder).await;
                 }
-                MembershipEnd::Recover(raft, responder) => next = self.handle_resume(raft.autolock().await.key, responder),
+                MembershipEnd::Recover(raft, responder) => {
+                    next = self.handle_resume(raft.autolock().await.key, responder)
+                }
                 MembershipEnd::InitFailed => wipe_dir(&self.args.state_dir())?,
                 MembershipEnd::JoinFailed => self.wipe()?,
             }
@@ -252,9 +266,15 @@ impl Daemon {
     /// `leave --force`, so its state is never deleted implicitly.
     async fn execute(&self, command: DaemonCommand) -> Option<StartMode> {
         match (command, self.is_locked()) {
-            (DaemonCommand::Init(command, responder), false) => return self.handle_init(command, responder).await,
-            (DaemonCommand::Join(command, responder), false) => return self.handle_join(command, responder).await,
-            (DaemonCommand::Restore(command, responder), false) => return self.handle_restore(command, responder).await,
+            (DaemonCommand::Init(command, responder), false) => {
+                return self.handle_init(command, responder).await;
+            }
+            (DaemonCommand::Join(command, responder), false) => {
+                return self.handle_join(command, responder).await;
+            }
+            (DaemonCommand::Restore(command, responder), false) => {
+                return self.handle_restore(command, responder).await;
+            }
             (command, false) => command.reject("this manager belongs to no cluster"),
             (DaemonCommand::Unlock(key, responder), true) => return self.handle_resume(Some(key), responder),
             (DaemonCommand::Leave(LeaveMode::Forced, responder), true) => {
@@ -298,7 +318,11 @@ impl Daemon {
         start_mode
     }
 
-    async fn handle_init(&self, command: InitCommand, responder: Responder<MembershipOutcome>) -> Option<StartMode> {
+    async fn handle_init(
+        &self,
+        command: InitCommand,
+        responder: Responder<MembershipOutcome>,
+    ) -> Option<StartMode> {
         match self.prepare_init(&command).await {
             Ok((handle_init, advertise)) => Some(StartMode::Init {
                 new_cluster: Box::new(handle_init),
@@ -338,22 +362,33 @@ impl Daemon {
         {
             return Err(Status::failed_precondition(format!(
                 "this host is {} of cluster {} already: join that cluster with a manager token instead of founding one",
-                membership.node
+                membership
+                    .node
                     .map_or_else(|| "a member".to_owned(), |node| format!("node {node}")),
                 membership.cluster
             )));
         }
-        let recorded_former = self.identity_store.dir.previous_membership().map_err(|error| internal(&error))?;
+        let recorded_former = self
+            .identity_store
+            .dir
+            .previous_membership()
+            .map_err(|error| internal(&error))?;
         match recorded_former {
-            Some(previous) if former == ExistingMembership::Keep => Err(Status::failed_precondition(format!(
-                "this host belonged to cluster {} once; if that one is gone for good, found a new one with --reset",
-                previous.cluster
-            ))),
+            Some(previous) if former == ExistingMembership::Keep => {
+                Err(Status::failed_precondition(format!(
+                    "this host belonged to cluster {} once; if that one is gone for good, found a new one with --reset",
+                    previous.cluster
+                )))
+            }
             _ => Ok(()),
         }
     }
 
-    async fn handle_restore(&self, command: RestoreCommand, responder: Responder<RestoreOutcome>) -> Option<StartMode> {
+    async fn handle_restore(
+        &self,
+        command: RestoreCommand,
+        responder: Responder<RestoreOutcome>,
+    ) -> Option<StartMode> {
         let restoring = async {
             let address = self.advertise(command.advertise.as_deref())?.to_string();
             restore::restore(&self.identity_store, &self.args.state_dir(), address, command).await
@@ -374,7 +409,11 @@ impl Daemon {
         }
     }
 
-    async fn handle_join(&self, command: JoinCommand, responder: Responder<MembershipOutcome>) -> Option<StartMode> {
+    async fn handle_join(
+        &self,
+        command: JoinCommand,
+        responder: Responder<MembershipOutcome>,
+    ) -> Option<StartMode> {
         match self.join(&command).await {
             Ok((member, advertise, warnings)) => Some(StartMode::Join {
                 member: Box::new(member),
@@ -465,7 +504,11 @@ impl Daemon {
     }
 }
 
-pub(crate) const fn outcome(membership: Membership, before: MembershipChange, warnings: Vec<String>) -> MembershipOutcome {
+pub(crate) const fn outcome(
+    membership: Membership,
+    before: MembershipChange,
+    warnings: Vec<String>,
+) -> MembershipOutcome {
     MembershipOutcome {
         membership,
         change: before,
@@ -517,5 +560,4 @@ fn internal(error: &dyn std::error::Error) -> Status {
 }
 
 #[cfg(test)]
-#[path = "daemon_test.rs"]
 mod tests;

@@ -23,10 +23,13 @@
 //! If a step panics or cannot be committed, the reconciler's caches are dropped and the next step does a full
 //! resync.
 
+pub mod housekeeping;
+pub mod watchdog;
+
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use shoal_core::dispatcher::seen::Seen;
+use shoal_core::seen::Seen;
 use shoal_core::state::{EncodeError, Group, Proposal, State};
 use shoal_core::step::ReconcileStep;
 use shoal_proto::object::Cause;
@@ -34,10 +37,10 @@ use shoal_proto::time::Timestamp;
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
+use self::watchdog::StepRunner;
 use crate::clock::ClusterClock;
-use crate::decider::StepRunner;
-use crate::machine::{ApplyReply, StateMachine};
 use crate::raft::{ProposeError, RaftHandle};
+use crate::state_machine::{ApplyReply, StateMachine};
 
 /// Maximum number of changes in one proposal, so that an operator's write never waits long behind a large
 /// step. A single group is never split.
@@ -334,5 +337,4 @@ fn log_notes(step: &ReconcileStep) {
 }
 
 #[cfg(test)]
-#[path = "leader_test.rs"]
 mod tests;

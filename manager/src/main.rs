@@ -7,14 +7,15 @@ use clap::Parser as _;
 use mimalloc::MiMalloc;
 use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
 use shoal_daemon::args::label_map;
+use shoal_daemon::command::{DaemonPhase, LeaveMode, RecoverMode, RestoreCommand};
 use shoal_daemon::kind::DaemonKind;
 use shoal_daemon::local_client::{DaemonCallError, DaemonClient, InitOptions, JoinOptions};
-use shoal_daemon::order::{LeaveMode, DaemonPhase, RecoverMode, RestoreCommand};
-use shoal_daemon::program::{exit_code, log_to_stderr, stopped_by_signal, print_warnings};
-use shoal_manager::config::{
+use shoal_daemon::program::{exit_code, log_to_stderr, print_warnings, stopped_by_signal};
+use shoal_manager::daemon;
+use shoal_manager::daemon::config::{
     Cli, Command, InitArgs, JoinArgs, LeaveArgs, RecoverArgs, RestoreArgs, RunArgs, SocketArgs,
 };
-use shoal_manager::{daemon, overlay};
+use shoal_manager::daemon::overlay_subnet;
 use shoal_proto::cluster_backup::{self, KeyFiles};
 
 /// The state consists of very many small objects, and every change allocates and frees some of them.
@@ -67,7 +68,7 @@ async fn init(args: InitArgs) -> anyhow::Result<ExitCode> {
     let conflicting_subnet = if is_explicit {
         None
     } else {
-        overlay::choose(&mut spec.overlay_subnet)
+        overlay_subnet::choose(&mut spec.overlay_subnet)
     };
     let overlay = spec.overlay_subnet;
     let options = InitOptions {
@@ -114,7 +115,11 @@ async fn join(args: JoinArgs) -> anyhow::Result<ExitCode> {
     };
     let outcome = daemon.join(options).await?;
     print_warnings(&outcome.warnings);
-    let state = if outcome.already_member { "is already" } else { "is now" };
+    let state = if outcome.already_member {
+        "is already"
+    } else {
+        "is now"
+    };
     println!(
         "this host {state} a manager of cluster {}, as node {}",
         outcome.cluster, outcome.node

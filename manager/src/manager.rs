@@ -12,12 +12,13 @@ use std::time::Duration;
 use futures::{FutureExt as _, StreamExt as _};
 use shoal_core::state::Proposal;
 use shoal_daemon::health;
-use shoal_daemon::home::{IdentityStore, IdentityStoreError};
+use shoal_daemon::identity_store::{IdentityStore, IdentityStoreError};
 use shoal_daemon::local::LocalService;
 use shoal_daemon::socket::LocalSocket;
 use shoal_proto::id::NodeId;
 use shoal_proto::identity::{
-    AcceptLimits, AuthorizationLayer, Credentials, Identity, LiveCredentials, MembershipLookup, MembershipState, accept,
+    AcceptLimits, AuthorizationLayer, Credentials, Identity, LiveCredentials, MembershipLookup,
+    MembershipState, accept,
 };
 use shoal_proto::object::Cause;
 use shoal_proto::unlock_key::UnlockKey;
@@ -29,18 +30,18 @@ use tonic::transport::Server;
 
 use crate::api::ca::CaService;
 use crate::api::{Api, ApiConfig, ForwardLayer};
-use crate::autolock;
 use crate::ca::{StateMembership, local_membership_state};
-use crate::decider::StepRunner;
-use crate::identity::{NewCluster, NextKey, run_renewal};
-use crate::keeper;
+use crate::daemon::autolock;
+use crate::daemon::gauges;
+use crate::daemon::identity::{NewCluster, NextKey, run_renewal};
+use crate::daemon::recovery;
+use crate::daemon::reject_log::reject_logger;
+use crate::leader::housekeeping;
+use crate::leader::watchdog::StepRunner;
 use crate::leader::{self, LeaderHandle};
-use crate::machine::{ApplyReply, StateMachine};
-use crate::observe;
 use crate::peers::Peers;
 use crate::raft::{self, OpenError, ProposeError, RaftConfig, RaftHandle, RaftRuntime};
-use crate::recovery;
-use crate::watchman::reject_logger;
+use crate::state_machine::{ApplyReply, StateMachine};
 
 /// How long shutdown waits for each server or background task before it aborts it.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -95,7 +96,7 @@ pub enum StartError {
     Recovery(#[source] std::io::Error),
     /// The identity cannot be created.
     #[error(transparent)]
-    Identity(#[from] crate::identity::IdentityError),
+    Identity(#[from] crate::daemon::identity::IdentityError),
     /// The identity cannot be written to disk.
     #[error(transparent)]
     IdentityStore(#[from] IdentityStoreError),
@@ -181,7 +182,10 @@ impl Manager {
     /// that this is the only manager.
     async fn recover(&self) -> std::io::Result<()> {
         let mut leadership = self.raft.leadership();
-        let result = leadership.wait_for(raft::Leadership::is_ready_leader).await.map(drop);
+        let result = leadership
+            .wait_for(raft::Leadership::is_ready_leader)
+            .await
+            .map(drop);
         result.map_err(std::io::Error::other)?;
         let key = self.live_credentials.load().certificate().key();
         let group = recovery::recovery_changes(
@@ -236,11 +240,12 @@ impl Manager {
             .socket
             .incoming()
             .take_until(stop.clone().cancelled_owned());
-        let host = server_builder(&members, limits, forward).add_routes(routes.add_service(local.into_server()));
+        let host =
+            server_builder(&members, limits, forward).add_routes(routes.add_service(local.into_server()));
         self.spawn(async move { log_server_exit("local", host.serve_with_incoming(incoming).await) });
 
         let identity_store = self.config.identity_store.clone();
-        self.spawn(observe::run(
+        self.spawn(gauges::run(
             self.raft.clone(),
             self.machine.clone(),
             self.live_credentials.clone(),
@@ -283,7 +288,7 @@ impl Manager {
             StepRunner::for_core(),
             stop.clone(),
         ));
-        self.spawn(keeper::run(leader, raft, machine, stop));
+        self.spawn(housekeeping::run(leader, raft, machine, stop));
         Api::new(config)
     }
 
@@ -326,7 +331,12 @@ impl Manager {
         // order cannot pair an old key with a newer state.
         let (state, own) = (self.machine.state(), self.live_credentials.load());
         let certificate = own.certificate();
-        local_membership_state(&state, &self.identity, &certificate.key(), certificate.signed_at())
+        local_membership_state(
+            &state,
+            &self.identity,
+            &certificate.key(),
+            certificate.signed_at(),
+        )
     }
 
     /// Returns the reasons why this manager cannot take part in consensus. `/healthz` fails if there are any.
@@ -387,7 +397,11 @@ type AuthorizationStack = tower::layer::util::Stack<AuthorizationLayer, tower::l
 type LayeredServer = Server<tower::layer::util::Stack<ForwardLayer, AuthorizationStack>>;
 
 /// Returns a server builder with the middleware stack: authorization first, then forwarding to the leader.
-fn server_builder(members: &Arc<dyn MembershipLookup>, limits: AcceptLimits, forward: ForwardLayer) -> LayeredServer {
+fn server_builder(
+    members: &Arc<dyn MembershipLookup>,
+    limits: AcceptLimits,
+    forward: ForwardLayer,
+) -> LayeredServer {
     Server::builder()
         .max_connection_age(limits.max_age)
         .max_concurrent_streams(STREAMS_MAX)
@@ -405,9 +419,4 @@ fn log_server_exit(server: &str, result: Result<(), tonic::transport::Error>) {
 }
 
 #[cfg(test)]
-#[path = "manager_test.rs"]
 mod tests;
-
-#[cfg(test)]
-#[path = "calls_test.rs"]
-mod calls;

@@ -9,8 +9,8 @@ use shoal_proto::digest::Digest;
 use shoal_proto::identity::{ExpectedPeer, LiveCredentials, dial_lazy};
 use tonic::transport::Channel;
 
-use crate::machine::StateMachine;
 use crate::raft::{Dial, DialError, RaftMember};
+use crate::state_machine::StateMachine;
 
 /// Opens mTLS channels to other managers.
 #[derive(Clone)]

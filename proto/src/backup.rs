@@ -29,7 +29,10 @@ impl Checksum {
         let mut trailer = [0; TRAILER_LEN];
         let sum = self.0.finalize();
         let parts = TRAILER_PREFIX.iter().chain(sum.iter()).chain(&TRAILER_SUFFIX);
-        trailer.iter_mut().zip(parts).for_each(|(byte, part)| *byte = *part);
+        trailer
+            .iter_mut()
+            .zip(parts)
+            .for_each(|(byte, part)| *byte = *part);
         trailer
     }
 }
@@ -80,7 +83,7 @@ impl BackupVerifier {
 
 #[cfg(test)]
 mod tests {
-    use super::{TrailerError, BackupVerifier, TRAILER_LEN, Checksum};
+    use super::{BackupVerifier, Checksum, TRAILER_LEN, TrailerError};
 
     fn file(bytes: &[u8]) -> Vec<u8> {
         let mut sum = Checksum::default();

@@ -117,12 +117,12 @@ fn to_number(text: &[u8]) -> Option<u128> {
 }
 
 fn read_group(characters: &[u8]) -> Option<u64> {
-    characters
-        .iter()
-        .try_fold(0_u64, |number, character| match DIGIT_VALUES[usize::from(*character)] {
+    characters.iter().try_fold(0_u64, |number, character| {
+        match DIGIT_VALUES[usize::from(*character)] {
             value @ 0..36 => Some(number * 36 + u64::from(value)),
             _ => None,
-        })
+        }
+    })
 }
 
 /// Maps each byte to its digit value, or to 36 or more if it is invalid. A table avoids a branch between

@@ -119,8 +119,8 @@ pub fn upgrade_needed(feature: &str, level: u32) -> String {
 #[cfg(test)]
 mod tests {
     use super::{CURRENT, EncodeError, FIRST, Layout, encode, missing_at, required};
-    use crate::reason::{Obstacle, Reason};
-    use crate::service::TaskTemplate;
+    use crate::object::reason::{Obstacle, Reason};
+    use crate::object::service::TaskTemplate;
 
     fn bytes_at(level: u32, template: &TaskTemplate) -> Result<Vec<u8>, EncodeError> {
         let mut bytes = Vec::new();

@@ -1,5 +1,22 @@
 //! The metadata common to all objects in the cluster state, and the list of object kinds.
 
+pub mod cluster;
+pub mod config;
+pub mod container_id;
+pub mod content;
+pub mod health;
+pub mod job;
+pub mod network;
+pub mod node;
+pub mod reason;
+pub mod registry;
+pub mod secret;
+pub mod service;
+pub mod stack;
+pub mod task;
+pub mod update;
+pub mod volume;
+
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};

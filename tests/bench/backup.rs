@@ -9,16 +9,16 @@ use std::io::Write as _;
 use std::path::Path;
 
 use anyhow::Result;
-use shoal_core::dispatcher::seen::Seen;
 use shoal_core::ids::IdSource;
 use shoal_core::leader::Leader;
-use shoal_core::plan::PlanContext;
-use shoal_core::service::revise;
+use shoal_core::ops::PlanContext;
+use shoal_core::ops::service::revise;
+use shoal_core::seen::Seen;
 use shoal_core::state::{Change, Group, Proposal, State};
 use shoal_proto::cluster_backup::{self, Encryption, KeyFiles, Passphrase};
-use shoal_proto::node::{Node, NodeDescription, NodeState, NodeStatus};
-use shoal_proto::service::{SchedulingMode, NetworkTarget, TaskNetwork, ServiceSpec, TaskTemplate};
-use shoal_proto::task::{TaskState, TaskStatus};
+use shoal_proto::object::node::{Node, NodeDescription, NodeState, NodeStatus};
+use shoal_proto::object::service::{NetworkTarget, SchedulingMode, ServiceSpec, TaskNetwork, TaskTemplate};
+use shoal_proto::object::task::{TaskState, TaskStatus};
 use shoal_tests::bed::run_checked;
 use shoal_tests::loopback::Loopback;
 

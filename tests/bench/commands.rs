@@ -5,8 +5,8 @@ use anyhow::Result;
 use shoal_tests::bed::Host;
 
 use crate::containers::{Selector, wait_for_count};
-use crate::shapes::{BenchTarget, measurement};
 use crate::table::Measurement;
+use crate::workloads::{BenchTarget, measurement};
 
 const STACK: &str = "bench";
 const FILE: &str = "/root/bench.yaml";

@@ -66,17 +66,21 @@ fn start_events(host: &Host, selector: Selector, since_s: f64) -> Result<Vec<(St
 pub(crate) fn wait_started(bed: &Bed, selector: Selector, (since_s, wanted): (f64, usize)) -> Result<f64> {
     // An Engine keeps only its newest 256 events, so accumulate them across polls.
     let mut starts = BTreeMap::new();
-    let last = wait_for(&format!("{wanted} new containers of {selector:?}"), TIMEOUT, || {
-        std::thread::sleep(POLL_INTERVAL);
-        for host in bed.hosts().iter().filter(|h| h.is_on()) {
-            starts.extend(start_events(host, selector, since_s).map_err(|e| e.to_string())?);
-        }
-        if starts.len() >= wanted {
-            Ok(starts.values().copied().fold(since_s, f64::max))
-        } else {
-            Err(format!("{} have started", starts.len()))
-        }
-    })?;
+    let last = wait_for(
+        &format!("{wanted} new containers of {selector:?}"),
+        TIMEOUT,
+        || {
+            std::thread::sleep(POLL_INTERVAL);
+            for host in bed.hosts().iter().filter(|h| h.is_on()) {
+                starts.extend(start_events(host, selector, since_s).map_err(|e| e.to_string())?);
+            }
+            if starts.len() >= wanted {
+                Ok(starts.values().copied().fold(since_s, f64::max))
+            } else {
+                Err(format!("{} have started", starts.len()))
+            }
+        },
+    )?;
     Ok(last - since_s)
 }
 

@@ -3,29 +3,29 @@
 //! Each orchestrator gets its own test bed with the same number of hosts, and their rounds are interleaved.
 //! Timings are noisy, so the benchmark asserts none; compare the ratios.
 //!
-//! - `shapes` defines the workloads.
-//! - `peer` is the common interface to the two orchestrators.
+//! - `workloads` defines the workloads.
+//! - `orchestrator` is the common interface to the two orchestrators.
 //! - `containers` observes the results through the Docker Engines.
-//! - `floor` measures the Engines alone, as a lower bound.
+//! - `baseline` measures the Engines alone, as a lower bound.
 //! - `paths` and `backup` are separate benchmarks, run as subcommands.
 
 mod backup;
+mod baseline;
 mod commands;
 mod containers;
-mod floor;
+mod orchestrator;
 mod paths;
-mod peer;
-mod shapes;
 mod shoal;
 mod swarm;
 mod table;
+mod workloads;
 
 use anyhow::Result;
 use clap::{Parser, Subcommand};
 use shoal_tests::bed::{Bed, Options, image, package};
 
-use crate::shapes::{BenchTarget, Workload};
 use crate::table::{Measurement, Results};
+use crate::workloads::{BenchTarget, Workload};
 
 /// Compare Shoal with Docker Swarm
 #[derive(Debug, Parser)]
@@ -83,14 +83,20 @@ fn measure_workloads(arguments: &Arguments) -> Result<()> {
         },
     ];
     let mut results = Results::default();
-    let all = shapes::all();
+    let all = workloads::all();
     let is_name = |only: &String| all.iter().any(|workload| workload.name == only);
     let is_selected = |workload: &&Workload| {
         let mut only = arguments.only.iter();
-        let named = only.any(|only| workload.name == only || (!is_name(only) && workload.name.contains(only)));
+        let named =
+            only.any(|only| workload.name == only || (!is_name(only) && workload.name.contains(only)));
         (arguments.only.is_empty() || named) && workload.hosts_min <= arguments.hosts
     };
-    let result = measure(all.iter().filter(is_selected), arguments.rounds, &targets, &mut results);
+    let result = measure(
+        all.iter().filter(is_selected),
+        arguments.rounds,
+        &targets,
+        &mut results,
+    );
     // Print partial results after a failure too, because a run can take an hour.
     print!("{}", results.render());
     result
@@ -118,7 +124,9 @@ fn round(workload: &Workload, targets: &[BenchTarget<'_>], results: &mut Results
         for measurement in measurements {
             results.add(target.orchestrator.name(), measurement);
         }
-        if let (Some(baseline), Some(metric), "shoal") = (workload.baseline, metric, target.orchestrator.name()) {
+        if let (Some(baseline), Some(metric), "shoal") =
+            (workload.baseline, metric, target.orchestrator.name())
+        {
             let value = baseline(target.bed)?;
             results.add("engine", Measurement { metric, value });
         }

@@ -3,7 +3,7 @@
 use anyhow::{Context as _, Result};
 use shoal_tests::bed::{Bed, Host, package};
 
-use crate::peer::{NETWORK, NewService, Orchestrator, is_manager, wait_all_ready};
+use crate::orchestrator::{NETWORK, NewService, Orchestrator, is_manager, wait_all_ready};
 
 pub(crate) struct Shoal;
 

@@ -4,7 +4,7 @@ use anyhow::Result;
 use shoal_tests::bed::swarm::form;
 use shoal_tests::bed::{Bed, Host};
 
-use crate::peer::{MANAGERS, NETWORK, NewService, Orchestrator, wait_all_ready};
+use crate::orchestrator::{MANAGERS, NETWORK, NewService, Orchestrator, wait_all_ready};
 
 pub(crate) struct Swarm;
 

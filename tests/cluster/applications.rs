@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
-use shoal_tests::bed::{Bed, Engine, Host, Result, roots, wait_for};
+use shoal_tests::bed::{Bed, Engine, Host, Result, rootfs, wait_for};
 use shoal_tests::cluster::Cluster;
 use shoal_tests::guide;
 
@@ -25,7 +25,7 @@ shoal_tests::scenarios!(
 );
 
 fn cluster_with_a_row() -> Result<Cluster> {
-    let apps = roots::build("apps")?.join("apps");
+    let apps = rootfs::build("apps")?.join("apps");
     let cluster = Cluster::from_guide(Bed::of(&[Engine::V26, Engine::V28, Engine::V20])?)?;
     cluster.bed.on_all(|host| build_images(host, &apps))?;
     deploy(&cluster, 1)?;
@@ -75,7 +75,7 @@ fn the_row_survives_a_reboot(cluster: &Cluster) -> Result<()> {
 /// replacement host.
 #[test]
 fn the_row_survives_the_loss_of_all_managers() -> Result<()> {
-    let apps = roots::build("apps")?.join("apps");
+    let apps = rootfs::build("apps")?.join("apps");
     let cluster = Cluster::form_with(Bed::new(5)?, 3, 1)?;
     let [first, survivor, new] = [1, 4, 5].map(|number| cluster.bed.host(number));
     cluster.bed.on_all(|host| match host.number() {

@@ -156,7 +156,8 @@ fn unknown_and_conflicting_names_are_rejected(cluster: &Cluster) -> Result<()> {
         "use more of the id",
     ];
     expect_output(cluster, "shoal service inspect 0", 1, &ambiguous)?;
-    let by_short_id = "id=$(shoal service ls -f name=web | tail -n 1 | cut -d ' ' -f 1); shoal service ps $id";
+    let by_short_id =
+        "id=$(shoal service ls -f name=web | tail -n 1 | cut -d ' ' -f 1); shoal service ps $id";
     expect_output(cluster, by_short_id, 0, &["web.1"])?;
     let unknown = ["unknown filter \"colour\": known here are id, name"];
     expect_output(cluster, "shoal service ls -f colour=red", 1, &unknown)?;
@@ -220,7 +221,12 @@ fn bad_tokens_and_manager_addresses_are_rejected(cluster: &Cluster) -> Result<()
     );
     expect_output(cluster, &rotated, 1, &["is not valid: it was rotated"])?;
     let closed_port = create("$(shoal cluster join-token operator -q)", &format!("{address}:1"));
-    expect_output(cluster, &closed_port, 6, &[":1 is not reached: Connection refused"])?;
+    expect_output(
+        cluster,
+        &closed_port,
+        6,
+        &[":1 is not reached: Connection refused"],
+    )?;
     expect_output(
         cluster,
         "shoal --host unix:///nope node ls",
@@ -418,7 +424,11 @@ fn port_conflicts_are_reported(cluster: &Cluster) -> Result<()> {
     )?;
     let host = cluster.bed.host(1);
     let mut listener = host.spawn("exec busybox nc -l -p 7777")?;
-    host.wait_sh("somebody to listen", TIMEOUT, "ss -Hltn sport = :7777 | grep -q .")?;
+    host.wait_sh(
+        "somebody to listen",
+        TIMEOUT,
+        "ss -Hltn sport = :7777 | grep -q .",
+    )?;
     let taken = expect_output(
         cluster,
         &format!("{create} -p mode=host,published=7777,target=8000 shoal/web:1"),
@@ -1043,12 +1053,7 @@ fn everyday_stack_commands_work(cluster: &Cluster) -> Result<()> {
     );
     expect_output(cluster, "shoal stack pull day", 0, &["[1/1] h1 shoal/idle:1"])?;
     let json_fields = ["\"Type\":\"progress\"", "\"Done\":2", "\"ExitCode\":0"];
-    expect_output(
-        cluster,
-        "shoal stack start --format json day",
-        0,
-        &json_fields,
-    )?;
+    expect_output(cluster, "shoal stack start --format json day", 0, &json_fields)?;
     let events = "shoal events --since 1h --until 0s -f service=day_web";
     expect_output(cluster, events, 0, &["running on h1", "scaled from 2 to 0 by"])?;
     expect_output(

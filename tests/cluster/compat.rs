@@ -91,9 +91,9 @@ fn the_json_keys_and_metrics_of_releases_remain() -> Result<()> {
             let released = types_of(&file, &fs::read_to_string(entry.path()).unwrap());
 
             let remains = |path: &String, kind: &String| {
-                current
-                    .get(path)
-                    .is_some_and(|current_kind| current_kind == kind || current_kind.is_empty() || kind.is_empty())
+                current.get(path).is_some_and(|current_kind| {
+                    current_kind == kind || current_kind.is_empty() || kind.is_empty()
+                })
             };
             let missing = released.iter().filter(|(path, kind)| !remains(path, kind));
             broken.extend(missing.map(|(path, kind)| format!("{file}: {path} ({kind})")));

@@ -234,7 +234,8 @@ fn an_archive_without_data_replaces_nothing(cluster: &Cluster) -> Result<()> {
     let manager = cluster.bed.host(1);
     manager.sh("docker volume create kept && echo precious >/var/lib/docker/volumes/kept/_data/file")?;
     manager.put("/root/other.tar.gz", archive_of_another_directory(cluster)?)?;
-    let refused = manager.expect_failure("shoal volume restore --node h1 --replace kept /root/other.tar.gz")?;
+    let refused =
+        manager.expect_failure("shoal volume restore --node h1 --replace kept /root/other.tar.gz")?;
     assert!(refused.contains("data/"), "{refused}");
     assert_eq!(
         manager.sh("cat /var/lib/docker/volumes/kept/_data/file")?,

@@ -141,9 +141,13 @@ fn agent_repairs_are_reported(cluster: &Cluster) -> Result<()> {
     let host = cluster.bed.host(3);
     host.sh("iptables -I INPUT -p udp --dport 4788 -j DROP && ip route flush proto 171")?;
     wait_doctor(cluster, "the rule of ours and the routes to be told", |text| {
-        let is_firewall_rule = |line: &str| line.starts_with("h3 keeps: ") && line.contains("INPUT → SHOAL-INPUT");
-        let is_repaired_route = |line: &str| line.starts_with("h3 put back ") && line.contains(" ago: route 10.");
-        text.lines().any(is_firewall_rule) && text.lines().any(is_repaired_route) && text.contains("Nothing is wrong.")
+        let is_firewall_rule =
+            |line: &str| line.starts_with("h3 keeps: ") && line.contains("INPUT → SHOAL-INPUT");
+        let is_repaired_route =
+            |line: &str| line.starts_with("h3 put back ") && line.contains(" ago: route 10.");
+        text.lines().any(is_firewall_rule)
+            && text.lines().any(is_repaired_route)
+            && text.contains("Nothing is wrong.")
     })?;
     host.sh("iptables -D INPUT -p udp --dport 4788 -j DROP")?;
     wait_healthy(cluster)

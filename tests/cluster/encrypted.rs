@@ -88,7 +88,10 @@ fn capture(host: &Host, port: u16, action: impl FnOnce() -> Result<()>) -> Resul
     let sent = host.sh(&format!(
         "tcpdump -n -r /tmp/wire udp dst port {port} 2>/dev/null | wc -l"
     ))?;
-    Ok((plaintext_lines.trim().parse().unwrap_or(0), sent.trim().parse().unwrap_or(0)))
+    Ok((
+        plaintext_lines.trim().parse().unwrap_or(0),
+        sent.trim().parse().unwrap_or(0),
+    ))
 }
 
 shoal_tests::scenarios!(
@@ -126,7 +129,10 @@ fn cluster() -> Result<Cluster> {
 fn the_routing_mesh_preserves_the_client_address(cluster: &Cluster) -> Result<()> {
     let traffic = image::traffic()?;
     let entry = cluster.bed.host(1).address();
-    let command = format!("{} ask --tcp {entry}:9000 --count 30 --fresh yes", traffic.display());
+    let command = format!(
+        "{} ask --tcp {entry}:9000 --count 30 --fresh yes",
+        traffic.display()
+    );
     // Retry, because a node may learn of a remote task slightly later than the other nodes.
     let all = |text: Result<String>| {
         let text = text.map_err(|e| e.to_string())?;
@@ -164,7 +170,9 @@ fn the_wireguard_implementation_is_reported(cluster: &Cluster) -> Result<()> {
 /// A packet capture shows the payload of an unencrypted network, but not of an encrypted one.
 fn captured_traffic_is_encrypted(cluster: &Cluster) -> Result<()> {
     let host = cluster.bed.host(2);
-    for (service, network, port, is_readable) in [("clear", "open", 4788, true), ("web", "sealed", 4787, false)] {
+    for (service, network, port, is_readable) in
+        [("clear", "open", 4788, true), ("web", "sealed", 4787, false)]
+    {
         for address_of in [address, ipv6_address] {
             let to = address_of(cluster, 2, service, network)?;
             let (plaintext_lines, sent) = capture(host, port, || {
@@ -173,7 +181,11 @@ fn captured_traffic_is_encrypted(cluster: &Cluster) -> Result<()> {
                 assert!(!text.contains("lost"), "{to}: {text}");
                 Ok(())
             })?;
-            assert_eq!(plaintext_lines > 0, is_readable, "{network}: {plaintext_lines} answers of {to} can be read");
+            assert_eq!(
+                plaintext_lines > 0,
+                is_readable,
+                "{network}: {plaintext_lines} answers of {to} can be read"
+            );
             assert!(
                 sent >= 40,
                 "{network}: only {sent} packets to {to} were on the wire"
@@ -194,7 +206,10 @@ fn plaintext_is_neither_sent_nor_accepted(cluster: &Cluster) -> Result<()> {
     for to in [&to, &to6] {
         let (plaintext_lines, _) = capture(host, 4788, || {
             let text = send_requests(cluster, (2, "web"), &flags(to))?;
-            assert!(responders(&text).is_empty(), "{to} is reached without a seal: {text}");
+            assert!(
+                responders(&text).is_empty(),
+                "{to} is reached without a seal: {text}"
+            );
             Ok(())
         })?;
         assert_eq!(plaintext_lines, 0, "it was sent in the clear");
@@ -255,10 +270,18 @@ fn traffic_survives_agent_and_tunnel_faults(cluster: &Cluster) -> Result<()> {
 }
 
 fn wait_for_output(cluster: &Cluster, arguments: &str, expected: &str) -> Result<()> {
-    wait_for(&format!("`shoal {arguments}` to say {expected:?}"), TIMEOUT, || {
-        let text = cluster.shoal(arguments).map_err(|e| e.to_string())?.text();
-        if text.contains(expected) { Ok(()) } else { Err(text) }
-    })
+    wait_for(
+        &format!("`shoal {arguments}` to say {expected:?}"),
+        TIMEOUT,
+        || {
+            let text = cluster.shoal(arguments).map_err(|e| e.to_string())?.text();
+            if text.contains(expected) {
+                Ok(())
+            } else {
+                Err(text)
+            }
+        },
+    )
 }
 
 /// If the WireGuard port is in use, the task status and the doctor report it, and new tasks wait until

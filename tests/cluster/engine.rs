@@ -102,8 +102,7 @@ fn a_hung_engine_marks_its_node_down_after_a_grace_period() -> Result<()> {
 }
 
 #[test]
-fn a_private_image_is_pulled_with_stored_credentials() -> Result<()>
-{
+fn a_private_image_is_pulled_with_stored_credentials() -> Result<()> {
     let cluster = Cluster::new(2, 1)?;
     let registry = Registry::start(&cluster.bed, 5000, Access::Password)?;
     let image = registry.push(cluster.bed.host(1), "shoal/idle:1")?;

@@ -23,7 +23,7 @@ enum Expectation {
     Responds(u16),
 }
 
-use Expectation::{Responds, Engine, InContainer, Stored};
+use Expectation::{Engine, InContainer, Responds, Stored};
 
 type Row = (&'static str, &'static str, Expectation);
 
@@ -37,7 +37,11 @@ const CREATE_FLAGS: &[Row] = &[
     ("group", "50", InContainer("id -G", "50")),
     ("tty", "true", Engine("{{.Config.Tty}}", "true")),
     ("init", "true", InContainer("cat /proc/1/comm", "docker-init")),
-    ("read-only", "true", InContainer("touch /x 2>&1 || true", "Read-only")),
+    (
+        "read-only",
+        "true",
+        InContainer("touch /x 2>&1 || true", "Read-only"),
+    ),
     (
         "stop-signal",
         "SIGINT",
@@ -48,7 +52,11 @@ const CREATE_FLAGS: &[Row] = &[
         "7s",
         Stored("/Spec/TaskTemplate/ContainerSpec/StopGracePeriod", "7000000000"),
     ),
-    ("oom-score-adj", "500", InContainer("cat /proc/1/oom_score_adj", "500")),
+    (
+        "oom-score-adj",
+        "500",
+        InContainer("cat /proc/1/oom_score_adj", "500"),
+    ),
     (
         "container-label",
         "tier=front",
@@ -204,7 +212,11 @@ const CREATE_FLAGS: &[Row] = &[
             "node.labels.zone",
         ),
     ),
-    ("max-skew", "1", Stored("/Spec/TaskTemplate/Placement/MaxSkew", "1")),
+    (
+        "max-skew",
+        "1",
+        Stored("/Spec/TaskTemplate/Placement/MaxSkew", "1"),
+    ),
     ("replicas", "1", Stored("/Spec/Mode/Replicated/Replicas", "1")),
     ("min-available", "1", Stored("/Spec/MinAvailable", "1")),
     (
@@ -320,7 +332,11 @@ const CONFLICTING_FLAGS: &[Row] = &[
         "/bin/sh -c \"exec /bin/web apart\"",
         InContainer("tr '\\0' ' ' < /proc/1/cmdline", "/bin/web apart"),
     ),
-    ("endpoint-mode", "dnsrr", Stored("/Spec/EndpointSpec/Mode", "dnsrr")),
+    (
+        "endpoint-mode",
+        "dnsrr",
+        Stored("/Spec/EndpointSpec/Mode", "dnsrr"),
+    ),
     ("dns", "10.0.0.2", Engine("{{.HostConfig.Dns}}", " 10.0.0.2]")),
     (
         "dns-search",
@@ -369,7 +385,11 @@ const UPDATE_FLAGS: &[Row] = &[
         "type=tmpfs,target=/more",
         InContainer("grep ' /more ' /proc/mounts", "tmpfs"),
     ),
-    ("secret-add", "key", InContainer("cat /run/secrets/key", "hunter2")),
+    (
+        "secret-add",
+        "key",
+        InContainer("cat /run/secrets/key", "hunter2"),
+    ),
     ("config-add", "conf", InContainer("cat /conf", "colour=red")),
     (
         "network-add",
@@ -476,12 +496,17 @@ fn every_flag_has_a_row() {
         .flatten()
         .map(|(flag, _, _)| *flag);
     let removed = REMOVE_FLAGS.iter().map(|(flag, _)| *flag);
-    let known: BTreeSet<&str> = rows.chain(removed).chain(TESTED_SEPARATELY.iter().copied()).collect();
+    let known: BTreeSet<&str> = rows
+        .chain(removed)
+        .chain(TESTED_SEPARATELY.iter().copied())
+        .collect();
     let missing: Vec<_> = flags::supported()
         .filter(|(name, _)| !known.contains(name))
         .collect();
     assert!(missing.is_empty(), "flags without a row: {missing:?}");
-    let updates = flags::supported().filter(|(_, on)| *on == FlagScope::Update).count();
+    let updates = flags::supported()
+        .filter(|(_, on)| *on == FlagScope::Update)
+        .count();
     assert!(
         updates >= REMOVE_FLAGS.len() * 2,
         "the table of flags has shrunk to {updates} for update"
@@ -535,7 +560,10 @@ fn update_flags_take_effect(cluster: &Cluster) -> Result<()> {
     ))?;
     check(cluster, "plain", UPDATE_FLAGS)?;
     let before = inspect(cluster, "plain")?;
-    let removals: Vec<String> = REMOVE_FLAGS.iter().map(|(flag, value)| quote_flag(flag, value)).collect();
+    let removals: Vec<String> = REMOVE_FLAGS
+        .iter()
+        .map(|(flag, value)| quote_flag(flag, value))
+        .collect();
     cluster.ok(&format!("service update {} plain", removals.join(" ")))?;
     let after = inspect(cluster, "plain")?;
     for row in UPDATE_FLAGS {

@@ -27,11 +27,21 @@ fn the_networks_page_works(cluster: &Cluster) -> Result<()> {
 }
 
 #[test]
-fn the_install_and_day_two_pages_work() -> Result<()> {
+fn the_install_and_operations_pages_work() -> Result<()> {
     let bed = Bed::new(3)?;
     image::load(bed.hosts())?;
     let cluster = Cluster::from_guide(bed)?;
-    run_page(&cluster.bed, "day-two.md")
+    let pages = [
+        "nodes.md",
+        "placement.md",
+        "secrets.md",
+        "logs.md",
+        "quorum.md",
+        "settings.md",
+    ];
+    pages
+        .into_iter()
+        .try_for_each(|page| run_page(&cluster.bed, page))
 }
 
 #[test]

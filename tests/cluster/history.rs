@@ -176,9 +176,9 @@ fn is_acknowledged(writes: &[Write], name: &str) -> bool {
 /// Each name is written by a single call, so a name conflict means that a retry of that call was applied a
 /// second time.
 fn assert_no_duplicate_write(writes: &[Write]) {
-    let repeated = writes
-        .iter()
-        .find(|write| !write.acknowledged && (write.error.contains("already") || write.error.contains("taken")));
+    let repeated = writes.iter().find(|write| {
+        !write.acknowledged && (write.error.contains("already") || write.error.contains("taken"))
+    });
     assert!(repeated.is_none(), "carried out twice: {repeated:?}");
 }
 
@@ -222,21 +222,25 @@ fn assert_monotonic_reads(reads: &mut [Read]) -> BTreeSet<String> {
 /// Waits until the manager on `host` has each name exactly once. `--stale` reads its local state instead of
 /// the leader's.
 fn wait_each_name_once(host: &Host, names: &BTreeSet<&str>) -> Result<()> {
-    wait_for(&format!("all that was written on {}", host.name()), TIMEOUT, || {
-        let out = host
-            .exec("shoal --stale config ls --format json")
-            .map_err(|e| e.to_string())?;
-        let mut counts: BTreeMap<String, usize> = BTreeMap::new();
-        for line in out.ok().map_err(|e| e.to_string())?.lines() {
-            let config: serde_json::Value = serde_json::from_str(line).expect("a config as JSON");
-            let name = config["Name"].as_str().expect("a name").to_owned();
-            *counts.entry(name).or_default() += 1;
-        }
-        match names.iter().find(|name| counts.get(**name) != Some(&1)) {
-            None => Ok(()),
-            Some(name) => Err(format!("{name} is there {:?} times", counts.get(*name))),
-        }
-    })
+    wait_for(
+        &format!("all that was written on {}", host.name()),
+        TIMEOUT,
+        || {
+            let out = host
+                .exec("shoal --stale config ls --format json")
+                .map_err(|e| e.to_string())?;
+            let mut counts: BTreeMap<String, usize> = BTreeMap::new();
+            for line in out.ok().map_err(|e| e.to_string())?.lines() {
+                let config: serde_json::Value = serde_json::from_str(line).expect("a config as JSON");
+                let name = config["Name"].as_str().expect("a name").to_owned();
+                *counts.entry(name).or_default() += 1;
+            }
+            match names.iter().find(|name| counts.get(**name) != Some(&1)) {
+                None => Ok(()),
+                Some(name) => Err(format!("{name} is there {:?} times", counts.get(*name))),
+            }
+        },
+    )
 }
 
 fn write(line: &str) -> Write {
@@ -255,7 +259,12 @@ fn write(line: &str) -> Write {
 
 fn read(line: &str) -> Read {
     let mut fields = line.split(' ').skip(1);
-    let mut time = || fields.next().and_then(|field| field.parse().ok()).expect("a time");
+    let mut time = || {
+        fields
+            .next()
+            .and_then(|field| field.parse().ok())
+            .expect("a time")
+    };
     let (start, end) = (time(), time());
     Read {
         start,

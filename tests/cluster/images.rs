@@ -15,7 +15,12 @@ fn cluster_of(engines: &[Engine]) -> Result<Cluster> {
 }
 
 /// Builds and deploys a global service from the first host, and returns its containers.
-fn deploy_build(cluster: &Cluster, image: &str, version: u32, command: &str) -> Result<Vec<RunningContainer>> {
+fn deploy_build(
+    cluster: &Cluster,
+    image: &str,
+    version: u32,
+    command: &str,
+) -> Result<Vec<RunningContainer>> {
     let host = cluster.bed.host(1);
     host.sh("mkdir -p /root/app")?;
     host.put(

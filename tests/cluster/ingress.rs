@@ -213,7 +213,11 @@ fn a_port_conflict_names_the_process_and_resolves() -> Result<()> {
     }
     host.sh("pkill -x busybox || true")?;
     for port in [8000, 8001] {
-        assert!(cluster.wait_http_response(1, port, TIMEOUT)?.contains("version 1"));
+        assert!(
+            cluster
+                .wait_http_response(1, port, TIMEOUT)?
+                .contains("version 1")
+        );
     }
     Ok(())
 }

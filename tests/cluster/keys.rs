@@ -44,7 +44,8 @@ fn unlock(key: &str) -> String {
 /// Waits until the manager's plaintext private key file is gone (`negation` is `"!"`) or exists (`negation` is empty).
 fn wait_key_file(host: &Host, negation: &str) -> Result<()> {
     let check = format!("test {negation} -e /var/lib/shoal/identity/manager.key");
-    host.wait_sh("the manager's key to move", TIMEOUT, &check).map(drop)
+    host.wait_sh("the manager's key to move", TIMEOUT, &check)
+        .map(drop)
 }
 
 #[test]
@@ -75,7 +76,12 @@ fn ca_rotation_waits_for_an_offline_host_and_restarts_no_task() -> Result<()> {
         4,
         "h3: it goes on when they are back",
     )?;
-    assert_rejected(first, &as_operator("stolen", "cluster ca"), 1, "has ended; join again")?;
+    assert_rejected(
+        first,
+        &as_operator("stolen", "cluster ca"),
+        1,
+        "has ended; join again",
+    )?;
     restart(first, "running")?;
     first.wait_sh(
         "the others to be done",
@@ -95,7 +101,12 @@ fn ca_rotation_waits_for_an_offline_host_and_restarts_no_task() -> Result<()> {
         "{newest}"
     );
     first.sh(&as_operator("mine", "node ls"))?;
-    assert_rejected(first, &as_operator("stolen", "node ls"), 6, "if the root was rotated")?;
+    assert_rejected(
+        first,
+        &as_operator("stolen", "node ls"),
+        6,
+        "if the root was rotated",
+    )?;
     for host in cluster.bed.hosts() {
         let count = "test $(cat /var/lib/shoal/identity/*.crt | grep -c BEGIN) = 4";
         host.wait_sh("both daemons to hold one root", TIMEOUT, count)?;
@@ -189,7 +200,11 @@ fn recovery_keeps_unknown_tasks_running_until_purged() -> Result<()> {
     first.wait_sh("the stray to be told again", TIMEOUT, is_reported)?;
     first.sh(stray)?;
     cluster.ok("cluster purge --force")?;
-    first.wait_sh("the stray to go", TIMEOUT, &format!("! {stray} && ! {is_reported}"))?;
+    first.wait_sh(
+        "the stray to go",
+        TIMEOUT,
+        &format!("! {stray} && ! {is_reported}"),
+    )?;
     // A manager that the recovery removed restarts, learns of its removal, and can be promoted again.
     second.sh("systemctl start shoal-manager")?;
     wait_state(second, "locked")?;

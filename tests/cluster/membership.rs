@@ -84,7 +84,11 @@ fn invalid_tokens_are_rejected_with_the_reason() -> Result<()> {
         (agent, &once, "was for one use and was used "),
         (agent, &once, "with `shoal cluster join-token worker --one-use`"),
         (manager_daemon, &expiring, "the one-use join token expired "),
-        (manager_daemon, &expiring, "with `shoal cluster join-token manager --one-use`"),
+        (
+            manager_daemon,
+            &expiring,
+            "with `shoal cluster join-token manager --one-use`",
+        ),
     ] {
         let out = join(second, daemon, wrong)?;
         assert_eq!(out.code, Some(1), "{expected}: {}", out.text());
@@ -182,7 +186,11 @@ fn a_removal_drains_first_and_revokes_at_once() -> Result<()> {
     assert_eq!(cluster.list("node ls")?.len(), 1);
     // With a token, the host joins as a new node.
     second.sh("systemctl start shoal-agent")?;
-    second.wait_sh("the agent to wait", TIMEOUT, "shoal-agent status | grep -q waiting")?;
+    second.wait_sh(
+        "the agent to wait",
+        TIMEOUT,
+        "shoal-agent status | grep -q waiting",
+    )?;
     second.sh(&join(&cluster, "worker")?)?;
     cluster.wait_ready(2)
 }
@@ -199,7 +207,11 @@ fn a_node_that_leaves_cleans_up_and_can_rejoin() -> Result<()> {
     let output = second.sh("shoal-agent leave")?;
     assert!(output.contains("belongs to no cluster any more"), "{output}");
     second.sh(IS_CLEAN)?;
-    second.wait_sh("the agent to wait", TIMEOUT, "shoal-agent status | grep -q waiting")?;
+    second.wait_sh(
+        "the agent to wait",
+        TIMEOUT,
+        "shoal-agent status | grep -q waiting",
+    )?;
     let out = second.exec("shoal-agent leave")?;
     assert!(
         !out.success() && out.text().contains("belongs to no cluster"),
@@ -238,7 +250,11 @@ fn check_forced_leave(cluster: &Cluster) -> Result<()> {
         "0",
         "secrets stay of a cluster that was left"
     );
-    second.wait_sh("the agent to wait", TIMEOUT, "shoal-agent status | grep -q waiting")?;
+    second.wait_sh(
+        "the agent to wait",
+        TIMEOUT,
+        "shoal-agent status | grep -q waiting",
+    )?;
     // The printed cleanup commands must work.
     second.engine_start()?;
     for command in out.stderr.split('`').filter(|part| part.starts_with("docker ")) {
@@ -340,7 +356,11 @@ fn a_cloned_host_joins_after_the_printed_remedy() -> Result<()> {
     let cluster = Cluster::form_with(bed, 1, 1)?;
     let second = cluster.bed.host(2);
     second.sh("hostname h1 && systemctl restart shoal-agent")?;
-    second.wait_sh("the agent to wait", TIMEOUT, "shoal-agent status | grep -q waiting")?;
+    second.wait_sh(
+        "the agent to wait",
+        TIMEOUT,
+        "shoal-agent status | grep -q waiting",
+    )?;
     let error = second.expect_failure(&join(&cluster, "worker")?)?;
     assert!(error.contains("so it is a clone"), "{error}");
     second.sh(error.split('`').nth(1).expect("the refusal names a command"))?;

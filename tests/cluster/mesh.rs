@@ -72,7 +72,10 @@ fn wait_routes_to(host: &Host, target: &str, tasks: usize) -> Result<()> {
         traffic.display()
     );
     let description = format!("{tasks} tasks behind {target} from {}", host.name());
-    wait_until(&description, || Ok(responders(&host.sh(&command)?).len() == tasks))
+    wait_until(
+        &description,
+        || Ok(responders(&host.sh(&command)?).len() == tasks),
+    )
 }
 
 /// Waits until every node routes `port` to all tasks.
@@ -167,7 +170,10 @@ fn published_ports_reach_tasks_on_any_network(cluster: &Cluster) -> Result<()> {
         .sh("mkdir -p /tmp/enough; touch /tmp/enough/now")?;
     standalone.wait().expect("the container ends");
     let output = cluster.bed.host(2).sh("cat /tmp/by_hand")?;
-    assert!(responders(&output).len() == 2 && !output.contains("lost"), "{output}");
+    assert!(
+        responders(&output).len() == 2 && !output.contains("lost"),
+        "{output}"
+    );
     Ok(())
 }
 
@@ -180,13 +186,21 @@ fn assert_every_node_routes_to_all_tasks(cluster: &Cluster, name: &str, port: u1
             let text = send_requests(client, protocol, &target)?;
             let from = format!(" from {} ", client.address());
             let matching = text.lines().filter(|line| line.contains(&from)).count();
-            assert_eq!(matching, REQUESTS, "{name} {protocol} {target}: not all from {from}: {text}");
+            assert_eq!(
+                matching, REQUESTS,
+                "{name} {protocol} {target}: not all from {from}: {text}"
+            );
             assert_eq!(responders(&text).len(), 2, "{name} {protocol} {target}: {text}");
             for target in [target, format!("127.0.0.1:{port}")] {
                 let text = send_requests(entry, protocol, &target)?;
                 let lost = text.lines().filter(|line| line.starts_with("lost")).count();
                 let got = (responders(&text).len(), lost);
-                assert_eq!(got, (2, 0), "{name} {protocol} {} -> {target}: {text}", entry.name());
+                assert_eq!(
+                    got,
+                    (2, 0),
+                    "{name} {protocol} {} -> {target}: {text}",
+                    entry.name()
+                );
             }
         }
     }
@@ -270,7 +284,11 @@ fn an_update_may_change_the_networks(cluster: &Cluster) -> Result<()> {
     client.sh("touch /tmp/moved")?;
     client_process.wait().expect("the client ends");
     let output = client.sh("cat /tmp/moving")?;
-    assert_eq!(responders(&output).len(), 4, "two old and two new tasks: {output}");
+    assert_eq!(
+        responders(&output).len(),
+        4,
+        "two old and two new tasks: {output}"
+    );
     let lost: Vec<_> = output.lines().filter(|line| line.starts_with("lost")).collect();
     assert!(lost.is_empty(), "{lost:?}");
     Ok(())
@@ -361,7 +379,11 @@ fn port_ranges_are_published(cluster: &Cluster) -> Result<()> {
     for entry in &cluster.bed.hosts()[..EXTERNAL_HOST - 1] {
         for (protocol, port) in [("tcp", 9100), ("udp", 9100), ("tcp", 9101), ("udp", 9101)] {
             let text = send_requests(external, protocol, &format!("{}:{port}", entry.address()))?;
-            assert!(responders(&text).len() > 1, "{protocol} {port} {}: {text}", entry.name());
+            assert!(
+                responders(&text).len() > 1,
+                "{protocol} {port} {}: {text}",
+                entry.name()
+            );
         }
         for port in [9200, 9201] {
             let text = send_requests(external, "tcp", &format!("{}:{port}", entry.address()))?;

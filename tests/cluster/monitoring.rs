@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use shoal_tests::bed::{Result, roots};
+use shoal_tests::bed::{Result, rootfs};
 use shoal_tests::cluster::Cluster;
 use shoal_tests::guide;
 
@@ -14,7 +14,7 @@ const RELEASED: &str = "shoal_connections_turned_away|shoal_agent_";
 
 #[test]
 fn the_service_down_alert_fires_and_resolves() -> Result<()> {
-    let apps = roots::build("apps")?.join("apps");
+    let apps = rootfs::build("apps")?.join("apps");
     let cluster = Cluster::new(2, 1)?;
     let (manager, worker) = (cluster.bed.host(1), cluster.bed.host(2));
     let import = |program: &str, image: &str| {

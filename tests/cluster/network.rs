@@ -109,7 +109,8 @@ fn every_task_is_reachable(cluster: &Cluster) -> Result<()> {
             // A node may learn of a task shortly after its service has converged.
             let all = "traffic ask --tcp web:9000 --count 30 --fresh yes --wait 700 || true";
             wait_for_output(cluster, (host, from), all, |text| responders(text).len() == 3)?;
-            let command = format!("traffic ask --{protocol} web:9000 --count 60 --fresh yes --wait {WAIT_MS}");
+            let command =
+                format!("traffic ask --{protocol} web:9000 --count 60 --fresh yes --wait {WAIT_MS}");
             let text = exec_in(cluster, host, from, &command)?;
             assert!(!text.contains("lost"), "{from} on host {host}: {text}");
             assert_eq!(responders(&text).len(), 3, "{from} on host {host}: {text}");
@@ -186,7 +187,14 @@ fn wait_routes_to_all(host: &Host, target: &str) -> Result<()> {
 fn the_routing_mesh_works_on_every_node(cluster: &Cluster) -> Result<()> {
     let traffic = image::traffic()?;
     let traffic = traffic.display();
-    for (client, entry) in [(1, 1), (1, 2), (2, 3), (EXTERNAL_HOST, 1), (EXTERNAL_HOST, 2), (EXTERNAL_HOST, 3)] {
+    for (client, entry) in [
+        (1, 1),
+        (1, 2),
+        (2, 3),
+        (EXTERNAL_HOST, 1),
+        (EXTERNAL_HOST, 2),
+        (EXTERNAL_HOST, 3),
+    ] {
         let external = client == EXTERNAL_HOST;
         let (client, entry) = (cluster.bed.host(client), cluster.bed.host(entry));
         let target = format!("{}:9000", entry.address());
@@ -195,7 +203,12 @@ fn the_routing_mesh_works_on_every_node(cluster: &Cluster) -> Result<()> {
             let text = client.sh(&format!(
                 "{traffic} ask --{protocol} {target} --count 60 --fresh yes --wait {WAIT_MS}"
             ))?;
-            assert_eq!(responders(&text).len(), 3, "{protocol} {} -> {target}: {text}", client.name());
+            assert_eq!(
+                responders(&text).len(),
+                3,
+                "{protocol} {} -> {target}: {text}",
+                client.name()
+            );
             let from = format!(" from {} ", client.address());
             let matching = text.lines().filter(|line| line.contains(&from)).count();
             assert!(

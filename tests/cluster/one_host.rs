@@ -14,7 +14,11 @@ fn a_service_survives_daemon_restarts() -> Result<()> {
     let host = cluster.bed.host(1);
     cluster.ok("service create --name web --replicas 2 --no-resolve-image -p 8000:8000 shoal/web:1")?;
     let first = cluster.wait_running("web", 2, TIMEOUT)?;
-    assert!(cluster.wait_http_response(1, 8000, TIMEOUT)?.contains("version 1"));
+    assert!(
+        cluster
+            .wait_http_response(1, 8000, TIMEOUT)?
+            .contains("version 1")
+    );
 
     host.sh("systemctl restart shoal-agent")?;
     cluster.wait_ready(1)?;
@@ -39,7 +43,11 @@ fn a_service_survives_daemon_restarts() -> Result<()> {
         first,
         "a manager's end concerns no task"
     );
-    assert!(cluster.wait_http_response(1, 8000, TIMEOUT)?.contains("version 1"));
+    assert!(
+        cluster
+            .wait_http_response(1, 8000, TIMEOUT)?
+            .contains("version 1")
+    );
 
     cluster.ok("service scale web=3")?;
     let more = ids(&cluster.wait_running("web", 3, TIMEOUT)?);

@@ -39,7 +39,11 @@ fn tasks_on_a_dead_node_do_not_count_and_do_not_block_a_deploy() -> Result<()> {
     cluster.bed.host(2).power_off()?;
     manager.wait_sh("h2 to be down", TIMEOUT, "shoal node ls | grep 'h2 .*down'")?;
     for replicas in ["shop_db .* 0/1", "shop_each .* 1/1", "shop_web .* 2/2"] {
-        manager.wait_sh(replicas, TIMEOUT, &format!("shoal service ls | grep '{replicas}'"))?;
+        manager.wait_sh(
+            replicas,
+            TIMEOUT,
+            &format!("shoal service ls | grep '{replicas}'"),
+        )?;
     }
     manager.sh("shoal cluster status | grep ' 3 tasks running'")?;
 

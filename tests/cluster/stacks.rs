@@ -85,7 +85,11 @@ fn overrides_and_profiles_are_applied(cluster: &Cluster) -> Result<()> {
     deploy(cluster, "shop", "-c compose.yaml -c compose.dev.yaml")?;
     assert_eq!(exec_in(cluster, "shop_web", print_env)?, format!("2 debug {url}"));
     for port in [8080, 9229] {
-        assert!(cluster.wait_http_response(1, port, TIMEOUT)?.contains("version 2"));
+        assert!(
+            cluster
+                .wait_http_response(1, port, TIMEOUT)?
+                .contains("version 2")
+        );
     }
     let database = cluster.running("shop_db");
 
@@ -140,7 +144,10 @@ fn hardening_options_take_effect(cluster: &Cluster) -> Result<()> {
         ("env | grep -c horse", "0"),
     ] {
         let output = exec_in(cluster, "guarded_api", &format!("{script}; true"))?;
-        assert!(output.contains(expected), "`{script}` says {output:?}, not {expected:?}");
+        assert!(
+            output.contains(expected),
+            "`{script}` says {output:?}, not {expected:?}"
+        );
     }
     cluster.ok("stack rm guarded").map(drop)
 }
@@ -327,7 +334,10 @@ fn a_canary_gets_its_share_of_requests(cluster: &Cluster) -> Result<()> {
     assert_eq!(shares.len(), 2, "no request fails: {shares:?}");
     assert!(CANARY_SHARE.contains(&shares["2"]), "{shares:?}");
     run(cluster, &page[1])?;
-    assert_eq!(count_by_version(cluster, 40)?, BTreeMap::from([("2".to_owned(), 40)]));
+    assert_eq!(
+        count_by_version(cluster, 40)?,
+        BTreeMap::from([("2".to_owned(), 40)])
+    );
     // A canary as the first batch of an update. The block resumes the update, which succeeds only if it has
     // paused.
     run(cluster, &page[6]).map(drop)

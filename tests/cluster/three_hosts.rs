@@ -121,7 +121,10 @@ fn an_overloaded_node_is_not_declared_down() -> Result<()> {
     cluster
         .bed
         .host(1)
-        .exec_with_timeout(Duration::from_secs(seconds) + TIMEOUT, &format!("sleep {seconds}"))?
+        .exec_with_timeout(
+            Duration::from_secs(seconds) + TIMEOUT,
+            &format!("sleep {seconds}"),
+        )?
         .ok()?;
     // A node that was down in the meantime has a later `WatchResult`.
     assert_eq!(node_states(&cluster)?, states);
@@ -187,7 +190,11 @@ fn the_cluster_survives_daemon_crashes_and_rolling_reboots() -> Result<()> {
         cluster.wait_ready(3)?;
         cluster.wait_running("web", 3, TIMEOUT)?;
         let configs = host.wait_sh("what was written", TIMEOUT, "shoal config ls --format json")?;
-        assert!(configs.contains("written-after"), "through {}: {configs}", host.name());
+        assert!(
+            configs.contains("written-after"),
+            "through {}: {configs}",
+            host.name()
+        );
     }
     Ok(())
 }

@@ -132,7 +132,13 @@ fn update_waits_for_a_frozen_node_until_the_ack_timeout() -> Result<()> {
     let quick = || ["quick"].into_iter();
     let (address, load) = ("127.0.0.1:9000", "--rate 100 --keep 200 --wait");
 
-    let clients = Clients::start(h3, ClientLocation::Host, address, &format!("{load} 6000"), "waited-for")?;
+    let clients = Clients::start(
+        h3,
+        ClientLocation::Host,
+        address,
+        &format!("{load} 6000"),
+        "waited-for",
+    )?;
     h3.kill("shoal-agent", "STOP")?;
     std::thread::scope(|scope| {
         let updating = scope.spawn(|| update(&cluster, quick(), 0));
@@ -160,7 +166,13 @@ fn update_waits_for_a_frozen_node_until_the_ack_timeout() -> Result<()> {
 
     cluster.wait_ready(3)?;
     cluster.ok("cluster update --ack-timeout 0s")?;
-    let clients = Clients::start(h3, ClientLocation::Host, address, &format!("{load} 2000"), "not-waited-for")?;
+    let clients = Clients::start(
+        h3,
+        ClientLocation::Host,
+        address,
+        &format!("{load} 2000"),
+        "not-waited-for",
+    )?;
     h3.kill("shoal-agent", "STOP")?;
     update(&cluster, quick(), 0)?;
     h3.kill("shoal-agent", "CONT")?;
@@ -209,7 +221,13 @@ fn update_slow_service(cluster: &Cluster, name: &str, drain: &str) -> Result<Tra
     // over that time, so some have just started whenever a task is removed from load balancing.
     let load = "--clients 40 --rate 10 --wait 12000 --keep 1";
     let address = format!("{name}:9000");
-    let clients = Clients::start(cluster.bed.host(1), ClientLocation::Container, &address, load, name)?;
+    let clients = Clients::start(
+        cluster.bed.host(1),
+        ClientLocation::Container,
+        &address,
+        load,
+        name,
+    )?;
     update(cluster, [name].into_iter(), 0)?;
     clients.finish(cluster)
 }
@@ -357,7 +375,9 @@ fn finish_all(cluster: &Cluster, all: Vec<Clients>) -> Result<Vec<TrafficResult>
     for clients in &all {
         clients.stop(cluster)?;
     }
-    all.into_iter().map(|clients| clients.wait_result(cluster)).collect()
+    all.into_iter()
+        .map(|clients| clients.wait_result(cluster))
+        .collect()
 }
 
 fn sum(result: &[TrafficResult]) -> (u64, u64) {

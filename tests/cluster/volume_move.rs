@@ -77,7 +77,10 @@ fn a_volume_moves_with_its_service_and_the_source_stays(cluster: &Cluster) -> Re
     assert_serves_on(cluster, "plain", 3)?;
     assert!(has_volume(cluster, 2, "plain"));
 
-    let occupied = cluster.bed.host(1).expect_failure("shoal volume move --to h2 plain")?;
+    let occupied = cluster
+        .bed
+        .host(1)
+        .expect_failure("shoal volume move --to h2 plain")?;
     assert!(
         occupied.contains("node h2 already has a volume plain"),
         "{occupied}"
@@ -119,7 +122,10 @@ fn a_driver_backed_volume_is_refused(cluster: &Cluster) -> Result<()> {
         .bed
         .host(2)
         .sh("docker volume create --opt type=nfs --opt device=:/export --opt o=addr=127.0.0.1 remote")?;
-    let refused = cluster.bed.host(1).expect_failure("shoal volume move --to h3 remote")?;
+    let refused = cluster
+        .bed
+        .host(1)
+        .expect_failure("shoal volume move --to h3 remote")?;
     assert!(refused.contains("backed by a driver"), "{refused}");
     Ok(())
 }

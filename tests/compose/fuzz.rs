@@ -6,7 +6,7 @@ use std::fs;
 use std::sync::LazyLock;
 
 use proptest::prelude::*;
-use shoal_ctl::compose::{self, ComposeInput, Severity, LoadOptions, LoadReport};
+use shoal_ctl::compose::{self, ComposeInput, LoadOptions, LoadReport, Severity};
 use shoal_ctl::render::diagnostic::{self, ColorMode};
 
 /// The `compose.yaml` of every test case, split into lines.
@@ -156,7 +156,7 @@ fn check_load(texts: &[String], folder: &std::path::Path) {
         return;
     };
     let spec = compose::convert(&loaded.model, "st");
-    let printed = compose::emit::to_yaml(&loaded.tree);
+    let printed = compose::yaml::emit::to_yaml(&loaded.tree);
     match load(std::slice::from_ref(&printed), folder) {
         Ok(reloaded) => assert_eq!(spec, compose::convert(&reloaded.model, "st"), "{printed}"),
         Err(report) => panic!(

@@ -14,14 +14,14 @@ use std::path::{Path, PathBuf};
 use serde_json::{Map, Value, json};
 use shoal_ctl::compose::finding::Findings;
 use shoal_ctl::compose::keys::{self, KeySupport};
-use shoal_ctl::compose::normal::{child_pattern, normalise};
-use shoal_ctl::compose::parse::documents;
+use shoal_ctl::compose::load::normalise::{child_pattern, normalise};
 use shoal_ctl::compose::source::Sources;
-use shoal_ctl::compose::tree::Node;
-use shoal_ctl::compose::{self, ConvertedStack, ComposeInput, LoadOptions, LoadReport};
+use shoal_ctl::compose::yaml::parse::documents;
+use shoal_ctl::compose::yaml::tree::Node;
+use shoal_ctl::compose::{self, ComposeInput, ConvertedStack, LoadOptions, LoadReport};
 use shoal_ctl::render::diagnostic;
-use shoal_proto::engine::EngineOptions;
-use shoal_proto::service::{ServiceSettings, TaskTemplate};
+use shoal_proto::object::service::{ServiceSettings, TaskTemplate};
+use shoal_proto::spec::engine::EngineOptions;
 
 fn cases() -> Vec<PathBuf> {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("compose/cases");
@@ -64,7 +64,10 @@ fn outcome(case: &Path) -> String {
                     (Some(file), Some(line), Some(column)) => format!("{file}:{line}:{column}"),
                     _ => "-".to_owned(),
                 };
-                format!("{} {location} {}: {}\n", finding.level, finding.key, finding.message)
+                format!(
+                    "{} {location} {}: {}\n",
+                    finding.level, finding.key, finding.message
+                )
             });
         lines.collect::<String>().replace(&folder, "")
     };
@@ -86,7 +89,7 @@ fn outcome(case: &Path) -> String {
 /// Converts the specs to JSON, omitting empty and default fields.
 fn specs_json(converted: &ConvertedStack) -> Value {
     let spec = &converted.spec;
-    let service = |service: &shoal_proto::service::ServiceSpec| {
+    let service = |service: &shoal_proto::object::service::ServiceSpec| {
         let settings = non_default_fields(json!(service.settings), &json!(ServiceSettings::default()));
         let mut template = non_default_fields(json!(service.template), &json!(TaskTemplate::default()));
         if service.template.container.engine == EngineOptions::default() {
@@ -94,8 +97,8 @@ fn specs_json(converted: &ConvertedStack) -> Value {
         }
         json!({"name": service.name, "settings": settings, "template": template})
     };
-    let contents = |list: &[shoal_proto::stack::ContentSpec]| {
-        let text = |content: &shoal_proto::stack::ContentSpec| {
+    let contents = |list: &[shoal_proto::object::stack::ContentSpec]| {
+        let text = |content: &shoal_proto::object::stack::ContentSpec| {
             let blob = converted
                 .blobs
                 .iter()
@@ -222,7 +225,7 @@ fn config_output_round_trips() {
         let Ok(loaded) = compose::load(&options(&case)) else {
             continue;
         };
-        let printed = compose::emit::to_yaml(&loaded.tree);
+        let printed = compose::yaml::emit::to_yaml(&loaded.tree);
         let mut again = options(&case);
         again.files = vec![ComposeInput::Text("printed".to_owned(), printed.clone())];
         again.project_dir = Some(case.clone());
@@ -277,13 +280,13 @@ fn parse_unmerged(text: String) -> Node {
 fn collect_patterns(node: &Node, pattern: &str, used: &mut BTreeSet<String>) {
     used.insert(pattern.to_owned());
     match &node.value {
-        compose::tree::Value::Scalar(_) => {}
-        compose::tree::Value::List(items) => {
+        compose::yaml::tree::Value::Scalar(_) => {}
+        compose::yaml::tree::Value::List(items) => {
             items
                 .iter()
                 .for_each(|item| collect_patterns(item, &format!("{pattern}[]"), used));
         }
-        compose::tree::Value::Map(map) => {
+        compose::yaml::tree::Value::Map(map) => {
             for entry in &map.entries {
                 collect_patterns(&entry.value, &child_pattern(pattern, &entry.key), used);
             }

@@ -5,27 +5,27 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use shoal_agent::assignments::{ApplyResult, Assignments, UpdateKind};
 use shoal_agent::engine::fake::FakeCore;
 use shoal_agent::engine::{ContainerState, Health, NodeInfo, ObservedContainer, plan};
 use shoal_agent::network::ipv6::Ipv6State;
-use shoal_agent::reconcile::{LocalState, apply_outcome, reconcile};
-use shoal_agent::reporter::{EngineStatus, Report, Reporter};
-use shoal_agent::task::{TaskAction, JobOutcome, TaskRecord, NodeEnv as Sight};
-use shoal_agent::things::ResourceSources;
-use shoal_core::dispatcher::report::{AppliedVersion, ContainerDecision};
-use shoal_core::dispatcher::seen::EngineHealth;
-use shoal_proto::generic;
+use shoal_agent::session::reporter::{EngineStatus, Report, Reporter};
+use shoal_agent::task::assignments::{ApplyResult, Assignments, UpdateKind};
+use shoal_agent::task::generic_resources::ResourceSources;
+use shoal_agent::task::reconcile::{LocalState, apply_outcome, reconcile};
+use shoal_agent::task::{JobOutcome, NodeEnv as Sight, TaskAction, TaskRecord};
+use shoal_core::dispatcher::unknown_containers::{AppliedVersion, ContainerDecision};
+use shoal_core::seen::EngineHealth;
 use shoal_proto::id::{ClusterId, NodeId, SessionId, TaskId};
-use shoal_proto::node::NodeDescription;
-use shoal_proto::resources::Resources;
+use shoal_proto::object::node::NodeDescription;
+use shoal_proto::spec::generic;
+use shoal_proto::spec::resources::Resources;
 use shoal_proto::time::Timestamp;
 
-use crate::ailments::SLOW_FACTOR;
-use crate::link::{LeaderMessage, Hello, AgentMessage};
+use crate::coverage::CoveragePoint;
+use crate::link::{AgentMessage, Hello, LeaderMessage};
 use crate::secrets::SecretFiles;
 use crate::services::IMAGES;
-use crate::tally::CoveragePoint;
+use crate::transient::SLOW_FACTOR;
 use crate::world::{Event, World};
 
 /// Heartbeat interval.
@@ -172,14 +172,20 @@ impl Agent {
     pub(crate) fn running(&self) -> BTreeMap<TaskId, Vec<String>> {
         let mut running = BTreeMap::<TaskId, Vec<String>>::new();
         for observed in self.engine.all().filter(|observed| is_running(observed)) {
-            running.entry(observed.task).or_default().push(observed.id.clone());
+            running
+                .entry(observed.task)
+                .or_default()
+                .push(observed.id.clone());
         }
         running
     }
 
     /// Returns the task of `container`, if the container is running.
     pub(crate) fn running_task(&self, container: &str) -> Option<TaskId> {
-        let observed = self.engine.container(container).filter(|observed| is_running(observed));
+        let observed = self
+            .engine
+            .container(container)
+            .filter(|observed| is_running(observed));
         observed.map(|observed| observed.task)
     }
 
@@ -272,7 +278,10 @@ impl World {
         let generation = self.agents[agent].generation;
         self.schedule_after(0, Event::Agent(agent, generation, AgentEvent::Reconcile));
         let heartbeat_delay = self.between(0, HEARTBEAT_MS);
-        self.schedule_after(heartbeat_delay, Event::Agent(agent, generation, AgentEvent::Heartbeat));
+        self.schedule_after(
+            heartbeat_delay,
+            Event::Agent(agent, generation, AgentEvent::Heartbeat),
+        );
         self.connect_later(agent);
     }
 
@@ -289,7 +298,8 @@ impl World {
         host.persist();
         host.up = false;
         host.generation += 1;
-        host.orphaned_jobs.extend(std::mem::take(&mut host.jobs).into_values());
+        host.orphaned_jobs
+            .extend(std::mem::take(&mut host.jobs).into_values());
         host.drop_session();
     }
 
@@ -401,7 +411,9 @@ impl World {
             let up = match report {
                 Report::Tasks(tasks) => AgentMessage::Reports(session, tasks),
                 Report::Unknown(tasks) => AgentMessage::Unknown(session, tasks.into_keys().collect()),
-                Report::Engine(EngineStatus::Responsive) => AgentMessage::Engine(session, EngineHealth::Responsive),
+                Report::Engine(EngineStatus::Responsive) => {
+                    AgentMessage::Engine(session, EngineHealth::Responsive)
+                }
                 Report::Engine(EngineStatus::Unresponsive(_) | EngineStatus::HostShutdown) => {
                     AgentMessage::Engine(session, EngineHealth::Unresponsive)
                 }
@@ -468,8 +480,10 @@ impl World {
         let assigned = host.local.assignments.tasks.get(&action.task());
         // Only `Prepare` needs a container plan. A task that is being removed may outlive its networks.
         let assigned = assigned.filter(|_| matches!(action, TaskAction::Prepare(_)));
-        let container_plan = assigned.map(|assigned| plan(assigned, &host.local.assignments.networks, &host.facts));
-        let container_plan = container_plan.map(|planned| planned.expect("the simulation's templates have no mistakes"));
+        let container_plan =
+            assigned.map(|assigned| plan(assigned, &host.local.assignments.networks, &host.facts));
+        let container_plan =
+            container_plan.map(|planned| planned.expect("the simulation's templates have no mistakes"));
         let result = host.engine.perform(action, container_plan);
         self.oracle.ground_truth.record_action(action, &result);
         self.count_pull(action, &result);
@@ -485,7 +499,10 @@ impl World {
 
     fn send_heartbeat(&mut self, agent: usize) {
         let generation = self.agents[agent].generation;
-        self.schedule_after(HEARTBEAT_MS, Event::Agent(agent, generation, AgentEvent::Heartbeat));
+        self.schedule_after(
+            HEARTBEAT_MS,
+            Event::Agent(agent, generation, AgentEvent::Heartbeat),
+        );
         let Some(session) = self.agents[agent].session else {
             return;
         };
@@ -502,7 +519,10 @@ impl World {
             return;
         }
         let generation = self.agents[agent].generation;
-        self.schedule_after(HELLO_TIMEOUT_MS, Event::Agent(agent, generation, AgentEvent::Connect));
+        self.schedule_after(
+            HELLO_TIMEOUT_MS,
+            Event::Agent(agent, generation, AgentEvent::Connect),
+        );
         let Some(term) = self.lead.as_ref().map(|lead| lead.term) else {
             return;
         };

@@ -6,17 +6,17 @@ use std::collections::BTreeMap;
 use shoal_core::allocator::subnet;
 use shoal_core::invariants::check_settled;
 use shoal_core::state::{Group, Proposal};
-use shoal_proto::cluster::{Cluster, RootCa};
 use shoal_proto::id::ClusterId;
-use shoal_proto::node::{Node, NodePlan, NodeStatus};
+use shoal_proto::object::cluster::{Cluster, RootCa};
+use shoal_proto::object::node::{Node, NodePlan, NodeStatus};
 use shoal_proto::object::{Cause, Meta};
 
 use crate::agents::Agent;
-use crate::managers::{PendingProposal, Origin};
-use crate::size::{
-    FAULTS_MS, MANAGERS, NODES, OPERATOR_MS, STACK_ACTION_MS, IDLE_MS, SETTLE_MS, STACK_PERCENT, ZONES,
+use crate::coverage::Coverage;
+use crate::managers::{Origin, PendingProposal};
+use crate::params::{
+    FAULTS_MS, IDLE_MS, MANAGERS, NODES, OPERATOR_MS, SETTLE_MS, STACK_ACTION_MS, STACK_PERCENT, ZONES,
 };
-use crate::tally::Coverage;
 use crate::trace::TraceMode;
 use crate::world::{Event, Faults, World};
 
@@ -117,7 +117,8 @@ impl World {
     pub(crate) fn new_host(&mut self, cluster: ClusterId) -> Node {
         let (index, now) = (self.agents.len(), self.clock());
         let id = self.ids.node(now);
-        self.agents.push(Agent::new(cluster, id, &format!("h{}", index + 1)));
+        self.agents
+            .push(Agent::new(cluster, id, &format!("h{}", index + 1)));
         let zone = ZONES[index % ZONES.len()].to_owned();
         let mut plan = NodePlan {
             labels: BTreeMap::from([("zone".to_owned(), zone)]),
@@ -146,7 +147,10 @@ impl World {
         self.check_assignments_sent();
         self.check_stacks_settled();
         if !is_idle(self) {
-            self.fail(&format!("the cluster does not come to rest\n{}", self.dump_state()));
+            self.fail(&format!(
+                "the cluster does not come to rest\n{}",
+                self.dump_state()
+            ));
         }
     }
 }

@@ -4,13 +4,13 @@
 use shoal_core::allocator::subnet;
 use shoal_core::state::blob::Chunk;
 use shoal_core::state::{Change, Group, Guard, Object, ObjectKey};
-use shoal_proto::container::{FileTarget, SecretUse};
-use shoal_proto::content::ContentVersion;
 use shoal_proto::digest::Digest;
-use shoal_proto::network::{Network, NetworkSpec, ingress_network};
 use shoal_proto::object::Meta;
-use shoal_proto::secret::Secret;
-use shoal_proto::service::{NetworkTarget, TaskNetwork, TaskTemplate};
+use shoal_proto::object::content::ContentVersion;
+use shoal_proto::object::network::{Network, NetworkSpec, ingress_network};
+use shoal_proto::object::secret::Secret;
+use shoal_proto::object::service::{NetworkTarget, TaskNetwork, TaskTemplate};
+use shoal_proto::spec::container::{FileTarget, SecretUse};
 
 use crate::world::World;
 
@@ -51,7 +51,7 @@ impl World {
             digest,
             size_bytes,
             created_at: now,
-            form: shoal_proto::content::ContentForm::Plain,
+            form: shoal_proto::object::content::ContentForm::Plain,
         };
         let secret = Secret {
             id: self.ids.secret(now),
@@ -89,7 +89,10 @@ impl World {
     }
 
     fn remove_content(&mut self) {
-        let secrets = self.committed_state().secrets().map(|secret| ObjectKey::Secret(secret.id));
+        let secrets = self
+            .committed_state()
+            .secrets()
+            .map(|secret| ObjectKey::Secret(secret.id));
         let networks = self
             .committed_state()
             .networks()
@@ -114,7 +117,11 @@ impl World {
 
     /// Randomly adds an existing secret and an existing network to `template`, by name.
     pub(crate) fn use_content(&mut self, template: &mut TaskTemplate) {
-        let secrets: Vec<String> = self.committed_state().secrets().map(|secret| secret.name.clone()).collect();
+        let secrets: Vec<String> = self
+            .committed_state()
+            .secrets()
+            .map(|secret| secret.name.clone())
+            .collect();
         let networks: Vec<String> = self
             .committed_state()
             .networks()

@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use shoal_agent::assignments::{AssignedTask, UpdateKind, AssignmentVersion, AssignmentUpdate};
+use shoal_agent::task::assignments::{AssignedTask, AssignmentUpdate, AssignmentVersion, UpdateKind};
 use shoal_core::dispatcher::assignment::{Assignment, AssignmentSet};
-use shoal_core::dispatcher::difference::AssignmentDiff;
-use shoal_proto::network::Network;
-use shoal_proto::view::ViewChange;
+use shoal_core::dispatcher::diff::AssignmentDiff;
+use shoal_proto::net::view::ViewChange;
+use shoal_proto::object::network::Network;
 
 /// Converts a full assignment set.
 pub(crate) fn complete(set: &AssignmentSet) -> AssignmentUpdate {

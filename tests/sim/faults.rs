@@ -3,13 +3,13 @@
 
 use rand::seq::SliceRandom as _;
 use shoal_core::state::{Change, Proposal};
-use shoal_proto::node::NodeState;
+use shoal_proto::object::node::NodeState;
 
 use crate::agents::AgentEvent;
-use crate::ailments::TransientFailure;
-use crate::listed::listed;
-use crate::size::{FAULTS, FAULTS_MS};
-use crate::tally::CoveragePoint;
+use crate::coverage::CoveragePoint;
+use crate::described_enum::listed;
+use crate::params::{FAULTS, FAULTS_MS};
+use crate::transient::TransientFailure;
 use crate::world::{Event, Faults, World};
 
 listed! {

@@ -25,36 +25,36 @@
 //! and a full run fails if any count is zero.
 
 mod agents;
-mod ailments;
+mod capacity;
 mod chaos;
 mod content;
 mod convert;
+mod coverage;
+mod described_enum;
 mod faults;
-mod former;
-mod lead;
+mod ground_truth;
+mod leader;
 mod link;
-mod listed;
 mod managers;
 mod operators;
 mod oracle;
 mod outage;
+mod params;
 mod queue;
-mod room;
-mod runs;
+mod runner;
 mod secrets;
 mod services;
-mod size;
 mod stacks;
-mod tally;
+mod stale_leader;
 mod trace;
 mod traffic;
-mod truth;
+mod transient;
 mod watchers;
 mod world;
 
 pub use chaos::RunResult;
-pub use runs::{Failure, run, run_all};
-pub use size::SEEDS;
-pub use tally::Coverage;
+pub use coverage::Coverage;
+pub use params::SEEDS;
+pub use runner::{Failure, run, run_all};
 pub use trace::TraceMode;
 pub use world::World;

@@ -3,14 +3,14 @@
 //! Session messages are delivered in order until the session breaks. They may be delayed, duplicated or lost
 //! with their session. Heartbeats are unordered and may be lost individually.
 
-use shoal_agent::assignments::AssignmentUpdate;
-use shoal_core::dispatcher::report::{AppliedVersion, ContainerDecision};
-use shoal_core::dispatcher::seen::EngineHealth;
+use shoal_agent::task::assignments::AssignmentUpdate;
+use shoal_core::dispatcher::unknown_containers::{AppliedVersion, ContainerDecision};
+use shoal_core::seen::EngineHealth;
 use shoal_proto::id::{SessionId, TaskId};
-use shoal_proto::task::TaskStatus;
+use shoal_proto::object::task::TaskStatus;
 
 use crate::agents::AgentEvent;
-use crate::tally::CoveragePoint;
+use crate::coverage::CoveragePoint;
 use crate::world::{Event, World};
 
 /// A message from an agent to the leader.
@@ -91,7 +91,8 @@ impl World {
     pub(crate) fn send_to_leader_unordered(&mut self, agent: usize, message: AgentMessage) {
         let delay = self.between(1, 15);
         let dropped = self.fault_chance(LOST_PERCENT);
-        self.coverage.count_many(CoveragePoint::HeartbeatLost, u64::from(dropped));
+        self.coverage
+            .count_many(CoveragePoint::HeartbeatLost, u64::from(dropped));
         let lost = dropped || !self.agents[agent].linked;
         if let (Some(term), false) = (self.agents[agent].term, lost) {
             self.schedule_after(delay, Event::ToLeader(term, agent, message));

@@ -1,8 +1,8 @@
 //! The simulator's command line. `cargo sim` runs many seeds and prints their coverage, `cargo sim 7` prints
 //! the trace of seed 7, and `cargo sim --mutants` checks that injected bugs are detected.
 
-mod mutants;
-mod plant;
+pub(crate) mod mutants;
+mod mutation;
 
 use std::process::ExitCode;
 use std::time::Instant;
@@ -42,7 +42,7 @@ fn main() -> ExitCode {
 }
 
 fn run_mutants(seeds: u64) -> ExitCode {
-    match plant::run(seeds) {
+    match mutation::run(seeds) {
         Ok(0) => ExitCode::SUCCESS,
         Ok(missed) => {
             eprintln!("{missed} mistakes are not found in {seeds} seeds");

@@ -6,16 +6,16 @@ use std::sync::Arc;
 
 use shoal_core::invariants::{self, Transition};
 use shoal_core::state::watch::EventRing;
-use shoal_core::state::{Applied, StateEvent as Changed, Group, Object, Proposal, State};
-use shoal_proto::cluster::{Cluster, Recovery};
+use shoal_core::state::{Applied, Group, Object, Proposal, State, StateEvent as Changed};
 use shoal_proto::digest::Digest;
 use shoal_proto::id::SessionId;
 use shoal_proto::object::Cause;
+use shoal_proto::object::cluster::{Cluster, Recovery};
 use shoal_proto::time::Timestamp;
 
+use crate::coverage::CoveragePoint;
 use crate::link::Hello;
-use crate::size::WATCH_EVENTS;
-use crate::tally::CoveragePoint;
+use crate::params::WATCH_EVENTS;
 use crate::world::{Event, World};
 
 /// Log entries between snapshots.
@@ -162,7 +162,11 @@ impl World {
         if self.lead.as_ref().is_some_and(|lead| lead.term == term) {
             let (applied, origin) = self.append(entry);
             self.leader_applied(&applied, origin);
-        } else if self.stale_leader.as_ref().is_some_and(|former| former.term == term) {
+        } else if self
+            .stale_leader
+            .as_ref()
+            .is_some_and(|former| former.term == term)
+        {
             self.coverage.count(CoveragePoint::StaleLeaderProposal);
         }
     }
@@ -274,7 +278,9 @@ impl World {
     /// Returns the manager that applies entries independently: the first follower that is up and connected.
     fn replaying_follower(&self) -> Option<usize> {
         let leader = self.lead.as_ref().map(|lead| lead.manager);
-        let is_follower = |position: &usize| self.managers[*position].up && !self.is_partitioned(*position) && leader != Some(*position);
+        let is_follower = |position: &usize| {
+            self.managers[*position].up && !self.is_partitioned(*position) && leader != Some(*position)
+        };
         (0..self.managers.len()).find(is_follower)
     }
 
@@ -282,7 +288,9 @@ impl World {
         let follower = &mut self.managers[manager];
         while follower.state.index() < upto {
             let index = follower.state.index() + 1;
-            let CommittedEntry { proposal, checksum, .. } = self.log.entry_after(index - 1);
+            let CommittedEntry {
+                proposal, checksum, ..
+            } = self.log.entry_after(index - 1);
             follower.ring.push(
                 index,
                 Default::default(),

@@ -60,13 +60,13 @@ pub(crate) static MUTANTS: [Mutant; 16] = [
     },
     Mutant {
         name: "what a set does not list is removed",
-        file: "agent/src/assignments.rs",
+        file: "agent/src/task/assignments.rs",
         from: "self.tasks.clear()",
         to: "self.removed.extend(std::mem::take(&mut self.tasks).into_keys())",
     },
     Mutant {
         name: "a replacement that is only ready is taken to run",
-        file: "manager/core/src/orchestrator/act/pair.rs",
+        file: "manager/core/src/orchestrator/slot_reconciler/handover.rs",
         from: "next.status.state == TaskState::Running",
         to: "next.status.state >= TaskState::Ready",
     },
@@ -84,7 +84,7 @@ pub(crate) static MUTANTS: [Mutant; 16] = [
     },
     Mutant {
         name: "a stack that fails goes back to its last revision, good or not",
-        file: "manager/core/src/stack/outcome.rs",
+        file: "manager/core/src/ops/stack/outcome.rs",
         from: "revision.outcome.as_ref().is_none_or(good)",
         to: "true",
     },
@@ -102,7 +102,7 @@ pub(crate) static MUTANTS: [Mutant; 16] = [
     },
     Mutant {
         name: "the secrets of a task that has ended stay on its host",
-        file: "agent/src/reconcile.rs",
+        file: "agent/src/task/reconcile.rs",
         from: "!record.status.state.is_terminal() || record.job.is_some()",
         to: "true",
     },
@@ -114,7 +114,7 @@ pub(crate) static MUTANTS: [Mutant; 16] = [
     },
     Mutant {
         name: "a deploy waits for the global task of a dead node",
-        file: "manager/core/src/orchestrator/outcome.rs",
+        file: "manager/core/src/orchestrator/deploy_progress.rs",
         from: "(last.is_some() || lacks_node)",
         to: "(last.is_some() || (lacks_node && false))",
     },

@@ -3,22 +3,22 @@
 
 use std::collections::BTreeSet;
 
-use shoal_core::scheduler::rebalance;
-use shoal_core::service::ServicePlan;
-use shoal_core::service::revise::{self, ReviseRequest, RollbackScope};
-use shoal_core::service::steer::apply_rollout_action;
+use shoal_core::ops::rebalance;
+use shoal_core::ops::service::ServicePlan;
+use shoal_core::ops::service::revise::{self, ReviseRequest, RollbackScope};
+use shoal_core::ops::service::rollout_action::apply_rollout_action;
 use shoal_core::state::{Applied, Group, Object, Proposal, State};
 use shoal_proto::id::{NodeId, ServiceId};
-use shoal_proto::node::{Availability, Node};
+use shoal_proto::object::node::{Availability, Node};
+use shoal_proto::object::reason::Reason;
+use shoal_proto::object::service::{SchedulingMode, Service, ServiceSpec};
+use shoal_proto::object::update::{FailureAction, PauseAfter, RolloutAction, RolloutState, UpdatePolicy};
 use shoal_proto::object::{Actor, Cause};
-use shoal_proto::reason::Reason;
-use shoal_proto::service::{SchedulingMode, Service, ServiceSpec};
-use shoal_proto::update::{FailureAction, PauseAfter, RolloutState, RolloutAction, UpdatePolicy};
 
+use crate::coverage::CoveragePoint;
 use crate::managers::Origin;
+use crate::params::{NODES, OPERATOR_MS, STORM_REQUESTS, ZONES};
 use crate::services::{BAD_IMAGE, JOB_IMAGE, SERVICE_IMAGES};
-use crate::size::{NODES, OPERATOR_MS, STORM_REQUESTS, ZONES};
-use crate::tally::CoveragePoint;
 use crate::world::{Event, Faults, World};
 
 /// Interval between checks for missing nodes and services.
@@ -209,10 +209,13 @@ impl World {
             (RolloutAction::Continue, CoveragePoint::OperatorContinue),
             (RolloutAction::Abort, CoveragePoint::OperatorAbort),
         ];
-        let (Some(id), Some((action, point))) = (self.random_service(is_unfinished), self.pick(&actions)) else {
+        let (Some(id), Some((action, point))) = (self.random_service(is_unfinished), self.pick(&actions))
+        else {
             return;
         };
-        if self.submit(&format!("update --{action}"), |request| apply_rollout_action(request, id, action)) {
+        if self.submit(&format!("update --{action}"), |request| {
+            apply_rollout_action(request, id, action)
+        }) {
             self.coverage.count(point);
         }
     }
@@ -224,7 +227,8 @@ impl World {
             return;
         };
         self.coverage.count(CoveragePoint::RequestStorm);
-        let is_replicated = |service: &Service| matches!(service.settings.mode, SchedulingMode::Replicated { .. });
+        let is_replicated =
+            |service: &Service| matches!(service.settings.mode, SchedulingMode::Replicated { .. });
         for _ in 0..STORM_REQUESTS {
             let Some(id) = self.random_service(is_replicated) else {
                 return;

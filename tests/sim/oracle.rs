@@ -3,22 +3,22 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use shoal_agent::task::{TaskAction, StopCause};
+use shoal_agent::task::{StopCause, TaskAction};
 use shoal_core::dispatcher::liveness::heartbeat_timeout_ms;
 use shoal_core::invariants::{self, Transition};
 use shoal_core::orchestrator::evict::EvictionBudget;
-use shoal_core::state::{Applied, Change, StateEvent as Changed, GroupResult, Object, Proposal, State};
+use shoal_core::state::{Applied, Change, GroupResult, Object, Proposal, State, StateEvent as Changed};
 use shoal_proto::id::{RequestId, TaskId};
-use shoal_proto::node::NodeState;
-use shoal_proto::reason::Reason;
-use shoal_proto::task::TaskState;
+use shoal_proto::object::node::NodeState;
+use shoal_proto::object::reason::Reason;
+use shoal_proto::object::task::TaskState;
+use shoal_proto::object::update::RolloutDirection;
 use shoal_proto::time::Timestamp;
-use shoal_proto::update::RolloutDirection;
 
 use crate::agents::Agent;
+use crate::coverage::CoveragePoint;
+use crate::ground_truth::GroundTruth;
 use crate::managers::Precomputed;
-use crate::tally::CoveragePoint;
-use crate::truth::GroundTruth;
 use crate::world::World;
 
 /// The history of a run that the checks depend on.
@@ -59,7 +59,10 @@ impl World {
                 continue;
             };
             let rollback = new.rollout.as_ref().filter(|candidate| {
-                let is_new = old.rollout.as_ref().is_none_or(|rollout| rollout.to != candidate.to);
+                let is_new = old
+                    .rollout
+                    .as_ref()
+                    .is_none_or(|rollout| rollout.to != candidate.to);
                 let failed = matches!(candidate.reason, Some(Reason::TooManyFailures { .. }));
                 candidate.direction == RolloutDirection::Rollback && failed && is_new
             });
@@ -105,13 +108,20 @@ impl World {
         if let Some(violation) = invariants::check_decisions(&transition).first() {
             self.fail(&format!("{violation}\n{}", self.dump_state()));
         }
-        if matches!(EvictionBudget::compute(&after, now), EvictionBudget::Limited { left: 0, .. }) {
+        if matches!(
+            EvictionBudget::compute(&after, now),
+            EvictionBudget::Limited { left: 0, .. }
+        ) {
             self.coverage.count(CoveragePoint::EvictionLimitReached);
         }
         self.check_traffic(base, &after, now);
         rest.is_empty().then(|| {
             let base_version = (base.index(), base.checksum());
-            Box::new(Precomputed { base: base_version, after, applied })
+            Box::new(Precomputed {
+                base: base_version,
+                after,
+                applied,
+            })
         })
     }
 
@@ -171,7 +181,8 @@ impl World {
                         StopCause::Unhealthy(_) | StopCause::Hook(_) | StopCause::Interrupted
                     )
                 };
-                let is_local_failure = record.is_some_and(|record| record.stop_cause.as_ref().is_some_and(is_local_failure));
+                let is_local_failure =
+                    record.is_some_and(|record| record.stop_cause.as_ref().is_some_and(is_local_failure));
                 let removed = &self.agents[agent].local.assignments.removed;
                 let removed_implicitly = removed.contains(id) && !self.oracle.dismissed.contains(id);
                 if removed_implicitly || (runs && wanted && !is_local_failure) {
@@ -186,7 +197,8 @@ impl World {
     /// the predecessor from which it inherits its reservation.
     pub(crate) fn check_containers(&self, agent: usize) {
         let (node, running) = (self.agents[agent].node, self.agents[agent].running());
-        if let Some(violation) = invariants::check_containers(self.committed_state(), node, &running).first() {
+        if let Some(violation) = invariants::check_containers(self.committed_state(), node, &running).first()
+        {
             self.fail(&format!("{violation}"));
         }
     }
@@ -219,7 +231,12 @@ impl World {
     pub fn all_running(&self) -> BTreeMap<(usize, TaskId), Vec<String>> {
         let per_agent = self.agents.iter().enumerate();
         per_agent
-            .flat_map(|(index, agent)| agent.running().into_iter().map(move |(task, c)| ((index, task), c)))
+            .flat_map(|(index, agent)| {
+                agent
+                    .running()
+                    .into_iter()
+                    .map(move |(task, c)| ((index, task), c))
+            })
             .collect()
     }
 

@@ -1,14 +1,14 @@
 //! The final phase of seeds with a stack: hosts fail permanently. The reported task counts must match the
 //! running containers, and a deploy must still converge.
 
-use shoal_core::stack::deploy::{Prune, DeployRequest, deploy};
-use shoal_core::stack::{StackCaller, RequestMode};
+use shoal_core::ops::stack::deploy::{DeployRequest, Prune, deploy};
+use shoal_core::ops::stack::{RequestMode, StackCaller};
 use shoal_core::status::StatusEvaluator;
 use shoal_proto::object::Cause;
-use shoal_proto::service::{SchedulingMode, ServiceSpec, TaskTemplate};
-use shoal_proto::stack::{DeployState, StackSpec};
+use shoal_proto::object::service::{SchedulingMode, ServiceSpec, TaskTemplate};
+use shoal_proto::object::stack::{DeployState, StackSpec};
 
-use crate::size::{IDLE_MS, SETTLE_MS};
+use crate::params::{IDLE_MS, SETTLE_MS};
 use crate::world::World;
 
 const STACK: &str = "survivor";
@@ -48,9 +48,12 @@ impl World {
             (spec.settings.mode, spec.template.container.image) = (mode, image.to_owned());
             spec
         };
-        let services = [("each", SchedulingMode::Global), ("some", SchedulingMode::Replicated { replicas: 4 })]
-            .map(service)
-            .to_vec();
+        let services = [
+            ("each", SchedulingMode::Global),
+            ("some", SchedulingMode::Replicated { replicas: 4 }),
+        ]
+        .map(service)
+        .to_vec();
         let spec = StackSpec {
             name: STACK.to_owned(),
             services,

@@ -1,8 +1,8 @@
 //! Scripted simulations with a known outcome. Each tests one user-facing guarantee.
 
 use shoal_core::invariants::check_untouched;
-use shoal_core::service::revise;
-use shoal_proto::service::{SchedulingMode, ServiceSettings, ServiceSpec, TaskTemplate};
+use shoal_core::ops::service::revise;
+use shoal_proto::object::service::{SchedulingMode, ServiceSettings, ServiceSpec, TaskTemplate};
 use shoal_sim::{TraceMode, World, run};
 
 /// Returns a settled cluster that runs one service with `replicas` replicas.
@@ -70,7 +70,11 @@ fn the_loss_of_leaders_managers_and_agents_restarts_nothing() {
             world.run_for(25_000);
         }
         assert_eq!(world.all_running(), running, "seed {seed}");
-        assert_eq!(check_untouched(&earlier, world.committed_state()), [], "seed {seed}");
+        assert_eq!(
+            check_untouched(&earlier, world.committed_state()),
+            [],
+            "seed {seed}"
+        );
         world.check_settled();
     }
 }

@@ -5,12 +5,12 @@
 
 use std::collections::BTreeMap;
 
-use shoal_agent::reconcile::tasks_needing_files;
 use shoal_agent::task::JobOutcome;
+use shoal_agent::task::reconcile::tasks_needing_files;
 use shoal_core::dispatcher::content::may_fetch;
 use shoal_proto::id::{TaskId, VersionId};
 
-use crate::tally::CoveragePoint;
+use crate::coverage::CoveragePoint;
 use crate::world::{Event, World};
 
 /// Maximum time that a secret may outlive its task on a healthy host.
@@ -37,7 +37,9 @@ impl World {
                 .all(|version| self.leader_serves(agent, *version)))
         {
             self.coverage.count(CoveragePoint::SecretAwaited);
-            return Err(JobOutcome::Deferred("waits for the content of a secret".to_owned()));
+            return Err(JobOutcome::Deferred(
+                "waits for the content of a secret".to_owned(),
+            ));
         }
         self.coverage.count(CoveragePoint::SecretFetched);
         self.agents[agent].files.insert(task, None);
@@ -93,7 +95,10 @@ impl World {
     /// Requests a random secret from a random host, as a compromised node might. Also checks that no host has
     /// kept a secret for too long, and schedules the next check.
     pub(crate) fn audit_secrets(&mut self) {
-        let versions = self.committed_state().secrets().flat_map(|secret| &secret.versions);
+        let versions = self
+            .committed_state()
+            .secrets()
+            .flat_map(|secret| &secret.versions);
         let versions: Vec<VersionId> = versions.map(|version| version.id).collect();
         let agents: Vec<usize> = (0..self.agents.len()).collect();
         if let (Some(agent), Some(version)) = (self.pick(&agents), self.pick(&versions))
@@ -114,8 +119,11 @@ impl World {
     fn lingering(&mut self, agent: usize) -> Option<TaskId> {
         let (now, host) = (self.now, &mut self.agents[agent]);
         let is_member = self.log.state.node(host.node).is_some();
-        let is_healthy =
-            is_member && host.linked && host.session.is_some() && host.engine.is_reachable() && host.slow_until < now;
+        let is_healthy = is_member
+            && host.linked
+            && host.session.is_some()
+            && host.engine.is_reachable()
+            && host.slow_until < now;
         for (task, since) in &mut host.files {
             let is_terminal = self
                 .log

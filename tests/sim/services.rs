@@ -3,16 +3,16 @@
 
 use std::collections::BTreeMap;
 
-use shoal_proto::container::{ContainerSpec, HealthCheck, Mount, MountKind};
-use shoal_proto::dependency::{Condition, Dependency};
-use shoal_proto::generic::{Quantity, ResourceRequest, ResourceRequests};
-use shoal_proto::hook::{Hook, Hooks};
-use shoal_proto::resources::{ResourceSpec, Resources};
-use shoal_proto::service::{
-    HostPort, IngressPort, SchedulingMode, Placement, Protocol, RestartCondition, RestartPolicy, ServiceSettings,
-    ServiceSpec, TaskTemplate,
+use shoal_proto::object::service::{
+    HostPort, IngressPort, Placement, Protocol, RestartCondition, RestartPolicy, SchedulingMode,
+    ServiceSettings, ServiceSpec, TaskTemplate,
 };
-use shoal_proto::update::{FailureAction, UpdateOrder, UpdatePolicy};
+use shoal_proto::object::update::{FailureAction, UpdateOrder, UpdatePolicy};
+use shoal_proto::spec::container::{ContainerSpec, HealthCheck, Mount, MountKind};
+use shoal_proto::spec::dependency::{Condition, Dependency};
+use shoal_proto::spec::generic::{Quantity, ResourceRequest, ResourceRequests};
+use shoal_proto::spec::hook::{Hook, Hooks};
+use shoal_proto::spec::resources::{ResourceSpec, Resources};
 
 use crate::world::World;
 
@@ -58,7 +58,11 @@ static STACK_SERVICES: [ServicePreset; 3] = [
 ];
 
 const fn preset(name: &'static str, mode: SchedulingMode, customize: fn(&mut ServiceSpec)) -> ServicePreset {
-    ServicePreset { name, mode, customize }
+    ServicePreset {
+        name,
+        mode,
+        customize,
+    }
 }
 
 const fn replicated(replicas: u64) -> SchedulingMode {

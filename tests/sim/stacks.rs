@@ -4,27 +4,27 @@
 
 use std::collections::BTreeMap;
 
-use shoal_core::plan::{PlanContext, PlanError};
-use shoal_core::service::revise::RollbackScope;
-use shoal_core::stack::deploy::{Prune, DeployRequest, deploy};
-use shoal_core::stack::outcome::reconcile_stack;
-use shoal_core::stack::remove::remove;
-use shoal_core::stack::rollback::{RollbackCause, StackRollbackRequest, rollback};
-use shoal_core::stack::{StackCaller, RequestMode, live_services};
+use shoal_core::ops::service::revise::RollbackScope;
+use shoal_core::ops::stack::deploy::{DeployRequest, Prune, deploy};
+use shoal_core::ops::stack::outcome::reconcile_stack;
+use shoal_core::ops::stack::remove::remove;
+use shoal_core::ops::stack::rollback::{RollbackCause, StackRollbackRequest, rollback};
+use shoal_core::ops::stack::{RequestMode, StackCaller, live_services};
+use shoal_core::ops::{PlanContext, PlanError};
 use shoal_core::state::{Applied, Group, Object, ObjectKey, Proposal, State};
 use shoal_proto::id::RevisionId;
-use shoal_proto::network::NetworkSpec;
 use shoal_proto::object::Cause;
-use shoal_proto::reason::Reason;
-use shoal_proto::service::Service;
-use shoal_proto::stack::{StackFailureAction, DeployState, Stack, StackRevision, StackSpec};
-use shoal_proto::task::TaskState;
-use shoal_proto::update::RolloutState;
+use shoal_proto::object::network::NetworkSpec;
+use shoal_proto::object::reason::Reason;
+use shoal_proto::object::service::Service;
+use shoal_proto::object::stack::{DeployState, Stack, StackFailureAction, StackRevision, StackSpec};
+use shoal_proto::object::task::TaskState;
+use shoal_proto::object::update::RolloutState;
 
 use crate::content::network_attachment;
+use crate::coverage::CoveragePoint;
 use crate::managers::Origin;
-use crate::size::STACK_ACTION_MS;
-use crate::tally::CoveragePoint;
+use crate::params::STACK_ACTION_MS;
 use crate::world::{Event, Faults, World};
 
 const STACK: &str = "shop";
@@ -43,8 +43,13 @@ impl World {
             cause: &cause,
             mode: RequestMode::Apply,
         };
-        match (self.committed_state().stack_named(STACK).cloned(), self.between(0, 11)) {
-            (Some(stack), 0) => self.submit_stack_request("stack rm", |plan| remove(plan, &stack, caller.writer)),
+        match (
+            self.committed_state().stack_named(STACK).cloned(),
+            self.between(0, 11),
+        ) {
+            (Some(stack), 0) => {
+                self.submit_stack_request("stack rm", |plan| remove(plan, &stack, caller.writer))
+            }
             (Some(stack), 1) => {
                 let request = StackRollbackRequest {
                     stack: &stack,
@@ -84,7 +89,11 @@ impl World {
         }
     }
 
-    pub(crate) fn submit_stack_request(&mut self, action: &str, make: impl FnOnce(&mut PlanContext<'_>) -> Result<Group, PlanError>) {
+    pub(crate) fn submit_stack_request(
+        &mut self,
+        action: &str,
+        make: impl FnOnce(&mut PlanContext<'_>) -> Result<Group, PlanError>,
+    ) {
         let (Some(state), Some(now)) = (self.leader_state().cloned(), self.cluster_now()) else {
             return;
         };
@@ -117,7 +126,10 @@ impl World {
             };
             self.propose(Proposal::new(now, cause, vec![group]), Origin::Operator);
             // Try to delete the network at the worst moment, when a rollback may need it.
-            let network = self.committed_state().network_named(NETWORK).map(|network| network.id);
+            let network = self
+                .committed_state()
+                .network_named(NETWORK)
+                .map(|network| network.id);
             if let Some(network) = network.filter(|_| self.fault_chance(20)) {
                 self.remove_unused(&ObjectKey::Network(network));
             }
@@ -131,7 +143,9 @@ impl World {
         for event in applied.events.iter().filter(|_| is_automatic) {
             let point = match (event.before(), event.after()) {
                 (Some(Object::Stack(_)), None) => Ok(CoveragePoint::StackDeleted),
-                (Some(Object::Stack(old)), Some(Object::Stack(new))) => classify_transition(self.committed_state(), old, new),
+                (Some(Object::Stack(old)), Some(Object::Stack(new))) => {
+                    classify_transition(self.committed_state(), old, new)
+                }
                 _ => continue,
             };
             self.coverage.count(
@@ -165,8 +179,12 @@ fn classify_transition(state: &State, old: &Stack, new: &Stack) -> Result<Covera
         .revisions
         .iter()
         .rfind(|revision| outcome(revision) == DeployState::Converged);
-    let rollback_target = good.filter(|_| before.on_failure == StackFailureAction::Rollback && before.restores.is_none());
-    let failure = after.outcome.as_ref().and_then(|outcome| outcome.failure.as_ref());
+    let rollback_target =
+        good.filter(|_| before.on_failure == StackFailureAction::Rollback && before.restores.is_none());
+    let failure = after
+        .outcome
+        .as_ref()
+        .and_then(|outcome| outcome.failure.as_ref());
     let by_operator = matches!(failure, Some((_, Reason::Operator(_))));
     match (outcome(before), outcome(after), rollback_target) {
         (DeployState::Going | DeployState::Failed, DeployState::Failed, _) if by_operator => {
@@ -210,7 +228,9 @@ fn is_pending(state: &State, service: &Service) -> bool {
         .rollout
         .as_ref()
         .is_some_and(|rollout| rollout.state != RolloutState::Completed);
-    is_rolling_out || !service.waits_for.is_empty() || wanted.any(|task| task.status.state < TaskState::Running)
+    is_rolling_out
+        || !service.waits_for.is_empty()
+        || wanted.any(|task| task.status.state < TaskState::Running)
 }
 
 fn newest(stack: &Stack) -> &StackRevision {

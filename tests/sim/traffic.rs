@@ -1,15 +1,15 @@
 //! Checks connection draining against the agents' actual routing state. No task may be stopped while an agent
 //! would still route to it, unless the wait for that agent's acknowledgement has timed out.
 
-use shoal_core::dispatcher::view::{routes_to, accepts_connections};
+use shoal_core::dispatcher::view::{accepts_connections, routes_to};
 use shoal_core::state::State;
-use shoal_proto::node::NodeState;
-use shoal_proto::reason::Reason;
-use shoal_proto::task::Task;
+use shoal_proto::object::node::NodeState;
+use shoal_proto::object::reason::Reason;
+use shoal_proto::object::task::Task;
 use shoal_proto::time::Timestamp;
 
 use crate::agents::Agent;
-use crate::tally::CoveragePoint;
+use crate::coverage::CoveragePoint;
 use crate::world::World;
 
 impl World {
@@ -43,8 +43,8 @@ impl World {
         let is_waited_for = |agent: &&Agent| {
             let ready = base.node(agent.node).map(|node| node.status.state) == Some(NodeState::Ready);
             let has_expired = |since: Timestamp| since + base.cluster_spec().ack_timeout_ms <= now;
-            let timed_out = drain
-                .is_some_and(|drain| drain.unacked.contains(&agent.node) || has_expired(drain.since));
+            let timed_out =
+                drain.is_some_and(|drain| drain.unacked.contains(&agent.node) || has_expired(drain.since));
             ready && !timed_out
         };
         let mut up = self.agents.iter().filter(|agent| agent.up);

@@ -4,10 +4,10 @@
 use std::collections::BTreeMap;
 
 use shoal_core::state::watch::{WatchFilter, WatchResult};
-use shoal_core::state::{StateEvent as Changed, Object, ObjectKey, State};
+use shoal_core::state::{Object, ObjectKey, State, StateEvent as Changed};
 use shoal_proto::object::ObjectKind;
 
-use crate::tally::CoveragePoint;
+use crate::coverage::CoveragePoint;
 use crate::world::{Event, World};
 
 /// A watch client and its copy of the watched objects.
@@ -81,7 +81,8 @@ impl World {
             .collect();
         if let Some(manager) = self.pick(&up) {
             let point = self.catch_up(&mut watcher, manager);
-            self.coverage.count(point.unwrap_or_else(|error| self.fail(&error)));
+            self.coverage
+                .count(point.unwrap_or_else(|error| self.fail(&error)));
         }
         let longest = if self.fault_chance(5) { 120_000 } else { 10_000 };
         let delay_ms = self.between(1, longest);

@@ -12,15 +12,15 @@ use shoal_proto::id::NodeId;
 use shoal_proto::time::Timestamp;
 
 use crate::agents::{Agent, AgentEvent};
-use crate::ailments::TransientFailure;
+use crate::coverage::Coverage;
 use crate::faults::Fault;
-use crate::lead::Leadership;
-use crate::link::{LeaderMessage, AgentMessage};
-use crate::managers::{PendingProposal, Log, Manager};
+use crate::leader::Leadership;
+use crate::link::{AgentMessage, LeaderMessage};
+use crate::managers::{Log, Manager, PendingProposal};
 use crate::oracle::Oracle;
 use crate::queue::Queue;
-use crate::tally::Coverage;
-use crate::trace::{TraceMode, Trace};
+use crate::trace::{Trace, TraceMode};
+use crate::transient::TransientFailure;
 use crate::watchers::Watcher;
 
 /// Unix time at which every run starts.
@@ -190,7 +190,8 @@ impl World {
 
     /// Removes the pending proposals of `term` from the queue, and returns them in commit order.
     pub(crate) fn take_commits(&mut self, term: u64) -> Vec<PendingProposal> {
-        let is_of_term = |event: &Event| matches!(event, Event::Commit(commit_term, _) if *commit_term == term);
+        let is_of_term =
+            |event: &Event| matches!(event, Event::Commit(commit_term, _) if *commit_term == term);
         let taken = self.queue.take_all(is_of_term).into_iter();
         taken
             .filter_map(|event| match event {
@@ -224,8 +225,12 @@ impl World {
             Event::Elect => self.elect(),
             Event::StaleLeaderStepsDown(term) => self.step_down_stale_leader(term),
             Event::ManagerUp(manager) => self.manager_up(manager),
-            Event::ToLeader(term, agent, message) => self.as_leader_of(term, |world| world.handle_agent_message(term, agent, message)),
-            Event::ToAgent(agent, generation, message) => self.handle_leader_message(agent, generation, message),
+            Event::ToLeader(term, agent, message) => {
+                self.as_leader_of(term, |world| world.handle_agent_message(term, agent, message))
+            }
+            Event::ToAgent(agent, generation, message) => {
+                self.handle_leader_message(agent, generation, message)
+            }
             Event::Agent(agent, generation, event) => self.agent_event(agent, generation, event),
             Event::Fault(fault) => self.inject_fault(fault),
             Event::Operator => self.run_operator(),

@@ -203,7 +203,12 @@ impl Cluster {
     }
 
     /// Waits until exactly `count` containers of a service run, and returns them.
-    pub fn wait_running(&self, service: &str, count: usize, timeout: Duration) -> Result<Vec<RunningContainer>> {
+    pub fn wait_running(
+        &self,
+        service: &str,
+        count: usize,
+        timeout: Duration,
+    ) -> Result<Vec<RunningContainer>> {
         wait_for(&format!("{count} containers of {service}"), timeout, || {
             let running = self.running(service);
             if running.len() == count {

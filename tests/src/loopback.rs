@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 use rustix::process::{Pid, Signal, kill_process_group};
 
-use crate::bed::{run_checked, package, wait_for};
+use crate::bed::{package, run_checked, wait_for};
 
 /// A directory with the unpacked package and one manager's data.
 #[derive(Debug)]

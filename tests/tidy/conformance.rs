@@ -88,9 +88,9 @@ fn rows(text: &str) -> Vec<Row<'_>> {
     let mut rows = Vec::new();
     for line in text.lines().filter(|line| line.starts_with("| ")) {
         let cells: Vec<&str> = line.trim_matches('|').split('|').map(str::trim).collect();
-        let is_number = cells[0]
-            .split_once('-')
-            .is_some_and(|(group, index)| group.chars().all(char::is_uppercase) && index.parse::<usize>().is_ok());
+        let is_number = cells[0].split_once('-').is_some_and(|(group, index)| {
+            group.chars().all(char::is_uppercase) && index.parse::<usize>().is_ok()
+        });
         if is_number {
             assert_eq!(cells.len(), 4, "{TABLE}: four cells: {line}");
             rows.push(Row {
@@ -153,7 +153,10 @@ fn every_requirement_has_a_test_or_a_reason() {
         let missing = quoted_names(row.proof).filter(|name| !exists(&root, name));
         violations.extend(missing.map(|name| format!("{}: no test {name}", row.number)));
     }
-    assert_no_violations("a row names tests that exist, or says why it has none", &violations);
+    assert_no_violations(
+        "a row names tests that exist, or says why it has none",
+        &violations,
+    );
     let expected: Vec<String> = GROUPS
         .iter()
         .flat_map(|(group, count)| (1..=*count).map(move |index| format!("{group}-{index:02}")))

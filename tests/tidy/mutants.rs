@@ -17,7 +17,10 @@ fn every_mutant_matches_exactly_once() {
         let text = fs::read_to_string(root.join(file)).unwrap_or_default();
         let occurrences = text.matches(mutant.from).count();
         if occurrences != 1 || mutant.from == mutant.to {
-            violations.push(format!("{name}: {file} has {:?} {occurrences} times", mutant.from));
+            violations.push(format!(
+                "{name}: {file} has {:?} {occurrences} times",
+                mutant.from
+            ));
         }
     }
     assert_no_violations(

@@ -5,12 +5,12 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use shoal_proto::id::TaskId;
 use tokio::sync::{Notify, mpsc, watch};
 
-use crate::assignments::{AssignmentVersion, AssignmentUpdate};
+use crate::daemon::shutdown::ShutdownProgress;
 use crate::network::probe::Probes;
 use crate::network::{NetworkStatus, wireguard};
-use crate::reporter::Reporter;
-use crate::shutdown::ShutdownProgress;
+use crate::session::reporter::Reporter;
 use crate::task::ShutdownPhase;
+use crate::task::assignments::{AssignmentUpdate, AssignmentVersion};
 
 /// A command for the event loop. All but `HostShutdown` come from a manager.
 #[derive(Debug)]

@@ -8,17 +8,17 @@
 //! - Its enums fail to parse unknown values, so important fields are read as strings where possible.
 
 mod auth;
+mod container;
+mod convert;
 mod create;
+mod error_message;
 mod exec;
 mod image;
 mod network;
-mod observe;
 mod options;
-mod pulled;
-mod run;
+mod pull_ledger;
 mod usage;
 mod volume;
-mod words;
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
@@ -33,15 +33,15 @@ use bollard::query_parameters::{
 use bollard::{API_DEFAULT_VERSION, Docker};
 use futures::StreamExt;
 use futures::stream::BoxStream;
-use shoal_proto::command::{CommandSpec, TerminalSize};
 use shoal_proto::id::ClusterId;
-use shoal_proto::service::Protocol;
+use shoal_proto::object::service::Protocol;
+use shoal_proto::spec::command::{CommandSpec, TerminalSize};
 
 use super::exec::Execution;
 use super::{
-    API_MIN, Attachment, ContainerPlan, RegistryCredentials, Engine, EngineError, EngineEvent, EngineInfo,
-    EngineResult, LABEL_CLUSTER, LABEL_NETWORK, ListedContainer, LogChunk, LogQuery, NetworkPlan, ObservedNetwork,
-    ObservedContainer, ResolvedImage, Usage, VolumePlan, ObservedVolume,
+    API_MIN, Attachment, ContainerPlan, Engine, EngineError, EngineEvent, EngineInfo, EngineResult,
+    LABEL_CLUSTER, LABEL_NETWORK, ListedContainer, LogChunk, LogQuery, NetworkPlan, ObservedContainer,
+    ObservedNetwork, ObservedVolume, RegistryCredentials, ResolvedImage, Usage, VolumePlan,
 };
 
 /// Timeout for calls other than stops, pulls and streams.
@@ -124,14 +124,18 @@ impl DockerEngine {
             ClientError::DockerResponseServerError { status_code, message } => match status_code {
                 404 => EngineError::NotFound(message),
                 409 => EngineError::Conflict(message),
-                _ => EngineError::Rejected(words::simplify(&message)),
+                _ => EngineError::Rejected(error_message::simplify(&message)),
             },
             ClientError::DockerStreamError { error } => EngineError::Rejected(error),
             ClientError::JsonDataError { message, .. } => {
                 EngineError::Rejected(format!("answer of the engine was not understood: {message}"))
             }
-            ClientError::SocketNotFoundError(path) => EngineError::Unreachable(format!("no socket at {path}")),
-            other => EngineError::Unreachable(format!("{} at {}", error_chain(&other), self.socket.display())),
+            ClientError::SocketNotFoundError(path) => {
+                EngineError::Unreachable(format!("no socket at {path}"))
+            }
+            other => {
+                EngineError::Unreachable(format!("{} at {}", error_chain(&other), self.socket.display()))
+            }
         }
     }
 
@@ -152,7 +156,11 @@ impl DockerEngine {
         if let Some(driver) = cached {
             return Ok(driver);
         }
-        let info = self.client()?.info().await.map_err(|error| self.convert_error(error))?;
+        let info = self
+            .client()?
+            .info()
+            .await
+            .map_err(|error| self.convert_error(error))?;
         let driver = info.logging_driver.unwrap_or_default();
         *cache() = Some(driver.clone());
         Ok(driver)
@@ -219,7 +227,7 @@ impl Engine for DockerEngine {
         if options.any(|option| option == "name=rootless") {
             return Err(EngineError::Rootless);
         }
-        Ok(observe::info(info, api))
+        Ok(convert::info(info, api))
     }
 
     async fn instance_id(&self) -> EngineResult<String> {
@@ -244,7 +252,7 @@ impl Engine for DockerEngine {
             .list_containers(Some(options))
             .await
             .map_err(|error| self.convert_error(error))?;
-        Ok(list.into_iter().filter_map(observe::listed).collect())
+        Ok(list.into_iter().filter_map(convert::listed).collect())
     }
 
     async fn inspect(&self, container: &str) -> EngineResult<Option<ObservedContainer>> {
@@ -254,7 +262,7 @@ impl Engine for DockerEngine {
             .await
             .map_err(|error| self.convert_error(error))
         {
-            Ok(seen) => Ok(observe::observed(seen)),
+            Ok(seen) => Ok(convert::observed(seen)),
             Err(EngineError::NotFound(_)) => Ok(None),
             Err(error) => Err(error),
         }
@@ -279,7 +287,7 @@ impl Engine for DockerEngine {
         let stream = self.client()?.events(Some(options));
         let stream = stream.take_while(|item| futures::future::ready(item.is_ok()));
         Ok(stream
-            .filter_map(async |item| item.ok().and_then(observe::event))
+            .filter_map(async |item| item.ok().and_then(convert::event))
             .boxed())
     }
 
@@ -293,7 +301,7 @@ impl Engine for DockerEngine {
     }
 
     async fn prune_images(&self, keep: &[String]) -> EngineResult<()> {
-        pulled::prune(self, keep).await
+        pull_ledger::prune(self, keep).await
     }
 
     async fn pull(
@@ -307,11 +315,15 @@ impl Engine for DockerEngine {
         if was_present {
             Ok(())
         } else {
-            pulled::record(self, reference).await
+            pull_ledger::record(self, reference).await
         }
     }
 
-    async fn resolve(&self, reference: &str, credentials: Option<&RegistryCredentials>) -> EngineResult<ResolvedImage> {
+    async fn resolve(
+        &self,
+        reference: &str,
+        credentials: Option<&RegistryCredentials>,
+    ) -> EngineResult<ResolvedImage> {
         image::resolve(self, reference, credentials).await
     }
 
@@ -323,11 +335,11 @@ impl Engine for DockerEngine {
     }
 
     async fn create(&self, plan: &ContainerPlan) -> EngineResult<String> {
-        run::create(self, plan).await
+        container::create(self, plan).await
     }
 
     async fn read_file(&self, container: &str, path: &str) -> EngineResult<Option<Vec<u8>>> {
-        run::read_file(self, container, path).await
+        container::read_file(self, container, path).await
     }
 
     async fn start(&self, container: &str) -> EngineResult<()> {
@@ -340,11 +352,11 @@ impl Engine for DockerEngine {
     }
 
     async fn stop(&self, container: &str, grace_ms: u64) -> EngineResult<()> {
-        run::stop(self, container, grace_ms).await
+        container::stop(self, container, grace_ms).await
     }
 
     async fn remove(&self, container: &str) -> EngineResult<()> {
-        run::remove(self, container).await
+        container::remove(self, container).await
     }
 
     async fn ensure_network(&self, plan: &NetworkPlan) -> EngineResult<()> {
@@ -380,7 +392,7 @@ impl Engine for DockerEngine {
     }
 
     async fn ensure_volume(&self, plan: &VolumePlan) -> EngineResult<()> {
-        run::ensure_volume(self, plan).await
+        container::ensure_volume(self, plan).await
     }
 
     async fn volumes(&self, cluster: ClusterId) -> EngineResult<Vec<ObservedVolume>> {
@@ -434,8 +446,10 @@ impl Engine for DockerEngine {
             .build();
         let engine = self.detached();
         let stream = self.client()?.logs(container, Some(options));
-        let stream =
-            stream.map(move |item| item.map(observe::log_chunk).map_err(|error| engine.convert_error(error)));
+        let stream = stream.map(move |item| {
+            item.map(convert::log_chunk)
+                .map_err(|error| engine.convert_error(error))
+        });
         Ok(stream.boxed())
     }
 
@@ -462,5 +476,4 @@ impl Engine for DockerEngine {
 }
 
 #[cfg(test)]
-#[path = "docker_test.rs"]
 mod tests;

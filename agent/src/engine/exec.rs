@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::StreamExt as _;
 use futures::stream::BoxStream;
-use shoal_proto::command::CommandSpec;
+use shoal_proto::spec::command::CommandSpec;
 use tokio::io::AsyncWrite;
 
 use super::{Engine, EngineResult};
@@ -60,7 +60,11 @@ pub struct ExecResult {
 ///
 /// # Errors
 /// Fails if the Engine cannot start the command, loses track of it, or is unreachable.
-pub async fn run(engine: &Arc<dyn Engine>, container: &str, command: &CommandSpec) -> EngineResult<ExecResult> {
+pub async fn run(
+    engine: &Arc<dyn Engine>,
+    container: &str,
+    command: &CommandSpec,
+) -> EngineResult<ExecResult> {
     let mut execution = engine.exec(container, command).await?;
     let guard = ExecGuard::new(engine, &execution);
     let mut output = Vec::new();

@@ -3,8 +3,8 @@
 //! `FakeCore` holds the state and needs no async runtime or clock. `FakeEngine` adapts it to the `Engine`
 //! trait.
 
+mod adapter;
 mod exec;
-mod lend;
 mod volume;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -12,12 +12,12 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use super::{
     ContainerPlan, ContainerState, EngineError, EngineEvent, EngineResult, Health, LABEL_BOOT, LogChunk,
-    NetworkPlan, ObservedContainer, ResolvedImage, NetworkMode,
+    NetworkMode, NetworkPlan, ObservedContainer, ResolvedImage,
 };
-pub use lend::FakeEngine;
+pub use adapter::FakeEngine;
 
-use crate::network::way_out::DefaultRoute;
-use crate::task::{TaskAction, JobOutcome};
+use crate::network::default_route::DefaultRoute;
+use crate::task::{JobOutcome, TaskAction};
 
 /// A class of Engine calls into which a failure can be injected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -147,16 +147,15 @@ impl FakeCore {
 
     /// Appends to a container's log.
     pub fn write_log(&mut self, container: &str, chunks: impl IntoIterator<Item = LogChunk>) {
-        self.logs
-            .entry(container.to_owned())
-            .or_default()
-            .extend(chunks);
+        self.logs.entry(container.to_owned()).or_default().extend(chunks);
     }
 
     /// Returns a copy of all containers, by id.
     #[must_use]
     pub fn containers(&self) -> BTreeMap<String, ObservedContainer> {
-        self.all().map(|observed| (observed.id.clone(), observed.clone())).collect()
+        self.all()
+            .map(|observed| (observed.id.clone(), observed.clone()))
+            .collect()
     }
 
     /// Iterates over all containers without copying them.
@@ -267,7 +266,11 @@ impl FakeCore {
 
     fn create(&mut self, plan: ContainerPlan) -> EngineResult<String> {
         self.check_failure(FakeCall::Create)?;
-        if let Some(entry) = self.containers.values().find(|entry| entry.plan.name == plan.name) {
+        if let Some(entry) = self
+            .containers
+            .values()
+            .find(|entry| entry.plan.name == plan.name)
+        {
             return Ok(entry.observed.id.clone());
         }
         if !self.images.contains(&plan.image) {
@@ -297,7 +300,8 @@ impl FakeCore {
         };
         self.calls.push(format!("create {}", plan.name));
         self.changed.insert(id.clone());
-        self.containers.insert(id.clone(), FakeContainer { observed, plan });
+        self.containers
+            .insert(id.clone(), FakeContainer { observed, plan });
         self.check_failure(FakeCall::CreateResponse)?;
         Ok(id)
     }
@@ -325,7 +329,9 @@ impl FakeCore {
             NetworkMode::Bridges(bridges) => bridges.iter().map(|bridge| bridge.network.clone()).collect(),
             NetworkMode::Host | NetworkMode::None => Vec::new(),
         };
-        let address = IpAddr::V4(Ipv4Addr::from(0x0aff_0000 | u32::try_from(created_count).unwrap_or(0)));
+        let address = IpAddr::V4(Ipv4Addr::from(
+            0x0aff_0000 | u32::try_from(created_count).unwrap_or(0),
+        ));
         entry.observed.addresses = networks.into_iter().map(|name| (name, address)).collect();
         let name = entry.observed.name.clone();
         self.calls.push(format!("start {name}"));
@@ -338,7 +344,10 @@ impl FakeCore {
         let Some(entry) = self.containers.get(container) else {
             return Ok(());
         };
-        let (name, running) = (entry.observed.name.clone(), entry.observed.state == ContainerState::Running);
+        let (name, running) = (
+            entry.observed.name.clone(),
+            entry.observed.state == ContainerState::Running,
+        );
         if running {
             self.calls.push(format!("stop {name}"));
             self.exit(container, 143);

@@ -5,26 +5,28 @@
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, Ipv6Addr};
 
-use shoal_proto::container::{ContainerSpec, FileTarget, LogDriver, MountKind};
 use shoal_proto::id::{ClusterId, NetworkId, NodeId, TaskId};
-use shoal_proto::network::{ENCRYPTED_OPTION, INGRESS_NAME, Network, NetworkSpec, OPTION_MTU, default_route_network};
-use shoal_proto::placeholder::UnknownPlaceholder;
-use shoal_proto::prefix::Ipv6Prefix;
-use shoal_proto::resources::ResourceSpec;
-use shoal_proto::service::{HostPort, NetworkTarget, SlotKey};
-use shoal_proto::stack::NAMESPACE_LABEL;
-use shoal_proto::view::TrafficEncryption;
+use shoal_proto::net::ipv6_prefix::Ipv6Prefix;
+use shoal_proto::net::view::TrafficEncryption;
+use shoal_proto::object::network::{
+    ENCRYPTED_OPTION, INGRESS_NAME, Network, NetworkSpec, OPTION_MTU, default_route_network,
+};
+use shoal_proto::object::service::{HostPort, NetworkTarget, SlotKey};
+use shoal_proto::object::stack::NAMESPACE_LABEL;
+use shoal_proto::spec::container::{ContainerSpec, FileTarget, LogDriver, MountKind};
+use shoal_proto::spec::placeholder::UnknownPlaceholder;
+use shoal_proto::spec::resources::ResourceSpec;
 
-use super::template::PlaceholderValues;
+use super::placeholder::PlaceholderValues;
 use super::{
     LABEL_BOOT, LABEL_CLUSTER, LABEL_EPOCH, LABEL_NETWORK, LABEL_NODE, LABEL_REVISION, LABEL_TASK,
     NetworkPlan, VolumePlan,
 };
-use crate::assignments::AssignedTask;
-use crate::network::desired::MIN_IPV6_MTU;
 use crate::network::ipv6::Ipv6State;
-use crate::network::ours;
-use crate::things::{self, ResourceSources};
+use crate::network::naming;
+use crate::network::reconciler::desired::MIN_IPV6_MTU;
+use crate::task::assignments::AssignedTask;
+use crate::task::generic_resources::{self, ResourceSources};
 
 /// The cluster networks known to this node, by id.
 pub type Networks = BTreeMap<NetworkId, Network>;
@@ -206,11 +208,16 @@ pub fn network_name(spec: &NetworkSpec) -> String {
 /// # Errors
 /// Fails if a placeholder is unknown, a network is missing from the assignment, or the network settings are
 /// invalid.
-pub fn plan(assigned: &AssignedTask, networks: &Networks, node_info: &NodeInfo) -> Result<ContainerPlan, PlanError> {
+pub fn plan(
+    assigned: &AssignedTask,
+    networks: &Networks,
+    node_info: &NodeInfo,
+) -> Result<ContainerPlan, PlanError> {
     let values = values(assigned, node_info);
     let mut spec = assigned.template.container.clone();
     expand_placeholders(&mut spec, &values)?;
-    spec.env.extend(things::env_vars(&assigned.generic_resources));
+    spec.env
+        .extend(generic_resources::env_vars(&assigned.generic_resources));
     let network_mode = network_mode(assigned, networks, node_info)?;
     let log = assigned.template.log_driver.as_ref();
     let log = log.or(assigned.default_log.as_deref()).cloned();
@@ -260,7 +267,10 @@ fn values(assigned: &AssignedTask, node_info: &NodeInfo) -> PlaceholderValues {
 
 /// Expands placeholders in the fields where Swarm does: environment, hostname, mounts, and volume labels and
 /// options.
-fn expand_placeholders(spec: &mut ContainerSpec, values: &PlaceholderValues) -> Result<(), UnknownPlaceholder> {
+fn expand_placeholders(
+    spec: &mut ContainerSpec,
+    values: &PlaceholderValues,
+) -> Result<(), UnknownPlaceholder> {
     for variable in &mut spec.env {
         *variable = values.expand(variable)?;
     }
@@ -309,7 +319,11 @@ fn labels(assigned: &AssignedTask, node_info: &NodeInfo) -> BTreeMap<String, Str
     labels
 }
 
-fn network_mode(assigned: &AssignedTask, networks: &Networks, node_info: &NodeInfo) -> Result<NetworkMode, PlanError> {
+fn network_mode(
+    assigned: &AssignedTask,
+    networks: &Networks,
+    node_info: &NodeInfo,
+) -> Result<NetworkMode, PlanError> {
     let mut bridges = Vec::new();
     let mut exclusive_mode = None;
     let all = assigned.networks().filter_map(|id| networks.get(&id));
@@ -394,7 +408,7 @@ fn network_plan(network: &Network, node_info: &NodeInfo) -> Result<NetworkPlan, 
         subnet: network.subnet,
         block: network.blocks.get(&node_info.node).map(|block| block.subnet),
         prefix: ipv6_prefix(network, node_info),
-        bridge: ours::bridge(network.id),
+        bridge: naming::bridge(network.id),
         mtu: mtu.transpose()?,
         encryption: if spec.is_encrypted() {
             TrafficEncryption::Encrypted
@@ -460,5 +474,4 @@ fn container_path(file: &FileTarget, name: &str, base_dir: &str) -> String {
 }
 
 #[cfg(test)]
-#[path = "plan_test.rs"]
 mod tests;

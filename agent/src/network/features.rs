@@ -72,7 +72,9 @@ impl KernelFeature {
             Self::Vxlan => {
                 "tasks of other nodes are out of reach; those of this node reach each other and the outside"
             }
-            Self::Nftables | Self::Nat | Self::ConntrackMarks | Self::FibLookups | Self::Numgen => WITHOUT_RULES,
+            Self::Nftables | Self::Nat | Self::ConntrackMarks | Self::FibLookups | Self::Numgen => {
+                WITHOUT_RULES
+            }
             Self::PolicyRouting => {
                 "clients from outside that call another node get no answer from tasks of this one; all else works"
             }
@@ -132,7 +134,11 @@ impl FeatureMonitor {
     }
 }
 
-async fn monitor(kernel: Arc<dyn Kernel>, sender: watch::Sender<BTreeSet<KernelFeature>>, interval: Duration) {
+async fn monitor(
+    kernel: Arc<dyn Kernel>,
+    sender: watch::Sender<BTreeSet<KernelFeature>>,
+    interval: Duration,
+) {
     loop {
         let lacking = kernel.missing_features().await;
         let none_missing = lacking.is_empty();
@@ -157,13 +163,17 @@ mod tests {
     use std::sync::Arc;
     use std::time::Duration;
 
-    use super::{KernelFeature, FeatureMonitor};
+    use super::{FeatureMonitor, KernelFeature};
     use crate::network::kernel::fake::FakeKernel;
 
     #[tokio::test]
     async fn reports_missing_features_until_they_appear() {
         let kernel = Arc::new(FakeKernel::default());
-        kernel.set_missing_features(&[KernelFeature::Vxlan, KernelFeature::ConntrackMarks, KernelFeature::Wireguard]);
+        kernel.set_missing_features(&[
+            KernelFeature::Vxlan,
+            KernelFeature::ConntrackMarks,
+            KernelFeature::Wireguard,
+        ]);
         let mut lacking = FeatureMonitor::start_with_interval(kernel.clone(), Duration::from_millis(5));
         lacking.missing.changed().await.expect("it looks");
         let problems = lacking.problems();

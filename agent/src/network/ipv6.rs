@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 use std::net::Ipv6Addr;
 use std::{fmt, fs};
 
-use shoal_proto::network::ingress_network;
-use shoal_proto::node::ADDRESSES_MAX;
+use shoal_proto::object::network::ingress_network;
+use shoal_proto::object::node::ADDRESSES_MAX;
 
-use super::ours::DEVICE_PREFIX;
+use super::naming::DEVICE_PREFIX;
 use super::view::View;
 
 /// The sysctl that disables IPv6. It is absent if the kernel has no IPv6.
@@ -121,8 +121,8 @@ fn addresses(lines: &str) -> BTreeSet<Ipv6Addr> {
 
 #[cfg(test)]
 mod tests {
-    use shoal_proto::network::ingress_network;
-    use shoal_proto::node::ADDRESSES_MAX;
+    use shoal_proto::object::network::ingress_network;
+    use shoal_proto::object::node::ADDRESSES_MAX;
 
     use super::{Ipv6State, addresses};
     use crate::network::testing::{network, view};
@@ -130,7 +130,10 @@ mod tests {
     #[test]
     fn missing_sysctl_means_no_ipv6() {
         let all = [Some("0\n"), Some("1\n"), None].map(Ipv6State::parse);
-        assert_eq!(all, [Ipv6State::Enabled, Ipv6State::Disabled, Ipv6State::Unsupported]);
+        assert_eq!(
+            all,
+            [Ipv6State::Enabled, Ipv6State::Disabled, Ipv6State::Unsupported]
+        );
     }
 
     #[test]

@@ -1,12 +1,14 @@
 //! Data types for a node's network: the desired state, the observed state, and the operations that turn one
 //! into the other.
 
+mod apply;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use super::ours;
-use super::ruleset::{NftChange, ObservedRuleset, Ruleset};
-use super::side::{Cidr, IpFamily};
+use super::addressing::{Cidr, IpFamily};
+use super::naming;
+use super::nftables::ruleset::{NftChange, ObservedRuleset, Ruleset};
 
 /// A MAC address.
 pub type Mac = [u8; 6];
@@ -28,8 +30,8 @@ impl TunnelKind {
     #[must_use]
     pub const fn device(self) -> &'static str {
         match self {
-            Self::Plain => ours::VXLAN_DEVICE,
-            Self::Encrypted => ours::ENCRYPTED_DEVICE,
+            Self::Plain => naming::VXLAN_DEVICE,
+            Self::Encrypted => naming::ENCRYPTED_DEVICE,
         }
     }
 }

@@ -10,18 +10,18 @@ use shoal_proto::id::{NetworkId, ServiceId, TaskId};
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::beside::{self, FirewallReconciler};
+use super::default_route::misrouted_tasks;
 use super::dns::{self, DnsServer};
 use super::features::FeatureMonitor;
+use super::firewall::{self, FirewallReconciler};
 use super::ipv6::Ipv6State;
-use super::keeper::{NetworkReconciler, ReconcileStatus, ReconcileTiming, NetworkTarget};
 use super::kernel::Kernel;
-use super::mended::Repair;
 use super::probe::{ProbeTargets, Probes};
+use super::reconciler::{NetworkReconciler, NetworkTarget, ReconcileStatus, ReconcileTiming};
+use super::repairs::Repair;
 use super::view::{TrafficEncryption, View, narrowed};
-use super::way_out::misrouted_tasks;
 use super::wireguard::{self, WireguardBackend, WireguardReconciler};
-use crate::reconcile::{LocalState, accepts_connections};
+use crate::task::reconcile::{LocalState, accepts_connections};
 
 /// Owns the components that apply a view to this node.
 pub struct NodeNetwork {
@@ -29,7 +29,7 @@ pub struct NodeNetwork {
     reconcile_status: watch::Receiver<ReconcileStatus>,
     dns: DnsServer,
     firewall: FirewallReconciler,
-    firewall_status: watch::Receiver<beside::FirewallStatus>,
+    firewall_status: watch::Receiver<firewall::FirewallStatus>,
     wireguard: WireguardReconciler,
     wireguard_status: watch::Receiver<wireguard::WireguardStatus>,
     features: FeatureMonitor,
@@ -102,7 +102,8 @@ impl NodeNetwork {
             tracing::warn!("{message}");
         }
         // The reconciler stops when its last handle is dropped.
-        let (reconciler, _running) = NetworkReconciler::start(Arc::clone(&kernel), ReconcileTiming::default());
+        let (reconciler, _running) =
+            NetworkReconciler::start(Arc::clone(&kernel), ReconcileTiming::default());
         let wireguard = WireguardReconciler::start(Arc::clone(&kernel), keys);
         let probes = Probes::default();
         let firewall = FirewallReconciler::start(kernel, probes.clone());
@@ -192,7 +193,10 @@ impl NodeNetwork {
     ) -> Arc<View> {
         self.probes.set_peers(ProbeTargets::from_view(view, *tunnel_mtu));
         self.ipv4_only = self.ipv6.problem(view);
-        let view = Arc::new(self.ipv6.restrict(narrowed(view, |task| accepting_tasks.contains(&task))));
+        let view = Arc::new(
+            self.ipv6
+                .restrict(narrowed(view, |task| accepting_tasks.contains(&task))),
+        );
         self.dns.set_view(Arc::clone(&view));
         self.firewall.set_view(&view);
         self.wireguard.set_view(&view);
@@ -289,7 +293,9 @@ impl NodeNetwork {
     fn limitations(&self) -> Vec<String> {
         let rest = self.features.limitations().into_iter();
         let firewall_status = self.firewall_status.borrow().warnings.clone();
-        rest.chain(self.ipv6.limitation()).chain(firewall_status).collect()
+        rest.chain(self.ipv6.limitation())
+            .chain(firewall_status)
+            .collect()
     }
 
     /// Sets the warning of each task to the network problem that affects it, if any.
@@ -327,7 +333,8 @@ impl NodeNetwork {
         let own = reconcile_status.ports.get(&service).cloned();
         let firewall_status = self.firewall_status.borrow();
         let all = || {
-            reconcile_status.problems
+            reconcile_status
+                .problems
                 .first()
                 .or(firewall_status.problems.first())
                 .map(|message| format!("network of this node: {message}"))
@@ -363,7 +370,7 @@ mod tests {
     use std::sync::Arc;
     use std::time::Duration;
 
-    use shoal_proto::task::DesiredState;
+    use shoal_proto::object::task::DesiredState;
 
     use super::{NodeNetwork, accepting_tasks};
     use crate::network::features::KernelFeature;
@@ -373,7 +380,11 @@ mod tests {
 
     #[tokio::test]
     async fn reading_the_status_does_not_deadlock_with_its_writer() {
-        let mut network = NodeNetwork::start(Arc::new(FakeKernel::default()), PathBuf::new(), Ipv6State::Enabled);
+        let mut network = NodeNetwork::start(
+            Arc::new(FakeKernel::default()),
+            PathBuf::new(),
+            Ipv6State::Enabled,
+        );
         let (sender, receiver) = tokio::sync::watch::channel(Default::default());
         network.wireguard_status = receiver;
         std::thread::spawn(move || while sender.send(Default::default()).is_ok() {});
@@ -398,7 +409,11 @@ mod tests {
         ]);
         assert!(accepting_tasks(&bench.local).is_empty());
         bench.settle();
-        assert!(accepting_tasks(&bench.local).iter().eq([&task_id(1), &task_id(2)]));
+        assert!(
+            accepting_tasks(&bench.local)
+                .iter()
+                .eq([&task_id(1), &task_id(2)])
+        );
     }
 
     #[test]
@@ -421,7 +436,11 @@ mod tests {
     async fn applies_an_empty_set_and_clears_on_leave() {
         let kernel = FakeKernel::default();
         kernel.set_missing_features(&[KernelFeature::ConntrackMarks, KernelFeature::BridgeFiltering]);
-        let mut network = NodeNetwork::start(Arc::new(kernel), PathBuf::from("/nowhere/keys"), Ipv6State::Disabled);
+        let mut network = NodeNetwork::start(
+            Arc::new(kernel),
+            PathBuf::from("/nowhere/keys"),
+            Ipv6State::Disabled,
+        );
         // The probes bind a real port, which another test may hold.
         network._probing.abort();
         network.update(&SimulatedNode::new().local);
@@ -439,7 +458,8 @@ mod tests {
         let status = network.status();
         assert_eq!(status.problems, [KernelFeature::ConntrackMarks.to_string()]);
         assert!(
-            status.limitations[0] == KernelFeature::BridgeFiltering.to_string() && status.limitations[1].starts_with("IPv6 is off"),
+            status.limitations[0] == KernelFeature::BridgeFiltering.to_string()
+                && status.limitations[1].starts_with("IPv6 is off"),
             "{:?}",
             status.limitations
         );

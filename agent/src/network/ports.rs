@@ -12,9 +12,9 @@ use std::os::fd::OwnedFd;
 
 use rustix::net::{AddressFamily, SocketFlags, SocketType, bind, listen, socket_with, sockopt};
 use shoal_proto::id::ServiceId;
-use shoal_proto::service::{IngressPort, Protocol};
+use shoal_proto::object::service::{IngressPort, Protocol};
 
-use super::holder::port_owner;
+use super::port_owner::port_owner;
 use super::view::{self, View};
 
 /// A socket address and protocol to reserve.
@@ -70,13 +70,15 @@ impl PortReservations {
         self.0.retain(|key, _| wanted.contains(key));
         let mut problems = BTreeMap::new();
         for (id, service) in &mut view.services {
-            service.ports.retain(|port| match self.reserve_port(port, ipv6(*id)) {
-                Ok(()) => true,
-                Err(problem) => {
-                    problems.insert(*id, problem);
-                    false
-                }
-            });
+            service
+                .ports
+                .retain(|port| match self.reserve_port(port, ipv6(*id)) {
+                    Ok(()) => true,
+                    Err(problem) => {
+                        problems.insert(*id, problem);
+                        false
+                    }
+                });
         }
         problems
     }
@@ -115,7 +117,9 @@ impl PortReservations {
         let address = SocketAddr::new(key.address, key.port);
         let reserved = match key.protocol {
             Protocol::Tcp => bind_socket(address, SocketType::STREAM).map(PortReservation::Bound),
-            Protocol::Udp => bind_socket(address, SocketType::DGRAM).map(|socket| PortReservation::Udp { _socket: socket }),
+            Protocol::Udp => {
+                bind_socket(address, SocketType::DGRAM).map(|socket| PortReservation::Udp { _socket: socket })
+            }
             Protocol::Sctp => Ok(PortReservation::NotNeeded),
         };
         match reserved {
@@ -134,7 +138,9 @@ pub fn check_conflict(port: &IngressPort) -> Option<String> {
     // The reservation is released immediately.
     let reserved = PortReservations::default().reserve_port(port, Ipv6Publishing::Unknown);
     // A port that the agent still holds for a removed service will be free shortly.
-    reserved.err().filter(|message| !message.contains("process shoal-agent "))
+    reserved
+        .err()
+        .filter(|message| !message.contains("process shoal-agent "))
 }
 
 /// Returns a function that looks up the IPv6 support of a service.
@@ -163,8 +169,12 @@ fn keys(port: &IngressPort, ipv6: Ipv6Publishing) -> Result<Vec<PortKey>, String
         }
         (None, _) => return Ok(vec![key(Ipv4Addr::UNSPECIFIED.into())]),
         (Some(IpAddr::V6(_)), Ipv6Publishing::Nowhere) => "no network of this node has IPv6",
-        (Some(IpAddr::V6(address)), _) if address.is_loopback() => "published ports answer on 127.0.0.1 and not on ::1",
-        (Some(IpAddr::V6(_)), Ipv6Publishing::No) => "the network through which its tasks reach the outside has no IPv6",
+        (Some(IpAddr::V6(address)), _) if address.is_loopback() => {
+            "published ports answer on 127.0.0.1 and not on ::1"
+        }
+        (Some(IpAddr::V6(_)), Ipv6Publishing::No) => {
+            "the network through which its tasks reach the outside has no IPv6"
+        }
         (Some(address), _) => return Ok(vec![key(address)]),
     };
     let (number, protocol) = (port.published_port, port.protocol);
@@ -207,10 +217,10 @@ mod tests {
     use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, TcpListener, TcpStream, UdpSocket};
 
     use rustix::net::SocketType;
-    use shoal_proto::service::Protocol;
+    use shoal_proto::object::service::Protocol;
 
     use super::{PortReservations, check_conflict};
-    use crate::network::testing::{port, publish, put_task, service_mut, service, view, enable_ipv6};
+    use crate::network::testing::{enable_ipv6, port, publish, put_task, service, service_mut, view};
     use crate::network::view::{EndpointState, View};
 
     fn published(number: u16, protocol: Protocol) -> View {
@@ -299,7 +309,11 @@ mod tests {
         };
         let ipv4 = Some(Ipv4Addr::UNSPECIFIED.into());
         let ipv6 = Some(Ipv6Addr::UNSPECIFIED.into());
-        assert_eq!(reserve_and_check(&cluster, None), (true, (false, true)), "of IPv4 alone");
+        assert_eq!(
+            reserve_and_check(&cluster, None),
+            (true, (false, true)),
+            "of IPv4 alone"
+        );
         assert_eq!(reserve_and_check(&cluster, ipv6), (false, (true, true)));
         enable_ipv6(&mut cluster, 1);
         assert_eq!(reserve_and_check(&cluster, None), (true, (false, false)));
@@ -323,7 +337,10 @@ mod tests {
         enable_ipv6(&mut cluster, 1);
         let problems = PortReservations::default().reserve(&mut cluster);
         let message = &problems[&service(1)];
-        assert!(message.starts_with("port 8080/tcp on [::]: the network"), "{message}");
+        assert!(
+            message.starts_with("port 8080/tcp on [::]: the network"),
+            "{message}"
+        );
     }
 
     #[test]

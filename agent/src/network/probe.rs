@@ -13,7 +13,7 @@
 //! A round runs every second and covers up to 64 peers, so larger clusters are probed in turns. This module
 //! only collects loss and latency; `Reachability` interprets them.
 
-mod book;
+mod history;
 mod packet;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,14 +22,14 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use shoal_proto::id::NodeId;
-use shoal_proto::reach::{PROBE_PORT, Reachability, ProbePath};
+use shoal_proto::net::probe::{PROBE_PORT, ProbePath, Reachability};
 use tokio::net::UdpSocket;
 use tokio::sync::watch;
 
-use super::desired::encrypted_mtu;
-use super::ours;
+use super::naming;
+use super::reconciler::desired::encrypted_mtu;
 use super::view::{self, Peer, View};
-use book::ProbeHistory;
+use history::ProbeHistory;
 use packet::{IP_UDP_HEADERS_LEN, ProbePacket, SMALL_LEN};
 
 /// Interval between probe rounds.
@@ -179,7 +179,10 @@ impl Probes {
                     self.serve(&socket).await;
                 }
                 Err(error) => {
-                    let message = format!("udp port {} for probes between the nodes: {error}", address.port());
+                    let message = format!(
+                        "udp port {} for probes between the nodes: {error}",
+                        address.port()
+                    );
                     if self.problem().as_ref() != Some(&message) {
                         tracing::warn!("{message}");
                     }
@@ -227,8 +230,9 @@ impl Probes {
             self.send_probe(socket, (*id, ProbePath::Overlay), (peer.overlay, port), SMALL_LEN)
                 .await;
             if let Some(encrypted) = peer.encrypted {
-                let full = payload_len(encrypted_mtu(peers.tunnel_mtu) + ours::VXLAN_OVERHEAD);
-                self.send_probe(socket, (*id, ProbePath::Encrypted), (encrypted, port), full).await;
+                let full = payload_len(encrypted_mtu(peers.tunnel_mtu) + naming::VXLAN_OVERHEAD);
+                self.send_probe(socket, (*id, ProbePath::Encrypted), (encrypted, port), full)
+                    .await;
             }
             if round.is_multiple_of(FULL_EVERY) {
                 let full = payload_len(peers.tunnel_mtu);
@@ -238,7 +242,13 @@ impl Probes {
         }
     }
 
-    async fn send_probe(&self, socket: &UdpSocket, (id, path): (NodeId, ProbePath), to: (Ipv4Addr, u16), len: usize) {
+    async fn send_probe(
+        &self,
+        socket: &UdpSocket,
+        (id, path): (NodeId, ProbePath),
+        to: (Ipv4Addr, u16),
+        len: usize,
+    ) {
         let number = self.history().record_sent(id, path, self.now_us());
         // A probe that cannot be sent counts as lost.
         socket
@@ -247,7 +257,13 @@ impl Probes {
             .ok();
     }
 
-    async fn handle_packet(&self, socket: &UdpSocket, known: &BTreeSet<IpAddr>, bytes: &[u8], from: SocketAddr) {
+    async fn handle_packet(
+        &self,
+        socket: &UdpSocket,
+        known: &BTreeSet<IpAddr>,
+        bytes: &[u8],
+        from: SocketAddr,
+    ) {
         if !known.contains(&from.ip()) {
             return;
         }
@@ -267,7 +283,9 @@ impl Probes {
 
 /// Returns the UDP payload length that fills a packet of this MTU.
 fn payload_len(mtu: u32) -> usize {
-    usize::try_from(mtu).unwrap_or(0).saturating_sub(IP_UDP_HEADERS_LEN)
+    usize::try_from(mtu)
+        .unwrap_or(0)
+        .saturating_sub(IP_UDP_HEADERS_LEN)
 }
 
 /// Returns the peers to probe in a round.
@@ -286,5 +304,4 @@ fn allowed_sources(peers: &ProbeTargets) -> BTreeSet<IpAddr> {
 }
 
 #[cfg(test)]
-#[path = "probe_test.rs"]
 mod tests;

@@ -5,15 +5,18 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 
 use proptest::prelude::{Strategy, prop};
 use shoal_proto::id::{NetworkId, NodeId, ServiceId, TaskId};
-use shoal_proto::overlay::OverlayNumber;
-use shoal_proto::service::{EndpointMode, IngressPort, Protocol};
-use shoal_proto::subnet::Subnet;
+use shoal_proto::net::overlay::OverlayNumber;
+use shoal_proto::net::subnet::Subnet;
+use shoal_proto::net::wireguard_key::WireGuardKey;
+use shoal_proto::object::service::{EndpointMode, IngressPort, Protocol};
 use shoal_proto::time::Timestamp;
-use shoal_proto::tunnel_key::WireGuardKey;
 
-use super::model::{Bridging, HostNetwork, ConntrackTimeout};
-use super::ours;
-use super::view::{Endpoint, EndpointState, Isolation, ViewNetwork, ExternalAccess, Overlay, Peer, TrafficEncryption, ViewService, View};
+use super::model::{Bridging, ConntrackTimeout, HostNetwork};
+use super::naming;
+use super::view::{
+    Endpoint, EndpointState, ExternalAccess, Isolation, Overlay, Peer, TrafficEncryption, View, ViewNetwork,
+    ViewService,
+};
 
 pub(super) fn node(n: u8) -> NodeId {
     NodeId::new(Timestamp::from_ms(1), n.into())
@@ -59,7 +62,11 @@ pub(super) fn view(nodes: u8, networks: u8) -> View {
         } else {
             ExternalAccess::Allowed
         },
-        isolation: if n == 2 { Isolation::Isolated } else { Isolation::Connected },
+        isolation: if n == 2 {
+            Isolation::Isolated
+        } else {
+            Isolation::Connected
+        },
         attachable: true,
         encryption: TrafficEncryption::Plaintext,
         prefix: None,
@@ -92,7 +99,9 @@ pub(super) fn service_mut(view: &mut View, s: u8) -> &mut ViewService {
 
 /// Gives service `s` a virtual IP on network `n`.
 pub(super) fn virtual_ip(view: &mut View, s: u8, n: u8) {
-    service_mut(view, s).addresses.insert(network(n), address(n, 10 + s));
+    service_mut(view, s)
+        .addresses
+        .insert(network(n), address(n, 10 + s));
 }
 
 /// Publishes a port of service `s`, and routes it to the service's existing tasks over network `n`.
@@ -139,7 +148,7 @@ pub(super) fn port(published_port: u16) -> IngressPort {
 /// Returns host state with one bridge per network in the view, each with `ports` ports.
 pub(super) fn local(view: &View, ports: usize) -> HostNetwork {
     let bridges = view.networks.keys().map(|id| {
-        let bridge = ours::bridge(*id);
+        let bridge = naming::bridge(*id);
         let ports = (0..ports).map(|port| format!("veth{port}-{}", &bridge[3..]));
         (bridge.clone(), ports.collect())
     });

@@ -5,12 +5,13 @@ use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
 use shoal_proto::id::{NetworkId, NodeId, ServiceId, TaskId};
-pub use shoal_proto::view::{
-    Endpoint, EndpointState, Isolation, ViewNetwork, ExternalAccess, Overlay, Peer, TrafficEncryption, ViewService, View,
+pub use shoal_proto::net::view::{
+    Endpoint, EndpointState, ExternalAccess, Isolation, Overlay, Peer, TrafficEncryption, View, ViewNetwork,
+    ViewService,
 };
 
+use super::addressing::FamilyAddressing;
 use super::model::TunnelKind;
-use super::side::FamilyAddressing;
 
 /// Returns the other nodes that have an overlay address, with that address.
 pub fn overlay_peers(view: &View) -> impl Iterator<Item = (NodeId, &Peer, Ipv4Addr)> {
@@ -64,9 +65,13 @@ pub fn dual_stack(view: &View) -> Option<(FamilyAddressing, View)> {
     let published = published_on_ipv6(view);
     // Tasks on hosts without IPv6 are reachable only over IPv4.
     let supports_ipv6 = |node: &NodeId| *node == view.node || has_ipv6(view, *node);
-    dual_stack.endpoints.retain(|_, endpoint| supports_ipv6(&endpoint.node));
+    dual_stack
+        .endpoints
+        .retain(|_, endpoint| supports_ipv6(&endpoint.node));
     for endpoint in dual_stack.endpoints.values_mut() {
-        endpoint.addresses.retain(|network, _| networks.contains_key(network));
+        endpoint
+            .addresses
+            .retain(|network, _| networks.contains_key(network));
     }
     for (id, service) in &mut dual_stack.services {
         service
@@ -104,7 +109,10 @@ pub fn has_ipv6(view: &View, node: NodeId) -> bool {
 
 /// Returns the endpoints on this node.
 pub fn local_endpoints(view: &View) -> impl Iterator<Item = (TaskId, &Endpoint)> {
-    let local_endpoints = view.endpoints.iter().filter(|(_, endpoint)| endpoint.node == view.node);
+    let local_endpoints = view
+        .endpoints
+        .iter()
+        .filter(|(_, endpoint)| endpoint.node == view.node);
     local_endpoints.map(|(id, endpoint)| (*id, endpoint))
 }
 
@@ -114,7 +122,10 @@ pub fn local_endpoints(view: &View) -> impl Iterator<Item = (TaskId, &Endpoint)>
 pub fn narrowed(view: &View, accepts_connections: impl Fn(TaskId) -> bool) -> View {
     let mut view = view.clone();
     let node = view.node;
-    let local_endpoints = view.endpoints.iter_mut().filter(|(_, endpoint)| endpoint.node == node);
+    let local_endpoints = view
+        .endpoints
+        .iter_mut()
+        .filter(|(_, endpoint)| endpoint.node == node);
     for (_, endpoint) in local_endpoints.filter(|(task, _)| !accepts_connections(**task)) {
         endpoint.state = EndpointState::NotReady;
     }

@@ -53,7 +53,13 @@ impl FailureLogLimiter {
         let key = (address.to_owned(), message.to_owned());
         let Some(entry) = self.0.get_mut(&key) else {
             let (logged_at, suppressed) = (now, 0);
-            self.0.insert(key, FailureEntry { logged_at, suppressed });
+            self.0.insert(
+                key,
+                FailureEntry {
+                    logged_at,
+                    suppressed,
+                },
+            );
             return Some(0);
         };
         if now.ms_since(entry.logged_at) < LOG_INTERVAL_MS {
@@ -72,7 +78,7 @@ impl FailureLogLimiter {
 
 #[cfg(test)]
 mod tests {
-    use super::{Backoff, MAX_MS, TRACKED_FAILURES_MAX, FailureLogLimiter};
+    use super::{Backoff, FailureLogLimiter, MAX_MS, TRACKED_FAILURES_MAX};
     use crate::testing::at;
 
     #[test]
@@ -103,7 +109,8 @@ mod tests {
         for s in (0..12 * 3_600).step_by(6) {
             tries += 1;
             lines += u64::from(
-                limiter.should_log("h1:4600", "connection refused", at(s * 1_000))
+                limiter
+                    .should_log("h1:4600", "connection refused", at(s * 1_000))
                     .is_some(),
             );
         }
@@ -126,7 +133,11 @@ mod tests {
     fn tracked_failures_are_bounded() {
         let mut limiter = FailureLogLimiter::default();
         for number in 0..1_000 {
-            assert!(limiter.should_log("h1:4600", &number.to_string(), at(0)).is_some());
+            assert!(
+                limiter
+                    .should_log("h1:4600", &number.to_string(), at(0))
+                    .is_some()
+            );
             assert!(limiter.0.len() <= TRACKED_FAILURES_MAX);
         }
     }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use futures::{Stream, StreamExt as _};
 use shoal_proto::id::TaskId;
-use shoal_proto::service::IngressPort;
+use shoal_proto::object::service::IngressPort;
 use shoal_proto::wire::dispatcher_client::DispatcherClient;
 use shoal_proto::wire::{self, bulk_down, bulk_up::Message as Up};
 use tokio::sync::{Semaphore, mpsc};
@@ -18,9 +18,9 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::{SessionContext, convert, exec, image, logs, usage, volume};
 use crate::engine::ListedContainer;
-use crate::network::desired::encrypted_mtu;
-use crate::network::mended::Repair;
 use crate::network::port_taken;
+use crate::network::reconciler::desired::encrypted_mtu;
+use crate::network::repairs::Repair;
 use crate::network::wireguard::WireguardBackend;
 
 /// Capacity of the outgoing queue. Handlers wait while it is full.
@@ -108,7 +108,8 @@ where
             }
             Some(message) => {
                 let (input, input_rx) = mpsc::channel(INPUT_QUEUE_MAX);
-                let handler = run_with_permit(Arc::clone(&permits), handle_request(request, message, input_rx));
+                let handler =
+                    run_with_permit(Arc::clone(&permits), handle_request(request, message, input_rx));
                 let running = AbortOnDropHandle::new(tokio::spawn(handler));
                 jobs.insert(request, BulkRequest { running, input });
                 continue;
@@ -141,7 +142,13 @@ pub(super) async fn send(out: &BulkSender, message: Up) -> Result<(), String> {
         .map_err(|_| "second connection is closed".to_owned())
 }
 
-async fn handle_request(context: SessionContext, out: BulkSender, request: u64, message: bulk_down::Message, input: mpsc::Receiver<BulkInput>) {
+async fn handle_request(
+    context: SessionContext,
+    out: BulkSender,
+    request: u64,
+    message: bulk_down::Message,
+    input: mpsc::Receiver<BulkInput>,
+) {
     let result = match message {
         bulk_down::Message::Logs(params) => {
             logs::read(&context.engine, context.facts.cluster, &out, request, params).await
@@ -154,8 +161,12 @@ async fn handle_request(context: SessionContext, out: BulkSender, request: u64, 
         bulk_down::Message::LookAtVolumes(params) => volume::list(&context, &out, request, params).await,
         bulk_down::Message::RemoveVolume(params) => volume::remove(&context, params).await,
         bulk_down::Message::SaveVolume(params) => volume::backup(&context, &out, request, params).await,
-        bulk_down::Message::FillVolume(params) => volume::restore(&context, &out, request, params, input).await,
-        bulk_down::Message::LoadImage(params) => image::load(&*context.engine, &out, request, params, input).await,
+        bulk_down::Message::FillVolume(params) => {
+            volume::restore(&context, &out, request, params, input).await
+        }
+        bulk_down::Message::LoadImage(params) => {
+            image::load(&*context.engine, &out, request, params, input).await
+        }
         bulk_down::Message::LookForPaths(params) => check_paths(&out, request, params).await,
         bulk_down::Message::LookForPorts(params) => ports(&out, request, params).await,
         bulk_down::Message::InspectImage(reference) => {
@@ -203,7 +214,12 @@ async fn resolve(
 /// Pulls an image before a task needs it. Skips an image that is already present, as a task would.
 async fn pull(context: &SessionContext, params: wire::ResolveImageOnNode) -> Result<(), String> {
     let error_message = |error: crate::engine::EngineError| error.to_string();
-    if context.engine.image_present(&params.image).await.map_err(error_message)? {
+    if context
+        .engine
+        .image_present(&params.image)
+        .await
+        .map_err(error_message)?
+    {
         return Ok(());
     }
     let credentials = params.credential.map(convert::credentials);
@@ -236,7 +252,14 @@ async fn ports(out: &BulkSender, request: u64, params: wire::LookForPorts) -> Re
         .map_err(|error: wire::InvalidField| error.to_string())?;
     let scan = tokio::task::spawn_blocking(move || ports.iter().filter_map(port_taken).collect::<Vec<_>>());
     let in_use = scan.await.map_err(|error| error.to_string())?;
-    send(out, Up::Ports(wire::PortsSeen { request, taken: in_use })).await
+    send(
+        out,
+        Up::Ports(wire::PortsSeen {
+            request,
+            taken: in_use,
+        }),
+    )
+    .await
 }
 
 /// Reports this node's network diagnostics: probe results, problems, repairs and MTUs.
@@ -267,7 +290,10 @@ async fn report_network(context: &SessionContext, out: &BulkSender, request: u64
 }
 
 /// Finds the container of a task, running or not.
-pub(super) async fn find_container(context: &SessionContext, task: TaskId) -> Result<ListedContainer, String> {
+pub(super) async fn find_container(
+    context: &SessionContext,
+    task: TaskId,
+) -> Result<ListedContainer, String> {
     let listed = context.engine.list(context.facts.cluster).await;
     let mut listed = listed.map_err(|error| error.to_string())?.into_iter();
     let container = listed.find(|container| container.task == task);
@@ -306,7 +332,9 @@ mod tests {
         let (out, mut rejected) = mpsc::channel(1);
         let (started, release) = (Arc::new(AtomicUsize::new(0)), Arc::new(Semaphore::new(0)));
         let handler = (Arc::clone(&started), Arc::clone(&release));
-        tokio::spawn(async move { dispatch(&mut down, &out, |_, _, _| blocking_handler(handler.clone())).await });
+        tokio::spawn(
+            async move { dispatch(&mut down, &out, |_, _, _| blocking_handler(handler.clone())).await },
+        );
         let wait_for_started = async |wanted: usize| {
             while started.load(Ordering::Relaxed) < wanted {
                 tokio::time::sleep(Duration::from_millis(1)).await;

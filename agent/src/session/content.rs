@@ -3,14 +3,14 @@
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use shoal_proto::config::CONFIG_BYTES_MAX;
 use shoal_proto::id::VersionId;
+use shoal_proto::object::config::CONFIG_BYTES_MAX;
 use shoal_proto::wire::FetchContentRequest;
 use shoal_proto::wire::dispatcher_client::DispatcherClient;
 use tokio::sync::watch;
 use tonic::transport::Channel;
 
-use crate::executor::ContentSource;
+use crate::task::executor::ContentSource;
 
 /// Fetches secrets and configs over the current session, and fails if there is none. Cheap to clone.
 #[derive(Clone, Default)]

@@ -5,25 +5,25 @@ use std::fs;
 use std::sync::Arc;
 
 use shoal_daemon::routes;
-use shoal_proto::container::LogDriver;
 use shoal_proto::digest::Digest;
-use shoal_proto::generic::GenericResources;
 use shoal_proto::id::TaskId;
 use shoal_proto::level;
-use shoal_proto::network::Network;
-use shoal_proto::node::{HOST_SHUTDOWN, NodeDescription};
-use shoal_proto::resources::Resources;
-use shoal_proto::service::TaskTemplate;
-use shoal_proto::task::{Task, TaskStatus};
-use shoal_proto::view::ViewChange;
+use shoal_proto::net::view::ViewChange;
+use shoal_proto::object::network::Network;
+use shoal_proto::object::node::{HOST_SHUTDOWN, NodeDescription};
+use shoal_proto::object::service::TaskTemplate;
+use shoal_proto::object::task::{Task, TaskStatus};
+use shoal_proto::spec::container::LogDriver;
+use shoal_proto::spec::generic::GenericResources;
+use shoal_proto::spec::resources::Resources;
 use shoal_proto::wire::{self, InvalidField};
 
-use crate::assignments::{AssignedTask, UpdateKind, AssignmentVersion, AssignmentUpdate};
+use crate::task::assignments::{AssignedTask, AssignmentUpdate, AssignmentVersion, UpdateKind};
 
-use crate::engine::{RegistryCredentials, EngineInfo, NodeInfo};
+use crate::engine::{EngineInfo, NodeInfo, RegistryCredentials};
 use crate::network::dns::{self, RESOLV_CONF};
-use crate::network::mended::Repair;
-use crate::reporter::{EngineStatus, Report};
+use crate::network::repairs::Repair;
+use crate::session::reporter::{EngineStatus, Report};
 
 /// Nano-CPUs per core.
 const NANO_CPUS: u64 = 1_000_000_000;
@@ -269,7 +269,7 @@ fn pid_limit() -> u64 {
 #[cfg(test)]
 mod tests {
     use shoal_proto::object::Meta;
-    use shoal_proto::task::{DesiredState, Task, TaskPlan, TaskState, TaskStatus};
+    use shoal_proto::object::task::{DesiredState, Task, TaskPlan, TaskState, TaskStatus};
     use shoal_proto::wire;
 
     use crate::testing::{assigned, facts};

@@ -4,10 +4,10 @@
 use std::path::Path;
 use std::time::Duration;
 
+use shoal_daemon::command::DaemonPhase;
 use shoal_daemon::kind::DaemonKind;
 use shoal_daemon::local_client::DaemonClient;
-use shoal_daemon::order::DaemonPhase;
-use shoal_proto::node::NodeDescription;
+use shoal_proto::object::node::NodeDescription;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
@@ -54,7 +54,10 @@ pub(super) async fn run(context: SessionContext, sender: watch::Sender<Option<No
         current.wireguard_key = key;
         // Report only problems that were also present at the previous poll, because most are repaired
         // immediately.
-        let previous = std::mem::replace(&mut outages, context.agent.progress.borrow().network.outages.clone());
+        let previous = std::mem::replace(
+            &mut outages,
+            context.agent.progress.borrow().network.outages.clone(),
+        );
         let lasting = outages
             .iter()
             .filter(|outage| previous.contains(outage))
@@ -116,7 +119,10 @@ pub(super) async fn latest(context: &SessionContext, receiver: &mut DescriptionR
         receiver.wait_for(Option::is_some),
     )
     .await;
-    let published = first.ok().and_then(Result::ok).and_then(|published| published.clone());
+    let published = first
+        .ok()
+        .and_then(Result::ok)
+        .and_then(|published| published.clone());
     receiver.mark_unchanged();
     published.unwrap_or_else(|| NodeDescription {
         wireguard_key: context.agent.wireguard.borrow().key,

@@ -7,16 +7,16 @@ use std::sync::Arc;
 
 use futures::StreamExt as _;
 use futures::stream::BoxStream;
-use shoal_proto::command::{CommandSpec, TerminalSize, AttachMode};
 use shoal_proto::id::TaskId;
 use shoal_proto::limits::CHUNK_BYTES_MAX;
+use shoal_proto::spec::command::{AttachMode, CommandSpec, TerminalSize};
 use shoal_proto::wire::{self, bulk_up::Message as Up};
 use tokio::io::{AsyncWrite, AsyncWriteExt as _};
 use tokio::sync::mpsc;
 
 use super::SessionContext;
 use super::bulk::{BulkInput, BulkSender, find_container, send};
-use crate::engine::exec::{ExecOutput, ExecGuard};
+use crate::engine::exec::{ExecGuard, ExecOutput};
 use crate::engine::{ContainerState, Engine, EngineResult};
 
 pub(super) async fn run(
@@ -129,5 +129,4 @@ async fn forward_input(
 }
 
 #[cfg(test)]
-#[path = "exec_test.rs"]
 mod tests;

@@ -69,7 +69,11 @@ impl HeartbeatHandle {
 }
 
 /// Starts the heartbeat thread. It exits when the returned handle is dropped.
-pub(super) fn start(credentials: LiveCredentials, expected_peer: ExpectedPeer, progress: watch::Receiver<AgentProgress>) -> HeartbeatHandle {
+pub(super) fn start(
+    credentials: LiveCredentials,
+    expected_peer: ExpectedPeer,
+    progress: watch::Receiver<AgentProgress>,
+) -> HeartbeatHandle {
     let (beat, targets) = watch::channel(None);
     let lost = Arc::new(watch::Sender::new(0));
     let message = Arc::new(std::sync::Mutex::new(String::new()));

@@ -28,7 +28,11 @@ pub(super) async fn load(
     if engine.image_present(&params.image).await.map_err(error_message)? {
         return Ok(());
     }
-    tracing::info!(operator = params.operator, image = params.image, "an image is sent");
+    tracing::info!(
+        operator = params.operator,
+        image = params.image,
+        "an image is sent"
+    );
     let (sender, archive) = mpsc::channel(CHUNKS_MAX);
     let loading = engine.load_images(ReceiverStream::new(archive).boxed());
     tokio::pin!(loading);
@@ -46,7 +50,10 @@ pub(super) async fn load(
 
 /// Forwards the uploaded chunks. A truncated upload ends with an error, so that the Engine does not mistake
 /// it for a complete archive.
-async fn forward_chunks(mut input: mpsc::Receiver<BulkInput>, sender: mpsc::Sender<io::Result<bytes::Bytes>>) {
+async fn forward_chunks(
+    mut input: mpsc::Receiver<BulkInput>,
+    sender: mpsc::Sender<io::Result<bytes::Bytes>>,
+) {
     loop {
         let chunk = match input.recv().await {
             Some(BulkInput::Chunk(bytes)) => Ok(bytes.into()),

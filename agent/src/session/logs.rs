@@ -124,8 +124,9 @@ async fn read_range(
     };
     let lines = lines(engine.logs(container, query).await?);
     let (since_ns, until_ns) = (options.since_ns, options.until_ns);
-    let lines =
-        lines.take_while(move |line| ready(until_ns == 0 || time_of(line).is_none_or(|time_ns| time_ns <= until_ns)));
+    let lines = lines.take_while(move |line| {
+        ready(until_ns == 0 || time_of(line).is_none_or(|time_ns| time_ns <= until_ns))
+    });
     let lines = lines.filter(move |line| ready(time_of(line).is_none_or(|time_ns| time_ns >= since_ns)));
     Ok(lines.boxed())
 }
@@ -191,17 +192,20 @@ impl LineAssembler {
 
     /// Returns the remaining output that has no trailing newline.
     fn finish(self) -> Vec<AssembledLine> {
-        let remaining = self.partial.into_iter().filter(|(_, (_, bytes))| !bytes.is_empty());
-        remaining.map(|(stderr, (time_ns, bytes))| AssembledLine {
-            stderr,
-            time_ns,
-            bytes,
-            continues: false,
-        })
-        .collect()
+        let remaining = self
+            .partial
+            .into_iter()
+            .filter(|(_, (_, bytes))| !bytes.is_empty());
+        remaining
+            .map(|(stderr, (time_ns, bytes))| AssembledLine {
+                stderr,
+                time_ns,
+                bytes,
+                continues: false,
+            })
+            .collect()
     }
 }
 
 #[cfg(test)]
-#[path = "logs_test.rs"]
 mod tests;

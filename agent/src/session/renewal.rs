@@ -36,7 +36,13 @@ pub(super) async fn run(context: SessionContext) {
 }
 
 async fn wait_until_due(context: &SessionContext) {
-    while let left_ms @ 1.. = context.credentials.load().certificate().renew_at().ms_since(clock::wall()) {
+    while let left_ms @ 1.. = context
+        .credentials
+        .load()
+        .certificate()
+        .renew_at()
+        .ms_since(clock::wall())
+    {
         tokio::time::sleep(Duration::from_millis(left_ms.min(CLOCK_CHECK_INTERVAL_MS))).await;
     }
 }
@@ -57,7 +63,8 @@ pub(super) async fn renew_with(context: &SessionContext, address: &str) -> bool 
         let renewed = renew(channel, &context.credentials.load())
             .await
             .map_err(|error| error.to_string())?;
-        context.identity_dir
+        context
+            .identity_dir
             .write_certificate(&renewed.credentials)
             .map_err(|error| error.to_string())?;
         context.credentials.swap(renewed.credentials);

@@ -7,7 +7,7 @@ use tokio::sync::mpsc;
 
 use super::SessionContext;
 use super::bulk::{BulkInput, BulkSender, send};
-use crate::engine::{ContainerState, ContainerOwner, ObservedVolume, VolumeUser};
+use crate::engine::{ContainerOwner, ContainerState, ObservedVolume, VolumeUser};
 use crate::volumes::{self, BackupHooks, LiveBackup, ReplacePolicy, SizeMode};
 
 /// Number of backup chunks buffered between the Engine and the connection.
@@ -19,7 +19,11 @@ pub(super) async fn list(
     request: u64,
     params: wire::LookAtVolumes,
 ) -> Result<(), String> {
-    let sizes = if params.sizes { SizeMode::Measure } else { SizeMode::Skip };
+    let sizes = if params.sizes {
+        SizeMode::Measure
+    } else {
+        SizeMode::Skip
+    };
     let listed = volumes::list(&*context.engine, context.facts.cluster, sizes).await;
     let listed = listed.map_err(|error| error.to_string())?;
     let volumes = listed
@@ -46,7 +50,11 @@ pub(super) async fn backup(
         "backup of a volume"
     );
     send(out, Up::Open(wire::PipeOpen { request })).await?;
-    let live = if params.live { LiveBackup::Allowed } else { LiveBackup::Forbidden };
+    let live = if params.live {
+        LiveBackup::Allowed
+    } else {
+        LiveBackup::Forbidden
+    };
     let hooks = BackupHooks {
         before: params.before,
         after: params.after,

@@ -1,12 +1,12 @@
 //! The task state machine during a host shutdown. No task starts, and no exit counts against the restart
 //! policy.
 
-use shoal_proto::node::HOST_SHUTDOWN;
-use shoal_proto::reason::Reason;
-use shoal_proto::task::TaskState;
+use shoal_proto::object::node::HOST_SHUTDOWN;
+use shoal_proto::object::reason::Reason;
+use shoal_proto::object::task::TaskState;
 
-use super::end::Termination;
-use super::{TaskAction, TaskJob, TaskRecord, NodeEnv};
+use super::termination::Termination;
+use super::{NodeEnv, TaskAction, TaskJob, TaskRecord};
 use crate::engine::{ContainerState, ObservedContainer};
 
 /// How far a host shutdown has progressed.
@@ -28,7 +28,8 @@ impl TaskRecord {
     ) -> Option<TaskAction> {
         env.instance.as_ref()?;
         if let Some(job) = self.job {
-            return matches!(job, TaskJob::Prepare | TaskJob::PostStart).then_some(TaskAction::Cancel(self.task));
+            return matches!(job, TaskJob::Prepare | TaskJob::PostStart)
+                .then_some(TaskAction::Cancel(self.task));
         }
         let seen = container?;
         if seen.state != ContainerState::Running {
@@ -49,8 +50,8 @@ impl TaskRecord {
 
 #[cfg(test)]
 mod tests {
-    use shoal_proto::reason::Reason;
-    use shoal_proto::task::{DesiredState, Fault, TaskState};
+    use shoal_proto::object::reason::Reason;
+    use shoal_proto::object::task::{DesiredState, Fault, TaskState};
 
     use super::ShutdownPhase;
     use crate::engine::ContainerState;

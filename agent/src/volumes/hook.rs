@@ -3,11 +3,11 @@
 
 use std::sync::Arc;
 
-use shoal_proto::command::CommandSpec;
 use shoal_proto::id::ClusterId;
+use shoal_proto::spec::command::CommandSpec;
 
 use super::{VolumeError, find};
-use crate::engine::{ContainerState, Engine, ContainerOwner, exec};
+use crate::engine::{ContainerOwner, ContainerState, Engine, exec};
 
 /// The shell commands to run around a backup. An empty command is skipped.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -27,13 +27,20 @@ pub(super) async fn find_container(
     let existing = find(engine, cluster, volume).await?;
     let existing = existing.ok_or_else(|| VolumeError::Missing(volume.to_owned()))?;
     let runs = |maker, state| matches!(maker, ContainerOwner::Task(_)) && state == ContainerState::Running;
-    let user = existing.users.into_iter().find(|user| runs(user.owner, user.state));
+    let user = existing
+        .users
+        .into_iter()
+        .find(|user| runs(user.owner, user.state));
     let user = user.ok_or_else(|| VolumeError::NoTask(volume.to_owned()))?;
     Ok(user.container)
 }
 
 /// Runs a command with `sh -c` and waits for it to exit. Dropping the future terminates the command.
-pub(super) async fn run(engine: &Arc<dyn Engine>, find_container: &str, command: &str) -> Result<(), VolumeError> {
+pub(super) async fn run(
+    engine: &Arc<dyn Engine>,
+    find_container: &str,
+    command: &str,
+) -> Result<(), VolumeError> {
     if command.is_empty() {
         return Ok(());
     }

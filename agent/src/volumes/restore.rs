@@ -10,7 +10,7 @@ use shoal_proto::id::ClusterId;
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::{VolumeError, find, in_use_error, pack};
+use super::{VolumeError, archive, find, in_use_error};
 use crate::engine::{Engine, EngineError, LABEL_CLUSTER, LABEL_STAGED, VolumePlan};
 
 /// How long to wait for the rest of the backup after the Engine has unpacked the archive.
@@ -48,10 +48,10 @@ pub async fn restore(
     let first = incoming.recv().await.unwrap_or_default();
     let plan = VolumePlan {
         name: name.to_owned(),
-        labels: pack::labels(&first),
+        labels: archive::labels(&first),
         ..VolumePlan::default()
     };
-    let has_data_dir = pack::starts_with_data_dir(&first);
+    let has_data_dir = archive::starts_with_data_dir(&first);
     let result = async {
         unpack(engine, cluster, &staged.name, (first, incoming)).await?;
         if !has_data_dir && engine.volume_is_empty(&staged.name).await? {

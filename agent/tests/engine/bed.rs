@@ -10,14 +10,14 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
 use futures::StreamExt as _;
-use shoal_agent::assignments::AssignedTask;
 use shoal_agent::engine::docker::DockerEngine;
 use shoal_agent::engine::{ContainerState, Engine, LogQuery, Networks, NodeInfo, ObservedContainer, plan};
 use shoal_agent::network::ipv6::Ipv6State;
-use shoal_agent::things::ResourceSources;
+use shoal_agent::task::assignments::AssignedTask;
+use shoal_agent::task::generic_resources::ResourceSources;
 use shoal_proto::id::{ClusterId, NodeId, RevisionId, ServiceId, TaskId};
-use shoal_proto::service::{SlotKey, TaskTemplate};
-use shoal_proto::task::{DesiredState, TaskStatus};
+use shoal_proto::object::service::{SlotKey, TaskTemplate};
+use shoal_proto::object::task::{DesiredState, TaskStatus};
 use shoal_proto::time::Timestamp;
 
 pub(crate) const IMAGE: &str = "shoal-test/busybox:1";
@@ -171,7 +171,10 @@ impl Bed {
         self.run_plan(&container_plan)
     }
 
-    pub(crate) fn run_plan(&self, container_plan: &shoal_agent::engine::ContainerPlan) -> (ObservedContainer, String) {
+    pub(crate) fn run_plan(
+        &self,
+        container_plan: &shoal_agent::engine::ContainerPlan,
+    ) -> (ObservedContainer, String) {
         block_on(async {
             for network in &container_plan.networks {
                 self.engine.ensure_network(network).await.expect("network");
@@ -181,14 +184,20 @@ impl Bed {
             }
             let id = self.engine.create(container_plan).await.expect("create");
             self.engine.start(&id).await.expect("start");
-            let seen = self.wait_for(&id, |seen| seen.state == ContainerState::Exited).await;
+            let seen = self
+                .wait_for(&id, |seen| seen.state == ContainerState::Exited)
+                .await;
             let output = self.output(&id).await;
             self.engine.remove(&id).await.expect("remove");
             (seen, output)
         })
     }
 
-    pub(crate) async fn wait_for(&self, id: &str, condition: impl Fn(&ObservedContainer) -> bool) -> ObservedContainer {
+    pub(crate) async fn wait_for(
+        &self,
+        id: &str,
+        condition: impl Fn(&ObservedContainer) -> bool,
+    ) -> ObservedContainer {
         let deadline = Instant::now() + TIMEOUT;
         loop {
             let seen = self

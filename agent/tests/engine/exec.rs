@@ -3,7 +3,7 @@
 use futures::StreamExt as _;
 use shoal_agent::engine::exec::Execution;
 use shoal_agent::engine::{Engine, Networks, plan};
-use shoal_proto::command::{CommandSpec, TerminalSize, AttachMode};
+use shoal_proto::spec::command::{AttachMode, CommandSpec, TerminalSize};
 use tokio::io::AsyncWriteExt as _;
 
 use crate::bed::{Bed, TIMEOUT, block_on, facts, shared, shell};
@@ -140,7 +140,12 @@ fn terminal_is_resized_and_passes_raw_bytes() {
         };
         tokio::time::timeout(TIMEOUT, ready).await.expect("its size");
         assert!(received.starts_with(b"\x01"), "{received:?}");
-        container.bed.engine.resize(&execution.id, size).await.expect("resize");
+        container
+            .bed
+            .engine
+            .resize(&execution.id, size)
+            .await
+            .expect("resize");
         let mut input = execution.input.take().expect("input");
         input.write_all(b"typed\n").await.expect("it reads");
         let (out, _, code) = container.wait(execution).await;
@@ -159,7 +164,12 @@ fn detached_command_keeps_running_and_an_unverified_pid_is_not_signalled() {
             .await;
         // The test Engine runs in its own PID namespace, so here the reported PID belongs to no process or to
         // an unrelated one.
-        let error = container.bed.engine.hang_up(&detached.id).await.expect_err("refused");
+        let error = container
+            .bed
+            .engine
+            .hang_up(&detached.id)
+            .await
+            .expect_err("refused");
         assert!(error.to_string().ends_with("is left alone"), "{error}");
         assert_eq!(container.bed.engine.exit_code(&detached.id).await, Ok(None));
     });

@@ -5,9 +5,9 @@ use std::os::unix::net::UnixListener;
 
 use shoal_agent::engine::docker::DockerEngine;
 use shoal_agent::engine::{Engine as _, EngineError};
-use shoal_proto::container::{Device, HealthCheck, LogDriver, Mount, MountKind};
-use shoal_proto::service::{HostPort, Protocol, TaskTemplate};
-use shoal_proto::task::{Fault, TaskState};
+use shoal_proto::object::service::{HostPort, Protocol, TaskTemplate};
+use shoal_proto::object::task::{Fault, TaskState};
+use shoal_proto::spec::container::{Device, HealthCheck, LogDriver, Mount, MountKind};
 
 use crate::bed::{IMAGE, block_on, shared, shell_with};
 use crate::node::TestNode;
@@ -61,7 +61,8 @@ fn bind(source: &str) -> MountKind {
 #[test]
 fn a_command_that_cannot_run_is_named() {
     let mut node = TestNode::new(shared(), 100);
-    let mut assert_fails = |command, message| assert_fails(&mut node, "", with_command(command), (Failed, message));
+    let mut assert_fails =
+        |command, message| assert_fails(&mut node, "", with_command(command), (Failed, message));
     assert_fails(
         "/nope",
         "cannot run the command \"/nope\": stat /nope: no such file or directory",
@@ -140,9 +141,19 @@ fn create_error_names_the_offending_setting() {
     let mut node = TestNode::new(shared(), 103);
     let node = &mut node;
     let message = "bind source path does not exist: /nowhere/at/all";
-    assert_fails(node, "", with_mount("/x", bind("/nowhere/at/all")), (Rejected, message));
+    assert_fails(
+        node,
+        "",
+        with_mount("/x", bind("/nowhere/at/all")),
+        (Rejected, message),
+    );
     let message = "error mounting \"/etc/hostname\" to rootfs at \"/etc\"";
-    assert_fails(node, "", with_mount("/etc", bind("/etc/hostname")), (Failed, message));
+    assert_fails(
+        node,
+        "",
+        with_mount("/etc", bind("/etc/hostname")),
+        (Failed, message),
+    );
     let volume = MountKind::Volume {
         name: "driven".to_owned(),
         driver: "absent-driver".to_owned(),
@@ -240,7 +251,10 @@ fn rejects_an_outdated_engine_and_names_its_version() {
         block_on(engine.instance_id()).map(drop).expect_err("too old"),
     ];
     for error in errors {
-        assert!(matches!(error, EngineError::UnsupportedVersion { .. }), "{error:?}");
+        assert!(
+            matches!(error, EngineError::UnsupportedVersion { .. }),
+            "{error:?}"
+        );
         assert_eq!(error.to_string(), expected);
     }
 }

@@ -1,6 +1,6 @@
 //! Tests of health checks that are defined by the service, inherited from the image or disabled.
 
-use shoal_proto::container::HealthCheck;
+use shoal_proto::spec::container::HealthCheck;
 
 use shoal_agent::engine::{Engine as _, EngineError, Health, Networks, plan};
 
@@ -25,7 +25,8 @@ fn rejects_options_that_an_older_engine_lacks() {
     if minor < 44 {
         let error = created.expect_err("this engine does not know it");
         assert!(
-            matches!(&error, EngineError::UnsupportedFeature { .. }) && error.to_string().contains("start_interval"),
+            matches!(&error, EngineError::UnsupportedFeature { .. })
+                && error.to_string().contains("start_interval"),
             "{error}"
         );
     } else {
@@ -53,11 +54,17 @@ fn reports_health_and_the_last_check_output() {
             let seen = bed.wait_for(&id, |seen| settled_health(&seen.health)).await;
             match seen.health {
                 Some(Health::Healthy) => assert!(healthy),
-                Some(Health::Unhealthy(output)) => assert!(!healthy && output.contains("3: broken"), "{output}"),
+                Some(Health::Unhealthy(output)) => {
+                    assert!(!healthy && output.contains("3: broken"), "{output}")
+                }
                 other => panic!("{other:?}"),
             }
             let listed = bed.engine.list(facts().cluster).await.expect("list");
-            let summary = &listed.iter().find(|container| container.id == id).expect("listed").health;
+            let summary = &listed
+                .iter()
+                .find(|container| container.id == id)
+                .expect("listed")
+                .health;
             assert_eq!(summary, if healthy { "healthy" } else { "unhealthy" });
             bed.engine.remove(&id).await.expect("remove");
         });
@@ -127,7 +134,10 @@ fn failures_count_after_the_start_period_up_to_the_retry_limit() {
         settled_health(image, slow, Some(check(60_000, 1))),
         Some(Health::Healthy)
     );
-    assert_eq!(settled_health(image, slow, Some(check(0, 100))), Some(Health::Healthy));
+    assert_eq!(
+        settled_health(image, slow, Some(check(0, 100))),
+        Some(Health::Healthy)
+    );
     let early = settled_health(image, slow, Some(check(0, 1)));
     assert!(matches!(early, Some(Health::Unhealthy(_))), "{early:?}");
 }

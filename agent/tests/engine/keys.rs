@@ -1,13 +1,13 @@
 //! Tests each field of the container spec by its effect inside the container.
 
-use shoal_proto::container::{Device, DnsConfig, LogDriver, Ulimit};
-use shoal_proto::engine::{EngineOptions, IpcMode, NamespaceMode};
-use shoal_proto::generic;
-use shoal_proto::service::{HostPort, NetworkTarget, TaskNetwork, Protocol, TaskTemplate};
+use shoal_proto::object::service::{HostPort, NetworkTarget, Protocol, TaskNetwork, TaskTemplate};
+use shoal_proto::spec::container::{Device, DnsConfig, LogDriver, Ulimit};
+use shoal_proto::spec::engine::{EngineOptions, IpcMode, NamespaceMode};
+use shoal_proto::spec::generic;
 
 use serde_json::json;
 use shoal_agent::engine::{ContainerState, DeviceRequest, Engine as _, EngineError, Networks, plan};
-use shoal_agent::things::ResourceSources;
+use shoal_agent::task::generic_resources::ResourceSources;
 
 use crate::bed::{block_on, facts, shared, shell, shell_with};
 
@@ -107,7 +107,9 @@ fn stop_signal_and_grace() {
         t.container.stop_grace_ms = Some(20_000);
     });
     let ignoring = shell_with("trap '' TERM; echo up; while :; do sleep 0.1; done", |_| {});
-    for (assigned, grace_ms, code, expected_output) in [(spec, 20_000, 7, "got usr1"), (ignoring, 1_000, 137, "up")] {
+    for (assigned, grace_ms, code, expected_output) in
+        [(spec, 20_000, 7, "got usr1"), (ignoring, 1_000, 137, "up")]
+    {
         let bed = shared();
         block_on(async {
             let spec = plan(&assigned, &Networks::new(), &facts()).expect("plan");
@@ -486,7 +488,11 @@ fn the_engine_has_what_is_for_it_alone() {
 fn applies_pid_and_ipc_namespace_modes() {
     let host = |t: &mut TaskTemplate| t.container.engine.pid = NamespaceMode::Host;
     assert_output("[ $$ -gt 1 ] && echo not the first", host, "not the first");
-    assert_output("echo $$", |t| t.container.engine.pid = NamespaceMode::Private, "1");
+    assert_output(
+        "echo $$",
+        |t| t.container.engine.pid = NamespaceMode::Private,
+        "1",
+    );
     let shm = |t: &mut TaskTemplate| t.container.engine.ipc = IpcMode::None;
     assert_output("df /dev/shm 2>/dev/null | grep -c 'shm$'; true", shm, "0");
 }

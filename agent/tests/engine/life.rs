@@ -2,14 +2,14 @@
 //! Engine restarts.
 
 use shoal_agent::agent::ManagerCommand;
-use shoal_proto::container::{ConfigUse, FileTarget, SecretUse};
 use shoal_proto::digest::Digest;
-use shoal_proto::hook::Hook;
 use shoal_proto::id::NetworkId;
-use shoal_proto::network::{Network, NetworkSpec};
-use shoal_proto::reason::Reason;
-use shoal_proto::service::{NetworkTarget, TaskNetwork};
-use shoal_proto::task::{DesiredState, Fault, TaskState};
+use shoal_proto::object::network::{Network, NetworkSpec};
+use shoal_proto::object::reason::Reason;
+use shoal_proto::object::service::{NetworkTarget, TaskNetwork};
+use shoal_proto::object::task::{DesiredState, Fault, TaskState};
+use shoal_proto::spec::container::{ConfigUse, FileTarget, SecretUse};
+use shoal_proto::spec::hook::Hook;
 use shoal_proto::time::Timestamp;
 
 use crate::bed::{Bed, IMAGE, shared, shell, shell_with};
@@ -49,7 +49,8 @@ fn hooks_run_after_the_start_and_before_the_stop() {
         t.container.hooks.pre_stop = vec![hook("", "echo bye > last")];
     });
     let container = node.run(&task);
-    let file = |node: &TestNode, name: &str| node.bed.docker(&["cp", &format!("{container}:/tmp/{name}"), "-"]);
+    let file =
+        |node: &TestNode, name: &str| node.bed.docker(&["cp", &format!("{container}:/tmp/{name}"), "-"]);
     assert!(file(&node, "first").contains("hook /tmp\n"));
     node.assign(&[&with_desired(&task, DesiredState::Shutdown)]);
     node.wait_for_state(task.task, TaskState::Shutdown);
@@ -211,9 +212,9 @@ fn an_engine_with_live_restore_restarts_unnoticed() {
 #[test]
 fn host_port_conflict_fails_the_task_and_names_the_owner() {
     let mut node = TestNode::new(shared(), 9);
-    let port = |t: &mut shoal_proto::service::TaskTemplate| {
-        t.host_ports = vec![shoal_proto::service::HostPort {
-            protocol: shoal_proto::service::Protocol::Tcp,
+    let port = |t: &mut shoal_proto::object::service::TaskTemplate| {
+        t.host_ports = vec![shoal_proto::object::service::HostPort {
+            protocol: shoal_proto::object::service::Protocol::Tcp,
             container_port: 80,
             published_port: 8_123,
             host_ip: None,

@@ -1,7 +1,7 @@
 //! Tests of bind, volume, tmpfs and image mounts, as seen from inside the container.
 
-use shoal_proto::container::{Mount, MountKind};
-use shoal_proto::service::TaskTemplate;
+use shoal_proto::object::service::TaskTemplate;
+use shoal_proto::spec::container::{Mount, MountKind};
 
 use shoal_agent::engine::{Engine as _, EngineError, Networks, plan};
 

@@ -3,12 +3,12 @@
 
 use std::sync::Arc;
 
-use shoal_agent::assignments::AssignedTask;
 use shoal_agent::engine::{ContainerState, Engine as _, EngineError, Networks, plan};
+use shoal_agent::task::assignments::AssignedTask;
 use shoal_proto::id::NetworkId;
-use shoal_proto::network::{AddressBlock, Network, NetworkSpec, OPTION_INTERFACE};
-use shoal_proto::prefix::Ipv6Prefix;
-use shoal_proto::service::{NetworkTarget, TaskNetwork};
+use shoal_proto::net::ipv6_prefix::Ipv6Prefix;
+use shoal_proto::object::network::{AddressBlock, Network, NetworkSpec, OPTION_INTERFACE};
+use shoal_proto::object::service::{NetworkTarget, TaskNetwork};
 use shoal_proto::time::Timestamp;
 
 use crate::bed::{block_on, facts, shared, shell};
@@ -155,7 +155,8 @@ fn a_task_has_ipv6_on_networks_that_have_it_and_nowhere_else() {
     assert!(!output.contains("tentative"), "it can be used at once: {output}");
     let (_, output) = bed.run_plan(&plan_for(&ipv4_only, 7));
     assert!(!output.contains("inet6"), "{output}");
-    block_on(bed.engine.ensure_network(&plan_for(&dual_stack, 8).networks[0])).expect("a second time is fine");
+    block_on(bed.engine.ensure_network(&plan_for(&dual_stack, 8).networks[0]))
+        .expect("a second time is fine");
     block_on(bed.engine.remove_network("four")).expect("removed");
 
     // Simulate a network that was created manually or before the node had IPv6.

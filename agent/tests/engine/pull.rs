@@ -4,10 +4,10 @@
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
-use shoal_agent::assignments::AssignedTask;
-use shoal_agent::engine::{RegistryCredentials, Engine as _};
-use shoal_proto::container::PullPolicy;
-use shoal_proto::task::{Fault, TaskState};
+use shoal_agent::engine::{Engine as _, RegistryCredentials};
+use shoal_agent::task::assignments::AssignedTask;
+use shoal_proto::object::task::{Fault, TaskState};
+use shoal_proto::spec::container::PullPolicy;
 
 use crate::bed::{Bed, IMAGE, TIMEOUT, block_on, shared, shell_with};
 use crate::node::TestNode;
@@ -107,7 +107,12 @@ fn a_registry_with_passwords_gives_access_only_with_valid_credentials() {
     assert_pull_fails(node, &task("absent", Some(PASSWORD)), absent);
     let authorized = task("1", Some(PASSWORD));
     node.run(&authorized);
-    let seen = block_on(node.bed.engine.resolve(&image("1"), authorized.credential.as_ref())).expect("resolve");
+    let seen = block_on(
+        node.bed
+            .engine
+            .resolve(&image("1"), authorized.credential.as_ref()),
+    )
+    .expect("resolve");
     assert!(seen.digest.starts_with("sha256:"), "{seen:?}");
     let error = block_on(node.bed.engine.resolve(&image("1"), None)).expect_err("nobody in particular");
     assert!(error.to_string().contains("no basic auth credentials"), "{error}");
@@ -122,9 +127,13 @@ fn a_registry_with_passwords_gives_access_only_with_valid_credentials() {
 fn an_image_is_had_by_its_digest_with_credentials() {
     let mut node = TestNode::new(registry(), 111);
     let authorized = task("1", Some(PASSWORD));
-    let digest = block_on(node.bed.engine.resolve(&image("1"), authorized.credential.as_ref()))
-        .expect("resolve")
-        .digest;
+    let digest = block_on(
+        node.bed
+            .engine
+            .resolve(&image("1"), authorized.credential.as_ref()),
+    )
+    .expect("resolve")
+    .digest;
     let mut pinned = task("1", Some(PASSWORD));
     std::sync::Arc::make_mut(&mut pinned.template)
         .container
@@ -184,5 +193,9 @@ fn reports_forbidden_and_unreachable_registry_errors() {
     assert_pull_fails(&mut node, &task_from("127.0.0.1:5403"), forbidden);
     bed.docker(&["rm", "-f", "forbidding"]);
     assert_pull_fails(&mut node, &task_from("127.0.0.1:1"), "connection refused");
-    assert_pull_fails(&mut node, &task_from("registry.invalid"), "lookup registry.invalid");
+    assert_pull_fails(
+        &mut node,
+        &task_from("registry.invalid"),
+        "lookup registry.invalid",
+    );
 }

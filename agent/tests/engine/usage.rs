@@ -16,7 +16,10 @@ fn reports_cpu_and_memory_usage_of_a_busy_container() {
         loop {
             let current = bed.engine.usage(&id).await.expect("usage");
             if current.cpu_ns > first.cpu_ns {
-                assert!(current.at_ns > first.at_ns && current.processes >= 1, "{first:?} {current:?}");
+                assert!(
+                    current.at_ns > first.at_ns && current.processes >= 1,
+                    "{first:?} {current:?}"
+                );
                 assert!(
                     current.memory_bytes > 0 && current.memory_limit_bytes > current.memory_bytes,
                     "{current:?}"

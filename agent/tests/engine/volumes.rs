@@ -2,8 +2,10 @@
 //! leaves no staging volume or helper container behind.
 
 use bytes::Bytes;
-use shoal_agent::engine::{Engine as _, EngineError, ContainerOwner};
-use shoal_agent::volumes::{LiveBackup, ReplacePolicy, SizeMode, VolumeError, list, remove, restore, backup, sweep};
+use shoal_agent::engine::{ContainerOwner, Engine as _, EngineError};
+use shoal_agent::volumes::{
+    LiveBackup, ReplacePolicy, SizeMode, VolumeError, backup, list, remove, restore, sweep,
+};
 use shoal_proto::id::ClusterId;
 use shoal_proto::time::Timestamp;
 use tokio::sync::mpsc;
@@ -67,7 +69,9 @@ fn restore_is_exact_and_atomic() {
         "{before}"
     );
     block_on(async {
-        let saved = take_backup("vol-db", LiveBackup::Forbidden).await.expect("backup");
+        let saved = take_backup("vol-db", LiveBackup::Forbidden)
+            .await
+            .expect("backup");
         restore_from("vol-copy", ReplacePolicy::Forbidden, &saved)
             .await
             .expect("restore");
@@ -75,13 +79,19 @@ fn restore_is_exact_and_atomic() {
 
         run_in_volume("vol-db", "rm -rf /v/a && echo newer > /v/newer");
         let newer = run_in_volume("vol-db", "ls /v");
-        let not_empty = restore_from("vol-db", ReplacePolicy::Forbidden, &saved).await.unwrap_err();
+        let not_empty = restore_from("vol-db", ReplacePolicy::Forbidden, &saved)
+            .await
+            .unwrap_err();
         assert_eq!(not_empty, VolumeError::NotEmpty("vol-db".to_owned()));
         let half = &saved[..saved.len() / 2];
-        let error = restore_from("vol-db", ReplacePolicy::Allowed, half).await.unwrap_err();
+        let error = restore_from("vol-db", ReplacePolicy::Allowed, half)
+            .await
+            .unwrap_err();
         assert!(matches!(error, VolumeError::Corrupt(_)), "{error}");
         assert_eq!(run_in_volume("vol-db", "ls /v"), newer, "nothing has changed");
-        restore_from("vol-db", ReplacePolicy::Allowed, &saved).await.expect("restore");
+        restore_from("vol-db", ReplacePolicy::Allowed, &saved)
+            .await
+            .expect("restore");
         assert_eq!(run_in_volume("vol-db", DESCRIBE_FILES), before);
         assert_eq!(names(), "vol-copy\nvol-db");
         let left = shared().docker(&["ps", "-aq", "-f", "label=io.shoal.carrier"]);
@@ -109,19 +119,30 @@ fn volume_in_use_blocks_removal_and_non_live_backup() {
     ]);
     let cluster = facts().cluster;
     block_on(async {
-        let error = take_backup("used", LiveBackup::Forbidden).await.unwrap_err().to_string();
+        let error = take_backup("used", LiveBackup::Forbidden)
+            .await
+            .unwrap_err()
+            .to_string();
         assert!(
             error.contains("not the cluster's") && error.contains("--live"),
             "{error}"
         );
-        take_backup("used", LiveBackup::Allowed).await.expect("as it was said");
+        take_backup("used", LiveBackup::Allowed)
+            .await
+            .expect("as it was said");
         let error = remove(&*bed.engine, cluster, "used").await.unwrap_err();
         assert!(matches!(error, VolumeError::InUse { .. }), "{error}");
         run_in_volume("beside", "echo 1 > /v/file");
         let error = bed.engine.exchange_volumes(cluster, "used", "beside").await;
         assert!(matches!(error, Err(EngineError::Conflict(_))), "{error:?}");
-        assert_eq!(run_in_volume("beside", "cat /v/file"), "1", "both have changed back");
-        let all = list(&*bed.engine, cluster, SizeMode::Measure).await.expect("look");
+        assert_eq!(
+            run_in_volume("beside", "cat /v/file"),
+            "1",
+            "both have changed back"
+        );
+        let all = list(&*bed.engine, cluster, SizeMode::Measure)
+            .await
+            .expect("look");
         let (used, size) = all
             .iter()
             .find(|(volume, _)| volume.plan.name == "used")

@@ -1,14 +1,14 @@
 //! Cluster traffic under the firewall rules of each Engine generation and under the operator's `DOCKER-USER` rules.
 
-use shoal_agent::network::beside::{AllowRules, FirewallStatus};
+use shoal_agent::network::firewall::{AllowRules, FirewallStatus};
 use shoal_agent::network::kernel::Kernel as _;
 use shoal_agent::network::kernel::linux::LinuxKernel;
 use shoal_agent::network::model::Bridging;
-use shoal_agent::network::ours;
+use shoal_agent::network::naming;
 
-use crate::alone::{NetNamespace, wait_until};
-use crate::beside::install_firewall;
-use crate::packets::{Bed, address, http_get, cluster, network};
+use crate::firewall::install_firewall;
+use crate::netns::{NetNamespace, wait_until};
+use crate::packets::{Bed, address, cluster, http_get, network};
 
 /// Only the task on the second node is ready, so a request to the first node crosses the tunnel.
 const READY: [&str; 1] = ["task2"];
@@ -23,7 +23,12 @@ fn bed(name: &str) -> Bed {
 
 /// Runs one firewall pass on a node. `None` removes Shoal's rules.
 fn update(node: &NetNamespace, allow_rules: Option<&AllowRules>) -> FirewallStatus {
-    node.within(async || LinuxKernel::open().expect("netlink").sync_firewall(allow_rules).await)
+    node.within(async || {
+        LinuxKernel::open()
+            .expect("netlink")
+            .sync_firewall(allow_rules)
+            .await
+    })
 }
 
 /// Runs the firewall pass on both nodes, checks that it has settled, and returns the reported problems.
@@ -55,7 +60,7 @@ fn a_network_from_an_older_engine_works_under_engine_28() {
     let bed = bed("engine28");
     bed.nodes.iter().for_each(install_firewall);
     assert_eq!(update_all(&bed), Vec::<String>::new());
-    let bridge = ours::bridge(network(1));
+    let bridge = naming::bridge(network(1));
     for (node, host) in [(0, 51), (1, 102)] {
         let container = address(1, host);
         bed.nodes[node].run(&format!(
@@ -73,7 +78,7 @@ fn a_network_from_an_older_engine_works_under_engine_28() {
 #[test]
 fn internal_and_older_networks_work_under_the_nftables_backend() {
     let bed = bed("engine29");
-    let bridge = ours::bridge(network(1));
+    let bridge = naming::bridge(network(1));
     let table = format!(
         "table ip docker-bridges {{
             chain into {{ ct state established,related accept; iifname != {bridge} drop; accept; }}

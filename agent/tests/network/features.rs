@@ -4,7 +4,7 @@ use shoal_agent::network::features::KernelFeature;
 use shoal_agent::network::kernel::Kernel as _;
 use shoal_agent::network::kernel::linux::LinuxKernel;
 
-use crate::alone::{in_new_namespace, run};
+use crate::netns::{in_new_namespace, run};
 
 #[test]
 fn feature_detection_leaves_the_kernel_unchanged() {

@@ -6,16 +6,16 @@ use std::net::{TcpListener, TcpStream};
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_agent::network::keeper::{NetworkReconciler, NetworkTarget};
 use shoal_agent::network::kernel::linux::LinuxKernel;
 use shoal_agent::network::model::Bridging;
+use shoal_agent::network::reconciler::{NetworkReconciler, NetworkTarget};
 use shoal_agent::network::view::View;
-use shoal_proto::overlay::OverlayNumber;
+use shoal_proto::net::overlay::OverlayNumber;
 
-use crate::alone::{in_new_namespace, run};
-use crate::keep::{TIMINGS, apply_view};
-use crate::packets::{Bed, http_get, cluster};
-use crate::sample::{host, reconcile_host, node, view};
+use crate::fixture::{host, node, reconcile_host, view};
+use crate::netns::{in_new_namespace, run};
+use crate::packets::{Bed, cluster, http_get};
+use crate::reconciler::{TIMINGS, apply_view};
 
 const READY: [&str; 1] = ["task2"];
 const PUBLISHED: &str = "10.99.0.11:8001";
@@ -86,7 +86,8 @@ fn an_upgrade_replaces_the_old_marks_and_keeps_connections_open() {
     let mut client = client.expect("old and new nodes interoperate");
     let (mut server, _) = listener.accept().expect("a connection");
     bed.nodes[1].within(async || {
-        let (reconciler, _task) = NetworkReconciler::start(Arc::new(LinuxKernel::open().expect("netlink")), TIMINGS);
+        let (reconciler, _task) =
+            NetworkReconciler::start(Arc::new(LinuxKernel::open().expect("netlink")), TIMINGS);
         apply_view(&reconciler, &cluster(1, &READY), 1).await;
     });
     let state = bed.nodes[1].run("ip rule; nft list table ip shoal; cat /proc/net/nf_conntrack");
@@ -109,7 +110,8 @@ fn a_leftover_bridge_is_deleted_when_its_subnet_is_reused_or_the_node_leaves() {
             ));
         }
         host();
-        let (reconciler, _task) = NetworkReconciler::start(Arc::new(LinuxKernel::open().expect("netlink")), TIMINGS);
+        let (reconciler, _task) =
+            NetworkReconciler::start(Arc::new(LinuxKernel::open().expect("netlink")), TIMINGS);
         apply_view(&reconciler, &view(), 1).await;
         let links = run("ip -br link");
         assert!(

@@ -1,19 +1,16 @@
 //! Network integration tests against the real kernel. Each test runs in its own network namespaces. They
 //! require root, `ip`, `nft`, `unshare`, `curl`, `tcpdump` and `busybox`.
 
-mod alone;
-mod beside;
-mod dual;
-mod dual_beside;
-mod dual_sealed;
+mod dns;
+mod dual_stack;
 mod engine_rules;
 mod features;
+mod firewall;
+mod fixture;
 mod hosts;
-mod keep;
-mod mend;
-mod names;
+mod netns;
 mod packets;
-mod sample;
-mod sealed;
-mod sealed_life;
-mod size;
+mod reconciler;
+mod repair;
+mod scale;
+mod wireguard;

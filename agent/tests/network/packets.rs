@@ -7,15 +7,17 @@ use std::path::PathBuf;
 
 use shoal_agent::network::kernel::linux::LinuxKernel;
 use shoal_agent::network::model::Bridging;
-use shoal_agent::network::ours;
-use shoal_agent::network::view::{EndpointState, Isolation, ViewNetwork, ExternalAccess, TrafficEncryption, View};
+use shoal_agent::network::naming;
+use shoal_agent::network::view::{
+    EndpointState, ExternalAccess, Isolation, TrafficEncryption, View, ViewNetwork,
+};
 use shoal_proto::id::{NetworkId, TaskId};
-use shoal_proto::subnet::Subnet;
+use shoal_proto::net::subnet::Subnet;
 use shoal_proto::time::Timestamp;
 
-use crate::alone::{ChildGuard, NetNamespace, wait_until};
-use crate::beside::{allow_cluster_traffic, install_firewall};
-use crate::sample::{endpoint, reconcile_host, node, published_service, service, subnet, view};
+use crate::firewall::{allow_cluster_traffic, install_firewall};
+use crate::fixture::{endpoint, node, published_service, reconcile_host, service, subnet, view};
+use crate::netns::{ChildGuard, NetNamespace, wait_until};
 
 pub(crate) fn network(n: u8) -> NetworkId {
     NetworkId::new(Timestamp::from_ms(7), n.into())
@@ -93,7 +95,7 @@ impl Bed {
     /// Creates the networks' bridges on a node, as the Engine would.
     fn create_bridges(&self, at: usize) {
         for n in [1, 2] {
-            let bridge = ours::bridge(network(n));
+            let bridge = naming::bridge(network(n));
             let gateway = block(n, at).first();
             // Set a fixed MAC address. Without one, a bridge changes its address as ports come and go.
             let link = format!("02:42:0a:80:0{n}:0{at}");
@@ -106,7 +108,7 @@ impl Bed {
     /// Creates a container on node `at` and network `n`.
     fn add_container(&mut self, name: &'static str, at: usize, n: u8, host: u8) {
         let container = NetNamespace::new();
-        let bridge = ours::bridge(network(n));
+        let bridge = naming::bridge(network(n));
         let gateway = block(n, at).first();
         self.nodes[at].run(&format!(
             "ip link add v{host} mtu 1450 type veth peer name eth0 mtu 1450 netns {} && ip link set v{host} master {bridge} up",
@@ -242,7 +244,11 @@ fn virtual_ip_balances_across_all_tasks() {
         bed.settle(&["task1", "task2"]);
         for (from, own) in [("caller1", address(1, 51)), ("caller2", address(1, 52))] {
             let (responders, client_addresses) = sample_backends(&bed.containers[from], "10.128.16.2");
-            assert_eq!((responders, client_addresses), (both_tasks(), [own.to_string()].into()), "{from}");
+            assert_eq!(
+                (responders, client_addresses),
+                (both_tasks(), [own.to_string()].into()),
+                "{from}"
+            );
         }
         for from in ["task1", "task2"] {
             assert_eq!(
@@ -252,7 +258,11 @@ fn virtual_ip_balances_across_all_tasks() {
             );
         }
         for node in &bed.nodes {
-            assert_eq!(sample_backends(node, "10.128.16.2").0, both_tasks(), "from a node");
+            assert_eq!(
+                sample_backends(node, "10.128.16.2").0,
+                both_tasks(),
+                "from a node"
+            );
         }
         assert!(
             http_get(&bed.containers["caller1"], "10.128.16.101").is_ok(),
@@ -286,7 +296,11 @@ fn published_port_works_on_every_node_and_preserves_the_client_address() {
         );
         bed.settle(&["task2"]);
         for at in ["10.99.0.11:8001", "10.99.0.12:8001"] {
-            assert_eq!(sample_backends(&bed.client, at).0, ["task2".to_owned()].into(), "{at}");
+            assert_eq!(
+                sample_backends(&bed.client, at).0,
+                ["task2".to_owned()].into(),
+                "{at}"
+            );
         }
     });
 }
@@ -345,12 +359,19 @@ fn host_firewalls_pass_only_cluster_traffic() {
     with_either_bridging("walls", |bed| {
         bed.settle(&["task1", "task2"]);
         bed.nodes.iter().for_each(install_firewall);
-        assert!(http_get(&bed.client, "10.99.0.11:8001").is_err(), "the firewall works");
+        assert!(
+            http_get(&bed.client, "10.99.0.11:8001").is_err(),
+            "the firewall works"
+        );
         for (at, node) in bed.nodes.iter().enumerate() {
             allow_cluster_traffic(node, &cluster(at, &["task1", "task2"]), "DOCKER-USER");
         }
         for from in ["caller1", "caller2", "task1", "task2"] {
-            assert_eq!(sample_backends(&bed.containers[from], "10.128.16.2").0, both_tasks(), "{from}");
+            assert_eq!(
+                sample_backends(&bed.containers[from], "10.128.16.2").0,
+                both_tasks(),
+                "{from}"
+            );
         }
         for at in ["10.99.0.11:8001", "10.99.0.12:8001"] {
             let seen = sample_backends(&bed.client, at);

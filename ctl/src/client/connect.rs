@@ -7,7 +7,8 @@ use std::time::Duration;
 use anyhow::{Context as _, anyhow};
 use rand::seq::SliceRandom as _;
 use shoal_proto::identity::{
-    Credentials, ExpectedPeer, IdentityDir, LiveCredentials, MANAGERS_MAX, Membership, Role, dial, renew, with_default_port,
+    Credentials, ExpectedPeer, IdentityDir, LiveCredentials, MANAGERS_MAX, Membership, Role, dial, renew,
+    with_default_port,
 };
 use shoal_proto::time::Timestamp;
 use tonic::transport::Channel;
@@ -15,7 +16,7 @@ use tonic::transport::Channel;
 use super::race::{self, AllAttemptsFailed};
 use crate::clock;
 use crate::context::ContextStore;
-use crate::exit::{ExitError, Exit};
+use crate::exit::{Exit, ExitError};
 
 /// Path of the local manager's Unix socket, which is reserved for root.
 pub const LOCAL_SOCKET: &str = "/run/shoal/manager.sock";
@@ -96,7 +97,11 @@ impl ConnectTarget {
     ///
     /// # Errors
     /// Same as [`ConnectTarget::find`].
-    pub fn find_in(contexts: &ContextStore, host: Option<&str>, context: Option<&str>) -> anyhow::Result<Self> {
+    pub fn find_in(
+        contexts: &ContextStore,
+        host: Option<&str>,
+        context: Option<&str>,
+    ) -> anyhow::Result<Self> {
         if let Some(socket) = Self::socket(host) {
             return Ok(socket);
         }
@@ -146,7 +151,11 @@ impl ConnectTarget {
         self.connect_with_mode(None, ConnectMode::Fast).await
     }
 
-    async fn connect_with_mode(&self, failed_address: Option<&str>, mode: ConnectMode) -> anyhow::Result<ManagerConnection> {
+    async fn connect_with_mode(
+        &self,
+        failed_address: Option<&str>,
+        mode: ConnectMode,
+    ) -> anyhow::Result<ManagerConnection> {
         match self {
             Self::Socket(path) => connect_socket(path).await,
             Self::Context { name, folder, only } => {
@@ -235,7 +244,9 @@ fn merge_managers(advertised: &str, connected_address: Option<&str>) -> Vec<Stri
         .take(MANAGERS_MAX - 1)
         .map(str::to_owned)
         .collect();
-    if let Some(connected_address) = connected_address.filter(|connected_address| !managers.iter().any(|stored| stored == connected_address)) {
+    if let Some(connected_address) = connected_address
+        .filter(|connected_address| !managers.iter().any(|stored| stored == connected_address))
+    {
         managers.insert(0, connected_address.to_owned());
     }
     managers
@@ -325,7 +336,12 @@ const RENEW_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Renews the certificate and only warns on failure. The current certificate is still valid, and the next
 /// command retries.
-async fn try_to_renew(channel: &Channel, folder: &IdentityDir, current: &Credentials, connected_address: &str) {
+async fn try_to_renew(
+    channel: &Channel,
+    folder: &IdentityDir,
+    current: &Credentials,
+    connected_address: &str,
+) {
     let renewed = tokio::time::timeout(RENEW_TIMEOUT, renew(channel.clone(), current)).await;
     let Ok(renewed) = renewed else {
         anstream::eprintln!(
@@ -349,5 +365,4 @@ fn is_renewal_due(credentials: &Credentials, now: Timestamp) -> bool {
 }
 
 #[cfg(test)]
-#[path = "connect_test.rs"]
 mod tests;

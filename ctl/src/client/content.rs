@@ -1,15 +1,16 @@
 //! RPCs for secrets, configs, networks and registry credentials.
 
-use shoal_proto::config::Config;
 use shoal_proto::digest::Digest;
-use shoal_proto::network::NetworkSpec;
-use shoal_proto::secret::Secret;
-use shoal_proto::stack::ContentSpec;
+use shoal_proto::object::config::Config;
+use shoal_proto::object::network::NetworkSpec;
+use shoal_proto::object::secret::Secret;
+use shoal_proto::object::stack::ContentSpec;
 use shoal_proto::time::Timestamp;
 use shoal_proto::wire;
 
-use super::rows::{
-    ContentKind, ContentRow, ContentUser, WriteResult, ContentReference, NetworkRow, RegistryRow, write_result, decode, decode_required,
+use super::types::{
+    ContentKind, ContentReference, ContentRow, ContentUser, NetworkRow, RegistryRow, WriteResult, decode,
+    decode_required, write_result,
 };
 use super::{ClusterClient, RegistryCredential};
 use crate::clock::request_id;
@@ -86,7 +87,11 @@ impl ClusterClient {
         Ok(ContentRow { users, ..content })
     }
 
-    async fn content_without_users(&mut self, kind: ContentKind, name_or_id: &str) -> anyhow::Result<ContentRow> {
+    async fn content_without_users(
+        &mut self,
+        kind: ContentKind,
+        name_or_id: &str,
+    ) -> anyhow::Result<ContentRow> {
         let request = wire::GetRequest {
             r#ref: name_or_id.to_owned(),
             stale: self.freshness.is_stale(),
@@ -110,7 +115,11 @@ impl ClusterClient {
     ///
     /// # Errors
     /// Fails if the name is taken.
-    pub async fn create_content(&mut self, kind: ContentKind, spec: &ContentSpec) -> anyhow::Result<WriteResult> {
+    pub async fn create_content(
+        &mut self,
+        kind: ContentKind,
+        spec: &ContentSpec,
+    ) -> anyhow::Result<WriteResult> {
         let request = wire::CreateContentRequest {
             request_id: request_id(),
             content: Some(spec.into()),
@@ -126,7 +135,11 @@ impl ClusterClient {
     ///
     /// # Errors
     /// Fails if it is in use.
-    pub async fn remove_content(&mut self, kind: ContentKind, name_or_id: &str) -> anyhow::Result<WriteResult> {
+    pub async fn remove_content(
+        &mut self,
+        kind: ContentKind,
+        name_or_id: &str,
+    ) -> anyhow::Result<WriteResult> {
         let request = wire::RemoveRequest {
             request_id: request_id(),
             r#ref: name_or_id.to_owned(),
@@ -135,7 +148,11 @@ impl ClusterClient {
             ContentKind::Secret => self.call(request, async |c, r| c.remove_secret(r).await).await?,
             ContentKind::Config => self.call(request, async |c, r| c.remove_config(r).await).await?,
         };
-        Ok(write_result(name_or_id.to_owned(), response.index, response.warnings))
+        Ok(write_result(
+            name_or_id.to_owned(),
+            response.index,
+            response.warnings,
+        ))
     }
 
     /// Lists networks.
@@ -186,7 +203,11 @@ impl ClusterClient {
             r#ref: name_or_id.to_owned(),
         };
         let response = self.call(request, async |c, r| c.remove_network(r).await).await?;
-        Ok(write_result(name_or_id.to_owned(), response.index, response.warnings))
+        Ok(write_result(
+            name_or_id.to_owned(),
+            response.index,
+            response.warnings,
+        ))
     }
 
     /// Lists the registries for which the cluster stores credentials.
@@ -240,6 +261,10 @@ fn content_user(user: wire::ContentUser) -> ContentUser {
     ContentUser {
         version: user.version,
         service: user.service,
-        reference: if user.now { ContentReference::Current } else { ContentReference::ForRollback },
+        reference: if user.now {
+            ContentReference::Current
+        } else {
+            ContentReference::ForRollback
+        },
     }
 }

@@ -1,11 +1,11 @@
 //! The RPC behind `shoal network doctor`: node-to-node connectivity, as collected by the managers.
 
 use shoal_proto::id::NodeId;
-use shoal_proto::reach::Reachability;
+use shoal_proto::net::probe::Reachability;
 use shoal_proto::wire;
 
 use super::ClusterClient;
-use super::rows::decode;
+use super::types::decode;
 
 /// A connectivity report for the whole cluster.
 #[derive(Debug, Clone)]

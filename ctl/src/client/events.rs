@@ -1,18 +1,18 @@
 //! The watch stream behind `shoal events`: cluster changes in order, each with the object's previous state.
 
-use shoal_proto::cluster::ClusterSpec;
-use shoal_proto::config::Config;
-use shoal_proto::network::Network;
-use shoal_proto::node::Node;
-use shoal_proto::secret::Secret;
-use shoal_proto::service::Service;
-use shoal_proto::stack::Stack;
+use shoal_proto::object::cluster::ClusterSpec;
+use shoal_proto::object::config::Config;
+use shoal_proto::object::network::Network;
+use shoal_proto::object::node::Node;
+use shoal_proto::object::secret::Secret;
+use shoal_proto::object::service::Service;
+use shoal_proto::object::stack::Stack;
+use shoal_proto::object::volume::Volume;
 use shoal_proto::time::Timestamp;
-use shoal_proto::volume::Volume;
 use shoal_proto::wire::{self, watch_event::What};
 use tonic::Streaming;
 
-use super::rows::{decode, task_row};
+use super::types::{decode, task_row};
 use super::{ClusterClient, ContentKind, ContentRow, TaskRow};
 
 /// The object kinds to watch. Revisions are omitted because the service events cover them.

@@ -2,13 +2,13 @@
 
 use futures::Stream;
 use futures::StreamExt as _;
-use shoal_proto::command::{CommandSpec, TerminalSize};
+use shoal_proto::spec::command::{CommandSpec, TerminalSize};
 use shoal_proto::wire::{self, exec_down, exec_up};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::{ClusterClient, status_to_error};
-use crate::exit::{ExitError, Exit};
+use crate::exit::{Exit, ExitError};
 
 /// Number of requests to buffer when input arrives faster than it can be sent.
 const REQUEST_BUFFER: usize = 4;
@@ -65,7 +65,11 @@ impl ClusterClient {
         let up = up.map(|message| wire::ExecUp {
             message: Some(message),
         });
-        let down = self.control.exec(up).await.map_err(|status| status_to_error(&status))?;
+        let down = self
+            .control
+            .exec(up)
+            .await
+            .map_err(|status| status_to_error(&status))?;
         let responses = down.into_inner().map(|down| match down {
             Ok(down) => decode_response(down),
             Err(status) => Err(status_to_error(&status)),
@@ -83,7 +87,9 @@ fn message(request: ExecRequest) -> exec_up::Message {
 
 fn decode_response(down: wire::ExecDown) -> anyhow::Result<ExecResponse> {
     match down.message {
-        Some(exec_down::Message::Started(started)) => Ok(ExecResponse::Started(started.task_id, started.node_name)),
+        Some(exec_down::Message::Started(started)) => {
+            Ok(ExecResponse::Started(started.task_id, started.node_name))
+        }
         Some(exec_down::Message::Output(bytes)) => Ok(ExecResponse::Stdout(bytes)),
         Some(exec_down::Message::ErrorOutput(bytes)) => Ok(ExecResponse::Stderr(bytes)),
         // Keep the low eight bits, as a shell does.

@@ -40,7 +40,10 @@ impl ClusterClient {
     ///
     /// # Errors
     /// Fails if there is no key to rotate or no manager responds.
-    pub async fn autolock(&mut self, action: AutolockChange) -> anyhow::Result<(Option<String>, Vec<String>)> {
+    pub async fn autolock(
+        &mut self,
+        action: AutolockChange,
+    ) -> anyhow::Result<(Option<String>, Vec<String>)> {
         let change = match action {
             AutolockChange::None => Change::None,
             AutolockChange::On => Change::On,
@@ -52,7 +55,10 @@ impl ClusterClient {
             change: change.into(),
         };
         let response = self.call(request, async |c, r| c.autolock(r).await).await?;
-        Ok((Some(response.key).filter(|key| !key.is_empty()), response.warnings))
+        Ok((
+            Some(response.key).filter(|key| !key.is_empty()),
+            response.warnings,
+        ))
     }
 
     /// Starts a root CA rotation, unless one is in progress.

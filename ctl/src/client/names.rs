@@ -130,7 +130,9 @@ impl ClusterClient {
         let name = |row: wire::NodeRow| {
             let node = row.node?;
             let hostname = node.status.and_then(|status| status.description);
-            let hostname = hostname.map(|description| description.hostname).unwrap_or_default();
+            let hostname = hostname
+                .map(|description| description.hostname)
+                .unwrap_or_default();
             let name = if hostname.is_empty() { &node.id } else { &hostname };
             let is_manager = row.manager.is_some_and(|manager| !manager.node_id.is_empty());
             let role = if is_manager { "manager" } else { "worker" };
@@ -154,7 +156,8 @@ impl ClusterClient {
     async fn network_names(&mut self) -> anyhow::Result<Vec<ObjectName>> {
         let request = self.list_request(Vec::new());
         let response = self.call(request, async |c, r| c.list_networks(r).await).await?;
-        let name = |network: wire::Network| Some(ObjectName::new(network.spec?.name, &network.id, network.subnet));
+        let name =
+            |network: wire::Network| Some(ObjectName::new(network.spec?.name, &network.id, network.subnet));
         Ok(response.networks.into_iter().filter_map(name).collect())
     }
 

@@ -2,11 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use shoal_proto::cluster::ClusterSpec;
+use shoal_proto::object::cluster::ClusterSpec;
 use shoal_proto::wire;
 
 use super::ClusterClient;
-use super::rows::{ClusterStatus, WriteResult, JoinToken, NodeRow, write_result, manager_row, node_row, decode_required};
+use super::types::{
+    ClusterStatus, JoinToken, NodeRow, WriteResult, decode_required, manager_row, node_row, write_result,
+};
 use crate::clock::request_id;
 
 /// Changes to a node. Empty fields leave the current value unchanged.
@@ -69,7 +71,7 @@ impl ClusterClient {
             autolock: response.autolock,
             ca: super::keys::ca_status(response.ca),
             level: response.level,
-            paused: response.paused.map(super::rows::paused_restore),
+            paused: response.paused.map(super::types::paused_restore),
             health: response.health.map(Into::into),
             problems: response.problems.into_iter().map(Into::into).collect(),
             quorum_lost: response.quorum_lost,
@@ -149,12 +151,12 @@ impl ClusterClient {
     ///
     /// # Errors
     /// Fails if `name_or_id` matches no node or is ambiguous.
-    pub async fn node(&mut self, name_or_id: &str) -> anyhow::Result<shoal_proto::node::Node> {
+    pub async fn node(&mut self, name_or_id: &str) -> anyhow::Result<shoal_proto::object::node::Node> {
         let request = wire::GetRequest {
             r#ref: name_or_id.to_owned(),
             stale: self.freshness.is_stale(),
         };
-        super::rows::decode(self.call(request, async |c, r| c.get_node(r).await).await?)
+        super::types::decode(self.call(request, async |c, r| c.get_node(r).await).await?)
     }
 
     /// Updates a node.
@@ -181,7 +183,12 @@ impl ClusterClient {
     ///
     /// # Errors
     /// Fails if the cluster rejects the removal.
-    pub async fn remove_node(&mut self, node: &str, force: bool, detach: bool) -> anyhow::Result<WriteResult> {
+    pub async fn remove_node(
+        &mut self,
+        node: &str,
+        force: bool,
+        detach: bool,
+    ) -> anyhow::Result<WriteResult> {
         let request = wire::RemoveNodeRequest {
             request_id: request_id(),
             r#ref: node.to_owned(),

@@ -105,6 +105,9 @@ mod tests {
         let outcome = dial_first(addresses(&["refusing", "silent"]), ATTEMPT_DELAY, fake_dial).await;
         let reasons = ["refusing is not reached", "silent is not reached"];
         assert_eq!(outcome, Err(AllAttemptsFailed(addresses(&reasons))));
-        assert_eq!(dial_first(Vec::new(), ATTEMPT_DELAY, fake_dial).await, Err(AllAttemptsFailed(Vec::new())));
+        assert_eq!(
+            dial_first(Vec::new(), ATTEMPT_DELAY, fake_dial).await,
+            Err(AllAttemptsFailed(Vec::new()))
+        );
     }
 }

@@ -8,7 +8,7 @@ use tokio::time::{Instant, sleep};
 use tonic::Status;
 use tonic::metadata::MetadataMap;
 
-use super::{AGE_METADATA, ClusterClient, Control, Freshness, client, status_to_error, is_retryable};
+use super::{AGE_METADATA, ClusterClient, Control, Freshness, client, is_retryable, status_to_error};
 
 /// How long a call is retried while there is no leader. Longer than any election.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(15);

@@ -1,18 +1,19 @@
 //! RPCs for services, tasks and logs.
 
 use futures::{Stream, StreamExt as _};
-use shoal_proto::service::{Platform, Revision, ServiceSpec};
-use shoal_proto::update::RolloutAction;
+use shoal_proto::object::service::{Platform, Revision, ServiceSpec};
+use shoal_proto::object::update::RolloutAction;
 use shoal_proto::wire;
 use tonic::{Code, Response};
 
 use super::Control;
-use super::rows::{
-    WriteResult, ServiceDetail, ServiceRow, TaskRow, write_result, decode, decode_required, service_row, task_row,
+use super::types::{
+    ServiceDetail, ServiceRow, TaskRow, WriteResult, decode, decode_required, service_row, task_row,
+    write_result,
 };
 use super::{ClusterClient, RegistryCredential, status_to_error};
 use crate::clock::request_id;
-use crate::exit::{ExitError, Exit};
+use crate::exit::{Exit, ExitError};
 
 /// The target and scope of a rollback.
 #[derive(Debug, Clone, Copy, Default)]
@@ -210,7 +211,11 @@ impl ClusterClient {
     ///
     /// # Errors
     /// Fails if the revision does not exist.
-    pub async fn rollback_service(&mut self, service: &str, to: RollbackOptions) -> anyhow::Result<WriteResult> {
+    pub async fn rollback_service(
+        &mut self,
+        service: &str,
+        to: RollbackOptions,
+    ) -> anyhow::Result<WriteResult> {
         let request = wire::RollbackServiceRequest {
             request_id: request_id(),
             r#ref: service.to_owned(),
@@ -228,7 +233,11 @@ impl ClusterClient {
     ///
     /// # Errors
     /// Fails if the service has no rollout that the action applies to.
-    pub async fn control_rollout(&mut self, service: &str, action: RolloutAction) -> anyhow::Result<WriteResult> {
+    pub async fn control_rollout(
+        &mut self,
+        service: &str,
+        action: RolloutAction,
+    ) -> anyhow::Result<WriteResult> {
         let request = wire::SteerServiceRequest {
             request_id: request_id(),
             r#ref: service.to_owned(),
@@ -248,7 +257,11 @@ impl ClusterClient {
             r#ref: service.to_owned(),
         };
         let response = self.call(request, async |c, r| c.remove_service(r).await).await?;
-        Ok(write_result(service.to_owned(), response.index, response.warnings))
+        Ok(write_result(
+            service.to_owned(),
+            response.index,
+            response.warnings,
+        ))
     }
 
     /// Lists the retained revisions of a service, oldest first.

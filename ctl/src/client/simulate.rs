@@ -114,7 +114,10 @@ impl ClusterClient {
             dry_run,
         };
         let response = self.call(request, async |c, r| c.rebalance(r).await).await?;
-        Ok((response.tasks.into_iter().map(task_outcome).collect(), response.more))
+        Ok((
+            response.tasks.into_iter().map(task_outcome).collect(),
+            response.more,
+        ))
     }
 }
 

@@ -1,12 +1,14 @@
 //! RPCs for stacks.
 
+pub(super) mod types;
+
 use futures::{Stream, StreamExt as _};
-use shoal_proto::stack::{Stack, StackSpec};
+use shoal_proto::object::stack::{Stack, StackSpec};
 use shoal_proto::wire;
 
-use super::rows::{WriteResult, StackRow, write_result, decode, decode_required};
+use self::types::{DeployResult, PullResult, StackRevisionDetail, decode_deploy_result, revision_detail};
 use super::service::RollbackOptions;
-use super::stack_rows::{PullResult, DeployResult, StackRevisionDetail, decode_deploy_result, revision_detail};
+use super::types::{StackRow, WriteResult, decode, decode_required, write_result};
 use super::{ClusterClient, RegistryCredential};
 use crate::clock::request_id;
 
@@ -156,7 +158,11 @@ impl ClusterClient {
     ///
     /// # Errors
     /// Fails if the stack or revision does not exist.
-    pub async fn stack_revision(&mut self, name_or_id: &str, number: u64) -> anyhow::Result<StackRevisionDetail> {
+    pub async fn stack_revision(
+        &mut self,
+        name_or_id: &str,
+        number: u64,
+    ) -> anyhow::Result<StackRevisionDetail> {
         let request = wire::GetStackRevisionRequest {
             r#ref: name_or_id.to_owned(),
             stale: self.freshness.is_stale(),
@@ -208,6 +214,10 @@ impl ClusterClient {
             r#ref: name_or_id.to_owned(),
         };
         let response = self.call(request, async |c, r| c.remove_stack(r).await).await?;
-        Ok(write_result(name_or_id.to_owned(), response.index, response.warnings))
+        Ok(write_result(
+            name_or_id.to_owned(),
+            response.index,
+            response.warnings,
+        ))
     }
 }

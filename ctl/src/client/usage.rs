@@ -34,7 +34,9 @@ impl ClusterClient {
     /// Fails if a name is unknown or no manager responds. An unresponsive node is not an error, and is listed
     /// in the result.
     pub async fn measure(&mut self, targets: &[String]) -> anyhow::Result<UsageSnapshot> {
-        let request = wire::MeasureTasksRequest { refs: targets.to_vec() };
+        let request = wire::MeasureTasksRequest {
+            refs: targets.to_vec(),
+        };
         let response = self.call(request, async |c, r| c.measure_tasks(r).await).await?;
         Ok(UsageSnapshot {
             tasks: response.tasks.into_iter().map(usage).collect(),

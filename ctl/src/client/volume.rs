@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 
 use futures::{Stream, StreamExt as _};
+use shoal_proto::object::volume::Volume;
 use shoal_proto::time::Timestamp;
-use shoal_proto::volume::Volume;
 use shoal_proto::wire::{self, restore_volume_up as up};
 
-use super::rows::{WriteResult, write_result, decode};
+use super::types::{WriteResult, decode, write_result};
 use super::{ClusterClient, status_to_error};
 use crate::clock::request_id;
 
@@ -220,7 +220,11 @@ impl ClusterClient {
         };
         let chunks = self.control.backup_volume(request).await;
         let chunks = chunks.map_err(|status| status_to_error(&status))?.into_inner();
-        Ok(chunks.map(|chunk| chunk.map(|chunk| chunk.bytes).map_err(|status| status_to_error(&status))))
+        Ok(chunks.map(|chunk| {
+            chunk
+                .map(|chunk| chunk.bytes)
+                .map_err(|status| status_to_error(&status))
+        }))
     }
 
     /// Restores a volume atomically from an archive, sent in chunks of at most 64 KiB.
@@ -247,7 +251,11 @@ impl ClusterClient {
         });
         let response = self.control.restore_volume(requests).await;
         let response = response.map_err(|status| status_to_error(&status))?.into_inner();
-        Ok(write_result(options.name.clone(), response.index, response.warnings))
+        Ok(write_result(
+            options.name.clone(),
+            response.index,
+            response.warnings,
+        ))
     }
 }
 

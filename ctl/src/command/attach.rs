@@ -3,14 +3,14 @@
 use std::collections::BTreeMap;
 
 use clap::Args;
-use shoal_proto::reason::Reason;
-use shoal_proto::service::Service;
-use shoal_proto::stack::{DeployState, Stack, StackRevision};
-use shoal_proto::update::RolloutDirection;
+use shoal_proto::object::reason::Reason;
+use shoal_proto::object::service::Service;
+use shoal_proto::object::stack::{DeployState, Stack, StackRevision};
+use shoal_proto::object::update::RolloutDirection;
 
-use super::stack_outcome;
+use super::stack::outcome;
 use crate::client::DeployResult;
-use crate::exit::{ExitError, Exit};
+use crate::exit::{Exit, ExitError};
 use crate::session::Session;
 use crate::wait::{self, Goal, WaitArgs};
 
@@ -81,7 +81,7 @@ pub(super) async fn stack(session: &Session, args: StackWaitArgs) -> anyhow::Res
             (row.service.id.to_string(), goal)
         });
         let deploy = DeployResult::from_revision(&stack, revision.number);
-        stack_outcome::wait_and_report(&mut cluster, &deploy, goals.collect(), args.wait).await
+        outcome::wait_and_report(&mut cluster, &deploy, goals.collect(), args.wait).await
     };
     args.wait.run(attach).await
 }

@@ -1,17 +1,23 @@
 //! `shoal cluster`: status, settings, join tokens, keys, upgrades and backups.
 
+mod backup;
+mod keys;
+mod spare;
+mod status;
+mod update;
+
 use clap::{Args, Subcommand, ValueEnum};
 use serde_json::json;
 use shoal_proto::limits::ONE_USE_TOKEN_MS;
 
-use super::timed::WithTimeout;
-use super::{InspectFormatArgs, cluster_backup, cluster_keys, cluster_status, cluster_update, version};
+use super::timeout::WithTimeout;
+use super::{InspectFormatArgs, version};
 use crate::client::TokenKind;
 use crate::confirm::ConfirmArgs;
-use crate::exit::{ExitError, Exit};
+use crate::exit::{Exit, ExitError};
 use crate::render::output::write_stdout;
 use crate::session::Session;
-use crate::values::{parse_duration_ms, format_duration};
+use crate::values::{format_duration, parse_duration_ms};
 
 /// Subcommands of `shoal cluster`.
 #[derive(Debug, Subcommand)]
@@ -20,14 +26,14 @@ pub enum ClusterCommand {
     #[command(
         after_help = "Examples:\n  shoal cluster status --check\n  shoal cluster status --format json\n  shoal cluster status --stale"
     )]
-    Status(cluster_status::ClusterStatusArgs),
+    Status(status::ClusterStatusArgs),
     /// Display the cluster settings
     Inspect(InspectFormatArgs),
     /// Update the cluster settings
     #[command(
         after_help = "Examples:\n  shoal cluster update --dispatcher-heartbeat 1s\n  shoal cluster update --log-driver local --log-opt max-size=10m"
     )]
-    Update(Box<cluster_update::ClusterUpdateArgs>),
+    Update(Box<update::ClusterUpdateArgs>),
     /// Print the join token for a worker, manager or operator
     #[command(
         after_help = "Examples:\n  shoal cluster join-token worker --rotate\n  shoal cluster join-token worker --one-use --valid 30m"
@@ -35,12 +41,12 @@ pub enum ClusterCommand {
     JoinToken(JoinTokenArgs),
     /// Print or rotate the root CA certificate
     #[command(after_help = "Examples:\n  shoal cluster ca\n  shoal cluster ca --rotate")]
-    Ca(cluster_keys::CaArgs),
+    Ca(keys::CaArgs),
     /// Print or rotate the key that unlocks the managers at startup
     #[command(
         after_help = "Examples:\n  shoal cluster unlock-key --quiet\n  shoal cluster unlock-key --rotate"
     )]
-    UnlockKey(cluster_keys::UnlockKeyArgs),
+    UnlockKey(keys::UnlockKeyArgs),
     /// Show the progress of an upgrade, or finish it
     #[command(
         after_help = "Install the new version on one manager after another, then finish the upgrade.\n\n\
@@ -48,13 +54,13 @@ pub enum ClusterCommand {
     )]
     Upgrade(version::UpgradeArgs),
     /// Write an encrypted backup of the cluster state
-    #[command(after_help = cluster_backup::HELP)]
-    Backup(WithTimeout<cluster_backup::ClusterBackupArgs>),
+    #[command(after_help = backup::HELP)]
+    Backup(WithTimeout<backup::ClusterBackupArgs>),
     /// Verify a backup offline and print its time, index, version and contents
     #[command(
         after_help = "Example:\n  shoal cluster inspect-backup --passphrase-file passphrase.txt cluster.age"
     )]
-    InspectBackup(cluster_backup::InspectBackupArgs),
+    InspectBackup(backup::InspectBackupArgs),
     /// Resume scheduling after `shoal-manager restore`
     #[command(
         after_help = "`shoal cluster status` lists where the nodes differ from the backup.\n\nExample:\n  shoal cluster resume"
@@ -102,15 +108,15 @@ pub enum TokenRole {
 impl ClusterCommand {
     pub(crate) async fn run(self, session: &Session) -> anyhow::Result<Exit> {
         match self {
-            Self::Status(args) => cluster_status::run(session, args).await,
+            Self::Status(args) => status::run(session, args).await,
             Self::Inspect(format) => inspect(session, &format).await,
-            Self::Update(args) => cluster_update::run(session, *args).await,
+            Self::Update(args) => update::run(session, *args).await,
             Self::JoinToken(args) => join_token(session, args).await,
-            Self::Ca(args) => cluster_keys::ca(session, args).await,
-            Self::UnlockKey(args) => cluster_keys::unlock_key(session, args).await,
+            Self::Ca(args) => keys::ca(session, args).await,
+            Self::UnlockKey(args) => keys::unlock_key(session, args).await,
             Self::Upgrade(args) => version::upgrade(session, &args).await,
-            Self::Backup(timed) => timed.run(|args| cluster_backup::backup(session, args)).await,
-            Self::InspectBackup(args) => cluster_backup::inspect(&args),
+            Self::Backup(timed) => timed.run(|args| backup::backup(session, args)).await,
+            Self::InspectBackup(args) => backup::inspect(&args),
             Self::Resume { force } => resume(session, force).await,
             Self::Purge(confirm) => purge(session, confirm).await,
         }
@@ -134,7 +140,7 @@ async fn inspect(session: &Session, format: &InspectFormatArgs) -> anyhow::Resul
     let data = json!({
         "ID": status.id,
         "Version": {"Index": status.version},
-        "Spec": cluster_update::to_json(&status.spec),
+        "Spec": update::to_json(&status.spec),
     });
     write_stdout(&format.render(vec![data])?);
     Ok(Exit::Success)
@@ -184,7 +190,9 @@ async fn join_token(session: &Session, args: JoinTokenArgs) -> anyhow::Result<Ex
         TokenKind::OneUse { lifetime_ms } => format!(" within {}, once", format_duration(lifetime_ms)),
         TokenKind::Current | TokenKind::Rotated => String::new(),
     };
-    write_stdout(&format!("To add a {machine}, run there{limit}:\n\n    {join_command}\n"));
+    write_stdout(&format!(
+        "To add a {machine}, run there{limit}:\n\n    {join_command}\n"
+    ));
     Ok(Exit::Success)
 }
 

@@ -5,7 +5,7 @@ use std::ffi::OsString;
 
 use clap::{Args, Command};
 
-use crate::complete::{self, CompletionTimeouts, Shell, CompletionEnv};
+use crate::complete::{self, CompletionEnv, CompletionTimeouts, Shell};
 use crate::context::ContextStore;
 use crate::exit::Exit;
 use crate::render::output::write_stdout;

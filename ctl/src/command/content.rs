@@ -7,17 +7,17 @@ use std::io::Read as _;
 use anyhow::{Context as _, bail};
 use clap::{Args, Subcommand, ValueHint};
 use serde_json::json;
-use shoal_proto::config::CONFIG_BYTES_MAX;
-use shoal_proto::secret::SECRET_BYTES_MAX;
-use shoal_proto::stack::ContentSpec;
+use shoal_proto::object::config::CONFIG_BYTES_MAX;
+use shoal_proto::object::secret::SECRET_BYTES_MAX;
+use shoal_proto::object::stack::ContentSpec;
 
 use super::{InspectArgs, NamesArgs, inspect_each, warn, write_each};
-use crate::client::{ContentKind, ContentRow, ContentUser, ContentReference};
+use crate::client::{ContentKind, ContentReference, ContentRow, ContentUser};
 use crate::content_template;
 use crate::exit::Exit;
 use crate::flags;
 use crate::render::inspect;
-use crate::render::output::{ListItem, ListArgs, print_list, write_stdout};
+use crate::render::output::{ListArgs, ListItem, print_list, write_stdout};
 use crate::render::table::{natural_cmp, time_ago};
 use crate::session::Session;
 
@@ -174,7 +174,10 @@ fn item(row: &ContentRow) -> ListItem {
 
 /// Returns the distinct services that currently use the secret or config.
 fn services(row: &ContentRow) -> impl Iterator<Item = &str> {
-    let current = row.users.iter().filter(|user| user.reference == ContentReference::Current);
+    let current = row
+        .users
+        .iter()
+        .filter(|user| user.reference == ContentReference::Current);
     let names: BTreeSet<&str> = current.map(|user| user.service.as_str()).collect();
     names.into_iter()
 }
@@ -182,7 +185,10 @@ fn services(row: &ContentRow) -> impl Iterator<Item = &str> {
 /// Formats the USED BY column. Adds the version for services that are not on the latest one.
 fn used_by(row: &ContentRow) -> String {
     let newest = row.versions.last().map(|version| version.number);
-    let current = row.users.iter().filter(|user| user.reference == ContentReference::Current);
+    let current = row
+        .users
+        .iter()
+        .filter(|user| user.reference == ContentReference::Current);
     let name = |user: &ContentUser| match Some(user.version) == newest {
         true => user.service.clone(),
         false => format!("{} (version {})", user.service, user.version),

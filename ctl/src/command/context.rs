@@ -8,7 +8,7 @@ use shoal_proto::identity::{Applicant, DialError, JoinError, JoinToken, Role, jo
 
 use super::{for_each, warn};
 use crate::context::ContextStore;
-use crate::exit::{ExitError, Exit};
+use crate::exit::{Exit, ExitError};
 use crate::render::output::{ListItem, PrintArgs, print_list, write_stdout};
 
 /// Subcommands of `shoal context`.
@@ -100,7 +100,9 @@ async fn create(contexts: &ContextStore, args: ContextCreateArgs) -> anyhow::Res
     let joined = join(&manager, &token, Role::Operator, applicant, None)
         .await
         .map_err(|error| match error {
-            JoinError::Dial(DialError::Unreachable { .. }) => ExitError::with(Exit::NoManager, error.to_string()),
+            JoinError::Dial(DialError::Unreachable { .. }) => {
+                ExitError::with(Exit::NoManager, error.to_string())
+            }
             // Drop the source chain, which only repeats the message.
             other => ExitError::with(Exit::Failure, other.to_string()),
         })?;
@@ -122,8 +124,7 @@ fn user_name() -> String {
     let name = ["USER", "LOGNAME", "USERNAME"]
         .iter()
         .find_map(|n| std::env::var(n).ok());
-    name
-        .filter(|n| !n.is_empty())
+    name.filter(|n| !n.is_empty())
         .unwrap_or_else(|| "operator".to_owned())
 }
 

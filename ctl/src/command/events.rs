@@ -10,18 +10,18 @@ use clap::Args;
 use serde_json::json;
 use shoal_proto::time::Timestamp;
 
-use super::log_choice::{TimeArg, parse_time};
+use super::log_filter::{TimeArg, parse_time};
 use super::warn;
-use crate::client::{WatchStart, ClusterClient, WatchItem, WatchedObject};
+use crate::client::{ClusterClient, WatchItem, WatchStart, WatchedObject};
 use crate::clock;
-use crate::exit::{ExitError, Exit};
+use crate::exit::{Exit, ExitError};
 use crate::render::escape;
+use crate::render::event_format::{self, EventRow};
 use crate::render::format::{ListFormat, ListFormatParser};
 use crate::render::output::{PipeState, write_stdout};
 use crate::render::table::local_time;
 use crate::session::Session;
-use crate::story::{self, EventRow};
-use shoal_proto::nearest::did_you_mean;
+use shoal_proto::suggest::did_you_mean;
 
 /// Help text shown after the options.
 pub const HELP: &str = "Filters: type (node, service, task, stack, secret, config, network, volume, cluster), name, service, node,\n\
@@ -106,7 +106,11 @@ pub(crate) async fn run(session: &Session, args: EventsArgs) -> anyhow::Result<E
     }
 }
 
-async fn follow(cluster: &mut ClusterClient, mut from: WatchStart, printer: &mut EventPrinter) -> anyhow::Result<Exit> {
+async fn follow(
+    cluster: &mut ClusterClient,
+    mut from: WatchStart,
+    printer: &mut EventPrinter,
+) -> anyhow::Result<Exit> {
     loop {
         let mut events = cluster.events(from).await?;
         // If the connection is lost, an incomplete transaction is dropped and read again from the next
@@ -131,8 +135,10 @@ async fn follow(cluster: &mut ClusterClient, mut from: WatchStart, printer: &mut
                     message,
                 } => {
                     let kind = if kind == "service" { "service" } else { "cluster" };
-                    if printer.print_rows(index, vec![story::new_event((kind, &name), at, &event, message)])?
-                        == EventFlow::Stop
+                    if printer.print_rows(
+                        index,
+                        vec![event_format::new_event((kind, &name), at, &event, message)],
+                    )? == EventFlow::Stop
                     {
                         return Ok(Exit::Success);
                     }
@@ -184,7 +190,9 @@ impl EventPrinter {
                 WatchedObject::Service(service) => {
                     drop(self.services.insert(service.id.to_string(), service.name.clone()))
                 }
-                WatchedObject::Node(node) => drop(self.nodes.insert(node.id.to_string(), node.name().into_owned())),
+                WatchedObject::Node(node) => {
+                    drop(self.nodes.insert(node.id.to_string(), node.name().into_owned()))
+                }
                 _ => {}
             }
         }
@@ -214,7 +222,7 @@ impl EventPrinter {
             self.last_at = batch.at.unwrap_or(self.last_at);
             self.cache_names(before.iter().chain(&after));
             self.fill_in_names(after.as_mut());
-            let rows = story::events_for_change(before.as_ref(), after.as_ref());
+            let rows = event_format::events_for_change(before.as_ref(), after.as_ref());
             if self.print_rows(batch.index, rows)? == EventFlow::Stop {
                 return Ok(EventFlow::Stop);
             }
@@ -294,7 +302,10 @@ fn parse_filters(filters: &[String]) -> anyhow::Result<BTreeMap<String, Vec<Stri
             .ok_or_else(|| ExitError::with(Exit::Usage, format!("filter {filter:?} is not KEY=VALUE")))?;
         if !FILTER_KEYS.contains(&key) {
             let suggestion = did_you_mean(key, FILTER_KEYS.into_iter());
-            let message = format!("unknown filter {key:?}: known here are {}{suggestion}", FILTER_KEYS.join(", "));
+            let message = format!(
+                "unknown filter {key:?}: known here are {}{suggestion}",
+                FILTER_KEYS.join(", ")
+            );
             return Err(ExitError::with(Exit::Usage, message));
         }
         parsed.entry(key.to_owned()).or_default().push(value.to_owned());
@@ -342,8 +353,8 @@ fn format_time(at: Timestamp) -> String {
 mod tests {
     use super::{EventBatch, EventPrinter, parse_filters};
     use crate::client::WatchItem;
+    use crate::render::event_format::EventRow;
     use crate::render::format::ListFormat;
-    use crate::story::EventRow;
 
     #[test]
     fn emits_a_batch_only_when_its_transaction_is_complete() {

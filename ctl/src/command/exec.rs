@@ -5,17 +5,17 @@ use std::io::IsTerminal as _;
 use anyhow::Context as _;
 use clap::Args;
 use futures::{Stream, StreamExt as _};
-use shoal_proto::command::{CommandSpec, AttachMode};
 use shoal_proto::limits::CHUNK_BYTES_MAX;
+use shoal_proto::spec::command::{AttachMode, CommandSpec};
 use tokio::io::{AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::sync::mpsc;
 
-use crate::client::exec::{ExecSession, ExecResponse, ExecRequest};
-use crate::exit::{self, ExitError, Exit};
+use crate::client::exec::{ExecRequest, ExecResponse, ExecSession};
+use crate::exit::{self, Exit, ExitError};
 use crate::flags::{set_env, set_env_from_file};
 use crate::render::output;
 use crate::session::Session;
-use crate::terminal::{self, TerminalSignals, RawModeGuard};
+use crate::terminal::{self, RawModeGuard, TerminalSignals};
 
 /// Help text shown after the options.
 pub const HELP: &str = "Examples:\n  shoal exec web nginx -t               # beside the first task of a service that runs\n  shoal exec -it web.2 sh               # a shell beside its second task\n  shoal exec -i db psql -U app < fix.sql\n  shoal exec db pg_dump app > app.sql\n\nThe exit code is the command's own; 125 where it could not be run, 126 and 127 as Docker's. The command ends with its\nconnection, unless it was detached.";
@@ -140,13 +140,19 @@ async fn forward_stdin(requests: mpsc::Sender<ExecRequest>) {
     let mut stdin = tokio::io::stdin();
     let mut bytes = vec![0; CHUNK_BYTES_MAX];
     while let Ok(len @ 1..) = stdin.read(&mut bytes).await {
-        if requests.send(ExecRequest::Stdin(bytes[..len].to_vec())).await.is_err() {
+        if requests
+            .send(ExecRequest::Stdin(bytes[..len].to_vec()))
+            .await
+            .is_err()
+        {
             return;
         }
     }
 }
 
-async fn print_output(responses: impl Stream<Item = anyhow::Result<ExecResponse>> + Unpin) -> anyhow::Result<Exit> {
+async fn print_output(
+    responses: impl Stream<Item = anyhow::Result<ExecResponse>> + Unpin,
+) -> anyhow::Result<Exit> {
     copy_output(responses, tokio::io::stdout(), tokio::io::stderr()).await
 }
 
@@ -209,9 +215,17 @@ mod tests {
     async fn ignores_a_broken_pipe_but_reports_a_full_disk() {
         let run_with_error = async |kind| {
             let responses = [ExecResponse::Stdout(b"a dump".to_vec()), ExecResponse::Exited(0)].map(Ok);
-            copy_output(futures::stream::iter(responses), FailingWriter(kind), tokio::io::sink()).await
+            copy_output(
+                futures::stream::iter(responses),
+                FailingWriter(kind),
+                tokio::io::sink(),
+            )
+            .await
         };
-        assert_eq!(run_with_error(ErrorKind::BrokenPipe).await.unwrap(), Exit::Success);
+        assert_eq!(
+            run_with_error(ErrorKind::BrokenPipe).await.unwrap(),
+            Exit::Success
+        );
         let error = run_with_error(ErrorKind::StorageFull).await.unwrap_err();
         assert_eq!(
             format!("{error:#}"),

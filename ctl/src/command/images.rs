@@ -5,15 +5,15 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use clap::ValueEnum;
-use shoal_proto::constraint;
-use shoal_proto::container::PullPolicy;
-use shoal_proto::registry::registry_of;
-use shoal_proto::service::{Platform, ServiceSpec, TaskTemplate};
+use shoal_proto::object::registry::registry_of;
+use shoal_proto::object::service::{Platform, ServiceSpec, TaskTemplate};
+use shoal_proto::spec::constraint;
+use shoal_proto::spec::container::PullPolicy;
 
 use super::warn;
 use crate::client::{ClusterClient, RegistryCredential};
 use crate::compose::ConvertedStack;
-use crate::exit::{self, ExitError, Exit};
+use crate::exit::{self, Exit, ExitError};
 
 /// Timeout for listing the volumes that a deploy's images declare. A node that has just died never responds.
 const INSPECT_TIMEOUT: Duration = Duration::from_millis(1_500);
@@ -45,7 +45,10 @@ pub(super) struct ImageResolver<'a> {
 }
 
 impl<'a> ImageResolver<'a> {
-    pub(super) const fn new(cluster: &'a mut ClusterClient, credentials: &'a BTreeMap<String, RegistryCredential>) -> Self {
+    pub(super) const fn new(
+        cluster: &'a mut ClusterClient,
+        credentials: &'a BTreeMap<String, RegistryCredential>,
+    ) -> Self {
         Self {
             cluster,
             credentials,
@@ -76,8 +79,12 @@ impl<'a> ImageResolver<'a> {
             let is_default = flag.is_none() && container.pull == PullPolicy::Missing;
             match (policy, current) {
                 (ResolvePolicy::Never, None) => {}
-                (ResolvePolicy::Never, Some(current)) => set_resolved_image(service, resolved_image_of(current)),
-                (ResolvePolicy::Changed, Some(current)) => self.keep_digest(service, current, is_default).await?,
+                (ResolvePolicy::Never, Some(current)) => {
+                    set_resolved_image(service, resolved_image_of(current))
+                }
+                (ResolvePolicy::Changed, Some(current)) => {
+                    self.keep_digest(service, current, is_default).await?
+                }
                 (ResolvePolicy::Always | ResolvePolicy::Changed, _) => self.pin(service, current).await?,
             }
         }

@@ -1,18 +1,20 @@
 //! `shoal network`: create, list, inspect, diagnose and remove networks.
 
+pub mod doctor;
+
 use std::collections::BTreeMap;
 
 use clap::{Args, Subcommand};
 use serde_json::json;
-use shoal_proto::network::NetworkSpec;
+use shoal_proto::object::network::NetworkSpec;
 
-use super::network_doctor::{self, DoctorArgs};
+use self::doctor::DoctorArgs;
 use super::{InspectArgs, NamesArgs, inspect_each, warn, write_each};
 use crate::client::NetworkRow;
 use crate::exit::Exit;
 use crate::flags;
 use crate::render::inspect;
-use crate::render::output::{ListItem, ListArgs, print_list, write_stdout};
+use crate::render::output::{ListArgs, ListItem, print_list, write_stdout};
 use crate::render::table::natural_cmp;
 use crate::session::Session;
 
@@ -82,7 +84,7 @@ impl NetworkCommand {
                 })
                 .await
             }
-            Self::Doctor(args) => network_doctor::run(session, args).await,
+            Self::Doctor(args) => doctor::run(session, args).await,
             Self::Rm(NamesArgs { names }) => {
                 write_each(session, &names, async |c, name| c.remove_network(name).await).await
             }

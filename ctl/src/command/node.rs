@@ -1,15 +1,18 @@
 //! `shoal node`: list, inspect, update, promote, demote and remove nodes.
 
+mod list;
+mod rm;
+
 use std::time::Duration;
 
 use anyhow::Context as _;
 use clap::{Args, Subcommand, ValueEnum};
 use tokio::time::{Instant, sleep};
 
-use super::timed::WithTimeout;
-use super::{NamesArgs, InspectFormatArgs, for_each, inspect_each, node_rm, node_rows, simulate, task, warn};
+use super::timeout::WithTimeout;
+use super::{InspectFormatArgs, NamesArgs, for_each, inspect_each, simulate, task, warn};
 use crate::client::{ClusterClient, NodeUpdate};
-use crate::exit::{ExitError, Exit};
+use crate::exit::{Exit, ExitError};
 use crate::flags;
 use crate::render::inspect;
 use crate::render::output::{ListArgs, write_stdout};
@@ -55,8 +58,8 @@ pub enum NodeCommand {
     #[command(after_help = "Example:\n  shoal node demote h3")]
     Demote(WithTimeout<NamesArgs>),
     /// Remove one or more nodes: drain, wait for their tasks to move, demote and revoke
-    #[command(after_help = node_rm::HELP)]
-    Rm(node_rm::NodeRmArgs),
+    #[command(after_help = rm::HELP)]
+    Rm(rm::NodeRmArgs),
 }
 
 /// Arguments of `node update`.
@@ -116,7 +119,7 @@ const MANAGER: &str = "manager";
 impl NodeCommand {
     pub(crate) async fn run(self, session: &Session) -> anyhow::Result<Exit> {
         match self {
-            Self::Ls(args) => node_rows::list(session, args).await,
+            Self::Ls(args) => list::list(session, args).await,
             Self::Inspect { nodes, shown } => {
                 inspect_each(session, &nodes, &shown, async |c, node| {
                     let id = c.node(node).await?.id;
@@ -134,7 +137,7 @@ impl NodeCommand {
             Self::Ps(args) => task::node_ps(session, args).await,
             Self::Promote(timed) => timed.run(|args| set_role(session, args.names, MANAGER)).await,
             Self::Demote(timed) => timed.run(|args| set_role(session, args.names, WORKER)).await,
-            Self::Rm(args) => node_rm::run(session, args).await,
+            Self::Rm(args) => rm::run(session, args).await,
         }
     }
 }
@@ -177,8 +180,16 @@ async fn update(session: &Session, args: NodeUpdateArgs) -> anyhow::Result<Exit>
         role: role.unwrap_or_default().to_owned(),
         labels_add,
         labels_rm: args.label_rm,
-        reserved_nano_cpus: args.reserve_cpu.as_deref().map(values::parse_nano_cpus).transpose()?,
-        reserved_memory_bytes: args.reserve_memory.as_deref().map(values::parse_bytes).transpose()?,
+        reserved_nano_cpus: args
+            .reserve_cpu
+            .as_deref()
+            .map(values::parse_nano_cpus)
+            .transpose()?,
+        reserved_memory_bytes: args
+            .reserve_memory
+            .as_deref()
+            .map(values::parse_bytes)
+            .transpose()?,
     };
     if update == NodeUpdate::default() {
         return Err(ExitError::with(
@@ -249,6 +260,10 @@ async fn wait_for_role_change(
     if warnings.is_empty() || poll_for_role(cluster, node, role).await? {
         return Ok(());
     }
-    let message = format!("node {node} is not {} yet: {}", describe_role_change(role), warnings.join("; "));
+    let message = format!(
+        "node {node} is not {} yet: {}",
+        describe_role_change(role),
+        warnings.join("; ")
+    );
     Err(ExitError::with(Exit::TimedOut, message))
 }

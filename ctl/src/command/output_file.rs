@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 
-use crate::exit::{ExitError, Exit};
+use crate::exit::{Exit, ExitError};
 
 /// A file, pipe or device. Dropping it without [`OutputFile::commit`] leaves an existing file unchanged.
 pub(super) struct OutputFile {

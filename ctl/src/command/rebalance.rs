@@ -9,7 +9,7 @@ use super::simulate::{outcomes_json, table};
 use super::warn;
 use crate::client::simulate::TaskOutcome;
 use crate::client::{ClusterClient, TaskRow};
-use crate::exit::{ExitError, Exit};
+use crate::exit::{Exit, ExitError};
 use crate::render::output::{Format, write_stdout};
 use crate::session::Session;
 use crate::wait::{self, Goal, WaitArgs};
@@ -36,7 +36,10 @@ async fn rebalance(session: &Session, args: RebalanceArgs) -> anyhow::Result<Exi
     let mut cluster = session.cluster().await?;
     let (moves, more) = cluster.rebalance(args.dry_run).await?;
     match args.wait.format {
-        Format::Json => write_stdout(&format!("{}\n", json!({"Type": "moves", "Tasks": outcomes_json(&moves)}))),
+        Format::Json => write_stdout(&format!(
+            "{}\n",
+            json!({"Type": "moves", "Tasks": outcomes_json(&moves)})
+        )),
         Format::Table => write_stdout(&text(&moves, args.dry_run)),
     };
     if more {
@@ -80,7 +83,11 @@ fn unmoved<'m>(tasks: &[TaskRow], moves: &'m [TaskOutcome]) -> Vec<&'m str> {
             old && row.task.plan.desired.wants_to_run()
         })
     };
-    moves.iter().filter(still_runs).map(|task_move| task_move.name.as_str()).collect()
+    moves
+        .iter()
+        .filter(still_runs)
+        .map(|task_move| task_move.name.as_str())
+        .collect()
 }
 
 fn text(moves: &[TaskOutcome], dry_run: bool) -> String {
@@ -107,7 +114,10 @@ mod tests {
             ..TaskOutcome::default()
         };
         let output = text(std::slice::from_ref(&task_move), true);
-        assert!(output.starts_with("TASK    FROM   TO\nweb.3   h1     h3"), "{output}");
+        assert!(
+            output.starts_with("TASK    FROM   TO\nweb.3   h1     h3"),
+            "{output}"
+        );
         assert!(output.ends_with("\n1 task would move.\n"), "{output}");
         assert!(text(&[task_move.clone(), task_move], false).ends_with("\n2 tasks to move.\n"));
         assert_eq!(text(&[], false), "No task would be better off elsewhere.\n");

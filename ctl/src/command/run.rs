@@ -6,22 +6,26 @@
 use anyhow::Context as _;
 use clap::Args;
 use futures::StreamExt as _;
-use shoal_proto::hook::Hooks;
-use shoal_proto::job::JobState;
-use shoal_proto::service::{SchedulingMode, RestartCondition, ServiceSettings, ServiceSpec, TaskTemplate};
-use shoal_proto::task::TaskState;
+use shoal_proto::object::job::JobState;
+use shoal_proto::object::service::{
+    RestartCondition, SchedulingMode, ServiceSettings, ServiceSpec, TaskTemplate,
+};
+use shoal_proto::object::task::TaskState;
+use shoal_proto::spec::hook::Hooks;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use super::service_revise::{CreateFlags, ImageArgs, replace_network_ids_with_names, prepare_image, usage_error};
-use super::{timed, warn};
+use super::service::update::{
+    CreateFlags, ImageArgs, prepare_image, replace_network_ids_with_names, usage_error,
+};
+use super::{timeout, warn};
 use crate::client::{ChangeWatcher, ClusterClient, LogLine, LogOptions, TaskRow};
 use crate::clock::request_id;
-use crate::exit::{self, ExitError, Exit};
+use crate::exit::{self, Exit, ExitError};
 use crate::flags::{self, FlagScope};
 use crate::image;
-use crate::progress::note;
 use crate::render::output::{PipeState, write_raw};
 use crate::session::Session;
+use crate::wait::progress::note;
 
 /// Help text shown after the options.
 pub const HELP: &str = "Examples:\n  shoal run alpine:3.20 uname -a\n  shoal run --network shop_db -e PGHOST=db postgres:16 psql -c 'reindex database shop'\n  shoal run --service shop_web ./manage.py migrate\n\nThe exit code is the command's own; 125 where it could not be run. What it prints is read from its task's log, which is\nbounded: for a dump, or other large or binary output, use `shoal exec`.";
@@ -80,7 +84,7 @@ async fn run_job(session: &Session, args: RunArgs) -> anyhow::Result<Exit> {
     let created = cluster.create_service(&spec, credential).await?;
     warn(&created.warnings);
     let result = tokio::select! {
-        result = timed::with_timeout(args.timeout, follow(&mut cluster, &created.id)) => result,
+        result = timeout::with_timeout(args.timeout, follow(&mut cluster, &created.id)) => result,
         () = interruption.recv() => Ok(Exit::Interrupted),
     };
     if args.keep {
@@ -118,7 +122,11 @@ fn job_from_image(args: Vec<String>) -> anyhow::Result<ServiceSpec> {
 }
 
 /// Builds a job spec from the task template of an existing service.
-async fn job_from_service(cluster: &mut ClusterClient, service: &str, command: Vec<String>) -> anyhow::Result<ServiceSpec> {
+async fn job_from_service(
+    cluster: &mut ClusterClient,
+    service: &str,
+    command: Vec<String>,
+) -> anyhow::Result<ServiceSpec> {
     let detail = cluster.service(service).await?;
     let mut template = TaskTemplate::clone(&detail.revision.template);
     replace_network_ids_with_names(cluster, &mut template).await?;
@@ -285,8 +293,8 @@ mod tests {
     use std::time::Duration;
 
     use rustix::process::{Signal, getpid, kill_process};
-    use shoal_proto::hook::Hook;
-    use shoal_proto::service::TaskTemplate;
+    use shoal_proto::object::service::TaskTemplate;
+    use shoal_proto::spec::hook::Hook;
 
     use super::{InterruptListener, strip_service_settings};
 

@@ -1,11 +1,13 @@
 //! `shoal service`: the subcommand definitions, and the `scale` and `rm` commands.
 
+pub mod list;
+pub mod logs;
+pub mod update;
+
 use clap::{Args, Subcommand};
 
-use super::{
-    InspectFormatArgs, attach, for_each, inspect_each, service_logs, service_revise, service_rows, task, warn,
-};
-use crate::exit::{ExitError, Exit};
+use super::{InspectFormatArgs, attach, for_each, inspect_each, task, warn};
+use crate::exit::{Exit, ExitError};
 use crate::render::inspect;
 use crate::render::output::ListArgs;
 use crate::session::Session;
@@ -18,7 +20,7 @@ pub enum ServiceCommand {
     #[command(
         after_help = "Example:\n  shoal service create --name web --replicas 3 -p 8000:8000 nginx:1.27"
     )]
-    Create(Box<service_revise::ServiceCreateArgs>),
+    Create(Box<update::ServiceCreateArgs>),
     /// List services
     #[command(visible_alias = "list", after_help = "Filters: id, name, label, mode, stack")]
     Ls(ListArgs),
@@ -45,10 +47,10 @@ pub enum ServiceCommand {
         after_help = "Examples:\n  shoal service update --image nginx:1.28 --update-parallelism 2 web\n  \
                       shoal service update --pause web"
     )]
-    Update(Box<service_revise::ServiceUpdateArgs>),
+    Update(Box<update::ServiceUpdateArgs>),
     /// Roll a service back to an earlier revision
     #[command(after_help = "Example:\n  shoal service rollback --to 3 web")]
-    Rollback(service_revise::ServiceRollbackArgs),
+    Rollback(update::ServiceRollbackArgs),
     /// Wait for the latest change to one or more services, and exit with its exit code
     #[command(
         after_help = "Example:\n  shoal service update --detach --image nginx:1.28 web\n  shoal service wait web"
@@ -58,13 +60,13 @@ pub enum ServiceCommand {
     #[command(
         after_help = "Examples:\n  shoal service logs -f --tail 20 web\n  shoal service logs --since 10m --grep error web.2"
     )]
-    Logs(service_logs::ServiceLogsArgs),
+    Logs(logs::ServiceLogsArgs),
     /// Remove one or more services
     #[command(visible_alias = "remove", after_help = "Example:\n  shoal service rm web api")]
     Rm(ServiceRmArgs),
     /// List the revisions of a service
     #[command(after_help = "Example:\n  shoal service history web")]
-    History(service_rows::ServiceHistoryArgs),
+    History(list::ServiceHistoryArgs),
 }
 
 /// Arguments of `service scale`.
@@ -90,8 +92,8 @@ pub struct ServiceRmArgs {
 impl ServiceCommand {
     pub(crate) async fn run(self, session: &Session) -> anyhow::Result<Exit> {
         match self {
-            Self::Create(args) => service_revise::create(session, *args).await,
-            Self::Ls(args) => service_rows::list(session, args).await,
+            Self::Create(args) => update::create(session, *args).await,
+            Self::Ls(args) => list::list(session, args).await,
             Self::Ps(args) => task::service_ps(session, args).await,
             Self::Inspect { services, shown } => {
                 inspect_each(session, &services, &shown, async |c, s| {
@@ -100,12 +102,12 @@ impl ServiceCommand {
                 .await
             }
             Self::Scale(args) => args.wait.run(scale(session, args)).await,
-            Self::Update(args) => service_revise::update(session, *args).await,
-            Self::Rollback(args) => service_revise::rollback(session, args).await,
+            Self::Update(args) => update::update(session, *args).await,
+            Self::Rollback(args) => update::rollback(session, args).await,
             Self::Wait(args) => attach::services(session, args).await,
-            Self::Logs(args) => service_logs::run(session, args).await,
+            Self::Logs(args) => logs::run(session, args).await,
             Self::Rm(args) => args.wait.run(remove(session, args)).await,
-            Self::History(args) => service_rows::history(session, args).await,
+            Self::History(args) => list::history(session, args).await,
         }
     }
 }
@@ -132,7 +134,8 @@ async fn scale(session: &Session, args: ScaleArgs) -> anyhow::Result<Exit> {
     let response = cluster.scale(&scales).await?;
     warn(&response.warnings);
     for (service, replicas) in &scales {
-        args.wait.print_accepted(&format!("{service} scaled to {replicas}\n"));
+        args.wait
+            .print_accepted(&format!("{service} scaled to {replicas}\n"));
     }
     wait::services(&mut cluster, ids, Goal::Settled, args.wait).await
 }

@@ -4,8 +4,8 @@
 use clap::Args;
 use serde_json::{Value, json};
 
-use crate::client::simulate::{TaskOutcome, Simulation};
-use crate::exit::{ExitError, Exit};
+use crate::client::simulate::{Simulation, TaskOutcome};
+use crate::exit::{Exit, ExitError};
 use crate::render::output::{Format, FormatArgs, write_stdout};
 use crate::render::table::Table;
 use crate::session::Session;
@@ -61,7 +61,12 @@ pub(super) fn table(outcomes: &[TaskOutcome]) -> String {
     let columns = if has_reasons { 4 } else { 3 };
     let mut table = Table::new(&["TASK", "FROM", "TO", "WHY"][..columns]);
     for outcome in outcomes {
-        let cells = [&outcome.name, &outcome.from, &destination(outcome), &outcome.reason];
+        let cells = [
+            &outcome.name,
+            &outcome.from,
+            &destination(outcome),
+            &outcome.reason,
+        ];
         table.row(cells[..columns].iter().map(|cell| (*cell).clone()).collect());
     }
     if outcomes.is_empty() {
@@ -79,7 +84,11 @@ fn destination(outcome: &TaskOutcome) -> String {
 }
 
 fn summary(simulation: &Simulation) -> String {
-    let moves = simulation.tasks.iter().filter(|outcome| outcome.result == "moves").count();
+    let moves = simulation
+        .tasks
+        .iter()
+        .filter(|outcome| outcome.result == "moves")
+        .count();
     let plural = |number: u64| if number == 1 { "task" } else { "tasks" };
     let moved = format!("{moves} {} would move", plural(moves as u64));
     let time = match simulation.duration_ms {
@@ -120,8 +129,8 @@ fn to_json(simulation: &Simulation) -> Value {
 
 #[cfg(test)]
 mod tests {
-    use super::{to_json, text};
-    use crate::client::simulate::{TaskOutcome, Simulation};
+    use super::{text, to_json};
+    use crate::client::simulate::{Simulation, TaskOutcome};
 
     fn outcome(name: &str, end: &str, to: &str, reason: &str) -> TaskOutcome {
         TaskOutcome {

@@ -1,18 +1,31 @@
 //! `shoal stack`: the subcommand definitions, and the `ls` and `services` commands.
 
+mod build;
+pub mod config;
+pub mod deploy;
+pub mod diff;
+pub mod files;
+pub mod history;
+pub(super) mod outcome;
+pub mod pull;
+pub mod restart;
+pub mod rm;
+pub mod select;
+mod ship;
+mod unset;
+mod volumes;
+
 use clap::{Args, Subcommand};
 use serde_json::json;
 
-use super::service_rows::print_services;
-use super::timed::WithTimeout;
-use super::{
-    attach, service_logs, stack_config, stack_deploy, stack_diff, stack_files, stack_history, stack_outcome,
-    stack_pull, stack_restart, stack_rm, task,
-};
-use crate::client::{StackRunState, StackRow};
+use super::service::list::print_services;
+use super::service::logs;
+use super::timeout::WithTimeout;
+use super::{attach, task};
+use crate::client::{StackRow, StackRunState};
 use crate::exit::Exit;
 use crate::render::inspect;
-use crate::render::output::{ListItem, ListArgs, print_list};
+use crate::render::output::{ListArgs, ListItem, print_list};
 use crate::render::table::natural_cmp;
 use crate::session::Session;
 
@@ -24,7 +37,7 @@ pub enum StackCommand {
         visible_alias = "up",
         after_help = "Example:\n  shoal stack deploy -c compose.yaml shop"
     )]
-    Deploy(Box<stack_deploy::StackDeployArgs>),
+    Deploy(Box<deploy::StackDeployArgs>),
     /// Wait for the latest deploy of a stack, and exit with its exit code
     #[command(
         after_help = "Example:\n  shoal stack deploy --detach -c compose.yaml shop\n  shoal stack wait shop"
@@ -32,12 +45,12 @@ pub enum StackCommand {
     Wait(attach::StackWaitArgs),
     /// Validate Compose files offline
     #[command(after_help = "Example:\n  shoal stack check -c compose.yaml --strict")]
-    Check(stack_files::StackCheckArgs),
+    Check(files::StackCheckArgs),
     /// Print the merged and interpolated Compose files, offline
     #[command(
         after_help = "Examples:\n  shoal stack config -c compose.yaml -c compose.prod.yaml\n  shoal stack config --lock-image-digests > images.yaml"
     )]
-    Config(stack_config::StackConfigArgs),
+    Config(config::StackConfigArgs),
     /// List stacks
     #[command(visible_alias = "list", after_help = "Filters: id, name")]
     Ls(ListArgs),
@@ -49,41 +62,41 @@ pub enum StackCommand {
     Services(StackServicesArgs),
     /// List the revisions of a stack
     #[command(after_help = "Example:\n  shoal stack history shop")]
-    History(stack_history::StackHistoryArgs),
+    History(history::StackHistoryArgs),
     /// Display detailed information on a revision of a stack
     #[command(after_help = "Example:\n  shoal stack inspect --revision 3 shop")]
-    Inspect(stack_history::StackInspectArgs),
+    Inspect(history::StackInspectArgs),
     /// Show the differences between two revisions, or between a file and the running stack
     #[command(
         after_help = "Examples:\n  shoal stack diff shop 3 5\n  shoal stack diff --exit-code -c compose.yaml shop"
     )]
-    Diff(Box<stack_diff::StackDiffArgs>),
+    Diff(Box<diff::StackDiffArgs>),
     /// Roll a stack back to an earlier revision and wait for the result
     #[command(after_help = "Example:\n  shoal stack rollback --to 3 shop")]
-    Rollback(stack_history::StackRollbackArgs),
+    Rollback(history::StackRollbackArgs),
     /// Fetch the logs of a stack's tasks, in time order
     #[command(after_help = "Example:\n  shoal stack logs -f --tail 20 shop web api")]
-    Logs(service_logs::StackLogsArgs),
+    Logs(logs::StackLogsArgs),
     /// Replace the tasks of a stack with a rolling update
     #[command(after_help = "Example:\n  shoal stack restart shop web")]
-    Restart(stack_restart::StackRestartArgs),
+    Restart(restart::StackRestartArgs),
     /// Stop the replicas of a stack; keeps its settings, networks, volumes and replica counts
     #[command(after_help = "Examples:\n  shoal stack stop shop\n  shoal stack stop shop worker")]
-    Stop(stack_restart::StackStopArgs),
+    Stop(restart::StackStopArgs),
     /// Start a stopped stack with its previous replica counts
     #[command(after_help = "Example:\n  shoal stack start shop")]
-    Start(stack_restart::StackStopArgs),
+    Start(restart::StackStopArgs),
     /// Pull a stack's images on every node that could run it, ahead of a deploy
     #[command(
         after_help = "Examples:\n  shoal stack pull -c compose.yaml shop   # what the file would run\n  shoal stack pull shop                   # what runs, for nodes that came since"
     )]
-    Pull(Box<WithTimeout<stack_pull::StackPullArgs>>),
+    Pull(Box<WithTimeout<pull::StackPullArgs>>),
     /// Remove one or more stacks with their services, networks, secrets and configs; keeps volumes
     #[command(
         visible_aliases = ["remove", "down"],
         after_help = "Examples:\n  shoal stack rm shop\n  shoal stack rm --volumes shop    # with its data"
     )]
-    Rm(stack_rm::StackRmArgs),
+    Rm(rm::StackRmArgs),
 }
 
 /// Arguments of `stack services`.
@@ -98,23 +111,23 @@ pub struct StackServicesArgs {
 impl StackCommand {
     pub(crate) async fn run(self, session: &Session) -> anyhow::Result<Exit> {
         match self {
-            Self::Deploy(args) => stack_deploy::run(session, *args).await,
-            Self::Check(args) => stack_files::check(&args),
-            Self::Config(args) => stack_config::run(session, args).await,
+            Self::Deploy(args) => deploy::run(session, *args).await,
+            Self::Check(args) => files::check(&args),
+            Self::Config(args) => config::run(session, args).await,
             Self::Ls(args) => list(session, args).await,
             Self::Ps(args) => task::stack_ps(session, args).await,
             Self::Services(args) => services(session, args).await,
-            Self::History(args) => stack_history::history(session, args).await,
-            Self::Inspect(args) => stack_history::inspect(session, args).await,
-            Self::Diff(args) => stack_diff::run(session, *args).await,
-            Self::Rollback(args) => stack_history::rollback(session, args).await,
-            Self::Logs(args) => service_logs::stack(session, args).await,
-            Self::Restart(args) => stack_restart::run(session, args).await,
-            Self::Stop(args) => stack_restart::stop_or_start(session, args, StackRunState::Stopped).await,
-            Self::Start(args) => stack_restart::stop_or_start(session, args, StackRunState::Started).await,
-            Self::Pull(timed) => timed.run(|args| stack_pull::run(session, args)).await,
+            Self::History(args) => history::history(session, args).await,
+            Self::Inspect(args) => history::inspect(session, args).await,
+            Self::Diff(args) => diff::run(session, *args).await,
+            Self::Rollback(args) => history::rollback(session, args).await,
+            Self::Logs(args) => logs::stack(session, args).await,
+            Self::Restart(args) => restart::run(session, args).await,
+            Self::Stop(args) => restart::stop_or_start(session, args, StackRunState::Stopped).await,
+            Self::Start(args) => restart::stop_or_start(session, args, StackRunState::Started).await,
+            Self::Pull(timed) => timed.run(|args| pull::run(session, args)).await,
             Self::Wait(args) => attach::stack(session, args).await,
-            Self::Rm(args) => stack_rm::run(session, args).await,
+            Self::Rm(args) => rm::run(session, args).await,
         }
     }
 }
@@ -124,7 +137,7 @@ async fn list(session: &Session, args: ListArgs) -> anyhow::Result<Exit> {
     rows.sort_by(|a, b| natural_cmp(&a.stack.name, &b.stack.name));
     let latest = |row: &StackRow| {
         let latest = row.stack.revisions.last();
-        latest.map_or_else(String::new, |latest| stack_outcome::status_label(&row.stack, latest))
+        latest.map_or_else(String::new, |latest| outcome::status_label(&row.stack, latest))
     };
     let item = |row: &StackRow| ListItem {
         id: row.stack.id.to_string(),

@@ -4,17 +4,17 @@ use std::cmp::Ordering;
 
 use clap::Args;
 use serde_json::{Value, json};
-use shoal_proto::service::SlotKey;
-use shoal_proto::task::TaskState;
+use shoal_proto::object::service::SlotKey;
+use shoal_proto::object::task::TaskState;
 
 use crate::client::TaskRow;
 use crate::exit::Exit;
-use crate::progress::note;
 use crate::render::format::ListFormat;
-use crate::render::output::{ListItem, ListArgs, print_list};
-use crate::render::table::{truncate, natural_cmp, time_ago};
+use crate::render::output::{ListArgs, ListItem, print_list};
+use crate::render::table::{natural_cmp, time_ago, truncate};
 use crate::render::{inspect, ports};
 use crate::session::Session;
+use crate::wait::progress::note;
 
 /// Help text that lists the `--filter` keys for tasks.
 pub(crate) const FILTERS_HELP: &str =
@@ -84,7 +84,13 @@ pub(crate) async fn node_ps(session: &Session, args: NodePsArgs) -> anyhow::Resu
 pub(crate) async fn stack_ps(session: &Session, args: StackPsArgs) -> anyhow::Result<Exit> {
     // Fail if the stack does not exist. Otherwise a typo would print an empty list and look like an outage.
     session.cluster().await?.stack(&args.stack).await?;
-    print_tasks(session, args.list, name_filters("stack", &[args.stack]), args.no_trunc).await
+    print_tasks(
+        session,
+        args.list,
+        name_filters("stack", &[args.stack]),
+        args.no_trunc,
+    )
+    .await
 }
 
 fn name_filters(key: &str, names: &[String]) -> Vec<String> {
@@ -111,7 +117,11 @@ async fn print_tasks(
         };
         (row.service, (number, node, row.task.plan.slot), item)
     };
-    let mut rows = session.cluster().await?.map_tasks(list.filters, to_sortable_row).await?;
+    let mut rows = session
+        .cluster()
+        .await?
+        .map_tasks(list.filters, to_sortable_row)
+        .await?;
     // Sort by service and slot, with the newest task of a slot first. Task ids are ordered by creation time.
     rows.sort_unstable_by(|(service, slot, item), (other_service, other_slot, other)| {
         let by_service = if service == other_service {
@@ -147,7 +157,11 @@ async fn print_tasks(
 fn cells(row: &TaskRow, no_trunc: bool) -> Vec<String> {
     let task = &row.task;
     let truncate = |text: &str, max: usize| {
-        if no_trunc { text.to_owned() } else { truncate(text, max) }
+        if no_trunc {
+            text.to_owned()
+        } else {
+            truncate(text, max)
+        }
     };
     let state = match row.progress.as_str() {
         "" => task.status.state.to_string(),
@@ -206,7 +220,9 @@ fn error_text(row: &TaskRow) -> String {
         error
     };
     let unacked_message = unacked_message(&row.unacked_nodes);
-    let messages = [error, unacked_message].into_iter().filter(|messages| !messages.is_empty());
+    let messages = [error, unacked_message]
+        .into_iter()
+        .filter(|messages| !messages.is_empty());
     messages.collect::<Vec<_>>().join("; ")
 }
 

@@ -12,11 +12,11 @@ use serde_json::{Value, json};
 
 use super::warn;
 use crate::client::ClusterClient;
-use crate::client::usage::{UsageSnapshot, TaskUsage};
+use crate::client::usage::{TaskUsage, UsageSnapshot};
 use crate::exit::Exit;
 use crate::render::format::{ListFormat, ListFormatParser};
-use crate::render::output::{PipeState, ListItem, PrintArgs, print_list, write_stdout};
-use crate::render::table::{Table, truncate, natural_cmp};
+use crate::render::output::{ListItem, PipeState, PrintArgs, print_list, write_stdout};
+use crate::render::table::{Table, natural_cmp, truncate};
 use crate::session::Session;
 use crate::values::format_bytes;
 
@@ -89,7 +89,11 @@ pub(crate) async fn run(session: &Session, args: TopArgs) -> anyhow::Result<Exit
     Ok(Exit::Success)
 }
 
-async fn run_live(cluster: &mut ClusterClient, targets: &[String], mut before: UsageSnapshot) -> anyhow::Result<Exit> {
+async fn run_live(
+    cluster: &mut ClusterClient,
+    targets: &[String],
+    mut before: UsageSnapshot,
+) -> anyhow::Result<Exit> {
     let terminal = console::Term::stdout();
     let mut drawn = 0;
     loop {
@@ -98,7 +102,9 @@ async fn run_live(cluster: &mut ClusterClient, targets: &[String], mut before: U
         let lines = screen_lines(&before, &now, height.into(), width.into());
         // If clearing fails, the new table is printed below the old one.
         terminal.clear_last_lines(drawn).ok();
-        if write_stdout(&lines.iter().map(|line| format!("{line}\n")).collect::<String>()) == PipeState::Closed {
+        if write_stdout(&lines.iter().map(|line| format!("{line}\n")).collect::<String>())
+            == PipeState::Closed
+        {
             return Ok(Exit::Success);
         }
         drawn = lines.len();
@@ -130,7 +136,8 @@ fn screen_lines(before: &UsageSnapshot, now: &UsageSnapshot, height: usize, widt
 /// Computes one row per task, sorted by descending CPU usage. A task without a previous sample has rates of
 /// zero.
 fn rows(before: &UsageSnapshot, now: &UsageSnapshot) -> Vec<UsageRow> {
-    let previous_by_task: BTreeMap<&str, &TaskUsage> = before.tasks.iter().map(|one| (one.task.as_str(), one)).collect();
+    let previous_by_task: BTreeMap<&str, &TaskUsage> =
+        before.tasks.iter().map(|one| (one.task.as_str(), one)).collect();
     let mut rows: Vec<UsageRow> = now
         .tasks
         .iter()
@@ -208,7 +215,7 @@ mod tests {
     use shoal_proto::usage::Usage;
 
     use super::{TopArgs, data, rows, screen_lines, table};
-    use crate::client::usage::{UsageSnapshot, TaskUsage};
+    use crate::client::usage::{TaskUsage, UsageSnapshot};
     use crate::render::format::ListFormat;
 
     #[derive(Parser)]

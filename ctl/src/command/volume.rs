@@ -1,18 +1,21 @@
 //! `shoal volume`: the subcommand definitions, and the implementation of `ls`, `inspect` and `rm`.
 
+pub mod backup;
+mod relocate;
+
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
-use shoal_proto::volume::{RelocationState, Volume};
+use shoal_proto::object::volume::{RelocationState, Volume};
 
-use super::timed::WithTimeout;
-use super::volume_copy::{self, BackupArgs, RestoreArgs};
-use super::volume_move::{self, MoveArgs};
+use self::backup::{BackupArgs, RestoreArgs};
+use self::relocate::MoveArgs;
+use super::timeout::WithTimeout;
 use super::{InspectFormatArgs, for_each, warn};
-use crate::client::volume::{VolumeSizes, VolumeRow, VolumeList};
+use crate::client::volume::{VolumeList, VolumeRow, VolumeSizes};
 use crate::confirm::ConfirmArgs;
-use crate::exit::{ExitError, Exit};
+use crate::exit::{Exit, ExitError};
 use crate::render::inspect;
-use crate::render::output::{ListItem, ListArgs, print_list, write_stdout};
+use crate::render::output::{ListArgs, ListItem, print_list, write_stdout};
 use crate::session::Session;
 use crate::values::format_bytes;
 
@@ -47,7 +50,7 @@ pub enum VolumeCommand {
     #[command(after_help = "Example:\n  shoal volume restore shop_data data.tar.gz")]
     Restore(WithTimeout<RestoreArgs>),
     /// Move local volumes to another node, with the tasks that use them
-    #[command(after_help = volume_move::HELP)]
+    #[command(after_help = relocate::HELP)]
     Move(MoveArgs),
 }
 
@@ -90,15 +93,19 @@ impl VolumeCommand {
             Self::Ls(args) => list(session, args).await,
             Self::Inspect(args) => inspect_volumes(session, &args).await,
             Self::Rm(timed) => timed.run(|args| remove(session, args)).await,
-            Self::Backup(timed) => timed.run(|args| volume_copy::backup(session, args)).await,
-            Self::Restore(timed) => timed.run(|args| volume_copy::restore(session, args)).await,
-            Self::Move(args) => volume_move::run(session, args).await,
+            Self::Backup(timed) => timed.run(|args| backup::backup(session, args)).await,
+            Self::Restore(timed) => timed.run(|args| backup::restore(session, args)).await,
+            Self::Move(args) => relocate::run(session, args).await,
         }
     }
 }
 
 async fn list(session: &Session, args: VolumeLsArgs) -> anyhow::Result<Exit> {
-    let sizes = if args.size { VolumeSizes::Compute } else { VolumeSizes::Skip };
+    let sizes = if args.size {
+        VolumeSizes::Compute
+    } else {
+        VolumeSizes::Skip
+    };
     let listing = session.cluster().await?.volumes(args.list.filters, sizes).await?;
     warn_unresponsive_nodes(&listing);
     let mut headers = vec!["VOLUME NAME", "NODE", "DRIVER", "SERVICE", "USED BY", "NOTE"];
@@ -112,7 +119,8 @@ async fn list(session: &Session, args: VolumeLsArgs) -> anyhow::Result<Exit> {
 
 /// Prints a warning for each node that did not report its volumes.
 pub(super) fn warn_unresponsive_nodes(listing: &VolumeList) {
-    let missing = |(node, reason): &(String, String)| format!("the volumes of node {node} are not known: {reason}");
+    let missing =
+        |(node, reason): &(String, String)| format!("the volumes of node {node} are not known: {reason}");
     warn(&listing.unresponsive.iter().map(missing).collect::<Vec<_>>());
 }
 
@@ -233,7 +241,7 @@ async fn remove(session: &Session, args: VolumeRmArgs) -> anyhow::Result<Exit> {
 mod tests {
     use clap::Parser;
 
-    use super::{VolumeInspectArgs, VolumeRow, to_json, note};
+    use super::{VolumeInspectArgs, VolumeRow, note, to_json};
     use crate::client::volume::EngineVolume;
 
     #[derive(Parser)]
@@ -252,7 +260,10 @@ mod tests {
             ..VolumeRow::default()
         };
         let line = TestCli::parse_from(["inspect", "-f", "{{.Mountpoint}}", "db"]);
-        assert_eq!(line.args.shown.render(vec![to_json(&row)]).unwrap(), "/var/lib/db\n");
+        assert_eq!(
+            line.args.shown.render(vec![to_json(&row)]).unwrap(),
+            "/var/lib/db\n"
+        );
     }
 
     #[test]

@@ -6,7 +6,7 @@
 use clap::{Args, ValueEnum};
 use serde_json::{Value, json};
 
-use crate::client::why::{CausalLink, Explanation, Fix, Issue, Shortfall, NodeFilterResult};
+use crate::client::why::{CausalLink, Explanation, Fix, Issue, NodeFilterResult, Shortfall};
 use crate::exit::Exit;
 use crate::render::output::{Format, FormatArgs, write_stdout};
 use crate::render::table::Table;
@@ -56,7 +56,12 @@ pub(crate) async fn run(session: &Session, args: WhyArgs) -> anyhow::Result<Exit
 }
 
 fn render_text(explanation: &Explanation) -> String {
-    let mut out = format!("{} {}: {}\n", explanation.kind, explanation.name, escape::line(&explanation.summary));
+    let mut out = format!(
+        "{} {}: {}\n",
+        explanation.kind,
+        explanation.name,
+        escape::line(&explanation.summary)
+    );
     for fact in &explanation.facts {
         out.push_str(&format!("  {}\n", escape::line(fact)));
     }
@@ -76,7 +81,11 @@ fn render_text(explanation: &Explanation) -> String {
     if !explanation.causes.is_empty() {
         out.push_str("\nHow it came to this:\n");
     }
-    for CausalLink { at: index, description: what } in &explanation.causes {
+    for CausalLink {
+        at: index,
+        description: what,
+    } in &explanation.causes
+    {
         out.push_str(&format!("  {}  {}\n", inspect::time(*index), escape::line(what)));
     }
     out
@@ -171,7 +180,7 @@ fn to_json(explanation: &Explanation) -> Value {
 mod tests {
     use shoal_proto::time::Timestamp;
 
-    use super::{to_json, render_text};
+    use super::{render_text, to_json};
     use crate::client::why::{CausalLink, Explanation, Fix, Issue, NodeFilterResult};
 
     fn explanation() -> Explanation {

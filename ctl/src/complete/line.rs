@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use clap::{Arg, ArgAction, Command};
 
 use super::Candidate;
-use super::wants::{self, ValueSource};
+use super::value_source::{self, ValueSource};
 
 /// The kind of argument that is expected at the cursor.
 enum CursorContext<'a> {
@@ -145,8 +145,9 @@ impl<'a> PartialCommandLine<'a> {
             return None;
         }
         let subcommands = self.command.get_subcommands();
-        let mut named =
-            subcommands.filter(|subcommand| subcommand.get_name() == word || subcommand.get_all_aliases().any(|a| a == word));
+        let mut named = subcommands.filter(|subcommand| {
+            subcommand.get_name() == word || subcommand.get_all_aliases().any(|a| a == word)
+        });
         named.next()
     }
 
@@ -181,8 +182,9 @@ impl<'a> PartialCommandLine<'a> {
     pub(super) fn value_source(&self) -> ValueSource {
         // Only `stack` subcommands use this value. Their first positional argument is the stack name.
         let stack = self.values.first().map(String::as_str);
-        self.arg()
-            .map_or(ValueSource::None, |arg| wants::for_arg(&self.path, arg, stack))
+        self.arg().map_or(ValueSource::None, |arg| {
+            value_source::for_arg(&self.path, arg, stack)
+        })
     }
 
     /// Returns the option prefix of the value at the cursor, such as `--context=`, or an empty string.
@@ -198,7 +200,8 @@ impl<'a> PartialCommandLine<'a> {
     /// Returns whether `name` has already been given for the repeatable positional argument.
     pub(super) fn is_given(&self, name: &str) -> bool {
         let is_positional = matches!(self.cursor, CursorContext::Argument);
-        let matches_name = |value: &String| value == name || value.split_once('=').is_some_and(|(n, _)| n == name);
+        let matches_name =
+            |value: &String| value == name || value.split_once('=').is_some_and(|(n, _)| n == name);
         let first = self.command.get_positionals().count().saturating_sub(1);
         is_positional && self.values.iter().skip(first).any(matches_name)
     }
@@ -226,11 +229,17 @@ impl<'a> PartialCommandLine<'a> {
     }
 
     fn subcommands(&self) -> impl Iterator<Item = Candidate> {
-        let visible = self.command.get_subcommands().filter(|subcommand| !subcommand.is_hide_set());
+        let visible = self
+            .command
+            .get_subcommands()
+            .filter(|subcommand| !subcommand.is_hide_set());
         let matching = visible.filter(|subcommand| subcommand.get_name().starts_with(&self.typed));
         matching.map(|subcommand| Candidate {
             word: subcommand.get_name().to_owned(),
-            description: subcommand.get_about().map(ToString::to_string).unwrap_or_default(),
+            description: subcommand
+                .get_about()
+                .map(ToString::to_string)
+                .unwrap_or_default(),
         })
     }
 

@@ -3,10 +3,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use shoal_proto::service::Platform;
+use shoal_proto::object::service::Platform;
 
 use super::finding::{Finding, Findings};
-use super::model::{Spanned, ComposeModel};
+use super::model::{ComposeModel, Spanned};
 use super::source::SourceSpan;
 
 /// Whether service images are built before the deploy.
@@ -144,5 +144,4 @@ pub fn build_order<'b>(
 }
 
 #[cfg(test)]
-#[path = "build_test.rs"]
 mod tests;

@@ -17,15 +17,15 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::LazyLock;
 
 use shoal_proto::limits::TRANSACTION_OBJECTS_MAX;
-use shoal_proto::stack::StackSpec;
-use shoal_proto::validate;
+use shoal_proto::object::stack::StackSpec;
+use shoal_proto::spec::validate;
 
 use super::finding::{Finding, Findings};
 use super::keys::{self, KeySupport};
+use super::load::normalise::child_pattern;
 use super::model::ComposeModel;
-use super::normal::child_pattern;
-use super::path::KeyPath;
-use super::tree::{Node, Value};
+use super::yaml::key_path::KeyPath;
+use super::yaml::tree::{Node, Value};
 
 pub use names::{InvalidStackName, check_stack_name};
 
@@ -77,7 +77,9 @@ fn walk(node: &Node, pattern: &str, path: KeyPath<'_>, findings: &mut Findings) 
                     // The error limit is reached, so skip the expensive search for a suggestion.
                     None if findings.is_full() => Some(Finding::error("", "unknown key").at(entry.span)),
                     None => Some(unknown::unknown_key_error(pattern, known_keys, entry, path)),
-                    Some(KeySupport::Supported | KeySupport::NoEffect(_) | KeySupport::DependsOnValue(_)) => None,
+                    Some(KeySupport::Supported | KeySupport::NoEffect(_) | KeySupport::DependsOnValue(_)) => {
+                        None
+                    }
                     Some(KeySupport::Warning(_)) if entry.value.is_null() => None,
                     Some(KeySupport::Warning(reason)) => {
                         Some(Finding::warning(path.to_string(), *reason).at(entry.span))
@@ -148,5 +150,4 @@ fn is_too_large(model: &ComposeModel, findings: &mut Findings) -> bool {
 }
 
 #[cfg(test)]
-#[path = "check_test.rs"]
 mod tests;

@@ -5,23 +5,24 @@
 //! input.
 
 mod content;
-mod parts;
+mod settings;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use shoal_proto::container::{ContainerSpec, Mount, MountKind};
-use shoal_proto::dependency::Dependency;
 use shoal_proto::digest::Digest;
-use shoal_proto::network::NetworkSpec;
-use shoal_proto::resources::ResourceSpec;
-use shoal_proto::service::{
-    NetworkTarget, TaskNetwork, Placement, RestartCondition, RestartPolicy, ServiceSettings, ServiceSpec,
+use shoal_proto::object::network::NetworkSpec;
+use shoal_proto::object::service::{
+    NetworkTarget, Placement, RestartCondition, RestartPolicy, ServiceSettings, ServiceSpec, TaskNetwork,
     TaskTemplate,
 };
-use shoal_proto::stack::{NAMESPACE_LABEL, StackSpec};
+use shoal_proto::object::stack::{NAMESPACE_LABEL, StackSpec};
+use shoal_proto::spec::container::{ContainerSpec, Mount, MountKind};
+use shoal_proto::spec::dependency::Dependency;
+use shoal_proto::spec::resources::ResourceSpec;
 
 use super::model::{
-    NetworkAttachment, ComposeModel, MountSource, Requirement, Network, NetworkMode, Ownership, Service, Volume, env_entries,
+    ComposeModel, MountSource, Network, NetworkAttachment, NetworkMode, Ownership, Requirement, Service,
+    Volume, env_entries,
 };
 
 /// The service label that records the image name as written in the Compose file.
@@ -221,11 +222,11 @@ impl Converter<'_> {
             .unwrap_or_default();
         let mut labels = self.with_stack_label(&deploy.labels);
         labels.insert(IMAGE_LABEL.to_owned(), image.clone());
-        let (ingress_ports, host_ports) = parts::ports(service);
+        let (ingress_ports, host_ports) = settings::ports(service);
         ServiceSpec {
             name: format!("{}_{key}", self.stack),
             settings: ServiceSettings {
-                mode: parts::mode(deploy),
+                mode: settings::mode(deploy),
                 labels,
                 update: deploy
                     .update
@@ -237,7 +238,10 @@ impl Converter<'_> {
                     .as_ref()
                     .map(|at| at.value.clone())
                     .unwrap_or_default(),
-                restart: deploy.restart.clone().unwrap_or_else(|| self.default_restart_policy(key)),
+                restart: deploy
+                    .restart
+                    .clone()
+                    .unwrap_or_else(|| self.default_restart_policy(key)),
                 endpoint: deploy.endpoint.as_ref().map(|at| at.value).unwrap_or_default(),
                 ingress_ports,
                 drain_ms: None,
@@ -289,7 +293,7 @@ impl Converter<'_> {
         deployed
             .map(|(key, dependency)| Dependency {
                 service: format!("{}_{key}", self.stack),
-                condition: parts::condition(dependency.value.condition),
+                condition: settings::condition(dependency.value.condition),
                 required: dependency.value.requirement == Requirement::Required,
                 restart: dependency.value.restart,
             })
@@ -297,7 +301,7 @@ impl Converter<'_> {
     }
 
     fn container(&self, service: &Service, image: String) -> ContainerSpec {
-        let (cap_add, cap_drop) = parts::capabilities(&service.cap_add, &service.cap_drop);
+        let (cap_add, cap_drop) = settings::capabilities(&service.cap_add, &service.cap_drop);
         let hosts = service
             .extra_hosts
             .iter()
@@ -424,7 +428,8 @@ impl Converter<'_> {
         let used: BTreeSet<&String> = named.collect();
         let external = used.into_iter().filter_map(|key| {
             let volume = self.model.volumes.get(key)?;
-            (volume.owner == Ownership::External).then(|| self.full_name(key, volume.name.as_ref(), volume.owner))
+            (volume.owner == Ownership::External)
+                .then(|| self.full_name(key, volume.name.as_ref(), volume.owner))
         });
         external.collect()
     }

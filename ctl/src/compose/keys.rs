@@ -26,7 +26,7 @@ pub enum KeySupport {
     DependsOnValue(&'static str),
 }
 
-use KeySupport::{DependsOnValue, Supported, NoEffect, Rejected, Warning};
+use KeySupport::{DependsOnValue, NoEffect, Rejected, Supported, Warning};
 
 const WINDOWS_ONLY: &str = "is ignored: it works on Windows only";
 const NAMESPACE_MODES: &str = "host and private are honoured; those of another service or container are refused, for it may be on \
@@ -93,7 +93,9 @@ const KEYS: &[(&str, KeySupport)] = &[
     ("services.*.blkio_config", Supported),
     (
         "services.*.build",
-        DependsOnValue("built with --build; without it ignored with a warning beside image:, refused without one"),
+        DependsOnValue(
+            "built with --build; without it ignored with a warning beside image:, refused without one",
+        ),
     ),
     ("services.*.cap_add", Supported),
     ("services.*.cap_drop", Supported),
@@ -134,7 +136,9 @@ const KEYS: &[(&str, KeySupport)] = &[
     ("services.*.depends_on.*", Supported),
     (
         "services.*.depends_on.*.condition",
-        DependsOnValue("honoured when the stack is deployed; what has a health check has started when that holds"),
+        DependsOnValue(
+            "honoured when the stack is deployed; what has a health check has started when that holds",
+        ),
     ),
     ("services.*.depends_on.*.required", Supported),
     ("services.*.depends_on.*.restart", Supported),

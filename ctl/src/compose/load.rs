@@ -5,21 +5,34 @@
 //! one tree, and then reads and validates the services in the active profiles. It also reads the files that
 //! they reference. The caller passes the process environment in `LoadOptions`.
 
+mod default_files;
+pub mod dotenv;
+pub mod extends;
+pub(super) mod file;
+pub mod include;
+pub mod interpolate;
+pub mod merge;
+pub mod normalise;
+pub(super) mod project;
+mod relocate;
+pub mod state;
+pub mod unset;
+
 use std::collections::BTreeMap;
 use std::path::{Path as FilePath, PathBuf};
 use std::rc::Rc;
 
+use self::interpolate::UnsetPolicy;
+use self::project::{Project, canonical_path};
+use self::relocate::{mapping_values, relocate};
+use self::state::{ExternalIncludes, LoadState, Variables};
+use self::unset::UnsetUse;
 use super::build::{self, ImageBuild, ImageSource};
 use super::finding::{Finding, Findings};
-use super::interpolate::UnsetPolicy;
 use super::model::ComposeModel;
-use super::project::{self, Project, canonical_path};
-use super::relocate::{mapping_values, relocate};
-use super::run::{ExternalIncludes, LoadState, Variables};
 use super::source::Sources;
-use super::tree::{Entry, Node, Value};
-use super::unset::{self, UnsetUse};
-use super::{check, convert, read, usual};
+use super::yaml::tree::{Entry, Node, Value};
+use super::{check, convert, read};
 
 /// The variable that holds the stack name. The caller may set it, and it is always defined during
 /// interpolation.
@@ -255,14 +268,18 @@ fn find_inputs(options: &LoadOptions, run: &mut LoadState<'_>) -> ProjectInputs 
     let mut env_files = select_env_files(options, &folder);
     let mut variables = project::variables(run, &options.env, &env_files);
     let files = if options.files.is_empty() {
-        let default_files = usual::files(FilePath::new(""), &variables, run.findings);
+        let default_files = default_files::files(FilePath::new(""), &variables, run.findings);
         default_files.into_iter().map(ComposeInput::File).collect()
     } else {
         options.files.clone()
     };
     let base = project_dir(options, &files);
     // Files selected by a variable may be in another directory, which has its own `.env`.
-    let is_read = |path: &PathBuf| env_files.iter().any(|read| canonical_path(read) == canonical_path(path));
+    let is_read = |path: &PathBuf| {
+        env_files
+            .iter()
+            .any(|read| canonical_path(read) == canonical_path(path))
+    };
     let mut extra_files = select_env_files(options, &base);
     extra_files.retain(|path| !is_read(path));
     variables = project::variables(run, &variables, &extra_files);
@@ -315,7 +332,7 @@ fn merge_project(options: &LoadOptions, inputs: &ProjectInputs, run: &mut LoadSt
     if inputs.files.is_empty() {
         let message = format!(
             "no file was named and none of {} is there; use -c FILE",
-            usual::DEFAULT_NAMES.join(", ")
+            default_files::DEFAULT_NAMES.join(", ")
         );
         run.findings.push(Finding::error("", message));
     }
@@ -349,7 +366,10 @@ fn reject_v1_format(tree: &Node) -> Option<Finding> {
 
 /// Returns the stack name from the options or from `COMPOSE_PROJECT_NAME`, if set.
 fn explicit_name(options: &LoadOptions, variables: &Variables) -> Option<String> {
-    let given = options.stack_name.as_ref().or_else(|| variables.get(PROJECT_NAME_VAR));
+    let given = options
+        .stack_name
+        .as_ref()
+        .or_else(|| variables.get(PROJECT_NAME_VAR));
     given.filter(|name| !name.is_empty()).cloned()
 }
 
@@ -387,5 +407,4 @@ fn name_from_dir(base: &FilePath) -> String {
 }
 
 #[cfg(test)]
-#[path = "load_test.rs"]
 mod tests;

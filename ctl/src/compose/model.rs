@@ -7,15 +7,15 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use shoal_proto::container::{Device, HealthCheck, LogDriver, PullPolicy, BindRecursion, Ulimit};
-use shoal_proto::content::ContentForm;
-use shoal_proto::engine::EngineOptions;
-use shoal_proto::generic::ResourceRequests;
-use shoal_proto::hook::Hooks;
-use shoal_proto::resources::Resources;
-use shoal_proto::service::{EndpointMode, Platform, RoutingPreference, Protocol, RestartPolicy};
-use shoal_proto::stack::StackFailureAction;
-use shoal_proto::update::UpdatePolicy;
+use shoal_proto::object::content::ContentForm;
+use shoal_proto::object::service::{EndpointMode, Platform, Protocol, RestartPolicy, RoutingPreference};
+use shoal_proto::object::stack::StackFailureAction;
+use shoal_proto::object::update::UpdatePolicy;
+use shoal_proto::spec::container::{BindRecursion, Device, HealthCheck, LogDriver, PullPolicy, Ulimit};
+use shoal_proto::spec::engine::EngineOptions;
+use shoal_proto::spec::generic::ResourceRequests;
+use shoal_proto::spec::hook::Hooks;
+use shoal_proto::spec::resources::Resources;
 
 use super::source::SourceSpan;
 
@@ -116,7 +116,7 @@ pub struct Service {
     /// Extra `/etc/hosts` entries, as `(name, address)` pairs.
     pub extra_hosts: Vec<(String, String)>,
     /// Resolver settings from `dns:`, `dns_search:` and `dns_opt:`.
-    pub dns: shoal_proto::container::DnsConfig,
+    pub dns: shoal_proto::spec::container::DnsConfig,
     /// Linux capabilities to add.
     pub cap_add: Vec<String>,
     /// Linux capabilities to drop.

@@ -62,7 +62,11 @@ impl Sources {
     }
 
     fn push(&mut self, name: String, text: String, redaction: Redaction) -> FileId {
-        self.files.push(Source { name, text, redaction });
+        self.files.push(Source {
+            name,
+            text,
+            redaction,
+        });
         FileId(self.files.len() - 1)
     }
 

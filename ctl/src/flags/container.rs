@@ -1,10 +1,10 @@
 //! Flags for the container's process, environment and privileges.
 
 use anyhow::{Context as _, anyhow, bail};
-use shoal_proto::container::{ContainerSpec, Ulimit};
-use shoal_proto::service::ServiceSpec;
+use shoal_proto::object::service::ServiceSpec;
+use shoal_proto::spec::container::{ContainerSpec, Ulimit};
 
-use super::FlagAction::{Unsupported, Set, Switch as Toggle};
+use super::FlagAction::{Set, Switch as Toggle, Unsupported};
 use super::FlagScope::{Both, Create, Update};
 use super::{Flag, Switch, parse_key_value, remove_from};
 use crate::values;

@@ -1,8 +1,8 @@
 //! Flags for the health check and the log driver.
 
 use anyhow::{Context as _, bail};
-use shoal_proto::container::{HealthCheck, LogDriver};
-use shoal_proto::service::ServiceSpec;
+use shoal_proto::object::service::ServiceSpec;
+use shoal_proto::spec::container::{HealthCheck, LogDriver};
 
 use super::FlagAction::{Set, Switch as Toggle};
 use super::FlagScope::Both;

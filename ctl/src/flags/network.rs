@@ -4,15 +4,15 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use anyhow::{Context as _, anyhow, bail};
-use shoal_proto::service::{
-    EndpointMode, HostPort, IngressPort, NetworkTarget, TaskNetwork, RoutingPreference, Protocol, ServiceSpec,
+use shoal_proto::object::service::{
+    EndpointMode, HostPort, IngressPort, NetworkTarget, Protocol, RoutingPreference, ServiceSpec, TaskNetwork,
 };
 
 use super::FlagAction::Set;
 use super::FlagScope::{Both, Create, Update};
 use super::csv::CsvFields;
 use super::{Flag, parse_key_value, remove_from};
-use crate::compose::short;
+use crate::compose::short_syntax;
 
 const NETWORK_HELP: &str = "Put the tasks on a network";
 const PUBLISH_HELP: &str = "Publish a port: [[ADDRESS:]PUBLISHED:]PORT[/PROTOCOL], or published=,target=,protocol=,mode=ingress|host,\
@@ -98,7 +98,13 @@ static NETWORKING: &[Flag] = &[
 ];
 
 static DNS: &[Flag] = &[
-    Flag::new("dns", Create, "10.0.0.2", "Ask this resolver", Set(nameserver_add)),
+    Flag::new(
+        "dns",
+        Create,
+        "10.0.0.2",
+        "Ask this resolver",
+        Set(nameserver_add),
+    ),
     Flag::new(
         "dns-rm",
         Update,
@@ -298,7 +304,7 @@ fn publish_add(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<()> {
         };
         return publish(spec, (&published, &target), &options);
     }
-    let short = short::port(text);
+    let short = short_syntax::port(text);
     let options = PublishOptions {
         protocol: protocol(&short.protocol)?,
         mode: "ingress",
@@ -328,7 +334,11 @@ fn address(text: &str) -> anyhow::Result<Option<IpAddr>> {
     Ok(Some(address))
 }
 
-fn publish(spec: &mut ServiceSpec, (published, target): (&str, &str), options: &PublishOptions<'_>) -> anyhow::Result<()> {
+fn publish(
+    spec: &mut ServiceSpec,
+    (published, target): (&str, &str),
+    options: &PublishOptions<'_>,
+) -> anyhow::Result<()> {
     let (protocol, host_ip) = (options.protocol, options.host_ip);
     let target = parse_port_range(target)?;
     let published = match published {
@@ -363,7 +373,7 @@ fn publish(spec: &mut ServiceSpec, (published, target): (&str, &str), options: &
 }
 
 pub(super) fn publish_rm(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<()> {
-    let short = short::port(text);
+    let short = short_syntax::port(text);
     let ((first, last), wanted) = (parse_port_range(&short.target)?, protocol(&short.protocol)?);
     for port in first..=last {
         let before = spec.settings.ingress_ports.len() + spec.template.host_ports.len();

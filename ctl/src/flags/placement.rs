@@ -1,9 +1,9 @@
 //! Flags for task placement, resource limits and reservations.
 
 use anyhow::{Context as _, anyhow, bail};
-use shoal_proto::service::{SchedulingMode, ServiceSpec};
+use shoal_proto::object::service::{SchedulingMode, ServiceSpec};
 
-use super::FlagAction::{Unsupported, Set};
+use super::FlagAction::{Set, Unsupported};
 use super::FlagScope::{Both, Create, Update};
 use super::{Flag, remove_from};
 use crate::values;

@@ -2,9 +2,9 @@
 //! policies.
 
 use anyhow::{Context as _, anyhow, bail};
-use shoal_proto::dependency::{Condition, Dependency};
-use shoal_proto::service::{SchedulingMode, RestartCondition, ServiceSpec};
-use shoal_proto::update::{FailureAction, UpdateOrder, UpdatePolicy};
+use shoal_proto::object::service::{RestartCondition, SchedulingMode, ServiceSpec};
+use shoal_proto::object::update::{FailureAction, UpdateOrder, UpdatePolicy};
+use shoal_proto::spec::dependency::{Condition, Dependency};
 
 use super::FlagAction::Set;
 use super::FlagScope::{Both, Create, Update};
@@ -92,9 +92,11 @@ static DEPENDS: &[Flag] = &[
         "db",
         "No longer wait for a service",
         Set(|s, v| {
-            remove_from(&mut s.settings.depends_on, &format!("dependency on {v}"), |dependency| {
-                dependency.service == v
-            })
+            remove_from(
+                &mut s.settings.depends_on,
+                &format!("dependency on {v}"),
+                |dependency| dependency.service == v,
+            )
         }),
     ),
     Flag::new(

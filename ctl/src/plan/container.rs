@@ -3,11 +3,11 @@
 
 use std::fmt::Write as _;
 
-use shoal_proto::container::{
-    ContainerSpec, FileTarget, HealthCheck, Mount, MountKind, PullPolicy, BindRecursion,
-};
-use shoal_proto::hook::Hook;
 use shoal_proto::id::VersionId;
+use shoal_proto::spec::container::{
+    BindRecursion, ContainerSpec, FileTarget, HealthCheck, Mount, MountKind, PullPolicy,
+};
+use shoal_proto::spec::hook::Hook;
 
 use super::engine;
 use super::fields::SpecFields;
@@ -20,10 +20,20 @@ pub(super) fn add(fields: &mut SpecFields, container: &ContainerSpec, names: &Sp
         fields.entry("volumes", &mount.destination, self::mount(mount));
     }
     for reference in &container.secrets {
-        content(fields, ("secrets", &reference.name), (reference.version, &reference.file), names);
+        content(
+            fields,
+            ("secrets", &reference.name),
+            (reference.version, &reference.file),
+            names,
+        );
     }
     for reference in &container.configs {
-        content(fields, ("configs", &reference.name), (reference.version, &reference.file), names);
+        content(
+            fields,
+            ("configs", &reference.name),
+            (reference.version, &reference.file),
+            names,
+        );
     }
     privileges(fields, container);
     dns_and_devices(fields, container);
@@ -163,7 +173,10 @@ fn healthcheck(fields: &mut SpecFields, check: &HealthCheck) {
         start_interval_ms,
         retries,
     } = check;
-    fields.optional("healthcheck.test", (!test.is_empty()).then(|| format_args_json(test)));
+    fields.optional(
+        "healthcheck.test",
+        (!test.is_empty()).then(|| format_args_json(test)),
+    );
     let durations = [
         ("healthcheck.interval", interval_ms),
         ("healthcheck.timeout", timeout_ms),

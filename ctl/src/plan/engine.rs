@@ -1,6 +1,6 @@
 //! Flattens the options that are passed through to the Engine into plan fields named after Compose keys.
 
-use shoal_proto::engine::{BlockIo, DeviceRate, EngineOptions};
+use shoal_proto::spec::engine::{BlockIo, DeviceRate, EngineOptions};
 
 use super::container::format_size;
 use super::fields::SpecFields;

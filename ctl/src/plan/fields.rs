@@ -5,13 +5,13 @@
 use std::collections::BTreeMap;
 use std::fmt::Display;
 
-use shoal_proto::generic::ResourceRequest;
-use shoal_proto::resources::Resources;
-use shoal_proto::service::{
-    EndpointMode, HostPort, IngressPort, SchedulingMode, NetworkTarget, TaskNetwork, Placement, RoutingPreference,
-    RestartCondition, RestartPolicy, ServiceSettings, ServiceSpec, TaskTemplate,
+use shoal_proto::object::service::{
+    EndpointMode, HostPort, IngressPort, NetworkTarget, Placement, RestartCondition, RestartPolicy,
+    RoutingPreference, SchedulingMode, ServiceSettings, ServiceSpec, TaskNetwork, TaskTemplate,
 };
-use shoal_proto::update::{FailureAction, UpdateOrder, UpdatePolicy};
+use shoal_proto::object::update::{FailureAction, UpdateOrder, UpdatePolicy};
+use shoal_proto::spec::generic::ResourceRequest;
+use shoal_proto::spec::resources::Resources;
 
 use super::container;
 use crate::client::SpecNames;
@@ -216,7 +216,11 @@ impl SpecFields {
         self.resources("deploy.resources.limits", &resources.limits);
         self.resources("deploy.resources.reservations", &resources.reservations);
         for (kind, request) in generic {
-            self.entry("deploy.resources.reservations.devices", kind, format_resource_request(request));
+            self.entry(
+                "deploy.resources.reservations.devices",
+                kind,
+                format_resource_request(request),
+            );
         }
         self.effect = Some(TaskImpact::ReplacesMisplaced);
         self.placement(placement);

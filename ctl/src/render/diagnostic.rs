@@ -40,7 +40,11 @@ pub fn text(sources: &Sources, findings: &Findings, style: ColorMode) -> String 
         number => format!("{number} {}s", level.as_str()),
     };
     if !findings.sorted().is_empty() {
-        out.push_str(&format!("{}, {}\n", count(Severity::Error), count(Severity::Warning)));
+        out.push_str(&format!(
+            "{}, {}\n",
+            count(Severity::Error),
+            count(Severity::Warning)
+        ));
     }
     if findings.dropped() > 0 {
         out.push_str(&format!("{} more are not shown\n", findings.dropped()));
@@ -115,10 +119,9 @@ pub fn render_finding(sources: &Sources, finding: &Finding, style: ColorMode) ->
     let Some(span) = finding.span else {
         return renderer.render(&[Group::with_title(heading.primary_title(title))]);
     };
-    let mut group =
-        heading
-            .primary_title(title)
-            .element(snippet(sources, span, AnnotationKind::Primary, ""));
+    let mut group = heading
+        .primary_title(title)
+        .element(snippet(sources, span, AnnotationKind::Primary, ""));
     for (span, label) in &finding.related {
         group = group.element(snippet(sources, *span, AnnotationKind::Context, label));
     }
@@ -195,5 +198,4 @@ pub fn json<'a>(sources: &'a Sources, findings: &'a Findings) -> Vec<JsonFinding
 }
 
 #[cfg(test)]
-#[path = "diagnostic_test.rs"]
 mod tests;

@@ -10,7 +10,7 @@ use serde_json::Value;
 use super::output::ListItem;
 use super::table::Table;
 use super::template::FormatTemplate;
-use shoal_proto::nearest::did_you_mean;
+use shoal_proto::suggest::did_you_mean;
 
 /// Output format of a list command.
 #[derive(Debug, Clone)]
@@ -149,7 +149,7 @@ fn heading(name: &str) -> String {
 mod tests {
     use serde_json::json;
 
-    use super::{ListFormat, columns, heading, parse_list_format, parse_inspect_format};
+    use super::{ListFormat, columns, heading, parse_inspect_format, parse_list_format};
     use crate::render::output::ListItem;
 
     fn items() -> Vec<ListItem> {
@@ -163,7 +163,8 @@ mod tests {
 
     #[test]
     fn table_template_derives_headers_from_fields() {
-        let Ok(ListFormat::Columns(template)) = parse_list_format("table {{.ID}}\\t{{upper .CurrentState}}") else {
+        let Ok(ListFormat::Columns(template)) = parse_list_format("table {{.ID}}\\t{{upper .CurrentState}}")
+        else {
             panic!("it is a table");
         };
         assert_eq!(
@@ -180,7 +181,10 @@ mod tests {
         assert!(error.contains("did you mean json?"), "{error}");
         assert!(parse_inspect_format("{{.ID").unwrap_err().starts_with("line 1"));
         assert_eq!(
-            parse_inspect_format("json").unwrap().line(&json!({"ID": 1})).unwrap(),
+            parse_inspect_format("json")
+                .unwrap()
+                .line(&json!({"ID": 1}))
+                .unwrap(),
             "{\"ID\":1}\n"
         );
     }

@@ -1,24 +1,30 @@
 //! JSON for the `inspect` commands. Uses Docker's field names, so that scripts written for Swarm keep
 //! working.
 
+mod task_template;
+
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
 use serde_json::{Value, json};
-use shoal_proto::content::ContentVersion;
-use shoal_proto::dependency::Dependency;
-use shoal_proto::health::Health;
 use shoal_proto::id::NetworkId;
-use shoal_proto::node::NodeState;
+use shoal_proto::object::content::ContentVersion;
+use shoal_proto::object::health::Health;
+use shoal_proto::object::node::NodeState;
+use shoal_proto::object::service::{
+    DEFAULT_DRAIN_MS, EndpointMode, SchedulingMode, ServiceSettings, ServiceSpec,
+};
+use shoal_proto::object::stack::StackFailureAction;
+use shoal_proto::object::update::{
+    FailureAction, Rollout, RolloutDirection, RolloutState, UpdateOrder, UpdatePolicy,
+};
 use shoal_proto::object::{Actor, Meta};
-use shoal_proto::service::{DEFAULT_DRAIN_MS, EndpointMode, SchedulingMode, ServiceSettings, ServiceSpec};
-use shoal_proto::stack::StackFailureAction;
-use shoal_proto::update::{RolloutDirection, FailureAction, Rollout, RolloutState, UpdateOrder, UpdatePolicy};
+use shoal_proto::spec::dependency::Dependency;
 
-use crate::client::{ContentRow, ContentReference, NetworkRow, NodeRow, ServiceDetail, StackRevisionDetail};
+use self::task_template as template;
+pub(crate) use self::task_template::{NANOS_PER_MS, generic_resources};
+use crate::client::{ContentReference, ContentRow, NetworkRow, NodeRow, ServiceDetail, StackRevisionDetail};
 use crate::content_template::TEMPLATE_DRIVER;
-use crate::render::inspect_template as template;
-pub(crate) use crate::render::inspect_template::{NANOS_PER_MS, generic_resources};
 
 /// Formats objects as a pretty-printed JSON array, as Docker does.
 #[must_use]

@@ -3,8 +3,8 @@
 use serde_json::{Value, json};
 
 use super::table::truncate;
-use crate::client::{StackChange, DeployResult};
-use crate::plan::{PlannedChange, TaskImpact, FieldChange, ChangeKind};
+use crate::client::{DeployResult, StackChange};
+use crate::plan::{ChangeKind, FieldChange, PlannedChange, TaskImpact};
 
 /// Maximum length of a value in text output. JSON output is not truncated.
 const MAX_VALUE_CHARS: usize = 200;
@@ -45,14 +45,18 @@ fn line(field: &FieldChange, change_kind: ChangeKind) -> String {
     let name = &field.field;
     let text = match (&field.before, &field.after) {
         (Some(before), Some(after)) => format!("{name}: {} → {}", format_value(before), format_value(after)),
-        (None, Some(after)) if change_kind == ChangeKind::Created => format!("{name}: {}", format_value(after)),
+        (None, Some(after)) if change_kind == ChangeKind::Created => {
+            format!("{name}: {}", format_value(after))
+        }
         (None, Some(after)) => format!("{name}: added {}", format_value(after)),
         (Some(before), None) => format!("{name}: removed {}", format_value(before)),
         (None, None) => name.clone(),
     };
     match (change_kind, field.effect) {
         (ChangeKind::Rolled, TaskImpact::ReplacesAll) => format!("{text} (replaces tasks)"),
-        (ChangeKind::Rolled, TaskImpact::ReplacesMisplaced) => format!("{text} (replaces tasks that no longer fit)"),
+        (ChangeKind::Rolled, TaskImpact::ReplacesMisplaced) => {
+            format!("{text} (replaces tasks that no longer fit)")
+        }
         _ => text,
     }
 }
@@ -67,7 +71,12 @@ fn summary(changes: &[PlannedChange]) -> String {
         ChangeKind::Removed,
         ChangeKind::Unchanged,
     ];
-    let count = |change_kind: ChangeKind| changes.iter().filter(|change| change.change_kind == change_kind).count();
+    let count = |change_kind: ChangeKind| {
+        changes
+            .iter()
+            .filter(|change| change.change_kind == change_kind)
+            .count()
+    };
     let parts: Vec<String> = order
         .into_iter()
         .filter(|change_kind| count(*change_kind) > 0)

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use shoal_proto::service::{HostPort, IngressPort};
+use shoal_proto::object::service::{HostPort, IngressPort};
 
 /// Formats a bind address, with `*` for all addresses and brackets around IPv6.
 fn address(host_ip: Option<IpAddr>) -> String {
@@ -18,7 +18,10 @@ fn address(host_ip: Option<IpAddr>) -> String {
 pub fn ingress(ports: &[IngressPort]) -> String {
     let show = |p: &IngressPort| {
         let bind_address = address(p.host_ip);
-        format!("{bind_address}:{}->{}/{}", p.published_port, p.container_port, p.protocol)
+        format!(
+            "{bind_address}:{}->{}/{}",
+            p.published_port, p.container_port, p.protocol
+        )
     };
     ports.iter().map(show).collect::<Vec<_>>().join(",")
 }

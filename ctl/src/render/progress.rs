@@ -1,16 +1,18 @@
 //! Displays progress: redrawn in place on a terminal, one line per change in a pipe, or as JSON lines.
 
+mod layout;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 
 use serde_json::{Value, json};
 
+use self::layout::{Screen, lines};
 use crate::clock;
-use crate::progress::{Progress, SlotStatus, MONITOR_PREFIX};
-use crate::render::layout::{Screen, lines};
 use crate::render::output::write_stdout;
 use crate::render::table::local_time;
+use crate::wait::progress::{MONITOR_PREFIX, Progress, SlotStatus};
 
 /// Maximum number of lines remembered per service for deduplication.
 const MAX_LINES: usize = 1_000;
@@ -115,7 +117,9 @@ impl ProgressDisplay {
             let line = progress.summary();
             let printed = self.printed.entry(progress.id.clone()).or_default();
             match printed.record(progress, &line) {
-                true if self.mode == ProgressMode::Json => drop(write_stdout(&format!("{}\n", to_json(progress)))),
+                true if self.mode == ProgressMode::Json => {
+                    write_stdout(&format!("{}\n", to_json(progress)));
+                }
                 true => self.print(&line),
                 false => {}
             }
@@ -182,19 +186,29 @@ fn to_json(progress: &Progress) -> Value {
 
 #[cfg(test)]
 mod tests {
-    use shoal_proto::task::TaskState;
+    use shoal_proto::object::task::TaskState;
 
     use super::{PrintedLines, to_json};
-    use crate::progress::{Progress, SlotStatus, ProgressState};
+    use crate::wait::progress::{Progress, ProgressState, SlotStatus};
 
     #[test]
     fn repeated_failure_is_printed_once() {
         let mut printed = PrintedLines::default();
         let mut should_print = |progress: Progress| printed.record(&progress, &progress.summary());
-        assert!(should_print(snapshot(0, TaskState::Starting)) && should_print(snapshot(0, TaskState::Failed)));
-        assert!(!should_print(snapshot(0, TaskState::Starting)) && !should_print(snapshot(0, TaskState::Failed)));
-        assert!(should_print(snapshot(1, TaskState::Starting)), "a slot more is news");
-        assert!(should_print(snapshot(0, TaskState::Starting)), "and so is one less");
+        assert!(
+            should_print(snapshot(0, TaskState::Starting)) && should_print(snapshot(0, TaskState::Failed))
+        );
+        assert!(
+            !should_print(snapshot(0, TaskState::Starting)) && !should_print(snapshot(0, TaskState::Failed))
+        );
+        assert!(
+            should_print(snapshot(1, TaskState::Starting)),
+            "a slot more is news"
+        );
+        assert!(
+            should_print(snapshot(0, TaskState::Starting)),
+            "and so is one less"
+        );
     }
 
     #[test]

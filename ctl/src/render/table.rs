@@ -138,7 +138,7 @@ pub fn truncate(text: &str, max_chars: usize) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::{Table, format_age, truncate, natural_cmp};
+    use super::{Table, format_age, natural_cmp, truncate};
 
     #[test]
     fn columns_are_as_wide_as_their_widest_cell() {

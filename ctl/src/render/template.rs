@@ -9,7 +9,7 @@ use anyhow::anyhow;
 use gotmpl::{MissingKey, TemplateError, Value};
 use serde_json::Value as Json;
 
-use shoal_proto::nearest::did_you_mean;
+use shoal_proto::suggest::did_you_mean;
 
 /// Maximum number of field names listed in an error message.
 const MAX_LISTED_FIELDS: usize = 20;
@@ -94,10 +94,17 @@ fn missing_field_message(key: &str, data: &Json) -> String {
     collect_field_names(data, &mut names);
     let suggestion = did_you_mean(key, names.into_iter());
     let top: Vec<&str> = match data {
-        Json::Object(fields) => fields.keys().take(MAX_LISTED_FIELDS).map(String::as_str).collect(),
+        Json::Object(fields) => fields
+            .keys()
+            .take(MAX_LISTED_FIELDS)
+            .map(String::as_str)
+            .collect(),
         _ => Vec::new(),
     };
-    format!("there is no field .{key}{suggestion} (fields are {})", top.join(", "))
+    format!(
+        "there is no field .{key}{suggestion} (fields are {})",
+        top.join(", ")
+    )
 }
 
 /// Collects the field names at every depth.
@@ -250,7 +257,9 @@ mod tests {
             "ID": "abcdef", "Name": "web", "Image": "nginx:1.27", "Ports": ["80", "443"], "Replicas": 3,
             "Spec": {"Labels": {"tier": "front"}, "Mode": null},
         });
-        FormatTemplate::parse(text).map_err(anyhow::Error::msg)?.render(&data)
+        FormatTemplate::parse(text)
+            .map_err(anyhow::Error::msg)?
+            .render(&data)
     }
 
     #[test]

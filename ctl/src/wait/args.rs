@@ -85,10 +85,7 @@ impl WaitArgs {
     ///
     /// # Errors
     /// If the command fails or is interrupted.
-    pub async fn run(
-        self,
-        command: impl Future<Output = anyhow::Result<Exit>>,
-    ) -> anyhow::Result<Exit> {
+    pub async fn run(self, command: impl Future<Output = anyhow::Result<Exit>>) -> anyhow::Result<Exit> {
         let result = tokio::select! {
             // Poll the command first, so that its own Ctrl-C message takes precedence.
             biased;

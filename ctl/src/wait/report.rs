@@ -6,11 +6,11 @@ use futures::StreamExt as _;
 
 use super::{WaitOutcome, WaitState};
 use crate::client::{ClusterClient, LogOptions};
-use crate::exit::{ExitError, Exit};
-use crate::progress::{TaskFailure, Progress};
+use crate::exit::{Exit, ExitError};
 use crate::render::escape;
 use crate::render::progress::ProgressDisplay;
 use crate::values::format_duration;
+use crate::wait::progress::{Progress, TaskFailure};
 
 /// Number of log lines printed for a failed task.
 const LOG_LINES: u64 = 20;
@@ -35,7 +35,9 @@ pub(super) async fn print_new_failures(cluster: &mut ClusterClient, waiting: &mu
     report(cluster, waiting, failures).await;
 }
 
-fn clone_failures<'a>(failures: impl Iterator<Item = (&'a Progress, &'a TaskFailure)>) -> Vec<(String, TaskFailure)> {
+fn clone_failures<'a>(
+    failures: impl Iterator<Item = (&'a Progress, &'a TaskFailure)>,
+) -> Vec<(String, TaskFailure)> {
     failures
         .map(|(progress, failure)| (progress.id.clone(), failure.clone()))
         .collect()
@@ -79,9 +81,16 @@ async fn print_failure(cluster: &mut ClusterClient, display: &ProgressDisplay, f
     }
 }
 
-pub(super) async fn finish(cluster: &mut ClusterClient, waiting: &mut WaitState, end: WaitOutcome) -> anyhow::Result<Exit> {
+pub(super) async fn finish(
+    cluster: &mut ClusterClient,
+    waiting: &mut WaitState,
+    end: WaitOutcome,
+) -> anyhow::Result<Exit> {
     waiting.display.finish();
-    if matches!(end, WaitOutcome::RolledBack(_) | WaitOutcome::Failed(_) | WaitOutcome::Crashing(_)) {
+    if matches!(
+        end,
+        WaitOutcome::RolledBack(_) | WaitOutcome::Failed(_) | WaitOutcome::Crashing(_)
+    ) {
         let failures = clone_failures(waiting.failed_services());
         report(cluster, waiting, failures).await;
         if let Some((progress, failure)) = waiting.failed_services().next() {
@@ -100,7 +109,9 @@ pub(super) async fn finish(cluster: &mut ClusterClient, waiting: &mut WaitState,
         .map_or(String::new(), |command| format!("; `{command}` shows it"));
     let (exit, message) = match end {
         WaitOutcome::Done => return Ok(Exit::Success),
-        WaitOutcome::Crashing(reason) => return Err(ExitError::with(Exit::RolloutFailed, reason).context(CrashLoop)),
+        WaitOutcome::Crashing(reason) => {
+            return Err(ExitError::with(Exit::RolloutFailed, reason).context(CrashLoop));
+        }
         WaitOutcome::RolledBack(reason) => (Exit::RolledBack, reason),
         WaitOutcome::Failed(reason) => (Exit::RolloutFailed, reason),
         WaitOutcome::Deleted(subject) => (

@@ -10,7 +10,11 @@ pub(crate) fn files() -> Vec<(&'static str, Vec<u8>, &'static str)> {
             repeat_lines(100_000, |n| format!("x-{n}: &a{n} x\n")),
             "once aliases are written out",
         ),
-        ("keys", repeat_lines(50_000, |n| format!("k{n}: x\n")), "unknown key"),
+        (
+            "keys",
+            repeat_lines(50_000, |n| format!("k{n}: x\n")),
+            "unknown key",
+        ),
         ("services", many_services(40_000), "values"),
         (
             "flow",
@@ -97,7 +101,11 @@ fn lists() -> Vec<(&'static str, String, &'static str)> {
             long_list("depends_on", 100_000, |n| format!("d{n}")),
             "is not true or false",
         ),
-        ("guesses", misspelled_networks(), "is not declared under networks:"),
+        (
+            "guesses",
+            misspelled_networks(),
+            "is not declared under networks:",
+        ),
         ("merged-lists", merged_lists(40_000), "not true or false"),
     ]
 }
@@ -156,7 +164,9 @@ fn alias_bomb() -> String {
 /// Builds mappings that merge earlier mappings, each adding a key.
 fn merge_bomb() -> String {
     let lines = |n: usize| {
-        let merged: Vec<String> = (n.saturating_sub(8)..n).map(|index| format!("*a{index}")).collect();
+        let merged: Vec<String> = (n.saturating_sub(8)..n)
+            .map(|index| format!("*a{index}"))
+            .collect();
         format!(
             "x-{n}: &a{n} {{<<: [{}], k{n}: [*a{}, *a{}]}}\n",
             merged.join(", "),

@@ -2,30 +2,31 @@
 
 use std::sync::Arc;
 
-use shoal_proto::cluster::{Cluster, RootCa};
-use shoal_proto::container::{Mount, MountKind};
 use shoal_proto::digest::Digest;
-use shoal_proto::generic;
 use shoal_proto::id::{NetworkId, NodeId, RevisionId, ServiceId, TaskId};
-use shoal_proto::network::{Network, NetworkSpec};
-use shoal_proto::node::{Node, NodeDescription, NodePlan, NodeState, NodeStatus};
-use shoal_proto::object::{Cause, Meta};
-use shoal_proto::resources::Resources;
-use shoal_proto::service::{
-    SchedulingMode, NetworkTarget, TaskNetwork, Revision, Service, ServiceSettings, Slot, SlotKey, TaskTemplate,
+use shoal_proto::object::cluster::{Cluster, RootCa};
+use shoal_proto::object::network::{Network, NetworkSpec};
+use shoal_proto::object::node::{Node, NodeDescription, NodePlan, NodeState, NodeStatus};
+use shoal_proto::object::service::{
+    NetworkTarget, Revision, SchedulingMode, Service, ServiceSettings, Slot, SlotKey, TaskNetwork,
+    TaskTemplate,
 };
-use shoal_proto::task::{DesiredState, Task, TaskPlan, TaskState, TaskStatus};
+use shoal_proto::object::task::{DesiredState, Task, TaskPlan, TaskState, TaskStatus};
+use shoal_proto::object::update::{Approval, Rollout, RolloutDirection, RolloutState};
+use shoal_proto::object::{Cause, Meta};
+use shoal_proto::spec::container::{Mount, MountKind};
+use shoal_proto::spec::generic;
+use shoal_proto::spec::resources::Resources;
 use shoal_proto::time::Timestamp;
-use shoal_proto::update::{Approval, RolloutDirection, Rollout, RolloutState};
 
 use crate::allocator::subnet;
-use crate::dispatcher::seen::Seen;
 use crate::ids::IdSource;
 use crate::invariants::{self, Transition};
 use crate::leader::Leader;
-use crate::service::revise::ReviseRequest;
-use crate::service::{ServiceEffect, ServicePlan};
-use crate::state::{Applied, Change, StateEvent, Group, Object, Proposal, State};
+use crate::ops::service::revise::ReviseRequest;
+use crate::ops::service::{ServiceEffect, ServicePlan};
+use crate::seen::Seen;
+use crate::state::{Applied, Change, Group, Object, Proposal, State, StateEvent};
 
 /// Returns a mount of the local volume `name` at `/data`.
 pub(crate) fn volume_mount(name: &str) -> Mount {
@@ -269,7 +270,11 @@ impl Fixture {
 
     /// Adds a replicated service with its first revision.
     pub(crate) fn service(&mut self, name: &str, replicas: u64) -> (ServiceId, RevisionId) {
-        self.service_with(name, SchedulingMode::Replicated { replicas }, TaskTemplate::default())
+        self.service_with(
+            name,
+            SchedulingMode::Replicated { replicas },
+            TaskTemplate::default(),
+        )
     }
 
     /// Adds a service with its first revision.

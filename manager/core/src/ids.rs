@@ -69,7 +69,7 @@ macro_rules! makers {
             $(
                 #[doc = concat!("A new [`", stringify!($id), "`] made at `now`.")]
                 pub fn $method(&mut self, now: Timestamp) -> $id {
-                    $id::new(now, self.rest(now))
+                    $id::new(now, self.next_suffix(now))
                 }
             )*
         }

@@ -18,21 +18,21 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use shoal_proto::id::{NetworkId, NodeId, ServiceId, TaskId};
-use shoal_proto::node::Node;
-use shoal_proto::reason::Reason;
-use shoal_proto::service::SchedulingMode;
-use shoal_proto::task::{Task, TaskStatus};
+use shoal_proto::object::node::Node;
+use shoal_proto::object::reason::Reason;
+use shoal_proto::object::service::SchedulingMode;
+use shoal_proto::object::task::{Task, TaskStatus};
 use shoal_proto::time::Timestamp;
 
 use crate::allocator::overlay;
 use crate::dispatcher::liveness::LivenessCache;
-use crate::dispatcher::seen::Seen;
+use crate::draft::Draft;
 use crate::ids::IdSource;
-use crate::orchestrator::draft::Draft;
 use crate::orchestrator::evict::is_lost;
-use crate::orchestrator::{promote_placed, reconcile, traffic};
-use crate::scheduler::waiting::{self, RetryTriggers};
+use crate::orchestrator::{connection_drain, promote_placed, reconcile};
+use crate::scheduler::retry::{self, RetryTriggers};
 use crate::scheduler::{self, NodeCache};
+use crate::seen::Seen;
 use crate::state::{ObjectKey, State};
 use crate::step::ReconcileStep;
 
@@ -183,7 +183,12 @@ impl Leader {
     }
 
     /// Reconciles the dirty objects and schedules the pending tasks that `retry_scope` selects.
-    fn decide(&mut self, (state, seen, now): (&State, &Seen, Timestamp), retry_scope: RetryScope, step: &mut ReconcileStep) {
+    fn decide(
+        &mut self,
+        (state, seen, now): (&State, &Seen, Timestamp),
+        retry_scope: RetryScope,
+        step: &mut ReconcileStep,
+    ) {
         let mut ids = std::mem::replace(&mut self.ids, IdSource::from_seed(0));
         let mut draft = Draft::new(state, &mut ids, now);
         draft.seen = Some(seen);
@@ -219,7 +224,8 @@ impl Leader {
         }
         if state.cluster_spec() != older.cluster_spec() {
             // Cluster settings, such as the task history limit, affect every service.
-            self.dirty_services.extend(state.services().map(|service| service.id));
+            self.dirty_services
+                .extend(state.services().map(|service| service.id));
         }
         self.mark_node_changes(state, &older);
         for (was, is) in state.services_since(&older) {
@@ -232,7 +238,8 @@ impl Leader {
             }
         }
         for (was, is) in state.revisions_since(&older) {
-            self.dirty_services.extend(was.or(is).map(|revision| revision.service));
+            self.dirty_services
+                .extend(was.or(is).map(|revision| revision.service));
         }
         for (was, is) in state.slots_since(&older) {
             self.dirty_services.extend(was.or(is).map(|slot| slot.service));
@@ -275,9 +282,12 @@ impl Leader {
         }
         self.retry_all = true;
         // Do this once rather than per node, because a new leader sees every node as changed.
-        let global = state
-            .services()
-            .filter(|service| matches!(service.settings.mode, SchedulingMode::Global | SchedulingMode::GlobalJob));
+        let global = state.services().filter(|service| {
+            matches!(
+                service.settings.mode,
+                SchedulingMode::Global | SchedulingMode::GlobalJob
+            )
+        });
         self.dirty_services.extend(global.map(|service| service.id));
         for node in changed {
             self.mark_node(state, node);
@@ -290,7 +300,8 @@ impl Leader {
             Some(node) if node.plan.overlay.is_none() => self.unnumbered.insert(id),
             Some(_) => self.unnumbered.remove(&id),
             None => {
-                self.dirty_networks.extend(state.networks().map(|network| network.id));
+                self.dirty_networks
+                    .extend(state.networks().map(|network| network.id));
                 self.unnumbered.remove(&id)
             }
         };
@@ -358,7 +369,7 @@ impl Leader {
         let is_acked = |id: &TaskId| {
             state
                 .task(*id)
-                .is_none_or(|task| traffic::is_drain_acked(state, seen, task))
+                .is_none_or(|task| connection_drain::is_drain_acked(state, seen, task))
         };
         let acked = self.unacked.extract_if(.., |id, _| is_acked(id));
         self.dirty_services.extend(acked.map(|(_, service)| service));
@@ -404,7 +415,7 @@ impl Leader {
         };
         let mut tasks = match retry_scope {
             RetryScope::New => BTreeSet::new(),
-            RetryScope::Unblocked => waiting::tasks_to_retry(draft, &self.nodes, &self.unplaced, &changes),
+            RetryScope::Unblocked => retry::tasks_to_retry(draft, &self.nodes, &self.unplaced, &changes),
             RetryScope::All => self.unplaced.clone(),
         };
         tasks.append(&mut self.newly_unplaced);
@@ -463,5 +474,4 @@ impl Leader {
 }
 
 #[cfg(test)]
-#[path = "leader_test.rs"]
 mod tests;

@@ -1,7 +1,7 @@
 //! The output of one reconcile pass. The core only returns this value; the caller proposes the changes and
 //! schedules the next pass.
 
-use shoal_proto::reason::Reason;
+use shoal_proto::object::reason::Reason;
 use shoal_proto::time::Timestamp;
 
 use crate::state::{Group, ObjectKey};

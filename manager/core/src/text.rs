@@ -1,8 +1,8 @@
 //! Formatting for operator-facing text: names instead of ids, durations, and shell quoting.
 
 use shoal_proto::id::{NodeId, TaskId};
+use shoal_proto::object::reason::{Obstacle, Reason};
 use shoal_proto::object::{Actor, Cause};
-use shoal_proto::reason::{Obstacle, Reason};
 use shoal_proto::time::Timestamp;
 
 use crate::state::State;
@@ -97,7 +97,7 @@ pub(crate) fn shell_quote(word: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::{shell_quote, duration};
+    use super::{duration, shell_quote};
 
     #[test]
     fn formats_durations_in_one_unit() {

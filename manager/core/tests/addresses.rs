@@ -8,13 +8,13 @@ use std::net::Ipv4Addr;
 
 use proptest::prelude::*;
 use shoal_core::allocator::{QUARANTINE_MS, address};
-use shoal_core::service::revise;
+use shoal_core::ops::service::revise;
 use shoal_core::state::State;
 use shoal_proto::id::ServiceId;
-use shoal_proto::reason::Reason;
-use shoal_proto::resources::Resources;
-use shoal_proto::service::{SchedulingMode, ServiceSpec, TaskTemplate};
-use shoal_proto::task::{Fault, Task, TaskState};
+use shoal_proto::object::reason::Reason;
+use shoal_proto::object::service::{SchedulingMode, ServiceSpec, TaskTemplate};
+use shoal_proto::object::task::{Fault, Task, TaskState};
+use shoal_proto::spec::resources::Resources;
 
 use world::{World, net};
 
@@ -138,10 +138,18 @@ fn action() -> impl Strategy<Value = Action> {
 fn perform(world: &mut World, action: &Action) {
     let name = |service: &usize| format!("s{service}");
     match action {
-        Action::Scale(service_index, replicas) => match world.state.service_named(&name(service_index)).map(|found| found.id) {
+        Action::Scale(service_index, replicas) => match world
+            .state
+            .service_named(&name(service_index))
+            .map(|found| found.id)
+        {
             Some(id) => drop(world.operator(|request| revise::scale(request, id, *replicas))),
             None => {
-                let networks: &[&str] = if *service_index == 2 { &["one", "two"] } else { &["one"] };
+                let networks: &[&str] = if *service_index == 2 {
+                    &["one", "two"]
+                } else {
+                    &["one"]
+                };
                 let spec = spec(&name(service_index), *replicas, networks);
                 world.operator(|request| revise::create(request, spec, None));
             }
@@ -159,7 +167,11 @@ fn perform(world: &mut World, action: &Action) {
         }
         Action::Wait(ms) => world.advance(*ms),
         Action::Remove(service_index) => {
-            if let Some(id) = world.state.service_named(&name(service_index)).map(|found| found.id) {
+            if let Some(id) = world
+                .state
+                .service_named(&name(service_index))
+                .map(|found| found.id)
+            {
                 world.operator(|request| revise::remove(request, id));
             }
         }

@@ -5,16 +5,16 @@ mod world;
 
 use proptest::prelude::*;
 use shoal_core::invariants;
-use shoal_core::service::revise::{self, RollbackScope};
-use shoal_proto::constraint;
-use shoal_proto::container::{Mount, MountKind};
-use shoal_proto::job::JobState;
-use shoal_proto::node::Availability;
-use shoal_proto::reason::Reason;
-use shoal_proto::resources::Resources;
-use shoal_proto::service::{HostPort, SchedulingMode, Service, ServiceSpec, TaskTemplate};
-use shoal_proto::task::{Fault, Task, TaskState};
-use shoal_proto::update::{FailureAction, RolloutState, UpdateOrder};
+use shoal_core::ops::service::revise::{self, RollbackScope};
+use shoal_proto::object::job::JobState;
+use shoal_proto::object::node::Availability;
+use shoal_proto::object::reason::Reason;
+use shoal_proto::object::service::{HostPort, SchedulingMode, Service, ServiceSpec, TaskTemplate};
+use shoal_proto::object::task::{Fault, Task, TaskState};
+use shoal_proto::object::update::{FailureAction, RolloutState, UpdateOrder};
+use shoal_proto::spec::constraint;
+use shoal_proto::spec::container::{Mount, MountKind};
+use shoal_proto::spec::resources::Resources;
 
 use world::World;
 use world::agent::{ImageBehavior, Rebooted};
@@ -264,7 +264,11 @@ fn update(world: &mut World, name: &str, image: u8, policy: &Policy) {
             .push("node.labels.skip!=yes".to_owned());
     }
     if name == "web" {
-        spec.template.resources.reservations.nano_cpus = if policy.heavy { HEAVY_NANO_CPUS } else { LIGHT_NANO_CPUS };
+        spec.template.resources.reservations.nano_cpus = if policy.heavy {
+            HEAVY_NANO_CPUS
+        } else {
+            LIGHT_NANO_CPUS
+        };
     }
     // Each service keeps one update order. A task started under one order would violate the invariants of the
     // other.

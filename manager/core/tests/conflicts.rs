@@ -4,11 +4,11 @@
 mod world;
 
 use proptest::prelude::*;
-use shoal_core::service::revise;
-use shoal_proto::node::Availability;
-use shoal_proto::resources::Resources;
-use shoal_proto::service::{SchedulingMode, ServiceSpec, TaskTemplate};
-use shoal_proto::update::RolloutState;
+use shoal_core::ops::service::revise;
+use shoal_proto::object::node::Availability;
+use shoal_proto::object::service::{SchedulingMode, ServiceSpec, TaskTemplate};
+use shoal_proto::object::update::RolloutState;
+use shoal_proto::spec::resources::Resources;
 
 use world::World;
 

@@ -9,18 +9,18 @@ use std::rc::Rc;
 
 use proptest::prelude::*;
 use shoal_core::invariants;
-use shoal_core::service::revise;
+use shoal_core::ops::service::revise;
 use shoal_core::state::State;
 use shoal_proto::id::NodeId;
-use shoal_proto::node::Availability;
-use shoal_proto::reason::Reason;
-use shoal_proto::resources::Resources;
-use shoal_proto::service::{HostPort, SchedulingMode, ServiceSpec, SlotKey, TaskTemplate};
-use shoal_proto::task::{Task, TaskState};
-use shoal_proto::update::{FailureAction, RolloutState, UpdateOrder};
+use shoal_proto::object::node::Availability;
+use shoal_proto::object::reason::Reason;
+use shoal_proto::object::service::{HostPort, SchedulingMode, ServiceSpec, SlotKey, TaskTemplate};
+use shoal_proto::object::task::{Task, TaskState};
+use shoal_proto::object::update::{FailureAction, RolloutState, UpdateOrder};
+use shoal_proto::spec::resources::Resources;
 
 use world::agent::ImageBehavior;
-use world::{World, parse_generic_resources, parse_generic_request};
+use world::{World, parse_generic_request, parse_generic_resources};
 
 #[derive(Debug, Clone)]
 struct Host {
@@ -44,31 +44,35 @@ struct ServiceParams {
 
 fn host() -> impl Strategy<Value = Host> {
     let generic_resources = prop::sample::select(&["", "gpu=1", "gpu=a,b,c"][..]);
-    (1_u64..6, 0_u8..3, 0_u8..6, generic_resources).prop_map(|(cores, zone, availability, generic_resources)| Host {
-        cores,
-        zone,
-        availability,
-        generic_resources,
-    })
+    (1_u64..6, 0_u8..3, 0_u8..6, generic_resources).prop_map(
+        |(cores, zone, availability, generic_resources)| Host {
+            cores,
+            zone,
+            availability,
+            generic_resources,
+        },
+    )
 }
 
 fn service_params() -> impl Strategy<Value = ServiceParams> {
     let placement = (prop::option::of(0_u8..3), any::<bool>(), 0_u64..4, any::<bool>());
     let port = prop::option::weighted(0.3, 80_u16..83);
     let generic_request = prop::sample::select(&["", "", "gpu=1", "gpu=2"][..]);
-    (0_u64..12, 0_u64..5, placement, port, generic_request).prop_map(|(replicas, half_cores, placement, host_port, generic_request)| {
-        let (zone, not_zone, max_per_node, spread) = placement;
-        ServiceParams {
-            replicas,
-            half_cores,
-            zone,
-            not_zone,
-            max_per_node,
-            host_port,
-            spread,
-            generic_request,
-        }
-    })
+    (0_u64..12, 0_u64..5, placement, port, generic_request).prop_map(
+        |(replicas, half_cores, placement, host_port, generic_request)| {
+            let (zone, not_zone, max_per_node, spread) = placement;
+            ServiceParams {
+                replicas,
+                half_cores,
+                zone,
+                not_zone,
+                max_per_node,
+                host_port,
+                spread,
+                generic_request,
+            }
+        },
+    )
 }
 
 fn spec(name: String, replicas: u64) -> ServiceSpec {
@@ -117,7 +121,9 @@ fn hosts(world: &mut World, hosts: &[Host]) {
             ..Resources::default()
         };
         world.add_node(&name, resources);
-        world.change_description(&name, |known| known.generic = Some(parse_generic_resources(host.generic_resources)));
+        world.change_description(&name, |known| {
+            known.generic = Some(parse_generic_resources(host.generic_resources))
+        });
         world.change_node(&name, |node| {
             node.plan.labels.insert("zone".to_owned(), host.zone.to_string());
             node.plan.availability = match host.availability {

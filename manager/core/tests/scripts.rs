@@ -117,7 +117,9 @@ fn failover_at_any_step_gives_the_same_outcome() {
     for path in scripts() {
         let text = std::fs::read_to_string(&path).expect("a script");
         let has_command = |command: &str| text.contains(&format!("\n{command} "));
-        if !REPLACING_COMMANDS.into_iter().any(has_command) || LARGE_SCRIPTS.iter().any(|name| path.ends_with(name)) {
+        if !REPLACING_COMMANDS.into_iter().any(has_command)
+            || LARGE_SCRIPTS.iter().any(|name| path.ends_with(name))
+        {
             continue;
         }
         let baseline = run_scenario(&text, Scenario::new());
@@ -130,14 +132,21 @@ fn failover_at_any_step_gives_the_same_outcome() {
             if step_count % stride != offset {
                 continue;
             }
-            let has_same_outcome =
-                |timeouts| run_scenario(&text, Scenario::with_failover_at(pass, timeouts)).outcome() == baseline.outcome();
-            if !(has_same_outcome(FailoverTimeouts::Restart) || (is_timed && has_same_outcome(FailoverTimeouts::Keep))) {
+            let has_same_outcome = |timeouts| {
+                run_scenario(&text, Scenario::with_failover_at(pass, timeouts)).outcome()
+                    == baseline.outcome()
+            };
+            if !(has_same_outcome(FailoverTimeouts::Restart)
+                || (is_timed && has_same_outcome(FailoverTimeouts::Keep)))
+            {
                 failures.push(format!("{}, cut before look {pass}", path.display()));
             }
         }
     }
-    assert!(failures.is_empty(), "with SHOAL_TEST_SAMPLE={offset}: {failures:#?}");
+    assert!(
+        failures.is_empty(),
+        "with SHOAL_TEST_SAMPLE={offset}: {failures:#?}"
+    );
     assert!(step_count > 2_000, "the scripts have only {step_count} steps");
 }
 

@@ -6,14 +6,14 @@ mod world;
 use std::collections::{BTreeMap, BTreeSet};
 
 use proptest::prelude::*;
-use shoal_core::service::revise;
-use shoal_core::simulate::{SlotResult, SimulatedEvent, simulate};
+use shoal_core::ops::service::revise;
+use shoal_core::simulate::{SimulatedEvent, SlotResult, simulate};
 use shoal_core::state::State;
 use shoal_proto::id::{NodeId, ServiceId};
-use shoal_proto::node::{Availability, NodeState};
-use shoal_proto::resources::Resources;
-use shoal_proto::service::{HostPort, SchedulingMode, ServiceSpec, SlotKey, TaskTemplate};
-use shoal_proto::task::TaskState;
+use shoal_proto::object::node::{Availability, NodeState};
+use shoal_proto::object::service::{HostPort, SchedulingMode, ServiceSpec, SlotKey, TaskTemplate};
+use shoal_proto::object::task::TaskState;
+use shoal_proto::spec::resources::Resources;
 
 use world::World;
 
@@ -31,13 +31,15 @@ fn service_params() -> impl Strategy<Value = ServiceParams> {
     let amounts = (0_u64..6, 0_u64..5, 0_u64..4);
     let port = prop::option::weighted(0.2, 80_u16..82);
     let zone = prop::option::weighted(0.3, 0_u8..2);
-    (amounts, port, zone, prop::bool::weighted(0.15)).prop_map(|(amounts, host_port, zone, is_global)| ServiceParams {
-        replicas: amounts.0,
-        half_cores: amounts.1,
-        max_per_node: if is_global { 0 } else { amounts.2 },
-        host_port,
-        zone,
-        is_global,
+    (amounts, port, zone, prop::bool::weighted(0.15)).prop_map(|(amounts, host_port, zone, is_global)| {
+        ServiceParams {
+            replicas: amounts.0,
+            half_cores: amounts.1,
+            max_per_node: if is_global { 0 } else { amounts.2 },
+            host_port,
+            zone,
+            is_global,
+        }
     })
 }
 

@@ -10,7 +10,7 @@ use shoal_proto::object::Cause;
 use shoal_proto::wire;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::{Api, fault};
+use super::{Api, error};
 
 pub(super) async fn upload(
     api: &Api,
@@ -29,7 +29,7 @@ pub(super) async fn upload(
         group.change(Change::BlobChunk(change));
         let proposal = Proposal::new(api.inner.leader.now(), cause.clone(), vec![group]);
         for result in &api.propose(proposal).await?.results {
-            result.as_ref().map_err(fault::from_rejection)?;
+            result.as_ref().map_err(error::from_rejection)?;
         }
     }
     Ok(Response::new(wire::BlobUploaded {

@@ -4,9 +4,9 @@
 //! Admission decisions are made in `crate::ca`. This module commits a decision through Raft first and signs
 //! the certificate afterwards. The forwarding layer sends every call except `GetRootCa` to the leader.
 
-mod group;
 mod issue;
-mod own;
+mod membership;
+mod renewer;
 
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
@@ -20,12 +20,12 @@ use shoal_proto::wire;
 use shoal_proto::wire::ca_server::{Ca, CaServer};
 use tonic::{Code, Request, Response, Status};
 
-use super::fault;
-use crate::ca::{Authority, RateLimiter, AdmissionError};
+use super::error;
+use crate::ca::{AdmissionError, Authority, RateLimiter};
 use crate::clock::system_now;
-use crate::machine::{ApplyReply, StateMachine};
 use crate::peers::Peers;
 use crate::raft::RaftHandle;
+use crate::state_machine::{ApplyReply, StateMachine};
 
 /// Maximum number of attempts for a write that conflicts with concurrent changes.
 const ATTEMPTS_MAX: usize = 5;
@@ -84,7 +84,9 @@ impl CaService {
     }
 
     fn authority(state: &State) -> Result<Authority, Status> {
-        let cluster = state.cluster().ok_or_else(|| refusal_status(&AdmissionError::NoCluster))?;
+        let cluster = state
+            .cluster()
+            .ok_or_else(|| refusal_status(&AdmissionError::NoCluster))?;
         Authority::from_state(&cluster.ca).map_err(|error| Status::internal(error.to_string()))
     }
 
@@ -93,18 +95,18 @@ impl CaService {
         let mut proposal = Proposal::new(now(&state), cause.clone(), vec![group]);
         let bytes = state
             .encode_entry(&mut proposal)
-            .map_err(|error| fault::from_encode_error(&error))?;
+            .map_err(|error| error::from_encode_error(&error))?;
         let (_, reply) = self
             .inner
             .raft
             .propose(bytes)
             .await
-            .map_err(|error| fault::from_propose_error(&error))?;
+            .map_err(|error| error::from_propose_error(&error))?;
         let reply: ApplyReply = rmp_serde::from_slice(&reply)
             .map_err(|error| Status::internal(format!("the log's answer cannot be read: {error}")))?;
         for result in &reply.results {
             if let Err(conflict) = result {
-                return Err(fault::from_rejection(conflict));
+                return Err(error::from_rejection(conflict));
             }
         }
         Ok(())
@@ -180,7 +182,9 @@ fn refusal_status(refusal: &AdmissionError) -> Status {
     let text = refusal.to_string();
     match refusal {
         AdmissionError::NoCluster => Status::unavailable(text),
-        AdmissionError::TokenRequired | AdmissionError::Token(_) | AdmissionError::OtherNode(_) => Status::permission_denied(text),
+        AdmissionError::TokenRequired | AdmissionError::Token(_) | AdmissionError::OtherNode(_) => {
+            Status::permission_denied(text)
+        }
         AdmissionError::NodeRemoved(_)
         | AdmissionError::StaleKey(_)
         | AdmissionError::ClockBehind { .. }

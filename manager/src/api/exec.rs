@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use shoal_core::state::State;
-use shoal_proto::command::{CommandSpec, TerminalSize, AttachMode};
 use shoal_proto::identity::Caller;
-use shoal_proto::node::Node;
 use shoal_proto::object::Actor;
-use shoal_proto::task::{Task, TaskState};
+use shoal_proto::object::node::Node;
+use shoal_proto::object::task::{Task, TaskState};
+use shoal_proto::spec::command::{AttachMode, CommandSpec, TerminalSize};
 use shoal_proto::wire::{self, InvalidField, bulk_down, bulk_up, exec_down, exec_up};
 use tonic::{Request, Response, Status, Streaming};
 
@@ -64,8 +64,8 @@ pub(super) async fn exec(
 
 async fn start(requests: &mut Streaming<wire::ExecUp>) -> Result<wire::ExecStart, Status> {
     let first = tokio::time::timeout(START_TIMEOUT, requests.message()).await;
-    let first =
-        first.map_err(|_| Status::deadline_exceeded(format!("nothing to run within {START_TIMEOUT:?}")))??;
+    let first = first
+        .map_err(|_| Status::deadline_exceeded(format!("nothing to run within {START_TIMEOUT:?}")))??;
     match first.and_then(|up| up.message) {
         Some(exec_up::Message::Start(start)) => Ok(start),
         _ => Err(Status::invalid_argument("the first message says what to run")),

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use shoal_core::state::fold_name;
-use shoal_proto::nearest::did_you_mean;
+use shoal_proto::suggest::did_you_mean;
 use tonic::Status;
 
 use super::refs::is_partial_id;
@@ -32,7 +32,10 @@ impl Filters {
             };
             let Some(known) = keys.iter().find(|known| **known == key) else {
                 let suggestion = did_you_mean(key, keys.iter().copied());
-                let text = format!("unknown filter {key:?}: known here are {}{suggestion}", keys.join(", "));
+                let text = format!(
+                    "unknown filter {key:?}: known here are {}{suggestion}",
+                    keys.join(", ")
+                );
                 return Err(Status::invalid_argument(text));
             };
             by_key.entry(known).or_default().push(value.to_owned());

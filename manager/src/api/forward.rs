@@ -21,10 +21,10 @@ use tonic::body::Body;
 use tonic::transport::Channel;
 use tower::{Layer, Service, ServiceExt as _};
 
-use super::fault;
+use super::error;
 use super::metrics::REQUEST_DURATION;
-use crate::machine::StateMachine;
-use crate::raft::{Dial, Leadership, RaftMember, RaftHandle};
+use crate::raft::{Dial, Leadership, RaftHandle, RaftMember};
+use crate::state_machine::StateMachine;
 
 /// How long a request waits for a leader to be known. Longer than an election takes.
 const LEADER_WAIT: Duration = Duration::from_secs(4);
@@ -80,7 +80,9 @@ fn rule(method: &str) -> ForwardRule {
         "/shoal.v1.Control/GetJoinToken" => ForwardRule::Leader,
         _ if method.starts_with("/shoal.v1.Control/List") => ForwardRule::LeaderUnlessStaleField2,
         _ if method.starts_with("/shoal.v1.Control/Get") => ForwardRule::LeaderUnlessStaleField2,
-        _ if method.starts_with("/shoal.v1.Control/") || method.starts_with("/shoal.v1.Ca/") => ForwardRule::Leader,
+        _ if method.starts_with("/shoal.v1.Control/") || method.starts_with("/shoal.v1.Ca/") => {
+            ForwardRule::Leader
+        }
         _ => ForwardRule::Local,
     }
 }
@@ -96,7 +98,9 @@ fn allows_stale(rule: ForwardRule, frame: &[u8]) -> bool {
         ForwardRule::LeaderUnlessStaleField1 => {
             wire::GetClusterStatusRequest::decode(message).is_ok_and(|request| request.stale)
         }
-        ForwardRule::LeaderUnlessStaleField2 => wire::ListRequest::decode(message).is_ok_and(|request| request.stale),
+        ForwardRule::LeaderUnlessStaleField2 => {
+            wire::ListRequest::decode(message).is_ok_and(|request| request.stale)
+        }
         ForwardRule::Local | ForwardRule::Leader | ForwardRule::LeaderDedicated => false,
     }
 }
@@ -131,7 +135,7 @@ impl Forwarder {
     /// election.
     async fn remote_leader(&self) -> Result<Option<RaftMember>, Status> {
         if self.0.raft.is_quorum_lost() {
-            return Err(fault::quorum_lost(&self.0.raft.no_quorum_error()));
+            return Err(error::quorum_lost(&self.0.raft.no_quorum_error()));
         }
         let mut leadership = self.0.raft.leadership();
         let known = leadership.wait_for(|now| now.is_leader() || now.leader.is_some());
@@ -238,12 +242,16 @@ fn leader_unreachable(leader: &RaftMember, error: &tonic::transport::Error) -> S
     Status::unavailable(format!("the leader, {leader}, is not reached: {cause}"))
 }
 
-async fn track_lag(shared: std::sync::Weak<ForwarderState>, mut leadership: tokio::sync::watch::Receiver<Leadership>) {
+async fn track_lag(
+    shared: std::sync::Weak<ForwarderState>,
+    mut leadership: tokio::sync::watch::Receiver<Leadership>,
+) {
     let Some(mut disk) = shared.upgrade().map(|shared| shared.raft.disk()) else {
         return;
     };
     loop {
-        let is_current = leadership.borrow_and_update().leader.is_some() && disk.borrow_and_update().is_none();
+        let is_current =
+            leadership.borrow_and_update().leader.is_some() && disk.borrow_and_update().is_none();
         match shared.upgrade() {
             Some(shared) => shared.set_current(is_current),
             None => return,
@@ -351,7 +359,11 @@ enum Route {
     Forwarded(http::Response<Body>),
 }
 
-async fn route(forwarder: &Forwarder, rule: ForwardRule, request: http::Request<Body>) -> Result<Route, Status> {
+async fn route(
+    forwarder: &Forwarder,
+    rule: ForwardRule,
+    request: http::Request<Body>,
+) -> Result<Route, Status> {
     let request = match rule {
         ForwardRule::LeaderUnlessStaleField1 | ForwardRule::LeaderUnlessStaleField2 => {
             let (head, body) = request.into_parts();
@@ -382,7 +394,7 @@ mod tests {
     use shoal_proto::identity::ACCESS_RULES;
     use shoal_proto::wire;
 
-    use super::{ForwardRule, rule, allows_stale};
+    use super::{ForwardRule, allows_stale, rule};
 
     fn frame(message: &impl prost::Message) -> Vec<u8> {
         let bytes = message.encode_to_vec();
@@ -409,7 +421,9 @@ mod tests {
             let rule = rule(row.method);
             let reads = name.starts_with("Get") || name.starts_with("List") || name == "Watch";
             match service {
-                "/shoal.v1.Control" if DEDICATED.contains(&name) => assert_eq!(rule, ForwardRule::LeaderDedicated, "{name}"),
+                "/shoal.v1.Control" if DEDICATED.contains(&name) => {
+                    assert_eq!(rule, ForwardRule::LeaderDedicated, "{name}")
+                }
                 "/shoal.v1.Control" | "/shoal.v1.Ca" if !reads => {
                     assert_eq!(rule, ForwardRule::Leader, "{}", row.method)
                 }
@@ -427,7 +441,10 @@ mod tests {
                 stale,
             })
         };
-        assert!(allows_stale(ForwardRule::LeaderUnlessStaleField2, &get(true)) && !allows_stale(ForwardRule::LeaderUnlessStaleField2, &get(false)));
+        assert!(
+            allows_stale(ForwardRule::LeaderUnlessStaleField2, &get(true))
+                && !allows_stale(ForwardRule::LeaderUnlessStaleField2, &get(false))
+        );
         let status = frame(&wire::GetClusterStatusRequest {
             stale: true,
             brief: false,
@@ -438,6 +455,9 @@ mod tests {
             stale: true,
         });
         assert!(allows_stale(ForwardRule::LeaderUnlessStaleField2, &tasks));
-        assert!(!allows_stale(ForwardRule::LeaderUnlessStaleField2, &[]) && !allows_stale(ForwardRule::LeaderUnlessStaleField1, &[0, 0]));
+        assert!(
+            !allows_stale(ForwardRule::LeaderUnlessStaleField2, &[])
+                && !allows_stale(ForwardRule::LeaderUnlessStaleField1, &[0, 0])
+        );
     }
 }

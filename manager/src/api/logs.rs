@@ -14,7 +14,7 @@ use futures::{FutureExt, StreamExt, stream};
 use shoal_core::state::State;
 use shoal_daemon::merge::{Merge, TimedStream};
 use shoal_proto::id::{NodeId, ServiceId, TaskId};
-use shoal_proto::task::{Task, TaskState};
+use shoal_proto::object::task::{Task, TaskState};
 use shoal_proto::wire::{self, bulk_down, bulk_up};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
@@ -255,7 +255,8 @@ impl ServiceLogReader {
             options: Some(options),
         };
         self.streams_opened += 1;
-        self.merge.add(node_log_stream(self.api.clone(), node, logs, self.streams_opened));
+        self.merge
+            .add(node_log_stream(self.api.clone(), node, logs, self.streams_opened));
         let tasks = tasks.into_iter().map(|task| (task, None)).collect();
         let part = NodeLogStream { node, start, tasks };
         self.streams.insert(self.streams_opened, part);
@@ -337,7 +338,9 @@ impl ServiceLogReader {
             let has_ended = state.task(*id).is_none_or(|task| task.status.state.is_terminal());
             !has_ended && !matches!(self.read_states.get(id), Some(ReadState::Requested))
         };
-        self.selection.services.is_empty() && self.streams.is_empty() && !self.selection.tasks.iter().any(may_have_output)
+        self.selection.services.is_empty()
+            && self.streams.is_empty()
+            && !self.selection.tasks.iter().any(may_have_output)
     }
 }
 

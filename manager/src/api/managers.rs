@@ -4,8 +4,8 @@ use std::net::SocketAddr;
 
 use shoal_core::state::State;
 use shoal_core::status::ManagerReport;
-use shoal_proto::health::HealthState;
-use shoal_proto::node::Node;
+use shoal_proto::object::health::HealthState;
+use shoal_proto::object::node::Node;
 use shoal_proto::time::Timestamp;
 use shoal_proto::wire;
 
@@ -22,7 +22,10 @@ pub(super) fn rows(api: &Api, state: &State) -> Vec<wire::ManagerStatus> {
     let raft = &api.inner.raft;
     let (members, metrics) = (raft.members(), raft.metrics());
     // Raft keeps reporting the last leader until an election succeeds, so ignore it once quorum is lost.
-    let leader = raft.current_leadership().leader.filter(|_| !raft.is_quorum_lost());
+    let leader = raft
+        .current_leadership()
+        .leader
+        .filter(|_| !raft.is_quorum_lost());
     let row = |manager: &RaftMember, voter: bool| {
         let id = manager.raft_id;
         let applied = if id == raft.id() {
@@ -65,7 +68,10 @@ pub(super) fn reports(api: &Api, view: &ReadView) -> Vec<ManagerReport> {
         } else {
             let unresponsive_ms = u64::try_from(raft.time_since_response(id).as_millis()).unwrap_or(u64::MAX);
             let since = Timestamp::from_ms(view.now.as_ms().saturating_sub(unresponsive_ms));
-            Some(HealthState::Down.with_reason(unreachable_message(manager, node, raft.is_greeted_by(id)), since))
+            Some(
+                HealthState::Down
+                    .with_reason(unreachable_message(manager, node, raft.is_greeted_by(id)), since),
+            )
         };
         ManagerReport {
             name: node.map_or_else(|| manager.node.clone(), |node| node.name().into_owned()),

@@ -5,10 +5,10 @@ use shoal_core::scheduler::node_view::NodeView;
 use shoal_core::state::State;
 use shoal_core::status::{ManagerReport, Quorum, ServiceStatus, StatusEvaluator};
 use shoal_daemon::exposition::Exposition;
-use shoal_proto::health::HealthState;
-use shoal_proto::resources::Resources;
-use shoal_proto::service::Service;
-use shoal_proto::update::{RolloutDirection, RolloutState};
+use shoal_proto::object::health::HealthState;
+use shoal_proto::object::service::Service;
+use shoal_proto::object::update::{RolloutDirection, RolloutState};
+use shoal_proto::spec::resources::Resources;
 
 use super::{Api, managers, refs};
 use crate::raft::COMMIT_DURATION;
@@ -40,7 +40,12 @@ impl Api {
 
 /// Renders the metrics of a state. `elections` counts the leader changes that this manager has seen.
 #[must_use]
-pub fn render(state: &State, status: &StatusEvaluator<'_>, managers: &[ManagerReport], elections: u64) -> String {
+pub fn render(
+    state: &State,
+    status: &StatusEvaluator<'_>,
+    managers: &[ManagerReport],
+    elections: u64,
+) -> String {
     let mut page = Exposition::default();
     let quorum = Quorum::of(managers);
     page.family(
@@ -162,9 +167,11 @@ impl ServiceSample<'_> {
 
 fn services(page: &mut Exposition, state: &State, status: &StatusEvaluator<'_>) {
     let counts: [MetricFamily<ServiceSample<'_>, u64>; 4] = [
-        ("shoal_service_tasks_desired", "Tasks that should run.", |sample| {
-            sample.status.desired
-        }),
+        (
+            "shoal_service_tasks_desired",
+            "Tasks that should run.",
+            |sample| sample.status.desired,
+        ),
         (
             "shoal_service_tasks_running",
             "Tasks that run on nodes that are up.",
@@ -192,7 +199,8 @@ fn services(page: &mut Exposition, state: &State, status: &StatusEvaluator<'_>) 
         .collect();
     for (family, help, count) in counts {
         page.family(family, help);
-        all.iter().for_each(|sample| page.sample(&sample.labels(), count(sample)));
+        all.iter()
+            .for_each(|sample| page.sample(&sample.labels(), count(sample)));
     }
     page.family(
         "shoal_service_health",
@@ -204,6 +212,10 @@ fn services(page: &mut Exposition, state: &State, status: &StatusEvaluator<'_>) 
         "shoal_service_update",
         "1, with the state of the service's last update as a label.",
     );
-    all.iter()
-        .for_each(|sample| page.sample(&[&sample.labels()[..], &[("state", sample.update_state())]].concat(), 1));
+    all.iter().for_each(|sample| {
+        page.sample(
+            &[&sample.labels()[..], &[("state", sample.update_state())]].concat(),
+            1,
+        )
+    });
 }

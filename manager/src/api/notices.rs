@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use shoal_proto::health::{HealthState, Problem};
+use shoal_proto::object::health::{HealthState, Problem};
 use shoal_proto::wire;
 
 use super::read::ReadView;

@@ -3,13 +3,13 @@
 
 use std::sync::Arc;
 
-use shoal_core::dispatcher::seen::Seen;
+use shoal_core::seen::Seen;
 use shoal_core::state::State;
 use shoal_core::status;
 use shoal_proto::time::Timestamp;
 use tonic::{Response, Status};
 
-use super::{Api, fault};
+use super::{Api, error};
 
 /// Response metadata key for the index of the state that the response was read from.
 pub(crate) const INDEX_METADATA: &str = "shoal-index";
@@ -54,7 +54,7 @@ impl Api {
             .raft
             .read_barrier()
             .await
-            .map_err(|error| fault::from_read_error(&error))?;
+            .map_err(|error| error::from_read_error(&error))?;
         Ok(ReadView {
             state: self.inner.machine.state(),
             age_ms: None,
@@ -89,7 +89,9 @@ impl ReadView {
     /// Wraps `message` in a response that has the view's index and age in its metadata.
     pub(crate) fn respond<T>(&self, message: T) -> Response<T> {
         let mut response = Response::new(message);
-        response.metadata_mut().insert(INDEX_METADATA, self.index().into());
+        response
+            .metadata_mut()
+            .insert(INDEX_METADATA, self.index().into());
         if let Some(age_ms) = self.age_ms {
             response.metadata_mut().insert(AGE_METADATA, age_ms.into());
         }

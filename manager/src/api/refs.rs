@@ -7,16 +7,16 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
-use shoal_core::content::ContentId;
+use shoal_core::ops::content::ContentId;
 use shoal_core::state::{State, fold_name};
-use shoal_proto::content::Content;
 use shoal_proto::id::StackId;
-use shoal_proto::nearest::did_you_mean;
-use shoal_proto::network::Network;
-use shoal_proto::node::Node;
-use shoal_proto::service::Service;
-use shoal_proto::stack::Stack;
-use shoal_proto::task::Task;
+use shoal_proto::object::content::Content;
+use shoal_proto::object::network::Network;
+use shoal_proto::object::node::Node;
+use shoal_proto::object::service::Service;
+use shoal_proto::object::stack::Stack;
+use shoal_proto::object::task::Task;
+use shoal_proto::suggest::did_you_mean;
 use tonic::Status;
 
 /// Maximum number of matches listed in an ambiguity error.
@@ -29,7 +29,11 @@ struct Candidate<'a, T, I> {
     object: &'a Arc<T>,
 }
 
-fn find<T, I: AsRef<str>>(kind: &str, reference: &str, all: &[Candidate<'_, T, I>]) -> Result<Arc<T>, Status> {
+fn find<T, I: AsRef<str>>(
+    kind: &str,
+    reference: &str,
+    all: &[Candidate<'_, T, I>],
+) -> Result<Arc<T>, Status> {
     if reference.is_empty() {
         return Err(Status::invalid_argument(format!(
             "no {kind} named: give a name, an id, or a part of the id"
@@ -130,7 +134,9 @@ pub(crate) fn service(state: &State, reference: &str) -> Result<Arc<Service>, St
 /// Returns a "did you mean" suffix for an unknown service or task name, or an empty string if no service name
 /// is similar.
 pub(crate) fn suggest_service(state: &State, reference: &str) -> String {
-    let name = reference.split_once('.').map_or(reference, |(service, _)| service);
+    let name = reference
+        .split_once('.')
+        .map_or(reference, |(service, _)| service);
     let live = state.services().filter(|service| service.removed_at.is_none());
     did_you_mean(name, live.map(|service| service.name.as_str()))
 }

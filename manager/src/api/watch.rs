@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use shoal_core::state::watch::{WatchFilter, WatchResult};
-use shoal_core::state::{StateEvent, Object, State};
+use shoal_core::state::{Object, State, StateEvent};
 use shoal_proto::id::ServiceId;
 use shoal_proto::object::ObjectKind;
 use shoal_proto::wire::{self, InvalidField, watch_event::What};
@@ -131,8 +131,7 @@ fn services(ids: &[String]) -> Result<BTreeSet<ServiceId>, InvalidField> {
             format!("{} services: at most {SERVICES_MAX}", ids.len()),
         ));
     }
-    ids
-        .iter()
+    ids.iter()
         .map(|id| {
             id.parse()
                 .map_err(|error| InvalidField::new("service_ids", format!("{error}")))
@@ -262,8 +261,15 @@ impl Watcher {
     }
 
     /// Returns the object's previous version, if the client requested it.
-    fn previous_version(&self, state: &State, event: &StateEvent, index: u64) -> Option<Box<wire::WatchEvent>> {
-        let object = event.before().filter(|_| self.detail == EventDetail::BeforeAndAfter)?;
+    fn previous_version(
+        &self,
+        state: &State,
+        event: &StateEvent,
+        index: u64,
+    ) -> Option<Box<wire::WatchEvent>> {
+        let object = event
+            .before()
+            .filter(|_| self.detail == EventDetail::BeforeAndAfter)?;
         let what = self.object_message(state, object);
         Some(Box::new(wire::WatchEvent {
             index,

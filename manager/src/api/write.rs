@@ -6,7 +6,7 @@
 use std::sync::{Arc, PoisonError};
 
 use shoal_core::ids::IdSource;
-use shoal_core::plan::PlanContext;
+use shoal_core::ops::PlanContext;
 use shoal_core::state::{Conflict, Group, GroupResult, ObjectKey, Proposal, State, WriteResult};
 use shoal_proto::id::RequestId;
 use shoal_proto::identity::Caller;
@@ -16,8 +16,8 @@ use shoal_proto::time::Timestamp;
 use shoal_proto::wire::{self, InvalidField};
 use tonic::{Request, Status};
 
-use super::{Api, fault};
-use crate::machine::ApplyReply;
+use super::{Api, error};
+use crate::state_machine::ApplyReply;
 
 /// Maximum number of times that a write is planned when it keeps conflicting with concurrent changes.
 const ATTEMPTS_MAX: usize = 8;
@@ -155,13 +155,13 @@ impl Api {
                     .raft
                     .read_barrier()
                     .await
-                    .map_err(|error| fault::from_read_error(&error))?;
+                    .map_err(|error| error::from_read_error(&error))?;
                 freshness = StateFreshness::Confirmed;
                 continue;
             }
             let group = run_plan?;
             if !commits && let Some(addition) = level::missing_at(state.level(), &group) {
-                return Err(fault::upgrade_required(addition));
+                return Err(error::upgrade_required(addition));
             }
             if group.is_empty() || !commits {
                 let (index, written) = (state.index(), Vec::new());
@@ -171,7 +171,8 @@ impl Api {
                     state,
                 });
             }
-            let proposal = Proposal::new(now, context.cause.clone(), vec![group]).with_request(context.request);
+            let proposal =
+                Proposal::new(now, context.cause.clone(), vec![group]).with_request(context.request);
             let reply = self.propose(proposal).await?;
             match reply.results.first() {
                 Some(Err(conflict)) if is_transient(conflict) => last_conflict = Some(conflict.clone()),
@@ -179,7 +180,7 @@ impl Api {
             }
         }
         let conflict = last_conflict.expect("a write is planned again eight times only for conflicts");
-        Err(fault::from_conflict(&self.inner.machine.state(), &conflict))
+        Err(error::from_conflict(&self.inner.machine.state(), &conflict))
     }
 
     fn run_plan(
@@ -199,13 +200,13 @@ impl Api {
     /// Proposes one log entry and decodes the state machine's reply.
     pub(crate) async fn propose(&self, mut proposal: Proposal) -> Result<ApplyReply, Status> {
         let entry = self.inner.machine.state().encode_entry(&mut proposal);
-        let entry = entry.map_err(|error| fault::from_encode_error(&error))?;
+        let entry = entry.map_err(|error| error::from_encode_error(&error))?;
         let (_, reply) = self
             .inner
             .raft
             .propose(entry)
             .await
-            .map_err(|error| fault::from_propose_error(&error))?;
+            .map_err(|error| error::from_propose_error(&error))?;
         rmp_serde::from_slice(&reply)
             .map_err(|error| Status::internal(format!("the machine's answer cannot be read: {error}")))
     }
@@ -217,7 +218,7 @@ impl Api {
             let result = result.as_ref();
             written.extend(
                 result
-                    .map_err(|conflict| fault::from_conflict(&state, conflict))?
+                    .map_err(|conflict| error::from_conflict(&state, conflict))?
                     .iter()
                     .cloned(),
             );

@@ -10,16 +10,16 @@ use std::sync::Arc;
 
 use shoal_core::ids::IdSource;
 use shoal_core::state::{Group, State};
-use shoal_proto::cluster::Cluster;
 use shoal_proto::digest::Digest;
 use shoal_proto::id::NodeId;
-use shoal_proto::identity::{Identity, JoinToken, Role, MembershipState, Subject};
-use shoal_proto::node::{Node, NodeDescription, NodeKeys, NodePlan, NodeState, NodeStatus, NodeRole as NodeRole};
+use shoal_proto::identity::{Identity, JoinToken, MembershipState, Role, Subject};
 use shoal_proto::object::Meta;
+use shoal_proto::object::cluster::Cluster;
+use shoal_proto::object::node::{Node, NodeDescription, NodeKeys, NodePlan, NodeRole, NodeState, NodeStatus};
 use shoal_proto::time::Timestamp;
 
 use super::authority::Authority;
-use super::token::{TokenGrant, TokenError, validate_token, mark_used};
+use super::token::{TokenError, TokenGrant, mark_used, validate_token};
 
 /// Maximum number of nodes in a cluster.
 pub const NODES_MAX: usize = 2_000;
@@ -321,10 +321,7 @@ fn is_clone_of(request: &AdmissionRequest, node: &Node) -> bool {
     let machine = node.status.description.as_ref().map(|known| known.machine);
     let is_live = node.status.state == NodeState::Ready
         || (node.status.state == NodeState::Unknown && node.plan.manager.is_some());
-    is_live
-        && request.machine.is_some()
-        && request.machine == machine
-        && request.address != node.status.addr
+    is_live && request.machine.is_some() && request.machine == machine && request.address != node.status.addr
 }
 
 /// Returns the node of a reconnecting agent, or `None` if the node joined after the backup and must be

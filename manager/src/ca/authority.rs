@@ -8,14 +8,15 @@ use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer,
     KeyUsagePurpose, SerialNumber, date_time_ymd,
 };
-use shoal_proto::cluster::RootCa;
 use shoal_proto::id::ClusterId;
 use shoal_proto::identity::{
-    BACK_DATED_MS, Certificate, Identity, KeyError, MalformedCertificate, PrivateKey, RootCertificate, SignedAt,
+    BACK_DATED_MS, Certificate, Identity, KeyError, MalformedCertificate, PrivateKey, RootCertificate,
+    SignedAt,
 };
+use shoal_proto::object::cluster::RootCa;
 use shoal_proto::time::Timestamp;
 
-use super::request::PublicKey;
+use super::csr::PublicKey;
 
 /// Lifetime of a root certificate: twenty years, as in Swarm.
 pub const ROOT_LIFETIME_MS: u64 = 20 * 365 * 24 * 3_600 * 1_000;

@@ -9,10 +9,10 @@
 //! out.
 
 use shoal_core::state::State;
-use shoal_proto::cluster::{Cluster, RootCa, RootRotation, OperatorRevocation};
 use shoal_proto::digest::Digest;
 use shoal_proto::identity::Role;
-use shoal_proto::node::Node;
+use shoal_proto::object::cluster::{Cluster, OperatorRevocation, RootCa, RootRotation};
+use shoal_proto::object::node::Node;
 
 use super::token::rotate_token;
 
@@ -105,7 +105,8 @@ pub fn progress(state: &State) -> Option<String> {
 fn pending_nodes<'a>(state: &'a State, cluster: &'a Cluster) -> impl Iterator<Item = &'a Node> {
     let expected = roots_digest(cluster);
     let behind = move |node: &&Node| {
-        has_outdated_roots(cluster, expected, node, Role::Worker) || has_outdated_roots(cluster, expected, node, Role::Manager)
+        has_outdated_roots(cluster, expected, node, Role::Worker)
+            || has_outdated_roots(cluster, expected, node, Role::Manager)
     };
     state.nodes().map(AsRef::as_ref).filter(behind)
 }

@@ -6,10 +6,10 @@
 
 use aws_lc_rs::constant_time::verify_slices_are_equal;
 use aws_lc_rs::hmac;
-use shoal_proto::cluster::{Cluster, OneUseToken, TokenRole, TokenUse};
 use shoal_proto::digest::Digest;
 use shoal_proto::id::{NodeId, RequestId};
 use shoal_proto::identity::{JoinToken, Role, SECRET_LEN};
+use shoal_proto::object::cluster::{Cluster, OneUseToken, TokenRole, TokenUse};
 use shoal_proto::time::Timestamp;
 
 use super::authority::Authority;
@@ -122,7 +122,11 @@ pub fn token_record(token: &JoinToken, node: Option<NodeId>, expires_at: Timesta
 ///
 /// # Errors
 /// Fails if too many tokens are outstanding.
-pub fn add_one_use_token(cluster: &mut Cluster, new_token: OneUseToken, now: Timestamp) -> Result<(), TooManyTokens> {
+pub fn add_one_use_token(
+    cluster: &mut Cluster,
+    new_token: OneUseToken,
+    now: Timestamp,
+) -> Result<(), TooManyTokens> {
     let tokens = &mut cluster.one_use_tokens;
     tokens.retain(|token| token.node.is_none() || token.node != new_token.node);
     let is_open = |token: &OneUseToken| token.used.is_none() && token.expires_at > now;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use openraft::{Config, SnapshotPolicy};
 use shoal_proto::unlock_key::UnlockKey;
 
-use super::disk::{FreeSpaceProbe, DiskReserve};
+use super::disk::{DiskReserve, FreeSpaceProbe};
 use super::error::OpenError;
 use super::file::FaultInjector;
 use super::types::RaftMember;

@@ -23,7 +23,8 @@ pub(super) async fn step_down_when_unreachable(raft: RaftHandle) {
             .voters
             .iter()
             .any(|voter| raft.is_greeted_by(voter.raft_id));
-        let is_unreachable = raft.current_leadership().is_leader() && raft.voter_counts().0 > 1 && !has_inbound;
+        let is_unreachable =
+            raft.current_leadership().is_leader() && raft.voter_counts().0 > 1 && !has_inbound;
         checks = if is_unreachable { checks + 1 } else { 0 };
         if checks >= UNREACHABLE_CHECKS {
             tracing::warn!("no other manager can connect to this one, so it hands the leadership over");

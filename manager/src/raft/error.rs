@@ -4,8 +4,8 @@ use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use super::latency::{self, SlowPeer};
-use super::seal::SealError;
+use super::crypto::SealError;
+use super::transport::latency::{self, SlowPeer};
 use super::types::RaftMember;
 
 /// An error from opening the Raft directory. Shoal never repairs these by dropping acknowledged writes.

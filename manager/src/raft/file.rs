@@ -69,7 +69,10 @@ pub(crate) struct LogFile {
 }
 
 impl LogFile {
-    pub(crate) fn open(path: &Path, fault_injector: Option<Arc<dyn FaultInjector>>) -> Result<(Self, FileHealth), redb::Error> {
+    pub(crate) fn open(
+        path: &Path,
+        fault_injector: Option<Arc<dyn FaultInjector>>,
+    ) -> Result<(Self, FileHealth), redb::Error> {
         let file = open_private(path)?;
         let health = FileHealth::default();
         Ok((
@@ -113,7 +116,10 @@ impl StorageBackend for LogFile {
 
     fn set_len(&self, len: u64) -> io::Result<()> {
         self.check_writable()?;
-        let injected = self.fault_injector.as_ref().map_or(Ok(()), |l| l.before_set_len(len));
+        let injected = self
+            .fault_injector
+            .as_ref()
+            .map_or(Ok(()), |l| l.before_set_len(len));
         self.record_failure(injected.and_then(|()| self.inner.set_len(len)))
     }
 

@@ -17,17 +17,17 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::config::MAX_ENTRY_BYTES;
-use super::disk::{DiskMonitor, DiskFull};
+use super::crypto::keyring::Keyring;
+use super::disk::{DiskFull, DiskMonitor};
 use super::error::{ProposeError, ReadError};
-use super::keyring::Keyring;
-use super::latency::SlowPeer;
 use super::leadership::Leadership;
 use super::log::Log;
-use super::network::NetworkFactory;
-use super::network_dial::{ChannelClass, Links};
-use super::network_serve::RaftRpcService;
 use super::store::ApplyProgress;
-use super::types::{RaftCommand, RaftMember, Raft, Types};
+use super::transport::NetworkFactory;
+use super::transport::latency::SlowPeer;
+use super::transport::pool::{ChannelClass, Links};
+use super::transport::server::RaftRpcService;
+use super::types::{Raft, RaftCommand, RaftMember, Types};
 
 /// Name of the histogram of the time from proposing an entry to applying it.
 pub(crate) const COMMIT_DURATION: &str = "shoal_raft_commit_duration_seconds";
@@ -162,7 +162,12 @@ impl RaftHandle {
                 limit: MAX_ENTRY_BYTES,
             });
         }
-        let _permit = self.inner.proposals.acquire().await.map_err(|_| self.stopped_error())?;
+        let _permit = self
+            .inner
+            .proposals
+            .acquire()
+            .await
+            .map_err(|_| self.stopped_error())?;
         let command = RaftCommand(Arc::from(entry));
         let started = Instant::now();
         let (leader_deadline, deadline) = (started + LEADER_WAIT, started + PROPOSE_TIMEOUT);
@@ -176,7 +181,10 @@ impl RaftHandle {
                 reason = self.wait_for_quorum_loss() => return Err(ProposeError::OutcomeUnknown { reason }),
             };
             let Ok(written) = written else {
-                let reason = format!("not committed within {PROPOSE_TIMEOUT:?}, {}", self.no_quorum_error());
+                let reason = format!(
+                    "not committed within {PROPOSE_TIMEOUT:?}, {}",
+                    self.no_quorum_error()
+                );
                 return Err(ProposeError::OutcomeUnknown { reason });
             };
             let forward = match written {
@@ -398,8 +406,9 @@ impl RaftHandle {
     pub(crate) fn stalled_commit_index(&self) -> Option<u64> {
         let metrics = self.metrics();
         let (reachable, voters) = self.voter_counts();
-        let can_commit =
-            self.current_leadership().is_leader() && reachable > voters / 2 && self.disk_full_error().is_none();
+        let can_commit = self.current_leadership().is_leader()
+            && reachable > voters / 2
+            && self.disk_full_error().is_none();
         (can_commit && metrics.last_index > metrics.committed_index)
             .then(|| metrics.committed_index.unwrap_or(0))
     }
@@ -414,7 +423,9 @@ impl RaftHandle {
             let below_quorum = reachable < voters / 2 + 1;
             let lost = match self.disk_full_error() {
                 Some(full) => Some(full),
-                None => (self.current_leadership().is_leader() && below_quorum).then(|| self.no_quorum_error()),
+                None => {
+                    (self.current_leadership().is_leader() && below_quorum).then(|| self.no_quorum_error())
+                }
             };
             failures = if lost.is_some() { failures + 1 } else { 0 };
             // Require two consecutive failures, because a new leader has no responses from its followers yet.

@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::error::MembershipError;
 use super::handle::RaftHandle;
-use super::latency::SAMPLES;
+use super::transport::latency::SAMPLES;
 use super::types::{RaftMember, Types};
 
 /// Maximum number of voters. More would slow down every write without a practical gain in fault tolerance.
@@ -82,7 +82,11 @@ impl RaftHandle {
     ///
     /// The learner is removed again if it does not catch up within `catch_up_timeout` or its round trip is over the
     /// limit. The call is idempotent.
-    pub async fn add_manager(&self, manager: RaftMember, catch_up_timeout: Duration) -> Result<(), MembershipError> {
+    pub async fn add_manager(
+        &self,
+        manager: RaftMember,
+        catch_up_timeout: Duration,
+    ) -> Result<(), MembershipError> {
         let _guard = self.inner.membership_lock.lock().await;
         self.require_leader()?;
         let members = self.members();
@@ -106,7 +110,11 @@ impl RaftHandle {
 
     // Waits for the learner to catch up, then checks its round trip. A voter with heartbeats that time out
     // would raise the quorum size without ever counting towards it.
-    async fn check_learner(&self, learner: &RaftMember, catch_up_timeout: Duration) -> Result<(), MembershipError> {
+    async fn check_learner(
+        &self,
+        learner: &RaftMember,
+        catch_up_timeout: Duration,
+    ) -> Result<(), MembershipError> {
         let caught_up = self.wait_for_catch_up(learner.raft_id, catch_up_timeout).await;
         caught_up.map_err(|reason| MembershipError::NotCaughtUp {
             manager: learner.clone(),
@@ -423,6 +431,9 @@ mod tests {
             ..manager(2)
         };
         let message = validate_addition(&members, &same_node).unwrap_err().to_string();
-        assert!(message.contains("node n2 is manager number 2 already"), "{message}");
+        assert!(
+            message.contains("node n2 is manager number 2 already"),
+            "{message}"
+        );
     }
 }

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::types::{
-    RaftCommand, Entry, LogId, RaftMember, Membership, Payload, StoredMembership, Vote, log_id, term_of,
+    Entry, LogId, Membership, Payload, RaftCommand, RaftMember, StoredMembership, Vote, log_id, term_of,
 };
 
 const BLANK: u8 = 0;
@@ -262,7 +262,8 @@ mod tests {
     #[test]
     fn snapshot_meta_and_votes_round_trip() {
         let stored = StoredMembership::new(Some(log_id(1, 2)), membership());
-        let (last, decoded) = decode_snapshot_meta(&encode_snapshot_meta(Some(&log_id(4, 8)), &stored)).unwrap();
+        let (last, decoded) =
+            decode_snapshot_meta(&encode_snapshot_meta(Some(&log_id(4, 8)), &stored)).unwrap();
         assert_eq!((last, decoded), (Some(log_id(4, 8)), stored));
         for vote in [Vote::new(3, 7), Vote::new_committed(3, 7)] {
             assert_eq!(decode_vote(&encode_vote(&vote)).unwrap(), vote);

@@ -5,12 +5,12 @@ use std::io;
 use std::sync::Arc;
 
 use super::config::RaftConfig;
+use super::crypto::keyring::Keyring;
 use super::disk::DiskMonitor;
-use super::keyring::Keyring;
 use super::log::{Log, LogConfig};
 use super::snapshot::SnapshotStore;
 use super::start::create_data_dir;
-use super::types::{RaftMember, Membership, SnapshotMeta, StoredMembership, log_id};
+use super::types::{Membership, RaftMember, SnapshotMeta, StoredMembership, log_id};
 
 /// Raft ids stay below 2^53, so that every JSON parser represents them exactly.
 const MAX_RAFT_ID: u64 = (1 << 53) - 1;
@@ -22,7 +22,12 @@ pub(crate) fn new_raft_id() -> u64 {
 
 /// Populates the empty directory of `config`, so that [`super::start`] finds `me` as the only member and
 /// `snapshot` as the state at `index`. After an error, the caller must empty the directory again.
-pub(crate) async fn seed(config: RaftConfig, me: RaftMember, index: u64, snapshot: Vec<u8>) -> io::Result<()> {
+pub(crate) async fn seed(
+    config: RaftConfig,
+    me: RaftMember,
+    index: u64,
+    snapshot: Vec<u8>,
+) -> io::Result<()> {
     let (last, raft_id) = (log_id(1, index), me.raft_id);
     let members = Membership::new(vec![BTreeSet::from([raft_id])], BTreeMap::from([(raft_id, me)]));
     let meta = SnapshotMeta {

@@ -15,10 +15,10 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
+use super::crypto::{SealError, SealSessionId, Sealer};
 use super::error::OpenError;
 use super::file::sync_parent_dir;
 use super::record::{decode_snapshot_meta, encode_snapshot_meta};
-use super::seal::{SealError, Sealer, SealSessionId};
 use super::types::{LogId, SnapshotMeta, term_of};
 
 const MAGIC: &[u8; 8] = b"SHOALSNP";
@@ -392,7 +392,10 @@ impl SnapshotReader {
             return Ok(None);
         }
         let sealed = self.read_sealed()?;
-        match self.sealer.open_record(&context("piece", self.chunk_count), &sealed) {
+        match self
+            .sealer
+            .open_record(&context("piece", self.chunk_count), &sealed)
+        {
             Ok(chunk) => {
                 self.chunk_count += 1;
                 Ok(Some(chunk))
@@ -450,5 +453,4 @@ fn file_stem(meta: &SnapshotMeta) -> String {
 }
 
 #[cfg(test)]
-#[path = "snapshot_test.rs"]
 mod tests;

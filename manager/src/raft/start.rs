@@ -12,21 +12,21 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::config::{HEARTBEAT_INTERVAL, RaftConfig};
+use super::crypto::keyring::Keyring;
 use super::disk::DiskMonitor;
 use super::error::OpenError;
 use super::file::sync_parent_dir;
 use super::handle::{HandleInner, RaftHandle, proposals};
-use super::keyring::Keyring;
 use super::leadership::Leadership;
 use super::log::{Log, LogConfig};
 use super::machine::Machine;
-use super::network::NetworkFactory;
-use super::network_dial::{Dial, Links};
-use super::network_serve::RaftRpcService;
-use super::nudge;
+use super::noop;
 use super::seed::new_raft_id;
 use super::snapshot::SnapshotStore;
 use super::store::{ApplyProgress, MachineStore};
+use super::transport::NetworkFactory;
+use super::transport::pool::{Dial, Links};
+use super::transport::server::RaftRpcService;
 use super::types::{Raft, Types};
 
 /// Interval for checking the free disk space between writes.
@@ -104,7 +104,10 @@ pub async fn start(
     };
     spawn_watchers(&handle, leadership, config.snapshot.bytes);
     spawn(&handle, greet_peers(handle.clone()));
-    spawn(&handle, super::contact::step_down_when_unreachable(handle.clone()));
+    spawn(
+        &handle,
+        super::contact::step_down_when_unreachable(handle.clone()),
+    );
     elect_if_sole_voter(&handle).await;
     Ok(handle)
 }
@@ -115,8 +118,15 @@ fn open(config: &RaftConfig, machine: Arc<dyn Machine>) -> Result<OpenedStorage,
     create_data_dir(&config.dir)?;
     let keyring = Keyring::open(&config.dir, config.unlock.clone())?;
     let sealer = Arc::new(keyring.sealer());
-    let disk = Arc::new(DiskMonitor::open(&config.dir, config.disk_reserve, config.free_space_probe.clone()));
-    let snapshots = Arc::new(SnapshotStore::open(&config.dir.join("snapshots"), sealer.clone())?);
+    let disk = Arc::new(DiskMonitor::open(
+        &config.dir,
+        config.disk_reserve,
+        config.free_space_probe.clone(),
+    ));
+    let snapshots = Arc::new(SnapshotStore::open(
+        &config.dir.join("snapshots"),
+        sealer.clone(),
+    )?);
     let newest = snapshots.newest()?;
     let log_config = LogConfig {
         dir: config.dir.clone(),
@@ -157,10 +167,13 @@ fn spawn_watchers(handle: &RaftHandle, leadership: watch::Sender<Leadership>, sn
     let inner = &handle.inner;
     let applied = inner.applied.clone();
     spawn(handle, watch_leadership(inner.raft.clone(), inner.me, leadership));
-    spawn(handle, compact_by_size(inner.raft.clone(), applied, snapshot_bytes));
+    spawn(
+        handle,
+        compact_by_size(inner.raft.clone(), applied, snapshot_bytes),
+    );
     spawn(handle, poll_disk(inner.disk.clone()));
     spawn(handle, step_down_while_disk_full(handle.clone()));
-    spawn(handle, nudge::run(handle.clone()));
+    spawn(handle, noop::run(handle.clone()));
     spawn(handle, send_heartbeats(handle.clone()));
 }
 
@@ -279,7 +292,8 @@ async fn step_down_while_disk_full(handle: RaftHandle) {
                 handle.step_down().await;
             }
             // Wakes early when space is available again.
-            let changed = tokio::time::timeout(STEP_DOWN_RETRY_INTERVAL, full.wait_for(Option::is_none)).await;
+            let changed =
+                tokio::time::timeout(STEP_DOWN_RETRY_INTERVAL, full.wait_for(Option::is_none)).await;
             if matches!(changed, Ok(Err(_))) {
                 return;
             }

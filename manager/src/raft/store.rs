@@ -13,8 +13,8 @@ use tokio::sync::watch;
 
 use super::disk::DiskMonitor;
 use super::file::is_no_space;
-use super::machine::{SnapshotEncoder, Machine};
-use super::snapshot::{SnapshotStore, SnapshotFile};
+use super::machine::{Machine, SnapshotEncoder};
+use super::snapshot::{SnapshotFile, SnapshotStore};
 use super::types::{Entry, LogId, Payload, RaftReply, SnapshotMeta, StoredMembership, Types};
 
 type StoredSnapshot = openraft::type_config::alias::SnapshotOf<Types, SnapshotFile>;
@@ -228,9 +228,9 @@ impl RaftStateMachine<Types> for MachineStore {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::raft::bed_test::Ledger;
+    use crate::raft::tests::bed::Ledger;
     use crate::raft::types::log_id;
-    use crate::raft::{Keyring, DiskReserve};
+    use crate::raft::{DiskReserve, Keyring};
 
     #[tokio::test]
     async fn a_slow_build_does_not_replace_a_newer_installed_snapshot() {

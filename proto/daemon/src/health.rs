@@ -16,8 +16,8 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
+use crate::command::{DaemonPhase, DaemonState};
 use crate::kind::DaemonKind;
-use crate::order::{DaemonState, DaemonPhase};
 
 /// Bucket bounds of every histogram, in seconds.
 const BUCKETS: [f64; 9] = [0.001, 0.005, 0.01, 0.05, 0.1, 0.5, 1.0, 5.0, 10.0];
@@ -171,8 +171,8 @@ mod tests {
     use tokio_util::sync::CancellationToken;
 
     use super::{HealthError, health_response, serve};
+    use crate::command::{DaemonPhase, DaemonState};
     use crate::kind::DaemonKind;
-    use crate::order::{DaemonState, DaemonPhase};
 
     #[test]
     fn healthz_reports_phase_and_message() {
@@ -212,7 +212,14 @@ mod tests {
     async fn rejects_a_non_loopback_address() {
         let (_state, watched) = watch::channel(DaemonState::default());
         let address = "0.0.0.0:0".parse().unwrap();
-        let result = serve(DaemonKind::Agent, address, None, watched, CancellationToken::new()).await;
+        let result = serve(
+            DaemonKind::Agent,
+            address,
+            None,
+            watched,
+            CancellationToken::new(),
+        )
+        .await;
         assert!(matches!(result, Err(HealthError::NotLoopback(_))));
     }
 }

@@ -3,19 +3,19 @@
 //! Handlers parse each request into a command, send it to the daemon's main loop through a channel, and wait
 //! for the result.
 
-use shoal_proto::cluster::ClusterSpec;
 use shoal_proto::identity::{JoinToken, Membership, with_default_port};
+use shoal_proto::object::cluster::ClusterSpec;
 use shoal_proto::time::Timestamp;
 use shoal_proto::wire;
 use shoal_proto::wire::local_server::{Local, LocalServer};
 use tokio::sync::{mpsc, oneshot, watch};
 use tonic::{Request, Response, Status};
 
-use crate::kind::DaemonKind;
-use crate::order::{
-    Responder, MembershipChange, DaemonState, ExistingMembership, InitCommand, JoinCommand, LeaveMode, DaemonCommand, MembershipOutcome,
-    ReconnectCommand, RecoverMode, RestoreCommand,
+use crate::command::{
+    DaemonCommand, DaemonState, ExistingMembership, InitCommand, JoinCommand, LeaveMode, MembershipChange,
+    MembershipOutcome, ReconnectCommand, RecoverMode, Responder, RestoreCommand,
 };
+use crate::kind::DaemonKind;
 
 /// Number of commands that can be queued while one is running.
 const COMMAND_QUEUE_LEN: usize = 4;
@@ -36,7 +36,14 @@ impl LocalService {
     #[must_use]
     pub fn new(kind: DaemonKind, state: watch::Receiver<DaemonState>) -> (Self, CommandReceiver) {
         let (commands, receiver) = mpsc::channel(COMMAND_QUEUE_LEN);
-        (Self { kind, commands, state }, receiver)
+        (
+            Self {
+                kind,
+                commands,
+                state,
+            },
+            receiver,
+        )
     }
 
     /// Wraps the service in a tonic server.
@@ -49,7 +56,10 @@ impl LocalService {
     async fn command<T>(&self, make: impl FnOnce(Responder<T>) -> DaemonCommand) -> Result<T, Status> {
         let (responder, response) = oneshot::channel();
         let stopping = || Status::unavailable("the daemon is stopping");
-        self.commands.send(make(responder)).await.map_err(|_| stopping())?;
+        self.commands
+            .send(make(responder))
+            .await
+            .map_err(|_| stopping())?;
         response.await.map_err(|_| stopping())?
     }
 }
@@ -70,7 +80,9 @@ impl Local for LocalService {
             advertise: non_empty(request.advertise),
             existing: existing_membership(request.reset),
         };
-        let outcome = self.command(|responder| DaemonCommand::Init(command, responder)).await?;
+        let outcome = self
+            .command(|responder| DaemonCommand::Init(command, responder))
+            .await?;
         Ok(Response::new(wire::InitResponse {
             cluster_id: outcome.membership.cluster.to_string(),
             node_id: node_of(&outcome.membership),
@@ -114,7 +126,9 @@ impl Local for LocalService {
             advertise: non_empty(request.advertise),
             dry_run: request.dry_run,
         };
-        let restored = self.command(|responder| DaemonCommand::Restore(command, responder)).await?;
+        let restored = self
+            .command(|responder| DaemonCommand::Restore(command, responder))
+            .await?;
         Ok(Response::new(wire::RestoreResponse {
             address: restored.address,
             token: restored.token.reveal().to_string(),
@@ -131,7 +145,9 @@ impl Local for LocalService {
         } else {
             LeaveMode::Graceful
         };
-        let left = self.command(|responder| DaemonCommand::Leave(command, responder)).await?;
+        let left = self
+            .command(|responder| DaemonCommand::Leave(command, responder))
+            .await?;
         Ok(Response::new(wire::LeaveResponse { left }))
     }
 
@@ -141,7 +157,8 @@ impl Local for LocalService {
     ) -> Result<Response<wire::UnlockResponse>, Status> {
         let key = request.get_ref().key.parse();
         let key = key.map_err(|error| Status::invalid_argument(format!("{error}")))?;
-        self.command(|responder| DaemonCommand::Unlock(key, responder)).await?;
+        self.command(|responder| DaemonCommand::Unlock(key, responder))
+            .await?;
         Ok(Response::new(wire::UnlockResponse {}))
     }
 
@@ -154,7 +171,8 @@ impl Local for LocalService {
         } else {
             RecoverMode::DryRun
         };
-        self.command(|responder| DaemonCommand::Recover(command, responder)).await?;
+        self.command(|responder| DaemonCommand::Recover(command, responder))
+            .await?;
         Ok(Response::new(wire::RecoverResponse {}))
     }
 
@@ -171,7 +189,9 @@ impl Local for LocalService {
                 .map(|current| current.cluster.to_string())
                 .unwrap_or_default(),
             node_id: membership.map(node_of).unwrap_or_default(),
-            managers: membership.map(|current| current.managers.clone()).unwrap_or_default(),
+            managers: membership
+                .map(|current| current.managers.clone())
+                .unwrap_or_default(),
             message: state.message,
             problems: state.problems,
             version: env!("CARGO_PKG_VERSION").to_owned(),

@@ -6,16 +6,16 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use shoal_proto::cluster::ClusterSpec;
 use shoal_proto::identity::{DialError, dial_local};
+use shoal_proto::object::cluster::ClusterSpec;
 use shoal_proto::wire;
 use shoal_proto::wire::local_client::LocalClient;
 use tokio::time::{Instant, timeout_at};
 use tonic::Status;
 use tonic::transport::Channel;
 
+use crate::command::{DaemonPhase, LeaveMode, RecoverMode, RestoreCommand};
 use crate::kind::DaemonKind;
-use crate::order::{LeaveMode, DaemonPhase, RecoverMode, RestoreCommand};
 
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -170,11 +170,13 @@ impl DaemonClient {
     /// # Errors
     /// Fails if no daemon is listening.
     pub async fn connect(kind: DaemonKind, socket: &Path) -> Result<Self, DaemonCallError> {
-        let channel = dial_local(socket).await.map_err(|source| DaemonCallError::Unreachable {
-            kind,
-            path: socket.to_owned(),
-            source,
-        })?;
+        let channel = dial_local(socket)
+            .await
+            .map_err(|source| DaemonCallError::Unreachable {
+                kind,
+                path: socket.to_owned(),
+                source,
+            })?;
         Ok(Self(LocalClient::new(channel)))
     }
 
@@ -218,7 +220,11 @@ impl DaemonClient {
     ///
     /// # Errors
     /// Fails if the agent or the manager rejects the request.
-    pub async fn reconnect(&mut self, address: String, token: String) -> Result<MembershipSummary, DaemonCallError> {
+    pub async fn reconnect(
+        &mut self,
+        address: String,
+        token: String,
+    ) -> Result<MembershipSummary, DaemonCallError> {
         let request = wire::ReconnectRequest { address, token };
         Ok(self.0.reconnect(request).await?.into_inner().into())
     }
@@ -227,7 +233,10 @@ impl DaemonClient {
     ///
     /// # Errors
     /// Fails if the manager rejects the backup or cannot write it.
-    pub async fn restore(&mut self, command: RestoreCommand) -> Result<wire::RestoreResponse, DaemonCallError> {
+    pub async fn restore(
+        &mut self,
+        command: RestoreCommand,
+    ) -> Result<wire::RestoreResponse, DaemonCallError> {
         let request = wire::RestoreRequest {
             snapshot: command.snapshot,
             backup_at_ms: command.backup_at.as_ms(),

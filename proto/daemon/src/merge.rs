@@ -102,7 +102,8 @@ impl<T> Merge<T> {
     fn receive(&mut self, (item, rest): (Option<(u64, T)>, TimedStream<T>), stage: Stage) {
         let Some((time, item)) = item else { return };
         self.received += 1;
-        self.heads.insert((time, self.received), Head { item, rest, stage });
+        self.heads
+            .insert((time, self.received), Head { item, rest, stage });
     }
 
     fn pop_earliest(&mut self) -> Option<T> {
@@ -125,7 +126,11 @@ impl<T> Merge<T> {
     /// item.
     fn backlog_deadline(&mut self) -> Option<Instant> {
         let backlog_timeout = self.backlog_timeout.filter(|_| !self.heads.is_empty())?;
-        Some(*self.deadline.get_or_insert_with(|| Instant::now() + backlog_timeout))
+        Some(
+            *self
+                .deadline
+                .get_or_insert_with(|| Instant::now() + backlog_timeout),
+        )
     }
 }
 
@@ -191,7 +196,9 @@ mod tests {
             }
         };
         // Waiting for the timeout on every item would take 1,000 seconds.
-        tokio::time::timeout(TEST_TIMEOUT, received).await.expect("all of them");
+        tokio::time::timeout(TEST_TIMEOUT, received)
+            .await
+            .expect("all of them");
     }
 
     #[tokio::test]

@@ -3,9 +3,9 @@
 
 use std::net::Ipv4Addr;
 
-use shoal_proto::node::ROUTES_MAX;
-use shoal_proto::overlay::DEVICE_PREFIX;
-use shoal_proto::subnet::Subnet;
+use shoal_proto::net::overlay::DEVICE_PREFIX;
+use shoal_proto::net::subnet::Subnet;
+use shoal_proto::object::node::ROUTES_MAX;
 
 const ROUTE_TABLE_PATH: &str = "/proc/net/route";
 

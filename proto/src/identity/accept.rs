@@ -20,11 +20,11 @@ use tokio_rustls::server::TlsStream;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::server::Connected;
 
+use super::caller::{ConnectionPeer, PeerCertificate};
 use super::certificate::Certificate;
 use super::clock;
 use super::credentials::LiveCredentials;
 use super::dial::find_verify_error;
-use super::peer::{ConnectionPeer, PeerCertificate};
 
 /// Limits on incoming connections.
 #[derive(Debug, Clone, Copy)]
@@ -169,7 +169,13 @@ impl Acceptor {
     }
 
     /// Runs the TLS handshake in a new task.
-    fn spawn_handshake(&self, stream: TcpStream, peer: SocketAddr, guard: ConnectionGuard, permit: OwnedSemaphorePermit) {
+    fn spawn_handshake(
+        &self,
+        stream: TcpStream,
+        peer: SocketAddr,
+        guard: ConnectionGuard,
+        permit: OwnedSemaphorePermit,
+    ) {
         let (tls, ready, on_reject) = (self.tls.clone(), self.ready.clone(), self.on_reject.clone());
         let limit = self.limits.handshake_timeout;
         tokio::spawn(async move {
@@ -231,7 +237,10 @@ async fn tls_handshake(
     };
     Ok(TlsConnection {
         stream,
-        peer: ConnectionPeer::Tls { address, client_cert: presented },
+        peer: ConnectionPeer::Tls {
+            address,
+            client_cert: presented,
+        },
         _guard: guard,
     })
 }
@@ -311,5 +320,4 @@ impl AsyncWrite for TlsConnection {
 }
 
 #[cfg(test)]
-#[path = "accept_test.rs"]
 mod tests;

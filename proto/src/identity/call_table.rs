@@ -4,8 +4,8 @@
 //! cluster state. Handlers add only one check that a rule cannot express: an agent may act only on its own
 //! node (`AGENT`).
 
-use super::name::Role;
-use super::peer::{Caller, Validity, Principal};
+use super::caller::{Caller, Principal, Validity};
+use super::subject::Role;
 
 /// The access rule for one gRPC method.
 #[derive(Debug, Clone, Copy)]
@@ -71,7 +71,9 @@ const RENEW: AllowedCallers = AllowedCallers::AGENT
     .or(AllowedCallers::ACCEPT_EXPIRED);
 /// Managers only. Expired certificates are accepted, so that a cluster can restart after being off for longer
 /// than their lifetime.
-const RAFT: AllowedCallers = AllowedCallers::MANAGER.or(AllowedCallers::ACCEPT_EXPIRED).or(AllowedCallers::ACCEPT_UNKNOWN);
+const RAFT: AllowedCallers = AllowedCallers::MANAGER
+    .or(AllowedCallers::ACCEPT_EXPIRED)
+    .or(AllowedCallers::ACCEPT_UNKNOWN);
 
 /// The rules for all methods. Must be sorted by method path, because lookup is a binary search.
 pub const ACCESS_RULES: &[AccessRule] = &[
@@ -221,11 +223,21 @@ pub fn find_rule(method: &str) -> Option<&'static AccessRule> {
 ///
 /// # Errors
 /// Returns the reason for the denial.
-pub fn authorize(method: &str, caller: &Caller, membership: impl FnOnce() -> MembershipState) -> Result<(), AccessDenied> {
+pub fn authorize(
+    method: &str,
+    caller: &Caller,
+    membership: impl FnOnce() -> MembershipState,
+) -> Result<(), AccessDenied> {
     let allow = find_rule(method).ok_or(AccessDenied::Unlisted)?.allow;
     match caller.principal {
-        Principal::Local { .. } if allow.contains(AllowedCallers::LOCAL) && caller.forwarded_by.is_none() => Ok(()),
-        Principal::Local { .. } if allow.contains(AllowedCallers::HOST) || allow.contains(AllowedCallers::ANYONE) => Ok(()),
+        Principal::Local { .. } if allow.contains(AllowedCallers::LOCAL) && caller.forwarded_by.is_none() => {
+            Ok(())
+        }
+        Principal::Local { .. }
+            if allow.contains(AllowedCallers::HOST) || allow.contains(AllowedCallers::ANYONE) =>
+        {
+            Ok(())
+        }
         Principal::Local { .. } => Err(AccessDenied::Role),
         Principal::Anonymous if allow.contains(AllowedCallers::ANYONE) => Ok(()),
         Principal::Anonymous => Err(AccessDenied::Anonymous),
@@ -248,8 +260,15 @@ pub fn authorize(method: &str, caller: &Caller, membership: impl FnOnce() -> Mem
     }
 }
 
-fn authorize_member(allow: AllowedCallers, validity: Validity, membership: MembershipState) -> Result<(), AccessDenied> {
-    if validity == Validity::Expired && !allow.contains(AllowedCallers::ACCEPT_EXPIRED) && !allow.contains(AllowedCallers::ANYONE) {
+fn authorize_member(
+    allow: AllowedCallers,
+    validity: Validity,
+    membership: MembershipState,
+) -> Result<(), AccessDenied> {
+    if validity == Validity::Expired
+        && !allow.contains(AllowedCallers::ACCEPT_EXPIRED)
+        && !allow.contains(AllowedCallers::ANYONE)
+    {
         return Err(AccessDenied::Expired);
     }
     match (membership, validity) {
@@ -257,11 +276,12 @@ fn authorize_member(allow: AllowedCallers, validity: Validity, membership: Membe
         (MembershipState::Removed, _) => Err(AccessDenied::Removed),
         _ if allow.contains(AllowedCallers::ANYONE) => Ok(()),
         (MembershipState::Superseded, _) => Err(AccessDenied::Superseded),
-        (MembershipState::Unknown, Validity::Valid) if allow.contains(AllowedCallers::ACCEPT_UNKNOWN) => Ok(()),
+        (MembershipState::Unknown, Validity::Valid) if allow.contains(AllowedCallers::ACCEPT_UNKNOWN) => {
+            Ok(())
+        }
         (MembershipState::Unknown, _) => Err(AccessDenied::Unknown),
     }
 }
 
 #[cfg(test)]
-#[path = "call_table_test.rs"]
 mod tests;

@@ -6,8 +6,8 @@ use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;
 use x509_parser::prelude::{FromDer, X509Certificate, X509Name};
 
-use super::name::{Identity, Role, Subject};
 use super::signed_at::SignedAt;
+use super::subject::{Identity, Role, Subject};
 use crate::digest::Digest;
 use crate::time::Timestamp;
 

@@ -16,7 +16,7 @@ use rustls::{ClientConfig, ServerConfig, SignatureScheme};
 
 use super::certificate::{Certificate, TrustedRoots};
 use super::key::PrivateKey;
-use super::name::{ExpectedPeer, Identity};
+use super::subject::{ExpectedPeer, Identity};
 use super::verify::{CallerVerifier, MemberVerifier, PinnedVerifier, VerifyError, check_chain};
 use crate::digest::Digest;
 use crate::id::ClusterId;

@@ -19,7 +19,7 @@ use tower::service_fn;
 
 use super::certificate::RootCertificate;
 use super::credentials::{LiveCredentials, anonymous_config, pinned_verifier};
-use super::name::ExpectedPeer;
+use super::subject::ExpectedPeer;
 use super::verify::VerifyError;
 use crate::digest::Digest;
 use crate::id::ClusterId;

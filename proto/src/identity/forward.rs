@@ -7,9 +7,9 @@ use std::fmt::Write as _;
 
 use tonic::metadata::{Ascii, MetadataValue};
 
-use super::name::{Identity, Role, Subject};
-use super::peer::{Caller, Validity, Principal};
+use super::caller::{Caller, Principal, Validity};
 use super::signed_at::SignedAt;
+use super::subject::{Identity, Role, Subject};
 use crate::digest::Digest;
 use crate::id::ClusterId;
 

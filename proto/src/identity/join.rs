@@ -10,7 +10,7 @@ use super::clock;
 use super::credentials::{Credentials, CredentialsError, LiveCredentials};
 use super::dial::{DialError, dial_pinned};
 use super::key::{KeyError, PrivateKey};
-use super::name::Role;
+use super::subject::Role;
 use super::token::JoinToken;
 use crate::digest::Digest;
 use crate::id::ClusterId;
@@ -46,7 +46,7 @@ pub enum JoinError {
     Mismatch(#[from] CredentialsError),
     /// The returned certificate is for another role or cluster.
     #[error("the manager's answer is a certificate of {0}, which was not asked for")]
-    UnexpectedIdentity(super::name::Identity),
+    UnexpectedIdentity(super::subject::Identity),
     /// An agent tried to reconnect to a different cluster.
     #[error(
         "this host is a node of cluster {own}, and that manager belongs to cluster {found}: to move the host there and remove \
@@ -208,7 +208,9 @@ async fn request_certificate(
 /// Fails if the manager rejects the request.
 pub async fn renew(channel: Channel, current: &Credentials) -> Result<JoinOutcome, JoinError> {
     let mut client = wire::ca_client::CaClient::new(channel);
-    let response = client.renew_certificate(renewal_request(current, current.key())?).await?;
+    let response = client
+        .renew_certificate(renewal_request(current, current.key())?)
+        .await?;
     accept_renewal(current, current.key(), response.into_inner())
 }
 
@@ -217,7 +219,10 @@ pub async fn renew(channel: Channel, current: &Credentials) -> Result<JoinOutcom
 ///
 /// # Errors
 /// Fails if the key cannot sign the request.
-pub fn renewal_request(current: &Credentials, key: &PrivateKey) -> Result<wire::RenewCertificateRequest, KeyError> {
+pub fn renewal_request(
+    current: &Credentials,
+    key: &PrivateKey,
+) -> Result<wire::RenewCertificateRequest, KeyError> {
     Ok(wire::RenewCertificateRequest {
         csr: key.signing_request()?,
         clock_ms: clock::now().as_ms(),

@@ -10,7 +10,7 @@ use super::certificate::{Certificate, RootCertificate};
 use super::clock;
 use super::credentials::Credentials;
 use super::key::PrivateKey;
-use super::name::{Identity, Subject};
+use super::subject::{Identity, Subject};
 use crate::id::{ClusterId, NodeId, OperatorId};
 use crate::time::Timestamp;
 

@@ -10,7 +10,7 @@ use std::sync::OnceLock;
 use data_encoding::{Encoding, Specification};
 use zeroize::Zeroizing;
 
-use super::name::Role;
+use super::subject::Role;
 use crate::digest::Digest;
 
 /// The length of a token's secret, in bytes.

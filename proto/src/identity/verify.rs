@@ -21,7 +21,7 @@ use rustls::{
 use super::certificate::{Certificate, MalformedCertificate, RootCertificate, TrustedRoots};
 use super::clock::from_unix;
 use super::credentials::{LiveCredentials, provider};
-use super::name::{ExpectedPeer, ExpiryPolicy, Role};
+use super::subject::{ExpectedPeer, ExpiryPolicy, Role};
 use crate::digest::Digest;
 use crate::id::{ClusterId, NodeId};
 use crate::time::Timestamp;
@@ -91,7 +91,10 @@ impl From<VerifyError> for Error {
 
 /// Verifies that one of the `trusted` roots signed the certificate. Callers check the validity period
 /// separately.
-pub(super) fn check_chain(trusted: &TrustedRoots, der: &CertificateDer<'_>) -> Result<Certificate, VerifyError> {
+pub(super) fn check_chain(
+    trusted: &TrustedRoots,
+    der: &CertificateDer<'_>,
+) -> Result<Certificate, VerifyError> {
     let certificate = Certificate::from_der(der)?;
     let mut roots = RootCertStore::empty();
     let untrusted = || VerifyError::UntrustedCa(certificate.identity().to_string());
@@ -99,7 +102,8 @@ pub(super) fn check_chain(trusted: &TrustedRoots, der: &CertificateDer<'_>) -> R
     let parsed = ParsedCertificate::try_from(der).map_err(|_| MalformedCertificate::Encoding("DER"))?;
     let verify_time = UnixTime::since_unix_epoch(Duration::from_millis(certificate.not_after().as_ms()));
     let algorithms = provider().signature_verification_algorithms.all;
-    verify_server_cert_signed_by_trust_anchor(&parsed, &roots, &[], verify_time, algorithms).map_err(|_| untrusted())?;
+    verify_server_cert_signed_by_trust_anchor(&parsed, &roots, &[], verify_time, algorithms)
+        .map_err(|_| untrusted())?;
     Ok(certificate)
 }
 
@@ -138,7 +142,11 @@ fn check_not_expired(certificate: &Certificate, now: Timestamp) -> Result<(), Ve
     }
 }
 
-fn check_expected(certificate: &Certificate, expect: &ExpectedPeer, now: Timestamp) -> Result<(), VerifyError> {
+fn check_expected(
+    certificate: &Certificate,
+    expect: &ExpectedPeer,
+    now: Timestamp,
+) -> Result<(), VerifyError> {
     check_cluster(certificate, expect.cluster)?;
     check_role(certificate, expect.role)?;
     if let Some(expected) = expect.node

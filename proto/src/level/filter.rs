@@ -278,7 +278,7 @@ macro_rules! structs {
                 if DEFAULTS.iter().any(|default| bytes == default) {
                     return Ok(());
                 }
-                Err(self.limit.refuse(addition))
+                Err(self.limit.reject(addition))
             }
 
             fn end(self) -> Result<S::Ok, S::Error> {

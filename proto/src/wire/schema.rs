@@ -245,7 +245,7 @@ mod tests {
     use prost::Message as _;
 
     use super::{decode, keep_newer_fields, newer_field};
-    use crate::service::TaskTemplate;
+    use crate::object::service::TaskTemplate;
     use crate::wire;
 
     fn template(image: &str, domain_name: &str) -> wire::TaskTemplate {

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use shoal_ctl::client::ClusterClient;
-use shoal_proto::config::CONFIG_BYTES_MAX;
+use shoal_proto::object::config::CONFIG_BYTES_MAX;
 
 use crate::managers::{Managers, service, settle};
 
@@ -33,8 +33,9 @@ pub(crate) async fn measure_pending(replicas: u64) -> Result<()> {
 async fn scale(client: &mut ClusterClient, replicas: u64) -> Result<f64> {
     let began = Instant::now();
     client.scale(&[("load".to_owned(), replicas)]).await?;
-    let is_done =
-        async |client: &mut ClusterClient| Ok(client.map_tasks(Vec::new(), drop).await?.len() as u64 == replicas);
+    let is_done = async |client: &mut ClusterClient| {
+        Ok(client.map_tasks(Vec::new(), drop).await?.len() as u64 == replicas)
+    };
     Ok((settle(client, is_done).await? - began).as_secs_f64())
 }
 

@@ -3,8 +3,8 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use shoal_ctl::client::{ClusterClient, Freshness, ConnectTarget, TokenKind};
-use shoal_proto::service::{SchedulingMode, NetworkTarget, TaskNetwork, ServiceSpec, TaskTemplate};
+use shoal_ctl::client::{ClusterClient, ConnectTarget, Freshness, TokenKind};
+use shoal_proto::object::service::{NetworkTarget, SchedulingMode, ServiceSpec, TaskNetwork, TaskTemplate};
 use shoal_tests::loopback::{Loopback, Process};
 use tempfile::TempDir;
 
@@ -53,8 +53,11 @@ impl Managers {
 
     /// Connects to a manager's local socket.
     pub(crate) async fn client(&self, number: usize) -> Result<ClusterClient> {
-        let mut client =
-            ClusterClient::connect(ConnectTarget::Socket(self.hosts[number].socket()), Freshness::Linearizable).await?;
+        let mut client = ClusterClient::connect(
+            ConnectTarget::Socket(self.hosts[number].socket()),
+            Freshness::Linearizable,
+        )
+        .await?;
         client.set_quiet();
         Ok(client)
     }

@@ -8,7 +8,7 @@ use anyhow::{Result, ensure};
 use clap::Args;
 use shoal_ctl::client::ClusterClient;
 use shoal_proto::id::{NodeId, TaskId};
-use shoal_proto::node::NodeState;
+use shoal_proto::object::node::NodeState;
 use shoal_tests::loopback::Process;
 
 use crate::managers::{Managers, service, settle};
@@ -62,8 +62,9 @@ pub(crate) async fn measure(arguments: &TasksArguments) -> Result<()> {
     client
         .create_service(&service("load", arguments.tasks), None)
         .await?;
-    let all_run =
-        async |client: &mut ClusterClient| Ok(client.services(Vec::new()).await?[0].running == arguments.tasks);
+    let all_run = async |client: &mut ClusterClient| {
+        Ok(client.services(Vec::new()).await?[0].running == arguments.tasks)
+    };
     let seconds = (settle(&mut client, all_run).await? - began).as_secs_f64();
     let after = cpu();
     println!(

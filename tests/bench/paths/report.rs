@@ -2,8 +2,8 @@
 
 use std::fmt::Write as _;
 
-use super::arena::SWARM_PATH;
 use super::tools::PathSample;
+use super::topology::SWARM_PATH;
 use crate::table::median;
 
 /// Path, reference path and target ratio (empty if there is no target).

@@ -12,7 +12,7 @@ use flate2::read::GzDecoder;
 use flate2::write::GzEncoder;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use shoal_agent::store::PersistedState;
+use shoal_agent::task::store::PersistedState;
 use shoal_core::state::blob::Blob;
 use shoal_core::state::{IdempotencyRecord, Object, Proposal};
 use shoal_proto::digest::Digest;
@@ -79,7 +79,12 @@ impl StoredTypes {
             std::any::type_name::<T>().to_owned()
         }
         let mut sampler = Sampler::new(1);
-        let roots = [root::<Proposal>, root::<Blob>, root::<IdempotencyRecord>, root::<PersistedState>];
+        let roots = [
+            root::<Proposal>,
+            root::<Blob>,
+            root::<IdempotencyRecord>,
+            root::<PersistedState>,
+        ];
         Self {
             roots: roots.map(|root| root(&mut sampler)).into(),
             schema: sampler.schema,

@@ -15,8 +15,8 @@ pub fn facts() -> BTreeSet<String> {
     let mut facts = BTreeSet::new();
     for mut program in [
         shoal_ctl::cli::Cli::command(),
-        shoal_manager::config::Cli::command(),
-        shoal_agent::config::Cli::command(),
+        shoal_manager::daemon::config::Cli::command(),
+        shoal_agent::daemon::config::Cli::command(),
     ] {
         program.build();
         list_command(&program, program.get_name(), &mut facts);

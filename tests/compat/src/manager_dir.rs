@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use anyhow::Result;
 use shoal_core::state::State;
-use shoal_manager::machine::StateMachine;
-use shoal_manager::raft::{self, Dial, DialError, Leadership, RaftMember, RaftConfig};
+use shoal_manager::raft::{self, Dial, DialError, Leadership, RaftConfig, RaftMember};
+use shoal_manager::state_machine::StateMachine;
 use tonic::transport::Channel;
 
 const TIMEOUT: Duration = Duration::from_secs(60);

@@ -68,7 +68,8 @@ impl Queue {
             .iter()
             .chain(&self.waiting)
             .any(|other| *other == Demand::LoadTest);
-        let used = self.running.iter().map(hosts).sum::<usize>() + if has_load_test { LOAD_TEST_HOSTS } else { 0 };
+        let used =
+            self.running.iter().map(hosts).sum::<usize>() + if has_load_test { LOAD_TEST_HOSTS } else { 0 };
         let fits = used + count <= limit || self.running.is_empty();
         fits && self.waiting.iter().all(|other| *other <= demand)
     }

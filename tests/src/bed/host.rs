@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 
 use super::layout::{HostLayout, Layout, NET6};
-use super::roots::{self, Engine};
-use super::run::{BedError, Output, Result, describe, run_checked, read, run, run_command, wait_for, write};
+use super::rootfs::{self, Engine};
+use super::run::{BedError, Output, Result, describe, read, run, run_checked, run_command, wait_for, write};
 use super::{LiveRestore, Options, cgroup, switch};
 
 const SEARCH_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin";
@@ -166,7 +166,7 @@ impl Host {
     /// Upgrades an [`Engine::V26`] to the packages of [`Engine::V28`] and restarts it. The Engine keeps its
     /// image store.
     pub fn upgrade_engine(&self) -> Result<()> {
-        let packages = roots::build("hosts")?.join("debs/testing");
+        let packages = rootfs::build("hosts")?.join("debs/testing");
         self.apt_install(&format!("{}/*.deb", packages.display()))?;
         self.sh("systemctl restart docker").map(drop)
     }
@@ -432,8 +432,12 @@ impl Host {
     pub fn wait_sh(&self, description: &str, timeout: Duration, command: &str) -> Result<String> {
         let start = Instant::now();
         wait_for(&format!("{description} on {}", self.name()), timeout, || {
-            let remaining = timeout.saturating_sub(start.elapsed()).max(Duration::from_secs(1));
-            let out = self.exec_with_timeout(remaining, command).map_err(|e| e.to_string())?;
+            let remaining = timeout
+                .saturating_sub(start.elapsed())
+                .max(Duration::from_secs(1));
+            let out = self
+                .exec_with_timeout(remaining, command)
+                .map_err(|e| e.to_string())?;
             if out.success() {
                 Ok(out.stdout.trim_end().to_owned())
             } else {

@@ -50,7 +50,10 @@ fn packed(profile: &str) -> Result<PathBuf> {
 
 fn pack(profile: &str) -> Result<PathBuf> {
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy/package");
-    let arguments: Vec<&str> = [profile].into_iter().filter(|argument| !argument.is_empty()).collect();
+    let arguments: Vec<&str> = [profile]
+        .into_iter()
+        .filter(|argument| !argument.is_empty())
+        .collect();
     let out = run_checked(&script.to_string_lossy(), &arguments)?;
     let last = out.lines().last().unwrap_or_default();
     Ok(PathBuf::from(last))

@@ -1,7 +1,7 @@
 //! The bed's switch: a bridge in its own network namespace. Each host connects itself when it boots.
 
 use super::layout::{HostLayout, Layout, NET6};
-use super::run::{Result, run_checked, run};
+use super::run::{Result, run, run_checked};
 
 /// Creates the switch unless it exists.
 pub(super) fn up(layout: &Layout) -> Result<()> {

@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use super::run::{BedError, Output, Result, describe, run_checked, read, run_command, wait_for};
-use super::{Bed, roots};
+use super::run::{BedError, Output, Result, describe, read, run_checked, run_command, wait_for};
+use super::{Bed, rootfs};
 
 /// The VM's address, as `tests/hosts/build` configures it. Its hostname is `vm`.
 pub const ADDRESS: &str = "10.99.0.201";
@@ -27,7 +27,7 @@ pub struct Vm {
 impl Vm {
     /// Boots the VM and waits until its Engine responds.
     pub fn boot(bed: &Bed) -> Result<Self> {
-        let image = roots::build("vm")?.join("vm");
+        let image = rootfs::build("vm")?.join("vm");
         let switch = format!("--net=/run/netns/{}", bed.switch());
         let console = bed.dir().join("vm.log");
         bed.at_switch("ip tuntap add vm mode tap && ip link set vm master br0 up")?

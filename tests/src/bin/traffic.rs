@@ -93,11 +93,13 @@ fn serve(flags: &Options) -> Result<ExitCode, String> {
     let delay = Duration::from_millis(number(flags, "delay", 0)?);
     let mut servers = Vec::new();
     for port in all(flags, "udp") {
-        let socket = UdpSocket::bind(&bind_addresses(port)?[..]).map_err(|e| format!("udp port {port}: {e}"))?;
+        let socket =
+            UdpSocket::bind(&bind_addresses(port)?[..]).map_err(|e| format!("udp port {port}: {e}"))?;
         servers.push(thread::spawn(move || serve_udp(&socket)));
     }
     for port in all(flags, "tcp") {
-        let listener = TcpListener::bind(&bind_addresses(port)?[..]).map_err(|e| format!("tcp port {port}: {e}"))?;
+        let listener =
+            TcpListener::bind(&bind_addresses(port)?[..]).map_err(|e| format!("tcp port {port}: {e}"))?;
         servers.push(thread::spawn(move || {
             for stream in listener.incoming().flatten() {
                 thread::spawn(move || serve_tcp(stream, delay));

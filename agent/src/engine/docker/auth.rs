@@ -2,7 +2,7 @@
 
 use bollard::BollardRequest;
 use bollard::auth::DockerCredentials;
-use shoal_proto::registry::IDENTITY_TOKEN_USER;
+use shoal_proto::object::registry::IDENTITY_TOKEN_USER;
 
 use crate::engine::RegistryCredentials;
 

@@ -9,12 +9,14 @@ use bollard::models::{
     MountImageOptions, MountTmpfsOptions, MountType, MountVolumeOptions, MountVolumeOptionsDriverConfig,
     NetworkingConfig, PortBinding, PortMap, ResourcesUlimits, RestartPolicy, RestartPolicyNameEnum,
 };
-use shoal_proto::container::{ContainerSpec, HealthCheck, LogDriver, Mount, MountKind, BindRecursion};
-use shoal_proto::network::OPTION_INTERFACE;
-use shoal_proto::service::HostPort;
+use shoal_proto::object::network::OPTION_INTERFACE;
+use shoal_proto::object::service::HostPort;
+use shoal_proto::spec::container::{BindRecursion, ContainerSpec, HealthCheck, LogDriver, Mount, MountKind};
 
 use super::options;
-use crate::engine::{Attachment, FileMount, ContainerPlan, EngineError, EngineResult, IsDefaultRoute, NetworkMode};
+use crate::engine::{
+    Attachment, ContainerPlan, EngineError, EngineResult, FileMount, IsDefaultRoute, NetworkMode,
+};
 
 /// First API version (Engine 28) with `GwPriority`, which selects the network of the default route.
 const API_GATEWAY_PRIORITY: (u32, u32) = (1, 48);
@@ -126,7 +128,11 @@ fn health(check: &HealthCheck, api: (u32, u32)) -> EngineResult<HealthConfig> {
 }
 
 fn mounts(plan: &ContainerPlan, api: (u32, u32)) -> EngineResult<Vec<EngineMount>> {
-    let spec_mounts = plan.spec.mounts.iter().filter(|mount| tmpfs_entry(mount).is_none());
+    let spec_mounts = plan
+        .spec
+        .mounts
+        .iter()
+        .filter(|mount| tmpfs_entry(mount).is_none());
     let spec_mounts = spec_mounts.map(|mount| spec_mount(mount, api));
     let files = plan.files.iter().map(|file| Ok(file_mount(file)));
     spec_mounts.chain(files).collect()

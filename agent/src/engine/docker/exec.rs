@@ -12,14 +12,14 @@ use bollard::models::{ExecConfig, ExecInspectResponse};
 use bytes::{Bytes, BytesMut};
 use futures::StreamExt as _;
 use rustix::process::{Pid, Signal, kill_process_group};
-use shoal_proto::command::{CommandSpec, TerminalSize, AttachMode};
 use shoal_proto::limits::CHUNK_BYTES_MAX;
+use shoal_proto::spec::command::{AttachMode, CommandSpec, TerminalSize};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::UnixStream;
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 
-use super::{DockerEngine, words};
-use crate::engine::exec::{Execution, ExecOutput};
+use super::{DockerEngine, error_message};
+use crate::engine::exec::{ExecOutput, Execution};
 use crate::engine::{EngineError, EngineResult};
 
 /// Maximum size of a header line or an error body in the response to an exec start request.
@@ -76,8 +76,10 @@ pub(super) async fn run(
     let body = serde_json::json!({ "Detach": false, "Tty": size.is_some() }).to_string();
     let started = start(engine.socket(), &id, &body).await;
     let stream = started.map_err(|error| match error {
-        StartError::Io(error) => EngineError::Unreachable(format!("{error} at {}", engine.socket().display())),
-        StartError::Rejected(message) => EngineError::Rejected(words::simplify(&message)),
+        StartError::Io(error) => {
+            EngineError::Unreachable(format!("{error} at {}", engine.socket().display()))
+        }
+        StartError::Rejected(message) => EngineError::Rejected(error_message::simplify(&message)),
     })?;
     if let Some(size) = size.filter(|_| api < API_CONSOLE_SIZE) {
         tokio::spawn(set_initial_size(client, id.clone(), size));
@@ -135,7 +137,10 @@ async fn start(socket: &Path, id: &str, body: &str) -> Result<BufReader<UnixStre
     let (mut status_line, mut length) = (String::new(), 0);
     loop {
         let mut line = String::new();
-        (&mut stream).take(RESPONSE_BYTES_MAX).read_line(&mut line).await?;
+        (&mut stream)
+            .take(RESPONSE_BYTES_MAX)
+            .read_line(&mut line)
+            .await?;
         let line = line.trim_end();
         if line.is_empty() {
             break;
@@ -180,8 +185,8 @@ struct FrameReader {
 impl FrameReader {
     async fn next(mut self) -> EngineResult<Option<(ExecOutput, Self)>> {
         let chunk = self.read_chunk().await;
-        let chunk =
-            chunk.map_err(|error| EngineError::Unreachable(format!("a command's output broke off: {error}")))?;
+        let chunk = chunk
+            .map_err(|error| EngineError::Unreachable(format!("a command's output broke off: {error}")))?;
         Ok(chunk.map(|chunk| (chunk, self)))
     }
 
@@ -262,7 +267,9 @@ async fn send_signal(engine: &DockerEngine, id: &str, signal: Signal) -> EngineR
         Err(EngineError::NotFound(_)) => return Ok(false),
         response => response?,
     };
-    let pid = response.pid.and_then(|pid| Pid::from_raw(i32::try_from(pid).ok()?));
+    let pid = response
+        .pid
+        .and_then(|pid| Pid::from_raw(i32::try_from(pid).ok()?));
     let (Some(true), Some(pid), Some(container)) = (response.running, pid, response.container_id) else {
         return Ok(false);
     };

@@ -8,11 +8,11 @@ use bollard::query_parameters::{CreateImageOptionsBuilder, ImportImageOptionsBui
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::BoxStream;
-use shoal_proto::service::Platform;
+use shoal_proto::object::service::Platform;
 
 use super::DockerEngine;
 use super::auth::to_engine;
-use crate::engine::{RegistryCredentials, EngineError, EngineResult, ResolvedImage};
+use crate::engine::{EngineError, EngineResult, RegistryCredentials, ResolvedImage};
 
 /// A pull fails after this long without progress.
 const PULL_STALL_S: u64 = 300;

@@ -6,8 +6,8 @@ use std::net::Ipv6Addr;
 
 use bollard::models::{Ipam, IpamConfig, Network, NetworkConnectRequest, NetworkCreateRequest};
 use bollard::query_parameters::ListNetworksOptionsBuilder;
-use shoal_proto::network::OPTION_MTU;
-use shoal_proto::subnet::Subnet;
+use shoal_proto::net::subnet::Subnet;
+use shoal_proto::object::network::OPTION_MTU;
 
 use super::{DockerEngine, cluster_filter, create};
 use crate::engine::{Attachment, EngineError, EngineResult, LABEL_CLUSTER, LABEL_NETWORK, NetworkPlan};
@@ -107,7 +107,9 @@ async fn find_by_name(engine: &DockerEngine, name: &str) -> EngineResult<Option<
         .filters(&HashMap::from([("name", vec![name])]))
         .build();
     let candidates = engine.client()?.list_networks(Some(options)).await;
-    let mut candidates = candidates.map_err(|error| engine.convert_error(error))?.into_iter();
+    let mut candidates = candidates
+        .map_err(|error| engine.convert_error(error))?
+        .into_iter();
     Ok(candidates.find(|existing| existing.name.as_deref() == Some(name)))
 }
 
@@ -168,7 +170,8 @@ fn matches_plan(plan: &NetworkPlan, existing: &Network) -> bool {
         .collect();
     let is_configured = |wanted: &IpamConfig| {
         configs.iter().any(|actual| {
-            (&actual.subnet, &actual.gateway, &actual.ip_range) == (&wanted.subnet, &wanted.gateway, &wanted.ip_range)
+            (&actual.subnet, &actual.gateway, &actual.ip_range)
+                == (&wanted.subnet, &wanted.gateway, &wanted.ip_range)
         })
     };
     let options = existing.options.as_ref();
@@ -274,7 +277,10 @@ mod tests {
         // network has this mode.
         for api in [(1, 48), (1, 52)] {
             let ipv4_only = options(api, None);
-            assert_eq!(ipv4_only.get(MODES[0]).map(String::as_str), Some("nat-unprotected"));
+            assert_eq!(
+                ipv4_only.get(MODES[0]).map(String::as_str),
+                Some("nat-unprotected")
+            );
             assert!(!ipv4_only.contains_key(MODES[1]), "{ipv4_only:?}");
             let dual_stack = options(api, PREFIX);
             let modes = MODES.map(|mode| dual_stack.get(mode).map(String::as_str));
@@ -286,7 +292,10 @@ mod tests {
     fn older_engines_get_no_gateway_mode() {
         for api in [(1, 41), (1, 47)] {
             let requested = options(api, PREFIX);
-            assert!(MODES.iter().all(|mode| !requested.contains_key(*mode)), "{requested:?}");
+            assert!(
+                MODES.iter().all(|mode| !requested.contains_key(*mode)),
+                "{requested:?}"
+            );
             let expected = [
                 ("com.docker.network.bridge.name", "shl1"),
                 ("com.docker.network.bridge.enable_ip_masquerade", "false"),

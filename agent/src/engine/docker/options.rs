@@ -2,9 +2,9 @@
 //! `HostConfig`.
 
 use bollard::models::{HostConfig, HostConfigCgroupnsModeEnum, ResourcesBlkioWeightDevice, ThrottleDevice};
-use shoal_proto::engine::{BlockIo, DeviceRate, EngineOptions, NamespaceMode};
+use shoal_proto::spec::engine::{BlockIo, DeviceRate, EngineOptions, NamespaceMode};
 
-use super::create::{nonzero, signed, non_empty};
+use super::create::{non_empty, nonzero, signed};
 
 /// Adds the options to `config`.
 pub(super) fn add(config: HostConfig, options: &EngineOptions) -> HostConfig {
@@ -63,7 +63,7 @@ fn rates(devices: &[DeviceRate]) -> Option<Vec<ThrottleDevice>> {
 mod tests {
     use bollard::models::HostConfig;
     use serde_json::json;
-    use shoal_proto::engine::{BlockIo, DeviceRate, EngineOptions};
+    use shoal_proto::spec::engine::{BlockIo, DeviceRate, EngineOptions};
 
     use super::add;
 

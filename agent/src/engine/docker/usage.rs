@@ -26,7 +26,9 @@ fn usage(stats: &ContainerStatsResponse) -> Usage {
     // Use the Engine's sample time, because the response may be delayed.
     let sampled_at = stats.read.map(|sampled_at| sampled_at.unix_timestamp_nanos());
     Usage {
-        at_ns: sampled_at.and_then(|sampled_at| u64::try_from(sampled_at).ok()).unwrap_or_default(),
+        at_ns: sampled_at
+            .and_then(|sampled_at| u64::try_from(sampled_at).ok())
+            .unwrap_or_default(),
         cpu_ns: cpu.and_then(|cpu| cpu.total_usage).unwrap_or_default(),
         memory_bytes: memory.map(working_set_bytes).unwrap_or_default(),
         memory_limit_bytes: memory.and_then(|memory| memory.limit).unwrap_or_default(),

@@ -22,10 +22,10 @@ use rustix::io::Errno;
 use shoal_proto::id::ClusterId;
 use shoal_proto::time::Timestamp;
 
-use super::{DockerEngine, observe, run};
+use super::{DockerEngine, container, convert};
 use crate::engine::{
-    EngineError, EngineResult, LABEL_VOLUME_HELPER, LABEL_CLUSTER, LABEL_TASK, ContainerOwner, VolumePlan, ObservedVolume,
-    VolumeUser,
+    ContainerOwner, EngineError, EngineResult, LABEL_CLUSTER, LABEL_TASK, LABEL_VOLUME_HELPER,
+    ObservedVolume, VolumePlan, VolumeUser,
 };
 
 /// An image without files, which is enough for a container that never runs.
@@ -75,7 +75,9 @@ pub(super) async fn list(engine: &DockerEngine, cluster: ClusterId) -> EngineRes
 /// Returns the name of each volume that a container mounts, with the details of that mount.
 fn users_in(summary: &ContainerSummary, cluster: ClusterId) -> Vec<(String, VolumeUser)> {
     let labels = summary.labels.clone().unwrap_or_default();
-    let is_managed = labels.get(LABEL_CLUSTER).is_some_and(|to_user| cluster.text() == **to_user);
+    let is_managed = labels
+        .get(LABEL_CLUSTER)
+        .is_some_and(|to_user| cluster.text() == **to_user);
     let task = labels.get(LABEL_TASK).and_then(|task| task.parse().ok());
     let owner = match task {
         Some(task) if is_managed => ContainerOwner::Task(task),
@@ -91,7 +93,7 @@ fn users_in(summary: &ContainerSummary, cluster: ClusterId) -> Vec<(String, Volu
             container: summary.id.clone().unwrap_or_default(),
             name: name.unwrap_or_default().to_owned(),
             owner,
-            state: observe::state(summary.state?),
+            state: convert::state(summary.state?),
             writable: mount.rw.unwrap_or(true),
         };
         Some((mount.name.clone()?, user))
@@ -129,7 +131,7 @@ impl Drop for HelperContainer {
 }
 
 async fn remove_helper(engine: &DockerEngine, id: &str) {
-    if let Err(error) = run::remove(engine, id).await {
+    if let Err(error) = container::remove(engine, id).await {
         tracing::warn!(id, %error, "the container that held a volume could not be removed");
     }
 }
@@ -210,7 +212,9 @@ pub(super) async fn read(
     name: &str,
 ) -> EngineResult<BoxStream<'static, EngineResult<Bytes>>> {
     let helper = HelperContainer::new(engine, cluster, name).await?;
-    let options = DownloadFromContainerOptionsBuilder::new().path(MOUNT_POINT).build();
+    let options = DownloadFromContainerOptionsBuilder::new()
+        .path(MOUNT_POINT)
+        .build();
     let files = engine
         .client()?
         .download_from_container(&helper.id, Some(options));
@@ -261,8 +265,9 @@ pub(super) async fn exchange(
     let folders = (folder(engine, one).await?, folder(engine, other).await?);
     let exchange = || {
         let (one, other) = &folders;
-        exchange_dirs(Path::new(one), Path::new(other))
-            .map_err(|error| EngineError::Rejected(format!("{one} and {other} cannot change places: {error}")))
+        exchange_dirs(Path::new(one), Path::new(other)).map_err(|error| {
+            EngineError::Rejected(format!("{one} and {other} cannot change places: {error}"))
+        })
     };
     // Block container starts until it is certain that no container started with the old files.
     let _no_start = engine.start_lock.write().await;

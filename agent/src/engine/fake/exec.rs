@@ -10,11 +10,11 @@ use std::pin::Pin;
 
 use bytes::Bytes;
 use futures::StreamExt as _;
-use shoal_proto::command::{CommandSpec, AttachMode};
+use shoal_proto::spec::command::{AttachMode, CommandSpec};
 use tokio::io::{AsyncReadExt as _, AsyncWrite, DuplexStream};
 
-use super::{FakeCore, FakeCall, missing};
-use crate::engine::exec::{Execution, ExecOutput};
+use super::{FakeCall, FakeCore, missing};
+use crate::engine::exec::{ExecOutput, Execution};
 use crate::engine::{ContainerState, EngineError, EngineResult};
 
 /// Buffer size of the pipe between a command and its client.
@@ -78,7 +78,11 @@ fn chunk(stderr: bool, bytes: &'static [u8]) -> EngineResult<ExecOutput> {
 
 async fn echo(mut read: DuplexStream) -> Option<(EngineResult<ExecOutput>, DuplexStream)> {
     let mut bytes = vec![0; PIPE_BYTES];
-    let received = read.read(&mut bytes).await.ok().filter(|received| *received > 0)?;
+    let received = read
+        .read(&mut bytes)
+        .await
+        .ok()
+        .filter(|received| *received > 0)?;
     bytes.truncate(received);
     let chunk = ExecOutput {
         stderr: false,

@@ -4,8 +4,10 @@ use std::collections::BTreeMap;
 
 use shoal_proto::time::Timestamp;
 
-use super::{FakeCore, FakeCall};
-use crate::engine::{ContainerState, EngineError, EngineResult, ContainerOwner, VolumePlan, ObservedVolume, VolumeUser};
+use super::{FakeCall, FakeCore};
+use crate::engine::{
+    ContainerOwner, ContainerState, EngineError, EngineResult, ObservedVolume, VolumePlan, VolumeUser,
+};
 
 #[derive(Debug, Clone, Default)]
 pub(super) struct FakeVolume {

@@ -17,9 +17,9 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UdpSocket};
 use tokio::time::timeout;
 
-use super::limits::{ClientPermit, ClientLimiter};
-use super::message::{MESSAGE_MAX, DnsTransport, matches_query, is_refusal};
-use super::resolvers::{RESOLVERS_MAX, HostResolvers};
+use super::limits::{ClientLimiter, ClientPermit};
+use super::message::{DnsTransport, MESSAGE_MAX, is_refusal, matches_query};
+use super::resolvers::{HostResolvers, RESOLVERS_MAX};
 
 /// Time to wait for a resolver before also querying the next one.
 const ATTEMPT_DELAY_MS: u64 = 1_300;
@@ -116,7 +116,12 @@ impl Forwarder {
 
     /// Queries the resolvers in staggered order and returns the first useful response. SERVFAIL, NOTIMP or
     /// REFUSED is returned only if no resolver does better.
-    async fn first_response(&self, query: &[u8], transport: DnsTransport, order: &[SocketAddr]) -> Option<Vec<u8>> {
+    async fn first_response(
+        &self,
+        query: &[u8],
+        transport: DnsTransport,
+        order: &[SocketAddr],
+    ) -> Option<Vec<u8>> {
         let mut candidates = order.iter().copied().cycle().take(ATTEMPTS_MAX);
         let mut in_flight: FuturesUnordered<Attempt<'_>> = FuturesUnordered::new();
         let mut failed = BTreeSet::new();
@@ -169,7 +174,11 @@ impl Forwarder {
 }
 
 /// Queries one resolver, with a random transaction id and source port to prevent spoofing.
-async fn attempt(resolver: SocketAddr, query: &[u8], transport: DnsTransport) -> (SocketAddr, io::Result<Vec<u8>>) {
+async fn attempt(
+    resolver: SocketAddr,
+    query: &[u8],
+    transport: DnsTransport,
+) -> (SocketAddr, io::Result<Vec<u8>>) {
     let mut query = query.to_vec();
     let client_id = [query[0], query[1]];
     query[..2].copy_from_slice(&rand::random::<[u8; 2]>());

@@ -87,7 +87,10 @@ pub(super) fn parse(bytes: &[u8], transport: DnsTransport) -> ParsedMessage {
     let query = message.queries.pop().unwrap_or_default();
     let payload = message.max_payload();
     let (limit, relayed_max) = match transport {
-        DnsTransport::Udp => (payload.clamp(UDP_PAYLOAD_MIN, UDP_PAYLOAD_MAX).into(), payload.into()),
+        DnsTransport::Udp => (
+            payload.clamp(UDP_PAYLOAD_MIN, UDP_PAYLOAD_MAX).into(),
+            payload.into(),
+        ),
         DnsTransport::Tcp => (MESSAGE_MAX, MESSAGE_MAX),
     };
     let request = DnsRequest {
@@ -196,7 +199,11 @@ impl DnsRequest {
         // The encoded name is one byte longer than its text with the trailing dot.
         let name = self.query.name().len() + 1;
         let uncompressed = (remaining - compressed * (POINTER_LEN + data)) / (name + data);
-        let fit = if compressed < POINTERS_MAX { compressed } else { compressed + uncompressed };
+        let fit = if compressed < POINTERS_MAX {
+            compressed
+        } else {
+            compressed + uncompressed
+        };
         // A TCP client has no larger transport to retry on.
         response.metadata.truncation = fit < addresses.len() && self.limit < MESSAGE_MAX;
         let records = addresses.into_iter().take(fit);
@@ -259,7 +266,11 @@ pub(super) fn is_refusal(reply: &[u8]) -> bool {
 /// compressed; the first name in a message has no earlier name to point to.
 fn question_bytes(query: &[u8]) -> Option<&[u8]> {
     let mut offset = HEADER_LEN;
-    while let Some(length) = query.get(offset).copied().filter(|length| (1..64).contains(length)) {
+    while let Some(length) = query
+        .get(offset)
+        .copied()
+        .filter(|length| (1..64).contains(length))
+    {
         offset += 1 + usize::from(length);
     }
     let question = query.get(HEADER_LEN..offset + 5)?;
@@ -267,5 +278,4 @@ fn question_bytes(query: &[u8]) -> Option<&[u8]> {
 }
 
 #[cfg(test)]
-#[path = "message_test.rs"]
 mod tests;

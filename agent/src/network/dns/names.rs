@@ -16,9 +16,9 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 
 use shoal_proto::id::{NodeId, ServiceId, TaskId};
-use shoal_proto::service::EndpointMode;
+use shoal_proto::object::service::EndpointMode;
 
-use super::table::{DnsClient, ZoneService, ZoneTask, NameTable, Zone};
+use super::table::{DnsClient, NameTable, Zone, ZoneService, ZoneTask};
 use crate::network::view::View;
 
 /// The name and record type of a DNS query.
@@ -148,13 +148,16 @@ impl ClusterNames {
             .find_map(|zone| Some((zone, zone.hosts.get(name)?)))?;
         let member = |(service, task): &(ServiceId, TaskId)| {
             let zone_service = zone.services.get(service)?;
-            Some((zone_service, zone_service.members.iter().find(|member| member.task == *task)?))
+            Some((
+                zone_service,
+                zone_service.members.iter().find(|member| member.task == *task)?,
+            ))
         };
         let members: Vec<(&ZoneService, &ZoneTask)> = tasks.iter().filter_map(member).collect();
         let any_ready = members.iter().any(|(_, member)| member.is_ready());
-        let chosen = members
-            .into_iter()
-            .filter(|(_, member)| member.is_ready() == any_ready && (kind != QueryType::Aaaa || member.has_ipv6));
+        let chosen = members.into_iter().filter(|(_, member)| {
+            member.is_ready() == any_ready && (kind != QueryType::Aaaa || member.has_ipv6)
+        });
         Some(Answer::Addresses(
             chosen
                 .filter_map(|(zone_service, member)| zone_service.address_for(member.address, kind))
@@ -206,7 +209,9 @@ impl ClusterNames {
                 return Some(Answer::Weighted(matched.weights(kind)));
             }
             let found = matched.services.iter().flat_map(|zone_service| {
-                let addresses = zone_service.addresses(pattern.selector, (matched.alias, kind)).into_iter();
+                let addresses = zone_service
+                    .addresses(pattern.selector, (matched.alias, kind))
+                    .into_iter();
                 addresses.filter_map(|address| zone_service.address_for(address, kind))
             });
             Some(Answer::Addresses(found.collect()))
@@ -265,10 +270,14 @@ impl ServiceMatch<'_> {
         let mut weights = Vec::new();
         for zone_service in &self.services {
             let count = match zone_service.mode {
-                EndpointMode::Vip => zone_service.addresses(TaskSelector::Tasks, (self.alias, kind)).len(),
+                EndpointMode::Vip => zone_service
+                    .addresses(TaskSelector::Tasks, (self.alias, kind))
+                    .len(),
                 EndpointMode::DnsRoundRobin => 1,
             };
-            let addresses = zone_service.addresses(TaskSelector::Service, (self.alias, kind)).into_iter();
+            let addresses = zone_service
+                .addresses(TaskSelector::Service, (self.alias, kind))
+                .into_iter();
             let address_for = addresses.filter_map(|address| zone_service.address_for(address, kind));
             weights.extend(address_for.map(|address| (address, count)));
         }
@@ -341,7 +350,9 @@ fn filter_own_stack<'a>(client: &str, alias: &str, services: &[&'a ZoneService])
         in_stack(&zone_service.name, own) && !inner.any(|stack| in_stack(&zone_service.name, stack))
     };
     let mut own = client.rmatch_indices('_').map(|(end, _)| {
-        let own = services.iter().filter(|zone_service| is_of(zone_service, &client[..end]));
+        let own = services
+            .iter()
+            .filter(|zone_service| is_of(zone_service, &client[..end]));
         own.copied().collect::<Vec<_>>()
     });
     own.find(|own| !own.is_empty()).unwrap_or_default()
@@ -354,7 +365,9 @@ fn name_patterns(name: &str) -> impl Iterator<Item = NamePattern<'_>> {
     let (base, last) = name.rsplit_once('.').unwrap_or((name, ""));
     // Task names have the form `SERVICE.SLOT.TASK` or `SERVICE.NODE.TASK`.
     let task = last.parse().ok().zip(base.rsplit_once('.'));
-    let task = task.filter(|(_, (_, slot_or_node))| slot(slot_or_node).is_some() || slot_or_node.parse::<NodeId>().is_ok());
+    let task = task.filter(|(_, (_, slot_or_node))| {
+        slot(slot_or_node).is_some() || slot_or_node.parse::<NodeId>().is_ok()
+    });
     [
         Some(form(name, TaskSelector::Service)),
         tasks.map(|base| form(base, TaskSelector::Tasks)),
@@ -392,5 +405,4 @@ fn parse_reverse_ipv6(digits: &str) -> Option<Ipv6Addr> {
 }
 
 #[cfg(test)]
-#[path = "names_test.rs"]
 mod tests;

@@ -63,7 +63,10 @@ impl HostResolvers {
 
     /// Applies the filter and limit of `list` to a container's own resolvers.
     pub(super) fn filter_custom(&self, custom: &[IpAddr], excluded: &BTreeSet<Ipv4Addr>) -> Vec<SocketAddr> {
-        usable(custom.iter().map(|address| (*address, self.port).into()), excluded)
+        usable(
+            custom.iter().map(|address| (*address, self.port).into()),
+            excluded,
+        )
     }
 }
 
@@ -84,7 +87,11 @@ fn usable(all: impl Iterator<Item = SocketAddr>, excluded: &BTreeSet<Ipv4Addr>) 
 #[must_use]
 pub fn container_resolvers(gateway: Ipv4Addr, custom: &[String], resolv_conf: &Path) -> Vec<String> {
     let parse = |text: &String| text.parse::<IpAddr>().ok();
-    if custom.iter().filter_map(parse).any(|address| address.is_loopback()) {
+    if custom
+        .iter()
+        .filter_map(parse)
+        .any(|address| address.is_loopback())
+    {
         return custom.to_vec();
     }
     let gateway = gateway.to_string();

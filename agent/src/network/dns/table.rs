@@ -6,9 +6,9 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
 use shoal_proto::id::{NetworkId, NodeId, ServiceId, TaskId};
-use shoal_proto::prefix::Ipv6Prefix;
-use shoal_proto::service::EndpointMode;
-use shoal_proto::subnet::Subnet;
+use shoal_proto::net::ipv6_prefix::Ipv6Prefix;
+use shoal_proto::net::subnet::Subnet;
+use shoal_proto::object::service::EndpointMode;
 
 use crate::network::view::{Endpoint, EndpointState, Isolation, View, has_ipv6};
 
@@ -110,7 +110,7 @@ impl NameTable {
             services: HashMap::new(),
             pointers: HashMap::new(),
             hosts: HashMap::new(),
-            is_internal: network.external_access == shoal_proto::view::ExternalAccess::Blocked,
+            is_internal: network.external_access == shoal_proto::net::view::ExternalAccess::Blocked,
         });
         let mut table = Self {
             zones: zones.collect(),
@@ -128,7 +128,8 @@ impl NameTable {
 
     fn add_tasks(&mut self, view: &View) {
         let zone_indexes = self.zones.iter().enumerate();
-        let zone_indexes: HashMap<NetworkId, usize> = zone_indexes.map(|(index, zone)| (zone.network, index)).collect();
+        let zone_indexes: HashMap<NetworkId, usize> =
+            zone_indexes.map(|(index, zone)| (zone.network, index)).collect();
         for (id, endpoint) in &view.endpoints {
             let mut zones = Vec::with_capacity(endpoint.addresses.len());
             for (network, address) in &endpoint.addresses {
@@ -205,8 +206,11 @@ impl Zone {
         let Some(zone_service) = self.services.get_mut(&endpoint.service) else {
             return;
         };
-        let slot_or_node = endpoint.slot.map_or(endpoint.node.to_string(), |slot| slot.to_string());
-        self.pointers.insert(address, format!("{}.{slot_or_node}", zone_service.name));
+        let slot_or_node = endpoint
+            .slot
+            .map_or(endpoint.node.to_string(), |slot| slot.to_string());
+        self.pointers
+            .insert(address, format!("{}.{slot_or_node}", zone_service.name));
         zone_service.members.push(ZoneTask {
             task: id,
             slot: endpoint.slot,

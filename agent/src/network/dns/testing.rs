@@ -4,13 +4,14 @@
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
-use shoal_proto::service::EndpointMode;
-use shoal_proto::subnet::Subnet;
+use shoal_proto::net::subnet::Subnet;
+use shoal_proto::object::service::EndpointMode;
 
-use super::names::{Answer, QueryType, ClusterNames, Question};
+use super::names::{Answer, ClusterNames, QueryType, Question};
 pub(super) use crate::network::testing::{network, node, service, task};
 use crate::network::view::{
-    Endpoint, EndpointState, Isolation, ViewNetwork, ExternalAccess, Overlay, TrafficEncryption, ViewService, View,
+    Endpoint, EndpointState, ExternalAccess, Isolation, Overlay, TrafficEncryption, View, ViewNetwork,
+    ViewService,
 };
 
 /// Returns an address on network `n`, which is `127.n.0.0/16`.

@@ -10,10 +10,10 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use rtnetlink::sys::protocols::NETLINK_NETFILTER;
 use rtnetlink::sys::{Socket, SocketAddr};
 
-use super::raw::{HEADERS_LEN, RawMessage, attribute, messages, write_attribute};
-use super::{StaleFlows, DnatFlows, sysctl};
-use crate::network::ours::upgraded_mark;
-use crate::network::side::{Cidr, IpFamily};
+use super::nfnetlink::{HEADERS_LEN, RawMessage, attribute, messages, write_attribute};
+use super::{DnatFlows, StaleFlows, sysctl};
+use crate::network::addressing::{Cidr, IpFamily};
+use crate::network::naming::upgraded_mark;
 
 /// `NFNL_SUBSYS_CTNETLINK`, the upper byte of the message type.
 const SUBSYSTEM: u16 = 1;
@@ -122,7 +122,10 @@ fn open() -> io::Result<Socket> {
 ///
 /// For a few addresses the dump is filtered by the kernel. Kernels before 5.8 ignore the filter and list
 /// every entry.
-fn for_each_entry(to: &BTreeSet<IpAddr>, mut visit: impl FnMut(&ConntrackEntry) -> io::Result<()>) -> io::Result<()> {
+fn for_each_entry(
+    to: &BTreeSet<IpAddr>,
+    mut visit: impl FnMut(&ConntrackEntry) -> io::Result<()>,
+) -> io::Result<()> {
     let socket = open()?;
     if to.len() > FILTERED_DUMPS_MAX || (to.len() > 1 && is_table_small()) {
         socket.send(&request((GET, ANY), DUMP, &[]), 0)?;
@@ -221,7 +224,8 @@ impl<'a> ConntrackEntry<'a> {
     /// dump, and the delete request would then match the new connection.
     fn is_stale(&self, stale: &StaleFlows) -> bool {
         let is_udp = self.protocol == UDP;
-        let matches = stale.removed.contains(&self.reply_source) || is_udp && stale.draining.contains(&self.reply_source);
+        let matches = stale.removed.contains(&self.reply_source)
+            || is_udp && stale.draining.contains(&self.reply_source);
         matches && self.state() != Some(TIME_WAIT)
     }
 

@@ -8,13 +8,15 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use async_trait::async_trait;
 use tokio::sync::mpsc;
 
-use super::{StaleFlows, Kernel, KernelError, DnatFlows, KernelEvent};
+use super::{DnatFlows, Kernel, KernelError, KernelEvent, StaleFlows};
+use crate::network::addressing::Cidr;
 use crate::network::features::KernelFeature;
-use crate::network::model::{ObservedNetworkState, TunnelKind, HostNetwork, NetworkOp, RoutingRule, LinkState};
-use crate::network::settings::{sysctls, sysctls6};
-use crate::network::side::Cidr;
-use crate::network::table::{NftChange, ObservedRuleset};
-use crate::network::{beside, wireguard};
+use crate::network::model::{
+    HostNetwork, LinkState, NetworkOp, ObservedNetworkState, RoutingRule, TunnelKind,
+};
+use crate::network::nftables::{NftChange, ObservedRuleset};
+use crate::network::sysctls::{sysctls, sysctls6};
+use crate::network::{firewall, wireguard};
 
 /// An in-memory `Kernel`. Tests can edit its state directly to simulate another program.
 #[derive(Debug, Default)]
@@ -93,7 +95,11 @@ impl Kernel for FakeKernel {
         Ok(state)
     }
 
-    async fn inspect_links(&self, _host: Option<Ipv4Addr>, state: &mut ObservedNetworkState) -> Result<(), KernelError> {
+    async fn inspect_links(
+        &self,
+        _host: Option<Ipv4Addr>,
+        state: &mut ObservedNetworkState,
+    ) -> Result<(), KernelError> {
         let now = self.state().clone();
         (state.local, state.plain.device) = (now.local, now.plain.device);
         state.encrypted.device = now.encrypted.device;
@@ -128,14 +134,18 @@ impl Kernel for FakeKernel {
         lock(&self.lacking).clone()
     }
 
-    async fn sync_firewall(&self, openings: Option<&beside::AllowRules>) -> beside::FirewallStatus {
-        beside::FirewallStatus {
+    async fn sync_firewall(&self, openings: Option<&firewall::AllowRules>) -> firewall::FirewallStatus {
+        firewall::FirewallStatus {
             cleared: openings.is_none(),
-            ..beside::FirewallStatus::default()
+            ..firewall::FirewallStatus::default()
         }
     }
 
-    async fn blocking_rules(&self, _openings: &beside::AllowRules, _hosts: &BTreeSet<Ipv4Addr>) -> Vec<String> {
+    async fn blocking_rules(
+        &self,
+        _openings: &firewall::AllowRules,
+        _hosts: &BTreeSet<Ipv4Addr>,
+    ) -> Vec<String> {
         Vec::new()
     }
 
@@ -144,9 +154,11 @@ impl Kernel for FakeKernel {
         config: Option<&wireguard::WireguardConfig>,
         _before: Option<&wireguard::WireguardConfig>,
     ) -> wireguard::WireguardOutcome {
-        let refused = wish.is_some() && lock(&self.failing_ops).contains("seal");
+        let refused = config.is_some() && lock(&self.failing_ops).contains("seal");
         wireguard::WireguardOutcome {
-            backend: wish.filter(|_| !refused).map(|_| wireguard::WireguardBackend::Kernel),
+            backend: config
+                .filter(|_| !refused)
+                .map(|_| wireguard::WireguardBackend::Kernel),
             problem: refused.then(|| "refused".to_owned()),
             repaired: None,
         }
@@ -189,10 +201,12 @@ fn check(state: &ObservedNetworkState, op: &NetworkOp) -> Result<(), KernelError
     let exists = |tunnel_kind: &TunnelKind| end(tunnel_kind).device.is_some();
     match op {
         NetworkOp::CreateDevice(tunnel_kind, _) => require(!exists(tunnel_kind), "room for the device"),
-        NetworkOp::RemoveDevice(tunnel_kind) | NetworkOp::SetMtu(tunnel_kind, _) | NetworkOp::SetDeviceUp(tunnel_kind) => {
+        NetworkOp::RemoveDevice(tunnel_kind)
+        | NetworkOp::SetMtu(tunnel_kind, _)
+        | NetworkOp::SetDeviceUp(tunnel_kind) => require(exists(tunnel_kind), "the device"),
+        NetworkOp::AddAddress(tunnel_kind, _) | NetworkOp::SetNeighbour(tunnel_kind, ..) => {
             require(exists(tunnel_kind), "the device")
         }
-        NetworkOp::AddAddress(tunnel_kind, _) | NetworkOp::SetNeighbour(tunnel_kind, ..) => require(exists(tunnel_kind), "the device"),
         NetworkOp::AddForwarding(tunnel_kind, link, _) => require(
             exists(tunnel_kind) && !end(tunnel_kind).forwarding.contains_key(link),
             "room for the entry",
@@ -202,11 +216,13 @@ fn check(state: &ObservedNetworkState, op: &NetworkOp) -> Result<(), KernelError
             let up = through.device.is_some_and(|device| device.up == LinkState::Up);
             require(up && !through.addresses.is_empty(), "a device that is up")?;
             let mut routes = state.routes.iter();
-            let taken = routes.any(|other| (other.table, other.destination) == (route.table, route.destination));
+            let taken =
+                routes.any(|other| (other.table, other.destination) == (route.table, route.destination));
             require(!taken, "room for the route")
         }
         NetworkOp::AddRule(rule) => {
-            let packets = |rule: &RoutingRule| (rule.family, rule.preference, rule.input_device.clone(), rule.mark);
+            let packets =
+                |rule: &RoutingRule| (rule.family, rule.preference, rule.input_device.clone(), rule.mark);
             let mut rules = state.rules.iter();
             let taken = rules.any(|other| packets(other) == packets(rule));
             require(!taken, "room for the rule")
@@ -216,8 +232,12 @@ fn check(state: &ObservedNetworkState, op: &NetworkOp) -> Result<(), KernelError
         NetworkOp::RemoveNeighbour(tunnel_kind, address) => {
             require(end(tunnel_kind).neighbours.contains_key(address), "the neighbour")
         }
-        NetworkOp::RemoveForwarding(tunnel_kind, link, _) => require(end(tunnel_kind).forwarding.contains_key(link), "the entry"),
-        NetworkOp::RemoveAddress(tunnel_kind, address) => require(end(tunnel_kind).addresses.contains(address), "the address"),
+        NetworkOp::RemoveForwarding(tunnel_kind, link, _) => {
+            require(end(tunnel_kind).forwarding.contains_key(link), "the entry")
+        }
+        NetworkOp::RemoveAddress(tunnel_kind, address) => {
+            require(end(tunnel_kind).addresses.contains(address), "the address")
+        }
         NetworkOp::SetSysctl(path, _) => {
             let mut tunnel_kinds = TunnelKind::ALL.iter();
             let of = |tunnel_kind: &&TunnelKind| path.contains(&format!("/{}/", tunnel_kind.device()));

@@ -8,8 +8,8 @@ use rtnetlink::packet_route::link::{
     LinkInfo, LinkMessage,
 };
 
-use crate::network::model::{VxlanDevice, ObservedDevice, TunnelKind, PortMode, VxlanConfig, LinkState};
-use crate::network::ours::{DEVICE_PREFIX, WIREGUARD_DEVICE};
+use crate::network::model::{LinkState, ObservedDevice, PortMode, TunnelKind, VxlanConfig, VxlanDevice};
+use crate::network::naming::{DEVICE_PREFIX, WIREGUARD_DEVICE};
 
 /// Builds the message that creates a VXLAN device.
 pub(super) fn tunnel(tunnel_kind: TunnelKind, device: &VxlanDevice) -> LinkMessage {
@@ -103,7 +103,9 @@ impl Links {
             };
             links.mtus.insert(message.header.index, mtu(message));
             links.names.insert(message.header.index, name.to_owned());
-            let tunnel_kind = TunnelKind::ALL.into_iter().find(|tunnel_kind| tunnel_kind.device() == name);
+            let tunnel_kind = TunnelKind::ALL
+                .into_iter()
+                .find(|tunnel_kind| tunnel_kind.device() == name);
             if let Some(tunnel_kind) = tunnel_kind {
                 links
                     .devices

@@ -18,18 +18,20 @@ use rtnetlink::packet_route::link::LinkMessage;
 use rustix::io::Errno;
 use tokio::sync::mpsc;
 
+use super::inspect::underlay_mtu;
 use super::links;
-use super::looking::underlay_mtu;
 use super::messages::{self, TunnelIndexes};
-use super::program::UserspaceProcess;
-use super::tables::NftPids;
-use super::{StaleFlows, Kernel, KernelError, DnatFlows, KernelEvent, conntrack, nft, sysctl, tables, watch};
+use super::nft_watch::NftPids;
+use super::userspace::UserspaceProcess;
+use super::{
+    DnatFlows, Kernel, KernelError, KernelEvent, StaleFlows, conntrack, nft, nft_watch, sysctl, watch,
+};
+use crate::network::addressing::Cidr;
 use crate::network::dns::{RESOLV_CONF, engine_resolver};
 use crate::network::features::KernelFeature;
-use crate::network::model::{ObservedNetworkState, TunnelKind, HostNetwork, ConntrackTimeout, NetworkOp};
-use crate::network::settings::{sysctls, sysctls6};
-use crate::network::side::Cidr;
-use crate::network::{beside, wireguard};
+use crate::network::model::{ConntrackTimeout, HostNetwork, NetworkOp, ObservedNetworkState, TunnelKind};
+use crate::network::sysctls::{sysctls, sysctls6};
+use crate::network::{firewall, wireguard};
 
 /// The kernel, as seen from the agent's network namespace.
 #[derive(Debug)]
@@ -43,7 +45,7 @@ pub struct LinuxKernel {
     pub(super) nft_pids: NftPids,
     /// Userspace WireGuard, used if the kernel has no WireGuard.
     pub(super) userspace: UserspaceProcess,
-    firewalld: beside::Firewalld,
+    firewalld: firewall::Firewalld,
     /// Support for conntrack timeout policies, probed once.
     conntrack_timeout: tokio::sync::OnceCell<ConntrackTimeout>,
     /// Locked exclusively for a dump, because the kernel allows only one dump at a time per socket.
@@ -78,13 +80,18 @@ impl LinuxKernel {
             bridges: Mutex::default(),
             nft_pids: NftPids::default(),
             userspace,
-            firewalld: beside::Firewalld::default(),
+            firewalld: firewall::Firewalld::default(),
             conntrack_timeout: tokio::sync::OnceCell::new(),
             dump_lock: tokio::sync::RwLock::default(),
         })
     }
 
-    async fn send_request(&self, message: Message, flags: u16, what: &str) -> Result<Vec<Message>, KernelError> {
+    async fn send_request(
+        &self,
+        message: Message,
+        flags: u16,
+        what: &str,
+    ) -> Result<Vec<Message>, KernelError> {
         let refused = |source| KernelError::Netlink {
             request: what.to_owned(),
             source,
@@ -107,7 +114,9 @@ impl LinuxKernel {
 
     pub(super) async fn change(&self, message: Message, flags: u16, what: &str) -> Result<(), KernelError> {
         let _shared = self.dump_lock.read().await;
-        self.send_request(message, NLM_F_ACK | flags, what).await.map(drop)
+        self.send_request(message, NLM_F_ACK | flags, what)
+            .await
+            .map(drop)
     }
 
     pub(super) async fn dump(&self, message: Message, what: &str) -> Result<Vec<Message>, KernelError> {
@@ -199,13 +208,22 @@ impl LinuxKernel {
                 return self.change(message, 0, &what).await;
             }
             NetworkOp::RemoveDevice(tunnel_kind) => return self.remove_tunnel(*tunnel_kind, &what).await,
-            NetworkOp::RemoveBridge(bridge) => return self.remove_link(self.bridge(bridge).await?, &what).await,
+            NetworkOp::RemoveBridge(bridge) => {
+                return self.remove_link(self.bridge(bridge).await?, &what).await;
+            }
             NetworkOp::AddRoute(route) | NetworkOp::RemoveRoute(route) => route.tunnel_kind,
             NetworkOp::SetMtu(tunnel_kind, _) | NetworkOp::SetDeviceUp(tunnel_kind) => *tunnel_kind,
             NetworkOp::AddAddress(tunnel_kind, _) | NetworkOp::RemoveAddress(tunnel_kind, _) => *tunnel_kind,
-            NetworkOp::SetNeighbour(tunnel_kind, ..) | NetworkOp::RemoveNeighbour(tunnel_kind, _) => *tunnel_kind,
-            NetworkOp::AddForwarding(tunnel_kind, ..) | NetworkOp::RemoveForwarding(tunnel_kind, ..) => *tunnel_kind,
-            NetworkOp::AddRule(_) | NetworkOp::RemoveRule(_) | NetworkOp::SetSysctl(..) | NetworkOp::Ruleset(..) => return Ok(()),
+            NetworkOp::SetNeighbour(tunnel_kind, ..) | NetworkOp::RemoveNeighbour(tunnel_kind, _) => {
+                *tunnel_kind
+            }
+            NetworkOp::AddForwarding(tunnel_kind, ..) | NetworkOp::RemoveForwarding(tunnel_kind, ..) => {
+                *tunnel_kind
+            }
+            NetworkOp::AddRule(_)
+            | NetworkOp::RemoveRule(_)
+            | NetworkOp::SetSysctl(..)
+            | NetworkOp::Ruleset(..) => return Ok(()),
             _ => return self.apply_to_bridge(op, &what).await,
         };
         let index = self.device(tunnel_kind).await?;
@@ -216,7 +234,9 @@ impl LinuxKernel {
                 let message = messages::address(index, *address);
                 (Message::NewAddress(message), NLM_F_CREATE | NLM_F_EXCL)
             }
-            NetworkOp::RemoveAddress(_, address) => (Message::DelAddress(messages::address(index, *address)), 0),
+            NetworkOp::RemoveAddress(_, address) => {
+                (Message::DelAddress(messages::address(index, *address)), 0)
+            }
             NetworkOp::SetNeighbour(_, address, link) => {
                 let message = messages::neighbour(index, *address, Some(*link));
                 (Message::NewNeighbour(message), NLM_F_CREATE | NLM_F_REPLACE)
@@ -278,10 +298,16 @@ impl Kernel for LinuxKernel {
         Ok(observed)
     }
 
-    async fn inspect_links(&self, host: Option<Ipv4Addr>, observed: &mut ObservedNetworkState) -> Result<(), KernelError> {
+    async fn inspect_links(
+        &self,
+        host: Option<Ipv4Addr>,
+        observed: &mut ObservedNetworkState,
+    ) -> Result<(), KernelError> {
         let links = self.links().await?;
         let devices = links.devices.iter();
-        *self.tunnel_indexes() = devices.map(|(tunnel_kind, (index, _))| (*tunnel_kind, *index)).collect();
+        *self.tunnel_indexes() = devices
+            .map(|(tunnel_kind, (index, _))| (*tunnel_kind, *index))
+            .collect();
         let before = std::mem::replace(&mut *self.bridges(), links.indexes.clone());
         // A deleted bridge loses its addresses and proxy entries, even if a new bridge has the same name.
         let same = |bridge: &String| before.get(bridge) == self.bridges().get(bridge);
@@ -299,15 +325,25 @@ impl Kernel for LinuxKernel {
             wireguard: links.wireguard,
             bridging: sysctl::bridging()?,
             resolver: Some(engine_resolver(Path::new(RESOLV_CONF))),
-            needs_accept_ra: self.devices_needing_accept_ra(host_device.copied(), &links.names).await?,
-            conntrack_timeout: *self.conntrack_timeout.get_or_try_init(|| nft::probe_conntrack_timeout(&self.nft_pids)).await?,
+            needs_accept_ra: self
+                .devices_needing_accept_ra(host_device.copied(), &links.names)
+                .await?,
+            conntrack_timeout: *self
+                .conntrack_timeout
+                .get_or_try_init(|| nft::probe_conntrack_timeout(&self.nft_pids))
+                .await?,
         };
         for tunnel_kind in TunnelKind::ALL {
-            observed.tunnel_mut(tunnel_kind).device = links.devices.get(&tunnel_kind).map(|(_, device)| *device);
+            observed.tunnel_mut(tunnel_kind).device =
+                links.devices.get(&tunnel_kind).map(|(_, device)| *device);
         }
         observed.ports = links.ports;
         let mut settings = sysctls(&observed.local, &TunnelKind::ALL);
-        settings.extend(sysctls6(&observed.local, &TunnelKind::ALL, observed.local.bridges.keys()));
+        settings.extend(sysctls6(
+            &observed.local,
+            &TunnelKind::ALL,
+            observed.local.bridges.keys(),
+        ));
         observed.sysctls = sysctl::read(settings.keys())?;
         Ok(())
     }
@@ -316,12 +352,16 @@ impl Kernel for LinuxKernel {
         self.probe_features().await
     }
 
-    async fn sync_firewall(&self, openings: Option<&beside::AllowRules>) -> beside::FirewallStatus {
-        beside::repair(openings, sysctl::bridging().unwrap_or_default(), &self.firewalld).await
+    async fn sync_firewall(&self, openings: Option<&firewall::AllowRules>) -> firewall::FirewallStatus {
+        firewall::repair(openings, sysctl::bridging().unwrap_or_default(), &self.firewalld).await
     }
 
-    async fn blocking_rules(&self, openings: &beside::AllowRules, hosts: &BTreeSet<Ipv4Addr>) -> Vec<String> {
-        beside::find_blocking_rules(openings, hosts).await
+    async fn blocking_rules(
+        &self,
+        openings: &firewall::AllowRules,
+        hosts: &BTreeSet<Ipv4Addr>,
+    ) -> Vec<String> {
+        firewall::find_blocking_rules(openings, hosts).await
     }
 
     async fn sync_wireguard(
@@ -329,7 +369,7 @@ impl Kernel for LinuxKernel {
         config: Option<&wireguard::WireguardConfig>,
         before: Option<&wireguard::WireguardConfig>,
     ) -> wireguard::WireguardOutcome {
-        self.reconcile_wireguard(wish, before).await
+        self.reconcile_wireguard(config, before).await
     }
 
     async fn delete_connections(&self, ended: &StaleFlows) -> Result<usize, KernelError> {
@@ -350,7 +390,7 @@ impl Kernel for LinuxKernel {
     fn watch(&self) -> Result<mpsc::UnboundedReceiver<KernelEvent>, KernelError> {
         let (sender, events) = mpsc::unbounded_channel();
         watch::start(sender.clone())?;
-        tables::start(self.nft_pids.clone(), sender)?;
+        nft_watch::start(self.nft_pids.clone(), sender)?;
         Ok(events)
     }
 

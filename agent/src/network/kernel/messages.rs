@@ -13,9 +13,11 @@ use rtnetlink::packet_route::route::{
 };
 use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute, RuleMessage};
 
-use crate::network::model::{InterfaceAddress, TunnelKind, Mac, MarkMatch, TunnelRoute, RoutingRule, RoutingAction, NextHop};
-use crate::network::ours::{self, ROUTE_PROTOCOL};
-use crate::network::side::IpFamily;
+use crate::network::addressing::IpFamily;
+use crate::network::model::{
+    InterfaceAddress, Mac, MarkMatch, NextHop, RoutingAction, RoutingRule, TunnelKind, TunnelRoute,
+};
+use crate::network::naming::{self, ROUTE_PROTOCOL};
 
 /// Indexes of the tunnel devices that exist.
 pub(super) type TunnelIndexes = BTreeMap<TunnelKind, u32>;
@@ -35,7 +37,9 @@ pub(super) const fn family(of: IpFamily) -> AddressFamily {
 }
 
 fn parse_family(of: AddressFamily) -> Option<IpFamily> {
-    IpFamily::ALL.into_iter().find(|family| self::family(*family) == of)
+    IpFamily::ALL
+        .into_iter()
+        .find(|family| self::family(*family) == of)
 }
 
 /// Builds an address message for a device.
@@ -60,7 +64,7 @@ pub(super) fn address(device: u32, interface: InterfaceAddress) -> AddressMessag
 /// Returns the link-local address from which the node sends neighbour solicitations on a bridge.
 pub(super) fn link_local() -> InterfaceAddress {
     InterfaceAddress {
-        address: ours::BRIDGE_LINK_LOCAL.into(),
+        address: naming::BRIDGE_LINK_LOCAL.into(),
         prefix_len: 64,
     }
 }
@@ -68,7 +72,7 @@ pub(super) fn link_local() -> InterfaceAddress {
 /// Returns whether the message describes that link-local address and it is no longer tentative.
 pub(super) fn is_link_local(message: &AddressMessage) -> bool {
     let tentative = message.header.flags.contains(AddressHeaderFlags::Tentative);
-    let address = AddressAttribute::Address(ours::BRIDGE_LINK_LOCAL.into());
+    let address = AddressAttribute::Address(naming::BRIDGE_LINK_LOCAL.into());
     !tentative && message.attributes.contains(&address)
 }
 
@@ -247,7 +251,12 @@ pub(super) fn parse_route(devices: &TunnelIndexes, message: &RouteMessage) -> Op
         _ => NextHop::Via(gateway?),
     };
     let tunnel_kind = tunnel_kind?;
-    Some(TunnelRoute { tunnel_kind, table, destination: to, next_hop })
+    Some(TunnelRoute {
+        tunnel_kind,
+        table,
+        destination: to,
+        next_hop,
+    })
 }
 
 /// Returns the device index of a route that was learned from a router advertisement.
@@ -257,7 +266,9 @@ pub(super) fn advertised_route_device(message: &RouteMessage) -> Option<u32> {
         _ => None,
     };
     let is_advertised = message.header.protocol == RouteProtocol::Ra;
-    is_advertised.then(|| message.attributes.iter().find_map(oif)).flatten()
+    is_advertised
+        .then(|| message.attributes.iter().find_map(oif))
+        .flatten()
 }
 
 /// Builds a message for a policy routing rule.
@@ -307,7 +318,7 @@ pub(super) fn parse_rule(message: &RuleMessage) -> Option<RoutingRule> {
             _ => {}
         }
     }
-    if protocol != ROUTE_PROTOCOL || !ours::RULES.contains(&preference) {
+    if protocol != ROUTE_PROTOCOL || !naming::RULES.contains(&preference) {
         return None;
     }
     let step = match message.header.action {
@@ -325,5 +336,4 @@ pub(super) fn parse_rule(message: &RuleMessage) -> Option<RoutingRule> {
 }
 
 #[cfg(test)]
-#[path = "messages_test.rs"]
 mod tests;

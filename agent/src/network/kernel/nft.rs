@@ -10,12 +10,12 @@ use tokio::io::AsyncWriteExt as _;
 use tokio::process::Command;
 
 use super::KernelError;
-use super::tables::NftPids;
+use super::nft_watch::NftPids;
+use crate::network::addressing::IpFamily;
 use crate::network::features::KernelFeature;
 use crate::network::model::{ConntrackTimeout, NetworkOp};
-use crate::network::ours::{CT_TIMEOUT_NAME, TABLE};
-use crate::network::side::IpFamily;
-use crate::network::table::{NftChange, ObservedRuleset, kind_text, script};
+use crate::network::naming::{CT_TIMEOUT_NAME, TABLE};
+use crate::network::nftables::{NftChange, ObservedRuleset, kind_text, script};
 
 /// Timeout for one run of `nft`.
 const TIMEOUT_MS: u64 = 30_000;
@@ -35,7 +35,10 @@ pub(super) async fn apply(ops: &[NetworkOp], nft_pids: &NftPids) -> Result<(), K
 
 /// Probes whether the kernel supports conntrack timeout policies, using a dry run.
 pub(super) async fn probe_conntrack_timeout(nft_pids: &NftPids) -> Result<ConntrackTimeout, KernelError> {
-    let probe = [NftChange::AddTable, NftChange::AddCtTimeout(CT_TIMEOUT_NAME.to_owned())];
+    let probe = [
+        NftChange::AddTable,
+        NftChange::AddCtTimeout(CT_TIMEOUT_NAME.to_owned()),
+    ];
     let probe = script(IpFamily::V4, &probe);
     let out = run(&["--check", "-f", "-"], &probe, nft_pids).await?;
     if out.status.success() {
@@ -100,7 +103,9 @@ pub(super) async fn missing_features(nft_pids: &NftPids) -> BTreeSet<KernelFeatu
 }
 
 /// Reads the managed tables that exist.
-pub(super) async fn list_tables(nft_pids: &NftPids) -> Result<BTreeMap<IpFamily, ObservedRuleset>, KernelError> {
+pub(super) async fn list_tables(
+    nft_pids: &NftPids,
+) -> Result<BTreeMap<IpFamily, ObservedRuleset>, KernelError> {
     // Not JSON: nft 1.0.6 prints freed memory for the flags of another program's table.
     let out = run(&["list", "tables"], "", nft_pids).await?;
     if !out.status.success() {
@@ -114,7 +119,12 @@ pub(super) async fn list_tables(nft_pids: &NftPids) -> Result<BTreeMap<IpFamily,
         if !tables.lines().any(is_managed) {
             continue;
         }
-        let out = run(&["-j", "list", "table", family.nft_keyword(), TABLE], "", nft_pids).await?;
+        let out = run(
+            &["-j", "list", "table", family.nft_keyword(), TABLE],
+            "",
+            nft_pids,
+        )
+        .await?;
         if !out.status.success() {
             return Err(command_error(&out));
         }
@@ -274,8 +284,8 @@ mod tests {
     use serde_json::json;
 
     use super::declared_type;
-    use crate::network::side::IpFamily;
-    use crate::network::table::{SetType, POOL};
+    use crate::network::addressing::IpFamily;
+    use crate::network::nftables::{POOL, SetType};
 
     #[test]
     fn a_pool_has_the_same_type_in_nft_1_0_and_1_1() {
@@ -292,7 +302,10 @@ mod tests {
     fn a_single_flag_is_parsed_from_an_array_or_a_string() {
         for flags in [json!(["interval"]), json!("interval")] {
             let set = json!({ "type": ["ifname", "ipv4_addr"], "flags": flags });
-            assert_eq!(declared_type(&set), SetType::ranges("ifname . address").text(IpFamily::V4));
+            assert_eq!(
+                declared_type(&set),
+                SetType::ranges("ifname . address").text(IpFamily::V4)
+            );
         }
     }
 }

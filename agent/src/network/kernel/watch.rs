@@ -16,7 +16,7 @@ use tokio::task::JoinHandle;
 
 use super::messages::TunnelIndexes;
 use super::{KernelError, KernelEvent, KernelObject, links, messages, sysctl};
-use crate::network::model::{TunnelKind, PortMode, required_port_mode};
+use crate::network::model::{PortMode, TunnelKind, required_port_mode};
 
 const GROUPS: [MulticastGroup; 8] = [
     MulticastGroup::Link,

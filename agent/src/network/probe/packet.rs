@@ -53,7 +53,10 @@ mod tests {
     fn packets_round_trip() {
         for packet in [ProbePacket::Request(7), ProbePacket::Reply(u64::MAX)] {
             let bytes = packet.encode(SMALL_LEN);
-            assert_eq!((bytes.len(), ProbePacket::parse(&bytes)), (SMALL_LEN, Some(packet)));
+            assert_eq!(
+                (bytes.len(), ProbePacket::parse(&bytes)),
+                (SMALL_LEN, Some(packet))
+            );
         }
     }
 

@@ -10,8 +10,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use gotatun::x25519::{PublicKey, StaticSecret};
+use shoal_proto::net::wireguard_key::WireGuardKey;
 use shoal_proto::time::Timestamp;
-use shoal_proto::tunnel_key::WireGuardKey;
 use zeroize::Zeroize as _;
 
 use crate::atomic_file;
@@ -198,7 +198,10 @@ impl Keyring {
 }
 
 fn parse(text: &str) -> Option<Vec<(PrivateKey, Timestamp)>> {
-    let lines = text.strip_prefix(FILE_HEADER)?.lines().filter(|line| !line.is_empty());
+    let lines = text
+        .strip_prefix(FILE_HEADER)?
+        .lines()
+        .filter(|line| !line.is_empty());
     let keys: Option<Vec<_>> = lines
         .map(|line| {
             let (key, created) = line.split_once(' ')?;
@@ -216,7 +219,7 @@ mod tests {
 
     use shoal_proto::time::Timestamp;
 
-    use super::{KeyError, Keyring, ROTATION_AGE_MS, PrivateKey};
+    use super::{KeyError, Keyring, PrivateKey, ROTATION_AGE_MS};
 
     const BEGIN: Timestamp = Timestamp::from_ms(1_000);
 

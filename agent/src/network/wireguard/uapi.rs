@@ -6,11 +6,11 @@ use std::path::Path;
 use std::time::Duration;
 
 use data_encoding::HEXLOWER;
-use shoal_proto::tunnel_key::WireGuardKey;
+use shoal_proto::net::wireguard_key::WireGuardKey;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::UnixStream;
 
-use super::{WireguardChange, PrivateKey, SeenDevice, SeenPeer};
+use super::{PrivateKey, SeenDevice, SeenPeer, WireguardChange};
 
 /// Request for the complete device configuration.
 const GET: &str = "get=1\n\n";
@@ -55,7 +55,10 @@ async fn exchange(socket: &Path, request: &str) -> Result<String, UapiError> {
         // The server responds, reads EOF and closes the connection, which ends the read below.
         stream.shutdown().await?;
         let mut response = String::new();
-        stream.take(RESPONSE_BYTES_MAX).read_to_string(&mut response).await?;
+        stream
+            .take(RESPONSE_BYTES_MAX)
+            .read_to_string(&mut response)
+            .await?;
         Ok(response)
     };
     let limit = Duration::from_millis(TIMEOUT_MS);
@@ -96,7 +99,9 @@ fn parse_response(response: &str) -> Result<SeenDevice, UapiError> {
             }
             "listen_port" => seen.port = value.parse().map_err(|_| malformed())?,
             "public_key" => {
-                let key = decode_key(value).and_then(WireGuardKey::from_bytes).ok_or_else(malformed)?;
+                let key = decode_key(value)
+                    .and_then(WireGuardKey::from_bytes)
+                    .ok_or_else(malformed)?;
                 last = Some(key);
                 seen.peers.insert(key, SeenPeer::default());
             }
@@ -133,10 +138,10 @@ fn decode_key(hex: &str) -> Option<[u8; 32]> {
 
 #[cfg(test)]
 mod tests {
-    use super::{UapiError, parse_response, encode_set};
+    use super::{UapiError, encode_set, parse_response};
     use crate::network::wireguard::change;
-    use crate::network::wireguard::settings::tests::{key, seen, config};
-    use crate::network::wireguard::{WireguardChange, SeenDevice};
+    use crate::network::wireguard::diff::tests::{config, key, seen};
+    use crate::network::wireguard::{SeenDevice, WireguardChange};
 
     #[test]
     fn set_request_lists_each_key_once_and_ends_with_a_blank_line() {

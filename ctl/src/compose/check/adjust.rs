@@ -3,11 +3,11 @@
 
 use std::collections::HashSet;
 
-use shoal_proto::service::SLOT_ATTEMPTS_MAX;
+use shoal_proto::object::service::SLOT_ATTEMPTS_MAX;
 
 use super::ports;
 use crate::compose::finding::{Finding, Findings};
-use crate::compose::model::{ServiceMode, ComposeModel, Service};
+use crate::compose::model::{ComposeModel, Service, ServiceMode};
 
 pub(super) fn apply(model: &mut ComposeModel, findings: &mut Findings) {
     for (name, service) in &mut model.services {

@@ -30,7 +30,11 @@ const KERNEL_FILESYSTEMS: &[&str] = &["/dev", "/proc", "/sys"];
 pub(super) fn check(model: &ComposeModel, findings: &mut Findings) {
     // Assume that placement constraints select nodes that have the paths.
     let is_unconstrained = |service: &&Service| service.deploy.constraints.is_empty();
-    for (name, service) in model.services.iter().filter(|(_, service)| is_unconstrained(service)) {
+    for (name, service) in model
+        .services
+        .iter()
+        .filter(|(_, service)| is_unconstrained(service))
+    {
         for mount in &service.mounts {
             let MountSource::Bind {
                 path, create: false, ..

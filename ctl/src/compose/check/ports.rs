@@ -3,10 +3,10 @@
 
 use std::collections::BTreeMap;
 
-use shoal_proto::service::{EndpointMode, addresses_overlap};
+use shoal_proto::object::service::{EndpointMode, addresses_overlap};
 
 use crate::compose::finding::{Finding, Findings};
-use crate::compose::model::{Spanned, ComposeModel, NetworkMode, Ownership, Port, PortMode, Service};
+use crate::compose::model::{ComposeModel, NetworkMode, Ownership, Port, PortMode, Service, Spanned};
 use crate::compose::source::SourceSpan;
 
 /// A service name and one of its published ports.

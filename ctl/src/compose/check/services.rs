@@ -3,12 +3,14 @@
 
 use std::collections::BTreeMap;
 
-use shoal_proto::constraint;
-use shoal_proto::nearest::{did_you_mean, nearest};
-use shoal_proto::service::RestartCondition;
+use shoal_proto::object::service::RestartCondition;
+use shoal_proto::spec::constraint;
+use shoal_proto::suggest::{did_you_mean, nearest};
 
-use crate::compose::finding::{Finding, Findings, Severity, MAX_FINDINGS};
-use crate::compose::model::{Spanned, DependencyCondition, ServiceMode, ComposeModel, MountSource, Requirement, Ownership, Service};
+use crate::compose::finding::{Finding, Findings, MAX_FINDINGS, Severity};
+use crate::compose::model::{
+    ComposeModel, DependencyCondition, MountSource, Ownership, Requirement, Service, ServiceMode, Spanned,
+};
 
 /// Maximum replicas per service. Mirrors the managers' limit.
 const REPLICAS_MAX: u64 = 100_000;

@@ -2,12 +2,17 @@
 
 use crate::compose::finding::Finding;
 use crate::compose::keys;
-use crate::compose::path::KeyPath;
-use crate::compose::tree::Entry;
-use shoal_proto::nearest::nearest;
+use crate::compose::yaml::key_path::KeyPath;
+use crate::compose::yaml::tree::Entry;
+use shoal_proto::suggest::nearest;
 
 /// Returns the error for a key that is not in the key table. `siblings` are the valid keys at the same level.
-pub(super) fn unknown_key_error(pattern: &str, siblings: &[&str], entry: &Entry, path: KeyPath<'_>) -> Finding {
+pub(super) fn unknown_key_error(
+    pattern: &str,
+    siblings: &[&str],
+    entry: &Entry,
+    path: KeyPath<'_>,
+) -> Finding {
     let key = entry.key.as_str();
     let hint = if let Some(hint) = other_format_hint(pattern, key) {
         format!("; {hint}")

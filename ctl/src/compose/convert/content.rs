@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use shoal_proto::container::{ConfigUse, FileTarget, SecretUse};
-use shoal_proto::content::ContentForm;
 use shoal_proto::digest::Digest;
-use shoal_proto::stack::{ContentSpec, StackSpec};
+use shoal_proto::object::content::ContentForm;
+use shoal_proto::object::stack::{ContentSpec, StackSpec};
+use shoal_proto::spec::container::{ConfigUse, FileTarget, SecretUse};
 
 use super::{Converter, WritableDirectory};
-use crate::compose::model::{Spanned, Content, LocalFile, MountSource, Ownership, ContentReference, Service};
+use crate::compose::model::{Content, ContentReference, LocalFile, MountSource, Ownership, Service, Spanned};
 
 /// Maximum length of a config or secret name.
 const NAME_MAX: usize = 64;
@@ -146,7 +146,11 @@ impl Converter<'_> {
 
     fn content_name(&self, key: &str, declared: Option<&Content>) -> String {
         let owner = declared.map_or(Ownership::Stack, |content_name| content_name.owner);
-        self.full_name(key, declared.and_then(|content_name| content_name.name.as_ref()), owner)
+        self.full_name(
+            key,
+            declared.and_then(|content_name| content_name.name.as_ref()),
+            owner,
+        )
     }
 }
 
@@ -177,7 +181,11 @@ fn local_files(service: &Service) -> impl Iterator<Item = (String, &LocalFile)> 
                 .iter()
                 .map(|(relative, local)| (format!("{root}/{relative}"), local));
             files
-                .filter(|(path, _)| !nested_targets.iter().any(|target| Path::new(path).starts_with(target)))
+                .filter(|(path, _)| {
+                    !nested_targets
+                        .iter()
+                        .any(|target| Path::new(path).starts_with(target))
+                })
                 .collect()
         }
         MountSource::Bind { .. }

@@ -4,13 +4,13 @@
 use std::collections::BTreeMap;
 use std::path::{Path as FilePath, PathBuf};
 
-use shoal_proto::service::Platform;
+use shoal_proto::object::service::Platform;
 
 use super::{ModelReader, Section};
 use crate::compose::build::ImageBuild;
-use crate::compose::path::KeyPath;
 use crate::compose::source::SourceSpan;
-use crate::compose::tree::{Map, Node};
+use crate::compose::yaml::key_path::KeyPath;
+use crate::compose::yaml::tree::{Map, Node};
 
 /// Scalar keys and their `docker build` options.
 const SCALAR_OPTIONS: &[(&str, &str)] = &[
@@ -44,7 +44,12 @@ const DOCKER_ENV_VARS: &[&str] = &[
 const DOCKER_ENV_PREFIXES: &[&str] = &["DOCKER_", "BUILDX_", "BUILDKIT_", "LD_", "SSH_", "SSL_", "XDG_"];
 
 /// Reads a service's `build:` section. `root` is the whole file, for looking up secrets and other services.
-pub(super) fn read(reader: &mut ModelReader<'_>, root: &Map, service: &Node, path: KeyPath<'_>) -> Option<ImageBuild> {
+pub(super) fn read(
+    reader: &mut ModelReader<'_>,
+    root: &Map,
+    service: &Node,
+    path: KeyPath<'_>,
+) -> Option<ImageBuild> {
     let map = service.as_map()?;
     let entry = map.entry("build").filter(|entry| !entry.value.is_null())?;
     let section = &reader.as_section(&entry.value, path.key("build"))?;
@@ -114,8 +119,11 @@ fn platforms(
     }
     let service_platform = reader.spanned_text(service, "platform");
     // An invalid `parse_platform:` is reported when the service itself is read.
-    let service_platform = service_platform.and_then(|name| Some((super::service::parse_platform(&name.value).ok()?, name)));
-    let Some((service_platform, name)) = service_platform.filter(|(service_platform, _)| !platforms.contains(service_platform)) else {
+    let service_platform =
+        service_platform.and_then(|name| Some((super::service::parse_platform(&name.value).ok()?, name)));
+    let Some((service_platform, name)) =
+        service_platform.filter(|(service_platform, _)| !platforms.contains(service_platform))
+    else {
         return (names, platforms);
     };
     if platforms.is_empty() {
@@ -186,7 +194,8 @@ fn build_args(
 /// Returns whether setting this environment variable could affect `docker` or its subprocesses.
 fn affects_docker(name: &str) -> bool {
     let name = name.to_ascii_uppercase();
-    DOCKER_ENV_VARS.contains(&name.as_str()) || DOCKER_ENV_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
+    DOCKER_ENV_VARS.contains(&name.as_str())
+        || DOCKER_ENV_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
 }
 
 /// Returns the options for labels, additional contexts, extra hosts and ulimits.

@@ -3,16 +3,16 @@
 
 use std::sync::Arc;
 
-use shoal_proto::config::CONFIG_BYTES_MAX;
-use shoal_proto::content::ContentForm;
-use shoal_proto::secret::SECRET_BYTES_MAX;
+use shoal_proto::object::config::CONFIG_BYTES_MAX;
+use shoal_proto::object::content::ContentForm;
+use shoal_proto::object::secret::SECRET_BYTES_MAX;
 
 use super::network::owner;
 use super::{ModelReader, Section};
-use crate::compose::model::{Spanned, Content, Ownership};
-use crate::compose::path::KeyPath;
+use crate::compose::model::{Content, Ownership, Spanned};
 use crate::compose::source::SourceSpan;
-use crate::compose::tree::Node;
+use crate::compose::yaml::key_path::KeyPath;
+use crate::compose::yaml::tree::Node;
 use crate::content_template;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -78,7 +78,12 @@ pub(super) fn read(
     content
 }
 
-fn bytes(reader: &mut ModelReader<'_>, kind: SecretOrConfig, span: SourceSpan, section: &Section<'_, '_>) -> Option<Arc<[u8]>> {
+fn bytes(
+    reader: &mut ModelReader<'_>,
+    kind: SecretOrConfig,
+    span: SourceSpan,
+    section: &Section<'_, '_>,
+) -> Option<Arc<[u8]>> {
     let file = reader.spanned_text(section, "file");
     let variable = reader.spanned_text(section, "environment");
     let content = match kind {

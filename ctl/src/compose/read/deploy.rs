@@ -1,13 +1,13 @@
 //! Reads a service's `deploy:` section and the equivalent service-level keys, such as `scale`, `restart` and
 //! `mem_limit`.
 
-use shoal_proto::resources::Resources;
-use shoal_proto::service::{EndpointMode, RestartCondition, RestartPolicy};
-use shoal_proto::update::{FailureAction, UpdateOrder, UpdatePolicy};
+use shoal_proto::object::service::{EndpointMode, RestartCondition, RestartPolicy};
+use shoal_proto::object::update::{FailureAction, UpdateOrder, UpdatePolicy};
+use shoal_proto::spec::resources::Resources;
 
-use super::{ModelReader, Section, things};
+use super::{ModelReader, Section, generic_resources};
 use crate::compose::finding::Finding;
-use crate::compose::model::{Spanned, DeployConfig, ServiceMode};
+use crate::compose::model::{DeployConfig, ServiceMode, Spanned};
 
 /// The Engine's default CFS scheduler period.
 const DEFAULT_CPU_PERIOD_US: u64 = 100_000;
@@ -18,7 +18,7 @@ pub(super) fn read(reader: &mut ModelReader<'_>, service: &Section<'_, '_>) -> D
         Some(section) => read_deploy_section(reader, &section),
         None => DeployConfig::default(),
     };
-    things::read_gpus(reader, service, &mut deploy.generic);
+    generic_resources::read_gpus(reader, service, &mut deploy.generic);
     let restart = restart(reader, service);
     deploy.restart = deploy.restart.or(restart);
     scale(reader, service, &mut deploy);
@@ -50,7 +50,8 @@ fn read_deploy_section(reader: &mut ModelReader<'_>, deploy: &Section<'_, '_>) -
             .unwrap_or_default();
         out.spread = preferences(reader, &placement);
         if let Some(extension) = reader.section(&placement, "x-shoal") {
-            out.constraints.extend(reader.spanned_text(&extension, "constraint"));
+            out.constraints
+                .extend(reader.spanned_text(&extension, "constraint"));
             out.max_skew = reader.number(&extension, "max_skew").unwrap_or_default();
         }
     }
@@ -61,7 +62,7 @@ fn read_deploy_section(reader: &mut ModelReader<'_>, deploy: &Section<'_, '_>) -
         if let Some((node, path)) = resources.get("reservations")
             && let Some(map) = node.as_map()
         {
-            things::read_reservations(reader, &Section { map, path }, &mut out.generic);
+            generic_resources::read_reservations(reader, &Section { map, path }, &mut out.generic);
         }
     }
     out
@@ -133,7 +134,8 @@ fn nano_cpus(text: &str) -> Result<u64, String> {
     };
     let number = |text: &str| text.trim().parse::<u64>().ok();
     let nanos = number(numerator).zip(number(denominator).filter(|denominator| *denominator > 0));
-    let nanos = nanos.and_then(|(numerator, denominator)| Some((numerator.checked_mul(1_000_000_000)?, denominator)));
+    let nanos =
+        nanos.and_then(|(numerator, denominator)| Some((numerator.checked_mul(1_000_000_000)?, denominator)));
     match nanos {
         Some((nanos, denominator)) if nanos % denominator == 0 => Ok(nanos / denominator),
         Some(_) => Err(format!("{text:?} is finer than a billionth of a core")),
@@ -210,9 +212,11 @@ fn scale(reader: &mut ModelReader<'_>, service: &Section<'_, '_>, deploy: &mut D
                 scale.value, replicas.value
             );
             let finding = Finding::error(service.path.key("scale").to_string(), message);
-            reader
-                .findings
-                .push(finding.at(scale.span).with_related(replicas.span, "the other number"));
+            reader.findings.push(
+                finding
+                    .at(scale.span)
+                    .with_related(replicas.span, "the other number"),
+            );
         }
         Some(_) => {}
         None => deploy.replicas = Some(scale),
@@ -222,7 +226,9 @@ fn scale(reader: &mut ModelReader<'_>, service: &Section<'_, '_>, deploy: &mut D
 /// Applies `cpus`, `cpu_quota`, `mem_limit`, `mem_reservation` and `pids_limit`. Values from
 /// `deploy.resources` take precedence.
 fn apply_legacy_limits(reader: &mut ModelReader<'_>, service: &Section<'_, '_>, deploy: &mut DeployConfig) {
-    let cpus = reader.parse_key(service, "cpus", nano_cpus).map_or(0, |at| at.value);
+    let cpus = reader
+        .parse_key(service, "cpus", nano_cpus)
+        .map_or(0, |at| at.value);
     let share = quota(reader, service);
     let memory = reader.bytes(service, "mem_limit").unwrap_or_default();
     let reserved = reader.bytes(service, "mem_reservation").unwrap_or_default();
@@ -263,7 +269,11 @@ fn quota(reader: &mut ModelReader<'_>, service: &Section<'_, '_>) -> u64 {
     quota.map_or(0, |at| at.value.saturating_mul(1_000_000_000) / period_us)
 }
 
-fn update_policy(reader: &mut ModelReader<'_>, deploy: &Section<'_, '_>, key: &str) -> Option<Spanned<UpdatePolicy>> {
+fn update_policy(
+    reader: &mut ModelReader<'_>,
+    deploy: &Section<'_, '_>,
+    key: &str,
+) -> Option<Spanned<UpdatePolicy>> {
     let section = reader.section(deploy, key)?;
     let span = deploy.map.entry(key)?.span;
     let default = UpdatePolicy::default();

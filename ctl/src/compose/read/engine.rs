@@ -1,7 +1,7 @@
 //! Reads the service keys that are passed through to the Engine: namespace modes, cgroup settings, CPU shares
 //! and block I/O limits.
 
-use shoal_proto::engine::{self, BlockIo, DeviceRate, EngineOptions, IpcMode, NamespaceMode};
+use shoal_proto::spec::engine::{self, BlockIo, DeviceRate, EngineOptions, IpcMode, NamespaceMode};
 
 use super::{ModelReader, Section};
 use crate::compose::model::Service;
@@ -20,7 +20,11 @@ pub(super) fn read(reader: &mut ModelReader<'_>, service_section: &Section<'_, '
         pid: namespace_mode(reader, service_section, "pid"),
         uts: namespace_mode(reader, service_section, "uts"),
         users: namespace_mode(reader, service_section, "userns_mode"),
-        cgroup: if cgroup == NamespaceMode::Engine { legacy_cgroup } else { cgroup },
+        cgroup: if cgroup == NamespaceMode::Engine {
+            legacy_cgroup
+        } else {
+            cgroup
+        },
         cgroup_parent: reader.text(service_section, "cgroup_parent").unwrap_or_default(),
         cpuset: text(reader, service_section, "cpuset", engine::cpuset),
         cpu_shares: reader.number(service_section, "cpu_shares").unwrap_or_default(),
@@ -28,9 +32,13 @@ pub(super) fn read(reader: &mut ModelReader<'_>, service_section: &Section<'_, '
             .parse_key(service_section, "memswap_limit", swap)
             .and_then(|at| (at.value != 0).then_some(at.value)),
         swappiness: reader
-            .parse_key(service_section, "mem_swappiness", |text| engine::swappiness(number(text)?))
+            .parse_key(service_section, "mem_swappiness", |text| {
+                engine::swappiness(number(text)?)
+            })
             .map(|at| at.value),
-        oom_kill_disable: reader.flag(service_section, "oom_kill_disable").unwrap_or_default(),
+        oom_kill_disable: reader
+            .flag(service_section, "oom_kill_disable")
+            .unwrap_or_default(),
         block_io: block_io(reader, service_section),
         device_rules: device_rules(reader, service_section),
         storage: reader.text_map(service_section, "storage_opt"),
@@ -49,7 +57,10 @@ pub(super) fn check(reader: &mut ModelReader<'_>, service_section: &Section<'_, 
     let Some((key, reason)) = service.engine.conflict(service.hostname.as_deref(), memory_bytes) else {
         return;
     };
-    let span = service_section.map.entry(key).map_or(service.span, |entry| entry.span);
+    let span = service_section
+        .map
+        .entry(key)
+        .map_or(service.span, |entry| entry.span);
     reader.error(span, service_section.path.key(key), reason);
 }
 
@@ -66,18 +77,30 @@ fn text(
             read(text)
         }
     };
-    reader.parse_key(service_section, key, read).map(|at| at.value).unwrap_or_default()
+    reader
+        .parse_key(service_section, key, read)
+        .map(|at| at.value)
+        .unwrap_or_default()
 }
 
-fn namespace_mode(reader: &mut ModelReader<'_>, service_section: &Section<'_, '_>, key: &str) -> NamespaceMode {
+fn namespace_mode(
+    reader: &mut ModelReader<'_>,
+    service_section: &Section<'_, '_>,
+    key: &str,
+) -> NamespaceMode {
     let read = |text: &str| match text {
         "" => Ok(NamespaceMode::Engine),
         "private" => Ok(NamespaceMode::Private),
         "host" => Ok(NamespaceMode::Host),
-        _ if refers_to_another_container(text) => Err(format!("{text:?} {SHARED_NAMESPACE_ERROR}; expected host or private")),
+        _ if refers_to_another_container(text) => Err(format!(
+            "{text:?} {SHARED_NAMESPACE_ERROR}; expected host or private"
+        )),
         _ => Err(format!("{text:?} is not possible; expected host or private")),
     };
-    reader.parse_key(service_section, key, read).map(|at| at.value).unwrap_or_default()
+    reader
+        .parse_key(service_section, key, read)
+        .map(|at| at.value)
+        .unwrap_or_default()
 }
 
 fn ipc(text: &str) -> Result<IpcMode, String> {
@@ -88,7 +111,9 @@ fn ipc(text: &str) -> Result<IpcMode, String> {
         "private" => Ok(IpcMode::Private),
         "shareable" => Ok(IpcMode::Shareable),
         "host" => Ok(IpcMode::Host),
-        _ if refers_to_another_container(text) => Err(format!("{text:?} {SHARED_NAMESPACE_ERROR}; {EXPECTED}")),
+        _ if refers_to_another_container(text) => {
+            Err(format!("{text:?} {SHARED_NAMESPACE_ERROR}; {EXPECTED}"))
+        }
         _ => Err(format!("{text:?} is not possible; {EXPECTED}")),
     }
 }

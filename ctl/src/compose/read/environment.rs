@@ -6,13 +6,13 @@ use std::path::PathBuf;
 use std::rc::Rc;
 
 use super::{ModelReader, Section};
-use crate::compose::bounded;
-use crate::compose::dotenv::{self, EnvEntry};
-use crate::compose::path::KeyPath;
-use crate::compose::run::MAX_VALUES;
+use crate::compose::load::dotenv::{self, EnvEntry};
+use crate::compose::load::file;
+use crate::compose::load::state::MAX_VALUES;
+use crate::compose::load::unset::UnsetUse;
 use crate::compose::source::{FileId, MAX_FILE_BYTES, SourceSpan, Sources};
-use crate::compose::tree::{Node, Scalar, QuoteStyle};
-use crate::compose::unset::UnsetUse;
+use crate::compose::yaml::key_path::KeyPath;
+use crate::compose::yaml::tree::{Node, QuoteStyle, Scalar};
 
 /// A cache of environment files, which many services may share.
 #[derive(Default)]
@@ -31,7 +31,7 @@ pub struct EnvFileCache {
 impl EnvFileCache {
     fn open(&mut self, path: PathBuf, sources: &mut Sources) -> Result<FileId, String> {
         let opened = self.texts.entry(path).or_insert_with_key(|path| {
-            let text = bounded::read_to_string(path, MAX_FILE_BYTES)?;
+            let text = file::read_to_string(path, MAX_FILE_BYTES)?;
             Ok(sources.add_env_file(path.display().to_string(), text))
         });
         opened.clone()
@@ -68,7 +68,10 @@ pub(super) fn variables(
 }
 
 /// Reads the inline `environment:` of a service or hook.
-pub(super) fn inline_variables(reader: &mut ModelReader<'_>, parent: &Section<'_, '_>) -> BTreeMap<String, Option<String>> {
+pub(super) fn inline_variables(
+    reader: &mut ModelReader<'_>,
+    parent: &Section<'_, '_>,
+) -> BTreeMap<String, Option<String>> {
     let mut out = BTreeMap::new();
     let Some(section) = reader.section(parent, "environment") else {
         return out;
@@ -82,7 +85,12 @@ pub(super) fn inline_variables(reader: &mut ModelReader<'_>, parent: &Section<'_
     out
 }
 
-fn variable(reader: &mut ModelReader<'_>, name: &str, node: &Node, path: KeyPath<'_>) -> Option<Option<String>> {
+fn variable(
+    reader: &mut ModelReader<'_>,
+    name: &str,
+    node: &Node,
+    path: KeyPath<'_>,
+) -> Option<Option<String>> {
     if name.is_empty() || name.contains('=') || name.contains('\0') {
         reader.error(
             node.span,

@@ -1,6 +1,6 @@
 //! Reads the lifecycle hooks `post_start:` and `pre_stop:`, which run commands in a task's container.
 
-use shoal_proto::hook::{Hook, Hooks};
+use shoal_proto::spec::hook::{Hook, Hooks};
 
 use super::{ModelReader, Section, environment, service};
 use crate::compose::model::env_entries;

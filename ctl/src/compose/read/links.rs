@@ -4,7 +4,9 @@
 use std::collections::BTreeSet;
 
 use super::{ModelReader, Section};
-use crate::compose::model::{Spanned, NetworkAttachment, DependencyCondition, Dependency, ComposeModel, Requirement, Service};
+use crate::compose::model::{
+    ComposeModel, Dependency, DependencyCondition, NetworkAttachment, Requirement, Service, Spanned,
+};
 use crate::compose::source::SourceSpan;
 
 /// The network for services without a `networks:` key.
@@ -61,7 +63,10 @@ fn add_start_dependency(model: &mut ComposeModel, from: &str, name: &str, span: 
             restart: false,
         };
         let entry = service.depends_on.entry(name.to_owned());
-        entry.or_insert(Spanned { value: dependency, span });
+        entry.or_insert(Spanned {
+            value: dependency,
+            span,
+        });
     }
 }
 

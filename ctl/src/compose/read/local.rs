@@ -8,15 +8,15 @@ use std::collections::BTreeMap;
 use std::fs::Metadata;
 use std::path::Path as FilePath;
 
-use shoal_proto::config::CONFIG_BYTES_MAX;
-use shoal_proto::secret::SECRET_BYTES_MAX;
+use shoal_proto::object::config::CONFIG_BYTES_MAX;
+use shoal_proto::object::secret::SECRET_BYTES_MAX;
 
 use super::ModelReader;
-use crate::compose::bounded::FileReadError;
+use crate::compose::load::file::FileReadError;
+use crate::compose::load::project::canonical_path;
 use crate::compose::model::{LocalDirectory, LocalFile, MountSource};
-use crate::compose::path::KeyPath;
-use crate::compose::project::canonical_path;
 use crate::compose::source::SourceSpan;
+use crate::compose::yaml::key_path::KeyPath;
 
 /// A file shipped as a config is readable by all, and executable by all if the local file has any execute
 /// bit.
@@ -80,7 +80,11 @@ pub(in crate::compose) fn volume_advice(source: &str, target: &str) -> String {
     format!("For data, write `- {name}:{target}` here, and add `{name}:` under the top-level volumes:")
 }
 
-fn read_directory(reader: &mut ModelReader<'_>, source: &str, read_only: bool) -> Result<LocalDirectory, String> {
+fn read_directory(
+    reader: &mut ModelReader<'_>,
+    source: &str,
+    read_only: bool,
+) -> Result<LocalDirectory, String> {
     let root = canonical_path(&reader.resolve_path(source));
     if !read_only && canonical_path(&reader.resolve_path(".")).starts_with(&root) {
         return Err(
@@ -187,13 +191,13 @@ fn execute_bits(metadata: &Metadata) -> u32 {
 
 /// Other platforms have no Unix permission bits, so no file counts as private.
 #[cfg(not(unix))]
-fn private(_about: &Metadata) -> Option<(u32, (u32, u32))> {
+fn private_permissions(_about: &Metadata) -> Option<(u32, (u32, u32))> {
     None
 }
 
 /// Other platforms have no execute bit, so every file is marked executable.
 #[cfg(not(unix))]
-fn executable(_about: &Metadata) -> u32 {
+fn execute_bits(_about: &Metadata) -> u32 {
     EXECUTABLE
 }
 
@@ -205,7 +209,10 @@ mod tests {
 
     use crate::compose::{ComposeInput, LoadOptions, convert, load};
 
-    fn convert_with_mounts(dir: &std::path::Path, mounts: &str) -> Result<crate::compose::ConvertedStack, String> {
+    fn convert_with_mounts(
+        dir: &std::path::Path,
+        mounts: &str,
+    ) -> Result<crate::compose::ConvertedStack, String> {
         let text = format!("services: {{web: {{image: x, volumes: [{mounts}]}}}}");
         let options = LoadOptions {
             files: vec![ComposeInput::Text("c.yml".to_owned(), text)],
@@ -227,11 +234,8 @@ mod tests {
             fs::set_permissions(conf.join(name), fs::Permissions::from_mode(mode)).unwrap();
         }
         std::os::unix::fs::symlink("a", conf.join("link")).unwrap();
-        let converted = convert_with_mounts(
-            dir.path(),
-            "'./conf/:/etc/app/:ro', '/etc/hosts:/etc/app/hidden'",
-        )
-        .unwrap();
+        let converted =
+            convert_with_mounts(dir.path(), "'./conf/:/etc/app/:ro', '/etc/hosts:/etc/app/hidden'").unwrap();
         let container = &converted.spec.services[0].template.container;
         let mut configs: Vec<&str> = container
             .configs

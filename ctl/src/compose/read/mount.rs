@@ -1,12 +1,12 @@
 //! Reads a service's `volumes:`, in short and long syntax, and its `tmpfs:`.
 
-use shoal_proto::container::BindRecursion;
+use shoal_proto::spec::container::BindRecursion;
 
 use super::{ModelReader, Section, local};
-use crate::compose::model::{Spanned, Mount, MountSource};
-use crate::compose::path::KeyPath;
-use crate::compose::short::{self, ShortMount};
-use crate::compose::tree::Node;
+use crate::compose::model::{Mount, MountSource, Spanned};
+use crate::compose::short_syntax::{self, ShortMount};
+use crate::compose::yaml::key_path::KeyPath;
+use crate::compose::yaml::tree::Node;
 
 /// Warning for the `:z` and `:Z` options. The Engine cannot relabel a bind mount that must not create its
 /// source.
@@ -50,14 +50,19 @@ fn volume(reader: &mut ModelReader<'_>, item: &Node, path: KeyPath<'_>) -> Optio
         let section = reader.as_section(item, path)?;
         return from_long(reader, item, &section);
     };
-    let Some(short) = short::mount(&scalar.text) else {
+    let Some(short) = short_syntax::mount(&scalar.text) else {
         reader.error(item.span, path, "expected [source:]target[:options]");
         return None;
     };
     from_short(reader, item, path, short)
 }
 
-fn from_short(reader: &mut ModelReader<'_>, item: &Node, path: KeyPath<'_>, short: ShortMount) -> Option<Mount> {
+fn from_short(
+    reader: &mut ModelReader<'_>,
+    item: &Node,
+    path: KeyPath<'_>,
+    short: ShortMount,
+) -> Option<Mount> {
     let (mut read_only, mut no_copy, mut propagation) = (false, false, String::new());
     let mut relabel = false;
     for option in &short.options {
@@ -197,7 +202,11 @@ fn bind(
     })
 }
 
-fn volume_source(reader: &mut ModelReader<'_>, section: &Section<'_, '_>, name: Option<String>) -> MountSource {
+fn volume_source(
+    reader: &mut ModelReader<'_>,
+    section: &Section<'_, '_>,
+    name: Option<String>,
+) -> MountSource {
     let name = name.filter(|name| !name.is_empty());
     let Some(options) = reader.section(section, "volume") else {
         return MountSource::Volume {

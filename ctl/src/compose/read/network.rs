@@ -1,14 +1,19 @@
 //! Reads the top-level `networks:` and `volumes:`.
 
-use shoal_proto::network::{ENCRYPTED_OPTION, OPTION_MTU, is_truthy};
+use shoal_proto::object::network::{ENCRYPTED_OPTION, OPTION_MTU, is_truthy};
 
 use super::{ModelReader, Section};
 use crate::compose::model::{Network, Ownership, Volume};
-use crate::compose::path::KeyPath;
 use crate::compose::source::SourceSpan;
-use crate::compose::tree::Node;
+use crate::compose::yaml::key_path::KeyPath;
+use crate::compose::yaml::tree::Node;
 
-pub(super) fn read(reader: &mut ModelReader<'_>, span: SourceSpan, node: &Node, path: KeyPath<'_>) -> Network {
+pub(super) fn read(
+    reader: &mut ModelReader<'_>,
+    span: SourceSpan,
+    node: &Node,
+    path: KeyPath<'_>,
+) -> Network {
     let mut network = Network {
         span: Some(span),
         name: None,
@@ -184,7 +189,12 @@ fn subnet(text: &str) -> Result<String, String> {
     Ok(text.to_owned())
 }
 
-pub(super) fn read_volume(reader: &mut ModelReader<'_>, span: SourceSpan, node: &Node, path: KeyPath<'_>) -> Volume {
+pub(super) fn read_volume(
+    reader: &mut ModelReader<'_>,
+    span: SourceSpan,
+    node: &Node,
+    path: KeyPath<'_>,
+) -> Volume {
     let mut volume = Volume {
         span,
         name: None,
@@ -216,7 +226,9 @@ pub(super) fn owner(
     let name = reader
         .spanned_text(section, "name")
         .filter(|name| !name.value.is_empty());
-    let legacy = section.get("external").filter(|(node, _)| node.as_map().is_some());
+    let legacy = section
+        .get("external")
+        .filter(|(node, _)| node.as_map().is_some());
     let (owner, legacy_name) = match legacy {
         Some((node, path)) => {
             let external = reader.as_section(node, path);

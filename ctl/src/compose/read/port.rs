@@ -2,13 +2,13 @@
 
 use std::net::IpAddr;
 
-use shoal_proto::service::{RoutingPreference, Protocol};
+use shoal_proto::object::service::{Protocol, RoutingPreference};
 
 use super::{ModelReader, Section};
-use crate::compose::model::{Spanned, Port, PortMode};
-use crate::compose::path::KeyPath;
-use crate::compose::short::{self, ShortPort};
-use crate::compose::tree::Node;
+use crate::compose::model::{Port, PortMode, Spanned};
+use crate::compose::short_syntax::{self, ShortPort};
+use crate::compose::yaml::key_path::KeyPath;
+use crate::compose::yaml::tree::Node;
 
 /// Maximum number of published ports per service.
 const MAX_PORTS: usize = 1_000;
@@ -63,7 +63,7 @@ fn read_raw_port(reader: &mut ModelReader<'_>, item: &Node, path: KeyPath<'_>) -
     if let Some(scalar) = item.as_scalar() {
         return Some(RawPort {
             name: String::new(),
-            parts: short::port(&scalar.text),
+            parts: short_syntax::port(&scalar.text),
             mode: PortMode::Ingress,
             prefer: None,
         });

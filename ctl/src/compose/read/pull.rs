@@ -1,6 +1,6 @@
 //! Reads `parse_pull_policy:`, which controls when a node pulls an image from the registry.
 
-use shoal_proto::container::PullPolicy;
+use shoal_proto::spec::container::PullPolicy;
 
 use super::{ModelReader, Section};
 use crate::compose::build::ImageSource;

@@ -1,14 +1,18 @@
 //! Reads a service's `secrets:` and `configs:` in the short and long syntax.
 
 use super::{ModelReader, Section};
-use crate::compose::model::{Spanned, ContentReference};
-use crate::compose::path::KeyPath;
-use crate::compose::tree::Node;
+use crate::compose::model::{ContentReference, Spanned};
+use crate::compose::yaml::key_path::KeyPath;
+use crate::compose::yaml::tree::Node;
 
 /// World-readable, as in Swarm.
 const DEFAULT_MODE: u32 = 0o444;
 
-pub(super) fn read(reader: &mut ModelReader<'_>, service: &Section<'_, '_>, key: &str) -> Vec<Spanned<ContentReference>> {
+pub(super) fn read(
+    reader: &mut ModelReader<'_>,
+    service: &Section<'_, '_>,
+    key: &str,
+) -> Vec<Spanned<ContentReference>> {
     let items = reader.items(service, key);
     let list = service.path.key(key);
     let mut out = Vec::new();
@@ -23,7 +27,12 @@ pub(super) fn read(reader: &mut ModelReader<'_>, service: &Section<'_, '_>, key:
     out
 }
 
-fn read_reference(reader: &mut ModelReader<'_>, item: &Node, path: KeyPath<'_>, index: usize) -> Option<ContentReference> {
+fn read_reference(
+    reader: &mut ModelReader<'_>,
+    item: &Node,
+    path: KeyPath<'_>,
+    index: usize,
+) -> Option<ContentReference> {
     if let Some(scalar) = item.as_scalar() {
         let source = scalar.text.clone();
         return Some(ContentReference {

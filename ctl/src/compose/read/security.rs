@@ -4,10 +4,11 @@
 //! local disk and inlined, because the nodes do not have the file.
 
 use shoal_proto::limits::TEXT_BYTES_MAX;
-use shoal_proto::nearest::did_you_mean;
+use shoal_proto::suggest::did_you_mean;
 
 use super::{ModelReader, Section};
-use crate::compose::{bounded, short};
+use crate::compose::load::file;
+use crate::compose::short_syntax;
 
 const OPTION_NAMES: [&str; 6] = [
     "apparmor",
@@ -32,10 +33,10 @@ pub(super) fn read(reader: &mut ModelReader<'_>, s: &Section<'_, '_>) -> Vec<Str
 }
 
 fn normalize(reader: &ModelReader<'_>, option: &str) -> Result<String, String> {
-    if let Some(path) = short::seccomp_profile(option) {
+    if let Some(path) = short_syntax::seccomp_profile(option) {
         return profile(reader, path);
     }
-    let (name, value) = short::security(option);
+    let (name, value) = short_syntax::security(option);
     let (is_valid, expected) = match name {
         "no-new-privileges" if matches!(value, "" | "true") => return Ok(name.to_owned()),
         "no-new-privileges" | "writable-cgroups" => (matches!(value, "true" | "false"), "true or false"),
@@ -45,7 +46,10 @@ fn normalize(reader: &ModelReader<'_>, option: &str) -> Result<String, String> {
         "systempaths" => (value == "unconfined", "unconfined"),
         "credentialspec" => return Err("works on Windows only, and Shoal's nodes run Linux".to_owned()),
         _ => {
-            let (suggestion, names) = (did_you_mean(name, OPTION_NAMES.into_iter()), OPTION_NAMES.join(", "));
+            let (suggestion, names) = (
+                did_you_mean(name, OPTION_NAMES.into_iter()),
+                OPTION_NAMES.join(", "),
+            );
             return Err(format!(
                 "{name:?} is not a security option{suggestion}; expected one of {names}"
             ));
@@ -67,7 +71,7 @@ fn is_label(value: &str) -> bool {
 /// path.
 fn profile(reader: &ModelReader<'_>, path: &str) -> Result<String, String> {
     const OPTION: &str = "seccomp=";
-    let text = bounded::read_to_string(&reader.resolve_path(path), TEXT_BYTES_MAX - OPTION.len())
+    let text = file::read_to_string(&reader.resolve_path(path), TEXT_BYTES_MAX - OPTION.len())
         .map_err(|error| format!("{error}; expected unconfined, builtin or the path of a profile"))?;
     match serde_json::from_str::<serde_json::Value>(&text) {
         Ok(profile) if profile.is_object() => Ok(format!("{OPTION}{profile}")),

@@ -2,20 +2,29 @@
 
 use std::collections::BTreeMap;
 
-use shoal_proto::container::{Device, DnsConfig, HealthCheck, LogDriver, Ulimit};
-use shoal_proto::network::OPTION_INTERFACE;
-use shoal_proto::service::Platform;
+use shoal_proto::object::network::OPTION_INTERFACE;
+use shoal_proto::object::service::Platform;
+use shoal_proto::spec::container::{Device, DnsConfig, HealthCheck, LogDriver, Ulimit};
 
 use super::{
-    ModelReader, Section, deploy, engine, environment, hook, mount, port, pull, reference, security, words,
+    ModelReader, Section, deploy, engine, environment, hook, mount, port, pull, reference, security,
+    shell_words,
 };
-use crate::compose::model::{Spanned, NetworkAttachment, DependencyCondition, Dependency, Requirement, NetworkMode, Service, ContainerFlags};
-use crate::compose::path::KeyPath;
-use crate::compose::short;
+use crate::compose::model::{
+    ContainerFlags, Dependency, DependencyCondition, NetworkAttachment, NetworkMode, Requirement, Service,
+    Spanned,
+};
+use crate::compose::short_syntax;
 use crate::compose::source::SourceSpan;
-use crate::compose::tree::{Node, Value};
+use crate::compose::yaml::key_path::KeyPath;
+use crate::compose::yaml::tree::{Node, Value};
 
-pub(super) fn read(reader: &mut ModelReader<'_>, place: SourceSpan, node: &Node, path: KeyPath<'_>) -> Option<Service> {
+pub(super) fn read(
+    reader: &mut ModelReader<'_>,
+    place: SourceSpan,
+    node: &Node,
+    path: KeyPath<'_>,
+) -> Option<Service> {
     if node.is_null() {
         reader.error(place, path, "the service has no body; expected at least image:");
         return None;
@@ -41,7 +50,9 @@ pub(super) fn read(reader: &mut ModelReader<'_>, place: SourceSpan, node: &Node,
         user: reader.text(s, "user").filter(|user| !user.is_empty()),
         groups: reader.texts(s, "group_add"),
         flags: switches(reader, s),
-        stop_signal: reader.parse_key(s, "stop_signal", parse_signal).map(|at| at.value),
+        stop_signal: reader
+            .parse_key(s, "stop_signal", parse_signal)
+            .map(|at| at.value),
         stop_grace_ms: reader.duration_ms(s, "stop_grace_period"),
         health: health(reader, s),
         mounts: mount::read(reader, s),
@@ -56,7 +67,9 @@ pub(super) fn read(reader: &mut ModelReader<'_>, place: SourceSpan, node: &Node,
         ulimits: ulimits(reader, s),
         devices: devices(reader, s),
         shm_bytes: reader.bytes(s, "shm_size"),
-        oom_score_adj: reader.parse_key(s, "oom_score_adj", parse_oom_score).map(|at| at.value),
+        oom_score_adj: reader
+            .parse_key(s, "oom_score_adj", parse_oom_score)
+            .map(|at| at.value),
         engine: engine::read(reader, s),
         hooks: hook::read(reader, s),
         pull: pull::read(reader, s),
@@ -78,7 +91,7 @@ pub(super) fn read(reader: &mut ModelReader<'_>, place: SourceSpan, node: &Node,
 pub(super) fn command(reader: &mut ModelReader<'_>, s: &Section<'_, '_>, key: &str) -> Option<Vec<String>> {
     let (node, _) = s.get(key).filter(|(node, _)| !node.is_null())?;
     match &node.value {
-        Value::Scalar(_) => reader.parse_key(s, key, words::split).map(|at| at.value),
+        Value::Scalar(_) => reader.parse_key(s, key, shell_words::split).map(|at| at.value),
         Value::List(_) | Value::Map(_) => Some(reader.texts(s, key)),
     }
 }
@@ -317,7 +330,7 @@ fn devices(reader: &mut ModelReader<'_>, s: &Section<'_, '_>) -> Vec<Device> {
     let mut out = Vec::new();
     for (index, item) in items.iter().enumerate() {
         let device = match item.as_scalar() {
-            Some(scalar) => short::device(&scalar.text).map(|(host, container, permissions)| Device {
+            Some(scalar) => short_syntax::device(&scalar.text).map(|(host, container, permissions)| Device {
                 host: host.to_owned(),
                 container: container.to_owned(),
                 permissions: permissions.to_owned(),
@@ -399,7 +412,10 @@ fn network_mode(reader: &mut ModelReader<'_>, s: &Section<'_, '_>) -> Option<Spa
     })
 }
 
-fn networks(reader: &mut ModelReader<'_>, s: &Section<'_, '_>) -> BTreeMap<String, Spanned<NetworkAttachment>> {
+fn networks(
+    reader: &mut ModelReader<'_>,
+    s: &Section<'_, '_>,
+) -> BTreeMap<String, Spanned<NetworkAttachment>> {
     let mut out = BTreeMap::new();
     let Some(section) = reader.section(s, "networks") else {
         return out;

@@ -2,19 +2,21 @@
 //! events in a watch ring as a manager does.
 
 use shoal_core::ids::IdSource;
-use shoal_core::service::ServicePlan;
-use shoal_core::service::revise::{self, ReviseRequest, ReviseError};
+use shoal_core::ops::service::ServicePlan;
+use shoal_core::ops::service::revise::{self, ReviseError, ReviseRequest};
 use shoal_core::state::limit::WATCH_EVENTS_MAX;
-use shoal_core::state::watch::{WatchFilter, EventRing, WatchResult};
-use shoal_core::state::{StateEvent, Group, Object, Proposal, State};
-use shoal_proto::cluster::{Cluster, RootCa};
+use shoal_core::state::watch::{EventRing, WatchFilter, WatchResult};
+use shoal_core::state::{Group, Object, Proposal, State, StateEvent};
 use shoal_proto::id::{NodeId, TaskId};
-use shoal_proto::node::{Node, NodeDescription, NodePlan, NodeState, NodeStatus};
+use shoal_proto::net::overlay::{OVERLAY_NUMBER_MAX, OverlayNumber};
+use shoal_proto::object::cluster::{Cluster, RootCa};
+use shoal_proto::object::node::{Node, NodeDescription, NodePlan, NodeState, NodeStatus};
+use shoal_proto::object::service::{
+    SchedulingMode, Service, ServiceSettings, ServiceSpec, SlotKey, TaskTemplate,
+};
+use shoal_proto::object::task::{DesiredState, Task, TaskPlan, TaskState, TaskStatus};
 use shoal_proto::object::{Cause, Meta};
-use shoal_proto::overlay::{OVERLAY_NUMBER_MAX, OverlayNumber};
-use shoal_proto::resources::Resources;
-use shoal_proto::service::{SchedulingMode, Service, ServiceSettings, ServiceSpec, SlotKey, TaskTemplate};
-use shoal_proto::task::{DesiredState, Task, TaskPlan, TaskState, TaskStatus};
+use shoal_proto::spec::resources::Resources;
 use shoal_proto::time::Timestamp;
 
 /// One CPU core in nano CPUs.

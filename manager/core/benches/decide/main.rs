@@ -5,11 +5,11 @@
 //! benchmarks: `cargo bench -p shoal-core -- 100000 grouped`.
 #![expect(clippy::disallowed_methods, reason = "a benchmark measures time")]
 
+mod baseline;
 mod bench;
-mod known;
-mod lead;
+mod leader;
 mod naive;
-mod place;
+mod placement;
 mod shapes;
 mod table;
 
@@ -30,12 +30,12 @@ const RUNS: usize = 3;
 type Benchmark = (&'static str, fn(usize) -> Vec<Row>);
 
 const BENCHMARKS: [Benchmark; 6] = [
-    ("lead", lead::measure_leader),
-    ("one-off", place::one_off),
-    ("grouped", place::grouped),
-    ("full", place::nearly_full),
-    ("spread", place::spread),
-    ("nothing", place::unschedulable),
+    ("lead", leader::measure_leader),
+    ("one-off", placement::one_off),
+    ("grouped", placement::grouped),
+    ("full", placement::nearly_full),
+    ("spread", placement::spread),
+    ("nothing", placement::unschedulable),
 ];
 
 /// Runs the named benchmarks, or all of them if `names` is empty.

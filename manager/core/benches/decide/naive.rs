@@ -6,12 +6,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use shoal_core::state::State;
-use shoal_proto::constraint;
 use shoal_proto::id::{NodeId, TaskId};
-use shoal_proto::node::Node;
-use shoal_proto::resources::Resources;
-use shoal_proto::service::TaskTemplate;
-use shoal_proto::task::Task;
+use shoal_proto::object::node::Node;
+use shoal_proto::object::service::TaskTemplate;
+use shoal_proto::object::task::Task;
+use shoal_proto::spec::constraint;
+use shoal_proto::spec::resources::Resources;
 
 /// Number of placements compared per run.
 pub(crate) const SAMPLES: usize = 1_000;

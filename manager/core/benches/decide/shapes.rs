@@ -4,7 +4,7 @@
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom as _;
-use shoal_proto::service::{Platform, TaskTemplate};
+use shoal_proto::object::service::{Platform, TaskTemplate};
 
 use crate::bench::CORE;
 

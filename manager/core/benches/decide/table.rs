@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use crate::known::Baseline;
+use crate::baseline::Baseline;
 
 /// The metric that a row reports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -133,7 +133,8 @@ impl Row {
     pub(crate) fn print(&self, nodes: usize) {
         let (unit, baseline) = (self.metric.unit(), Baseline::lookup(self.metric, nodes));
         let ratio = baseline.swarmkit.map(|other| unit.ratio(self.value, other));
-        let reaches = |target: Option<f64>| target.is_some_and(|target| unit.ratio(self.value, target) >= 1.0);
+        let reaches =
+            |target: Option<f64>| target.is_some_and(|target| unit.ratio(self.value, target) >= 1.0);
         let verdict = match baseline.required {
             _ if reaches(baseline.target) => "aim",
             _ if reaches(baseline.required) => "must",

@@ -7,10 +7,10 @@ use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
 use shoal_proto::id::NetworkId;
-use shoal_proto::network::{Network, QuarantinedAddress, ingress_network, quarantine_max};
-use shoal_proto::reason::NetworkPart;
-use shoal_proto::service::{EndpointMode, NetworkTarget, Service, TaskTemplate};
-use shoal_proto::subnet::Subnet;
+use shoal_proto::net::subnet::Subnet;
+use shoal_proto::object::network::{Network, QuarantinedAddress, ingress_network, quarantine_max};
+use shoal_proto::object::reason::NetworkPart;
+use shoal_proto::object::service::{EndpointMode, NetworkTarget, Service, TaskTemplate};
 use shoal_proto::time::Timestamp;
 
 use super::{NetworkFull, QUARANTINE_MS};
@@ -82,7 +82,11 @@ pub fn cursor(state: &State, network: NetworkId) -> Option<Ipv4Addr> {
 /// Returns the addresses released less than [`QUARANTINE_MS`] ago, and the time when the first of them leaves
 /// quarantine.
 #[must_use]
-pub fn quarantined(state: &State, network: &Network, now: Timestamp) -> (BTreeSet<Ipv4Addr>, Option<Timestamp>) {
+pub fn quarantined(
+    state: &State,
+    network: &Network,
+    now: Timestamp,
+) -> (BTreeSet<Ipv4Addr>, Option<Timestamp>) {
     let mut addresses = BTreeSet::new();
     let mut earliest: Option<Timestamp> = None;
     let mut add = |address: Ipv4Addr, until: Timestamp| {
@@ -95,7 +99,11 @@ pub fn quarantined(state: &State, network: &Network, now: Timestamp) -> (BTreeSe
     let since = Timestamp::from_ms(now.as_ms().saturating_sub(QUARANTINE_MS));
     for task in state.ended_on_network(network.id, since) {
         let until = task.status.since + QUARANTINE_MS;
-        let on_network = task.plan.addresses.iter().filter(|(network_id, _)| *network_id == network.id);
+        let on_network = task
+            .plan
+            .addresses
+            .iter()
+            .filter(|(network_id, _)| *network_id == network.id);
         on_network.for_each(|(_, address)| add(*address, until));
     }
     (addresses, earliest)
@@ -175,11 +183,12 @@ pub fn quarantine(network: &mut Network, address: Ipv4Addr, until: Timestamp, no
         .quarantined
         .retain(|entry| entry.until > now && entry.address != address);
     network.quarantined.push(QuarantinedAddress { address, until });
-    network.quarantined.sort_by_key(|entry| (entry.until, entry.address));
+    network
+        .quarantined
+        .sort_by_key(|entry| (entry.until, entry.address));
     let surplus = network.quarantined.len().saturating_sub(quarantine_max(subnet));
     network.quarantined.drain(..surplus);
 }
 
 #[cfg(test)]
-#[path = "address_test.rs"]
 mod tests;

@@ -5,9 +5,9 @@
 //! standalone containers on that node.
 
 use shoal_proto::id::NodeId;
-use shoal_proto::network::{AddressBlock, Network};
-use shoal_proto::reason::NetworkPart;
-use shoal_proto::subnet::Subnet;
+use shoal_proto::net::subnet::Subnet;
+use shoal_proto::object::network::{AddressBlock, Network};
+use shoal_proto::object::reason::NetworkPart;
 use shoal_proto::time::Timestamp;
 
 use super::{NetworkFull, QUARANTINE_MS};
@@ -53,8 +53,9 @@ pub fn next_free(network: &Network) -> Result<Option<Subnet>, NetworkFull> {
     let start = allocated()
         .max()
         .map_or(0, |block| u64::from(index_of(block)) - first + 1);
-    let free =
-        |block: &Subnet| allocated().all(|other| !other.overlaps(*block)) && !contains_gateway(network, *block);
+    let free = |block: &Subnet| {
+        allocated().all(|other| !other.overlaps(*block)) && !contains_gateway(network, *block)
+    };
     (0..size)
         .filter_map(|step| subnet.nth_subnet(prefix, first + (start + step) % size))
         .find(free)
@@ -135,5 +136,4 @@ pub fn allocate(network: &mut Network, node: NodeId) -> Result<(), NetworkFull> 
 }
 
 #[cfg(test)]
-#[path = "block_test.rs"]
 mod tests;

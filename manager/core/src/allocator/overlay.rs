@@ -3,11 +3,11 @@
 
 use std::collections::BTreeSet;
 
-use shoal_proto::cluster::Cluster;
 use shoal_proto::id::NodeId;
-use shoal_proto::node::Node;
-use shoal_proto::overlay::{OVERLAY_NUMBER_MAX, OverlayNumber, ENCRYPTED_PREFIX_MAX};
-use shoal_proto::subnet::Subnet;
+use shoal_proto::net::overlay::{ENCRYPTED_PREFIX_MAX, OVERLAY_NUMBER_MAX, OverlayNumber};
+use shoal_proto::net::subnet::Subnet;
+use shoal_proto::object::cluster::Cluster;
+use shoal_proto::object::node::Node;
 
 use crate::state::{Group, State};
 
@@ -129,7 +129,10 @@ pub fn validate_encrypted(subnet: Subnet, network: &str) -> Result<(), OverlayEr
 /// Fails if it overlaps a network, or is too small for a node's number or for an encrypted network.
 pub fn validate_subnet(state: &State, subnet: Subnet) -> Result<(), OverlayError> {
     for network in state.networks() {
-        if let Some(network_subnet) = network.subnet.filter(|network_subnet| network_subnet.overlaps(subnet)) {
+        if let Some(network_subnet) = network
+            .subnet
+            .filter(|network_subnet| network_subnet.overlaps(subnet))
+        {
             let network = network.spec.name.clone();
             return Err(OverlayError::Overlap {
                 subnet,
@@ -170,5 +173,4 @@ fn next_free(taken: &BTreeSet<u16>, last: u16, size: u16) -> Option<OverlayNumbe
 }
 
 #[cfg(test)]
-#[path = "overlay_test.rs"]
 mod tests;

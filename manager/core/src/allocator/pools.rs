@@ -9,8 +9,8 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use shoal_proto::id::{NetworkId, NodeId};
-use shoal_proto::network::Network;
-use shoal_proto::task::Task;
+use shoal_proto::object::network::Network;
+use shoal_proto::object::task::Task;
 use shoal_proto::time::Timestamp;
 
 use super::{NetworkFull, QUARANTINE_MS, address, block};
@@ -94,7 +94,12 @@ impl AddressPools {
     }
 
     /// Allocates and releases the blocks of a network. Returns the time when the next idle block expires.
-    pub fn reconcile_blocks(&mut self, state: &State, now: Timestamp, network: NetworkId) -> Option<Timestamp> {
+    pub fn reconcile_blocks(
+        &mut self,
+        state: &State,
+        now: Timestamp,
+        network: NetworkId,
+    ) -> Option<Timestamp> {
         if !self.open.contains_key(&network) && block::is_reconciled(state, state.network(network)?) {
             // The common case when a task starts or ends.
             return None;
@@ -191,7 +196,9 @@ impl NetworkPool {
             block::next_free(&self.network)?;
         }
         let before = &self.before;
-        let search = self.search.get_or_insert_with(|| AddressSearch::new(state, before, now));
+        let search = self
+            .search
+            .get_or_insert_with(|| AddressSearch::new(state, before, now));
         match address::next_free(state, &self.network, &search.excluded, search.last) {
             Ok(address) => Ok(address),
             Err(full) => {
@@ -230,5 +237,4 @@ impl AddressSearch {
 }
 
 #[cfg(test)]
-#[path = "pools_test.rs"]
 mod tests;

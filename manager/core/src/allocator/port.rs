@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 
 use shoal_proto::id::ServiceId;
-use shoal_proto::service::{HostPort, IngressPort, Protocol, TaskTemplate, addresses_overlap};
+use shoal_proto::object::service::{HostPort, IngressPort, Protocol, TaskTemplate, addresses_overlap};
 
 use crate::state::State;
 
@@ -101,7 +101,13 @@ pub fn allocate(
     let mut ports = Vec::with_capacity(requested.len());
     for port in requested {
         let published_port = match port.published_port {
-            0 => allocate_automatic(state, service, &claimed, previous_ports(before, port), port.protocol)?,
+            0 => allocate_automatic(
+                state,
+                service,
+                &claimed,
+                previous_ports(before, port),
+                port.protocol,
+            )?,
             named => named,
         };
         claimed.insert((port.protocol, published_port));
@@ -203,9 +209,11 @@ fn allocate_automatic(
     previous_ports: impl Iterator<Item = u16>,
     protocol: Protocol,
 ) -> Result<u16, PortError> {
-    previous_ports.chain(AUTOMATIC_FIRST..=AUTOMATIC_LAST)
+    previous_ports
+        .chain(AUTOMATIC_FIRST..=AUTOMATIC_LAST)
         .find(|number| {
-            !claimed.contains(&(protocol, *number)) && other_holder(state, service, protocol, *number).is_none()
+            !claimed.contains(&(protocol, *number))
+                && other_holder(state, service, protocol, *number).is_none()
         })
         .ok_or(PortError::Exhausted { protocol })
 }
@@ -217,5 +225,4 @@ fn other_holder(state: &State, service: ServiceId, protocol: Protocol, port: u16
 }
 
 #[cfg(test)]
-#[path = "port_test.rs"]
 mod tests;

@@ -4,10 +4,10 @@
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
-use shoal_proto::cluster::ClusterSpec;
 use shoal_proto::id::NodeId;
-use shoal_proto::network::{INGRESS_NAME, Network, NetworkSpec, ingress_network};
-use shoal_proto::subnet::{InvalidSubnet, Subnet};
+use shoal_proto::net::subnet::{InvalidSubnet, Subnet};
+use shoal_proto::object::cluster::ClusterSpec;
+use shoal_proto::object::network::{INGRESS_NAME, Network, NetworkSpec, ingress_network};
 
 use super::address::Usage;
 use crate::state::State;
@@ -229,7 +229,9 @@ fn next_free(
 ) -> Result<Subnet, SubnetError> {
     let cluster_spec = state.cluster_spec();
     let newest = state.networks().next_back().and_then(|network| network.subnet);
-    let after_newest = candidates(cluster_spec).skip_while(|candidate| Some(*candidate) != newest).skip(1);
+    let after_newest = candidates(cluster_spec)
+        .skip_while(|candidate| Some(*candidate) != newest)
+        .skip(1);
     after_newest
         .chain(candidates(cluster_spec))
         .find(|candidate| first_overlap(taken, *candidate).is_none())
@@ -239,10 +241,9 @@ fn next_free(
 /// Returns all subnets of the address pools, in order.
 fn candidates(cluster_spec: &ClusterSpec) -> impl Iterator<Item = Subnet> + '_ {
     let prefix = cluster_spec.address_pool_prefix;
-    cluster_spec
-        .address_pools
-        .iter()
-        .flat_map(move |pool| (0..pool.subnet_count(prefix)).filter_map(move |index| pool.nth_subnet(prefix, index)))
+    cluster_spec.address_pools.iter().flat_map(move |pool| {
+        (0..pool.subnet_count(prefix)).filter_map(move |index| pool.nth_subnet(prefix, index))
+    })
 }
 
 /// Returns how many subnets of the address pools are unavailable, or `None` if there are no pools.
@@ -257,7 +258,11 @@ pub fn usage(state: &State) -> Option<Usage> {
     (size > 0).then_some(Usage { used, size })
 }
 
-fn exhausted(spec: &NetworkSpec, cluster_spec: &ClusterSpec, taken: &BTreeMap<Subnet, UsedRange>) -> SubnetError {
+fn exhausted(
+    spec: &NetworkSpec,
+    cluster_spec: &ClusterSpec,
+    taken: &BTreeMap<Subnet, UsedRange>,
+) -> SubnetError {
     let (mut size, mut networks, mut others) = (0, 0, 0);
     let mut example = None;
     for candidate in candidates(cluster_spec) {
@@ -271,7 +276,11 @@ fn exhausted(spec: &NetworkSpec, cluster_spec: &ClusterSpec, taken: &BTreeMap<Su
             None => {}
         }
     }
-    let pools: Vec<String> = cluster_spec.address_pools.iter().map(ToString::to_string).collect();
+    let pools: Vec<String> = cluster_spec
+        .address_pools
+        .iter()
+        .map(ToString::to_string)
+        .collect();
     SubnetError::Exhausted {
         network: spec.name.clone(),
         prefix: cluster_spec.address_pool_prefix,
@@ -318,5 +327,4 @@ fn first_overlap(taken: &BTreeMap<Subnet, UsedRange>, subnet: Subnet) -> Option<
 }
 
 #[cfg(test)]
-#[path = "subnet_test.rs"]
 mod tests;

@@ -1,9 +1,9 @@
 //! Warnings for operators about nearly exhausted networks and address pools, and about host routes that
 //! overlap a network.
 
-use shoal_proto::network::Network;
-use shoal_proto::node::Node;
-use shoal_proto::subnet::Subnet;
+use shoal_proto::net::subnet::Subnet;
+use shoal_proto::object::network::Network;
+use shoal_proto::object::node::Node;
 
 use super::address::{self, Usage};
 use super::subnet;
@@ -18,7 +18,9 @@ pub fn warnings(state: &State) -> Vec<String> {
     let mut warnings: Vec<String> = pool_warning(state).into_iter().collect();
     extend_bounded(
         &mut warnings,
-        state.networks().filter_map(|network| network_warning(state, network)),
+        state
+            .networks()
+            .filter_map(|network| network_warning(state, network)),
     );
     let nodes = state.nodes().filter(|node| node.status.description.is_some());
     extend_bounded(&mut warnings, nodes.flat_map(|node| route_warnings(state, node)));
@@ -96,9 +98,9 @@ fn route_warnings(state: &State, node: &Node) -> Vec<String> {
 mod tests {
     use std::net::Ipv4Addr;
 
-    use shoal_proto::cluster::Cluster;
-    use shoal_proto::node::Node;
-    use shoal_proto::subnet::Subnet;
+    use shoal_proto::net::subnet::Subnet;
+    use shoal_proto::object::cluster::Cluster;
+    use shoal_proto::object::node::Node;
 
     use super::warnings;
     use crate::fixture::Fixture;

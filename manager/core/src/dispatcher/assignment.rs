@@ -5,14 +5,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use shoal_proto::container::LogDriver;
 use shoal_proto::id::{ClusterId, NetworkId, NodeId, TaskId};
-use shoal_proto::network::Network;
-use shoal_proto::registry::{Registry, registry_of};
-use shoal_proto::service::TaskTemplate;
-use shoal_proto::task::Task;
-use shoal_proto::view::View;
-use shoal_proto::volume::Volume;
+use shoal_proto::net::view::View;
+use shoal_proto::object::network::Network;
+use shoal_proto::object::registry::{Registry, registry_of};
+use shoal_proto::object::service::TaskTemplate;
+use shoal_proto::object::task::Task;
+use shoal_proto::object::volume::Volume;
+use shoal_proto::spec::container::LogDriver;
 
 use super::content::{ContentRef, contents_of};
 use super::view::view_for;
@@ -103,8 +103,11 @@ fn networks_for(
 
 /// Returns the ids of the networks of the non-terminal `tasks`.
 pub(super) fn networks_used(tasks: &BTreeMap<TaskId, Assignment>) -> BTreeSet<NetworkId> {
-    let active = tasks.values().filter(|assignment| is_unfinished(&assignment.task));
-    active.flat_map(|assignment| attached_networks(&assignment.template))
+    let active = tasks
+        .values()
+        .filter(|assignment| is_unfinished(&assignment.task));
+    active
+        .flat_map(|assignment| attached_networks(&assignment.template))
         .collect()
 }
 
@@ -176,11 +179,10 @@ fn required_volumes(state: &State, task: &Task, template: &TaskTemplate) -> Vec<
     let predates_restore = |volume: &Arc<Volume>| {
         Some(volume.node) == task.plan.node && volume.meta.created_at < restore.restored_at
     };
-    let names =
-        node_bound(template).filter(|name| !name.contains("{{") && state.volumes_named(name).any(predates_restore));
+    let names = node_bound(template)
+        .filter(|name| !name.contains("{{") && state.volumes_named(name).any(predates_restore));
     names.map(str::to_owned).collect()
 }
 
 #[cfg(test)]
-#[path = "assignment_test.rs"]
 mod tests;

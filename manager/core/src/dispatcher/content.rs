@@ -1,10 +1,10 @@
 //! Access control for secrets and configs. A node may fetch only the versions used by its non-terminal tasks
 //! that should run.
 
-use shoal_proto::container::ContainerSpec;
-use shoal_proto::content::{ContentForm, ContentVersion};
 use shoal_proto::digest::Digest;
 use shoal_proto::id::{NodeId, VersionId};
+use shoal_proto::object::content::{ContentForm, ContentVersion};
+use shoal_proto::spec::container::ContainerSpec;
 
 use crate::state::State;
 

@@ -6,13 +6,13 @@
 
 use std::sync::Arc;
 
-use shoal_proto::cluster::ClusterSpec;
 use shoal_proto::id::NodeId;
-use shoal_proto::node::{HOST_SHUTDOWN, Node, NodeDescription, NodeState, NodeStatus};
-use shoal_proto::reason::Reason;
+use shoal_proto::object::cluster::ClusterSpec;
+use shoal_proto::object::node::{HOST_SHUTDOWN, Node, NodeDescription, NodeState, NodeStatus};
+use shoal_proto::object::reason::Reason;
 use shoal_proto::time::Timestamp;
 
-use super::seen::{Seen, SeenNode};
+use crate::seen::{Seen, SeenNode};
 use crate::state::{Change, Group, State};
 use crate::step::ReconcileStep;
 
@@ -73,7 +73,9 @@ pub fn decide(state: &State, seen: &Seen, now: Timestamp) -> ReconcileStep {
     let mut sessions = seen.nodes().peekable();
     for node in state.nodes() {
         while sessions.next_if(|(id, _)| *id < node.id).is_some() {}
-        let session = sessions.next_if(|(id, _)| *id == node.id).map(|(_, session)| session);
+        let session = sessions
+            .next_if(|(id, _)| *id == node.id)
+            .map(|(_, session)| session);
         record(&mut step, node, evaluate(node, session, (state, seen, now)), now);
     }
     step
@@ -134,7 +136,11 @@ impl LivenessCache {
     }
 }
 
-fn evaluate(node: &Node, session: Option<&SeenNode>, (state, seen, now): (&State, &Seen, Timestamp)) -> Liveness {
+fn evaluate(
+    node: &Node,
+    session: Option<&SeenNode>,
+    (state, seen, now): (&State, &Seen, Timestamp),
+) -> Liveness {
     match session {
         Some(session) => evaluate_with_session(node, session, state.cluster_spec(), now),
         None => evaluate_without_session(node, seen, state.cluster_spec(), now),
@@ -221,8 +227,8 @@ fn evaluate_without_session(node: &Node, seen: &Seen, spec: &ClusterSpec, now: T
         failed_host_ms
     } else {
         // A large cluster takes longer to reconnect, so each agent's first session extends the deadline of the remaining nodes.
-        let arriving_ms =
-            (seen.last_first_session_at() + spec.heartbeat_period_ms.saturating_mul(2)).ms_since(leader_since);
+        let arriving_ms = (seen.last_first_session_at() + spec.heartbeat_period_ms.saturating_mul(2))
+            .ms_since(leader_since);
         usual_ms.saturating_mul(NEW_LEADER_FACTOR).max(arriving_ms)
     };
     let deadline = leader_since + limit_ms;
@@ -264,5 +270,4 @@ pub fn ready_with_session<'a>(state: &'a State, seen: &'a Seen) -> impl Iterator
 }
 
 #[cfg(test)]
-#[path = "liveness_test.rs"]
 mod tests;

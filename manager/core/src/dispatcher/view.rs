@@ -9,19 +9,21 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use shoal_proto::id::{NetworkId, NodeId, ServiceId, TaskId};
-use shoal_proto::network::{Network, ingress_network, default_route_network};
-use shoal_proto::overlay::{OVERLAY_VNI, OVERLAY_PORT};
-use shoal_proto::placeholder::{Segment, parse_segments};
-use shoal_proto::prefix::Ipv6Prefix;
-use shoal_proto::service::{EndpointMode, NetworkTarget, Service, SlotKey, TaskTemplate};
-use shoal_proto::subnet::Subnet;
-use shoal_proto::task::{DesiredState, Task, TaskState};
-use shoal_proto::view::{self, Endpoint, EndpointState, Isolation, ExternalAccess, Overlay, TrafficEncryption, View};
+use shoal_proto::net::ipv6_prefix::Ipv6Prefix;
+use shoal_proto::net::overlay::{OVERLAY_PORT, OVERLAY_VNI};
+use shoal_proto::net::subnet::Subnet;
+use shoal_proto::net::view::{
+    self, Endpoint, EndpointState, ExternalAccess, Isolation, Overlay, TrafficEncryption, View,
+};
+use shoal_proto::object::network::{Network, default_route_network, ingress_network};
+use shoal_proto::object::service::{EndpointMode, NetworkTarget, Service, SlotKey, TaskTemplate};
+use shoal_proto::object::task::{DesiredState, Task, TaskState};
+use shoal_proto::spec::placeholder::{Segment, parse_segments};
 
 use crate::allocator::address::attached_networks;
 use crate::orchestrator::evict::is_lost;
 use crate::orchestrator::slot::is_unfinished;
-use crate::state::{StateEvent, Object, ObjectKey, State};
+use crate::state::{Object, ObjectKey, State, StateEvent};
 
 /// The length of a container's default hostname.
 const SHORT_ID_CHARS: usize = 12;
@@ -108,7 +110,7 @@ fn meshes(view: &View) -> impl Iterator<Item = NetworkId> + '_ {
 }
 
 /// Returns the networks that the node's non-terminal tasks are attached to.
-fn attached_networks(state: &State, node: NodeId) -> BTreeSet<NetworkId> {
+fn networks_on_node(state: &State, node: NodeId) -> BTreeSet<NetworkId> {
     let active = state.tasks_on_node(node).filter(|task| is_unfinished(task));
     let attached = active.flat_map(|task| task.plan.addresses.iter().map(|(network, _)| *network));
     attached.collect()
@@ -125,13 +127,18 @@ struct ViewBuilder<'a> {
 impl<'a> ViewBuilder<'a> {
     fn new(state: &'a State, node: NodeId) -> Self {
         let attached = OnceCell::new();
-        Self { state, node, attached }
+        Self {
+            state,
+            node,
+            attached,
+        }
     }
 
     /// Returns the networks that the node's own tasks are attached to. Computed lazily, because most queries
     /// about other nodes' tasks do not need it.
     fn attached(&self) -> &BTreeSet<NetworkId> {
-        self.attached.get_or_init(|| attached_networks(self.state, self.node))
+        self.attached
+            .get_or_init(|| networks_on_node(self.state, self.node))
     }
 
     /// Returns the services in the view: those with a task or a DNS name on one of the node's networks, those
@@ -147,7 +154,9 @@ impl<'a> ViewBuilder<'a> {
             .iter()
             .filter(|network| self.resolves_names_on(**network))
         {
-            let tasks = state.tasks_on_network(*network).filter(|task| is_unfinished(task));
+            let tasks = state
+                .tasks_on_network(*network)
+                .filter(|task| is_unfinished(task));
             services.extend(tasks.map(|task| task.plan.service));
             let named = state.revisions_using(&ObjectKey::Network(*network));
             services.extend(
@@ -177,7 +186,9 @@ impl<'a> ViewBuilder<'a> {
         };
         publishes
             || self.shares_network(service)
-            || self.candidate_tasks(service.id, false).any(|task| is_visible(task))
+            || self
+                .candidate_tasks(service.id, false)
+                .any(|task| is_visible(task))
     }
 
     /// Returns the tasks of a service that can be in the view. Without a published port or a shared network
@@ -187,7 +198,12 @@ impl<'a> ViewBuilder<'a> {
         service: ServiceId,
         publishes: bool,
     ) -> Box<dyn Iterator<Item = &'a Arc<Task>> + 'a> {
-        if publishes || self.attached().iter().any(|network| self.resolves_names_on(*network)) {
+        if publishes
+            || self
+                .attached()
+                .iter()
+                .any(|network| self.resolves_names_on(*network))
+        {
             return Box::new(self.state.tasks_of_service(service));
         }
         Box::new(
@@ -224,7 +240,9 @@ impl<'a> ViewBuilder<'a> {
             name: service.name.clone(),
             mode,
             addresses: addresses.copied().collect(),
-            aliases: template.map(|template| self.aliases(template)).unwrap_or_default(),
+            aliases: template
+                .map(|template| self.aliases(template))
+                .unwrap_or_default(),
             ports,
         }
     }
@@ -248,8 +266,13 @@ impl<'a> ViewBuilder<'a> {
         let mesh = template
             .filter(|_| publishes)
             .and_then(|source| mesh_network(self.state, source));
-        let is_visible = |network: &NetworkId| own || self.resolves_names_on(*network) || mesh == Some(*network);
-        let addresses = task.plan.addresses.iter().filter(|(network, _)| is_visible(network));
+        let is_visible =
+            |network: &NetworkId| own || self.resolves_names_on(*network) || mesh == Some(*network);
+        let addresses = task
+            .plan
+            .addresses
+            .iter()
+            .filter(|(network, _)| is_visible(network));
         let addresses: BTreeMap<NetworkId, Ipv4Addr> = addresses.copied().collect();
         if addresses.is_empty() {
             return None;
@@ -299,7 +322,11 @@ impl<'a> ViewBuilder<'a> {
                 .map(value)
                 .collect::<Option<String>>()
         });
-        let container = task.status.container.as_ref().filter(|_| accepts_connections(task));
+        let container = task
+            .status
+            .container
+            .as_ref()
+            .filter(|_| accepts_connections(task));
         let short_id = container.map(|id| id.to_string().chars().take(SHORT_ID_CHARS).collect());
         hostname.into_iter().chain(short_id).collect()
     }
@@ -403,7 +430,9 @@ pub(super) fn may_change_views(event: &StateEvent) -> bool {
         (Some(Object::Node(before)), Some(Object::Node(after))) => is_lost(before) != is_lost(after),
         (Some(Object::Network(before)), Some(Object::Network(after))) => {
             // Quarantined addresses and the idle times of blocks are not part of a view.
-            before.spec != after.spec || before.subnet != after.subnet || node_blocks(before).ne(node_blocks(after))
+            before.spec != after.spec
+                || before.subnet != after.subnet
+                || node_blocks(before).ne(node_blocks(after))
         }
         _ => matches!(
             event.object(),
@@ -422,10 +451,8 @@ fn node_blocks(network: &Network) -> impl Iterator<Item = (NodeId, Subnet)> + '_
     network.blocks.iter().map(|(node, block)| (*node, block.subnet))
 }
 
-#[path = "view_follow.rs"]
-mod follow;
-pub use follow::update;
+mod incremental;
+pub use incremental::update;
 
 #[cfg(test)]
-#[path = "view_test.rs"]
 mod tests;

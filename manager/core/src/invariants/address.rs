@@ -6,12 +6,12 @@ use std::fmt::Display;
 use std::net::Ipv4Addr;
 
 use shoal_proto::id::NetworkId;
-use shoal_proto::network::Network;
-use shoal_proto::subnet::Subnet;
-use shoal_proto::task::Task;
+use shoal_proto::net::subnet::Subnet;
+use shoal_proto::object::network::Network;
+use shoal_proto::object::task::Task;
 
 use super::{Transition, newly_placed};
-use crate::state::{StateEvent, Object, ObjectKey, State};
+use crate::state::{Object, ObjectKey, State, StateEvent};
 
 /// Minimum time between two holders of an address. Deliberately duplicates the allocator's constant, so that
 /// a mistake there is detected.
@@ -72,7 +72,11 @@ fn check_subnets(state: &State, violations: &mut Vec<String>) {
     }
 }
 
-fn check_disjoint<T: Ord + Display>(kind: &str, subnets: impl Iterator<Item = (T, Subnet)>, violations: &mut Vec<String>) {
+fn check_disjoint<T: Ord + Display>(
+    kind: &str,
+    subnets: impl Iterator<Item = (T, Subnet)>,
+    violations: &mut Vec<String>,
+) {
     let mut sorted: Vec<(Subnet, T)> = subnets.map(|(owner, subnet)| (subnet, owner)).collect();
     sorted.sort();
     for pair in sorted.windows(2) {
@@ -155,8 +159,8 @@ mod tests {
     use std::net::Ipv4Addr;
 
     use shoal_proto::id::NetworkId;
-    use shoal_proto::network::{AddressBlock, Network, NetworkSpec};
-    use shoal_proto::task::{Task, TaskState};
+    use shoal_proto::object::network::{AddressBlock, Network, NetworkSpec};
+    use shoal_proto::object::task::{Task, TaskState};
 
     use super::QUARANTINE_MS;
     use crate::fixture::Fixture;

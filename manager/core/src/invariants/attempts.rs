@@ -3,9 +3,9 @@
 //!
 //! A node failure, a reboot, an Engine restart or a drain uses no attempt and causes no restart delay.
 
-use shoal_proto::reason::Reason;
-use shoal_proto::service::Slot;
-use shoal_proto::task::{Fault, Task};
+use shoal_proto::object::reason::Reason;
+use shoal_proto::object::service::Slot;
+use shoal_proto::object::task::{Fault, Task};
 
 use super::{Transition, changed_slots, changed_tasks};
 
@@ -97,9 +97,9 @@ fn ended_by_own_fault(task: &Task) -> bool {
 #[cfg(test)]
 mod tests {
     use shoal_proto::id::{NodeId, RevisionId, ServiceId};
-    use shoal_proto::reason::Reason;
-    use shoal_proto::service::{Slot, SlotKey};
-    use shoal_proto::task::{DesiredState, Fault, Task, TaskState};
+    use shoal_proto::object::reason::Reason;
+    use shoal_proto::object::service::{Slot, SlotKey};
+    use shoal_proto::object::task::{DesiredState, Fault, Task, TaskState};
 
     use crate::fixture::Fixture;
 

@@ -3,12 +3,12 @@
 
 use std::collections::BTreeMap;
 
-use shoal_proto::generic::ResourceAmount;
 use shoal_proto::id::{NodeId, TaskId};
-use shoal_proto::node::Node;
-use shoal_proto::resources::Resources;
-use shoal_proto::service::{HostPort, Protocol, addresses_overlap};
-use shoal_proto::task::Task;
+use shoal_proto::object::node::Node;
+use shoal_proto::object::service::{HostPort, Protocol, addresses_overlap};
+use shoal_proto::object::task::Task;
+use shoal_proto::spec::generic::ResourceAmount;
+use shoal_proto::spec::resources::Resources;
 
 use super::{Transition, newly_placed};
 use crate::state::State;
@@ -92,7 +92,10 @@ fn check_reservations(state: &State, (id, requested): (NodeId, Resources), viola
         return;
     };
     let total_reserved = total_reserved(state, id);
-    for (name, amount) in RESOURCE_KINDS.into_iter().filter(|(_, amount)| amount(&requested) > 0) {
+    for (name, amount) in RESOURCE_KINDS
+        .into_iter()
+        .filter(|(_, amount)| amount(&requested) > 0)
+    {
         let total_reserved = amount(&total_reserved);
         if let Some(limit) = limit(node, amount).filter(|limit| total_reserved > *limit) {
             violations.push(format!(
@@ -192,10 +195,10 @@ fn check_generic_resources(state: &State, node: NodeId, violations: &mut Vec<Str
 
 #[cfg(test)]
 mod tests {
-    use shoal_proto::generic::{self, GenericResources};
-    use shoal_proto::resources::{ResourceSpec, Resources};
-    use shoal_proto::service::{HostPort, SchedulingMode, Protocol, TaskTemplate};
-    use shoal_proto::task::TaskState;
+    use shoal_proto::object::service::{HostPort, Protocol, SchedulingMode, TaskTemplate};
+    use shoal_proto::object::task::TaskState;
+    use shoal_proto::spec::generic::{self, GenericResources};
+    use shoal_proto::spec::resources::{ResourceSpec, Resources};
 
     use crate::fixture::Fixture;
 
@@ -218,9 +221,9 @@ mod tests {
         let web = fixture.service_with("web", SchedulingMode::default(), template);
         let first = fixture.task(web, 1, Some(node), TaskState::Running);
         assert!(fixture.violations().is_empty());
-        let replacement = |task: &mut shoal_proto::task::Task| {
+        let replacement = |task: &mut shoal_proto::object::task::Task| {
             task.plan.inherits_from = Some(first);
-            task.plan.replaces = Some(Box::new((first, shoal_proto::reason::Reason::Updated)));
+            task.plan.replaces = Some(Box::new((first, shoal_proto::object::reason::Reason::Updated)));
         };
         fixture.task_with(web, 1, Some(node), replacement);
         assert!(fixture.violations().is_empty(), "the pair counts once");
@@ -243,12 +246,16 @@ mod tests {
     }
 
     /// Adds a node with two GPUs and two licences, and a task that holds one of each.
-    fn node_with_generic_resources(fixture: &mut Fixture) -> (shoal_proto::id::NodeId, GenericResources, shoal_proto::id::TaskId) {
+    fn node_with_generic_resources(
+        fixture: &mut Fixture,
+    ) -> (shoal_proto::id::NodeId, GenericResources, shoal_proto::id::TaskId) {
         let node = fixture.node();
         fixture.advertise(node, "gpu=a,b,licence=2");
         let allocated = generic::parse("gpu=a,licence=1").unwrap();
         let web = fixture.service("web", 3);
-        let first = fixture.task_with(web, 1, Some(node), |task| task.plan.generic_resources = allocated.clone());
+        let first = fixture.task_with(web, 1, Some(node), |task| {
+            task.plan.generic_resources = allocated.clone()
+        });
         (node, allocated, first)
     }
 

@@ -2,9 +2,9 @@
 //! waits for the full restart delay, which grows in a crash loop. No replacement is created once the attempts
 //! are exhausted.
 
-use shoal_proto::reason::Reason;
-use shoal_proto::service::RestartPolicy;
-use shoal_proto::task::{DesiredState, Fault, Task};
+use shoal_proto::object::reason::Reason;
+use shoal_proto::object::service::RestartPolicy;
+use shoal_proto::object::task::{DesiredState, Fault, Task};
 
 use super::{Transition, changed_tasks};
 
@@ -17,7 +17,8 @@ pub(super) fn check(transition: &Transition<'_>, violations: &mut Vec<String>) {
             check_new(transition, after, violations);
         }
         let was_waiting = before.is_none_or(|task| task.plan.desired == DesiredState::Ready);
-        let promoted = was_waiting && matches!(after.plan.desired, DesiredState::Running | DesiredState::Complete);
+        let promoted =
+            was_waiting && matches!(after.plan.desired, DesiredState::Running | DesiredState::Complete);
         if let (true, Some((since, delay_ms))) = (promoted, after.plan.start_after())
             && after.meta.updated_at < since + delay_ms
         {
@@ -54,7 +55,8 @@ fn check_new(transition: &Transition<'_>, task: &Task, violations: &mut Vec<Stri
         .and_then(|slot| slot.crashes)
         .map_or(0, |crashes| crashes.count);
     let backoff_ms = task.plan.start_after().map_or(0, |(_, delay_ms)| delay_ms);
-    if crashes > 2 && policy.max_attempts == 0 && backoff_ms < BACKOFF_MAX_MS && backoff_ms <= policy.delay_ms {
+    if crashes > 2 && policy.max_attempts == 0 && backoff_ms < BACKOFF_MAX_MS && backoff_ms <= policy.delay_ms
+    {
         violations.push(format!(
             "task {} follows {crashes} failures in a row and waits no longer than after one",
             task.id
@@ -88,9 +90,9 @@ fn attempts(transition: &Transition<'_>, task: &Task, policy: &RestartPolicy) ->
 #[cfg(test)]
 mod tests {
     use shoal_proto::id::{RevisionId, ServiceId};
-    use shoal_proto::reason::Reason;
-    use shoal_proto::service::{CrashStreak, Slot, SlotKey};
-    use shoal_proto::task::{DesiredState, TaskState};
+    use shoal_proto::object::reason::Reason;
+    use shoal_proto::object::service::{CrashStreak, Slot, SlotKey};
+    use shoal_proto::object::task::{DesiredState, TaskState};
     use shoal_proto::time::Timestamp;
 
     use crate::fixture::Fixture;

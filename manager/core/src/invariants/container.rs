@@ -42,8 +42,8 @@ pub fn check_containers(
 mod tests {
     use std::collections::BTreeMap;
 
-    use shoal_proto::reason::Reason;
-    use shoal_proto::task::TaskState;
+    use shoal_proto::object::reason::Reason;
+    use shoal_proto::object::task::TaskState;
 
     use super::check_containers;
     use crate::fixture::Fixture;

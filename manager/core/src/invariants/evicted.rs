@@ -2,8 +2,8 @@
 //! task is on that node.
 
 use shoal_proto::id::NodeId;
-use shoal_proto::node::{Availability, NodeState};
-use shoal_proto::reason::Reason;
+use shoal_proto::object::node::{Availability, NodeState};
+use shoal_proto::object::reason::Reason;
 
 use super::{Transition, changed_tasks};
 use crate::state::State;
@@ -34,7 +34,9 @@ pub(super) fn check(transition: &Transition<'_>, violations: &mut Vec<String>) {
 /// Returns the node that `reason` refers to, and whether the reason is true before or after the entry.
 fn claim(transition: &Transition<'_>, reason: &Reason) -> Option<(NodeId, bool)> {
     let sides = [transition.before, transition.after];
-    let is_true = |node: NodeId, predicate: fn(&State, NodeId) -> bool| sides.iter().any(|state| predicate(state, node));
+    let is_true = |node: NodeId, predicate: fn(&State, NodeId) -> bool| {
+        sides.iter().any(|state| predicate(state, node))
+    };
     match reason {
         Reason::NodeDown(node) => Some((*node, is_true(*node, is_lost))),
         Reason::NodeDrained(node) => Some((*node, is_true(*node, is_drained))),
@@ -56,8 +58,8 @@ fn is_drained(state: &State, node: NodeId) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use shoal_proto::reason::Reason;
-    use shoal_proto::task::{DesiredState, TaskState};
+    use shoal_proto::object::reason::Reason;
+    use shoal_proto::object::task::{DesiredState, TaskState};
 
     use crate::fixture::Fixture;
 

@@ -6,22 +6,23 @@
 
 use std::sync::Arc;
 
-use shoal_proto::constraint::parse;
-use shoal_proto::generic::{ResourceAmount, Quantity, ResourceRequest};
 use shoal_proto::id::NodeId;
-use shoal_proto::node::Node;
-use shoal_proto::reason::Reason;
-use shoal_proto::service::{HostPort, SlotKey, TaskTemplate};
-use shoal_proto::task::Task;
+use shoal_proto::object::node::Node;
+use shoal_proto::object::reason::Reason;
+use shoal_proto::object::service::{HostPort, SlotKey, TaskTemplate};
+use shoal_proto::object::task::Task;
+use shoal_proto::spec::constraint::parse;
+use shoal_proto::spec::generic::{Quantity, ResourceAmount, ResourceRequest};
 
-use super::capacity::{RESOURCE_KINDS, ResourceAccessor, limit, active_tasks, total_reserved};
-use super::placement::{matches_platform, is_schedulable};
+use super::capacity::{RESOURCE_KINDS, ResourceAccessor, active_tasks, limit, total_reserved};
+use super::placement::{is_schedulable, matches_platform};
 use crate::state::State;
 
 pub(super) fn check_unschedulable(state: &State, violations: &mut Vec<String>) {
     let is_pending = |task: &&Arc<Task>| {
         let active = task.plan.desired.wants_to_run() && !task.status.state.is_terminal();
-        active && task.plan.node.is_none()
+        active
+            && task.plan.node.is_none()
             && matches!(task.plan.pending.as_deref(), Some(Reason::NoSuitableNode(_)))
     };
     for task in state.tasks().filter(is_pending) {
@@ -52,7 +53,8 @@ pub(super) fn is_eligible(template: &TaskTemplate, node: &Node) -> bool {
     let needs_drivers = template.log_driver.is_some() || mounts.any(|mount| mount.volume().is_some());
     let (constraints, platforms) = (&template.placement.constraints, &template.placement.platforms);
     let is_satisfied = |text: &String| parse(text).is_ok_and(|constraint| constraint.matches(node));
-    let has_platform = platforms.is_empty() || platforms.iter().any(|platform| matches_platform(platform, node));
+    let has_platform =
+        platforms.is_empty() || platforms.iter().any(|platform| matches_platform(platform, node));
     is_schedulable(node) && !needs_drivers && has_platform && constraints.iter().all(is_satisfied)
 }
 
@@ -67,7 +69,8 @@ fn has_capacity(state: &State, task: &Task, template: &TaskTemplate, node: &Node
     let max_replicas = template.placement.max_replicas_per_node;
     let below_max = max_replicas == 0 || (copies.count() as u64) < max_replicas;
     let mut requests = template.generic.iter();
-    below_max && RESOURCE_KINDS.iter().all(|(_, amount)| fits(*amount))
+    below_max
+        && RESOURCE_KINDS.iter().all(|(_, amount)| fits(*amount))
         && requests.all(|(kind, request)| has_generic_resources(state, node, (kind, request)))
         && template
             .host_ports
@@ -97,9 +100,9 @@ fn is_free(state: &State, node: NodeId, port: &HostPort) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use shoal_proto::reason::{Obstacle, Reason};
-    use shoal_proto::service::{SchedulingMode, TaskTemplate};
-    use shoal_proto::task::TaskState;
+    use shoal_proto::object::reason::{Obstacle, Reason};
+    use shoal_proto::object::service::{SchedulingMode, TaskTemplate};
+    use shoal_proto::object::task::TaskState;
 
     use super::super::check_settled;
     use crate::fixture::Fixture;

@@ -5,9 +5,9 @@
 
 use std::collections::BTreeSet;
 
-use shoal_proto::job::JobState;
-use shoal_proto::service::{SchedulingMode, Service, SlotKey};
-use shoal_proto::task::{Task, TaskState};
+use shoal_proto::object::job::JobState;
+use shoal_proto::object::service::{SchedulingMode, Service, SlotKey};
+use shoal_proto::object::task::{Task, TaskState};
 
 use super::settled::is_running_or_explained;
 use super::{Transition, changed_tasks};
@@ -92,7 +92,8 @@ pub(super) fn check_converged(state: &State, service: &Service, violations: &mut
                 .tasks_of_service(service.id)
                 .filter(|task| task.plan.desired.wants_to_run() && task.status.state != TaskState::Complete);
             let unfinished: Vec<_> = unfinished.collect();
-            let no_eligible_node = service.settings.mode == SchedulingMode::GlobalJob && done == 0 && unfinished.is_empty();
+            let no_eligible_node =
+                service.settings.mode == SchedulingMode::GlobalJob && done == 0 && unfinished.is_empty();
             if !no_eligible_node && !unfinished.iter().any(|task| is_running_or_explained(state, task)) {
                 violations.push(format!(
                     "job {} is not done, and nothing of it runs or says why",
@@ -107,8 +108,8 @@ pub(super) fn check_converged(state: &State, service: &Service, violations: &mut
 #[cfg(test)]
 mod tests {
     use shoal_proto::id::{NodeId, RevisionId, ServiceId};
-    use shoal_proto::service::{SchedulingMode, TaskTemplate};
-    use shoal_proto::task::{DesiredState, TaskState};
+    use shoal_proto::object::service::{SchedulingMode, TaskTemplate};
+    use shoal_proto::object::task::{DesiredState, TaskState};
 
     use super::super::check_settled;
     use crate::fixture::Fixture;
@@ -150,7 +151,7 @@ mod tests {
     fn detects_a_stalled_job_without_a_reason() {
         let (mut fixture, node, job) = job(1, 0);
         fixture.edit_service(job.0, |service| {
-            service.job = Some(shoal_proto::job::JobStatus::started(
+            service.job = Some(shoal_proto::object::job::JobStatus::started(
                 service.revision,
                 Default::default(),
             ));

@@ -2,12 +2,12 @@
 //! per-node replica limit. The node is also ready, active and not being removed.
 
 use shoal_proto::id::NodeId;
-use shoal_proto::node::{Availability, Node, NodeState};
-use shoal_proto::service::{Platform, TaskTemplate};
-use shoal_proto::task::Task;
+use shoal_proto::object::node::{Availability, Node, NodeState};
+use shoal_proto::object::service::{Platform, TaskTemplate};
+use shoal_proto::object::task::Task;
 
 use super::{Transition, newly_placed};
-use shoal_proto::constraint::{parse, normalize_arch};
+use shoal_proto::spec::constraint::{normalize_arch, parse};
 
 pub(super) fn check_suitable(transition: &Transition<'_>, violations: &mut Vec<String>) {
     for task in newly_placed(transition) {
@@ -77,8 +77,10 @@ fn copies(transition: &Transition<'_>, task: &Task, node: NodeId) -> u64 {
             && !other.status.state.is_terminal()
     };
     let all: Vec<_> = state.tasks_of_service(task.plan.service).filter(wanted).collect();
-    let is_not_inherited =
-        |other: &&&std::sync::Arc<Task>| !all.iter().any(|replacement| replacement.plan.inherits_from == Some(other.id));
+    let is_not_inherited = |other: &&&std::sync::Arc<Task>| {
+        !all.iter()
+            .any(|replacement| replacement.plan.inherits_from == Some(other.id))
+    };
     all.iter().filter(is_not_inherited).count() as u64
 }
 
@@ -107,9 +109,9 @@ pub(super) fn is_schedulable(node: &Node) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use shoal_proto::node::Availability;
-    use shoal_proto::service::{SchedulingMode, Placement, TaskTemplate};
-    use shoal_proto::task::TaskState;
+    use shoal_proto::object::node::Availability;
+    use shoal_proto::object::service::{Placement, SchedulingMode, TaskTemplate};
+    use shoal_proto::object::task::TaskState;
 
     use crate::fixture::Fixture;
 

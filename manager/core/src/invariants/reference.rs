@@ -3,13 +3,13 @@
 
 use std::sync::Arc;
 
-use shoal_proto::container::ContainerSpec;
-use shoal_proto::content::ContentVersion;
 use shoal_proto::id::VersionId;
-use shoal_proto::service::{NetworkTarget, Revision, TaskTemplate};
+use shoal_proto::object::content::ContentVersion;
+use shoal_proto::object::service::{NetworkTarget, Revision, TaskTemplate};
+use shoal_proto::spec::container::ContainerSpec;
 
 use super::Transition;
-use crate::state::{StateEvent, Object, State};
+use crate::state::{Object, State, StateEvent};
 
 pub(super) fn check(transition: &Transition<'_>, violations: &mut Vec<String>) {
     for event in transition.events {
@@ -93,8 +93,8 @@ fn contents_exist(state: &State, container: &ContainerSpec) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use shoal_proto::network::{Network, NetworkSpec};
-    use shoal_proto::service::{SchedulingMode, NetworkTarget, TaskNetwork, TaskTemplate};
+    use shoal_proto::object::network::{Network, NetworkSpec};
+    use shoal_proto::object::service::{NetworkTarget, SchedulingMode, TaskNetwork, TaskTemplate};
 
     use crate::fixture::Fixture;
 

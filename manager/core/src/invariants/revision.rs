@@ -4,8 +4,8 @@
 use super::{Transition, changed_tasks};
 use crate::state::{Object, State};
 use shoal_proto::id::{RevisionId, ServiceId};
-use shoal_proto::service::Service;
-use shoal_proto::update::RolloutState;
+use shoal_proto::object::service::Service;
+use shoal_proto::object::update::RolloutState;
 
 pub(super) fn check(transition: &Transition<'_>, violations: &mut Vec<String>) {
     let state = transition.after;
@@ -70,7 +70,7 @@ fn belongs_to(state: &State, revision: RevisionId, service: ServiceId) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use shoal_proto::task::TaskState;
+    use shoal_proto::object::task::TaskState;
 
     use crate::fixture::Fixture;
 

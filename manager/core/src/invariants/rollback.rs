@@ -2,9 +2,9 @@
 //! a rollback. The target is the last good revision or, if there is none, the revision that the update
 //! started from.
 
-use shoal_proto::network::ingress_network;
-use shoal_proto::service::{NetworkTarget, Service, TaskTemplate};
-use shoal_proto::update::{RolloutDirection, FailureAction, Rollout, RolloutState};
+use shoal_proto::object::network::ingress_network;
+use shoal_proto::object::service::{NetworkTarget, Service, TaskTemplate};
+use shoal_proto::object::update::{FailureAction, Rollout, RolloutDirection, RolloutState};
 
 use super::{Transition, changed_services, is_by_leader};
 
@@ -59,7 +59,9 @@ fn check_rollback(
     // The failed template is not a valid target. The update's starting revision is valid only if there is no
     // other good revision.
     let target = [before.good_revision, Some(old.from)].into_iter().flatten();
-    let target = target.map(template_for).find(|target| *target != template_for(before.revision));
+    let target = target
+        .map(template_for)
+        .find(|target| *target != template_for(before.revision));
     if target != Some(template_for(new.to)) {
         violations.push(format!(
             "service {id} was turned back to another content than its last good one"
@@ -69,8 +71,8 @@ fn check_rollback(
 
 #[cfg(test)]
 mod tests {
-    use shoal_proto::service::TaskTemplate;
-    use shoal_proto::update::{RolloutDirection, FailureAction};
+    use shoal_proto::object::service::TaskTemplate;
+    use shoal_proto::object::update::{FailureAction, RolloutDirection};
 
     use crate::fixture::Fixture;
 

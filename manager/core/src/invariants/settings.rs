@@ -14,7 +14,7 @@ pub(super) fn check(transition: &Transition<'_>, violations: &mut Vec<String>) {
 #[cfg(test)]
 mod tests {
     use shoal_proto::object::Cause;
-    use shoal_proto::service::SchedulingMode;
+    use shoal_proto::object::service::SchedulingMode;
 
     use crate::fixture::Fixture;
     use crate::state::{Group, Proposal};

@@ -3,11 +3,11 @@
 
 use std::collections::BTreeMap;
 
-use shoal_proto::node::{Availability, Node, NodeState};
-use shoal_proto::reason::Reason;
-use shoal_proto::service::{SchedulingMode, Service, SlotKey};
-use shoal_proto::task::{DesiredState, Task, TaskState};
-use shoal_proto::update::RolloutState;
+use shoal_proto::object::node::{Availability, Node, NodeState};
+use shoal_proto::object::reason::Reason;
+use shoal_proto::object::service::{SchedulingMode, Service, SlotKey};
+use shoal_proto::object::task::{DesiredState, Task, TaskState};
+use shoal_proto::object::update::RolloutState;
 
 use super::job::is_completion_record;
 use crate::state::State;
@@ -51,7 +51,8 @@ pub(super) fn check_converged(state: &State, violations: &mut Vec<String>) {
 
 /// Returns whether the rollout, or a task that should run, has a stored reason for waiting.
 fn is_blocked_with_reason(state: &State, service: &Service) -> bool {
-    let has_reason = |task: &std::sync::Arc<Task>| task.plan.desired.wants_to_run() && task.plan.pending.is_some();
+    let has_reason =
+        |task: &std::sync::Arc<Task>| task.plan.desired.wants_to_run() && task.plan.pending.is_some();
     service
         .rollout
         .as_ref()
@@ -75,14 +76,15 @@ fn needs_global_task(state: &State, service: &Service, node: &Node) -> bool {
     let has_task = state
         .tasks_of_slot(service.id, SlotKey::Node(node.id))
         .any(|task| task.plan.desired.wants_to_run());
-    has_task || (node.status.state == NodeState::Ready
-        && node.plan.availability == Availability::Active
-        && node.plan.removing_since.is_none()
-        && meets_constraints(state, service, node))
+    has_task
+        || (node.status.state == NodeState::Ready
+            && node.plan.availability == Availability::Active
+            && node.plan.removing_since.is_none()
+            && meets_constraints(state, service, node))
 }
 
 fn meets_constraints(state: &State, service: &Service, node: &Node) -> bool {
-    use shoal_proto::constraint::parse;
+    use shoal_proto::spec::constraint::parse;
     let Some(revision) = state.revision(service.revision) else {
         return false;
     };
@@ -124,7 +126,10 @@ pub(super) fn check_history_limit(state: &State, violations: &mut Vec<String>) {
     let limit = state.cluster_spec().task_history_limit as usize;
     let mut ended = BTreeMap::<_, usize>::new();
     for task in state.tasks() {
-        if task.status.state.is_terminal() && !task.plan.desired.wants_to_run() && !is_completion_record(state, task) {
+        if task.status.state.is_terminal()
+            && !task.plan.desired.wants_to_run()
+            && !is_completion_record(state, task)
+        {
             *ended.entry((task.plan.service, task.plan.slot)).or_default() += 1;
         }
         if task.plan.desired == DesiredState::Remove && is_node_ready(state, task) {
@@ -148,7 +153,10 @@ pub(super) fn check_one_task_per_slot(state: &State, violations: &mut Vec<String
     let mut survivors = BTreeMap::<_, Vec<_>>::new();
     let placed = |task: &&std::sync::Arc<Task>| {
         let prepared = task.plan.desired == DesiredState::Ready && has_to_wait(state, task);
-        task.plan.node.is_some() && !task.status.state.is_terminal() && is_node_ready(state, task) && !prepared
+        task.plan.node.is_some()
+            && !task.status.state.is_terminal()
+            && is_node_ready(state, task)
+            && !prepared
     };
     for task in state.tasks().filter(placed) {
         survivors
@@ -179,8 +187,9 @@ pub(super) fn check_drained_nodes(state: &State, violations: &mut Vec<String>) {
     };
     for node in state.nodes().filter(drained) {
         for task in state.tasks_on_node(node.id) {
-            let explained =
-                task.plan.pending.is_some() || has_pending_replacement(state, task) || waits_for_rollout(state, task);
+            let explained = task.plan.pending.is_some()
+                || has_pending_replacement(state, task)
+                || waits_for_rollout(state, task);
             let stays = task.plan.desired.wants_to_run() && !explained;
             if stays && !task.status.state.is_terminal() {
                 violations.push(format!(
@@ -225,9 +234,9 @@ fn is_node_ready(state: &State, task: &Task) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use shoal_proto::node::Availability;
-    use shoal_proto::reason::Reason;
-    use shoal_proto::task::{DesiredState, TaskState};
+    use shoal_proto::object::node::Availability;
+    use shoal_proto::object::reason::Reason;
+    use shoal_proto::object::task::{DesiredState, TaskState};
 
     use super::super::check_settled;
     use crate::fixture::Fixture;

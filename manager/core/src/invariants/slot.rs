@@ -8,11 +8,11 @@
 use std::collections::BTreeSet;
 
 use shoal_proto::id::ServiceId;
-use shoal_proto::node::NodeState;
-use shoal_proto::reason::Reason;
-use shoal_proto::service::{Service, SlotKey};
-use shoal_proto::task::{DesiredState, Task};
-use shoal_proto::update::{RolloutDirection, Rollout, RolloutState, UpdateOrder};
+use shoal_proto::object::node::NodeState;
+use shoal_proto::object::reason::Reason;
+use shoal_proto::object::service::{Service, SlotKey};
+use shoal_proto::object::task::{DesiredState, Task};
+use shoal_proto::object::update::{Rollout, RolloutDirection, RolloutState, UpdateOrder};
 
 use super::{Transition, changed_tasks};
 use crate::orchestrator::surge::writes_data;
@@ -24,8 +24,8 @@ const STOP_TIMEOUT_MS: u64 = 60_000;
 
 pub(super) fn check(transition: &Transition<'_>, violations: &mut Vec<String>) {
     // Only a task that starts to occupy its slot can exceed the limit.
-    let entering =
-        changed_tasks(transition).filter(|(before, after)| occupies_slot(after) && !before.is_some_and(occupies_slot));
+    let entering = changed_tasks(transition)
+        .filter(|(before, after)| occupies_slot(after) && !before.is_some_and(occupies_slot));
     let slots: BTreeSet<(ServiceId, SlotKey)> = entering
         .map(|(_, task)| (task.plan.service, task.plan.slot))
         .collect();
@@ -34,7 +34,8 @@ pub(super) fn check(transition: &Transition<'_>, violations: &mut Vec<String>) {
     }
     for (before, after) in changed_tasks(transition) {
         let was_waiting = before.is_none_or(|task| task.plan.desired == DesiredState::Ready);
-        let promoted = was_waiting && matches!(after.plan.desired, DesiredState::Running | DesiredState::Complete);
+        let promoted =
+            was_waiting && matches!(after.plan.desired, DesiredState::Running | DesiredState::Complete);
         if let (true, Some(older)) = (promoted, overlapping_predecessor(transition, after)) {
             violations.push(format!(
                 "task {} is let go before task {} has stopped",
@@ -45,7 +46,9 @@ pub(super) fn check(transition: &Transition<'_>, violations: &mut Vec<String>) {
 }
 
 fn check_slot(state: &State, service: ServiceId, slot: SlotKey, violations: &mut Vec<String>) {
-    let tasks = state.tasks_of_slot(service, slot).filter(|task| occupies_slot(task));
+    let tasks = state
+        .tasks_of_slot(service, slot)
+        .filter(|task| occupies_slot(task));
     let wanted: Vec<&Task> = tasks.map(AsRef::as_ref).collect();
     if wanted.len() > 2 {
         violations.push(format!(
@@ -98,8 +101,10 @@ fn overlapping_predecessor<'a>(transition: &Transition<'a>, younger: &Task) -> O
     // Between ready and running, only the agent knows whether the container has started.
     let may_run = older.plan.node.is_some() && !older.status.state.is_terminal();
     let stop_since = older.plan.stop_since;
-    let within_timeout = stop_since.is_none_or(|stop_since| state.newest_time().ms_since(stop_since) < STOP_TIMEOUT_MS);
-    let for_the_update = exclusive || matches!(older.plan.stop_reason.as_deref(), Some(Reason::Updated) | None);
+    let within_timeout =
+        stop_since.is_none_or(|stop_since| state.newest_time().ms_since(stop_since) < STOP_TIMEOUT_MS);
+    let for_the_update =
+        exclusive || matches!(older.plan.stop_reason.as_deref(), Some(Reason::Updated) | None);
     (node_ready && may_run && within_timeout && for_the_update).then_some(older)
 }
 
@@ -118,9 +123,9 @@ pub(super) fn order(service: &Service) -> UpdateOrder {
 
 #[cfg(test)]
 mod tests {
-    use shoal_proto::reason::Reason;
-    use shoal_proto::service::{SchedulingMode, TaskTemplate};
-    use shoal_proto::task::{DesiredState, Task, TaskState};
+    use shoal_proto::object::reason::Reason;
+    use shoal_proto::object::service::{SchedulingMode, TaskTemplate};
+    use shoal_proto::object::task::{DesiredState, Task, TaskState};
 
     use crate::fixture::{Fixture, volume_mount};
 

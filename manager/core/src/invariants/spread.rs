@@ -5,14 +5,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use shoal_proto::constraint;
 use shoal_proto::id::{NodeId, ServiceId, TaskId};
-use shoal_proto::node::Node;
-use shoal_proto::reason::Reason;
-use shoal_proto::service::{SlotKey, TaskTemplate};
-use shoal_proto::task::{Task, TaskState};
+use shoal_proto::object::node::Node;
+use shoal_proto::object::reason::Reason;
+use shoal_proto::object::service::{SlotKey, TaskTemplate};
+use shoal_proto::object::task::{Task, TaskState};
+use shoal_proto::spec::constraint;
 
-use super::feasible::{is_feasible, is_eligible};
+use super::feasible::{is_eligible, is_feasible};
 use super::{Transition, newly_placed};
 use crate::scheduler::spread::label_value;
 use crate::state::State;
@@ -68,7 +68,8 @@ pub(super) fn check_even(transition: &Transition<'_>, violations: &mut Vec<Strin
         let unreplaced_counts = unreplaced_counts(after, service);
         let mut counts = BTreeMap::<String, u64>::new();
         for node in before.nodes() {
-            *counts.entry(domain(node)).or_default() += unreplaced_counts.get(&node.id).copied().unwrap_or_default();
+            *counts.entry(domain(node)).or_default() +=
+                unreplaced_counts.get(&node.id).copied().unwrap_or_default();
         }
         let count = |node: &Node| counts.get(&domain(node)).copied().unwrap_or_default();
         for task in tasks {
@@ -160,8 +161,8 @@ fn has_failed(state: &State, service: ServiceId, node: NodeId) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use shoal_proto::service::{SchedulingMode, TaskTemplate};
-    use shoal_proto::task::TaskState;
+    use shoal_proto::object::service::{SchedulingMode, TaskTemplate};
+    use shoal_proto::object::task::TaskState;
 
     use crate::fixture::Fixture;
 

@@ -4,10 +4,10 @@
 //!
 //! This is checked against the state that the leader read.
 
-use shoal_proto::node::NodeState;
-use shoal_proto::reason::Reason;
-use shoal_proto::task::Task;
-use shoal_proto::view::View;
+use shoal_proto::net::view::View;
+use shoal_proto::object::node::NodeState;
+use shoal_proto::object::reason::Reason;
+use shoal_proto::object::task::Task;
 
 use super::{Transition, changed_tasks};
 use crate::dispatcher::view::{receives_traffic, routes_to, view_for};
@@ -18,7 +18,11 @@ const DRAIN_MS: u64 = 2_000;
 
 pub(super) fn check(transition: &Transition<'_>, violations: &mut Vec<String>) {
     let (observed, after) = (transition.before, transition.after);
-    let ready = || observed.nodes().filter(|node| node.status.state == NodeState::Ready);
+    let ready = || {
+        observed
+            .nodes()
+            .filter(|node| node.status.state == NodeState::Ready)
+    };
     let mut views: Vec<View> = Vec::new();
     for (before, stopped) in changed_tasks(transition).filter_map(|(before, after)| Some((before?, after))) {
         let is_stopped = before.plan.desired.wants_to_run() && !stopped.plan.desired.wants_to_run();
@@ -86,8 +90,8 @@ mod tests {
     use std::net::Ipv4Addr;
 
     use shoal_proto::id::TaskId;
-    use shoal_proto::reason::Reason;
-    use shoal_proto::task::{DesiredState, ConnectionDrain, TaskState};
+    use shoal_proto::object::reason::Reason;
+    use shoal_proto::object::task::{ConnectionDrain, DesiredState, TaskState};
 
     use super::DRAIN_MS;
     use crate::fixture::Fixture;
@@ -135,7 +139,11 @@ mod tests {
             });
             fixture.now = now + later_ms;
             stop(&mut fixture, tasks[0], Reason::Updated);
-            assert_eq!(fixture.decision_violations().first().copied(), expected, "{later_ms}");
+            assert_eq!(
+                fixture.decision_violations().first().copied(),
+                expected,
+                "{later_ms}"
+            );
         }
     }
 

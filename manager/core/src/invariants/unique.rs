@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::fmt::Debug;
 
 use super::Transition;
-use crate::state::{StateEvent, Object, State, fold_name};
+use crate::state::{Object, State, StateEvent, fold_name};
 
 pub(super) fn check(transition: &Transition<'_>, violations: &mut Vec<String>) {
     let state = transition.after;
@@ -44,7 +44,7 @@ fn sets_name(event: &StateEvent) -> bool {
     after.is_some() && before != after
 }
 
-fn published_ports(state: &State) -> impl Iterator<Item = (shoal_proto::service::Protocol, u16)> {
+fn published_ports(state: &State) -> impl Iterator<Item = (shoal_proto::object::service::Protocol, u16)> {
     state
         .services()
         .filter(|service| service.removed_at.is_none())
@@ -66,10 +66,10 @@ fn check_unique<T: Ord + Debug>(kind: &str, all: impl Iterator<Item = T>, violat
 #[cfg(test)]
 mod tests {
     use shoal_proto::id::ServiceId;
-    use shoal_proto::node::{ManagerMembership, Node};
-    use shoal_proto::overlay::OverlayNumber;
-    use shoal_proto::service::{IngressPort, Protocol, Service};
-    use shoal_proto::volume::Volume;
+    use shoal_proto::net::overlay::OverlayNumber;
+    use shoal_proto::object::node::{ManagerMembership, Node};
+    use shoal_proto::object::service::{IngressPort, Protocol, Service};
+    use shoal_proto::object::volume::Volume;
 
     use crate::fixture::Fixture;
     use crate::state::Change;

@@ -3,7 +3,7 @@
 //!
 //! This is checked over a period in which only leaders, managers and agents failed.
 
-use shoal_proto::task::Task;
+use shoal_proto::object::task::Task;
 
 use super::Violation;
 use crate::state::State;
@@ -52,8 +52,8 @@ fn changed_field(was: &Task, is: &Task) -> Option<&'static str> {
 #[cfg(test)]
 mod tests {
     use shoal_proto::id::{NodeId, RevisionId, ServiceId, TaskId};
-    use shoal_proto::reason::Reason;
-    use shoal_proto::task::{DesiredState, TaskState};
+    use shoal_proto::object::reason::Reason;
+    use shoal_proto::object::task::{DesiredState, TaskState};
 
     use super::check_untouched;
     use crate::fixture::Fixture;

@@ -7,11 +7,11 @@
 
 use std::collections::BTreeSet;
 
-use shoal_proto::node::NodeState;
-use shoal_proto::reason::Reason;
-use shoal_proto::service::{SchedulingMode, Service, SlotKey};
-use shoal_proto::task::{Task, TaskState};
-use shoal_proto::update::{RolloutDirection, Rollout, RolloutState, UpdateOrder};
+use shoal_proto::object::node::NodeState;
+use shoal_proto::object::reason::Reason;
+use shoal_proto::object::service::{SchedulingMode, Service, SlotKey};
+use shoal_proto::object::task::{Task, TaskState};
+use shoal_proto::object::update::{Rollout, RolloutDirection, RolloutState, UpdateOrder};
 
 use super::slot::order;
 use super::{Transition, changed_tasks};
@@ -64,8 +64,11 @@ fn stopped_too_early(transition: &Transition<'_>, before: &Task, after: &Task) -
         .after
         .tasks_of_slot(after.plan.service, after.plan.slot)
         .filter(|task| task.plan.replaces() == Some((after.id, &Reason::Updated)));
-    let mut replacements = replacements.filter(|replacement| replacement.plan.desired.wants_to_run() && replacement.plan.inherits_from.is_none());
-    order == Some(UpdateOrder::StartFirst) && replacements.any(|replacement| replacement.status.state < TaskState::Running)
+    let mut replacements = replacements.filter(|replacement| {
+        replacement.plan.desired.wants_to_run() && replacement.plan.inherits_from.is_none()
+    });
+    order == Some(UpdateOrder::StartFirst)
+        && replacements.any(|replacement| replacement.status.state < TaskState::Running)
 }
 
 fn is_update(task: &Task) -> bool {
@@ -152,10 +155,10 @@ fn waits_alone(state: &State, task: &Task) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use shoal_proto::reason::Reason;
-    use shoal_proto::service::TaskTemplate;
-    use shoal_proto::task::{DesiredState, TaskState};
-    use shoal_proto::update::UpdateOrder;
+    use shoal_proto::object::reason::Reason;
+    use shoal_proto::object::service::TaskTemplate;
+    use shoal_proto::object::task::{DesiredState, TaskState};
+    use shoal_proto::object::update::UpdateOrder;
 
     use crate::fixture::Fixture;
 

@@ -2,7 +2,7 @@
 //! expect the same version, one is rejected.
 
 use super::Transition;
-use crate::state::{StateEvent, Object};
+use crate::state::{Object, StateEvent};
 
 pub(super) fn check(transition: &Transition<'_>, violations: &mut Vec<String>) {
     for event in transition.events {

@@ -3,10 +3,10 @@
 //!
 //! This is checked against the volume records that the leader read and those created in the same step.
 
-use shoal_proto::container::MountKind;
 use shoal_proto::id::NodeId;
-use shoal_proto::service::SlotKey;
-use shoal_proto::task::Task;
+use shoal_proto::object::service::SlotKey;
+use shoal_proto::object::task::Task;
+use shoal_proto::spec::container::MountKind;
 
 use super::{Transition, newly_placed};
 
@@ -68,9 +68,9 @@ fn held_elsewhere(transition: &Transition<'_>, task: &Task, (name, node): (&str,
 
 #[cfg(test)]
 mod tests {
-    use shoal_proto::service::{SchedulingMode, TaskTemplate};
-    use shoal_proto::task::TaskState;
-    use shoal_proto::volume::Volume;
+    use shoal_proto::object::service::{SchedulingMode, TaskTemplate};
+    use shoal_proto::object::task::TaskState;
+    use shoal_proto::object::volume::Volume;
 
     use crate::fixture::{Fixture, volume_mount};
 

@@ -3,8 +3,8 @@
 //!
 //! The failure count is stored in the slot, so it survives a leader change.
 
-use shoal_proto::service::{CrashStreak, RestartPolicy, Slot};
-use shoal_proto::task::{Task, TaskState};
+use shoal_proto::object::service::{CrashStreak, RestartPolicy, Slot};
+use shoal_proto::object::task::{Task, TaskState};
 use shoal_proto::time::Timestamp;
 
 /// Number of consecutive failures that make a crash loop. From this failure on, the delay doubles each time.
@@ -36,7 +36,8 @@ pub fn record(slot: &mut Slot, ended: &Task, at: Timestamp) {
 /// Returns the slot's failure streak if it is long enough to be a crash loop.
 #[must_use]
 pub fn detect(slot: &Slot) -> Option<CrashStreak> {
-    slot.crashes.filter(|crashes| crashes.count >= CRASH_LOOP_THRESHOLD)
+    slot.crashes
+        .filter(|crashes| crashes.count >= CRASH_LOOP_THRESHOLD)
 }
 
 /// Returns the restart delay after a task of the slot ended by its own fault. There is no backoff if the
@@ -52,5 +53,4 @@ pub fn delay_ms(policy: &RestartPolicy, slot: &Slot) -> u64 {
 }
 
 #[cfg(test)]
-#[path = "crash_loop_test.rs"]
 mod tests;

@@ -7,19 +7,19 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use shoal_proto::dependency::{Condition, Dependency};
 use shoal_proto::id::{RevisionId, ServiceId};
-use shoal_proto::job::JobState;
-use shoal_proto::reason::Reason;
-use shoal_proto::service::{SchedulingMode, Service, Slot, SlotKey};
-use shoal_proto::task::{Task, TaskState};
+use shoal_proto::object::job::JobState;
+use shoal_proto::object::reason::Reason;
+use shoal_proto::object::service::{SchedulingMode, Service, Slot, SlotKey};
+use shoal_proto::object::task::{Task, TaskState};
+use shoal_proto::object::update::{Rollout, RolloutDirection, RolloutState};
+use shoal_proto::spec::dependency::{Condition, Dependency};
 use shoal_proto::time::Timestamp;
-use shoal_proto::update::{RolloutDirection, Rollout, RolloutState};
 
-use super::draft::Draft;
+use super::context::ServiceContext;
 use super::evict::is_running;
-use super::scope::ServiceContext;
 use super::{job, restart};
+use crate::draft::Draft;
 use crate::state::State;
 
 /// Whether a dependency meets its condition.
@@ -65,14 +65,16 @@ pub fn blocks_revision(state: &State, service: ServiceId, revision: RevisionId) 
         .service(service)
         .filter(|service| !service.waits_for.is_empty());
     let digest = |id| state.revision(id).map(|revision| revision.digest);
-    waiting
-        .is_some_and(|waiting| digest(revision) == digest(waiting.revision) || !has_run(state, waiting.id))
+    waiting.is_some_and(|waiting| digest(revision) == digest(waiting.revision) || !has_run(state, waiting.id))
 }
 
 /// Returns whether the rollout must wait for the service's dependencies. If so, records that as the rollout's
 /// reason.
 pub(super) fn blocks_rollout(draft: &mut Draft<'_>, scope: &ServiceContext<'_>) -> bool {
-    let Some(rollout) = scope.running_rollout().filter(|_| has_run(scope.state, scope.service.id)) else {
+    let Some(rollout) = scope
+        .running_rollout()
+        .filter(|_| has_run(scope.state, scope.service.id))
+    else {
         return false;
     };
     let Some(waits) = draft.dependency_wait_reason(scope.service.id, scope.desired.id) else {
@@ -100,7 +102,8 @@ pub fn has_run(state: &State, service: ServiceId) -> bool {
 /// one that is still pending.
 #[must_use]
 pub fn reason(state: &State, service: &Service) -> Option<Reason> {
-    let stuck = |dependency: &&Dependency| matches!(evaluate(state, service, dependency), DependencyState::Stuck(_));
+    let stuck =
+        |dependency: &&Dependency| matches!(evaluate(state, service, dependency), DependencyState::Stuck(_));
     let first = service.waits_for.iter().find(stuck);
     let first = first.or(service.waits_for.first())?;
     let obstacle = match evaluate(state, service, first) {
@@ -133,7 +136,9 @@ fn evaluate(state: &State, waiting: &Service, dependency: &Dependency) -> Depend
         return DependencyState::Met;
     }
     let last = last_exhausted_task(&scope);
-    last.map_or(DependencyState::Pending, |last| DependencyState::Stuck(restart::end_reason(last)))
+    last.map_or(DependencyState::Pending, |last| {
+        DependencyState::Stuck(restart::end_reason(last))
+    })
 }
 
 /// Returns the dependency's state if its rollout determines it. A rollout must complete first. If it failed
@@ -202,7 +207,8 @@ fn meets_condition(state: &State, task: &Task, condition: Condition) -> bool {
 pub(super) fn last_exhausted_task<'a>(scope: &ServiceContext<'a>) -> Option<&'a Arc<Task>> {
     let (state, id) = (scope.state, scope.service.id);
     let policy = &scope.service.settings.restart;
-    let is_exhausted = |slot: &&Arc<Slot>| restart::is_exhausted(policy, slot) && scope.has_desired_template(slot.revision);
+    let is_exhausted =
+        |slot: &&Arc<Slot>| restart::is_exhausted(policy, slot) && scope.has_desired_template(slot.revision);
     let last = state.slots_of(id).filter(is_exhausted).filter_map(|slot| {
         let tasks = state.tasks_of_slot(id, slot.key);
         tasks.max_by_key(|task| task.id)

@@ -6,9 +6,9 @@
 use std::collections::BTreeMap;
 
 use shoal_proto::id::TaskId;
-use shoal_proto::node::{Node, NodeState};
-use shoal_proto::reason::Reason;
-use shoal_proto::task::{DesiredState, Task, TaskState};
+use shoal_proto::object::node::{Node, NodeState};
+use shoal_proto::object::reason::Reason;
+use shoal_proto::object::task::{DesiredState, Task, TaskState};
 use shoal_proto::time::Timestamp;
 
 use super::slot::is_unfinished;
@@ -152,6 +152,9 @@ mod tests {
             fixture.mark_down(*node);
             limits.push(limit(&fixture.state));
         }
-        assert_eq!(limits, [None, None, None, Some(MASS_FAILURE_EVICTIONS_PER_MINUTE)]);
+        assert_eq!(
+            limits,
+            [None, None, None, Some(MASS_FAILURE_EVICTIONS_PER_MINUTE)]
+        );
     }
 }

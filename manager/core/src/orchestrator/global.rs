@@ -3,15 +3,15 @@
 
 use std::collections::BTreeMap;
 
-use shoal_proto::node::Availability;
-use shoal_proto::reason::Reason;
-use shoal_proto::service::SlotKey;
+use shoal_proto::object::node::Availability;
+use shoal_proto::object::reason::Reason;
+use shoal_proto::object::service::SlotKey;
 
-use super::draft::Draft;
+use super::context::ServiceContext;
 use super::restart;
-use super::scope::ServiceContext;
 use super::slot::SlotTasks;
 use super::{DesiredSlots, SlotRemoval};
+use crate::draft::Draft;
 use crate::scheduler::filter;
 
 /// Returns the desired slots of a global service.
@@ -19,7 +19,11 @@ use crate::scheduler::filter;
 /// An existing slot is kept while its node is down or paused. A new slot is created only on an available
 /// node.
 #[must_use]
-pub(super) fn desired_slots(draft: &Draft<'_>, scope: &ServiceContext<'_>, slots: &BTreeMap<SlotKey, SlotTasks<'_>>) -> DesiredSlots {
+pub(super) fn desired_slots(
+    draft: &Draft<'_>,
+    scope: &ServiceContext<'_>,
+    slots: &BTreeMap<SlotKey, SlotTasks<'_>>,
+) -> DesiredSlots {
     let mut desired = DesiredSlots::default();
     let request = scope.request(scope.desired.id);
     for node in scope.state.nodes() {
@@ -38,7 +42,9 @@ pub(super) fn desired_slots(draft: &Draft<'_>, scope: &ServiceContext<'_>, slots
                 let reason = Reason::NodeUnsuitable(node.id, Box::new(obstacle));
                 desired.surplus.push((key, SlotRemoval::Stopped(reason)));
             }
-        } else if slot_tasks.is_some_and(|slot_tasks| slot_tasks.main.is_some()) || is_exhausted(draft, scope, key) {
+        } else if slot_tasks.is_some_and(|slot_tasks| slot_tasks.main.is_some())
+            || is_exhausted(draft, scope, key)
+        {
             desired.kept.insert(key);
         } else if filter::availability(node).is_none() {
             desired.create.push(key);

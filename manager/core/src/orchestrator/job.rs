@@ -8,19 +8,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use shoal_proto::id::{RevisionId, ServiceId};
-use shoal_proto::job::{JobState, JobStatus};
-use shoal_proto::node::{Availability, Node};
-use shoal_proto::reason::Reason;
-use shoal_proto::service::{SchedulingMode, SlotKey};
-use shoal_proto::task::{DesiredState, Task, TaskState};
+use shoal_proto::object::job::{JobState, JobStatus};
+use shoal_proto::object::node::{Availability, Node};
+use shoal_proto::object::reason::Reason;
+use shoal_proto::object::service::{SchedulingMode, SlotKey};
+use shoal_proto::object::task::{DesiredState, Task, TaskState};
 use shoal_proto::time::Timestamp;
 
-use super::act::SlotReconciler;
-use super::draft::{Draft, step_budget};
-use super::scope::{ServiceContext, TaskNodeState};
+use super::context::{ServiceContext, TaskNodeState};
 use super::slot::{SlotTasks, stop_timeout_ms};
+use super::slot_reconciler::SlotReconciler;
 use super::update::RolloutPlan;
 use super::{DesiredSlots, SlotRemoval, remove_slot, restart};
+use crate::draft::{Draft, step_budget};
 use crate::scheduler::filter;
 use crate::state::State;
 
@@ -113,7 +113,9 @@ pub(super) fn reconcile<'a>(
             let done = slots
                 .values()
                 .filter(|slot_tasks| stages.get(&slot_tasks.key) == Some(&JobSlotStage::Complete));
-            let redundant = done.filter(|slot_tasks| is_busy(scope, slot_tasks, draft.now)).count();
+            let redundant = done
+                .filter(|slot_tasks| is_busy(scope, slot_tasks, draft.now))
+                .count();
             plan_replicated(&stages, total_completions, max_concurrent, redundant)
         }
         _ => plan_global(scope, &stages),
@@ -132,7 +134,11 @@ pub(super) fn reconcile<'a>(
 
 /// Stops the tasks of older iterations. Returns `true` if there were none to stop, so the new iteration can
 /// begin.
-fn stop_old_iterations(draft: &mut Draft<'_>, scope: &ServiceContext<'_>, slots: &BTreeMap<SlotKey, SlotTasks<'_>>) -> bool {
+fn stop_old_iterations(
+    draft: &mut Draft<'_>,
+    scope: &ServiceContext<'_>,
+    slots: &BTreeMap<SlotKey, SlotTasks<'_>>,
+) -> bool {
     let tasks = slots.values().flat_map(|slot_tasks| &slot_tasks.all);
     let older =
         tasks.filter(|task| task.plan.desired.wants_to_run() && task.plan.revision != scope.desired.id);
@@ -152,14 +158,21 @@ fn stop_old_iterations(draft: &mut Draft<'_>, scope: &ServiceContext<'_>, slots:
 ///
 /// On scale-down, completed and active slots are kept in preference to failed ones. `redundant` is the number
 /// of completed slots in which another task still runs; these count against the concurrency limit.
-fn plan_replicated(stages: &BTreeMap<SlotKey, JobSlotStage>, total: u64, concurrency: u64, redundant: usize) -> JobPlan {
+fn plan_replicated(
+    stages: &BTreeMap<SlotKey, JobSlotStage>,
+    total: u64,
+    concurrency: u64,
+    redundant: usize,
+) -> JobPlan {
     let total = usize::try_from(total).unwrap_or(usize::MAX);
     let concurrency = match concurrency {
         0 => usize::MAX,
         some => usize::try_from(some).unwrap_or(usize::MAX),
     };
     let count = |wanted: JobSlotStage| stages.values().filter(|stage| **stage == wanted).count();
-    let filled = stages.iter().filter(|(_, stage)| **stage <= JobSlotStage::Exhausted);
+    let filled = stages
+        .iter()
+        .filter(|(_, stage)| **stage <= JobSlotStage::Exhausted);
     let mut filled: Vec<(JobSlotStage, SlotKey)> = filled.map(|(key, stage)| (*stage, *key)).collect();
     filled.sort_unstable();
     filled.truncate(total);
@@ -201,7 +214,9 @@ fn plan_global(scope: &ServiceContext<'_>, stages: &BTreeMap<SlotKey, JobSlotSta
         let key = SlotKey::Node(node.id);
         let stage = stages.get(&key).copied().unwrap_or(JobSlotStage::Empty);
         match (stage, ineligible_reason(scope, node)) {
-            (JobSlotStage::Complete | JobSlotStage::Exhausted, _) | (JobSlotStage::Active, None) => drop(desired.kept.insert(key)),
+            (JobSlotStage::Complete | JobSlotStage::Exhausted, _) | (JobSlotStage::Active, None) => {
+                desired.kept.insert(key);
+            }
             (JobSlotStage::Active, Some(reason)) => desired.surplus.push((key, SlotRemoval::Stopped(reason))),
             (_, None) if filter::availability(node).is_none() => desired.create.push(key),
             (JobSlotStage::Stopping | JobSlotStage::Empty, _) => {}
@@ -284,7 +299,9 @@ fn update_status(
     for slot_tasks in kept(JobSlotStage::Complete) {
         stop_redundant_tasks(draft, scope.desired.id, slot_tasks);
     }
-    let stopping = slots.values().filter_map(|slot_tasks| stop_deadline(scope, slot_tasks));
+    let stopping = slots
+        .values()
+        .filter_map(|slot_tasks| stop_deadline(scope, slot_tasks));
     if let Some(until) = stopping.filter(|until| *until > draft.now).min() {
         draft.wake_by(until);
     }
@@ -353,8 +370,13 @@ fn is_busy(scope: &ServiceContext<'_>, slot_tasks: &SlotTasks<'_>, now: Timestam
 
 /// Returns the deadline for the slot's stopping task, after which the task is treated as stopped.
 fn stop_deadline(scope: &ServiceContext<'_>, slot_tasks: &SlotTasks<'_>) -> Option<Timestamp> {
-    let stopping = slot_tasks.stopping_task().filter(|task| task.plan.node.is_some())?;
-    let is_reachable = matches!(scope.task_node_state(stopping), TaskNodeState::Valid | TaskNodeState::MustLeave(_));
+    let stopping = slot_tasks
+        .stopping_task()
+        .filter(|task| task.plan.node.is_some())?;
+    let is_reachable = matches!(
+        scope.task_node_state(stopping),
+        TaskNodeState::Valid | TaskNodeState::MustLeave(_)
+    );
     let since = stopping.plan.stop_since.filter(|_| is_reachable)?;
     Some(since + stop_timeout_ms(scope.state, stopping))
 }

@@ -4,12 +4,12 @@
 //! Moves are counted from stored tasks, so the limit survives a leader change.
 
 use shoal_proto::id::TaskId;
-use shoal_proto::reason::Reason;
-use shoal_proto::task::Task;
+use shoal_proto::object::reason::Reason;
+use shoal_proto::object::task::Task;
 use shoal_proto::time::Timestamp;
 
-use super::draft::Draft;
 use super::slot::is_unfinished;
+use crate::draft::Draft;
 
 /// Maximum number of concurrent moves in the cluster.
 pub const MOVES_MAX: u64 = 20;
@@ -55,5 +55,9 @@ fn is_moving(task: &Task, now: Timestamp) -> bool {
     let is_recent = task.plan.start_after.is_none() && now.ms_since(task.meta.created_at) < MOVE_TIMEOUT_MS;
     let replaces_moved_task = task.plan.replaces().is_some_and(|(_, reason)| is_move(reason));
     let is_starting = is_unfinished(task) && task.status.running_since.is_none();
-    replaces_moved_task && is_starting && is_recent && task.plan.node.is_some() && task.plan.desired.wants_to_run()
+    replaces_moved_task
+        && is_starting
+        && is_recent
+        && task.plan.node.is_some()
+        && task.plan.desired.wants_to_run()
 }

@@ -5,13 +5,13 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use shoal_proto::id::{RevisionId, ServiceId};
-use shoal_proto::reason::Reason;
-use shoal_proto::service::{Service, SlotKey};
-use shoal_proto::task::{DesiredState, Task};
+use shoal_proto::object::reason::Reason;
+use shoal_proto::object::service::{Service, SlotKey};
+use shoal_proto::object::task::{DesiredState, Task};
 
-use super::draft::Draft;
 use super::job;
 use super::slot::{is_unfinished, tasks_in};
+use crate::draft::Draft;
 use crate::state::ObjectKey;
 
 /// Garbage-collects one service. `tasks` must hold all of its tasks, sorted by slot. `slots` holds the
@@ -32,7 +32,9 @@ pub fn reap(draft: &mut Draft<'_>, service: ServiceId, tasks: &[&Arc<Task>], slo
         }
     }
     match state.service(service) {
-        Some(stored) if stored.removed_at.is_some() => delete_removed_service(draft, stored, tasks.is_empty()),
+        Some(stored) if stored.removed_at.is_some() => {
+            delete_removed_service(draft, stored, tasks.is_empty())
+        }
         Some(stored) => reap_revisions(draft, stored, spec.revision_history_limit as usize),
         None => {}
     }
@@ -50,7 +52,9 @@ fn reap_slot(draft: &mut Draft<'_>, tasks: &[&Arc<Task>], limit: usize) {
         }
         let node = task.plan.node;
         let node_removed = node.is_some_and(|node| draft.state.node(node).is_none());
-        if task.plan.desired == DesiredState::Remove && (!is_unfinished(task) || node_removed || node.is_none()) {
+        if task.plan.desired == DesiredState::Remove
+            && (!is_unfinished(task) || node_removed || node.is_none())
+        {
             draft.delete(ObjectKey::Task(id));
         } else if is_unfinished(task) {
             if let Some(node) = node.filter(|_| node_removed) {
@@ -75,7 +79,10 @@ fn delete_removed_service(draft: &mut Draft<'_>, service: &Arc<Service>, no_task
     }
     let state = draft.state;
     let is_unreferenced = |id| state.stack_retaining(id).is_none();
-    for revision in state.revisions_of(service.id).filter(|revision| is_unreferenced(revision.id)) {
+    for revision in state
+        .revisions_of(service.id)
+        .filter(|revision| is_unreferenced(revision.id))
+    {
         draft.deleted.insert(ObjectKey::Revision(revision.id));
     }
     draft.delete(ObjectKey::Service(service.id));
@@ -113,5 +120,4 @@ pub fn all_terminal<'t>(mut tasks: impl Iterator<Item = &'t Arc<Task>>) -> bool 
 }
 
 #[cfg(test)]
-#[path = "reaper_test.rs"]
 mod tests;

@@ -4,13 +4,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use shoal_proto::id::NodeId;
-use shoal_proto::service::SlotKey;
+use shoal_proto::object::service::SlotKey;
 
-use super::draft::Draft;
+use super::context::ServiceContext;
 use super::restart;
-use super::scope::ServiceContext;
 use super::slot::SlotTasks;
 use super::{DesiredSlots, SlotRemoval};
+use crate::draft::Draft;
 
 /// The order in which slots are removed on scale-down. Later variants are removed first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -52,7 +52,11 @@ pub(super) fn desired_slots(
 }
 
 /// Returns the slots that have an active task or have exhausted their restarts.
-fn occupied_slots(draft: &Draft<'_>, scope: &ServiceContext<'_>, slots: &BTreeMap<SlotKey, SlotTasks<'_>>) -> Vec<SlotKey> {
+fn occupied_slots(
+    draft: &Draft<'_>,
+    scope: &ServiceContext<'_>,
+    slots: &BTreeMap<SlotKey, SlotTasks<'_>>,
+) -> Vec<SlotKey> {
     let policy = &scope.service.settings.restart;
     let is_exhausted = |key: SlotKey| {
         draft
@@ -67,11 +71,22 @@ fn occupied_slots(draft: &Draft<'_>, scope: &ServiceContext<'_>, slots: &BTreeMa
 
 /// Sorts slots so that those to keep come first: by task state, then by fewest replicas on the same node,
 /// then by lowest number. The primary of a stateful service tends to have a low slot number.
-fn rank_for_keeping(scope: &ServiceContext<'_>, slots: &BTreeMap<SlotKey, SlotTasks<'_>>, kept: Vec<SlotKey>) -> Vec<SlotKey> {
+fn rank_for_keeping(
+    scope: &ServiceContext<'_>,
+    slots: &BTreeMap<SlotKey, SlotTasks<'_>>,
+    kept: Vec<SlotKey>,
+) -> Vec<SlotKey> {
     let mut replicas_by_node: BTreeMap<NodeId, u64> = BTreeMap::new();
     let mut ranked: Vec<(RemovalPriority, u64, SlotKey)> = Vec::new();
     let mut order = kept;
-    order.sort_by_cached_key(|key| (slots.get(key).map(|slot_tasks| removal_priority(scope, slot_tasks)), *key));
+    order.sort_by_cached_key(|key| {
+        (
+            slots
+                .get(key)
+                .map(|slot_tasks| removal_priority(scope, slot_tasks)),
+            *key,
+        )
+    });
     for key in order {
         let Some(slot_tasks) = slots.get(&key) else {
             continue;
@@ -93,7 +108,9 @@ fn removal_priority(scope: &ServiceContext<'_>, slot_tasks: &SlotTasks<'_>) -> R
         Some(main) if main.plan.node.is_none() => RemovalPriority::Unassigned,
         Some(main) if !scope.task_node_state(main).is_valid() => RemovalPriority::Lost,
         // Prefer to remove a task that is already draining its connections.
-        Some(main) if slot_tasks.is_running() && main.plan.connection_drain.is_some() => RemovalPriority::Draining,
+        Some(main) if slot_tasks.is_running() && main.plan.connection_drain.is_some() => {
+            RemovalPriority::Draining
+        }
         Some(_) if slot_tasks.is_running() => RemovalPriority::Running,
         Some(_) => RemovalPriority::Assigned,
     }

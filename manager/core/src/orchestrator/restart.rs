@@ -3,9 +3,9 @@
 //! Attempts are stored in the slot, so the count survives a leader change.
 
 use shoal_proto::id::RevisionId;
-use shoal_proto::reason::Reason;
-use shoal_proto::service::{RestartCondition, RestartPolicy, SLOT_ATTEMPTS_MAX, Slot};
-use shoal_proto::task::{Fault, Task, TaskState};
+use shoal_proto::object::reason::Reason;
+use shoal_proto::object::service::{RestartCondition, RestartPolicy, SLOT_ATTEMPTS_MAX, Slot};
+use shoal_proto::object::task::{Fault, Task, TaskState};
 use shoal_proto::time::Timestamp;
 
 use super::crash_loop;
@@ -99,7 +99,11 @@ pub fn is_exhausted(policy: &RestartPolicy, slot: &Slot) -> bool {
 /// Returns the restart delay for the slot's next task, as its start time and its length in milliseconds.
 /// Returns `None` if the delay has passed.
 #[must_use]
-pub fn restart_delay(policy: &RestartPolicy, slot: Option<&Slot>, now: Timestamp) -> Option<(Timestamp, u64)> {
+pub fn restart_delay(
+    policy: &RestartPolicy,
+    slot: Option<&Slot>,
+    now: Timestamp,
+) -> Option<(Timestamp, u64)> {
     let slot = slot?;
     let (last, delay_ms) = (*slot.attempts.last()?, crash_loop::delay_ms(policy, slot));
     (last + delay_ms > now).then_some((last, delay_ms))
@@ -123,5 +127,4 @@ pub fn end_reason(task: &Task) -> Reason {
 }
 
 #[cfg(test)]
-#[path = "restart_test.rs"]
 mod tests;

@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use shoal_proto::id::{ServiceId, TaskId};
-use shoal_proto::service::SlotKey;
-use shoal_proto::task::{Task, TaskState};
+use shoal_proto::object::service::SlotKey;
+use shoal_proto::object::task::{Task, TaskState};
 
-use super::draft::Draft;
-use super::scope::ServiceContext;
-use super::traffic::is_reachable;
+use super::connection_drain::is_reachable;
+use super::context::ServiceContext;
+use crate::draft::Draft;
 use crate::state::State;
 
 /// Time that a replacement waits for its predecessor to stop, in addition to the stop grace period. Same as
@@ -52,7 +52,10 @@ pub fn tasks_in<'t, 'a>(tasks: &'t [&'a Arc<Task>], slot: SlotKey) -> &'t [&'a A
 /// Classifies `tasks`, which must be sorted by slot. The result also includes exhausted slots that have no
 /// tasks.
 #[must_use]
-pub fn classify_slots<'a>(scope: &ServiceContext<'a>, tasks: &[&'a Arc<Task>]) -> BTreeMap<SlotKey, SlotTasks<'a>> {
+pub fn classify_slots<'a>(
+    scope: &ServiceContext<'a>,
+    tasks: &[&'a Arc<Task>],
+) -> BTreeMap<SlotKey, SlotTasks<'a>> {
     let mut slots = BTreeMap::new();
     for all in tasks.chunk_by(|one, next| one.plan.slot == next.plan.slot) {
         let key = all[0].plan.slot;
@@ -60,7 +63,9 @@ pub fn classify_slots<'a>(scope: &ServiceContext<'a>, tasks: &[&'a Arc<Task>]) -
     }
     let records = scope.state.slots_of(scope.service.id);
     for exhausted in records.filter(|slot| slot.exhausted.is_some()) {
-        slots.entry(exhausted.key).or_insert_with(|| SlotTasks::empty(exhausted.key));
+        slots
+            .entry(exhausted.key)
+            .or_insert_with(|| SlotTasks::empty(exhausted.key));
     }
     slots
 }
@@ -157,7 +162,11 @@ pub fn blocking_predecessor<'d>(draft: &'d Draft<'_>, task: &Task) -> Option<&'d
 /// The search continues only past tasks that never ran. It skips tasks on lost nodes, and the task
 /// `inherits`, because the agent itself waits for a task with an inherited reservation.
 #[must_use]
-pub fn unfinished_predecessor<'d>(draft: &'d Draft<'_>, replaced: TaskId, inherits: Option<TaskId>) -> Option<&'d Task> {
+pub fn unfinished_predecessor<'d>(
+    draft: &'d Draft<'_>,
+    replaced: TaskId,
+    inherits: Option<TaskId>,
+) -> Option<&'d Task> {
     let mut before = draft.task(replaced)?;
     loop {
         if is_unfinished(before) && inherits != Some(before.id) && is_reachable(draft.state, before) {
@@ -181,5 +190,4 @@ pub fn stop_timeout_ms(state: &State, task: &Task) -> u64 {
 }
 
 #[cfg(test)]
-#[path = "slot_test.rs"]
 mod tests;

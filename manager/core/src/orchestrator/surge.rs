@@ -1,10 +1,10 @@
 //! Decides whether a replacement task may run concurrently with the task that it replaces.
 
-use shoal_proto::container::MountKind;
-use shoal_proto::reason::Reason;
-use shoal_proto::service::{Service, TaskTemplate};
-use shoal_proto::task::Task;
-use shoal_proto::update::UpdateOrder;
+use shoal_proto::object::reason::Reason;
+use shoal_proto::object::service::{Service, TaskTemplate};
+use shoal_proto::object::task::Task;
+use shoal_proto::object::update::UpdateOrder;
+use shoal_proto::spec::container::MountKind;
 
 use super::moves::is_move;
 use super::update::update_order;
@@ -50,11 +50,11 @@ pub fn writes_data(template: &TaskTemplate) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use shoal_proto::container::MountKind;
-    use shoal_proto::reason::Reason;
-    use shoal_proto::service::{SchedulingMode, TaskTemplate};
-    use shoal_proto::task::{Task, TaskState};
-    use shoal_proto::update::UpdateOrder;
+    use shoal_proto::object::reason::Reason;
+    use shoal_proto::object::service::{SchedulingMode, TaskTemplate};
+    use shoal_proto::object::task::{Task, TaskState};
+    use shoal_proto::object::update::UpdateOrder;
+    use shoal_proto::spec::container::MountKind;
 
     use super::may_start_first;
     use crate::fixture::{Fixture, volume_mount};

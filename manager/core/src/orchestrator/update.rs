@@ -19,26 +19,26 @@
 mod approval;
 mod deadline;
 mod failure;
+mod fallback;
 mod in_place;
-mod returns;
-mod settle;
-mod turns;
+mod order;
+mod status;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use shoal_proto::reason::Reason;
-use shoal_proto::service::{RestartCondition, Service, Slot, SlotKey};
-use shoal_proto::task::{Fault, Task, TaskState};
+use shoal_proto::object::reason::Reason;
+use shoal_proto::object::service::{RestartCondition, Service, Slot, SlotKey};
+use shoal_proto::object::task::{Fault, Task, TaskState};
+use shoal_proto::object::update::{Rollout, RolloutState, UpdateOrder};
 use shoal_proto::time::Timestamp;
-use shoal_proto::update::{Rollout, RolloutState, UpdateOrder};
 
+use super::context::{ServiceContext, TaskNodeState, policy_of};
 use super::depends;
-use super::draft::Draft;
 use super::evict::is_lost;
 use super::restart;
-use super::scope::{ServiceContext, TaskNodeState, policy_of};
 use super::slot::{SlotTasks, is_unfinished, stop_timeout_ms};
+use crate::draft::Draft;
 use crate::scheduler::filter::{PlacementRequest, availability};
 use crate::state::State;
 
@@ -77,8 +77,8 @@ pub fn counts_as_failure(scope: &ServiceContext<'_>, task: &Task) -> bool {
     };
     let is_rollout_task = is_update_replacement(task) || replaces_lost_outdated(scope, task);
     let created_by_rollout = task.meta.created_at >= rollout.started_at && is_rollout_task;
-    let belongs_to_rollout =
-        created_by_rollout || (existed_at_resume(rollout, task) && Some(task.status.since) >= rollout.resumed_at);
+    let belongs_to_rollout = created_by_rollout
+        || (existed_at_resume(rollout, task) && Some(task.status.since) >= rollout.resumed_at);
     let monitor_ms = scope.policy().monitor_ms;
     let early = match task.status.running_since {
         None => true,
@@ -98,7 +98,11 @@ fn existed_at_resume(rollout: &Rollout, task: &Task) -> bool {
 
 /// Advances the rollout and returns the actions allowed in this step. `slots` must hold only the desired
 /// slots.
-pub fn plan<'a>(draft: &mut Draft<'_>, scope: &ServiceContext<'a>, slots: &BTreeMap<SlotKey, SlotTasks<'a>>) -> RolloutPlan {
+pub fn plan<'a>(
+    draft: &mut Draft<'_>,
+    scope: &ServiceContext<'a>,
+    slots: &BTreeMap<SlotKey, SlotTasks<'a>>,
+) -> RolloutPlan {
     let mut plan = RolloutPlan::default();
     if scope.is_paused() || depends::blocks_rollout(draft, scope) {
         return plan;
@@ -168,7 +172,11 @@ struct RolloutProgress<'r, 'a> {
 }
 
 impl<'r, 'a> RolloutProgress<'r, 'a> {
-    fn compute(draft: &mut Draft<'_>, scope: &'r ServiceContext<'a>, slots: &'r BTreeMap<SlotKey, SlotTasks<'a>>) -> Self {
+    fn compute(
+        draft: &mut Draft<'_>,
+        scope: &'r ServiceContext<'a>,
+        slots: &'r BTreeMap<SlotKey, SlotTasks<'a>>,
+    ) -> Self {
         let mut progress = Self {
             scope,
             slots,
@@ -200,8 +208,9 @@ impl<'r, 'a> RolloutProgress<'r, 'a> {
         let started = self.scope.running_rollout().map(|rollout| rollout.started_at);
         let recorded = started.is_some() && slot.and_then(|slot| slot.update_failed_at) >= started;
         let mut live = [slot_tasks.main, slot_tasks.next].into_iter().flatten();
-        let failed =
-            overdue || recorded || live.any(|task| !is_unfinished(task) && counts_as_failure(self.scope, task));
+        let failed = overdue
+            || recorded
+            || live.any(|task| !is_unfinished(task) && counts_as_failure(self.scope, task));
         if failed {
             self.failed.push(slot_tasks.key);
         }
@@ -245,7 +254,9 @@ impl<'r, 'a> RolloutProgress<'r, 'a> {
             scope.is_up_to_date(task) && (is_update_replacement(task) || is_resumed_task)
         };
         let live = [slot_tasks.main, slot_tasks.next].into_iter().flatten();
-        let since = live.filter(is_monitored).filter_map(|task| task.status.running_since);
+        let since = live
+            .filter(is_monitored)
+            .filter_map(|task| task.status.running_since);
         let until = since.max().map(|since| since + scope.policy().monitor_ms);
         self.monitored_until = self.monitored_until.max(until);
     }
@@ -264,7 +275,10 @@ impl<'r, 'a> RolloutProgress<'r, 'a> {
                 && !is_only_pending(self.scope.state, slot_tasks);
             fresh && (task.status.running_since.is_none() || pair) && !self.on_lost_node(task)
         });
-        is_starting || self.old_task_deadline(slot_tasks).is_some_and(|until| until > now)
+        is_starting
+            || self
+                .old_task_deadline(slot_tasks)
+                .is_some_and(|until| until > now)
     }
 
     /// Returns whether the slot has an up-to-date task that has yet to start, such as the restart of a new
@@ -295,15 +309,20 @@ impl<'r, 'a> RolloutProgress<'r, 'a> {
         let is_exhausted_with = |wanted: bool| {
             let policy = &self.scope.service.settings.restart;
             slot.is_some_and(|slot| {
-                restart::is_exhausted(policy, slot) && self.scope.has_desired_template(slot.revision) == wanted
+                restart::is_exhausted(policy, slot)
+                    && self.scope.has_desired_template(slot.revision) == wanted
             })
         };
         match (slot_tasks.main, slot_tasks.next) {
             (None, _) => is_exhausted_with(false),
-            (Some(main), None) => !self.scope.is_up_to_date(main) && !is_exhausted_with(true) && self.can_replace(main),
+            (Some(main), None) => {
+                !self.scope.is_up_to_date(main) && !is_exhausted_with(true) && self.can_replace(main)
+            }
             // An outdated replacement created by a node drain is itself replaced when the slot's turn comes.
             (Some(_), Some(next)) => {
-                self.is_outdated_pair(slot_tasks) && !is_exhausted_with(true) && next.status.state < TaskState::Running
+                self.is_outdated_pair(slot_tasks)
+                    && !is_exhausted_with(true)
+                    && next.status.state < TaskState::Running
             }
         }
     }
@@ -412,7 +431,8 @@ fn is_only_pending(state: &State, slot_tasks: &SlotTasks<'_>) -> bool {
     let before = main
         .and_then(|main| main.plan.replaces())
         .and_then(|(before, _)| state.task(before));
-    let had_run = before.is_some_and(|before| before.status.running_since.is_some() && !was_final_attempt(before));
+    let had_run =
+        before.is_some_and(|before| before.status.running_since.is_some() && !was_final_attempt(before));
     main.is_some() && !had_run && slot_tasks.next.is_none() && slot_tasks.stopping_task().is_none()
 }
 

@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
 use shoal_proto::id::TaskId;
-use shoal_proto::reason::{Obstacle, Reason};
+use shoal_proto::object::reason::{Obstacle, Reason};
 
-use super::filter::{VolumeBinding, PlacementRequest};
+use super::filter::{PlacementRequest, VolumeBinding};
 use super::node_view::NodeView;
 
 /// Maximum number of distinct obstacles stored on a pending task.
@@ -68,13 +68,19 @@ fn grouping_key(obstacle: &Obstacle) -> (u8, String) {
         Obstacle::Pids { .. } => (10, String::new()),
         Obstacle::HostPort { port, .. } => (11, port.to_string()),
         Obstacle::MaxReplicas { .. } => (12, String::new()),
-        Obstacle::GenericResources { kind: resource_kind, .. } => (13, resource_kind.clone()),
+        Obstacle::GenericResources {
+            kind: resource_kind, ..
+        } => (13, resource_kind.clone()),
         Obstacle::NamedResource {
             kind: resource_kind,
             name,
             holder: Some(_),
         } => (14, format!("{resource_kind} {name}")),
-        Obstacle::NamedResource { kind: resource_kind, name, .. } => (15, format!("{resource_kind} {name}")),
+        Obstacle::NamedResource {
+            kind: resource_kind,
+            name,
+            ..
+        } => (15, format!("{resource_kind} {name}")),
         Obstacle::Skew { value, .. } => (16, value.clone()),
         Obstacle::AgentTooOld { .. } => (17, String::new()),
         Obstacle::VolumeMoving(volume) => (18, volume.clone()),
@@ -94,7 +100,10 @@ fn merge_obstacle(kept: &mut Obstacle, other: Obstacle) {
         ) => *one = (*one).min(other),
         (Obstacle::Memory { missing_bytes: one }, Obstacle::Memory { missing_bytes: other })
         | (Obstacle::Pids { missing: one }, Obstacle::Pids { missing: other })
-        | (Obstacle::GenericResources { missing: one, .. }, Obstacle::GenericResources { missing: other, .. }) => {
+        | (
+            Obstacle::GenericResources { missing: one, .. },
+            Obstacle::GenericResources { missing: other, .. },
+        ) => {
             *one = (*one).min(other);
         }
         // If different tasks hold the port on different nodes, report only the port.
@@ -106,5 +115,4 @@ fn merge_obstacle(kept: &mut Obstacle, other: Obstacle) {
 }
 
 #[cfg(test)]
-#[path = "explain_test.rs"]
 mod tests;

@@ -7,22 +7,22 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
 
-use shoal_proto::constraint::{Constraint, parse, normalize_arch};
-use shoal_proto::container::MountKind;
 use shoal_proto::digest::Digest;
 use shoal_proto::id::{NodeId, ServiceId, TaskId};
 use shoal_proto::level;
-use shoal_proto::node::{Availability, Node, NodeState};
-use shoal_proto::reason::Obstacle;
-use shoal_proto::resources::Resources;
-use shoal_proto::service::{Revision, TaskTemplate};
+use shoal_proto::object::node::{Availability, Node, NodeState};
+use shoal_proto::object::reason::Obstacle;
+use shoal_proto::object::service::{Revision, TaskTemplate};
+use shoal_proto::spec::constraint::{Constraint, normalize_arch, parse};
+use shoal_proto::spec::container::MountKind;
+use shoal_proto::spec::resources::Resources;
 use shoal_proto::time::Timestamp;
 
 use super::generic;
-use super::node_view::{TaskDemand, NodeView};
-use super::nodes::RequestKey;
+use super::node_cache::RequestKey;
+use super::node_view::{NodeView, TaskDemand};
+use super::replacements::PendingReplacements;
 use super::skew::SkewCounter;
-use super::succession::PendingReplacements;
 
 /// The placement requirements of one revision's tasks.
 #[derive(Debug, Clone)]
@@ -81,7 +81,9 @@ impl<'a> PlacementRequest<'a> {
     /// Creates the requirements for each revision. Revisions often share constraints, so each distinct one is
     /// parsed only once.
     pub(super) fn for_revisions(revisions: &[&'a Revision]) -> Vec<Self> {
-        let without_constraints = |revision: &&'a Revision| Self::without_constraints(revision.service, revision.digest, &revision.template);
+        let without_constraints = |revision: &&'a Revision| {
+            Self::without_constraints(revision.service, revision.digest, &revision.template)
+        };
         let mut requests: Vec<Self> = revisions.iter().map(without_constraints).collect();
         let mut cache = BTreeMap::new();
         for request in &mut requests {
@@ -119,7 +121,11 @@ impl<'a> PlacementRequest<'a> {
 
     /// Counts the service's replicas on `views`, which enables the `max_skew` filter.
     #[must_use]
-    pub fn with_skew<'v>(mut self, views: impl Iterator<Item = &'v NodeView>, replacements: &PendingReplacements) -> Self {
+    pub fn with_skew<'v>(
+        mut self,
+        views: impl Iterator<Item = &'v NodeView>,
+        replacements: &PendingReplacements,
+    ) -> Self {
         self.skew = SkewCounter::new(&self, views, replacements);
         self
     }
@@ -147,7 +153,12 @@ impl<'a> PlacementRequest<'a> {
     /// Runs the filters and returns the first obstacle. The reservation of the task `inherits` counts as
     /// free.
     #[must_use]
-    pub fn obstacle(&self, view: &NodeView, binding: &VolumeBinding, inherits: Option<TaskId>) -> Option<Obstacle> {
+    pub fn obstacle(
+        &self,
+        view: &NodeView,
+        binding: &VolumeBinding,
+        inherits: Option<TaskId>,
+    ) -> Option<Obstacle> {
         availability(&view.node)
             .or_else(|| self.suitability(&view.node))
             .or_else(|| volume_obstacle(binding, view.id()))
@@ -161,7 +172,12 @@ impl<'a> PlacementRequest<'a> {
     /// Returns all obstacles on a node, in the order of [`PlacementRequest::obstacle`]. If the node's agent has never
     /// connected, only availability is checked.
     #[must_use]
-    pub fn obstacles(&self, view: &NodeView, binding: &VolumeBinding, inherits: Option<TaskId>) -> Vec<Obstacle> {
+    pub fn obstacles(
+        &self,
+        view: &NodeView,
+        binding: &VolumeBinding,
+        inherits: Option<TaskId>,
+    ) -> Vec<Obstacle> {
         let node = &view.node;
         let mut obstacles = availability_obstacles(node);
         if node.status.description.is_none() {
@@ -222,9 +238,11 @@ impl<'a> PlacementRequest<'a> {
 
     /// Returns whether a constraint can distinguish nodes of the same class, as a hostname constraint does.
     pub(super) fn uses_node_identity(&self) -> bool {
-        self.constraints
-            .iter()
-            .any(|(parsed, _)| parsed.as_ref().is_ok_and(|constraint| constraint.uses_node_identity()))
+        self.constraints.iter().any(|(parsed, _)| {
+            parsed
+                .as_ref()
+                .is_ok_and(|constraint| constraint.uses_node_identity())
+        })
     }
 
     /// Returns whether the task may suit nodes in the class of `node`. Ignores constraints that distinguish
@@ -286,7 +304,11 @@ impl<'a> PlacementRequest<'a> {
     /// Returns the required plugins that the node lacks. Skips a plugin type if the node lists none of that
     /// type, because older agents do not report all types.
     fn missing_plugins<'s>(&'s self, node: &'s Node) -> impl Iterator<Item = Obstacle> + 's {
-        let installed = node.status.description.iter().flat_map(|description| &description.plugins);
+        let installed = node
+            .status
+            .description
+            .iter()
+            .flat_map(|description| &description.plugins);
         let lacks = move |(kind, name): &&(&str, &str)| {
             let of_kind = || {
                 installed
@@ -310,7 +332,9 @@ impl<'a> PlacementRequest<'a> {
         if requests.is_empty() {
             return Vec::new();
         }
-        generic::allocate(view, requests, inherits).err().unwrap_or_default()
+        generic::allocate(view, requests, inherits)
+            .err()
+            .unwrap_or_default()
     }
 
     fn host_ports(&self, view: &NodeView, inherits: Option<TaskId>) -> Option<Obstacle> {

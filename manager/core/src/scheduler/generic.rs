@@ -5,10 +5,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use shoal_proto::generic::{ResourceAmount, Quantity, GenericResources, ResourceRequests};
 use shoal_proto::id::TaskId;
-use shoal_proto::node::Node;
-use shoal_proto::reason::Obstacle;
+use shoal_proto::object::node::Node;
+use shoal_proto::object::reason::Obstacle;
+use shoal_proto::spec::generic::{GenericResources, Quantity, ResourceAmount, ResourceRequests};
 
 use super::node_view::NodeView;
 
@@ -17,7 +17,11 @@ use super::node_view::NodeView;
 ///
 /// # Errors
 /// Returns an obstacle for each missing resource. There are no partial allocations.
-pub fn allocate(view: &NodeView, requests: &ResourceRequests, inherits: Option<TaskId>) -> Result<GenericResources, Vec<Obstacle>> {
+pub fn allocate(
+    view: &NodeView,
+    requests: &ResourceRequests,
+    inherits: Option<TaskId>,
+) -> Result<GenericResources, Vec<Obstacle>> {
     let (mut allocated, mut missing) = (GenericResources::new(), Vec::new());
     for (kind, request) in requests {
         match Inventory::new(view, kind, inherits).allocate(&request.quantity) {
@@ -91,7 +95,11 @@ impl<'v> Inventory<'v> {
                     .extend(names_of(Some(amount)).iter().map(String::as_str));
                 continue;
             }
-            inventory.others.push(ResourceHolder { reservation, task, amount });
+            inventory.others.push(ResourceHolder {
+                reservation,
+                task,
+                amount,
+            });
         }
         inventory
     }
@@ -215,5 +223,4 @@ fn in_order(names: &[String], chosen: &BTreeSet<&String>) -> Vec<String> {
 }
 
 #[cfg(test)]
-#[path = "generic_test.rs"]
 mod tests;

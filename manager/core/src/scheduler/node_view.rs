@@ -5,12 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use shoal_proto::digest::Digest;
-use shoal_proto::generic::GenericResources;
 use shoal_proto::id::{NodeId, ServiceId, TaskId};
-use shoal_proto::node::Node;
-use shoal_proto::resources::Resources;
-use shoal_proto::service::{HostPort, TaskTemplate, addresses_overlap};
-use shoal_proto::task::{Fault, Task, TaskState};
+use shoal_proto::object::node::Node;
+use shoal_proto::object::service::{HostPort, TaskTemplate, addresses_overlap};
+use shoal_proto::object::task::{Fault, Task, TaskState};
+use shoal_proto::spec::generic::GenericResources;
+use shoal_proto::spec::resources::Resources;
 use shoal_proto::time::Timestamp;
 
 use crate::state::State;
@@ -128,7 +128,11 @@ impl NodeView {
             return;
         };
         if !task.status.state.is_terminal() {
-            self.add_to_reservation(reservation_owner(state, task), task, &TaskDemand::from_template(&revision.template));
+            self.add_to_reservation(
+                reservation_owner(state, task),
+                task,
+                &TaskDemand::from_template(&revision.template),
+            );
             return;
         }
         let failed = matches!(task.status.state, TaskState::Failed | TaskState::Rejected);
@@ -158,13 +162,15 @@ impl NodeView {
         if root == task.id {
             reservation.active = active;
         } else {
-            self.shared.insert(task.id, SharedReservation { owner: root, active });
+            self.shared
+                .insert(task.id, SharedReservation { owner: root, active });
         }
         if !demand.ports.is_empty() {
             self.ports.insert(task.id, demand.ports.clone());
         }
         if !task.plan.generic_resources.is_empty() {
-            self.generic_allocations.insert(task.id, task.plan.generic_resources.clone());
+            self.generic_allocations
+                .insert(task.id, task.plan.generic_resources.clone());
         }
         self.update_totals(service, before, self.usage_of(root));
     }
@@ -181,7 +187,11 @@ impl NodeView {
         } else if let Some(reservation) = self.reservations.get_mut(&task) {
             reservation.active = false;
         }
-        if let Some(service) = self.reservations.get(&root).map(|reservation| reservation.service) {
+        if let Some(service) = self
+            .reservations
+            .get(&root)
+            .map(|reservation| reservation.service)
+        {
             self.update_totals(service, before, self.usage_of(root));
         }
     }
@@ -256,7 +266,11 @@ impl NodeView {
         let free = |capacity: u64, used: u64, inherited: u64| capacity.saturating_sub(used - inherited);
         Resources {
             nano_cpus: free(capacity.nano_cpus, self.used.nano_cpus, inherited.nano_cpus),
-            memory_bytes: free(capacity.memory_bytes, self.used.memory_bytes, inherited.memory_bytes),
+            memory_bytes: free(
+                capacity.memory_bytes,
+                self.used.memory_bytes,
+                inherited.memory_bytes,
+            ),
             pids: free(capacity.pids, self.used.pids, inherited.pids),
         }
     }
@@ -265,7 +279,9 @@ impl NodeView {
     #[must_use]
     pub fn capacity(&self) -> Resources {
         let description = self.node.status.description.as_ref();
-        let all = description.map(|description| description.resources).unwrap_or_default();
+        let all = description
+            .map(|description| description.resources)
+            .unwrap_or_default();
         let reserved = self.node.plan.reserved;
         Resources {
             nano_cpus: all.nano_cpus.saturating_sub(reserved.nano_cpus),
@@ -302,15 +318,23 @@ impl NodeView {
     /// Returns the resources in the reservation of the task `inherits`.
     #[must_use]
     pub fn reserved_by(&self, inherits: Option<TaskId>) -> Resources {
-        let reservation = self.reservation(inherits).and_then(|root| self.reservations.get(&root));
-        reservation.map(|reservation| reservation.resources).unwrap_or_default()
+        let reservation = self
+            .reservation(inherits)
+            .and_then(|root| self.reservations.get(&root));
+        reservation
+            .map(|reservation| reservation.resources)
+            .unwrap_or_default()
     }
 
     /// Returns the resources reserved by tasks of all other services.
     #[must_use]
     pub fn reserved_by_other_services(&self, service: ServiceId) -> Resources {
         let mut total = Resources::default();
-        for reservation in self.reservations.values().filter(|reservation| reservation.service != service) {
+        for reservation in self
+            .reservations
+            .values()
+            .filter(|reservation| reservation.service != service)
+        {
             total.nano_cpus += reservation.resources.nano_cpus;
             total.memory_bytes += reservation.resources.memory_bytes;
             total.pids += reservation.resources.pids;
@@ -349,7 +373,8 @@ impl NodeView {
     /// Returns whether the reservation that `task` uses counts as an active replica.
     #[must_use]
     pub fn has_active_reservation(&self, task: TaskId) -> bool {
-        self.reservation(Some(task)).is_some_and(|root| self.usage_of(root).active)
+        self.reservation(Some(task))
+            .is_some_and(|root| self.usage_of(root).active)
     }
 
     /// Returns whether a task is active, or `None` if it has no reservation on this node.
@@ -401,5 +426,4 @@ fn ports_conflict(one: &HostPort, other: &HostPort) -> bool {
 }
 
 #[cfg(test)]
-#[path = "node_view_test.rs"]
 mod tests;

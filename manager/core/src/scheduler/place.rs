@@ -5,21 +5,21 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
-use shoal_proto::generic::GenericResources;
 use shoal_proto::id::{NetworkId, NodeId, ServiceId, TaskId};
-use shoal_proto::node::Node;
-use shoal_proto::reason::{Obstacle, Reason};
-use shoal_proto::service::SlotKey;
-use shoal_proto::task::{Task, TaskState};
+use shoal_proto::object::node::Node;
+use shoal_proto::object::reason::{Obstacle, Reason};
+use shoal_proto::object::service::SlotKey;
+use shoal_proto::object::task::{Task, TaskState};
+use shoal_proto::spec::generic::GenericResources;
 
-use super::filter::{VolumeBinding, PlacementRequest};
-use super::heir::ReservationReuse;
+use super::filter::{PlacementRequest, VolumeBinding};
 use super::node_view::NodeView;
-use super::spread::{SpreadTree, SpreadSubject};
-use super::succession::{self, PendingReplacements};
+use super::replacements::{self, PendingReplacements};
+use super::reservation_reuse::ReservationReuse;
+use super::spread::{SpreadSubject, SpreadTree};
 use super::{NodeCache, SuitabilityCache, explain, generic, volumes};
 use crate::allocator::address::networks_of;
-use crate::orchestrator::draft::Draft;
+use crate::draft::Draft;
 
 /// Number of rejected nodes in one batch after which building the spread tree is cheaper than searching the
 /// index.
@@ -108,7 +108,8 @@ impl<'r, 'd> PlacementBatch<'r, 'd> {
             if let Some(node) = &previous_node {
                 self.request.remove_replica(node);
             }
-            let shares_reason = binding == VolumeBinding::Free && reuse == ReservationReuse::Never && previous_node.is_none();
+            let shares_reason =
+                binding == VolumeBinding::Free && reuse == ReservationReuse::Never && previous_node.is_none();
             match self.find_node(&task, &binding, reuse) {
                 Some(placement) => self.allocate_and_assign(task, placement),
                 None if shares_reason && has_choice(&task) => {
@@ -134,11 +135,17 @@ impl<'r, 'd> PlacementBatch<'r, 'd> {
     /// Returns the node on which the task's slot counts until the task is placed. Returns `None` without a
     /// `max_skew` limit.
     fn vacated_node(&self, task: &Task) -> Option<Arc<Node>> {
-        let previous_node = succession::vacated_node(self.draft, task).filter(|_| self.request.has_skew_limit())?;
+        let previous_node =
+            replacements::vacated_node(self.draft, task).filter(|_| self.request.has_skew_limit())?;
         Some(Arc::clone(&self.nodes.get(previous_node)?.node))
     }
 
-    fn find_node(&mut self, task: &Task, binding: &VolumeBinding, reuse: ReservationReuse) -> Option<(NodeId, Option<TaskId>)> {
+    fn find_node(
+        &mut self,
+        task: &Task,
+        binding: &VolumeBinding,
+        reuse: ReservationReuse,
+    ) -> Option<(NodeId, Option<TaskId>)> {
         if let SlotKey::Node(node) = task.plan.slot {
             return match reuse {
                 ReservationReuse::Never => self.try_node(node, binding, None),
@@ -174,7 +181,12 @@ impl<'r, 'd> PlacementBatch<'r, 'd> {
         }
     }
 
-    fn try_node(&self, node: NodeId, binding: &VolumeBinding, old: Option<TaskId>) -> Option<(NodeId, Option<TaskId>)> {
+    fn try_node(
+        &self,
+        node: NodeId,
+        binding: &VolumeBinding,
+        old: Option<TaskId>,
+    ) -> Option<(NodeId, Option<TaskId>)> {
         let view = self.nodes.get(node)?;
         self.request
             .obstacle(view, binding, old)
@@ -224,7 +236,9 @@ impl<'r, 'd> PlacementBatch<'r, 'd> {
 
     fn least_loaded(&mut self, binding: &VolumeBinding) -> Option<NodeId> {
         let (request, subject, rejected_nodes) = (&self.request, self.subject, &mut self.rejected_nodes);
-        let (_, suitability) = self.suitability.get_or_insert_with(|| self.nodes.take_suitability(request));
+        let (_, suitability) = self
+            .suitability
+            .get_or_insert_with(|| self.nodes.take_suitability(request));
         let mut accepts = |view: &NodeView| {
             let accepts = subject.is_unused_node(view) && request.obstacle(view, binding, None).is_none();
             *rejected_nodes += usize::from(!accepts);
@@ -235,9 +249,13 @@ impl<'r, 'd> PlacementBatch<'r, 'd> {
 
     fn fits_anywhere(&mut self) -> bool {
         let request = &self.request;
-        let (_, suitability) = self.suitability.get_or_insert_with(|| self.nodes.take_suitability(request));
+        let (_, suitability) = self
+            .suitability
+            .get_or_insert_with(|| self.nodes.take_suitability(request));
         let mut accepts = |view: &NodeView| request.obstacle(view, &VolumeBinding::Free, None).is_none();
-        self.nodes.least_loaded(request, suitability, &mut accepts).is_some()
+        self.nodes
+            .least_loaded(request, suitability, &mut accepts)
+            .is_some()
     }
 
     /// Allocates an address on each of the task's networks and assigns the node. The task stays pending if a
@@ -264,7 +282,9 @@ impl<'r, 'd> PlacementBatch<'r, 'd> {
         if inherits.is_some() || !has_choice(&task) {
             self.tree = None;
         }
-        if let Some(previous_node) = succession::vacated_node(self.draft, &task).filter(|_| inherits.is_some()) {
+        if let Some(previous_node) =
+            replacements::vacated_node(self.draft, &task).filter(|_| inherits.is_some())
+        {
             self.replacements.record_reuse(previous_node);
         }
         let names: Vec<String> = volumes::node_bound(self.request.template)
@@ -310,7 +330,11 @@ impl<'r, 'd> PlacementBatch<'r, 'd> {
             reason,
             Reason::HostRebooted | Reason::EngineRestarted | Reason::ContainerGone
         );
-        prefers_same_node.then(|| self.draft.task(old)).flatten()?.plan.node
+        prefers_same_node
+            .then(|| self.draft.task(old))
+            .flatten()?
+            .plan
+            .node
     }
 
     fn explain(&self, task: &Task, binding: &VolumeBinding, reuse: ReservationReuse) -> Reason {

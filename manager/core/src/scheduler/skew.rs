@@ -3,14 +3,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use shoal_proto::constraint::{self, NodeAttribute};
-use shoal_proto::node::Node;
-use shoal_proto::reason::Obstacle;
+use shoal_proto::object::node::Node;
+use shoal_proto::object::reason::Obstacle;
+use shoal_proto::spec::constraint::{self, NodeAttribute};
 
 use super::filter::{PlacementRequest, availability};
 use super::node_view::NodeView;
+use super::replacements::PendingReplacements;
 use super::spread::label_value;
-use super::succession::PendingReplacements;
 
 /// The replica count for each value of the spread label.
 #[derive(Debug, Clone)]

@@ -4,14 +4,14 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
 
-use shoal_proto::constraint::{self, NodeAttribute};
 use shoal_proto::digest::Digest;
 use shoal_proto::id::{NodeId, ServiceId};
-use shoal_proto::node::Node;
+use shoal_proto::object::node::Node;
+use shoal_proto::spec::constraint::{self, NodeAttribute};
 use shoal_proto::time::Timestamp;
 
 use super::node_view::NodeView;
-use super::succession::PendingReplacements;
+use super::replacements::PendingReplacements;
 
 /// The service and template for which nodes are ranked.
 #[derive(Debug, Clone, Copy)]
@@ -161,5 +161,4 @@ pub(crate) fn label_value<'n>(level: &NodeAttribute, node: &'n Node) -> &'n str 
 }
 
 #[cfg(test)]
-#[path = "spread_test.rs"]
 mod tests;

@@ -5,13 +5,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use shoal_proto::container::MountKind;
 use shoal_proto::id::{NodeId, ServiceId};
-use shoal_proto::service::{Slot, SlotKey, TaskTemplate};
-use shoal_proto::task::Task;
+use shoal_proto::object::service::{Slot, SlotKey, TaskTemplate};
+use shoal_proto::object::task::Task;
+use shoal_proto::spec::container::MountKind;
 
 use super::filter::{VolumeBinding, VolumeLocation};
-use crate::orchestrator::draft::Draft;
+use crate::draft::Draft;
 use crate::orchestrator::evict::is_lost;
 use crate::state::State;
 
@@ -85,7 +85,8 @@ pub fn volume_node_of(state: &State, slot: &Slot, template: &TaskTemplate) -> Op
     });
     let newest = restored.max_by_key(|volume| (volume.restored_at, volume.id));
     // Deleting the records of a removed node's volumes is how an operator lets the slot start empty.
-    let is_abandoned = state.node(volume_node).is_none() && volumes().all(|volume| volume.node != volume_node);
+    let is_abandoned =
+        state.node(volume_node).is_none() && volumes().all(|volume| volume.node != volume_node);
     newest
         .map(|volume| volume.node)
         .or((!is_abandoned).then_some(volume_node))
@@ -120,8 +121,8 @@ pub fn needed_on(state: &State, node: NodeId) -> BTreeMap<&str, &str> {
                 .volumes_named(name)
                 .all(|volume| volume.node == node || state.node(volume.node).is_none())
         };
-        let names =
-            node_bound(template).filter(|name| held.contains(name) && (is_only_copy(name) || is_volume_node()));
+        let names = node_bound(template)
+            .filter(|name| held.contains(name) && (is_only_copy(name) || is_volume_node()));
         needed.extend(names.map(|name| (name, service.name.as_str())));
     }
     needed
@@ -157,7 +158,8 @@ pub fn binding(draft: &Draft<'_>, template: &TaskTemplate, task: &Task) -> Volum
     let previous_node = slot.and_then(|slot| slot.volume_node);
     let locations = node_bound(template).filter_map(|name| {
         let volumes = draft.volumes_named(name);
-        let pinned_node = volume_node.filter(|volume_node| volumes.iter().any(|(node, _)| node == volume_node));
+        let pinned_node =
+            volume_node.filter(|volume_node| volumes.iter().any(|(node, _)| node == volume_node));
         let mut nodes = match pinned_node {
             Some(volume_node) => BTreeSet::from([volume_node]),
             None => holders(draft, &volumes, task.plan.service, previous_node),
@@ -203,5 +205,4 @@ fn holders(
 }
 
 #[cfg(test)]
-#[path = "volumes_test.rs"]
 mod tests;

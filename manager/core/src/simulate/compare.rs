@@ -4,19 +4,24 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use shoal_proto::id::{NodeId, ServiceId};
-use shoal_proto::node::{Availability, Node, NodeState};
-use shoal_proto::reason::Reason;
-use shoal_proto::service::SlotKey;
-use shoal_proto::task::{Task, TaskState};
+use shoal_proto::object::node::{Availability, Node, NodeState};
+use shoal_proto::object::reason::Reason;
+use shoal_proto::object::service::SlotKey;
+use shoal_proto::object::task::{Task, TaskState};
 use shoal_proto::time::Timestamp;
 
 use super::{SlotResult, TaskOutcome};
+use crate::explain::ExplainContext;
 use crate::orchestrator::slot::is_unfinished;
 use crate::state::State;
-use crate::why::ExplainContext;
 
 /// Returns the outcome for each slot that lost its task, sorted by task name.
-pub(super) fn task_outcomes(before: &State, after: &State, touched: &BTreeSet<NodeId>, now: Timestamp) -> Vec<TaskOutcome> {
+pub(super) fn task_outcomes(
+    before: &State,
+    after: &State,
+    touched: &BTreeSet<NodeId>,
+    now: Timestamp,
+) -> Vec<TaskOutcome> {
     let mut slots: BTreeSet<(ServiceId, SlotKey)> = after
         .tasks_since(before)
         .filter_map(|(old, new)| old.or(new))
@@ -26,7 +31,9 @@ pub(super) fn task_outcomes(before: &State, after: &State, touched: &BTreeSet<No
     slots.extend(affected.map(|task| (task.plan.service, task.plan.slot)));
     let context = ExplainContext::new(after, now);
     // A concurrent rollout also replaces tasks. Leave out replacements that the events did not cause.
-    let caused_by_events = |outcome: &TaskOutcome| outcome.result.is_loss() || outcome.from.is_some_and(|node| touched.contains(&node));
+    let caused_by_events = |outcome: &TaskOutcome| {
+        outcome.result.is_loss() || outcome.from.is_some_and(|node| touched.contains(&node))
+    };
     let mut outcomes: Vec<TaskOutcome> = slots
         .into_iter()
         .filter_map(|slot| slot_outcome(before, &context, slot))
@@ -36,7 +43,11 @@ pub(super) fn task_outcomes(before: &State, after: &State, touched: &BTreeSet<No
     outcomes
 }
 
-fn slot_outcome(before: &State, context: &ExplainContext<'_>, (service, slot): (ServiceId, SlotKey)) -> Option<TaskOutcome> {
+fn slot_outcome(
+    before: &State,
+    context: &ExplainContext<'_>,
+    (service, slot): (ServiceId, SlotKey),
+) -> Option<TaskOutcome> {
     let old = serving_task(before, service, slot)?;
     let from = old.plan.node;
     let result = match serving_task(context.state(), service, slot) {
@@ -66,7 +77,11 @@ fn serving_task(state: &State, service: ServiceId, slot: SlotKey) -> Option<&Arc
     filling.max_by_key(|task| (task.status.state == TaskState::Running, task.id))
 }
 
-fn unreplaced_result(context: &ExplainContext<'_>, old: &Task, (service, slot): (ServiceId, SlotKey)) -> SlotResult {
+fn unreplaced_result(
+    context: &ExplainContext<'_>,
+    old: &Task,
+    (service, slot): (ServiceId, SlotKey),
+) -> SlotResult {
     let state = context.state();
     let is_active = |task: &&Arc<Task>| task.plan.desired.wants_to_run() && is_unfinished(task);
     let left: Vec<&Arc<Task>> = state.tasks_of_slot(service, slot).filter(is_active).collect();

@@ -8,20 +8,20 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use shoal_proto::id::{NodeId, ServiceId, TaskId};
-use shoal_proto::node::{Node, NodeState};
-use shoal_proto::reason::{Obstacle, Reason};
-use shoal_proto::resources::Resources;
-use shoal_proto::service::SlotKey;
-use shoal_proto::task::{DesiredState, Task};
+use shoal_proto::object::node::{Node, NodeState};
+use shoal_proto::object::reason::{Obstacle, Reason};
+use shoal_proto::object::service::SlotKey;
+use shoal_proto::object::task::{DesiredState, Task};
+use shoal_proto::spec::resources::Resources;
 use shoal_proto::time::Timestamp;
 
+use crate::draft::{Draft, NewTask};
+use crate::explain::ExplainContext;
+use crate::explain::resource::{RESOURCE_KINDS, ResourceKind};
 use crate::ids::IdSource;
-use crate::orchestrator::draft::{Draft, NewTask};
 use crate::orchestrator::slot::is_unfinished;
 use crate::scheduler::{self, NodeCache};
 use crate::state::State;
-use crate::why::ExplainContext;
-use crate::why::amount::{RESOURCE_KINDS, ResourceKind};
 
 /// Work limit for one check, in evaluations of one node for one service.
 pub const EVALUATIONS_MAX: u64 = 1_000_000;
@@ -65,7 +65,10 @@ pub fn check_spare_capacity(state: &State, now: Timestamp) -> SpareCapacity {
     // Large tasks are the hardest to place. Check them first, in case the work limit is reached.
     let max_resources = largest_resources(state);
     nodes.sort_by_cached_key(|(node, tasks)| {
-        let largest = tasks.iter().map(|task| task_size(state, task, &max_resources)).max();
+        let largest = tasks
+            .iter()
+            .map(|task| task_size(state, task, &max_resources))
+            .max();
         (Reverse((largest, tasks.len())), node.name().into_owned(), node.id)
     });
     let mut result = SpareCapacity {
@@ -116,7 +119,9 @@ fn task_size(state: &State, task: &Task, max_resources: &Resources) -> u64 {
         return WHOLE_PPM;
     }
     let reserved = &template.resources.reservations;
-    let share = |resource: ResourceKind| resource.get(reserved).saturating_mul(WHOLE_PPM) / resource.get(max_resources).max(1);
+    let share = |resource: ResourceKind| {
+        resource.get(reserved).saturating_mul(WHOLE_PPM) / resource.get(max_resources).max(1)
+    };
     RESOURCE_KINDS.into_iter().map(share).max().unwrap_or_default()
 }
 
@@ -137,7 +142,12 @@ fn nodes_with_movable_tasks(state: &State) -> Vec<(&Arc<Node>, Vec<&Arc<Task>>)>
 
 /// Returns a task that would stay pending if `node` failed, preferring one that is not pinned. Restores
 /// `views` before returning.
-fn simulate_node_loss(context: &ExplainContext<'_>, views: &mut NodeCache, node: &Arc<Node>, tasks: &[&Arc<Task>]) -> Option<UnsafeNodeLoss> {
+fn simulate_node_loss(
+    context: &ExplainContext<'_>,
+    views: &mut NodeCache,
+    node: &Arc<Node>,
+    tasks: &[&Arc<Task>],
+) -> Option<UnsafeNodeLoss> {
     let state = context.state();
     let mut ids = IdSource::from_seed(0);
     let mut draft = Draft::new(state, &mut ids, context.now());
@@ -192,9 +202,9 @@ fn is_pinned(reason: &Reason) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use shoal_proto::generic::{self, Quantity, ResourceRequest};
-    use shoal_proto::service::{SchedulingMode, SlotKey, TaskTemplate};
-    use shoal_proto::task::TaskState;
+    use shoal_proto::object::service::{SchedulingMode, SlotKey, TaskTemplate};
+    use shoal_proto::object::task::TaskState;
+    use shoal_proto::spec::generic::{self, Quantity, ResourceRequest};
 
     use super::check_spare_capacity;
     use crate::fixture::{Fixture, volume_mount};
@@ -207,8 +217,11 @@ mod tests {
         for (number, gib) in gib.iter().enumerate() {
             let mut template = TaskTemplate::default();
             template.resources.reservations.memory_bytes = gib << 30;
-            let service =
-                fixture.service_with(&format!("s{number}"), SchedulingMode::Replicated { replicas: 1 }, template);
+            let service = fixture.service_with(
+                &format!("s{number}"),
+                SchedulingMode::Replicated { replicas: 1 },
+                template,
+            );
             fixture.task(service, 1, Some(nodes[number % 2]), TaskState::Running);
         }
         fixture

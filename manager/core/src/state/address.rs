@@ -4,7 +4,7 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use shoal_proto::id::{NetworkId, NodeId};
-use shoal_proto::task::Task;
+use shoal_proto::object::task::Task;
 use shoal_proto::time::Timestamp;
 
 use super::State;

@@ -6,15 +6,15 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use shoal_proto::id::NetworkId;
+use shoal_proto::net::subnet::Subnet;
 use shoal_proto::object::Cause;
-use shoal_proto::subnet::Subnet;
 use shoal_proto::time::Timestamp;
 
 use super::State;
-use super::answer::{IdempotencyRecord, GroupResult};
 use super::change::{Change, Group, Guard, Proposal, WriteTarget};
 use super::conflict::Conflict;
 use super::event::StateEvent;
+use super::idempotency::{GroupResult, IdempotencyRecord};
 use super::object::ObjectKey;
 
 /// The result of applying a proposal.
@@ -316,5 +316,4 @@ fn has_duplicate_targets(proposal: &Proposal) -> bool {
 }
 
 #[cfg(test)]
-#[path = "apply_test.rs"]
 mod tests;

@@ -7,9 +7,9 @@ use std::ops::Deref;
 use std::sync::OnceLock;
 
 use shoal_proto::id::{NetworkId, NodeId, ServiceId};
-use shoal_proto::network::ingress_network;
-use shoal_proto::task::Task;
-use shoal_proto::view::View;
+use shoal_proto::net::view::View;
+use shoal_proto::object::network::ingress_network;
+use shoal_proto::object::task::Task;
 
 use super::event::StateEvent;
 use super::object::Object;
@@ -38,7 +38,10 @@ struct BatchIndex {
 impl EventBatch {
     /// Returns the cluster, registry, node, service and network events.
     pub fn general(&self) -> impl Iterator<Item = &StateEvent> {
-        self.index().general.iter().map(|position| &self.events[*position as usize])
+        self.index()
+            .general
+            .iter()
+            .map(|position| &self.events[*position as usize])
     }
 
     /// Returns every event that may change the assignments or the view of the node with this view. The result
@@ -63,7 +66,8 @@ impl EventBatch {
             .map(|(_, position)| position)
             .chain(published.flat_map(|(_, all)| all))
             .chain(neighbours.flat_map(|(_, all)| all));
-        self.general().chain(tasks.map(|position| &self.events[*position as usize]))
+        self.general()
+            .chain(tasks.map(|position| &self.events[*position as usize]))
     }
 
     fn index(&self) -> &BatchIndex {

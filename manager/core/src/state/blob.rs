@@ -18,7 +18,7 @@ pub const BLOB_RETENTION_MS: u64 = 3_600 * 1_000;
 pub const BLOB_CHUNK_BYTES_MAX: usize = 512 * 1024;
 
 /// Maximum size of one blob.
-pub const BLOB_BYTES_MAX: usize = shoal_proto::config::CONFIG_BYTES_MAX;
+pub const BLOB_BYTES_MAX: usize = shoal_proto::object::config::CONFIG_BYTES_MAX;
 
 /// Maximum total size of all blobs.
 pub const BLOB_STORE_BYTES_MAX: u64 = 256 * 1024 * 1024;

@@ -7,11 +7,11 @@ use serde::{Deserialize, Serialize};
 use shoal_proto::digest::Digest;
 use shoal_proto::id::{NetworkId, NodeId, RequestId, ServiceId, TaskId};
 use shoal_proto::level;
-use shoal_proto::node::{Node, NodeStatus};
+use shoal_proto::net::subnet::Subnet;
+use shoal_proto::object::node::{Node, NodeStatus};
+use shoal_proto::object::service::{Protocol, Service};
+use shoal_proto::object::task::{Task, TaskStatus};
 use shoal_proto::object::{Cause, ObjectKind};
-use shoal_proto::service::{Protocol, Service};
-use shoal_proto::subnet::Subnet;
-use shoal_proto::task::{Task, TaskStatus};
 use shoal_proto::time::Timestamp;
 
 use super::blob::Chunk;

@@ -5,9 +5,9 @@ use std::net::Ipv4Addr;
 use serde::{Deserialize, Serialize};
 use shoal_proto::digest::Digest;
 use shoal_proto::id::{NetworkId, ServiceId};
+use shoal_proto::net::subnet::Subnet;
 use shoal_proto::object::ObjectKind;
-use shoal_proto::service::Protocol;
-use shoal_proto::subnet::Subnet;
+use shoal_proto::object::service::Protocol;
 
 use super::object::ObjectKey;
 

@@ -3,11 +3,11 @@
 
 use std::sync::Arc;
 
-use shoal_proto::network::Network;
-use shoal_proto::node::Node;
-use shoal_proto::service::{Revision, Service, Slot};
-use shoal_proto::task::Task;
-use shoal_proto::volume::Volume;
+use shoal_proto::object::network::Network;
+use shoal_proto::object::node::Node;
+use shoal_proto::object::service::{Revision, Service, Slot};
+use shoal_proto::object::task::Task;
+use shoal_proto::object::volume::Volume;
 
 use super::State;
 

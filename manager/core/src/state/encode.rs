@@ -201,5 +201,4 @@ pub(super) fn decode<T: DeserializeOwned>(
 }
 
 #[cfg(test)]
-#[path = "encode_test.rs"]
 mod tests;

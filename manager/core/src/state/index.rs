@@ -7,12 +7,12 @@ use std::net::{IpAddr, Ipv4Addr};
 use imbl::OrdMap;
 use shoal_proto::digest::Digest;
 use shoal_proto::id::{NetworkId, NodeId, RevisionId, ServiceId, StackId, TaskId, VolumeId};
-use shoal_proto::node::Node;
+use shoal_proto::net::view::Peer;
 use shoal_proto::object::ObjectKind;
-use shoal_proto::service::{NetworkTarget, Protocol, Revision, SlotKey};
-use shoal_proto::task::Task;
+use shoal_proto::object::node::Node;
+use shoal_proto::object::service::{NetworkTarget, Protocol, Revision, SlotKey};
+use shoal_proto::object::task::Task;
 use shoal_proto::time::Timestamp;
-use shoal_proto::view::Peer;
 
 use super::object::{Object, ObjectKey};
 use super::table::{ListIndex, MultiIndex};

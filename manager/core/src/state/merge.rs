@@ -4,8 +4,8 @@
 //! These rules make guards on status writes unnecessary.
 
 use shoal_proto::id::NodeId;
-use shoal_proto::node::{Node, NodeStatus};
-use shoal_proto::task::{Task, TaskState, TaskStatus};
+use shoal_proto::object::node::{Node, NodeStatus};
+use shoal_proto::object::task::{Task, TaskState, TaskStatus};
 
 /// Merges an agent's report into a task's status. Returns `None` if the report is ignored or changes no
 /// field. `node_epoch` is the newest known epoch of the reporting node.
@@ -86,5 +86,4 @@ pub(crate) fn node_report(node: &Node, report: &NodeStatus) -> Option<NodeStatus
 }
 
 #[cfg(test)]
-#[path = "merge_test.rs"]
 mod tests;

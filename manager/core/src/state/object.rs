@@ -4,20 +4,20 @@ use std::fmt;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use shoal_proto::cluster::Cluster;
-use shoal_proto::config::Config;
 use shoal_proto::id::{
     ConfigId, NetworkId, NodeId, RevisionId, SecretId, ServiceId, StackId, TaskId, VolumeId,
 };
-use shoal_proto::network::Network;
-use shoal_proto::node::Node;
-use shoal_proto::object::{ObjectKind, Meta};
-use shoal_proto::registry::Registry;
-use shoal_proto::secret::Secret;
-use shoal_proto::service::{Revision, Service, Slot, SlotKey};
-use shoal_proto::stack::Stack;
-use shoal_proto::task::Task;
-use shoal_proto::volume::Volume;
+use shoal_proto::object::cluster::Cluster;
+use shoal_proto::object::config::Config;
+use shoal_proto::object::network::Network;
+use shoal_proto::object::node::Node;
+use shoal_proto::object::registry::Registry;
+use shoal_proto::object::secret::Secret;
+use shoal_proto::object::service::{Revision, Service, Slot, SlotKey};
+use shoal_proto::object::stack::Stack;
+use shoal_proto::object::task::Task;
+use shoal_proto::object::volume::Volume;
+use shoal_proto::object::{Meta, ObjectKind};
 
 /// The key of an object in the state.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]

@@ -46,7 +46,7 @@ impl Proposal {
 #[cfg(test)]
 mod tests {
     use shoal_proto::object::Cause;
-    use shoal_proto::registry::Registry;
+    use shoal_proto::object::registry::Registry;
     use shoal_proto::time::Timestamp;
 
     use crate::state::{Group, Proposal};

@@ -5,24 +5,24 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, LazyLock};
 
 use imbl::OrdMap;
-use shoal_proto::cluster::{Cluster, ClusterSpec};
-use shoal_proto::config::Config;
 use shoal_proto::digest::Digest;
 use shoal_proto::id::{
     ConfigId, NetworkId, NodeId, RevisionId, SecretId, ServiceId, StackId, TaskId, VolumeId,
 };
-use shoal_proto::network::Network;
-use shoal_proto::node::Node;
+use shoal_proto::net::ipv6_prefix::Ipv6Prefix;
+use shoal_proto::net::view::Peer;
 use shoal_proto::object::ObjectKind;
-use shoal_proto::prefix::Ipv6Prefix;
-use shoal_proto::registry::Registry;
-use shoal_proto::secret::Secret;
-use shoal_proto::service::{Protocol, Revision, Service, ServiceSpec, Slot, SlotKey, TaskTemplate};
-use shoal_proto::stack::Stack;
-use shoal_proto::task::Task;
+use shoal_proto::object::cluster::{Cluster, ClusterSpec};
+use shoal_proto::object::config::Config;
+use shoal_proto::object::network::Network;
+use shoal_proto::object::node::Node;
+use shoal_proto::object::registry::Registry;
+use shoal_proto::object::secret::Secret;
+use shoal_proto::object::service::{Protocol, Revision, Service, ServiceSpec, Slot, SlotKey, TaskTemplate};
+use shoal_proto::object::stack::Stack;
+use shoal_proto::object::task::Task;
+use shoal_proto::object::volume::Volume;
 use shoal_proto::time::Timestamp;
-use shoal_proto::view::Peer;
-use shoal_proto::volume::Volume;
 
 use super::State;
 use super::blob::Blob;
@@ -303,7 +303,10 @@ impl State {
 
     /// Returns the revisions that refer to a secret, config or network.
     pub fn revisions_using(&self, used: &ObjectKey) -> impl Iterator<Item = &Arc<Revision>> + use<'_> {
-        self.indexes.uses.get(used).filter_map(|id| self.revisions.get(id))
+        self.indexes
+            .uses
+            .get(used)
+            .filter_map(|id| self.revisions.get(id))
     }
 
     /// Returns the services, networks, secrets and configs of a stack.

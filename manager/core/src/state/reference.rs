@@ -3,14 +3,14 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use shoal_proto::container::MountKind;
 use shoal_proto::digest::Digest;
 use shoal_proto::id::RevisionId;
-use shoal_proto::service::{Revision, Service};
-use shoal_proto::stack::StackRevision;
-use shoal_proto::task::Task;
-use shoal_proto::update::RolloutState;
-use shoal_proto::volume::Volume;
+use shoal_proto::object::service::{Revision, Service};
+use shoal_proto::object::stack::StackRevision;
+use shoal_proto::object::task::Task;
+use shoal_proto::object::update::RolloutState;
+use shoal_proto::object::volume::Volume;
+use shoal_proto::spec::container::MountKind;
 
 use super::State;
 use super::object::ObjectKey;
@@ -73,7 +73,11 @@ impl State {
     /// Returns the revisions of deleted services that `dropped` refers to and `kept` does not. The caller
     /// must delete them, because no other cleanup does.
     #[must_use]
-    pub fn orphaned_revisions(&self, dropped: &[StackRevision], kept: &[StackRevision]) -> Vec<Arc<Revision>> {
+    pub fn orphaned_revisions(
+        &self,
+        dropped: &[StackRevision],
+        kept: &[StackRevision],
+    ) -> Vec<Arc<Revision>> {
         let referenced = |deployments: &[StackRevision]| -> BTreeSet<RevisionId> {
             let all = deployments.iter().flat_map(|one| one.services.values());
             all.copied().collect()
@@ -134,5 +138,4 @@ fn first_non_terminal<'a>(mut tasks: impl Iterator<Item = &'a Arc<Task>>) -> Opt
 }
 
 #[cfg(test)]
-#[path = "reference_test.rs"]
 mod tests;

@@ -12,11 +12,11 @@ use shoal_proto::object::Cause;
 use shoal_proto::time::Timestamp;
 
 use super::State;
-use super::answer::IdempotencyRecord;
-use super::answer::GroupResult;
 use super::blob::Blob;
 use super::encode::{DecodeError, EncodeError, decode, encode_to};
 use super::event::StateEvent;
+use super::idempotency::GroupResult;
+use super::idempotency::IdempotencyRecord;
 use super::object::Object;
 
 /// Log entries are hashed in chunks of about this size. Allocating a buffer for a whole large entry costs
@@ -29,11 +29,11 @@ struct Snapshot {
     index: u64,
     newest_time: Timestamp,
     #[serde(rename = "trail")]
-checksum: Digest,
+    checksum: Digest,
     objects: Vec<Object>,
     blobs: Vec<(Digest, Arc<Blob>)>,
     #[serde(rename = "answers")]
-idempotency_records: Vec<(RequestId, IdempotencyRecord)>,
+    idempotency_records: Vec<(RequestId, IdempotencyRecord)>,
 }
 
 impl State {
@@ -165,5 +165,4 @@ fn intern_cause(object: Object, known: &mut BTreeSet<Arc<Cause>>) -> Object {
 }
 
 #[cfg(test)]
-#[path = "snapshot_test.rs"]
 mod tests;

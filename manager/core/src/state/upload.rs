@@ -136,5 +136,4 @@ fn check_limit(what: &str, found: u64, limit: u64) -> Result<(), Conflict> {
 }
 
 #[cfg(test)]
-#[path = "upload_test.rs"]
 mod tests;

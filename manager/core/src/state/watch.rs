@@ -91,7 +91,10 @@ impl EventRing {
     /// Returns the cluster time of the entry at `index`, if it is buffered.
     #[must_use]
     pub fn time_of(&self, index: u64) -> Option<Timestamp> {
-        let position = self.entries.binary_search_by_key(&index, |(entry_index, _)| *entry_index).ok()?;
+        let position = self
+            .entries
+            .binary_search_by_key(&index, |(entry_index, _)| *entry_index)
+            .ok()?;
         self.times.get(position).copied()
     }
 
@@ -162,7 +165,9 @@ impl EventRing {
     /// of it.
     fn entries_since(&self, index: u64) -> Option<impl Iterator<Item = &(u64, Arc<EventBatch>)>> {
         let in_range = (self.discarded_index..=self.newest).contains(&index);
-        let first = self.entries.partition_point(|(entry_index, _)| *entry_index <= index);
+        let first = self
+            .entries
+            .partition_point(|(entry_index, _)| *entry_index <= index);
         in_range.then(|| self.entries.range(first..))
     }
 }
@@ -192,5 +197,4 @@ impl WatchFilter {
 }
 
 #[cfg(test)]
-#[path = "watch_test.rs"]
 mod tests;

@@ -4,16 +4,16 @@ use std::sync::Arc;
 
 use shoal_proto::digest::Digest;
 use shoal_proto::id::{NodeId, TaskId};
-use shoal_proto::node::{Node, NodeStatus};
 use shoal_proto::object::Meta;
-use shoal_proto::task::{Task, TaskStatus};
+use shoal_proto::object::node::{Node, NodeStatus};
+use shoal_proto::object::task::{Task, TaskStatus};
 use shoal_proto::time::Timestamp;
 
 use super::State;
-use super::answer::{WriteEffect, WriteResult};
 use super::apply::WriteContext;
 use super::change::Change;
 use super::event::StateEvent;
+use super::idempotency::{WriteEffect, WriteResult};
 use super::merge;
 use super::object::{Object, ObjectKey};
 
@@ -43,7 +43,12 @@ impl State {
         }
     }
 
-    fn write_put(&mut self, entry: &WriteContext, object: &Object, events: &mut Vec<StateEvent>) -> WriteResult {
+    fn write_put(
+        &mut self,
+        entry: &WriteContext,
+        object: &Object,
+        events: &mut Vec<StateEvent>,
+    ) -> WriteResult {
         let key = object.key();
         let before = self.object(&key);
         let old = before.as_ref().map(Object::meta);
@@ -67,7 +72,12 @@ impl State {
         }
     }
 
-    fn write_delete(&mut self, entry: &WriteContext, key: &ObjectKey, events: &mut Vec<StateEvent>) -> WriteResult {
+    fn write_delete(
+        &mut self,
+        entry: &WriteContext,
+        key: &ObjectKey,
+        events: &mut Vec<StateEvent>,
+    ) -> WriteResult {
         if let Some(before) = self.object(key) {
             self.touch_blobs(Some(&before), entry.now);
             self.indexes.remove(&before);
@@ -115,7 +125,12 @@ impl State {
         }
     }
 
-    fn write_node_status(&mut self, id: NodeId, report: &NodeStatus, events: &mut Vec<StateEvent>) -> WriteResult {
+    fn write_node_status(
+        &mut self,
+        id: NodeId,
+        report: &NodeStatus,
+        events: &mut Vec<StateEvent>,
+    ) -> WriteResult {
         let key = ObjectKey::Node(id);
         let Some(node) = self.node(id).cloned() else {
             return WriteResult {

@@ -2,8 +2,8 @@
 
 use std::cmp::Reverse;
 
-use shoal_proto::health::HealthState::{Degraded, Down, Healthy, Paused, Updating};
-use shoal_proto::health::{Health, Problem};
+use shoal_proto::object::health::HealthState::{Degraded, Down, Healthy, Paused, Updating};
+use shoal_proto::object::health::{Health, Problem};
 
 use super::StatusEvaluator;
 

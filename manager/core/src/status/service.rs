@@ -3,17 +3,17 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use shoal_proto::health::HealthState::{Degraded, Down, Healthy, Paused, Unknown, Updating};
-use shoal_proto::health::{Health, ServiceHealth};
-use shoal_proto::job::{JobState, JobStatus};
-use shoal_proto::service::{SchedulingMode, Service, SlotKey};
-use shoal_proto::task::{Task, TaskState};
-use shoal_proto::update::{RolloutDirection, RolloutState};
+use shoal_proto::object::health::HealthState::{Degraded, Down, Healthy, Paused, Unknown, Updating};
+use shoal_proto::object::health::{Health, ServiceHealth};
+use shoal_proto::object::job::{JobState, JobStatus};
+use shoal_proto::object::service::{SchedulingMode, Service, SlotKey};
+use shoal_proto::object::task::{Task, TaskState};
+use shoal_proto::object::update::{RolloutDirection, RolloutState};
 
 use super::StatusEvaluator;
-use crate::orchestrator::evict::{lost_since, is_running};
+use crate::orchestrator::context::ServiceContext;
+use crate::orchestrator::evict::{is_running, lost_since};
 use crate::orchestrator::job;
-use crate::orchestrator::scope::ServiceContext;
 use crate::orchestrator::slot::tasks_by_slot;
 use crate::text;
 
@@ -41,7 +41,8 @@ impl StatusEvaluator<'_> {
         let slots: Vec<_> = tasks
             .chunk_by(|one, next| one.plan.slot == next.plan.slot)
             .collect();
-        let count = |predicate: &dyn Fn(&Task) -> bool| tasks.iter().filter(|task| predicate(task)).count() as u64;
+        let count =
+            |predicate: &dyn Fn(&Task) -> bool| tasks.iter().filter(|task| predicate(task)).count() as u64;
         let count_slots = |predicate: &dyn Fn(&Task) -> bool| {
             slots
                 .iter()
@@ -151,8 +152,9 @@ impl StatusEvaluator<'_> {
             (None, Some(update)) => update,
             (None, None) if available < desired => {
                 let starting = slots.iter().find(|slot| slot.state == Updating).cloned();
-                starting
-                    .unwrap_or_else(|| Updating.with_reason("tasks are starting", scope.service.meta.updated_at))
+                starting.unwrap_or_else(|| {
+                    Updating.with_reason("tasks are starting", scope.service.meta.updated_at)
+                })
             }
             (None, None) => Healthy.with_reason(
                 "",
@@ -185,7 +187,9 @@ impl StatusEvaluator<'_> {
         };
         match rollout.state {
             RolloutState::Completed => None,
-            RolloutState::Running => Some(Updating.with_reason(describe("is in progress"), rollout.started_at)),
+            RolloutState::Running => {
+                Some(Updating.with_reason(describe("is in progress"), rollout.started_at))
+            }
             RolloutState::Paused => Some(Paused.with_reason(
                 describe("has stopped"),
                 rollout.ended_at.unwrap_or(rollout.started_at),

@@ -2,15 +2,15 @@
 
 use std::sync::Arc;
 
-use shoal_proto::health::Health;
-use shoal_proto::health::HealthState::{Down, Healthy, Unknown, Updating};
-use shoal_proto::reason::Reason;
-use shoal_proto::service::CrashStreak;
-use shoal_proto::task::{Task, TaskState};
+use shoal_proto::object::health::Health;
+use shoal_proto::object::health::HealthState::{Down, Healthy, Unknown, Updating};
+use shoal_proto::object::reason::Reason;
+use shoal_proto::object::service::CrashStreak;
+use shoal_proto::object::task::{Task, TaskState};
 
 use super::StatusEvaluator;
+use crate::orchestrator::context::ServiceContext;
 use crate::orchestrator::evict::lost_since;
-use crate::orchestrator::scope::ServiceContext;
 use crate::orchestrator::{crash_loop, restart};
 use crate::text;
 

@@ -2,33 +2,33 @@
 
 use std::collections::BTreeMap;
 
-use shoal_core::plan::PlanContext;
-use shoal_core::scheduler::rebalance;
-use shoal_core::service::revise::{self, RollbackScope};
-use shoal_core::service::steer;
-use shoal_core::stack::deploy::{Prune, DeployRequest, deploy};
-use shoal_core::stack::{StackCaller, RequestMode};
+use shoal_core::ops::PlanContext;
+use shoal_core::ops::rebalance;
+use shoal_core::ops::service::revise::{self, RollbackScope};
+use shoal_core::ops::service::rollout_action;
+use shoal_core::ops::stack::deploy::{DeployRequest, Prune, deploy};
+use shoal_core::ops::stack::{RequestMode, StackCaller};
 use shoal_core::state::Group;
-use shoal_proto::cluster::ClusterSpec;
-use shoal_proto::container::{LogDriver, Mount, MountKind};
-use shoal_proto::dependency::{Condition, Dependency};
 use shoal_proto::id::ServiceId;
-use shoal_proto::node::{Availability, NodeRole};
-use shoal_proto::object::{Actor, Cause};
-use shoal_proto::reason::Reason;
-use shoal_proto::resources::Resources;
-use shoal_proto::service::{
-    HostPort, SchedulingMode, Placement, Platform, Protocol, RestartCondition, ServiceSpec, TaskTemplate,
+use shoal_proto::object::cluster::ClusterSpec;
+use shoal_proto::object::node::{Availability, NodeRole};
+use shoal_proto::object::reason::Reason;
+use shoal_proto::object::service::{
+    HostPort, Placement, Platform, Protocol, RestartCondition, SchedulingMode, ServiceSpec, TaskTemplate,
 };
-use shoal_proto::stack::StackSpec;
-use shoal_proto::task::{Fault, Task, TaskState};
-use shoal_proto::update::{FailureAction, RolloutAction, UpdateOrder, UpdatePolicy};
-use shoal_proto::volume::Volume;
+use shoal_proto::object::stack::StackSpec;
+use shoal_proto::object::task::{Fault, Task, TaskState};
+use shoal_proto::object::update::{FailureAction, RolloutAction, UpdateOrder, UpdatePolicy};
+use shoal_proto::object::volume::Volume;
+use shoal_proto::object::{Actor, Cause};
+use shoal_proto::spec::container::{LogDriver, Mount, MountKind};
+use shoal_proto::spec::dependency::{Condition, Dependency};
+use shoal_proto::spec::resources::Resources;
 
 use crate::world::agent::{ImageBehavior, Rebooted};
+use crate::world::log;
 use crate::world::net;
-use crate::world::tell;
-use crate::world::{FailoverTimeouts, World, parse_generic_resources, parse_generic_request};
+use crate::world::{FailoverTimeouts, World, parse_generic_request, parse_generic_resources};
 
 pub(crate) struct Scenario {
     world: World,
@@ -53,7 +53,7 @@ impl Scenario {
 
     /// Summarizes the state: each service with its rollout, and each slot with its tasks.
     pub(crate) fn outcome(&self) -> Vec<String> {
-        tell::outcome(&self.world)
+        log::outcome(&self.world)
     }
 
     /// Executes one line and returns its output.
@@ -100,7 +100,8 @@ impl Scenario {
             "steer" => self.steer(first, rest[1]),
             "rehome" => {
                 let id = self.id(first);
-                self.world.operator(|request| revise::abandon_volumes(request, id));
+                self.world
+                    .operator(|request| revise::abandon_volumes(request, id));
             }
             "restore" => self.restore(first, &rest[1..]),
             "remove" => {
@@ -143,7 +144,7 @@ impl Scenario {
 
     fn event(&mut self, command: &str, first: &str) {
         let availability = |availability| {
-            move |node: &mut shoal_proto::node::Node| {
+            move |node: &mut shoal_proto::object::node::Node| {
                 node.plan.availability = availability;
             }
         };
@@ -217,9 +218,11 @@ impl Scenario {
                     description.engine_labels.insert(label, value);
                 });
             } else if key == "arch" {
-                self.world.change_description(name, |description| description.arch = value);
+                self.world
+                    .change_description(name, |description| description.arch = value);
             } else if key == "os" {
-                self.world.change_description(name, |description| description.os = value);
+                self.world
+                    .change_description(name, |description| description.os = value);
             } else if key == "plugin" {
                 self.world
                     .change_description(name, |description| description.plugins.push(value));
@@ -332,7 +335,8 @@ impl Scenario {
             "abort" => RolloutAction::Abort,
             _ => panic!("unknown word {action}"),
         };
-        self.world.operator(|request| steer::apply_rollout_action(request, id, action));
+        self.world
+            .operator(|request| rollout_action::apply_rollout_action(request, id, action));
     }
 
     fn cluster(&mut self, settings: &[(String, String)]) {
@@ -375,7 +379,7 @@ impl Scenario {
         let state_now = &self.world.state;
         let found = state_now
             .tasks()
-            .find(|task| task.status.state == TaskState::Running && tell::slot(state_now, task) == slot);
+            .find(|task| task.status.state == TaskState::Running && log::slot(state_now, task) == slot);
         let Some(task) = found.map(|task| Task::clone(task)) else {
             self.world.log.push(format!("no running task in {slot}"));
             return;
@@ -402,7 +406,7 @@ impl Scenario {
             for (_, address) in &task.plan.addresses {
                 entry += &format!(" {address}");
             }
-            if task.plan.desired != shoal_proto::task::DesiredState::Running {
+            if task.plan.desired != shoal_proto::object::task::DesiredState::Running {
                 entry += &format!(" (desired {})", task.plan.desired);
             }
             lines.entry(node).or_default().push(entry);

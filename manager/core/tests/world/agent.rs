@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use shoal_core::state::{Change, Group};
 use shoal_proto::id::{NodeId, SessionId, TaskId};
-use shoal_proto::node::NodeState;
-use shoal_proto::reason::Reason;
-use shoal_proto::task::{DesiredState, Fault, Task, TaskState, TaskStatus};
+use shoal_proto::object::node::NodeState;
+use shoal_proto::object::reason::Reason;
+use shoal_proto::object::task::{DesiredState, Fault, Task, TaskState, TaskStatus};
 use shoal_proto::time::Timestamp;
 
 use super::World;
@@ -144,7 +144,12 @@ impl World {
         Some(self.status(TaskState::Running))
     }
 
-    fn next_of_running(&mut self, id: NodeId, task: &Task, behavior: Option<ImageBehavior>) -> Option<TaskStatus> {
+    fn next_of_running(
+        &mut self,
+        id: NodeId,
+        task: &Task,
+        behavior: Option<ImageBehavior>,
+    ) -> Option<TaskStatus> {
         if task.status.state < TaskState::Running {
             return Some(self.status(TaskState::Running));
         }

@@ -6,27 +6,27 @@
 #![allow(dead_code, reason = "each test program uses its part")]
 
 pub(crate) mod agent;
+pub(crate) mod log;
 pub(crate) mod net;
-pub(crate) mod tell;
 
 use std::collections::BTreeMap;
 
-use shoal_core::dispatcher::seen::Seen;
 use shoal_core::ids::IdSource;
 use shoal_core::invariants::{self, Transition};
 use shoal_core::leader::Leader;
-use shoal_core::service::ServicePlan;
-use shoal_core::service::revise::ReviseRequest;
-use shoal_core::stack::outcome::reconcile_stack;
+use shoal_core::ops::service::ServicePlan;
+use shoal_core::ops::service::revise::ReviseRequest;
+use shoal_core::ops::stack::outcome::reconcile_stack;
+use shoal_core::seen::Seen;
 use shoal_core::state::{Change, Group, Proposal, State};
-use shoal_proto::cluster::{Cluster, RootCa};
-use shoal_proto::generic::{self, GenericResources, ResourceRequest, ResourceRequests};
 use shoal_proto::id::{NodeId, ServiceId, TaskId};
-use shoal_proto::node::{Node, NodeDescription, NodePlan, NodeState, NodeStatus};
+use shoal_proto::object::cluster::{Cluster, RootCa};
+use shoal_proto::object::node::{Node, NodeDescription, NodePlan, NodeState, NodeStatus};
+use shoal_proto::object::service::Service;
+use shoal_proto::object::task::Task;
 use shoal_proto::object::{Actor, Cause, Meta};
-use shoal_proto::resources::Resources;
-use shoal_proto::service::Service;
-use shoal_proto::task::Task;
+use shoal_proto::spec::generic::{self, GenericResources, ResourceRequest, ResourceRequests};
+use shoal_proto::spec::resources::Resources;
 use shoal_proto::time::Timestamp;
 
 use agent::{Agent, ImageBehavior};
@@ -142,8 +142,13 @@ impl World {
         if self.contention == 0 {
             violations.extend(invariants::check_decisions(&transition));
         }
-        tell::log_changes(self, &before);
-        assert!(violations.is_empty(), "{}\n{}", join(&violations), self.log_text());
+        log::log_changes(self, &before);
+        assert!(
+            violations.is_empty(),
+            "{}\n{}",
+            join(&violations),
+            self.log_text()
+        );
         if let Some(mut watcher) = self.watcher.take() {
             watcher(&self.state);
             self.watcher = Some(watcher);
@@ -181,7 +186,7 @@ impl World {
         let Some((group, action)) = due else {
             return false;
         };
-        tell::log_line(self, action);
+        log::log_line(self, action);
         self.apply(vec![group]);
         true
     }
@@ -209,7 +214,12 @@ impl World {
             after: &after,
             events: &applied.events,
         });
-        assert!(violations.is_empty(), "{}\n{}", join(&violations), self.log_text());
+        assert!(
+            violations.is_empty(),
+            "{}\n{}",
+            join(&violations),
+            self.log_text()
+        );
     }
 
     /// Drops the groups that are chosen to conflict. Groups that depend on them then fail with a real
@@ -369,7 +379,7 @@ impl World {
                 Some(planned.service.id)
             }
             Err(error) => {
-                tell::log_line(self, format!("refused: {error}"));
+                log::log_line(self, format!("refused: {error}"));
                 None
             }
         }
@@ -378,7 +388,7 @@ impl World {
     /// Returns the running tasks of a service.
     pub(crate) fn running(&self, service: ServiceId) -> Vec<Task> {
         let tasks = self.state.tasks_of_service(service);
-        let running = tasks.filter(|task| task.status.state == shoal_proto::task::TaskState::Running);
+        let running = tasks.filter(|task| task.status.state == shoal_proto::object::task::TaskState::Running);
         running.map(|task| Task::clone(task)).collect()
     }
 }

@@ -3,8 +3,8 @@
 use shoal_core::allocator::{address, subnet};
 use shoal_core::state::Group;
 use shoal_proto::id::NetworkId;
-use shoal_proto::network::{Network, NetworkSpec};
-use shoal_proto::service::{IngressPort, NetworkTarget, TaskNetwork, Protocol};
+use shoal_proto::object::network::{Network, NetworkSpec};
+use shoal_proto::object::service::{IngressPort, NetworkTarget, Protocol, TaskNetwork};
 
 use super::World;
 

@@ -6,17 +6,17 @@ use std::time::Instant;
 
 use shoal_core::state::State;
 use shoal_proto::digest::Digest;
-use shoal_proto::identity::{Caller, Identity, MembershipState, Subject, Validity, Principal};
+use shoal_proto::identity::{Caller, Identity, MembershipState, Principal, Subject, Validity};
 use shoal_proto::object::Cause;
 use shoal_proto::time::Timestamp;
 use shoal_proto::{level, wire};
 use tonic::Status;
 
 use super::{ATTEMPTS_MAX, CaService, is_conflict, manager_addresses, now, refusal_status};
-use crate::api::fault;
+use crate::api::error;
 use crate::ca::{
-    Admission, AdmissionRequest, Authority, AuthorityError, HeldCredentials, PublicKey, Reconnection, AdmissionError, admit, log_position,
-    rotation, membership_state,
+    Admission, AdmissionError, AdmissionRequest, Authority, AuthorityError, HeldCredentials, PublicKey,
+    Reconnection, admit, log_position, membership_state, rotation,
 };
 
 impl CaService {
@@ -39,7 +39,7 @@ impl CaService {
                     .raft
                     .read_barrier()
                     .await
-                    .map_err(|error| fault::from_read_error(&error))?;
+                    .map_err(|error| error::from_read_error(&error))?;
             } else {
                 match self.propose(cause, admission.group).await {
                     Err(status) if is_conflict(&status) && attempt < ATTEMPTS_MAX => {
@@ -186,7 +186,9 @@ fn parse_csr(csr: &[u8]) -> Result<PublicKey, Status> {
 
 fn sign(state: &State, key: &PublicKey, identity: &Identity) -> Result<wire::Issued, Status> {
     let internal_error = |error: AuthorityError| Status::internal(error.to_string());
-    let cluster = state.cluster().ok_or_else(|| refusal_status(&AdmissionError::NoCluster))?;
+    let cluster = state
+        .cluster()
+        .ok_or_else(|| refusal_status(&AdmissionError::NoCluster))?;
     let authority = Authority::from_state(rotation::signer(cluster, identity.role()))
         .map_err(internal_error)?
         .signed_at(log_position(state));

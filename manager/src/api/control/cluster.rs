@@ -1,23 +1,33 @@
 //! Cluster handlers: status, spec updates, purge and join tokens.
 
+pub(super) mod backup;
+pub(super) mod keys;
+pub(super) mod resume;
+mod spare_capacity;
+pub(super) mod upgrade;
+
 use std::time::Duration;
 
 use shoal_core::allocator::{overlay, warn};
 use shoal_core::orchestrator::evict::is_running;
 use shoal_core::state::{Group, State};
 use shoal_core::status::{ClusterHealth, Quorum};
-use shoal_proto::cluster::{Cluster, ClusterSpec, Recovery};
 use shoal_proto::identity::{Caller, JoinToken, Role};
 use shoal_proto::limits::ONE_USE_TOKEN_MS;
-use shoal_proto::node::NodeState;
+use shoal_proto::object::cluster::{Cluster, ClusterSpec, Recovery};
+use shoal_proto::object::node::NodeState;
 use shoal_proto::wire::{self, InvalidField};
 use tonic::{Request, Response, Status};
 
-use super::{RpcResult, resume, spare, upgrade};
+use super::RpcResult;
 use crate::api::read::{ReadConsistency, ReadView};
-use crate::api::write::{WriteContext, WriteOutcome, check_version, client_level, keep_newer_fields, split_request};
+use crate::api::write::{
+    WriteContext, WriteOutcome, check_version, client_level, keep_newer_fields, split_request,
+};
 use crate::api::{Api, managers};
-use crate::ca::{Authority, token_record, add_one_use_token, token_for_request, reusable_token, rotate_token, rotation};
+use crate::ca::{
+    Authority, add_one_use_token, reusable_token, rotate_token, rotation, token_for_request, token_record,
+};
 
 /// Maximum number of problems in a status response.
 const PROBLEMS_MAX: usize = 100;
@@ -33,7 +43,7 @@ pub(super) async fn status(
     let spare = if request.brief {
         None
     } else {
-        Some(spare::check(api, &view).await?)
+        Some(spare_capacity::check(api, &view).await?)
     };
     let cluster = require_cluster(&view.state)?;
     let managers = managers::rows(api, &view.state);
@@ -48,7 +58,11 @@ pub(super) async fn status(
         )
     };
     let tolerance = Quorum::of(&reports).tolerance();
-    let running = view.state.tasks().filter(|task| is_running(&view.state, task)).count();
+    let running = view
+        .state
+        .tasks()
+        .filter(|task| is_running(&view.state, task))
+        .count();
     let message = wire::ClusterStatus {
         cluster_id: cluster.id.to_string(),
         spec: Some((&cluster.spec).into()),
@@ -206,7 +220,9 @@ fn lag_warnings(api: &Api, view: &ReadView) -> Vec<String> {
 pub(super) async fn update(api: &Api, request: Request<wire::UpdateClusterRequest>) -> RpcResult<wire::Done> {
     let level = client_level(&request);
     let (caller, request) = split_request(request)?;
-    let spec = request.spec.ok_or_else(|| InvalidField::new("spec", "is missing"))?;
+    let spec = request
+        .spec
+        .ok_or_else(|| InvalidField::new("spec", "is missing"))?;
     let spec = keep_newer_fields(&api.inner.machine.state().cluster_spec().into(), spec, level)?;
     let spec = ClusterSpec::try_from(spec).map_err(|error| error.within("spec"))?;
     let intent = WriteContext::new(&caller, &request.request_id, "cluster update".to_owned())?;
@@ -273,7 +289,9 @@ async fn one_use_token(
         return Err(InvalidField::new("rotate", "is for the token that is good until it is rotated").into());
     }
     if !ONE_USE_TOKEN_MS.contains(&request.one_use_ms) {
-        return Err(InvalidField::new("one_use_ms", "a one-use token is good for 1 second to 30 days").into());
+        return Err(
+            InvalidField::new("one_use_ms", "a one-use token is good for 1 second to 30 days").into(),
+        );
     }
     let action = format!("cluster join-token --one-use {role}");
     let intent = WriteContext::new(caller, &request.request_id, action)?;

@@ -2,8 +2,8 @@
 //! in `content`.
 
 use shoal_core::state::State;
-use shoal_proto::content::ContentVersion;
 use shoal_proto::id::ConfigId;
+use shoal_proto::object::content::ContentVersion;
 use shoal_proto::wire;
 use tonic::{Request, Status};
 

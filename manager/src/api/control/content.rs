@@ -1,17 +1,19 @@
 //! Handlers shared by secrets and configs: list, create from an uploaded blob, and remove if unused.
 
+mod users;
+
 use std::sync::Arc;
 
-use shoal_core::content::{BlobCheck, ContentId, put_new};
+use shoal_core::ops::content::{BlobCheck, ContentId, put_new};
 use shoal_core::state::{Group, Guard};
-use shoal_proto::content::Content;
-use shoal_proto::stack::ContentSpec;
+use shoal_proto::object::content::Content;
+use shoal_proto::object::stack::ContentSpec;
 use shoal_proto::wire::{self, InvalidField};
 use tonic::{Request, Response, Status};
 
+use self::users::users;
 use super::RpcResult;
-use super::content_users::users;
-use crate::api::fault::from_rejection;
+use crate::api::error::from_rejection;
 use crate::api::filters::Filters;
 use crate::api::read::{ReadConsistency, ReadView};
 use crate::api::write::{WriteContext, split_request};

@@ -1,18 +1,21 @@
 //! Network handlers: list, get, create and remove. The subnet is assigned at creation, and the spec is
 //! immutable.
 
+pub(super) mod diagnosis;
+mod findings;
+
 use futures::future::join_all;
 use shoal_core::allocator::address;
-use shoal_core::network::create;
+use shoal_core::ops;
 use shoal_core::state::{Group, Guard, ObjectKey, State};
-use shoal_proto::network::{INGRESS_NAME, Network, NetworkSpec, OPTION_MTU, ingress_network};
 use shoal_proto::object::ObjectKind;
+use shoal_proto::object::network::{INGRESS_NAME, Network, NetworkSpec, OPTION_MTU, ingress_network};
 use shoal_proto::wire::{self, InvalidField};
 use tonic::{Request, Status};
 
+use self::diagnosis::query_network;
 use super::RpcResult;
-use super::diagnosis::query_network;
-use crate::api::fault::from_rejection;
+use crate::api::error::from_rejection;
 use crate::api::filters::Filters;
 use crate::api::read::ReadConsistency;
 use crate::api::write::{WriteContext, split_request};
@@ -66,9 +69,14 @@ fn to_wire(state: &State, network: &Network) -> wire::Network {
     }
 }
 
-pub(super) async fn create(api: &Api, request: Request<wire::CreateNetworkRequest>) -> RpcResult<wire::Created> {
+pub(super) async fn create(
+    api: &Api,
+    request: Request<wire::CreateNetworkRequest>,
+) -> RpcResult<wire::Created> {
     let (caller, request) = split_request(request)?;
-    let spec = request.spec.ok_or_else(|| InvalidField::new("spec", "is missing"))?;
+    let spec = request
+        .spec
+        .ok_or_else(|| InvalidField::new("spec", "is missing"))?;
     let spec = NetworkSpec::try_from(spec).map_err(|error| error.within("spec"))?;
     let intent = WriteContext::new(
         &caller,
@@ -80,7 +88,7 @@ pub(super) async fn create(api: &Api, request: Request<wire::CreateNetworkReques
         .write(&intent, |plan| {
             let mut group = Group::new();
             let id = plan.ids.network(plan.now);
-            group.put(create(plan.state, id, None, spec.clone()).map_err(from_rejection)?);
+            group.put(ops::network::create(plan.state, id, None, spec.clone()).map_err(from_rejection)?);
             Ok(group)
         })
         .await?;
@@ -105,7 +113,11 @@ pub(super) async fn check_mtu(api: &Api, new_networks: &[&NetworkSpec]) -> Resul
     let report: Vec<_> = join_all(queries).await.into_iter().flatten().collect();
     for (name, encrypted, mtu) in requested {
         let limit = report.iter().map(|(report, node)| {
-            let limit = if encrypted { report.sealed_mtu } else { report.tunnel_mtu };
+            let limit = if encrypted {
+                report.sealed_mtu
+            } else {
+                report.tunnel_mtu
+            };
             (limit, node)
         });
         // Zero means that the node does not know its MTU yet.
@@ -122,7 +134,11 @@ pub(super) async fn check_mtu(api: &Api, new_networks: &[&NetworkSpec]) -> Resul
 
 pub(super) async fn remove(api: &Api, request: Request<wire::RemoveRequest>) -> RpcResult<wire::Done> {
     let (caller, request) = split_request(request)?;
-    let intent = WriteContext::new(&caller, &request.request_id, format!("network rm {}", request.r#ref))?;
+    let intent = WriteContext::new(
+        &caller,
+        &request.request_id,
+        format!("network rm {}", request.r#ref),
+    )?;
     let outcome = api
         .write(&intent, |plan| {
             let network = refs::network(plan.state, &request.r#ref)?;

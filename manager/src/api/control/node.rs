@@ -1,5 +1,8 @@
 //! Node handlers: list, get and update.
 
+pub(super) mod remove;
+mod role;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -7,11 +10,11 @@ use shoal_core::orchestrator::evict::is_running;
 use shoal_core::scheduler::node_view::NodeView;
 use shoal_core::state::{Group, State};
 use shoal_proto::limits::{KEY_BYTES_MAX, MAP_ENTRIES_MAX};
-use shoal_proto::node::{Availability, Node, NodePlan, NodeRole};
+use shoal_proto::object::node::{Availability, Node, NodePlan, NodeRole};
 use shoal_proto::wire::{self, InvalidField};
 use tonic::{Request, Response, Status};
 
-use super::{RpcResult, node_role};
+use super::RpcResult;
 use crate::api::filters::Filters;
 use crate::api::read::{ReadConsistency, ReadView};
 use crate::api::write::{WriteContext, check_version, split_request};
@@ -27,7 +30,10 @@ const FILTERS: &[&str] = &[
     "role",
 ];
 
-pub(super) async fn list(api: &Api, request: Request<wire::ListRequest>) -> RpcResult<wire::ListNodesResponse> {
+pub(super) async fn list(
+    api: &Api,
+    request: Request<wire::ListRequest>,
+) -> RpcResult<wire::ListNodesResponse> {
     let request = request.into_inner();
     let filters = Filters::parse(&request.filters, FILTERS)?;
     filters.validate_values("role", &["manager", "worker"])?;
@@ -108,7 +114,11 @@ struct NodeChanges {
 
 pub(super) async fn update(api: &Api, request: Request<wire::UpdateNodeRequest>) -> RpcResult<wire::Done> {
     let (caller, request) = split_request(request)?;
-    let intent = WriteContext::new(&caller, &request.request_id, format!("node update {}", request.r#ref))?;
+    let intent = WriteContext::new(
+        &caller,
+        &request.request_id,
+        format!("node update {}", request.r#ref),
+    )?;
     let changes = NodeChanges {
         availability: availability(&request.availability)?,
         role: role(&request.role)?,
@@ -120,7 +130,7 @@ pub(super) async fn update(api: &Api, request: Request<wire::UpdateNodeRequest>)
     validate_labels(&changes.labels_add)?;
     if let Some(role) = changes.role {
         let node = refs::node(&api.inner.machine.state(), &request.r#ref)?;
-        node_role::check(api, &node, role).await?;
+        role::check(api, &node, role).await?;
     }
     let mut promotion = None;
     let outcome = api
@@ -136,7 +146,7 @@ pub(super) async fn update(api: &Api, request: Request<wire::UpdateNodeRequest>)
             let mut group = Group::new();
             let mut next = apply_changes(&node.plan, &changes)?;
             if changes.role == Some(NodeRole::Manager) && node.plan.role == NodeRole::Worker {
-                promotion = Some(node_role::token(&mut group, plan, &node)?);
+                promotion = Some(role::token(&mut group, plan, &node)?);
             }
             next.desired_role = changes.role.unwrap_or(next.desired_role);
             if next != node.plan {
@@ -151,7 +161,7 @@ pub(super) async fn update(api: &Api, request: Request<wire::UpdateNodeRequest>)
     let mut done = outcome.to_done();
     if let Some(role) = changes.role {
         let node = refs::node(&outcome.state, &request.r#ref)?.id;
-        done.warnings = node_role::wait_for_role(api, node, role, promotion).await?;
+        done.warnings = role::wait_for_role(api, node, role, promotion).await?;
     }
     Ok(Response::new(done))
 }
@@ -165,7 +175,11 @@ fn role(text: &str) -> Result<Option<NodeRole>, InvalidField> {
     parse_choice("role", text, &[NodeRole::Worker, NodeRole::Manager])
 }
 
-fn parse_choice<T: ToString + Copy>(field: &str, text: &str, allowed: &[T]) -> Result<Option<T>, InvalidField> {
+fn parse_choice<T: ToString + Copy>(
+    field: &str,
+    text: &str,
+    allowed: &[T],
+) -> Result<Option<T>, InvalidField> {
     if text.is_empty() {
         return Ok(None);
     }

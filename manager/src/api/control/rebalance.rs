@@ -1,10 +1,10 @@
 //! Handles `Rebalance`: finds the tasks that the scheduler would place on other nodes given the current
 //! state, and marks them to be moved.
 
-use shoal_core::scheduler::rebalance::{self, TaskMove};
+use shoal_core::explain::ExplainContext;
+use shoal_core::ops::rebalance::{self, TaskMove};
 use shoal_core::simulate::{SlotResult, TaskOutcome};
 use shoal_core::state::State;
-use shoal_core::why::ExplainContext;
 use shoal_proto::wire;
 use tonic::{Request, Response};
 
@@ -21,13 +21,16 @@ pub(super) async fn rebalance(
     let intent = WriteContext::new(&caller, &request.request_id, "rebalance".to_owned())?;
     let view = api.view(ReadConsistency::Linearizable).await?;
     let now = api.inner.leader.now();
-    let planned = simulate::run_blocking(api, &view.state, move |state| rebalance::rebalance(state, now)).await?;
+    let planned =
+        simulate::run_blocking(api, &view.state, move |state| rebalance::rebalance(state, now)).await?;
     if request.dry_run {
         let moves = (&planned.moves[..], planned.truncated);
         return Ok(view.respond(to_response(&view.state, moves, view.index())));
     }
     let outcome = api
-        .write(&intent, |plan| Ok(rebalance::request_moves(plan.state, &planned.moves)))
+        .write(&intent, |plan| {
+            Ok(rebalance::request_moves(plan.state, &planned.moves))
+        })
         .await?;
     let in_progress = rebalance::moves_in_progress(&outcome.state);
     let moves = (&in_progress[..], planned.truncated);
@@ -36,7 +39,9 @@ pub(super) async fn rebalance(
 
 fn to_response(state: &State, (moves, more): (&[TaskMove], bool), index: u64) -> wire::Rebalanced {
     let context = ExplainContext::new(state, state.newest_time());
-    let tasks = moves.iter().filter_map(|task_move| state.task(task_move.task).zip(Some(task_move)));
+    let tasks = moves
+        .iter()
+        .filter_map(|task_move| state.task(task_move.task).zip(Some(task_move)));
     let mut tasks: Vec<TaskOutcome> = tasks
         .map(|(task, task_move)| TaskOutcome {
             name: context.task_name(task),

@@ -3,13 +3,13 @@
 
 use shoal_core::state::{Group, Object, State};
 use shoal_proto::object::Meta;
-use shoal_proto::registry::{Registry, registry_of};
+use shoal_proto::object::registry::{Registry, registry_of};
 use shoal_proto::wire::{self, InvalidField};
 use tonic::{Request, Response, Status};
 
 use super::RpcResult;
 use crate::api::Api;
-use crate::api::dispatcher::{AgentResponse, AgentRequest, send_request};
+use crate::api::dispatcher::{AgentRequest, AgentResponse, send_request};
 use crate::api::filters::Filters;
 use crate::api::read::ReadConsistency;
 use crate::api::write::{WriteContext, split_request};
@@ -108,7 +108,8 @@ fn parse_credential(credential: wire::RegistryCredential) -> Result<Registry, In
 
 fn put(group: &mut Group, state: &State, credentials: Registry) {
     match state.registry(&credentials.host) {
-        Some(stored) if stored.username == credentials.username && stored.password == credentials.password => {}
+        Some(stored)
+            if stored.username == credentials.username && stored.password == credentials.password => {}
         stored => {
             let meta = stored.map(|stored| stored.meta.clone()).unwrap_or_default();
             group.put(Object::from(Registry { meta, ..credentials }));

@@ -1,26 +1,30 @@
-//! Service handlers. They validate requests and build responses; `shoal_core::service` plans the changes.
+//! Service handlers. They validate requests and build responses; `shoal_core::ops::service` plans the changes.
+
+pub(super) mod port_conflicts;
 
 use std::sync::Arc;
 
-use shoal_core::plan::PlanContext;
-use shoal_core::service::revise::{self, ReviseError, RollbackScope};
-use shoal_core::service::steer;
-use shoal_core::service::{ServicePlan, admission_warnings};
+use shoal_core::ops::PlanContext;
+use shoal_core::ops::service::revise::{self, ReviseError, RollbackScope};
+use shoal_core::ops::service::rollout_action;
+use shoal_core::ops::service::{ServicePlan, admission_warnings};
 use shoal_core::state::{Group, ObjectKey, State};
 use shoal_proto::id::ServiceId;
 use shoal_proto::level;
 use shoal_proto::object::ObjectKind;
-use shoal_proto::service::{SchedulingMode, Revision, Service, ServiceSpec};
-use shoal_proto::update::RolloutAction;
+use shoal_proto::object::service::{Revision, SchedulingMode, Service, ServiceSpec};
+use shoal_proto::object::update::RolloutAction;
 use shoal_proto::wire::{self, InvalidField};
 use tonic::{Request, Response, Status};
 
-use super::volume_found::{self, DiscoveredVolumes};
-use super::{RpcResult, registry, taken_ports};
-use crate::api::fault::from_rejection;
+use super::volume::discovery::{self, DiscoveredVolumes};
+use super::{RpcResult, registry};
+use crate::api::error::from_rejection;
 use crate::api::filters::Filters;
 use crate::api::read::{ReadConsistency, ReadView};
-use crate::api::write::{WriteContext, WriteOutcome, check_version, client_level, keep_newer_fields, split_request};
+use crate::api::write::{
+    WriteContext, WriteOutcome, check_version, client_level, keep_newer_fields, split_request,
+};
 use crate::api::{Api, refs};
 
 /// Maximum number of services in one scale request.
@@ -144,14 +148,15 @@ pub(super) async fn create(
     )?
     .with_dry_run(request.dry_run);
     let writer = intent.writer();
-    let volumes = volume_found::discover(api, std::slice::from_ref(&spec), &[]).await?;
+    let volumes = discovery::discover(api, std::slice::from_ref(&spec), &[]).await?;
     let port_warnings = match request.dry_run {
         true => Vec::new(),
         false => port_warnings(api, &spec).await,
     };
     let outcome = api
         .write(&intent, |plan| {
-            let planned = revise::create(&mut plan.revise_as(&writer), spec.clone(), None).map_err(from_rejection)?;
+            let planned =
+                revise::create(&mut plan.revise_as(&writer), spec.clone(), None).map_err(from_rejection)?;
             let mut group = planned.group;
             volumes.adopt(plan, &mut group);
             registry::store_credential(&mut group, plan.state, request.credential.as_ref())?;
@@ -167,10 +172,13 @@ pub(super) async fn create(
 /// Returns warnings for newly published ports that are already in use on a node.
 async fn port_warnings(api: &Api, spec: &ServiceSpec) -> Vec<String> {
     let state = api.inner.machine.state();
-    taken_ports::warnings(api, &state, std::slice::from_ref(spec)).await
+    port_conflicts::warnings(api, &state, std::slice::from_ref(spec)).await
 }
 
-fn with_warnings(response: RpcResult<wire::ServiceWritten>, warnings: Vec<String>) -> RpcResult<wire::ServiceWritten> {
+fn with_warnings(
+    response: RpcResult<wire::ServiceWritten>,
+    warnings: Vec<String>,
+) -> RpcResult<wire::ServiceWritten> {
     let mut response = response?;
     response.get_mut().warnings.extend(warnings);
     Ok(response)
@@ -209,7 +217,7 @@ pub(super) async fn update(
     let port_warnings = port_warnings(api, &spec).await;
     let side_writes = SideWrites {
         credential: request.credential.as_ref(),
-        volumes: volume_found::discover(api, std::slice::from_ref(&spec), &[]).await?,
+        volumes: discovery::discover(api, std::slice::from_ref(&spec), &[]).await?,
     };
     let changed = revise_service(
         api,
@@ -269,14 +277,18 @@ pub(super) async fn steer(
         &intent,
         (&request.r#ref, 0),
         &SideWrites::default(),
-        |context, id| steer::apply_rollout_action(context, id, action_kind),
+        |context, id| rollout_action::apply_rollout_action(context, id, action_kind),
     )
     .await
 }
 
 pub(super) async fn remove(api: &Api, request: Request<wire::RemoveRequest>) -> RpcResult<wire::Done> {
     let (caller, request) = split_request(request)?;
-    let intent = WriteContext::new(&caller, &request.request_id, format!("service rm {}", request.r#ref))?;
+    let intent = WriteContext::new(
+        &caller,
+        &request.request_id,
+        format!("service rm {}", request.r#ref),
+    )?;
     let writer = intent.writer();
     let outcome = api
         .write(&intent, |plan| {
@@ -318,10 +330,13 @@ fn plan_scaling(plan: &mut PlanContext<'_>, scales: &[wire::Scale], writer: &str
     for entry in scales {
         let service = refs::service(plan.state, &entry.r#ref)?;
         if seen.contains(&service.id) {
-            return Err(InvalidField::new("scales", format!("service {} is named twice", service.name)).into());
+            return Err(
+                InvalidField::new("scales", format!("service {} is named twice", service.name)).into(),
+            );
         }
         seen.push(service.id);
-        let planned = revise::scale(&mut plan.revise_as(writer), service.id, entry.replicas).map_err(from_rejection)?;
+        let planned =
+            revise::scale(&mut plan.revise_as(writer), service.id, entry.replicas).map_err(from_rejection)?;
         all.guards.extend(planned.group.guards);
         all.changes.extend(planned.group.changes);
     }
@@ -393,5 +408,4 @@ fn to_response(outcome: &WriteOutcome, service_id: Option<ServiceId>) -> RpcResu
 }
 
 #[cfg(test)]
-#[path = "service_test.rs"]
 mod tests;

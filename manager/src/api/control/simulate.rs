@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use shoal_core::simulate::{SlotResult, SimulatedEvent, TaskOutcome};
+use shoal_core::simulate::{SimulatedEvent, SlotResult, TaskOutcome};
 use shoal_core::state::State;
 use shoal_proto::id::NodeId;
 use shoal_proto::wire;
@@ -16,7 +16,10 @@ use crate::api::{Api, try_acquire};
 /// Maximum number of concurrent simulations per manager. Each occupies a thread until it finishes.
 pub(crate) const SIMULATIONS_MAX: usize = 2;
 
-pub(super) async fn simulate(api: &Api, request: Request<wire::SimulateRequest>) -> RpcResult<wire::Simulation> {
+pub(super) async fn simulate(
+    api: &Api,
+    request: Request<wire::SimulateRequest>,
+) -> RpcResult<wire::Simulation> {
     let request = request.into_inner();
     let view = api.view(ReadConsistency::Linearizable).await?;
     let events = events(api, &view.state, &request)?;
@@ -57,7 +60,11 @@ pub(super) async fn run_blocking<T: Send + 'static>(
     result.await.map_err(|error| Status::internal(error.to_string()))
 }
 
-fn events(api: &Api, state: &State, request: &wire::SimulateRequest) -> Result<BTreeSet<SimulatedEvent>, Status> {
+fn events(
+    api: &Api,
+    state: &State,
+    request: &wire::SimulateRequest,
+) -> Result<BTreeSet<SimulatedEvent>, Status> {
     let ids = |names: &[String]| -> Result<BTreeSet<NodeId>, Status> {
         names
             .iter()

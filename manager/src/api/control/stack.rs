@@ -1,29 +1,40 @@
 //! Stack handlers. Each deploy is one transaction, and deploying an unchanged file is a no-op.
 
+mod host_paths;
+mod placement;
+pub(super) mod pull;
+mod response;
+pub(super) mod revision;
+
 use std::sync::Arc;
 
-use shoal_core::plan::{ChangeKind, PlanContext};
-use shoal_core::service::admission_warnings;
-use shoal_core::service::stop::RunState;
-use shoal_core::stack::answer::{StackChange, StackResponse};
-use shoal_core::stack::deploy::{Prune, DeployRequest};
-use shoal_core::stack::rollback::{RollbackCause, StackRollbackRequest};
-use shoal_core::stack::{self, StackCaller, StackPlan, RequestMode, live_services};
+use shoal_core::ops::service::admission_warnings;
+use shoal_core::ops::service::stop::RunState;
+use shoal_core::ops::stack::deploy::{DeployRequest, Prune};
+use shoal_core::ops::stack::response::{StackChange, StackResponse};
+use shoal_core::ops::stack::rollback::{RollbackCause, StackRollbackRequest};
+use shoal_core::ops::stack::{self, RequestMode, StackCaller, StackPlan, live_services};
+use shoal_core::ops::{ChangeKind, PlanContext};
 use shoal_core::state::{ObjectKey, State, WriteResult};
-use shoal_proto::stack::{Stack, StackSpec};
+use shoal_proto::object::stack::{Stack, StackSpec};
 use shoal_proto::wire::{self, InvalidField};
 use tonic::{Request, Response, Status};
 
 use super::network::check_mtu;
+use super::service::port_conflicts;
 use super::service::scope;
-use super::{RpcResult, host_paths, registry, stack_answer, stack_places, taken_ports, volume_found};
-use crate::api::fault::from_rejection;
+use super::volume::discovery;
+use super::{RpcResult, registry};
+use crate::api::error::from_rejection;
 use crate::api::filters::Filters;
 use crate::api::read::ReadConsistency;
 use crate::api::write::{WriteContext, WriteOutcome, split_request};
 use crate::api::{Api, refs};
 
-pub(super) async fn list(api: &Api, request: Request<wire::ListRequest>) -> RpcResult<wire::ListStacksResponse> {
+pub(super) async fn list(
+    api: &Api,
+    request: Request<wire::ListRequest>,
+) -> RpcResult<wire::ListStacksResponse> {
     let request = request.into_inner();
     let filters = Filters::parse(&request.filters, &["id", "name"])?;
     let view = api.view(ReadConsistency::from_stale_flag(request.stale)).await?;
@@ -54,10 +65,16 @@ pub(super) async fn deploy(
     request: Request<wire::DeployStackRequest>,
 ) -> RpcResult<wire::StackDeployed> {
     let (caller, request) = split_request(request)?;
-    let spec = request.spec.ok_or_else(|| InvalidField::new("spec", "is missing"))?;
+    let spec = request
+        .spec
+        .ok_or_else(|| InvalidField::new("spec", "is missing"))?;
     let spec = StackSpec::try_from(spec).map_err(|error| error.within("spec"))?;
-    let intent = WriteContext::new(&caller, &request.request_id, format!("stack deploy {}", spec.name))?
-        .with_dry_run(request.dry_run);
+    let intent = WriteContext::new(
+        &caller,
+        &request.request_id,
+        format!("stack deploy {}", spec.name),
+    )?
+    .with_dry_run(request.dry_run);
     let writer = intent.writer();
     let command = DeployRequest {
         spec: &spec,
@@ -74,8 +91,8 @@ pub(super) async fn deploy(
         .filter(|network| state.network_named(&network.name).is_none())
         .collect();
     check_mtu(api, &new_networks).await?;
-    let port_warnings = taken_ports::warnings(api, &state, &spec.services).await;
-    let volumes = volume_found::discover(api, &spec.services, &request.external_volumes).await?;
+    let port_warnings = port_conflicts::warnings(api, &state, &spec.services).await;
+    let volumes = discovery::discover(api, &spec.services, &request.external_volumes).await?;
     let mut dry_run_plan = None;
     let mut response = commit_plan(api, &intent, &spec.name, |plan| {
         check_revision(plan.state, &spec.name, request.if_revision)?;
@@ -102,7 +119,7 @@ pub(super) async fn deploy(
     let warnings = spec_warnings.chain(missing).chain(port_warnings);
     response.get_mut().warnings.extend(warnings);
     if let Some((state, group)) = dry_run_plan {
-        stack_places::add_predictions(api, (state, group), response.get_mut()).await?;
+        placement::add_predictions(api, (state, group), response.get_mut()).await?;
     }
     Ok(response)
 }
@@ -170,7 +187,10 @@ pub(super) async fn restart(
     .await
 }
 
-pub(super) async fn stop(api: &Api, request: Request<wire::StopStackRequest>) -> RpcResult<wire::StackDeployed> {
+pub(super) async fn stop(
+    api: &Api,
+    request: Request<wire::StopStackRequest>,
+) -> RpcResult<wire::StackDeployed> {
     let (caller, request) = split_request(request)?;
     let (verb, presence) = match request.start {
         true => ("start", RunState::Started),
@@ -194,7 +214,11 @@ fn stack_caller<'a>(intent: &'a WriteContext, writer: &'a str, dry_run: bool) ->
     StackCaller {
         writer,
         cause: &intent.cause,
-        mode: if dry_run { RequestMode::DryRun } else { RequestMode::Apply },
+        mode: if dry_run {
+            RequestMode::DryRun
+        } else {
+            RequestMode::Apply
+        },
     }
 }
 
@@ -218,7 +242,7 @@ async fn commit_plan(
         // The closure did not run, so this is a retry of a request that was already committed.
         None => rebuild_response(&outcome, stack)?,
     };
-    Ok(Response::new(stack_answer::deployed(response, outcome.index)))
+    Ok(Response::new(response::deployed(response, outcome.index)))
 }
 
 /// Rebuilds the response for a retried request from the objects that the original request wrote.
@@ -254,7 +278,11 @@ fn rebuild_response(outcome: &WriteOutcome, stack: &str) -> Result<StackResponse
 
 pub(super) async fn remove(api: &Api, request: Request<wire::RemoveRequest>) -> RpcResult<wire::Done> {
     let (caller, request) = split_request(request)?;
-    let intent = WriteContext::new(&caller, &request.request_id, format!("stack rm {}", request.r#ref))?;
+    let intent = WriteContext::new(
+        &caller,
+        &request.request_id,
+        format!("stack rm {}", request.r#ref),
+    )?;
     let writer = intent.writer();
     let outcome = api
         .write(&intent, |plan| {

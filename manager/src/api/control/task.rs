@@ -1,20 +1,22 @@
 //! Task handlers: list and get. Rows include service and node names, and progress that only the leader holds
 //! in memory.
 
+pub(super) mod usage;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use shoal_core::orchestrator::content::is_up_to_date;
+use shoal_core::explain::task::crash_loop;
 use shoal_core::orchestrator::evict::lost_since;
+use shoal_core::orchestrator::up_to_date::is_up_to_date;
 use shoal_core::state::{State, fold_name};
-use shoal_core::why::task::crash_loop;
 use shoal_proto::id::{NodeId, ServiceId, TaskId};
-use shoal_proto::service::{Service, SlotKey};
-use shoal_proto::task::{DesiredState, Task};
+use shoal_proto::object::service::{Service, SlotKey};
+use shoal_proto::object::task::{DesiredState, Task};
 use shoal_proto::wire;
 use tonic::{Code, Request, Status};
 
-use super::{RpcResult, ResponseStream, node};
+use super::{ResponseStream, RpcResult, node};
 use crate::api::filters::Filters;
 use crate::api::read::{ReadConsistency, ReadView};
 use crate::api::{Api, refs};
@@ -64,7 +66,10 @@ pub(super) async fn list_pages(
 fn page(api: &Api, state: &State, tasks: &[Arc<Task>]) -> wire::ListTasksResponse {
     let task_progress = progress(api, tasks.iter().map(|task| task.id));
     wire::ListTasksResponse {
-        tasks: tasks.iter().map(|task| row(state, task, &task_progress)).collect(),
+        tasks: tasks
+            .iter()
+            .map(|task| row(state, task, &task_progress))
+            .collect(),
         index: state.index(),
     }
 }
@@ -194,7 +199,9 @@ impl TaskSelector {
         self.nodes.as_ref().is_none_or(on_node)
             && filters.matches_id(&task.id.text())
             && filters.matches_name("name", &name(state, task))
-            && filters.matches("desired-state", |value| matches_desired_state(value, task.plan.desired))
+            && filters.matches("desired-state", |value| {
+                matches_desired_state(value, task.plan.desired)
+            })
             && filters.matches("up-to-date", |value| (value == "true") == current)
             && filters.matches("stack", |value| value == stack())
             && filters.matches_labels("label", labels)
@@ -228,7 +235,10 @@ pub(super) fn name(state: &State, task: &Task) -> String {
 pub(crate) fn progress(api: &Api, tasks: impl IntoIterator<Item = TaskId>) -> TaskProgress {
     let tasks: Vec<TaskId> = tasks.into_iter().collect();
     let mut progress = reported_progress(api, tasks.iter().copied());
-    let (state, now) = (api.inner.machine.state(), api.inner.leader.with_seen(|_, now| now));
+    let (state, now) = (
+        api.inner.machine.state(),
+        api.inner.leader.with_seen(|_, now| now),
+    );
     let loops = tasks.into_iter().filter_map(|id| {
         let message = crash_loop(&state, state.task(id)?, now?)?;
         Some((id, message))
@@ -286,7 +296,11 @@ pub(crate) fn row(state: &State, task: &Arc<Task>, task_progress: &TaskProgress)
 }
 
 fn unacked_node_names(state: &State, task: &Task) -> Vec<String> {
-    let unacked = task.plan.connection_drain.iter().flat_map(|leaving| &leaving.unacked);
+    let unacked = task
+        .plan
+        .connection_drain
+        .iter()
+        .flat_map(|leaving| &leaving.unacked);
     let name = |id| {
         state
             .node(id)

@@ -4,19 +4,25 @@
 //! therefore query every agent and merge the results with those records. A volume can be removed only while
 //! it is unused.
 
+pub(super) mod discovery;
+pub(super) mod mover;
+pub(super) mod relocate;
+pub(super) mod rows;
+pub(super) mod transfer;
+
 use std::time::Duration;
 
 use futures::future::join_all;
 use shoal_core::state::{Group, Guard, ObjectKey, State};
 use shoal_proto::id::NodeId;
-use shoal_proto::node::Node;
+use shoal_proto::object::node::Node;
 use shoal_proto::wire;
 use tonic::{Request, Response, Status};
 
+use self::rows::NodeVolumes;
 use super::RpcResult;
-use super::volume_rows::{self, NodeVolumes};
 use crate::api::Api;
-use crate::api::dispatcher::{AgentResponse, AgentRequest, send_request};
+use crate::api::dispatcher::{AgentRequest, AgentResponse, send_request};
 use crate::api::filters::Filters;
 use crate::api::read::ReadConsistency;
 use crate::api::write::{WriteContext, split_request};
@@ -40,8 +46,8 @@ pub(super) async fn list(
         list_on_all_nodes(api, &view.state, request.sizes).await
     };
     let unresponsive_nodes = unresponsive_nodes(&view.state, &node_volumes);
-    let mut volumes = volume_rows::rows(&view.state, node_volumes);
-    volumes.retain(|row| volume_rows::matches_filters(&filters, row));
+    let mut volumes = rows::rows(&view.state, node_volumes);
+    volumes.retain(|row| rows::matches_filters(&filters, row));
     Ok(view.respond(wire::ListVolumesResponse {
         volumes,
         silent: unresponsive_nodes,
@@ -125,7 +131,7 @@ pub(super) async fn remove(api: &Api, request: Request<wire::RemoveVolumeRequest
     )?;
     let row = resolve(api, (&request.name, &request.node), VolumeCandidates::All).await?;
     let node = node_of(&row)?;
-    let check_no_task_or_move = |state: &State| match volume_rows::mounting_task(state, &row.name, node) {
+    let check_no_task_or_move = |state: &State| match rows::mounting_task(state, &row.name, node) {
         Some(task) => Err(in_use(&row, &format!("task {task}"))),
         None if state
             .volumes_named(&row.name)
@@ -158,7 +164,10 @@ pub(super) async fn remove(api: &Api, request: Request<wire::RemoveVolumeRequest
         .await?;
     if row.seen.is_some() {
         remove_on_node(api, node, &row.name).await.map_err(|reason| {
-            Status::failed_precondition(format!("node {} keeps volume {}: {reason}", row.hostname, row.name))
+            Status::failed_precondition(format!(
+                "node {} keeps volume {}: {reason}",
+                row.hostname, row.name
+            ))
         })?;
     }
     Ok(Response::new(outcome.to_done()))
@@ -190,12 +199,12 @@ pub(super) async fn resolve(
     let view = api.view(ReadConsistency::Linearizable).await?;
     let node_volumes = list_on_all_nodes(api, &view.state, false).await;
     let unresponsive_nodes = unresponsive_nodes(&view.state, &node_volumes);
-    let mut rows = volume_rows::rows(&view.state, node_volumes);
+    let mut rows = rows::rows(&view.state, node_volumes);
     let is_on_member = |row: &wire::VolumeRow| row.name == reference.0 && !row.hostname.is_empty();
     if candidates == VolumeCandidates::PreferMembers && rows.iter().any(is_on_member) {
         rows.retain(is_on_member);
     }
-    let row = volume_rows::select_one(rows, &unresponsive_nodes, reference)?;
+    let row = rows::select_one(rows, &unresponsive_nodes, reference)?;
     if row.answered || row.hostname.is_empty() {
         return Ok(row);
     }

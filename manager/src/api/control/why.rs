@@ -1,14 +1,16 @@
 //! Handles `GetExplanation` (`shoal why`): resolves the reference, gets the explanation from
-//! `shoal_core::why`, and adds facts that only this manager holds in memory.
+//! `shoal_core::explain`, and adds facts that only this manager holds in memory.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use shoal_core::explain::resource::{ResourceKind, Shortfall};
+use shoal_core::explain::{
+    ExplainContext, Explanation, Fix, Issue, LISTED_MAX, NodeFilterResult, TimelineEntry,
+};
 use shoal_core::state::{State, fold_name};
-use shoal_core::why::amount::{ResourceKind, Shortfall};
-use shoal_core::why::{TimelineEntry, Explanation, Fix, LISTED_MAX, ExplainContext, Issue, NodeFilterResult};
 use shoal_proto::id::{NodeId, ServiceId, TaskId};
-use shoal_proto::node::Node;
+use shoal_proto::object::node::Node;
 use shoal_proto::{level, wire};
 use tonic::{Code, Request, Status};
 
@@ -41,8 +43,11 @@ pub(super) async fn explain(
             ExplainTarget::Node(id) => context.explain_node(id),
         }
     });
-    let explanation = explanation.await.map_err(|error| Status::internal(error.to_string()))?;
-    let mut explanation = explanation.ok_or_else(|| Status::not_found(format!("{:?} is gone", request.r#ref)))?;
+    let explanation = explanation
+        .await
+        .map_err(|error| Status::internal(error.to_string()))?;
+    let mut explanation =
+        explanation.ok_or_else(|| Status::not_found(format!("{:?} is gone", request.r#ref)))?;
     explanation.facts.extend(unreplicated_facts(api, &view, target));
     Ok(view.respond(message(&view, target, explanation)))
 }
@@ -155,7 +160,8 @@ fn unreplicated_facts(api: &Api, view: &ReadView, target: ExplainTarget) -> Vec<
                 .task(id)
                 .is_none_or(|task| task.status.state.is_terminal());
             let report = progress.get(&id).filter(|_| !ended);
-            report.map(|report| format!("its agent says: {report}"))
+            report
+                .map(|report| format!("its agent says: {report}"))
                 .into_iter()
                 .collect()
         }
@@ -191,7 +197,11 @@ fn message(view: &ReadView, target: ExplainTarget, explanation: Explanation) -> 
         name: explanation.name,
         summary: explanation.summary,
         facts: explanation.facts,
-        verdicts: explanation.node_results.into_iter().map(node_result_to_wire).collect(),
+        verdicts: explanation
+            .node_results
+            .into_iter()
+            .map(node_result_to_wire)
+            .collect(),
         verdicts_left_out: explanation.node_results_omitted as u64,
         fixes: explanation.fixes.into_iter().map(fix).collect(),
         matters: explanation

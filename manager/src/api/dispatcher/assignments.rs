@@ -1,8 +1,8 @@
 //! Converts assignment sets to their wire types.
 
 use shoal_core::dispatcher::assignment::{Assignment, AssignmentSet};
-use shoal_core::dispatcher::difference::AssignmentDiff;
-use shoal_proto::view::ViewChange;
+use shoal_core::dispatcher::diff::AssignmentDiff;
+use shoal_proto::net::view::ViewChange;
 use shoal_proto::{level, wire};
 
 /// Builds a complete set, which replaces all of the agent's assignments.

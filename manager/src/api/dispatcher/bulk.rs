@@ -149,7 +149,11 @@ pub(crate) async fn send_request(
 }
 
 /// Sends a request that has a single response, and waits for it. The error is a message for the operator.
-pub(crate) async fn query_agent(api: &Api, node: NodeId, request: AgentRequest) -> Result<AgentResponse, String> {
+pub(crate) async fn query_agent(
+    api: &Api,
+    node: NodeId,
+    request: AgentRequest,
+) -> Result<AgentResponse, String> {
     if !api.inner.sessions.is_open(node) {
         return Err("its agent has no session with the managers".to_owned());
     }
@@ -175,7 +179,11 @@ pub(crate) async fn query_agent(api: &Api, node: NodeId, request: AgentRequest) 
 fn ensure_connection(api: &Api, node: NodeId) -> Result<watch::Receiver<bool>, Status> {
     let (bulk_id, receiver) = {
         let mut state = api.inner.bulk.lock();
-        if let Some(connection) = state.connections.get(&node).filter(|connection| connection.is_usable()) {
+        if let Some(connection) = state
+            .connections
+            .get(&node)
+            .filter(|connection| connection.is_usable())
+        {
             return Ok(connection.open.subscribe());
         }
         let bulk_id = state.next_id();
@@ -210,7 +218,8 @@ pub(super) async fn attach(
     mut inbound: Streaming<wire::BulkUp>,
 ) -> Result<DownStream<wire::BulkDown>, Status> {
     let first = tokio::time::timeout(OPEN_TIMEOUT, inbound.message()).await;
-    let first = first.map_err(|_| Status::deadline_exceeded(format!("no attach within {OPEN_TIMEOUT:?}")))??;
+    let first =
+        first.map_err(|_| Status::deadline_exceeded(format!("no attach within {OPEN_TIMEOUT:?}")))??;
     let Some(bulk_up::Message::Attach(bulk_id)) = first.and_then(|up| up.message) else {
         return Err(Status::invalid_argument(
             "the first message of a bulk connection is attach",
@@ -294,9 +303,18 @@ impl BulkConnections {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn mark_open(&self, node: NodeId, bulk_id: u64, down: mpsc::Sender<Result<wire::BulkDown, Status>>) -> bool {
+    fn mark_open(
+        &self,
+        node: NodeId,
+        bulk_id: u64,
+        down: mpsc::Sender<Result<wire::BulkDown, Status>>,
+    ) -> bool {
         let mut state = self.lock();
-        let Some(connection) = state.connections.get_mut(&node).filter(|connection| connection.bulk_id == bulk_id) else {
+        let Some(connection) = state
+            .connections
+            .get_mut(&node)
+            .filter(|connection| connection.bulk_id == bulk_id)
+        else {
             return false;
         };
         connection.down = Some(down);
@@ -306,7 +324,11 @@ impl BulkConnections {
 
     fn remove_connection(&self, node: NodeId, bulk_id: u64) {
         let mut state = self.lock();
-        if state.connections.get(&node).is_some_and(|connection| connection.bulk_id == bulk_id) {
+        if state
+            .connections
+            .get(&node)
+            .is_some_and(|connection| connection.bulk_id == bulk_id)
+        {
             // This drops the response senders, which notifies the pending requests.
             state.connections.remove(&node);
         }
@@ -314,7 +336,11 @@ impl BulkConnections {
 
     fn remove_unopened(&self, node: NodeId) {
         let mut state = self.lock();
-        if state.connections.get(&node).is_some_and(|connection| connection.down.is_none()) {
+        if state
+            .connections
+            .get(&node)
+            .is_some_and(|connection| connection.down.is_none())
+        {
             state.connections.remove(&node);
         }
     }
@@ -329,8 +355,7 @@ impl BulkConnections {
         let gone = || Status::unavailable(format!("the second connection of node {node} has just ended"));
         let connection = state.connections.get_mut(&node).ok_or_else(gone)?;
         if connection.readers.len() >= IN_FLIGHT_MAX {
-            let text =
-                format!("node {node} answers {IN_FLIGHT_MAX} questions already, which is the limit");
+            let text = format!("node {node} answers {IN_FLIGHT_MAX} questions already, which is the limit");
             return Err(Status::resource_exhausted(text));
         }
         let down = connection.down.clone().ok_or_else(gone)?;
@@ -339,7 +364,12 @@ impl BulkConnections {
     }
 
     fn reader(&self, node: NodeId, request_id: u64) -> Option<mpsc::Sender<AgentResponse>> {
-        self.lock().connections.get(&node)?.readers.get(&request_id).cloned()
+        self.lock()
+            .connections
+            .get(&node)?
+            .readers
+            .get(&request_id)
+            .cloned()
     }
 
     fn finish_request(&self, node: NodeId, request_id: u64) {

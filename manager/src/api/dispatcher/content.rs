@@ -13,7 +13,11 @@ use crate::api::Api;
 /// Maximum payload of one message.
 const CHUNK_BYTES: usize = 256 * 1024;
 
-pub(super) fn fetch(api: &Api, node: NodeId, version: &str) -> Result<DownStream<wire::ContentChunk>, Status> {
+pub(super) fn fetch(
+    api: &Api,
+    node: NodeId,
+    version: &str,
+) -> Result<DownStream<wire::ContentChunk>, Status> {
     let version: VersionId = version
         .parse()
         .map_err(|error| InvalidField::new("version_id", format!("{error}")))?;

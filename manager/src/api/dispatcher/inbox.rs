@@ -4,21 +4,21 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use shoal_core::dispatcher::report::{AppliedVersion, ContainerDecision, is_stray, decide};
-use shoal_core::dispatcher::seen::{EngineHealth, TaskProgress, is_transient};
+use shoal_core::dispatcher::unknown_containers::{AppliedVersion, ContainerDecision, decide, is_stray};
+use shoal_core::seen::{EngineHealth, TaskProgress, is_transient};
 use shoal_core::state::State;
 use shoal_core::state::{Change, Group, Guard, ObjectKey, Proposal};
 use shoal_proto::id::{NodeId, SessionId, TaskId};
 use shoal_proto::limits::{KEY_BYTES_MAX, LIST_ENTRIES_MAX};
-use shoal_proto::node::{HOST_SHUTDOWN, Node, NodeDescription};
+use shoal_proto::object::node::{HOST_SHUTDOWN, Node, NodeDescription};
+use shoal_proto::object::task::{TaskState, TaskStatus};
 use shoal_proto::object::{Actor, Cause};
-use shoal_proto::task::{TaskState, TaskStatus};
 use shoal_proto::wire::{self, InvalidField, session_up::Message};
 use tonic::Status;
 
-use super::arrival::reports;
+use super::handshake::reports;
 use super::reports::QueuedReport;
-use crate::api::{Api, fault};
+use crate::api::{Api, error};
 
 /// The receiving side of one session.
 pub(super) struct Inbox {
@@ -34,7 +34,10 @@ pub(super) struct Inbox {
 
 impl Inbox {
     /// Handles one message. Returns keep-or-remove verdicts if the message lists unknown tasks.
-    pub(super) async fn handle_message(&mut self, message: Option<Message>) -> Result<Option<wire::Verdicts>, Status> {
+    pub(super) async fn handle_message(
+        &mut self,
+        message: Option<Message>,
+    ) -> Result<Option<wire::Verdicts>, Status> {
         match message {
             Some(Message::Reports(list)) => {
                 for (task, status) in reports(list).map_err(|error| error.within("reports"))? {
@@ -203,7 +206,7 @@ impl Inbox {
         let Some(node) = state.node(self.node).filter(is_outdated) else {
             return Ok(());
         };
-        let status = shoal_proto::node::NodeStatus {
+        let status = shoal_proto::object::node::NodeStatus {
             epoch: self.epoch,
             description,
             ..node.status.clone()
@@ -225,7 +228,7 @@ impl Inbox {
             .propose(Proposal::new(self.api.inner.leader.now(), cause, vec![group]))
             .await?;
         for result in &reply.results {
-            result.as_ref().map_err(fault::from_rejection)?;
+            result.as_ref().map_err(error::from_rejection)?;
         }
         Ok(())
     }

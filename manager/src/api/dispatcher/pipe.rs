@@ -104,7 +104,9 @@ impl Pipe {
     /// execute the request.
     pub(crate) async fn open(api: &Api, node: NodeId, message: bulk_down::Message) -> Result<Self, Status> {
         let permit = match message {
-            bulk_down::Message::Logs(_) => try_acquire(&api.inner.log_pipes, "pipes for output", LOG_PIPES_MAX)?,
+            bulk_down::Message::Logs(_) => {
+                try_acquire(&api.inner.log_pipes, "pipes for output", LOG_PIPES_MAX)?
+            }
             _ => try_acquire(&api.inner.pipes, "pipes to nodes", PIPES_MAX)?,
         };
         let streams = connect(api, node).await?;
@@ -133,7 +135,10 @@ impl Pipe {
             request: self.request_id,
             message: Some(message),
         };
-        self.down.send(Ok(down)).await.map_err(|_| connection_lost(self.node))
+        self.down
+            .send(Ok(down))
+            .await
+            .map_err(|_| connection_lost(self.node))
     }
 
     /// Receives the node's next message. Returns `None` once the request has completed successfully.

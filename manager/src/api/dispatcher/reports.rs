@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use shoal_core::state::{Change, Group, Proposal};
 use shoal_proto::id::{NodeId, TaskId};
+use shoal_proto::object::task::{TaskState, TaskStatus};
 use shoal_proto::object::{Actor, Cause};
-use shoal_proto::task::{TaskState, TaskStatus};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
@@ -145,7 +145,7 @@ fn proposal(batch: &BTreeMap<TaskId, QueuedReport>, leader: &LeaderHandle) -> Pr
 #[cfg(test)]
 mod tests {
     use shoal_proto::id::{NodeId, TaskId};
-    use shoal_proto::task::{TaskState, TaskStatus};
+    use shoal_proto::object::task::{TaskState, TaskStatus};
     use shoal_proto::time::Timestamp;
 
     use super::{QueuedReport, next_batch};

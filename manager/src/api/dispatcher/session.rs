@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use futures::{StreamExt as _, TryStreamExt as _};
 use shoal_core::dispatcher::assignment::{AssignmentSet, assignments_for};
+use shoal_core::dispatcher::change_set::ChangeSet;
 use shoal_core::dispatcher::liveness::heartbeat_timeout_ms;
-use shoal_core::dispatcher::news::ChangeSet;
-use shoal_core::dispatcher::seen::Seen;
-use shoal_core::state::{EventBatch, StateEvent, Object, State};
+use shoal_core::seen::Seen;
+use shoal_core::state::{EventBatch, Object, State, StateEvent};
 use shoal_proto::digest::Digest;
 use shoal_proto::id::{NodeId, SessionId};
 use shoal_proto::identity::{Caller, Role};
@@ -20,8 +20,8 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
 use super::DownStream;
-use super::arrival::{self, Hello};
 use super::assignments::{complete, incremental};
+use super::handshake::{self, Hello};
 use super::inbox::Inbox;
 use super::sessions::{AgentInstance, AssignmentUpdate};
 use crate::api::Api;
@@ -52,7 +52,7 @@ pub(super) async fn open(
     if leads.borrow().is_none() {
         return Ok(redirect_stream(api).await);
     }
-    let hello = arrival::hello(caller, &mut inbound).await?;
+    let hello = handshake::hello(caller, &mut inbound).await?;
     let state = api.inner.machine.state();
     let session = api.with_ids(|ids| ids.session(api.inner.leader.now()));
     let registration = AgentInstance {
@@ -61,13 +61,16 @@ pub(super) async fn open(
         boot_id: hello.boot_id.clone(),
     };
     let liveness_timeout = Duration::from_millis(heartbeat_timeout_ms(state.cluster_spec()));
-    let commands = api.inner.sessions.register(node, session, registration, liveness_timeout)?;
+    let commands = api
+        .inner
+        .sessions
+        .register(node, session, registration, liveness_timeout)?;
     let registration = SessionRegistration {
         api: api.clone(),
         node,
         session,
     };
-    let epoch = arrival::record_arrival(api, node, &hello).await?;
+    let epoch = handshake::record_arrival(api, node, &hello).await?;
     let opened = api.inner.leader.with_seen(|seen, now| {
         seen.session_opened(node, session, epoch, now);
         now
@@ -76,7 +79,7 @@ pub(super) async fn open(
         return Ok(redirect_stream(api).await);
     };
     api.inner.leader.wake();
-    let warnings = arrival::warnings(&state, node, &hello, now);
+    let warnings = handshake::warnings(&state, node, &hello, now);
     for warning in &warnings {
         tracing::warn!("{warning}");
     }
@@ -93,9 +96,7 @@ pub(super) async fn open(
     let running = AgentSession::new(inbox, out, registration, leads);
     tracing::info!(%node, %session, epoch, hostname = hello.description.hostname, "session begins");
     tokio::spawn(running.run(Box::new(hello), warnings, inbound, commands));
-    Ok(ReceiverStream::new(down)
-        .map_ok(|message| wrap(*message))
-        .boxed())
+    Ok(ReceiverStream::new(down).map_ok(|message| wrap(*message)).boxed())
 }
 
 /// Waits until this manager is no longer the leader of `term`.
@@ -152,7 +153,10 @@ async fn redirect(api: &Api) -> Message {
     let me = api.inner.raft.id();
     let elsewhere = leadership.wait_for(|now| now.leader.as_ref().is_some_and(|leader| leader.raft_id != me));
     let result = tokio::time::timeout(REDIRECT_TIMEOUT, elsewhere).await;
-    let leader = result.ok().and_then(Result::ok).and_then(|now| now.leader.clone());
+    let leader = result
+        .ok()
+        .and_then(Result::ok)
+        .and_then(|now| now.leader.clone());
     Message::Redirect(wire::Redirect {
         leader: leader.map(|leader| leader.address).unwrap_or_default(),
     })
@@ -202,7 +206,12 @@ struct AgentSession {
 }
 
 impl AgentSession {
-    fn new(inbox: Inbox, out: SessionSender, registration: SessionRegistration, leads: watch::Receiver<Option<u64>>) -> Self {
+    fn new(
+        inbox: Inbox,
+        out: SessionSender,
+        registration: SessionRegistration,
+        leads: watch::Receiver<Option<u64>>,
+    ) -> Self {
         let state = inbox.api.inner.machine.state();
         let set = assignments_for(&state, inbox.node);
         let term = *leads.borrow();
@@ -238,7 +247,9 @@ impl AgentSession {
             other => other,
         };
         match end {
-            SessionEnd::Disconnected | SessionEnd::Redirect => tracing::info!(%node, %session, "session ended"),
+            SessionEnd::Disconnected | SessionEnd::Redirect => {
+                tracing::info!(%node, %session, "session ended")
+            }
             SessionEnd::FinalMessage(message) => {
                 tracing::info!(%node, %session, "session ends: {message:?}");
                 // The send fails only if the agent has already disconnected.
@@ -317,12 +328,20 @@ impl AgentSession {
         }
     }
 
-    async fn handle_message(&mut self, up: Result<Option<wire::SessionUp>, Status>) -> Result<(), SessionEnd> {
+    async fn handle_message(
+        &mut self,
+        up: Result<Option<wire::SessionUp>, Status>,
+    ) -> Result<(), SessionEnd> {
         let message = match up {
             Ok(Some(up)) => up.message,
             Ok(None) | Err(_) => return Err(SessionEnd::Disconnected),
         };
-        match self.inbox.handle_message(message).await.map_err(SessionEnd::Failed)? {
+        match self
+            .inbox
+            .handle_message(message)
+            .await
+            .map_err(SessionEnd::Failed)?
+        {
             Some(verdicts) => self.send(Message::Verdicts(verdicts)).await,
             None => Ok(()),
         }
@@ -344,7 +363,10 @@ impl AgentSession {
         // applied at this moment.
         let state = self.api().inner.machine.state();
         let since = self.api().inner.machine.all_events_since(self.processed_index);
-        if since.as_ref().is_some_and(|(processed_index, _)| *processed_index < state.index()) {
+        if since
+            .as_ref()
+            .is_some_and(|(processed_index, _)| *processed_index < state.index())
+        {
             // The missing events are about to be published, which triggers another call.
             return Ok(());
         }
@@ -376,7 +398,11 @@ impl AgentSession {
 
     /// Updates the node's assignment set. Returns the message for the agent, or `None` if the assignments are
     /// unchanged.
-    fn next_assignments(&mut self, state: &State, entries: Option<&[Arc<EventBatch>]>) -> Option<wire::Assignments> {
+    fn next_assignments(
+        &mut self,
+        state: &State,
+        entries: Option<&[Arc<EventBatch>]>,
+    ) -> Option<wire::Assignments> {
         let before = self.set.incarnation;
         let changes = entries.and_then(|entries| ChangeSet::from_batches(entries, &self.set.view));
         let difference = self.set.update(state, changes.as_ref());
@@ -412,7 +438,8 @@ impl AgentSession {
 
     async fn send_renew(&mut self, state: &State) -> Result<(), SessionEnd> {
         let cluster_and_node = state.cluster().zip(state.node(self.inbox.node));
-        let behind = cluster_and_node.filter(|(cluster, node)| rotation::needs_renewal(cluster, node, Role::Worker));
+        let behind =
+            cluster_and_node.filter(|(cluster, node)| rotation::needs_renewal(cluster, node, Role::Worker));
         let target_roots = behind.map(|(cluster, _)| rotation::roots_digest(cluster));
         if std::mem::replace(&mut self.roots, target_roots) == target_roots || target_roots.is_none() {
             return Ok(());
@@ -421,7 +448,10 @@ impl AgentSession {
     }
 
     async fn send(&self, message: Message) -> Result<(), SessionEnd> {
-        self.out.send(Ok(Box::new(message))).await.map_err(|_| SessionEnd::Disconnected)
+        self.out
+            .send(Ok(Box::new(message)))
+            .await
+            .map_err(|_| SessionEnd::Disconnected)
     }
 
     fn agent_level(&self) -> u32 {

@@ -105,18 +105,28 @@ impl Sessions {
     /// Returns whether `session` is the node's current session.
     #[cfg(test)]
     pub(super) fn is_current(&self, node: NodeId, session: SessionId) -> bool {
-        self.lock().get(&node).is_some_and(|entry| entry.session == session)
+        self.lock()
+            .get(&node)
+            .is_some_and(|entry| entry.session == session)
     }
 
     /// Stores the session's warnings for `cluster status`.
     pub(super) fn set_warnings(&self, node: NodeId, session: SessionId, warnings: Vec<String>) {
-        if let Some(entry) = self.lock().get_mut(&node).filter(|entry| entry.session == session) {
+        if let Some(entry) = self
+            .lock()
+            .get_mut(&node)
+            .filter(|entry| entry.session == session)
+        {
             entry.warnings = warnings;
         }
     }
 
     pub(super) fn set_strays(&self, node: NodeId, session: SessionId, strays: BTreeMap<TaskId, String>) {
-        if let Some(entry) = self.lock().get_mut(&node).filter(|entry| entry.session == session) {
+        if let Some(entry) = self
+            .lock()
+            .get_mut(&node)
+            .filter(|entry| entry.session == session)
+        {
             entry.strays = strays;
         }
     }
@@ -162,10 +172,14 @@ impl Sessions {
     }
 
     /// Queues a command for a node's agent. Fails if the node has no session or its queue is full.
-    pub(crate) fn send_command(&self, node: NodeId, command: wire::session_down::Message) -> Result<(), Status> {
+    pub(crate) fn send_command(
+        &self,
+        node: NodeId,
+        command: wire::session_down::Message,
+    ) -> Result<(), Status> {
         let commands = self.lock().get(&node).map(|entry| entry.commands.clone());
-        let commands =
-            commands.ok_or_else(|| Status::failed_precondition(format!("node {node} has no session here")))?;
+        let commands = commands
+            .ok_or_else(|| Status::failed_precondition(format!("node {node} has no session here")))?;
         commands.try_send(Box::new(command)).map_err(|error| match error {
             mpsc::error::TrySendError::Full(_) => Status::resource_exhausted(format!(
                 "node {node}: {COMMAND_BUFFER} words wait for its agent already"
@@ -244,7 +258,7 @@ mod tests {
     use shoal_proto::id::{NodeId, SessionId};
     use shoal_proto::time::Timestamp;
 
-    use super::{AgentInstance, Sessions, AssignmentUpdate};
+    use super::{AgentInstance, AssignmentUpdate, Sessions};
 
     const LONG: Duration = Duration::from_secs(60);
 
@@ -319,11 +333,23 @@ mod tests {
         let _commands = sessions
             .register(node, session, instance("10.0.0.1:1", "b"), LONG)
             .unwrap();
-        assert_eq!(sessions.record_update(node, session, AssignmentUpdate::Sent(7)), 0);
-        assert_eq!(sessions.record_update(node, session, AssignmentUpdate::Unchanged(9)), 0);
+        assert_eq!(
+            sessions.record_update(node, session, AssignmentUpdate::Sent(7)),
+            0
+        );
+        assert_eq!(
+            sessions.record_update(node, session, AssignmentUpdate::Unchanged(9)),
+            0
+        );
         assert_eq!(sessions.record_applied(node, session, 7), Some(9));
-        assert_eq!(sessions.record_update(node, session, AssignmentUpdate::Unchanged(12)), 12);
-        assert_eq!(sessions.record_update(node, session, AssignmentUpdate::Sent(13)), 7);
+        assert_eq!(
+            sessions.record_update(node, session, AssignmentUpdate::Unchanged(12)),
+            12
+        );
+        assert_eq!(
+            sessions.record_update(node, session, AssignmentUpdate::Sent(13)),
+            7
+        );
         assert_eq!(sessions.lagging(Duration::ZERO).len(), 1);
         assert!(sessions.lagging(LONG).is_empty());
         assert_eq!(sessions.record_applied(node, session, 99), Some(13));

@@ -7,12 +7,12 @@ use std::path::Path;
 use redb::{Database, ReadableDatabase, ReadableTable};
 
 use super::table::{
-    ENTRIES, FORMAT, LogSummary, KEY_COMMITTED, KEY_FORMAT, KEY_PURGED, KEY_RAFT_ID, KEY_VOTE, KEY_WRITES, META,
-    TableError, from_redb, meta_context, open_entry,
+    ENTRIES, FORMAT, KEY_COMMITTED, KEY_FORMAT, KEY_PURGED, KEY_RAFT_ID, KEY_VOTE, KEY_WRITES, LogSummary,
+    META, TableError, from_redb, meta_context, open_entry,
 };
+use crate::raft::crypto::{SealError, Sealer};
 use crate::raft::error::OpenError;
 use crate::raft::record::{decode_log_id, decode_vote};
-use crate::raft::seal::{SealError, Sealer};
 use crate::raft::types::LogId;
 
 /// A validation error that does not have the file's path yet.
@@ -34,7 +34,10 @@ impl LogCheckError {
                 found,
                 supported: FORMAT,
             },
-            LogCheckError::Seal(SealError::NewerFormat { found, supported: known }) => OpenError::NewerFormat {
+            LogCheckError::Seal(SealError::NewerFormat {
+                found,
+                supported: known,
+            }) => OpenError::NewerFormat {
                 path,
                 found: u32::from(found),
                 supported: u32::from(known),
@@ -117,7 +120,11 @@ fn read_summary(db: &Database, sealer: &Sealer) -> Result<LogSummary, LogCheckEr
 }
 
 // Checks that indexes are consecutive and terms never decrease. Returns the last log id.
-fn check_entries(db: &Database, sealer: &Sealer, purged: Option<LogId>) -> Result<Option<LogId>, LogCheckError> {
+fn check_entries(
+    db: &Database,
+    sealer: &Sealer,
+    purged: Option<LogId>,
+) -> Result<Option<LogId>, LogCheckError> {
     let table = db.begin_read()?.open_table(ENTRIES)?;
     let mut last = purged;
     for item in table.iter()? {

@@ -15,11 +15,11 @@ use redb::{
 };
 
 use super::check;
+use crate::raft::crypto::{SealError, Sealer};
 use crate::raft::error::OpenError;
-use crate::raft::file::{IoFailure, FileHealth, FaultInjector, LogFile, sync_parent_dir};
-use crate::raft::overlay::CopyOnWriteFile;
+use crate::raft::file::{FaultInjector, FileHealth, IoFailure, LogFile, sync_parent_dir};
+use crate::raft::log::copy_on_write::CopyOnWriteFile;
 use crate::raft::record::{RecordError, decode_entry, encode_entry, encode_log_id, encode_vote};
-use crate::raft::seal::{SealError, Sealer};
 use crate::raft::types::{Entry, LogId, Vote};
 
 /// Format version of the log file.
@@ -143,7 +143,11 @@ impl LogTable {
             .map_err(io_error)
     }
 
-    fn open_unchecked(path: &Path, sealer: Arc<Sealer>, fault_injector: Option<Arc<dyn FaultInjector>>) -> Result<Self, OpenError> {
+    fn open_unchecked(
+        path: &Path,
+        sealer: Arc<Sealer>,
+        fault_injector: Option<Arc<dyn FaultInjector>>,
+    ) -> Result<Self, OpenError> {
         let opened = RwLock::new(Some(open_file(path, fault_injector.clone())?));
         Ok(LogTable {
             path: path.to_path_buf(),

@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 use std::ops::Range;
 
 use super::table::LogSummary;
-use crate::raft::types::{RaftCommand, Entry, LogId, Payload, Vote};
+use crate::raft::types::{Entry, LogId, Payload, RaftCommand, Vote};
 
 /// Cache size above which durable entries are evicted.
 const CACHE_BYTES: usize = 4 * 1024 * 1024;
@@ -50,7 +50,9 @@ impl LogView {
     /// Records that all entries before `next` are on disk, and shrinks the cache to its limit.
     pub(crate) fn mark_flushed(&mut self, next: u64) {
         self.durable = self.durable.max(next);
-        while self.total_bytes > CACHE_BYTES && self.cache.front().is_some_and(|e| e.log_id.index < self.durable) {
+        while self.total_bytes > CACHE_BYTES
+            && self.cache.front().is_some_and(|e| e.log_id.index < self.durable)
+        {
             self.evict_oldest();
         }
     }

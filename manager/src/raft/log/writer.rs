@@ -12,8 +12,8 @@ use openraft::storage::IOFlushed;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
 use super::LogShared;
+use super::high_water_mark::HighWaterMark;
 use super::table::{LogChange, TableError};
-use super::witness::HighWaterMark;
 use crate::raft::file::IoFailure;
 use crate::raft::types::{Entry, Types};
 
@@ -89,7 +89,12 @@ impl WriteQueue {
     }
 
     /// Queues a write. Waits while the queue is full.
-    pub(crate) async fn write(&self, changes: Vec<LogChange>, bytes: usize, completion: WriteCompletion) -> io::Result<()> {
+    pub(crate) async fn write(
+        &self,
+        changes: Vec<LogChange>,
+        bytes: usize,
+        completion: WriteCompletion,
+    ) -> io::Result<()> {
         let permits = bytes.clamp(MIN_WRITE_BYTES, QUEUE_BYTES) as u32;
         let permit = self
             .capacity
@@ -109,7 +114,9 @@ impl WriteQueue {
 
     /// Queues a change to be written with the next batch. It replaces an earlier lazy change.
     pub(crate) fn write_lazily(&self, change: LogChange) -> io::Result<()> {
-        self.commands.send(WriterCommand::Lazy(change)).map_err(|_| closed_error())
+        self.commands
+            .send(WriterCommand::Lazy(change))
+            .map_err(|_| closed_error())
     }
 
     /// Flushes the queued writes and stops the thread.
@@ -146,12 +153,19 @@ struct WriteBatch {
 impl LogWriter {
     fn run(mut self, receiver: &Receiver<WriterCommand>) {
         loop {
-            let Some(batch) = self.next_batch(receiver) else { break };
+            let Some(batch) = self.next_batch(receiver) else {
+                break;
+            };
             let result = self.write(batch.changes, batch.bytes);
             if result.is_ok() {
                 // Update the view before notifying the callers, so that a reader never misses both the cache
                 // and the file.
-                if let Some(next) = batch.completions.iter().filter_map(|(completion, _)| completion.next_index()).max() {
+                if let Some(next) = batch
+                    .completions
+                    .iter()
+                    .filter_map(|(completion, _)| completion.next_index())
+                    .max()
+                {
                     self.shared.view().mark_flushed(next);
                 }
             }

@@ -1,32 +1,40 @@
 //! Seeded generators of arbitrary cluster objects, for the round-trip tests.
 
+#[cfg(test)]
+mod engine;
+#[cfg(test)]
+pub(super) mod spec;
+#[cfg(test)]
+pub(super) mod view;
+
 use std::net::Ipv4Addr;
 use std::str::FromStr;
 use std::sync::Arc;
 
-use super::arbitrary_spec::{
-    Gen, dependency, network_spec, on_failure, resources, settings, template, generic_resources,
+use self::spec::{
+    Gen, dependency, generic_resources, network_spec, on_failure, resources, settings, template,
 };
-use crate::config::Config;
-use crate::content::{ContentForm, ContentVersion};
-use crate::dependency::Condition;
 use crate::id::{InvalidId, NodeId};
-use crate::job::{JobState, JobStatus};
-use crate::network::{AddressBlock, Network, QuarantinedAddress};
-use crate::node::{
-    Availability, ManagerMembership, Node, NodeDescription, NodeKeys, NodePlan, NodeState, NodeStatus, NodeRole,
+use crate::net::overlay::OverlayNumber;
+use crate::net::subnet::Subnet;
+use crate::object::config::Config;
+use crate::object::content::{ContentForm, ContentVersion};
+use crate::object::job::{JobState, JobStatus};
+use crate::object::network::{AddressBlock, Network, QuarantinedAddress};
+use crate::object::node::{
+    Availability, ManagerMembership, Node, NodeDescription, NodeKeys, NodePlan, NodeRole, NodeState,
+    NodeStatus,
 };
+use crate::object::reason::{NetworkPart, Obstacle, Reason};
+use crate::object::secret::Secret;
+use crate::object::service::{Revision, Service, SlotKey};
+use crate::object::stack::{DeployOutcome, DeployState, Stack, StackRevision};
+use crate::object::task::{ConnectionDrain, DesiredState, Fault, Task, TaskPlan, TaskState, TaskStatus};
+use crate::object::update::{Approval, Rollout, RolloutDirection, RolloutState};
+use crate::object::volume::{Relocation, RelocationState, Volume};
 use crate::object::{Actor, Cause, Meta};
-use crate::overlay::OverlayNumber;
-use crate::reason::{NetworkPart, Obstacle, Reason};
-use crate::secret::Secret;
-use crate::service::{Revision, Service, SlotKey};
-use crate::stack::{DeployOutcome, DeployState, Stack, StackRevision};
-use crate::subnet::Subnet;
-use crate::task::{DesiredState, Fault, ConnectionDrain, Task, TaskPlan, TaskState, TaskStatus};
+use crate::spec::dependency::Condition;
 use crate::time::Timestamp;
-use crate::update::{Approval, RolloutDirection, Rollout, RolloutState};
-use crate::volume::{Relocation, RelocationState, Volume};
 
 impl Gen {
     pub(super) fn id<T: FromStr<Err = InvalidId>>(&mut self) -> T {
@@ -286,9 +294,10 @@ fn rollout(g: &mut Gen) -> Rollout {
         reason: g.maybe(reason),
         reason_before_pause: g.maybe(reason),
         resumed_at: g.maybe(Gen::time),
-        approval: g
-            .maybe(Gen::time)
-            .map_or(g.choose(&[Approval::NotRequested, Approval::Pending]), Approval::Approved),
+        approval: g.maybe(Gen::time).map_or(
+            g.choose(&[Approval::NotRequested, Approval::Pending]),
+            Approval::Approved,
+        ),
         stop_first: g.maybe(reason),
     }
 }

@@ -2,20 +2,22 @@
 
 use super::checks::{enumeration, id, map, message, optional_ip, port, port_or_zero, required, text};
 use super::{InvalidField, enums};
-use crate::cluster::PrivilegedPolicy;
-use crate::container::{LogDriver, PullPolicy, BindRecursion};
-use crate::dependency::Condition;
-use crate::engine::{IpcMode, NamespaceMode};
-use crate::job::JobState;
-use crate::node::{Availability, NodeState, NodeRole};
-use crate::reason::NetworkPart;
-use crate::resources::{ResourceSpec, Resources};
-use crate::service::{
-    EndpointMode, HostPort, IngressPort, Platform, RoutingPreference, Protocol, RestartCondition, SlotKey,
+use crate::object::cluster::PrivilegedPolicy;
+use crate::object::job::JobState;
+use crate::object::node::{Availability, NodeRole, NodeState};
+use crate::object::reason::NetworkPart;
+use crate::object::service::{
+    EndpointMode, HostPort, IngressPort, Platform, Protocol, RestartCondition, RoutingPreference, SlotKey,
 };
-use crate::stack::{StackFailureAction, DeployState};
-use crate::task::{DesiredState, Fault, TaskState};
-use crate::update::{RolloutDirection, FailureAction, PauseAfter, RolloutState, RolloutAction, UpdateOrder};
+use crate::object::stack::{DeployState, StackFailureAction};
+use crate::object::task::{DesiredState, Fault, TaskState};
+use crate::object::update::{
+    FailureAction, PauseAfter, RolloutAction, RolloutDirection, RolloutState, UpdateOrder,
+};
+use crate::spec::container::{BindRecursion, LogDriver, PullPolicy};
+use crate::spec::dependency::Condition;
+use crate::spec::engine::{IpcMode, NamespaceMode};
+use crate::spec::resources::{ResourceSpec, Resources};
 use crate::wire;
 
 enums! {
@@ -38,7 +40,7 @@ enums! {
     Recursion = BindRecursion { Enabled, Disabled, Writable, ReadOnly }
     Space = NamespaceMode { Engine, Private, Host }
     IpcMode = IpcMode { Engine, None, Private, Shareable, Host }
-    Privileged = PrivilegedPolicy { Allow, Deny }
+    Privileged = PrivilegedPolicy { Allow, Refuse }
     Direction = RolloutDirection { Update, Rollback }
     RolloutState = RolloutState { Running, Paused, Completed }
     JobState = JobState { Running, Complete, Failed }

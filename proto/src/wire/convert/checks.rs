@@ -11,11 +11,11 @@ use crate::id::InvalidId;
 use crate::limits::{
     DURATION_MS_MAX, KEY_BYTES_MAX, LIST_ENTRIES_MAX, MAP_ENTRIES_MAX, TEXT_BYTES_MAX, VALUE_BYTES_MAX,
 };
-use crate::node::ADDRESSES_MAX;
-use crate::prefix::{InvalidPrefix, Ipv6Prefix};
-use crate::subnet::Subnet;
+use crate::net::ipv6_prefix::{InvalidPrefix, Ipv6Prefix};
+use crate::net::subnet::Subnet;
+use crate::net::wireguard_key::{InvalidWireGuardKey, WireGuardKey};
+use crate::object::node::ADDRESSES_MAX;
 use crate::time::Timestamp;
-use crate::tunnel_key::{InvalidWireGuardKey, WireGuardKey};
 use crate::wire;
 
 /// Unwraps a required field.
@@ -68,7 +68,10 @@ pub(super) fn map(
     at_most(values.len(), MAP_ENTRIES_MAX, field)?;
     for (key, value) in &values {
         if key.is_empty() {
-            return Err(InvalidField::new(field, "holds an empty key: every key needs a name"));
+            return Err(InvalidField::new(
+                field,
+                "holds an empty key: every key needs a name",
+            ));
         }
         bytes_at_most(key, KEY_BYTES_MAX).in_field(field)?;
         bytes_at_most(value, VALUE_BYTES_MAX)
@@ -183,7 +186,8 @@ pub(super) fn enumeration<W: TryFrom<i32>, D: From<W>>(value: i32, field: &str) 
 
 /// Validates a port for which zero means automatic assignment.
 pub(super) fn port_or_zero(value: u32, field: &str) -> Result<u16, InvalidField> {
-    u16::try_from(value).map_err(|_| InvalidField::new(field, format!("{value} is not a port: at most 65535")))
+    u16::try_from(value)
+        .map_err(|_| InvalidField::new(field, format!("{value} is not a port: at most 65535")))
 }
 
 /// Validates a non-zero port.

@@ -4,8 +4,8 @@ use std::ops::RangeInclusive;
 
 use super::InvalidField;
 use super::checks::{duration_ms, enumeration, message, subnet, subnets};
-use crate::cluster::{ADDRESS_POOLS_MAX, ClusterSpec, default_content_history_limit};
-use crate::subnet::Subnet;
+use crate::net::subnet::Subnet;
+use crate::object::cluster::{ADDRESS_POOLS_MAX, ClusterSpec, default_content_history_limit};
 use crate::wire;
 
 impl From<&ClusterSpec> for wire::ClusterSpec {

@@ -1,9 +1,9 @@
 //! Wire conversions for commands that run in a task's container: `exec` commands and lifecycle hooks.
 
 use super::InvalidField;
-use super::checks::{list, optional, text, strings};
-use crate::command::{CommandSpec, TerminalSize, AttachMode};
-use crate::hook::{Hook, Hooks};
+use super::checks::{list, optional, strings, text};
+use crate::spec::command::{AttachMode, CommandSpec, TerminalSize};
+use crate::spec::hook::{Hook, Hooks};
 use crate::wire;
 
 impl From<&CommandSpec> for wire::CommandSpec {
@@ -133,7 +133,7 @@ impl TryFrom<wire::TerminalSize> for TerminalSize {
 
 #[cfg(test)]
 mod tests {
-    use crate::command::{CommandSpec, TerminalSize, AttachMode};
+    use crate::spec::command::{AttachMode, CommandSpec, TerminalSize};
     use crate::wire;
 
     fn command() -> CommandSpec {
@@ -153,8 +153,15 @@ mod tests {
 
     #[test]
     fn round_trips_and_redacts_env_values() {
-        for attach_mode in [AttachMode::Output, AttachMode::InputAndOutput, AttachMode::Detached] {
-            let command = CommandSpec { attach: attach_mode, ..command() };
+        for attach_mode in [
+            AttachMode::Output,
+            AttachMode::InputAndOutput,
+            AttachMode::Detached,
+        ] {
+            let command = CommandSpec {
+                attach: attach_mode,
+                ..command()
+            };
             let sent = wire::CommandSpec::from(&command);
             assert!(!format!("{sent:?}{command:?}").contains("hunter2"));
             assert_eq!(CommandSpec::try_from(sent), Ok(command));

@@ -1,8 +1,8 @@
 //! Wire conversions for container specs.
 
 use super::InvalidField;
-use super::checks::{absolute_path, duration_ms, list, map, message, optional, optional_text, text, strings};
-use crate::container::{ContainerSpec, Device, DnsConfig, HealthCheck, Ulimit};
+use super::checks::{absolute_path, duration_ms, list, map, message, optional, optional_text, strings, text};
+use crate::spec::container::{ContainerSpec, Device, DnsConfig, HealthCheck, Ulimit};
 use crate::wire;
 
 impl From<&ContainerSpec> for wire::ContainerSpec {

@@ -2,13 +2,13 @@
 
 use super::InvalidField;
 use super::checks::{digest, id, list, map, message, name, optional_id, optional_time, text};
-use crate::config::Config;
-use crate::content::{ContentForm, ContentVersion};
 use crate::limits::NAME_MAX;
-use crate::secret::Secret;
-use crate::stack::ContentSpec;
+use crate::object::config::Config;
+use crate::object::content::{ContentForm, ContentVersion};
+use crate::object::secret::Secret;
+use crate::object::stack::ContentSpec;
+use crate::object::volume::{Relocation, RelocationState, Volume};
 use crate::time::Timestamp;
-use crate::volume::{Relocation, RelocationState, Volume};
 use crate::wire;
 
 macro_rules! contents {

@@ -1,8 +1,8 @@
 //! Wire conversions for the Engine's container options that Swarm services do not support.
 
 use super::InvalidField;
-use super::checks::{absolute_path, enumeration, list, map, message, text, strings};
-use crate::engine::{self, BlockIo, DeviceRate, EngineOptions};
+use super::checks::{absolute_path, enumeration, list, map, message, strings, text};
+use crate::spec::engine::{self, BlockIo, DeviceRate, EngineOptions};
 use crate::wire;
 
 impl From<&EngineOptions> for wire::EngineOptions {
@@ -34,7 +34,10 @@ impl TryFrom<wire::EngineOptions> for EngineOptions {
     fn try_from(options: wire::EngineOptions) -> Result<Self, InvalidField> {
         let namespace_mode = |value, field| enumeration::<wire::Space, _>(value, field);
         for (index, rule) in options.device_rules.iter().enumerate() {
-            checked(engine::validate_device_rule(rule), &format!("device_rules[{index}]"))?;
+            checked(
+                engine::validate_device_rule(rule),
+                &format!("device_rules[{index}]"),
+            )?;
         }
         if !options.cpuset.is_empty() {
             checked(engine::cpuset(&options.cpuset), "cpuset")?;

@@ -2,9 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use super::checks::{map, required, text, strings};
+use super::checks::{map, required, strings, text};
 use super::{FieldContext as _, InvalidField};
-use crate::generic::{self, GenericResourceError, KINDS_MAX, ResourceAmount, Quantity, GenericResources, ResourceRequest, ResourceRequests};
+use crate::spec::generic::{
+    self, GenericResourceError, GenericResources, KINDS_MAX, Quantity, ResourceAmount, ResourceRequest,
+    ResourceRequests,
+};
 use crate::wire::{self, Nothing, generic_wish};
 
 impl From<GenericResourceError> for InvalidField {
@@ -30,7 +33,9 @@ pub(super) fn resources_to_wire(resources: &GenericResources) -> wire::GenericRe
     }
 }
 
-pub(super) fn resources_from_wire(resources: wire::GenericResources) -> Result<GenericResources, InvalidField> {
+pub(super) fn resources_from_wire(
+    resources: wire::GenericResources,
+) -> Result<GenericResources, InvalidField> {
     by_kind(resources.kinds, |entry| {
         let amount = match (entry.count, entry.names) {
             (count, names) if names.is_empty() => ResourceAmount::Count(count),
@@ -99,7 +104,10 @@ fn by_kind<W, D>(
     for (index, entry) in list.into_iter().enumerate() {
         let (kind, value) = convert(entry).in_field(&format!("[{index}]"))?;
         if out.contains_key(&kind) {
-            return Err(InvalidField::new(format!("[{index}]"), format!("{kind} is named twice")));
+            return Err(InvalidField::new(
+                format!("[{index}]"),
+                format!("{kind} is named twice"),
+            ));
         }
         out.insert(kind, value);
     }

@@ -1,6 +1,6 @@
 //! Wire conversions for health in responses. A state that this build does not recognize becomes `unknown`.
 
-use crate::health::{Health, HealthState, Problem, ServiceHealth};
+use crate::object::health::{Health, HealthState, Problem, ServiceHealth};
 use crate::time::Timestamp;
 use crate::wire;
 

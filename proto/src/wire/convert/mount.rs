@@ -2,9 +2,9 @@
 
 use super::InvalidField;
 use super::checks::{absolute_path, enumeration, map, name, optional_id, required, text};
-use crate::container::{ConfigUse, FileTarget, Mount, MountKind, SecretUse};
 use crate::limits::NAME_MAX;
-use crate::placeholder::{self, Segment};
+use crate::spec::container::{ConfigUse, FileTarget, Mount, MountKind, SecretUse};
+use crate::spec::placeholder::{self, Segment};
 use crate::wire::{self, mount};
 
 impl From<&Mount> for wire::Mount {
@@ -82,7 +82,10 @@ impl TryFrom<wire::Mount> for Mount {
                 options: text(tmpfs.options, "tmpfs.options")?,
             },
             mount::Kind::Image(image) if image.image.is_empty() => {
-                return Err(InvalidField::new("image.image", "is empty: name the image to mount"));
+                return Err(InvalidField::new(
+                    "image.image",
+                    "is empty: name the image to mount",
+                ));
             }
             mount::Kind::Image(image) => MountKind::Image {
                 image: text(image.image, "image.image")?,
@@ -103,8 +106,8 @@ fn volume_name(value: String) -> Result<String, InvalidField> {
     if value.is_empty() {
         return Ok(value);
     }
-    let segments =
-        placeholder::parse_segments(&value).map_err(|error| InvalidField::new("volume.name", error.to_string()))?;
+    let segments = placeholder::parse_segments(&value)
+        .map_err(|error| InvalidField::new("volume.name", error.to_string()))?;
     let sample = segments.into_iter().map(|segment| match segment {
         Segment::Text(text) => text,
         Segment::Value(_) | Segment::Label(_) => "1",

@@ -3,14 +3,16 @@
 use super::FieldContext as _;
 use super::InvalidField;
 use super::checks::{
-    bytes_at_most, digest, enumeration, host_ipv6, host_ipv6_to_wire, id, map, message, optional, optional_ip,
-    optional_time, subnets, text, strings, wireguard_key,
+    bytes_at_most, digest, enumeration, host_ipv6, host_ipv6_to_wire, id, map, message, optional,
+    optional_ip, optional_time, strings, subnets, text, wireguard_key,
 };
 use super::generic::{resources_from_wire, resources_to_wire};
 use crate::digest::Digest;
 use crate::limits::HOSTNAME_MAX;
-use crate::node::{ManagerMembership, Node, NodeDescription, NodeKeys, NodePlan, NodeStatus, ROUTES_MAX};
-use crate::overlay::{InvalidOverlayNumber, OverlayNumber};
+use crate::net::overlay::{InvalidOverlayNumber, OverlayNumber};
+use crate::object::node::{
+    ManagerMembership, Node, NodeDescription, NodeKeys, NodePlan, NodeStatus, ROUTES_MAX,
+};
 use crate::time::Timestamp;
 use crate::wire;
 
@@ -201,7 +203,11 @@ impl TryFrom<wire::NodeDescription> for NodeDescription {
             routes: subnets(&node.routes, ROUTES_MAX, "routes")?,
             wireguard_key: wireguard_key(&node.tunnel_key, "tunnel_key")?,
             ipv6: host_ipv6(node.ipv6, "ipv6")?,
-            generic: node.generic.map(resources_from_wire).transpose().in_field("generic")?,
+            generic: node
+                .generic
+                .map(resources_from_wire)
+                .transpose()
+                .in_field("generic")?,
             level: node.level,
             network_problems: strings(node.network_problems, "network_problems")?,
             full_disk: node.full_disk.map(|path| text(path, "full_disk")).transpose()?,

@@ -6,7 +6,7 @@
 use super::checks::{enumeration, id, list, message, optional_id, port_or_zero, required, text};
 use super::{FieldContext as _, InvalidField};
 use crate::level;
-use crate::reason::{Obstacle, Reason};
+use crate::object::reason::{Obstacle, Reason};
 use crate::wire::{self, Nothing, obstacle, reason};
 
 impl From<&Reason> for wire::Reason {
@@ -88,7 +88,10 @@ impl From<&Reason> for reason::Kind {
                 condition: wire::Condition::from(*condition).into(),
                 obstacle: obstacle.as_deref().map(|value| Box::new(value.into())),
             })),
-            Reason::MinAvailable { running, required: wanted } => Kind::MinAvailable(wire::MinAvailable {
+            Reason::MinAvailable {
+                running,
+                required: wanted,
+            } => Kind::MinAvailable(wire::MinAvailable {
                 running: *running,
                 wanted: *wanted,
             }),
@@ -206,7 +209,11 @@ impl From<&Obstacle> for wire::Obstacle {
                 kind: kind.clone(),
                 missing: *missing,
             }),
-            Obstacle::Skew { value, skew: ahead, limit } => Kind::Skew(wire::SkewReached {
+            Obstacle::Skew {
+                value,
+                skew: ahead,
+                limit,
+            } => Kind::Skew(wire::SkewReached {
                 value: value.clone(),
                 ahead: *ahead,
                 limit: *limit,

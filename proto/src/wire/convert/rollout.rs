@@ -2,9 +2,9 @@
 
 use super::InvalidField;
 use super::checks::{duration_ms, enumeration, id, optional, optional_time};
-use crate::service::RestartPolicy;
+use crate::object::service::RestartPolicy;
+use crate::object::update::{Approval, DEFAULT_PROGRESS_DEADLINE_MS, Rollout, UpdatePolicy};
 use crate::time::Timestamp;
-use crate::update::{Approval, DEFAULT_PROGRESS_DEADLINE_MS, Rollout, UpdatePolicy};
 use crate::wire;
 
 impl From<&UpdatePolicy> for wire::UpdatePolicy {
@@ -25,7 +25,9 @@ impl From<&UpdatePolicy> for wire::UpdatePolicy {
 impl TryFrom<wire::UpdatePolicy> for UpdatePolicy {
     type Error = InvalidField;
     fn try_from(policy: wire::UpdatePolicy) -> Result<Self, InvalidField> {
-        let deadline_ms = policy.progress_deadline_ms.unwrap_or(DEFAULT_PROGRESS_DEADLINE_MS);
+        let deadline_ms = policy
+            .progress_deadline_ms
+            .unwrap_or(DEFAULT_PROGRESS_DEADLINE_MS);
         let ppm = policy.max_failure_ratio_ppm;
         if ppm > 1_000_000 {
             let problem = format!("{ppm} millionths is more than all: 0 to 1000000");

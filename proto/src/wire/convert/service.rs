@@ -3,13 +3,13 @@
 use std::sync::Arc;
 
 use super::InvalidField;
-use super::addresses::{addresses_from_wire, addresses_to_wire};
 use super::checks::{
     digest, enumeration, id, list, map, message, name, optional, optional_id, optional_time,
 };
-use crate::job::JobStatus;
+use super::network::{addresses_from_wire, addresses_to_wire};
 use crate::limits::SERVICE_NAME_MAX;
-use crate::service::{Revision, Service, ServiceSettings};
+use crate::object::job::JobStatus;
+use crate::object::service::{Revision, Service, ServiceSettings};
 use crate::time::Timestamp;
 use crate::wire;
 

@@ -2,10 +2,10 @@
 
 use super::checks::{duration_ms, enumeration, list, map, message, name};
 use super::{FieldContext as _, InvalidField};
-use crate::dependency::Dependency;
 use crate::limits::{REPLICAS_MAX, SERVICE_NAME_MAX};
-use crate::service::{SchedulingMode, RestartPolicy, ServiceSettings, ServiceSpec};
-use crate::update::{FailureAction, UpdatePolicy};
+use crate::object::service::{RestartPolicy, SchedulingMode, ServiceSettings, ServiceSpec};
+use crate::object::update::{FailureAction, UpdatePolicy};
+use crate::spec::dependency::Dependency;
 use crate::wire::{self, mode};
 
 impl From<&ServiceSpec> for wire::ServiceSpec {
@@ -85,7 +85,9 @@ fn policy(value: Option<wire::UpdatePolicy>, field: &str) -> Result<UpdatePolicy
 impl From<&SchedulingMode> for wire::Mode {
     fn from(value: &SchedulingMode) -> Self {
         let kind = match value {
-            SchedulingMode::Replicated { replicas } => mode::Kind::Replicated(wire::Replicated { replicas: *replicas }),
+            SchedulingMode::Replicated { replicas } => {
+                mode::Kind::Replicated(wire::Replicated { replicas: *replicas })
+            }
             SchedulingMode::Global => mode::Kind::Global(wire::Nothing {}),
             SchedulingMode::ReplicatedJob {
                 max_concurrent,

@@ -3,9 +3,9 @@
 use super::checks::{enumeration, id, list, message, name, optional, optional_time, text};
 use super::{FieldContext as _, InvalidField};
 use crate::limits::{NAME_MAX, SERVICE_NAME_MAX};
-use crate::reason::Reason;
-use crate::service::ServiceSettings;
-use crate::stack::{DeployOutcome, Stack, StackRevision, StackSpec};
+use crate::object::reason::Reason;
+use crate::object::service::ServiceSettings;
+use crate::object::stack::{DeployOutcome, Stack, StackRevision, StackSpec};
 use crate::time::Timestamp;
 use crate::wire;
 
@@ -120,10 +120,11 @@ impl TryFrom<wire::StackRevision> for StackRevision {
         let parse_revision = |(service, revision): (String, String)| -> Result<_, InvalidField> {
             Ok((id(&service, "service")?, id(&revision, &service)?))
         };
-        let parse_settings = |(service, settings): (String, wire::ServiceSettings)| -> Result<_, InvalidField> {
-            let settings = ServiceSettings::try_from(settings).in_field(&service)?;
-            Ok((id(&service, "service")?, settings))
-        };
+        let parse_settings =
+            |(service, settings): (String, wire::ServiceSettings)| -> Result<_, InvalidField> {
+                let settings = ServiceSettings::try_from(settings).in_field(&service)?;
+                Ok((id(&service, "service")?, settings))
+            };
         let parse_name = |(service, service_name): (String, String)| -> Result<_, InvalidField> {
             let service_name = name(service_name, SERVICE_NAME_MAX, &service)?;
             Ok((id(&service, "service")?, service_name))

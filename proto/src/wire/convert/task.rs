@@ -2,17 +2,17 @@
 
 use super::FieldContext as _;
 use super::InvalidField;
-use super::addresses::{addresses_from_wire, addresses_to_wire};
 use super::checks::{
     bytes_at_most, enumeration, id, list, message, optional, optional_id, optional_text, optional_time, port,
     required, text,
 };
 use super::generic::{resources_from_wire, resources_to_wire};
-use crate::container_id::ContainerId;
+use super::network::{addresses_from_wire, addresses_to_wire};
 use crate::id::TaskId;
 use crate::limits::MESSAGE_BYTES_MAX;
-use crate::reason::Reason;
-use crate::task::{ConnectionDrain, Task, TaskPlan, TaskStatus};
+use crate::object::container_id::ContainerId;
+use crate::object::reason::Reason;
+use crate::object::task::{ConnectionDrain, Task, TaskPlan, TaskStatus};
 use crate::time::Timestamp;
 use crate::wire;
 

@@ -4,7 +4,7 @@ use super::InvalidField;
 use super::checks::{id, list, map, message, name, optional, required, strings};
 use super::generic::{requests_from_wire, requests_to_wire};
 use crate::limits::NAME_MAX;
-use crate::service::{NetworkTarget, TaskNetwork, Placement, TaskTemplate};
+use crate::object::service::{NetworkTarget, Placement, TaskNetwork, TaskTemplate};
 use crate::wire::{self, network_use};
 
 impl From<&TaskTemplate> for wire::TaskTemplate {

@@ -7,12 +7,13 @@ use super::checks::{self, enumeration, id, ipv4, list, optional_id, port, string
 use super::{FieldContext as _, InvalidField};
 use crate::id::{InvalidId, NetworkId, NodeId, ServiceId, TaskId};
 use crate::limits::{HOSTNAME_MAX, VIEW_ENTRIES_MAX};
-use crate::overlay::OverlayNumber;
-use crate::service::EndpointMode;
-use crate::subnet::Subnet;
-use crate::view::{
-    Endpoint, EndpointState, Isolation, ViewNetwork, ExternalAccess, Overlay, MapDiff, Peer, TrafficEncryption, ViewService, ViewChange,
+use crate::net::overlay::OverlayNumber;
+use crate::net::subnet::Subnet;
+use crate::net::view::{
+    Endpoint, EndpointState, ExternalAccess, Isolation, MapDiff, Overlay, Peer, TrafficEncryption,
+    ViewChange, ViewNetwork, ViewService,
 };
+use crate::object::service::EndpointMode;
 use crate::wire;
 
 impl From<&ViewChange> for wire::NetworkView {
@@ -37,7 +38,11 @@ impl TryFrom<wire::NetworkView> for ViewChange {
     fn try_from(view: wire::NetworkView) -> Result<Self, InvalidField> {
         Ok(Self {
             node: id(&view.node, "node")?,
-            overlay: view.overlay.map(Overlay::try_from).transpose().in_field("overlay")?,
+            overlay: view
+                .overlay
+                .map(Overlay::try_from)
+                .transpose()
+                .in_field("overlay")?,
             peers: map_diff(view.peers, &view.removed_peers, "peers")?,
             networks: map_diff(view.networks, &view.removed_networks, "networks")?,
             services: map_diff(view.services, &view.removed_services, "services")?,
@@ -116,7 +121,8 @@ impl TryFrom<wire::Peer> for (NodeId, Peer) {
     type Error = InvalidField;
     fn try_from(peer: wire::Peer) -> Result<Self, InvalidField> {
         let number = u16::try_from(peer.number).unwrap_or_default();
-        let number = OverlayNumber::new(number).map_err(|error| InvalidField::new("number", error.to_string()))?;
+        let number =
+            OverlayNumber::new(number).map_err(|error| InvalidField::new("number", error.to_string()))?;
         let node = id(&peer.node, "node")?;
         Ok((
             node,
@@ -273,11 +279,16 @@ fn attachments_to_wire(addresses: &Addresses, aliases: &Aliases) -> Vec<wire::On
         ..wire::OnNetwork::default()
     };
     for (network, address) in addresses {
-        attachments.entry(*network).or_insert_with(|| entry(network)).address = Some(address.to_string());
+        attachments
+            .entry(*network)
+            .or_insert_with(|| entry(network))
+            .address = Some(address.to_string());
     }
     for (network, names) in aliases {
-        attachments.entry(*network).or_insert_with(|| entry(network)).names =
-            Some(wire::Names { names: names.clone() });
+        attachments
+            .entry(*network)
+            .or_insert_with(|| entry(network))
+            .names = Some(wire::Names { names: names.clone() });
     }
     attachments.into_values().collect()
 }

@@ -156,7 +156,11 @@ fn every_object_is_sent_in_a_form_that_old_peers_can_read() -> Result<()> {
             };
             let descriptor = new.get_message_by_name(&name).expect("a current message");
             let rejected = unreadable(&old, &DynamicMessage::decode(descriptor, bytes.as_slice())?);
-            assert!(rejected.is_empty(), "{} cannot read {rejected:?}", release.version);
+            assert!(
+                rejected.is_empty(),
+                "{} cannot read {rejected:?}",
+                release.version
+            );
         }
     }
     Ok(())

@@ -7,14 +7,15 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use clap::Parser as _;
-use shoal_agent::store::StateStore;
+use shoal_agent::task::store::StateStore;
 use shoal_compat::manager_dir;
-use shoal_manager::config::{self, Cli};
+use shoal_manager::daemon;
+use shoal_manager::daemon::autolock;
+use shoal_manager::daemon::config::{self, Cli};
 use shoal_manager::raft::RaftConfig;
-use shoal_manager::{autolock, daemon};
 use shoal_proto::identity::{IdentityDir, Role, dial_local};
-use shoal_proto::service::ServiceSpec;
-use shoal_proto::task::TaskState;
+use shoal_proto::object::service::ServiceSpec;
+use shoal_proto::object::task::TaskState;
 use shoal_proto::wire::control_client::ControlClient;
 use shoal_proto::{backup, wire};
 use tempfile::TempDir;
@@ -96,7 +97,10 @@ fn an_agent_store_holds_the_same_tasks() -> Result<()> {
     for release in &RELEASES {
         let host = unpack(release)?;
         let directory = host.path().join("plain/agent");
-        let (store, file) = (StateStore::new(&directory), fs::read(directory.join("agent.state"))?);
+        let (store, file) = (
+            StateStore::new(&directory),
+            fs::read(directory.join("agent.state"))?,
+        );
         let saved = store.load()?;
         let running = saved
             .records
@@ -237,7 +241,7 @@ async fn a_newer_feature_is_refused_until_the_upgrade_is_finished() -> Result<()
         .into_inner()
         .revision
         .context("no revision")?;
-    let container = shoal_proto::service::Revision::try_from(revision)?
+    let container = shoal_proto::object::service::Revision::try_from(revision)?
         .template
         .container
         .clone();

@@ -3,9 +3,9 @@
 
 use anyhow::Result;
 use serde::Serialize;
-use shoal_agent::store::StateStore;
+use shoal_agent::task::store::StateStore;
 use shoal_compat::fixtures::{self, Log, Snapshot};
-use shoal_core::service::template_digest;
+use shoal_core::ops::service::template_digest;
 use shoal_core::state::{Object, Proposal, State};
 use shoal_proto::level::{self, Layout};
 
@@ -84,7 +84,10 @@ fn task_templates_keep_their_digests() -> Result<()> {
 #[test]
 fn agent_stores_keep_their_values_and_their_bytes() -> Result<()> {
     let directory = tempfile::tempdir()?;
-    let (store, path) = (StateStore::new(directory.path()), directory.path().join("agent.state"));
+    let (store, path) = (
+        StateStore::new(directory.path()),
+        directory.path().join("agent.state"),
+    );
     for release in &RELEASES {
         for file in fixtures::read::<Vec<Vec<u8>>>(&release.path("agent-stores.msgpack.gz"))? {
             std::fs::write(&path, &file)?;

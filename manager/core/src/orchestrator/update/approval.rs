@@ -1,11 +1,11 @@
 //! Pauses a rollout for operator approval after a batch, for canary and staged releases.
 
-use shoal_proto::reason::Reason;
-use shoal_proto::update::{Approval, PauseAfter, Rollout, RolloutState};
+use shoal_proto::object::reason::Reason;
+use shoal_proto::object::update::{Approval, PauseAfter, Rollout, RolloutState};
 
-use super::super::draft::Draft;
 use super::super::slot::SlotTasks;
 use super::{RolloutProgress, is_update_replacement};
+use crate::draft::Draft;
 
 impl RolloutProgress<'_, '_> {
     /// Returns whether the approved batch has started and further slots are outdated, so that the next batch

@@ -3,15 +3,15 @@
 //! A slot counts as failed if its new task is not running in time, so a stalled update triggers the failure
 //! action. The deadline is computed from stored timestamps and from the agent's last progress report.
 
-use shoal_proto::reason::Reason;
-use shoal_proto::task::Task;
+use shoal_proto::object::reason::Reason;
+use shoal_proto::object::task::Task;
 use shoal_proto::time::Timestamp;
 
 use super::super::depends;
-use super::super::draft::Draft;
 use super::super::slot::{SlotTasks, is_unfinished};
 use super::RolloutProgress;
-use crate::why::duration;
+use crate::draft::Draft;
+use crate::explain::duration;
 
 impl<'a> RolloutProgress<'_, 'a> {
     /// Returns whether the slot has missed its deadline. Records the slot if so, and otherwise records the

@@ -4,18 +4,18 @@ use std::sync::Arc;
 
 use shoal_proto::digest::Digest;
 use shoal_proto::id::RevisionId;
-use shoal_proto::reason::Reason;
-use shoal_proto::service::{Revision, Service, TaskTemplate};
-use shoal_proto::task::Fault;
-use shoal_proto::update::{Approval, RolloutDirection, FailureAction, Rollout, RolloutState};
+use shoal_proto::object::reason::Reason;
+use shoal_proto::object::service::{Revision, Service, TaskTemplate};
+use shoal_proto::object::task::Fault;
+use shoal_proto::object::update::{Approval, FailureAction, Rollout, RolloutDirection, RolloutState};
 
-use super::super::draft::Draft;
 use super::super::restart;
-use super::super::scope::ServiceContext;
 use super::super::slot::is_unfinished;
 use super::RolloutProgress;
-use crate::service::template_digest;
-use crate::service::resolve::update_ingress_attachment;
+use crate::draft::Draft;
+use crate::ops::service::resolve::update_ingress_attachment;
+use crate::ops::service::template_digest;
+use crate::orchestrator::context::ServiceContext;
 
 /// 100% in parts per million, the unit of `max_failure_ratio_ppm`.
 const WHOLE_PPM: u64 = 1_000_000;
@@ -36,7 +36,9 @@ impl RolloutProgress<'_, '_> {
         };
         let rollback = match (self.scope.policy().failure_action, rollout.direction) {
             (FailureAction::Continue, _) => return None,
-            (FailureAction::Rollback, RolloutDirection::Update) => start_rollback(draft, self.scope, rollout, &reason),
+            (FailureAction::Rollback, RolloutDirection::Update) => {
+                start_rollback(draft, self.scope, rollout, &reason)
+            }
             // A failed rollback pauses instead of starting another rollback.
             (FailureAction::Rollback, RolloutDirection::Rollback) | (FailureAction::Pause, _) => None,
         };
@@ -130,11 +132,11 @@ fn digest_of(draft: &Draft<'_>, revision: RevisionId) -> Option<Digest> {
 #[cfg(test)]
 mod tests {
     use shoal_proto::id::{NetworkId, RevisionId, ServiceId};
-    use shoal_proto::network::ingress_network;
-    use shoal_proto::reason::Reason;
-    use shoal_proto::service::{IngressPort, Protocol, Revision};
+    use shoal_proto::object::network::ingress_network;
+    use shoal_proto::object::reason::Reason;
+    use shoal_proto::object::service::{IngressPort, Protocol, Revision};
 
-    use super::{Draft, ServiceContext, with_current_ports, start_rollback};
+    use super::{Draft, ServiceContext, start_rollback, with_current_ports};
     use crate::allocator::address::networks_of;
     use crate::allocator::subnet;
     use crate::fixture::Fixture;
@@ -189,7 +191,12 @@ mod tests {
         let scope = ServiceContext::new(&fixture.state, service).unwrap();
         let mut ids = IdSource::from_seed(7);
         let mut draft = Draft::new(&fixture.state, &mut ids, fixture.now);
-        let rollback = start_rollback(&mut draft, &scope, scope.running_rollout().unwrap(), &Reason::Updated);
+        let rollback = start_rollback(
+            &mut draft,
+            &scope,
+            scope.running_rollout().unwrap(),
+            &Reason::Updated,
+        );
         assert_eq!(rollback, None);
     }
 }

@@ -3,12 +3,12 @@
 //! If two tasks of a slot cannot run at once, the scheduler lets the new task reuse the old task's
 //! reservation. This module only records the reason in the rollout status.
 
-use shoal_proto::reason::Reason;
-use shoal_proto::task::Task;
-use shoal_proto::update::{Rollout, UpdateOrder};
+use shoal_proto::object::reason::Reason;
+use shoal_proto::object::task::Task;
+use shoal_proto::object::update::{Rollout, UpdateOrder};
 
-use super::super::draft::Draft;
 use super::RolloutProgress;
+use crate::draft::Draft;
 use crate::scheduler::filter::VolumeBinding;
 use crate::scheduler::node_view::NodeView;
 use crate::scheduler::{explain, volumes};
@@ -19,10 +19,14 @@ impl RolloutProgress<'_, '_> {
         if self.scope.policy().order != UpdateOrder::StartFirst || rollout.stop_first.is_some() {
             return;
         }
-        let mut newest_tasks = self.slots.values().filter_map(|slot_tasks| slot_tasks.next.or(slot_tasks.main));
+        let mut newest_tasks = self
+            .slots
+            .values()
+            .filter_map(|slot_tasks| slot_tasks.next.or(slot_tasks.main));
         let replacement = newest_tasks.find(|task| {
             let old = task.plan.inherits_from.and_then(|old| self.scope.state.task(old));
-            let created_by_rollout = task.meta.created_at >= rollout.started_at && self.scope.is_up_to_date(task);
+            let created_by_rollout =
+                task.meta.created_at >= rollout.started_at && self.scope.is_up_to_date(task);
             created_by_rollout && old.is_some_and(|old| old.status.running_since.is_some())
         });
         rollout.stop_first = replacement.and_then(|replacement| self.stop_first_reason(draft, replacement));
@@ -37,7 +41,8 @@ impl RolloutProgress<'_, '_> {
             return Some(Reason::Other(reason));
         }
         let request = self.scope.request(replacement.plan.revision)?;
-        let is_candidate = |view: &&NodeView| !self.scope.is_global() || Some(view.node.id) == replacement.plan.node;
+        let is_candidate =
+            |view: &&NodeView| !self.scope.is_global() || Some(view.node.id) == replacement.plan.node;
         let nodes = draft.nodes().iter().filter(is_candidate);
         let reason = explain::no_suitable_node(&request, &VolumeBinding::Free, None, nodes);
         // The obstacle may have disappeared since placement. Another slot may provide a reason later.

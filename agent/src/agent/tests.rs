@@ -1,0 +1,381 @@
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use shoal_proto::digest::Digest;
+use shoal_proto::id::VersionId;
+use shoal_proto::object::task::{DesiredState, TaskState};
+use shoal_proto::spec::container::{FileTarget, Mount, MountKind, SecretUse};
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+
+use super::{Agent, AgentDeps, AgentHandle, ManagerCommand};
+use crate::engine::fake::{FakeCore, FakeEngine};
+use crate::network::kernel::fake::FakeKernel;
+use crate::secrets::SecretFiles;
+use crate::session::reporter::{EngineStatus, Report};
+use crate::task::assignments::{AssignedTask, UpdateKind};
+use crate::task::executor::ContentSource;
+use crate::task::store::StateStore;
+use crate::testing::{IMAGE, assigned, at, facts, task_id, update};
+
+struct FakeContentSource(BTreeMap<VersionId, Vec<u8>>);
+
+#[async_trait]
+impl ContentSource for FakeContentSource {
+    async fn fetch(&self, version: VersionId) -> Result<Vec<u8>, String> {
+        self.0
+            .get(&version)
+            .cloned()
+            .ok_or_else(|| "no manager".to_owned())
+    }
+}
+
+struct TestNode {
+    dir: tempfile::TempDir,
+    engine: FakeEngine,
+    handle: AgentHandle,
+    stop: watch::Sender<bool>,
+    task: JoinHandle<()>,
+    states: BTreeMap<u64, TaskState>,
+    index: u64,
+}
+
+fn secret() -> (VersionId, Vec<u8>) {
+    (VersionId::new(at(5), 5), b"s3cret {{.Nope}}".to_vec())
+}
+
+fn start(dir: &tempfile::TempDir, engine: &FakeEngine) -> (AgentHandle, watch::Sender<bool>, JoinHandle<()>) {
+    let parts = AgentDeps {
+        engine: Arc::new(engine.clone()),
+        kernel: Arc::new(FakeKernel::default()),
+        content: Arc::new(FakeContentSource(BTreeMap::from([secret()]))),
+        files: SecretFiles::new(dir.path().join("secrets"), dir.path().join("configs")),
+        store: StateStore::new(dir.path()),
+        node_info: facts(),
+    };
+    let saved = parts.store.load().expect("state");
+    let (agent, handle) = Agent::new(parts, saved);
+    let (stop, stopped) = watch::channel(false);
+    (handle, stop, tokio::spawn(agent.run(stopped)))
+}
+
+impl TestNode {
+    fn new() -> Self {
+        let dir = tempfile::tempdir().expect("directory");
+        let engine = FakeEngine::new(FakeCore::new(&[IMAGE]));
+        let (handle, stop, task) = start(&dir, &engine);
+        Self {
+            dir,
+            engine,
+            handle,
+            stop,
+            task,
+            states: BTreeMap::new(),
+            index: 0,
+        }
+    }
+
+    fn assign(&mut self, tasks: Vec<AssignedTask>) {
+        self.index += 1;
+        self.handle
+            .send(ManagerCommand::Update(Box::new(update(self.index, tasks))));
+    }
+
+    fn take_reports(&mut self) {
+        while let Some(report) = self.handle.outbox.reporter().take_next() {
+            let Report::Tasks(batch) = report else { continue };
+            let numbered = batch.into_iter().map(|(task, status)| {
+                (
+                    (1..10).find(|n| task_id(*n) == task).expect("a task of the test"),
+                    status.state,
+                )
+            });
+            self.states.extend(numbered);
+        }
+    }
+
+    /// Collects reports until `holds` is true. Panics after ten seconds.
+    async fn until(&mut self, description: &str, condition: impl Fn(&Self) -> bool) {
+        let waited = tokio::time::timeout(Duration::from_secs(10), async {
+            loop {
+                self.take_reports();
+                if condition(self) {
+                    return;
+                }
+                tokio::time::timeout(Duration::from_millis(50), self.handle.outbox.notify.notified())
+                    .await
+                    .ok();
+            }
+        });
+        assert!(waited.await.is_ok(), "never: {description}; {:?}", self.states);
+    }
+
+    async fn until_state(&mut self, n: u64, state: TaskState) {
+        self.until(&format!("task {n} {state}"), |node| {
+            node.states.get(&n) == Some(&state)
+        })
+        .await;
+    }
+
+    /// Restarts the agent and leaves its containers running.
+    async fn restart(&mut self) {
+        self.stop.send_replace(true);
+        (&mut self.task).await.expect("ended");
+        self.states.clear();
+        (self.handle, self.stop, self.task) = start(&self.dir, &self.engine);
+    }
+
+    fn count(&self, call: &str) -> usize {
+        self.engine.with(|core| {
+            core.calls
+                .iter()
+                .filter(|recorded| recorded.starts_with(call))
+                .count()
+        })
+    }
+}
+
+#[tokio::test]
+async fn a_task_survives_an_agent_restart_and_stops_on_request() {
+    let mut node = TestNode::new();
+    node.assign(vec![assigned(1, DesiredState::Running)]);
+    node.until_state(1, TaskState::Running).await;
+    node.restart().await;
+    node.until_state(1, TaskState::Running).await;
+    assert_eq!(
+        (node.count("create"), node.count("start"), node.count("stop")),
+        (1, 1, 0)
+    );
+    node.assign(vec![assigned(1, DesiredState::Shutdown)]);
+    node.until_state(1, TaskState::Shutdown).await;
+    assert_eq!(node.count("stop"), 1);
+}
+
+#[tokio::test]
+async fn an_exit_is_seen_through_the_event_stream() {
+    let mut node = TestNode::new();
+    node.assign(vec![assigned(1, DesiredState::Running)]);
+    node.until_state(1, TaskState::Running).await;
+    node.engine.with(|core| core.exit("c0001", 1));
+    node.until_state(1, TaskState::Failed).await;
+}
+
+#[tokio::test]
+async fn an_unreachable_engine_is_reported_and_fails_no_task() {
+    let mut node = TestNode::new();
+    node.assign(vec![assigned(1, DesiredState::Running)]);
+    node.until_state(1, TaskState::Running).await;
+    node.engine.with(|core| core.set_unreachable(true));
+    node.assign(vec![
+        assigned(1, DesiredState::Running),
+        assigned(2, DesiredState::Running),
+    ]);
+    node.until("task 2 heard of", |node| node.states.contains_key(&2))
+        .await;
+    assert!(node.states[&2] < TaskState::Ready);
+    node.engine.with(|core| core.set_unreachable(false));
+    node.until_state(2, TaskState::Running).await;
+    assert_eq!(node.states[&1], TaskState::Running);
+    assert_eq!(node.handle.outbox.reporter().start_session().len(), 2);
+    assert_eq!(
+        node.handle.outbox.reporter().take_next(),
+        Some(Report::Engine(EngineStatus::Responsive))
+    );
+}
+
+/// Returns a file target owned by the current user, because only root can chown a file to another user.
+fn own_file() -> FileTarget {
+    FileTarget {
+        path: String::new(),
+        uid: rustix::process::getuid().as_raw().to_string(),
+        gid: rustix::process::getgid().as_raw().to_string(),
+        mode: 0o400,
+    }
+}
+
+#[tokio::test]
+async fn a_secret_file_is_deleted_when_its_task_stops() {
+    let mut node = TestNode::new();
+    let (version, bytes) = secret();
+    let mut task = assigned(1, DesiredState::Running);
+    let file = own_file();
+    let used = SecretUse {
+        name: "key".to_owned(),
+        secret: None,
+        version: Some(version),
+        file,
+    };
+    Arc::make_mut(&mut task.template).container.secrets = vec![used];
+    task.contents.insert(version, Digest::of(&bytes));
+    node.assign(vec![task.clone()]);
+    node.until_state(1, TaskState::Running).await;
+    let path = node
+        .engine
+        .with(|core| core.plan_of("c0001").expect("made").files[0].source.clone());
+    assert_eq!(std::fs::read(&path).expect("secret"), bytes);
+    task.desired = DesiredState::Shutdown;
+    node.assign(vec![task]);
+    node.until("secret gone", |_| !std::path::Path::new(&path).exists())
+        .await;
+}
+
+#[tokio::test]
+async fn an_invalid_secret_template_rejects_the_task() {
+    let mut node = TestNode::new();
+    let (version, bytes) = secret();
+    let mut task = assigned(1, DesiredState::Running);
+    let file = own_file();
+    let used = SecretUse {
+        name: "key".to_owned(),
+        secret: None,
+        version: Some(version),
+        file,
+    };
+    Arc::make_mut(&mut task.template).container.secrets = vec![used];
+    task.contents.insert(version, Digest::of(&bytes));
+    task.templates.insert(version);
+    node.assign(vec![task]);
+    node.until_state(1, TaskState::Rejected).await;
+    assert_eq!(node.count("create"), 0);
+}
+
+#[tokio::test]
+async fn a_task_waits_for_unavailable_content() {
+    let mut node = TestNode::new();
+    let mut task = assigned(1, DesiredState::Running);
+    let file = own_file();
+    let version = VersionId::new(at(6), 6);
+    let used = SecretUse {
+        name: "key".to_owned(),
+        secret: None,
+        version: Some(version),
+        file,
+    };
+    Arc::make_mut(&mut task.template).container.secrets = vec![used];
+    task.contents.insert(version, Digest::of(b""));
+    node.assign(vec![task]);
+    node.until_state(1, TaskState::Preparing).await;
+    assert_eq!(node.count("create"), 0);
+}
+
+#[tokio::test]
+async fn remove_all_deletes_every_container() {
+    let mut node = TestNode::new();
+    node.assign(vec![
+        assigned(1, DesiredState::Running),
+        assigned(2, DesiredState::Running),
+    ]);
+    node.until_state(1, TaskState::Running).await;
+    node.until_state(2, TaskState::Running).await;
+    node.handle.send(ManagerCommand::RemoveAll);
+    node.until("no container", |node| {
+        node.engine.with(|core| core.containers().is_empty())
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_host_shutdown_without_a_manager_stops_all_tasks_and_stores_their_status() {
+    let mut node = TestNode::new();
+    node.assign(vec![
+        assigned(1, DesiredState::Running),
+        assigned(2, DesiredState::Running),
+    ]);
+    node.until_state(1, TaskState::Running).await;
+    node.until_state(2, TaskState::Running).await;
+    crate::daemon::shutdown::stop_tasks(&node.handle, false).await;
+    assert_eq!(node.count("stop"), 2);
+    node.restart().await;
+    node.until_state(1, TaskState::Failed).await;
+    let statuses = node.handle.outbox.reporter().start_session();
+    let faults: Vec<_> = statuses.iter().map(|(_, status)| status.fault).collect();
+    assert_eq!(faults, [shoal_proto::object::task::Fault::None; 2]);
+}
+
+#[tokio::test]
+async fn an_incremental_update_removes_the_listed_tasks() {
+    let mut node = TestNode::new();
+    node.assign(vec![
+        assigned(1, DesiredState::Running),
+        assigned(2, DesiredState::Running),
+    ]);
+    node.until_state(1, TaskState::Running).await;
+    node.until_state(2, TaskState::Running).await;
+    let mut step = update(2, vec![]);
+    step.kind = UpdateKind::Incremental;
+    step.removed = vec![task_id(1)];
+    node.handle.send(ManagerCommand::Update(Box::new(step)));
+    node.until("one container", |node| {
+        node.engine.with(|core| core.containers().len()) == 1
+    })
+    .await;
+    assert_eq!(node.count("stop"), 1);
+}
+
+fn with_volume(number: u64) -> AssignedTask {
+    let mut task = assigned(number, DesiredState::Running);
+    Arc::make_mut(&mut task.template).container.mounts.push(Mount {
+        destination: "/data".to_owned(),
+        read_only: false,
+        kind: MountKind::Volume {
+            name: "data".to_owned(),
+            driver: String::new(),
+            driver_options: BTreeMap::new(),
+            labels: BTreeMap::new(),
+            no_copy: false,
+            subpath: String::new(),
+        },
+    });
+    task
+}
+
+impl TestNode {
+    async fn until_message(&mut self, number: u64, text: &str) {
+        let has_message = |node: &Self| {
+            let statuses = node.handle.outbox.reporter().clone().start_session();
+            statuses
+                .iter()
+                .any(|(task, status)| *task == task_id(number) && status.message.contains(text))
+        };
+        self.until(text, has_message).await;
+    }
+}
+
+#[tokio::test]
+async fn no_task_starts_on_a_volume_that_an_unassigned_container_holds() {
+    let mut node = TestNode::new();
+    node.assign(vec![with_volume(1)]);
+    node.until_state(1, TaskState::Running).await;
+    node.assign(vec![with_volume(2)]);
+    node.until_message(2, "waits for volume data").await;
+    assert_eq!(node.count("start"), 1);
+    node.handle.send(ManagerCommand::Remove(task_id(1)));
+    node.until_state(2, TaskState::Running).await;
+}
+
+#[tokio::test]
+async fn a_required_volume_is_not_created_empty() {
+    let mut node = TestNode::new();
+    let mut task = with_volume(1);
+    task.required_volumes = vec!["data".to_owned()];
+    node.assign(vec![task]);
+    node.until_message(1, "shoal volume restore data FILE").await;
+    assert_eq!(node.count("create"), 0);
+    node.assign(vec![with_volume(1)]);
+    node.until_state(1, TaskState::Running).await;
+}
+
+#[tokio::test]
+async fn an_undecodable_task_is_reported_as_rejected() {
+    let mut node = TestNode::new();
+    node.assign(vec![
+        AssignedTask::undecodable(task_id(1), "unknown mount"),
+        assigned(2, DesiredState::Running),
+    ]);
+    node.until_state(1, TaskState::Rejected).await;
+    node.until_message(1, "unknown mount").await;
+    node.until_state(2, TaskState::Running).await;
+    assert_eq!(node.count("create"), 1);
+}

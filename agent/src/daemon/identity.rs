@@ -1,0 +1,115 @@
+//! The agent-specific parts of `join` and `reconnect`: checks a request against the stored identity and
+//! obtains a node certificate. Writes only to the identity directory.
+
+use shoal_daemon::command::{ExistingMembership, JoinCommand, ReconnectCommand};
+use shoal_daemon::identity_store::{IdentityStore, IdentityStoreError, Member};
+use shoal_proto::id::ClusterId;
+use shoal_proto::identity::{self, Applicant, JoinOutcome, Membership, Role, dial_pinned};
+
+/// An error in loading or obtaining the node's identity.
+#[derive(Debug, thiserror::Error)]
+pub enum IdentityError {
+    /// The identity store failed, or a manager did not issue a certificate.
+    #[error(transparent)]
+    Store(#[from] IdentityStoreError),
+    /// The host already belongs to a different cluster.
+    #[error(
+        "this host is node {node} of cluster {current}; the token is of cluster {requested}: leave the one first \
+         (`shoal-agent leave`), or give it up with --reset"
+    )]
+    OtherCluster {
+        /// The host's current node id.
+        node: String,
+        /// The host's current cluster.
+        current: ClusterId,
+        /// The id of the token's cluster, or its CA digest if the manager is unreachable.
+        requested: String,
+    },
+    /// The certificate contains no node id.
+    #[error("the certificate in the identity folder names no node: join again with --reset")]
+    NoNode,
+}
+
+/// The result of a join request.
+#[derive(Debug)]
+pub enum JoinResult {
+    /// The host is already a node of that cluster.
+    AlreadyMember,
+    /// The host has joined. Holds the new membership and any warnings.
+    Joined(Box<Member>, Vec<String>),
+    /// The request has `--reset`, and the caller must end the current membership first.
+    ResetRequired,
+}
+
+/// Obtains and stores the identity for a join request, unless the host already has one.
+///
+/// # Errors
+/// Fails if the host belongs to another cluster, the manager cannot be verified, or the manager rejects the
+/// request.
+pub async fn join(store: &IdentityStore, request: &JoinCommand) -> Result<JoinResult, IdentityError> {
+    let folder = &store.dir;
+    if let Some(current) = folder
+        .membership(store.machine)
+        .map_err(IdentityStoreError::from)?
+    {
+        let roots = folder.roots().map_err(IdentityStoreError::from)?;
+        let same_cluster = roots.is_some_and(|roots| roots.contains(request.token.root()));
+        let worker_credentials = folder
+            .credentials(Role::Worker)
+            .map_err(IdentityStoreError::from)?;
+        if same_cluster && worker_credentials.is_some() {
+            return Ok(JoinResult::AlreadyMember);
+        }
+        if !same_cluster && request.existing == ExistingMembership::Keep {
+            return Err(other_cluster_error(&current, request).await);
+        }
+        if !same_cluster {
+            return Ok(JoinResult::ResetRequired);
+        }
+    }
+    let (member, warnings) = store
+        .join(request, request.advertise.clone().unwrap_or_default())
+        .await?;
+    if member.membership.node.is_none() {
+        return Err(IdentityError::NoNode);
+    }
+    Ok(JoinResult::Joined(Box::new(member), warnings))
+}
+
+/// Requests a certificate for this node from the manager that `request` names. Does not store it.
+///
+/// # Errors
+/// Fails if the manager belongs to another cluster or rejects the request.
+pub async fn reconnect(
+    store: &IdentityStore,
+    request: &ReconnectCommand,
+) -> Result<JoinOutcome, IdentityError> {
+    let current = store.load()?.ok_or(IdentityError::NoNode)?.credentials;
+    let applicant = Applicant {
+        hostname: store.hostname.clone(),
+        machine: store.machine,
+        ..Applicant::default()
+    };
+    let has_manager = store.dir.has_certificate(Role::Manager);
+    let joined =
+        identity::reconnect(&request.address, &request.token, &current, applicant, has_manager).await;
+    let mut joined = joined.map_err(IdentityStoreError::from)?;
+    if !joined.managers.contains(&request.address) {
+        joined.managers.push(request.address.clone());
+    }
+    Ok(joined)
+}
+
+/// Builds the error for a token of another cluster. Contacts the manager to learn that cluster's id.
+async fn other_cluster_error(current: &Membership, request: &JoinCommand) -> IdentityError {
+    let requested = match dial_pinned(&request.address, request.token.root(), None).await {
+        Ok(pinned) => pinned.cluster.to_string(),
+        Err(_) => format!("with the authority {}", request.token.root()),
+    };
+    let node = current.node.map(|node| node.to_string()).unwrap_or_default();
+    IdentityError::OtherCluster {
+        node,
+        current: current.cluster,
+        requested,
+    }
+}

@@ -1,0 +1,149 @@
+//! Waits for the cleanup when a node leaves its cluster, and describes any leftovers. The event loop does the
+//! cleanup itself.
+
+use std::time::Duration;
+
+use shoal_proto::id::ClusterId;
+use tokio::sync::watch;
+
+use crate::agent::AgentProgress;
+use crate::engine::LABEL_CLUSTER;
+
+/// Whether all of the cluster's containers, networks and files were removed from this host.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum CleanupResult {
+    /// All were removed.
+    Complete,
+    /// Some remain, or the Engine is unreachable and the result is unknown.
+    Incomplete,
+}
+
+/// Timeouts for the cleanup when a node leaves.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct LeaveTimeouts {
+    /// Total time for removing containers, networks and files. Each container stop has its own grace period.
+    total_ms: u64,
+    /// Time to wait while the Engine is unreachable.
+    unreachable_ms: u64,
+}
+
+/// Timeouts for a graceful leave, which fails and keeps the membership if the cleanup is incomplete.
+pub const GRACEFUL: LeaveTimeouts = LeaveTimeouts {
+    total_ms: 120_000,
+    unreachable_ms: 15_000,
+};
+/// Timeouts for a forced leave, which succeeds even if the cleanup is incomplete.
+pub const FORCED: LeaveTimeouts = LeaveTimeouts {
+    total_ms: 10_000,
+    unreachable_ms: 3_000,
+};
+
+impl LeaveTimeouts {
+    /// Waits until the cleanup is complete or a timeout expires.
+    pub async fn wait(self, mut progress: watch::Receiver<AgentProgress>) -> CleanupResult {
+        let cleanup = async {
+            loop {
+                let (reachable, cleared) = {
+                    let now = progress.borrow_and_update();
+                    (now.engine_reachable, now.cleared)
+                };
+                if reachable && cleared {
+                    return CleanupResult::Complete;
+                }
+                let max_ms = if reachable {
+                    self.total_ms
+                } else {
+                    self.unreachable_ms
+                };
+                let changed = tokio::time::timeout(Duration::from_millis(max_ms), progress.changed());
+                if !matches!(changed.await, Ok(Ok(()))) {
+                    return CleanupResult::Incomplete;
+                }
+            }
+        };
+        let cleanup = tokio::time::timeout(Duration::from_millis(self.total_ms), cleanup);
+        cleanup.await.unwrap_or(CleanupResult::Incomplete)
+    }
+}
+
+/// Returns a message that describes the leftovers and gives the `docker` commands that remove them.
+#[must_use]
+pub fn leftovers_message(progress: &AgentProgress, cluster: ClusterId) -> String {
+    let summary = match (progress.engine_reachable, progress.containers) {
+        (false, _) => {
+            "the Engine does not answer, so containers and networks of the cluster may be left".to_owned()
+        }
+        (true, 0) => "networks or files of the cluster are left".to_owned(),
+        (true, containers) => format!("{containers} containers of the cluster are left, with their networks"),
+    };
+    let filter = format!("--filter label={LABEL_CLUSTER}={cluster}");
+    format!(
+        "{summary}: `docker rm -f $(docker ps -aq {filter})` and `docker network rm $(docker network ls -q {filter})` remove \
+         them"
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::sync::watch;
+    use tokio::time::Instant;
+
+    use super::{CleanupResult, GRACEFUL, LeaveTimeouts, leftovers_message};
+    use crate::agent::AgentProgress;
+    use crate::testing::facts;
+
+    fn progress(engine_reachable: bool, containers: usize) -> AgentProgress {
+        AgentProgress {
+            engine_reachable,
+            containers,
+            ..AgentProgress::default()
+        }
+    }
+
+    #[tokio::test]
+    async fn unreachable_and_slow_engines_have_separate_timeouts() {
+        let started = Instant::now();
+        let unreachable_timeouts = LeaveTimeouts {
+            total_ms: 600_000,
+            unreachable_ms: 50,
+        };
+        let (_unreachable, receiver) = watch::channel(progress(false, 3));
+        assert_eq!(
+            unreachable_timeouts.wait(receiver).await,
+            CleanupResult::Incomplete
+        );
+        assert!(started.elapsed().as_secs() < 300);
+        let slow = LeaveTimeouts {
+            total_ms: 50,
+            unreachable_ms: 600_000,
+        };
+        let (_slow, receiver) = watch::channel(progress(true, 3));
+        assert_eq!(slow.wait(receiver).await, CleanupResult::Incomplete);
+        assert!(started.elapsed().as_secs() < 300);
+    }
+
+    #[tokio::test]
+    async fn the_wait_ends_when_the_cleanup_is_complete() {
+        let (sender, receiver) = watch::channel(progress(true, 1));
+        let wait = tokio::spawn(GRACEFUL.wait(receiver));
+        tokio::task::yield_now().await;
+        sender.send_modify(|progress| progress.cleared = true);
+        assert_eq!(wait.await.unwrap(), CleanupResult::Complete);
+    }
+
+    #[test]
+    fn the_leftovers_message_has_the_removal_commands() {
+        let cluster = facts().cluster;
+        let unreachable = leftovers_message(&progress(false, 0), cluster);
+        assert!(
+            unreachable.contains("the Engine does not answer"),
+            "{unreachable}"
+        );
+        let some = leftovers_message(&progress(true, 2), cluster);
+        let command = format!("docker rm -f $(docker ps -aq --filter label=io.shoal.cluster={cluster})");
+        assert!(
+            some.starts_with("2 containers") && some.contains(&command),
+            "{some}"
+        );
+    }
+}

@@ -1,0 +1,157 @@
+//! Graceful stop of all tasks when the host shuts down.
+//!
+//! systemd sends the same SIGTERM for an agent restart and for a reboot. Tasks must survive the first and
+//! stop for the second, so the agent queries systemd's state. During a shutdown, the agent:
+//!
+//! 1. reports the shutdown, and the leader marks the node down;
+//! 2. waits until its network view reflects that, and then for requests in flight;
+//! 3. stops all tasks in parallel, each with its own `pre_stop` hooks, stop signal and grace period.
+//!
+//! Every wait has a timeout, and step 2 is skipped without a session. The unit is ordered after the Engine,
+//! the network and the local manager, so systemd stops those only after the agent has exited.
+
+use std::time::Duration;
+
+use sd_notify::NotifyState;
+use shoal_proto::net::view::EndpointState;
+use shoal_proto::object::service::DEFAULT_DRAIN_MS;
+use tokio::process::Command;
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+
+use crate::agent::{AgentHandle, AgentProgress, ManagerCommand};
+use crate::engine::ContainerState;
+use crate::task::ShutdownPhase;
+use crate::task::executor::DEFAULT_STOP_GRACE_MS;
+use crate::task::reconcile::LocalState;
+
+/// Timeout of `systemctl is-system-running`.
+const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long the leader may take to mark the node down.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long the Engine may be unresponsive before the agent exits without stopping its tasks.
+const ENGINE_TIMEOUT: Duration = Duration::from_secs(15);
+/// Added to the longest grace period, for connection draining and a slow Engine.
+const STOP_SLACK: Duration = Duration::from_secs(30);
+/// Time for the final task statuses to reach the leader. They are also stored, and sent again after the reboot.
+const REPORT_DELAY: Duration = Duration::from_millis(500);
+/// Interval and length of the extensions of systemd's stop timeout.
+const EXTEND_INTERVAL: Duration = Duration::from_secs(5);
+const EXTEND_USEC: u32 = 30_000_000;
+
+/// The work that remains before the host can shut down.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct ShutdownProgress {
+    /// Whether the network view still routes connections to a task on this node.
+    routed: bool,
+    /// Whether a container is running or an Engine call for a task is in progress.
+    busy: bool,
+    /// The longest grace period of the assigned tasks, and at least the default.
+    grace_ms: u64,
+}
+
+impl ShutdownProgress {
+    pub(crate) fn from_state(local: &LocalState) -> Self {
+        let routed = local.assignments.view.as_ref().is_some_and(|view| {
+            let mut endpoints = view.endpoints.values();
+            endpoints.any(|endpoint| endpoint.node == view.node && endpoint.state == EndpointState::Ready)
+        });
+        let mut containers = local.containers.values();
+        let busy = containers.any(|seen| seen.state == ContainerState::Running)
+            || local.records.values().any(|record| record.job.is_some());
+        let tasks = local.assignments.tasks.values();
+        let graces = tasks.filter_map(|task| task.template.container.stop_grace_ms);
+        Self {
+            routed,
+            busy,
+            grace_ms: graces.fold(DEFAULT_STOP_GRACE_MS, u64::max),
+        }
+    }
+}
+
+/// Returns whether the agent runs under systemd and the host is powering off or rebooting.
+pub(crate) async fn host_is_stopping() -> bool {
+    if std::env::var_os("NOTIFY_SOCKET").is_none() {
+        return false;
+    }
+    let mut systemctl = Command::new("systemctl");
+    systemctl.arg("is-system-running").kill_on_drop(true);
+    // systemctl sends its own exit status to this socket, which is meant for the agent's notifications.
+    systemctl.env_remove("NOTIFY_SOCKET");
+    let output = timeout(SYSTEMCTL_TIMEOUT, systemctl.output()).await;
+    match output.unwrap_or_else(|elapsed| Err(elapsed.into())) {
+        // The exit code is non-zero for every state except `running`.
+        Ok(output) => output.stdout.trim_ascii() == b"stopping",
+        Err(error) => {
+            tracing::warn!(%error, "cannot run systemctl; assuming that the host is not shutting down");
+            false
+        }
+    }
+}
+
+/// Drains traffic from the node's tasks and stops them. `has_session` is whether a manager is connected.
+pub(crate) async fn stop_tasks(agent: &AgentHandle, has_session: bool) {
+    tokio::select! {
+        () = drain_and_stop(agent, has_session) => {}
+        () = extend_stop_timeout() => {}
+    }
+}
+
+async fn drain_and_stop(agent: &AgentHandle, has_session: bool) {
+    let mut progress = agent.progress.clone();
+    agent.send(ManagerCommand::HostShutdown(ShutdownPhase::Draining));
+    let started = progress.wait_for(|state| state.shutdown.is_some()).await;
+    let Some(start) = started.ok().and_then(|state| state.shutdown) else {
+        return;
+    };
+    if has_session && start.routed {
+        let unrouted = progress.wait_for(|state| state.shutdown.is_some_and(|remaining| !remaining.routed));
+        if timeout(LEADER_TIMEOUT, unrouted).await.is_ok() {
+            sleep(Duration::from_millis(DEFAULT_DRAIN_MS)).await;
+        } else {
+            tracing::warn!(
+                "the leader did not mark this node down; other nodes may still route to its tasks"
+            );
+        }
+    }
+    agent.send(ManagerCommand::HostShutdown(ShutdownPhase::Stopping));
+    let limit = Duration::from_millis(start.grace_ms) + STOP_SLACK;
+    match timeout(limit, all_stopped(&mut progress)).await {
+        Ok(true) => tracing::info!("all tasks have stopped"),
+        Ok(false) => tracing::error!("cannot stop the tasks: the Docker Engine does not respond"),
+        Err(_) => tracing::error!(
+            "timed out after {}s waiting for the tasks to stop",
+            limit.as_secs()
+        ),
+    }
+    if has_session {
+        sleep(REPORT_DELAY).await;
+    }
+}
+
+/// Waits until no container runs. Returns false if the Engine stays unresponsive.
+async fn all_stopped(progress: &mut watch::Receiver<AgentProgress>) -> bool {
+    let is_idle = |state: &AgentProgress| state.shutdown.is_some_and(|remaining| !remaining.busy);
+    loop {
+        let settled = progress
+            .wait_for(|state| !state.engine_reachable || is_idle(state))
+            .await;
+        if settled.is_ok_and(|state| state.engine_reachable) {
+            return true;
+        }
+        let responds = timeout(ENGINE_TIMEOUT, progress.wait_for(|state| state.engine_reachable)).await;
+        if !responds.is_ok_and(|responds| responds.is_ok()) || progress.has_changed().is_err() {
+            return false;
+        }
+    }
+}
+
+/// Keeps systemd from killing the agent after `TimeoutStopSec`, which a task's grace period may exceed. Never returns.
+async fn extend_stop_timeout() {
+    loop {
+        if let Err(error) = sd_notify::notify(&[NotifyState::ExtendTimeoutUsec(EXTEND_USEC)]) {
+            tracing::warn!(%error, "cannot extend systemd's stop timeout");
+        }
+        sleep(EXTEND_INTERVAL).await;
+    }
+}

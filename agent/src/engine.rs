@@ -1,0 +1,510 @@
+//! The agent's interface to the Docker Engine: the `Engine` trait and the types that it accepts and returns.
+//!
+//! ```text
+//! assignment --plan()--> ContainerPlan --Engine::create--> container
+//! container  --Engine::list, inspect, events--> Listed, Observed, EngineEvent
+//! ```
+//!
+//! There are two implementations. `docker` calls a real Engine, and `fake` simulates one in memory. Neither
+//! decides which containers should run; that is the job of the reconciler.
+//!
+//! Every call is idempotent, so a caller can retry after a lost response or an agent restart. Containers and
+//! networks are identified by labels, and the agent modifies only those with its cluster's id.
+
+pub mod docker;
+pub mod exec;
+pub mod fake;
+pub mod placeholder;
+mod plan;
+pub(crate) mod support;
+mod volume;
+pub mod watcher;
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use async_trait::async_trait;
+use exec::Execution;
+use futures::stream::BoxStream;
+use serde::{Deserialize, Serialize};
+use shoal_proto::id::{ClusterId, NodeId, TaskId};
+use shoal_proto::net::ipv6_prefix::Ipv6Prefix;
+use shoal_proto::net::subnet::Subnet;
+use shoal_proto::net::view::TrafficEncryption;
+use shoal_proto::object::service::{Platform, Protocol};
+use shoal_proto::spec::command::{CommandSpec, TerminalSize};
+use shoal_proto::time::Timestamp;
+
+use crate::network::default_route::DefaultRoute;
+
+pub use plan::{
+    Attachment, ContainerPlan, DeviceRequest, FileMount, IsDefaultRoute, NetworkMode, Networks, NodeInfo,
+    PlanError, container_name, network_name, plan,
+};
+pub use volume::{ContainerOwner, LABEL_STAGED, LABEL_VOLUME_HELPER, ObservedVolume, VolumeUser};
+
+pub use placeholder::PlaceholderValues;
+pub use shoal_proto::usage::Usage;
+
+/// Label with the cluster's id. The agent never modifies a container or network without it.
+pub const LABEL_CLUSTER: &str = "io.shoal.cluster";
+/// Label with the node's id.
+pub const LABEL_NODE: &str = "io.shoal.node";
+/// Label with the task's id.
+pub const LABEL_TASK: &str = "io.shoal.task";
+/// Label with the node's session epoch when the container was created.
+pub const LABEL_EPOCH: &str = "io.shoal.epoch";
+/// Label with the host's boot id when the container was created.
+pub const LABEL_BOOT: &str = "io.shoal.boot";
+/// Label with the revision's id.
+pub const LABEL_REVISION: &str = "io.shoal.revision";
+/// Label with the id of a cluster network.
+pub const LABEL_NETWORK: &str = "io.shoal.network";
+
+/// The oldest Engine API version that the agent supports.
+pub const API_MIN: (u32, u32) = (1, 41);
+
+/// An error from an Engine call.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum EngineError {
+    /// The Engine did not respond. This implies no change in any container's state.
+    #[error("engine does not answer: {0}")]
+    Unreachable(String),
+    /// The object does not exist.
+    #[error("{0}")]
+    NotFound(String),
+    /// The request conflicts with an existing object or its state.
+    #[error("{0}")]
+    Conflict(String),
+    /// Any other failure, with the message from the Engine or the registry.
+    #[error("{0}")]
+    Rejected(String),
+    /// The Engine's API is older than `API_MIN`.
+    #[error(
+        "Docker Engine {version} (API {api}) is too old: upgrade to API {}.{} (Docker 20.10) or newer, then restart \
+         shoal-agent", API_MIN.0, API_MIN.1
+    )]
+    UnsupportedVersion {
+        /// The Engine's version.
+        version: String,
+        /// The Engine's API version.
+        api: String,
+    },
+    /// The Engine runs in rootless mode, where the agent cannot reach its networks or share secret files with it.
+    #[error(
+        "the Docker Engine is rootless, which Shoal does not support: run the Engine as root, then restart shoal-agent"
+    )]
+    Rootless,
+    /// The Engine is too old for a feature that the task uses.
+    #[error("engine API {api} cannot do {feature}: needs API {required_api}")]
+    UnsupportedFeature {
+        /// The name of the feature.
+        feature: String,
+        /// The Engine's API version.
+        api: String,
+        /// The first API version that supports the feature.
+        required_api: String,
+    },
+}
+
+impl EngineError {
+    /// Returns whether the Engine did not respond, in which case a later retry may succeed without
+    /// intervention.
+    #[must_use]
+    pub fn is_unreachable(&self) -> bool {
+        matches!(self, Self::Unreachable(_))
+    }
+
+    /// Returns whether the agent cannot work with this Engine at all.
+    #[must_use]
+    pub fn is_unsupported(&self) -> bool {
+        matches!(self, Self::UnsupportedVersion { .. } | Self::Rootless)
+    }
+}
+
+/// The result of an Engine call.
+pub type EngineResult<T> = Result<T, EngineError>;
+
+/// Properties of the Engine and its host.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct EngineInfo {
+    /// The hostname that the Engine reports.
+    pub hostname: String,
+    /// Operating system, such as `linux`.
+    pub os: String,
+    /// CPU architecture, such as `x86_64`.
+    pub arch: String,
+    /// Number of CPU cores.
+    pub cpus: u64,
+    /// Total memory of the host.
+    pub memory_bytes: u64,
+    /// Engine version, such as `20.10.24`.
+    pub version: String,
+    /// API version, such as `1.41`.
+    pub api: String,
+    /// The Engine's labels, which constraints match as `engine.labels.*`.
+    pub labels: BTreeMap<String, String>,
+    /// Installed plugins, as `Log/NAME`, `Volume/NAME` or `Network/NAME`.
+    pub plugins: Vec<String>,
+    /// Whether containers keep running while the Engine restarts.
+    pub live_restore: bool,
+    /// The directory with the images, containers and volumes.
+    pub root_dir: String,
+}
+
+/// User name and password for one registry.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename = "Credentials")]
+pub struct RegistryCredentials {
+    /// The registry's host, such as `registry.example:5000` or `docker.io`.
+    pub host: String,
+    /// User name, or `<token>` if the password is an identity token.
+    pub username: String,
+    /// Password or token.
+    pub password: String,
+}
+
+/// Omits the password, so that it never appears in a log.
+impl std::fmt::Debug for RegistryCredentials {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Credentials")
+            .field("host", &self.host)
+            .field("username", &self.username)
+            .finish_non_exhaustive()
+    }
+}
+
+/// The lifecycle state of a container.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ContainerState {
+    /// Created but never started.
+    Created,
+    /// Running or paused.
+    Running,
+    /// Being removed.
+    Removing,
+    /// Exited or dead.
+    Exited,
+}
+
+/// The status of a container's health check.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Health {
+    /// The check has no result yet.
+    Starting,
+    /// The check passes.
+    Healthy,
+    /// The check fails. Holds a message with its last output.
+    Unhealthy(String),
+}
+
+/// The result of inspecting a task's container.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ObservedContainer {
+    /// The container id.
+    pub id: String,
+    /// The container name, without the leading slash.
+    pub name: String,
+    /// The task that the container belongs to.
+    pub task: TaskId,
+    /// The service name from the container's labels.
+    pub service: String,
+    /// The host's boot id when the container was created.
+    pub boot: String,
+    /// The lifecycle state.
+    pub state: ContainerState,
+    /// The health status. `None` without a health check, or after the container has exited.
+    pub health: Option<Health>,
+    /// The exit code, once the container has exited.
+    pub exit_code: Option<i64>,
+    /// Whether the OOM killer killed a process in the container.
+    pub oom_killed: bool,
+    /// The memory limit. Zero means unlimited.
+    pub memory_limit_bytes: u64,
+    /// The Engine's error message if the container failed to start.
+    pub error: String,
+    /// The exit time, once the container has exited.
+    pub finished_at: Option<Timestamp>,
+    /// The container's address on each network, by network name. Empty unless it is running.
+    pub addresses: BTreeMap<String, IpAddr>,
+    /// The ports that the Engine publishes, as pairs of container port and host port.
+    pub host_ports: Vec<(u16, u16)>,
+    /// The host pid of the main process. `None` unless the container is running.
+    pub pid: Option<u32>,
+    /// The default route in the container's network namespace.
+    pub default_route: DefaultRoute,
+    /// The names of the volumes that it mounts.
+    pub volumes: Vec<String>,
+}
+
+/// An entry of the container list, with enough detail to decide whether the container needs an inspection.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ListedContainer {
+    /// The container id.
+    pub id: String,
+    /// The task that the container belongs to.
+    pub task: TaskId,
+    /// The lifecycle state.
+    pub state: ContainerState,
+    /// `healthy`, `unhealthy`, `starting`, or empty without a health check.
+    pub health: String,
+}
+
+impl ListedContainer {
+    /// Returns whether the state or health differs from the last inspection, or there has been none.
+    #[must_use]
+    pub fn differs(&self, known: Option<&ObservedContainer>) -> bool {
+        let Some(known) = known else {
+            return true;
+        };
+        let health = match &known.health {
+            None => "",
+            Some(Health::Starting) => "starting",
+            Some(Health::Healthy) => "healthy",
+            Some(Health::Unhealthy(_)) => "unhealthy",
+        };
+        known.state != self.state || health != self.health
+    }
+}
+
+/// The desired configuration of a bridge network on this node.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct NetworkPlan {
+    /// The network's name on the Engine.
+    pub name: String,
+    /// The user's labels and Shoal's ownership labels.
+    pub labels: BTreeMap<String, String>,
+    /// Options for the bridge driver.
+    pub options: BTreeMap<String, String>,
+    /// Whether the network has no external connectivity.
+    pub internal: bool,
+    /// The network's subnet, which is the same on all nodes.
+    pub subnet: Option<Subnet>,
+    /// This node's block of the subnet. The first address is the gateway, and the others are for standalone
+    /// containers.
+    pub block: Option<Subnet>,
+    /// The IPv6 prefix of a dual-stack network. `None` for IPv4 only.
+    pub prefix: Option<Ipv6Prefix>,
+    /// The name of the bridge device.
+    pub bridge: String,
+    /// The MTU in bytes. `None` uses the Engine's default.
+    pub mtu: Option<u32>,
+    /// Whether the network uses the plain or the encrypted tunnel.
+    pub encryption: TrafficEncryption,
+}
+
+/// A cluster network that exists on the Engine.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ObservedNetwork {
+    /// The network's name on the Engine.
+    pub name: String,
+    /// The network's id in the cluster.
+    pub network: String,
+}
+
+/// The desired configuration of a volume.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct VolumePlan {
+    /// The volume's name on the Engine.
+    pub name: String,
+    /// The volume driver. Empty means `local`.
+    pub driver: String,
+    /// Options for the driver.
+    pub options: BTreeMap<String, String>,
+    /// Labels to set when the volume is created.
+    pub labels: BTreeMap<String, String>,
+}
+
+/// An Engine event for a task's container.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct EngineEvent {
+    /// The container id.
+    pub container: String,
+    /// The task that the container belongs to.
+    pub task: TaskId,
+    /// The event's action, such as `start`, `die`, `destroy` or `health_status: healthy`.
+    pub action: String,
+}
+
+/// Selects the log lines to read from a container.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct LogQuery {
+    /// Whether to keep streaming new lines.
+    pub follow: bool,
+    /// Number of lines from the end of the log. `None` means all.
+    pub tail: Option<u64>,
+    /// Earliest time, in seconds since the Unix epoch. Zero means no limit.
+    pub since_s: u64,
+    /// Whether to include stdout.
+    pub stdout: bool,
+    /// Whether to include stderr.
+    pub stderr: bool,
+}
+
+/// A chunk of a container's log.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LogChunk {
+    /// Whether the chunk is from stderr.
+    pub stderr: bool,
+    /// The Engine's RFC 3339 timestamp, or empty if it sent none.
+    pub time: String,
+    /// The raw bytes, without the timestamp.
+    pub bytes: bytes::Bytes,
+}
+
+/// The result of resolving an image reference in its registry.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ResolvedImage {
+    /// The manifest digest, as `sha256:…`.
+    pub digest: String,
+    /// The platforms that the image was built for.
+    pub platforms: Vec<Platform>,
+}
+
+/// The operations that the agent needs from a container engine. Every call is safe to retry.
+#[async_trait]
+pub trait Engine: Send + Sync + 'static {
+    /// Returns the properties of the Engine and its host.
+    async fn info(&self) -> EngineResult<EngineInfo>;
+
+    /// Returns an id that changes when the Engine restarts without keeping its containers running. The call
+    /// uses a new connection, so it fails while the Engine is shutting down.
+    async fn instance_id(&self) -> EngineResult<String>;
+
+    /// Lists the containers with the cluster's label.
+    async fn list(&self, cluster: ClusterId) -> EngineResult<Vec<ListedContainer>>;
+
+    /// Inspects a container. Returns `None` if it does not exist or does not belong to a task.
+    async fn inspect(&self, container: &str) -> EngineResult<Option<ObservedContainer>>;
+
+    /// Returns the name of any running container, task or not, that publishes this host port.
+    async fn port_publisher(&self, protocol: Protocol, port: u16) -> EngineResult<Option<String>>;
+
+    /// Subscribes to events of the cluster's containers. The stream ends when the Engine stops.
+    async fn events(&self, cluster: ClusterId) -> EngineResult<BoxStream<'static, EngineEvent>>;
+
+    /// Returns whether the node has the image.
+    async fn image_present(&self, reference: &str) -> EngineResult<bool>;
+
+    /// Returns the paths that a local image declares with `VOLUME`, or `None` if the node does not have the
+    /// image.
+    async fn image_volumes(&self, reference: &str) -> EngineResult<Option<Vec<String>>>;
+
+    /// Deletes the images that `pull` brought to this node, except those in `keep` and those that a container uses.
+    async fn prune_images(&self, keep: &[String]) -> EngineResult<()>;
+
+    /// Pulls an image, and passes short status messages to `progress`.
+    async fn pull(
+        &self,
+        reference: &str,
+        credentials: Option<&RegistryCredentials>,
+        progress: &(dyn Fn(String) + Send + Sync),
+    ) -> EngineResult<()>;
+
+    /// Loads images from an archive in the format of `docker save`.
+    async fn load_images(
+        &self,
+        archive: BoxStream<'static, std::io::Result<bytes::Bytes>>,
+    ) -> EngineResult<()>;
+
+    /// Resolves a reference to its current digest and platforms in the registry.
+    async fn resolve(
+        &self,
+        reference: &str,
+        credentials: Option<&RegistryCredentials>,
+    ) -> EngineResult<ResolvedImage>;
+
+    /// Creates a container, or finds the existing one for the same task. Returns its id.
+    async fn create(&self, plan: &ContainerPlan) -> EngineResult<String>;
+
+    /// Reads a small file from a container, which need not be running. Returns `None` if the file does not
+    /// exist.
+    async fn read_file(&self, container: &str, path: &str) -> EngineResult<Option<Vec<u8>>>;
+
+    /// Starts a container. Succeeds if it is already running.
+    async fn start(&self, container: &str) -> EngineResult<()>;
+
+    /// Sends a container its stop signal, and kills it after the grace period. Succeeds if it is already
+    /// stopped or removed.
+    async fn stop(&self, container: &str, grace_ms: u64) -> EngineResult<()>;
+
+    /// Removes a container and its anonymous volumes. Succeeds if it does not exist.
+    async fn remove(&self, container: &str) -> EngineResult<()>;
+
+    /// Creates a network unless it exists.
+    async fn ensure_network(&self, plan: &NetworkPlan) -> EngineResult<()>;
+
+    /// Lists the networks with the cluster's label.
+    async fn networks(&self, cluster: ClusterId) -> EngineResult<Vec<ObservedNetwork>>;
+
+    /// Removes a network. Fails if it is in use, and succeeds if it does not exist.
+    async fn remove_network(&self, name: &str) -> EngineResult<()>;
+
+    /// Connects a container to an additional network. Succeeds if it is already connected.
+    async fn connect(&self, container: &str, attachment: &Attachment) -> EngineResult<()>;
+
+    /// Creates a volume unless it exists.
+    async fn ensure_volume(&self, plan: &VolumePlan) -> EngineResult<()>;
+
+    /// Lists all volumes, including those outside the cluster, with the containers that mount them.
+    async fn volumes(&self, cluster: ClusterId) -> EngineResult<Vec<ObservedVolume>>;
+
+    /// Removes a volume and its data. Fails with a conflict if any container mounts it, even an exited one.
+    /// Succeeds if it does not exist.
+    async fn remove_volume(&self, name: &str) -> EngineResult<()>;
+
+    /// Returns whether a volume is empty. The volume must be a host directory.
+    async fn volume_is_empty(&self, name: &str) -> EngineResult<bool>;
+
+    /// Streams a volume's files as a tar archive, with owners and modes. Fails with `NotFound` if the volume
+    /// does not exist.
+    async fn read_volume(
+        &self,
+        cluster: ClusterId,
+        name: &str,
+    ) -> EngineResult<BoxStream<'static, EngineResult<bytes::Bytes>>>;
+
+    /// Extracts an archive from `read_volume`, optionally gzip-compressed, into an existing volume.
+    async fn write_volume(
+        &self,
+        cluster: ClusterId,
+        name: &str,
+        archive: BoxStream<'static, std::io::Result<bytes::Bytes>>,
+    ) -> EngineResult<()>;
+
+    /// Swaps the contents of two volumes that are host directories. Fails with a conflict, and leaves both
+    /// unchanged, if a container uses `one` or starts to use it during the swap.
+    async fn exchange_volumes(&self, cluster: ClusterId, one: &str, other: &str) -> EngineResult<()>;
+
+    /// Streams a container's log.
+    async fn logs(
+        &self,
+        container: &str,
+        query: LogQuery,
+    ) -> EngineResult<BoxStream<'static, EngineResult<LogChunk>>>;
+
+    /// Returns a container's current resource usage.
+    async fn usage(&self, container: &str) -> EngineResult<Usage>;
+
+    /// Starts a command in a running container.
+    async fn exec(&self, container: &str, command: &CommandSpec) -> EngineResult<Execution>;
+
+    /// Resizes a command's terminal.
+    async fn resize(&self, execution: &str, size: TerminalSize) -> EngineResult<()>;
+
+    /// Returns a command's exit code, or `None` while it runs.
+    async fn exit_code(&self, execution: &str) -> EngineResult<Option<i64>>;
+
+    /// Terminates a command after its client has disconnected: sends SIGHUP, then SIGKILL if needed. Succeeds
+    /// if the command has already exited.
+    async fn hang_up(&self, execution: &str) -> EngineResult<()>;
+}
+
+/// Returns the labels that identify the owning cluster and node.
+#[must_use]
+pub fn ownership_labels(cluster: ClusterId, node: NodeId) -> BTreeMap<String, String> {
+    BTreeMap::from([
+        (LABEL_CLUSTER.to_owned(), cluster.to_string()),
+        (LABEL_NODE.to_owned(), node.to_string()),
+    ])
+}

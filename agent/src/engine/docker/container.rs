@@ -1,0 +1,208 @@
+//! Creates, stops and removes containers, reads files from them, and creates volumes. Every operation is
+//! idempotent.
+
+use std::fs::Permissions;
+use std::io;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use bollard::models::VolumeCreateRequest;
+use bollard::query_parameters::{
+    CreateContainerOptionsBuilder, DownloadFromContainerOptionsBuilder, RemoveContainerOptionsBuilder,
+    StopContainerOptionsBuilder,
+};
+use futures::StreamExt;
+use shoal_proto::spec::container::{LogDriver, MountKind};
+use tokio::fs;
+
+use super::{DockerEngine, create, network};
+use crate::engine::{
+    ContainerPlan, EngineError, EngineResult, LABEL_CLUSTER, LABEL_TASK, NetworkMode, VolumePlan,
+};
+
+/// Time added to the grace period before a stop request times out.
+const STOP_SLACK_MS: u64 = 30_000;
+/// Maximum size of a file read from a container.
+const FILE_BYTES_MAX: usize = 1 << 20;
+/// Block size of a tar archive, in bytes.
+const TAR_BLOCK: usize = 512;
+
+pub(super) async fn create(engine: &DockerEngine, plan: &ContainerPlan) -> EngineResult<String> {
+    let log = log_driver(engine, plan).await?;
+    let body = create::body(plan, &log, engine.api().await?)?;
+    create_bind_sources(plan).await?;
+    let options = CreateContainerOptionsBuilder::new().name(&plan.name).build();
+    let created = engine.client()?.create_container(Some(options), body).await;
+    let id = match created.map_err(|error| engine.convert_error(error)) {
+        Ok(created) => {
+            for detail in &created.warnings {
+                tracing::warn!(
+                    container = plan.name,
+                    detail,
+                    "the engine made it otherwise than asked for"
+                );
+            }
+            created.id
+        }
+        Err(EngineError::Conflict(detail)) => adopt(engine, plan, detail).await?,
+        Err(EngineError::Rejected(message)) if message.contains("should be a valid slice") => {
+            return Err(EngineError::Rejected(format!(
+                "cgroup_parent {:?} is not a systemd slice, and this node's Engine uses the systemd cgroup driver; use \
+                 a name such as apps.slice",
+                plan.spec.engine.cgroup_parent
+            )));
+        }
+        Err(error) => return Err(error),
+    };
+    if let NetworkMode::Bridges(attachments) = &plan.network_mode {
+        // Before API 1.44 a create request accepts only one network.
+        for attachment in attachments.iter().skip(1) {
+            network::connect(engine, &id, attachment).await?;
+        }
+    }
+    Ok(id)
+}
+
+/// Returns the container's log driver. A plan without one gets the Engine's default driver, and size limits
+/// if that is `json-file`, which otherwise grows until the disk is full.
+async fn log_driver(engine: &DockerEngine, plan: &ContainerPlan) -> EngineResult<LogDriver> {
+    let mut bounded = LogDriver::bounded_default();
+    if !plan.log.name.is_empty() || engine.default_log_driver().await? != bounded.name {
+        return Ok(plan.log.clone());
+    }
+    bounded.options.extend(plan.log.options.clone());
+    Ok(bounded)
+}
+
+/// Resolves a name conflict. Returns the existing container's id if it belongs to the same task, as after a
+/// create request that lost its response. Otherwise returns the conflict.
+async fn adopt(engine: &DockerEngine, plan: &ContainerPlan, message: String) -> EngineResult<String> {
+    let existing = engine.client()?.inspect_container(&plan.name, None).await;
+    let existing = existing.map_err(|error| engine.convert_error(error))?;
+    let labels = existing
+        .config
+        .and_then(|config| config.labels)
+        .unwrap_or_default();
+    let is_same_task = [LABEL_TASK, LABEL_CLUSTER]
+        .iter()
+        .all(|name| labels.get(*name) == plan.labels.get(*name));
+    match existing.id {
+        Some(id) if is_same_task => Ok(id),
+        _ => Err(EngineError::Conflict(message)),
+    }
+}
+
+/// Creates the missing source paths of bind mounts that have `create` set. The Engine can do this only from
+/// API 1.42.
+async fn create_bind_sources(plan: &ContainerPlan) -> EngineResult<()> {
+    for mount in &plan.spec.mounts {
+        if let MountKind::Bind {
+            source, create: true, ..
+        } = &mount.kind
+        {
+            let created = create_host_path(Path::new(source)).await;
+            created.map_err(|error| EngineError::Rejected(format!("bind source {source}: {error}")))?;
+        }
+    }
+    Ok(())
+}
+
+/// Creates the missing directories of a path with mode 0755, as Docker does, regardless of the agent's umask. An existing
+/// path may be a file or a socket, and keeps its mode.
+async fn create_host_path(path: &Path) -> io::Result<()> {
+    let mut prefix = PathBuf::new();
+    for component in path.components() {
+        prefix.push(component);
+        match fs::create_dir(&prefix).await {
+            Ok(()) => {
+                // Keeps a setgid bit that the directory inherited from its parent.
+                let setgid = fs::metadata(&prefix).await?.permissions().mode() & 0o2000;
+                fs::set_permissions(&prefix, Permissions::from_mode(setgid | 0o755)).await?;
+            }
+            Err(_) if fs::try_exists(&prefix).await? => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(())
+}
+
+pub(super) async fn stop(engine: &DockerEngine, container: &str, grace_ms: u64) -> EngineResult<()> {
+    let client = engine.client_with_timeout(Duration::from_millis(grace_ms + STOP_SLACK_MS))?;
+    let seconds = i32::try_from(grace_ms.div_ceil(1_000)).unwrap_or(i32::MAX);
+    let options = StopContainerOptionsBuilder::new().t(seconds).build();
+    match client
+        .stop_container(container, Some(options))
+        .await
+        .map_err(|error| engine.convert_error(error))
+    {
+        Err(EngineError::NotFound(_)) => Ok(()),
+        other => other,
+    }
+}
+
+pub(super) async fn remove(engine: &DockerEngine, container: &str) -> EngineResult<()> {
+    let options = RemoveContainerOptionsBuilder::new().v(true).force(true).build();
+    match engine
+        .client()?
+        .remove_container(container, Some(options))
+        .await
+        .map_err(|error| engine.convert_error(error))
+    {
+        Err(EngineError::NotFound(_)) => Ok(()),
+        Err(EngineError::Conflict(message)) if message.contains("already in progress") => Ok(()),
+        other => other,
+    }
+}
+
+pub(super) async fn ensure_volume(engine: &DockerEngine, plan: &VolumePlan) -> EngineResult<()> {
+    let driver = if plan.driver.is_empty() {
+        "local"
+    } else {
+        &plan.driver
+    };
+    let request = VolumeCreateRequest {
+        name: Some(plan.name.clone()),
+        driver: Some(driver.to_owned()),
+        driver_opts: Some(plan.options.clone().into_iter().collect()),
+        labels: Some(plan.labels.clone().into_iter().collect()),
+        ..VolumeCreateRequest::default()
+    };
+    // The Engine returns an existing volume of this name, or an error if that has a different driver.
+    engine.succeeded(engine.client()?.create_volume(request).await)
+}
+
+pub(super) async fn read_file(
+    engine: &DockerEngine,
+    container: &str,
+    path: &str,
+) -> EngineResult<Option<Vec<u8>>> {
+    let options = DownloadFromContainerOptionsBuilder::new().path(path).build();
+    let mut stream = Box::pin(engine.client()?.download_from_container(container, Some(options)));
+    let mut archive = Vec::new();
+    while let Some(chunk) = stream.next().await {
+        match chunk.map_err(|error| engine.convert_error(error)) {
+            Ok(bytes) => archive.extend_from_slice(&bytes),
+            Err(EngineError::NotFound(_)) => return Ok(None),
+            Err(error) => return Err(error),
+        }
+        if archive.len() > FILE_BYTES_MAX {
+            return Err(EngineError::Rejected(format!(
+                "{path} of the container is larger than {FILE_BYTES_MAX} bytes"
+            )));
+        }
+    }
+    Ok(first_file(&archive))
+}
+
+/// Returns the content of the first entry of a tar archive, if that is a regular file.
+fn first_file(archive: &[u8]) -> Option<Vec<u8>> {
+    let header = archive.get(..TAR_BLOCK)?;
+    let digits = std::str::from_utf8(&header[124..136]).ok()?;
+    let size = usize::from_str_radix(digits.trim_matches(['\0', ' ']), 8).ok()?;
+    let regular = matches!(header[156], b'0' | 0);
+    archive
+        .get(TAR_BLOCK..TAR_BLOCK + size)
+        .filter(|_| regular)
+        .map(<[u8]>::to_vec)
+}

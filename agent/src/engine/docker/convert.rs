@@ -1,0 +1,250 @@
+//! Converts the Engine's responses (system info, container lists, inspections, events and logs) into the
+//! agent's types.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use bollard::container::LogOutput;
+use bollard::models::{
+    ContainerInspectResponse, ContainerState as EngineState, ContainerStateStatusEnum, ContainerSummary,
+    ContainerSummaryStateEnum, EventMessage, Health as EngineHealth, HealthStatusEnum, NetworkSettings,
+    SystemInfo,
+};
+
+use super::error_message;
+use crate::clock;
+use crate::engine::{
+    ContainerState, EngineEvent, EngineInfo, Health, LABEL_BOOT, LABEL_TASK, ListedContainer, LogChunk,
+    ObservedContainer,
+};
+use crate::network::default_route::DefaultRoute;
+
+/// Maximum number of characters of a health check's output that are reported.
+const HEALTH_OUTPUT_MAX: usize = 300;
+
+pub(super) fn info(info: SystemInfo, api: (u32, u32)) -> EngineInfo {
+    let labels = info.labels.unwrap_or_default();
+    let labels = labels
+        .iter()
+        .map(|label| label.split_once('=').unwrap_or((label, "")));
+    let plugins = info.plugins.unwrap_or_default();
+    let kinds = [
+        ("Volume", plugins.volume),
+        ("Network", plugins.network),
+        ("Log", plugins.log),
+    ];
+    let plugins = kinds.into_iter().flat_map(|(kind, names)| {
+        names
+            .unwrap_or_default()
+            .into_iter()
+            .map(move |name| format!("{kind}/{name}"))
+    });
+    EngineInfo {
+        hostname: info.name.unwrap_or_default(),
+        os: info.os_type.unwrap_or_default(),
+        arch: info.architecture.unwrap_or_default(),
+        cpus: info.ncpu.and_then(|n| u64::try_from(n).ok()).unwrap_or(0),
+        memory_bytes: info.mem_total.and_then(|n| u64::try_from(n).ok()).unwrap_or(0),
+        version: info.server_version.unwrap_or_default(),
+        api: format!("{}.{}", api.0, api.1),
+        labels: labels
+            .map(|(key, value)| (key.to_owned(), value.to_owned()))
+            .collect(),
+        plugins: plugins.collect(),
+        live_restore: info.live_restore_enabled.unwrap_or(false),
+        root_dir: info.docker_root_dir.unwrap_or_default(),
+    }
+}
+
+pub(super) fn listed(summary: ContainerSummary) -> Option<ListedContainer> {
+    let task = summary.labels?.get(LABEL_TASK)?.parse().ok()?;
+    let state = state(summary.state?);
+    // Only the status text has the health in every API version: `Up 2 minutes (healthy)`, `Up 1 second
+    // (health: starting)`.
+    let status = summary.status.unwrap_or_default();
+    let health = ["(healthy)", "(unhealthy)", "(health: starting)"]
+        .into_iter()
+        .find(|marker| status.contains(marker));
+    Some(ListedContainer {
+        id: summary.id?,
+        task,
+        state,
+        health: health_label(health.unwrap_or_default()).to_owned(),
+    })
+}
+
+/// Converts the state of a container list entry.
+pub(super) const fn state(state: ContainerSummaryStateEnum) -> ContainerState {
+    match state {
+        ContainerSummaryStateEnum::CREATED => ContainerState::Created,
+        ContainerSummaryStateEnum::REMOVING => ContainerState::Removing,
+        ContainerSummaryStateEnum::EXITED | ContainerSummaryStateEnum::DEAD => ContainerState::Exited,
+        _ => ContainerState::Running,
+    }
+}
+
+fn health_label(text: &str) -> &'static str {
+    match text {
+        "(healthy)" => "healthy",
+        "(unhealthy)" => "unhealthy",
+        "(health: starting)" => "starting",
+        _ => "",
+    }
+}
+
+/// Converts an inspect response. Returns `None` if the container has no valid task label.
+pub(super) fn observed(response: ContainerInspectResponse) -> Option<ObservedContainer> {
+    let labels = response
+        .config
+        .and_then(|config| config.labels)
+        .unwrap_or_default();
+    let task = labels.get(LABEL_TASK)?.parse().ok()?;
+    let label = |name: &str| labels.get(name).cloned().unwrap_or_default();
+    let state = response.state.unwrap_or_default();
+    let run_state = container_state(&state);
+    let has_exited = run_state == ContainerState::Exited;
+    let pid = state.pid.and_then(|pid| u32::try_from(pid).ok());
+    let pid = pid.filter(|pid| *pid > 0 && run_state == ContainerState::Running);
+    let memory = response.host_config.and_then(|config| config.memory);
+    let memory_limit_bytes = memory.and_then(|bytes| u64::try_from(bytes).ok());
+    let settings = response.network_settings.unwrap_or_default();
+    Some(ObservedContainer {
+        id: response.id?,
+        name: response
+            .name
+            .unwrap_or_default()
+            .trim_start_matches('/')
+            .to_owned(),
+        task,
+        service: label("com.docker.swarm.service.name"),
+        boot: label(LABEL_BOOT),
+        state: run_state,
+        health: state.health.and_then(health).filter(|_| !has_exited),
+        exit_code: state.exit_code.filter(|_| has_exited),
+        oom_killed: state.oom_killed.unwrap_or(false),
+        memory_limit_bytes: memory_limit_bytes.unwrap_or(0),
+        error: error_message::simplify(&state.error.unwrap_or_default()),
+        finished_at: state
+            .finished_at
+            .filter(|_| has_exited)
+            .and_then(|text| clock::parse_rfc3339(&text)),
+        pid,
+        default_route: pid.map_or(DefaultRoute::Unknown, DefaultRoute::of_process),
+        addresses: addresses(&settings),
+        host_ports: host_ports(&settings),
+        volumes: response
+            .mounts
+            .into_iter()
+            .flatten()
+            .filter_map(|mount| mount.name)
+            .collect(),
+    })
+}
+
+fn container_state(state: &EngineState) -> ContainerState {
+    match state.status {
+        Some(ContainerStateStatusEnum::CREATED) => ContainerState::Created,
+        Some(ContainerStateStatusEnum::REMOVING) => ContainerState::Removing,
+        Some(ContainerStateStatusEnum::EXITED | ContainerStateStatusEnum::DEAD) => ContainerState::Exited,
+        _ if state.running == Some(false) => ContainerState::Exited,
+        _ => ContainerState::Running,
+    }
+}
+
+fn health(health: EngineHealth) -> Option<Health> {
+    match health.status? {
+        HealthStatusEnum::STARTING => Some(Health::Starting),
+        HealthStatusEnum::HEALTHY => Some(Health::Healthy),
+        HealthStatusEnum::UNHEALTHY => {
+            let last = health.log.unwrap_or_default().pop();
+            let code = last.as_ref().and_then(|result| result.exit_code);
+            let output = last.and_then(|result| result.output).unwrap_or_default();
+            let output: String = error_message::simplify(&output)
+                .chars()
+                .take(HEALTH_OUTPUT_MAX)
+                .collect();
+            Some(Health::Unhealthy(match code.filter(|code| *code >= 0) {
+                Some(code) if output.is_empty() => format!("check ended with {code} and said nothing"),
+                Some(code) => format!("check ended with {code}: {output}"),
+                // The Engine reports a negative code for a check that did not exit by itself.
+                None => format!("check failed: {output}"),
+            }))
+        }
+        HealthStatusEnum::EMPTY | HealthStatusEnum::NONE => None,
+    }
+}
+
+fn addresses(settings: &NetworkSettings) -> BTreeMap<String, IpAddr> {
+    let networks = settings.networks.iter().flatten();
+    let known = networks.filter_map(|(name, endpoint)| {
+        let address = endpoint.ip_address.as_deref()?.parse().ok()?;
+        Some((name.clone(), address))
+    });
+    known.collect()
+}
+
+fn host_ports(settings: &NetworkSettings) -> Vec<(u16, u16)> {
+    let mut out = Vec::new();
+    for (port, bindings) in settings.ports.iter().flatten() {
+        let Some(container_port) = port.split('/').next().and_then(|number| number.parse().ok()) else {
+            continue;
+        };
+        let host_port = bindings
+            .iter()
+            .flatten()
+            .filter_map(|bound| bound.host_port.as_ref()?.parse().ok());
+        out.extend(host_port.map(|host_port| (container_port, host_port)));
+    }
+    // The Engine lists each port once for IPv4 and once for IPv6.
+    out.sort_unstable();
+    out.dedup();
+    out
+}
+
+pub(super) fn event(message: EventMessage) -> Option<EngineEvent> {
+    let actor = message.actor?;
+    let task = actor.attributes?.get(LABEL_TASK)?.parse().ok()?;
+    let action = message.action?;
+    // Skip exec events: every health check emits three of them.
+    let noise = action.starts_with("exec_");
+    (!noise).then_some(EngineEvent {
+        container: actor.id?,
+        task,
+        action,
+    })
+}
+
+pub(super) fn log_chunk(output: LogOutput) -> LogChunk {
+    let stderr = matches!(output, LogOutput::StdErr { .. });
+    let is_terminal = matches!(output, LogOutput::Console { .. });
+    let bytes = output.into_bytes();
+    let space = bytes.iter().position(|byte| *byte == b' ');
+    let Some(space) = space.filter(|index| *index <= 40) else {
+        return LogChunk {
+            stderr,
+            time: String::new(),
+            bytes,
+        };
+    };
+    let time = String::from_utf8_lossy(&bytes[..space]).into_owned();
+    let (prefix, line) = (&bytes[..=space], bytes.slice(space + 1..));
+    let bytes = if is_terminal {
+        strip_repeated_timestamps(&line, prefix).into()
+    } else {
+        line
+    };
+    LogChunk { stderr, time, bytes }
+}
+
+/// Removes repeated timestamps from a terminal's log line. The Engine stores a long line in parts of 16 KiB
+/// that share one timestamp. A terminal's stream has no frames, so that timestamp appears inside the line
+/// before each further part.
+fn strip_repeated_timestamps(mut line: &[u8], prefix: &[u8]) -> Vec<u8> {
+    let mut cleaned = Vec::with_capacity(line.len());
+    while let Some(index) = line.windows(prefix.len()).position(|window| window == prefix) {
+        cleaned.extend_from_slice(&line[..index]);
+        line = &line[index + prefix.len()..];
+    }
+    cleaned.extend_from_slice(line);
+    cleaned
+}

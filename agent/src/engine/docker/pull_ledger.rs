@@ -1,0 +1,115 @@
+//! The ledger of the images that this agent pulled. Only these are pruned, never an image that was uploaded,
+//! built or already on the node.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+
+use bollard::query_parameters::RemoveImageOptions;
+use serde::{Deserialize, Serialize};
+use shoal_proto::time::Timestamp;
+
+use super::{DockerEngine, image};
+use crate::engine::EngineResult;
+use crate::{atomic_file, clock};
+
+/// How long to keep an image that no revision has referenced yet. `stack pull` fetches images ahead of their
+/// deploy.
+const UNUSED_GRACE_MS: u64 = 24 * 3_600_000;
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct PulledImage {
+    /// The image id after the pull. If the reference has another id later, the image was retagged or loaded
+    /// outside the ledger and must stay.
+    id: Option<String>,
+    pulled_at: Timestamp,
+    /// Whether a revision has ever referenced the image.
+    #[serde(rename = "was_kept")]
+    was_referenced: bool,
+}
+
+/// Pulled images by reference.
+type PullLedger = BTreeMap<String, PulledImage>;
+
+/// Reads the ledger. A missing or corrupt file counts as empty, so its images are never pruned.
+fn load(file: &Path) -> PullLedger {
+    std::fs::read(file)
+        .ok()
+        .and_then(|bytes| serde_json::from_slice(&bytes).ok())
+        .unwrap_or_default()
+}
+
+fn save(file: &Path, ledger: &PullLedger) {
+    let bytes = serde_json::to_vec(ledger).expect("the ledger is plain data");
+    if let Err(error) = atomic_file::replace(file, &bytes) {
+        tracing::warn!(%error, file = %file.display(), "cannot write the list of pulled images");
+    }
+}
+
+/// Returns the digest of a reference, or the whole reference if it has none.
+fn key(reference: &str) -> &str {
+    reference.split_once('@').map_or(reference, |(_, digest)| digest)
+}
+
+pub(super) async fn record(engine: &DockerEngine, reference: &str) -> EngineResult<()> {
+    let Some(file) = &engine.pull_ledger else {
+        return Ok(());
+    };
+    let id = image::inspect(engine, reference)
+        .await?
+        .and_then(|image| image.id);
+    let file = file.lock().await;
+    let mut ledger = load(&file);
+    ledger.insert(
+        reference.to_owned(),
+        PulledImage {
+            id,
+            pulled_at: clock::now(),
+            was_referenced: false,
+        },
+    );
+    save(&file, &ledger);
+    Ok(())
+}
+
+pub(super) async fn prune(engine: &DockerEngine, keep: &[String]) -> EngineResult<()> {
+    let Some(file) = &engine.pull_ledger else {
+        return Ok(());
+    };
+    let keep: BTreeSet<&str> = keep.iter().map(|reference| key(reference)).collect();
+    let file = file.lock().await;
+    let before = load(&file);
+    let mut ledger = PullLedger::new();
+    for (reference, mut pulled) in before.clone() {
+        let is_kept = keep.contains(key(&reference));
+        pulled.was_referenced |= is_kept;
+        let is_due =
+            !is_kept && (pulled.was_referenced || clock::now().ms_since(pulled.pulled_at) > UNUSED_GRACE_MS);
+        if !is_due || !remove(engine, &reference, &pulled).await? {
+            ledger.insert(reference, pulled);
+        }
+    }
+    if ledger != before {
+        save(&file, &ledger);
+    }
+    Ok(())
+}
+
+/// Deletes an image and returns whether its ledger entry can be dropped. The Engine does not delete an image
+/// that a container uses.
+async fn remove(engine: &DockerEngine, reference: &str, pulled: &PulledImage) -> EngineResult<bool> {
+    if image::inspect(engine, reference)
+        .await?
+        .is_none_or(|image| image.id != pulled.id)
+    {
+        return Ok(true);
+    }
+    let removed = engine
+        .client()?
+        .remove_image(reference, None::<RemoveImageOptions>, None)
+        .await;
+    match &removed {
+        Ok(_) => tracing::info!(image = reference, "deleted an image that no revision names"),
+        Err(error) => tracing::debug!(image = reference, %error, "an unused image was not deleted"),
+    }
+    Ok(removed.is_ok())
+}

@@ -1,0 +1,335 @@
+//! Implements the `Engine` trait for the fake: puts `FakeCore` behind a mutex and forwards its events to
+//! subscribers.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use async_trait::async_trait;
+use futures::StreamExt;
+use futures::channel::mpsc;
+use futures::stream::BoxStream;
+use shoal_proto::id::ClusterId;
+use shoal_proto::object::service::Protocol;
+use shoal_proto::spec::command::{CommandSpec, TerminalSize};
+
+use super::{FakeCall, FakeContainer, FakeCore, missing};
+use crate::engine::exec::Execution;
+use crate::engine::{
+    Attachment, ContainerPlan, ContainerState, Engine, EngineError, EngineEvent, EngineInfo, EngineResult,
+    Health, LABEL_NETWORK, ListedContainer, LogChunk, LogQuery, NetworkPlan, ObservedContainer,
+    ObservedNetwork, ObservedVolume, RegistryCredentials, ResolvedImage, Usage, VolumePlan,
+};
+
+/// Chunk size for reading a volume, in bytes.
+const CHUNK_BYTES: usize = 1_000;
+
+/// A shared `FakeCore` that implements `Engine`.
+#[derive(Clone, Default)]
+pub struct FakeEngine {
+    core: Arc<Mutex<FakeCore>>,
+    listeners: Arc<Mutex<Vec<mpsc::UnboundedSender<EngineEvent>>>>,
+}
+
+impl FakeEngine {
+    /// Wraps `core`.
+    #[must_use]
+    pub fn new(core: FakeCore) -> Self {
+        Self {
+            core: Arc::new(Mutex::new(core)),
+            listeners: Arc::default(),
+        }
+    }
+
+    /// Runs `act` on the locked core, then forwards the resulting events to subscribers.
+    pub fn with<T>(&self, act: impl FnOnce(&mut FakeCore) -> T) -> T {
+        let mut core = self.lock();
+        let out = act(&mut core);
+        let events = core.take_events();
+        drop(core);
+        let mut listeners = self.listeners.lock().unwrap_or_else(PoisonError::into_inner);
+        listeners.retain(|sender| {
+            events
+                .iter()
+                .all(|event| sender.unbounded_send(event.clone()).is_ok())
+        });
+        out
+    }
+
+    fn lock(&self) -> MutexGuard<'_, FakeCore> {
+        self.core.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[async_trait]
+impl Engine for FakeEngine {
+    async fn info(&self) -> EngineResult<EngineInfo> {
+        self.with(|core| core.check_failure(FakeCall::Read))?;
+        Ok(EngineInfo {
+            hostname: "fake".to_owned(),
+            os: "linux".to_owned(),
+            cpus: 4,
+            ..EngineInfo::default()
+        })
+    }
+
+    async fn instance_id(&self) -> EngineResult<String> {
+        self.with(|core| {
+            core.check_failure(FakeCall::Read)
+                .map(|()| core.instance().unwrap_or_default())
+        })
+    }
+
+    async fn list(&self, _cluster: ClusterId) -> EngineResult<Vec<ListedContainer>> {
+        self.with(|core| {
+            core.check_failure(FakeCall::Read)
+                .map(|()| core.containers.values().map(listed).collect())
+        })
+    }
+
+    async fn inspect(&self, container: &str) -> EngineResult<Option<ObservedContainer>> {
+        self.with(|core| {
+            core.check_failure(FakeCall::Read)
+                .map(|()| core.containers.get(container).map(|entry| entry.observed.clone()))
+        })
+    }
+
+    async fn port_publisher(&self, _protocol: Protocol, port: u16) -> EngineResult<Option<String>> {
+        let publishes = |entry: &&FakeContainer| {
+            let running = entry.observed.state == ContainerState::Running;
+            running
+                && entry
+                    .plan
+                    .host_ports
+                    .iter()
+                    .any(|bound| bound.published_port == port)
+        };
+        self.with(|core| {
+            core.check_failure(FakeCall::Read).map(|()| {
+                core.containers
+                    .values()
+                    .find(publishes)
+                    .map(|entry| entry.plan.name.clone())
+            })
+        })
+    }
+
+    async fn events(&self, _cluster: ClusterId) -> EngineResult<BoxStream<'static, EngineEvent>> {
+        self.with(|core| core.check_failure(FakeCall::Read))?;
+        let (sender, receiver) = mpsc::unbounded();
+        self.listeners
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .push(sender);
+        Ok(receiver.boxed())
+    }
+
+    async fn image_present(&self, reference: &str) -> EngineResult<bool> {
+        self.with(|core| {
+            core.check_failure(FakeCall::Read)
+                .map(|()| core.images.contains(reference))
+        })
+    }
+
+    async fn image_volumes(&self, reference: &str) -> EngineResult<Option<Vec<String>>> {
+        Ok(self.image_present(reference).await?.then(Vec::new))
+    }
+
+    /// The fake does not record which images it pulled, so it keeps all of them.
+    async fn prune_images(&self, _keep: &[String]) -> EngineResult<()> {
+        self.with(|core| core.check_failure(FakeCall::Read))
+    }
+
+    async fn pull(
+        &self,
+        reference: &str,
+        _credentials: Option<&RegistryCredentials>,
+        progress: &(dyn Fn(String) + Send + Sync),
+    ) -> EngineResult<()> {
+        progress(format!("pulling {reference}"));
+        self.with(|core| core.pull(reference))
+    }
+
+    /// In the fake, an archive contains only the image's name.
+    async fn load_images(
+        &self,
+        mut archive: BoxStream<'static, std::io::Result<bytes::Bytes>>,
+    ) -> EngineResult<()> {
+        let mut name = Vec::new();
+        while let Some(chunk) = archive.next().await {
+            name.extend(chunk.map_err(|error| EngineError::Rejected(error.to_string()))?);
+        }
+        let name = String::from_utf8_lossy(&name).into_owned();
+        self.with(|core| {
+            core.check_failure(FakeCall::Pull)?;
+            core.images.insert(name);
+            Ok(())
+        })
+    }
+
+    async fn resolve(
+        &self,
+        reference: &str,
+        _credentials: Option<&RegistryCredentials>,
+    ) -> EngineResult<ResolvedImage> {
+        let resolved = self.with(|core| {
+            core.check_failure(FakeCall::Pull)
+                .map(|()| core.registry.get(reference).cloned())
+        })?;
+        resolved.ok_or_else(|| EngineError::NotFound(format!("{reference}: manifest unknown")))
+    }
+
+    async fn create(&self, plan: &ContainerPlan) -> EngineResult<String> {
+        self.with(|core| core.create(plan.clone()))
+    }
+
+    async fn read_file(&self, _container: &str, _path: &str) -> EngineResult<Option<Vec<u8>>> {
+        Ok(None)
+    }
+
+    async fn start(&self, container: &str) -> EngineResult<()> {
+        self.with(|core| core.start(container))
+    }
+
+    async fn stop(&self, container: &str, _grace_ms: u64) -> EngineResult<()> {
+        self.with(|core| core.stop(container))
+    }
+
+    async fn remove(&self, container: &str) -> EngineResult<()> {
+        self.with(|core| core.remove(container))
+    }
+
+    async fn ensure_network(&self, plan: &NetworkPlan) -> EngineResult<()> {
+        self.with(|core| {
+            core.check_failure(FakeCall::Other)?;
+            core.networks
+                .entry(plan.name.clone())
+                .or_insert_with(|| plan.clone());
+            Ok(())
+        })
+    }
+
+    async fn networks(&self, _cluster: ClusterId) -> EngineResult<Vec<ObservedNetwork>> {
+        self.with(|core| {
+            core.check_failure(FakeCall::Other)
+                .map(|()| core.networks.values().map(observed_network).collect())
+        })
+    }
+
+    async fn remove_network(&self, name: &str) -> EngineResult<()> {
+        self.with(|core| {
+            core.check_failure(FakeCall::Other)
+                .map(|()| core.networks.remove(name))
+        })?;
+        Ok(())
+    }
+
+    async fn connect(&self, _container: &str, _attachment: &Attachment) -> EngineResult<()> {
+        self.with(|core| core.check_failure(FakeCall::Other))
+    }
+
+    async fn ensure_volume(&self, plan: &VolumePlan) -> EngineResult<()> {
+        self.with(|core| core.ensure_volume(plan))
+    }
+
+    async fn volumes(&self, _cluster: ClusterId) -> EngineResult<Vec<ObservedVolume>> {
+        self.with(FakeCore::list_volumes)
+    }
+
+    async fn remove_volume(&self, name: &str) -> EngineResult<()> {
+        self.with(|core| core.remove_volume(name))
+    }
+
+    async fn volume_is_empty(&self, name: &str) -> EngineResult<bool> {
+        self.with(|core| core.read_volume(name).map(|files| files.is_empty()))
+    }
+
+    async fn read_volume(
+        &self,
+        _cluster: ClusterId,
+        name: &str,
+    ) -> EngineResult<BoxStream<'static, EngineResult<bytes::Bytes>>> {
+        let files = self.with(|core| core.read_volume(name))?;
+        let chunks: Vec<_> = files
+            .chunks(CHUNK_BYTES)
+            .map(|chunk| Ok(bytes::Bytes::copy_from_slice(chunk)))
+            .collect();
+        Ok(futures::stream::iter(chunks).boxed())
+    }
+
+    async fn write_volume(
+        &self,
+        _cluster: ClusterId,
+        name: &str,
+        mut archive: BoxStream<'static, std::io::Result<bytes::Bytes>>,
+    ) -> EngineResult<()> {
+        let mut files = Vec::new();
+        while let Some(chunk) = archive.next().await {
+            files.extend(chunk.map_err(|error| EngineError::Rejected(error.to_string()))?);
+        }
+        self.with(|core| core.put_files(name, &files));
+        Ok(())
+    }
+
+    async fn exchange_volumes(&self, _cluster: ClusterId, one: &str, other: &str) -> EngineResult<()> {
+        self.with(|core| core.exchange_volumes(one, other))
+    }
+
+    async fn logs(
+        &self,
+        container: &str,
+        query: LogQuery,
+    ) -> EngineResult<BoxStream<'static, EngineResult<LogChunk>>> {
+        self.with(|core| core.check_failure(FakeCall::Read))?;
+        let written = self.with(|core| core.logs.get(container).cloned().unwrap_or_default());
+        let wanted = query.tail.and_then(|lines| usize::try_from(lines).ok());
+        let older = written.len().saturating_sub(wanted.unwrap_or(usize::MAX));
+        Ok(futures::stream::iter(written.into_iter().skip(older).map(Ok)).boxed())
+    }
+
+    async fn usage(&self, container: &str) -> EngineResult<Usage> {
+        self.with(|core| core.check_failure(FakeCall::Read))?;
+        let known = self.with(|core| core.containers.contains_key(container));
+        known.then(Usage::default).ok_or_else(|| missing(container))
+    }
+
+    async fn exec(&self, container: &str, command: &CommandSpec) -> EngineResult<Execution> {
+        self.with(|core| core.exec(container, command))
+    }
+
+    async fn resize(&self, execution: &str, size: TerminalSize) -> EngineResult<()> {
+        let call = format!("resize {execution} to {}x{}", size.columns, size.rows);
+        self.with(|core| core.calls.push(call));
+        Ok(())
+    }
+
+    async fn exit_code(&self, execution: &str) -> EngineResult<Option<i64>> {
+        self.with(|core| core.exit_code(execution))
+    }
+
+    async fn hang_up(&self, execution: &str) -> EngineResult<()> {
+        self.with(|core| core.hang_up(execution));
+        Ok(())
+    }
+}
+
+fn listed(entry: &FakeContainer) -> ListedContainer {
+    let health = match &entry.observed.health {
+        None => "",
+        Some(Health::Starting) => "starting",
+        Some(Health::Healthy) => "healthy",
+        Some(Health::Unhealthy(_)) => "unhealthy",
+    };
+    ListedContainer {
+        id: entry.observed.id.clone(),
+        task: entry.observed.task,
+        state: entry.observed.state,
+        health: health.to_owned(),
+    }
+}
+
+fn observed_network(plan: &NetworkPlan) -> ObservedNetwork {
+    let network = plan.labels.get(LABEL_NETWORK).cloned().unwrap_or_default();
+    ObservedNetwork {
+        name: plan.name.clone(),
+        network,
+    }
+}

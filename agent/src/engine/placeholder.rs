@@ -1,0 +1,66 @@
+//! Values for placeholders such as `{{.Node.Hostname}}`.
+
+use std::collections::BTreeMap;
+
+use shoal_proto::spec::placeholder::{Segment, UnknownPlaceholder, parse_segments};
+
+/// The placeholder values for one task on one node.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct PlaceholderValues {
+    fields: BTreeMap<String, String>,
+    labels: BTreeMap<String, String>,
+}
+
+impl PlaceholderValues {
+    /// Creates the values from a map with keys such as `.Node.Hostname`, and from the service's labels for
+    /// `{{index .Service.Labels "key"}}`.
+    #[must_use]
+    pub fn new(fields: BTreeMap<String, String>, labels: BTreeMap<String, String>) -> Self {
+        Self { fields, labels }
+    }
+
+    /// Returns the values by placeholder name.
+    #[must_use]
+    pub fn fields(&self) -> &BTreeMap<String, String> {
+        &self.fields
+    }
+
+    /// Returns the service's labels.
+    #[must_use]
+    pub fn labels(&self) -> &BTreeMap<String, String> {
+        &self.labels
+    }
+
+    /// Expands every placeholder in `text`. A label that the service does not have expands to an empty
+    /// string.
+    ///
+    /// # Errors
+    /// Fails if a placeholder is unknown.
+    pub fn expand(&self, text: &str) -> Result<String, UnknownPlaceholder> {
+        let value = |piece| match piece {
+            Segment::Text(text) => text,
+            Segment::Value(name) => self.fields.get(name).map_or("", String::as_str),
+            Segment::Label(key) => self.labels.get(key).map_or("", String::as_str),
+        };
+        Ok(parse_segments(text)?.into_iter().map(value).collect())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::PlaceholderValues;
+
+    fn values() -> PlaceholderValues {
+        let fields = [(".Node.Hostname", "h1"), (".Task.Slot", "3")];
+        let labels = [("tier", "front")];
+        let own = |(k, v): (&str, &str)| (k.to_owned(), v.to_owned());
+        PlaceholderValues::new(fields.map(own).into(), labels.map(own).into())
+    }
+
+    #[test]
+    fn expands_placeholders() {
+        let text = "{{.Node.Hostname}}-{{ .Task.Slot }}-{{index .Service.Labels \"tier\"}}";
+        assert_eq!(values().expand(text).unwrap(), "h1-3-front");
+        assert_eq!(values().expand("plain").unwrap(), "plain");
+    }
+}

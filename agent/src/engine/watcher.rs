@@ -1,0 +1,97 @@
+//! Watches the Engine and sends its observations to the agent loop. Follows the event stream, and
+//! periodically lists the cluster's containers and reads the Engine instance id. The next list makes up for
+//! any missed event.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::StreamExt;
+use shoal_proto::id::ClusterId;
+use tokio::sync::mpsc;
+
+use crate::engine::{Engine, EngineError, EngineEvent, ListedContainer};
+
+/// Interval between container lists while the event stream is open.
+pub const LIST_PERIOD_MS: u64 = 10_000;
+/// Timeout of a container list or a liveness check.
+const POLL_TIMEOUT_MS: u64 = 5_000;
+/// Delay before reconnecting to an unresponsive Engine.
+const RETRY_MS: u64 = 500;
+
+/// An observation of the Engine.
+#[derive(Debug)]
+pub enum EngineObservation {
+    /// All containers with the cluster's label, and the current Engine instance id.
+    List(Vec<ListedContainer>, String),
+    /// An event for one container.
+    Event(EngineEvent),
+    /// The Engine is unresponsive. Holds the error message.
+    Unresponsive(String),
+}
+
+/// Watches the Engine until the receiver is dropped.
+pub async fn watch(
+    engine: Arc<dyn Engine>,
+    cluster: ClusterId,
+    sender: mpsc::UnboundedSender<EngineObservation>,
+) {
+    while !sender.is_closed() {
+        let result = follow(engine.as_ref(), cluster, &sender).await;
+        let stream_error = result
+            .err()
+            .map_or_else(|| "event stream ended".to_owned(), |error| error.to_string());
+        // A closed stream does not prove that the Engine is down, so probe it before reporting an outage.
+        let probe = tokio::time::timeout(Duration::from_millis(POLL_TIMEOUT_MS), engine.instance_id());
+        let probe_error = match probe.await {
+            Ok(Ok(_)) => None,
+            Ok(Err(error)) => Some(error.to_string()),
+            Err(_) => Some(format!("no answer within {POLL_TIMEOUT_MS} ms")),
+        };
+        if let Some(probe_error) = probe_error {
+            sender
+                .send(EngineObservation::Unresponsive(format!(
+                    "{stream_error}; {probe_error}"
+                )))
+                .ok();
+            tokio::time::sleep(Duration::from_millis(RETRY_MS)).await;
+        }
+    }
+}
+
+async fn follow(
+    engine: &dyn Engine,
+    cluster: ClusterId,
+    sender: &mpsc::UnboundedSender<EngineObservation>,
+) -> Result<(), EngineError> {
+    // Subscribe before the first list, so that no event is lost between the two.
+    let mut events = engine.events(cluster).await?;
+    let mut tick = tokio::time::interval(Duration::from_millis(LIST_PERIOD_MS));
+    tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    loop {
+        tokio::select! {
+            _ = tick.tick() => {
+                let polled = tokio::time::timeout(Duration::from_millis(POLL_TIMEOUT_MS), poll(engine, cluster));
+                let (list, instance) = polled.await.map_err(|_| {
+                    EngineError::Unreachable(format!("no list of containers within {POLL_TIMEOUT_MS} ms"))
+                })??;
+                if sender.send(EngineObservation::List(list, instance)).is_err() {
+                    return Ok(());
+                }
+            }
+            event = events.next() => match event {
+                Some(event) => drop(sender.send(EngineObservation::Event(event))),
+                None => return Ok(()),
+            },
+        }
+    }
+}
+
+/// Lists the containers and then reads the Engine instance id. In this order, an exit caused by an Engine
+/// restart is never paired with the old instance id and blamed on the task.
+async fn poll(
+    engine: &dyn Engine,
+    cluster: ClusterId,
+) -> Result<(Vec<ListedContainer>, String), EngineError> {
+    let list = engine.list(cluster).await?;
+    Ok((list, engine.instance_id().await?))
+}

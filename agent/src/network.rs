@@ -1,0 +1,68 @@
+//! Cluster networking on one node: overlay networks, load balancing, published ports, DNS and encryption.
+//!
+//! # Data path
+//!
+//! Each network is a Linux bridge, created by the Engine. Traffic between nodes is routed, not bridged: the
+//! node answers ARP and NDP for remote tasks, and routes their packets through one VXLAN device that all
+//! networks share. Encrypted networks use a second VXLAN device, which runs over WireGuard.
+//!
+//! ```text
+//! task -- bridge -- nftables, routing --+-- shlvx (VXLAN) -------------------------+-- other nodes
+//!                                       +-- shlvxe (VXLAN) -- shlwg (WireGuard) ---+
+//! ```
+//!
+//! An nftables table per IP family isolates the networks, and translates virtual IPs and published ports to
+//! ready tasks with DNAT. The client address is normally preserved. A connection mark records the node at
+//! which a connection entered the cluster, and policy routing sends the replies back through that node.
+//!
+//! # Control path
+//!
+//! The manager sends each node a `View` of its networks, services, endpoints and peers. `NodeNetwork` passes
+//! the view to independent background jobs: the network reconciler, the DNS server, the host firewall
+//! integration, the WireGuard reconciler and the peer probes.
+//!
+//! ```text
+//! view ----> desired state ---+
+//!                             +--> difference --> operations --> kernel
+//! kernel --> observed state --+
+//! ```
+//!
+//! The desired state and the difference are pure functions. The reconcilers reach the kernel through the
+//! `Kernel` trait.
+//!
+//! # Invariants
+//!
+//! - The agent recognises its own devices, routes, rules and tables by the names and numbers in `naming`. It
+//!   leaves all others alone, apart from adding accept rules to the host's firewalls.
+//! - Traffic of an encrypted network never uses the plain tunnel. Without WireGuard it is dropped.
+//! - Kernel state outlives the agent process, so traffic continues during a restart. It is removed when the
+//!   node leaves the cluster.
+
+pub mod addressing;
+pub mod default_route;
+pub mod dns;
+pub mod features;
+pub mod firewall;
+pub mod ipv6;
+pub mod kernel;
+pub mod model;
+pub mod naming;
+pub mod nftables;
+pub mod node;
+mod port_owner;
+mod ports;
+pub mod probe;
+pub mod reconciler;
+pub mod repairs;
+pub mod sysctls;
+pub mod view;
+pub mod wireguard;
+
+#[cfg(test)]
+mod testing;
+
+pub use kernel::Kernel;
+pub use node::{NetworkStatus, NodeNetwork};
+pub use port_owner::port_owner;
+pub use ports::check_conflict as port_taken;
+pub use reconciler::NetworkReconciler;

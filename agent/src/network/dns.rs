@@ -1,0 +1,38 @@
+//! DNS server for the containers on this node. It resolves cluster names from the node's view and forwards
+//! all other queries to the host's resolvers, or to the task's own if it has any.
+//!
+//! ```text
+//! container --> gateway:53 --DNAT--> gateway:4753 --> parse --> cluster name? --yes--> answer from the view
+//!                                                                    |
+//!                                                                    no --> upstream resolvers
+//! ```
+//!
+//! The server listens for UDP and TCP on the node's gateway address in each network. An nftables rule
+//! redirects port 53 to `PORT`, so the server does not conflict with a host resolver that is bound to all
+//! addresses. This module does not install that rule or otherwise change the kernel.
+//!
+//! The source address of a query identifies the client, which sees only the names on its own networks. Lookup
+//! tables are built once per view. The sockets survive an agent restart in systemd's descriptor store.
+
+mod fd_store;
+mod forward;
+mod handler;
+mod limits;
+mod listener;
+mod message;
+mod names;
+mod resolvers;
+mod server;
+mod table;
+
+#[cfg(test)]
+mod testing;
+
+pub use handler::CustomResolvers;
+pub use listener::DnsListenError;
+pub use names::{Answer, ClusterNames, QueryType, Question};
+pub use resolvers::{RESOLV_CONF, container_resolvers, engine_resolver, reachable_resolvers};
+pub use server::{DnsServer, DnsServerConfig, ListenerErrors};
+
+/// Port of the DNS server on each gateway. It is outside the kernel's ephemeral port range.
+pub const PORT: u16 = 4_753;

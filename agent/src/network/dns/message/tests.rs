@@ -1,0 +1,292 @@
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use hickory_proto::op::{Edns, Message, OpCode, Query, ResponseCode};
+use hickory_proto::rr::{DNSClass, Name, RData, RecordType};
+use proptest::prelude::{any, prop, proptest};
+
+use super::super::names::{Answer, QueryType};
+use super::{ADDRESSES_MAX, DnsRequest, DnsTransport, ParsedMessage, is_refusal, matches_query, parse};
+
+fn query(name: &str, kind: RecordType) -> Message {
+    let mut message = Message::query();
+    message.metadata.recursion_desired = true;
+    let name = Name::from_ascii(name).unwrap();
+    message.queries.push(Query::query(name, kind));
+    message
+}
+
+fn with_payload(mut message: Message, bytes: u16) -> Message {
+    let mut edns = Edns::new();
+    edns.set_max_payload(bytes);
+    message.edns = Some(edns);
+    message
+}
+
+fn request(message: &Message, transport: DnsTransport) -> Box<DnsRequest> {
+    match parse(&message.to_vec().unwrap(), transport) {
+        ParsedMessage::Request(request) => request,
+        other => panic!("{other:?}"),
+    }
+}
+
+fn error_code(message: &Message) -> ResponseCode {
+    match parse(&message.to_vec().unwrap(), DnsTransport::Udp) {
+        ParsedMessage::Invalid(reply) => {
+            let reply = Message::from_vec(&reply).unwrap();
+            assert_eq!(reply.metadata.id, message.metadata.id);
+            reply.metadata.response_code
+        }
+        other => panic!("{other:?}"),
+    }
+}
+
+fn addresses(count: u32) -> Vec<IpAddr> {
+    let address = |n| Ipv4Addr::from_bits(0x0a00_0000 + n).into();
+    (0..count).map(address).collect()
+}
+
+fn ipv6_addresses(count: u32) -> Vec<IpAddr> {
+    let address = |n| Ipv6Addr::from_bits((0xfd << 120) + u128::from(n)).into();
+    (0..count).map(address).collect()
+}
+
+fn addresses_in(reply: &Message) -> Vec<IpAddr> {
+    let addresses_in = reply.answers.iter().map(|record| match &record.data {
+        RData::A(address) => address.0.into(),
+        RData::AAAA(address) => address.0.into(),
+        other => panic!("{other:?}"),
+    });
+    addresses_in.collect()
+}
+
+#[test]
+fn lookup_ignores_case_and_response_preserves_it() {
+    let request = request(&query("Tasks.WEB.", RecordType::A), DnsTransport::Udp);
+    assert_eq!(request.question.name, "tasks.web");
+    assert_eq!(request.question.kind, QueryType::A);
+    let reply = request.reply(Answer::Addresses(addresses(1)));
+    let reply = Message::from_vec(&reply).unwrap();
+    assert_eq!(reply.answers[0].name.to_ascii(), "Tasks.WEB.");
+    assert_eq!(reply.queries[0].name().to_ascii(), "Tasks.WEB.");
+    let meta = reply.metadata;
+    assert!(meta.authoritative && meta.recursion_desired && meta.recursion_available && !meta.truncation);
+    assert!(reply.edns.is_none() && reply.answers[0].ttl <= 1);
+}
+
+#[test]
+fn maps_answers_to_response_codes() {
+    let request = request(&query("web.", RecordType::MX), DnsTransport::Udp);
+    assert_eq!(request.question.kind, QueryType::Other);
+    let rows = [
+        (Answer::Addresses(Vec::new()), ResponseCode::NoError),
+        (Answer::NxDomain, ResponseCode::NXDomain),
+        (Answer::Refused, ResponseCode::Refused),
+        (Answer::External, ResponseCode::ServFail),
+    ];
+    for (answer, code) in rows {
+        let reply = Message::from_vec(&request.reply(answer)).unwrap();
+        assert_eq!(reply.metadata.response_code, code);
+        assert!(reply.answers.is_empty());
+    }
+}
+
+#[test]
+fn picks_one_address_by_weight() {
+    let request = request(&query("api.", RecordType::A), DnsTransport::Udp);
+    let both = addresses(2);
+    let mut seen = [0_u32; 2];
+    for _ in 0..4_000 {
+        let reply = request.reply(Answer::Weighted(vec![(both[0], 3), (both[1], 1)]));
+        let addresses_in = addresses_in(&Message::from_vec(&reply).unwrap());
+        assert_eq!(
+            addresses_in.len(),
+            1,
+            "of several a program would choose by its own rules"
+        );
+        seen[both.iter().position(|one| *one == addresses_in[0]).unwrap()] += 1;
+    }
+    // The expected count is 1,000. The margin is about seven standard deviations.
+    assert!((800..=1_200).contains(&seen[1]), "{seen:?}");
+    let none = Message::from_vec(&request.reply(Answer::Weighted(Vec::new()))).unwrap();
+    assert!(none.answers.is_empty() && none.metadata.response_code == ResponseCode::NoError);
+}
+
+#[test]
+fn encodes_ptr_records() {
+    let request = request(
+        &query("2.0.1.127.in-addr.arpa.", RecordType::PTR),
+        DnsTransport::Udp,
+    );
+    assert_eq!(request.question.kind, QueryType::Ptr);
+    let reply = Message::from_vec(&request.reply(Answer::Pointer("shop_web.2".to_owned()))).unwrap();
+    let RData::PTR(name) = &reply.answers[0].data else {
+        panic!("{reply:?}");
+    };
+    assert_eq!(name.0.to_ascii(), "shop_web.2.");
+}
+
+#[test]
+fn response_fits_the_client_size_limit() {
+    let plain = query("tasks.web.", RecordType::A);
+    let rows = [
+        (plain.clone(), DnsTransport::Udp, 512),
+        (with_payload(plain.clone(), 100), DnsTransport::Udp, 512),
+        (with_payload(plain.clone(), 900), DnsTransport::Udp, 900),
+        (with_payload(plain.clone(), 65_000), DnsTransport::Udp, 1_232),
+        (with_payload(plain, 512), DnsTransport::Tcp, 65_535),
+    ];
+    for (message, transport, limit) in rows {
+        let request = request(&message, transport);
+        assert_eq!(request.limit, limit);
+        let bytes = request.reply(Answer::Addresses(addresses(1_000)));
+        assert!(bytes.len() <= limit, "{} of {limit}", bytes.len());
+        let reply = Message::from_vec(&bytes).unwrap();
+        assert_eq!(reply.metadata.truncation, transport == DnsTransport::Udp);
+        assert_eq!(reply.edns.is_some(), message.edns.is_some());
+        let addresses_in = addresses_in(&reply);
+        if transport == DnsTransport::Tcp {
+            assert_eq!(addresses_in.len(), 1_000);
+        } else {
+            // One more record would not fit.
+            assert!(bytes.len() + 16 > limit && !addresses_in.is_empty());
+        }
+    }
+}
+
+#[test]
+fn aaaa_response_fits_the_size_limit() {
+    let request = request(&query("tasks.web.", RecordType::AAAA), DnsTransport::Udp);
+    assert_eq!(request.question.kind, QueryType::Aaaa);
+    let bytes = request.reply(Answer::Addresses(ipv6_addresses(1_000)));
+    assert!(bytes.len() <= 512 && bytes.len() + 28 > 512, "{}", bytes.len());
+    let reply = Message::from_vec(&bytes).unwrap();
+    assert!(reply.metadata.truncation);
+    let expected = ipv6_addresses(1_000);
+    assert!(addresses_in(&reply).iter().all(|one| expected.contains(one)));
+}
+
+#[test]
+fn tcp_response_fits_with_long_names() {
+    for (labels, fit) in [(1, 1_500), (25, 200)] {
+        let name = "123456789.".repeat(labels);
+        let request = request(&query(&name, RecordType::AAAA), DnsTransport::Tcp);
+        let bytes = request.reply(Answer::Addresses(ipv6_addresses(5_000)));
+        let reply = Message::from_vec(&bytes).unwrap();
+        assert!(!reply.metadata.truncation, "there is no better way to ask");
+        let addresses_in = addresses_in(&reply).len();
+        assert!(
+            addresses_in >= fit && addresses_in <= ADDRESSES_MAX,
+            "{addresses_in}"
+        );
+    }
+}
+
+#[test]
+fn samples_large_address_sets() {
+    let request = request(&query("tasks.web.", RecordType::A), DnsTransport::Tcp);
+    let every = addresses(5_000);
+    let mut seen = [(); 2].map(|()| {
+        let reply = request.reply(Answer::Addresses(every.clone()));
+        addresses_in(&Message::from_vec(&reply).unwrap())
+    });
+    assert!(
+        seen.iter()
+            .all(|addresses_in| addresses_in.len() == ADDRESSES_MAX)
+    );
+    assert_ne!(seen[0], seen[1]);
+    for addresses_in in &mut seen {
+        addresses_in.sort_unstable();
+        addresses_in.dedup();
+        assert_eq!(addresses_in.len(), ADDRESSES_MAX);
+    }
+}
+
+#[test]
+fn rejects_invalid_queries() {
+    let web = query("web.", RecordType::A);
+    let mut update = web.clone();
+    update.metadata.op_code = OpCode::Notify;
+    assert_eq!(error_code(&update), ResponseCode::NotImp);
+    let mut two = web.clone();
+    two.queries.push(two.queries[0].clone());
+    assert_eq!(error_code(&two), ResponseCode::FormErr);
+    let mut none = web.clone();
+    none.queries.clear();
+    assert_eq!(error_code(&none), ResponseCode::FormErr);
+    let mut chaos = web.clone();
+    chaos.queries[0].set_query_class(DNSClass::CH);
+    assert_eq!(error_code(&chaos), ResponseCode::Refused);
+    assert_eq!(
+        error_code(&query("web.", RecordType::AXFR)),
+        ResponseCode::Refused
+    );
+    let mut later = with_payload(web, 1_232);
+    later.edns.as_mut().unwrap().set_version(1);
+    assert_eq!(u16::from(error_code(&later)), u16::from(ResponseCode::BADVERS));
+}
+
+#[test]
+fn ignores_responses_and_rejects_malformed_names() {
+    let mut reply = query("web.", RecordType::A).to_vec().unwrap();
+    reply[2] |= 0x80;
+    for bytes in [&reply[..], &[], &[0; 11]] {
+        assert!(matches!(parse(bytes, DnsTransport::Udp), ParsedMessage::Ignored));
+    }
+    // A compression pointer into the header.
+    let mut pointing = query("web.", RecordType::A).to_vec().unwrap();
+    pointing.splice(12..17, [0xc0, 0x05]);
+    assert!(matches!(
+        parse(&pointing, DnsTransport::Udp),
+        ParsedMessage::Invalid(_)
+    ));
+    let mut cut = query("web.", RecordType::A).to_vec().unwrap();
+    cut.truncate(14);
+    assert!(matches!(
+        parse(&cut, DnsTransport::Udp),
+        ParsedMessage::Invalid(_)
+    ));
+}
+
+#[test]
+fn matches_responses_to_queries() {
+    let query_bytes = query("Web.Example.org.", RecordType::A).to_vec().unwrap();
+    let request = request(&Message::from_vec(&query_bytes).unwrap(), DnsTransport::Udp);
+    let reply = request.reply(Answer::NxDomain);
+    assert!(matches_query(&query_bytes, &reply) && !is_refusal(&reply));
+    let mut folded = reply.clone();
+    folded[12..].make_ascii_lowercase();
+    assert!(folded != reply && matches_query(&query_bytes, &folded));
+    assert!(is_refusal(&request.servfail()));
+    let mut other = reply.clone();
+    other[0] ^= 1;
+    assert!(!matches_query(&query_bytes, &other));
+    let mut other = reply.clone();
+    other[13] = b'x';
+    assert!(!matches_query(&query_bytes, &other));
+    assert!(!matches_query(&query_bytes, &query_bytes));
+    let last = reply.len() - 1;
+    assert!(!matches_query(&query_bytes, &reply[..last]));
+    assert!(!matches_query(&query_bytes, &reply[..5]));
+}
+
+proptest! {
+    #[test]
+    fn handles_arbitrary_bytes(bytes in prop::collection::vec(any::<u8>(), 0..600)) {
+        let transport = [DnsTransport::Udp, DnsTransport::Tcp][bytes.len() % 2];
+        if let ParsedMessage::Request(request) = parse(&bytes, transport) {
+            let reply = request.reply(Answer::Addresses(addresses(100)));
+            assert!(reply.len() <= request.limit && matches_query(&bytes, &reply));
+        }
+    }
+
+    #[test]
+    fn handles_a_corrupted_byte(index in 0..40_usize, byte in any::<u8>()) {
+        let mut bytes = with_payload(query("tasks.web.", RecordType::A), 900).to_vec().unwrap();
+        let index = index % bytes.len();
+        bytes[index] = byte;
+        if let ParsedMessage::Request(request) = parse(&bytes, DnsTransport::Udp) {
+            let reply = request.reply(Answer::Addresses(addresses(100)));
+            assert!(reply.len() <= request.limit);
+        }
+    }
+}

@@ -1,0 +1,32 @@
+//! Host firewall integration.
+//!
+//! In netfilter a drop in any table is final, so an accept rule in Shoal's own table cannot override the
+//! host's firewall. The agent therefore inserts tagged accept rules for cluster traffic into the foreign
+//! chains that could drop it. It checks them every five seconds, restores them after a firewall reload, and
+//! removes them when the node leaves.
+//!
+//! | host firewall | integration |
+//! | --- | --- |
+//! | iptables, either backend | `SHOAL-*` chains, with jumps from the built-in chains and `DOCKER-USER` |
+//! | native nftables | accept rules at the top of each base chain that can drop packets |
+//! | firewalld that owns its table | a permanent zone and two policies |
+//!
+//! Each rule's comment holds the tag `shoal` and a hash of its matches, so the agent recognises its rules
+//! without stored state. The operator's rules in `DOCKER-USER` run before Shoal's. A foreign rule that blocks
+//! cluster traffic is reported in the node's status and never deleted.
+
+mod allow_rules;
+mod blocking_rules;
+mod docker_user;
+mod exec;
+mod firewalld;
+mod iptables;
+mod isolation;
+mod nftables;
+mod reconciler;
+mod repair;
+
+pub use allow_rules::AllowRules;
+pub use firewalld::Firewalld;
+pub use reconciler::{FirewallReconciler, FirewallStatus};
+pub use repair::{find_blocking_rules, repair};

@@ -1,0 +1,312 @@
+//! Finds foreign nftables rules that drop traffic between nodes at hooks where Shoal inserts no accept rules,
+//! such as prerouting, output and postrouting. Does no I/O.
+//!
+//! The module runs sample packets through the rules that `nft -j` lists, which include those of
+//! `iptables-nft`. It reports a rule only if it understands all of the rule's matches.
+
+use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
+
+use serde_json::Value;
+
+use super::nftables::{ForeignBaseChain, objects};
+use crate::network::addressing::Cidr;
+
+/// Maximum depth of jumps that are followed.
+const JUMP_DEPTH_MAX: usize = 16;
+
+/// A sample UDP packet between two nodes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct NodePacket {
+    pub(super) from: Ipv4Addr,
+    pub(super) to: Ipv4Addr,
+    pub(super) port: u16,
+    /// The packet's conntrack state, if it is predictable.
+    pub(super) state: Option<&'static str>,
+}
+
+/// The rules of one table, by chain.
+#[derive(Debug, Default)]
+pub(super) struct TableRules<'a>(BTreeMap<&'a str, Vec<&'a Value>>);
+
+/// The result of running a packet through a chain.
+#[derive(Debug, Clone, Copy)]
+enum NftChainResult<'a> {
+    /// This rule drops the packet.
+    Dropped(&'a Value),
+    /// The packet continues in the calling chain.
+    Returned,
+    /// The packet is accepted, or possibly accepted.
+    Passed,
+}
+
+/// A rule's action on matching packets.
+#[derive(Debug, Clone, Copy)]
+enum NftVerdict<'a> {
+    Drop,
+    Accept,
+    Return,
+    Jump(&'a str),
+    Goto(&'a str),
+}
+
+impl<'a> TableRules<'a> {
+    /// Parses the output of `nft -j list table`.
+    pub(super) fn parse(listed: &'a Value) -> Self {
+        let mut rules = BTreeMap::<_, Vec<_>>::new();
+        for rule in objects(listed, "rule") {
+            let chain = rule["chain"].as_str().unwrap_or_default();
+            rules.entry(chain).or_default().push(rule);
+        }
+        Self(rules)
+    }
+
+    /// Finds a rule that is certain to drop a packet which enters at `base`. Returns it as `FAMILY TABLE
+    /// CHAIN handle N`.
+    pub(super) fn blocking_rule(&self, base: &ForeignBaseChain, packet: &NodePacket) -> Option<String> {
+        let NftChainResult::Dropped(rule) = self.run_chain(&base.chain, packet, 0) else {
+            return None;
+        };
+        let (family, table) = &base.table;
+        let chain = rule["chain"].as_str()?;
+        Some(format!("{family} {table} {chain} handle {}", rule["handle"]))
+    }
+
+    fn run_chain(&self, chain: &str, packet: &NodePacket, depth: usize) -> NftChainResult<'a> {
+        if depth == JUMP_DEPTH_MAX {
+            return NftChainResult::Passed;
+        }
+        for rule in self.0.get(chain).into_iter().flatten().copied() {
+            let result = match evaluate_rule(rule, packet) {
+                // Skip a rule that does not match, has no verdict, or only possibly drops the packet.
+                (Some(false), _) | (_, None) | (None, Some(NftVerdict::Drop)) => NftChainResult::Returned,
+                (None, _) | (_, Some(NftVerdict::Accept)) => NftChainResult::Passed,
+                (_, Some(NftVerdict::Drop)) => NftChainResult::Dropped(rule),
+                (_, Some(NftVerdict::Return)) => return NftChainResult::Returned,
+                (_, Some(NftVerdict::Goto(next))) => return self.run_chain(next, packet, depth + 1),
+                (_, Some(NftVerdict::Jump(next))) => self.run_chain(next, packet, depth + 1),
+            };
+            if !matches!(result, NftChainResult::Returned) {
+                return result;
+            }
+        }
+        NftChainResult::Returned
+    }
+}
+
+/// Returns the message for a blocking rule, with the command that deletes it.
+pub(super) fn message(rule: &str, packet: &NodePacket) -> String {
+    let NodePacket { from, to, port, .. } = packet;
+    format!(
+        "a rule of this host drops what {from} sends to UDP port {port} of {to}: `nft delete rule {rule}` takes it away"
+    )
+}
+
+/// Returns whether a rule matches the packet (`None` if unknown), and the rule's verdict.
+fn evaluate_rule<'a>(rule: &'a Value, packet: &NodePacket) -> (Option<bool>, Option<NftVerdict<'a>>) {
+    let (mut rule_matches, mut verdict) = (Some(true), None);
+    let parts = rule["expr"].as_array().into_iter().flatten();
+    for (kind, body) in parts.filter_map(Value::as_object).flatten() {
+        let (matched, statement_verdict) = evaluate_statement(kind, body, packet);
+        verdict = statement_verdict.or(verdict);
+        rule_matches = match (rule_matches, matched) {
+            (Some(false), _) | (_, Some(false)) => Some(false),
+            (Some(true), Some(true)) => Some(true),
+            _ => None,
+        };
+    }
+    (rule_matches, verdict)
+}
+
+/// Like `evaluate_rule`, for one statement of a rule.
+fn evaluate_statement<'a>(
+    kind: &str,
+    body: &'a Value,
+    packet: &NodePacket,
+) -> (Option<bool>, Option<NftVerdict<'a>>) {
+    let next = || body["target"].as_str().unwrap_or_default();
+    let always = |verdict| (Some(true), Some(verdict));
+    match kind {
+        "match" => (evaluate_match(body, packet), None),
+        "drop" | "reject" => always(NftVerdict::Drop),
+        "accept" => always(NftVerdict::Accept),
+        "return" => always(NftVerdict::Return),
+        "jump" => always(NftVerdict::Jump(next())),
+        "goto" => always(NftVerdict::Goto(next())),
+        "counter" | "log" | "mangle" | "notrack" => (Some(true), None),
+        // `xt` statements are iptables extensions.
+        "xt" if body["name"] == "REJECT" => always(NftVerdict::Drop),
+        "xt" if body["type"] == "target" || body["name"] == "comment" => (Some(true), None),
+        // A verdict map may have any result, so treat it as a possible accept.
+        "vmap" => (None, Some(NftVerdict::Accept)),
+        _ => (None, None),
+    }
+}
+
+/// Returns whether a match expression holds for the packet, or `None` if the expression is not supported.
+fn evaluate_match(condition: &Value, packet: &NodePacket) -> Option<bool> {
+    let (left, right) = (&condition["left"], &condition["right"]);
+    let (header, field) = (&left["payload"]["protocol"], &left["payload"]["field"]);
+    let key = left["meta"]["key"]
+        .as_str()
+        .or_else(|| left["ct"]["key"].as_str());
+    let matched = match (header.as_str(), field.as_str(), key) {
+        (_, _, Some("l4proto")) | (Some("ip"), Some("protocol"), _) => {
+            any(right, &|value| Some(value == "udp"))
+        }
+        (_, _, Some("state")) => any(right, &|value| Some(value == packet.state?)),
+        (Some("udp" | "th"), Some("dport"), _) => any(right, &|value| contains(value, packet.port.into())),
+        (Some("ip"), Some("saddr"), _) => any(right, &|value| contains(value, packet.from.to_bits())),
+        (Some("ip"), Some("daddr"), _) => any(right, &|value| contains(value, packet.to.to_bits())),
+        _ => None,
+    };
+    match condition["op"].as_str()? {
+        "==" | "in" => matched,
+        "!=" => matched.map(|matched| !matched),
+        _ => None,
+    }
+}
+
+/// Returns whether `predicate` holds for a single value or for any element of a set, or `None` if that is
+/// unknown.
+fn any(values: &Value, predicate: &dyn Fn(&Value) -> Option<bool>) -> Option<bool> {
+    match values.as_array().or_else(|| values["set"].as_array()) {
+        Some(values) => values
+            .iter()
+            .try_fold(false, |found, value| Some(any(value, predicate)? || found)),
+        // The elements of named sets are not examined.
+        None if values.as_str().is_some_and(|name| name.starts_with('@')) => None,
+        None => predicate(values),
+    }
+}
+
+/// Returns whether a value, range or prefix contains `number`, which is a port or an IPv4 address.
+fn contains(value: &Value, number: u32) -> Option<bool> {
+    if let Some([first, last]) = value["range"].as_array().map(Vec::as_slice) {
+        return Some((parse_number(first)?..=parse_number(last)?).contains(&number));
+    }
+    let prefix = &value["prefix"];
+    if prefix.is_null() {
+        return Some(parse_number(value)? == number);
+    }
+    let block = Cidr {
+        first: Ipv4Addr::from_bits(parse_number(&prefix["addr"])?).into(),
+        prefix_len: u8::try_from(prefix["len"].as_u64()?).ok()?,
+    };
+    Some(block.contains(Ipv4Addr::from_bits(number).into()))
+}
+
+fn parse_number(value: &Value) -> Option<u32> {
+    match value.as_str() {
+        Some(text) => text.parse().ok().map(Ipv4Addr::to_bits),
+        None => u32::try_from(value.as_u64()?).ok(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::Ipv4Addr;
+
+    use serde_json::{Value, json};
+
+    use super::{NodePacket, TableRules};
+    use crate::network::firewall::nftables::base_chains;
+
+    const PACKET: NodePacket = NodePacket {
+        from: Ipv4Addr::new(10, 99, 0, 12),
+        to: Ipv4Addr::new(10, 99, 0, 11),
+        port: 4_788,
+        state: Some("new"),
+    };
+
+    fn payload(protocol: &str, field: &str, op: &str, right: Value) -> Value {
+        let left = json!({ "payload": { "protocol": protocol, "field": field } });
+        json!({ "match": { "op": op, "left": left, "right": right } })
+    }
+
+    fn dport(right: Value) -> Value {
+        payload("udp", "dport", "==", right)
+    }
+
+    /// Returns the rule that is reported for a base chain with the rules `early` and a regular chain with the
+    /// rules `more`.
+    fn blocking_rule(early: &[Value], more: &[Value]) -> Option<String> {
+        let chain = |name: &str, hook: Value| {
+            json!({ "chain": { "family": "ip", "table": "raw", "name": name, "type": "filter",
+                "hook": hook } })
+        };
+        let rules = |name: &str, first: usize, all: &[Value]| {
+            let all = (first..).zip(all.to_vec());
+            let all = all
+                .map(|(handle, parts)| json!({ "rule": { "chain": name, "handle": handle, "expr": parts } }));
+            all.collect::<Vec<_>>()
+        };
+        let mut listed = vec![chain("early", "prerouting".into()), chain("more", Value::Null)];
+        listed.extend(rules("early", 1, early));
+        listed.extend(rules("more", 101, more));
+        let listed = json!({ "nftables": listed });
+        TableRules::parse(&listed).blocking_rule(&base_chains(&listed)[0], &PACKET)
+    }
+
+    fn drops(conditions: &[Value]) -> Value {
+        let mut parts = conditions.to_vec();
+        parts.extend([json!({ "counter": { "packets": 0 } }), json!({ "drop": null })]);
+        parts.into()
+    }
+
+    #[test]
+    fn a_rule_is_reported_only_if_all_its_matches_hold() {
+        let prefix = json!({ "prefix": { "addr": "10.99.0.0", "len": 24 } });
+        let ports = json!({ "set": [99, { "range": [4_780, 4_790] }] });
+        let left = json!({ "ct": { "key": "state" } });
+        let state = json!({ "match": { "op": "in", "left": left, "right": ["new", "invalid"] } });
+        for conditions in [
+            vec![],
+            vec![dport(4_788.into())],
+            vec![dport(ports), payload("ip", "saddr", "==", prefix.clone())],
+            vec![payload("ip", "protocol", "==", "udp".into()), state],
+            vec![payload("ip", "daddr", "!=", "10.99.0.12".into())],
+        ] {
+            let reported = blocking_rule(&[drops(&conditions)], &[]);
+            assert_eq!(
+                reported.as_deref(),
+                Some("ip raw early handle 1"),
+                "{conditions:?}"
+            );
+        }
+        let device =
+            json!({ "match": { "op": "==", "left": { "meta": { "key": "iifname" } }, "right": "eth1" } });
+        for conditions in [
+            vec![dport(53.into())],
+            vec![payload("ip", "saddr", "!=", prefix)],
+            vec![payload("ip", "saddr", "==", "@blocked".into())],
+            vec![device],
+            vec![json!({ "limit": { "rate": 5 } })],
+            vec![json!({ "xt": { "type": "match", "name": "multiport" } })],
+        ] {
+            assert_eq!(blocking_rule(&[drops(&conditions)], &[]), None, "{conditions:?}");
+        }
+    }
+
+    #[test]
+    fn earlier_rules_and_jumps_are_evaluated() {
+        let with = |condition: Option<Value>, verdict: Value| {
+            Value::from_iter(condition.into_iter().chain([verdict]))
+        };
+        let (accept, jump) = (json!({ "accept": null }), json!({ "jump": { "target": "more" } }));
+        let device =
+            json!({ "match": { "op": "==", "left": { "meta": { "key": "iifname" } }, "right": "eth1" } });
+        let last = drops(&[]);
+        let dns = with(Some(dport(53.into())), accept.clone());
+        assert!(blocking_rule(&[dns, last.clone()], &[]).is_some());
+        assert_eq!(
+            blocking_rule(&[with(Some(device), accept), last.clone()], &[]),
+            None
+        );
+        let reported = blocking_rule(&[with(None, jump.clone())], std::slice::from_ref(&last));
+        assert_eq!(reported.as_deref(), Some("ip raw more handle 101"));
+        let back = with(None, json!({ "return": null }));
+        let reported = blocking_rule(&[with(None, jump), last], &[back]);
+        assert_eq!(reported.as_deref(), Some("ip raw early handle 2"));
+    }
+}

@@ -1,0 +1,188 @@
+//! Runs the firewall tools: `nft`, `firewall-cmd`, and `iptables` and `ip6tables` with either backend.
+//!
+//! Listing a legacy iptables table creates it, so callers must check `has_legacy_table` first.
+
+use std::io;
+use std::process::Stdio;
+use std::time::Duration;
+
+use serde_json::Value;
+use tokio::io::AsyncWriteExt as _;
+use tokio::process::Command;
+
+use super::nftables::NftTableName;
+use crate::network::addressing::IpFamily;
+
+/// Timeout for one command.
+const TIMEOUT_MS: u64 = 30_000;
+/// Seconds that `iptables` may wait for the xtables lock.
+const LOCK_WAIT_S: &str = "5";
+
+/// An error from running a firewall tool.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum FirewallCommandError {
+    /// The program could not be run.
+    #[error("cannot run {program}: {source}")]
+    Spawn { program: String, source: io::Error },
+    /// The program exited with an error.
+    #[error("{program} failed: {stderr_line}")]
+    Failed {
+        program: String,
+        /// The first line of its stderr.
+        stderr_line: String,
+    },
+    /// The program timed out.
+    #[error("{program} took longer than {TIMEOUT_MS} ms")]
+    Timeout { program: String },
+    /// The output of `nft -j` is not valid JSON.
+    #[error("what nft says is no JSON: {0}")]
+    InvalidJson(#[from] serde_json::Error),
+}
+
+/// An iptables backend. Each backend has its own tables in the kernel.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum IptablesBackend {
+    /// `iptables-nft`, which stores its rules in nftables.
+    Nft,
+    /// `iptables-legacy`, which uses the kernel's x_tables.
+    Legacy,
+}
+
+impl IptablesBackend {
+    pub(super) const ALL: [Self; 2] = [Self::Nft, Self::Legacy];
+
+    /// Returns the name for messages, such as `iptables (nft)`.
+    pub(super) fn display_name(self, family: IpFamily) -> String {
+        format!("{} ({})", base_program(family), self.as_str())
+    }
+
+    /// Returns the backend-specific program name, such as `iptables-nft`.
+    fn program(self, family: IpFamily) -> String {
+        format!("{}-{}", base_program(family), self.as_str())
+    }
+
+    fn as_str(self) -> &'static str {
+        match self {
+            Self::Nft => "nft",
+            Self::Legacy => "legacy",
+        }
+    }
+}
+
+/// Returns the program name without a backend suffix.
+fn base_program(family: IpFamily) -> &'static str {
+    match family {
+        IpFamily::V4 => "iptables",
+        IpFamily::V6 => "ip6tables",
+    }
+}
+
+/// Returns whether a legacy iptables table exists, without creating it.
+pub(super) fn has_legacy_table(family: IpFamily, table: &str) -> bool {
+    // These files list the legacy tables of the calling thread's network namespace.
+    let tables = match family {
+        IpFamily::V4 => "/proc/thread-self/net/ip_tables_names",
+        IpFamily::V6 => "/proc/thread-self/net/ip6_tables_names",
+    };
+    let names = std::fs::read_to_string(tables).unwrap_or_default();
+    names.lines().any(|name| name == table)
+}
+
+/// Finds the program for a backend: the backend-specific one, or else plain `iptables` if it uses that
+/// backend. Returns `None` if neither is installed.
+pub(super) async fn find_iptables(backend: IptablesBackend, family: IpFamily) -> Option<String> {
+    let specific = backend.program(family);
+    if run(&specific, &["--version"], "").await.is_ok() {
+        return Some(specific);
+    }
+    let base_program = base_program(family);
+    let version = run(base_program, &["--version"], "").await.ok()?;
+    let detected = if version.contains("nf_tables") {
+        IptablesBackend::Nft
+    } else {
+        IptablesBackend::Legacy
+    };
+    (detected == backend).then(|| base_program.to_owned())
+}
+
+/// Returns the `iptables-save` output for one table.
+pub(super) async fn save(program: &str, table: &str) -> Result<String, FirewallCommandError> {
+    run(&format!("{program}-save"), &["-t", table], "").await
+}
+
+/// Applies a script atomically with `iptables-restore --noflush`.
+pub(super) async fn restore(program: &str, script: &str) -> Result<(), FirewallCommandError> {
+    let program = format!("{program}-restore");
+    let arguments = ["--noflush", "--wait", LOCK_WAIT_S];
+    run(&program, &arguments, script).await.map(drop)
+}
+
+/// Returns the JSON listing of all nftables chains.
+pub(super) async fn list_chains() -> Result<Value, FirewallCommandError> {
+    list_json(&["-j", "list", "chains"]).await
+}
+
+/// Returns the JSON listing of one nftables table with its rules.
+pub(super) async fn table((family, name): &NftTableName) -> Result<Value, FirewallCommandError> {
+    list_json(&["-j", "list", "table", family, name]).await
+}
+
+/// Returns firewalld's table as text. nft 1.0.6 prints freed memory for table flags in JSON.
+pub(super) async fn firewalld_table() -> Result<String, FirewallCommandError> {
+    run(
+        "nft",
+        &["--terse", "list", "table", "inet", super::firewalld::TABLE],
+        "",
+    )
+    .await
+}
+
+/// Makes firewalld load its permanent configuration.
+pub(super) async fn reload_firewalld() -> Result<(), FirewallCommandError> {
+    run("firewall-cmd", &["--reload"], "").await.map(drop)
+}
+
+async fn list_json(arguments: &[&str]) -> Result<Value, FirewallCommandError> {
+    let text = run("nft", arguments, "").await?;
+    Ok(serde_json::from_str(&text)?)
+}
+
+/// Runs `nft` commands as one transaction.
+pub(super) async fn nft(lines: &[String]) -> Result<(), FirewallCommandError> {
+    run("nft", &["-f", "-"], &lines.join("\n")).await.map(drop)
+}
+
+async fn run(program: &str, arguments: &[&str], input: &str) -> Result<String, FirewallCommandError> {
+    let spawn_error = |source| FirewallCommandError::Spawn {
+        program: program.to_owned(),
+        source,
+    };
+    let mut child = Command::new(program)
+        .args(arguments)
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .kill_on_drop(true)
+        .spawn()
+        .map_err(spawn_error)?;
+    let mut stdin = child.stdin.take().expect("it is piped");
+    let communicate = async {
+        // Ignore write errors: a program that exits early reports the cause on stderr.
+        let _written = stdin.write_all(input.as_bytes()).await;
+        drop(stdin);
+        child.wait_with_output().await
+    };
+    let limit = Duration::from_millis(TIMEOUT_MS);
+    let program = program.to_owned();
+    let out = match tokio::time::timeout(limit, communicate).await {
+        Ok(out) => out.map_err(spawn_error)?,
+        Err(_) => return Err(FirewallCommandError::Timeout { program }),
+    };
+    if out.status.success() {
+        return Ok(String::from_utf8_lossy(&out.stdout).into_owned());
+    }
+    // nft repeats its error, with an excerpt of the input, for every line of a transaction.
+    let stderr = String::from_utf8_lossy(&out.stderr);
+    let stderr_line = stderr.trim().lines().next().unwrap_or_default().to_owned();
+    Err(FirewallCommandError::Failed { program, stderr_line })
+}

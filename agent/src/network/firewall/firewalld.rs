@@ -1,0 +1,205 @@
+//! firewalld integration. From version 2.2 firewalld owns its nftables table and the kernel rejects rules from other
+//! programs, so the agent configures firewalld instead:
+//!
+//! | object | effect |
+//! | --- | --- |
+//! | zone `shoal` | holds the `shl*` devices; lets tasks reach the agent's DNS server |
+//! | policy `shoal-forward` | forwards packets that come from that zone |
+//! | policy `shoal-nodes` | opens the UDP ports that nodes use between each other |
+//!
+//! The objects are permanent, so they survive reloads and reboots. They do not depend on the cluster's members, because
+//! each change needs a reload, which discards the operator's runtime settings. Shoal's own table limits the tunnel ports
+//! to members and keeps networks apart.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use std::{fs, io};
+
+use shoal_proto::net::overlay::{ENCRYPTED_PORT, WIREGUARD_PORT};
+use shoal_proto::net::probe::PROBE_PORT;
+use tokio::sync::Mutex;
+use tokio::time::Instant;
+
+use super::allow_rules::AllowRules;
+use super::exec::{self, FirewallCommandError};
+use super::reconciler::FirewallStatus;
+use crate::atomic_file;
+use crate::network::addressing::IpFamily;
+use crate::network::dns;
+
+/// The name of firewalld's nftables table.
+pub(super) const TABLE: &str = "firewalld";
+const CONFIG_DIR: &str = "/etc/firewalld";
+const FILES: [&str; 3] = [
+    "zones/shoal.xml",
+    "policies/shoal-forward.xml",
+    "policies/shoal-nodes.xml",
+];
+/// Minimum time between reloads while firewalld does not load the zone.
+const RELOAD_RETRY: Duration = Duration::from_secs(60);
+
+/// Why firewalld could not be configured.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum FirewalldError {
+    #[error("cannot update {path}: {source}")]
+    File { path: PathBuf, source: io::Error },
+    #[error(transparent)]
+    Reload(#[from] FirewallCommandError),
+}
+
+/// Maintains Shoal's zone and policies in firewalld.
+#[derive(Debug, Default)]
+pub struct Firewalld {
+    last_reload: Mutex<Option<Instant>>,
+}
+
+/// Returns whether the text listing of a table shows that a running process owns it.
+pub(super) fn is_owned(listing: &str) -> bool {
+    let flags = listing
+        .lines()
+        .nth(1)
+        .and_then(|line| line.trim().strip_prefix("flags "));
+    flags.is_some_and(|flags| flags.split(',').any(|flag| flag.trim() == "owner"))
+}
+
+impl Firewalld {
+    /// Installs the zone and the policies. `listing` is firewalld's table as text.
+    pub(super) async fn configure(&self, allow_rules: &AllowRules, listing: &str) -> FirewallStatus {
+        let mut state = FirewallStatus::default();
+        match self.install(allow_rules, listing).await {
+            Ok(true) => state.installed.push("firewalld: zone shoal, policies shoal-forward and shoal-nodes".to_owned()),
+            Ok(false) => state.problems.push(
+                "firewalld blocks traffic to the tasks on this node because it has not loaded the zone shoal; run \
+                 `firewall-cmd --check-config` and `firewall-cmd --reload`"
+                    .to_owned(),
+            ),
+            Err(error) => state.problems.push(format!(
+                "firewalld blocks traffic to the tasks on this node: {error}; fix that, or set NftablesTableOwner=no in \
+                 {CONFIG_DIR}/firewalld.conf and restart firewalld"
+            )),
+        }
+        // An IPv6 client of a published port arrives on the tunnel, but the route to that client leads
+        // elsewhere, so strict reverse-path filtering drops it.
+        if allow_rules.uses_family(IpFamily::V6) && listing.contains("fib saddr . mark . iif") {
+            state.warnings.push(format!(
+                "firewalld drops IPv6 clients that reach this node's tasks through another node; set \
+                 IPv6_rpfilter=loose in {CONFIG_DIR}/firewalld.conf and restart firewalld"
+            ));
+        }
+        state
+    }
+
+    /// Writes the configuration and reloads firewalld if needed. Returns whether firewalld has loaded the
+    /// configuration.
+    async fn install(&self, allow_rules: &AllowRules, listing: &str) -> Result<bool, FirewalldError> {
+        let changed = write_files(Path::new(CONFIG_DIR), allow_rules.tunnel_port)?;
+        let is_loaded = |listing: &str| listing.contains("shoal-forward");
+        let mut last_reload = self.last_reload.lock().await;
+        let may_retry = last_reload.is_none_or(|last| last.elapsed() >= RELOAD_RETRY);
+        if !changed && (is_loaded(listing) || !may_retry) {
+            return Ok(is_loaded(listing));
+        }
+        *last_reload = Some(Instant::now());
+        exec::reload_firewalld().await?;
+        Ok(is_loaded(&exec::firewalld_table().await?))
+    }
+}
+
+/// Removes the zone and the policies, also while firewalld is stopped.
+pub(super) async fn remove(is_running: bool) -> Result<(), FirewalldError> {
+    if remove_files(Path::new(CONFIG_DIR))? && is_running {
+        exec::reload_firewalld().await?;
+    }
+    Ok(())
+}
+
+/// Returns the contents of [`FILES`].
+fn documents(tunnel_port: u16) -> [String; 3] {
+    let port = |protocol: &str, port: u16| format!("  <port port=\"{port}\" protocol=\"{protocol}\"/>\n");
+    let zones =
+        |from: &str, to: &str| format!("  <ingress-zone name=\"{from}\"/>\n  <egress-zone name=\"{to}\"/>\n");
+    let document = |element: &str, attributes: &str, body: &[String]| {
+        format!(
+            "<?xml version=\"1.0\" encoding=\"utf-8\"?>\n<{element}{attributes}>\n  \
+             <description>Managed by shoal-agent, which overwrites changes.</description>\n{}</{element}>\n",
+            body.concat()
+        )
+    };
+    let zone = [
+        "  <interface name=\"shl+\"/>\n".to_owned(),
+        port("tcp", dns::PORT),
+        port("udp", dns::PORT),
+        port("udp", ENCRYPTED_PORT),
+    ];
+    let nodes = [
+        zones("ANY", "HOST"),
+        port("udp", tunnel_port),
+        port("udp", WIREGUARD_PORT),
+        port("udp", PROBE_PORT),
+    ];
+    [
+        document("zone", "", &zone),
+        document("policy", " target=\"ACCEPT\"", &[zones("shoal", "ANY")]),
+        document("policy", " target=\"CONTINUE\"", &nodes),
+    ]
+}
+
+/// Writes the files that differ. Returns whether there were any.
+fn write_files(dir: &Path, tunnel_port: u16) -> Result<bool, FirewalldError> {
+    let mut changed = false;
+    for (file, document) in FILES.iter().zip(documents(tunnel_port)) {
+        let path = dir.join(file);
+        if fs::read_to_string(&path).is_ok_and(|existing| existing == document) {
+            continue;
+        }
+        // A truncated file would make firewalld fail at its next start.
+        atomic_file::replace(&path, document.as_bytes())
+            .map_err(|source| FirewalldError::File { path, source })?;
+        changed = true;
+    }
+    Ok(changed)
+}
+
+/// Deletes the files, the policies before the zone that they refer to. Returns whether there were any.
+fn remove_files(dir: &Path) -> Result<bool, FirewalldError> {
+    let mut removed = false;
+    for path in FILES
+        .iter()
+        .rev()
+        .map(|file| dir.join(file))
+        .filter(|path| path.exists())
+    {
+        fs::remove_file(&path).map_err(|source| FirewalldError::File { path, source })?;
+        removed = true;
+    }
+    Ok(removed)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{is_owned, remove_files, write_files};
+
+    #[test]
+    fn files_are_written_once_and_removed_once() {
+        let dir = tempfile::tempdir().unwrap();
+        let dir = dir.path();
+        let error = write_files(dir, 4_788).unwrap_err().to_string();
+        assert!(error.contains("zones/shoal.xml"), "{error}");
+        for folder in ["zones", "policies"] {
+            std::fs::create_dir(dir.join(folder)).unwrap();
+        }
+        assert!(write_files(dir, 4_788).unwrap());
+        assert!(!write_files(dir, 4_788).unwrap(), "no second reload");
+        assert!(write_files(dir, 4_790).unwrap());
+        assert!(remove_files(dir).unwrap());
+        assert!(!remove_files(dir).unwrap());
+        assert_eq!(std::fs::read_dir(dir.join("policies")).unwrap().count(), 0);
+    }
+
+    #[test]
+    fn only_the_owner_flag_marks_a_table_as_owned() {
+        let table = |line: &str| is_owned(&format!("table inet firewalld {{\n\t{line}\n}}\n"));
+        assert!(table("flags owner") && table("flags owner,persist"));
+        assert!(!table("flags persist") && !table("chain filter_INPUT {"));
+    }
+}

@@ -1,0 +1,149 @@
+//! The background task that keeps Shoal's rules in the host firewalls and publishes their status. It polls,
+//! because operators and other programs reload firewalls without notice.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+
+use super::allow_rules::AllowRules;
+use crate::network::kernel::Kernel;
+use crate::network::probe::Probes;
+use crate::network::view::View;
+
+/// Interval between two checks of the firewalls.
+const POLL_INTERVAL_MS: u64 = 5_000;
+
+/// The status of the host firewall integration.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct FirewallStatus {
+    /// One description for each chain or zone that holds Shoal's rules, with the traffic that they allow.
+    pub installed: Vec<String>,
+    /// Blocking rules and errors that the agent cannot fix.
+    pub problems: Vec<String>,
+    /// Firewall settings that break only some traffic, each with its remedy.
+    pub warnings: Vec<String>,
+    /// Whether a requested cleanup has removed all of Shoal's rules.
+    pub cleared: bool,
+}
+
+/// The desired state of the host firewalls.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+enum DesiredFirewall {
+    /// No network view has arrived yet, so existing rules stay unchanged.
+    #[default]
+    Unknown,
+    /// Install and maintain these rules.
+    Allow(AllowRules),
+    /// Remove all of Shoal's rules.
+    Clear,
+}
+
+/// Maintains Shoal's rules in the host firewalls until it is dropped. The rules then stay in place, because
+/// the containers keep running.
+#[derive(Debug)]
+pub struct FirewallReconciler {
+    desired_tx: watch::Sender<DesiredFirewall>,
+    status: watch::Receiver<FirewallStatus>,
+    task: JoinHandle<()>,
+}
+
+impl FirewallReconciler {
+    /// Spawns the background task on the current tokio runtime. The task changes no rules until `set_view` or
+    /// `clear` is called. While probes to other nodes fail, it also searches for rules that block them.
+    #[must_use]
+    pub fn start(kernel: Arc<dyn Kernel>, probes: Probes) -> Self {
+        let (desired_tx, desired_rx) = watch::channel(DesiredFirewall::default());
+        let (status_tx, status) = watch::channel(FirewallStatus::default());
+        let task = tokio::spawn(run((kernel, probes), desired_rx, status_tx));
+        Self {
+            desired_tx,
+            status,
+            task,
+        }
+    }
+
+    /// Sets the desired rules to those that a node with this view needs.
+    pub fn set_view(&self, view: &Arc<View>) {
+        self.set_desired(DesiredFirewall::Allow(AllowRules::from_view(view)));
+    }
+
+    /// Requests the removal of all of Shoal's rules.
+    pub fn clear(&self) {
+        self.set_desired(DesiredFirewall::Clear);
+    }
+
+    fn set_desired(&self, desired: DesiredFirewall) {
+        self.desired_tx.send_if_modified(|current| {
+            let differs = *current != desired;
+            *current = desired;
+            differs
+        });
+    }
+
+    /// Subscribes to the status.
+    #[must_use]
+    pub fn status(&self) -> watch::Receiver<FirewallStatus> {
+        self.status.clone()
+    }
+}
+
+impl Drop for FirewallReconciler {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}
+
+async fn run(
+    (kernel, probes): (Arc<dyn Kernel>, Probes),
+    mut desired_rx: watch::Receiver<DesiredFirewall>,
+    status_tx: watch::Sender<FirewallStatus>,
+) {
+    loop {
+        let desired = desired_rx.borrow_and_update().clone();
+        let allow_rules = match &desired {
+            DesiredFirewall::Unknown => None,
+            DesiredFirewall::Allow(allow_rules) => Some(Some(allow_rules)),
+            DesiredFirewall::Clear => Some(None),
+        };
+        if let Some(allow_rules) = allow_rules {
+            let mut status = kernel.sync_firewall(allow_rules).await;
+            let failing_hosts = probes.unhealthy_hosts();
+            // Listing whole tables can be slow, so do it only while probes fail.
+            if let Some(allow_rules) = allow_rules.filter(|_| !failing_hosts.is_empty()) {
+                status
+                    .problems
+                    .extend(kernel.blocking_rules(allow_rules, &failing_hosts).await);
+            }
+            publish(&status_tx, status);
+        }
+        let wait = Duration::from_millis(POLL_INTERVAL_MS);
+        if let Ok(Err(_)) = tokio::time::timeout(wait, desired_rx.changed()).await {
+            return;
+        }
+    }
+}
+
+/// Publishes the status, and logs the problems and rules that are new since the previous check.
+fn publish(status_tx: &watch::Sender<FirewallStatus>, status: FirewallStatus) {
+    status_tx.send_if_modified(|current| {
+        for problem in status
+            .problems
+            .iter()
+            .filter(|new| !current.problems.contains(new))
+        {
+            tracing::warn!("{problem}");
+        }
+        for installed in status
+            .installed
+            .iter()
+            .filter(|new| !current.installed.contains(new))
+        {
+            tracing::info!("rules of ours in the host's firewall: {installed}");
+        }
+        let differs = *current != status;
+        *current = status;
+        differs
+    });
+}

@@ -1,0 +1,230 @@
+//! One stateless pass over all host firewalls, which reads their rules and repairs any drift.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
+
+use serde_json::Value;
+
+use super::allow_rules::AllowRules;
+use super::blocking_rules::{self, TableRules};
+use super::exec::{self, FirewallCommandError, IptablesBackend};
+use super::firewalld::{self, Firewalld};
+use super::iptables::IptablesTable;
+use super::nftables::{ForeignBaseChain, ForeignChains, NftTableName, base_chains};
+use super::reconciler::FirewallStatus;
+use super::{docker_user, isolation};
+use crate::network::addressing::IpFamily;
+use crate::network::model::Bridging;
+
+/// Installs `allow_rules` in every host firewall that could drop cluster traffic, or removes Shoal's rules for
+/// `None`. Returns the resulting status.
+pub async fn repair(
+    allow_rules: Option<&AllowRules>,
+    bridging: Bridging,
+    firewalld: &Firewalld,
+) -> FirewallStatus {
+    let mut status = FirewallStatus::default();
+    let mut bases = match exec::list_chains().await {
+        Ok(listed) => {
+            repair_isolation(&listed, allow_rules, bridging).await;
+            base_chains(&listed)
+        }
+        Err(error) => {
+            status.problems.push(error.to_string());
+            Vec::new()
+        }
+    };
+    status.merge(repair_firewalld(firewalld, &mut bases, allow_rules).await);
+    let mut native = Vec::new();
+    let kinds = IpFamily::ALL.map(|family| IptablesBackend::ALL.map(|backend| (backend, family)));
+    for (backend, family) in kinds.into_iter().flatten() {
+        let is_of_backend =
+            |base: &&ForeignBaseChain| backend == IptablesBackend::Nft && base.is_of_iptables(family);
+        let exists = match backend {
+            IptablesBackend::Nft => bases.iter().any(|base| base.is_of_iptables(family)),
+            IptablesBackend::Legacy => exec::has_legacy_table(family, "filter"),
+        };
+        if !exists {
+            continue;
+        }
+        match exec::find_iptables(backend, family).await {
+            Some(program) => status.merge(repair_iptables(&program, (backend, family), allow_rules).await),
+            // The host has no iptables program that would read these chains, so it is safe to edit them with
+            // `nft`.
+            None => native.extend(bases.iter().filter(is_of_backend)),
+        }
+    }
+    let of_iptables =
+        |base: &&ForeignBaseChain| IpFamily::ALL.iter().any(|family| base.is_of_iptables(*family));
+    native.extend(bases.iter().filter(|base| !of_iptables(base)));
+    let mut tables: BTreeMap<_, Vec<&ForeignBaseChain>> = BTreeMap::new();
+    for base in native {
+        tables.entry(&base.table).or_default().push(base);
+    }
+    for (table, bases) in tables {
+        status.merge(repair_nftables(table, &bases, allow_rules).await);
+    }
+    status.cleared = allow_rules.is_none() && status.problems.is_empty();
+    status
+}
+
+/// Returns a message for each rule that drops traffic between this host and `hosts` at a hook where Shoal
+/// inserts no accept rules. Changes no rules.
+pub async fn find_blocking_rules(allow_rules: &AllowRules, hosts: &BTreeSet<Ipv4Addr>) -> Vec<String> {
+    // `repair` already reports a failure to list the chains.
+    let listed = exec::list_chains().await.unwrap_or_default();
+    let mut blocking = BTreeMap::new();
+    let is_unmanaged_hook =
+        |base: &ForeignBaseChain| base.managed_hook().is_none() && base.family() != Some(IpFamily::V6);
+    for base in base_chains(&listed).into_iter().filter(is_unmanaged_hook) {
+        let table = exec::table(&base.table).await.unwrap_or_default();
+        let rules = TableRules::parse(&table);
+        let packets = hosts
+            .iter()
+            .flat_map(|host| allow_rules.sample_packets(&base.hook, *host));
+        for packet in packets {
+            if let Some(rule) = rules.blocking_rule(&base, &packet) {
+                blocking.entry(rule).or_insert(packet);
+            }
+        }
+    }
+    // Report each rule once, with the first packet that it drops.
+    let blocking = blocking.iter();
+    blocking
+        .map(|(rule, packet)| blocking_rules::message(rule, packet))
+        .collect()
+}
+
+/// Updates the bridge isolation table. A kernel without support for it is tolerated, because the table
+/// matters only while the agent is down.
+async fn repair_isolation(listed: &Value, allow_rules: Option<&AllowRules>, bridging: Bridging) {
+    let desired = allow_rules.filter(|_| bridging == Bridging::Plain);
+    let subnets = desired.map(|allow_rules| allow_rules.networks.keys().copied().collect());
+    let lines = isolation::commands(listed, subnets.as_ref());
+    if lines.is_empty() {
+        return;
+    }
+    if let Err(error) = exec::nft(&lines).await {
+        tracing::debug!(%error, "new ports of bridges are not fenced in while the agent is away");
+    }
+}
+
+/// The result of repairing one firewall.
+type RepairResult = Result<FirewallStatus, FirewallCommandError>;
+
+impl FirewallStatus {
+    fn merge(&mut self, result: RepairResult) {
+        match result {
+            Ok(other) => {
+                self.installed.extend(other.installed);
+                self.problems.extend(other.problems);
+                self.warnings.extend(other.warnings);
+            }
+            Err(error) => self
+                .problems
+                .push(format!("cannot update the host firewall: {error}")),
+        }
+    }
+}
+
+/// Configures a firewalld that owns its table, and removes that table's chains from `base_chains`.
+async fn repair_firewalld(
+    firewalld: &Firewalld,
+    bases: &mut Vec<ForeignBaseChain>,
+    allow_rules: Option<&AllowRules>,
+) -> RepairResult {
+    let is_of_firewalld =
+        |base: &ForeignBaseChain| base.table.0 == "inet" && base.table.1 == firewalld::TABLE;
+    let is_running = bases.iter().any(is_of_firewalld);
+    let listing = if is_running {
+        exec::firewalld_table().await?
+    } else {
+        String::new()
+    };
+    let is_owned = firewalld::is_owned(&listing);
+    bases.retain(|base| !(is_owned && is_of_firewalld(base)));
+    let mut status = FirewallStatus::default();
+    match allow_rules {
+        Some(allow_rules) if is_owned => status = firewalld.configure(allow_rules, &listing).await,
+        Some(_) => {}
+        None => {
+            let failure = firewalld::remove(is_running).await.err();
+            status
+                .problems
+                .extend(failure.map(|error| format!("cannot remove the firewalld zone shoal: {error}")));
+        }
+    }
+    Ok(status)
+}
+
+async fn repair_iptables(
+    program: &str,
+    (backend, family): (IptablesBackend, IpFamily),
+    allow_rules: Option<&AllowRules>,
+) -> RepairResult {
+    let name = backend.display_name(family);
+    let variant = (name.as_str(), family);
+    let filter = IptablesTable::parse(&exec::save(program, "filter").await?);
+    let with_engine = allow_rules.filter(|_| filter.has_engine());
+    let mut steps = vec![filter.plan_filter(allow_rules, variant)];
+    // Listing a legacy table creates it, and the kernel may lack its module.
+    if backend == IptablesBackend::Nft || exec::has_legacy_table(family, "raw") {
+        // Without a readable `raw` table the Engine has no rules there either.
+        let raw = exec::save(program, "raw").await.unwrap_or_default();
+        steps.push(IptablesTable::parse(&raw).plan_raw(with_engine, variant));
+    }
+    let mut status = FirewallStatus::default();
+    for step in steps {
+        if let Some(script) = &step.script {
+            exec::restore(program, script).await?;
+        }
+        status.installed.extend(step.installed);
+    }
+    if let Some(allow_rules) = with_engine {
+        status.problems = docker_user::blocking_rules(&filter, allow_rules, variant);
+    }
+    Ok(status)
+}
+
+async fn repair_nftables(
+    table: &NftTableName,
+    bases: &[&ForeignBaseChain],
+    allow_rules: Option<&AllowRules>,
+) -> RepairResult {
+    let mut status = FirewallStatus::default();
+    let concerned = bases
+        .iter()
+        .filter(|base| base.applicable_rules(allow_rules).is_some());
+    status
+        .problems
+        .extend(concerned.filter_map(|base| base.problem()));
+    let bases = bases.iter().filter(|base| base.managed_hook().is_some());
+    let bases: Vec<_> = bases.collect();
+    if bases.is_empty() {
+        return Ok(status);
+    }
+    let chains = ForeignChains::parse(&exec::table(table).await?);
+    let mut lines = Vec::new();
+    for base in bases {
+        let (commands, installed) = chains.plan(base, allow_rules);
+        lines.extend(commands);
+        status.installed.extend(installed);
+    }
+    if lines.is_empty() {
+        return Ok(status);
+    }
+    match exec::nft(&lines).await {
+        Err(FirewallCommandError::Failed { stderr_line, .. })
+            if stderr_line.contains("Operation not permitted") =>
+        {
+            status.installed.clear();
+            status.problems.push(format!(
+                "nftables table {} {} may block traffic to the tasks on this node, and the program that owns it admits \
+                 no other rules; configure that program not to set the table's owner flag",
+                table.0, table.1
+            ));
+        }
+        other => other?,
+    }
+    Ok(status)
+}

@@ -1,0 +1,291 @@
+//! Interface to the kernel's networking state.
+//!
+//! The `Kernel` trait reads the state into the types of `model`, applies operations, and reports changes as
+//! events. It does not decide the desired state. `LinuxKernel` is the real implementation, and `FakeKernel` is an
+//! in-memory one for tests.
+//!
+//! | State | Mechanism on Linux |
+//! | --- | --- |
+//! | Devices, addresses, neighbours, routes, routing rules | rtnetlink |
+//! | nftables tables | The `nft` program; nfnetlink for change events |
+//! | Tracked connections | ctnetlink |
+//! | Sysctls | `/proc/sys` |
+//! | WireGuard | Generic netlink, or the control socket of the userspace process |
+
+mod conntrack;
+pub mod fake;
+mod feature_probe;
+mod inspect;
+mod links;
+pub mod linux;
+mod messages;
+mod nfnetlink;
+pub mod nft;
+mod nft_watch;
+mod sysctl;
+pub mod userspace;
+mod watch;
+mod wireguard_device;
+mod wireguard_netlink;
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv4Addr};
+
+use async_trait::async_trait;
+use futures::future::join_all;
+
+use tokio::sync::mpsc;
+
+use super::addressing::Cidr;
+use super::features::KernelFeature;
+use super::model::{
+    InterfaceAddress, Mac, NetworkOp, ObservedNetworkState, RoutingRule, TunnelKind, TunnelRoute,
+};
+use super::{firewall, wireguard};
+
+/// Maximum number of operations in flight at once.
+const CONCURRENT_OPS_MAX: usize = 64;
+
+/// Failure to read or change kernel state.
+#[derive(Debug, thiserror::Error)]
+pub enum KernelError {
+    /// A netlink socket cannot be opened.
+    #[error("the kernel's netlink socket cannot be opened: the agent needs root and a Linux kernel")]
+    Open(#[source] std::io::Error),
+    /// A netlink request failed.
+    #[error("the kernel refused: {request}")]
+    Netlink {
+        /// Description of the request.
+        request: String,
+        /// The netlink error.
+        #[source]
+        source: rtnetlink::Error,
+    },
+    /// The kernel was built without this feature, or its module is missing.
+    #[error("{0}")]
+    MissingFeature(KernelFeature),
+    /// A sysctl cannot be read or written.
+    #[error("the setting {path} of the kernel")]
+    Sysctl {
+        /// Path below `/proc/sys`.
+        path: String,
+        /// The I/O error.
+        #[source]
+        source: std::io::Error,
+    },
+    /// A conntrack request failed.
+    #[error("connections that the kernel tracks cannot be looked at")]
+    Conntrack(#[source] std::io::Error),
+    /// `nft` cannot be run.
+    #[error("nft does not run: nftables 1.0.6 or newer must be installed")]
+    NftMissing(#[source] std::io::Error),
+    /// `nft` exited with an error.
+    #[error("nft refused: {stderr}")]
+    Nft {
+        /// Standard error output of `nft`.
+        stderr: String,
+    },
+    /// `nft` timed out.
+    #[error("nft did not answer within {limit_ms} ms")]
+    NftTimeout {
+        /// The timeout that expired.
+        limit_ms: u64,
+    },
+    /// The output of `nft` cannot be parsed.
+    #[error("nft listed what is no ruleset: {reason}")]
+    NftParse {
+        /// Description of the parse error.
+        reason: String,
+    },
+    /// An object that an operation depends on does not exist.
+    #[error("{object} is not there")]
+    Missing {
+        /// Description of the object.
+        object: String,
+    },
+}
+
+/// Notification that managed kernel state has changed or may have changed.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum KernelEvent {
+    /// A device changed. A partial read with `inspect_links` is enough.
+    Links,
+    /// An object was added.
+    Added(KernelObject),
+    /// An object was removed.
+    Removed(KernelObject),
+    /// Another program changed a managed nftables table.
+    Ruleset,
+    /// Events were lost.
+    Overrun,
+}
+
+/// A managed object for which the kernel reports additions and removals.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum KernelObject {
+    /// A route through a tunnel.
+    Route(TunnelRoute),
+    /// A policy routing rule.
+    Rule(RoutingRule),
+    /// A permanent neighbour on a tunnel. Removal events carry no MAC address.
+    Neighbour(TunnelKind, IpAddr, Option<Mac>),
+    /// A forwarding database entry of a tunnel.
+    Forwarding(TunnelKind, Mac, Ipv4Addr),
+    /// An address of a tunnel.
+    Address(TunnelKind, InterfaceAddress),
+}
+
+/// Task addresses with conntrack entries that must be deleted.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct StaleFlows {
+    /// Tasks that accept no new connections. Only their UDP entries are deleted, so that those flows move to
+    /// other tasks.
+    pub draining: BTreeSet<IpAddr>,
+    /// Tasks that no longer exist. Entries of all protocols are deleted.
+    pub removed: BTreeSet<IpAddr>,
+}
+
+/// Filter for the connections that reach tasks through published ports.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct DnatFlows {
+    /// The tasks' addresses.
+    pub tasks: BTreeSet<IpAddr>,
+    /// The cluster's subnets. A connection with both its source and original destination in them is internal
+    /// and does not match.
+    pub subnets: BTreeSet<Cidr>,
+}
+
+/// Reads, changes and watches the networking state of a kernel.
+#[async_trait]
+pub trait Kernel: Send + Sync {
+    /// Reads all managed state and the relevant host state. `host` is the address at which other nodes reach
+    /// this one.
+    ///
+    /// # Errors
+    /// Fails if any part cannot be read.
+    async fn inspect(&self, host: Option<Ipv4Addr>) -> Result<ObservedNetworkState, KernelError>;
+
+    /// Updates only the devices and sysctls in `state`, which is much cheaper than a full read.
+    ///
+    /// # Errors
+    /// Fails if any part cannot be read.
+    async fn inspect_links(
+        &self,
+        host: Option<Ipv4Addr>,
+        observed: &mut ObservedNetworkState,
+    ) -> Result<(), KernelError>;
+
+    /// Returns the features that the kernel lacks. The check has no side effects.
+    async fn missing_features(&self) -> BTreeSet<KernelFeature>;
+
+    /// Makes the host's firewalls accept this traffic. `None` removes all of Shoal's rules from them.
+    async fn sync_firewall(&self, allow_rules: Option<&firewall::AllowRules>) -> firewall::FirewallStatus;
+
+    /// Describes foreign firewall rules that drop traffic between this host and `hosts`, and that Shoal's
+    /// rules cannot precede.
+    async fn blocking_rules(
+        &self,
+        allow_rules: &firewall::AllowRules,
+        hosts: &BTreeSet<Ipv4Addr>,
+    ) -> Vec<String>;
+
+    /// Configures the WireGuard device, or removes it if the configuration is `None`. `before` is the last
+    /// configuration that was applied.
+    async fn sync_wireguard(
+        &self,
+        config: Option<&wireguard::WireguardConfig>,
+        before: Option<&wireguard::WireguardConfig>,
+    ) -> wireguard::WireguardOutcome;
+
+    /// Applies one operation.
+    ///
+    /// # Errors
+    /// Fails if the kernel rejects the operation, in which case the state is unchanged.
+    async fn apply(&self, op: &NetworkOp) -> Result<(), KernelError>;
+
+    /// Applies several `NetworkOp::Ruleset` operations in one transaction, which saves an `nft` process for each.
+    ///
+    /// # Errors
+    /// Fails if the kernel rejects any of them.
+    async fn apply_rulesets(&self, ops: &[NetworkOp]) -> Result<(), KernelError>;
+
+    /// Deletes the matching conntrack entries and returns their number.
+    ///
+    /// # Errors
+    /// Fails if the connections cannot be listed.
+    async fn delete_connections(&self, stale: &StaleFlows) -> Result<usize, KernelError>;
+
+    /// Converts the marks that release 0.1.0 left on connections to these subnets. Returns how many there were.
+    ///
+    /// # Errors
+    /// When the connections cannot be listed.
+    async fn upgrade_marks(&self, subnets: &BTreeSet<Cidr>) -> Result<usize, KernelError>;
+
+    /// Counts the TCP connections that reach tasks through published ports.
+    ///
+    /// # Errors
+    /// Fails if the connections cannot be listed.
+    async fn count_connections(&self, flows: &DnatFlows) -> Result<usize, KernelError>;
+
+    /// Subscribes to kernel events until the receiver is dropped.
+    ///
+    /// # Errors
+    /// Fails if the subscription cannot be opened.
+    fn watch(&self) -> Result<mpsc::UnboundedReceiver<KernelEvent>, KernelError>;
+}
+
+/// Applies all operations, continuing after failures, and returns those that failed.
+pub async fn apply_all<'a>(kernel: &dyn Kernel, ops: &'a [NetworkOp]) -> Vec<(&'a NetworkOp, KernelError)> {
+    let mut failed = Vec::new();
+    for steps in ops
+        .chunk_by(are_independent)
+        .flat_map(|alike| alike.chunks(CONCURRENT_OPS_MAX))
+    {
+        // After a failure each table is tried alone, so that a broken IP family cannot block the other.
+        if matches!(steps, [NetworkOp::Ruleset(..), _, ..]) && kernel.apply_rulesets(steps).await.is_ok() {
+            continue;
+        }
+        let pending: Vec<_> = steps.iter().map(|op| kernel.apply(op)).collect();
+        let results = join_all(pending).await;
+        let refused = steps
+            .iter()
+            .zip(results)
+            .filter_map(|(op, result)| Some((op, result.err()?)));
+        failed.extend(refused);
+    }
+    failed
+}
+
+/// Returns whether two consecutive operations may run concurrently. There can be thousands of routes and
+/// proxy entries.
+fn are_independent(one: &NetworkOp, next: &NetworkOp) -> bool {
+    if let (NetworkOp::Ruleset(family, _), NetworkOp::Ruleset(other, _)) = (one, next) {
+        return family != other;
+    }
+    matches!(
+        (one, next),
+        (NetworkOp::AddRoute(_), NetworkOp::AddRoute(_))
+            | (NetworkOp::RemoveRoute(_), NetworkOp::RemoveRoute(_))
+            | (NetworkOp::AddProxy(_), NetworkOp::AddProxy(_))
+            | (NetworkOp::RemoveProxy(_), NetworkOp::RemoveProxy(_))
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::fake::FakeKernel;
+    use super::{NetworkOp, apply_all};
+    use crate::network::addressing::IpFamily;
+    use crate::network::nftables::NftChange;
+
+    #[tokio::test]
+    async fn a_rejected_table_does_not_block_the_other_family() {
+        let kernel = FakeKernel::default();
+        kernel.fail_ops(&["Ruleset(V6"]);
+        let ops =
+            [IpFamily::V4, IpFamily::V6].map(|family| NetworkOp::Ruleset(family, vec![NftChange::AddTable]));
+        let failed = apply_all(&kernel, &ops).await;
+        assert!(failed.iter().map(|(op, _)| *op).eq([&ops[1]]));
+        assert!(kernel.state().rulesets.keys().eq([&IpFamily::V4]));
+    }
+}

@@ -1,0 +1,49 @@
+//! Probes the kernel for optional features, using requests that change no state.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use rtnetlink::packet_core::{NLM_F_CREATE, NLM_F_EXCL};
+use rtnetlink::packet_route::RouteNetlinkMessage as Message;
+use rtnetlink::packet_route::link::{InfoKind, LinkAttribute, LinkInfo, LinkMessage};
+
+use super::linux::{LinuxKernel, is_unsupported};
+use super::userspace::TUN;
+use super::wireguard_netlink::WireguardNetlink;
+use super::{KernelError, messages, nft};
+use crate::network::addressing::IpFamily;
+use crate::network::features::KernelFeature;
+use crate::network::model::{RoutingAction, RoutingRule};
+use crate::network::naming;
+
+impl LinuxKernel {
+    pub(super) async fn probe_features(&self) -> BTreeSet<KernelFeature> {
+        let mut missing = nft::missing_features(&self.nft_pids).await;
+        let is_unsupported_result =
+            |result: Result<(), KernelError>| result.is_err_and(|error| is_unsupported(&error));
+        // Without a VNI the request always fails. A kernel without VXLAN fails it earlier, with a different
+        // error.
+        let mut tunnel = LinkMessage::default();
+        tunnel.attributes = vec![LinkAttribute::LinkInfo(vec![LinkInfo::Kind(InfoKind::Vxlan)])];
+        let (tunnel, flags) = (Message::NewLink(tunnel), NLM_F_CREATE | NLM_F_EXCL);
+        if is_unsupported_result(self.change(tunnel, flags, "a tunnel without a number").await) {
+            missing.insert(KernelFeature::Vxlan);
+        }
+        // Deleting a rule at an unused priority is harmless.
+        let rule = Message::DelRule(messages::rule(&RoutingRule {
+            family: IpFamily::V4,
+            preference: naming::RULE_END + 1,
+            input_device: None,
+            mark: None,
+            action: RoutingAction::Nop,
+        }));
+        if is_unsupported_result(self.change(rule, 0, "removal of a rule that is not there").await) {
+            missing.insert(KernelFeature::PolicyRouting);
+        }
+        let has_kernel_wireguard = tokio::task::spawn_blocking(|| WireguardNetlink::open().is_ok());
+        if !has_kernel_wireguard.await.unwrap_or_default() && !Path::new(TUN).exists() {
+            missing.insert(KernelFeature::Wireguard);
+        }
+        missing
+    }
+}

@@ -1,0 +1,195 @@
+//! Reads addresses, neighbours, routes and routing rules over netlink: the managed objects, and the host
+//! state that they depend on.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr};
+
+use rtnetlink::packet_route::address::AddressMessage;
+use rtnetlink::packet_route::link::LinkMessage;
+use rtnetlink::packet_route::neighbour::NeighbourMessage;
+use rtnetlink::packet_route::route::RouteMessage;
+use rtnetlink::packet_route::rule::RuleMessage;
+use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage as Message};
+use shoal_daemon::routes;
+
+use super::links::Links;
+use super::linux::{LinuxKernel, is_unsupported};
+use super::{KernelError, messages, sysctl};
+use crate::network::addressing::IpFamily;
+use crate::network::model::{InterfaceAddress, NdpProxy, ObservedNetworkState, TunnelKind};
+use crate::network::reconciler::desired::DEFAULT_UNDERLAY_MTU;
+use crate::network::sysctls::{IPV6_FORWARDING, accept_ra};
+
+/// The host's IP addresses.
+#[derive(Debug, Default)]
+pub(super) struct HostAddresses {
+    /// Addresses of the tunnel devices.
+    pub(super) tunnels: BTreeSet<(TunnelKind, InterfaceAddress)>,
+    /// Indexes of the devices that have the link-local address for neighbour solicitations.
+    pub(super) link_local: BTreeSet<u32>,
+    /// The device index of every other address.
+    pub(super) devices_by_address: BTreeMap<IpAddr, u32>,
+    /// Every IPv4 address with the index of its device. Two devices can hold the same address.
+    pub(super) ipv4: Vec<(u32, Ipv4Addr)>,
+}
+
+/// Returns the MTU of the device that has the node's address, or 0 if it is unknown.
+///
+/// Behind NAT there is no such device. The MTU of the default route's device is used then, capped to exclude
+/// jumbo frames, which NAT gateways rarely pass.
+pub(super) fn underlay_mtu(links: &Links, host_device: Option<u32>) -> u32 {
+    let mtu = |index: u32| links.mtus.get(&index).copied();
+    let of_default_route = || {
+        let table = std::fs::read_to_string("/proc/thread-self/net/route").ok()?;
+        let defaults = routes::entries(&table).filter(|route| route.mask.is_unspecified());
+        let device = defaults.min_by_key(|route| route.metric)?.device;
+        let (index, _) = links.names.iter().find(|(_, name)| *name == device)?;
+        Some(mtu(*index)?.min(DEFAULT_UNDERLAY_MTU))
+    };
+    host_device.map_or_else(of_default_route, mtu).unwrap_or_default()
+}
+
+impl LinuxKernel {
+    pub(super) async fn links(&self) -> Result<Links, KernelError> {
+        let found = self
+            .dump(Message::GetLink(LinkMessage::default()), "devices")
+            .await?;
+        let found = found.into_iter().filter_map(|message| match message {
+            Message::NewLink(link) => Some(link),
+            _ => None,
+        });
+        Ok(Links::parse(&found.collect::<Vec<_>>()))
+    }
+
+    pub(super) async fn addresses(&self) -> Result<HostAddresses, KernelError> {
+        let devices = self.tunnel_indexes().clone();
+        let mut found = HostAddresses::default();
+        // Dumps both address families.
+        let request = AddressMessage::default();
+        for message in self.dump(Message::GetAddress(request), "addresses").await? {
+            let Message::NewAddress(message) = message else {
+                continue;
+            };
+            let Some((index, interface)) = messages::parse_address(&message) else {
+                if messages::is_link_local(&message) {
+                    found.link_local.insert(message.header.index);
+                }
+                continue;
+            };
+            if let IpAddr::V4(address) = interface.address {
+                found.ipv4.push((index, address));
+            }
+            match messages::tunnel_at(&devices, index) {
+                Some(tunnel_kind) => drop(found.tunnels.insert((tunnel_kind, interface))),
+                None => drop(found.devices_by_address.insert(interface.address, index)),
+            }
+        }
+        Ok(found)
+    }
+
+    /// Returns the IPv4 addresses of a device.
+    pub(super) async fn addresses_of(&self, device: u32) -> Result<BTreeSet<InterfaceAddress>, KernelError> {
+        let mut request = AddressMessage::default();
+        request.header.family = AddressFamily::Inet;
+        let found = self.dump(Message::GetAddress(request), "addresses").await?;
+        let found = found.into_iter().filter_map(|message| match message {
+            Message::NewAddress(message) => messages::parse_address(&message),
+            _ => None,
+        });
+        Ok(found
+            .filter(|(index, _)| *index == device)
+            .map(|(_, interface)| interface)
+            .collect())
+    }
+
+    /// Returns the devices that would stop accepting router advertisements once IPv6 forwarding is enabled.
+    /// Only the underlay device and devices with a route from an advertisement are considered.
+    ///
+    /// Returns an empty set if forwarding is already on, because the host's configuration then already
+    /// accounts for it.
+    pub(super) async fn devices_needing_accept_ra(
+        &self,
+        underlay: Option<u32>,
+        names: &BTreeMap<u32, String>,
+    ) -> Result<BTreeSet<String>, KernelError> {
+        if sysctl::value(IPV6_FORWARDING).as_deref() != Some("0") {
+            return Ok(BTreeSet::new());
+        }
+        let mut request = RouteMessage::default();
+        request.header.address_family = AddressFamily::Inet6;
+        let routes = self.dump(Message::GetRoute(request), "routes").await?;
+        let advertised = routes.iter().filter_map(|message| match message {
+            Message::NewRoute(route) => messages::advertised_route_device(route),
+            _ => None,
+        });
+        let names = advertised.chain(underlay).filter_map(|index| names.get(&index));
+        let accepts_ra = |name: &&String| sysctl::value(&accept_ra(name)).as_deref() == Some("1");
+        Ok(names.filter(accepts_ra).cloned().collect())
+    }
+
+    pub(super) async fn read_neighbours(
+        &self,
+        observed: &mut ObservedNetworkState,
+    ) -> Result<(), KernelError> {
+        let devices = self.tunnel_indexes().clone();
+        for family in [AddressFamily::Inet, AddressFamily::Inet6, AddressFamily::Bridge] {
+            let mut request = NeighbourMessage::default();
+            request.header.family = family;
+            for message in self.dump(Message::GetNeighbour(request), "neighbours").await? {
+                let Message::NewNeighbour(message) = message else {
+                    continue;
+                };
+                let Some((index, address, link)) = messages::parse_neighbour(&message) else {
+                    continue;
+                };
+                let Some(tunnel_kind) = messages::tunnel_at(&devices, index) else {
+                    continue;
+                };
+                let tunnel = observed.tunnel_mut(tunnel_kind);
+                match (message.header.family, address) {
+                    (AddressFamily::Bridge, IpAddr::V4(host)) => drop(tunnel.forwarding.insert(link, host)),
+                    (AddressFamily::Bridge, IpAddr::V6(_)) => {}
+                    _ => drop(tunnel.neighbours.insert(address, link)),
+                }
+            }
+        }
+        let request = Message::GetNeighbour(messages::proxies());
+        for message in self.dump(request, "proxies").await? {
+            let Message::NewNeighbour(message) = message else {
+                continue;
+            };
+            let proxy = messages::parse_proxy(&message);
+            observed.proxies.extend(proxy.and_then(|(index, address)| {
+                let bridge = self.bridge_at(index)?;
+                Some(NdpProxy { bridge, address })
+            }));
+        }
+        Ok(())
+    }
+
+    pub(super) async fn read_routing(&self, observed: &mut ObservedNetworkState) -> Result<(), KernelError> {
+        let devices = self.tunnel_indexes().clone();
+        for family in IpFamily::ALL.map(messages::family) {
+            let mut request = RouteMessage::default();
+            request.header.address_family = family;
+            for message in self.dump(Message::GetRoute(request), "routes").await? {
+                if let Message::NewRoute(message) = message {
+                    observed.routes.extend(messages::parse_route(&devices, &message));
+                }
+            }
+            let mut request = RuleMessage::default();
+            request.header.family = family;
+            let listed = match self.dump(Message::GetRule(request), "rules").await {
+                // A kernel without policy routing has no rules.
+                Err(error) if is_unsupported(&error) => Vec::new(),
+                listed => listed?,
+            };
+            for message in listed {
+                if let Message::NewRule(message) = message {
+                    observed.rules.extend(messages::parse_rule(&message));
+                }
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,141 @@
+use std::net::IpAddr;
+
+use rtnetlink::packet_route::route::RouteProtocol;
+use rtnetlink::packet_route::rule::RuleAttribute;
+use shoal_proto::net::overlay::OverlayNumber;
+
+use super::{
+    TunnelIndexes, address as address_of, neighbour, parse_address, parse_neighbour, parse_proxy,
+    parse_route, parse_rule, proxy, route, rule,
+};
+use crate::network::addressing::{Cidr, IpFamily};
+use crate::network::model::{
+    InterfaceAddress, MarkMatch, NextHop, RoutingAction, RoutingRule, TunnelKind, TunnelRoute,
+};
+use crate::network::naming;
+
+fn number() -> OverlayNumber {
+    OverlayNumber::new(7).expect("in range")
+}
+
+fn devices() -> TunnelIndexes {
+    TunnelIndexes::from([(TunnelKind::Plain, 2), (TunnelKind::Encrypted, 3)])
+}
+
+fn block(first: &str, length: u8) -> Cidr {
+    let first = first.parse().expect("an address");
+    Cidr {
+        first,
+        prefix_len: length,
+    }
+}
+
+fn samples() -> Vec<RoutingRule> {
+    let plain = RoutingRule {
+        family: IpFamily::V4,
+        preference: naming::RULE_END,
+        input_device: None,
+        mark: None,
+        action: RoutingAction::Nop,
+    };
+    let node = RoutingRule {
+        preference: naming::RULE_PLAIN_NODE,
+        mark: Some(MarkMatch {
+            value: naming::mark(number()),
+            mask: naming::MARK_MASK,
+        }),
+        action: RoutingAction::Table(naming::routing_table(TunnelKind::Encrypted, number())),
+        ..plain.clone()
+    };
+    let enter = RoutingRule {
+        preference: naming::RULE_ENTER,
+        input_device: Some("shlabc".to_owned()),
+        action: RoutingAction::Goto(naming::RULE_PLAIN),
+        ..plain.clone()
+    };
+    vec![plain, node, enter]
+}
+
+#[test]
+fn rules_and_routes_round_trip() {
+    for sample in samples() {
+        assert_eq!(parse_rule(&rule(&sample)), Some(sample));
+    }
+    for next_hop in [
+        NextHop::Via([10, 255, 0, 2].into()),
+        NextHop::Local {
+            source: [10, 255, 0, 1].into(),
+        },
+    ] {
+        let sample = TunnelRoute {
+            tunnel_kind: TunnelKind::Encrypted,
+            table: naming::routing_table(TunnelKind::Encrypted, number()),
+            destination: block("10.128.0.0", 28),
+            next_hop,
+        };
+        assert_eq!(parse_route(&devices(), &route(3, sample)), Some(sample));
+    }
+}
+
+#[test]
+fn ignores_foreign_rules_and_routes() {
+    let sample = &samples()[1];
+    let mut other = rule(sample);
+    other
+        .attributes
+        .retain(|attribute| !matches!(attribute, RuleAttribute::Protocol(_)));
+    assert_eq!(parse_rule(&other), None, "without our protocol number");
+    let mut other = sample.clone();
+    other.preference = 5_210;
+    assert_eq!(parse_rule(&rule(&other)), None, "at another place");
+    let sample = TunnelRoute {
+        tunnel_kind: TunnelKind::Encrypted,
+        table: 254,
+        destination: block("10.128.0.5", 32),
+        next_hop: NextHop::Via([10, 255, 0, 2].into()),
+    };
+    let mut other = route(3, sample);
+    other.header.protocol = RouteProtocol::Static;
+    assert_eq!(parse_route(&devices(), &other), None, "of another protocol");
+}
+
+#[test]
+fn ipv6_objects_round_trip() {
+    for sample in samples() {
+        let sample = RoutingRule {
+            family: IpFamily::V6,
+            ..sample
+        };
+        assert_eq!(parse_rule(&rule(&sample)), Some(sample));
+    }
+    let peer = "fd12:3456:789a::aff:2".parse().expect("an address");
+    for to in [block("fd12:3456:789a::a80:5", 128), IpFamily::V6.default_prefix()] {
+        let sample = TunnelRoute {
+            tunnel_kind: TunnelKind::Plain,
+            table: 254,
+            destination: to,
+            next_hop: NextHop::Via(peer),
+        };
+        assert_eq!(parse_route(&devices(), &route(2, sample)), Some(sample));
+    }
+    let IpAddr::V6(address) = peer else {
+        panic!("{peer}");
+    };
+    assert_eq!(parse_proxy(&proxy(5, address)), Some((5, address)));
+    assert_eq!(
+        parse_proxy(&neighbour(5, peer, Some([2; 6]))),
+        None,
+        "a neighbour"
+    );
+    assert_eq!(
+        parse_neighbour(&neighbour(2, peer, Some([2; 6]))),
+        Some((2, peer, [2; 6]))
+    );
+    for (at, read) in [("fd12:3456:789a::aff:1", true), ("fe80::5", false)] {
+        let of = InterfaceAddress {
+            address: at.parse().expect("an address"),
+            prefix_len: 112,
+        };
+        assert_eq!(parse_address(&address_of(2, of)), read.then_some((2, of)), "{at}");
+    }
+}

@@ -1,0 +1,126 @@
+//! Watches nfnetlink for changes that other programs make to the managed nftables tables. It reports only
+//! that a change happened.
+
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use rtnetlink::sys::protocols::NETLINK_NETFILTER;
+use rtnetlink::sys::{AsyncSocket as _, AsyncSocketExt as _, SocketAddr, TokioSocket};
+use tokio::sync::mpsc::UnboundedSender;
+use tokio::task::JoinHandle;
+
+use super::nfnetlink::{RawMessage, attribute, messages};
+use super::{KernelError, KernelEvent};
+use crate::network::naming::TABLE;
+
+/// `NFNLGRP_NFTABLES`, the multicast group for nftables changes.
+const GROUP: u32 = 7;
+/// `NFNL_SUBSYS_NFTABLES`, the upper byte of the message type.
+const SUBSYSTEM: u16 = 10;
+/// `NFT_MSG_NEWGEN`, which ends a transaction and identifies its sender.
+const NEW_GENERATION: u16 = 15;
+/// The attribute with the table name. It has the same number in every message type that refers to a table.
+const TABLE_ATTRIBUTE: u16 = 1;
+/// `NFPROTO_IPV4` and `NFPROTO_IPV6`.
+const FAMILIES: [u8; 2] = [2, 10];
+/// Number of recent `nft` pids to remember.
+const PIDS_MAX: usize = 64;
+/// Size of the receive buffer.
+const BUFFER_BYTES: usize = 1 << 16;
+
+/// Pids of the `nft` processes that the agent started recently. Cheap to clone.
+#[derive(Debug, Clone, Default)]
+pub(super) struct NftPids(Arc<Mutex<VecDeque<u32>>>);
+
+impl NftPids {
+    pub(super) fn add(&self, pid: u32) {
+        let mut pids = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        pids.push_back(pid);
+        if pids.len() > PIDS_MAX {
+            pids.pop_front();
+        }
+    }
+
+    fn contains(&self, pid: u32) -> bool {
+        let pids = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        pids.contains(&pid)
+    }
+}
+
+/// Spawns a task that sends events until the receiver is dropped.
+pub(super) fn start(
+    own: NftPids,
+    events: UnboundedSender<KernelEvent>,
+) -> Result<JoinHandle<()>, KernelError> {
+    let mut socket = TokioSocket::new(NETLINK_NETFILTER).map_err(KernelError::Open)?;
+    let opened = socket.socket_mut().bind(&SocketAddr::new(0, 0));
+    let opened = opened.and_then(|()| socket.socket_mut().add_membership(GROUP));
+    opened.map_err(KernelError::Open)?;
+    Ok(tokio::spawn(async move {
+        let mut buffer = Vec::with_capacity(BUFFER_BYTES);
+        let mut touched = false;
+        loop {
+            buffer.clear();
+            let event = match socket.recv(&mut buffer).await {
+                Ok(_) => is_foreign_change(&buffer, &own, &mut touched).then_some(KernelEvent::Ruleset),
+                // The socket buffer overflowed, so a change may have been missed.
+                Err(_) => Some(KernelEvent::Ruleset),
+            };
+            if event.is_some_and(|event| events.send(event).is_err()) || events.is_closed() {
+                return;
+            }
+        }
+    }))
+}
+
+/// Returns whether these messages complete another program's transaction on a managed table. `touched`
+/// carries the state of an unfinished transaction between calls.
+fn is_foreign_change(bytes: &[u8], own: &NftPids, touched: &mut bool) -> bool {
+    let mut foreign = false;
+    for RawMessage { kind, port, body } in messages(bytes) {
+        let (Some(family), Some(attributes)) = (body.first(), body.get(4..)) else {
+            continue;
+        };
+        if kind == SUBSYSTEM << 8 | NEW_GENERATION {
+            // The port id of nft's socket is its process id as the agent sees it. `NFTA_GEN_PROC_PID` is the id in the initial
+            // PID namespace, which differs on a host that is itself a container.
+            foreign |= std::mem::take(touched) && !own.contains(port);
+        } else if kind >> 8 == SUBSYSTEM && FAMILIES.contains(family) {
+            let table = attribute(attributes, TABLE_ATTRIBUTE);
+            *touched |= table.is_some_and(|name| name.strip_suffix(&[0]) == Some(TABLE.as_bytes()));
+        }
+    }
+    foreign
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{NEW_GENERATION, NftPids, SUBSYSTEM, TABLE, TABLE_ATTRIBUTE, is_foreign_change};
+    use crate::network::kernel::nfnetlink::{HEADERS_LEN, write_attribute};
+
+    fn message(kind: u16, port: u32, attribute: u16, value: &[u8]) -> Vec<u8> {
+        let mut bytes = vec![0; HEADERS_LEN];
+        write_attribute(&mut bytes, attribute, value);
+        let length = u32::try_from(bytes.len()).unwrap();
+        bytes[..4].copy_from_slice(&length.to_ne_bytes());
+        bytes[4..6].copy_from_slice(&(SUBSYSTEM << 8 | kind).to_ne_bytes());
+        bytes[12..16].copy_from_slice(&port.to_ne_bytes());
+        bytes[16] = 2;
+        bytes
+    }
+
+    #[test]
+    fn own_transactions_are_recognised_inside_a_pid_namespace() {
+        const NEW_RULE: u16 = 6;
+        const PROCESS_ID: u16 = 2;
+        let own = NftPids::default();
+        own.add(41);
+        let is_foreign = |port| {
+            let rule = message(NEW_RULE, port, TABLE_ATTRIBUTE, format!("{TABLE}\0").as_bytes());
+            let end = message(NEW_GENERATION, port, PROCESS_ID, &30_041_u32.to_be_bytes());
+            is_foreign_change(&[rule, end].concat(), &own, &mut false)
+        };
+        assert!(!is_foreign(41));
+        assert!(is_foreign(42));
+    }
+}

@@ -1,0 +1,275 @@
+//! Creates and configures the WireGuard device, using kernel WireGuard if available and the userspace process
+//! otherwise. The current state is read first, so that only differences are applied.
+
+use std::io;
+use std::net::{Ipv4Addr, UdpSocket};
+use std::path::Path;
+
+use rtnetlink::packet_core::{NLM_F_CREATE, NLM_F_EXCL};
+use rtnetlink::packet_route::RouteNetlinkMessage as Message;
+use rtnetlink::packet_route::link::{InfoKind, LinkAttribute, LinkFlags, LinkInfo, LinkMessage};
+
+use shoal_proto::object::service::Protocol;
+
+use super::inspect::underlay_mtu;
+use super::linux::{LinuxKernel, or_missing_feature};
+use super::userspace::{TUN, UserspaceProcessError};
+use super::wireguard_netlink::WireguardNetlink;
+use super::{KernelError, links, messages};
+use crate::network::features::KernelFeature;
+use crate::network::naming::WIREGUARD_DEVICE;
+use crate::network::port_owner;
+use crate::network::reconciler::desired::wireguard_mtu;
+use crate::network::wireguard::{
+    SeenDevice, WireguardBackend, WireguardChange, WireguardConfig, WireguardOutcome, apply_and_get, change,
+};
+
+/// Impact of running without WireGuard, for error messages.
+const IMPACT: &str = "what encrypted networks send stays on this node";
+
+/// Failure to set up WireGuard.
+#[derive(Debug, thiserror::Error)]
+enum WireguardError {
+    /// The device cannot be created or configured.
+    #[error(transparent)]
+    Kernel(#[from] KernelError),
+    /// A request to kernel WireGuard failed.
+    #[error("the kernel's wireguard")]
+    Netlink(#[source] io::Error),
+    /// The userspace process cannot be started, configured or stopped.
+    #[error(transparent)]
+    Userspace(#[from] UserspaceProcessError),
+    /// Another process holds the UDP port.
+    #[error(
+        "UDP port {port}, on which sealed packets come, is taken by {owner}: stop it, or let it use another port"
+    )]
+    PortInUse {
+        port: u16,
+        /// Description of that process.
+        owner: String,
+    },
+    /// Neither kernel nor userspace WireGuard is available.
+    #[error("this kernel has neither wireguard nor {TUN} (tun): {IMPACT}")]
+    Unsupported,
+}
+
+/// Observed state of the WireGuard device.
+struct WireguardLink {
+    index: u32,
+    backend: WireguardBackend,
+    mtu: u32,
+    up: bool,
+}
+
+impl LinuxKernel {
+    /// Configures the device, or removes it if the configuration is `None`. If that fails, encrypted networks
+    /// send no traffic.
+    pub(super) async fn reconcile_wireguard(
+        &self,
+        config: Option<&WireguardConfig>,
+        before: Option<&WireguardConfig>,
+    ) -> WireguardOutcome {
+        let mut drift = None;
+        let done = match config {
+            Some(config) => self
+                .configure_wireguard(config, before, &mut drift)
+                .await
+                .map(Some),
+            None => self.remove_wireguard().await.map(|()| None),
+        };
+        WireguardOutcome {
+            backend: done.as_ref().ok().copied().flatten(),
+            problem: done
+                .err()
+                .map(|error| format!("encrypted networks: {}", error_chain(&error))),
+            repaired: drift
+                .filter(|_| config == before)
+                .map(|part| format!("{part} {WIREGUARD_DEVICE}")),
+        }
+    }
+
+    async fn remove_wireguard(&self) -> Result<(), WireguardError> {
+        // The userspace device disappears with its process.
+        self.userspace.stop().await?;
+        let Some(device) = self.wireguard_link().await? else {
+            return Ok(());
+        };
+        let what = "removal of the wireguard device";
+        Ok(self.remove_link(device.index, what).await?)
+    }
+
+    /// Configures the device. Sets `drift` to the first part that differed from `wish`, also on failure.
+    async fn configure_wireguard(
+        &self,
+        config: &WireguardConfig,
+        before: Option<&WireguardConfig>,
+        drift: &mut Option<&str>,
+    ) -> Result<WireguardBackend, WireguardError> {
+        let mut device = self.wireguard_link().await?;
+        if device.as_ref().is_none_or(|device| !device.up) {
+            *drift = Some("device");
+        }
+        if device
+            .as_ref()
+            .is_some_and(|device| device.backend == WireguardBackend::Userspace)
+            && apply_and_get(&self.userspace.socket, None).await.is_err()
+        {
+            // The process behind the device is hung or gone.
+            drift.get_or_insert("userspace WireGuard process of");
+            self.remove_wireguard().await?;
+            device = None;
+        }
+        let device = match device {
+            Some(device) => device,
+            None => self.create_wireguard(config.port).await?,
+        };
+        let (device, seen) = self.restart_if_needed(device, config).await?;
+        let backend = device.backend;
+        let before = before.filter(|_| device.up);
+        if let Some(change) = change(config, &seen, before) {
+            drift.get_or_insert("keys and peers of");
+            let done = self.exchange_config(backend, Some(change)).await;
+            if done.is_err() && backend == WireguardBackend::Userspace {
+                // After a failed change, the process would still report the requested configuration as
+                // applied.
+                self.remove_wireguard().await?;
+            }
+            done?;
+        }
+        self.configure_link(&device, config, drift).await?;
+        Ok(backend)
+    }
+
+    /// Reads the configuration, after restarting the userspace process if its key or port has to change.
+    ///
+    /// gotatun 0.10 cannot change either in place. It binds a new socket while the old one still holds the
+    /// port, and then exits or continues without a socket.
+    async fn restart_if_needed(
+        &self,
+        device: WireguardLink,
+        config: &WireguardConfig,
+    ) -> Result<(WireguardLink, SeenDevice), WireguardError> {
+        let seen = self.exchange_config(device.backend, None).await?;
+        let other = seen.key.is_some_and(|key| key != config.key.public()) || seen.port != config.port;
+        if device.backend == WireguardBackend::Kernel || seen.key.is_none() || !other {
+            return Ok((device, seen));
+        }
+        self.remove_wireguard().await?;
+        let device = self.create_wireguard(config.port).await?;
+        let seen = self.exchange_config(device.backend, None).await?;
+        Ok((device, seen))
+    }
+
+    /// Applies the change, if there is one, and returns the resulting configuration.
+    async fn exchange_config(
+        &self,
+        backend: WireguardBackend,
+        change: Option<WireguardChange>,
+    ) -> Result<SeenDevice, WireguardError> {
+        if backend == WireguardBackend::Userspace {
+            let response = apply_and_get(&self.userspace.socket, change.as_ref()).await;
+            return Ok(response.map_err(UserspaceProcessError::from)?);
+        }
+        let response = tokio::task::spawn_blocking(move || {
+            let kernel = WireguardNetlink::open()?;
+            change.map_or(Ok(()), |change| kernel.set(&change))?;
+            kernel.get()
+        });
+        let seen = response.await.map_err(io::Error::other).flatten();
+        seen.map_err(WireguardError::Netlink)
+    }
+
+    async fn create_wireguard(&self, port: u16) -> Result<WireguardLink, WireguardError> {
+        // After its device is deleted, the process keeps running for a moment and still holds the port.
+        self.userspace.stop().await?;
+        // Check the port first, because the userspace process would keep running without it.
+        if UdpSocket::bind((Ipv4Addr::UNSPECIFIED, port)).is_err() {
+            let owner = port_owner(Protocol::Udp, port);
+            return Err(WireguardError::PortInUse { port, owner });
+        }
+        let mut message = LinkMessage::default();
+        message.attributes = vec![
+            LinkAttribute::IfName(WIREGUARD_DEVICE.to_owned()),
+            LinkAttribute::LinkInfo(vec![LinkInfo::Kind(InfoKind::Wireguard)]),
+        ];
+        let flags = NLM_F_CREATE | NLM_F_EXCL;
+        let result = self
+            .change(Message::NewLink(message), flags, "a wireguard device")
+            .await;
+        match result.map_err(|error| or_missing_feature(error, KernelFeature::Wireguard)) {
+            Ok(()) => {}
+            Err(KernelError::MissingFeature(_)) if !Path::new(TUN).exists() => {
+                return Err(WireguardError::Unsupported);
+            }
+            Err(KernelError::MissingFeature(_)) => self.userspace.start().await?,
+            Err(error) => return Err(error.into()),
+        }
+        let what = || format!("device {WIREGUARD_DEVICE}");
+        let device = self.wireguard_link().await?;
+        Ok(device.ok_or_else(|| KernelError::Missing { object: what() })?)
+    }
+
+    /// Sets the device's MTU and address, and brings it up.
+    async fn configure_link(
+        &self,
+        device: &WireguardLink,
+        config: &WireguardConfig,
+        drift: &mut Option<&str>,
+    ) -> Result<(), WireguardError> {
+        let mtu = wireguard_mtu(self.underlay_mtu(config.host).await?);
+        if device.mtu != mtu {
+            let message = Message::SetLink(links::set_mtu(device.index, mtu));
+            self.change(message, 0, "the wireguard device's largest packet")
+                .await?;
+        }
+        let addresses = self.addresses_of(device.index).await?;
+        for other in addresses.iter().filter(|other| **other != config.address) {
+            let message = Message::DelAddress(messages::address(device.index, *other));
+            self.change(message, 0, "removal of the wireguard device's address")
+                .await?;
+        }
+        if !addresses.contains(&config.address) {
+            drift.get_or_insert("address of");
+            let message = Message::NewAddress(messages::address(device.index, config.address));
+            let flags = NLM_F_CREATE | NLM_F_EXCL;
+            self.change(message, flags, "the wireguard device's address")
+                .await?;
+        }
+        if !device.up {
+            let message = Message::SetLink(links::set_up(device.index));
+            self.change(message, 0, "the wireguard device").await?;
+        }
+        Ok(())
+    }
+
+    async fn underlay_mtu(&self, host: Ipv4Addr) -> Result<u32, KernelError> {
+        let links = self.links().await?;
+        let addresses = self.addresses().await?;
+        let host_device = addresses.devices_by_address.get(&host.into());
+        Ok(underlay_mtu(&links, host_device.copied()))
+    }
+
+    async fn wireguard_link(&self) -> Result<Option<WireguardLink>, KernelError> {
+        let messages = self
+            .dump(Message::GetLink(LinkMessage::default()), "devices")
+            .await?;
+        Ok(messages.into_iter().find_map(|message| match message {
+            Message::NewLink(link) if links::name(&link) == Some(WIREGUARD_DEVICE) => Some(WireguardLink {
+                index: link.header.index,
+                backend: match links::kind(&link) {
+                    Some(InfoKind::Wireguard) => WireguardBackend::Kernel,
+                    _ => WireguardBackend::Userspace,
+                },
+                mtu: links::mtu(&link),
+                up: link.header.flags.contains(LinkFlags::Up),
+            }),
+            _ => None,
+        }))
+    }
+}
+
+/// Formats an error and its causes on one line.
+fn error_chain(error: &dyn std::error::Error) -> String {
+    let causes = std::iter::successors(error.source(), |cause| cause.source());
+    causes.fold(error.to_string(), |text, cause| format!("{text}: {cause}"))
+}

@@ -1,0 +1,145 @@
+//! Names and numbers that identify Shoal's devices, routes, rules, tables and marks. The agent leaves all
+//! other kernel objects alone.
+
+use shoal_proto::id::NetworkId;
+pub use shoal_proto::net::overlay::DEVICE_PREFIX;
+use shoal_proto::net::overlay::OverlayNumber;
+
+use super::model::TunnelKind;
+
+/// The VXLAN device between nodes. Each node has one, shared by all unencrypted networks.
+pub const VXLAN_DEVICE: &str = "shlvx";
+/// The VXLAN device for encrypted networks. It runs over the WireGuard device.
+pub const ENCRYPTED_DEVICE: &str = "shlvxe";
+/// The WireGuard device.
+pub const WIREGUARD_DEVICE: &str = "shlwg";
+/// Name of the nftables table, in both the `ip` and `ip6` families.
+pub const TABLE: &str = "shoal";
+/// Name of the `ct timeout` object that expires closed connections to tasks quickly.
+pub const CT_TIMEOUT_NAME: &str = "brief";
+/// Protocol number of managed routes and rules. It is unassigned in `/etc/iproute2/rt_protos`.
+pub const ROUTE_PROTOCOL: u8 = 171;
+/// Base id of the per-peer routing tables. The peer's overlay number is added to it.
+pub const ROUTING_TABLES: u32 = 0x5348_0000;
+/// Base id of the per-peer routing tables for the encrypted tunnel.
+const ENCRYPTED_ROUTING_TABLES: u32 = 0x5348_8000;
+/// Priorities of the policy routing rules, which send replies back through the node where their connection
+/// entered. They come after the priorities that VPNs use and before the main table.
+pub const RULES: std::ops::RangeInclusive<u32> = RULE_UNMARKED..=RULE_END;
+/// Unmarked packets, which are nearly all of a host's traffic, jump to `RULE_END`.
+pub const RULE_UNMARKED: u32 = 17_900;
+/// Packets from a managed bridge jump to `RULE_PLAIN`, or to `RULE_ENCRYPTED` if the network is encrypted.
+pub const RULE_ENTER: u32 = 17_901;
+/// All other packets jump to `RULE_END`.
+pub const RULE_LEAVE: u32 = 17_902;
+/// Start of the rules for unencrypted networks.
+pub const RULE_PLAIN: u32 = 17_903;
+/// One rule per peer, which selects the peer's routing table by its mark.
+pub const RULE_PLAIN_NODE: u32 = 17_904;
+/// End of the rules for unencrypted networks. Jumps to `RULE_END`.
+pub const RULE_PLAIN_LEAVE: u32 = 17_905;
+/// Start of the rules for encrypted networks.
+pub const RULE_ENCRYPTED: u32 = 17_906;
+/// Like `RULE_PLAIN_NODE`, for the encrypted tunnel.
+pub const RULE_ENCRYPTED_NODE: u32 = 17_907;
+/// Jump target after all managed rules.
+pub const RULE_END: u32 = 17_908;
+/// Link-local address from which the node sends neighbour solicitations on its bridges. An address generated
+/// by the kernel would be unusable for a second or two, during duplicate address detection.
+pub const BRIDGE_LINK_LOCAL: std::net::Ipv6Addr = std::net::Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 0x5348);
+/// Set in every mark that Shoal writes, so that none equals a small mark of another program.
+pub const MARK_FLAG: u32 = 0x8000_0000;
+/// The bits that hold the number of the node through which a connection entered, least significant first. They avoid
+/// the bits of Tailscale (`0xff0000`), kube-proxy (`0xc000`) and wg-quick (`0xca6c`). Numbers below 128 fit the top byte.
+const MARK_NUMBER_BITS: [u32; 15] = [24, 25, 26, 27, 28, 29, 30, 0, 1, 4, 7, 12, 8, 10, 13];
+/// All bits of a mark that Shoal uses. Marks never leave the node.
+pub const MARK_MASK: u32 = 0xff00_3593;
+/// The bits in which release 0.1.0 stored the node number.
+pub const LEGACY_MARK_MASK: u32 = 0x7fff_0000;
+/// Overhead of VXLAN over IPv4, in bytes: the Ethernet, IP, UDP and VXLAN headers.
+pub const VXLAN_OVERHEAD: u32 = 50;
+/// Overhead of WireGuard over IPv4, in bytes: the IP, UDP and WireGuard headers and the authentication tag.
+pub const WIREGUARD_OVERHEAD: u32 = 60;
+
+/// Returns the mark for connections that entered through the node with this overlay number.
+#[must_use]
+pub fn mark(number: OverlayNumber) -> u32 {
+    let number = u32::from(number.get());
+    let bits = MARK_NUMBER_BITS.iter().enumerate();
+    bits.fold(MARK_FLAG, |mark, (from, to)| {
+        mark | (((number >> from) & 1) << to)
+    })
+}
+
+/// Converts a mark written by release 0.1.0. Returns `None` for any other mark.
+#[must_use]
+pub fn upgraded_mark(legacy: u32) -> Option<u32> {
+    let number = u16::try_from(legacy >> 16)
+        .ok()
+        .filter(|_| legacy & !LEGACY_MARK_MASK == 0)?;
+    OverlayNumber::new(number).ok().map(mark)
+}
+
+/// Returns the id of the routing table that leads to a peer through the given tunnel.
+#[must_use]
+pub fn routing_table(tunnel_kind: TunnelKind, number: OverlayNumber) -> u32 {
+    let first = match tunnel_kind {
+        TunnelKind::Plain => ROUTING_TABLES,
+        TunnelKind::Encrypted => ENCRYPTED_ROUTING_TABLES,
+    };
+    first + u32::from(number.get())
+}
+
+/// Returns the bridge name of a network, which is the same on every node and fits the kernel's limit of 15
+/// characters.
+#[must_use]
+pub fn bridge(network: NetworkId) -> String {
+    const DIGITS: &[u8; 32] = b"0123456789abcdefghijklmnopqrstuv";
+    let digest = fnv(&network.to_string());
+    let digits = (0..12).map(|position| char::from(DIGITS[(digest >> (position * 5) & 31) as usize]));
+    DEVICE_PREFIX.chars().chain(digits).collect()
+}
+
+/// Formats a MAC address as `nft` prints it.
+#[must_use]
+pub fn mac_text(mac: [u8; 6]) -> String {
+    mac.map(|byte| format!("{byte:02x}")).join(":")
+}
+
+/// Computes the 64-bit FNV-1a hash, used to derive short names. It is not cryptographic.
+#[must_use]
+pub fn fnv(text: &str) -> u64 {
+    text.bytes().fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
+        (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use shoal_proto::id::NetworkId;
+    use shoal_proto::net::overlay::{OVERLAY_NUMBER_MAX, OverlayNumber};
+    use shoal_proto::time::Timestamp;
+
+    use super::{MARK_MASK, VXLAN_DEVICE, bridge, mark};
+
+    #[test]
+    fn bridge_names_are_short_and_distinct() {
+        let name = |n| bridge(NetworkId::new(Timestamp::from_ms(n), 0));
+        assert_eq!(name(1).len(), 15);
+        assert!(name(1) != name(2) && name(1) != VXLAN_DEVICE);
+    }
+
+    #[test]
+    fn marks_are_unique_and_avoid_foreign_bits() {
+        let mark = |number| mark(OverlayNumber::new(number).expect("in range"));
+        let marks: std::collections::BTreeSet<u32> = (1..=OVERLAY_NUMBER_MAX).map(mark).collect();
+        assert_eq!(marks.len(), usize::from(OVERLAY_NUMBER_MAX));
+        let (tailscale, kube_proxy, wg_quick) = (0x00ff_0000, 0xc000, 0xca6c);
+        assert!(
+            marks
+                .iter()
+                .all(|mark| mark & (tailscale | kube_proxy | wg_quick) == 0)
+        );
+        assert_eq!(mark(OVERLAY_NUMBER_MAX), MARK_MASK);
+    }
+}

@@ -1,0 +1,343 @@
+//! Data model of an nftables table: the desired and observed state, the changes between them, and their
+//! rendering as an `nft` script.
+//!
+//! `nft` lists rules in a different form than it was given, so rule text cannot be compared. Each rule
+//! therefore carries a fingerprint of its text as its comment, and chains are compared by these fingerprints.
+//! Sets and maps are compared element by element.
+
+mod chains;
+pub(super) mod diff;
+pub mod ruleset;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use super::addressing::IpFamily;
+use super::naming::{TABLE, fnv};
+
+/// The desired state of a table.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Ruleset {
+    /// IP family of the table.
+    pub family: IpFamily,
+    /// Chains by name.
+    pub chains: BTreeMap<String, NftChain>,
+    /// Sets and maps by name.
+    pub sets: BTreeMap<String, NftSet>,
+    /// Load-balancing pools by name. Each becomes a map from consecutive indexes to addresses; the indexes
+    /// are assigned when the changes are computed.
+    pub pools: BTreeMap<String, Pool>,
+    /// Names of the `ct timeout` objects.
+    pub ct_timeouts: BTreeSet<String>,
+}
+
+/// The observed state of a table.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ObservedRuleset {
+    /// Chains by name.
+    pub chains: BTreeMap<String, ObservedChain>,
+    /// Declared type and elements of each set and map, including pools, by name.
+    pub sets: BTreeMap<String, (String, Elements)>,
+    /// Names of the `ct timeout` objects. Their policies are not compared.
+    pub ct_timeouts: BTreeSet<String>,
+}
+
+/// The keys of a set, or the keys and values of a map.
+pub type Elements = BTreeMap<String, Option<String>>;
+
+/// The desired state of a chain.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct NftChain {
+    /// The hook of a base chain, or `None` for a regular chain.
+    pub base: Option<ChainHook>,
+    /// The rules, in order.
+    pub rules: Vec<NftRule>,
+}
+
+/// The observed state of a chain. Rules are represented by their fingerprints.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ObservedChain {
+    /// The hook, in the format of `ChainHook::text`.
+    pub base: Option<String>,
+    /// One fingerprint per rule. It is empty if the rule has no comment.
+    pub fingerprints: Vec<String>,
+}
+
+/// Type, hook and priority of a base chain.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ChainHook {
+    /// `filter` or `nat`.
+    pub kind: &'static str,
+    /// The netfilter hook, such as `prerouting`.
+    pub hook: &'static str,
+    /// Priority among the chains on that hook. Lower values run first.
+    pub priority: i32,
+}
+
+/// A rule in `nft` syntax.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct NftRule(String);
+
+/// The key and value types of a set or map.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct SetType {
+    key: &'static str,
+    value: Option<&'static str>,
+    ranges: Ranges,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Ranges {
+    Yes,
+    No,
+}
+
+/// A set or map.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct NftSet {
+    /// Key and value types.
+    pub kind: SetType,
+    /// Keys, with their values in a map.
+    pub elements: Elements,
+}
+
+/// The addresses that connections are balanced across.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Pool(pub BTreeSet<IpAddr>);
+
+/// Conntrack timeout policy: one second for connections that were closed or reset.
+const CT_TIMEOUT_POLICY: &str = "policy = { time_wait : 1, close : 1 };";
+
+/// The map type of a pool.
+pub const POOL: SetType = SetType::map("integer", ADDRESS);
+
+/// Placeholder in a set type for the address type of the table's family.
+const ADDRESS: &str = "address";
+
+/// A single change to a table.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum NftChange {
+    /// Creates the table.
+    AddTable,
+    /// Deletes the table and its contents.
+    RemoveTable,
+    /// Creates a `ct timeout` object for closed TCP connections, which rules can refer to.
+    AddCtTimeout(String),
+    /// Creates a set or map.
+    AddSet(String, SetType),
+    /// Deletes a set or map, which must be unused.
+    RemoveSet(String),
+    /// Creates an empty chain.
+    AddChain(String, Option<ChainHook>),
+    /// Replaces all rules of a chain.
+    ReplaceRules(String, Vec<NftRule>),
+    /// Deletes a chain, which must be unused.
+    RemoveChain(String),
+    /// Adds an element, given the set, key and value.
+    AddElement(String, String, Option<String>),
+    /// Deletes an element, given the set and key.
+    RemoveElement(String, String),
+}
+
+impl Ruleset {
+    /// Adds an element to a set, creating the set if needed.
+    pub fn add_element(&mut self, set: &str, kind: SetType, element: (String, Option<String>)) {
+        let set = self.sets.entry(set.to_owned());
+        let set = set.or_insert_with(|| NftSet::of(kind, []));
+        set.elements.insert(element.0, element.1);
+    }
+}
+
+impl NftChain {
+    /// Creates a regular chain, which other chains jump to.
+    pub fn regular(rules: impl IntoIterator<Item = String>) -> Self {
+        Self {
+            base: None,
+            rules: rules.into_iter().map(NftRule).collect(),
+        }
+    }
+
+    /// Creates a base chain, which is attached to a hook.
+    pub fn base(base: ChainHook, rules: impl IntoIterator<Item = String>) -> Self {
+        Self {
+            base: Some(base),
+            ..Self::regular(rules)
+        }
+    }
+
+    /// Returns the observed state that this chain has once it is applied.
+    #[must_use]
+    pub fn to_observed(&self) -> ObservedChain {
+        ObservedChain {
+            base: self.base.map(|base| base.text()),
+            fingerprints: self.rules.iter().map(NftRule::fingerprint).collect(),
+        }
+    }
+}
+
+impl ChainHook {
+    /// Returns a canonical text for comparison with the output of `nft`.
+    #[must_use]
+    pub fn text(&self) -> String {
+        format!("{} {} {}", self.kind, self.hook, self.priority)
+    }
+}
+
+impl NftRule {
+    pub(super) fn new(text: String) -> Self {
+        Self(text)
+    }
+
+    /// Returns a hash of the rule's text. It is stored as the rule's comment, because `nft` lists rules in a
+    /// different form than it was given.
+    #[must_use]
+    pub fn fingerprint(&self) -> String {
+        format!("{:016x}", fnv(&self.0))
+    }
+}
+
+impl SetType {
+    /// Returns the type of a plain set.
+    #[must_use]
+    pub const fn set(key: &'static str) -> Self {
+        Self {
+            key,
+            value: None,
+            ranges: Ranges::No,
+        }
+    }
+
+    /// Returns the type of an interval set, in which keys may be prefixes.
+    #[must_use]
+    pub const fn ranges(key: &'static str) -> Self {
+        Self {
+            key,
+            value: None,
+            ranges: Ranges::Yes,
+        }
+    }
+
+    /// Returns the type of a map.
+    #[must_use]
+    pub const fn map(key: &'static str, value: &'static str) -> Self {
+        Self {
+            key,
+            value: Some(value),
+            ranges: Ranges::No,
+        }
+    }
+
+    /// Returns a canonical text for comparison with the output of `nft`.
+    #[must_use]
+    pub fn text(&self, family: IpFamily) -> String {
+        let text = kind_text(self.key, self.value, self.ranges == Ranges::Yes);
+        text.replace(ADDRESS, family.address_type())
+    }
+
+    fn declaration(&self, family: IpFamily) -> String {
+        let mut text = match self.value {
+            // A plain `integer` key has no size, so use the type of `numgen`.
+            Some(value) if self.key == POOL.key && Some(value) == POOL.value => {
+                return format!("{{ typeof numgen inc mod 2 : {} daddr; }}", family.nft_keyword());
+            }
+            Some(value) => format!("{{ type {} : {value};", self.key),
+            None => format!("{{ type {};", self.key),
+        };
+        text = text.replace(ADDRESS, family.address_type());
+        if self.ranges == Ranges::Yes {
+            text.push_str(" flags interval;");
+        }
+        text + " }"
+    }
+}
+
+/// Formats a set type in the canonical form of `SetType::text`.
+pub(super) fn kind_text(key: &str, value: Option<&str>, ranges: bool) -> String {
+    let value = value.map(|value| format!(" : {value}")).unwrap_or_default();
+    let ranges = if ranges { " ranges" } else { "" };
+    format!("{key}{value}{ranges}")
+}
+
+impl NftSet {
+    /// Creates a set with these elements.
+    pub fn of(kind: SetType, elements: impl IntoIterator<Item = (String, Option<String>)>) -> Self {
+        Self {
+            kind,
+            elements: elements.into_iter().collect(),
+        }
+    }
+}
+
+/// Renders the changes as an `nft -f` script, which runs as one transaction.
+#[must_use]
+pub fn script(family: IpFamily, changes: &[NftChange]) -> String {
+    let table = format!("{} {TABLE}", family.nft_keyword());
+    let mut text = String::new();
+    let mut open: Option<(&str, &str)> = None;
+    for change in changes {
+        let element = element(change);
+        // Consecutive elements of a set share one line, so that `nft` reads thousands of them as one command.
+        let same = open.is_some() && open == element.as_ref().map(|(verb, set, _)| (*verb, *set));
+        if open.is_some() && !same {
+            text.push_str(" }\n");
+        }
+        match &element {
+            Some((_, _, element)) if same => text.extend([", ", element]),
+            Some((verb, set, element)) => {
+                text.extend([verb, " element ", &table, " ", set, " { ", element]);
+            }
+            None => text.extend([line((family, &table), change).as_str(), "\n"]),
+        }
+        open = element.map(|(verb, set, _)| (verb, set));
+    }
+    if open.is_some() {
+        text.push_str(" }\n");
+    }
+    text
+}
+
+/// Returns the verb, set name and element text if the change affects an element.
+fn element(change: &NftChange) -> Option<(&'static str, &str, String)> {
+    match change {
+        NftChange::AddElement(set, key, None) => Some(("add", set, key.clone())),
+        NftChange::AddElement(set, key, Some(value)) => Some(("add", set, format!("{key} : {value}"))),
+        NftChange::RemoveElement(set, key) => Some(("delete", set, key.clone())),
+        _ => None,
+    }
+}
+
+fn line((family, table): (IpFamily, &str), change: &NftChange) -> String {
+    match change {
+        NftChange::AddTable => format!("add table {table}"),
+        NftChange::RemoveTable => format!("delete table {table}"),
+        NftChange::AddCtTimeout(name) => {
+            let of = family.nft_keyword();
+            format!("add ct timeout {table} {name} {{ protocol tcp; l3proto {of}; {CT_TIMEOUT_POLICY} }}")
+        }
+        NftChange::AddSet(name, kind) => {
+            let keyword = kind.value.map_or("set", |_| "map");
+            format!("add {keyword} {table} {name} {}", kind.declaration(family))
+        }
+        NftChange::RemoveSet(name) => format!("delete set {table} {name}"),
+        NftChange::AddChain(name, None) => format!("add chain {table} {name}"),
+        NftChange::AddChain(name, Some(base)) => format!(
+            "add chain {table} {name} {{ type {} hook {} priority {}; policy accept; }}",
+            base.kind, base.hook, base.priority
+        ),
+        NftChange::ReplaceRules(name, rules) => {
+            let flush = format!("flush chain {table} {name}");
+            let rules = rules.iter().map(|rule| {
+                format!(
+                    "\nadd rule {table} {name} {} comment \"{}\"",
+                    rule.0,
+                    rule.fingerprint()
+                )
+            });
+            std::iter::once(flush).chain(rules).collect()
+        }
+        NftChange::RemoveChain(name) => format!("delete chain {table} {name}"),
+        NftChange::AddElement(..) | NftChange::RemoveElement(..) => {
+            unreachable!("elements are written by `script`")
+        }
+    }
+}

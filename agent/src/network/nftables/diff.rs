@@ -1,0 +1,150 @@
+//! Computes the nftables transactions that turn an observed table into the desired one.
+//!
+//! Adding or removing an endpoint changes one or two elements and one rule, regardless of the size of the
+//! table.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::{Elements, NftChange, ObservedRuleset, POOL, Pool, Ruleset};
+
+/// Returns at most two transactions. The first adds and updates objects, and the second deletes unused ones.
+/// Old kernels cannot delete a chain in the transaction that removes its last reference.
+#[must_use]
+pub(crate) fn difference(
+    desired: Option<&Ruleset>,
+    observed: Option<&ObservedRuleset>,
+) -> Vec<Vec<NftChange>> {
+    let Some(desired) = desired else {
+        return observed
+            .map(|_| vec![NftChange::RemoveTable])
+            .into_iter()
+            .collect();
+    };
+    let empty = ObservedRuleset::default();
+    let mut first = Vec::new();
+    let observed = match observed {
+        Some(observed) if is_compatible(desired, observed) => observed,
+        Some(_) => {
+            // Another version or an administrator declared the table differently. Recreate it atomically.
+            first.extend([NftChange::RemoveTable, NftChange::AddTable]);
+            &empty
+        }
+        None => {
+            first.push(NftChange::AddTable);
+            &empty
+        }
+    };
+    declare(&mut first, desired, observed);
+    elements(&mut first, desired, observed);
+    let second = leftovers(desired, observed);
+    [first, second]
+        .into_iter()
+        .filter(|list| !list.is_empty())
+        .collect()
+}
+
+/// Returns whether all existing sets and chains with a desired name have the desired type and hook.
+fn is_compatible(desired: &Ruleset, observed: &ObservedRuleset) -> bool {
+    let sets = desired.sets.iter().map(|(name, set)| (name, set.kind));
+    let pools = desired.pools.keys().map(|name| (name, POOL));
+    let same =
+        |existing: Option<&(String, Elements)>, text| existing.is_none_or(|(existing, _)| *existing == text);
+    let sets_fit = sets
+        .chain(pools)
+        .all(|(name, kind)| same(observed.sets.get(name), kind.text(desired.family)));
+    let chains_fit = desired.chains.iter().all(|(name, chain)| {
+        let existing = observed.chains.get(name);
+        existing.is_none_or(|existing| existing.base == chain.base.map(|base| base.text()))
+    });
+    sets_fit && chains_fit
+}
+
+fn declare(changes: &mut Vec<NftChange>, desired: &Ruleset, observed: &ObservedRuleset) {
+    let ct_timeouts = desired.ct_timeouts.difference(&observed.ct_timeouts);
+    changes.extend(ct_timeouts.map(|name| NftChange::AddCtTimeout(name.clone())));
+    let sets = desired.sets.iter().map(|(name, set)| (name, set.kind));
+    let pools = desired.pools.keys().map(|name| (name, POOL));
+    let new = sets
+        .chain(pools)
+        .filter(|(name, _)| !observed.sets.contains_key(*name));
+    changes.extend(new.map(|(name, kind)| NftChange::AddSet(name.clone(), kind)));
+    let new = desired.chains.iter();
+    let new = new.filter(|(name, _)| !observed.chains.contains_key(*name));
+    changes.extend(new.map(|(name, chain)| NftChange::AddChain(name.clone(), chain.base)));
+    for (name, chain) in &desired.chains {
+        let fingerprints = observed
+            .chains
+            .get(name)
+            .map_or(&[][..], |existing| &existing.fingerprints);
+        if fingerprints != chain.to_observed().fingerprints {
+            changes.push(NftChange::ReplaceRules(name.clone(), chain.rules.clone()));
+        }
+    }
+}
+
+fn elements(changes: &mut Vec<NftChange>, desired: &Ruleset, observed: &ObservedRuleset) {
+    let none = Elements::new();
+    for (name, set) in &desired.sets {
+        let existing = observed.sets.get(name).map_or(&none, |(_, elements)| elements);
+        set_elements(changes, name, &set.elements, existing);
+    }
+    for (name, pool) in &desired.pools {
+        let existing = observed.sets.get(name).map_or(&none, |(_, elements)| elements);
+        set_elements(changes, name, &assign_indexes(pool, existing), existing);
+    }
+}
+
+fn set_elements(changes: &mut Vec<NftChange>, set: &str, desired: &Elements, observed: &Elements) {
+    let stale = observed
+        .iter()
+        .filter(|(key, value)| desired.get(*key) != Some(value));
+    changes.extend(stale.map(|(key, _)| NftChange::RemoveElement(set.to_owned(), key.clone())));
+    let new = desired
+        .iter()
+        .filter(|(key, value)| observed.get(*key) != Some(value));
+    changes.extend(new.map(|(key, value)| NftChange::AddElement(set.to_owned(), key.clone(), value.clone())));
+}
+
+/// Assigns the indexes `0..n` to the members of a pool. Members keep their current index if it is still in
+/// range, and the others fill the gaps.
+fn assign_indexes(pool: &Pool, observed: &Elements) -> Elements {
+    let mut unassigned: BTreeSet<String> = pool.0.iter().map(ToString::to_string).collect();
+    let count = unassigned.len();
+    let mut assigned: BTreeMap<usize, String> = BTreeMap::new();
+    for (key, value) in observed {
+        let (Ok(index), Some(value)) = (key.parse::<usize>(), value) else {
+            continue;
+        };
+        if index < count && unassigned.remove(value) {
+            assigned.insert(index, value.clone());
+        }
+    }
+    for index in 0..count {
+        let next = || unassigned.pop_first().expect("as many members as seats");
+        assigned.entry(index).or_insert_with(next);
+    }
+    assigned
+        .into_iter()
+        .map(|(index, address)| (index.to_string(), Some(address)))
+        .collect()
+}
+
+/// Returns the changes that delete unwanted chains and sets.
+fn leftovers(desired: &Ruleset, observed: &ObservedRuleset) -> Vec<NftChange> {
+    let chains = observed.chains.keys();
+    let chains: Vec<_> = chains
+        .filter(|name| !desired.chains.contains_key(*name))
+        .collect();
+    let sets = observed.sets.keys();
+    let sets = sets.filter(|name| !desired.sets.contains_key(*name) && !desired.pools.contains_key(*name));
+    // Flush all chains before deleting any, because they may refer to each other.
+    let flush = chains
+        .iter()
+        .map(|name| NftChange::ReplaceRules((*name).clone(), Vec::new()));
+    let remove = chains.iter().map(|name| NftChange::RemoveChain((*name).clone()));
+    let sets = sets.map(|name| NftChange::RemoveSet(name.clone()));
+    flush.chain(sets).chain(remove).collect()
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,348 @@
+//! Builds the desired nftables table from a view, without running `nft`.
+//!
+//! The static chains match packets against sets and maps, which hold the cluster state. Each virtual IP and
+//! published port with ready tasks also gets a chain with one DNAT rule, which picks a random address from a
+//! pool.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr};
+
+use shoal_proto::id::{NetworkId, ServiceId};
+use shoal_proto::object::service::{IngressPort, RoutingPreference};
+
+use super::chains;
+use super::{NftChain, NftSet, Pool, SetType};
+pub use super::{NftChange, ObservedChain, ObservedRuleset, Ruleset};
+use crate::network::addressing::{FamilyAddressing, IpFamily};
+use crate::network::model::ConntrackTimeout;
+use crate::network::naming;
+use crate::network::view::{self, EndpointState, ExternalAccess, Isolation, TrafficEncryption, View};
+
+/// Subnets of the networks and of the overlay.
+const SUBNETS: SetType = SetType::ranges("address");
+/// For each bridge, the subnet that its tasks may reach directly.
+const OWN: SetType = SetType::ranges("ifname . address");
+/// Bridges of internal networks, from which tasks cannot reach other destinations.
+const CLOSED: SetType = SetType::set("ifname");
+/// This node's gateway address on each bridge.
+const GATEWAYS: SetType = SetType::set("ifname . address");
+/// Task addresses that may reply but not open connections.
+const REPLY_ONLY: SetType = SetType::set("address");
+/// Host addresses of the other nodes.
+const PEERS: SetType = SetType::set("address");
+/// Maps a peer's MAC address to its connection mark.
+const PEER_MARKS: SetType = SetType::map("ether_addr", "mark");
+/// Protocols that virtual IPs balance.
+const TRANSPORTS: SetType = SetType::set("inet_proto");
+/// All virtual IPs.
+const VIRTUAL: SetType = SetType::set("address");
+/// Maps each virtual IP with ready tasks to its DNAT chain.
+const BALANCED: SetType = SetType::map("address", "verdict");
+/// Each local task address paired with itself. Matches hairpin connections, where a task calls its own
+/// service and is picked.
+const HAIRPIN: SetType = SetType::set("address . address");
+/// Ports published on all addresses: the set of all of them, then the map of those with ready tasks.
+const CLAIMED: SetType = SetType::set("inet_proto . inet_service");
+const OPEN: SetType = SetType::map("inet_proto . inet_service", "verdict");
+/// The same set and map for ports published on one address.
+const CLAIMED_AT: SetType = SetType::set("address . inet_proto . inet_service");
+const OPEN_AT: SetType = SetType::map("address . inet_proto . inet_service", "verdict");
+
+/// For each bridge, the address block of standalone containers.
+const STANDALONE: SetType = SetType::ranges("ifname . address");
+/// The default resolver of standalone containers.
+const RESOLVERS: SetType = SetType::set("address");
+
+/// Builds the desired table for one IP family.
+#[must_use]
+pub fn build(view: &View, addressing: FamilyAddressing) -> Ruleset {
+    let pools = pools(view, addressing);
+    let family = addressing.family();
+    let mut ruleset = Ruleset {
+        family,
+        chains: chains::static_chains(view, addressing),
+        sets: sets(view, addressing),
+        pools: BTreeMap::new(),
+        ct_timeouts: BTreeSet::new(),
+    };
+    for (service, network, address) in virtual_ips(view) {
+        let Some(members) = pools.get(&(service, network)) else {
+            continue;
+        };
+        let name = pool_name(service, network);
+        let chain = name.replacen("pool", "vip", 1);
+        let element = (addressing.address(address).to_string(), Some(goto(&chain)));
+        ruleset.add_element("balanced", BALANCED, element);
+        let rule = dnat_chain(family, (&name, members.len()), ("@transports", ""));
+        ruleset.chains.insert(chain, rule);
+        ruleset.pools.insert(name, Pool(members.clone()));
+    }
+    let published = published(view, addressing);
+    for (service, port) in published_ports(view, family) {
+        let Some(ready) = published.get(&service) else {
+            continue;
+        };
+        // `nft` rejects names that start with a digit.
+        let (name, members) = match port.prefer {
+            Some(RoutingPreference::Local) if !ready.local.is_empty() => {
+                (format!("near-{service}"), &ready.local)
+            }
+            _ => (mesh_pool_name(service, ready, &pools), &ready.all),
+        };
+        let (set, kind) = bound_to(port).map_or(("open", OPEN), |_| ("open_at", OPEN_AT));
+        let chain = format!("port-{}", key(port).replace(" . ", "-").replace(':', "_"));
+        ruleset.add_element(set, kind, (key(port), Some(goto(&chain))));
+        let to = format!(" : {}", port.container_port);
+        let protocol = port.protocol.to_string();
+        let rule = dnat_chain(family, (&name, members.len()), (&protocol, &to));
+        ruleset.chains.insert(chain, rule);
+        ruleset.pools.insert(name, Pool(members.clone()));
+    }
+    ruleset
+}
+
+fn virtual_ips(view: &View) -> impl Iterator<Item = (ServiceId, NetworkId, Ipv4Addr)> {
+    view.services.iter().flat_map(|(id, service)| {
+        let addresses = service.addresses.iter();
+        addresses.map(|(network, address)| (*id, *network, *address))
+    })
+}
+
+/// Returns the ports that this node publishes in an IP family.
+pub(super) fn published_ports(
+    view: &View,
+    family: IpFamily,
+) -> impl Iterator<Item = (ServiceId, &IngressPort)> {
+    let ports = view
+        .services
+        .iter()
+        .flat_map(|(id, service)| service.ports.iter().map(move |port| (*id, port)));
+    let in_family = move |host_ip: IpAddr| IpFamily::of(host_ip) == family;
+    ports.filter(move |(_, port)| port.published_port != 0 && port.host_ip.is_none_or(in_family))
+}
+
+/// Returns the address that a port is bound to, or `None` if it uses all addresses.
+fn bound_to(port: &IngressPort) -> Option<IpAddr> {
+    port.host_ip.filter(|host_ip| !host_ip.is_unspecified())
+}
+
+impl Ruleset {
+    /// Redirects the DNS queries that standalone containers send to this resolver, so that they can resolve
+    /// cluster names.
+    #[must_use]
+    pub fn with_resolver(mut self, resolver: Option<Ipv4Addr>) -> Self {
+        if let Some(address) = resolver {
+            self.add_element("resolvers", RESOLVERS, (address.to_string(), None));
+        }
+        self
+    }
+}
+
+impl Ruleset {
+    /// Expires the conntrack entries of closed connections to tasks quickly, if the kernel supports that.
+    ///
+    /// When a container stops, the Engine lists its conntrack entries and deletes them some time later. A
+    /// client that has reused the port of such an entry in between would lose its new connection.
+    #[must_use]
+    pub fn with_conntrack_timeout(mut self, support: ConntrackTimeout) -> Self {
+        if support == ConntrackTimeout::Settable {
+            self.ct_timeouts.insert(naming::CT_TIMEOUT_NAME.to_owned());
+            if let Some(leave) = self.chains.get_mut("leave") {
+                leave.rules.insert(0, chains::short_timeout_rule(self.family));
+            }
+        }
+        self
+    }
+}
+
+type PoolMembers = BTreeMap<(ServiceId, NetworkId), BTreeSet<IpAddr>>;
+
+/// Returns the addresses of the ready tasks, by service and network. Services without ready tasks are
+/// omitted.
+fn pools(view: &View, addressing: FamilyAddressing) -> PoolMembers {
+    let mut pools = PoolMembers::new();
+    let ready = view.endpoints.values();
+    for endpoint in ready.filter(|endpoint| endpoint.state == EndpointState::Ready) {
+        for (network, address) in &endpoint.addresses {
+            let members = pools.entry((endpoint.service, *network)).or_default();
+            members.insert(addressing.address(*address));
+        }
+    }
+    pools
+}
+
+/// The ready tasks behind a service's published ports.
+#[derive(Default)]
+struct PortBackends {
+    all: BTreeSet<IpAddr>,
+    /// The tasks on this node.
+    local: BTreeSet<IpAddr>,
+    /// The network of one of the tasks. All tasks share it, except during an update that changes it.
+    network: Option<NetworkId>,
+}
+
+/// Collects each ready task's address on the network that has its default route. That network can differ
+/// between tasks during an update.
+fn published(view: &View, addressing: FamilyAddressing) -> BTreeMap<ServiceId, PortBackends> {
+    let mut published = BTreeMap::<ServiceId, PortBackends>::new();
+    let ready = view.endpoints.values();
+    for endpoint in ready.filter(|endpoint| endpoint.state == EndpointState::Ready) {
+        if let Some(address) = endpoint.mesh.and_then(|mesh| endpoint.addresses.get(&mesh)) {
+            let ready = published.entry(endpoint.service).or_default();
+            ready.network = endpoint.mesh;
+            ready.all.insert(addressing.address(*address));
+            if endpoint.node == view.node {
+                ready.local.insert(addressing.address(*address));
+            }
+        }
+    }
+    published
+}
+
+fn pool_name(service: ServiceId, network: NetworkId) -> String {
+    // `nft` rejects names that start with a digit.
+    format!("pool-{service}-{network}")
+}
+
+/// Returns the pool name for a service's published ports. It reuses the virtual IP's pool if the members are
+/// equal, because the kernel looks up sets with a linear search.
+fn mesh_pool_name(service: ServiceId, ready: &PortBackends, pools: &PoolMembers) -> String {
+    let is_same = |network: &NetworkId| pools.get(&(service, *network)) == Some(&ready.all);
+    match ready.network.filter(is_same) {
+        Some(network) => pool_name(service, network),
+        None => format!("mesh-{service}"),
+    }
+}
+
+fn goto(chain: &str) -> String {
+    format!("goto {chain}")
+}
+
+/// Builds a chain with one rule, which DNATs new connections to a random pool member and optionally to
+/// another port. Only the member count in the rule ever changes.
+///
+/// Several protocols must be given as a named set. For each anonymous set, the kernel searches all sets of
+/// the table for a free name.
+fn dnat_chain(family: IpFamily, (pool, members): (&str, usize), (protocols, port): (&str, &str)) -> NftChain {
+    let to = format!("numgen random mod {members} map @{pool}{port}");
+    NftChain::regular([format!(
+        "meta l4proto {protocols} dnat {} to {to}",
+        family.nft_keyword()
+    )])
+}
+
+fn key(port: &IngressPort) -> String {
+    let key = format!("{} . {}", port.protocol, port.published_port);
+    bound_to(port).map_or(key.clone(), |address| format!("{address} . {key}"))
+}
+
+/// Builds the sets that follow directly from the view. `of` adds the elements for services with ready tasks.
+fn sets(view: &View, addressing: FamilyAddressing) -> BTreeMap<String, NftSet> {
+    let text = |address: Ipv4Addr| (addressing.address(address).to_string(), None);
+    let subnets = view.networks.values().map(|network| network.subnet);
+    let subnets = subnets.chain([view.overlay.subnet]);
+    let encrypted = view.networks.values();
+    let encrypted = encrypted.filter(|network| network.encryption == TrafficEncryption::Encrypted);
+    let encrypted = encrypted.map(|network| (addressing.block(network.subnet).to_string(), None));
+    let entries = view.remote_peers().map(|peer| {
+        let mark = naming::mark(peer.number).to_string();
+        (naming::mac_text(peer.number.mac()), Some(mark))
+    });
+    let transports = ["tcp", "udp", "sctp"];
+    let selves = view::local_endpoints(view).flat_map(|(_, endpoint)| endpoint.addresses.values());
+    let selves = selves.map(|address| {
+        let address = addressing.address(*address);
+        (format!("{address} . {address}"), None)
+    });
+    let hosts: BTreeSet<IpAddr> = match addressing {
+        FamilyAddressing::V4 => view.remote_peers().map(|peer| peer.host.into()).collect(),
+        FamilyAddressing::V6(_) => {
+            let own = view.remote_peers().flat_map(|peer| peer.ipv6.iter().flatten());
+            own.map(|address| (*address).into()).collect()
+        }
+    };
+    let peers = hosts.iter().map(|host| (host.to_string(), None));
+    let claimed = |bound: bool| {
+        let ports = published_ports(view, addressing.family()).map(|(_, port)| port);
+        let ports = ports.filter(move |port| bound_to(port).is_some() == bound);
+        ports.map(|port| (key(port), None))
+    };
+    let sets = [
+        (
+            "subnets",
+            NftSet::of(
+                SUBNETS,
+                subnets.map(|subnet| (addressing.block(subnet).to_string(), None)),
+            ),
+        ),
+        ("sealed", NftSet::of(SUBNETS, encrypted)),
+        ("resolvers", NftSet::of(RESOLVERS, [])),
+        (
+            "answering",
+            NftSet::of(REPLY_ONLY, reply_only_addresses(view).map(text)),
+        ),
+        ("peers", NftSet::of(PEERS, peers)),
+        ("entries", NftSet::of(PEER_MARKS, entries)),
+        (
+            "transports",
+            NftSet::of(TRANSPORTS, transports.map(|name| (name.to_owned(), None))),
+        ),
+        (
+            "virtual",
+            NftSet::of(VIRTUAL, virtual_ips(view).map(|(_, _, address)| text(address))),
+        ),
+        ("balanced", NftSet::of(BALANCED, [])),
+        ("selves", NftSet::of(HAIRPIN, selves)),
+        ("claimed", NftSet::of(CLAIMED, claimed(false))),
+        ("claimed_at", NftSet::of(CLAIMED_AT, claimed(true))),
+        ("open", NftSet::of(OPEN, [])),
+        ("open_at", NftSet::of(OPEN_AT, [])),
+    ];
+    let sets = sets.into_iter().chain(bridge_sets(view, addressing));
+    sets.map(|(name, set)| (name.to_owned(), set)).collect()
+}
+
+/// Builds the sets that are keyed by bridge.
+fn bridge_sets(view: &View, addressing: FamilyAddressing) -> [(&'static str, NftSet); 4] {
+    let own = view.networks.iter();
+    let own = own.filter(|(_, network)| network.isolation == Isolation::Connected);
+    let own = own.map(|(id, network)| {
+        let block = addressing.block(network.subnet);
+        (format!("{} . {block}", naming::bridge(*id)), None)
+    });
+    let closed = view.networks.iter();
+    let closed = closed.filter(|(_, network)| network.external_access == ExternalAccess::Blocked);
+    let gateways = view::local_networks(view).filter_map(|(id, network)| {
+        let gateway = addressing.address(network.blocks.get(&view.node)?.first());
+        Some((format!("{} . {gateway}", naming::bridge(id)), None))
+    });
+    let joined = view::local_networks(view).filter(|(_, network)| network.attachable);
+    let standalone = joined.filter_map(|(id, network)| {
+        let block = addressing.block(*network.blocks.get(&view.node)?);
+        Some((format!("{} . {block}", naming::bridge(id)), None))
+    });
+    [
+        ("own", NftSet::of(OWN, own)),
+        (
+            "closed",
+            NftSet::of(CLOSED, closed.map(|(id, _)| (naming::bridge(*id), None))),
+        ),
+        ("gateways", NftSet::of(GATEWAYS, gateways)),
+        ("by_hand", NftSet::of(STANDALONE, standalone)),
+    ]
+}
+
+/// Returns the addresses of local tasks on an isolated network, for tasks that also have another network.
+/// Such an address serves only published ports.
+fn reply_only_addresses(view: &View) -> impl Iterator<Item = Ipv4Addr> {
+    let multi_homed = view::local_endpoints(view).filter(|(_, endpoint)| endpoint.addresses.len() > 1);
+    let addresses = multi_homed.flat_map(|(_, endpoint)| &endpoint.addresses);
+    let isolated = addresses.filter(|(id, _)| {
+        let network = view.networks.get(*id);
+        network.is_some_and(|network| network.isolation == Isolation::Isolated)
+    });
+    isolated.map(|(_, address)| *address)
+}
+
+#[cfg(test)]
+mod tests;

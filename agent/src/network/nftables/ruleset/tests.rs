@@ -1,0 +1,225 @@
+use std::net::IpAddr;
+
+use shoal_proto::object::service::RoutingPreference;
+
+use super::{Ruleset, build};
+use crate::network::addressing::FamilyAddressing;
+use crate::network::testing::{PREFIX, enable_ipv6};
+use crate::network::testing::{
+    address, network, node, port, publish, put_task, service_mut, view, virtual_ip,
+};
+use crate::network::view::{self, EndpointState, Isolation, View};
+
+fn with_service() -> View {
+    let mut cluster = view(2, 1);
+    virtual_ip(&mut cluster, 1, 1);
+    publish(&mut cluster, 1, 1, port(8_080));
+    cluster
+}
+
+#[test]
+fn a_service_without_ready_tasks_is_refused_and_not_balanced() {
+    let mut cluster = with_service();
+    put_task(&mut cluster, (1, 1, 1, 1), EndpointState::NotReady);
+    let table = build(&cluster, FamilyAddressing::V4);
+    assert!(table.pools.is_empty() && table.sets["balanced"].elements.is_empty());
+    assert!(table.sets["open"].elements.is_empty());
+    assert!(table.sets["virtual"].elements.contains_key("10.128.16.11"));
+    assert!(table.sets["claimed"].elements.contains_key("tcp . 8080"));
+}
+
+#[test]
+fn a_ready_task_is_behind_the_virtual_ip_and_the_port() {
+    let mut cluster = with_service();
+    put_task(&mut cluster, (1, 1, 1, 2), EndpointState::Ready);
+    let table = build(&cluster, FamilyAddressing::V4);
+    let verdict = |set: &str, key: &str| table.sets[set].elements[key].clone().expect("a verdict");
+    for (set, key) in [("balanced", "10.128.16.11"), ("open", "tcp . 8080")] {
+        let chain = verdict(set, key).replace("goto ", "");
+        assert!(table.chains.contains_key(&chain), "{chain}");
+    }
+    assert_eq!(table.pools.len(), 1, "one for both");
+    assert!(table.sets["selves"].elements.is_empty(), "it runs elsewhere");
+}
+
+#[test]
+fn port_targets_each_task_on_its_default_route_network() {
+    let mut cluster = view(2, 2);
+    publish(&mut cluster, 1, 1, port(8_080));
+    put_task(&mut cluster, (1, 1, 1, 1), EndpointState::Ready);
+    put_task(&mut cluster, (2, 1, 1, 2), EndpointState::Ready);
+    put_task(&mut cluster, (2, 1, 2, 2), EndpointState::Ready);
+    let table = build(&cluster, FamilyAddressing::V4);
+    let pool: Vec<_> = table.pools.values().flat_map(|pool| &pool.0).collect();
+    assert_eq!(
+        pool,
+        [address(1, 101), address(2, 102)].map(IpAddr::from).each_ref()
+    );
+}
+
+#[test]
+fn prefer_local_falls_back_to_remote_tasks() {
+    let mut cluster = view(2, 1);
+    publish(&mut cluster, 1, 1, port(8_080));
+    publish(&mut cluster, 1, 1, port(8_081));
+    service_mut(&mut cluster, 1).ports[0].prefer = Some(RoutingPreference::Local);
+    put_task(&mut cluster, (1, 1, 1, 1), EndpointState::Ready);
+    put_task(&mut cluster, (2, 1, 1, 2), EndpointState::Ready);
+    let pool_sizes = |cluster: &View| {
+        let table = build(cluster, FamilyAddressing::V4);
+        let pools = table.pools.values().map(|pool| pool.0.len());
+        pools.collect::<Vec<_>>()
+    };
+    assert_eq!(pool_sizes(&cluster), [1, 2], "near, all");
+    put_task(&mut cluster, (1, 1, 1, 1), EndpointState::NotReady);
+    assert_eq!(pool_sizes(&cluster), [1], "both ports lead to the other node");
+}
+
+#[test]
+fn a_port_on_one_address_is_open_there_only() {
+    let mut cluster = with_service();
+    put_task(&mut cluster, (1, 1, 1, 2), EndpointState::Ready);
+    service_mut(&mut cluster, 1).ports[0].host_ip = Some([127, 0, 0, 1].into());
+    let table = build(&cluster, FamilyAddressing::V4);
+    assert!(table.sets["open"].elements.is_empty() && table.sets["claimed"].elements.is_empty());
+    assert!(
+        table.sets["open_at"]
+            .elements
+            .contains_key("127.0.0.1 . tcp . 8080")
+    );
+}
+
+#[test]
+fn isolated_tasks_reach_only_their_gateway() {
+    let mut cluster = view(2, 2);
+    put_task(&mut cluster, (1, 1, 2, 1), EndpointState::Ready);
+    put_task(&mut cluster, (2, 2, 2, 1), EndpointState::Ready);
+    put_task(&mut cluster, (2, 2, 1, 1), EndpointState::Ready);
+    let table = build(&cluster, FamilyAddressing::V4);
+    assert_eq!(
+        table.sets["own"].elements.len(),
+        1,
+        "the network of those that are together"
+    );
+    let gateways = table.sets["gateways"].elements.keys();
+    assert!(
+        gateways
+            .map(|key| key.split(" . ").nth(1))
+            .eq([Some("10.128.24.16"), Some("10.128.40.16")])
+    );
+    let answering: Vec<_> = table.sets["answering"].elements.keys().collect();
+    assert_eq!(
+        answering,
+        ["10.128.32.102"],
+        "the other one is on no network beside it"
+    );
+    cluster
+        .networks
+        .get_mut(&network(2))
+        .expect("it is there")
+        .isolation = Isolation::Connected;
+    assert!(
+        build(&cluster, FamilyAddressing::V4).sets["answering"]
+            .elements
+            .is_empty()
+    );
+}
+
+/// Builds the IPv6 table for a view.
+fn ipv6_table(cluster: &View) -> Ruleset {
+    let (addressing, dual) = view::dual_stack(cluster).expect("a dual network");
+    build(&dual, addressing)
+}
+
+#[test]
+fn a_dual_network_has_the_same_table_in_ipv6() {
+    let mut cluster = with_service();
+    put_task(&mut cluster, (1, 1, 1, 2), EndpointState::Ready);
+    enable_ipv6(&mut cluster, 1);
+    let (ipv4, ipv6) = (build(&cluster, FamilyAddressing::V4), ipv6_table(&cluster));
+    assert!(ipv4.sets.keys().eq(ipv6.sets.keys()), "the same sets");
+    assert!(ipv4.chains.keys().eq(ipv6.chains.keys()), "the same chains");
+    assert!(
+        ipv6.sets["balanced"]
+            .elements
+            .contains_key("fd12:3456:789a::a80:100b")
+    );
+    assert!(ipv6.sets["open"].elements.contains_key("tcp . 8080"));
+    let peers: Vec<_> = ipv6.sets["peers"].elements.keys().collect();
+    assert_eq!(peers, ["fd99::2"], "the other node's own address");
+}
+
+#[test]
+fn ipv6_pool_omits_tasks_on_ipv4_only_hosts() {
+    let mut cluster = with_service();
+    put_task(&mut cluster, (1, 1, 1, 1), EndpointState::Ready);
+    put_task(&mut cluster, (2, 1, 1, 2), EndpointState::Ready);
+    enable_ipv6(&mut cluster, 1);
+    let pool_sizes = |table: &Ruleset| {
+        let pools = table.pools.values().map(|pool| pool.0.len());
+        pools.collect::<Vec<_>>()
+    };
+    assert_eq!(pool_sizes(&ipv6_table(&cluster)), [2], "port and virtual IP");
+    cluster.peers.get_mut(&node(2)).expect("it is there").ipv6 = None;
+    assert_eq!(
+        (
+            pool_sizes(&build(&cluster, FamilyAddressing::V4)),
+            pool_sizes(&ipv6_table(&cluster))
+        ),
+        (vec![2], vec![1])
+    );
+}
+
+#[test]
+fn ipv6_port_needs_a_dual_stack_default_route() {
+    let mut cluster = view(2, 2);
+    virtual_ip(&mut cluster, 1, 1);
+    virtual_ip(&mut cluster, 1, 2);
+    publish(&mut cluster, 1, 2, port(8_080));
+    enable_ipv6(&mut cluster, 1);
+    let claimed = |cluster: &View| ipv6_table(cluster).sets["claimed"].elements.len();
+    assert_eq!(claimed(&cluster), 1, "nobody knows yet where the way out is");
+    put_task(&mut cluster, (1, 1, 1, 2), EndpointState::Ready);
+    put_task(&mut cluster, (1, 1, 2, 2), EndpointState::Ready);
+    assert_eq!(claimed(&cluster), 0, "others may listen there");
+    enable_ipv6(&mut cluster, 2);
+    assert_eq!(claimed(&cluster), 1);
+}
+
+#[test]
+fn a_port_on_an_ipv6_address_is_open_there_only() {
+    let mut cluster = with_service();
+    put_task(&mut cluster, (1, 1, 1, 2), EndpointState::Ready);
+    enable_ipv6(&mut cluster, 1);
+    service_mut(&mut cluster, 1).ports[0].host_ip = Some("2001:db8::5".parse().expect("an address"));
+    assert!(
+        build(&cluster, FamilyAddressing::V4).sets["claimed_at"]
+            .elements
+            .is_empty()
+    );
+    let ipv6 = ipv6_table(&cluster);
+    let verdict = ipv6.sets["open_at"].elements["2001:db8::5 . tcp . 8080"].clone();
+    let chain = verdict.expect("a verdict").replace("goto ", "");
+    assert!(
+        ipv6.chains.contains_key(&chain) && !chain.contains(':'),
+        "{chain}"
+    );
+    service_mut(&mut cluster, 1).ports[0].host_ip = Some("::".parse().expect("an address"));
+    assert!(
+        ipv6_table(&cluster).sets["open"]
+            .elements
+            .contains_key("tcp . 8080"),
+        "on all of IPv6"
+    );
+    assert!(
+        build(&cluster, FamilyAddressing::V4).sets["open"]
+            .elements
+            .is_empty()
+    );
+    assert!(
+        cluster
+            .overlay
+            .prefix
+            .is_some_and(|prefix| prefix.to_string() == PREFIX)
+    );
+}

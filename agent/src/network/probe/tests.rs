@@ -1,0 +1,160 @@
+//! Tests the probes over real sockets, with loopback addresses as hosts.
+
+use std::net::{Ipv4Addr, SocketAddr, UdpSocket as StdSocket};
+use std::time::Duration;
+
+use shoal_proto::id::NodeId;
+use shoal_proto::net::probe::{ConnectivityProblem, Reachability};
+use shoal_proto::time::Timestamp;
+
+use super::packet::{ProbePacket, SMALL_LEN};
+use super::{PEERS_PER_ROUND_MAX, PeerAddresses, ProbeTargets, Probes, peers_for_round};
+
+fn id(n: u64) -> NodeId {
+    NodeId::new(Timestamp::from_ms(n), 0)
+}
+
+/// Returns a peer with the host address `127.0.n.1` and the overlay address `127.0.n.2`.
+fn peer(n: u8) -> PeerAddresses {
+    PeerAddresses {
+        host: Ipv4Addr::new(127, 0, n, 1),
+        overlay: Ipv4Addr::new(127, 0, n, 2),
+        encrypted: None,
+    }
+}
+
+async fn wait_for(
+    probes: &Probes,
+    description: &str,
+    predicate: impl Fn(&Reachability) -> bool,
+) -> Reachability {
+    for _ in 0..600 {
+        if let Some(reach) = probes.reaches().into_iter().find(&predicate) {
+            return reach;
+        }
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+    panic!("waited for {description}: {:?}", probes.reaches());
+}
+
+#[tokio::test]
+async fn detects_a_broken_tunnel() {
+    // The peer replies only on its host address, so overlay probes are lost.
+    let free = StdSocket::bind("127.0.0.1:0")
+        .expect("a port")
+        .local_addr()
+        .expect("bound")
+        .port();
+    let host = tokio::net::UdpSocket::bind((peer(9).host, free))
+        .await
+        .expect("the peer's port");
+    tokio::spawn(async move {
+        let mut buffer = [0; 2_000];
+        loop {
+            let (length, from) = host.recv_from(&mut buffer).await.expect("a packet");
+            let Some(ProbePacket::Request(number)) = ProbePacket::parse(&buffer[..length]) else {
+                continue;
+            };
+            let reply = ProbePacket::Reply(number).encode(length);
+            host.send_to(&reply, from).await.expect("it goes out");
+        }
+    });
+    let peers = ProbeTargets {
+        others: [(id(9), peer(9))].into(),
+        tunnel_mtu: 1_450,
+    };
+    let probes = Probes::default();
+    probes.set_peers(peers);
+    let running = probes.clone();
+    let address = SocketAddr::from(([127, 0, 0, 1], free));
+    let run = tokio::spawn(async move { running.run_at(address).await });
+    let reach = wait_for(&probes, "the tunnel to be found broken", |reach| {
+        reach.problem().is_some()
+    })
+    .await;
+    assert_eq!(
+        (reach.node, reach.problem()),
+        (id(9), Some(ConnectivityProblem::Tunnel))
+    );
+    assert!(
+        reach.host.received > 0 && reach.overlay_full.sent > 0,
+        "{reach:?}"
+    );
+    assert_eq!(probes.problem(), None);
+    run.abort();
+}
+
+#[tokio::test]
+async fn replies_only_to_peers() {
+    let probes = Probes::default();
+    let address = StdSocket::bind("127.0.0.1:0")
+        .expect("a port")
+        .local_addr()
+        .expect("bound");
+    let running = probes.clone();
+    let run = tokio::spawn(async move { running.run_at(address).await });
+    let client = tokio::net::UdpSocket::bind((peer(7).host, 0))
+        .await
+        .expect("a port");
+    let request = ProbePacket::Request(5).encode(SMALL_LEN);
+    let mut buffer = [0; 200];
+    let mut answered = async || {
+        client.send_to(&request, address).await.expect("it goes out");
+        tokio::time::timeout(Duration::from_millis(200), client.recv_from(&mut buffer))
+            .await
+            .is_ok()
+    };
+    assert!(!answered().await, "a stranger was answered");
+    probes.set_peers(ProbeTargets {
+        others: [(id(7), peer(7))].into(),
+        tunnel_mtu: 0,
+    });
+    let mut replied = false;
+    for _ in 0..50 {
+        replied = replied || answered().await;
+    }
+    assert!(replied, "a peer is answered");
+    run.abort();
+}
+
+#[tokio::test]
+async fn reports_a_port_in_use() {
+    let taken = StdSocket::bind("127.0.0.1:0").expect("a port");
+    let address = taken.local_addr().expect("bound");
+    let probes = Probes::default();
+    let running = probes.clone();
+    let run = tokio::spawn(async move { running.run_at(address).await });
+    for _ in 0..100 {
+        if probes.problem().is_some() {
+            break;
+        }
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    let message = probes.problem().expect("a problem");
+    assert!(message.contains(&address.port().to_string()), "{message}");
+    run.abort();
+}
+
+#[test]
+fn many_peers_take_turns() {
+    let many = u64::try_from(PEERS_PER_ROUND_MAX).expect("small") * 2 + 1;
+    let peers = ProbeTargets {
+        others: (1..=many).map(|n| (id(n), peer(1))).collect(),
+        tunnel_mtu: 0,
+    };
+    let mut probed: Vec<NodeId> = (0..3)
+        .flat_map(|round| {
+            peers_for_round(&peers, round)
+                .map(|(id, _)| *id)
+                .collect::<Vec<_>>()
+        })
+        .collect();
+    assert_eq!(u64::try_from(probed.len()).expect("small"), many);
+    probed.sort_unstable();
+    probed.dedup();
+    assert_eq!(
+        u64::try_from(probed.len()).expect("small"),
+        many,
+        "each of them once"
+    );
+}

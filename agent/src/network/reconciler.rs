@@ -1,0 +1,626 @@
+//! Network reconciler. Keeps the kernel's tunnels, routes, sysctls and nftables tables in line with the
+//! latest view.
+//!
+//! A pass runs when the view changes, when the kernel reports a change to a managed object, and periodically.
+//! Each pass:
+//!
+//! 1. Reserves the published ports on the host.
+//! 2. Refreshes the cached kernel state if needed.
+//! 3. Computes the desired state with `desired`, and applies the difference.
+//! 4. Deletes the conntrack entries that point to removed tasks.
+//! 5. Publishes its status.
+//!
+//! A full read of the kernel is slow, so the reconciler caches the state and updates the cache with each
+//! operation it applies. A link event triggers a cheap read of devices and sysctls. Any other event that the
+//! cache does not explain triggers a full read, which is rate-limited. A failed pass discards the cache and
+//! is retried with exponential backoff.
+//!
+//! Operations that are needed although the desired state has not changed are repairs, and are reported to the
+//! operator.
+
+pub mod desired;
+pub mod diff;
+mod flows;
+mod leftovers;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use shoal_proto::id::{ServiceId, TaskId};
+use tokio::sync::{mpsc, watch};
+use tokio::task::JoinHandle;
+use tokio::time::Instant;
+
+use self::desired::desired;
+use self::diff::diff;
+use self::flows::{dnat_flows, routable_tasks, stale_flows};
+use self::leftovers::{stale_bridges, subnets_with_legacy_marks};
+use super::kernel::{DnatFlows, Kernel, KernelError, KernelEvent, StaleFlows, apply_all};
+use super::model::{DesiredNetworkState, NetworkOp, ObservedNetworkState};
+use super::ports::PortReservations;
+use super::repairs::{IneffectiveRepairs, Repair, record_ops};
+use super::view::View;
+
+/// Timing of the reconciler's reads and retries.
+#[derive(Debug, Clone, Copy)]
+pub struct ReconcileTiming {
+    /// Maximum time between two full reads of the kernel.
+    pub resync_ms: u64,
+    /// Minimum time between two full reads, however many events arrive.
+    pub resync_min_ms: u64,
+    /// Initial retry delay after a failed pass. It doubles with each consecutive failure.
+    pub retry_ms: u64,
+    /// Maximum retry delay.
+    pub retry_max_ms: u64,
+}
+
+impl Default for ReconcileTiming {
+    fn default() -> Self {
+        Self {
+            resync_ms: 30_000,
+            resync_min_ms: 500,
+            retry_ms: 250,
+            retry_max_ms: 8_000,
+        }
+    }
+}
+
+/// Maximum wait for a task to be removed from load balancing.
+const DEREGISTER_TIMEOUT_MS: u64 = 5_000;
+/// Maximum wait for a stopping task's external connections to finish, followed by the polling interval.
+const DRAIN_TIMEOUT_MS: u64 = 2_000;
+const DRAIN_POLL_MS: u64 = 50;
+/// Maximum wait for the reconciler to set up a bridge, tunnel or port.
+const SETUP_TIMEOUT_MS: u64 = 3_000;
+/// Maximum number of kernel events handled before the next pass.
+const EVENT_BATCH_MAX: usize = 1_024;
+
+/// The state that the reconciler works towards.
+#[derive(Debug, Clone, Default)]
+pub enum NetworkTarget {
+    /// No view has arrived yet, so the kernel is left unchanged.
+    #[default]
+    Unknown,
+    /// Apply this view.
+    Apply {
+        /// The manager's view, corrected with the local state of tasks.
+        view: Arc<View>,
+        /// Index of the assignment set that the view belongs to.
+        index: u64,
+    },
+    /// Remove all cluster state from the kernel.
+    Clear,
+}
+
+/// Progress and problems of the reconciler.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ReconcileStatus {
+    /// Index of the latest assignment set that is fully applied.
+    pub applied: u64,
+    /// Index of the latest assignment set for which port reservation was attempted.
+    pub ports_index: u64,
+    /// Errors from the last pass.
+    pub problems: Vec<String>,
+    /// Recent repairs of objects that another program removed, oldest first.
+    pub repairs: Vec<Repair>,
+    /// Set while a repair keeps repeating without effect. The network may work regardless, so `applied` still advances.
+    pub unsettled: Option<String>,
+    /// The reason why a published port is unavailable, by service.
+    pub ports: BTreeMap<ServiceId, String>,
+    /// Local tasks that may still receive new connections.
+    pub routable: BTreeSet<TaskId>,
+    /// Managed bridges that are configured.
+    pub bridges: BTreeSet<String>,
+    /// MTU of the plain tunnel, or 0 while it is unknown.
+    pub mtu: u32,
+    /// MTU of the encrypted tunnel, or 0 if that tunnel does not exist.
+    pub encrypted_mtu: u32,
+    /// Whether all managed state has been removed from the kernel.
+    pub cleared: bool,
+}
+
+/// Handle to the network reconciler, which stops when the last handle is dropped. Cheap to clone.
+#[derive(Clone)]
+pub struct NetworkReconciler {
+    kernel: Arc<dyn Kernel>,
+    targets: watch::Sender<NetworkTarget>,
+    status: watch::Receiver<ReconcileStatus>,
+}
+
+impl NetworkReconciler {
+    /// Spawns the reconciler.
+    #[must_use]
+    pub fn start(kernel: Arc<dyn Kernel>, timing: ReconcileTiming) -> (Self, JoinHandle<()>) {
+        let (targets, targets_rx) = watch::channel(NetworkTarget::default());
+        let (status, status_rx) = watch::channel(ReconcileStatus::default());
+        let work = ReconcileLoop {
+            kernel: Arc::clone(&kernel),
+            targets: targets_rx,
+            status,
+            ports: PortReservations::default(),
+            observed: None,
+            applied_view: None,
+            applied_state: None,
+            repairs: Vec::new(),
+            ineffective: IneffectiveRepairs::default(),
+            last_full_read: None,
+            due: PendingRead::None,
+            retry_ms: timing.retry_ms,
+            timing,
+        };
+        let reconciler = Self {
+            kernel,
+            targets,
+            status: status_rx,
+        };
+        (reconciler, tokio::spawn(work.run()))
+    }
+
+    /// Sets the target state.
+    pub fn set_target(&self, target: NetworkTarget) {
+        self.targets.send_replace(target);
+    }
+
+    /// Subscribes to the reconciler's status.
+    #[must_use]
+    pub fn status(&self) -> watch::Receiver<ReconcileStatus> {
+        self.status.clone()
+    }
+
+    /// Returns the reason why a published port of the service is unavailable on this node, if one is.
+    pub async fn port_problem(&self, service: ServiceId) -> Option<String> {
+        let target_index = match &*self.targets.borrow() {
+            NetworkTarget::Apply { index, .. } => *index,
+            _ => return None,
+        };
+        let status = self.wait_for(|status| status.ports_index >= target_index).await?;
+        status.ports.get(&service).cloned()
+    }
+
+    /// Waits for the MTU of the cluster networks. Returns `None` on timeout, or if there is no view to apply.
+    pub async fn mtu(&self) -> Option<u32> {
+        let known = self.wait_for(|status| status.mtu > 0).await;
+        known.map(|status| status.mtu)
+    }
+
+    /// Waits for the encrypted tunnel and returns whether it exists.
+    pub async fn wait_for_encryption(&self) -> bool {
+        self.wait_for(|status| status.encrypted_mtu > 0).await.is_some()
+    }
+
+    /// Waits until these bridges are configured, so that their tasks start with a working network.
+    pub async fn wait_for_bridges(&self, bridges: &BTreeSet<String>) {
+        let configured = self.wait_for(|status| status.bridges.is_superset(bridges)).await;
+        if configured.is_none() && self.has_view() {
+            tracing::warn!(?bridges, "bridges are not set up yet");
+        }
+    }
+
+    fn has_view(&self) -> bool {
+        matches!(*self.targets.borrow(), NetworkTarget::Apply { .. })
+    }
+
+    /// Waits for a status that satisfies the predicate. Returns `None` on timeout, or immediately if there is
+    /// no view to apply.
+    async fn wait_for(&self, predicate: impl FnMut(&ReconcileStatus) -> bool) -> Option<ReconcileStatus> {
+        if !self.has_view() {
+            return None;
+        }
+        let mut status = self.status.clone();
+        let waited = tokio::time::timeout(
+            Duration::from_millis(SETUP_TIMEOUT_MS),
+            status.wait_for(predicate),
+        );
+        Some(waited.await.ok()?.ok()?.clone())
+    }
+
+    /// Drains a task before it is stopped. Waits up to five seconds for its removal from load balancing, then
+    /// up to two seconds for its external connections to close.
+    pub async fn drain(&self, task: TaskId) {
+        let mut status = self.status.clone();
+        let deregistered = status.wait_for(|status| !status.routable.contains(&task));
+        // A failing kernel update must not keep the task running.
+        let limit = Duration::from_millis(DEREGISTER_TIMEOUT_MS);
+        let waited = tokio::time::timeout(limit, deregistered).await.is_ok();
+        if !waited {
+            tracing::warn!(%task, "connections may still be led to a task that is stopped");
+        }
+        let Some(flows) = self.dnat_flows(task) else {
+            return;
+        };
+        // Connections that outlast the timeout are cut when the task stops.
+        let drained = async {
+            while self
+                .kernel
+                .count_connections(&flows)
+                .await
+                .is_ok_and(|count| count > 0)
+            {
+                tokio::time::sleep(Duration::from_millis(DRAIN_POLL_MS)).await;
+            }
+        };
+        let limit = Duration::from_millis(DRAIN_TIMEOUT_MS);
+        tokio::time::timeout(limit, drained).await.ok();
+    }
+
+    /// Returns the conntrack filter for the task's published-port connections, or `None` if the task has no
+    /// address.
+    fn dnat_flows(&self, task: TaskId) -> Option<DnatFlows> {
+        let target = self.targets.borrow();
+        let NetworkTarget::Apply { view, .. } = &*target else {
+            return None;
+        };
+        dnat_flows(view, task)
+    }
+}
+
+/// How much kernel state the next pass must read, in ascending order of cost.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum PendingRead {
+    None,
+    Links,
+    Full,
+}
+
+struct ReconcileLoop {
+    kernel: Arc<dyn Kernel>,
+    targets: watch::Receiver<NetworkTarget>,
+    status: watch::Sender<ReconcileStatus>,
+    ports: PortReservations,
+    /// Cached kernel state. `None` forces a full read.
+    observed: Option<ObservedNetworkState>,
+    /// The last view that was applied.
+    applied_view: Option<View>,
+    /// The desired state of that view.
+    applied_state: Option<DesiredNetworkState>,
+    repairs: Vec<Repair>,
+    ineffective: IneffectiveRepairs,
+    last_full_read: Option<Instant>,
+    due: PendingRead,
+    timing: ReconcileTiming,
+    retry_ms: u64,
+}
+
+impl ReconcileLoop {
+    async fn run(mut self) {
+        let mut events = None;
+        loop {
+            if events.is_none() {
+                events = self.watch();
+            }
+            let view = self.target_view();
+            let wait = self.reconcile().await;
+            let due = Instant::now() + wait;
+            loop {
+                tokio::select! {
+                    changed = self.targets.changed() => match changed {
+                        Ok(()) if self.acknowledge_if_unchanged(view.as_ref()) => continue,
+                        Ok(()) => {}
+                        Err(_) => return,
+                    },
+                    event = next(&mut events) => self.handle_events(event, &mut events),
+                    () = tokio::time::sleep_until(due) => {}
+                }
+                break;
+            }
+        }
+    }
+
+    fn target_view(&self) -> Option<Arc<View>> {
+        match &*self.targets.borrow() {
+            NetworkTarget::Apply { view, .. } => Some(Arc::clone(view)),
+            NetworkTarget::Unknown | NetworkTarget::Clear => None,
+        }
+    }
+
+    /// Acknowledges new assignments without a pass if their view is already applied. The cost of a pass grows
+    /// with the number of peers.
+    fn acknowledge_if_unchanged(&self, applied: Option<&Arc<View>>) -> bool {
+        let NetworkTarget::Apply { view, index } = self.targets.borrow().clone() else {
+            return false;
+        };
+        applied.is_some_and(|applied| Arc::ptr_eq(applied, &view))
+            && self.status.send_if_modified(|status| {
+                let is_settled = status.problems.is_empty() && status.ports.is_empty();
+                if is_settled {
+                    (status.applied, status.ports_index) = (index, index);
+                }
+                is_settled
+            })
+    }
+
+    fn watch(&mut self) -> Option<mpsc::UnboundedReceiver<KernelEvent>> {
+        let watching = self.kernel.watch();
+        watching
+            .inspect_err(|error| tracing::error!(error = error_chain(error), "kernel cannot be watched"))
+            .ok()
+    }
+
+    /// Handles a kernel event and any others that are already queued.
+    fn handle_events(
+        &mut self,
+        event: Option<KernelEvent>,
+        events: &mut Option<mpsc::UnboundedReceiver<KernelEvent>>,
+    ) {
+        let Some(first) = event else {
+            // The event channel closed, so events may have been missed.
+            *events = None;
+            self.due = PendingRead::Full;
+            return;
+        };
+        let more = events
+            .iter_mut()
+            .flat_map(|events| std::iter::from_fn(|| events.try_recv().ok()));
+        for event in std::iter::once(first).chain(more).take(EVENT_BATCH_MAX) {
+            let due = match event {
+                KernelEvent::Links => PendingRead::Links,
+                KernelEvent::Ruleset | KernelEvent::Overrun => PendingRead::Full,
+                other
+                    if self
+                        .observed
+                        .as_ref()
+                        .is_some_and(|observed| observed.is_consistent_with(&other)) =>
+                {
+                    PendingRead::None
+                }
+                _ => PendingRead::Full,
+            };
+            self.due = self.due.max(due);
+        }
+    }
+
+    /// Runs one reconcile pass and returns the delay until the next.
+    async fn reconcile(&mut self) -> Duration {
+        let target = self.targets.borrow_and_update().clone();
+        let (mut view, index) = match target {
+            NetworkTarget::Unknown => return Duration::from_millis(self.timing.resync_ms),
+            NetworkTarget::Clear => (None, None),
+            NetworkTarget::Apply { view, index } => (Some(View::clone(&view)), Some(index)),
+        };
+        let ports = view
+            .as_mut()
+            .map(|view| self.ports.reserve(view))
+            .unwrap_or_default();
+        if view.is_none() {
+            self.ports = PortReservations::default();
+        }
+        let routable = view.as_ref().map(routable_tasks).unwrap_or_default();
+        let ports_index = index.unwrap_or_default();
+        // Publish before changing the kernel, because a newly added task can receive connections as soon as
+        // the first operation is applied.
+        self.status.send_if_modified(|status| {
+            let previous = (
+                status.routable.len(),
+                status.ports_index,
+                std::mem::replace(&mut status.ports, ports.clone()),
+            );
+            status.routable.extend(&routable);
+            status.ports_index = ports_index;
+            previous != (status.routable.len(), ports_index, ports.clone())
+        });
+        let problems = match self.apply_view(view.as_ref()).await {
+            Ok(problems) => problems,
+            Err(error) => {
+                // The cache may be only partly updated.
+                self.observed = None;
+                vec![error_chain(&error)]
+            }
+        };
+        tracing::debug!(index = ports_index, problems = problems.len(), "view carried out");
+        self.publish(ReconcileStatus {
+            applied: ports_index,
+            ports_index,
+            cleared: view.is_none() && problems.is_empty(),
+            mtu: self.mtu(),
+            encrypted_mtu: self.encrypted_mtu(),
+            bridges: self.bridges(),
+            repairs: self.repairs.clone(),
+            unsettled: self.ineffective.problem(),
+            problems,
+            ports,
+            routable,
+        });
+        self.next_delay()
+    }
+
+    /// Reads the kernel, computes the difference and applies it. Returns the errors of the operations that
+    /// failed.
+    async fn apply_view(&mut self, view: Option<&View>) -> Result<Vec<String>, KernelError> {
+        let host = view.and_then(View::local_peer).map(|this| this.host);
+        let last_read = self.last_full_read;
+        self.refresh(host).await?;
+        self.remove_stale_bridges(view).await;
+        let observed = self.observed.as_mut().expect("it was looked");
+        let wanted = view.map_or_else(DesiredNetworkState::default, |view| {
+            desired(view, &observed.local)
+        });
+        let ops = diff(&wanted, observed);
+        let started = Instant::now();
+        let failed = apply_all(self.kernel.as_ref(), &ops).await;
+        if let Some(subnets) = view.and_then(|view| subnets_with_legacy_marks(view, &ops)) {
+            let count = self.kernel.upgrade_marks(&subnets).await?;
+            tracing::info!(count, "converted the connection marks of the previous release");
+        }
+        tracing::debug!(steps = ops.len(), failed = failed.len(), took = ?started.elapsed(), "steps taken");
+        if !failed.is_empty() {
+            self.observed = None;
+            return Ok(failure_messages(&failed));
+        }
+        ops.iter().for_each(|op| observed.apply(op));
+        if ops.is_empty() && self.last_full_read != last_read {
+            self.ineffective = IneffectiveRepairs::default();
+        }
+        // Operations are repairs if the desired state has not changed.
+        if !ops.is_empty() && self.applied_state.as_ref() == Some(&wanted) {
+            self.verify_repair(host, &wanted, &ops).await?;
+        }
+        self.applied_state = Some(wanted);
+        let ended = stale_flows(self.applied_view.as_ref(), view);
+        if ended != StaleFlows::default() {
+            match self.kernel.delete_connections(&ended).await {
+                Ok(count) => tracing::debug!(count, ?ended, "connections ended"),
+                Err(error) => tracing::error!(error = error_chain(&error), "connections could not be ended"),
+            }
+        }
+        self.applied_view = view.cloned();
+        self.ports.listen();
+        Ok(Vec::new())
+    }
+
+    /// Deletes leftover bridges. A failure is only logged, so that it cannot hold up the other networks.
+    async fn remove_stale_bridges(&mut self, view: Option<&View>) {
+        // A bridge may belong to a network of a newer view.
+        let is_current = !self.targets.has_changed().unwrap_or(true);
+        let Some(observed) = self.observed.as_mut().filter(|_| is_current) else {
+            return;
+        };
+        for step in stale_bridges(view, &observed.local) {
+            tracing::info!(?step, "deleting a bridge that no network uses");
+            match self.kernel.apply(&step).await {
+                Ok(()) => observed.apply(&step),
+                Err(error) => tracing::warn!(error = error_chain(&error), "cannot delete the bridge"),
+            }
+        }
+    }
+
+    /// Reads the kernel back after a repair. Another program is blamed only if the repair had an effect.
+    async fn verify_repair(
+        &mut self,
+        host: Option<Ipv4Addr>,
+        wanted: &DesiredNetworkState,
+        ops: &[NetworkOp],
+    ) -> Result<(), KernelError> {
+        let observed = self.kernel.inspect(host).await?;
+        if diff(wanted, &observed) == ops {
+            // The cached state stays, so that the repair repeats only after the next full read.
+            self.ineffective.record(ops);
+        } else {
+            self.ineffective = IneffectiveRepairs::default();
+            record_ops(&mut self.repairs, ops);
+            self.observed = Some(observed);
+        }
+        Ok(())
+    }
+
+    /// Returns the minimum time between two full reads. It is longer while repairs have no effect.
+    fn resync_min_ms(&self) -> u64 {
+        match self.ineffective.problem() {
+            Some(_) => self.timing.retry_max_ms,
+            None => self.timing.resync_min_ms,
+        }
+    }
+
+    /// Refreshes the cached kernel state with a partial or a full read, if one is due.
+    async fn refresh(&mut self, host: Option<Ipv4Addr>) -> Result<(), KernelError> {
+        let since = self.last_full_read.map(|last_full_read| last_full_read.elapsed());
+        let after = |ms| since.is_none_or(|since| since >= Duration::from_millis(ms));
+        let due = std::mem::replace(&mut self.due, PendingRead::None);
+        let resync_min_ms = self.resync_min_ms();
+        if let Some(observed) = self.observed.as_mut() {
+            let devices = (observed.plain.device, observed.encrypted.device);
+            if due >= PendingRead::Links {
+                self.kernel.inspect_links(host, observed).await?;
+            }
+            // Deleting a tunnel device also deletes its addresses, neighbours and routes, so a changed device
+            // needs a full read.
+            let same = devices == (observed.plain.device, observed.encrypted.device);
+            if same && due < PendingRead::Full && !after(self.timing.resync_ms) {
+                return Ok(());
+            }
+            if same && !after(resync_min_ms) {
+                self.due = PendingRead::Full;
+                return Ok(());
+            }
+        }
+        self.observed = None;
+        self.observed = Some(self.kernel.inspect(host).await?);
+        self.last_full_read = Some(Instant::now());
+        Ok(())
+    }
+
+    fn bridges(&self) -> BTreeSet<String> {
+        let bridges = self
+            .observed
+            .iter()
+            .flat_map(|observed| observed.local.bridges.keys());
+        bridges.cloned().collect()
+    }
+
+    fn mtu(&self) -> u32 {
+        let device = self.observed.as_ref().and_then(|observed| observed.plain.device);
+        device.map_or(self.status.borrow().mtu, |device| device.mtu)
+    }
+
+    fn encrypted_mtu(&self) -> u32 {
+        let device = self
+            .observed
+            .as_ref()
+            .and_then(|observed| observed.encrypted.device);
+        device.map_or(0, |device| device.mtu)
+    }
+
+    fn publish(&mut self, now: ReconcileStatus) {
+        self.status.send_if_modified(|status| {
+            let mut next = now;
+            if !next.problems.is_empty() {
+                // After a failure, the previous state may still be in effect.
+                next.applied = status.applied;
+                next.routable.extend(&status.routable);
+            }
+            let changed = *status != next;
+            *status = next;
+            changed
+        });
+    }
+
+    fn next_delay(&mut self) -> Duration {
+        let status = self.status.borrow();
+        for problem in &status.problems {
+            tracing::error!(problem, "network of this node is not as it should be");
+        }
+        if !status.problems.is_empty() || !status.ports.is_empty() {
+            let wait = Duration::from_millis(self.retry_ms);
+            self.retry_ms = (self.retry_ms * 2).min(self.timing.retry_max_ms);
+            return wait;
+        }
+        self.retry_ms = self.timing.retry_ms;
+        let wait_ms = if self.due == PendingRead::Full {
+            self.resync_min_ms()
+        } else {
+            self.timing.resync_ms
+        };
+        Duration::from_millis(wait_ms)
+    }
+}
+
+/// Receives the next kernel event. Never completes if there is no subscription.
+async fn next(events: &mut Option<mpsc::UnboundedReceiver<KernelEvent>>) -> Option<KernelEvent> {
+    match events {
+        Some(events) => events.recv().await,
+        None => std::future::pending().await,
+    }
+}
+
+/// Returns the distinct error messages. If a kernel feature is missing, the follow-up errors about missing
+/// objects and sysctls are omitted.
+fn failure_messages(failed: &[(&NetworkOp, KernelError)]) -> Vec<String> {
+    let lacks = failed
+        .iter()
+        .any(|(_, error)| matches!(error, KernelError::MissingFeature(_)));
+    let follows =
+        |error: &KernelError| matches!(error, KernelError::Missing { .. } | KernelError::Sysctl { .. });
+    let reported = failed.iter().filter(|(_, error)| !(lacks && follows(error)));
+    let reported: BTreeSet<String> = reported.map(|(_, error)| error_chain(error)).collect();
+    reported.into_iter().collect()
+}
+
+/// Formats an error and its causes on one line.
+fn error_chain(error: &dyn std::error::Error) -> String {
+    let causes = std::iter::successors(error.source(), |cause| cause.source());
+    causes.fold(error.to_string(), |text, cause| format!("{text}: {cause}"))
+}
+
+#[cfg(test)]
+mod tests;

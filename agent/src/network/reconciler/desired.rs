@@ -1,0 +1,390 @@
+//! Computes the desired kernel network state of a node from its view of the cluster: tunnel devices, routes,
+//! policy rules, sysctls and nftables tables. Does no I/O.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv4Addr};
+
+use shoal_proto::net::overlay::{ENCRYPTED_PORT, ENCRYPTED_VNI};
+use shoal_proto::net::subnet::Subnet;
+
+use crate::network::addressing::{Cidr, FamilyAddressing, IpFamily};
+use crate::network::model::{
+    Bridging, DesiredNetworkState, HostNetwork, InterfaceAddress, MarkMatch, NdpProxy, NextHop,
+    RoutingAction, RoutingRule, TunnelKind, TunnelRoute, TunnelState, VxlanConfig, VxlanDevice,
+    required_port_mode,
+};
+use crate::network::naming;
+use crate::network::nftables::ruleset;
+use crate::network::sysctls::{sysctls, sysctls6};
+use crate::network::view::{self, Peer, View};
+
+/// Id of the kernel's `main` routing table.
+const MAIN_TABLE: u32 = 254;
+/// Id of the kernel's `local` routing table.
+const LOCAL_TABLE: u32 = 255;
+/// The underlay MTU that is assumed while the real one is unknown, in bytes.
+pub(crate) const DEFAULT_UNDERLAY_MTU: u32 = 1_500;
+/// WireGuard pads packets to a multiple of this many bytes.
+const WIREGUARD_PADDING: u32 = 16;
+/// Lower bound for the tunnel MTU. RFC 791 requires IPv4 hosts to accept 576 bytes.
+const MIN_IPV4_MTU: u32 = 576;
+/// The minimum MTU of IPv6 (RFC 8200). A device with a smaller MTU has no IPv6.
+pub const MIN_IPV6_MTU: u32 = 1_280;
+/// Maximum number of addresses per node block that get an NDP proxy entry. The kernel needs one entry for
+/// each address.
+const PROXIED_BLOCK_ADDRESSES_MAX: u64 = 64;
+
+/// Returns the desired state of all kernel objects that Shoal manages on this node. It is empty until the
+/// node has an overlay number.
+#[must_use]
+pub fn desired(view: &View, local: &HostNetwork) -> DesiredNetworkState {
+    let overlay = view.overlay.subnet;
+    let this_node = view.local_peer();
+    let Some((this_node, address)) =
+        this_node.and_then(|this_node| Some((this_node, this_node.number.address_in(overlay)?)))
+    else {
+        return DesiredNetworkState::default();
+    };
+    let port_mode = required_port_mode(local.bridging);
+    let ports = local.bridges.values().flatten();
+    let encrypted = encrypted_tunnel(view, this_node, local);
+    let mut tunnel_kinds = vec![TunnelKind::Plain];
+    tunnel_kinds.extend(encrypted.device.map(|_| TunnelKind::Encrypted));
+    let ruleset = ruleset::build(view, FamilyAddressing::V4);
+    let ruleset = ruleset
+        .with_resolver(local.resolver)
+        .with_conntrack_timeout(local.conntrack_timeout);
+    let mut desired = DesiredNetworkState {
+        local: (),
+        plain: plain_tunnel(view, this_node, (address, local)),
+        encrypted,
+        routes: routes((view, FamilyAddressing::V4), address, &tunnel_kinds),
+        rules: rules(view, IpFamily::V4),
+        proxies: BTreeSet::new(),
+        link_local: BTreeSet::new(),
+        sysctls: sysctls(local, &tunnel_kinds),
+        ports: ports.map(|port| (port.clone(), port_mode)).collect(),
+        rulesets: [(IpFamily::V4, ruleset)].into(),
+    };
+    if let Some((addressing, dual)) = view::dual_stack(view) {
+        desired.add_ipv6(&dual, addressing, (address, local));
+    }
+    desired
+}
+
+impl DesiredNetworkState {
+    /// Adds the IPv6 state for `view`, which holds only the dual-stack networks. Skips tunnels with an MTU
+    /// that is too small for IPv6.
+    fn add_ipv6(
+        &mut self,
+        view: &View,
+        addressing: FamilyAddressing,
+        (address, local): (Ipv4Addr, &HostNetwork),
+    ) {
+        let fits =
+            |end: &TunnelState<VxlanDevice>| end.device.is_some_and(|device| device.mtu >= MIN_IPV6_MTU);
+        let tunnel_kinds: Vec<_> = TunnelKind::ALL
+            .into_iter()
+            .filter(|tunnel_kind| fits(self.tunnel(*tunnel_kind)))
+            .collect();
+        if !tunnel_kinds.contains(&TunnelKind::Plain) {
+            return;
+        }
+        for tunnel_kind in &tunnel_kinds {
+            let end = self.tunnel_mut(*tunnel_kind);
+            let to_ipv6 = |ip: &IpAddr| match ip {
+                IpAddr::V4(ip) => addressing.address(*ip),
+                IpAddr::V6(ip) => IpAddr::V6(*ip),
+            };
+            let length = match tunnel_kind {
+                TunnelKind::Plain => view.overlay.subnet.prefix(),
+                // Use the half of the overlay subnet that holds the encrypted addresses. IPv6 rejects a
+                // gateway that is on-link on another device.
+                TunnelKind::Encrypted => view.overlay.subnet.prefix() + 1,
+            };
+            let both = |interface: &InterfaceAddress| [*interface, interface.to_family(addressing, length)];
+            end.addresses = end.addresses.iter().flat_map(both).collect();
+            let neighbours = end.neighbours.iter();
+            let neighbours: Vec<_> = neighbours.map(|(ip, link)| (to_ipv6(ip), *link)).collect();
+            end.neighbours.extend(neighbours);
+        }
+        self.routes
+            .extend(routes((view, addressing), address, &tunnel_kinds));
+        self.rules.extend(rules(view, addressing.family()));
+        let carried: BTreeSet<_> = view::local_networks(view)
+            .map(|(id, _)| naming::bridge(id))
+            .collect();
+        let bridges = local.bridges.keys().filter(|bridge| carried.contains(*bridge));
+        self.link_local = bridges.cloned().collect();
+        self.sysctls
+            .extend(sysctls6(local, &tunnel_kinds, self.link_local.iter()));
+        self.proxies = proxies(view, addressing, local);
+        let ruleset = ruleset::build(view, addressing).with_conntrack_timeout(local.conntrack_timeout);
+        self.rulesets.insert(addressing.family(), ruleset);
+    }
+}
+
+impl InterfaceAddress {
+    /// Maps an IPv4 interface address into the family of `addressing`. `length` is the IPv4 prefix length of the
+    /// on-link subnet.
+    fn to_family(self, addressing: FamilyAddressing, length: u8) -> Self {
+        let IpAddr::V4(address) = self.address else {
+            return self;
+        };
+        let block = Subnet::containing(address, length).map(|block| addressing.block(block));
+        Self {
+            address: addressing.address(address),
+            prefix_len: block.map_or(u8::MAX, |block| block.prefix_len),
+        }
+    }
+}
+
+/// Returns the NDP proxy entries for the node's bridges: virtual IPs, containers on other nodes, and local
+/// containers on isolated ports.
+fn proxies(view: &View, addressing: FamilyAddressing, local: &HostNetwork) -> BTreeSet<NdpProxy> {
+    let proxied = view.endpoints.values().filter(|end| {
+        // A local task that its neighbours reach directly responds to solicitations itself.
+        end.node != view.node || local.bridging == Bridging::Plain
+    });
+    let tasks = proxied.flat_map(|end| &end.addresses);
+    let virtual_ips = view.services.values().flat_map(|service| &service.addresses);
+    let addresses = tasks
+        .chain(virtual_ips)
+        .map(|(network, address)| (*network, *address));
+    let standalone = view.networks.iter().flat_map(|(id, network)| {
+        let blocks = network.blocks.iter();
+        let blocks = blocks.filter(|(node, _)| **node != view.node || local.bridging == Bridging::Plain);
+        blocks.flat_map(|(node, block)| {
+            // Skip this node's gateway, for which the kernel responds without a proxy entry.
+            let first = u64::from(*node == view.node);
+            let all = (first..block.size().min(PROXIED_BLOCK_ADDRESSES_MAX)).filter_map(|nth| block.nth(nth));
+            all.map(|address| (*id, address))
+        })
+    });
+    let proxies = addresses.chain(standalone).filter_map(|(network, address)| {
+        let bridge = naming::bridge(network);
+        let IpAddr::V6(address) = addressing.address(address) else {
+            return None;
+        };
+        local
+            .bridges
+            .contains_key(&bridge)
+            .then_some(NdpProxy { bridge, address })
+    });
+    proxies.collect()
+}
+
+/// Returns the MTU of the plain tunnel. An `underlay_mtu` of zero means unknown.
+#[must_use]
+pub fn tunnel_mtu(underlay_mtu: u32) -> u32 {
+    let underlay = if underlay_mtu == 0 {
+        DEFAULT_UNDERLAY_MTU
+    } else {
+        underlay_mtu
+    };
+    underlay.saturating_sub(naming::VXLAN_OVERHEAD).max(MIN_IPV4_MTU)
+}
+
+/// Returns the MTU of the WireGuard device.
+#[must_use]
+pub fn wireguard_mtu(underlay_mtu: u32) -> u32 {
+    let inside = tunnel_mtu(underlay_mtu) + naming::VXLAN_OVERHEAD - naming::WIREGUARD_OVERHEAD;
+    // Round down, because WireGuard pads packets before it encrypts them.
+    inside / WIREGUARD_PADDING * WIREGUARD_PADDING
+}
+
+/// Returns the MTU of the encrypted tunnel, given that of the plain tunnel.
+#[must_use]
+pub fn encrypted_mtu(plain_mtu: u32) -> u32 {
+    wireguard_mtu(plain_mtu + naming::VXLAN_OVERHEAD) - naming::VXLAN_OVERHEAD
+}
+
+fn plain_tunnel(
+    view: &View,
+    this_node: &Peer,
+    (address, local): (Ipv4Addr, &HostNetwork),
+) -> TunnelState<VxlanDevice> {
+    let others = || view::overlay_peers(view);
+    let length = view.overlay.subnet.prefix();
+    TunnelState {
+        device: Some(VxlanDevice {
+            tunnel: VxlanConfig {
+                identifier: view.overlay.vni,
+                port: view.overlay.port,
+                local: if local.behind_nat {
+                    Ipv4Addr::UNSPECIFIED
+                } else {
+                    this_node.host
+                },
+                address: this_node.number.mac(),
+                lower_device: None,
+            },
+            mtu: tunnel_mtu(local.underlay_mtu),
+        }),
+        addresses: BTreeSet::from([InterfaceAddress {
+            address: address.into(),
+            prefix_len: length,
+        }]),
+        neighbours: others()
+            .map(|(_, peer, ip)| (ip.into(), peer.number.mac()))
+            .collect(),
+        forwarding: others()
+            .map(|(_, peer, _)| (peer.number.mac(), peer.host))
+            .collect(),
+    }
+}
+
+/// Returns the encrypted tunnel. It has no device if the node has no encrypted network or WireGuard is not
+/// up, and such traffic is then not sent at all.
+fn encrypted_tunnel(view: &View, this_node: &Peer, local: &HostNetwork) -> TunnelState<VxlanDevice> {
+    let own =
+        view::has_encrypted_network(view).then(|| this_node.number.wireguard_address_in(view.overlay.subnet));
+    let (Some(address), Some(over)) = (own.flatten(), local.wireguard) else {
+        return TunnelState::default();
+    };
+    let others = || view::encrypted_peers(view);
+    TunnelState {
+        device: Some(VxlanDevice {
+            tunnel: VxlanConfig {
+                identifier: ENCRYPTED_VNI,
+                port: ENCRYPTED_PORT,
+                local: address,
+                address: this_node.number.mac(),
+                lower_device: Some(over),
+            },
+            mtu: encrypted_mtu(tunnel_mtu(local.underlay_mtu)),
+        }),
+        addresses: BTreeSet::from([InterfaceAddress {
+            address: address.into(),
+            prefix_len: 32,
+        }]),
+        neighbours: others()
+            .map(|(_, peer, ip)| (ip.into(), peer.number.mac()))
+            .collect(),
+        forwarding: others().map(|(_, peer, ip)| (peer.number.mac(), ip)).collect(),
+    }
+}
+
+/// Returns the routes to remote tasks and blocks through their nodes, local routes for virtual IPs, and a
+/// return-path table for each peer. Encrypted networks are routed only through the encrypted tunnel.
+fn routes(
+    (view, addressing): (&View, FamilyAddressing),
+    address: Ipv4Addr,
+    tunnel_kinds: &[TunnelKind],
+) -> BTreeSet<TunnelRoute> {
+    let address_of = |tunnel_kind, peer: &Peer| {
+        let address = match tunnel_kind {
+            TunnelKind::Plain => peer.number.address_in(view.overlay.subnet),
+            TunnelKind::Encrypted => peer.number.wireguard_address_in(view.overlay.subnet),
+        };
+        address.map(|address| addressing.address(address))
+    };
+    let via = |network, node, to: Cidr| {
+        let tunnel_kind = view::tunnel_for(view, network);
+        let peer = view.peers.get(node).filter(|_| *node != view.node)?;
+        let way =
+            NextHop::Via(address_of(tunnel_kind, peer).filter(|_| tunnel_kinds.contains(&tunnel_kind))?);
+        let table = MAIN_TABLE;
+        Some(TunnelRoute {
+            tunnel_kind,
+            table,
+            destination: to,
+            next_hop: way,
+        })
+    };
+    let tasks = view.endpoints.values().flat_map(|end| {
+        let addresses = end.addresses.iter();
+        addresses
+            .filter_map(move |(network, address)| via(*network, &end.node, addressing.host_prefix(*address)))
+    });
+    let blocks = view.networks.iter().flat_map(|(id, network)| {
+        let blocks = network.blocks.iter();
+        blocks.filter_map(move |(node, block)| via(*id, node, addressing.block(*block)))
+    });
+    let virtual_ips = view
+        .services
+        .values()
+        .flat_map(|service| service.addresses.values());
+    let local_routes = virtual_ips.map(|virtual_ip| TunnelRoute {
+        tunnel_kind: TunnelKind::Plain,
+        table: LOCAL_TABLE,
+        destination: addressing.host_prefix(*virtual_ip),
+        next_hop: NextHop::Local {
+            source: addressing.address(address),
+        },
+    });
+    let return_routes = view::overlay_peers(view).flat_map(|(_, peer, _)| {
+        let tunnel_kinds = tunnel_kinds.iter();
+        tunnel_kinds.filter_map(move |tunnel_kind| {
+            Some(TunnelRoute {
+                tunnel_kind: *tunnel_kind,
+                table: naming::routing_table(*tunnel_kind, peer.number),
+                destination: addressing.family().default_prefix(),
+                next_hop: NextHop::Via(address_of(*tunnel_kind, peer)?),
+            })
+        })
+    });
+    tasks
+        .chain(blocks)
+        .chain(local_routes)
+        .chain(return_routes)
+        .collect()
+}
+
+/// Returns the policy rules that send a task's replies back through the node where the connection entered,
+/// over WireGuard for encrypted networks. Only marked packets traverse the rules for each bridge and node.
+/// All others evaluate two rules.
+fn rules(view: &View, family: IpFamily) -> BTreeSet<RoutingRule> {
+    let rule = |preference, step| RoutingRule {
+        family,
+        preference,
+        input_device: None,
+        mark: None,
+        action: step,
+    };
+    let unmarked = RoutingRule {
+        mark: Some(MarkMatch {
+            value: 0,
+            mask: u32::MAX,
+        }),
+        ..rule(naming::RULE_UNMARKED, RoutingAction::Goto(naming::RULE_END))
+    };
+    let enter = view::local_networks(view).map(|(id, _)| {
+        let part = match view::tunnel_for(view, id) {
+            TunnelKind::Plain => naming::RULE_PLAIN,
+            TunnelKind::Encrypted => naming::RULE_ENCRYPTED,
+        };
+        RoutingRule {
+            input_device: Some(naming::bridge(id)),
+            ..rule(naming::RULE_ENTER, RoutingAction::Goto(part))
+        }
+    });
+    let nodes = view::overlay_peers(view).flat_map(|(_, peer, _)| {
+        let parts = [
+            (TunnelKind::Plain, naming::RULE_PLAIN_NODE),
+            (TunnelKind::Encrypted, naming::RULE_ENCRYPTED_NODE),
+        ];
+        let parts = parts.into_iter().filter(|(tunnel_kind, _)| {
+            *tunnel_kind == TunnelKind::Plain || view::has_encrypted_network(view)
+        });
+        parts.map(|(tunnel_kind, preference)| RoutingRule {
+            mark: Some(MarkMatch {
+                value: naming::mark(peer.number),
+                mask: naming::MARK_MASK,
+            }),
+            ..rule(
+                preference,
+                RoutingAction::Table(naming::routing_table(tunnel_kind, peer.number)),
+            )
+        })
+    });
+    let fixed = [
+        unmarked,
+        rule(naming::RULE_LEAVE, RoutingAction::Goto(naming::RULE_END)),
+        rule(naming::RULE_PLAIN, RoutingAction::Nop),
+        rule(naming::RULE_PLAIN_LEAVE, RoutingAction::Goto(naming::RULE_END)),
+        rule(naming::RULE_ENCRYPTED, RoutingAction::Nop),
+        rule(naming::RULE_END, RoutingAction::Nop),
+    ];
+    enter.chain(nodes).chain(fixed).collect()
+}

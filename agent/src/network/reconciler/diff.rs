@@ -1,0 +1,196 @@
+//! Computes the operations that turn the observed kernel state into the desired state. Does no I/O.
+//!
+//! The operations are ordered so that each one's prerequisites exist. Removals come last, unless the old
+//! object blocks its replacement.
+
+use std::borrow::Cow;
+use std::collections::BTreeSet;
+
+use crate::network::addressing::IpFamily;
+use crate::network::model::{
+    DesiredNetworkState, LinkState, NetworkOp, ObservedDevice, ObservedNetworkState, RoutingRule, TunnelKind,
+    TunnelState, VxlanDevice,
+};
+use crate::network::nftables::diff;
+use crate::network::sysctls::IPV6_FORWARDING;
+
+/// Returns the operations that turn `observed` into `desired`. The list is empty if they already match.
+#[must_use]
+pub fn diff(desired: &DesiredNetworkState, observed: &ObservedNetworkState) -> Vec<NetworkOp> {
+    let mut ops = Vec::new();
+    let must_remove = |tunnel_kind: &TunnelKind| {
+        must_remove_device(desired.tunnel(*tunnel_kind), observed.tunnel(*tunnel_kind))
+    };
+    let removed: Vec<TunnelKind> = TunnelKind::ALL.into_iter().filter(must_remove).collect();
+    ops.extend(
+        removed
+            .iter()
+            .map(|tunnel_kind| NetworkOp::RemoveDevice(*tunnel_kind)),
+    );
+    let mut remaining = Cow::Borrowed(observed);
+    for tunnel_kind in removed {
+        remaining = Cow::Owned(remaining.into_owned().without_device(tunnel_kind));
+    }
+    let observed = &*remaining;
+    for tunnel_kind in TunnelKind::ALL {
+        device(
+            &mut ops,
+            tunnel_kind,
+            (desired.tunnel(tunnel_kind), observed.tunnel(tunnel_kind)),
+        );
+        add_device_entries(
+            &mut ops,
+            tunnel_kind,
+            (desired.tunnel(tunnel_kind), observed.tunnel(tunnel_kind)),
+        );
+    }
+    let (late_routes, late_rules) = routing(&mut ops, desired, observed);
+    settings(&mut ops, desired, observed);
+    for family in IpFamily::ALL {
+        let (wanted, actual) = (desired.rulesets.get(&family), observed.rulesets.get(&family));
+        let changes = diff::difference(wanted, actual).into_iter();
+        ops.extend(changes.map(|changes| NetworkOp::Ruleset(family, changes)));
+    }
+    // Remove obsolete objects last, because traffic may still use them.
+    let obsolete = observed.link_local.difference(&desired.link_local);
+    ops.extend(obsolete.map(|bridge| NetworkOp::RemoveLinkLocal(bridge.clone())));
+    let obsolete = observed.proxies.difference(&desired.proxies);
+    ops.extend(obsolete.map(|proxy| NetworkOp::RemoveProxy(proxy.clone())));
+    ops.extend(late_rules);
+    ops.extend(late_routes);
+    for tunnel_kind in TunnelKind::ALL {
+        remove_device_entries(
+            &mut ops,
+            tunnel_kind,
+            (desired.tunnel(tunnel_kind), observed.tunnel(tunnel_kind)),
+        );
+    }
+    ops
+}
+
+/// Returns whether the existing device must be deleted, because it is not wanted or has different tunnel
+/// parameters.
+fn must_remove_device(desired: &TunnelState<VxlanDevice>, observed: &TunnelState<ObservedDevice>) -> bool {
+    let Some(actual) = observed.device else {
+        return false;
+    };
+    let wanted = desired.device.map(|device| device.tunnel);
+    actual.tunnel.is_none() || actual.tunnel != wanted
+}
+
+fn device(
+    ops: &mut Vec<NetworkOp>,
+    tunnel_kind: TunnelKind,
+    (desired, observed): (&TunnelState<VxlanDevice>, &TunnelState<ObservedDevice>),
+) {
+    let Some(wanted) = desired.device else {
+        return;
+    };
+    match observed.device {
+        None => ops.push(NetworkOp::CreateDevice(tunnel_kind, wanted)),
+        Some(actual) if actual.mtu != wanted.mtu => ops.push(NetworkOp::SetMtu(tunnel_kind, wanted.mtu)),
+        Some(_) => {}
+    }
+    if observed.device.is_none_or(|actual| actual.up == LinkState::Down) {
+        ops.push(NetworkOp::SetDeviceUp(tunnel_kind));
+    }
+}
+
+fn add_device_entries(
+    ops: &mut Vec<NetworkOp>,
+    tunnel_kind: TunnelKind,
+    (desired, observed): (&TunnelState<VxlanDevice>, &TunnelState<ObservedDevice>),
+) {
+    let wanted = desired.addresses.difference(&observed.addresses);
+    ops.extend(wanted.map(|address| NetworkOp::AddAddress(tunnel_kind, *address)));
+    for (address, mac) in &desired.neighbours {
+        if observed.neighbours.get(address) != Some(mac) {
+            ops.push(NetworkOp::SetNeighbour(tunnel_kind, *address, *mac));
+        }
+    }
+    for (mac, host) in &desired.forwarding {
+        let actual = observed.forwarding.get(mac);
+        if actual == Some(host) {
+            continue;
+        }
+        ops.extend(actual.map(|other| NetworkOp::RemoveForwarding(tunnel_kind, *mac, *other)));
+        ops.push(NetworkOp::AddForwarding(tunnel_kind, *mac, *host));
+    }
+}
+
+fn remove_device_entries(
+    ops: &mut Vec<NetworkOp>,
+    tunnel_kind: TunnelKind,
+    (desired, observed): (&TunnelState<VxlanDevice>, &TunnelState<ObservedDevice>),
+) {
+    let obsolete = |address: &&_| !desired.neighbours.contains_key(*address);
+    let neighbours = observed.neighbours.keys().filter(obsolete);
+    ops.extend(neighbours.map(|address| NetworkOp::RemoveNeighbour(tunnel_kind, *address)));
+    for (mac, host) in &observed.forwarding {
+        if !desired.forwarding.contains_key(mac) {
+            ops.push(NetworkOp::RemoveForwarding(tunnel_kind, *mac, *host));
+        }
+    }
+    let obsolete = observed.addresses.difference(&desired.addresses);
+    ops.extend(obsolete.map(|address| NetworkOp::RemoveAddress(tunnel_kind, *address)));
+}
+
+/// Appends the route and rule additions to `ops`, and returns the route and rule removals that can wait. A
+/// route with the same destination, or a rule with the same selector, is removed before its replacement is
+/// added.
+fn routing(
+    ops: &mut Vec<NetworkOp>,
+    desired: &DesiredNetworkState,
+    observed: &ObservedNetworkState,
+) -> (Vec<NetworkOp>, Vec<NetworkOp>) {
+    let destinations: BTreeSet<_> = desired
+        .routes
+        .iter()
+        .map(|route| (route.table, route.destination))
+        .collect();
+    let mut late = Vec::new();
+    for route in observed.routes.difference(&desired.routes) {
+        let replaced = destinations.contains(&(route.table, route.destination));
+        let list = if replaced { &mut *ops } else { &mut late };
+        list.push(NetworkOp::RemoveRoute(*route));
+    }
+    let wanted = desired.routes.difference(&observed.routes);
+    ops.extend(wanted.map(|route| NetworkOp::AddRoute(*route)));
+    // The kernel rejects a second rule with the same selector, even if its action differs.
+    let selector = |rule: &RoutingRule| (rule.family, rule.preference, rule.input_device.clone(), rule.mark);
+    let wanted: BTreeSet<_> = desired.rules.iter().map(selector).collect();
+    let obsolete = observed.rules.difference(&desired.rules);
+    let (replaced, obsolete): (Vec<_>, Vec<_>) = obsolete.partition(|rule| wanted.contains(&selector(rule)));
+    ops.extend(
+        replaced
+            .into_iter()
+            .map(|rule| NetworkOp::RemoveRule(rule.clone())),
+    );
+    // Add the rules in reverse order, so that the target of each `goto` already exists.
+    let wanted = desired.rules.iter().rev();
+    let wanted = wanted.filter(|rule| !observed.rules.contains(*rule));
+    ops.extend(wanted.map(|rule| NetworkOp::AddRule(rule.clone())));
+    let obsolete = obsolete
+        .into_iter()
+        .map(|rule| NetworkOp::RemoveRule(rule.clone()));
+    (late, obsolete.collect())
+}
+
+fn settings(ops: &mut Vec<NetworkOp>, desired: &DesiredNetworkState, observed: &ObservedNetworkState) {
+    let mismatched = desired.sysctls.iter();
+    let mismatched = mismatched.filter(|(path, value)| observed.sysctls.get(*path) != Some(value));
+    // Enable forwarding last. Devices must first be configured to keep accepting router advertisements.
+    let (last, first): (Vec<_>, Vec<_>) = mismatched.partition(|(path, _)| *path == IPV6_FORWARDING);
+    let mismatched = first.into_iter().chain(last);
+    ops.extend(mismatched.map(|(path, value)| NetworkOp::SetSysctl(path.clone(), value.clone())));
+    let link_local = desired.link_local.difference(&observed.link_local);
+    ops.extend(link_local.map(|bridge| NetworkOp::AddLinkLocal(bridge.clone())));
+    let proxies = desired.proxies.difference(&observed.proxies);
+    ops.extend(proxies.map(|proxy| NetworkOp::AddProxy(proxy.clone())));
+    let mismatched = desired.ports.iter();
+    let mismatched = mismatched.filter(|(port, mode)| observed.ports.get(*port) != Some(mode));
+    ops.extend(mismatched.map(|(port, mode)| NetworkOp::SetPort(port.clone(), *mode)));
+}
+
+#[cfg(test)]
+mod tests;

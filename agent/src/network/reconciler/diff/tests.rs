@@ -1,0 +1,250 @@
+use futures::executor::block_on;
+use proptest::prelude::{ProptestConfig, prop_assert, prop_assert_eq, proptest};
+
+use super::diff;
+use crate::network::kernel::fake::FakeKernel;
+use crate::network::kernel::{Kernel as _, apply_all};
+use crate::network::model::{
+    Bridging, DesiredNetworkState, HostNetwork, NetworkOp, ObservedNetworkState, PortMode, TunnelKind,
+};
+use crate::network::naming;
+use crate::network::reconciler::desired::desired;
+use crate::network::testing::{PREFIX, enable_ipv6, local, network, node, put_task, view, views, virtual_ip};
+use crate::network::view::{EndpointState, View};
+
+/// Returns a fake kernel that has converged to `view`, and the desired state.
+fn converged(view: &View) -> (FakeKernel, DesiredNetworkState) {
+    let kernel = FakeKernel::new(ObservedNetworkState {
+        local: local(view, 2),
+        ..ObservedNetworkState::default()
+    });
+    let wanted = desired(view, &kernel.state().local.clone());
+    reconcile(&kernel, &wanted);
+    (kernel, wanted)
+}
+
+/// Runs one reconcile pass and returns its operations. Asserts that all succeed and that a second pass is
+/// empty.
+#[track_caller]
+fn reconcile(kernel: &FakeKernel, wanted: &DesiredNetworkState) -> Vec<NetworkOp> {
+    let observed = block_on(kernel.inspect(None)).expect("it looks");
+    let ops = diff(wanted, &observed);
+    let failed = block_on(apply_all(kernel, &ops));
+    assert!(failed.is_empty(), "{failed:?}");
+    let observed = block_on(kernel.inspect(None)).expect("it looks");
+    assert_eq!(
+        diff(wanted, &observed),
+        Vec::new(),
+        "a second round has nothing to do"
+    );
+    ops
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(64))]
+
+    #[test]
+    fn one_pass_converges_from_any_state(before in views(), after in views()) {
+        let (kernel, _) = converged(&before);
+        kernel.state().local = local(&after, 3);
+        let wanted = desired(&after, &kernel.state().local.clone());
+        reconcile(&kernel, &wanted);
+        let observed = kernel.state();
+        prop_assert_eq!(&observed.routes, &wanted.routes);
+        prop_assert_eq!(&observed.rules, &wanted.rules);
+        prop_assert_eq!(&observed.proxies, &wanted.proxies);
+        prop_assert!(wanted.ports.iter().all(|(port, mode)| observed.ports.get(port) == Some(mode)));
+    }
+
+    #[test]
+    fn leaving_removes_all_managed_objects(before in views()) {
+        let (kernel, _) = converged(&before);
+        reconcile(&kernel, &DesiredNetworkState::default());
+        let observed = kernel.state();
+        prop_assert!(observed.plain.device.is_none() && observed.encrypted.device.is_none() && observed.rulesets.is_empty());
+        prop_assert!(observed.routes.is_empty() && observed.rules.is_empty() && observed.proxies.is_empty());
+    }
+}
+
+#[test]
+fn a_new_remote_task_adds_one_route_one_element_and_one_rule() {
+    let mut cluster_view = view(3, 2);
+    virtual_ip(&mut cluster_view, 1, 1);
+    for t in 1..=5 {
+        put_task(&mut cluster_view, (t, 1, 1, 2), EndpointState::Ready);
+    }
+    let (kernel, _) = converged(&cluster_view);
+    put_task(&mut cluster_view, (6, 1, 1, 3), EndpointState::Ready);
+    let wanted = desired(&cluster_view, &kernel.state().local.clone());
+    let ops = reconcile(&kernel, &wanted);
+    assert!(matches!(&ops[0], NetworkOp::AddRoute(_)), "{ops:?}");
+    let NetworkOp::Ruleset(_, changes) = &ops[1] else {
+        panic!("{ops:?}");
+    };
+    assert_eq!((ops.len(), changes.len()), (2, 2), "{ops:?}");
+}
+
+#[test]
+fn a_new_dual_stack_task_changes_both_families_and_adds_a_proxy() {
+    let mut cluster_view = view(3, 2);
+    virtual_ip(&mut cluster_view, 1, 1);
+    for t in 1..=5 {
+        put_task(&mut cluster_view, (t, 1, 1, 2), EndpointState::Ready);
+    }
+    enable_ipv6(&mut cluster_view, 1);
+    let (kernel, _) = converged(&cluster_view);
+    put_task(&mut cluster_view, (6, 1, 1, 3), EndpointState::Ready);
+    let wanted = desired(&cluster_view, &kernel.state().local.clone());
+    let ops = reconcile(&kernel, &wanted);
+    let names: Vec<_> = ops.iter().map(|op| format!("{op:?}")).collect();
+    let names: Vec<_> = names.iter().filter_map(|name| name.split('(').next()).collect();
+    assert_eq!(names, ["AddRoute", "AddRoute", "AddProxy", "Ruleset", "Ruleset"]);
+}
+
+#[test]
+fn ipv4_only_networks_need_no_ipv6_state() {
+    let mut cluster_view = view(3, 2);
+    virtual_ip(&mut cluster_view, 1, 1);
+    put_task(&mut cluster_view, (1, 1, 1, 2), EndpointState::Ready);
+    cluster_view.overlay.prefix = Some(PREFIX.parse().expect("a prefix"));
+    let wanted = desired(&cluster_view, &local(&cluster_view, 1));
+    assert!(wanted.proxies.is_empty() && wanted.rulesets.len() == 1);
+    assert!(wanted.sysctls.keys().all(|path| path.starts_with("net/ipv4")));
+    enable_ipv6(&mut cluster_view, 1);
+    let wanted = desired(&cluster_view, &local(&cluster_view, 1));
+    let bridges: Vec<_> = wanted.proxies.iter().map(|proxy| &proxy.bridge).collect();
+    assert!(
+        bridges
+            .iter()
+            .all(|bridge| **bridge == naming::bridge(network(1))),
+        "{bridges:?}"
+    );
+    assert_eq!(wanted.rulesets.len(), 2);
+}
+
+#[test]
+fn accept_ra_is_set_before_forwarding() {
+    let mut cluster_view = view(2, 1);
+    enable_ipv6(&mut cluster_view, 1);
+    let kernel = FakeKernel::new(ObservedNetworkState {
+        local: HostNetwork {
+            needs_accept_ra: ["zeth".to_owned()].into(),
+            ..local(&cluster_view, 1)
+        },
+        ..ObservedNetworkState::default()
+    });
+    let wanted = desired(&cluster_view, &kernel.state().local.clone());
+    let ops = reconcile(&kernel, &wanted);
+    let position = |wanted: &str| {
+        ops.iter()
+            .position(|op| matches!(op, NetworkOp::SetSysctl(path, _) if path == wanted))
+            .expect("it is set")
+    };
+    assert!(position("net/ipv6/conf/zeth/accept_ra") < position("net/ipv6/conf/all/forwarding"));
+}
+
+#[test]
+fn a_tunnel_below_the_ipv6_mtu_carries_only_ipv4() {
+    let mut cluster_view = view(2, 1);
+    enable_ipv6(&mut cluster_view, 1);
+    let local = HostNetwork {
+        underlay_mtu: 1_300,
+        ..local(&cluster_view, 1)
+    };
+    let wanted = desired(&cluster_view, &local);
+    assert!(wanted.rulesets.len() == 1 && wanted.proxies.is_empty());
+    assert!(
+        wanted
+            .routes
+            .iter()
+            .all(|route| route.destination.first.is_ipv4())
+    );
+}
+
+#[test]
+fn removing_a_backend_moves_only_one_other() {
+    let mut cluster_view = view(2, 1);
+    virtual_ip(&mut cluster_view, 1, 1);
+    for t in 1..=5 {
+        put_task(&mut cluster_view, (t, 1, 1, 2), EndpointState::Ready);
+    }
+    let (kernel, _) = converged(&cluster_view);
+    put_task(&mut cluster_view, (2, 1, 1, 2), EndpointState::NotReady);
+    let wanted = desired(&cluster_view, &kernel.state().local.clone());
+    let ops = reconcile(&kernel, &wanted);
+    let [NetworkOp::Ruleset(_, changes)] = ops.as_slice() else {
+        panic!("the route stays while it is being taken out: {ops:?}");
+    };
+    assert_eq!(
+        changes.len(),
+        4,
+        "the rule, two seats emptied, one filled: {changes:?}"
+    );
+}
+
+#[test]
+fn a_misconfigured_device_is_recreated_with_its_routes() {
+    let mut cluster_view = view(2, 1);
+    put_task(&mut cluster_view, (1, 1, 1, 2), EndpointState::Ready);
+    let (kernel, wanted) = converged(&cluster_view);
+    let tunnel = |observed: &mut ObservedNetworkState| {
+        observed
+            .plain
+            .device
+            .as_mut()
+            .and_then(|device| device.tunnel.as_mut())
+            .map(|device| device.port = 1)
+    };
+    tunnel(&mut kernel.state());
+    let ops = reconcile(&kernel, &wanted);
+    assert_eq!(ops[0], NetworkOp::RemoveDevice(TunnelKind::Plain));
+    assert!(
+        ops.iter().any(|op| matches!(op, NetworkOp::AddRoute(_))),
+        "{ops:?}"
+    );
+}
+
+#[test]
+fn a_node_without_an_overlay_number_has_no_state() {
+    let mut cluster_view = view(2, 1);
+    cluster_view.node = node(9);
+    assert_eq!(
+        desired(&cluster_view, &local(&cluster_view, 1)),
+        DesiredNetworkState::default()
+    );
+}
+
+#[test]
+fn port_and_sysctl_drift_is_repaired() {
+    let (kernel, wanted) = converged(&view(2, 2));
+    let (port, mode) = kernel.state().ports.pop_first().expect("ports");
+    let path = wanted.sysctls.keys().next().expect("settings");
+    kernel.state().sysctls.insert(path.clone(), "9".to_owned());
+    let ops = reconcile(&kernel, &wanted);
+    let value = wanted.sysctls[path].clone();
+    assert_eq!(
+        ops,
+        vec![
+            NetworkOp::SetSysctl(path.clone(), value),
+            NetworkOp::SetPort(port, mode)
+        ]
+    );
+}
+
+#[test]
+fn ports_use_hairpin_mode_with_bridge_netfilter() {
+    let (kernel, _) = converged(&view(2, 1));
+    kernel.state().local.bridging = Bridging::Filtered;
+    let wanted = desired(&view(2, 1), &kernel.state().local.clone());
+    let ops = reconcile(&kernel, &wanted);
+    assert!(
+        ops.iter()
+            .any(|op| matches!(op, NetworkOp::SetPort(_, PortMode::Hairpin))),
+        "{ops:?}"
+    );
+    assert!(
+        ops.iter()
+            .all(|op| matches!(op, NetworkOp::SetPort(..) | NetworkOp::SetSysctl(..))),
+        "{ops:?}"
+    );
+}

@@ -1,0 +1,71 @@
+//! Derives conntrack filters from views: the connections that reach a task, and those to delete after a view
+//! change.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use shoal_proto::id::TaskId;
+
+use crate::network::addressing::FamilyAddressing;
+use crate::network::kernel::{DnatFlows, StaleFlows};
+use crate::network::view::{self, Endpoint, EndpointState, View};
+
+/// Returns the filter for a task's published-port connections, or `None` if the task is not in the view.
+pub(super) fn dnat_flows(view: &View, task: TaskId) -> Option<DnatFlows> {
+    let endpoint = view.endpoints.get(&task)?;
+    let blocks = |addressing: FamilyAddressing| {
+        let networks = view.networks.values();
+        networks.map(move |network| addressing.block(network.subnet))
+    };
+    Some(DnatFlows {
+        tasks: families(view)
+            .flat_map(|addressing| addresses_in(endpoint, addressing))
+            .collect(),
+        subnets: families(view).flat_map(blocks).collect(),
+    })
+}
+
+/// Returns the local tasks that receive new connections.
+pub(super) fn routable_tasks(view: &View) -> BTreeSet<TaskId> {
+    let ready = view::local_endpoints(view).filter(|(_, endpoint)| endpoint.state == EndpointState::Ready);
+    ready.map(|(task, _)| task).collect()
+}
+
+/// Returns the addresses of the tasks that were removed or stopped being ready between two views.
+pub(super) fn stale_flows(before: Option<&View>, after: Option<&View>) -> StaleFlows {
+    let none = BTreeMap::new();
+    let (old, new) = (
+        before.map_or(&none, |view| &view.endpoints),
+        after.map_or(&none, |view| &view.endpoints),
+    );
+    let mut stale_flows = StaleFlows::default();
+    let families: Vec<_> = before.into_iter().flat_map(families).collect();
+    for (task, endpoint) in old {
+        let addresses = families
+            .iter()
+            .flat_map(|addressing| addresses_in(endpoint, *addressing));
+        match new.get(task) {
+            None => stale_flows.removed.extend(addresses),
+            Some(now) if now.state == EndpointState::NotReady && endpoint.state == EndpointState::Ready => {
+                stale_flows.draining.extend(addresses);
+            }
+            Some(_) => {}
+        }
+    }
+    stale_flows
+}
+
+/// Returns the IP families in which tasks are reachable.
+fn families(view: &View) -> impl Iterator<Item = FamilyAddressing> {
+    let ipv6 = view.overlay.prefix.map(FamilyAddressing::V6);
+    let ipv6 = ipv6.filter(|_| view.networks.values().any(|network| network.prefix.is_some()));
+    [FamilyAddressing::V4].into_iter().chain(ipv6)
+}
+
+/// Returns a task's addresses in one family.
+fn addresses_in(endpoint: &Endpoint, addressing: FamilyAddressing) -> impl Iterator<Item = IpAddr> {
+    endpoint
+        .addresses
+        .values()
+        .map(move |address| addressing.address(*address))
+}

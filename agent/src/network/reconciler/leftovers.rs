@@ -1,0 +1,55 @@
+//! Finds state that the desired state does not cover: bridges that the Engine left behind, and the connection
+//! marks of release 0.1.0.
+
+use std::collections::BTreeSet;
+
+use crate::network::addressing::{Cidr, FamilyAddressing};
+use crate::network::model::{HostNetwork, NetworkOp};
+use crate::network::naming::{self, LEGACY_MARK_MASK};
+use crate::network::view::View;
+
+/// Returns operations that delete stale bridges. With no view, the node is leaving and every empty bridge is
+/// stale.
+///
+/// The Engine leaves a bridge behind when creating its network fails halfway, and it never deletes a bridge
+/// that it found already there. The bridge keeps its route, which captures the traffic of the next network
+/// with that subnet. Other unknown bridges stay, because the Engine keeps an unused network for a while and
+/// may use it again.
+pub(super) fn stale_bridges(view: Option<&View>, local: &HostNetwork) -> Vec<NetworkOp> {
+    let is_stale = |bridge: &String| {
+        view.is_none_or(|view| {
+            let mut gateways = local.gateways.iter().filter(|(name, _)| name == bridge);
+            gateways.any(|(_, gateway)| {
+                let mut networks = view.networks.iter();
+                let owner = networks.find(|(_, network)| network.subnet.contains(*gateway));
+                let owner = owner.map(|(id, _)| naming::bridge(*id));
+                owner.is_some_and(|owner| owner != *bridge && local.bridges.contains_key(&owner))
+            })
+        })
+    };
+    let stale = local
+        .bridges
+        .iter()
+        .filter(|(bridge, ports)| ports.is_empty() && is_stale(bridge));
+    stale
+        .map(|(bridge, _)| NetworkOp::RemoveBridge(bridge.clone()))
+        .collect()
+}
+
+/// Returns the subnets with connections that need new marks, if these operations replace the routing rules of
+/// release 0.1.0.
+pub(super) fn subnets_with_legacy_marks(view: &View, ops: &[NetworkOp]) -> Option<BTreeSet<Cidr>> {
+    let is_upgrade = ops.iter().any(
+        |op| matches!(op, NetworkOp::RemoveRule(rule) if rule.mark.is_some_and(|mark| mark.mask == LEGACY_MARK_MASK)),
+    );
+    let subnets = view.networks.values().flat_map(|network| {
+        let families = [
+            Some(FamilyAddressing::V4),
+            network.prefix.map(FamilyAddressing::V6),
+        ]
+        .into_iter()
+        .flatten();
+        families.map(|addressing| addressing.block(network.subnet))
+    });
+    is_upgrade.then(|| subnets.collect())
+}

@@ -1,0 +1,269 @@
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::task::JoinHandle;
+
+use super::{NetworkReconciler, NetworkTarget, ReconcileStatus, ReconcileTiming, stale_flows};
+use crate::network::features::KernelFeature;
+use crate::network::kernel::fake::FakeKernel;
+use crate::network::kernel::{KernelEvent, KernelObject};
+use crate::network::model::{ObservedNetworkState, TunnelKind};
+use crate::network::reconciler::desired::desired;
+use crate::network::reconciler::diff::diff;
+use crate::network::testing::{address, local, put_task, task, view, virtual_ip};
+use crate::network::view::{EndpointState, View, narrowed};
+
+struct ReconcilerScenario {
+    kernel: Arc<FakeKernel>,
+    reconciler: NetworkReconciler,
+    index: u64,
+    _task: JoinHandle<()>,
+}
+
+impl ReconcilerScenario {
+    /// Creates a scenario in which periodic resyncs never fire.
+    fn new() -> Self {
+        Self::with_resync_interval(3_600_000)
+    }
+
+    fn with_resync_interval(resync_ms: u64) -> Self {
+        let timing = ReconcileTiming {
+            resync_ms,
+            resync_min_ms: 5,
+            retry_ms: 5,
+            retry_max_ms: 10,
+        };
+        let observed = ObservedNetworkState {
+            local: local(&view(2, 2), 2),
+            ..ObservedNetworkState::default()
+        };
+        let kernel = Arc::new(FakeKernel::new(observed));
+        let (reconciler, task) = NetworkReconciler::start(kernel.clone(), timing);
+        Self {
+            kernel,
+            reconciler,
+            index: 0,
+            _task: task,
+        }
+    }
+
+    /// Sets the view and waits until it is applied.
+    async fn settle(&mut self, view: &View) {
+        self.set_view(view);
+        let index = self.index;
+        self.wait_for(|status| status.applied == index).await;
+        self.assert_applied(view);
+    }
+
+    fn set_view(&mut self, view: &View) {
+        self.index += 1;
+        self.reconciler.set_target(NetworkTarget::Apply {
+            view: Arc::new(view.clone()),
+            index: self.index,
+        });
+    }
+
+    async fn wait_for(&self, predicate: impl FnMut(&ReconcileStatus) -> bool) -> ReconcileStatus {
+        let mut status = self.reconciler.status();
+        let waited = tokio::time::timeout(Duration::from_secs(60), status.wait_for(predicate)).await;
+        waited.expect("in time").expect("the keeper lives").clone()
+    }
+
+    /// Waits until the kernel matches the view.
+    async fn wait_for_repair(&self, view: &View) {
+        let pending_ops = || {
+            let observed = self.kernel.state().clone();
+            diff(&desired(view, &observed.local), &observed)
+        };
+        for _ in 0..10_000 {
+            if pending_ops().is_empty() {
+                return;
+            }
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+        panic!("never: {:?}", pending_ops());
+    }
+
+    #[track_caller]
+    fn assert_applied(&self, view: &View) {
+        let observed = self.kernel.state().clone();
+        assert_eq!(diff(&desired(view, &observed.local), &observed), Vec::new());
+    }
+}
+
+fn with_tasks(tasks: u8) -> View {
+    let mut cluster = view(2, 2);
+    virtual_ip(&mut cluster, 1, 1);
+    for t in 1..=tasks {
+        put_task(&mut cluster, (t, 1, 1, 1 + t % 2), EndpointState::Ready);
+    }
+    cluster
+}
+
+#[tokio::test]
+async fn applies_a_new_view_without_a_full_read() {
+    let mut scenario = ReconcilerScenario::new();
+    scenario.settle(&with_tasks(1)).await;
+    let full_reads = scenario.kernel.full_reads();
+    scenario.settle(&with_tasks(4)).await;
+    scenario.settle(&with_tasks(3)).await;
+    assert_eq!(scenario.kernel.full_reads(), full_reads);
+    let status = scenario.wait_for(|_| true).await;
+    assert_eq!(status.repairs, Vec::new(), "nobody took anything away");
+}
+
+#[tokio::test]
+async fn does_nothing_before_the_first_view() {
+    let scenario = ReconcilerScenario::with_resync_interval(1);
+    tokio::time::sleep(Duration::from_millis(20)).await;
+    assert!(scenario.kernel.state().plain.device.is_none() && scenario.kernel.full_reads() == 0);
+}
+
+#[tokio::test]
+async fn repairs_drift_after_a_kernel_event() {
+    let mut scenario = ReconcilerScenario::new();
+    let cluster = with_tasks(4);
+    scenario.settle(&cluster).await;
+    let route = scenario.kernel.state().routes.pop_first().expect("routes");
+    scenario
+        .kernel
+        .emit(KernelEvent::Removed(KernelObject::Route(route)));
+    scenario.wait_for_repair(&cluster).await;
+    let status = scenario.wait_for(|status| !status.repairs.is_empty()).await;
+    let repair = &status.repairs[0];
+    assert_eq!(
+        (repair.objects.as_str(), repair.count),
+        (&*format!("route {}", route.destination), 1)
+    );
+    scenario.kernel.state().rulesets.clear();
+    scenario.kernel.emit(KernelEvent::Ruleset);
+    scenario.wait_for_repair(&cluster).await;
+    let bare = scenario.kernel.state().clone().without_device(TunnelKind::Plain);
+    *scenario.kernel.state() = bare;
+    scenario.kernel.emit(KernelEvent::Links);
+    scenario.wait_for_repair(&cluster).await;
+}
+
+#[tokio::test]
+async fn a_repair_that_never_settles_is_reported_as_a_bug_in_shoal() {
+    let mut scenario = ReconcilerScenario::with_resync_interval(5);
+    scenario.settle(&with_tasks(4)).await;
+    scenario.kernel.misread(Some(|observed| {
+        let sets = observed
+            .rulesets
+            .values_mut()
+            .flat_map(|table| table.sets.values_mut());
+        sets.for_each(|(declared_type, _)| declared_type.clear());
+    }));
+    let status = scenario.wait_for(|status| status.unsettled.is_some()).await;
+    let problem = status.unsettled.unwrap();
+    assert!(
+        problem.contains("nftables table ip shoal") && problem.contains("bug in Shoal"),
+        "{problem}"
+    );
+    assert_eq!(status.repairs, Vec::new(), "no other program is blamed");
+    scenario.settle(&with_tasks(2)).await;
+    scenario.kernel.misread(None);
+    scenario.wait_for(|status| status.unsettled.is_none()).await;
+}
+
+#[tokio::test]
+async fn resync_repairs_drift_without_an_event() {
+    let mut scenario = ReconcilerScenario::with_resync_interval(50);
+    let cluster = with_tasks(4);
+    scenario.settle(&cluster).await;
+    scenario.kernel.state().rules.clear();
+    scenario.wait_for_repair(&cluster).await;
+}
+
+#[tokio::test]
+async fn ignores_events_from_its_own_changes() {
+    let mut scenario = ReconcilerScenario::new();
+    scenario.settle(&with_tasks(4)).await;
+    let full_reads = scenario.kernel.full_reads();
+    let route = *scenario.kernel.state().routes.first().expect("routes");
+    scenario
+        .kernel
+        .emit(KernelEvent::Added(KernelObject::Route(route)));
+    scenario.settle(&with_tasks(4)).await;
+    assert_eq!(scenario.kernel.full_reads(), full_reads);
+}
+
+#[tokio::test]
+async fn applied_index_advances_only_on_full_success() {
+    let mut scenario = ReconcilerScenario::new();
+    scenario.settle(&with_tasks(1)).await;
+    scenario.kernel.fail_ops(&["AddRoute"]);
+    scenario.set_view(&with_tasks(4));
+    let status = scenario.wait_for(|status| !status.problems.is_empty()).await;
+    assert_eq!(status.applied, scenario.index - 1);
+    scenario.kernel.fail_ops(&[]);
+    let index = scenario.index;
+    let status = scenario.wait_for(|status| status.applied == index).await;
+    assert!(status.problems.is_empty(), "{status:?}");
+}
+
+#[tokio::test]
+async fn reports_a_missing_feature_without_follow_up_errors() {
+    let mut scenario = ReconcilerScenario::new();
+    scenario.kernel.set_missing_features(&[KernelFeature::Vxlan]);
+    scenario.set_view(&with_tasks(4));
+    let status = scenario.wait_for(|status| !status.problems.is_empty()).await;
+    assert_eq!(status.problems, [KernelFeature::Vxlan.to_string()]);
+    assert!(!scenario.kernel.state().rulesets.is_empty(), "the rest is done");
+}
+
+#[tokio::test]
+async fn task_stays_routable_until_its_rules_are_removed() {
+    let mut scenario = ReconcilerScenario::new();
+    scenario.settle(&with_tasks(2)).await;
+    assert!(
+        scenario.wait_for(|_| true).await.routable.contains(&task(2)),
+        "it is on this node"
+    );
+    scenario.kernel.fail_ops(&["Ruleset"]);
+    scenario.set_view(&narrowed(&with_tasks(2), |_| false));
+    assert!(
+        scenario
+            .wait_for(|status| !status.problems.is_empty())
+            .await
+            .routable
+            .contains(&task(2))
+    );
+    scenario.kernel.fail_ops(&[]);
+    scenario.reconciler.drain(task(2)).await;
+    assert!(scenario.wait_for(|_| true).await.routable.is_empty());
+}
+
+#[tokio::test]
+async fn leaving_removes_all_state() {
+    let mut scenario = ReconcilerScenario::new();
+    scenario.settle(&with_tasks(4)).await;
+    scenario.reconciler.set_target(NetworkTarget::Clear);
+    scenario.wait_for(|status| status.cleared).await;
+    let observed = scenario.kernel.state();
+    assert!(
+        observed.plain.device.is_none()
+            && observed.encrypted.device.is_none()
+            && observed.rulesets.is_empty()
+            && observed.rules.is_empty()
+    );
+}
+
+#[test]
+fn finds_flows_of_removed_and_draining_tasks() {
+    let all = with_tasks(3);
+    let mut later = all.clone();
+    later.endpoints.remove(&task(1));
+    put_task(&mut later, (2, 1, 1, 1), EndpointState::NotReady);
+    let ended = stale_flows(Some(&all), Some(&later));
+    assert!(
+        ended.removed.iter().eq([&IpAddr::V4(address(1, 101))]),
+        "{ended:?}"
+    );
+    assert!(
+        ended.draining.iter().eq([&IpAddr::V4(address(1, 102))]),
+        "{ended:?}"
+    );
+}

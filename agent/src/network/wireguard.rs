@@ -1,0 +1,101 @@
+//! WireGuard encryption of the traffic that encrypted networks send between nodes.
+//!
+//! ```text
+//! bridge --> shlvxe (VXLAN) --> shlwg (WireGuard) --> underlay
+//! ```
+//!
+//! Encrypted networks have their own VXLAN device, which runs over the WireGuard device. Kernel WireGuard is
+//! used if available. Otherwise the agent starts a userspace implementation as a separate process, which
+//! keeps running while the agent restarts.
+//!
+//! Each node generates its own key and reports the public key to the manager, which distributes it in the
+//! views. Every other node with a key becomes a peer that may send only from its own tunnel address. Keys are
+//! rotated every seven days.
+//!
+//! The view determines which networks are encrypted. If WireGuard fails, their traffic is dropped and never
+//! sent in the clear.
+
+pub(super) mod diff;
+mod gso;
+mod keys;
+mod reconciler;
+mod uapi;
+pub mod userspace;
+
+use std::collections::BTreeMap;
+use std::net::{Ipv4Addr, SocketAddrV4};
+use std::path::PathBuf;
+
+use shoal_proto::net::wireguard_key::WireGuardKey;
+
+use super::model::InterfaceAddress;
+
+pub use diff::{SeenDevice, SeenPeer, WireguardChange, change};
+pub use keys::{KeyError, Keyring, PrivateKey};
+pub use reconciler::{WireguardReconciler, WireguardStatus};
+pub use uapi::{UapiError, apply_and_get};
+
+/// Name of the key file in the agent's state directory.
+pub const KEY_FILE: &str = "tunnel.keys";
+
+/// Desired configuration of the WireGuard device.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct WireguardConfig {
+    /// The active private key.
+    pub key: PrivateKey,
+    /// The address at which other hosts reach this one.
+    pub host: Ipv4Addr,
+    /// This node's address inside the tunnel.
+    pub address: InterfaceAddress,
+    /// UDP listen port.
+    pub port: u16,
+    /// The other nodes, by public key.
+    pub peers: BTreeMap<WireGuardKey, PeerConfig>,
+}
+
+/// Desired configuration of a peer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct PeerConfig {
+    /// The peer's host address and WireGuard port.
+    pub endpoint: SocketAddrV4,
+    /// The peer's address inside the tunnel, which is its only allowed IP.
+    pub address: Ipv4Addr,
+}
+
+/// The WireGuard implementation in use.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum WireguardBackend {
+    /// Kernel WireGuard.
+    Kernel,
+    /// Userspace WireGuard, run as `shoal-agent tunnel`.
+    Userspace,
+}
+
+impl WireguardBackend {
+    /// Returns the name shown to operators.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Kernel => "kernel",
+            Self::Userspace => "program",
+        }
+    }
+}
+
+/// Result of one attempt to configure WireGuard.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct WireguardOutcome {
+    /// The backend in use, or `None` if the device was removed or the attempt failed.
+    pub backend: Option<WireguardBackend>,
+    /// The error message, if the attempt failed.
+    pub problem: Option<String>,
+    /// The object that had to be repaired although the desired state had not changed.
+    pub repaired: Option<String>,
+}
+
+/// Returns the path of the userspace process's control socket.
+#[must_use]
+pub fn socket_path() -> PathBuf {
+    // The `wg` tool looks for userspace implementations in this directory.
+    PathBuf::from(format!("/run/wireguard/{}.sock", super::naming::WIREGUARD_DEVICE))
+}

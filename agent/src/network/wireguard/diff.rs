@@ -1,0 +1,166 @@
+//! Computes the difference between the desired and the observed WireGuard configuration. Correct peers are
+//! left alone, because reconfiguring a peer ends its session.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+
+use shoal_proto::net::wireguard_key::WireGuardKey;
+
+use super::{PeerConfig, PrivateKey, WireguardConfig};
+
+/// Observed configuration of the WireGuard device.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct SeenDevice {
+    /// The device's public key, or `None` if no key is set yet.
+    pub key: Option<WireGuardKey>,
+    /// UDP listen port.
+    pub port: u16,
+    /// Peers by public key.
+    pub peers: BTreeMap<WireGuardKey, SeenPeer>,
+}
+
+/// Observed configuration of a peer.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct SeenPeer {
+    /// The configured endpoint, or the source of the peer's latest packet.
+    pub endpoint: Option<SocketAddr>,
+    /// Allowed IPs, as addresses with prefix lengths.
+    pub allowed: Vec<(IpAddr, u8)>,
+}
+
+/// An update to the configuration of the WireGuard device.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct WireguardChange {
+    /// A new private key. Setting it ends all sessions.
+    pub key: Option<PrivateKey>,
+    /// A new listen port.
+    pub port: Option<u16>,
+    /// Peers to remove.
+    pub removed: Vec<WireGuardKey>,
+    /// Peers to add or reconfigure.
+    pub put: BTreeMap<WireGuardKey, PeerConfig>,
+}
+
+/// Returns the change that turns `seen` into the desired configuration, or `None` if they match. `before` is
+/// the last configuration that was applied.
+#[must_use]
+pub fn change(
+    config: &WireguardConfig,
+    seen: &SeenDevice,
+    before: Option<&WireguardConfig>,
+) -> Option<WireguardChange> {
+    let is_current = |key: &WireGuardKey, peer: &PeerConfig| {
+        let Some(observed) = seen.peers.get(key) else {
+            return false;
+        };
+        // WireGuard follows a peer that roams. Keep its current endpoint unless the desired one has changed.
+        let previous = before.and_then(|before| before.peers.get(key));
+        let endpoint = SocketAddr::V4(peer.endpoint);
+        let endpoint_matches = previous.is_some_and(|previous| previous.endpoint == peer.endpoint)
+            || observed.endpoint == Some(endpoint);
+        endpoint_matches && observed.allowed == [(IpAddr::V4(peer.address), 32)]
+    };
+    let put = config.peers.iter().filter(|(key, peer)| !is_current(key, peer));
+    let removed = seen.peers.keys().filter(|key| !config.peers.contains_key(*key));
+    let change = WireguardChange {
+        key: (seen.key != Some(config.key.public())).then(|| config.key.clone()),
+        port: (seen.port != config.port).then_some(config.port),
+        removed: removed.copied().collect(),
+        put: put.map(|(key, peer)| (*key, *peer)).collect(),
+    };
+    (change != WireguardChange::default()).then_some(change)
+}
+
+#[cfg(test)]
+pub(in crate::network) mod tests {
+    use std::net::{IpAddr, SocketAddr, SocketAddrV4};
+
+    use shoal_proto::net::wireguard_key::WireGuardKey;
+
+    use super::{SeenDevice, SeenPeer, WireguardChange, change};
+    use crate::network::model::InterfaceAddress;
+    use crate::network::wireguard::{PeerConfig, PrivateKey, WireguardConfig};
+
+    pub(in crate::network) fn key(n: u8) -> WireGuardKey {
+        WireGuardKey::from_bytes([n; 32]).expect("not zero")
+    }
+
+    pub(in crate::network) fn config(peers: &[u8]) -> WireguardConfig {
+        let peer = |n: u8| PeerConfig {
+            endpoint: SocketAddrV4::new([192, 0, 2, n].into(), 4_787),
+            address: [10, 255, 128, n].into(),
+        };
+        WireguardConfig {
+            key: PrivateKey::from_bytes([9; 32]),
+            host: [192, 0, 2, 9].into(),
+            address: InterfaceAddress {
+                address: [10, 255, 128, 9].into(),
+                prefix_len: 17,
+            },
+            port: 4_787,
+            peers: peers.iter().map(|n| (key(*n), peer(*n))).collect(),
+        }
+    }
+
+    /// Returns the configuration that is observed after `config` is applied.
+    pub(in crate::network) fn seen(config: &WireguardConfig) -> SeenDevice {
+        let peers = config.peers.iter().map(|(key, peer)| {
+            let seen = SeenPeer {
+                endpoint: Some(SocketAddr::V4(peer.endpoint)),
+                allowed: vec![(IpAddr::V4(peer.address), 32)],
+            };
+            (*key, seen)
+        });
+        SeenDevice {
+            key: Some(config.key.public()),
+            port: config.port,
+            peers: peers.collect(),
+        }
+    }
+
+    #[test]
+    fn configures_a_new_device_and_skips_a_correct_one() {
+        let config = config(&[1, 2]);
+        let all = change(&config, &SeenDevice::default(), None).expect("all of it");
+        assert_eq!((all.port, all.put.len(), all.removed.len()), (Some(4_787), 2, 0));
+        assert!(all.key.is_some());
+        assert_eq!(change(&config, &seen(&config), None), None);
+    }
+
+    #[test]
+    fn removes_only_the_departed_peer() {
+        let change = change(&config(&[1]), &seen(&config(&[1, 2])), None).expect("one goes");
+        let only = WireguardChange {
+            removed: vec![key(2)],
+            ..WireguardChange::default()
+        };
+        assert_eq!(change, only);
+    }
+
+    #[test]
+    fn keeps_a_roamed_endpoint_until_the_view_changes() {
+        let before = config(&[1]);
+        let mut roamed = seen(&before);
+        let peer = roamed.peers.get_mut(&key(1)).expect("it is there");
+        peer.endpoint = Some("198.51.100.7:99".parse().expect("an address"));
+        assert_eq!(change(&before, &roamed, Some(&before)), None);
+        assert!(
+            change(&before, &roamed, None).is_some(),
+            "nobody knows what was said"
+        );
+        let mut moved = before.clone();
+        let peer = moved.peers.get_mut(&key(1)).expect("it is there");
+        peer.endpoint = SocketAddrV4::new([192, 0, 2, 77].into(), 4_787);
+        let update = change(&moved, &roamed, Some(&before)).expect("it moved");
+        assert!(update.put.contains_key(&key(1)));
+    }
+
+    #[test]
+    fn resets_a_peer_with_wider_allowed_ips() {
+        let config = config(&[1]);
+        let mut wide = seen(&config);
+        let peer = wide.peers.get_mut(&key(1)).expect("it is there");
+        peer.allowed = vec![([0, 0, 0, 0].into(), 0)];
+        assert!(change(&config, &wide, Some(&config)).is_some());
+    }
+}

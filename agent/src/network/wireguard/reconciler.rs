@@ -1,0 +1,256 @@
+//! WireGuard reconciler. While the view contains an encrypted network, it generates and rotates the node's
+//! key and keeps the device and its peers configured. It polls every second, because WireGuard sends no
+//! change notifications.
+
+use std::net::SocketAddrV4;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use shoal_proto::net::overlay::{ENCRYPTED_PREFIX_MAX, WIREGUARD_PORT};
+use shoal_proto::net::wireguard_key::WireGuardKey;
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+
+use super::{Keyring, PeerConfig, WireguardBackend, WireguardConfig, WireguardOutcome};
+use crate::clock;
+use crate::network::kernel::Kernel;
+use crate::network::model::InterfaceAddress;
+use crate::network::repairs::{Repair, record_repair};
+use crate::network::view::{self, View};
+
+/// Interval between reconcile passes.
+const POLL_INTERVAL_MS: u64 = 1_000;
+
+/// The state that the reconciler works towards.
+#[derive(Debug, Clone, Default)]
+enum WireguardTarget {
+    /// No view has arrived yet, so the device is left unchanged.
+    #[default]
+    Nothing,
+    /// Apply this view.
+    View(Arc<View>),
+    /// Remove the device and the keys.
+    Clear,
+}
+
+/// Status of the WireGuard reconciler.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct WireguardStatus {
+    /// The public key to advertise to the cluster, or `None` if the node does not use WireGuard.
+    pub key: Option<WireGuardKey>,
+    /// The backend in use, or `None` if WireGuard is not running.
+    pub backend: Option<WireguardBackend>,
+    /// The error from the last pass, if it failed.
+    pub problem: Option<String>,
+    /// Recent repairs of the WireGuard device, oldest first.
+    pub repairs: Vec<Repair>,
+    /// Whether the device and the keys have been removed.
+    pub cleared: bool,
+}
+
+/// Handle to the WireGuard reconciler, which stops on drop. The device stays, so traffic continues.
+#[derive(Debug)]
+pub struct WireguardReconciler {
+    target: watch::Sender<WireguardTarget>,
+    status: watch::Receiver<WireguardStatus>,
+    job: JoinHandle<()>,
+}
+
+impl WireguardReconciler {
+    /// Spawns the reconciler without a view. `keys` is the path of the key file. Requires a tokio runtime.
+    #[must_use]
+    pub fn start(kernel: Arc<dyn Kernel>, keys: PathBuf) -> Self {
+        let (target, target_rx) = watch::channel(WireguardTarget::default());
+        // A restarted agent must advertise its previous key immediately. Otherwise the other nodes would
+        // remove it as a peer.
+        let (status_tx, status) = watch::channel(WireguardStatus {
+            key: Keyring::stored_public_key(&keys),
+            ..WireguardStatus::default()
+        });
+        let work = WireguardLoop {
+            kernel,
+            path: keys,
+            keys: None,
+            before: None,
+            status: status_tx,
+        };
+        let job = tokio::spawn(work.run(target_rx));
+        Self { target, status, job }
+    }
+
+    /// Sets the view to apply.
+    pub fn set_view(&self, view: &Arc<View>) {
+        self.target.send_replace(WireguardTarget::View(Arc::clone(view)));
+    }
+
+    /// Starts removing the device and the keys.
+    pub fn clear(&self) {
+        self.target.send_replace(WireguardTarget::Clear);
+    }
+
+    /// Subscribes to the reconciler's status.
+    #[must_use]
+    pub fn status(&self) -> watch::Receiver<WireguardStatus> {
+        self.status.clone()
+    }
+}
+
+impl Drop for WireguardReconciler {
+    fn drop(&mut self) {
+        self.job.abort();
+    }
+}
+
+struct WireguardLoop {
+    kernel: Arc<dyn Kernel>,
+    path: PathBuf,
+    keys: Option<Keyring>,
+    /// The configuration of the last pass, if it succeeded.
+    before: Option<WireguardConfig>,
+    status: watch::Sender<WireguardStatus>,
+}
+
+impl WireguardLoop {
+    async fn run(mut self, mut target: watch::Receiver<WireguardTarget>) {
+        loop {
+            let now = target.borrow_and_update().clone();
+            let status = self.reconcile(&now).await;
+            if let Some(status) = status {
+                self.publish(status);
+            }
+            // There is no need to poll while WireGuard is unused.
+            let idle = matches!(now, WireguardTarget::Nothing) || self.status.borrow().cleared;
+            let pause = if idle {
+                Duration::MAX
+            } else {
+                Duration::from_millis(POLL_INTERVAL_MS)
+            };
+            if let Ok(Err(_)) = tokio::time::timeout(pause, target.changed()).await {
+                return;
+            }
+        }
+    }
+
+    async fn reconcile(&mut self, target: &WireguardTarget) -> Option<WireguardStatus> {
+        let config = match target {
+            WireguardTarget::Nothing => return None,
+            WireguardTarget::View(view) if view::has_encrypted_network(view) => self.config(view),
+            WireguardTarget::View(_) | WireguardTarget::Clear => return Some(self.tear_down().await),
+        };
+        let WireguardOutcome {
+            backend,
+            problem,
+            repaired,
+        } = match config {
+            Ok(config) => {
+                let state = self
+                    .kernel
+                    .sync_wireguard(Some(&config), self.before.as_ref())
+                    .await;
+                self.before = state.problem.is_none().then_some(config);
+                state
+            }
+            Err(problem) => WireguardOutcome {
+                problem: Some(problem),
+                ..WireguardOutcome::default()
+            },
+        };
+        let mut repairs = self.status.borrow().repairs.clone();
+        record_repair(&mut repairs, repaired.unwrap_or_default());
+        Some(WireguardStatus {
+            // Keep advertising the key after a failure. Otherwise every transient error would make the peers
+            // remove and re-add this node.
+            key: self.keys.as_ref().map(Keyring::newest),
+            backend,
+            problem,
+            repairs,
+            cleared: false,
+        })
+    }
+
+    /// Removes the key file and the device.
+    async fn tear_down(&mut self) -> WireguardStatus {
+        let current = self.status.borrow().clone();
+        if current.cleared {
+            return current;
+        }
+        (self.keys, self.before) = (None, None);
+        let deleted = Keyring::delete(&self.path).map_err(|error| error.to_string());
+        let state = self.kernel.sync_wireguard(None, None).await;
+        let problem = deleted.err().or(state.problem);
+        WireguardStatus {
+            key: None,
+            backend: None,
+            repairs: Vec::new(),
+            cleared: problem.is_none(),
+            problem,
+        }
+    }
+
+    fn config(&mut self, view: &View) -> Result<WireguardConfig, String> {
+        let this = view
+            .local_peer()
+            .ok_or("encrypted networks: this node has no number yet")?;
+        let subnet = view.overlay.subnet;
+        let address = this.number.wireguard_address_in(subnet).ok_or_else(|| {
+            format!("encrypted networks: overlay subnet {subnet} is too small, it must be a /{ENCRYPTED_PREFIX_MAX} or larger")
+        })?;
+        let advertised = this.key;
+        let keys = self.keys(advertised)?;
+        let peers = view::encrypted_peers(view).filter_map(|(_, peer, address)| {
+            let endpoint = SocketAddrV4::new(peer.host, WIREGUARD_PORT);
+            Some((peer.key?, PeerConfig { endpoint, address }))
+        });
+        Ok(WireguardConfig {
+            key: keys.active(advertised),
+            host: this.host,
+            address: InterfaceAddress {
+                address: address.into(),
+                prefix_len: subnet.prefix() + 1,
+            },
+            port: WIREGUARD_PORT,
+            peers: peers.collect(),
+        })
+    }
+
+    /// Returns the keyring, after loading it and rotating the key if needed.
+    fn keys(&mut self, advertised: Option<WireGuardKey>) -> Result<&Keyring, String> {
+        let now = clock::wall();
+        let describe = |error: &dyn std::error::Error| {
+            let cause = error
+                .source()
+                .map(|cause| format!(": {cause}"))
+                .unwrap_or_default();
+            format!("encrypted networks: {error}{cause}")
+        };
+        let mut keys = match self.keys.take() {
+            Some(keys) => keys,
+            None => Keyring::open(self.path.clone(), now).map_err(|error| describe(&error))?,
+        };
+        let rotated = keys.rotate(advertised, now);
+        let keys = self.keys.insert(keys);
+        rotated.map_err(|error| describe(&error))?;
+        Ok(keys)
+    }
+
+    fn publish(&self, now: WireguardStatus) {
+        self.status.send_if_modified(|previous| {
+            if let Some(problem) = now.problem.as_ref().filter(|_| previous.problem != now.problem) {
+                tracing::warn!("{problem}");
+            }
+            if now.key.is_some() && now.key != previous.key {
+                tracing::info!("encrypted networks: this node seals with a new key");
+            }
+            if let Some(backend) = now.backend.filter(|_| now.backend != previous.backend) {
+                tracing::info!("encrypted networks: sealed by the {}", backend.name());
+            }
+            let changed = *previous != now;
+            *previous = now;
+            changed
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,137 @@
+//! Userspace WireGuard (`shoal-agent tunnel`), for kernels without WireGuard.
+//!
+//! The agent starts this process, which outlives it. The arguments name the device and the control socket,
+//! and all other configuration arrives over that socket. The process exits when its device is deleted.
+
+use std::io;
+use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use gotatun::device::uapi::{UapiClient, UapiServer};
+use gotatun::tun::tun;
+use gotatun::tun::tun_async_device::{self, TunDevice};
+use rustix::net::netdevice::name_to_index;
+use tokio::net::UnixListener;
+
+use super::gso::GsoSocketFactory;
+
+/// Socket buffer size, which absorbs bursts while the process is not scheduled.
+const BUFFER_BYTES: usize = 4 << 20;
+
+/// GRO flush timeout. The kernel merges the decrypted packets of a connection for this long, so the task
+/// receives and acknowledges them as one. The last packet of a request or response is not delayed.
+///
+/// In measurements, 20 microseconds gained less and 200 gained no more.
+const GRO_FLUSH_TIMEOUT_NS: u32 = 50_000;
+
+/// Interval for checking that the device still exists.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Failure to start userspace WireGuard.
+#[derive(Debug, thiserror::Error)]
+pub enum UserspaceError {
+    /// The TUN device cannot be created.
+    #[error("device {name} cannot be made: a program needs root, /dev/net/tun and the kernel's `tun` for it")]
+    Device {
+        /// Name of the device.
+        name: String,
+        /// The error from gotatun.
+        #[source]
+        source: gotatun::device::Error,
+    },
+    /// The control socket cannot be created.
+    #[error("the socket {path}")]
+    Socket {
+        /// Path of the socket.
+        path: PathBuf,
+        /// The I/O error.
+        #[source]
+        source: io::Error,
+    },
+}
+
+/// Runs WireGuard until the device is deleted.
+///
+/// # Errors
+/// Fails if the device or the control socket cannot be created.
+pub async fn run(name: &str, path: &Path) -> Result<(), UserspaceError> {
+    let device = |source| UserspaceError::Device {
+        name: name.to_owned(),
+        source,
+    };
+    let (client, server) = UapiServer::new();
+    let build = gotatun::device::build().with_udp(GsoSocketFactory::with_buffers(BUFFER_BYTES));
+    let build = build.with_uapi(server).with_ip(create_tun(name).map_err(device)?);
+    let mut tunnel = build.build().await.map_err(device)?;
+    // Bind the socket after creating the device, so that only the device's owner listens on it.
+    let listener = listen(path).map_err(|source| UserspaceError::Socket {
+        path: path.to_owned(),
+        source,
+    })?;
+    tokio::select! {
+        () = tunnel.wait() => tracing::info!(name, "the device cannot be used any more"),
+        () = wait_for_deletion(name) => tracing::info!(name, "the device is gone"),
+        () = serve_uapi(&listener, &client) => {}
+    }
+    tunnel.stop().await;
+    Ok(())
+}
+
+/// Creates the TUN device with generic receive offload (GRO) enabled.
+fn create_tun(name: &str) -> Result<TunDevice, gotatun::device::Error> {
+    let mut config = tun::Configuration::default();
+    config.tun_name(name).platform_config(|linux| {
+        linux.napi(true);
+    });
+    let created = tun::create_as_async(&config).map_err(tun_async_device::Error::OpenTun)?;
+    let setting = format!("/sys/class/net/{name}/gro_flush_timeout");
+    if let Err(error) = std::fs::write(&setting, GRO_FLUSH_TIMEOUT_NS.to_string()) {
+        tracing::warn!(%error, setting, "encrypted networks are slower than they could be");
+    }
+    Ok(TunDevice::from_tun_device(created)?)
+}
+
+/// Returns once the device is deleted. It polls, because tokio does not notice the way the kernel signals the
+/// deletion.
+async fn wait_for_deletion(name: &str) {
+    let Ok(socket) = std::net::UdpSocket::bind((std::net::Ipv4Addr::LOCALHOST, 0)) else {
+        return std::future::pending().await;
+    };
+    let first = name_to_index(&socket, name);
+    while first.is_ok() && name_to_index(&socket, name) == first {
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Binds the control socket. Only root may access it, because private keys pass through it.
+fn listen(path: &Path) -> io::Result<UnixListener> {
+    if let Some(folder) = path.parent() {
+        let mut make = std::fs::DirBuilder::new();
+        make.recursive(true).mode(0o700).create(folder)?;
+    }
+    match std::fs::remove_file(path) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+        _ => {}
+    }
+    let listener = UnixListener::bind(path)?;
+    std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o600))?;
+    Ok(listener)
+}
+
+async fn serve_uapi(listener: &UnixListener, client: &UapiClient) {
+    loop {
+        let stream = match listener.accept().await {
+            Ok((stream, _)) => stream.into_std(),
+            Err(error) => Err(error),
+        };
+        match stream.and_then(|stream| stream.set_nonblocking(false).map(|()| stream)) {
+            // A dedicated thread serves the connection until it closes.
+            Ok(stream) => client.clone().wrap_read_write(stream),
+            Err(error) => {
+                tracing::warn!(%error, "nobody could be heard");
+                tokio::time::sleep(Duration::from_millis(100)).await;
+            }
+        }
+    }
+}

@@ -1,0 +1,289 @@
+//! Renders secrets and configs that are Go templates, with values that only the task's node knows.
+//!
+//! A template can access only its own task's placeholders, environment, secrets and configs. This module does
+//! no file I/O.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use gotmpl::{MissingKey, Template, TemplateError, Value};
+use shoal_proto::object::config::CONFIG_BYTES_MAX;
+
+use crate::engine::PlaceholderValues;
+use crate::secrets::FileKind;
+
+/// Maximum total number of `range` iterations in one template.
+const RANGE_ITERATIONS_MAX: u64 = 100_000;
+
+/// An unrendered secret or config of a task.
+#[derive(Clone, PartialEq, Eq)]
+pub(crate) struct SourceFile {
+    pub kind: FileKind,
+    /// The name of the secret or config in the cluster.
+    pub name: String,
+    /// The names by which templates refer to the file: its target as written in the spec, and its absolute
+    /// path in the container.
+    pub paths: [String; 2],
+    pub bytes: Vec<u8>,
+}
+
+/// A rendered template.
+#[derive(Clone, PartialEq, Eq)]
+pub(crate) struct RenderedFile {
+    pub bytes: Vec<u8>,
+    /// `Secret` for a config that includes a secret, so that it is stored like one.
+    pub kind: FileKind,
+}
+
+/// State that the template functions record during rendering.
+#[derive(Default)]
+struct RenderState {
+    uses_secret: bool,
+    /// The quoted argument of the function call that failed.
+    failed_argument: Option<String>,
+}
+
+/// Renders `file`. `all` holds all secrets and configs of the same task.
+///
+/// # Errors
+/// Returns a message with the file's name and, if known, the line and column.
+pub(crate) fn render(
+    file: &SourceFile,
+    all: &Arc<Vec<SourceFile>>,
+    values: &PlaceholderValues,
+    env: &[String],
+) -> Result<RenderedFile, String> {
+    let kind = match file.kind {
+        FileKind::Secret => "secret",
+        FileKind::Config => "config",
+    };
+    let with_context = |detail: String| format!("template of {kind} {}{detail}", file.name);
+    let text = std::str::from_utf8(&file.bytes)
+        .map_err(|error| with_context(format!(": byte {} is no text in UTF-8", error.valid_up_to())))?;
+    let state = Arc::new(Mutex::new(RenderState::default()));
+    let rendered = execute(text, new_template(all, env, &state), values);
+    let state = state.lock().unwrap_or_else(PoisonError::into_inner);
+    let bytes = rendered
+        .map_err(|error| with_context(format_error(text, &error, state.failed_argument.as_deref())))?;
+    let kind = if state.uses_secret {
+        FileKind::Secret
+    } else {
+        file.kind
+    };
+    Ok(RenderedFile { bytes, kind })
+}
+
+fn execute(text: &str, template: Template, values: &PlaceholderValues) -> Result<Vec<u8>, TemplateError> {
+    let mut out = BoundedBuffer(String::new());
+    template.parse(text)?.execute_fmt(&mut out, &value_tree(values))?;
+    Ok(out.0.into_bytes())
+}
+
+/// Returns an empty Go template with the functions that Swarm adds to the language.
+fn new_template(all: &Arc<Vec<SourceFile>>, env: &[String], state: &Arc<Mutex<RenderState>>) -> Template {
+    let pairs = env.iter().filter_map(|pair| pair.split_once('='));
+    let env: BTreeMap<String, String> = pairs.map(|(k, v)| (k.to_owned(), v.to_owned())).collect();
+    let variable = lookup_function(state, "variable of the task", move |name| {
+        let known = env.keys().cloned().collect();
+        env.get(name).cloned().ok_or(known)
+    });
+    let secret_state = state.clone();
+    let secrets = file_lookup(all, FileKind::Secret);
+    let secret = lookup_function(state, "secret of the task", move |name| {
+        secret_state
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .uses_secret = true;
+        secrets(name)
+    });
+    let config = lookup_function(state, "config of the task", file_lookup(all, FileKind::Config));
+    Template::new("")
+        .missing_key(MissingKey::Error)
+        .max_range_iters(RANGE_ITERATIONS_MAX)
+        .func("env", variable)
+        .func("secret", secret)
+        .func("config", config)
+        .func("join", join)
+        .func("index", index)
+}
+
+type LookupResult = Result<String, Vec<String>>;
+
+/// Builds a template function that looks up one name. If the name is unknown, the error lists the known
+/// names.
+fn lookup_function(
+    state: &Arc<Mutex<RenderState>>,
+    description: &'static str,
+    find: impl Fn(&str) -> LookupResult + Send + Sync + 'static,
+) -> impl Fn(&[Value]) -> Result<Value, TemplateError> + Send + Sync + 'static {
+    let state = state.clone();
+    move |arguments| {
+        let [Value::String(name)] = arguments else {
+            return Err(TemplateError::Exec(format!(
+                "one name in quotes is wanted, of a {description}"
+            )));
+        };
+        find(name)
+            .map(|text| Value::String(text.into()))
+            .map_err(|known| {
+                state
+                    .lock()
+                    .unwrap_or_else(PoisonError::into_inner)
+                    .failed_argument = Some(format!("\"{name}\""));
+                let known = if known.is_empty() {
+                    "none".to_owned()
+                } else {
+                    known.join(", ")
+                };
+                TemplateError::Exec(format!("no {description} is called {name:?}: there is {known}"))
+            })
+    }
+}
+
+/// Returns a function that looks up the task's secrets or configs by target path.
+fn file_lookup(
+    all: &Arc<Vec<SourceFile>>,
+    kind: FileKind,
+) -> impl Fn(&str) -> LookupResult + Send + Sync + 'static {
+    let all = all.clone();
+    move |name| {
+        let mut candidates = all.iter().filter(|file| file.kind == kind);
+        let found = candidates
+            .clone()
+            .find(|file| file.paths.iter().any(|path| path == name));
+        let text = found.map(|file| String::from_utf8_lossy(&file.bytes).into_owned());
+        text.ok_or_else(|| candidates.by_ref().map(|file| file.paths[0].clone()).collect())
+    }
+}
+
+/// Implements `join LIST SEPARATOR`, as in Swarm.
+fn join(arguments: &[Value]) -> Result<Value, TemplateError> {
+    let [Value::List(parts), Value::String(separator)] = arguments else {
+        return Err(TemplateError::Exec(
+            "join wants a list and a separator".to_owned(),
+        ));
+    };
+    let parts: Vec<String> = parts.iter().map(ToString::to_string).collect();
+    Ok(Value::String(parts.join(separator).into()))
+}
+
+/// Implements `index`. As in Go, a missing key of a string map yields an empty string.
+fn index(arguments: &[Value]) -> Result<Value, TemplateError> {
+    let Some((first, keys)) = arguments.split_first() else {
+        return Err(TemplateError::Exec(
+            "index wants a map or a list, and a key".to_owned(),
+        ));
+    };
+    let found = keys
+        .iter()
+        .try_fold(first.clone(), |value, key| value.index(key))?;
+    Ok(match found {
+        Value::Nil => Value::String("".into()),
+        found => found,
+    })
+}
+
+/// Converts dotted placeholder names into nested maps, so that `.Service.Name` is the key `NftTableName` in the map
+/// `Service`.
+fn value_tree(values: &PlaceholderValues) -> Value {
+    let mut root = BTreeMap::new();
+    for (path, value) in values.fields() {
+        let segments: Vec<&str> = path.split('.').skip(1).collect();
+        insert_path(&mut root, &segments, Value::String(value.as_str().into()));
+    }
+    let labels = values.labels().iter();
+    let labels: BTreeMap<String, Value> = labels
+        .map(|(key, value)| (key.clone(), Value::String(value.as_str().into())))
+        .collect();
+    insert_path(&mut root, &["Service", "Labels"], Value::from(labels));
+    into_value(root)
+}
+
+/// A node in the tree of placeholder values.
+enum ValueNode {
+    Leaf(Value),
+    Map(BTreeMap<String, ValueNode>),
+}
+
+fn insert_path(root: &mut BTreeMap<String, ValueNode>, segments: &[&str], value: Value) {
+    let Some((first, rest)) = segments.split_first() else {
+        return;
+    };
+    if rest.is_empty() {
+        root.insert((*first).to_owned(), ValueNode::Leaf(value));
+        return;
+    }
+    let children = root
+        .entry((*first).to_owned())
+        .or_insert_with(|| ValueNode::Map(BTreeMap::new()));
+    if let ValueNode::Map(children) = children {
+        insert_path(children, rest, value);
+    }
+}
+
+fn into_value(root: BTreeMap<String, ValueNode>) -> Value {
+    let one = |(key, branch)| match branch {
+        ValueNode::Leaf(value) => (key, value),
+        ValueNode::Map(children) => (key, into_value(children)),
+    };
+    Value::from(root.into_iter().map(one).collect::<BTreeMap<String, Value>>())
+}
+
+/// Formats an error as `, line 3, column 8: …`. Execution errors carry no position, so this searches the
+/// template for the failing name.
+fn format_error(text: &str, error: &TemplateError, failed_argument: Option<&str>) -> String {
+    let (position, detail) = match error {
+        TemplateError::Parse {
+            line, col, message, ..
+        }
+        | TemplateError::Lex {
+            line, col, message, ..
+        } => (Some((*line, *col)), message.clone()),
+        TemplateError::MissingKey { key } => (
+            position_of(text, &format!(".{key}")),
+            format!("there is no .{key}: known are .Service, .Node and .Task"),
+        ),
+        TemplateError::Exec(detail) => (
+            failed_argument.and_then(|argument| position_of(text, argument)),
+            detail.clone(),
+        ),
+        TemplateError::UndefinedFunction(name) => {
+            (position_of(text, name), format!("there is no function {name}"))
+        }
+        TemplateError::Write => (None, format!("it becomes larger than {CONFIG_BYTES_MAX} bytes")),
+        other => (None, other.to_string()),
+    };
+    match position {
+        Some((line, column)) => format!(", line {line}, column {column}: {detail}"),
+        None => format!(": {detail}"),
+    }
+}
+
+/// Returns the 1-based line and column of the first occurrence of `needle` between `{{` and `}}`.
+fn position_of(text: &str, needle: &str) -> Option<(usize, usize)> {
+    let is_in_action = |offset: &usize| text[..*offset].rfind("{{") > text[..*offset].rfind("}}");
+    let offset = text
+        .match_indices(needle)
+        .map(|(offset, _)| offset)
+        .find(is_in_action)?;
+    let line_start = text[..offset].rfind('\n').map_or(0, |end| end + 1);
+    let line = text[..offset].matches('\n').count() + 1;
+    Some((line, text[line_start..offset].chars().count() + 1))
+}
+
+/// An output buffer that fails when it would exceed `CONFIG_BYTES_MAX`.
+struct BoundedBuffer(String);
+
+impl fmt::Write for BoundedBuffer {
+    fn write_str(&mut self, text: &str) -> fmt::Result {
+        if self.0.len() + text.len() > CONFIG_BYTES_MAX {
+            return Err(fmt::Error);
+        }
+        self.0.push_str(text);
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,110 @@
+//! Tests of secret and config templates and their error messages.
+
+use std::sync::Arc;
+
+use shoal_proto::object::content::TEMPLATE_FUNCTIONS;
+
+use super::{RenderedFile, SourceFile, render};
+use crate::engine::PlaceholderValues;
+use crate::secrets::FileKind;
+
+fn render_file(kind: FileKind, text: &str) -> Result<RenderedFile, String> {
+    let raw = |kind, name: &str, target: &str, full: &str, text: &str| SourceFile {
+        kind,
+        name: name.to_owned(),
+        paths: [target.to_owned(), full.to_owned()],
+        bytes: text.as_bytes().to_vec(),
+    };
+    let file = raw(kind, "shop_site", "/etc/site", "/etc/site", text);
+    let all = Arc::new(vec![
+        raw(FileKind::Secret, "shop_key", "key", "/run/secrets/key", "s3cret"),
+        raw(
+            FileKind::Config,
+            "shop_part",
+            "/etc/part",
+            "/etc/part",
+            "part {{raw}}",
+        ),
+        file.clone(),
+    ]);
+    let own = |(k, v): (&str, &str)| (k.to_owned(), v.to_owned());
+    let plain = [
+        (".Node.Hostname", "h1"),
+        (".Node.Platform.OS", "linux"),
+        (".Task.Slot", "3"),
+    ];
+    let labels = [("tier", "front"), ("com.example.team", "shop")];
+    let values = PlaceholderValues::new(plain.map(own).into(), labels.map(own).into());
+    render(
+        &file,
+        &all,
+        &values,
+        &["USER=anna".to_owned(), "EMPTY=".to_owned()],
+    )
+}
+
+fn text(text: &str) -> String {
+    String::from_utf8(render_file(FileKind::Config, text).unwrap().bytes).unwrap()
+}
+
+fn render_error(text: &str) -> String {
+    render_file(FileKind::Config, text).err().unwrap()
+}
+
+#[test]
+fn all_documented_functions_exist() {
+    for name in TEMPLATE_FUNCTIONS {
+        let message = render_error(&format!("{{{{{name}}}}}"));
+        assert!(!message.contains("no function"), "{message}");
+    }
+    assert!(render_error("{{other}}").contains("no function"));
+}
+
+#[test]
+fn renders_env_placeholders_labels_and_configs() {
+    let site = "{{env \"USER\"}}@{{.Node.Hostname}}.{{.Task.Slot}} {{.Service.Labels.tier}} \
+                {{index .Service.Labels \"com.example.team\"}} {{config \"/etc/part\"}}";
+    assert_eq!(text(site), "anna@h1.3 front shop part {{raw}}");
+    assert_eq!(
+        text("{{if eq .Node.Platform.OS \"linux\"}}yes{{else}}no{{end}}"),
+        "yes"
+    );
+    assert_eq!(
+        text("{{env \"EMPTY\"}}{{index .Service.Labels \"none\"}}plain"),
+        "plain"
+    );
+}
+
+#[test]
+fn a_config_that_includes_a_secret_is_stored_as_a_secret() {
+    let with = render_file(
+        FileKind::Config,
+        "password={{secret \"key\"}} {{secret \"/run/secrets/key\"}}",
+    )
+    .unwrap();
+    assert!(with.bytes == b"password=s3cret s3cret" && with.kind == FileKind::Secret);
+    assert!(render_file(FileKind::Config, "none").unwrap().kind == FileKind::Config);
+}
+
+#[test]
+fn errors_give_the_position_and_leak_no_secret() {
+    let expected = "template of config shop_site, line 2, column 12: no secret of the task is called \"kee\": there is key";
+    assert_eq!(render_error("\"kee\"\na={{secret \"kee\"}}"), expected);
+    let expected = "template of config shop_site, line 1, column 7: no variable of the task is called \"X\": \
+                  there is EMPTY, USER";
+    assert_eq!(render_error("{{env \"X\"}}"), expected);
+    assert!(
+        render_error("\n\n{{.Node.Nmae}}")
+            .starts_with("template of config shop_site, line 3, column 8: there is no .Nmae")
+    );
+    let expected = "template of config shop_site, line 2, column 3: there is no function evn";
+    assert_eq!(render_error("\n{{evn \"X\"}}"), expected);
+    assert!(render_error("a\n{{env").starts_with("template of config shop_site, line 2, column "));
+}
+
+#[test]
+fn output_size_and_iterations_are_limited() {
+    let large = "{{range 99999}}0123456789012345678901234567890{{end}}";
+    assert!(render_error(large).contains("larger than 1024000 bytes"));
+    assert!(render_file(FileKind::Config, "{{range 9999999}}{{end}}").is_err());
+}

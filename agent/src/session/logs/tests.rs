@@ -1,0 +1,166 @@
+//! Tests of log requests against the fake Engine.
+
+use std::sync::Arc;
+
+use shoal_proto::object::task::DesiredState;
+use shoal_proto::wire::{self, bulk_up::Message as Up};
+use tokio::sync::mpsc;
+
+use super::{AssembledLine, LINE_MAX, LineAssembler, read};
+use crate::engine::fake::FakeEngine;
+use crate::engine::{Engine, EngineError, LogChunk};
+use crate::testing::{SimulatedNode, assigned, cluster, task_id};
+
+fn chunk(stderr: bool, text: &str) -> LogChunk {
+    let bytes = bytes::Bytes::copy_from_slice(text.as_bytes());
+    LogChunk {
+        stderr,
+        time: "1970-01-01T00:00:01Z".to_owned(),
+        bytes,
+    }
+}
+
+fn line(stderr: bool, text: &str) -> AssembledLine {
+    AssembledLine {
+        stderr,
+        time_ns: 1_000_000_000,
+        bytes: text.into(),
+        continues: false,
+    }
+}
+
+#[test]
+fn splits_a_long_line_and_marks_the_continuation() {
+    let text = "x".repeat(2 * LINE_MAX);
+    let parts = LineAssembler::default().push(chunk(false, &format!("{text}\n")));
+    let continues: Vec<bool> = parts.iter().map(|line| line.continues).collect();
+    assert_eq!(continues, [true, false]);
+    let bytes: Vec<u8> = parts.into_iter().flat_map(|line| line.bytes).collect();
+    assert_eq!(bytes, text.as_bytes());
+}
+
+#[test]
+fn assembles_lines_per_stream() {
+    let mut lines = LineAssembler::default();
+    assert!(lines.push(chunk(false, "he")).is_empty());
+    assert_eq!(lines.push(chunk(true, "err\n")), vec![line(true, "err")]);
+    assert_eq!(lines.push(chunk(false, "llo\nrest")), vec![line(false, "hello")]);
+    assert_eq!(lines.finish(), vec![line(false, "rest")]);
+}
+
+/// Returns a stdout line with a timestamp `second` seconds after the epoch.
+fn chunk_at(second: u64, text: &str) -> LogChunk {
+    LogChunk {
+        time: format!("1970-01-01T00:00:{second:02}Z"),
+        ..chunk(false, &format!("{text}\n"))
+    }
+}
+
+/// Requests the logs of two tasks with the given output and of a third task that has no container. Reads
+/// through a channel of capacity one, like a slow manager, and returns the lines.
+async fn read_logs(written: [Vec<LogChunk>; 2], options: wire::LogOptions) -> Vec<String> {
+    let mut bench = SimulatedNode::new();
+    bench.assign(vec![
+        assigned(1, DesiredState::Running),
+        assigned(2, DesiredState::Running),
+    ]);
+    bench.settle();
+    for (task, lines) in (1..).zip(written) {
+        let container = bench.container_of(task);
+        bench.engine.write_log(&container, lines);
+    }
+    let engine: Arc<dyn Engine> = Arc::new(FakeEngine::new(bench.engine));
+    let params = wire::ReadLogs {
+        task_ids: [1, 2, 3].map(|n| task_id(n).to_string()).to_vec(),
+        options: Some(options),
+    };
+    let (out, mut responses) = mpsc::channel(1);
+    let reader = tokio::spawn(async move { read(&engine, cluster(), &out, 7, params).await });
+    let first = responses.recv().await.and_then(|up| up.message);
+    assert!(matches!(first, Some(Up::Open(_))));
+    let mut lines = Vec::new();
+    while let Some(Up::Log(line)) = responses.recv().await.and_then(|up| up.message) {
+        assert_eq!(line.request, 7);
+        lines.push(if line.missing.is_empty() {
+            String::from_utf8(line.line).expect("text")
+        } else {
+            line.missing
+        });
+    }
+    assert_eq!(reader.await.expect("no panic"), Ok(()));
+    lines
+}
+
+async fn read_sample_logs(options: wire::LogOptions) -> Vec<String> {
+    let written = [
+        vec![chunk_at(1, "a"), chunk_at(4, "d")],
+        vec![chunk_at(2, "b"), chunk_at(3, "c")],
+    ];
+    read_logs(written, options).await
+}
+
+fn missing_notice() -> String {
+    let reason = "it has no container on this node any more";
+    format!("the output of task {} is missing: {reason}", task_id(3))
+}
+
+#[tokio::test]
+async fn merges_tasks_by_time_and_reports_a_missing_task() {
+    let all = read_sample_logs(wire::LogOptions::default()).await;
+    assert_eq!(all, [missing_notice().as_str(), "a", "b", "c", "d"]);
+}
+
+#[tokio::test]
+async fn keeps_large_logs_in_time_order() {
+    let written = [
+        vec![chunk_at(1, "older"); 3_000],
+        vec![chunk_at(2, "newer"); 3_000],
+    ];
+    let all = read_logs(written, wire::LogOptions::default()).await;
+    assert_eq!(all.len(), 1 + 6_000);
+    assert!(all[1..=3_000].iter().all(|line| line == "older"));
+    assert!(all[3_001..].iter().all(|line| line == "newer"));
+}
+
+#[tokio::test]
+async fn applies_tail_after_until() {
+    let newest = wire::LogOptions {
+        tail: Some(1),
+        ..wire::LogOptions::default()
+    };
+    assert_eq!(
+        read_sample_logs(newest).await,
+        [missing_notice().as_str(), "c", "d"]
+    );
+    let until = wire::LogOptions {
+        until_ns: 3_000_000_000,
+        ..newest
+    };
+    assert_eq!(
+        read_sample_logs(until).await,
+        [missing_notice().as_str(), "a", "c"]
+    );
+}
+
+#[tokio::test]
+async fn skips_lines_before_since() {
+    let since = wire::LogOptions {
+        since_ns: 2_500_000_000,
+        ..wire::LogOptions::default()
+    };
+    assert_eq!(
+        read_sample_logs(since).await,
+        [missing_notice().as_str(), "c", "d"]
+    );
+}
+
+#[tokio::test]
+async fn unresponsive_engine_fails_the_request() {
+    let mut bench = SimulatedNode::new();
+    bench.engine.set_unreachable(true);
+    let engine: Arc<dyn Engine> = Arc::new(FakeEngine::new(bench.engine));
+    let (out, _responses) = mpsc::channel(64);
+    let result = read(&engine, cluster(), &out, 7, wire::ReadLogs::default()).await;
+    let unresponsive = EngineError::Unreachable(String::new()).to_string();
+    assert!(result.expect_err("nobody answers").starts_with(&unresponsive));
+}

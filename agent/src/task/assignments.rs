@@ -1,0 +1,288 @@
+//! The tasks and networks that the managers assigned to this node.
+//!
+//! The dispatcher sends a complete set and then incremental updates. Two rules protect running containers
+//! from a manager with stale state:
+//!
+//! - Only an explicit removal deletes a task. A task that is missing from a complete set becomes unknown, and
+//!   the agent requests a decision on it from a manager.
+//! - An update from another cluster, an older incarnation or an older Raft index is ignored.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+use shoal_proto::digest::Digest;
+use shoal_proto::id::{ClusterId, NetworkId, RevisionId, ServiceId, TaskId, VersionId};
+use shoal_proto::level::VERSION;
+use shoal_proto::net::view::{View, ViewChange};
+use shoal_proto::object::network::Network;
+use shoal_proto::object::reason::Reason;
+use shoal_proto::object::service::{NetworkTarget, SlotKey, TaskTemplate};
+use shoal_proto::object::task::{DesiredState, TaskState, TaskStatus};
+use shoal_proto::spec::container::LogDriver;
+use shoal_proto::spec::generic::GenericResources;
+use shoal_proto::time::Timestamp;
+
+use crate::engine::RegistryCredentials;
+
+/// A task assigned to this node, with all data needed to run it except the contents of its secrets and
+/// configs.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename = "Assigned")]
+pub struct AssignedTask {
+    /// The task's id.
+    pub task: TaskId,
+    /// The id of the task's service.
+    pub service: ServiceId,
+    /// The service's name.
+    pub service_name: String,
+    /// The service's labels, for templates.
+    pub service_labels: BTreeMap<String, String>,
+    /// The name of the service's stack, if it has one.
+    pub stack: Option<String>,
+    /// The slot that the task fills.
+    pub slot: SlotKey,
+    /// The service revision that the task runs.
+    pub revision: RevisionId,
+    /// The state that the managers want the task to reach.
+    pub desired: DesiredState,
+    /// A predecessor on this node. The task starts only after the predecessor's container is gone.
+    pub inherits: Option<TaskId>,
+    /// The reason for stopping the task, if it should stop.
+    pub stop_reason: Option<Reason>,
+    /// The task's container, network and resource settings.
+    pub template: Arc<TaskTemplate>,
+    /// The revision's number within the service.
+    pub revision_number: u64,
+    /// The content digest of each secret and config version that the task uses.
+    pub contents: BTreeMap<VersionId, Digest>,
+    /// Credentials for the image's registry. Never written to disk.
+    #[serde(skip)]
+    pub credential: Option<RegistryCredentials>,
+    /// The log driver to use if the template names none.
+    pub default_log: Option<Arc<LogDriver>>,
+    /// Ids of successors with the same revision, to be started on this node in order while no manager is
+    /// reachable. Currently unused.
+    pub spares: Vec<TaskId>,
+    /// The task's status as the managers know it.
+    pub status: TaskStatus,
+    /// The task's address on each cluster network.
+    #[serde(default)]
+    pub addresses: BTreeMap<NetworkId, Ipv4Addr>,
+    /// The generic resources, such as GPUs, that are allocated to the task.
+    #[serde(default)]
+    #[serde(rename = "given")]
+    pub generic_resources: GenericResources,
+    /// The secret and config versions that are rendered as templates.
+    #[serde(default)]
+    pub templates: BTreeSet<VersionId>,
+    /// Volumes that must exist before the task is prepared, because they held data when the cluster was restored.
+    #[serde(default)]
+    pub required_volumes: Vec<String>,
+}
+
+/// The version of an assignment set. Versions are ordered by incarnation first, then by index.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename = "SetIndex")]
+pub struct AssignmentVersion {
+    /// Increases when the cluster is restored or recovered.
+    pub incarnation: u64,
+    /// The Raft index from which the set was computed.
+    pub index: u64,
+}
+
+/// Whether an update is complete or incremental.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum UpdateKind {
+    /// The update lists all assignments of this node.
+    #[default]
+    Complete,
+    /// The update lists the changes since the previous message. The session preserves their order.
+    Incremental,
+}
+
+/// An assignment update from the dispatcher.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct AssignmentUpdate {
+    /// Whether the update is complete or incremental.
+    pub kind: UpdateKind,
+    /// The cluster that sent the update.
+    pub cluster: Option<ClusterId>,
+    /// The version of the set after this update.
+    pub index: AssignmentVersion,
+    /// Tasks that are new or changed, or all tasks in a complete update.
+    pub tasks: Vec<AssignedTask>,
+    /// Tasks to remove.
+    pub removed: Vec<TaskId>,
+    /// Networks that are new or changed, or all networks in a complete update.
+    pub networks: Vec<Network>,
+    /// Networks to remove.
+    pub removed_networks: Vec<NetworkId>,
+    /// Changes to the cluster's network view, or the whole view in a complete update.
+    pub view: Option<ViewChange>,
+}
+
+/// The result of applying an update.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ApplyResult {
+    /// The update was applied.
+    Applied,
+    /// The update was ignored because it is older than the current set.
+    Stale,
+    /// The update was ignored because it belongs to another cluster.
+    WrongCluster,
+}
+
+/// The node's current assignment set. It is persisted across restarts.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Assignments {
+    /// The cluster that the set belongs to. `None` before the first update.
+    pub cluster: Option<ClusterId>,
+    /// The version of the newest accepted update.
+    pub index: AssignmentVersion,
+    /// The tasks assigned to this node.
+    pub tasks: BTreeMap<TaskId, AssignedTask>,
+    /// Tasks to remove. An entry stays until the task's container is gone.
+    pub removed: BTreeSet<TaskId>,
+    /// Unassigned tasks that a manager has decided to keep.
+    pub kept: BTreeSet<TaskId>,
+    /// The networks that the tasks use, each with this node's address block.
+    #[serde(default)]
+    #[serde(rename = "carried")]
+    pub networks: BTreeMap<NetworkId, Network>,
+    /// This node's view of the cluster's networks.
+    #[serde(default)]
+    pub view: Option<Arc<View>>,
+}
+
+impl Assignments {
+    /// Applies an update, unless it is stale or belongs to another cluster.
+    pub fn apply(&mut self, update: AssignmentUpdate) -> ApplyResult {
+        if self.cluster.is_some() && update.cluster != self.cluster {
+            return ApplyResult::WrongCluster;
+        }
+        if update.index < self.index {
+            return ApplyResult::Stale;
+        }
+        if update.kind == UpdateKind::Complete {
+            // A task that a complete set omits is not removed. It becomes unknown, and a manager decides on
+            // it. Kept tasks become unknown again too, because an operator may have released them since.
+            self.kept.clear();
+            self.tasks.clear();
+            self.networks.clear();
+        }
+        self.cluster = update.cluster.or(self.cluster);
+        self.index = update.index;
+        for task in update.removed {
+            self.mark_removed(task);
+        }
+        for task in update.tasks {
+            self.removed.remove(&task.task);
+            self.kept.remove(&task.task);
+            self.tasks.insert(task.task, task);
+        }
+        let networks = update.networks.into_iter();
+        self.networks
+            .extend(networks.map(|network| (network.id, network)));
+        self.networks
+            .retain(|id, _| !update.removed_networks.contains(id));
+        if let Some(change) = update.view {
+            self.apply_view(change, update.kind);
+        }
+        ApplyResult::Applied
+    }
+
+    /// Merges an incremental change into the network view, or replaces the view with a complete one. An
+    /// update without a view never gets here and leaves the view unchanged.
+    fn apply_view(&mut self, change: ViewChange, kind: UpdateKind) {
+        match (kind, &mut self.view) {
+            (UpdateKind::Incremental, Some(view)) => Arc::make_mut(view).apply(change),
+            _ => self.view = change.into_view().map(Arc::new),
+        }
+    }
+
+    /// Marks a task for removal.
+    pub fn mark_removed(&mut self, task: TaskId) {
+        self.tasks.remove(&task);
+        self.kept.remove(&task);
+        self.removed.insert(task);
+    }
+
+    /// Records a manager's decision to keep an unassigned task.
+    pub fn mark_kept(&mut self, task: TaskId) {
+        if !self.tasks.contains_key(&task) {
+            self.kept.insert(task);
+        }
+    }
+
+    /// Drops the removal or keep mark of a task that has no container left on this node.
+    pub fn clear_marks(&mut self, task: TaskId) {
+        self.removed.remove(&task);
+        self.kept.remove(&task);
+    }
+}
+
+impl AssignedTask {
+    /// Returns a placeholder for an assignment that cannot be decoded. The agent reports the task as
+    /// rejected, and stops its container if it has one.
+    #[must_use]
+    pub fn undecodable(task: TaskId, error: &str) -> Self {
+        let message =
+            format!("agent {VERSION} cannot decode this task ({error}): upgrade Shoal on this node");
+        Self {
+            task,
+            service: ServiceId::new(Timestamp::ZERO, 0),
+            service_name: String::new(),
+            service_labels: BTreeMap::new(),
+            stack: None,
+            slot: SlotKey::Number(0),
+            revision: RevisionId::new(Timestamp::ZERO, 0),
+            desired: DesiredState::Shutdown,
+            inherits: None,
+            stop_reason: Some(Reason::Other(message.clone())),
+            template: Arc::default(),
+            revision_number: 0,
+            contents: BTreeMap::new(),
+            credential: None,
+            default_log: None,
+            spares: Vec::new(),
+            status: TaskStatus {
+                state: TaskState::Rejected,
+                message,
+                ..TaskStatus::default()
+            },
+            addresses: BTreeMap::new(),
+            generic_resources: GenericResources::new(),
+            templates: BTreeSet::new(),
+            required_volumes: Vec::new(),
+        }
+    }
+
+    /// Returns the cluster networks that the task is attached to.
+    pub fn networks(&self) -> impl Iterator<Item = NetworkId> + '_ {
+        self.template
+            .networks
+            .iter()
+            .filter_map(|used| match used.network {
+                NetworkTarget::Cluster(id) => Some(id),
+                _ => None,
+            })
+    }
+
+    /// Returns the secret and config versions that the task uses.
+    pub fn versions(&self) -> impl Iterator<Item = VersionId> + '_ {
+        let secrets = self.template.container.secrets.iter().filter_map(|s| s.version);
+        let configs = self.template.container.configs.iter().filter_map(|c| c.version);
+        secrets.chain(configs)
+    }
+
+    /// Returns `service.slot.task`, the name that `ps` shows.
+    #[must_use]
+    pub fn task_name(&self) -> String {
+        format!("{}.{}.{}", self.service_name, self.slot, self.task)
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,112 @@
+use shoal_proto::id::{ClusterId, NodeId};
+use shoal_proto::net::overlay::{OVERLAY_PORT, OVERLAY_VNI, OverlayNumber};
+use shoal_proto::net::view::{Overlay, Peer, View, ViewChange};
+use shoal_proto::object::task::DesiredState;
+
+use super::{ApplyResult, AssignmentVersion, Assignments, UpdateKind};
+use crate::testing::{assigned, at, task_id, update};
+
+fn with_two_tasks() -> Assignments {
+    let mut set = Assignments::default();
+    let tasks = vec![
+        assigned(1, DesiredState::Running),
+        assigned(2, DesiredState::Running),
+    ];
+    assert_eq!(set.apply(update(10, tasks)), ApplyResult::Applied);
+    set
+}
+
+#[test]
+fn an_older_set_changes_nothing() {
+    let mut set = with_two_tasks();
+    let before = set.clone();
+    let mut older = update(9, vec![]);
+    older.removed = vec![task_id(1)];
+    assert_eq!(set.apply(older), ApplyResult::Stale);
+    assert_eq!(set, before);
+}
+
+#[test]
+fn a_later_incarnation_wins_and_does_not_remove_omitted_tasks() {
+    let mut set = with_two_tasks();
+    let mut restored = update(0, vec![assigned(1, DesiredState::Running)]);
+    restored.index = AssignmentVersion {
+        incarnation: 1,
+        index: 3,
+    };
+    assert_eq!(set.apply(restored), ApplyResult::Applied);
+    assert!(set.removed.is_empty());
+    let mut lower = update(50, vec![]);
+    lower.removed = vec![task_id(1)];
+    assert_eq!(set.apply(lower), ApplyResult::Stale);
+    assert!(set.tasks.contains_key(&task_id(1)));
+}
+
+#[test]
+fn a_set_from_another_cluster_is_rejected() {
+    let mut set = with_two_tasks();
+    let mut foreign = update(11, vec![]);
+    foreign.cluster = Some(ClusterId::new(at(9), 9));
+    assert_eq!(set.apply(foreign), ApplyResult::WrongCluster);
+    assert_eq!(set.tasks.len(), 2);
+}
+
+#[test]
+fn an_incremental_update_adds_changes_and_removes_tasks() {
+    let mut set = with_two_tasks();
+    let mut step = update(
+        11,
+        vec![
+            assigned(3, DesiredState::Ready),
+            assigned(2, DesiredState::Shutdown),
+        ],
+    );
+    step.kind = UpdateKind::Incremental;
+    step.removed = vec![task_id(1)];
+    assert_eq!(set.apply(step), ApplyResult::Applied);
+    let tasks: Vec<_> = set.tasks.iter().map(|(id, task)| (*id, task.desired)).collect();
+    assert_eq!(
+        tasks,
+        vec![
+            (task_id(2), DesiredState::Shutdown),
+            (task_id(3), DesiredState::Ready)
+        ]
+    );
+    assert!(set.removed.contains(&task_id(1)));
+}
+
+#[test]
+fn the_network_view_accepts_complete_and_incremental_updates() {
+    let node = |number: u16| NodeId::new(at(1), number.into());
+    let peer = |number: u16| Peer {
+        key: None,
+        ipv6: None,
+        number: OverlayNumber::new(number).unwrap(),
+        host: [192, 0, 2, 1].into(),
+        name: format!("n{number}"),
+    };
+    let overlay = Overlay {
+        subnet: "10.255.0.0/16".parse().unwrap(),
+        vni: OVERLAY_VNI,
+        port: OVERLAY_PORT,
+        prefix: None,
+    };
+    let mut view = View::new(node(1), overlay);
+    view.peers
+        .extend([1, 2].map(|number| (node(number), peer(number))));
+    let mut set = with_two_tasks();
+    let mut next = update(11, vec![]);
+    next.view = Some(ViewChange::full(&view));
+    assert_eq!(set.apply(next), ApplyResult::Applied);
+    assert_eq!(set.view.as_deref(), Some(&view));
+    let mut later = view.clone();
+    later.peers.remove(&node(2));
+    later.peers.insert(node(3), peer(3));
+    for (index, change) in [(12, None), (13, Some(view.diff(&later)))] {
+        let mut next = update(index, vec![]);
+        next.kind = UpdateKind::Incremental;
+        next.view = change;
+        assert_eq!(set.apply(next), ApplyResult::Applied);
+    }
+    assert_eq!(set.view, Some(later.into()));
+}

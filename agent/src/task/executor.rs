@@ -1,0 +1,468 @@
+//! Executes the reconciler's actions against the Engine.
+//!
+//! Each action runs as a job in its own tokio task, and a Shoal task has at most one job at a time. The
+//! executor holds no policy: it sends each job's outcome to the event loop, preceded by a fresh inspection of
+//! the container, so that the loop never decides on stale state.
+//!
+//! Preparing a task takes these steps, in order:
+//!
+//! 1. Check that required volumes exist and published ports are free.
+//! 2. Pull the images.
+//! 3. Wait for WireGuard if a network is encrypted.
+//! 4. Create the networks and volumes.
+//! 5. Write the secret and config files.
+//! 6. Create the container, then set the file owners that are given by name.
+
+mod files;
+mod images;
+mod memory;
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use async_trait::async_trait;
+use shoal_proto::id::{ClusterId, TaskId, VersionId};
+use shoal_proto::net::view::TrafficEncryption;
+use shoal_proto::object::service::HostPort;
+use shoal_proto::spec::hook::Hook;
+use tokio::sync::{Semaphore, mpsc};
+use tokio::task::JoinHandle;
+
+use crate::engine::{
+    ContainerPlan, ContainerState, Engine, EngineError, Networks, NodeInfo, ObservedContainer, plan,
+};
+use crate::network::dns::{RESOLV_CONF, container_resolvers};
+use crate::network::reconciler::desired::encrypted_mtu;
+use crate::network::{NetworkReconciler, port_owner};
+use crate::secrets::SecretFiles;
+use crate::task::assignments::AssignedTask;
+use crate::task::hook;
+use crate::task::{JobOutcome, TaskAction};
+
+/// Maximum number of concurrent jobs that call the Engine. Stops are exempt, because their duration depends
+/// on the task's grace period.
+const JOBS_MAX: usize = 24;
+/// Docker's default stop grace period, used if the service sets none.
+pub(crate) const DEFAULT_STOP_GRACE_MS: u64 = 10_000;
+
+/// A source for the contents of secrets and configs.
+#[async_trait]
+pub trait ContentSource: Send + Sync + 'static {
+    /// Fetches the content of one version. Returns an error message if no manager can provide it at the
+    /// moment.
+    async fn fetch(&self, version: VersionId) -> Result<Vec<u8>, String>;
+}
+
+/// An event that the executor sends to the event loop.
+#[derive(Debug)]
+pub enum ExecutorEvent {
+    /// The result of inspecting a container.
+    Inspected {
+        /// The container id.
+        container: String,
+        /// The task that the container belongs to.
+        task: TaskId,
+        /// The container's state, or `None` if it no longer exists.
+        observed: Option<Box<ObservedContainer>>,
+        /// The Engine's instance id, fetched after the inspection. Set only if the container has exited or is
+        /// gone.
+        instance: Option<String>,
+    },
+    /// The outcome or progress of a job.
+    Outcome(TaskId, JobOutcome),
+    /// The Engine responds but cannot inspect this container. The loop makes no decision on the task until an
+    /// inspection succeeds.
+    InspectFailed {
+        /// The container id.
+        container: String,
+        /// The task that the container belongs to.
+        task: TaskId,
+    },
+    /// The Engine did not respond.
+    EngineUnreachable(String),
+}
+
+/// Runs actions as background jobs. Cheap to clone.
+#[derive(Clone)]
+pub struct Executor {
+    engine: Arc<dyn Engine>,
+    network_reconciler: NetworkReconciler,
+    files: SecretFiles,
+    content: Arc<dyn ContentSource>,
+    events: mpsc::UnboundedSender<ExecutorEvent>,
+    permits: Arc<Semaphore>,
+    running: Arc<Mutex<BTreeMap<TaskId, JoinHandle<()>>>>,
+}
+
+/// The inputs of a prepare job, captured when the action was issued.
+struct PrepareJob {
+    assigned: AssignedTask,
+    plan: ContainerPlan,
+    cluster: ClusterId,
+}
+
+impl Executor {
+    /// Creates an executor that sends its events to `events`.
+    #[must_use]
+    pub fn new(
+        engine: Arc<dyn Engine>,
+        network_reconciler: NetworkReconciler,
+        files: SecretFiles,
+        content: Arc<dyn ContentSource>,
+        events: mpsc::UnboundedSender<ExecutorEvent>,
+    ) -> Self {
+        let permits = Arc::new(Semaphore::new(JOBS_MAX));
+        Self {
+            engine,
+            network_reconciler,
+            files,
+            content,
+            events,
+            permits,
+            running: Arc::default(),
+        }
+    }
+
+    /// Starts a job for the action and returns without waiting for it.
+    pub fn execute(
+        &self,
+        action: TaskAction,
+        assigned: Option<&AssignedTask>,
+        networks: &Networks,
+        node_info: &NodeInfo,
+    ) {
+        let task = action.task();
+        let hooks = assigned.map(|assigned| assigned.template.container.hooks.clone());
+        let hooks = hooks.unwrap_or_default();
+        match action {
+            TaskAction::Prepare(_) => {
+                let Some(assigned) = assigned else {
+                    return self.send(ExecutorEvent::Outcome(task, JobOutcome::Done));
+                };
+                let planned = plan(assigned, networks, node_info).map_err(|error| error.to_string());
+                let planned = planned.and_then(|plan| {
+                    let complete = node_info.resource_sources.attach(assigned, plan);
+                    complete.map_err(|error| error.to_string())
+                });
+                match planned {
+                    Ok(plan) => self.prepare(PrepareJob {
+                        assigned: assigned.clone(),
+                        plan,
+                        cluster: node_info.cluster,
+                    }),
+                    Err(error) => {
+                        let error = EngineError::Rejected(error);
+                        self.send(ExecutorEvent::Outcome(task, JobOutcome::Failed(error)));
+                    }
+                }
+            }
+            TaskAction::Cancel(_) => self.cancel(task),
+            TaskAction::Start(_, container) => {
+                let ports = assigned.map(|assigned| assigned.template.host_ports.clone());
+                let memory = assigned.map_or(0, |assigned| assigned.template.resources.limits.memory_bytes);
+                self.start(task, container, ports.unwrap_or_default(), memory);
+            }
+            TaskAction::PostStart(_, container) => self.post_start(task, container, hooks.post_start),
+            TaskAction::Stop(_, container) => {
+                let grace_ms = assigned.and_then(|assigned| assigned.template.container.stop_grace_ms);
+                self.stop(
+                    task,
+                    container,
+                    hooks.pre_stop,
+                    grace_ms.unwrap_or(DEFAULT_STOP_GRACE_MS),
+                );
+            }
+            TaskAction::Remove(_, container) => self.remove(task, container),
+        }
+    }
+
+    /// Inspects a container in the background and sends the result to the loop.
+    pub fn inspect(&self, container: String, task: TaskId) {
+        let this = self.clone();
+        tokio::spawn(async move {
+            let _permit = this.permits.acquire().await;
+            this.inspect_now(container, task).await;
+        });
+    }
+
+    async fn inspect_now(&self, container: String, task: TaskId) {
+        let inspection = async {
+            let observed = self.engine.inspect(&container).await?;
+            let ended = observed
+                .as_ref()
+                .is_none_or(|observed| observed.state == ContainerState::Exited);
+            // Fetch the instance id after the inspection. An Engine that is shutting down stops its
+            // containers and then fails this call, so their exits are not blamed on the tasks.
+            let instance = if ended {
+                Some(self.engine.instance_id().await?)
+            } else {
+                None
+            };
+            Ok::<_, EngineError>((observed, instance))
+        };
+        match inspection.await {
+            Ok((observed, instance)) => self.send(ExecutorEvent::Inspected {
+                container,
+                task,
+                observed: observed.map(Box::new),
+                instance,
+            }),
+            Err(EngineError::Unreachable(message)) => self.send(ExecutorEvent::EngineUnreachable(message)),
+            Err(error) => {
+                tracing::error!(container, %task, %error, "container could not be inspected");
+                self.send(ExecutorEvent::InspectFailed { container, task });
+            }
+        }
+    }
+
+    fn send(&self, event: ExecutorEvent) {
+        // The receiver is dropped only when the agent stops.
+        self.events.send(event).ok();
+    }
+
+    fn spawn(&self, task: TaskId, job: impl Future<Output = ()> + Send + 'static) {
+        let handle = tokio::spawn(job);
+        let mut running = self.running.lock().unwrap_or_else(PoisonError::into_inner);
+        running.retain(|_, handle| !handle.is_finished());
+        running.insert(task, handle);
+    }
+
+    fn cancel(&self, task: TaskId) {
+        let job = self
+            .running
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .remove(&task);
+        if let Some(job) = job.filter(|job| !job.is_finished()) {
+            job.abort();
+            let this = self.clone();
+            tokio::spawn(async move {
+                // Wait until the job is no longer running, whether it was aborted or finished first.
+                job.await.ok();
+                this.send(ExecutorEvent::Outcome(task, JobOutcome::Cancelled));
+            });
+        }
+    }
+
+    fn prepare(&self, job: PrepareJob) {
+        let this = self.clone();
+        let task = job.assigned.task;
+        self.spawn(task, async move {
+            let outcome = match this.run_prepare(&job).await {
+                Ok(container) => {
+                    this.inspect_now(container.clone(), task).await;
+                    JobOutcome::Prepared(container)
+                }
+                Err(outcome) => outcome,
+            };
+            this.send(ExecutorEvent::Outcome(task, outcome));
+        });
+    }
+
+    async fn run_prepare(&self, job: &PrepareJob) -> Result<String, JobOutcome> {
+        let PrepareJob {
+            assigned,
+            plan,
+            cluster,
+        } = job;
+        self.check_required_volumes(*cluster, &assigned.required_volumes)
+            .await?;
+        if let Some(message) = self.network_reconciler.port_problem(assigned.service).await
+            && !self.task_holds_port(*cluster, &message).await
+        {
+            return Err(JobOutcome::Failed(EngineError::Rejected(message)));
+        }
+        self.pull_images(assigned, plan)
+            .await
+            .map_err(JobOutcome::Failed)?;
+        let mut networks = plan.networks.iter();
+        if networks.any(|network| network.encryption == TrafficEncryption::Encrypted)
+            && !self.network_reconciler.wait_for_encryption().await
+        {
+            return Err(JobOutcome::Deferred(
+                "waits until this node seals encrypted networks".to_owned(),
+            ));
+        }
+        let _permit = self.permits.acquire().await;
+        let mut plan = plan.clone();
+        self.ensure_networks(&mut plan)
+            .await
+            .map_err(JobOutcome::Failed)?;
+        for volume in &plan.volumes {
+            self.engine
+                .ensure_volume(volume)
+                .await
+                .map_err(JobOutcome::Failed)?;
+        }
+        self.write_files(assigned, &mut plan).await?;
+        let container = self.engine.create(&plan).await.map_err(JobOutcome::Failed)?;
+        self.chown_named_owners(assigned, &plan, &container)
+            .await
+            .map_err(JobOutcome::Failed)?;
+        Ok(container)
+    }
+
+    /// Returns whether a task publishes, in host mode, the port that `problem` names. The managers accept no
+    /// such conflict in the end state of a deploy, so that task is about to be replaced.
+    async fn task_holds_port(&self, cluster: ClusterId, problem: &str) -> bool {
+        for listed in self.engine.list(cluster).await.unwrap_or_default() {
+            let container = self.engine.inspect(&listed.id).await.ok().flatten();
+            let mut ports = container.iter().flat_map(|container| &container.host_ports);
+            if ports.any(|(_, port)| problem.starts_with(&format!("port {port}/"))) {
+                return true;
+            }
+        }
+        false
+    }
+
+    async fn check_required_volumes(
+        &self,
+        cluster: ClusterId,
+        required: &[String],
+    ) -> Result<(), JobOutcome> {
+        if required.is_empty() {
+            return Ok(());
+        }
+        let present = self.engine.volumes(cluster).await.map_err(JobOutcome::Failed)?;
+        match required
+            .iter()
+            .find(|name| !present.iter().any(|volume| volume.plan.name == **name))
+        {
+            None => Ok(()),
+            Some(name) => Err(JobOutcome::Deferred(format!(
+                "volume {name} is gone from this node: run `shoal volume restore {name} FILE`, or start empty with \
+                 `docker volume create {name}` on the node"
+            ))),
+        }
+    }
+
+    /// Sets the MTU of the task's networks, creates them, and points the container's DNS at the agent.
+    async fn ensure_networks(&self, plan: &mut ContainerPlan) -> Result<(), EngineError> {
+        if plan.networks.is_empty() {
+            return Ok(());
+        }
+        let max_mtu = self.network_reconciler.mtu().await;
+        for network in &mut plan.networks {
+            let max_mtu = match network.encryption {
+                TrafficEncryption::Plaintext => max_mtu,
+                TrafficEncryption::Encrypted => max_mtu.map(encrypted_mtu),
+            };
+            if let (Some(requested), Some(max_mtu)) = (network.mtu, max_mtu)
+                && requested > max_mtu
+            {
+                return Err(EngineError::Rejected(format!(
+                    "network {} has an MTU of {requested}: at most {max_mtu} fit through the tunnel between nodes",
+                    network.name
+                )));
+            }
+            network.mtu = network.mtu.or(max_mtu);
+        }
+        plan.disable_ipv6_below_min_mtu();
+        for network in &plan.networks {
+            self.engine.ensure_network(network).await?;
+        }
+        let bridges = plan.networks.iter().map(|network| network.bridge.clone());
+        self.network_reconciler.wait_for_bridges(&bridges.collect()).await;
+        if let Some(gateway) = plan.gateway {
+            let servers = &mut plan.spec.dns.nameservers;
+            *servers = container_resolvers(gateway, servers, RESOLV_CONF.as_ref());
+        }
+        Ok(())
+    }
+
+    fn start(&self, task: TaskId, container: String, ports: Vec<HostPort>, memory_limit: u64) {
+        let this = self.clone();
+        self.spawn(task, async move {
+            let permit = this.permits.acquire().await;
+            let started = this.engine.start(&container).await;
+            drop(permit);
+            if let Err(error) = &started
+                && is_network_gone(error)
+                && this.engine.remove(&container).await.is_ok()
+            {
+                // The container refers to the deleted network by its id, so the task must be prepared again.
+                this.inspect_now(container, task).await;
+                return this.send(ExecutorEvent::Outcome(
+                    task,
+                    JobOutcome::Deferred(error.to_string()),
+                ));
+            }
+            let started = match started {
+                Err(EngineError::Rejected(message)) => match memory::explain_start(&message, memory_limit) {
+                    Some(message) => Err(EngineError::Rejected(message)),
+                    None => Err(this.explain_start(message, &ports).await),
+                },
+                other => other,
+            };
+            this.finish_job(task, container, started).await;
+        });
+    }
+
+    /// Rewrites a port conflict error to name the container or process that holds the port, which the
+    /// Engine's message omits.
+    async fn explain_start(&self, message: String, ports: &[HostPort]) -> EngineError {
+        if !message.contains("already in use") && !message.contains("already allocated") {
+            return EngineError::Rejected(message);
+        }
+        let numbers = message.split(|c: char| !c.is_ascii_digit());
+        let numbers: Vec<u16> = numbers.filter_map(|number| number.parse().ok()).collect();
+        let published = ports.iter().filter(|port| port.published_port != 0);
+        let Some(port) = published
+            .into_iter()
+            .find(|port| numbers.contains(&port.published_port))
+        else {
+            return EngineError::Rejected(message);
+        };
+        let (protocol, number) = (port.protocol, port.published_port);
+        let holder = match self.engine.port_publisher(protocol, number).await {
+            Ok(Some(name)) => format!("container {name}"),
+            _ => port_owner(protocol, number),
+        };
+        EngineError::Rejected(format!(
+            "port {number}/{protocol} of this node is taken by {holder}"
+        ))
+    }
+
+    fn post_start(&self, task: TaskId, container: String, hooks: Vec<Hook>) {
+        let this = self.clone();
+        self.spawn(task, async move {
+            let done = hook::post_start(&this.engine, &container, &hooks).await;
+            this.finish_job(task, container, done).await;
+        });
+    }
+
+    fn stop(&self, task: TaskId, container: String, hooks: Vec<Hook>, grace_ms: u64) {
+        let this = self.clone();
+        self.spawn(task, async move {
+            this.network_reconciler.drain(task).await;
+            let grace_ms = hook::pre_stop(&this.engine, &container, &hooks, grace_ms).await;
+            let stopped = this.engine.stop(&container, grace_ms).await;
+            this.finish_job(task, container, stopped).await;
+        });
+    }
+
+    fn remove(&self, task: TaskId, container: String) {
+        let this = self.clone();
+        self.spawn(task, async move {
+            let permit = this.permits.acquire().await;
+            let removed = this.engine.remove(&container).await;
+            drop(permit);
+            this.finish_job(task, container, removed).await;
+        });
+    }
+
+    /// Inspects the container, then reports the job's outcome. In the other order, the loop could decide on a
+    /// stale inspection.
+    async fn finish_job(&self, task: TaskId, container: String, result: Result<(), EngineError>) {
+        self.inspect_now(container, task).await;
+        let outcome = result.map_or_else(JobOutcome::Failed, |()| JobOutcome::Done);
+        self.send(ExecutorEvent::Outcome(task, outcome));
+    }
+}
+
+/// Returns whether a start failed because its network no longer exists. `docker network prune` deletes a
+/// network if its containers have not started yet.
+fn is_network_gone(error: &EngineError) -> bool {
+    let message = error.to_string();
+    message.contains("network") && message.contains("not found")
+}

@@ -1,0 +1,143 @@
+//! Fetches a task's secrets and configs from a manager, renders those that are templates, and writes the
+//! files that the container mounts.
+
+use std::sync::Arc;
+
+use shoal_proto::digest::Digest;
+use shoal_proto::id::VersionId;
+use shoal_proto::spec::container::FileTarget;
+
+use super::Executor;
+use crate::engine::{ContainerPlan, EngineError};
+use crate::secrets::template::{SourceFile, render};
+use crate::secrets::{FileKind, NewFile, SecretFiles, lookup_id};
+use crate::task::JobOutcome;
+use crate::task::assignments::AssignedTask;
+
+impl Executor {
+    pub(super) async fn write_files(
+        &self,
+        assigned: &AssignedTask,
+        plan: &mut ContainerPlan,
+    ) -> Result<(), JobOutcome> {
+        let rejected = |message: String| JobOutcome::Failed(EngineError::Rejected(message));
+        let mut raw = Vec::new();
+        for ((version, name, kind, target), bound) in files_of(assigned).zip(&plan.files) {
+            raw.push(SourceFile {
+                kind,
+                name: name.to_owned(),
+                paths: [target.path.clone(), bound.destination.clone()],
+                bytes: self.fetch_content(assigned, version, name).await?,
+            });
+        }
+        let raw = Arc::new(raw);
+        let mut rendered = Vec::new();
+        for ((version, ..), file) in files_of(assigned).zip(raw.iter()) {
+            let is_template = version.is_some_and(|version| assigned.templates.contains(&version));
+            rendered.push(match is_template {
+                true => Some(render(file, &raw, &plan.values, &plan.spec.env).map_err(rejected)?),
+                false => None,
+            });
+        }
+        let new = files_of(assigned).zip(raw.iter().zip(&rendered));
+        let new = new.map(|((.., target), (raw, rendered))| NewFile {
+            kind: rendered.as_ref().map_or(raw.kind, |rendered| rendered.kind),
+            target,
+            bytes: rendered.as_ref().map_or(&raw.bytes, |rendered| &rendered.bytes),
+        });
+        let paths = self.files.write(assigned.task, &new.collect::<Vec<_>>());
+        let paths = paths.map_err(|error| rejected(error.to_string()))?;
+        for (file, path) in plan.files.iter_mut().zip(paths) {
+            file.source = path.to_string_lossy().into_owned();
+        }
+        Ok(())
+    }
+
+    async fn fetch_content(
+        &self,
+        assigned: &AssignedTask,
+        version: Option<VersionId>,
+        name: &str,
+    ) -> Result<Vec<u8>, JobOutcome> {
+        let rejected = |message: String| JobOutcome::Failed(EngineError::Rejected(message));
+        let Some(version) = version else {
+            return Err(rejected(format!("assignment names no version of {name}")));
+        };
+        let Some(digest) = assigned.contents.get(&version) else {
+            return Err(rejected(format!("assignment names no digest for {name}")));
+        };
+        let fetched = self.content.fetch(version).await;
+        let bytes = fetched
+            .map_err(|message| JobOutcome::Deferred(format!("waits for the content of {name}: {message}")))?;
+        if Digest::of(&bytes) != *digest {
+            return Err(JobOutcome::Deferred(format!("content of {name} arrived damaged")));
+        }
+        Ok(bytes)
+    }
+
+    /// Sets the file owners that are given by name. Names resolve against the container's `/etc/passwd` and
+    /// `/etc/group`, so the container must exist.
+    pub(super) async fn chown_named_owners(
+        &self,
+        assigned: &AssignedTask,
+        plan: &ContainerPlan,
+        container: &str,
+    ) -> Result<(), EngineError> {
+        for ((_, name, _, target), file) in files_of(assigned).zip(&plan.files) {
+            if is_number(&target.uid) && is_number(&target.gid) {
+                continue;
+            }
+            let uid = self
+                .resolve_id(container, "/etc/passwd", &target.uid, name)
+                .await?;
+            let gid = self
+                .resolve_id(container, "/etc/group", &target.gid, name)
+                .await?;
+            let owned = SecretFiles::set_owner(file.source.as_ref(), uid, gid);
+            owned.map_err(|error| EngineError::Rejected(error.to_string()))?;
+        }
+        Ok(())
+    }
+
+    async fn resolve_id(
+        &self,
+        container: &str,
+        database: &str,
+        owner: &str,
+        file_name: &str,
+    ) -> Result<u32, EngineError> {
+        if is_number(owner) {
+            return Ok(owner.parse().unwrap_or(0));
+        }
+        let names = self
+            .engine
+            .read_file(container, database)
+            .await?
+            .unwrap_or_default();
+        lookup_id(&String::from_utf8_lossy(&names), owner).ok_or_else(|| {
+            EngineError::Rejected(format!(
+                "owner {owner:?} of {file_name} is not in {database} of the image"
+            ))
+        })
+    }
+}
+
+fn is_number(text: &str) -> bool {
+    text.is_empty() || text.parse::<u32>().is_ok()
+}
+
+/// Iterates over the secrets, then the configs, which is the order of `ContainerPlan::files`.
+fn files_of(
+    assigned: &AssignedTask,
+) -> impl Iterator<Item = (Option<VersionId>, &str, FileKind, &FileTarget)> {
+    let container = &assigned.template.container;
+    let secrets = container
+        .secrets
+        .iter()
+        .map(|used| (used.version, used.name.as_str(), FileKind::Secret, &used.file));
+    let configs = container
+        .configs
+        .iter()
+        .map(|used| (used.version, used.name.as_str(), FileKind::Config, &used.file));
+    secrets.chain(configs)
+}

@@ -1,0 +1,83 @@
+//! Pulls the images that a task needs: its own image and any mounted images.
+
+use shoal_proto::object::registry::registry_of;
+use shoal_proto::spec::container::{Mount, MountKind, PullPolicy};
+
+use super::{Executor, ExecutorEvent, JobOutcome};
+use crate::engine::{ContainerPlan, EngineError, EngineResult};
+use crate::task::assignments::AssignedTask;
+
+impl Executor {
+    /// Pulls the task's images according to its pull policy.
+    pub(super) async fn pull_images(
+        &self,
+        assigned: &AssignedTask,
+        plan: &ContainerPlan,
+    ) -> EngineResult<()> {
+        let policy = plan.spec.pull;
+        let progress = |message: String| {
+            self.send(ExecutorEvent::Outcome(
+                assigned.task,
+                JobOutcome::Progress(message),
+            ))
+        };
+        for (image, credential) in
+            required_images(&plan.image, &plan.spec.mounts, assigned.credential.as_ref())
+        {
+            if policy != PullPolicy::Always && self.engine.image_present(image).await? {
+                continue;
+            }
+            if policy == PullPolicy::Never {
+                let message = format!("image {image} is not on this node and its pull policy is never");
+                return Err(EngineError::Rejected(message));
+            }
+            self.engine.pull(image, credential, &progress).await?;
+        }
+        Ok(())
+    }
+}
+
+/// Returns each required image with the credential for it. The credential is sent only to the registry of the
+/// task's own image.
+fn required_images<'a, C: Copy>(
+    task_image: &'a str,
+    mounts: &'a [Mount],
+    credential: Option<C>,
+) -> Vec<(&'a str, Option<C>)> {
+    let mounted = mounts.iter().filter_map(|mount| match &mount.kind {
+        MountKind::Image { image, .. } => Some(image.as_str()),
+        _ => None,
+    });
+    let credential_for = |image| credential.filter(|_| registry_of(image) == registry_of(task_image));
+    [task_image]
+        .into_iter()
+        .chain(mounted)
+        .map(|image| (image, credential_for(image)))
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Mount, MountKind, required_images};
+
+    #[test]
+    fn mounted_images_get_credentials_only_for_the_same_registry() {
+        let mounts = ["ours.example/data", "theirs.example/data"].map(|image| Mount {
+            destination: "/data".to_owned(),
+            read_only: true,
+            kind: MountKind::Image {
+                image: image.to_owned(),
+                subpath: String::new(),
+            },
+        });
+        let expected = [
+            ("ours.example/web", Some("password")),
+            ("ours.example/data", Some("password")),
+            ("theirs.example/data", None),
+        ];
+        assert_eq!(
+            required_images("ours.example/web", &mounts, Some("password")),
+            expected
+        );
+    }
+}

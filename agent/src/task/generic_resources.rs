@@ -1,0 +1,327 @@
+//! Generic resources, such as GPUs, that this host advertises and passes to containers. They come from a
+//! resources file and from the NVIDIA driver's list of GPUs.
+//!
+//! Both sources are read on every use, so a change needs no agent restart and stops no task.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use shoal_proto::spec::container::Device;
+use shoal_proto::spec::generic::{
+    self, GenericResourceError, GenericResources, KINDS_MAX, ResourceAmount, ResourceRequest,
+};
+
+use crate::engine::{ContainerPlan, DeviceRequest};
+use crate::task::assignments::AssignedTask;
+
+/// Default path of the resources file.
+pub const RESOURCES_FILE: &str = "/etc/shoal/resources";
+
+/// The NVIDIA driver's directory, with one subdirectory per GPU.
+const NVIDIA_GPUS_DIR: &str = "/proc/driver/nvidia/gpus";
+
+/// The resource kind of GPUs.
+const GPU: &str = "gpu";
+
+/// The paths from which generic resources are discovered.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ResourceSources {
+    /// The resources file, with one declaration per line. A missing file declares no resources.
+    pub file: PathBuf,
+    /// The NVIDIA driver's directory, with one subdirectory per GPU.
+    pub nvidia: PathBuf,
+}
+
+/// The generic resources of this host.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ResourceInventory {
+    /// The advertised resources, by kind.
+    pub resources: GenericResources,
+    /// The devices and drivers of each resource, by kind and name. The name is empty for discrete resources,
+    /// which only have a count.
+    attachments: BTreeMap<(String, String), Vec<ResourceAttachment>>,
+}
+
+/// How a resource is made available to a container.
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum ResourceAttachment {
+    /// A host device to map into the container.
+    Device(Device),
+    /// An Engine device driver, which receives the resource's name in a device request.
+    Driver(String),
+}
+
+/// A failure to read the host's generic resources or to attach one to a container.
+#[derive(Debug, thiserror::Error)]
+pub enum ResourceSourceError {
+    /// The resources file cannot be read.
+    #[error("{path} cannot be read")]
+    Unreadable {
+        /// The resources file.
+        path: PathBuf,
+        /// The underlying error.
+        source: io::Error,
+    },
+    /// A line of the resources file is invalid.
+    #[error("{path}:{line}: {reason}")]
+    InvalidLine {
+        /// The resources file.
+        path: PathBuf,
+        /// The line number, starting at 1.
+        line: usize,
+        /// The problem and the expected form.
+        reason: String,
+    },
+    /// A resource that was allocated to the task no longer exists on this host.
+    #[error("this host has no {kind} {name} any more: see {path}")]
+    Missing {
+        /// The resource's kind.
+        kind: String,
+        /// The resource's name.
+        name: String,
+        /// The resources file.
+        path: PathBuf,
+    },
+}
+
+impl ResourceSources {
+    /// Uses `file` and the standard directory of the NVIDIA driver.
+    #[must_use]
+    pub fn with_file(file: PathBuf) -> Self {
+        Self {
+            file,
+            nvidia: NVIDIA_GPUS_DIR.into(),
+        }
+    }
+
+    /// Reads the current inventory. NVIDIA GPUs are discovered only if the file declares no GPUs.
+    ///
+    /// # Errors
+    /// Fails if the file cannot be read or parsed.
+    pub fn read(&self) -> Result<ResourceInventory, ResourceSourceError> {
+        let path = &self.file;
+        let text = match fs::read_to_string(path) {
+            Ok(text) => text,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => String::new(),
+            Err(source) => {
+                let path = path.clone();
+                return Err(ResourceSourceError::Unreadable { path, source });
+            }
+        };
+        let mut inventory = ResourceInventory::default();
+        for (index, line) in text.lines().enumerate() {
+            inventory
+                .parse_line(line)
+                .map_err(|reason| ResourceSourceError::InvalidLine {
+                    path: path.clone(),
+                    line: index + 1,
+                    reason,
+                })?;
+        }
+        if !inventory.resources.contains_key(GPU) {
+            inventory.add_gpus(nvidia_gpus(&self.nvidia));
+        }
+        Ok(inventory)
+    }
+
+    /// Adds the devices and device requests of the task's allocated resources to `plan`.
+    ///
+    /// # Errors
+    /// Fails if an allocated resource no longer exists, or if the inventory cannot be read.
+    pub fn attach(
+        &self,
+        task: &AssignedTask,
+        mut plan: ContainerPlan,
+    ) -> Result<ContainerPlan, ResourceSourceError> {
+        if task.generic_resources.is_empty() {
+            return Ok(plan);
+        }
+        let inventory = self.read()?;
+        for (kind, amount) in &task.generic_resources {
+            let resource_request = task.template.generic.get(kind);
+            for name in names_of(amount) {
+                let Some(attachments) = inventory.attachments.get(&(kind.clone(), name.clone())) else {
+                    let (kind, path) = (kind.clone(), self.file.clone());
+                    return Err(ResourceSourceError::Missing { kind, name, path });
+                };
+                for attachment in attachments {
+                    attachment.add_to(&mut plan, (kind, &name), resource_request);
+                }
+            }
+        }
+        Ok(plan)
+    }
+}
+
+/// Returns the environment variables that describe a task's allocated resources, in Swarm's format:
+/// `DOCKER_RESOURCE_GPU=GPU-1,GPU-2`.
+pub fn env_vars(allocated: &GenericResources) -> impl Iterator<Item = String> {
+    allocated
+        .iter()
+        .map(|(kind, amount)| format!("DOCKER_RESOURCE_{}={amount}", kind.to_ascii_uppercase()))
+}
+
+fn names_of(amount: &ResourceAmount) -> Vec<String> {
+    match amount {
+        ResourceAmount::Named(names) => names.clone(),
+        // Discrete resources are interchangeable and share one unnamed entry.
+        ResourceAmount::Count(_) => vec![String::new()],
+    }
+}
+
+impl ResourceInventory {
+    /// Parses one line of the resources file and adds its resources. `#` starts a comment.
+    ///
+    /// ```text
+    /// gpu=GPU-1 /dev/nvidia0 /dev/nvidiactl
+    /// gpu=GPU-2 driver=nvidia
+    /// licence=4
+    /// ```
+    fn parse_line(&mut self, line: &str) -> Result<(), String> {
+        let line = line.split('#').next().unwrap_or_default();
+        let mut fields = line.split_whitespace();
+        let Some(first) = fields.next() else {
+            return Ok(());
+        };
+        let attachments = fields.map(parse_attachment).collect::<Result<Vec<_>, _>>()?;
+        for (kind, amount) in generic::parse(first).map_err(|error| error.to_string())? {
+            let driver = attachments.iter().find_map(ResourceAttachment::driver);
+            if let (ResourceAmount::Count(_), Some(driver)) = (&amount, driver) {
+                return Err(format!(
+                    "a driver is told which of them a task has: driver={driver} goes with names, such as \
+                     {kind}={name}-1,{name}-2 driver={driver}",
+                    name = kind.to_ascii_uppercase()
+                ));
+            }
+            for name in names_of(&amount) {
+                self.attachments.insert((kind.clone(), name), attachments.clone());
+            }
+            let all = match (self.resources.remove(&kind), amount) {
+                (None, amount) => amount,
+                (Some(ResourceAmount::Named(mut names)), ResourceAmount::Named(more)) => {
+                    names.extend(more);
+                    ResourceAmount::Named(names)
+                }
+                _ => return Err(GenericResourceError::Mixed { kind }.to_string()),
+            };
+            all.validate(&kind).map_err(|error| error.to_string())?;
+            self.resources.insert(kind, all);
+        }
+        // With more kinds, the managers would reject the entire node description.
+        if self.resources.len() > KINDS_MAX {
+            return Err(format!("more than {KINDS_MAX} kinds are not taken"));
+        }
+        Ok(())
+    }
+
+    fn add_gpus(&mut self, gpus: Vec<String>) {
+        if gpus.is_empty() {
+            return;
+        }
+        for gpu in &gpus {
+            let driver = ResourceAttachment::Driver("nvidia".to_owned());
+            self.attachments
+                .insert((GPU.to_owned(), gpu.clone()), vec![driver]);
+        }
+        self.resources.insert(GPU.to_owned(), ResourceAmount::Named(gpus));
+    }
+}
+
+fn parse_attachment(field: &str) -> Result<ResourceAttachment, String> {
+    if let Some(driver) = field.strip_prefix("driver=").filter(|driver| !driver.is_empty()) {
+        return Ok(ResourceAttachment::Driver(driver.to_owned()));
+    }
+    let mut parts = field.split(':');
+    let host = parts.next().unwrap_or_default();
+    let container = parts.next().unwrap_or(host);
+    let permissions = parts.next().unwrap_or("rwm");
+    let is_valid = host.starts_with('/')
+        && container.starts_with('/')
+        && !permissions.is_empty()
+        && permissions.chars().all(|c| "rwm".contains(c))
+        && parts.next().is_none();
+    if !is_valid {
+        return Err(format!(
+            "{field:?} is not what a task gets: expected /dev/PATH[:PATH[:rwm]] or driver=NAME"
+        ));
+    }
+    Ok(ResourceAttachment::Device(Device {
+        host: host.to_owned(),
+        container: container.to_owned(),
+        permissions: permissions.to_owned(),
+    }))
+}
+
+impl ResourceAttachment {
+    fn driver(&self) -> Option<&str> {
+        match self {
+            Self::Driver(driver) => Some(driver),
+            Self::Device(_) => None,
+        }
+    }
+
+    fn add_to(
+        &self,
+        plan: &mut ContainerPlan,
+        (kind, name): (&str, &str),
+        resource_request: Option<&ResourceRequest>,
+    ) {
+        let driver = match self {
+            Self::Device(device) => {
+                // Two GPUs can share a control device.
+                if !plan.spec.devices.contains(device) {
+                    plan.spec.devices.push(device.clone());
+                }
+                return;
+            }
+            Self::Driver(driver) => driver,
+        };
+        let requested = resource_request
+            .map(|resource_request| &resource_request.driver)
+            .filter(|driver| !driver.is_empty());
+        let driver = requested.unwrap_or(driver);
+        let known = plan
+            .device_requests
+            .iter_mut()
+            .find(|request| request.driver == *driver);
+        if let Some(request) = known {
+            request.ids.push(name.to_owned());
+            return;
+        }
+        let more = resource_request
+            .iter()
+            .flat_map(|resource_request| &resource_request.capabilities)
+            .cloned();
+        let capabilities: BTreeSet<String> = more.chain([kind.to_owned()]).collect();
+        plan.device_requests.push(DeviceRequest {
+            driver: driver.clone(),
+            ids: vec![name.to_owned()],
+            capabilities: capabilities.into_iter().collect(),
+            options: resource_request
+                .map(|resource_request| resource_request.options.clone())
+                .unwrap_or_default(),
+        });
+    }
+}
+
+/// Returns the UUIDs of the NVIDIA GPUs in PCI bus order, which is the order of `nvidia-smi`.
+fn nvidia_gpus(dir: &Path) -> Vec<String> {
+    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
+    let mut gpus: Vec<PathBuf> = entries.map(|entry| entry.path()).collect();
+    gpus.sort();
+    let name = |gpu: &PathBuf| {
+        let text = fs::read_to_string(gpu.join("information")).ok()?;
+        let name = text
+            .lines()
+            .find_map(|line| line.strip_prefix("GPU UUID:"))?
+            .trim();
+        // The driver shows question marks until it has initialised the GPU.
+        (!name.is_empty() && !name.contains('?')).then(|| name.to_owned())
+    };
+    gpus.iter().filter_map(name).collect()
+}
+
+#[cfg(test)]
+mod tests;

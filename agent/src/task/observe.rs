@@ -1,0 +1,142 @@
+//! Updates a task's status from its observed container, independently of the desired state.
+
+use shoal_proto::object::container_id::ContainerId;
+use shoal_proto::object::reason::Reason;
+use shoal_proto::object::task::TaskState;
+use shoal_proto::time::Timestamp;
+
+use super::termination::{Termination, classify_exit};
+use super::{DesiredTask, NodeEnv, PostStartState, RunEnvironment, StopCause, TaskRecord};
+use crate::engine::{ContainerState, Health, ObservedContainer};
+use crate::task::assignments::AssignedTask;
+
+/// Exit code of a process that was killed with SIGKILL (128 + 9).
+const SIGKILL_EXIT_CODE: i64 = 137;
+/// How long to wait after such an exit for a removal that may follow.
+const REMOVAL_WAIT_MS: u64 = 300;
+
+impl TaskRecord {
+    /// Records the container's id, ports, health and exit in the task's status.
+    pub(super) fn observe(
+        &mut self,
+        desired: DesiredTask<'_>,
+        seen: &ObservedContainer,
+        env: &NodeEnv,
+        instance: &str,
+    ) {
+        if self.status.state.is_terminal() {
+            return;
+        }
+        let status = &mut self.status;
+        let container = Some(ContainerId::from(seen.id.as_str()));
+        if status.container != container {
+            status.container = container;
+            status.version += 1;
+        }
+        match seen.state {
+            ContainerState::Running => self.observe_running(desired, seen, env, instance),
+            ContainerState::Exited => self.observe_exit(seen, env, instance),
+            ContainerState::Created | ContainerState::Removing => {}
+        }
+    }
+
+    /// Returns whether `post_start` hooks must still finish before the task counts as running.
+    pub(super) fn has_pending_hooks(&self, assigned: &AssignedTask) -> bool {
+        self.post_start != PostStartState::Done && !assigned.template.container.hooks.post_start.is_empty()
+    }
+
+    fn observe_running(
+        &mut self,
+        desired: DesiredTask<'_>,
+        seen: &ObservedContainer,
+        env: &NodeEnv,
+        instance: &str,
+    ) {
+        let is_known = |started: &RunEnvironment| started.boot == env.boot && started.instance == instance;
+        if !self.started.as_ref().is_some_and(is_known) {
+            self.started = Some(RunEnvironment {
+                boot: env.boot.clone(),
+                instance: instance.to_owned(),
+            });
+        }
+        let healthy = seen.health.as_ref().map(|health| *health == Health::Healthy);
+        let status = &mut self.status;
+        if status.host_ports != seen.host_ports || status.healthy != healthy {
+            status.host_ports.clone_from(&seen.host_ports);
+            status.healthy = healthy;
+            status.version += 1;
+        }
+        let hooks_pending = match desired {
+            DesiredTask::Assigned(assigned, _) => self.has_pending_hooks(assigned),
+            DesiredTask::Removed => self.post_start == PostStartState::InProgress,
+        };
+        match &seen.health {
+            None | Some(Health::Healthy) if hooks_pending => {
+                self.advance(TaskState::Starting, "runs its post_start hooks", env.now);
+            }
+            None | Some(Health::Healthy) => {
+                let warning = self.warning.clone();
+                self.advance(TaskState::Running, &warning, env.now);
+            }
+            Some(Health::Starting) if self.status.state < TaskState::Running => {
+                self.advance(TaskState::Starting, "waits for its health check", env.now);
+            }
+            Some(Health::Starting) => {}
+            Some(Health::Unhealthy(output)) if self.stop_cause.is_none() => {
+                self.stop_cause = Some(StopCause::Unhealthy(output.clone()));
+            }
+            Some(Health::Unhealthy(_)) => {}
+        }
+    }
+
+    fn observe_exit(&mut self, seen: &ObservedContainer, env: &NodeEnv, instance: &str) {
+        let exit_code = seen.exit_code;
+        let external = |reason: Reason| Termination::external(exit_code, reason);
+        let (state, termination) = match &self.stop_cause {
+            Some(StopCause::Requested) => return,
+            Some(StopCause::Unhealthy(output)) => {
+                let message = format!("unhealthy container: {output}");
+                (TaskState::Failed, Termination::exit(exit_code, message))
+            }
+            Some(StopCause::Hook(error)) => {
+                let message = format!("post_start hook: {error}");
+                (TaskState::Failed, Termination::exit(exit_code, message))
+            }
+            Some(StopCause::Interrupted) => {
+                let detail = "its agent stopped while its post_start hooks ran";
+                (TaskState::Failed, external(Reason::Other(detail.to_owned())))
+            }
+            None => {
+                let boot = self
+                    .started
+                    .as_ref()
+                    .map_or(seen.boot.as_str(), |started| started.boot.as_str());
+                let started_instance = self.started.as_ref().map(|started| started.instance.as_str());
+                if boot != env.boot {
+                    (TaskState::Failed, external(Reason::HostRebooted))
+                } else if started_instance.is_some_and(|started_instance| started_instance != instance) {
+                    (TaskState::Failed, external(Reason::EngineRestarted))
+                } else if self.awaits_removal(seen, env.now) {
+                    return;
+                } else {
+                    classify_exit(seen)
+                }
+            }
+        };
+        self.end(state, termination, env.now);
+    }
+
+    /// Returns whether to postpone classifying a SIGKILL exit. `docker rm -f` kills the container before
+    /// removing it, and a removal is not the task's fault.
+    fn awaits_removal(&mut self, seen: &ObservedContainer, now: Timestamp) -> bool {
+        if seen.exit_code != Some(SIGKILL_EXIT_CODE) || seen.oom_killed {
+            return false;
+        }
+        let since = *self.killed_since.get_or_insert(now);
+        let expired = now.ms_since(since) >= REMOVAL_WAIT_MS;
+        if !expired {
+            self.not_before = Some(since + REMOVAL_WAIT_MS);
+        }
+        !expired
+    }
+}

@@ -1,0 +1,378 @@
+//! Task reconciliation. Compares the node's assignments with the containers that the Engine reports and
+//! returns the actions that bring them together.
+//!
+//! Reconciliation is level-triggered: the same pass handles the first start, an agent restart and every later
+//! change. It is pure, with no I/O and no clock. Each pass:
+//!
+//! 1. creates a record for each new task;
+//! 2. steps each task's state machine, which yields at most one action per task;
+//! 3. lists the unknown containers, which carry the cluster's label but match no assignment;
+//! 4. removes unknown containers that have not been running for a grace period;
+//! 5. drops the records of tasks that have no assignment, container or job left.
+//!
+//! Steps 3 to 5 are skipped while the Engine is unresponsive. A missing assignment never stops a container: a
+//! running unknown container is reported to the managers, which decide whether to keep or remove it.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use shoal_proto::id::TaskId;
+use shoal_proto::object::task::TaskState;
+use shoal_proto::time::Timestamp;
+
+use crate::engine::{ContainerState, ObservedContainer};
+use crate::task::assignments::{AssignedTask, Assignments};
+use crate::task::{
+    DesiredTask, JobOutcome, NodeEnv, Predecessor, ShutdownPhase, TaskAction, TaskJob, TaskRecord,
+};
+
+/// How long a stopped container without an assignment is kept before it is removed.
+pub const LEFTOVER_GRACE_MS: u64 = 60_000;
+
+/// The agent's complete task state, desired and observed.
+#[derive(Debug, Clone, Default)]
+pub struct LocalState {
+    /// The desired state, as received from the managers.
+    pub assignments: Assignments,
+    /// Whether a complete assignment set has arrived since the agent started. No leftover container is
+    /// removed before then.
+    pub has_complete_set: bool,
+    /// The state machine of each task.
+    pub records: BTreeMap<TaskId, TaskRecord>,
+    /// The containers that the Engine reports, by container id.
+    pub containers: BTreeMap<String, ObservedContainer>,
+    /// Tasks with a container that exists but could not be inspected. Their state machines are not stepped.
+    pub unreadable: BTreeSet<TaskId>,
+    /// When each stopped, unassigned container was first seen as a leftover, by container id.
+    pub leftover_since: BTreeMap<String, Timestamp>,
+    /// The phase of the host shutdown, if one is in progress.
+    pub shutdown: Option<ShutdownPhase>,
+}
+
+/// The result of one reconcile pass.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ReconcilePlan {
+    /// Actions to execute, in order.
+    pub actions: Vec<TaskAction>,
+    /// Containers to report to the managers for a keep-or-remove decision.
+    pub unknown: Vec<UnknownContainer>,
+    /// When to reconcile again even if no event arrives.
+    pub wake_at: Option<Timestamp>,
+}
+
+/// A container that has the cluster's label but no assignment.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct UnknownContainer {
+    /// The task that the container was created for.
+    pub task: TaskId,
+    /// The container id.
+    pub container: String,
+    /// The container name.
+    pub name: String,
+    /// Whether the container is running.
+    pub state: UnknownContainerState,
+}
+
+/// The coarse state of an unknown container.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum UnknownContainerState {
+    /// The container is running or being removed.
+    Running,
+    /// The container has exited or never started.
+    Ended,
+}
+
+/// Runs one reconcile pass. Updates the task records and returns the actions to execute.
+pub fn reconcile(local: &mut LocalState, env: &NodeEnv) -> ReconcilePlan {
+    let mut plan = ReconcilePlan::default();
+    create_missing_records(local, env);
+    // Move the containers out for the pass, so that `local` can be borrowed mutably. The pass does not modify
+    // them, and they are too many to clone.
+    let containers = std::mem::take(&mut local.containers);
+    let by_task = ContainersByTask::new(&containers);
+    for task in local.records.keys().copied().collect::<Vec<_>>() {
+        step_task(local, &by_task, task, env, &mut plan);
+    }
+    if env.instance.is_some() {
+        find_unknown_containers(local, &by_task, env, &mut plan);
+        remove_leftovers(local, &containers, env, &mut plan);
+        prune_records(local, &by_task);
+    }
+    local.containers = containers;
+    plan
+}
+
+/// Applies the outcome of a job to its task's record, if the record still exists.
+pub fn apply_outcome(local: &mut LocalState, task: TaskId, job_outcome: JobOutcome, now: Timestamp) {
+    if let Some(record) = local.records.get_mut(&task) {
+        record.apply_outcome(job_outcome, now);
+    }
+}
+
+/// Returns the tasks that still need their secret and config files: those that are not terminal, have a job
+/// in progress, or have no record but a container that has not exited.
+#[must_use]
+pub fn tasks_needing_files(local: &LocalState) -> BTreeSet<TaskId> {
+    let live = local
+        .records
+        .values()
+        .filter(|record| !record.status.state.is_terminal() || record.job.is_some());
+    let unknown = local
+        .containers
+        .values()
+        .filter(|seen| seen.state != ContainerState::Exited);
+    let unknown = unknown
+        .map(|seen| seen.task)
+        .filter(|task| !local.records.contains_key(task));
+    live.map(|record| record.task).chain(unknown).collect()
+}
+
+/// Creates the missing records: for assigned tasks, and for containers that must stop because the managers
+/// removed their task or the host is shutting down.
+fn create_missing_records(local: &mut LocalState, env: &NodeEnv) {
+    for (task, assigned) in &local.assignments.tasks {
+        local
+            .records
+            .entry(*task)
+            .or_insert_with(|| TaskRecord::resume(*task, &assigned.status, env));
+    }
+    let left = local.containers.values().map(|seen| seen.task);
+    for task in left.filter(|task| local.shutdown.is_some() || local.assignments.removed.contains(task)) {
+        local
+            .records
+            .entry(task)
+            .or_insert_with(|| TaskRecord::new(task, env.now));
+    }
+}
+
+/// Containers sorted by task. Within a task, running containers come first, and ties are ordered by container
+/// id.
+struct ContainersByTask<'c>(Vec<&'c ObservedContainer>);
+
+impl<'c> ContainersByTask<'c> {
+    fn new(containers: &'c BTreeMap<String, ObservedContainer>) -> Self {
+        let mut all: Vec<&ObservedContainer> = containers.values().collect();
+        all.sort_by_key(|seen| (seen.task, seen.state != ContainerState::Running));
+        Self(all)
+    }
+
+    /// Returns the containers of `task`.
+    fn get(&self, task: TaskId) -> &[&'c ObservedContainer] {
+        let first = self.0.partition_point(|seen| seen.task < task);
+        let end = self.0.partition_point(|seen| seen.task <= task);
+        &self.0[first..end]
+    }
+
+    fn contains(&self, task: TaskId) -> bool {
+        self.0.binary_search_by_key(&task, |seen| seen.task).is_ok()
+    }
+}
+
+fn step_task(
+    local: &mut LocalState,
+    by_task: &ContainersByTask<'_>,
+    task: TaskId,
+    env: &NodeEnv,
+    plan: &mut ReconcilePlan,
+) {
+    let assigned = local.assignments.tasks.get(&task);
+    let desired = match assigned {
+        Some(assigned) => Some(DesiredTask::Assigned(
+            assigned,
+            volume_holder(local, by_task, assigned)
+                .unwrap_or_else(|| predecessor(local, by_task, assigned.inherits)),
+        )),
+        None => local
+            .assignments
+            .removed
+            .contains(&task)
+            .then_some(DesiredTask::Removed),
+    };
+    let is_stopped = assigned.map_or(desired.is_some(), |assigned| !assigned.desired.wants_to_run());
+    if local.unreadable.contains(&task) {
+        return;
+    }
+    let container = by_task.get(task).first().copied();
+    let Some(record) = local.records.get_mut(&task) else {
+        return;
+    };
+    let action = match (local.shutdown, desired) {
+        (Some(phase), _) if !is_stopped => record.step_shutdown(phase, container, env),
+        (_, Some(desired)) => record.step(desired, container, env),
+        // Leave an unassigned task unchanged until the managers decide to keep or remove it.
+        (_, None) => return,
+    };
+    if let Some(retry_at) = record.not_before.filter(|retry_at| *retry_at > env.now) {
+        plan.wake_at = Some(plan.wake_at.map_or(retry_at, |other| other.min(retry_at)));
+    }
+    plan.actions.extend(action);
+}
+
+/// Finds a running container that mounts a volume of a task that is about to start, and is either unassigned
+/// or a stopping task of another service. This keeps a renamed service from writing to its volume while a
+/// task under the old name still does.
+fn volume_holder<'c>(
+    local: &LocalState,
+    by_task: &ContainersByTask<'c>,
+    assigned: &AssignedTask,
+) -> Option<Predecessor<'c>> {
+    local
+        .records
+        .get(&assigned.task)
+        .filter(|record| record.status.state == TaskState::Ready)?;
+    let mounts = &assigned.template.container.mounts;
+    let running = by_task
+        .0
+        .iter()
+        .filter(|seen| seen.state == ContainerState::Running);
+    let is_leaving =
+        |other: &AssignedTask| other.service != assigned.service && !other.desired.wants_to_run();
+    let mut holders = running.filter(|seen| local.assignments.tasks.get(&seen.task).is_none_or(is_leaving));
+    holders.find_map(|seen| {
+        let volume = seen
+            .volumes
+            .iter()
+            .find(|name| mounts.iter().any(|mount| mount.volume() == Some(name)))?;
+        let is_known = local.assignments.tasks.contains_key(&seen.task)
+            || local.assignments.removed.contains(&seen.task);
+        Some(if is_known {
+            Predecessor::Present(seen.task)
+        } else {
+            Predecessor::HoldsVolume {
+                container: &seen.name,
+                volume,
+            }
+        })
+    })
+}
+
+fn predecessor(
+    local: &LocalState,
+    by_task: &ContainersByTask<'_>,
+    inherits: Option<TaskId>,
+) -> Predecessor<'static> {
+    let Some(task) = inherits else {
+        return Predecessor::Gone;
+    };
+    let mut containers = by_task.get(task).iter();
+    let has_container =
+        containers.any(|seen| matches!(seen.state, ContainerState::Running | ContainerState::Removing));
+    let record = local.records.get(&task);
+    let busy = record.is_some_and(|record| {
+        matches!(
+            record.job,
+            Some(TaskJob::Start | TaskJob::Stop | TaskJob::Prepare)
+        )
+    });
+    let may_run = local
+        .assignments
+        .tasks
+        .get(&task)
+        .is_some_and(|assigned| assigned.desired.wants_to_run())
+        && !record.is_some_and(|record| record.status.state.is_terminal());
+    if has_container || busy || may_run {
+        Predecessor::Present(task)
+    } else {
+        Predecessor::Gone
+    }
+}
+
+/// Adds the unassigned containers to the plan's unknown list, and tracks the stopped ones as leftovers. Skips
+/// tasks that the managers have decided to keep or remove.
+fn find_unknown_containers(
+    local: &mut LocalState,
+    by_task: &ContainersByTask<'_>,
+    env: &NodeEnv,
+    plan: &mut ReconcilePlan,
+) {
+    let mut leftovers = BTreeMap::new();
+    for list in by_task.0.chunk_by(|one, next| one.task == next.task) {
+        let task = list[0].task;
+        let known = local.assignments.tasks.contains_key(&task);
+        if known || local.assignments.removed.contains(&task) {
+            continue;
+        }
+        for seen in list {
+            let running = matches!(seen.state, ContainerState::Running | ContainerState::Removing);
+            if !local.assignments.kept.contains(&task) {
+                let state = if running {
+                    UnknownContainerState::Running
+                } else {
+                    UnknownContainerState::Ended
+                };
+                let (container, name) = (seen.id.clone(), seen.name.clone());
+                plan.unknown.push(UnknownContainer {
+                    task,
+                    container,
+                    name,
+                    state,
+                });
+            }
+            if !running && local.has_complete_set && !local.assignments.kept.contains(&task) {
+                let since = local.leftover_since.get(&seen.id).copied().unwrap_or(env.now);
+                leftovers.insert(seen.id.clone(), since);
+            }
+        }
+    }
+    local.leftover_since = leftovers;
+}
+
+/// Plans the removal of leftover containers once their grace period has expired.
+fn remove_leftovers(
+    local: &mut LocalState,
+    containers: &BTreeMap<String, ObservedContainer>,
+    env: &NodeEnv,
+    plan: &mut ReconcilePlan,
+) {
+    for (container, since) in &local.leftover_since {
+        let due = *since + LEFTOVER_GRACE_MS;
+        if due > env.now {
+            plan.wake_at = Some(plan.wake_at.map_or(due, |other| other.min(due)));
+            continue;
+        }
+        let Some(seen) = containers.get(container) else {
+            continue;
+        };
+        let record = local
+            .records
+            .entry(seen.task)
+            .or_insert_with(|| TaskRecord::new(seen.task, env.now));
+        if record.job.is_none() && record.not_before.is_none_or(|retry_at| retry_at <= env.now) {
+            record.job = Some(TaskJob::Remove);
+            plan.actions
+                .push(TaskAction::Remove(seen.task, container.clone()));
+        }
+    }
+}
+
+/// Drops the records of tasks that have no assignment, job or container, along with the managers' keep and
+/// remove decisions for them.
+fn prune_records(local: &mut LocalState, by_task: &ContainersByTask<'_>) {
+    let LocalState {
+        assignments, records, ..
+    } = local;
+    records.retain(|task, record| {
+        assignments.tasks.contains_key(task) || record.job.is_some() || by_task.contains(*task)
+    });
+    let gone = |task: &&TaskId| !records.contains_key(task) && !by_task.contains(**task);
+    let ended: Vec<TaskId> = assignments
+        .removed
+        .iter()
+        .chain(&assignments.kept)
+        .filter(gone)
+        .copied()
+        .collect();
+    for task in ended {
+        assignments.clear_marks(task);
+    }
+}
+
+/// Returns whether connections may be routed to the task's container.
+#[must_use]
+pub fn accepts_connections(record: &TaskRecord) -> bool {
+    record.status.state == TaskState::Running
+        && record.stop_cause.is_none()
+        && record.job != Some(TaskJob::Stop)
+}
+
+#[cfg(test)]
+mod tests;

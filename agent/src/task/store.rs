@@ -1,0 +1,273 @@
+//! Persists the state that the agent needs after a restart: assignments, task records and the session epoch.
+//! The state file never contains secrets or credentials.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use serde::{Deserialize, Serialize};
+use shoal_proto::id::TaskId;
+use shoal_proto::level::{self, Layout};
+
+use crate::atomic_file;
+use crate::task::TaskRecord;
+use crate::task::assignments::Assignments;
+
+/// The newest format that this version reads. A file is written with the lowest level that can represent its
+/// content, so an older agent accepts the file exactly when it understands all of it.
+pub const FORMAT: u32 = level::CURRENT;
+const FILE: &str = "agent.state";
+
+/// A failure to read or write the state file.
+#[derive(Debug, thiserror::Error)]
+pub enum StoreError {
+    /// A file system operation failed.
+    #[error("{path}: {source}")]
+    Io {
+        /// The state file.
+        path: PathBuf,
+        /// The underlying error.
+        source: io::Error,
+    },
+    /// The file was written in a newer format than this version supports.
+    #[error("{path} has format {found}, this program knows up to {FORMAT}: upgrade it")]
+    UnsupportedFormat {
+        /// The state file.
+        path: PathBuf,
+        /// The file's format version.
+        found: u32,
+    },
+}
+
+/// The agent's persisted state.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename = "Saved")]
+pub struct PersistedState {
+    /// The current assignment set.
+    pub assignments: Assignments,
+    /// The state machine of each task.
+    pub records: BTreeMap<TaskId, TaskRecord>,
+    /// The epoch of the last session.
+    pub epoch: u64,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(rename = "Header")]
+struct StateHeader {
+    format: u32,
+}
+
+#[derive(Serialize)]
+#[serde(rename = "Outgoing")]
+struct StateFileRef<'a> {
+    format: u32,
+    saved: &'a PersistedState,
+}
+
+#[derive(Deserialize)]
+#[serde(rename = "Incoming")]
+struct StateFile {
+    saved: PersistedState,
+}
+
+/// Reads and writes the agent's state file.
+#[derive(Debug, Clone)]
+pub struct StateStore {
+    path: PathBuf,
+    writes_enabled: bool,
+}
+
+impl StateStore {
+    /// Creates a store for the state file in `data_dir`.
+    #[must_use]
+    pub fn new(data_dir: &Path) -> Self {
+        Self {
+            path: data_dir.join(FILE),
+            writes_enabled: true,
+        }
+    }
+
+    /// Creates a store that skips every write, for benchmarks with thousands of agents on one disk.
+    #[must_use]
+    pub fn in_memory(data_dir: &Path) -> Self {
+        Self {
+            writes_enabled: false,
+            ..Self::new(data_dir)
+        }
+    }
+
+    /// Returns the path of another file in the state file's directory.
+    #[must_use]
+    pub fn sibling_path(&self, file: &str) -> PathBuf {
+        self.path.with_file_name(file)
+    }
+
+    /// Loads the state, or returns an empty state if the file does not exist.
+    ///
+    /// A corrupt file is renamed and treated as missing. No task runs twice as a result, because containers
+    /// are found by their labels and the managers know which tasks have ended.
+    ///
+    /// # Errors
+    /// Fails if the file cannot be read or has a newer format.
+    pub fn load(&self) -> Result<PersistedState, StoreError> {
+        let bytes = match fs::read(&self.path) {
+            Ok(bytes) => bytes,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(PersistedState::default()),
+            Err(error) => return Err(self.io_error(error)),
+        };
+        match rmp_serde::from_slice::<StateHeader>(&bytes) {
+            Ok(header) if header.format > FORMAT => {
+                return Err(StoreError::UnsupportedFormat {
+                    path: self.path.clone(),
+                    found: header.format,
+                });
+            }
+            Ok(_) => {}
+            Err(error) => return self.quarantine(&error),
+        }
+        match rmp_serde::from_slice::<StateFile>(&bytes) {
+            Ok(file) => Ok(file.saved),
+            Err(error) => self.quarantine(&error),
+        }
+    }
+
+    fn quarantine(&self, error: &rmp_serde::decode::Error) -> Result<PersistedState, StoreError> {
+        let moved_to = self.path.with_added_extension("damaged");
+        tracing::error!(path = %self.path.display(), %error, aside = %moved_to.display(), "state is damaged and put aside");
+        fs::rename(&self.path, &moved_to).map_err(|error| self.io_error(error))?;
+        Ok(PersistedState::default())
+    }
+
+    /// Replaces the state file atomically and durably.
+    ///
+    /// # Errors
+    /// Fails on a file system error, which leaves the previous content in place.
+    pub fn save(&self, saved: &PersistedState) -> Result<(), StoreError> {
+        if !self.writes_enabled {
+            return Ok(());
+        }
+        let encode = |format| {
+            let mut bytes = Vec::new();
+            level::encode(&mut bytes, format, Layout::Named, &StateFileRef { format, saved })
+                .map(|()| bytes)
+                .ok()
+        };
+        let bytes = (level::FIRST..=FORMAT)
+            .find_map(encode)
+            .expect("the current level holds every record");
+        atomic_file::replace(&self.path, &bytes).map_err(|error| self.io_error(error))
+    }
+
+    /// Deletes the state file, if it exists, after the node has left or been removed.
+    ///
+    /// # Errors
+    /// Fails on a file system error.
+    pub fn delete(&self) -> Result<(), StoreError> {
+        match fs::remove_file(&self.path) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(self.io_error(error)),
+            _ => Ok(()),
+        }
+    }
+
+    fn io_error(&self, source: io::Error) -> StoreError {
+        StoreError::Io {
+            path: self.path.clone(),
+            source,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::PermissionsExt as _;
+
+    use shoal_proto::object::task::DesiredState;
+
+    use super::{FILE, PersistedState, StateStore, StoreError};
+    use crate::engine::RegistryCredentials;
+    use crate::testing::{SimulatedNode, assigned, task_id};
+
+    fn saved() -> PersistedState {
+        let mut bench = SimulatedNode::new();
+        let mut task = assigned(1, DesiredState::Running);
+        let (host, username, password) = ("r".to_owned(), "u".to_owned(), "pa55word".to_owned());
+        task.credential = Some(RegistryCredentials {
+            host,
+            username,
+            password,
+        });
+        bench.assign(vec![task]);
+        bench.settle();
+        PersistedState {
+            assignments: bench.local.assignments,
+            records: bench.local.records,
+            epoch: 4,
+        }
+    }
+
+    #[test]
+    fn round_trips_everything_except_credentials() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = StateStore::new(dir.path());
+        assert_eq!(store.load().unwrap(), PersistedState::default());
+        let mut saved = saved();
+        store.save(&saved).unwrap();
+        let path = dir.path().join(FILE);
+        assert_eq!(
+            std::fs::metadata(&path).unwrap().permissions().mode() & 0o777,
+            0o600
+        );
+        let bytes = std::fs::read(&path).unwrap();
+        assert!(!bytes.windows(8).any(|part| part == b"pa55word"));
+        saved.assignments.tasks.get_mut(&task_id(1)).unwrap().credential = None;
+        assert_eq!(store.load().unwrap(), saved);
+    }
+
+    #[test]
+    fn rejects_a_newer_format_and_names_both_versions() {
+        let dir = tempfile::tempdir().unwrap();
+        let newer = rmp_serde::to_vec_named(&super::StateFileRef {
+            format: 9,
+            saved: &PersistedState::default(),
+        })
+        .unwrap();
+        std::fs::write(dir.path().join(FILE), newer).unwrap();
+        let error = StateStore::new(dir.path()).load().unwrap_err();
+        assert!(matches!(error, StoreError::UnsupportedFormat { found: 9, .. }));
+        assert!(
+            error.to_string().contains("format 9") && error.to_string().contains("up to 2"),
+            "{error}"
+        );
+    }
+
+    #[test]
+    fn the_format_rises_only_for_a_task_that_an_older_agent_would_misread() {
+        let dir = tempfile::tempdir().unwrap();
+        let format_of = |saved: &PersistedState| {
+            StateStore::new(dir.path()).save(saved).unwrap();
+            rmp_serde::from_slice::<super::StateHeader>(&std::fs::read(dir.path().join(FILE)).unwrap())
+                .unwrap()
+                .format
+        };
+        let mut saved = saved();
+        assert_eq!(format_of(&saved), 1);
+        let task = saved.assignments.tasks.get_mut(&task_id(1)).unwrap();
+        std::sync::Arc::make_mut(&mut task.template)
+            .container
+            .engine
+            .domain_name = "example.com".to_owned();
+        assert_eq!(format_of(&saved), 2);
+    }
+
+    #[test]
+    fn quarantines_a_corrupt_file() {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::write(dir.path().join(FILE), b"\xc1nothing").unwrap();
+        assert_eq!(
+            StateStore::new(dir.path()).load().unwrap(),
+            PersistedState::default()
+        );
+        assert!(dir.path().join("agent.state.damaged").exists());
+    }
+}

@@ -1,0 +1,145 @@
+//! Garbage collection of resources that no task needs. Secret and config files are removed immediately, and
+//! Engine networks after a grace period. Networks without the cluster's label are never touched.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+
+use shoal_proto::id::{ClusterId, NetworkId, TaskId};
+use shoal_proto::object::network::Network;
+use shoal_proto::time::Timestamp;
+
+use crate::engine::{Engine, EngineError};
+use crate::secrets::SecretFiles;
+
+/// How long an unused network is kept.
+pub const NETWORK_GRACE_MS: u64 = 30_000;
+/// Interval between scans for unused networks.
+const NETWORK_PERIOD_MS: u64 = 10_000;
+
+/// Removes unused secret files, config files and networks.
+pub struct Sweeper {
+    engine: Arc<dyn Engine>,
+    files: SecretFiles,
+    cluster: ClusterId,
+    wanted: Option<BTreeSet<TaskId>>,
+    last_network_scan: Timestamp,
+    unused_since: Arc<Mutex<BTreeMap<String, Timestamp>>>,
+    grace_ms: u64,
+    /// Whether the last scan found no network of the cluster.
+    no_networks: Arc<AtomicBool>,
+}
+
+impl Sweeper {
+    /// Creates a sweeper for the resources of `cluster`.
+    #[must_use]
+    pub fn new(engine: Arc<dyn Engine>, files: SecretFiles, cluster: ClusterId) -> Self {
+        let unused_since = Arc::default();
+        Self {
+            engine,
+            files,
+            cluster,
+            wanted: None,
+            last_network_scan: Timestamp::ZERO,
+            unused_since,
+            grace_ms: NETWORK_GRACE_MS,
+            no_networks: Arc::default(),
+        }
+    }
+
+    /// Disables the grace period, for when the node leaves the cluster.
+    pub fn skip_grace_period(&mut self) {
+        self.grace_ms = 0;
+        self.last_network_scan = Timestamp::ZERO;
+    }
+
+    /// Returns whether all files and networks have been removed.
+    #[must_use]
+    pub fn is_done(&self) -> bool {
+        self.wanted.as_ref().is_some_and(BTreeSet::is_empty) && self.no_networks.load(Ordering::Relaxed)
+    }
+
+    /// Removes the files of tasks that are not in `tasks`. If a scan is due, also removes expired networks
+    /// that are not in `networks`, in the background.
+    pub fn sweep(
+        &mut self,
+        tasks: &BTreeSet<TaskId>,
+        networks: &BTreeMap<NetworkId, Network>,
+        now: Timestamp,
+    ) {
+        if self.wanted.as_ref() != Some(tasks) {
+            match self.files.sweep(tasks) {
+                Ok(_) => self.wanted = Some(tasks.clone()),
+                Err(error) => tracing::error!(%error, "files of ended tasks could not be removed"),
+            }
+        }
+        let period_ms = NETWORK_PERIOD_MS.min(self.grace_ms.max(200));
+        if now.ms_since(self.last_network_scan) >= period_ms {
+            self.last_network_scan = now;
+            self.sweep_networks(networks.keys().map(ToString::to_string).collect(), now);
+        }
+    }
+
+    fn sweep_networks(&self, wanted: BTreeSet<String>, now: Timestamp) {
+        let (engine, cluster, grace_ms) = (Arc::clone(&self.engine), self.cluster, self.grace_ms);
+        let (unused_since, no_networks) = (Arc::clone(&self.unused_since), Arc::clone(&self.no_networks));
+        tokio::spawn(async move {
+            let Ok(existing) = engine.networks(cluster).await else {
+                return;
+            };
+            no_networks.store(existing.is_empty(), Ordering::Relaxed);
+            let unused = existing
+                .into_iter()
+                .filter(|seen| !wanted.contains(&seen.network));
+            let unused: BTreeSet<String> = unused.map(|seen| seen.name).collect();
+            for name in expired(&unused_since, &unused, now, grace_ms) {
+                match engine.remove_network(&name).await {
+                    // Not worth a warning: a manually attached container still uses the network, or the
+                    // Engine is unresponsive. The next scan retries.
+                    Ok(()) | Err(EngineError::Conflict(_) | EngineError::Unreachable(_)) => {}
+                    Err(EngineError::Rejected(message)) if message.contains("active endpoints") => {}
+                    Err(error) => tracing::warn!(name, %error, "unused network could not be removed"),
+                }
+            }
+        });
+    }
+}
+
+/// Updates `unused_since` and returns the unused networks with an expired grace period.
+fn expired(
+    unused_since: &Mutex<BTreeMap<String, Timestamp>>,
+    unused: &BTreeSet<String>,
+    now: Timestamp,
+    grace_ms: u64,
+) -> Vec<String> {
+    let mut since = unused_since.lock().unwrap_or_else(PoisonError::into_inner);
+    since.retain(|name, _| unused.contains(name));
+    let expired = unused.iter().filter(|name| {
+        let first = *since.entry((*name).clone()).or_insert(now);
+        now.ms_since(first) >= grace_ms
+    });
+    expired.cloned().collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+    use std::sync::Mutex;
+
+    use super::{NETWORK_GRACE_MS, expired};
+    use crate::testing::at;
+
+    #[test]
+    fn network_grace_period_restarts_with_each_use() {
+        let since = Mutex::default();
+        let unused = BTreeSet::from(["front".to_owned()]);
+        let expired =
+            |unused: &BTreeSet<String>, s: u64| expired(&since, unused, at(s * 1_000), NETWORK_GRACE_MS);
+        assert!(expired(&unused, 0).is_empty());
+        assert!(expired(&unused, 29).is_empty());
+        assert_eq!(expired(&unused, 30), ["front"]);
+        assert!(expired(&BTreeSet::new(), 31).is_empty(), "a task uses it");
+        assert!(expired(&unused, 32).is_empty());
+        assert_eq!(expired(&unused, 62), ["front"]);
+    }
+}

@@ -1,0 +1,113 @@
+//! Builds a task's terminal status: its exit code, its message and whether the task was at fault.
+
+use shoal_proto::limits::MESSAGE_BYTES_MAX;
+use shoal_proto::object::reason::Reason;
+use shoal_proto::object::task::{Fault, TaskState};
+
+use crate::engine::ObservedContainer;
+
+/// A process that is killed by a signal exits with this value plus the signal number.
+const SIGNAL_BASE: i64 = 128;
+const MIB: u64 = 1 << 20;
+
+/// The details of a task's terminal status.
+pub(super) struct Termination {
+    pub(super) exit_code: Option<i64>,
+    pub(super) fault: Fault,
+    pub(super) message: String,
+    pub(super) reason: Option<Reason>,
+}
+
+impl Termination {
+    /// Creates a termination with an external cause, for which the task is not at fault.
+    pub(super) fn external(exit_code: Option<i64>, reason: Reason) -> Self {
+        Self {
+            exit_code,
+            fault: Fault::None,
+            message: reason.to_string(),
+            reason: Some(reason),
+        }
+    }
+
+    pub(super) fn task_error(message: String) -> Self {
+        Self::exit(None, message)
+    }
+
+    pub(super) fn exit(exit_code: Option<i64>, message: String) -> Self {
+        let reason = Some(Reason::TaskEnded {
+            exit_code,
+            message: message.clone(),
+        });
+        Self {
+            exit_code,
+            fault: Fault::Own,
+            message,
+            reason,
+        }
+    }
+}
+
+/// Returns the terminal state and details of a container that exited without being stopped by the agent.
+pub(super) fn classify_exit(seen: &ObservedContainer) -> (TaskState, Termination) {
+    let code = seen.exit_code.unwrap_or(-1);
+    if code == 0 && seen.error.is_empty() {
+        let mut termination = Termination::exit(Some(0), "finished".to_owned());
+        termination.reason = Some(Reason::TaskEnded {
+            exit_code: Some(0),
+            message: String::new(),
+        });
+        return (TaskState::Complete, termination);
+    }
+    let message = if seen.error.is_empty() {
+        exit_message(seen, code)
+    } else {
+        seen.error.clone()
+    };
+    (TaskState::Failed, Termination::exit(Some(code), message))
+}
+
+fn exit_message(seen: &ObservedContainer, code: i64) -> String {
+    let signal = u8::try_from(code - SIGNAL_BASE).ok().and_then(signal_name);
+    match (seen.oom_killed, signal) {
+        (true, Some("SIGKILL")) => format!("killed: out of memory ({})", memory_limit_message(seen)),
+        (true, _) => format!(
+            "task: non-zero exit ({code}) after one of its processes was killed: out of memory ({})",
+            memory_limit_message(seen)
+        ),
+        (false, Some(signal)) => format!("task: non-zero exit ({code}: {signal})"),
+        (false, None) => format!("task: non-zero exit ({code})"),
+    }
+}
+
+fn memory_limit_message(seen: &ObservedContainer) -> String {
+    match seen.memory_limit_bytes {
+        0 => "the node has no more".to_owned(),
+        limit if limit % MIB == 0 => format!("its limit is {} MiB", limit / MIB),
+        limit => format!("its limit is {limit} bytes"),
+    }
+}
+
+/// Returns the name of a common fatal signal, by its number on x86-64 and ARM.
+fn signal_name(number: u8) -> Option<&'static str> {
+    Some(match number {
+        1 => "SIGHUP",
+        2 => "SIGINT",
+        3 => "SIGQUIT",
+        4 => "SIGILL",
+        6 => "SIGABRT",
+        7 => "SIGBUS",
+        8 => "SIGFPE",
+        9 => "SIGKILL",
+        11 => "SIGSEGV",
+        13 => "SIGPIPE",
+        14 => "SIGALRM",
+        15 => "SIGTERM",
+        _ => return None,
+    })
+}
+
+/// Truncates a message to the size limit of a status report. Engine errors and command output can be of any
+/// length.
+pub(super) fn truncate_message(message: &str) -> String {
+    message[..message.floor_char_boundary(MESSAGE_BYTES_MAX)].to_owned()
+}

@@ -1,0 +1,340 @@
+use std::io::Read as _;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use shoal_proto::backup::TrailerError;
+use shoal_proto::object::task::DesiredState;
+use shoal_proto::spec::container::{Mount, MountKind};
+use tokio::sync::mpsc;
+
+use super::{
+    BackupHooks, LiveBackup, ReplacePolicy, SizeMode, VolumeError, backup, backup_with_hooks, list, remove,
+    restore, sweep,
+};
+use crate::engine::fake::{FakeCall, FakeCore, FakeEngine};
+use crate::engine::{
+    ContainerPlan, Engine, EngineError, LABEL_CLUSTER, LABEL_STAGED, Networks, VolumePlan, plan,
+};
+use crate::testing::{IMAGE, assigned, cluster, facts};
+
+/// Returns the plan of a task container that mounts the volume `db`.
+fn plan_with_volume(n: u64) -> ContainerPlan {
+    let mut task = assigned(n, DesiredState::Running);
+    let template = std::sync::Arc::make_mut(&mut task.template);
+    template.container.mounts = vec![Mount {
+        destination: "/data".to_owned(),
+        read_only: false,
+        kind: MountKind::Volume {
+            name: "db".to_owned(),
+            driver: String::new(),
+            driver_options: Default::default(),
+            labels: Default::default(),
+            no_copy: false,
+            subpath: String::new(),
+        },
+    }];
+    plan(&task, &Networks::new(), &facts()).unwrap()
+}
+
+fn engine(files: &[u8]) -> FakeEngine {
+    let engine = FakeEngine::new(FakeCore::new(&[IMAGE]));
+    engine.with(|core| core.put_files("db", files));
+    engine
+}
+
+async fn run(engine: &FakeEngine, n: u64) -> String {
+    let container = engine.create(&plan_with_volume(n)).await.unwrap();
+    engine.start(&container).await.unwrap();
+    container
+}
+
+async fn take_backup(engine: &FakeEngine, live: LiveBackup) -> Result<Vec<u8>, VolumeError> {
+    let (sender, mut receiver) = mpsc::channel(1);
+    let saving = backup(engine, cluster(), ("db", live), sender);
+    let mut file = Vec::new();
+    let receiving = async {
+        while let Some(chunk) = receiver.recv().await {
+            file.extend(chunk);
+        }
+    };
+    let (saved, ()) = tokio::join!(saving, receiving);
+    saved.map(|()| file)
+}
+
+async fn restore_from(
+    engine: &FakeEngine,
+    name: &str,
+    replace: ReplacePolicy,
+    file: &[u8],
+) -> Result<(), VolumeError> {
+    let (sender, receiver) = mpsc::channel(1);
+    let sending = async move {
+        for chunk in file.chunks(777) {
+            if sender.send(Bytes::copy_from_slice(chunk)).await.is_err() {
+                return;
+            }
+        }
+    };
+    let restoring = restore(engine, cluster(), (name, replace), receiver);
+    tokio::join!(restoring, sending).0
+}
+
+async fn names(engine: &FakeEngine) -> Vec<String> {
+    let all = engine.volumes(cluster()).await.unwrap().into_iter();
+    all.map(|volume| volume.plan.name).collect()
+}
+
+fn unpacked(file: &[u8]) -> Vec<u8> {
+    let mut out = Vec::new();
+    flate2::read::MultiGzDecoder::new(file)
+        .read_to_end(&mut out)
+        .unwrap();
+    out
+}
+
+/// Returns incompressible data that spans several chunks.
+fn files() -> Vec<u8> {
+    let mut state = 1_u32;
+    let mut next = || {
+        state = state.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
+        state.to_be_bytes()[0]
+    };
+    (0..200_000).map(|_| next()).collect()
+}
+
+#[tokio::test]
+async fn restores_a_backup_under_another_name() {
+    let engine = FakeEngine::new(FakeCore::new(&[IMAGE]));
+    let plan = VolumePlan {
+        name: "db".to_owned(),
+        labels: [("kind".to_owned(), "data".to_owned())].into(),
+        ..VolumePlan::default()
+    };
+    engine.ensure_volume(&plan).await.unwrap();
+    engine.with(|core| core.put_files("db", &files()));
+    let file = take_backup(&engine, LiveBackup::Forbidden).await.unwrap();
+    assert_eq!(unpacked(&file), files(), "any tar reads it, the end included");
+    restore_from(&engine, "copy", ReplacePolicy::Forbidden, &file)
+        .await
+        .unwrap();
+    assert_eq!(
+        unpacked(&engine.with(|core| core.files("copy").unwrap().to_vec())),
+        files()
+    );
+    let names: Vec<String> = list(&engine, cluster(), SizeMode::Skip)
+        .await
+        .unwrap()
+        .into_iter()
+        .map(|(volume, _)| volume.plan.name)
+        .collect();
+    assert_eq!(names, ["copy", "db"], "nothing is left beside them");
+    let labelled = engine.volumes(cluster()).await.unwrap();
+    assert_eq!(labelled[0].plan.labels["kind"], "data", "labels come along");
+}
+
+#[tokio::test]
+async fn hooks_run_in_the_task_and_the_after_hook_always_runs() {
+    let engine = engine(b"files");
+    let shared_engine: Arc<dyn Engine> = Arc::new(engine.clone());
+    let hooks = |before: &str| BackupHooks {
+        before: before.to_owned(),
+        after: "exit 0".to_owned(),
+    };
+    let backup_with = async |hooks: BackupHooks| {
+        let (sender, mut receiver) = mpsc::channel(100);
+        let saved = backup_with_hooks(
+            &shared_engine,
+            cluster(),
+            ("db", LiveBackup::Allowed),
+            &hooks,
+            sender,
+        )
+        .await;
+        let mut chunks = 0;
+        while receiver.recv().await.is_some() {
+            chunks += 1;
+        }
+        saved.map(|()| chunks)
+    };
+    let no_task = backup_with(hooks("exit 0")).await.unwrap_err();
+    assert_eq!(no_task, VolumeError::NoTask("db".to_owned()));
+    run(&engine, 1).await;
+    assert_eq!(backup_with(hooks("exit 0")).await, Ok(2));
+    let error = backup_with(hooks("exit 3")).await.unwrap_err();
+    assert_eq!(error.to_string(), "`exit 3` ended with 3: out\nerr");
+    let calls = engine.with(|core| core.calls.clone());
+    let ran = calls.iter().filter(|call| *call == "exec sh -c exit 0").count();
+    assert_eq!(ran, 3, "{calls:?}");
+}
+
+#[tokio::test]
+async fn disconnect_terminates_the_before_hook_and_runs_the_after_hook() {
+    let engine = engine(b"files");
+    run(&engine, 1).await;
+    let shared_engine: Arc<dyn Engine> = Arc::new(engine.clone());
+    let hooks = BackupHooks {
+        before: "sleep 1000".to_owned(),
+        after: "exit 0".to_owned(),
+    };
+    let (sender, receiver) = mpsc::channel(1);
+    let saving = backup_with_hooks(
+        &shared_engine,
+        cluster(),
+        ("db", LiveBackup::Allowed),
+        &hooks,
+        sender,
+    );
+    let saving = tokio::time::timeout(Duration::from_secs(30), saving);
+    let disconnecting = async {
+        while engine.with(|core| core.calls.iter().all(|call| !call.contains("sleep"))) {
+            tokio::task::yield_now().await;
+        }
+        drop(receiver);
+    };
+    let (saved, ()) = tokio::join!(saving, disconnecting);
+    assert_eq!(saved.expect("it ends"), Err(VolumeError::Interrupted));
+    // The hang-up is sent to the Engine from a background task.
+    while engine.with(|core| !core.calls.contains(&"hang up x0".to_owned())) {
+        tokio::task::yield_now().await;
+    }
+    let calls = engine.with(|core| core.calls.clone());
+    assert!(calls.contains(&"exec sh -c exit 0".to_owned()), "{calls:?}");
+}
+
+#[tokio::test]
+async fn backup_of_a_missing_volume_fails_without_creating_it() {
+    let engine = FakeEngine::new(FakeCore::new(&[]));
+    let missing = VolumeError::Missing("db".to_owned());
+    assert_eq!(take_backup(&engine, LiveBackup::Allowed).await, Err(missing));
+    assert_eq!(engine.with(|core| core.files("db").map(<[u8]>::to_vec)), None);
+}
+
+#[tokio::test]
+async fn volume_in_use_allows_only_a_live_backup() {
+    let engine = engine(b"old");
+    let file = take_backup(&engine, LiveBackup::Forbidden).await.unwrap();
+    let container = run(&engine, 1).await;
+    let error = take_backup(&engine, LiveBackup::Forbidden)
+        .await
+        .unwrap_err()
+        .to_string();
+    assert!(
+        error.contains("stack_web.1") && error.contains("--live"),
+        "{error}"
+    );
+    assert_eq!(
+        unpacked(&take_backup(&engine, LiveBackup::Allowed).await.unwrap()),
+        b"old"
+    );
+    for refused in [
+        remove(&engine, cluster(), "db").await,
+        restore_from(&engine, "db", ReplacePolicy::Allowed, &file).await,
+    ] {
+        let error = refused.unwrap_err();
+        assert!(
+            matches!(&error, VolumeError::InUse { volume, .. } if volume == "db"),
+            "{error}"
+        );
+    }
+    assert_eq!(engine.with(|core| core.files("db").unwrap().to_vec()), b"old");
+    // An exited task container does not block the removal.
+    engine.stop(&container, 0).await.unwrap();
+    remove(&engine, cluster(), "db").await.unwrap();
+    assert!(engine.with(|core| core.files("db").is_none() && core.containers().is_empty()));
+    remove(&engine, cluster(), "db").await.expect("gone is gone");
+}
+
+#[tokio::test]
+async fn replacing_data_requires_the_flag_and_a_valid_backup() {
+    let engine = engine(b"new");
+    let file = take_backup(&engine, LiveBackup::Forbidden).await.unwrap();
+    engine.with(|core| core.put_files("db", b"precious"));
+    let not_empty = VolumeError::NotEmpty("db".to_owned());
+    assert_eq!(
+        restore_from(&engine, "db", ReplacePolicy::Forbidden, &file).await,
+        Err(not_empty)
+    );
+    let mut damaged = file.clone();
+    damaged[12] ^= 1;
+    for (file, expected) in [
+        (&file[..file.len() - 1], TrailerError::Missing),
+        (&damaged, TrailerError::Checksum),
+    ] {
+        let error = restore_from(&engine, "db", ReplacePolicy::Allowed, file)
+            .await
+            .unwrap_err();
+        assert_eq!(error, VolumeError::Corrupt(expected));
+    }
+    engine.with(|core| {
+        core.fail(
+            FakeCall::Other,
+            EngineError::Rejected("no space left on device".to_owned()),
+        )
+    });
+    assert!(
+        restore_from(&engine, "db", ReplacePolicy::Allowed, &file)
+            .await
+            .is_err()
+    );
+    assert_eq!(
+        engine.with(|core| core.files("db").unwrap().to_vec()),
+        b"precious"
+    );
+    assert_eq!(names(&engine).await, ["db"], "nothing is left beside it");
+    restore_from(&engine, "db", ReplacePolicy::Allowed, &file)
+        .await
+        .unwrap();
+    assert_eq!(
+        unpacked(&engine.with(|core| core.files("db").unwrap().to_vec())),
+        b"new"
+    );
+}
+
+#[tokio::test]
+async fn sweep_removes_a_leftover_staging_volume() {
+    let engine = engine(b"old");
+    let labels = [
+        (LABEL_CLUSTER.to_owned(), cluster().to_string()),
+        (LABEL_STAGED.to_owned(), "db".to_owned()),
+    ];
+    let staged = VolumePlan {
+        name: "db.restore".to_owned(),
+        labels: labels.into(),
+        ..VolumePlan::default()
+    };
+    engine.ensure_volume(&staged).await.unwrap();
+    sweep(&engine, cluster()).await;
+    assert_eq!(names(&engine).await, ["db"]);
+}
+
+#[tokio::test]
+async fn restore_ignores_a_volume_named_like_a_staging_volume() {
+    let engine = engine(b"new");
+    let file = take_backup(&engine, LiveBackup::Forbidden).await.unwrap();
+    engine.with(|core| core.put_files("db.restore", b"somebody's"));
+    restore_from(&engine, "db", ReplacePolicy::Allowed, &file)
+        .await
+        .unwrap();
+    let kept = engine.with(|core| core.files("db.restore").map(<[u8]>::to_vec));
+    assert_eq!(kept.as_deref(), Some(b"somebody's".as_slice()));
+    assert_eq!(names(&engine).await, ["db", "db.restore"]);
+}
+
+#[tokio::test]
+async fn restore_succeeds_even_if_the_cleanup_fails() {
+    let engine = engine(b"new");
+    let file = take_backup(&engine, LiveBackup::Forbidden).await.unwrap();
+    engine.with(|core| {
+        core.put_files("db", b"old");
+        core.fail(FakeCall::Remove, EngineError::Unreachable("too slow".to_owned()));
+    });
+    restore_from(&engine, "db", ReplacePolicy::Allowed, &file)
+        .await
+        .unwrap();
+    let restored = engine.with(|core| core.files("db").unwrap().to_vec());
+    assert_eq!(unpacked(&restored), b"new");
+    assert_eq!(names(&engine).await.len(), 2);
+    sweep(&engine, cluster()).await;
+    assert_eq!(names(&engine).await, ["db"]);
+}

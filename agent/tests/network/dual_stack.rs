@@ -1,0 +1,413 @@
+//! Tests that IPv6 traffic behaves like IPv4 traffic on two nodes with dual-stack networks.
+
+mod firewall;
+mod wireguard;
+
+use std::collections::BTreeSet;
+use std::net::{Ipv4Addr, Ipv6Addr};
+
+use shoal_agent::network::kernel::linux::LinuxKernel;
+use shoal_agent::network::kernel::{Kernel as _, apply_all};
+use shoal_agent::network::model::{Bridging, DesiredNetworkState};
+use shoal_agent::network::naming;
+use shoal_agent::network::reconciler::diff::diff;
+use shoal_agent::network::view::{ExternalAccess, Isolation, View};
+use shoal_proto::net::ipv6_prefix::Ipv6Prefix;
+
+use crate::fixture::{self, HOST, add_service, assert_foreign_objects_exist, host, reconcile};
+use crate::netns::{NetNamespace, in_new_namespace, run, wait_until};
+use crate::packets::{
+    Bed, address, block, both_tasks, cluster, http_get, network, sample_backends, with_either_bridging,
+};
+
+/// The test bed's containers: name, network number and last byte of the address. A name that ends in `2` is
+/// on the second node.
+const MEMBERS: [(&str, u8, u8); 5] = [
+    ("task1", 1, 101),
+    ("task2", 1, 102),
+    ("caller1", 1, 51),
+    ("caller2", 1, 52),
+    ("stranger", 2, 61),
+];
+
+fn prefix() -> Ipv6Prefix {
+    "fd12:3456:789a::/96".parse().expect("a prefix")
+}
+
+pub(crate) fn to_ipv6(ipv4: Ipv4Addr) -> Ipv6Addr {
+    prefix().address(ipv4)
+}
+
+/// Returns the IPv6 counterpart of an address in brackets, as written before a port.
+pub(crate) fn at(ipv4: Ipv4Addr) -> String {
+    format!("[{}]", to_ipv6(ipv4))
+}
+
+pub(crate) fn with_ipv6(mut view: View) -> View {
+    view.overlay.prefix = Some(prefix());
+    for network in view.networks.values_mut() {
+        network.prefix = Some(prefix());
+    }
+    for id in view.peers.clone().keys() {
+        let peer = &mut view.peers[id];
+        let [.., last] = peer.host.octets();
+        let own = format!("fd99::{last}").parse().expect("an address");
+        peer.ipv6 = Some([own].into());
+    }
+    view
+}
+
+pub(crate) fn dual_stack_view(at: usize, ready: &[&str]) -> View {
+    with_ipv6(cluster(at, ready))
+}
+
+/// Adds IPv6 addresses to all hosts, bridges and containers of a test bed, as the operator and the Engine
+/// would.
+pub(crate) fn enable_ipv6(bed: &mut Bed) {
+    let filtered = |namespace: &NetNamespace| namespace.run("sysctl -n net.bridge.bridge-nf-call-iptables");
+    for (index, node) in bed.nodes.iter().enumerate() {
+        let setting = filtered(node);
+        node.run(&format!(
+            "sysctl -qw net.bridge.bridge-nf-call-ip6tables={}; ip addr add fd99::{}/64 dev eth0 nodad",
+            setting.trim(),
+            11 + index
+        ));
+        for n in [1, 2] {
+            let gateway = to_ipv6(block(n, index).first());
+            let bridge = naming::bridge(network(n));
+            node.run(&format!("ip addr add {gateway}/116 dev {bridge} nodad"));
+        }
+    }
+    bed.client.run("ip addr add fd99::99/64 dev eth0 nodad");
+    for (name, n, last) in MEMBERS {
+        let on = usize::from(name.ends_with('2'));
+        let gateway = to_ipv6(block(n, on).first());
+        bed.containers[name].run(&format!(
+            "ip addr add {}/116 dev eth0 nodad && ip -6 route add default via {gateway}",
+            to_ipv6(address(n, last))
+        ));
+    }
+    for task in ["task1", "task2"] {
+        let root = bed.dir.join(task);
+        let container = &bed.containers[task];
+        container.run("sysctl -qw net.ipv6.bindv6only=1");
+        let serving = container.start(&format!("busybox httpd -f -p [::]:80 -h {}", root.display()));
+        wait_until("the task listens", || http_get(container, "[::1]").is_ok());
+        bed.tasks.push(serving);
+    }
+}
+
+/// Runs a scenario on dual-stack nodes, with bridge netfilter off and on.
+pub(crate) fn with_dual_stack(name: &str, scenario: impl Fn(Bed)) {
+    with_either_bridging(name, |mut bed| {
+        enable_ipv6(&mut bed);
+        scenario(bed);
+    });
+}
+
+pub(crate) fn bracketed_set(addresses: &[&str]) -> BTreeSet<String> {
+    addresses.iter().map(|address| format!("[{address}]")).collect()
+}
+
+#[test]
+fn virtual_ip_balances_over_ipv6() {
+    with_dual_stack("vip6", |bed| {
+        bed.settle_as(&["task1", "task2"], dual_stack_view);
+        let virtual_ip = at(address(1, 2));
+        for (from, host) in [("caller1", 51), ("caller2", 52)] {
+            let own = to_ipv6(address(1, host)).to_string();
+            let seen = sample_backends(&bed.containers[from], &virtual_ip);
+            assert_eq!(seen, (both_tasks(), bracketed_set(&[&own])), "{from}");
+        }
+        for from in ["task1", "task2"] {
+            let responders = sample_backends(&bed.containers[from], &virtual_ip).0;
+            assert_eq!(responders, both_tasks(), "its own service too: {from}");
+        }
+        for node in &bed.nodes {
+            assert_eq!(sample_backends(node, &virtual_ip).0, both_tasks(), "from a node");
+        }
+        for (from, to) in [
+            ("caller1", 101),
+            ("caller1", 102),
+            ("caller2", 101),
+            ("caller2", 102),
+        ] {
+            let response = http_get(&bed.containers[from], &at(address(1, to)));
+            assert!(response.is_ok(), "{from} to {to}: {response:?}");
+        }
+        // IPv4 is unaffected.
+        assert_eq!(
+            sample_backends(&bed.containers["caller1"], "10.128.16.2").0,
+            both_tasks()
+        );
+    });
+}
+
+#[test]
+fn published_port_works_over_ipv6_and_preserves_the_client_address() {
+    with_dual_stack("mesh6", |bed| {
+        bed.settle_as(&["task1", "task2"], dual_stack_view);
+        for at in ["[fd99::11]:8001", "[fd99::12]:8001"] {
+            let seen = sample_backends(&bed.client, at);
+            assert_eq!(seen, (both_tasks(), bracketed_set(&["fd99::99"])), "{at}");
+        }
+        for node in &bed.nodes {
+            for at in ["[fd99::11]:8001", "[fd99::12]:8001"] {
+                assert_eq!(sample_backends(node, at).0, both_tasks(), "from a node: {at}");
+            }
+            let stderr = http_get(node, "[::1]:8001").expect_err("there is no way back to it");
+            assert!(stderr.contains("refused"), "callers try 127.0.0.1 next: {stderr}");
+        }
+        let outsider = &bed.containers["stranger"];
+        assert_eq!(
+            sample_backends(outsider, "[fd99::11]:8001").0,
+            both_tasks(),
+            "from another network"
+        );
+        bed.settle_as(&["task2"], dual_stack_view);
+        for at in ["[fd99::11]:8001", "[fd99::12]:8001"] {
+            assert_eq!(
+                sample_backends(&bed.client, at).0,
+                ["task2".to_owned()].into(),
+                "{at}"
+            );
+        }
+    });
+}
+
+/// Returns a view with the same tasks on the cluster's built-in network, where they are isolated from each
+/// other, have no virtual IPs and are reachable only through published ports.
+fn isolated_view(at: usize, ready: &[&str]) -> View {
+    let mut view = dual_stack_view(at, ready);
+    let here = view.node;
+    view.networks.remove(&network(2));
+    let own = view.networks.get_mut(&network(1)).expect("it is there");
+    (own.isolation, own.attachable) = (Isolation::Isolated, false);
+    own.blocks.retain(|node, _| *node == here);
+    for service in view.services.values_mut() {
+        service.addresses.clear();
+    }
+    view
+}
+
+#[test]
+fn published_port_of_isolated_tasks_works_over_ipv6() {
+    with_dual_stack("lone6", |bed| {
+        bed.settle_as(&["task1", "task2"], isolated_view);
+        for at in ["[fd99::11]:8001", "[fd99::12]:8001"] {
+            let seen = sample_backends(&bed.client, at);
+            assert_eq!(seen, (both_tasks(), bracketed_set(&["fd99::99"])), "{at}");
+        }
+        for (from, to) in [("caller1", 101), ("caller1", 102), ("task1", 102)] {
+            let stderr = http_get(&bed.containers[from], &at(address(1, to))).expect_err("they are apart");
+            assert!(!stderr.contains("refused"), "{from} to {to}: {stderr}");
+        }
+        let from = &bed.containers["caller1"];
+        assert_eq!(
+            sample_backends(from, "[fd99::12]:8001").0,
+            both_tasks(),
+            "by the port"
+        );
+        bed.settle_as(&["task2"], isolated_view);
+        for at in ["[fd99::11]:8001", "[fd99::12]:8001"] {
+            assert_eq!(
+                sample_backends(&bed.client, at).0,
+                ["task2".to_owned()].into(),
+                "{at}"
+            );
+        }
+    });
+}
+
+#[test]
+fn service_without_ready_tasks_refuses_ipv6_connections() {
+    with_dual_stack("refuse6", |bed| {
+        bed.settle_as(&[], dual_stack_view);
+        let calls = [
+            (&bed.containers["caller1"], at(address(1, 2))),
+            (&bed.containers["caller2"], at(address(1, 3))),
+            (&bed.nodes[0], at(address(1, 2))),
+            (&bed.nodes[0], "[::1]:8001".to_owned()),
+            (&bed.client, "[fd99::11]:8001".to_owned()),
+            (&bed.client, "[fd99::12]:8003".to_owned()),
+        ];
+        for (from, at) in calls {
+            let stderr = http_get(from, &at).expect_err("nobody is there");
+            assert!(stderr.contains("refused"), "{at}: {stderr}");
+        }
+    });
+}
+
+#[test]
+fn task_ipv6_addresses_are_unreachable_from_outside_their_network() {
+    with_dual_stack("apart6", |bed| {
+        bed.settle_as(&["task1", "task2"], dual_stack_view);
+        bed.client.run("ip -6 route add fd12:3456:789a::/48 via fd99::11");
+        for from in [&bed.containers["stranger"], &bed.client] {
+            for host in [101, 102, 2] {
+                let stderr = http_get(from, &at(address(1, host))).expect_err("it is apart");
+                assert!(!stderr.contains("refused"), "{host}: {stderr}");
+            }
+        }
+        assert!(http_get(&bed.containers["caller1"], &at(address(1, 101))).is_ok());
+    });
+}
+
+#[test]
+fn egress_is_masqueraded_and_blocked_on_internal_networks() {
+    with_dual_stack("out6", |bed| {
+        let scripts = bed.dir.join("task1");
+        bed.client.run("sysctl -qw net.ipv6.bindv6only=1");
+        let _serving = bed
+            .client
+            .start(&format!("busybox httpd -f -p [::]:80 -h {}", scripts.display()));
+        wait_until("the client listens", || http_get(&bed.client, "[::1]").is_ok());
+        bed.settle_as(&["task1", "task2"], dual_stack_view);
+        let seen = sample_backends(&bed.containers["stranger"], "[fd99::99]").1;
+        assert_eq!(seen, bracketed_set(&["fd99::11"]));
+        bed.settle_as(&["task1", "task2"], |at, ready| {
+            let mut view = dual_stack_view(at, ready);
+            let internal = view.networks.get_mut(&network(2)).expect("it is there");
+            internal.external_access = ExternalAccess::Blocked;
+            view
+        });
+        let outsider = &bed.containers["stranger"];
+        outsider.run("ip -6 neigh flush dev eth0");
+        assert!(http_get(outsider, "[fd99::99]").is_err(), "there is no way out");
+        // Neighbour discovery still works: the connection is refused by the node instead of timing out.
+        let gateway = at(block(2, 0).first());
+        let stderr = http_get(outsider, &gateway).expect_err("nobody listens");
+        assert!(stderr.contains("refused"), "{stderr}");
+    });
+}
+
+#[test]
+fn repairs_ipv6_drift_in_one_pass() {
+    in_new_namespace(async || {
+        host();
+        let bridge = naming::bridge(fixture::network());
+        run(&format!(
+            "ip addr add {}/112 dev {bridge} nodad",
+            to_ipv6([10, 128, 128, 16].into())
+        ));
+        let kernel = LinuxKernel::open().expect("netlink");
+        let mut service_view = fixture::view();
+        add_service(&mut service_view, 1, 6);
+        let service_view = with_ipv6(service_view);
+        assert!(!reconcile(&kernel, &service_view).await.is_empty());
+        for fault in [
+            "ip -6 route flush proto 171".to_owned(),
+            format!(
+                "ip -6 route del local {} table local",
+                to_ipv6([10, 128, 0, 1].into())
+            ),
+            "ip -6 rule del pref 17904".to_owned(),
+            format!("ip neigh del {} dev shlvx", to_ipv6([10, 255, 0, 2].into())),
+            format!("ip addr del {}/112 dev shlvx", to_ipv6([10, 255, 0, 1].into())),
+            "ip addr add fd12:3456:789a::bad/128 dev shlvx".to_owned(),
+            format!(
+                "ip -6 neigh del proxy {} dev {bridge}",
+                to_ipv6([10, 128, 8, 17].into())
+            ),
+            format!("ip addr del fe80::5348/64 dev {bridge}"),
+            format!("ip -6 neigh add proxy fd12::bad dev {bridge}"),
+            "ip link set shlvx down".to_owned(),
+            "ip link set shlvx mtu 1200".to_owned(),
+            "ip link del shlvx".to_owned(),
+            format!("sysctl -qw net.ipv6.conf.{bridge}.proxy_ndp=0"),
+            "sysctl -qw net.ipv6.conf.all.forwarding=0".to_owned(),
+            "nft flush chain ip6 shoal guard".to_owned(),
+            "nft flush map ip6 shoal balanced".to_owned(),
+            "nft delete table ip6 shoal".to_owned(),
+        ] {
+            run(&fault);
+            assert!(
+                !reconcile(&kernel, &service_view).await.is_empty(),
+                "not noticed: {fault}"
+            );
+            assert_foreign_objects_exist();
+        }
+        // Switching a network back to IPv4 only removes all its IPv6 state.
+        reconcile(&kernel, &{
+            let mut ipv4_only = service_view.clone();
+            ipv4_only
+                .networks
+                .values_mut()
+                .for_each(|network| network.prefix = None);
+            ipv4_only
+        })
+        .await;
+        let left = run("ip -6 route show proto 171; ip -6 rule; nft list tables; ip -6 neigh show proxy");
+        assert!(
+            !left.contains("179") && !left.contains("ip6 shoal") && !left.contains("fd12"),
+            "{left}"
+        );
+    });
+}
+
+#[test]
+fn leaving_removes_all_ipv6_state() {
+    in_new_namespace(async || {
+        host();
+        let dump =
+            "ip -6 route show table all proto 171; ip -6 rule; nft list ruleset; ip -6 neigh show proxy";
+        let before = run(dump);
+        let kernel = LinuxKernel::open().expect("netlink");
+        let mut service_view = fixture::view();
+        add_service(&mut service_view, 1, 6);
+        reconcile(&kernel, &with_ipv6(service_view)).await;
+        assert_ne!(run(dump), before);
+        let observed = kernel.inspect(Some(HOST)).await.expect("it looks");
+        let ops = diff(&DesiredNetworkState::default(), &observed);
+        let failed = apply_all(&kernel, &ops).await;
+        assert!(failed.is_empty(), "{failed:?}");
+        assert_eq!(run(dump), before);
+    });
+}
+
+#[test]
+fn the_first_container_of_a_bridge_is_reached_at_once() {
+    // Neighbour solicitations need a link-local address on the bridge, and the kernel takes seconds to create
+    // one itself.
+    in_new_namespace(async || {
+        host();
+        let bridge = naming::bridge(fixture::network());
+        run(&format!(
+            "sysctl -qw net.ipv6.conf.{bridge}.addr_gen_mode=1; ip -6 addr flush dev {bridge}"
+        ));
+        let kernel = LinuxKernel::open().expect("netlink");
+        reconcile(&kernel, &with_ipv6(fixture::view())).await;
+        let observed = run(&format!("ip -6 addr show dev {bridge} scope link -tentative"));
+        assert!(observed.contains("fe80::"), "{observed}");
+    });
+}
+
+#[test]
+fn recreated_container_is_reachable() {
+    let mut bed = Bed::new("again6", Bridging::Plain);
+    enable_ipv6(&mut bed);
+    bed.settle_as(&["task1", "task2"], dual_stack_view);
+    let to = at(address(1, 102));
+    assert!(http_get(&bed.containers["caller1"], &to).is_ok());
+    assert!(http_get(&bed.containers["caller2"], &to).is_ok());
+    // The Engine derives the MAC address from the IP address, so a recreated container gets the same one.
+    let task = &bed.containers["task2"];
+    let link = task.run("ip -o link show eth0 | sed 's/.*ether //; s/ .*//'");
+    let (bridge, own) = (naming::bridge(network(1)), to_ipv6(address(1, 102)));
+    bed.nodes[1].run(&format!(
+        "ip link del v102 && ip link add v102 mtu 1450 type veth peer name eth0 mtu 1450 address {} netns {}
+         ip link set v102 master {bridge} up",
+        link.trim(),
+        task.pid()
+    ));
+    task.run(&format!(
+        "ip addr add {own}/116 dev eth0 nodad && ip link set eth0 up && ip -6 route add default via {}",
+        to_ipv6(block(1, 1).first())
+    ));
+    bed.settle_as(&["task1", "task2"], dual_stack_view);
+    for from in ["caller1", "caller2"] {
+        wait_until("it is found again", || {
+            http_get(&bed.containers[from], &to).is_ok()
+        });
+    }
+}

@@ -1,0 +1,154 @@
+//! Tests of host firewalls that drop IPv6 packets. Shoal's own allow rules suffice for the traffic of
+//! dual-stack networks, and all other traffic is still dropped.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use shoal_agent::network::firewall::FirewallReconciler;
+use shoal_agent::network::kernel::linux::LinuxKernel;
+use shoal_agent::network::naming;
+use shoal_agent::network::probe::Probes;
+
+use crate::dual_stack::{at, bracketed_set, dual_stack_view, with_dual_stack};
+use crate::firewall::{DOCKER, FIREWALLD, allow_cluster_traffic};
+use crate::netns::NetNamespace;
+use crate::packets::{Bed, address, both_tasks, http_get, network, sample_backends};
+
+const READY: [&str; 2] = ["task1", "task2"];
+
+/// The IPv6 rules of ufw 0.36 after `ufw enable`, except that neighbour discovery is allowed only on `eth0`.
+const UFW6: &str = "*filter
+:INPUT DROP [0:0]
+:FORWARD DROP [0:0]
+:OUTPUT ACCEPT [0:0]
+:ufw6-before-input - [0:0]
+:ufw6-before-forward - [0:0]
+-A INPUT -j ufw6-before-input
+-A FORWARD -j ufw6-before-forward
+-A ufw6-before-input -i lo -j ACCEPT
+-A ufw6-before-input -i eth0 -p icmpv6 -m icmp6 --icmpv6-type 135 -m hl --hl-eq 255 -j ACCEPT
+-A ufw6-before-input -i eth0 -p icmpv6 -m icmp6 --icmpv6-type 136 -m hl --hl-eq 255 -j ACCEPT
+-A ufw6-before-input -m conntrack --ctstate RELATED,ESTABLISHED -j ACCEPT
+-A ufw6-before-input -m conntrack --ctstate INVALID -j DROP
+-A ufw6-before-forward -m conntrack --ctstate RELATED,ESTABLISHED -j ACCEPT
+COMMIT
+";
+
+/// A host firewall: the commands that load and list its rules, and the chain that Shoal is expected to report
+/// for it.
+struct Ipv6Firewall {
+    load: String,
+    read: &'static str,
+    expected_chain: &'static str,
+}
+
+fn ip6tables(program: &str, read: &'static str, expected_chain: &'static str) -> Ipv6Firewall {
+    let load = [UFW6, DOCKER].map(|rules| format!("{program}-restore --noflush <<'X'\n{rules}X\n"));
+    Ipv6Firewall {
+        load: load.concat(),
+        read,
+        expected_chain,
+    }
+}
+
+/// Lists the firewall's rules without comments and counters.
+fn rules(node: &NetNamespace, firewall: &Ipv6Firewall) -> Vec<String> {
+    let text = node.run(firewall.read);
+    let lines = text.lines().filter(|line| !line.starts_with('#'));
+    let lines = lines.map(|line| line.split(" [").next().unwrap_or_default().to_owned());
+    lines.collect()
+}
+
+/// Flushes the neighbour caches, so that neighbour discovery has to pass the firewall.
+fn flush_neighbours(bed: &Bed) {
+    for container in bed.containers.values() {
+        container.run("ip -6 neigh flush dev eth0");
+    }
+    for node in &bed.nodes {
+        for n in [1, 2] {
+            let bridge = naming::bridge(network(n));
+            node.run(&format!("ip -6 neigh flush dev {bridge}"));
+        }
+    }
+}
+
+fn assert_cluster_traffic_passes(name: &str, firewall: &Ipv6Firewall) {
+    with_dual_stack(name, |bed| {
+        bed.settle_as(&READY, dual_stack_view);
+        for node in &bed.nodes {
+            node.run(&firewall.load);
+        }
+        let before = rules(&bed.nodes[0], firewall);
+        let neighbour = at(address(1, 102));
+        assert!(
+            http_get(&bed.containers["caller1"], &neighbour).is_err(),
+            "the firewall works"
+        );
+        for (index, node) in bed.nodes.iter().enumerate() {
+            allow_cluster_traffic(node, &dual_stack_view(index, &READY), firewall.expected_chain);
+        }
+        flush_neighbours(&bed);
+        let response = http_get(&bed.containers["caller1"], &neighbour);
+        assert!(response.is_ok(), "by address in its own network: {response:?}");
+        let virtual_ip = at(address(1, 2));
+        for from in ["caller1", "caller2", "task1", "task2"] {
+            assert_eq!(
+                sample_backends(&bed.containers[from], &virtual_ip).0,
+                both_tasks(),
+                "{from}"
+            );
+        }
+        for entry in ["[fd99::11]:8001", "[fd99::12]:8001"] {
+            let seen = sample_backends(&bed.client, entry);
+            assert_eq!(seen, (both_tasks(), bracketed_set(&["fd99::99"])), "{entry}");
+        }
+        let outsider = &bed.containers["stranger"];
+        assert_eq!(
+            sample_backends(outsider, "[fd99::11]:8001").0,
+            both_tasks(),
+            "by the port"
+        );
+        bed.client.run("ip -6 route add fd12:3456:789a::/48 via fd99::11");
+        for from in [outsider, &bed.client] {
+            assert!(http_get(from, &at(address(1, 101))).is_err(), "by address");
+        }
+        bed.nodes[0].within(async || {
+            let reconciler =
+                FirewallReconciler::start(Arc::new(LinuxKernel::open().expect("netlink")), Probes::default());
+            reconciler.clear();
+            let mut state = reconciler.status();
+            let cleared =
+                tokio::time::timeout(Duration::from_secs(20), state.wait_for(|state| state.cleared));
+            cleared.await.expect("in time").expect("it runs");
+        });
+        assert_eq!(rules(&bed.nodes[0], firewall), before, "nothing of ours stays");
+    });
+}
+
+#[test]
+fn works_with_ip6tables_nft() {
+    let read = "ip6tables-nft-save -t filter";
+    let firewall = ip6tables("ip6tables-nft", read, "ip6tables (nft) DOCKER-USER");
+    assert_cluster_traffic_passes("walls6", &firewall);
+}
+
+#[test]
+fn works_with_ip6tables_legacy() {
+    let read = "ip6tables-legacy-save -t filter";
+    let firewall = ip6tables("ip6tables-legacy", read, "ip6tables (legacy) DOCKER-USER");
+    assert_cluster_traffic_passes("old-walls6", &firewall);
+}
+
+#[test]
+fn works_with_firewalld_over_ipv6() {
+    // Like the real firewalld, accept neighbour discovery, which IPv6 cannot work without.
+    let accept_ndp =
+        "icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert } accept\n        ct state invalid drop";
+    let rules = FIREWALLD.replace("ct state invalid drop", accept_ndp);
+    let firewall = Ipv6Firewall {
+        load: format!("nft -f - <<'X'\n{rules}X\n"),
+        read: "nft list table inet firewalld",
+        expected_chain: "inet firewalld filter_FORWARD",
+    };
+    assert_cluster_traffic_passes("zones6", &firewall);
+}

@@ -1,0 +1,273 @@
+//! The client for the managers' gRPC control API. Commands call methods on `ClusterClient` with domain types, and
+//! the protobuf messages stay inside this module.
+//!
+//! A call passes through these steps:
+//!
+//! 1. Compatibility check. A request that sets a field above the cluster's compatibility level is rejected
+//!    locally, because an older manager would ignore the field.
+//! 2. Retry. If there is no leader or the connection breaks, the client reconnects, preferably to another
+//!    manager, and retries for longer than an election takes. Writes carry a request ID, so a retry never
+//!    applies a change twice.
+//! 3. Response metadata. The client saves the current manager list in the context and prints the age of a
+//!    stale read.
+//! 4. Error mapping. A gRPC status becomes an error that carries the CLI's exit code.
+//!
+//! Streaming calls that may have side effects (exec, image upload, volume backup and restore) are never
+//! retried. They wait for a leader and are then sent once.
+
+mod backup;
+mod connect;
+mod content;
+pub(crate) mod diagnosis;
+mod events;
+pub(crate) mod exec;
+mod image;
+mod keys;
+mod names;
+mod node;
+mod race;
+mod retry;
+mod service;
+pub(crate) mod simulate;
+mod stack;
+mod types;
+pub(crate) mod usage;
+pub(crate) mod volume;
+mod watch;
+pub(crate) mod why;
+
+pub use connect::{ConnectTarget, LOCAL_SOCKET};
+pub use events::{EventStream, WatchItem, WatchStart, WatchedObject};
+pub use image::LocalImage;
+pub use keys::{AutolockChange, CaStatus};
+pub use names::{NameQuery, ObjectName};
+pub use node::{NodeUpdate, TokenKind};
+pub use service::{LogLine, LogOptions, RollbackOptions};
+use shoal_proto::level;
+use shoal_proto::wire::{self, control_client::ControlClient};
+pub use stack::types::{DeployResult, PullResult, SpecNames, StackChange, StackRevisionDetail};
+pub use stack::{ApplyMode, DeployOptions, StackRunState};
+use tonic::metadata::MetadataMap;
+use tonic::service::interceptor::InterceptedService;
+use tonic::transport::Channel;
+use tonic::{Code, Status};
+pub use types::{
+    ClusterStatus, ContentKind, ContentReference, ContentRow, ContentUser, JoinToken, ManagerRow, NetworkRow,
+    NodeRow, PausedRestore, RegistryRow, ServiceDetail, ServiceRow, StackRow, TaskRow, WriteResult,
+};
+pub use watch::ChangeWatcher;
+
+use crate::exit::{Exit, ExitError};
+
+/// Metadata key of a stale response: the milliseconds for which the manager has had no leader or no space for
+/// new log entries.
+const AGE_METADATA: &str = "shoal-age-ms";
+
+/// The consistency level of reads.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Freshness {
+    /// Reflects every write that was acknowledged before the request.
+    #[default]
+    Linearizable,
+    /// Reads the connected manager's local state, even without a leader.
+    Stale,
+    /// A stale read from the first manager that responds, with no retries, no warnings and no updates to the
+    /// context.
+    BestEffort,
+}
+
+impl Freshness {
+    const fn is_stale(self) -> bool {
+        matches!(self, Self::Stale | Self::BestEffort)
+    }
+}
+
+/// A client connected to one of a cluster's managers.
+#[derive(Clone)]
+pub struct ClusterClient {
+    target: ConnectTarget,
+    /// The connected manager's address, or `None` for the local socket.
+    address: Option<String>,
+    /// The comma-separated manager list from the last response.
+    managers: String,
+    channel: Channel,
+    control: Control,
+    freshness: Freshness,
+    paused: bool,
+    /// Whether any call has succeeded.
+    has_responded: bool,
+    /// Suppresses the notice about slow calls.
+    is_quiet: bool,
+}
+
+type Control = ControlClient<InterceptedService<Channel, LevelInterceptor>>;
+type LevelInterceptor = fn(tonic::Request<()>) -> Result<tonic::Request<()>, Status>;
+
+/// Metadata key of every response: the comma-separated `host:port` of all managers.
+const MANAGERS_METADATA: &str = "shoal-managers";
+
+/// Registry credentials, either for a single request or to store in the cluster.
+#[derive(Clone, PartialEq, Eq)]
+pub struct RegistryCredential {
+    /// The registry, such as `registry.example:5000`.
+    pub host: String,
+    /// The account name.
+    pub username: String,
+    /// A password or access token.
+    pub password: String,
+}
+
+impl From<RegistryCredential> for wire::RegistryCredential {
+    fn from(credential: RegistryCredential) -> Self {
+        Self {
+            host: credential.host,
+            username: credential.username,
+            password: credential.password,
+        }
+    }
+}
+
+impl ClusterClient {
+    /// Connects to a manager of the target cluster.
+    ///
+    /// # Errors
+    /// Fails if no manager responds.
+    pub async fn connect(target: ConnectTarget, freshness: Freshness) -> anyhow::Result<Self> {
+        let connection = match freshness {
+            Freshness::BestEffort => target.connect_fast().await?,
+            Freshness::Linearizable | Freshness::Stale => target.connect(None).await?,
+        };
+        Ok(Self {
+            target,
+            address: connection.address,
+            managers: String::new(),
+            control: client(connection.channel.clone()),
+            channel: connection.channel,
+            freshness,
+            paused: false,
+            has_responded: false,
+            is_quiet: false,
+        })
+    }
+
+    /// Returns whether the last response reported that scheduling is paused after a restore.
+    #[must_use]
+    pub const fn is_paused(&self) -> bool {
+        self.paused
+    }
+
+    /// Stops reporting slow calls on standard error.
+    pub const fn set_quiet(&mut self) {
+        self.is_quiet = true;
+    }
+
+    /// Calls an RPC with retries. Fails first if the request sets a field that the cluster's managers might
+    /// ignore.
+    async fn call<Q, A, F>(&mut self, request: Q, method: F) -> anyhow::Result<A>
+    where
+        Q: Clone + prost::Name,
+        F: AsyncFn(&mut Control, Q) -> Result<tonic::Response<A>, Status>,
+    {
+        if wire::schema::newer_field(&request, level::FIRST).is_some() {
+            let cluster_level = u32::try_from(self.brief_status().await?.level).unwrap_or(u32::MAX);
+            if let Some(field) = wire::schema::newer_field(&request, cluster_level) {
+                let feature = format!("the setting {}", field.path);
+                return Err(ExitError::with(
+                    Exit::Failure,
+                    level::upgrade_needed(&feature, field.level),
+                ));
+            }
+        }
+        self.call_with_retries(request, method).await
+    }
+
+    /// Waits until the connected manager has a leader. Precedes streaming calls, which are not retried
+    /// because they may already have had side effects.
+    async fn wait_for_leader(&mut self) -> anyhow::Result<()> {
+        self.latest_index().await.map(drop)
+    }
+
+    /// Returns the Raft index of the latest change.
+    ///
+    /// # Errors
+    /// Fails if there is no leader.
+    pub async fn latest_index(&mut self) -> anyhow::Result<u64> {
+        Ok(self.brief_status().await?.index)
+    }
+
+    async fn brief_status(&mut self) -> anyhow::Result<wire::ClusterStatus> {
+        let request = wire::GetClusterStatusRequest {
+            stale: false,
+            brief: true,
+        };
+        self.call_with_retries(request, async |c, r| c.get_cluster_status(r).await)
+            .await
+    }
+
+    fn update_managers(&mut self, metadata: &MetadataMap) {
+        let advertised = metadata
+            .get(MANAGERS_METADATA)
+            .and_then(|advertised| advertised.to_str().ok());
+        if let Some(advertised) = advertised.filter(|advertised| *advertised != self.managers) {
+            self.target.save_managers(advertised, self.address.as_deref());
+            self.managers = advertised.to_owned();
+        }
+    }
+}
+
+fn client(channel: Channel) -> Control {
+    /// Maximum response size, enough for a list of 100,000 tasks.
+    const RESPONSE_BYTES_MAX: usize = 64 << 20;
+    let add_level: LevelInterceptor = |mut request| {
+        request
+            .metadata_mut()
+            .insert(wire::LEVEL_METADATA, level::CURRENT.into());
+        Ok(request)
+    };
+    ControlClient::with_interceptor(channel, add_level).max_decoding_message_size(RESPONSE_BYTES_MAX)
+}
+
+/// Returns whether a failed call may be retried. Tonic reports a broken connection as `Unknown`, `Cancelled`
+/// or `Internal` with a source error.
+fn is_retryable(status: &Status) -> bool {
+    match status.code() {
+        Code::Unavailable => true,
+        Code::Unknown | Code::Cancelled | Code::Internal => std::error::Error::source(status).is_some(),
+        _ => false,
+    }
+}
+
+const NOT_SERVING_MESSAGE: &str = "the manager that answers does not serve this: it belongs to no cluster yet (`shoal-manager \
+                            status` says so; `shoal-manager init` founds one, `shoal-manager join ADDR --token T` joins \
+                            one), it is locked (`shoal-manager unlock`), or it is of another version than this \
+                            program (`shoal --version`)";
+
+/// The message with which managers from 0.1.0 on reject an unknown method.
+const UNKNOWN_METHOD: &str = "the call is not in the call table";
+
+/// Converts a gRPC status to an error with a user-facing message and the matching exit code.
+fn status_to_error(status: &Status) -> anyhow::Error {
+    let message = status.message().to_owned();
+    match status.code() {
+        Code::Unavailable => ExitError::with(Exit::NoManager, message),
+        // A manager that is waiting for init, join or unlock does not serve this API and returns an empty
+        // message.
+        Code::Unimplemented if message.is_empty() => ExitError::with(Exit::NoManager, NOT_SERVING_MESSAGE),
+        _ if message.contains(UNKNOWN_METHOD) => ExitError::with(
+            Exit::Failure,
+            format!(
+                "a manager is too old for this command: install Shoal {} on every manager (`shoal version` lists them)",
+                level::VERSION
+            ),
+        ),
+        Code::OutOfRange => ExitError::with(Exit::StalePlan, message),
+        Code::DeadlineExceeded => ExitError::with(Exit::TimedOut, message),
+        _ if is_retryable(status) => {
+            ExitError::with(Exit::NoManager, format!("the manager went away: {message}"))
+        }
+        _ => ExitError::with(Exit::Failure, message),
+    }
+}
+
+#[cfg(test)]
+pub(crate) mod tests;

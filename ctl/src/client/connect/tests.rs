@@ -1,0 +1,257 @@
+//! Tests for target selection and for certificate renewal against a fake manager over real TLS.
+
+use std::fs;
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
+
+use shoal_proto::identity::{
+    AcceptLimits, Certificate, IdentityDir, LiveCredentials, PrivateKey, Role, accept,
+};
+use shoal_proto::wire;
+use shoal_proto::wire::ca_server::{Ca, CaServer};
+use tokio::net::TcpListener;
+use tonic::{Request, Response, Status};
+
+use super::{ConnectTarget, dial_order, merge_managers, same_addresses};
+use crate::client::tests::fixture::{DAY_MS, TestCa, manager, operator};
+use crate::clock;
+
+fn owned(all: &[&str]) -> Vec<String> {
+    all.iter().map(|address| (*address).to_owned()).collect()
+}
+
+#[test]
+fn tries_the_failed_manager_last() {
+    let all = owned(&["a:1", "b:1", "c:1"]);
+    for _ in 0..20 {
+        let order = dial_order(all.clone(), Some("b:1"));
+        assert_eq!(order.last().map(String::as_str), Some("b:1"));
+        assert!(same_addresses(&order, &all));
+    }
+}
+
+#[test]
+fn keeps_the_connected_address_in_the_manager_list() {
+    assert_eq!(merge_managers("a:1,b:1", Some("b:1")), ["a:1", "b:1"]);
+    assert_eq!(
+        merge_managers("a:1,b:1", Some("nat.example:1")),
+        ["nat.example:1", "a:1", "b:1"]
+    );
+    assert_eq!(merge_managers("", Some("a:1")), ["a:1"]);
+}
+
+#[test]
+fn falls_back_to_the_local_socket_without_a_home_directory() {
+    let no_home = || Err(anyhow::anyhow!("no home directory is set"));
+    match ConnectTarget::find_with_fallback(no_home(), None, None) {
+        Ok(target) => assert!(matches!(target, ConnectTarget::Socket(_))),
+        Err(none) => assert!(none.to_string().starts_with("no cluster is known here"), "{none}"),
+    }
+    for (host, context) in [(Some("h1:4600"), None), (None, Some("prod"))] {
+        let error = ConnectTarget::find_with_fallback(no_home(), host, context).unwrap_err();
+        assert_eq!(error.to_string(), "no home directory is set");
+    }
+}
+
+/// How the fake manager responds to a renewal request.
+#[derive(Clone, Copy)]
+enum RenewalBehavior {
+    Renews,
+    Refuses,
+    Hangs,
+}
+
+#[derive(Clone)]
+struct FakeCaServer {
+    ca: Arc<TestCa>,
+    behavior: RenewalBehavior,
+    key: Arc<Mutex<Vec<u8>>>,
+    renewals: Arc<AtomicUsize>,
+}
+
+#[tonic::async_trait]
+impl Ca for FakeCaServer {
+    async fn renew_certificate(
+        &self,
+        _request: Request<wire::RenewCertificateRequest>,
+    ) -> Result<Response<wire::RenewCertificateResponse>, Status> {
+        self.renewals.fetch_add(1, Ordering::Relaxed);
+        match self.behavior {
+            RenewalBehavior::Renews => {}
+            RenewalBehavior::Refuses => return Err(Status::unavailable("no manager leads")),
+            RenewalBehavior::Hangs => std::future::pending().await,
+        }
+        let key = PrivateKey::from_der(&self.key.lock().unwrap()).unwrap();
+        let now = clock::now().as_ms();
+        let fresh = self.ca.issue(operator(), key, now - DAY_MS, now + 90 * DAY_MS);
+        Ok(Response::new(wire::RenewCertificateResponse {
+            issued: Some(wire::Issued {
+                certificate: fresh.certificate().der().to_vec(),
+                roots: fresh.roots().to_pem(),
+                ..wire::Issued::default()
+            }),
+            managers: owned(&["10.0.0.1:4600", "10.0.0.2:4600"]),
+            warnings: Vec::new(),
+        }))
+    }
+
+    async fn get_root_ca(
+        &self,
+        _request: Request<wire::GetRootCaRequest>,
+    ) -> Result<Response<wire::GetRootCaResponse>, Status> {
+        Err(Status::unimplemented("not asked for"))
+    }
+
+    async fn issue_certificate(
+        &self,
+        _request: Request<wire::IssueCertificateRequest>,
+    ) -> Result<Response<wire::IssueCertificateResponse>, Status> {
+        Err(Status::unimplemented("not asked for"))
+    }
+
+    async fn join_raft(
+        &self,
+        _request: Request<wire::JoinRaftRequest>,
+    ) -> Result<Response<wire::JoinRaftResponse>, Status> {
+        Err(Status::unimplemented("not asked for"))
+    }
+
+    async fn leave_raft(
+        &self,
+        _request: Request<wire::LeaveRaftRequest>,
+    ) -> Result<Response<wire::LeaveRaftResponse>, Status> {
+        Err(Status::unimplemented("not asked for"))
+    }
+}
+
+/// A context with a certificate of a given age and remaining lifetime, and the fake manager it points to.
+struct Workstation {
+    _dir: tempfile::TempDir,
+    folder: IdentityDir,
+    target: ConnectTarget,
+    renewals: Arc<AtomicUsize>,
+}
+
+impl Workstation {
+    async fn new(behavior: RenewalBehavior, age_ms: u64, remaining_ms: i64) -> Self {
+        let ca = Arc::new(TestCa::new());
+        let now = clock::now().as_ms();
+        let serving = ca.issue(
+            manager(),
+            PrivateKey::generate().unwrap(),
+            now - DAY_MS,
+            now + DAY_MS,
+        );
+        let key = PrivateKey::generate().unwrap();
+        let service = FakeCaServer {
+            ca: Arc::clone(&ca),
+            behavior,
+            key: Arc::new(Mutex::new(key.to_der().to_vec())),
+            renewals: Arc::default(),
+        };
+        let renewals = Arc::clone(&service.renewals);
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap().to_string();
+        let live = LiveCredentials::new(serving);
+        let incoming = accept(
+            listener,
+            &live,
+            AcceptLimits::default(),
+            Arc::new(drop),
+            std::future::pending(),
+        );
+        let server = tonic::transport::Server::builder().add_service(CaServer::new(service));
+        tokio::spawn(server.serve_with_incoming(incoming));
+        let dir = tempfile::tempdir().unwrap();
+        let folder = IdentityDir::new(dir.path().join("prod"));
+        let credentials = ca.issue(
+            operator(),
+            key,
+            now - age_ms,
+            now.saturating_add_signed(remaining_ms),
+        );
+        folder.write_identity(&credentials, None, &[address]).unwrap();
+        let target = ConnectTarget::Context {
+            name: "prod".to_owned(),
+            folder: folder.clone(),
+            only: None,
+        };
+        Self {
+            _dir: dir,
+            folder,
+            target,
+            renewals,
+        }
+    }
+
+    fn certificate(&self) -> Certificate {
+        let credentials = self.folder.credentials(Role::Operator).unwrap().unwrap();
+        credentials.certificate().clone()
+    }
+
+    fn files(&self) -> Vec<PathBuf> {
+        let entries = fs::read_dir(self.folder.path()).unwrap();
+        let mut files: Vec<_> = entries.map(|entry| entry.unwrap().path()).collect();
+        files.sort();
+        files
+    }
+}
+
+#[tokio::test]
+async fn renews_a_certificate_past_half_its_lifetime() {
+    let workstation = Workstation::new(RenewalBehavior::Renews, 60 * DAY_MS, 30 * DAY_MS as i64).await;
+    let (before, files) = (workstation.certificate(), workstation.files());
+    workstation.target.connect(None).await.unwrap();
+    let after = workstation.certificate();
+    assert!(after.not_after() > before.not_after());
+    assert_eq!(
+        after.key(),
+        before.key(),
+        "the key is what the holder is known by"
+    );
+    // The certificate file was replaced, and no temporary file is left behind.
+    assert_eq!(workstation.files(), files);
+    let managers = workstation.folder.membership(None).unwrap().unwrap().managers;
+    assert!(managers.contains(&"10.0.0.2:4600".to_owned()), "{managers:?}");
+    // The new certificate is valid and is not renewed again.
+    workstation.target.connect(None).await.unwrap();
+    assert_eq!(workstation.renewals.load(Ordering::Relaxed), 1);
+}
+
+#[tokio::test]
+async fn does_not_renew_a_recent_certificate() {
+    let workstation = Workstation::new(RenewalBehavior::Renews, DAY_MS, 80 * DAY_MS as i64).await;
+    let before = workstation.certificate();
+    workstation.target.connect(None).await.unwrap();
+    assert_eq!(workstation.certificate(), before);
+    assert_eq!(workstation.renewals.load(Ordering::Relaxed), 0);
+}
+
+#[tokio::test]
+async fn connects_when_renewal_fails_or_hangs() {
+    for behavior in [RenewalBehavior::Refuses, RenewalBehavior::Hangs] {
+        let workstation = Workstation::new(behavior, 60 * DAY_MS, 30 * DAY_MS as i64).await;
+        let before = workstation.certificate();
+        workstation.target.connect(None).await.unwrap();
+        assert_eq!(workstation.certificate(), before);
+        assert_eq!(workstation.renewals.load(Ordering::Relaxed), 1);
+    }
+}
+
+#[tokio::test]
+async fn expired_certificate_error_has_age_and_remedy() {
+    let workstation = Workstation::new(RenewalBehavior::Renews, 90 * DAY_MS, -3 * DAY_MS as i64).await;
+    let Err(error) = workstation.target.connect(None).await else {
+        panic!("connected with an expired certificate");
+    };
+    let text = error.to_string();
+    for expected in [
+        "context prod expired 3 days ago",
+        "shoal context rm prod",
+        "shoal cluster join-token operator",
+    ] {
+        assert!(text.contains(expected), "{expected}: {text}");
+    }
+    assert_eq!(workstation.renewals.load(Ordering::Relaxed), 0);
+}

@@ -1,0 +1,435 @@
+//! Response types of the client, and their conversion from protobuf messages.
+
+use std::collections::BTreeMap;
+
+use shoal_proto::net::ipv6_prefix::Ipv6Prefix;
+use shoal_proto::object::Meta;
+use shoal_proto::object::cluster::ClusterSpec;
+use shoal_proto::object::content::{Content, ContentVersion};
+use shoal_proto::object::health::{Health, Problem, ServiceHealth};
+use shoal_proto::object::network::Network;
+use shoal_proto::object::node::Node;
+use shoal_proto::object::service::{HostPort, Platform, Revision, Service, SlotKey};
+use shoal_proto::object::stack::Stack;
+use shoal_proto::object::task::Task;
+use shoal_proto::spec::resources::Resources;
+use shoal_proto::time::Timestamp;
+use shoal_proto::wire;
+
+use crate::exit::{Exit, ExitError};
+
+/// The status of the cluster and its managers.
+#[derive(Debug, Clone)]
+pub struct ClusterStatus {
+    /// The cluster ID.
+    pub id: String,
+    /// The cluster settings.
+    pub spec: ClusterSpec,
+    /// The version of the cluster object, which holds the settings.
+    pub version: u64,
+    /// The status of each manager.
+    pub managers: Vec<ManagerRow>,
+    /// The Raft index of the response.
+    pub index: u64,
+    /// The age of a stale response in milliseconds. Zero if the leader responded.
+    pub age_ms: u64,
+    /// The number of ready nodes and the total.
+    pub nodes: (u64, u64),
+    /// The number of services.
+    pub services: u64,
+    /// The number of running tasks.
+    pub tasks_running: u64,
+    /// How many more manager failures the quorum tolerates.
+    pub tolerated_manager_failures: u64,
+    /// Warnings to show to the user.
+    pub warnings: Vec<String>,
+    /// Whether the cluster can absorb the loss of any one node. `None` if the manager does not report it.
+    pub spare: Option<super::simulate::SpareCapacity>,
+    /// Whether managers need the unlock key to start.
+    pub autolock: bool,
+    /// The root CA and its rotation status.
+    pub ca: super::CaStatus,
+    /// The cluster's compatibility level.
+    pub level: u64,
+    /// Set while scheduling is paused after a restore.
+    pub paused: Option<PausedRestore>,
+    /// Overall health, or `None` if the manager is too old to report it.
+    pub health: Option<Health>,
+    /// The objects that need attention, most severe first.
+    pub problems: Vec<Problem>,
+    /// Set in a stale status if the manager cannot reach a quorum.
+    pub quorum_lost: bool,
+}
+
+/// A restore after which scheduling has not been resumed.
+#[derive(Debug, Clone)]
+pub struct PausedRestore {
+    /// When the backup was taken.
+    pub backup_at: Timestamp,
+    /// When it was restored.
+    pub restored_at: Timestamp,
+    /// How the nodes differ from the backup, as pairs of node name and description.
+    pub differences: Vec<(String, String)>,
+}
+
+pub(super) fn paused_restore(paused: wire::PausedRestore) -> PausedRestore {
+    PausedRestore {
+        backup_at: Timestamp::from_ms(paused.backup_at_ms),
+        restored_at: Timestamp::from_ms(paused.restored_at_ms),
+        differences: paused
+            .differences
+            .into_iter()
+            .map(|difference| (difference.node, difference.description))
+            .collect(),
+    }
+}
+
+/// The status of one manager.
+#[derive(Debug, Clone)]
+pub struct ManagerRow {
+    /// The node ID.
+    pub node: String,
+    /// The node's hostname.
+    pub hostname: String,
+    /// The address as `host:port`.
+    pub addr: String,
+    /// Whether it is the Raft leader.
+    pub leader: bool,
+    /// Whether the leader can reach it.
+    pub reachable: bool,
+    /// Whether it is a Raft voter rather than a learner.
+    pub voter: bool,
+    /// Whether its disk is full, in which case it does not count towards the quorum.
+    pub disk_full: bool,
+    /// Its Shoal version, or `unknown`.
+    pub version: String,
+}
+
+/// A row of `node ls`.
+#[derive(Debug, Clone)]
+pub struct NodeRow {
+    /// The node object.
+    pub node: Node,
+    /// Its manager status, or `None` for a worker.
+    pub manager: Option<ManagerRow>,
+    /// Whether the responding manager runs on this node.
+    pub is_self: bool,
+    /// The number of running tasks on the node.
+    pub tasks_running: u64,
+    /// The node's health.
+    pub health: Health,
+    /// The CPU and memory that no task has reserved. `None` if the manager is too old to report it.
+    pub unreserved: Option<Resources>,
+    /// Milliseconds since its last heartbeat, if the manager has received one.
+    pub heartbeat_age_ms: Option<u64>,
+}
+
+/// A row of `service ls`.
+#[derive(Debug, Clone)]
+pub struct ServiceRow {
+    /// The service object.
+    pub service: Service,
+    /// The number of running tasks.
+    pub running: u64,
+    /// The desired number of tasks.
+    pub desired: u64,
+    /// The number of completed tasks, for a job.
+    pub completed: u64,
+    /// The image of the desired revision.
+    pub image: String,
+    /// The digest that the image is pinned to, if its tag was resolved.
+    pub image_digest: Option<String>,
+    /// The platforms that the desired revision can run on. Empty means any.
+    pub platforms: Vec<Platform>,
+    /// The stack's name, or empty if the service is not in a stack.
+    pub stack: String,
+    /// The service's virtual IPv6 addresses, by network ID.
+    pub ipv6_addresses: BTreeMap<String, String>,
+    /// The service's health and update progress.
+    pub status: ServiceHealth,
+}
+
+/// A service with its desired and previous revisions.
+#[derive(Debug, Clone)]
+pub struct ServiceDetail {
+    /// The summary shown by `service ls`.
+    pub row: ServiceRow,
+    /// The desired revision.
+    pub revision: Revision,
+    /// The previous revision, if any.
+    pub previous: Option<Revision>,
+    /// The Raft index of the response.
+    pub index: u64,
+}
+
+/// A row of `service ps`.
+#[derive(Debug, Clone)]
+pub struct TaskRow {
+    /// The task object.
+    pub task: Task,
+    /// The service's name.
+    pub service: String,
+    /// The node's name, or empty while the task is unassigned.
+    pub node: String,
+    /// The task's image.
+    pub image: String,
+    /// The number of the task's revision.
+    pub revision: u64,
+    /// Whether the task's template matches the service's desired revision.
+    pub up_to_date: bool,
+    /// Names of the nodes that did not acknowledge in time that they stopped routing to this task. They may
+    /// have kept sending it connections.
+    pub unacked_nodes: Vec<String>,
+    /// When the task's node went down, if the task had not terminated. Its state is then the last one
+    /// reported.
+    pub unknown_since: Option<Timestamp>,
+    /// The startup step that the agent last reported. It is not stored in the cluster state.
+    pub progress: String,
+    /// The host ports of the task's template.
+    pub host_ports: Vec<HostPort>,
+}
+
+impl TaskRow {
+    /// Returns the display name: `web.1`, or `web.HOST` for a task of a global service.
+    #[must_use]
+    pub fn name(&self) -> String {
+        match self.task.plan.slot {
+            SlotKey::Number(number) => format!("{}.{number}", self.service),
+            SlotKey::Node(_) => format!("{}.{}", self.service, self.node),
+        }
+    }
+}
+
+/// A row of `stack ls`.
+#[derive(Debug, Clone)]
+pub struct StackRow {
+    /// The stack object.
+    pub stack: Stack,
+    /// The number of services.
+    pub services: u64,
+    /// The health of the stack's least healthy service.
+    pub health: Health,
+}
+
+/// Distinguishes secrets from configs, which differ only in who may read their data.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ContentKind {
+    /// Data that only tasks can read.
+    Secret,
+    /// Data that operators can also read.
+    Config,
+}
+
+/// A secret or a config.
+#[derive(Debug, Clone)]
+pub struct ContentRow {
+    /// The object's ID.
+    pub id: String,
+    /// The object's name.
+    pub name: String,
+    /// The object's version, timestamps and cause of the last change.
+    pub meta: Meta,
+    /// User-defined labels.
+    pub labels: BTreeMap<String, String>,
+    /// The retained versions, oldest first.
+    pub versions: Vec<ContentVersion>,
+    /// The data of a config's latest version. `None` for secrets and in list responses.
+    pub data: Option<Vec<u8>>,
+    /// The services that reference it, starting with those on the latest version.
+    pub users: Vec<ContentUser>,
+}
+
+/// A service's reference to one version of a secret or config.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ContentUser {
+    /// The version number.
+    pub version: u64,
+    /// The service's name.
+    pub service: String,
+    /// Whether the service uses the version now or would after a rollback.
+    pub reference: ContentReference,
+}
+
+/// How a service references a version of a secret or config.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ContentReference {
+    /// The service's tasks use the version.
+    Current,
+    /// An older revision of the service references the version.
+    ForRollback,
+}
+
+/// A row of `network ls`.
+#[derive(Debug, Clone)]
+pub struct NetworkRow {
+    /// The network object.
+    pub network: Network,
+    /// The used and total number of addresses for tasks and virtual IPs.
+    pub usage: Option<(u64, u64)>,
+    /// The prefix of the network's IPv6 addresses, or `None` if it is IPv4-only.
+    pub prefix: Option<Ipv6Prefix>,
+}
+
+impl NetworkRow {
+    pub(super) fn from_wire(message: wire::Network) -> anyhow::Result<Self> {
+        let usage = message.usage.as_ref().map(|usage| (usage.used, usage.size));
+        let prefix = (!message.prefix.is_empty()).then(|| message.prefix.parse::<Ipv6Prefix>());
+        let prefix = prefix
+            .transpose()
+            .map_err(|error| decode_error(&error.to_string()))?;
+        let network = decode(message)?;
+        Ok(Self {
+            network,
+            usage,
+            prefix,
+        })
+    }
+
+    /// Returns the network's IPv6 subnet in CIDR notation.
+    #[must_use]
+    pub fn ipv6_subnet(&self) -> Option<String> {
+        let (first, length) = self.prefix?.range(self.network.subnet?);
+        Some(format!("{first}/{length}"))
+    }
+}
+
+/// A row of `registry ls`.
+#[derive(Debug, Clone)]
+pub struct RegistryRow {
+    /// The registry's host.
+    pub host: String,
+    /// The account name.
+    pub username: String,
+    /// The time of the last login.
+    pub updated_at: Timestamp,
+}
+
+/// The result of a create, update or remove request.
+#[derive(Debug, Clone, Default)]
+pub struct WriteResult {
+    /// The object's ID, or the name from the request if the response has no ID. May be empty.
+    pub id: String,
+    /// The Raft index of the write.
+    pub index: u64,
+    /// Warnings to show to the user.
+    pub warnings: Vec<String>,
+}
+
+/// A join token and the managers that accept it.
+#[derive(Debug, Clone)]
+pub struct JoinToken {
+    /// The encoded token.
+    pub token: String,
+    /// The `host:port` of every manager.
+    pub managers: Vec<String>,
+}
+
+/// Converts a protobuf message to its domain type. Fails on values that this client does not know, as sent by
+/// a newer manager.
+pub(super) fn decode<W, D>(message: W) -> anyhow::Result<D>
+where
+    D: TryFrom<W>,
+    D::Error: std::fmt::Display,
+{
+    D::try_from(message).map_err(|error| decode_error(&error.to_string()))
+}
+
+/// Like [`read`], for a required field. `field` names the field in the error.
+pub(super) fn decode_required<W, D>(message: Option<W>, field: &str) -> anyhow::Result<D>
+where
+    D: TryFrom<W>,
+    D::Error: std::fmt::Display,
+{
+    decode(message.ok_or_else(|| decode_error(&format!("{field} is missing")))?)
+}
+
+fn decode_error(reason: &str) -> anyhow::Error {
+    ExitError::with(
+        Exit::Failure,
+        format!("the manager's answer is not understood: {reason}; is this shoal older than the cluster?"),
+    )
+}
+
+pub(super) fn manager_row(row: wire::ManagerStatus) -> ManagerRow {
+    ManagerRow {
+        node: row.node_id,
+        hostname: row.hostname,
+        addr: row.addr,
+        leader: row.leader,
+        reachable: row.reachable,
+        voter: row.voter,
+        disk_full: row.disk_full,
+        // A leader running 0.1.0 reports no versions, not even its own.
+        version: match row.version {
+            version if !version.is_empty() => version,
+            _ if row.leader => shoal_proto::level::FIRST_VERSION.to_owned(),
+            _ => "unknown".to_owned(),
+        },
+    }
+}
+
+pub(super) fn node_row(row: wire::NodeRow) -> anyhow::Result<NodeRow> {
+    Ok(NodeRow {
+        node: decode_required(row.node, "node")?,
+        manager: row.manager.filter(|m| !m.node_id.is_empty()).map(manager_row),
+        is_self: row.self_,
+        tasks_running: row.tasks_running,
+        health: row.health.unwrap_or_default().into(),
+        unreserved: row.unreserved.map(decode).transpose()?,
+        heartbeat_age_ms: row.silent_ms,
+    })
+}
+
+pub(super) fn service_row(row: wire::ServiceRow) -> anyhow::Result<ServiceRow> {
+    let platforms = row.platforms.into_iter().map(decode);
+    Ok(ServiceRow {
+        image_digest: Some(row.image_digest).filter(|digest| !digest.is_empty()),
+        platforms: platforms.collect::<anyhow::Result<_>>()?,
+        service: decode_required(row.service, "service")?,
+        running: row.running_tasks,
+        desired: row.desired_tasks,
+        completed: row.completed_tasks,
+        image: row.image,
+        stack: row.stack_name,
+        ipv6_addresses: row.ipv6_addresses,
+        status: row.status.unwrap_or_default().into(),
+    })
+}
+
+pub(super) fn task_row(row: wire::TaskRow) -> anyhow::Result<TaskRow> {
+    Ok(TaskRow {
+        task: decode_required(row.task, "task")?,
+        service: row.service_name,
+        node: row.node_name,
+        image: row.image,
+        revision: row.revision_number,
+        up_to_date: row.up_to_date,
+        unacked_nodes: row.unheard_names,
+        unknown_since: row.unknown_since_ms.map(Timestamp::from_ms),
+        progress: row.progress,
+        host_ports: row
+            .host_ports
+            .into_iter()
+            .map(decode)
+            .collect::<anyhow::Result<_>>()?,
+    })
+}
+
+impl<I: ToString> From<Content<I>> for ContentRow {
+    /// Leaves the data and the users empty.
+    fn from(content: Content<I>) -> Self {
+        Self {
+            id: content.id.to_string(),
+            name: content.name,
+            meta: content.meta,
+            labels: content.labels,
+            versions: content.versions,
+            data: None,
+            users: Vec::new(),
+        }
+    }
+}
+
+pub(super) fn write_result(id: String, index: u64, warnings: Vec<String>) -> WriteResult {
+    WriteResult { id, index, warnings }
+}

@@ -1,0 +1,154 @@
+//! The subcommands of `shoal`, one module per command or command group.
+//!
+//! Each module defines its arguments with clap, calls the managers through the `client` module, prints the
+//! result and returns an exit code. The doc comments on the clap types are the `--help` text. Results go to
+//! standard output, and warnings and errors to standard error.
+//!
+//! This file holds the arguments and helpers shared by commands that take several object names. Such commands
+//! continue after a failure and report all failed names at the end.
+
+pub mod attach;
+pub mod cluster;
+pub mod completion;
+pub mod content;
+pub mod context;
+pub mod events;
+pub mod exec;
+mod images;
+mod log_filter;
+pub mod network;
+pub mod node;
+mod output_file;
+pub mod rebalance;
+pub mod registry;
+pub mod run;
+pub mod service;
+pub mod simulate;
+pub mod stack;
+pub mod task;
+pub mod timeout;
+pub mod top;
+pub mod version;
+pub mod volume;
+pub mod why;
+
+use clap::Args;
+use serde_json::Value;
+
+use crate::client::{ClusterClient, WriteResult};
+use crate::exit::{Exit, ExitError};
+use crate::render::format::{InspectFormat, parse_inspect_format};
+use crate::render::output::write_stdout;
+use crate::render::{escape, inspect, pretty};
+use crate::session::Session;
+
+/// The objects that a command operates on.
+#[derive(Debug, Args)]
+pub struct NamesArgs {
+    /// Names, IDs or unique prefixes
+    #[arg(required = true)]
+    names: Vec<String>,
+}
+
+/// Arguments of the `inspect` commands.
+#[derive(Debug, Args)]
+pub struct InspectArgs {
+    #[command(flatten)]
+    shown: InspectFormatArgs,
+    /// Names, IDs or unique prefixes
+    #[arg(required = true)]
+    names: Vec<String>,
+}
+
+/// Output flags of the `inspect` commands.
+#[derive(Debug, Clone, Args)]
+pub struct InspectFormatArgs {
+    /// Output format, one line per object: json, or a template such as '{{.ID}}'
+    #[arg(short, long, value_name = "FORMAT", value_parser = parse_inspect_format)]
+    format: Option<InspectFormat>,
+    /// Print indented text without empty fields, instead of JSON
+    #[arg(long, conflicts_with = "format")]
+    pretty: bool,
+}
+
+impl InspectFormatArgs {
+    /// Renders the objects in the selected format.
+    fn render(&self, objects: Vec<Value>) -> anyhow::Result<String> {
+        match &self.format {
+            None if self.pretty => Ok(objects.iter().map(pretty::text).collect::<Vec<_>>().join("\n")),
+            None => Ok(inspect::print(objects)),
+            Some(format) => objects.iter().map(|object| format.line(object)).collect(),
+        }
+    }
+}
+
+/// Prints warnings to standard error.
+pub(crate) fn warn(warnings: &[String]) {
+    for warning in warnings {
+        anstream::eprintln!("warning: {}", escape::line(warning));
+    }
+}
+
+/// Runs `one` for each name and continues after failures. Returns an error that lists the failed names and
+/// has the first failure's exit code.
+pub(crate) async fn for_each<F>(names: &[String], mut action: F) -> anyhow::Result<Exit>
+where
+    F: AsyncFnMut(&str) -> anyhow::Result<()>,
+{
+    if let [only] = names {
+        return action(only).await.map(|()| Exit::Success);
+    }
+    let mut failed = Vec::new();
+    for name in names {
+        if let Err(error) = action(name).await {
+            anstream::eprintln!("error: {}", escape::paragraph(&format!("{error:#}")));
+            failed.push((name.as_str(), crate::exit::from_error(&error)));
+        }
+    }
+    let Some((_, exit)) = failed.first() else {
+        return Ok(Exit::Success);
+    };
+    let failed_names: Vec<&str> = failed.iter().map(|(name, _)| *name).collect();
+    let message = format!(
+        "{} of {} failed: {}",
+        failed.len(),
+        names.len(),
+        failed_names.join(", ")
+    );
+    Err(ExitError::with(*exit, message))
+}
+
+/// Fetches each named object with `one` and prints the results, even if some lookups fail.
+pub(crate) async fn inspect_each<F>(
+    session: &Session,
+    names: &[String],
+    format: &InspectFormatArgs,
+    fetch: F,
+) -> anyhow::Result<Exit>
+where
+    F: AsyncFn(&mut ClusterClient, &str) -> anyhow::Result<Value>,
+{
+    let mut cluster = session.cluster().await?;
+    let mut objects = Vec::new();
+    let result = for_each(names, async |name| {
+        objects.push(fetch(&mut cluster, name).await?);
+        Ok(())
+    })
+    .await;
+    write_stdout(&format.render(objects)?);
+    result
+}
+
+/// Runs the write `one` for each name, and prints each name that succeeded.
+pub(crate) async fn write_each<F>(session: &Session, names: &[String], write: F) -> anyhow::Result<Exit>
+where
+    F: AsyncFn(&mut ClusterClient, &str) -> anyhow::Result<WriteResult>,
+{
+    let mut cluster = session.cluster().await?;
+    for_each(names, async |name| {
+        warn(&write(&mut cluster, name).await?.warnings);
+        write_stdout(&format!("{name}\n"));
+        Ok(())
+    })
+    .await
+}

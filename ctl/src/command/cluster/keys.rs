@@ -1,0 +1,120 @@
+//! `shoal cluster ca` and `shoal cluster unlock-key`: print and rotate the root CA and the unlock key.
+
+use std::time::Duration;
+
+use anyhow::bail;
+use clap::Args;
+use tokio::time::{Instant, sleep};
+
+use crate::client::{AutolockChange, ClusterClient};
+use crate::confirm::ConfirmArgs;
+use crate::exit::{Exit, ExitError};
+use crate::render::output::write_stdout;
+use crate::session::Session;
+use crate::values::parse_duration_ms;
+
+/// Poll interval while waiting for a CA rotation.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Arguments of `cluster ca`.
+#[derive(Debug, Args)]
+pub struct CaArgs {
+    /// Rotate the root CA on all nodes, or wait for the rotation in progress
+    #[arg(long)]
+    rotate: bool,
+    /// Exit immediately instead of waiting for the nodes
+    #[arg(short, long, requires = "rotate")]
+    detach: bool,
+    /// Stop waiting after this long without progress
+    #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = parse_duration_ms, requires = "rotate")]
+    timeout: u64,
+    #[command(flatten)]
+    confirm: ConfirmArgs,
+}
+
+/// Arguments of `cluster unlock-key`.
+#[derive(Debug, Args)]
+pub struct UnlockKeyArgs {
+    /// Rotate the unlock key; each manager re-encrypts its Raft log
+    #[arg(long)]
+    rotate: bool,
+    /// Only print the key
+    #[arg(short, long)]
+    quiet: bool,
+}
+
+pub(super) async fn ca(session: &Session, args: CaArgs) -> anyhow::Result<Exit> {
+    let mut cluster = session.cluster().await?;
+    if args.rotate && cluster.ca().await?.rotation.is_none() {
+        let consequence = "A new root ends all join tokens, and the contexts of all other workstations";
+        args.confirm.confirm(consequence).await?;
+        cluster.rotate_ca().await?;
+    }
+    if args.rotate && !args.detach {
+        wait_for_rotation(&mut cluster, Duration::from_millis(args.timeout)).await?;
+    }
+    let status = cluster.ca().await?;
+    if let Some(progress) = status.rotation {
+        anstream::eprintln!("the root is being rotated, {progress}");
+    }
+    write_stdout(&status.roots);
+    Ok(Exit::Success)
+}
+
+async fn wait_for_rotation(cluster: &mut ClusterClient, timeout: Duration) -> anyhow::Result<()> {
+    let (mut last_progress, mut since) = (String::new(), Instant::now());
+    while let Some(progress) = cluster.ca().await?.rotation {
+        if progress != last_progress {
+            anstream::eprintln!("{progress}");
+            (last_progress, since) = (progress, Instant::now());
+        } else if since.elapsed() > timeout {
+            let remedy = "it goes on when they are back, or removed with `shoal node rm --force`";
+            return Err(ExitError::with(
+                Exit::TimedOut,
+                format!("the rotation stands at {progress}: {remedy}"),
+            ));
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+    Ok(())
+}
+
+pub(super) async fn unlock_key(session: &Session, args: UnlockKeyArgs) -> anyhow::Result<Exit> {
+    let change = if args.rotate {
+        AutolockChange::Rotate
+    } else {
+        AutolockChange::None
+    };
+    let (key, warnings) = session.cluster().await?.autolock(change).await?;
+    let Some(key) = key else {
+        bail!("there is no unlock key: `shoal cluster update --autolock` makes one");
+    };
+    write_stdout(&if args.quiet {
+        format!("{key}\n")
+    } else {
+        unlock_key_notice(&key)
+    });
+    if args.rotate && !args.quiet {
+        write_stdout("Keep the key before, too, until each manager has been unlocked with this one.\n");
+    }
+    crate::command::warn(&warnings);
+    Ok(Exit::Success)
+}
+
+/// Enables or disables autolock, and prints the unlock key if there is one.
+pub(super) async fn set_autolock(cluster: &mut ClusterClient, change: AutolockChange) -> anyhow::Result<()> {
+    let (key, warnings) = cluster.autolock(change).await?;
+    write_stdout(&key.map_or_else(
+        || "Managers start without a key.\n".to_owned(),
+        |key| unlock_key_notice(&key),
+    ));
+    crate::command::warn(&warnings);
+    Ok(())
+}
+
+fn unlock_key_notice(key: &str) -> String {
+    format!(
+        "A manager that starts waits for `shoal-manager unlock` and this key:\n\n    {key}\n\nKeep it away from these \
+         hosts. Once all managers have stopped, nothing else brings the cluster back.\n"
+    )
+}

@@ -1,0 +1,365 @@
+//! `shoal cluster update`: changes the cluster-wide settings.
+
+use anyhow::{bail, ensure};
+use clap::{Args, ValueEnum};
+use serde_json::{Value, json};
+use shoal_proto::net::subnet::Subnet;
+use shoal_proto::object::cluster::{ClusterSpec, PrivilegedPolicy};
+
+use crate::client::AutolockChange;
+use crate::exit::Exit;
+use crate::flags::parse_key_value;
+use crate::render::inspect::NANOS_PER_MS;
+use crate::render::output::write_stdout;
+use crate::session::Session;
+use crate::values::{format_duration, parse_duration_ms};
+
+/// Arguments of `cluster update`. Omitted settings are left unchanged.
+#[derive(Debug, Args)]
+pub struct ClusterUpdateArgs {
+    /// Interval between agent heartbeats
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration_ms)]
+    dispatcher_heartbeat: Option<u64>,
+    /// Number of missed heartbeats before a node is marked down
+    #[arg(long, value_name = "N")]
+    heartbeat_misses: Option<u32>,
+    /// How long an Engine may be unresponsive before its node is marked down
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration_ms)]
+    engine_grace: Option<u64>,
+    /// How long an update waits for a node to acknowledge a network change
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration_ms)]
+    ack_timeout: Option<u64>,
+    /// Maximum tasks evicted from lost nodes per minute; 0 is unlimited, or 60 while over a third of the
+    /// nodes are lost
+    #[arg(long, value_name = "N")]
+    evictions_per_minute: Option<u32>,
+    /// Number of terminated tasks to retain per slot
+    #[arg(long, value_name = "N")]
+    task_history_limit: Option<u32>,
+    /// Number of revisions to retain per service
+    #[arg(long, value_name = "N")]
+    revision_history_limit: Option<u32>,
+    /// Number of versions to retain per secret or config, in addition to those that a revision references
+    #[arg(long, value_name = "N")]
+    content_history_limit: Option<u32>,
+    /// Allow privileged containers, host namespaces and sensitive host mounts
+    #[arg(long, value_enum)]
+    privileged: Option<PrivilegedArg>,
+    /// Address pool for networks without an explicit subnet, such as 10.128.0.0/9 (repeatable; replaces all
+    /// pools)
+    #[arg(long, value_name = "SUBNET")]
+    address_pool: Vec<Subnet>,
+    /// Prefix length of the subnets allocated from the address pools
+    #[arg(long, value_name = "BITS")]
+    address_pool_prefix: Option<u8>,
+    /// Subnet for the nodes' own overlay addresses
+    #[arg(long, value_name = "SUBNET")]
+    overlay_subnet: Option<Subnet>,
+    /// Validity period of newly issued certificates
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration_ms)]
+    cert_expiry: Option<u64>,
+    /// Require the unlock key to start a manager and decrypt its data
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    autolock: Option<bool>,
+    /// When a deploy resolves image tags to digests; --resolve-image overrides it
+    #[arg(long, value_name = "WHEN")]
+    resolve_images: Option<ResolveImages>,
+    /// Delete images that Shoal pulled once no retained revision references them
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    prune_images: Option<bool>,
+    /// Default log driver for tasks; engine-default uses the default of each node's Engine
+    #[arg(long, value_name = "NAME")]
+    log_driver: Option<String>,
+    /// Option for --log-driver (repeatable; replaces all options)
+    #[arg(long, value_name = "KEY=VALUE", requires = "log_driver")]
+    log_opt: Vec<String>,
+}
+
+/// The value of `--log-driver` that is stored as an empty driver name.
+const ENGINE_DEFAULT: &str = "engine-default";
+
+/// The policy for services that request access to their host.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum PrivilegedArg {
+    /// Accept such services
+    Allow,
+    /// Reject such services on create and update
+    Refuse,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum ResolveImages {
+    /// On every deploy
+    Always,
+    /// When the image in the file differs from the running one
+    Changed,
+}
+
+impl From<PrivilegedArg> for PrivilegedPolicy {
+    fn from(policy: PrivilegedArg) -> Self {
+        match policy {
+            PrivilegedArg::Allow => Self::Allow,
+            PrivilegedArg::Refuse => Self::Refuse,
+        }
+    }
+}
+
+pub(super) async fn run(session: &Session, args: ClusterUpdateArgs) -> anyhow::Result<Exit> {
+    let mut cluster = session.cluster().await?;
+    let status = cluster.status().await?;
+    let mut spec = status.spec.clone();
+    let lock = args.autolock.map(|on| {
+        if on {
+            AutolockChange::On
+        } else {
+            AutolockChange::Off
+        }
+    });
+    if apply(&mut spec, args)? {
+        cluster.update_spec(&spec, status.version).await?;
+        write_stdout(&format!("{}\n", format_settings(&spec).trim_end()));
+    } else if lock.is_none() {
+        bail!("nothing to change: name a rule, such as --task-history-limit 10");
+    }
+    if let Some(change) = lock {
+        super::keys::set_autolock(&mut cluster, change).await?;
+    }
+    Ok(Exit::Success)
+}
+
+/// Applies the given flags to `spec`. Returns whether any setting was given.
+fn apply(spec: &mut ClusterSpec, args: ClusterUpdateArgs) -> anyhow::Result<bool> {
+    fn set<T>(setting: &mut T, given: Option<T>) -> bool {
+        given.map(|given| *setting = given).is_some()
+    }
+    let mut driver = None;
+    if let Some(name) = args.log_driver {
+        ensure!(
+            !name.is_empty(),
+            "--log-driver is empty: name one, such as json-file or {ENGINE_DEFAULT}"
+        );
+        let options = args
+            .log_opt
+            .iter()
+            .map(|text| parse_key_value(text))
+            .collect::<anyhow::Result<_>>()?;
+        let name = if name == ENGINE_DEFAULT {
+            String::new()
+        } else {
+            name
+        };
+        driver = Some(shoal_proto::spec::container::LogDriver { name, options });
+    }
+    let pools = Some(args.address_pool).filter(|pools| !pools.is_empty());
+    let given = [
+        set(&mut spec.heartbeat_period_ms, args.dispatcher_heartbeat),
+        set(&mut spec.heartbeat_misses, args.heartbeat_misses),
+        set(&mut spec.engine_grace_ms, args.engine_grace),
+        set(&mut spec.ack_timeout_ms, args.ack_timeout),
+        set(&mut spec.evictions_per_minute, args.evictions_per_minute),
+        set(&mut spec.task_history_limit, args.task_history_limit),
+        set(&mut spec.revision_history_limit, args.revision_history_limit),
+        set(&mut spec.content_history_limit, args.content_history_limit),
+        set(&mut spec.certificate_lifetime_ms, args.cert_expiry),
+        set(&mut spec.privileged, args.privileged.map(Into::into)),
+        set(&mut spec.address_pools, pools),
+        set(&mut spec.address_pool_prefix, args.address_pool_prefix),
+        set(&mut spec.overlay_subnet, args.overlay_subnet),
+        set(&mut spec.log_driver, driver),
+        set(
+            &mut spec.always_resolve_images,
+            args.resolve_images.map(|when| when == ResolveImages::Always),
+        ),
+        set(&mut spec.prune_images, args.prune_images),
+    ];
+    Ok(given.contains(&true))
+}
+
+/// Formats the settings as human-readable text.
+pub(super) fn format_settings(spec: &ClusterSpec) -> String {
+    let evictions = match spec.evictions_per_minute {
+        0 => "no bound, but 60 a minute while more than a third of the nodes are lost".to_owned(),
+        n => format!("at most {n} a minute"),
+    };
+    let mut log = match spec.log_driver.name.as_str() {
+        "" => ENGINE_DEFAULT.to_owned(),
+        name => name.to_owned(),
+    };
+    for (key, value) in &spec.log_driver.options {
+        log.push_str(&format!(" {key}={value}"));
+    }
+    let privileged = match spec.privileged {
+        PrivilegedPolicy::Allow => "allowed",
+        PrivilegedPolicy::Refuse => "refused when services are made or changed",
+    };
+    let images = format!(
+        "tags are resolved {}; unused images are {}",
+        if spec.always_resolve_images {
+            "at every deploy"
+        } else {
+            "when the file changes them"
+        },
+        if spec.prune_images { "deleted" } else { "kept" }
+    );
+    let pools: Vec<String> = spec.address_pools.iter().map(ToString::to_string).collect();
+    let rows = [
+        (
+            "Heartbeat:",
+            format!(
+                "every {}; a node is down after {} missed",
+                format_duration(spec.heartbeat_period_ms),
+                spec.heartbeat_misses
+            ),
+        ),
+        ("Engine grace:", format_duration(spec.engine_grace_ms)),
+        (
+            "Acknowledgement:",
+            format!("waited for {}", format_duration(spec.ack_timeout_ms)),
+        ),
+        ("Evictions:", evictions),
+        (
+            "History:",
+            format!(
+                "{} ended tasks a slot, {} revisions a service, {} versions a secret or config",
+                spec.task_history_limit, spec.revision_history_limit, spec.content_history_limit
+            ),
+        ),
+        ("Privileged:", privileged.to_owned()),
+        (
+            "Certificates:",
+            format!("good for {}", format_duration(spec.certificate_lifetime_ms)),
+        ),
+        (
+            "Addresses:",
+            format!(
+                "a /{} of {} a network",
+                spec.address_pool_prefix,
+                pools.join(", ")
+            ),
+        ),
+        ("Overlay:", spec.overlay_subnet.to_string()),
+        ("Logs:", log),
+        ("Images:", images),
+    ];
+    rows.iter()
+        .map(|(name, value)| format!("{name:<17}{value}\n"))
+        .collect()
+}
+
+/// Formats the settings as JSON, using Docker's field names where they exist. Durations are in nanoseconds.
+pub(super) fn to_json(spec: &ClusterSpec) -> Value {
+    json!({
+        "Dispatcher": {
+            "HeartbeatPeriod": spec.heartbeat_period_ms * NANOS_PER_MS,
+            "HeartbeatMisses": spec.heartbeat_misses,
+            "EngineGrace": spec.engine_grace_ms * NANOS_PER_MS,
+            "AckTimeout": spec.ack_timeout_ms * NANOS_PER_MS,
+        },
+        "Orchestration": {
+            "TaskHistoryRetentionLimit": spec.task_history_limit,
+            "RevisionHistoryRetentionLimit": spec.revision_history_limit,
+            "ContentHistoryRetentionLimit": spec.content_history_limit,
+            "EvictionsPerMinute": spec.evictions_per_minute,
+        },
+        "DefaultAddrPool": spec.address_pools.iter().map(ToString::to_string).collect::<Vec<_>>(),
+        "Privileged": match spec.privileged {
+            PrivilegedPolicy::Allow => "allow",
+            PrivilegedPolicy::Refuse => "refuse",
+        },
+        "ResolveImages": if spec.always_resolve_images { "always" } else { "changed" },
+        "PruneImages": spec.prune_images,
+        "SubnetSize": spec.address_pool_prefix,
+        "OverlaySubnet": spec.overlay_subnet.to_string(),
+        "CAConfig": { "NodeCertExpiry": spec.certificate_lifetime_ms * NANOS_PER_MS },
+        "TaskDefaults": { "LogDriver": { "Name": spec.log_driver.name, "Options": spec.log_driver.options } },
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::{ClusterSpec, ClusterUpdateArgs, apply, format_settings};
+
+    #[derive(Debug, Parser)]
+    struct Line {
+        #[command(flatten)]
+        args: ClusterUpdateArgs,
+    }
+
+    fn applied(line: &str) -> anyhow::Result<(ClusterSpec, bool)> {
+        let args = Line::try_parse_from(line.split_whitespace())?.args;
+        let mut spec = ClusterSpec::default();
+        let given = apply(&mut spec, args)?;
+        Ok((spec, given))
+    }
+
+    #[test]
+    fn each_flag_changes_only_its_setting() {
+        let before = ClusterSpec::default();
+        assert_eq!(applied("update").unwrap(), (before.clone(), false));
+        type Change = fn(&mut ClusterSpec);
+        let cases: [(&str, Change); 16] = [
+            ("--resolve-images always", |s| s.always_resolve_images = true),
+            ("--prune-images", |s| s.prune_images = true),
+            ("--dispatcher-heartbeat 1s", |s| s.heartbeat_period_ms = 1_000),
+            ("--heartbeat-misses 5", |s| s.heartbeat_misses = 5),
+            ("--engine-grace 1m", |s| s.engine_grace_ms = 60_000),
+            ("--ack-timeout 500ms", |s| s.ack_timeout_ms = 500),
+            ("--evictions-per-minute 7", |s| s.evictions_per_minute = 7),
+            ("--task-history-limit 2", |s| s.task_history_limit = 2),
+            ("--revision-history-limit 9", |s| s.revision_history_limit = 9),
+            ("--content-history-limit 3", |s| s.content_history_limit = 3),
+            ("--privileged refuse", |s| {
+                s.privileged = super::PrivilegedPolicy::Refuse
+            }),
+            ("--cert-expiry 48h", |s| {
+                s.certificate_lifetime_ms = 48 * 3_600_000
+            }),
+            ("--address-pool 10.0.0.0/16 --address-pool 172.16.0.0/12", |s| {
+                s.address_pools = ["10.0.0.0/16", "172.16.0.0/12"]
+                    .map(|text| text.parse().unwrap())
+                    .to_vec();
+            }),
+            ("--address-pool-prefix 24", |s| s.address_pool_prefix = 24),
+            ("--overlay-subnet 10.9.0.0/16", |s| {
+                s.overlay_subnet = "10.9.0.0/16".parse().unwrap();
+            }),
+            ("--log-driver local --log-opt max-size=5m", |s| {
+                s.log_driver.name = "local".to_owned();
+                s.log_driver.options = [("max-size".to_owned(), "5m".to_owned())].into();
+            }),
+        ];
+        for (flags, change) in cases {
+            let mut expected = before.clone();
+            change(&mut expected);
+            assert_eq!(
+                applied(&format!("update {flags}")).unwrap(),
+                (expected.clone(), true),
+                "{flags}"
+            );
+            assert_ne!(
+                format_settings(&expected),
+                format_settings(&before),
+                "{flags} shows"
+            );
+        }
+    }
+
+    #[test]
+    fn engine_default_restores_the_default_log_driver() {
+        let mut spec = ClusterSpec {
+            log_driver: shoal_proto::spec::container::LogDriver::bounded_default(),
+            ..ClusterSpec::default()
+        };
+        let line = Line::parse_from(["update", "--log-driver", "engine-default"]);
+        apply(&mut spec, line.args).unwrap();
+        assert_eq!(spec, ClusterSpec::default());
+        assert!(format_settings(&spec).contains("engine-default"));
+    }
+
+    #[test]
+    fn log_opt_requires_log_driver() {
+        assert!(applied("update --log-opt max-size=5m").is_err());
+    }
+}

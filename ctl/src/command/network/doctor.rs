@@ -1,0 +1,240 @@
+//! `shoal network doctor`: prints a node-to-node connectivity matrix and the problems found.
+
+use std::collections::BTreeMap;
+
+use clap::Args;
+use serde_json::{Value, json};
+use shoal_proto::id::NodeId;
+use shoal_proto::net::probe::{ProbeStats, Reachability};
+
+use crate::client::diagnosis::{NetworkDiagnosis, NodeNetworkStatus, Repair};
+use crate::exit::Exit;
+use crate::render::output::{Format, FormatArgs, write_stdout};
+use crate::render::table::{Table, format_age};
+use crate::session::Session;
+
+/// Arguments of `network doctor`.
+#[derive(Debug, Args)]
+pub struct DoctorArgs {
+    #[command(flatten)]
+    output: FormatArgs,
+}
+
+pub(super) async fn run(session: &Session, args: DoctorArgs) -> anyhow::Result<Exit> {
+    let diagnosis = session.cluster().await?.diagnose_network().await?;
+    match args.output.format {
+        Format::Json => write_stdout(&format!("{}\n", to_json(&diagnosis))),
+        Format::Table => write_stdout(&text(&diagnosis)),
+    };
+    Ok(if diagnosis.findings.is_empty() {
+        Exit::Success
+    } else {
+        Exit::Failure
+    })
+}
+
+/// Renders the report: the connectivity matrix, the node table and the findings.
+fn text(diagnosis: &NetworkDiagnosis) -> String {
+    let names: Vec<&str> = diagnosis.nodes.iter().map(|node| node.name.as_str()).collect();
+    let headers: Vec<&str> = ["FROM \\ TO"].into_iter().chain(names.iter().copied()).collect();
+    let mut matrix = Table::new(&headers);
+    for from in &diagnosis.nodes {
+        let cells = diagnosis.nodes.iter().map(|to| cell(from, to.id));
+        matrix.row(std::iter::once(from.name.clone()).chain(cells).collect());
+    }
+    let mut nodes = Table::new(&["NODE", "TUNNEL MTU", "SEALED BY", "APPLIED"]);
+    for node in &diagnosis.nodes {
+        let mtu = match node.tunnel_mtu {
+            0 => "-".to_owned(),
+            bytes => bytes.to_string(),
+        };
+        let encryption = match node.encryption.as_str() {
+            "" => "-".to_owned(),
+            by => by.to_owned(),
+        };
+        let applied = applied(node, diagnosis.index);
+        nodes.row(vec![node.name.clone(), mtu, encryption, applied]);
+    }
+    let notes: String = diagnosis.nodes.iter().flat_map(node_notes).collect();
+    let findings: String = match diagnosis.findings.as_slice() {
+        [] => "Nothing is wrong.\n".to_owned(),
+        list => list.iter().map(|message| format!("WRONG: {message}\n")).collect(),
+    };
+    format!("{}\n{}{notes}\n{findings}", matrix.render(), nodes.render())
+}
+
+/// Returns informational lines for a node: its firewall rules, missing features and recent repairs.
+fn node_notes(node: &NodeNetworkStatus) -> Vec<String> {
+    let name = &node.name;
+    let rules = node
+        .firewall_rules
+        .iter()
+        .map(|rule| format!("{name} keeps: {rule}\n"));
+    let missing = node
+        .missing_features
+        .iter()
+        .map(|message| format!("{name} can do less: {message}\n"));
+    let repair = node.repairs.iter().map(|repair| {
+        let Repair {
+            object: what,
+            count: times,
+            ago_ms,
+        } = repair;
+        let times = if *times > 1 {
+            format!(", {times} times in all")
+        } else {
+            String::new()
+        };
+        format!("{name} put back {} ago{times}: {what}\n", format_age(*ago_ms))
+    });
+    rules.chain(missing).chain(repair).collect()
+}
+
+/// Formats the APPLIED column. Indexes are shown only for a lagging node: most log entries do not concern a
+/// given node, so its index is normally below the cluster's.
+fn applied(node: &NodeNetworkStatus, latest_index: u64) -> String {
+    if !node.unresponsive_reason.is_empty() {
+        "-".to_owned()
+    } else if node.is_lagging {
+        format!("{} of {latest_index}", node.applied_index)
+    } else {
+        "all".to_owned()
+    }
+}
+
+/// Formats the latency and packet loss from `from` to `to` over the overlay.
+fn cell(from: &NodeNetworkStatus, to: NodeId) -> String {
+    if from.id == to {
+        return "-".to_owned();
+    }
+    let reach = from.peers.iter().find(|reach| reach.node == to);
+    reach.map_or_else(|| "?".to_owned(), |reach| format_probe_stats(&reach.overlay))
+}
+
+fn format_probe_stats(stats: &ProbeStats) -> String {
+    let time = match stats.median_us {
+        _ if stats.sent == 0 => return "?".to_owned(),
+        _ if stats.consecutive_losses == stats.sent => return "no answer".to_owned(),
+        Some(us) => format!("{}.{:02} ms", us / 1_000, us % 1_000 / 10),
+        None => "no answer".to_owned(),
+    };
+    match stats.loss_percent() {
+        0 => time,
+        percent => format!("{time}, {percent} % lost"),
+    }
+}
+
+fn to_json(diagnosis: &NetworkDiagnosis) -> Value {
+    let stats = |stats: &ProbeStats| {
+        json!({
+            "Asked": stats.sent, "Answered": stats.received, "LostInARow": stats.consecutive_losses,
+            "MedianUs": stats.median_us,
+        })
+    };
+    let names: BTreeMap<NodeId, &str> = diagnosis
+        .nodes
+        .iter()
+        .map(|node| (node.id, node.name.as_str()))
+        .collect();
+    let reach = |reach: &Reachability| {
+        json!({
+            "NodeID": reach.node.to_string(), "Hostname": names.get(&reach.node).unwrap_or(&""),
+            "Host": stats(&reach.host), "Overlay": stats(&reach.overlay), "OverlayFull": stats(&reach.overlay_full),
+            "Sealed": stats(&reach.encrypted),
+        })
+    };
+    let repair = |entry: &Repair| json!({"What": entry.object, "Times": entry.count, "AgoMs": entry.ago_ms});
+    let node = |node: &NodeNetworkStatus| {
+        json!({
+            "NodeID": node.id.to_string(), "Hostname": node.name, "Silent": node.unresponsive_reason, "TunnelMTU": node.tunnel_mtu,
+            "SealedBy": node.encryption, "AppliedIndex": node.applied_index, "Late": node.is_lagging, "Problems": node.problems,
+            "Keeps": node.firewall_rules, "CanDoLess": node.missing_features,
+            "PutBack": node.repairs.iter().map(repair).collect::<Vec<_>>(),
+            "Reaches": node.peers.iter().map(reach).collect::<Vec<_>>(),
+        })
+    };
+    let nodes: Vec<Value> = diagnosis.nodes.iter().map(node).collect();
+    json!({"Index": diagnosis.index, "Nodes": nodes, "Findings": diagnosis.findings})
+}
+
+#[cfg(test)]
+mod tests {
+    use shoal_proto::id::NodeId;
+    use shoal_proto::net::probe::{ProbeStats, Reachability};
+    use shoal_proto::time::Timestamp;
+
+    use super::{text, to_json};
+    use crate::client::diagnosis::{NetworkDiagnosis, NodeNetworkStatus, Repair};
+
+    fn node(n: u64, lost: u32) -> NodeNetworkStatus {
+        let id = |n| NodeId::new(Timestamp::from_ms(n), 0);
+        let overlay = ProbeStats {
+            sent: 20,
+            received: 20 - lost,
+            consecutive_losses: lost,
+            median_us: (lost < 20).then_some(1_234),
+        };
+        NodeNetworkStatus {
+            id: id(n),
+            name: format!("h{n}"),
+            unresponsive_reason: String::new(),
+            tunnel_mtu: 1_450,
+            encryption: if n == 1 {
+                "program".to_owned()
+            } else {
+                String::new()
+            },
+            applied_index: 7,
+            is_lagging: false,
+            problems: Vec::new(),
+            missing_features: Vec::new(),
+            firewall_rules: Vec::new(),
+            repairs: Vec::new(),
+            peers: vec![Reachability {
+                overlay,
+                ..Reachability::unknown(id(3 - n))
+            }],
+        }
+    }
+
+    #[test]
+    fn the_matrix_shows_times_losses_and_findings() {
+        let mut diagnosis = NetworkDiagnosis {
+            nodes: vec![node(1, 2), node(2, 20)],
+            findings: Vec::new(),
+            index: 9,
+        };
+        let output = text(&diagnosis);
+        assert!(
+            output.contains("1.23 ms, 10 % lost") && output.contains("no answer"),
+            "{output}"
+        );
+        assert!(
+            !output.contains("of 9") && output.ends_with("Nothing is wrong.\n"),
+            "{output}"
+        );
+        let row = |name: &str, by: &str| output.contains(&format!("{name}     1450         {by}"));
+        assert!(row("h1", "program ") && row("h2", "-  "), "{output}");
+        diagnosis.nodes[1].is_lagging = true;
+        let output = text(&diagnosis);
+        assert!(output.contains("7 of 9\n"), "{output}");
+        diagnosis.findings = vec!["h1 <-> h2: why".to_owned()];
+        diagnosis.nodes[0].firewall_rules = vec!["DOCKER-USER: accept".to_owned()];
+        diagnosis.nodes[0].missing_features = vec!["no IPv6".to_owned()];
+        let repair = |times, ago_ms| Repair {
+            object: "route 10.1.0.2/32".to_owned(),
+            count: times,
+            ago_ms,
+        };
+        diagnosis.nodes[1].repairs = vec![repair(1, 61_000), repair(4, 2_000)];
+        let output = text(&diagnosis);
+        let notes = "h1 keeps: DOCKER-USER: accept\n\
+                    h1 can do less: no IPv6\n\
+                    h2 put back 1 minute ago: route 10.1.0.2/32\n\
+                    h2 put back 2 seconds ago, 4 times in all: route 10.1.0.2/32\n";
+        assert!(output.contains(notes), "{output}");
+        assert_eq!(to_json(&diagnosis)["Nodes"][1]["PutBack"][1]["Times"], 4);
+        assert!(output.ends_with("\nWRONG: h1 <-> h2: why\n"), "{output}");
+        assert_eq!(to_json(&diagnosis)["Nodes"][1]["Reaches"][0]["Hostname"], "h1");
+    }
+}

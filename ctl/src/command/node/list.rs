@@ -1,0 +1,158 @@
+//! `shoal node ls`: formats nodes as table rows and JSON.
+
+use serde_json::json;
+use shoal_proto::object::node::NodeState;
+
+use crate::client::{ManagerRow, NodeRow};
+use crate::command::version;
+use crate::exit::Exit;
+use crate::render::inspect;
+use crate::render::output::{ListArgs, ListItem, print_list};
+use crate::render::table::{format_age, natural_cmp, time_ago};
+use crate::session::Session;
+
+pub(super) async fn list(session: &Session, args: ListArgs) -> anyhow::Result<Exit> {
+    let mut rows = session.cluster().await?.nodes(args.filters).await?;
+    rows.sort_by(|a, b| natural_cmp(&a.node.name(), &b.node.name()));
+    let mut headers = vec![
+        "ID",
+        "HOSTNAME",
+        "STATUS",
+        "AVAILABILITY",
+        "MANAGER STATUS",
+        "ENGINE VERSION",
+        "SHOAL VERSION",
+        "ADDRESS",
+        "CPU FREE",
+        "MEMORY FREE",
+        "LAST SEEN",
+    ];
+    let mut items: Vec<ListItem> = rows.iter().map(item).collect();
+    // Most clusters have no generic resources, so hide the column when it is empty.
+    if rows.iter().any(|row| !generic_resources(row).is_empty()) {
+        headers.push("LENDS");
+    } else {
+        for item in &mut items {
+            item.cells.pop();
+        }
+    }
+    print_list(&args.print, &headers, items)?;
+    Ok(Exit::Success)
+}
+
+/// Formats the generic resources that the node advertises, such as `gpu=2 licence=4`.
+fn generic_resources(row: &NodeRow) -> String {
+    let description = row.node.status.description.as_ref();
+    let resources = description.and_then(|description| description.generic.as_ref());
+    let pairs = resources
+        .into_iter()
+        .flatten()
+        .map(|(kind, amount)| format!("{kind}={}", amount.size()));
+    pairs.collect::<Vec<_>>().join(" ")
+}
+
+fn item(row: &NodeRow) -> ListItem {
+    let node = &row.node;
+    let star = if row.is_self { " *" } else { "" };
+    let manager = row.manager.as_ref().map_or("", manager_status);
+    let description = node.status.description.as_ref();
+    let engine = description.map_or("", |description| description.engine_version.as_str());
+    let availability = if node.plan.removing_since.is_some() {
+        "removing".to_owned()
+    } else {
+        node.plan.availability.to_string()
+    };
+    let status = match &node.status.state {
+        NodeState::Unknown if node.plan.keys.agent.is_none() => "no agent".to_owned(),
+        state => state.to_string(),
+    };
+    let ready = description.filter(|_| node.status.state == NodeState::Ready);
+    let problems = ready.map_or(&[][..], |description| &description.network_problems);
+    let note = match ready {
+        Some(description) if description.full_disk.is_some() => " (disk full)",
+        _ if !problems.is_empty() => " (network problem)",
+        _ => "",
+    };
+    let address = node
+        .status
+        .addr
+        .map(|address| address.to_string())
+        .unwrap_or_default();
+    let (cpu, memory) = capacity(row);
+    let total = description.map(|description| description.resources);
+    ListItem {
+        id: node.id.to_string(),
+        cells: vec![
+            format!("{}{star}", node.id),
+            node.name().into_owned(),
+            format!("{status}{note}"),
+            availability.clone(),
+            manager.to_owned(),
+            engine.to_owned(),
+            version::node_version(row),
+            address.clone(),
+            cpu,
+            memory,
+            last_seen(row),
+            generic_resources(row),
+        ],
+        data: json!({
+            "ID": node.id.to_string(),
+            "Hostname": node.name(),
+            "Status": status,
+            "Availability": availability,
+            "ManagerStatus": manager,
+            "EngineVersion": engine,
+            "AgentVersion": version::agent_version(row),
+            "ManagerVersion": row.manager.as_ref().map_or("", |manager| &manager.version),
+            "NetworkProblems": problems,
+            "Self": row.is_self,
+            "TasksRunning": row.tasks_running,
+            "Lends": generic_resources(row),
+            "Labels": node.plan.labels,
+            "Health": inspect::health(&row.health),
+            "Addr": address,
+            "NanoCPUs": total.map(|total| total.nano_cpus),
+            "MemoryBytes": total.map(|total| total.memory_bytes),
+            "FreeNanoCPUs": row.unreserved.map(|free| free.nano_cpus),
+            "FreeMemoryBytes": row.unreserved.map(|free| free.memory_bytes),
+            "LastSeenMs": row.heartbeat_age_ms,
+        }),
+    }
+}
+
+const fn manager_status(manager: &ManagerRow) -> &'static str {
+    match (manager.leader, manager.reachable) {
+        (true, _) => "leader",
+        (false, true) => "reachable",
+        (false, false) => "unreachable",
+    }
+}
+
+/// Formats the CPU FREE and MEMORY FREE columns as unreserved/total.
+fn capacity(row: &NodeRow) -> (String, String) {
+    let total = row
+        .node
+        .status
+        .description
+        .as_ref()
+        .map(|description| &description.resources);
+    let Some((free, total)) = row.unreserved.as_ref().zip(total) else {
+        return Default::default();
+    };
+    let cores = |nano_cpus: u64| (nano_cpus as f64 / 1e7).round() / 100.0;
+    let gib = |bytes: u64| bytes as f64 / f64::from(1 << 30);
+    (
+        format!("{}/{}", cores(free.nano_cpus), cores(total.nano_cpus)),
+        format!("{:.1}/{:.1}GiB", gib(free.memory_bytes), gib(total.memory_bytes)),
+    )
+}
+
+fn last_seen(row: &NodeRow) -> String {
+    match row.heartbeat_age_ms {
+        Some(0..1_000) => "now".to_owned(),
+        Some(age_ms) => format!("{} ago", format_age(age_ms)),
+        None if row.node.status.state == NodeState::Down => time_ago(row.node.status.since),
+        None => String::new(),
+    }
+}

@@ -1,0 +1,130 @@
+//! `shoal node rm`: requests the removal of nodes and shows the progress of their drain.
+
+use std::time::Duration;
+
+use clap::Args;
+use tokio::time::sleep;
+
+use crate::client::{ClusterClient, NodeUpdate};
+use crate::command::{for_each, timeout, warn};
+use crate::exit::{self, Exit, ExitError};
+use crate::session::Session;
+use crate::wait::{self, Goal, WaitArgs};
+
+pub(super) const HELP: &str = "\
+A node that holds a service's volume is refused: move the volume first, or give it up with --force.
+
+Examples:
+  shoal node rm h3
+  shoal node rm --force h3    # the host is dead and will not come back
+  shoal node rm --cancel h3";
+
+/// Delay before progress is shown, and poll interval while waiting for the node to disappear.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Arguments of `node rm`.
+#[derive(Debug, Args)]
+pub struct NodeRmArgs {
+    /// Node names, IDs or unique prefixes
+    #[arg(required = true)]
+    nodes: Vec<String>,
+    /// Remove the node immediately, even if it holds volumes. The node cannot return
+    #[arg(short, long)]
+    force: bool,
+    /// Cancel a removal in progress and make the node active again
+    #[arg(long, conflicts_with = "force")]
+    cancel: bool,
+    #[command(flatten)]
+    wait: WaitArgs,
+}
+
+pub(super) async fn run(session: &Session, args: NodeRmArgs) -> anyhow::Result<Exit> {
+    let remove_all = async {
+        let mut cluster = session.cluster().await?;
+        for_each(&args.nodes, async |node| {
+            if args.cancel {
+                cancel(&mut cluster, node).await?;
+            } else {
+                remove(&mut cluster, node, &args).await?;
+            }
+            args.wait.print_accepted(&format!("{node}\n"));
+            Ok(())
+        })
+        .await
+    };
+    args.wait.run(remove_all).await
+}
+
+async fn cancel(cluster: &mut ClusterClient, node: &str) -> anyhow::Result<()> {
+    if cluster.node(node).await?.plan.removing_since.is_none() {
+        let message = format!(
+            "node {node} is not being removed; `shoal node update --availability active {node}` ends a drain"
+        );
+        return Err(ExitError::with(Exit::Failure, message));
+    }
+    let update = NodeUpdate {
+        availability: "active".to_owned(),
+        ..NodeUpdate::default()
+    };
+    warn(&cluster.update_node(node, update).await?.warnings);
+    Ok(())
+}
+
+/// Removes a node. The response to the request determines the result, because a manager that removes itself
+/// cannot be queried afterwards.
+async fn remove(cluster: &mut ClusterClient, node: &str, args: &NodeRmArgs) -> anyhow::Result<()> {
+    let id = cluster.node(node).await?.id.to_string();
+    let mut observer = cluster.clone();
+    let request = async {
+        loop {
+            match cluster.remove_node(&id, args.force, args.wait.detach).await {
+                // Retry after the manager's own timeout. The observer enforces `--timeout`.
+                Err(error) if exit::from_error(&error) == Exit::TimedOut => {}
+                Ok(response) if !args.force && !args.wait.detach => {
+                    return wait_until_removed(cluster, &id, &response.warnings).await;
+                }
+                response => return response.map(|response| warn(&response.warnings)),
+            }
+        }
+    };
+    tokio::select! {
+        biased;
+        result = request => result,
+        Err(error) = show_drain_progress(&mut observer, &id, args) => {
+            Err(ExitError::with(exit::from_error(&error), format!("{error:#}; `shoal node rm --cancel {node}` cancels the removal")))
+        }
+    }
+}
+
+/// Prints the drain's progress, unless the removal is forced. Returns only on a timeout or an interruption.
+async fn show_drain_progress(cluster: &mut ClusterClient, id: &str, args: &NodeRmArgs) -> anyhow::Result<()> {
+    sleep(POLL_INTERVAL).await;
+    if !args.force
+        && let Err(error) = wait::services(cluster, vec![id.to_owned()], Goal::Drained, args.wait).await
+        && matches!(exit::from_error(&error), Exit::TimedOut | Exit::Interrupted)
+    {
+        return Err(error);
+    }
+    timeout::with_timeout(Some(args.wait.timeout_ms()), std::future::pending()).await
+}
+
+/// Waits until the node is gone. A leader that is being removed responds early, with a warning.
+async fn wait_until_removed(
+    cluster: &mut ClusterClient,
+    id: &str,
+    warnings: &[String],
+) -> anyhow::Result<()> {
+    warn(warnings);
+    while !warnings.is_empty()
+        && let Ok(node) = cluster.node(id).await
+    {
+        if node.plan.removing_since.is_none() {
+            return Err(ExitError::with(
+                Exit::Failure,
+                format!("the removal of node {} was cancelled", node.name()),
+            ));
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+    Ok(())
+}

@@ -1,0 +1,140 @@
+//! `shoal service ls` and `shoal service history`: format services and revisions as table rows and JSON.
+
+use clap::Args;
+use serde_json::json;
+use shoal_proto::object::service::{Revision, SchedulingMode};
+use shoal_proto::object::update::{RolloutDirection, RolloutState};
+
+use crate::client::ServiceRow;
+use crate::exit::Exit;
+use crate::render::inspect;
+use crate::render::output::{ListArgs, ListItem, PrintArgs, print_list};
+use crate::render::ports;
+use crate::render::table::{natural_cmp, time_ago};
+use crate::session::Session;
+
+/// Arguments of `service history`.
+#[derive(Debug, Args)]
+pub struct ServiceHistoryArgs {
+    #[command(flatten)]
+    print: PrintArgs,
+    /// Service name, ID or unique prefix
+    service: String,
+}
+
+pub(super) async fn list(session: &Session, args: ListArgs) -> anyhow::Result<Exit> {
+    let rows = session.cluster().await?.services(args.filters.clone()).await?;
+    print_services(&args, rows)?;
+    Ok(Exit::Success)
+}
+
+/// Prints services in the format of `service ls`.
+pub(crate) fn print_services(args: &ListArgs, mut rows: Vec<ServiceRow>) -> anyhow::Result<()> {
+    rows.sort_by(|a, b| natural_cmp(&a.service.name, &b.service.name));
+    let headers = [
+        "ID", "NAME", "MODE", "REPLICAS", "IMAGE", "PORTS", "HEALTH", "UPDATE",
+    ];
+    print_list(&args.print, &headers, rows.iter().map(item).collect())
+}
+
+fn item(row: &ServiceRow) -> ListItem {
+    let service = &row.service;
+    let (mode, replicas) = match service.settings.mode {
+        SchedulingMode::Replicated { .. } => ("replicated", format!("{}/{}", row.running, row.desired)),
+        SchedulingMode::Global => ("global", format!("{}/{}", row.running, row.desired)),
+        SchedulingMode::ReplicatedJob {
+            total_completions, ..
+        } => (
+            "replicated-job",
+            format!(
+                "{}/{} ({}/{total_completions} completed)",
+                row.running, row.desired, row.completed
+            ),
+        ),
+        SchedulingMode::GlobalJob => (
+            "global-job",
+            format!(
+                "{}/{} ({}/{} completed)",
+                row.running, row.desired, row.completed, row.desired
+            ),
+        ),
+    };
+    let published = ports::ingress(&service.settings.ingress_ports);
+    ListItem {
+        id: service.id.to_string(),
+        cells: vec![
+            service.id.text()[13..].to_owned(),
+            service.name.clone(),
+            mode.to_owned(),
+            replicas.clone(),
+            row.image.clone(),
+            published.clone(),
+            row.status.health.state.to_string(),
+            update_status(row),
+        ],
+        data: json!({
+            "ID": service.id.to_string(),
+            "Name": service.name,
+            "Mode": mode,
+            "Replicas": replicas,
+            "Running": row.running,
+            "Desired": row.desired,
+            "Completed": row.completed,
+            "Image": row.image,
+            "Ports": published,
+            "Stack": row.stack,
+            "Labels": service.settings.labels,
+            "Health": inspect::health(&row.status.health),
+            "Update": update_status(row),
+        }),
+    }
+}
+
+/// Formats the state of the last update. Returns an empty string if it completed.
+fn update_status(row: &ServiceRow) -> String {
+    let Some(rollout) = &row.service.rollout else {
+        return String::new();
+    };
+    let count = format!("{}/{}", row.status.updated, row.desired);
+    match (rollout.direction, rollout.state) {
+        (RolloutDirection::Update, RolloutState::Running) => format!("updating {count}"),
+        (RolloutDirection::Update, RolloutState::Paused) => format!("paused at {count}"),
+        (RolloutDirection::Update, RolloutState::Completed) => String::new(),
+        (RolloutDirection::Rollback, RolloutState::Running) => format!("rolling back {count}"),
+        (RolloutDirection::Rollback, RolloutState::Paused) => format!("rollback paused at {count}"),
+        (RolloutDirection::Rollback, RolloutState::Completed) => "rolled back".to_owned(),
+    }
+}
+
+pub(super) async fn history(session: &Session, args: ServiceHistoryArgs) -> anyhow::Result<Exit> {
+    let mut cluster = session.cluster().await?;
+    let current = cluster.service(&args.service).await?.row.service.revision;
+    let item = |revision: &Revision| {
+        let is_current = revision.id == current;
+        let by = inspect::actor(&revision.meta.cause.actor);
+        let image = revision.template.container.image.clone();
+        ListItem {
+            id: revision.id.to_string(),
+            cells: vec![
+                revision.number.to_string(),
+                time_ago(revision.meta.created_at),
+                by.clone(),
+                image.clone(),
+                if is_current { "current" } else { "" }.to_owned(),
+            ],
+            data: json!({
+                "ID": revision.id.to_string(),
+                "Revision": revision.number,
+                "CreatedAt": inspect::time(revision.meta.created_at),
+                "By": by,
+                "Image": image,
+                "Digest": revision.template.container.image_digest,
+                "Current": is_current,
+            }),
+        }
+    };
+    let revisions = cluster.revisions(&args.service).await?;
+    let headers = ["REVISION", "CREATED", "BY", "IMAGE", "STATE"];
+    print_list(&args.print, &headers, revisions.iter().rev().map(item).collect())?;
+    Ok(Exit::Success)
+}

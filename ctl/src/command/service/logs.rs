@@ -1,0 +1,401 @@
+//! `shoal service logs` and `shoal stack logs`: print the logs of tasks, each line prefixed with its task's
+//! name.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use anstyle::AnsiColor;
+use anyhow::Context as _;
+use clap::Args;
+use futures::StreamExt as _;
+use shoal_proto::object::service::SlotKey;
+
+use crate::client::{ClusterClient, LogLine, LogOptions, TaskRow};
+use crate::clock;
+use crate::command::log_filter::{LogFilter, TimeArg};
+use crate::command::warn;
+use crate::exit::{self, Exit, ExitError};
+use crate::render::output::{PipeState, write_raw, write_stdout};
+use crate::session::Session;
+
+/// Grace period after `--until` for lines that are still in transit.
+const UNTIL_GRACE_PERIOD: Duration = Duration::from_secs(1);
+/// Colours for the task name prefixes. They appear only on a terminal.
+const COLOURS: [AnsiColor; 6] = [
+    AnsiColor::Cyan,
+    AnsiColor::Yellow,
+    AnsiColor::Green,
+    AnsiColor::Magenta,
+    AnsiColor::Blue,
+    AnsiColor::Red,
+];
+
+/// Flags that select and format log lines.
+#[derive(Debug, Args)]
+pub struct LogFlags {
+    /// Follow log output
+    #[arg(short, long)]
+    follow: bool,
+    /// Number of lines to show from the end of each task's log, or all
+    #[arg(short = 'n', long, default_value = "all")]
+    tail: String,
+    #[command(flatten)]
+    choice: LogFilter,
+    /// Show timestamps
+    #[arg(short, long)]
+    timestamps: bool,
+    /// Print the lines without task names
+    #[arg(long)]
+    raw: bool,
+}
+
+/// Arguments of `service logs`.
+#[derive(Debug, Args)]
+pub struct ServiceLogsArgs {
+    #[command(flatten)]
+    flags: LogFlags,
+    /// Service or task, such as web, web.2 or an ID
+    service: String,
+}
+
+/// Arguments of `stack logs`.
+#[derive(Debug, Args)]
+pub struct StackLogsArgs {
+    #[command(flatten)]
+    flags: LogFlags,
+    /// Stack name
+    stack: String,
+    /// Only these services of the stack, such as web or shop_web
+    services: Vec<String>,
+}
+
+pub(crate) async fn run(session: &Session, args: ServiceLogsArgs) -> anyhow::Result<Exit> {
+    let cluster = session.cluster().await?;
+    print_logs(cluster, vec![args.service], args.flags).await
+}
+
+/// Prints the logs of all or some services of a stack.
+///
+/// # Errors
+/// Fails if the stack or a service does not exist, or if no manager responds.
+pub(crate) async fn stack(session: &Session, args: StackLogsArgs) -> anyhow::Result<Exit> {
+    let mut cluster = session.cluster().await?;
+    let stack = cluster.stack(&args.stack).await?.name;
+    let rows = cluster.services(vec![format!("stack={stack}")]).await?;
+    let names: Vec<String> = rows.into_iter().map(|row| row.service.name).collect();
+    let selected = select_services(&stack, names, &args.services)?;
+    if selected.is_empty() {
+        return Ok(Exit::Success);
+    }
+    print_logs(cluster, selected, args.flags).await
+}
+
+/// Resolves `requested` to full service names. The stack prefix is optional, and an empty list selects all of
+/// `names`.
+pub(super) fn select_services(
+    stack: &str,
+    names: Vec<String>,
+    requested: &[String],
+) -> anyhow::Result<Vec<String>> {
+    if requested.is_empty() {
+        return Ok(names);
+    }
+    let resolve = |requested: &String| {
+        let full = format!("{stack}_{requested}");
+        let matched = names.iter().find(|name| *name == requested || **name == full);
+        matched.cloned().ok_or_else(|| {
+            let message = format!(
+                "stack {stack} has no service {requested:?}: it has {}",
+                names.join(", ")
+            );
+            ExitError::with(Exit::Failure, message)
+        })
+    };
+    requested.iter().map(resolve).collect()
+}
+
+async fn print_logs(
+    mut cluster: ClusterClient,
+    requested: Vec<String>,
+    flags: LogFlags,
+) -> anyhow::Result<Exit> {
+    let now_ms = clock::now().as_ms();
+    let mut options =
+        options(&flags, now_ms).map_err(|error| ExitError::with(Exit::Usage, format!("{error:#}")))?;
+    let until_ns = flags.choice.until.map(|until| until.to_unix_ns(now_ms));
+    let reading = async {
+        let mut printer = LogPrinter::new(&flags, until_ns);
+        while let Some(resume) = printer.print(&mut cluster, &requested, options).await? {
+            options = resume;
+        }
+        Ok(Exit::Success)
+    };
+    tokio::select! {
+        result = reading => result,
+        () = sleep_until(flags.follow.then_some(until_ns).flatten(), now_ms) => Ok(Exit::Success),
+        // Ctrl-C is the normal way to stop following and leaves no operation running, so no message is
+        // printed.
+        _ = tokio::signal::ctrl_c() => Ok(Exit::Interrupted),
+    }
+}
+
+/// Sleeps until `until_ns` plus a grace period for lines in transit, or forever if it is `None`.
+async fn sleep_until(until_ns: Option<u64>, now_ms: u64) {
+    match until_ns {
+        Some(until_ns) => {
+            let remaining_ms = (until_ns / 1_000_000).saturating_sub(now_ms);
+            tokio::time::sleep(Duration::from_millis(remaining_ms) + UNTIL_GRACE_PERIOD).await;
+        }
+        None => std::future::pending().await,
+    }
+}
+
+fn options(args: &LogFlags, now_ms: u64) -> anyhow::Result<LogOptions> {
+    let tail = match args.tail.as_str() {
+        "all" => None,
+        number => Some(
+            number
+                .parse()
+                .with_context(|| format!("--tail {number}: write a number or all"))?,
+        ),
+    };
+    let ns = |moment: Option<TimeArg>| moment.map_or(0, |moment| moment.to_unix_ns(now_ms));
+    Ok(LogOptions {
+        follow: args.follow,
+        tail,
+        since_ns: ns(args.choice.since),
+        until_ns: ns(args.choice.until),
+    })
+}
+
+/// Prints log lines, each prefixed with its task's name.
+struct LogPrinter<'a> {
+    flags: &'a LogFlags,
+    until_ns: Option<u64>,
+    /// Prefixes by task ID: `web.1@h2`, or `exporter.h2` for a global service.
+    names: BTreeMap<String, String>,
+    /// Whether each incomplete split line passed the filter, by task ID and `stderr` flag.
+    split_line_matches: BTreeMap<(String, bool), bool>,
+    /// The task with an unterminated line on each output stream, by `stderr` flag.
+    unterminated: BTreeMap<bool, String>,
+}
+
+impl<'a> LogPrinter<'a> {
+    const fn new(flags: &'a LogFlags, until_ns: Option<u64>) -> Self {
+        Self {
+            flags,
+            until_ns,
+            names: BTreeMap::new(),
+            split_line_matches: BTreeMap::new(),
+            unterminated: BTreeMap::new(),
+        }
+    }
+
+    /// Prints the log stream. If the connection is lost while following, returns the options with which to
+    /// resume.
+    async fn print(
+        &mut self,
+        cluster: &mut ClusterClient,
+        requested: &[String],
+        options: LogOptions,
+    ) -> anyhow::Result<Option<LogOptions>> {
+        let mut resume = options;
+        let mut lines = std::pin::pin!(cluster.logs(requested, options).await?);
+        while let Some(line) = lines.next().await {
+            let line = match line {
+                // Part of the log is unavailable, for example from a removed container or an unreachable
+                // node.
+                Err(error) if exit::from_error(&error) == Exit::Failure => {
+                    warn(&[error.to_string()]);
+                    continue;
+                }
+                Err(error) if options.follow && exit::from_error(&error) == Exit::NoManager => {
+                    return Ok(Some(resume));
+                }
+                line => line?,
+            };
+            resume.since_ns = resume.since_ns.max(line.time_ns + 1);
+            resume.tail = None;
+            if !self.passes_filter(&line) {
+                continue;
+            }
+            if !self.flags.raw && !self.names.contains_key(&line.task) {
+                self.names
+                    .extend(fetch_task_names(cluster, requested, &line.task).await);
+                let task = line.task.clone();
+                self.names.entry(task.clone()).or_insert(task);
+            }
+            let formatted = self.format_line(&line);
+            if self.write(line.stderr, &formatted)? == PipeState::Closed {
+                break;
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns whether a line passes the filter. The first part of a split line decides for all its parts.
+    fn passes_filter(&mut self, line: &LogLine) -> bool {
+        let key = (line.task.clone(), line.stderr);
+        let matches = self.split_line_matches.remove(&key);
+        let matches = matches.unwrap_or_else(|| self.flags.choice.matches(line, self.until_ns));
+        if line.is_partial {
+            self.split_line_matches.insert(key, matches);
+        }
+        matches
+    }
+
+    /// Formats a line, or the next part of a split line.
+    fn format_line(&mut self, line: &LogLine) -> Vec<u8> {
+        let unterminated = self.unterminated.remove(&line.stderr);
+        let mut formatted = Vec::new();
+        if unterminated.as_ref() != Some(&line.task) {
+            if unterminated.is_some() {
+                formatted.push(b'\n');
+            }
+            formatted.extend(self.prefix(line).into_bytes());
+        }
+        formatted.extend(&line.line);
+        if line.is_partial {
+            self.unterminated.insert(line.stderr, line.task.clone());
+        } else {
+            formatted.push(b'\n');
+        }
+        formatted
+    }
+
+    /// Formats the prefix of a line: the task name and the optional timestamp.
+    fn prefix(&self, line: &LogLine) -> String {
+        let stamp = jiff::Timestamp::from_nanosecond(i128::from(line.time_ns)).ok();
+        let stamp = stamp.filter(|_| self.flags.timestamps);
+        let stamp = stamp.map(|stamp| format!("{stamp} ")).unwrap_or_default();
+        if self.flags.raw {
+            return stamp;
+        }
+        let name = self.names.get(&line.task).unwrap_or(&line.task);
+        // Derive the colour from the task ID, so that it is the same in every run.
+        let hash = line.task.bytes().map(usize::from).sum::<usize>();
+        let style = COLOURS[hash % COLOURS.len()].on_default();
+        format!("{style}{name}{style:#} | {stamp}")
+    }
+
+    fn write(&self, stderr: bool, bytes: &[u8]) -> anyhow::Result<PipeState> {
+        let written = match (self.flags.raw, stderr) {
+            (true, true) => write_raw(std::io::stderr(), bytes),
+            (true, false) => write_raw(std::io::stdout(), bytes),
+            (false, true) => {
+                anstream::eprint!("{}", String::from_utf8_lossy(bytes));
+                Ok(PipeState::Open)
+            }
+            (false, false) => Ok(write_stdout(&String::from_utf8_lossy(bytes))),
+        };
+        written.context("the lines cannot be written")
+    }
+}
+
+/// Fetches the prefixes for all tasks of `services`, or for `task` alone if that fails. Returns an empty map
+/// on error, and the caller then prints task IDs.
+async fn fetch_task_names(
+    cluster: &mut ClusterClient,
+    services: &[String],
+    task: &str,
+) -> BTreeMap<String, String> {
+    let of_services = services.iter().map(|service| format!("service={service}"));
+    let tasks = match cluster.tasks(of_services.collect()).await {
+        Ok(tasks) => Ok(tasks),
+        Err(_no_service) => cluster.tasks(vec![format!("id={task}")]).await,
+    };
+    let name = |row: TaskRow| {
+        let name = match row.task.plan.slot {
+            SlotKey::Number(_) => format!("{}@{}", row.name(), row.node),
+            SlotKey::Node(_) => row.name(),
+        };
+        (row.task.id.to_string(), name)
+    };
+    tasks.unwrap_or_default().into_iter().map(name).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::{LogFlags, LogPrinter, select_services};
+    use crate::client::LogLine;
+
+    #[derive(Parser)]
+    struct Line {
+        #[command(flatten)]
+        flags: LogFlags,
+    }
+
+    fn printed(args: &str, lines: &[(&str, &str, bool)]) -> String {
+        let flags = Line::parse_from(format!("logs {args}").split_whitespace()).flags;
+        let mut printer = LogPrinter::new(&flags, None);
+        let mut all = Vec::new();
+        for (task, text, is_partial) in lines {
+            let line = LogLine {
+                task: (*task).to_owned(),
+                stderr: false,
+                time_ns: 1_000_000_000,
+                line: text.as_bytes().to_vec(),
+                is_partial: *is_partial,
+            };
+            if printer.passes_filter(&line) {
+                all.extend(printer.format_line(&line));
+            }
+        }
+        String::from_utf8(all).expect("text")
+    }
+
+    #[test]
+    fn joins_the_parts_of_a_split_line() {
+        let parts = [("a", "long ", true), ("a", "line", false), ("a", "next", false)];
+        assert_eq!(printed("--raw", &parts), "long line\nnext\n");
+        assert_eq!(
+            printed("--raw -t", &parts[..2]),
+            "1970-01-01T00:00:01Z long line\n"
+        );
+        let output = printed("", &parts[..2]);
+        assert!(
+            output.ends_with(" | long line\n") && output.matches('|').count() == 1,
+            "{output}"
+        );
+    }
+
+    #[test]
+    fn breaks_a_split_line_when_another_task_interleaves() {
+        let parts = [("a", "long ", true), ("b", "other", false), ("a", "line", false)];
+        assert_eq!(printed("--raw", &parts), "long \nother\nline\n");
+    }
+
+    #[test]
+    fn filters_a_split_line_by_its_first_part() {
+        let parts = [("a", "long ", true), ("a", "line", false)];
+        assert_eq!(printed("--raw --grep long", &parts), "long line\n");
+        assert_eq!(printed("--raw --grep line", &parts), "");
+    }
+
+    #[test]
+    fn a_line_has_the_colour_of_its_task() {
+        let output = printed("", &[("a", "1", false), ("b", "2", false), ("a", "3", false)]);
+        let colour = |line: &str| line.split_once('m').map(|(code, _)| code.to_owned());
+        let colours: Vec<_> = output.lines().map(colour).collect();
+        assert!(output.starts_with("\u{1b}["), "{output:?}");
+        assert!(colours[0] == colours[2] && colours[0] != colours[1], "{output:?}");
+    }
+
+    #[test]
+    fn selects_services_by_short_or_full_name() {
+        let all = || ["shop_api", "shop_db", "shop_web"].map(str::to_owned).to_vec();
+        assert_eq!(select_services("shop", all(), &[]).unwrap(), all());
+        let some = ["web", "shop_api"].map(str::to_owned);
+        assert_eq!(
+            select_services("shop", all(), &some).unwrap(),
+            ["shop_web", "shop_api"]
+        );
+        let error = select_services("shop", all(), &["cache".to_owned()]).unwrap_err();
+        assert!(
+            error.to_string().ends_with("it has shop_api, shop_db, shop_web"),
+            "{error}"
+        );
+    }
+}

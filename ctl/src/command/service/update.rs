@@ -1,0 +1,342 @@
+//! `shoal service create`, `update` and `rollback`: the commands that change a service's revision. They build
+//! a spec from the flags, pin its image to a digest, submit it and wait for the rollout.
+
+use clap::{Arg, ArgMatches, Args, FromArgMatches};
+use shoal_proto::object::network::ingress_network;
+use shoal_proto::object::registry::registry_of;
+use shoal_proto::object::service::{NetworkTarget, ServiceSettings, ServiceSpec, TaskTemplate};
+use shoal_proto::object::update::{Rollout, RolloutAction, RolloutDirection};
+
+use crate::client::{ClusterClient, RegistryCredential, RollbackOptions, ServiceDetail};
+use crate::command::images::{self, ImageResolver};
+use crate::command::warn;
+use crate::exit::{Exit, ExitError};
+use crate::flags::{self, FlagScope};
+use crate::session::Session;
+use crate::wait::{self, Goal, WaitArgs};
+use crate::{image, registry_auth};
+
+/// Arguments of `service create`.
+#[derive(Debug, Args)]
+pub struct ServiceCreateArgs {
+    /// Service name
+    #[arg(long)]
+    name: Option<String>,
+    #[command(flatten)]
+    flags: CreateFlags,
+    #[command(flatten)]
+    image: ImageArgs,
+    #[command(flatten)]
+    wait: WaitArgs,
+    /// Image, followed by an optional command and its arguments
+    #[arg(value_name = "IMAGE [COMMAND]", required = true, trailing_var_arg = true, num_args = 1..)]
+    words: Vec<String>,
+}
+
+/// Arguments of `service update`.
+#[derive(Debug, Args)]
+pub struct ServiceUpdateArgs {
+    #[command(flatten)]
+    flags: UpdateFlags,
+    #[command(flatten)]
+    image: ImageArgs,
+    #[command(flatten)]
+    wait: WaitArgs,
+    /// Roll back to the previous revision
+    #[arg(long, group = "word")]
+    rollback: bool,
+    #[command(flatten)]
+    word: RolloutActionArgs,
+    /// Service name, ID or unique prefix
+    service: String,
+}
+
+/// Flags that control an update in progress.
+#[derive(Debug, Clone, Copy, Args)]
+struct RolloutActionArgs {
+    /// Pause the update; replacements in progress finish, and the other old tasks keep running
+    #[arg(long, group = "word")]
+    pause: bool,
+    /// Resume an update that was paused manually
+    #[arg(long, group = "word")]
+    resume: bool,
+    /// Continue an update that was paused by task failures, and reset the failure count
+    #[arg(long = "continue", group = "word")]
+    go_on: bool,
+    /// Abort the update and roll all tasks back to the last good revision
+    #[arg(long, group = "word")]
+    abort: bool,
+}
+
+impl RolloutActionArgs {
+    fn action(self) -> Option<RolloutAction> {
+        let actions = [
+            (self.pause, RolloutAction::Pause),
+            (self.resume, RolloutAction::Resume),
+            (self.go_on, RolloutAction::Continue),
+            (self.abort, RolloutAction::Abort),
+        ];
+        let mut actions = actions.into_iter();
+        actions.find(|(is_set, _)| *is_set).map(|(_, action)| action)
+    }
+}
+
+/// Flags that control image resolution.
+#[derive(Debug, Clone, Args)]
+pub struct ImageArgs {
+    /// Do not query the registry to resolve the image digest
+    #[arg(long)]
+    no_resolve_image: bool,
+    /// Send this workstation's credentials for the image's registry to the cluster
+    #[arg(long)]
+    with_registry_auth: bool,
+}
+
+/// Arguments of `service rollback`.
+#[derive(Debug, Args)]
+pub struct ServiceRollbackArgs {
+    /// Revision to roll back to; defaults to the previous one
+    #[arg(long, value_name = "REVISION", default_value_t = 0, hide_default_value = true)]
+    to: u64,
+    /// Also restore the settings: replicas, policies and labels
+    #[arg(long)]
+    settings: bool,
+    #[command(flatten)]
+    wait: WaitArgs,
+    /// Service name, ID or unique prefix
+    service: String,
+}
+
+/// The spec flags of `service create`, generated from the table in the `flags` module.
+#[derive(Debug, Clone)]
+pub struct CreateFlags(ArgMatches);
+
+/// The spec flags of `service update`, generated from the table in the `flags` module.
+#[derive(Debug, Clone)]
+pub struct UpdateFlags(ArgMatches);
+
+impl CreateFlags {
+    pub(crate) const fn matches(&self) -> &ArgMatches {
+        &self.0
+    }
+}
+
+macro_rules! impl_spec_flags {
+    ($name:ident, $on:expr) => {
+        impl FromArgMatches for $name {
+            fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
+                Ok(Self(matches.clone()))
+            }
+            fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
+                self.0 = matches.clone();
+                Ok(())
+            }
+        }
+
+        impl Args for $name {
+            fn augment_args(command: clap::Command) -> clap::Command {
+                flags::add_to(command, $on)
+            }
+            fn augment_args_for_update(command: clap::Command) -> clap::Command {
+                flags::add_to(command, $on).mut_args(|a: Arg| a.required(false))
+            }
+        }
+    };
+}
+
+impl_spec_flags!(CreateFlags, FlagScope::Create);
+impl_spec_flags!(UpdateFlags, FlagScope::Update);
+
+pub(crate) fn usage_error(error: anyhow::Error) -> anyhow::Error {
+    ExitError::with(Exit::Usage, format!("{error:#}"))
+}
+
+pub(crate) async fn create(session: &Session, args: ServiceCreateArgs) -> anyhow::Result<Exit> {
+    args.wait.run(create_and_wait(session, args)).await
+}
+
+async fn create_and_wait(session: &Session, args: ServiceCreateArgs) -> anyhow::Result<Exit> {
+    let mut positionals = args.words.into_iter();
+    let image = positionals.next().unwrap_or_default();
+    let command: Vec<String> = positionals.collect();
+    let mut spec = ServiceSpec {
+        name: args
+            .name
+            .unwrap_or_else(|| format!("service-{}", &crate::clock::request_id()[15..])),
+        settings: ServiceSettings::default(),
+        template: TaskTemplate::default(),
+    };
+    image::validate(&image).map_err(|reason| ExitError::with(Exit::Usage, reason))?;
+    spec.template.container.image = image;
+    spec.template.container.command = (!command.is_empty()).then_some(command);
+    flags::apply(&mut spec, &args.flags.0, FlagScope::Create).map_err(usage_error)?;
+    let mut cluster = session.cluster().await?;
+    let credential = prepare_image(&mut cluster, &mut spec, &args.image, None).await?;
+    let created = cluster.create_service(&spec, credential).await?;
+    warn(&created.warnings);
+    args.wait.print_accepted(&format!("{}\n", created.id));
+    let exit = wait::services(&mut cluster, vec![created.id], Goal::Converged, args.wait).await?;
+    images::warn_about_anonymous_volumes(&mut cluster, [&spec].into_iter()).await;
+    Ok(exit)
+}
+
+/// Pins the image to a digest, and returns the registry credentials if `--with-registry-auth` is set.
+/// Validates the spec with a dry run first, so that an invalid spec fails without waiting for a slow
+/// registry.
+pub(crate) async fn prepare_image(
+    cluster: &mut ClusterClient,
+    spec: &mut ServiceSpec,
+    args: &ImageArgs,
+    existing: Option<&ServiceDetail>,
+) -> anyhow::Result<Option<RegistryCredential>> {
+    let image = spec.template.container.image.clone();
+    let credential = if args.with_registry_auth {
+        Some(registry_auth::for_image(&image)?)
+    } else {
+        None
+    };
+    if !args.no_resolve_image && spec.template.container.image_digest.is_none() && !image.contains('@') {
+        let id = existing.map(|detail| (detail.row.service.id.to_string(), detail.row.service.meta.version));
+        cluster
+            .validate_service(spec, id.as_ref().map(|(id, version)| (id.as_str(), *version)))
+            .await?;
+        let credentials = credential
+            .iter()
+            .map(|credential| (registry_of(&image).to_owned(), credential.clone()))
+            .collect();
+        let current = existing
+            .map(|detail| &*detail.revision.template)
+            .filter(|current| current.container.image == image);
+        ImageResolver::new(cluster, &credentials)
+            .pin(spec, current)
+            .await?;
+    }
+    Ok(credential)
+}
+
+pub(crate) async fn update(session: &Session, args: ServiceUpdateArgs) -> anyhow::Result<Exit> {
+    args.wait.run(update_and_wait(session, args)).await
+}
+
+async fn update_and_wait(session: &Session, args: ServiceUpdateArgs) -> anyhow::Result<Exit> {
+    let action = args.word.action();
+    if (args.rollback || action.is_some()) && flags::any_present(&args.flags.0, FlagScope::Update) {
+        let message =
+            "--rollback, --pause, --resume, --continue and --abort change nothing else: give them alone";
+        return Err(ExitError::with(Exit::Usage, message));
+    }
+    if args.rollback {
+        return update_rollback(session, args).await;
+    }
+    if let Some(action) = action {
+        return control_rollout(session, args, action).await;
+    }
+    if !flags::any_present(&args.flags.0, FlagScope::Update) {
+        let message = "nothing to change: give at least one flag; `shoal service update --help` lists them";
+        return Err(ExitError::with(Exit::Usage, message));
+    }
+    let mut cluster = session.cluster().await?;
+    let detail = cluster.service(&args.service).await?;
+    let mut spec = ServiceSpec {
+        name: detail.row.service.name.clone(),
+        settings: detail.row.service.settings.clone(),
+        template: (*detail.revision.template).clone(),
+    };
+    if flags::any_of(&args.flags.0, &["network-add", "network-rm"]) {
+        replace_network_ids_with_names(&mut cluster, &mut spec.template).await?;
+    }
+    flags::apply(&mut spec, &args.flags.0, FlagScope::Update).map_err(usage_error)?;
+    let image_given = flags::any_of(&args.flags.0, &["image"]);
+    if image_given {
+        image::validate(&spec.template.container.image)
+            .map_err(|reason| ExitError::with(Exit::Usage, reason))?;
+    }
+    let id = detail.row.service.id.to_string();
+    let credential = if image_given || args.image.with_registry_auth {
+        prepare_image(&mut cluster, &mut spec, &args.image, Some(&detail)).await?
+    } else {
+        None
+    };
+    let response = cluster
+        .update_service(&id, detail.row.service.meta.version, &spec, credential)
+        .await?;
+    warn(&response.warnings);
+    args.wait.print_accepted(&format!("{}\n", args.service));
+    // A change to the settings alone starts no rollout, so an earlier rollback must not count as this
+    // update's failure.
+    let goal = if spec.template == *detail.revision.template {
+        Goal::Settled
+    } else {
+        Goal::Converged
+    };
+    wait::services(&mut cluster, vec![id], goal, args.wait).await
+}
+
+/// Replaces the network IDs in a template with names, so that flags can match them. The cluster resolves the
+/// names again.
+pub(crate) async fn replace_network_ids_with_names(
+    cluster: &mut ClusterClient,
+    template: &mut TaskTemplate,
+) -> anyhow::Result<()> {
+    // The cluster attaches the ingress network again if the service needs it.
+    let ingress = NetworkTarget::Cluster(ingress_network());
+    template
+        .networks
+        .retain(|attachment| attachment.network != ingress);
+    for attachment in &mut template.networks {
+        if let NetworkTarget::Cluster(id) = &attachment.network {
+            let network = cluster.network(&id.to_string()).await?;
+            attachment.network = NetworkTarget::Named(network.network.spec.name);
+        }
+    }
+    Ok(())
+}
+
+pub(crate) async fn rollback(session: &Session, args: ServiceRollbackArgs) -> anyhow::Result<Exit> {
+    args.wait.run(roll_back(session, args)).await
+}
+
+async fn roll_back(session: &Session, args: ServiceRollbackArgs) -> anyhow::Result<Exit> {
+    let mut cluster = session.cluster().await?;
+    let options = RollbackOptions {
+        to_revision: args.to,
+        settings: args.settings,
+    };
+    let response = cluster.rollback_service(&args.service, options).await?;
+    warn(&response.warnings);
+    args.wait.print_accepted(&format!("{}\n", args.service));
+    wait::services(&mut cluster, vec![response.id], Goal::Settled, args.wait).await
+}
+
+/// Handles `service update --rollback`, which exists for compatibility with Swarm.
+async fn update_rollback(session: &Session, args: ServiceUpdateArgs) -> anyhow::Result<Exit> {
+    let options = ServiceRollbackArgs {
+        to: 0,
+        settings: false,
+        wait: args.wait,
+        service: args.service,
+    };
+    roll_back(session, options).await
+}
+
+async fn control_rollout(
+    session: &Session,
+    args: ServiceUpdateArgs,
+    action: RolloutAction,
+) -> anyhow::Result<Exit> {
+    let mut cluster = session.cluster().await?;
+    let detail = cluster.service(&args.service).await?;
+    let response = cluster.control_rollout(&args.service, action).await?;
+    warn(&response.warnings);
+    args.wait.print_accepted(&format!("{}\n", args.service));
+    let is_rollback = |rollout: &Rollout| rollout.direction == RolloutDirection::Rollback;
+    let goal = match action {
+        // Replacements in progress finish on their own, so there is no goal to wait for.
+        RolloutAction::Pause => return Ok(Exit::Success),
+        RolloutAction::Abort => Goal::Settled,
+        // When the resumed rollout is itself a rollback, completing it is not a failure.
+        _ if detail.row.service.rollout.as_ref().is_some_and(is_rollback) => Goal::Settled,
+        _ => Goal::Converged,
+    };
+    wait::services(&mut cluster, vec![response.id], goal, args.wait).await
+}

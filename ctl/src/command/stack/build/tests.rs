@@ -1,0 +1,236 @@
+//! Tests image builds against a fake `docker` script that records its arguments.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::Path;
+
+use shoal_proto::object::service::ServiceSpec;
+
+use super::{BUILT_LABEL, BuildMode, DockerCli, content_tag};
+use crate::compose::build::ImageSource;
+use crate::compose::{self, ComposeInput, LoadOptions};
+
+const FILE: &str = "
+services:
+  web:
+    image: registry.example/web:2
+    build:
+      context: ./web
+      dockerfile: Dockerfile.prod
+      args: [VERSION=3, PASSED, UNKNOWN, HOME=/srv]
+      target: slim
+      cache_from: [registry.example/web:cache]
+      labels: {team: shop}
+      network: host
+      no_cache: true
+      platforms: [linux/amd64, linux/arm64]
+      extra_hosts: ['db:10.0.0.9']
+      secrets: [token, {source: key, target: ssh}]
+  inline:
+    image: registry.example/inline
+    build: {dockerfile_inline: \"FROM scratch\\n\"}
+  named: {image: nginx}
+secrets:
+  token: {environment: TOKEN}
+  key: {file: ./key.pem}
+";
+
+const DIGEST: &str = "sha256:0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef";
+
+/// Installs a fake `docker` that records its arguments and prints canned output.
+fn docker(folder: &Path, build_exit_code: i32) -> DockerCli {
+    let script = format!(
+        "#!/bin/sh\necho \"$@\" >> {0}/words\ncase \"$1\" in\n  build) cat >> {0}/dockerfile; echo \"$TOKEN$VERSION$PASSED\" >> {0}/token; \
+         echo \"$BUILDX_NO_DEFAULT_ATTESTATIONS\" > {0}/no-attestations; \
+         exit {build_exit_code};;\n  push) echo 'latest: digest: {DIGEST} size: 528';;\n  image) echo sha256:abc linux \
+         amd64;;\nesac\n",
+        folder.display()
+    );
+    let program = folder.join("docker");
+    fs::write(&program, script).unwrap();
+    fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).unwrap();
+    DockerCli {
+        program: program.into(),
+    }
+}
+
+/// Loads `FILE` and returns its builds and service specs.
+fn read(folder: &Path) -> (BTreeMap<String, compose::build::ImageBuild>, Vec<ServiceSpec>) {
+    fs::write(folder.join("key.pem"), "k").unwrap();
+    read_text(folder, FILE)
+}
+
+fn read_text(folder: &Path, text: &str) -> (BTreeMap<String, compose::build::ImageBuild>, Vec<ServiceSpec>) {
+    let options = LoadOptions {
+        files: vec![ComposeInput::Text("compose.yaml".to_owned(), text.to_owned())],
+        project_dir: Some(folder.to_path_buf()),
+        env: BTreeMap::from([("TOKEN", "t"), ("PASSED", "on")].map(|(k, v)| (k.to_owned(), v.to_owned()))),
+        stack_name: Some("st".to_owned()),
+        images: ImageSource::Built,
+        ..LoadOptions::default()
+    };
+    let loaded = compose::load(&options).unwrap();
+    let spec = compose::convert(&loaded.model, "st").spec;
+    (loaded.builds, spec.services)
+}
+
+#[tokio::test]
+async fn passes_build_options_and_pins_the_pushed_digest() {
+    let folder = tempfile::tempdir().unwrap();
+    let docker = docker(folder.path(), 0);
+    let (builds, mut services) = read(folder.path());
+    let built = docker
+        .build_all(&builds, &mut services, BuildMode::Push)
+        .await
+        .unwrap();
+    assert_eq!(built, ["st_inline", "st_web"]);
+    let calls = fs::read_to_string(folder.path().join("words")).unwrap();
+    let dir = folder.path().display();
+    let expected = format!(
+        "build --tag registry.example/inline --file - {dir}\npush registry.example/inline\n\
+         image inspect --format {{{{.Id}}}} {{{{.Os}}}} {{{{.Architecture}}}} registry.example/inline\n\
+         build --tag registry.example/web:2 --target=slim --network=host --cache-from=registry.example/web:cache \
+         --no-cache --build-arg=VERSION --build-arg=PASSED --build-arg=HOME=/srv --label=team=shop --add-host=db:10.0.0.9 \
+         --secret=id=token,env=TOKEN --secret=id=ssh,src={dir}/key.pem --file {dir}/web/Dockerfile.prod \
+         --platform linux/amd64,linux/arm64 {dir}/web\npush registry.example/web:2\n\
+         image inspect --format {{{{.Id}}}} {{{{.Os}}}} {{{{.Architecture}}}} registry.example/web:2\n"
+    );
+    assert_eq!(calls.replace("/./", "/"), expected);
+    assert_eq!(
+        fs::read_to_string(folder.path().join("dockerfile")).unwrap(),
+        "FROM scratch\n"
+    );
+    assert_eq!(
+        fs::read_to_string(folder.path().join("token")).unwrap(),
+        "\nt3on\n"
+    );
+    let text = format!("{:?}", builds["st_web"]);
+    assert!(!text.contains("/srv") && text.contains("--build-arg"), "{text}");
+    let web = services.iter().find(|service| service.name == "st_web").unwrap();
+    assert_eq!(web.template.container.image_digest.as_deref(), Some(DIGEST));
+    assert_eq!(web.template.placement.platforms.len(), 2);
+}
+
+#[tokio::test]
+async fn labels_an_unpushed_image_with_its_id() {
+    let folder = tempfile::tempdir().unwrap();
+    let (builds, mut services) = read(folder.path());
+    let docker = docker(folder.path(), 0);
+    docker
+        .build_all(&builds, &mut services, BuildMode::Local)
+        .await
+        .unwrap();
+    let web = services.iter().find(|service| service.name == "st_web").unwrap();
+    assert_eq!(web.template.container.image_digest, None);
+    assert_eq!(web.template.container.labels[BUILT_LABEL], "sha256:abc");
+    assert!(
+        !fs::read_to_string(folder.path().join("words"))
+            .unwrap()
+            .contains("push")
+    );
+}
+
+#[tokio::test]
+async fn disables_default_attestations() {
+    let folder = tempfile::tempdir().unwrap();
+    let (builds, mut services) = read(folder.path());
+    let docker = docker(folder.path(), 0);
+    docker
+        .build_all(&builds, &mut services, BuildMode::Ship)
+        .await
+        .unwrap();
+    let value = fs::read_to_string(folder.path().join("no-attestations")).unwrap();
+    assert_eq!(value, "1\n");
+}
+
+#[tokio::test]
+async fn rejects_a_push_without_a_registry_before_building() {
+    let folder = tempfile::tempdir().unwrap();
+    let text =
+        "services: {web: {build: .}, api: {image: api:2, build: .}, good: {image: r.example/x, build: .}}";
+    let (builds, mut services) = read_text(folder.path(), text);
+    let docker = docker(folder.path(), 0);
+    let result = docker.build_all(&builds, &mut services, BuildMode::Push).await;
+    let message = result.unwrap_err().to_string();
+    assert!(
+        message.contains("build: of st_api, st_web has no registry"),
+        "{message}"
+    );
+    assert!(!folder.path().join("words").exists());
+}
+
+#[tokio::test]
+async fn builds_base_images_first() {
+    let folder = tempfile::tempdir().unwrap();
+    let text = "
+services:
+  app: {build: {additional_contexts: {base: 'service:zero', tools: 'service:tools'}}}
+  tools: {image: r.example/tools}
+  zero: {build: ./zero, profiles: [never]}
+";
+    let (builds, mut services) = read_text(folder.path(), text);
+    let docker = docker(folder.path(), 0);
+    let built = docker
+        .build_all(&builds, &mut services, BuildMode::Local)
+        .await
+        .unwrap();
+    assert_eq!(built, ["st_app"]);
+    let calls = fs::read_to_string(folder.path().join("words")).unwrap();
+    let lines: Vec<&str> = calls.lines().collect();
+    assert!(lines[0].starts_with("build --tag st-zero "), "{calls}");
+    let expected = "build --tag st-app --build-context=tools=docker-image://r.example/tools \
+                  --build-context=base=docker-image://st-zero ";
+    assert!(lines[1].starts_with(expected), "{calls}");
+}
+
+#[tokio::test]
+async fn dry_run_skips_builds_and_errors_name_the_service() {
+    let folder = tempfile::tempdir().unwrap();
+    let (builds, mut services) = read(folder.path());
+    let docker = docker(folder.path(), 3);
+    let before = services.clone();
+    docker
+        .build_all(&builds, &mut services, BuildMode::Skip)
+        .await
+        .unwrap();
+    assert_eq!(services, before);
+    let error = docker
+        .build_all(&builds, &mut services, BuildMode::Push)
+        .await
+        .unwrap_err();
+    let text = format!("{error:#}");
+    assert!(
+        text.contains("registry.example/inline for st_inline is not built"),
+        "{text}"
+    );
+    assert!(text.contains("exit status: 3"), "{text}");
+    let none = DockerCli {
+        program: folder.path().join("none").into(),
+    };
+    let error = none
+        .build_all(&builds, &mut services, BuildMode::Local)
+        .await
+        .unwrap_err();
+    assert!(format!("{error:#}").contains("install Docker's command line"));
+}
+
+#[test]
+fn appends_the_image_id_to_the_tag() {
+    let id = "sha256:0123456789abcdef0123";
+    let long = format!("shop:{}", "t".repeat(128));
+    for (image, expected) in [
+        ("shop-api", "shop-api:latest-0123456789ab".to_owned()),
+        (
+            "r.example:5000/api",
+            "r.example:5000/api:latest-0123456789ab".to_owned(),
+        ),
+        (
+            "r.example:5000/api:2",
+            "r.example:5000/api:2-0123456789ab".to_owned(),
+        ),
+        (&long, format!("shop:{}-0123456789ab", "t".repeat(115))),
+    ] {
+        assert_eq!(content_tag(image, id), expected);
+    }
+}

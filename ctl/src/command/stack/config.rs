@@ -1,0 +1,71 @@
+//! `shoal stack config`: prints the merged Compose files. Works offline unless image tags are resolved to
+//! digests.
+
+use std::collections::BTreeMap;
+
+use clap::Args;
+
+use super::files::ComposeFileArgs;
+use crate::compose::LoadedStack;
+use crate::compose::yaml::emit;
+use crate::exit::{Exit, ExitError};
+use crate::registry_auth;
+use crate::render::output::write_stdout;
+use crate::session::Session;
+
+/// Arguments of `stack config`.
+#[derive(Debug, Args)]
+pub struct StackConfigArgs {
+    #[command(flatten)]
+    files: ComposeFileArgs,
+    /// Print an override file that pins each image to its tag's current digest
+    #[arg(long)]
+    lock_image_digests: bool,
+    /// Print the full configuration with each image pinned to its digest
+    #[arg(long, conflicts_with = "lock_image_digests")]
+    resolve_image_digests: bool,
+}
+
+/// Prints the merged and interpolated files. Used from the current directory, the output is equivalent to the
+/// input files, wherever those are.
+///
+/// # Errors
+/// Fails with [`Exit::Usage`] if the files are invalid. Also fails if a requested digest cannot be resolved.
+pub(crate) async fn run(session: &Session, args: StackConfigArgs) -> anyhow::Result<Exit> {
+    let loaded = args.files.load(None)?;
+    if !args.lock_image_digests && !args.resolve_image_digests {
+        write_stdout(&emit::to_yaml(&loaded.to_standalone_tree()));
+        return Ok(Exit::Success);
+    }
+    let images = pinned(session, &loaded).await?;
+    write_stdout(&if args.lock_image_digests {
+        emit::images(&images)
+    } else {
+        emit::to_yaml_with_images(loaded.to_standalone_tree(), &images)
+    });
+    Ok(Exit::Success)
+}
+
+/// Returns the image reference of each service, pinned to a digest, by service name.
+async fn pinned(session: &Session, loaded: &LoadedStack) -> anyhow::Result<BTreeMap<String, String>> {
+    let mut cluster = session.cluster().await?;
+    let mut cache: BTreeMap<&str, String> = BTreeMap::new();
+    let mut images = BTreeMap::new();
+    for (name, service) in &loaded.model.services {
+        let Some(image) = service.image.as_ref().map(|image| image.value.as_str()) else {
+            continue;
+        };
+        if !image.contains('@') && !cache.contains_key(image) {
+            let credential = registry_auth::for_image(image).ok();
+            let (digest, _, reason) = cluster.resolve_image(image, credential).await?;
+            let Some(digest) = digest else {
+                let message = format!("services.{name}.image: {image} has no digest: {reason}");
+                return Err(ExitError::with(Exit::Failure, message));
+            };
+            cache.insert(image, format!("{image}@{digest}"));
+        }
+        let pinned = cache.get(image).cloned().unwrap_or_else(|| image.to_owned());
+        images.insert(name.clone(), pinned);
+    }
+    Ok(images)
+}

@@ -1,0 +1,459 @@
+//! `shoal stack deploy`. A deploy has three phases:
+//!
+//! 1. Prepare: load and validate the Compose files, build images, and resolve tags to digests. Errors at this
+//!    stage leave the stack unchanged. `stack diff` and `stack pull` share this phase.
+//! 2. Apply: upload the secret and config data, and submit the whole stack as one transaction.
+//! 3. Wait: follow the services until the deploy converges, fails or is rolled back.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use clap::{Args, ValueEnum};
+use serde_json::json;
+use shoal_proto::object::reason::Reason;
+use shoal_proto::object::registry::registry_of;
+use shoal_proto::object::service::{Service, ServiceSpec, TaskTemplate};
+use shoal_proto::object::stack::StackFailureAction;
+use shoal_proto::object::update::{Rollout, RolloutDirection, RolloutState};
+
+use super::build::{BuildMode, DockerCli};
+use super::files::ComposeFileArgs;
+use super::select::SelectArgs;
+use super::{outcome, ship, unset};
+use crate::client::{
+    ApplyMode, ClusterClient, DeployOptions, DeployResult, RegistryCredential, ServiceRow, StackChange,
+};
+use crate::command::images::{self, ImageResolver, ResolvePolicy};
+use crate::command::warn;
+use crate::compose::{self, ConvertedStack, LoadedStack};
+use crate::exit::{Exit, ExitError};
+use crate::plan::{self, PlannedChange};
+use crate::render::output::{Format, write_stdout};
+use crate::session::Session;
+use crate::wait::{Goal, WaitArgs};
+use crate::{registry_auth, render};
+
+/// Arguments of `stack deploy`.
+#[derive(Debug, Args)]
+pub struct StackDeployArgs {
+    #[command(flatten)]
+    files: ComposeFileArgs,
+    /// Remove objects that are no longer in the file; networks, secrets and configs go once no rollback needs
+    /// them
+    #[arg(long)]
+    prune: bool,
+    /// With --build, push the images to their registries so that every node can pull them
+    #[arg(long, requires = "build")]
+    push: bool,
+    /// With --build, upload the images directly to every node that could run them, without a registry; repeat
+    /// after a node joins
+    #[arg(long, requires = "build", conflicts_with = "push")]
+    ship: bool,
+    /// When to resolve image tags to digests; with never, nodes pull missing images by tag. Defaults to the
+    /// cluster's --resolve-images
+    #[arg(long, visible_alias = "pull", value_name = "WHEN")]
+    resolve_image: Option<ResolvePolicy>,
+    /// Send this workstation's credentials for the images' registries to the cluster
+    #[arg(long)]
+    with_registry_auth: bool,
+    #[command(flatten)]
+    select: SelectArgs,
+    /// Action for the whole stack when a service fails. Defaults to the file's setting, or else to rollback
+    /// if a changed service is set to roll back
+    #[arg(long, value_name = "ACTION")]
+    on_failure: Option<FailureActionArg>,
+    /// Deploy even if an unset variable would blank a value of a running service
+    #[arg(long)]
+    allow_unset: bool,
+    /// Only show the planned changes and their reasons
+    #[arg(long)]
+    dry_run: bool,
+    /// Deploy only if this is still the stack's latest revision, as printed by --dry-run; otherwise exit with
+    /// code 7. Changes made directly to services are not detected
+    #[arg(long, value_name = "REVISION")]
+    if_revision: Option<u64>,
+    #[command(flatten)]
+    wait: WaitArgs,
+    /// Stack name; defaults to name: in the file, or the directory name
+    stack: Option<String>,
+}
+
+/// The action for the whole stack when a service fails.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum FailureActionArg {
+    /// Leave the stack in its current state
+    Pause,
+    /// Roll all services back to the last successful deploy
+    Rollback,
+}
+
+/// Options for preparing a stack from Compose files.
+pub(super) struct PrepareOptions<'a> {
+    pub(super) files: &'a ComposeFileArgs,
+    pub(super) select: &'a SelectArgs,
+    pub(super) stack: Option<String>,
+    pub(super) prune: bool,
+    pub(super) resolve: Option<ResolvePolicy>,
+    pub(super) build_mode: BuildMode,
+    pub(super) with_registry_auth: bool,
+    /// Whether an unset variable may blank a running value.
+    pub(super) allow_unset: bool,
+}
+
+/// A stack that is ready to submit, with the client and the stack's current services.
+pub(super) struct PreparedStack {
+    pub(super) cluster: ClusterClient,
+    pub(super) stack: String,
+    pub(super) converted: ConvertedStack,
+    pub(super) credentials: Vec<RegistryCredential>,
+    before: Vec<ServiceRow>,
+}
+
+/// Loads and validates the files, builds images if requested, and resolves tags to digests.
+///
+/// # Errors
+/// Fails if the files are invalid or no manager responds.
+pub(super) async fn prepare(
+    session: &Session,
+    options: &PrepareOptions<'_>,
+) -> anyhow::Result<PreparedStack> {
+    let loaded = options.files.load(options.stack.clone())?;
+    for file in &loaded.env_files {
+        anstream::eprintln!("variables from {file}");
+    }
+    if loaded.model.services.is_empty() && options.prune {
+        let message =
+            "the file has no services, and --prune would remove the whole stack: use `shoal stack rm`";
+        return Err(ExitError::with(Exit::Usage, message));
+    }
+    if options.select.is_partial() && options.prune {
+        let message =
+            "--only leaves the other services as they are, and --prune removes them: give one of the two";
+        return Err(ExitError::with(Exit::Usage, message));
+    }
+    let mut converted = compose::convert(&loaded.model, &loaded.stack);
+    options.select.apply(&mut converted)?;
+    let mut cluster = session.cluster().await?;
+    let credentials = if options.with_registry_auth {
+        let images = converted.spec.services.iter();
+        credentials(images.map(|service| service.template.container.image.as_str()))
+    } else {
+        BTreeMap::new()
+    };
+    let before = services(&mut cluster, &loaded.stack).await?;
+    if options.stack.is_none() && before.is_empty() {
+        warn_about_duplicate_stack(&mut cluster, &loaded).await?;
+    }
+    let running = running(&mut cluster, &converted.spec.services, &before).await?;
+    if !options.allow_unset {
+        unset::check(&loaded, &converted.spec.services, &running)?;
+        unset::check_configs(&loaded, &mut cluster).await?;
+    }
+    let services = &mut converted.spec.services;
+    let docker = DockerCli::default();
+    let built = docker
+        .build_all(&loaded.builds, services, options.build_mode)
+        .await?;
+    if options.build_mode == BuildMode::Ship {
+        ship::ship(&mut cluster, &docker, services, &built).await?;
+    }
+    let mut resolver = ImageResolver::new(&mut cluster, &credentials);
+    let unbuilt = services
+        .iter_mut()
+        .filter(|service| !built.contains(&service.name));
+    resolver.pin_all(unbuilt, &running, options.resolve).await?;
+    resolver.reject_data_directories(&converted).await?;
+    Ok(PreparedStack {
+        cluster,
+        stack: loaded.stack,
+        converted,
+        credentials: credentials.into_values().collect(),
+        before,
+    })
+}
+
+/// Warns if `COMPOSE_PROJECT_NAME` would create a second stack from files that are already deployed under
+/// their default name.
+async fn warn_about_duplicate_stack(cluster: &mut ClusterClient, loaded: &LoadedStack) -> anyhow::Result<()> {
+    let (default_name, stack_name) = (&loaded.default_name, &loaded.stack);
+    if default_name != stack_name
+        && !default_name.is_empty()
+        && !services(cluster, default_name).await?.is_empty()
+    {
+        warn(&[format!(
+            "COMPOSE_PROJECT_NAME makes this a new stack {stack_name}, beside {default_name}, which is there: to change that one, \
+             name it at the end of the line"
+        )]);
+    }
+    Ok(())
+}
+
+/// Deploys a stack and waits for the outcome.
+///
+/// # Errors
+/// Returns an error with the exit code that matches the outcome.
+pub(crate) async fn run(session: &Session, args: StackDeployArgs) -> anyhow::Result<Exit> {
+    let wait = args.wait.with_dry_run(args.dry_run);
+    wait.run(deploy(session, args)).await
+}
+
+async fn deploy(session: &Session, args: StackDeployArgs) -> anyhow::Result<Exit> {
+    let options = PrepareOptions {
+        files: &args.files,
+        select: &args.select,
+        stack: args.stack.clone(),
+        prune: args.prune,
+        resolve: args.resolve_image,
+        build_mode: match args {
+            StackDeployArgs { dry_run: true, .. } => BuildMode::Skip,
+            StackDeployArgs { push: true, .. } => BuildMode::Push,
+            StackDeployArgs { ship: true, .. } => BuildMode::Ship,
+            _ => BuildMode::Local,
+        },
+        with_registry_auth: args.with_registry_auth,
+        allow_unset: args.allow_unset,
+    };
+    let mut prepared = prepare(session, &options).await?;
+    let on_failure = args.on_failure.map(|action| match action {
+        FailureActionArg::Pause => StackFailureAction::Pause,
+        FailureActionArg::Rollback => StackFailureAction::Rollback,
+    });
+    let spec = &mut prepared.converted.spec;
+    spec.on_failure = on_failure.or(spec.on_failure);
+    let deploy_options = DeployOptions {
+        prune: args.prune,
+        credentials: std::mem::take(&mut prepared.credentials),
+        mode: if args.dry_run {
+            ApplyMode::DryRun
+        } else {
+            ApplyMode::Apply
+        },
+        if_revision: args.if_revision,
+        external_volumes: prepared.converted.external_volumes.clone(),
+    };
+    if args.dry_run {
+        return dry_run(prepared, deploy_options, args.wait.format).await;
+    }
+    let PreparedStack {
+        mut cluster,
+        stack,
+        converted,
+        before,
+        ..
+    } = prepared;
+    for blob in &converted.blobs {
+        cluster.upload(&blob.bytes).await?;
+    }
+    let deployed = cluster.deploy_stack(&converted.spec, deploy_options).await?;
+    warn(&deployed.warnings);
+    print_result(&stack, &deployed, args.wait.format);
+    let mut exit = Exit::Success;
+    if !args.wait.detach {
+        let after = services(&mut cluster, &stack).await?;
+        let goals = goals(&deployed, &before, &after);
+        exit = outcome::wait_and_report(&mut cluster, &deployed, goals, args.wait).await?;
+    }
+    let is_changed = |service: &&ServiceSpec| {
+        deployed
+            .changes
+            .iter()
+            .any(|change| change.name == service.name && change.action != "unchanged")
+    };
+    images::warn_about_anonymous_volumes(&mut cluster, converted.spec.services.iter().filter(is_changed))
+        .await;
+    Ok(exit)
+}
+
+/// Prints the plan of a dry run and the stack revision it is based on.
+async fn dry_run(
+    prepared: PreparedStack,
+    deploy_options: DeployOptions,
+    format: Format,
+) -> anyhow::Result<Exit> {
+    let PreparedStack {
+        mut cluster,
+        stack,
+        converted,
+        ..
+    } = prepared;
+    // Read the revision before planning. If another deploy lands in between, `--if-revision` then rejects the
+    // plan instead of accepting an outdated one.
+    let rows = cluster.stacks(vec![format!("name={stack}")]).await?;
+    let stored = rows
+        .iter()
+        .find(|row| row.stack.name.eq_ignore_ascii_case(&stack));
+    let newest = stored.and_then(|row| row.stack.revisions.last());
+    let number = newest.map_or(0, |revision| revision.number);
+    let planned = cluster.deploy_stack(&converted.spec, deploy_options).await?;
+    warn(&planned.warnings);
+    print_plan(&plan::from_deployment(&planned), format);
+    match format {
+        Format::Json => {
+            let base_revision = json!({"Type": "plan", "Stack": stack, "Revision": number});
+            write_stdout(&format!("{base_revision}\n"));
+        }
+        Format::Table if planned.revision > number => {
+            write_stdout(&format!(
+                "nothing is done yet; with --if-revision {number} it is done only if nothing else was deployed to the \
+                 stack meanwhile\n"
+            ));
+        }
+        Format::Table => {}
+    }
+    Ok(Exit::Success)
+}
+
+/// Prints a plan or a diff.
+pub(super) fn print_plan(changes: &[PlannedChange], format: Format) {
+    match format {
+        Format::Table => write_stdout(&render::plan::text(changes)),
+        Format::Json => {
+            let lines = render::plan::json(changes).into_iter();
+            write_stdout(&lines.map(|line| format!("{line}\n")).collect::<String>())
+        }
+    };
+}
+
+/// Lists the stack's services. The list is empty before the first deploy.
+async fn services(cluster: &mut ClusterClient, stack: &str) -> anyhow::Result<Vec<ServiceRow>> {
+    cluster.services(vec![format!("stack={stack}")]).await
+}
+
+/// Fetches the current spec of each service in `wanted` that already exists, by name.
+async fn running(
+    cluster: &mut ClusterClient,
+    desired: &[ServiceSpec],
+    before: &[ServiceRow],
+) -> anyhow::Result<BTreeMap<String, ServiceSpec>> {
+    let mut running = BTreeMap::new();
+    for Service {
+        id, name, settings, ..
+    } in before.iter().map(|row| &row.service)
+    {
+        if desired.iter().any(|service| service.name == *name) {
+            let template = TaskTemplate::clone(&cluster.service(&id.text()).await?.revision.template);
+            running.insert(
+                name.clone(),
+                ServiceSpec {
+                    name: name.clone(),
+                    settings: settings.clone(),
+                    template,
+                },
+            );
+        }
+    }
+    Ok(running)
+}
+
+/// Selects the wait goal for each service. `before` and `after` are the stack's services before and after the
+/// deploy.
+fn goals(deployed: &DeployResult, before: &[ServiceRow], after: &[ServiceRow]) -> BTreeMap<String, Goal> {
+    let services = deployed.changes.iter().filter(|change| change.kind == "service");
+    let waited_for = services.filter_map(|change| {
+        let (old, new) = (find(before, &change.id), find(after, &change.id));
+        if let Some(paused) = still_paused_rollout(old, new) {
+            let (name, flag) = (&change.name, unpause_flag(paused));
+            warn(&[format!(
+                "the update of {name} stays paused: `shoal service update {flag} {name}` lets it go on"
+            )]);
+            return None;
+        }
+        Some((change.id.clone(), goal(change, old, new)))
+    });
+    waited_for.collect()
+}
+
+fn find<'r>(rows: &'r [ServiceRow], id: &str) -> Option<&'r Service> {
+    let row = rows.iter().find(|row| row.service.id.text() == *id);
+    row.map(|row| &row.service)
+}
+
+fn goal(change: &StackChange, before: Option<&Service>, after: Option<&Service>) -> Goal {
+    if change.action == "removed" {
+        return Goal::Removed;
+    }
+    let is_unfinished_update = |rollout: &Rollout| {
+        rollout.direction == RolloutDirection::Update && rollout.state != RolloutState::Completed
+    };
+    match before.zip(after) {
+        // A deploy that creates no new service revision starts no rollout, so an earlier rollback is not its
+        // outcome. An unfinished update does count, because this deploy requests the same revision.
+        Some((before, after))
+            if before.revision == after.revision
+                && !before.rollout.as_ref().is_some_and(is_unfinished_update) =>
+        {
+            // With an unchanged mode and replica count, the service has no new work to do.
+            let is_same_mode = before.settings.mode == after.settings.mode;
+            if is_same_mode {
+                Goal::Unchanged
+            } else {
+                Goal::Settled
+            }
+        }
+        _ => Goal::Converged,
+    }
+}
+
+/// Returns the rollout if it was paused before the deploy and the deploy did not restart it. Such a rollout
+/// does not affect the outcome.
+fn still_paused_rollout<'s>(before: Option<&Service>, after: Option<&'s Service>) -> Option<&'s Rollout> {
+    let is_paused = |rollout: &&Rollout| rollout.state == RolloutState::Paused;
+    let before = before?.rollout.as_ref().filter(is_paused)?;
+    let after = after?.rollout.as_ref().filter(is_paused)?;
+    // A restarted rollout has a new start time.
+    ((before.to, before.started_at) == (after.to, after.started_at)).then_some(after)
+}
+
+/// Returns the `service update` flag that unpauses this rollout.
+fn unpause_flag(paused: &Rollout) -> &'static str {
+    match paused.reason {
+        Some(Reason::TooManyFailures { .. }) => "--continue",
+        _ => "--resume",
+    }
+}
+
+/// Prints the changes that were applied.
+pub(super) fn print_result(stack: &str, deployed: &DeployResult, format: Format) {
+    let changes = plan::from_deployment(deployed);
+    match format {
+        Format::Table => {
+            let summaries = deployed.changes.iter().map(StackChange::summary);
+            let lines: String = summaries.map(|summary| format!("{summary}\n")).collect();
+            write_stdout(&format!(
+                "{lines}stack {stack} is at revision {}\n",
+                deployed.revision
+            ));
+        }
+        Format::Json => {
+            let lines = render::plan::deployment_json(stack, deployed, &changes).into_iter();
+            write_stdout(&lines.map(|line| format!("{line}\n")).collect::<String>());
+        }
+    }
+    for change in changes {
+        for note in &change.notes {
+            anstream::eprintln!("note: {} {}: {note}", change.kind, change.name);
+        }
+    }
+}
+
+/// Loads this workstation's credentials for the images, by registry. Missing credentials are only a warning,
+/// because the image may be public.
+pub(super) fn credentials<'i>(images: impl Iterator<Item = &'i str>) -> BTreeMap<String, RegistryCredential> {
+    let mut by_registry = BTreeMap::new();
+    let mut seen_registries = BTreeSet::new();
+    for image in images {
+        let registry = registry_of(image).to_owned();
+        if !seen_registries.insert(registry.clone()) {
+            continue;
+        }
+        match registry_auth::for_image(image) {
+            Ok(credential) => {
+                by_registry.insert(registry, credential);
+            }
+            Err(error) => warn(&[format!("{error:#}")]),
+        }
+    }
+    by_registry
+}
+
+#[cfg(test)]
+mod tests;

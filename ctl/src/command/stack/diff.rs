@@ -1,0 +1,118 @@
+//! `shoal stack diff`: compares two revisions of a stack, or Compose files with the running stack.
+
+use clap::Args;
+
+use super::build::BuildMode;
+use super::deploy::{PrepareOptions, PreparedStack, prepare, print_plan};
+use super::files::ComposeFileArgs;
+use super::select::SelectArgs;
+use crate::client::{ApplyMode, DeployOptions};
+use crate::command::images::ResolvePolicy;
+use crate::exit::{Exit, ExitError};
+use crate::plan::{self, ChangeKind, PlannedChange};
+use crate::render::output::FormatArgs;
+use crate::session::Session;
+
+/// Arguments of `stack diff`.
+#[derive(Debug, Args)]
+pub struct StackDiffArgs {
+    #[command(flatten)]
+    files: ComposeFileArgs,
+    /// With -c, show services that are no longer in the file as removed
+    #[arg(long, requires = "files")]
+    prune: bool,
+    #[command(flatten)]
+    select: SelectArgs,
+    /// With -c, when to resolve image tags to digests, as in `stack deploy`
+    #[arg(long, visible_alias = "pull", value_name = "WHEN", requires = "files")]
+    resolve_image: Option<ResolvePolicy>,
+    /// Exit with code 8 if there are differences
+    #[arg(long)]
+    exit_code: bool,
+    #[command(flatten)]
+    output: FormatArgs,
+    /// Stack name; optional with -c, as in `stack deploy`
+    stack: Option<String>,
+    /// Old revision; defaults to the one before the latest
+    #[arg(value_name = "FROM")]
+    from: Option<u64>,
+    /// New revision; defaults to the latest
+    #[arg(value_name = "TO")]
+    to: Option<u64>,
+}
+
+pub(super) async fn run(session: &Session, args: StackDiffArgs) -> anyhow::Result<Exit> {
+    let changes = if args.files.has_files() {
+        diff_files(session, &args).await?
+    } else {
+        diff_revisions(session, &args).await?
+    };
+    print_plan(&changes, args.output.format);
+    let differs = changes
+        .iter()
+        .any(|change| change.change_kind != ChangeKind::Unchanged);
+    Ok(if args.exit_code && differs {
+        Exit::CheckFailed
+    } else {
+        Exit::Success
+    })
+}
+
+async fn diff_files(session: &Session, args: &StackDiffArgs) -> anyhow::Result<Vec<PlannedChange>> {
+    if args.from.is_some() {
+        let message = "-c compares a file with what runs: give revisions or a file, not both";
+        return Err(ExitError::with(Exit::Usage, message));
+    }
+    let options = PrepareOptions {
+        files: &args.files,
+        select: &args.select,
+        stack: args.stack.clone(),
+        prune: args.prune,
+        resolve: args.resolve_image,
+        build_mode: BuildMode::Skip,
+        with_registry_auth: false,
+        allow_unset: true,
+    };
+    let PreparedStack {
+        mut cluster,
+        converted,
+        ..
+    } = prepare(session, &options).await?;
+    let deploy_options = DeployOptions {
+        prune: args.prune,
+        credentials: Vec::new(),
+        mode: ApplyMode::DryRun,
+        if_revision: None,
+        external_volumes: converted.external_volumes.clone(),
+    };
+    let planned = cluster.deploy_stack(&converted.spec, deploy_options).await?;
+    Ok(plan::from_deployment(&planned))
+}
+
+async fn diff_revisions(session: &Session, args: &StackDiffArgs) -> anyhow::Result<Vec<PlannedChange>> {
+    let Some(stack) = &args.stack else {
+        let message = "which stack? Write `shoal stack diff STACK` for its revisions, or -c FILE for a file";
+        return Err(ExitError::with(Exit::Usage, message));
+    };
+    args.files.reject_file_flags()?;
+    let mut cluster = session.cluster().await?;
+    let to = cluster.stack_revision(stack, args.to.unwrap_or(0)).await?;
+    let number = match args.from {
+        Some(from) => from,
+        None => previous_revision(&cluster.stack(stack).await?)?,
+    };
+    let from = cluster.stack_revision(stack, number).await?;
+    args.select
+        .filter_diff(&to.name, plan::between_revisions(&from, &to))
+}
+
+fn previous_revision(stack: &shoal_proto::object::stack::Stack) -> anyhow::Result<u64> {
+    let before = stack.revisions.iter().rev().nth(1);
+    before.map(|revision| revision.number).ok_or_else(|| {
+        let message = format!(
+            "stack {} has one revision alone: there is none to compare it with",
+            stack.name
+        );
+        ExitError::with(Exit::Failure, message)
+    })
+}

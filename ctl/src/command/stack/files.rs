@@ -1,0 +1,214 @@
+//! The flags that select a stack's Compose files, loading them with diagnostics, and `shoal stack check`.
+//! Works offline.
+
+use std::io::{IsTerminal as _, Read as _};
+use std::path::{Path, PathBuf};
+
+use clap::{Args, ValueHint};
+
+use crate::compose::build::ImageSource;
+use crate::compose::finding::Severity;
+use crate::compose::load::interpolate::UnsetPolicy;
+use crate::compose::load::state::ExternalIncludes;
+use crate::compose::{self, ComposeInput, LoadOptions, LoadReport, LoadedStack};
+use crate::exit::{Exit, ExitError};
+use crate::render::diagnostic::{self, ColorMode};
+use crate::render::output::{Format, FormatArgs, write_stdout};
+
+/// Maximum number of bytes read from standard input.
+const STDIN_BYTES_MAX: u64 = 4 << 20;
+
+/// Flags that select and load Compose files.
+#[derive(Debug, Clone, Args)]
+pub struct ComposeFileArgs {
+    /// Compose file, or - for standard input; multiple files are merged in order. Defaults to COMPOSE_FILE,
+    /// or else compose.yaml, docker-compose.yml or docker-stack.yml in the current directory
+    #[arg(
+        short = 'c',
+        long = "compose-file",
+        value_name = "FILE",
+        value_delimiter = ',',
+        value_hint = ValueHint::FilePath
+    )]
+    files: Vec<PathBuf>,
+    /// Environment file to read instead of the .env next to the first Compose file
+    #[arg(long = "env-file", value_name = "FILE", value_hint = ValueHint::FilePath)]
+    env_files: Vec<PathBuf>,
+    /// Base directory for relative paths; defaults to the directory of the first Compose file
+    #[arg(long, value_name = "FOLDER", value_hint = ValueHint::DirPath)]
+    project_directory: Option<PathBuf>,
+    /// Profile to enable, in addition to those in COMPOSE_PROFILES
+    #[arg(long = "profile", value_name = "NAME")]
+    profiles: Vec<String>,
+    /// Allow include: to reference files outside the project directory
+    #[arg(long)]
+    include_outside: bool,
+    /// Build the images of services that have build:, using the local Docker
+    #[arg(long)]
+    build: bool,
+    /// Treat warnings, such as an unset variable, as errors
+    #[arg(long)]
+    strict: bool,
+}
+
+/// Arguments of `stack check`.
+#[derive(Debug, Args)]
+pub struct StackCheckArgs {
+    #[command(flatten)]
+    files: ComposeFileArgs,
+    #[command(flatten)]
+    output: FormatArgs,
+    /// Stack name, used to check the length of full object names
+    stack: Option<String>,
+}
+
+impl ComposeFileArgs {
+    /// Loads the files and prints their diagnostics to standard error.
+    ///
+    /// # Errors
+    /// Fails if the files are invalid or standard input cannot be read.
+    pub(crate) fn load(&self, stack: Option<String>) -> anyhow::Result<LoadedStack> {
+        let result = self.try_load(stack)?;
+        let report = match &result {
+            Ok(loaded) => &loaded.report,
+            Err(report) => report,
+        };
+        anstream::eprint!("{}", diagnostic::text(&report.sources, &report.findings, style()));
+        result.map_err(|_| usage_error("the file cannot be deployed; nothing has changed"))
+    }
+
+    /// Loads the files without printing. With `--strict`, warnings become errors.
+    fn try_load(&self, stack: Option<String>) -> anyhow::Result<Result<LoadedStack, Box<LoadReport>>> {
+        let result = compose::load(&self.options(stack)?);
+        if !self.strict {
+            return Ok(result);
+        }
+        let strict = |mut report: Box<LoadReport>| {
+            report.findings.promote_warnings();
+            report
+        };
+        Ok(match result {
+            Ok(loaded) if loaded.report.findings.count(Severity::Warning) > 0 => {
+                Err(strict(Box::new(loaded.report)))
+            }
+            result => result.map_err(strict),
+        })
+    }
+
+    /// Returns whether any file was given with `-c`.
+    pub(crate) fn has_files(&self) -> bool {
+        !self.files.is_empty()
+    }
+
+    /// Rejects the flags that only apply to Compose files. For commands that can run without a file and would
+    /// otherwise ignore them.
+    ///
+    /// # Errors
+    /// Returns a usage error that names the first such flag.
+    pub(crate) fn reject_file_flags(&self) -> anyhow::Result<()> {
+        let flags = [
+            ("--env-file", !self.env_files.is_empty()),
+            ("--project-directory", self.project_directory.is_some()),
+            ("--profile", !self.profiles.is_empty()),
+            ("--include-outside", self.include_outside),
+            ("--build", self.build),
+            ("--strict", self.strict),
+        ];
+        let first = flags.into_iter().find(|(_, given)| *given);
+        first.map_or(Ok(()), |(option, _)| Err(requires_file_error(option)))
+    }
+
+    fn options(&self, stack: Option<String>) -> anyhow::Result<LoadOptions> {
+        let files = self.files.iter();
+        if files.clone().filter(|file| file.as_os_str() == "-").count() > 1 {
+            return Err(usage_error("standard input can be read once: give -c - one time"));
+        }
+        let files = files.map(|path| input(path)).collect::<anyhow::Result<_>>()?;
+        Ok(LoadOptions {
+            files,
+            project_dir: self.project_directory.clone(),
+            // Skip variables that are not valid UTF-8, because they cannot be interpolated into the file.
+            env: std::env::vars_os()
+                .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
+                .collect(),
+            env_files: self.env_files.clone(),
+            stack_name: stack,
+            profiles: self.profiles.clone(),
+            unset: if self.strict {
+                UnsetPolicy::Error
+            } else {
+                UnsetPolicy::Warn
+            },
+            images: if self.build {
+                ImageSource::Built
+            } else {
+                ImageSource::Registry
+            },
+            outside: if self.include_outside {
+                ExternalIncludes::Allow
+            } else {
+                ExternalIncludes::Deny
+            },
+        })
+    }
+}
+
+/// Returns the usage error for a flag that requires `-c`.
+pub(super) fn requires_file_error(option: &str) -> anyhow::Error {
+    usage_error(&format!("{option} is about a file: name one with -c"))
+}
+
+fn usage_error(message: &str) -> anyhow::Error {
+    ExitError::with(Exit::Usage, message)
+}
+
+fn input(path: &Path) -> anyhow::Result<ComposeInput> {
+    if path.as_os_str() != "-" {
+        return Ok(ComposeInput::File(path.to_owned()));
+    }
+    let mut text = String::new();
+    let read = std::io::stdin()
+        .lock()
+        .take(STDIN_BYTES_MAX)
+        .read_to_string(&mut text);
+    match read {
+        Ok(_) => Ok(ComposeInput::Text("<stdin>".to_owned(), text)),
+        Err(error) => Err(usage_error(&format!(
+            "cannot read a file from standard input: {error}"
+        ))),
+    }
+}
+
+fn style() -> ColorMode {
+    if std::io::stderr().is_terminal() {
+        ColorMode::Colour
+    } else {
+        ColorMode::Plain
+    }
+}
+
+/// Runs `stack check`: validates the files and prints the diagnostics.
+///
+/// # Errors
+/// Fails with [`Exit::Usage`] if the files are invalid.
+pub(crate) fn check(args: &StackCheckArgs) -> anyhow::Result<Exit> {
+    if args.output.format == Format::Table {
+        let loaded = args.files.load(args.stack.clone())?;
+        let services = match loaded.model.services.len() {
+            1 => "1 service".to_owned(),
+            count => format!("{count} services"),
+        };
+        write_stdout(&format!("{} can be deployed: {services}\n", loaded.stack));
+        return Ok(Exit::Success);
+    }
+    let outcome = args.files.try_load(args.stack.clone())?;
+    let valid = outcome.is_ok();
+    let report: LoadReport = match outcome {
+        Ok(loaded) => loaded.report,
+        Err(report) => *report,
+    };
+    for finding in diagnostic::json(&report.sources, &report.findings) {
+        write_stdout(&format!("{}\n", serde_json::to_string(&finding)?));
+    }
+    Ok(if valid { Exit::Success } else { Exit::Usage })
+}

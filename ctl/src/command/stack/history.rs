@@ -1,0 +1,157 @@
+//! `shoal stack history`, `inspect` and `rollback`: list, display and restore the numbered revisions of a
+//! stack.
+
+use std::collections::BTreeMap;
+
+use clap::Args;
+use serde_json::json;
+use shoal_proto::object::stack::StackRevision;
+
+use super::deploy::{print_plan, print_result};
+use super::outcome;
+use crate::client::{ApplyMode, DeployResult, RollbackOptions};
+use crate::command::{InspectFormatArgs, warn};
+use crate::exit::Exit;
+use crate::plan;
+use crate::render::inspect;
+use crate::render::output::{ListItem, PrintArgs, print_list, write_stdout};
+use crate::render::table::time_ago;
+use crate::session::Session;
+use crate::wait::{Goal, WaitArgs};
+
+/// Arguments of `stack history`.
+#[derive(Debug, Args)]
+pub struct StackHistoryArgs {
+    #[command(flatten)]
+    print: PrintArgs,
+    /// Stack name
+    stack: String,
+}
+
+/// Arguments of `stack inspect`.
+#[derive(Debug, Args)]
+pub struct StackInspectArgs {
+    /// Revision to inspect; defaults to the latest
+    #[arg(long, value_name = "REVISION", default_value_t = 0, hide_default_value = true)]
+    revision: u64,
+    #[command(flatten)]
+    shown: InspectFormatArgs,
+    /// Stack name
+    stack: String,
+}
+
+/// Arguments of `stack rollback`.
+#[derive(Debug, Args)]
+pub struct StackRollbackArgs {
+    /// Revision to roll back to; defaults to the most recent earlier revision that did not fail
+    #[arg(long, value_name = "REVISION", default_value_t = 0, hide_default_value = true)]
+    to: u64,
+    /// Also restore the settings from that revision's file: replicas, policies, labels and published ports
+    #[arg(long)]
+    settings: bool,
+    /// Only show the planned changes
+    #[arg(long)]
+    dry_run: bool,
+    #[command(flatten)]
+    wait: WaitArgs,
+    /// Stack name
+    stack: String,
+}
+
+pub(super) async fn history(session: &Session, args: StackHistoryArgs) -> anyhow::Result<Exit> {
+    let stack = session.cluster().await?.stack(&args.stack).await?;
+    let latest = stack.revisions.last().map_or(0, |latest| latest.number);
+    let item = |revision: &StackRevision| {
+        let action = revision
+            .restores
+            .map_or_else(|| "deployed".to_owned(), |restored| format!("back to {restored}"));
+        let is_current = revision.number == latest;
+        ListItem {
+            id: revision.number.to_string(),
+            cells: vec![
+                revision.number.to_string(),
+                time_ago(revision.created_at),
+                revision.deployed_by.clone(),
+                revision.services.len().to_string(),
+                action,
+                if is_current { "current" } else { "" }.to_owned(),
+                outcome::status_label(&stack, revision),
+                revision
+                    .outcome
+                    .as_ref()
+                    .map(outcome::failure_message)
+                    .unwrap_or_default(),
+            ],
+            data: json!({
+                "Revision": revision.number,
+                "CreatedAt": inspect::time(revision.created_at),
+                "By": revision.deployed_by,
+                "Services": revision.services.len(),
+                "Restores": revision.restores,
+                "Current": is_current,
+                "Outcome": outcome::status_label(&stack, revision),
+                "Failure": revision.outcome.as_ref().map(outcome::failure_message).unwrap_or_default(),
+            }),
+        }
+    };
+    let headers = [
+        "REVISION", "CREATED", "BY", "SERVICES", "HOW", "STATE", "OUTCOME", "FAILURE",
+    ];
+    print_list(
+        &args.print,
+        &headers,
+        stack.revisions.iter().rev().map(item).collect(),
+    )?;
+    Ok(Exit::Success)
+}
+
+pub(super) async fn inspect(session: &Session, args: StackInspectArgs) -> anyhow::Result<Exit> {
+    let mut cluster = session.cluster().await?;
+    let detail = cluster.stack_revision(&args.stack, args.revision).await?;
+    write_stdout(&args.shown.render(vec![inspect::stack(&detail)])?);
+    Ok(Exit::Success)
+}
+
+pub(super) async fn rollback(session: &Session, args: StackRollbackArgs) -> anyhow::Result<Exit> {
+    let wait = args.wait.with_dry_run(args.dry_run);
+    wait.run(roll_back(session, args)).await
+}
+
+async fn roll_back(session: &Session, args: StackRollbackArgs) -> anyhow::Result<Exit> {
+    let mut cluster = session.cluster().await?;
+    let options = RollbackOptions {
+        to_revision: args.to,
+        settings: args.settings,
+    };
+    let mode = if args.dry_run {
+        ApplyMode::DryRun
+    } else {
+        ApplyMode::Apply
+    };
+    let result = cluster.rollback_stack(&args.stack, options, mode).await?;
+    warn(&result.warnings);
+    if args.dry_run {
+        print_plan(&plan::from_deployment(&result), args.wait.format);
+        return Ok(Exit::Success);
+    }
+    print_result(&args.stack, &result, args.wait.format);
+    if args.wait.detach {
+        return Ok(Exit::Success);
+    }
+    outcome::wait_and_report(&mut cluster, &result, goals(&result), args.wait).await
+}
+
+/// Selects the wait goal for each service. A rollback is the requested result here, so it does not count as a
+/// failure.
+pub(super) fn goals(result: &DeployResult) -> BTreeMap<String, Goal> {
+    let services = result.changes.iter().filter(|change| change.kind == "service");
+    let goal = |action: &str| match action {
+        "removed" => Goal::Removed,
+        "created" | "restarted" => Goal::Converged,
+        "unchanged" => Goal::Unchanged,
+        _ => Goal::Settled,
+    };
+    services
+        .map(|change| (change.id.clone(), goal(&change.action)))
+        .collect()
+}

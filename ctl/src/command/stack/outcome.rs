@@ -1,0 +1,319 @@
+//! Waits for the outcome of a stack deploy, and formats outcomes for `stack ls` and `stack history`.
+//!
+//! The managers decide the outcome and record it in the stack revision. The CLI first waits for the
+//! individual services, then combines that result with the recorded outcome to choose its message and exit
+//! code.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use shoal_proto::id::ServiceId;
+use shoal_proto::object::reason::Reason;
+use shoal_proto::object::stack::{DeployOutcome, DeployState, ROLLED_BACK_BY, Stack, StackRevision};
+use tokio::time::{Instant, timeout_at};
+
+use crate::client::{ChangeWatcher, ClusterClient, DeployResult, StackChange};
+use crate::command::warn;
+use crate::exit::{self, Exit, ExitError};
+use crate::render::escape;
+use crate::wait::{self, CrashLoop, Goal, WaitArgs};
+
+/// How long to wait for the managers to record a failure that the CLI has already observed.
+const OUTCOME_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Waits for each service of a deploy to reach its goal, and reports the outcome.
+///
+/// # Errors
+/// Returns the failure, with the exit code that matches the outcome.
+pub(crate) async fn wait_and_report(
+    cluster: &mut ClusterClient,
+    deployed: &DeployResult,
+    goals: BTreeMap<String, Goal>,
+    wait: WaitArgs,
+) -> anyhow::Result<Exit> {
+    let label = wait::success_label(&goals);
+    let exit = wait_for_outcome(cluster, deployed, goals, wait).await?;
+    wait.print_done(label);
+    Ok(exit)
+}
+
+async fn wait_for_outcome(
+    cluster: &mut ClusterClient,
+    deployed: &DeployResult,
+    goals: BTreeMap<String, Goal>,
+    wait: WaitArgs,
+) -> anyhow::Result<Exit> {
+    let observed = wait::until_complete(cluster, goals, wait, async |cluster| {
+        let stack = cluster.stack(&deployed.id).await;
+        stack.is_ok_and(|stack| has_converged(&equivalent_revisions(&stack, deployed)))
+    });
+    let observed = observed.await;
+    resolve_outcome(cluster, deployed, observed, wait).await
+}
+
+/// Combines `seen`, the result of waiting for the services, with the outcome that the managers recorded. If
+/// the whole stack is rolling back, waits for the rollback too.
+async fn resolve_outcome(
+    cluster: &mut ClusterClient,
+    deployed: &DeployResult,
+    observed: anyhow::Result<Exit>,
+    wait: WaitArgs,
+) -> anyhow::Result<Exit> {
+    let exit = observed.as_ref().map_or_else(exit::from_error, |exit| *exit);
+    let failed = matches!(exit, Exit::RolloutFailed | Exit::RolledBack | Exit::Failure);
+    // The managers keep restarting a crashing task, so its deploy never gets an outcome.
+    let keeps_crashing = observed.as_ref().is_err_and(anyhow::Error::is::<CrashLoop>);
+    if keeps_crashing || (!failed && exit != Exit::Success) {
+        return observed;
+    }
+    let mut changes = ChangeWatcher::new(Vec::new());
+    let (start, timeout) = (Instant::now(), Duration::from_millis(wait.timeout_ms()));
+    loop {
+        let stack = match cluster.stack(&deployed.id).await {
+            Ok(stack) => stack,
+            // The deploy survives a leader election, which can be slow under load. No delay is needed,
+            // because the call itself waited for a leader.
+            Err(error) if exit::from_error(&error) == Exit::NoManager && start.elapsed() < timeout => {
+                continue;
+            }
+            // The stack is gone. The observed failure is more useful than this error.
+            Err(_) if failed => return observed,
+            Err(error) => return Err(error),
+        };
+        let equivalent = equivalent_revisions(&stack, deployed);
+        let overtaken_error = overtaken(&stack, deployed.revision, &equivalent);
+        let Some(outcome) = equivalent.first().and_then(|newest| newest.outcome.as_ref()) else {
+            return overtaken_error.map_or(observed, Err);
+        };
+        let deadline = match outcome.state {
+            DeployState::RolledBack => return wait_for_rollback(cluster, &stack, outcome, wait).await,
+            DeployState::TurnsBack => start + timeout,
+            _ if overtaken_error.is_none() && has_converged(&equivalent) => {
+                return downgrade_failure(observed);
+            }
+            DeployState::Failed if was_rolled_back_by_operator(outcome) => {
+                return Err(ExitError::with(Exit::RolledBack, failure_message(outcome)));
+            }
+            DeployState::Failed if failed => return observed,
+            DeployState::Going if failed && overtaken_error.is_none() => start + OUTCOME_TIMEOUT,
+            DeployState::Going | DeployState::Converged | DeployState::Failed => {
+                return overtaken_error.map_or(observed, Err);
+            }
+        };
+        if timeout_at(deadline, changes.next(cluster)).await.is_err() {
+            return observed;
+        }
+    }
+}
+
+/// Returns the revisions that carry this deploy's changes, newest first. Their outcomes count as the deploy's
+/// outcome.
+///
+/// These are the deploy's own revision, and later ones that leave its changed services untouched and are not
+/// rollbacks to before it. If the deploy changed no service, all of its services are compared.
+fn equivalent_revisions<'s>(stack: &'s Stack, deployed: &DeployResult) -> Vec<&'s StackRevision> {
+    let mut revisions = stack.revisions.iter();
+    let Some(own) = revisions.find(|revision| revision.number == deployed.revision) else {
+        return Vec::new();
+    };
+    let services = deployed.changes.iter().filter(|change| change.kind == "service");
+    let (unchanged, changed): (Vec<&StackChange>, Vec<&StackChange>) =
+        services.partition(|change| change.action == "unchanged");
+    let compared = if changed.is_empty() { unchanged } else { changed };
+    let ids: Vec<ServiceId> = compared
+        .iter()
+        .filter_map(|change| change.id.parse().ok())
+        .collect();
+    let is_equivalent = |later: &&StackRevision| {
+        let reverts_deploy = later.restores.is_some_and(|to| to < own.number);
+        let mut ids = ids.iter();
+        !reverts_deploy && ids.all(|id| later.services.get(id) == own.services.get(id))
+    };
+    let mut equivalent_revisions: Vec<&StackRevision> = revisions.filter(is_equivalent).collect();
+    equivalent_revisions.reverse();
+    equivalent_revisions.push(own);
+    equivalent_revisions
+}
+
+fn has_converged(revisions: &[&StackRevision]) -> bool {
+    let mut outcomes = revisions.iter().filter_map(|revision| revision.outcome.as_ref());
+    outcomes.any(|outcome| outcome.state == DeployState::Converged)
+}
+
+/// Downgrades an observed failure to a warning. The managers report the deploy as converged, so the failure
+/// predates it.
+fn downgrade_failure(observed: anyhow::Result<Exit>) -> anyhow::Result<Exit> {
+    match observed {
+        Err(error) if matches!(exit::from_error(&error), Exit::RolloutFailed | Exit::RolledBack) => {
+            warn(&[format!(
+                "not caused by this deployment, which has converged: {error:#}"
+            )]);
+            Ok(Exit::Success)
+        }
+        observed => observed,
+    }
+}
+
+/// Returns an error if a later deploy changed the same services. Their state is then the outcome of that
+/// deploy, not of this one.
+fn overtaken(stack: &Stack, number: u64, equivalent: &[&StackRevision]) -> Option<anyhow::Error> {
+    let last = equivalent.first().map_or(number, |newest| newest.number);
+    let newest = stack.revisions.last().filter(|newest| newest.number > last)?;
+    let message = format!(
+        "revision {number} of stack {name} was overtaken by revision {} ({}): `shoal stack history {name}` tells more",
+        newest.number,
+        newest.deployed_by,
+        name = stack.name,
+    );
+    Some(ExitError::with(Exit::StalePlan, message))
+}
+
+/// Waits for the stack's automatic rollback as if it were a deploy, and then returns the original failure.
+async fn wait_for_rollback(
+    cluster: &mut ClusterClient,
+    stack: &Stack,
+    outcome: &DeployOutcome,
+    wait: WaitArgs,
+) -> anyhow::Result<Exit> {
+    let Some(newest) = stack.revisions.last() else {
+        return Err(ExitError::with(Exit::RolledBack, failure_message(outcome)));
+    };
+    let services = newest.services.keys().map(ToString::to_string).collect();
+    let rollback = DeployResult::from_revision(stack, newest.number);
+    Box::pin(wait_for_outcome(
+        cluster,
+        &rollback,
+        wait::same_goal(services, Goal::Unchanged),
+        wait,
+    ))
+    .await?;
+    let to = newest.restores.unwrap_or(newest.number);
+    let message = format!(
+        "stack {} went back to revision {to}: {}",
+        stack.name,
+        failure_message(outcome)
+    );
+    Err(ExitError::with(Exit::RolledBack, message))
+}
+
+/// Formats the failed service and the reason. Returns an empty string if no service failed.
+pub(crate) fn failure_message(outcome: &DeployOutcome) -> String {
+    let failure = outcome.failure.as_ref();
+    failure.map_or_else(String::new, |(service, reason)| {
+        escape::line(&format!("{service}: {reason}"))
+    })
+}
+
+/// Returns a short status for a revision. It is `overtaken` if a newer revision was deployed before this one
+/// finished.
+pub(crate) fn status_label(stack: &Stack, revision: &StackRevision) -> String {
+    let newest = stack.revisions.last().map(|newest| newest.number);
+    match &revision.outcome {
+        None => String::new(),
+        Some(outcome) if was_rolled_back_by_operator(outcome) => DeployState::RolledBack.to_string(),
+        Some(outcome) if outcome.state == DeployState::Going && newest != Some(revision.number) => {
+            "overtaken".to_owned()
+        }
+        Some(outcome) => outcome.state.to_string(),
+    }
+}
+
+/// Returns whether an operator rolled back one of the deploy's services.
+fn was_rolled_back_by_operator(outcome: &DeployOutcome) -> bool {
+    matches!(&outcome.failure, Some((_, Reason::Operator(text))) if text.starts_with(ROLLED_BACK_BY))
+}
+
+#[cfg(test)]
+mod tests {
+    use shoal_proto::id::{RevisionId, StackId};
+    use shoal_proto::object::Meta;
+    use shoal_proto::time::Timestamp;
+
+    use super::*;
+
+    fn service(number: u128) -> ServiceId {
+        ServiceId::new(Timestamp::ZERO, number)
+    }
+
+    /// Builds a stack with services 1 and 2. Each entry is a stack revision: its author and the revision of
+    /// each service.
+    fn stack(revisions: &[(&str, [u128; 2])]) -> Stack {
+        let runs = |number: u128| RevisionId::new(Timestamp::ZERO, number);
+        let revision = |(number, (by, services)): (u64, &(&str, [u128; 2]))| StackRevision {
+            number,
+            created_at: Timestamp::ZERO,
+            deployed_by: (*by).to_owned(),
+            services: BTreeMap::from([(service(1), runs(services[0])), (service(2), runs(services[1]))]),
+            settings: Default::default(),
+            names: Default::default(),
+            restores: None,
+            on_failure: Default::default(),
+            outcome: None,
+        };
+        Stack {
+            id: StackId::new(Timestamp::ZERO, 1),
+            meta: Meta::default(),
+            name: "shop".to_owned(),
+            revisions: (1..).zip(revisions).map(revision).collect(),
+            removed_at: None,
+        }
+    }
+
+    /// Builds the result of a deploy at `revision`, with the given actions for services 1 and 2.
+    fn deployed(revision: u64, changes: [&str; 2]) -> DeployResult {
+        let change = |(number, action): (u128, &str)| StackChange {
+            kind: "service".to_owned(),
+            id: service(number).to_string(),
+            action: action.to_owned(),
+            ..StackChange::default()
+        };
+        DeployResult {
+            id: String::new(),
+            revision,
+            index: 0,
+            changes: (1..).zip(changes).map(change).collect(),
+            warnings: Vec::new(),
+            names: Default::default(),
+        }
+    }
+
+    #[test]
+    fn a_later_change_to_the_same_service_overtakes_a_deploy() {
+        let stack = stack(&[("ann", [1, 1]), ("ann", [2, 1]), ("bob", [2, 2]), ("eve", [3, 2])]);
+        let error_at = |deployed: &DeployResult, newest: usize| {
+            let mut stack = stack.clone();
+            stack.revisions.truncate(newest);
+            let error = overtaken(&stack, deployed.revision, &equivalent_revisions(&stack, deployed))?;
+            assert_eq!(exit::from_error(&error), Exit::StalePlan);
+            Some(error.to_string())
+        };
+        let first = deployed(2, ["updated", "unchanged"]);
+        assert_eq!((error_at(&first, 2), error_at(&first, 3)), (None, None));
+        let by_eve = error_at(&first, 4).unwrap();
+        assert!(
+            by_eve.starts_with("revision 2 of stack shop was overtaken by revision 4 (eve): "),
+            "{by_eve}"
+        );
+        // A deploy that is repeated during its update changes no service, so all of its services are
+        // compared.
+        assert!(error_at(&deployed(2, ["unchanged"; 2]), 3).is_some());
+        // A rollback to before the deploy overtakes it even with equal service revisions, because it may have
+        // reverted settings.
+        let mut rollback = stack.clone();
+        rollback.revisions.truncate(3);
+        rollback.revisions[2].restores = Some(1);
+        assert!(overtaken(&rollback, 2, &equivalent_revisions(&rollback, &first)).is_some());
+        // The deploy's revision may have been pruned from the history.
+        assert!(error_at(&deployed(0, ["updated"; 2]), 3).is_some());
+    }
+
+    #[test]
+    fn an_earlier_failure_does_not_fail_a_converged_deploy() {
+        let failed = |exit| downgrade_failure(Err(ExitError::with(exit, "shop_worker: exit code 1")));
+        assert_eq!(failed(Exit::RolloutFailed).unwrap(), Exit::Success);
+        assert_eq!(
+            exit::from_error(&failed(Exit::Failure).unwrap_err()),
+            Exit::Failure
+        );
+    }
+}

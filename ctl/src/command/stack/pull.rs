@@ -1,0 +1,106 @@
+//! `shoal stack pull`: pulls a stack's images onto the nodes ahead of a deploy, without changing the stack.
+
+use std::pin::pin;
+
+use clap::Args;
+use futures::StreamExt as _;
+
+use super::build::BuildMode;
+use super::deploy::{PrepareOptions, PreparedStack, credentials, prepare};
+use super::files::ComposeFileArgs;
+use super::select::SelectArgs;
+use crate::client::{ClusterClient, RegistryCredential};
+use crate::command::images::ResolvePolicy;
+use crate::exit::{Exit, ExitError};
+use crate::render::output::write_stdout;
+use crate::session::Session;
+
+/// Arguments of `stack pull`.
+#[derive(Debug, Args)]
+pub struct StackPullArgs {
+    #[command(flatten)]
+    files: ComposeFileArgs,
+    #[command(flatten)]
+    select: SelectArgs,
+    /// With -c, when to resolve image tags to digests, as in `stack deploy`
+    #[arg(long, visible_alias = "pull", value_name = "WHEN", requires = "files")]
+    resolve_image: Option<ResolvePolicy>,
+    /// Use this workstation's credentials for the images' registries; the cluster does not store them
+    #[arg(long)]
+    with_registry_auth: bool,
+    /// Stack name; optional with -c, as in `stack deploy`
+    stack: Option<String>,
+}
+
+pub(super) async fn run(session: &Session, args: StackPullArgs) -> anyhow::Result<Exit> {
+    let (mut cluster, stack, spec, credentials) = if args.files.has_files() {
+        let options = PrepareOptions {
+            files: &args.files,
+            select: &args.select,
+            stack: args.stack.clone(),
+            prune: false,
+            resolve: args.resolve_image,
+            build_mode: BuildMode::Skip,
+            with_registry_auth: args.with_registry_auth,
+            allow_unset: true,
+        };
+        let PreparedStack {
+            cluster,
+            stack,
+            converted,
+            credentials,
+            ..
+        } = prepare(session, &options).await?;
+        (cluster, stack, Some(converted.spec), credentials)
+    } else {
+        let message =
+            "which stack? Write `shoal stack pull STACK` for what runs, or -c FILE for what a file would run";
+        let stack = args.stack.ok_or_else(|| ExitError::with(Exit::Usage, message))?;
+        args.files.reject_file_flags()?;
+        args.select.reject_flags()?;
+        let mut cluster = session.cluster().await?;
+        let credentials = if args.with_registry_auth {
+            credentials_for_deployed_stack(&mut cluster, &stack).await?
+        } else {
+            Vec::new()
+        };
+        (cluster, stack, None, credentials)
+    };
+    let mut pulled = pin!(cluster.pull_stack(&stack, spec.as_ref(), credentials).await?);
+    let (mut done, mut failed, mut total) = (0, 0, 0);
+    while let Some(result) = pulled.next().await {
+        let result = result?;
+        (done, total) = (done + 1, result.total);
+        let label = format!("[{done}/{total}] {} {}", result.node, result.image);
+        if result.error.is_empty() {
+            write_stdout(&format!("{label}\n"));
+        } else {
+            failed += 1;
+            anstream::eprintln!("{label}: {}", result.error);
+        }
+    }
+    if done < total {
+        let message = format!(
+            "the manager went away after {done} of {total}: ask again, what is there is not pulled twice"
+        );
+        return Err(ExitError::with(Exit::NoManager, message));
+    }
+    if failed > 0 {
+        return Err(ExitError::with(
+            Exit::Failure,
+            format!("{failed} of {total} could not be pulled"),
+        ));
+    }
+    Ok(Exit::Success)
+}
+
+/// Loads this workstation's credentials for the images of a deployed stack.
+async fn credentials_for_deployed_stack(
+    cluster: &mut ClusterClient,
+    stack: &str,
+) -> anyhow::Result<Vec<RegistryCredential>> {
+    let name = cluster.stack(stack).await?.name;
+    let rows = cluster.services(vec![format!("stack={name}")]).await?;
+    let by_registry = credentials(rows.iter().map(|row| row.image.as_str()));
+    Ok(by_registry.into_values().collect())
+}

@@ -1,0 +1,200 @@
+//! `shoal stack rm`: removes stacks and waits until their containers, networks, secrets and configs are gone,
+//! so that the same stack can be redeployed immediately.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use clap::Args;
+use tokio::time::{Instant, sleep};
+
+use super::volumes::StackVolumes;
+use crate::client::{ClusterClient, ContentKind};
+use crate::command::{for_each, warn};
+use crate::confirm::ConfirmArgs;
+use crate::exit::{self, Exit, ExitError};
+use crate::session::Session;
+use crate::wait::{self, Goal, WaitArgs};
+
+/// Poll interval while waiting for the remaining objects.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// If the set of remaining networks, secrets and configs is unchanged for this long, they are assumed to be
+/// in use outside the stack.
+const IN_USE_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// Arguments of `stack rm`.
+#[derive(Debug, Args)]
+pub struct StackRmArgs {
+    /// Stack names
+    #[arg(required = true)]
+    stacks: Vec<String>,
+    /// Also remove the volumes that the stacks created, with their data; prompts for confirmation
+    #[arg(short, long, conflicts_with = "detach")]
+    volumes: bool,
+    #[command(flatten)]
+    confirm: ConfirmArgs,
+    #[command(flatten)]
+    wait: WaitArgs,
+}
+
+/// Removes stacks.
+///
+/// # Errors
+/// Fails if a stack does not exist or some of its objects remain.
+pub(crate) async fn run(session: &Session, args: StackRmArgs) -> anyhow::Result<Exit> {
+    args.wait.run(remove(session, args)).await
+}
+
+async fn remove(session: &Session, args: StackRmArgs) -> anyhow::Result<Exit> {
+    let mut cluster = session.cluster().await?;
+    let (mut ids, mut names) = (Vec::new(), Vec::new());
+    let volumes = find_volumes(&mut cluster, &args.stacks).await?;
+    if let Some(consequence) = volumes.deletion_prompt().filter(|_| args.volumes) {
+        args.confirm.confirm(&consequence).await?;
+    }
+    let result = for_each(&args.stacks, async |stack| {
+        let found = find(&mut cluster, stack).await?;
+        match &found.id {
+            Some(id) => warn(&cluster.remove_stack(id).await?.warnings),
+            None => anstream::eprintln!("stack {} was removed before, and is not gone yet", found.name),
+        }
+        args.wait.print_accepted(&format!("{}\n", found.name));
+        ids.extend(found.services);
+        names.push(found.name);
+        Ok(())
+    })
+    .await;
+    if args.wait.detach {
+        volumes.print_kept(&[]);
+        return result;
+    }
+    wait::services(&mut cluster, ids, Goal::Removed, args.wait).await?;
+    tokio::select! {
+        gone = wait_until_gone(&mut cluster, &names) => gone?,
+        _ = tokio::signal::ctrl_c() => {
+            return Err(ExitError::with(Exit::Interrupted, "interrupted, the removal goes on in the cluster"));
+        }
+    }
+    if args.volumes {
+        volumes.print_kept(volumes.owned());
+        volumes.remove(&mut cluster).await?;
+    } else {
+        volumes.print_kept(&[]);
+    }
+    result
+}
+
+/// A stack to remove.
+struct StackToRemove {
+    name: String,
+    /// `None` if the stack was already removed and some of its objects remain.
+    id: Option<String>,
+    /// The IDs of its services.
+    services: Vec<String>,
+}
+
+/// Looks up a stack. An already removed stack is found through the remaining objects that carry its name.
+async fn find(cluster: &mut ClusterClient, stack: &str) -> anyhow::Result<StackToRemove> {
+    let (name, not_found) = match cluster.stack(stack).await {
+        Ok(found) if found.removed_at.is_none() => {
+            let rows = cluster.services(stack_filter(&found.name)).await?;
+            return Ok(StackToRemove {
+                name: found.name,
+                id: Some(found.id.to_string()),
+                services: rows.iter().map(|row| row.service.id.to_string()).collect(),
+            });
+        }
+        // A removed stack can still be looked up by ID.
+        Ok(found) => (found.name, None),
+        Err(error) if exit::from_error(&error) == Exit::Failure => (stack.to_owned(), Some(error)),
+        Err(error) => return Err(error),
+    };
+    let tasks = cluster.tasks(stack_filter(&name)).await?;
+    let services: BTreeSet<String> = tasks
+        .iter()
+        .map(|row| row.task.plan.service.to_string())
+        .collect();
+    let has_remains = !services.is_empty() || !remaining(cluster, &name).await?.is_empty();
+    match not_found {
+        Some(error) if !has_remains => Err(error),
+        _ => Ok(StackToRemove {
+            name,
+            id: None,
+            services: services.into_iter().collect(),
+        }),
+    }
+}
+
+fn stack_filter(name: &str) -> Vec<String> {
+    vec![format!("stack={name}")]
+}
+
+/// Finds the volumes of the stacks, skipping stacks that do not exist.
+async fn find_volumes(cluster: &mut ClusterClient, stacks: &[String]) -> anyhow::Result<StackVolumes> {
+    let (mut names, mut services) = (Vec::new(), Vec::new());
+    for stack in stacks {
+        // The removal loop reports a missing stack later.
+        if let Ok(found) = find(cluster, stack).await {
+            services.extend(found.services);
+            names.push(found.name);
+        }
+    }
+    StackVolumes::find(cluster, &names, &services).await
+}
+
+/// Waits until the stacks' networks, secrets and configs are gone. They are deleted after the last task that
+/// uses them.
+async fn wait_until_gone(cluster: &mut ClusterClient, stacks: &[String]) -> anyhow::Result<()> {
+    let mut awaited = Vec::new();
+    for stack in stacks {
+        let tasks = cluster.tasks(stack_filter(stack)).await?;
+        match tasks.iter().find(|row| row.unknown_since.is_some()) {
+            Some(row) => warn(&[format!(
+                "the networks, secrets and configs of stack {stack} stay until node {} returns or is removed",
+                row.node
+            )]),
+            None => awaited.push(stack.clone()),
+        }
+    }
+    let mut last = Vec::new();
+    let mut changed_at = Instant::now();
+    loop {
+        let remaining = all_remaining(cluster, &awaited).await?;
+        if remaining.is_empty() {
+            return Ok(());
+        }
+        if remaining != last {
+            last = remaining;
+            changed_at = Instant::now();
+        }
+        if changed_at.elapsed() > IN_USE_TIMEOUT {
+            let message = format!(
+                "still in use by others, and kept until they are gone: {}",
+                last.join(", ")
+            );
+            return Err(ExitError::with(Exit::RolloutFailed, message));
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+async fn all_remaining(cluster: &mut ClusterClient, stacks: &[String]) -> anyhow::Result<Vec<String>> {
+    let mut all = Vec::new();
+    for stack in stacks {
+        all.extend(remaining(cluster, stack).await?);
+    }
+    Ok(all)
+}
+
+/// Lists the remaining networks, secrets and configs of a stack.
+async fn remaining(cluster: &mut ClusterClient, stack: &str) -> anyhow::Result<Vec<String>> {
+    let networks = cluster.networks(stack_filter(stack)).await?.into_iter();
+    let mut remaining: Vec<String> = networks
+        .map(|network| format!("network {}", network.network.spec.name))
+        .collect();
+    for (kind, label) in [(ContentKind::Secret, "secret"), (ContentKind::Config, "config")] {
+        for content in cluster.contents(kind, stack_filter(stack)).await? {
+            remaining.push(format!("{label} {}", content.name));
+        }
+    }
+    Ok(remaining)
+}

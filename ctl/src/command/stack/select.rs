@@ -1,0 +1,327 @@
+//! The `--only` and `--scale` flags, which restrict a deploy or diff to some services and override replica
+//! counts.
+
+use std::collections::BTreeSet;
+
+use clap::Args;
+use shoal_proto::object::service::{NetworkTarget, SchedulingMode, ServiceSpec};
+use shoal_proto::object::stack::StackSpec;
+use shoal_proto::spec::container::MountKind;
+
+use super::files::requires_file_error;
+use crate::compose::ConvertedStack;
+use crate::exit::{Exit, ExitError};
+use crate::plan::PlannedChange;
+
+/// Flags of `stack deploy`, `diff` and `pull` that override the Compose file.
+#[derive(Debug, Clone, Default, Args)]
+pub struct SelectArgs {
+    /// Only this service and the networks, secrets and configs it uses; other services are left unchanged
+    /// (repeatable)
+    #[arg(long, value_name = "SERVICE")]
+    only: Vec<String>,
+    /// Override the replica count of a service in the file (repeatable)
+    #[arg(long, value_name = "SERVICE=N")]
+    scale: Vec<String>,
+}
+
+impl SelectArgs {
+    /// Returns whether `--only` was given.
+    pub(super) fn is_partial(&self) -> bool {
+        !self.only.is_empty()
+    }
+
+    /// Applies the flags to a converted stack.
+    ///
+    /// # Errors
+    /// Fails if a service is not in the file, or if a scaled service is not replicated.
+    pub(super) fn apply(&self, converted: &mut ConvertedStack) -> anyhow::Result<()> {
+        for scale in &self.scale {
+            set_replicas(&mut converted.spec, scale)?;
+        }
+        if self.is_partial() {
+            keep_only(converted, &self.only)?;
+        }
+        Ok(())
+    }
+
+    /// Applies `--only` to a diff between two revisions.
+    ///
+    /// # Errors
+    /// Fails if neither revision has a selected service, or if `--scale` was given.
+    pub(super) fn filter_diff(
+        &self,
+        stack: &str,
+        mut changes: Vec<PlannedChange>,
+    ) -> anyhow::Result<Vec<PlannedChange>> {
+        if !self.scale.is_empty() {
+            return Err(requires_file_error("--scale"));
+        }
+        for requested in &self.only {
+            if !changes
+                .iter()
+                .any(|change| matches_name(requested, stack, &change.name))
+            {
+                let names: Vec<&str> = changes.iter().map(|change| change.name.as_str()).collect();
+                let message = format!(
+                    "neither revision has a service {requested:?}: there are {}",
+                    names.join(", ")
+                );
+                return Err(ExitError::with(Exit::Usage, message));
+            }
+        }
+        let is_selected = |change: &PlannedChange| {
+            self.only
+                .iter()
+                .any(|item| matches_name(item, stack, &change.name))
+        };
+        changes.retain(|change| !self.is_partial() || is_selected(change));
+        Ok(changes)
+    }
+
+    /// Rejects both flags, for a command that operates on the deployed stack without a file.
+    ///
+    /// # Errors
+    /// Returns a usage error that names the first flag given.
+    pub(super) fn reject_flags(&self) -> anyhow::Result<()> {
+        match (self.only.is_empty(), self.scale.is_empty()) {
+            (false, _) => Err(requires_file_error("--only")),
+            (true, false) => Err(requires_file_error("--scale")),
+            (true, true) => Ok(()),
+        }
+    }
+}
+
+/// Returns whether `requested` is the service's name, with or without the stack prefix.
+fn matches_name(requested: &str, stack: &str, name: &str) -> bool {
+    let short = name.strip_prefix(stack).and_then(|rest| rest.strip_prefix('_'));
+    name == requested || short == Some(requested)
+}
+
+/// Returns the index of a service, given its short or full name.
+fn find(spec: &StackSpec, requested: &str) -> anyhow::Result<usize> {
+    let is_match = |service: &ServiceSpec| matches_name(requested, &spec.name, &service.name);
+    spec.services.iter().position(is_match).ok_or_else(|| {
+        let names = spec.services.iter().map(|service| service.name.as_str());
+        let names: Vec<&str> = names.collect();
+        let message = format!(
+            "the file has no service {requested:?}: it has {}",
+            names.join(", ")
+        );
+        ExitError::with(Exit::Usage, message)
+    })
+}
+
+fn set_replicas(spec: &mut StackSpec, text: &str) -> anyhow::Result<()> {
+    let parsed = text
+        .split_once('=')
+        .and_then(|(service, number)| Some((service, number.parse::<u64>().ok()?)));
+    let Some((service, replicas)) = parsed else {
+        let message = format!("{text:?} is not a scale: write SERVICE=N, such as web=5");
+        return Err(ExitError::with(Exit::Usage, message));
+    };
+    let index = find(spec, service)?;
+    let settings = &mut spec.services[index].settings;
+    if !matches!(settings.mode, SchedulingMode::Replicated { .. }) {
+        let message = format!("service {service} is not replicated and cannot be scaled");
+        return Err(ExitError::with(Exit::Usage, message));
+    }
+    settings.mode = SchedulingMode::Replicated { replicas };
+    Ok(())
+}
+
+fn keep_only(converted: &mut ConvertedStack, only: &[String]) -> anyhow::Result<()> {
+    let spec = &mut converted.spec;
+    let kept = only
+        .iter()
+        .map(|requested| find(spec, requested))
+        .collect::<anyhow::Result<BTreeSet<usize>>>()?;
+    let mut index = 0..;
+    spec.services
+        .retain(|_| index.next().is_some_and(|index| kept.contains(&index)));
+    let used = |names: fn(&ServiceSpec) -> Vec<String>| -> BTreeSet<String> {
+        spec.services.iter().flat_map(names).collect()
+    };
+    let networks = used(|service| {
+        let named = service
+            .template
+            .networks
+            .iter()
+            .filter_map(|used| match &used.network {
+                NetworkTarget::Named(name) => Some(name.clone()),
+                NetworkTarget::Cluster(_) | NetworkTarget::Host | NetworkTarget::None => None,
+            });
+        named.collect()
+    });
+    let secrets = used(|service| {
+        let used = service.template.container.secrets.iter();
+        used.map(|used| used.name.clone()).collect()
+    });
+    let configs = used(|service| {
+        let used = service.template.container.configs.iter();
+        used.map(|used| used.name.clone()).collect()
+    });
+    let volumes = used(|service| {
+        let mounts = service.template.container.mounts.iter();
+        let named = mounts.filter_map(|mount| match &mount.kind {
+            MountKind::Volume { name, .. } => Some(name.clone()),
+            _ => None,
+        });
+        named.collect()
+    });
+    spec.networks.retain(|item| networks.contains(&item.name));
+    spec.secrets.retain(|item| secrets.contains(&item.name));
+    spec.configs.retain(|item| configs.contains(&item.name));
+    let contents = spec.secrets.iter().chain(&spec.configs);
+    let digests: Vec<_> = contents.map(|content| content.digest).collect();
+    converted.blobs.retain(|blob| digests.contains(&blob.digest));
+    converted.external_volumes.retain(|name| volumes.contains(name));
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use shoal_proto::object::service::SchedulingMode;
+
+    use super::SelectArgs;
+    use crate::compose::{self, ComposeInput, ConvertedStack, LoadOptions};
+    use crate::plan::{ChangeKind, PlannedChange};
+
+    const FILE: &str = "
+services:
+  web:
+    image: nginx
+    networks: [front]
+    secrets: [key]
+    volumes: [site:/srv]
+  db:
+    image: postgres
+    networks: [back]
+    configs: [conf]
+    volumes: [data:/data]
+    deploy: { mode: global }
+networks: { front: {}, back: {} }
+volumes: { site: { external: true }, data: { external: true, name: old_data } }
+secrets: { key: { environment: KEY } }
+configs: { conf: { content: x } }
+";
+
+    fn converted() -> ConvertedStack {
+        let options = LoadOptions {
+            files: vec![ComposeInput::Text("compose.yaml".to_owned(), FILE.to_owned())],
+            stack_name: Some("shop".to_owned()),
+            env: BTreeMap::from([("KEY".to_owned(), "k".to_owned())]),
+            ..LoadOptions::default()
+        };
+        let loaded = compose::load(&options).expect("the file can be deployed");
+        compose::convert(&loaded.model, &loaded.stack)
+    }
+
+    fn select(only: &[&str], scale: &[&str]) -> Result<ConvertedStack, String> {
+        let texts = |texts: &[&str]| texts.iter().map(|text| (*text).to_owned()).collect();
+        let args = SelectArgs {
+            only: texts(only),
+            scale: texts(scale),
+        };
+        let mut converted = converted();
+        match args.apply(&mut converted) {
+            Ok(()) => Ok(converted),
+            Err(error) => Err(error.to_string()),
+        }
+    }
+
+    #[test]
+    fn only_keeps_a_service_and_the_objects_it_uses() {
+        let selected = select(&["web"], &[]).unwrap();
+        let spec = &selected.spec;
+        let names = (
+            spec.services
+                .iter()
+                .map(|item| item.name.as_str())
+                .collect::<Vec<_>>(),
+            spec.networks
+                .iter()
+                .map(|item| item.name.as_str())
+                .collect::<Vec<_>>(),
+            spec.secrets
+                .iter()
+                .map(|item| item.name.as_str())
+                .collect::<Vec<_>>(),
+        );
+        assert_eq!(names, (vec!["shop_web"], vec!["shop_front"], vec!["shop_key"]));
+        assert!(spec.configs.is_empty());
+        assert_eq!(selected.blobs.len(), 1);
+        assert_eq!(selected.external_volumes, ["site"]);
+        assert_eq!(select(&["shop_web", "db"], &[]).unwrap(), converted());
+    }
+
+    #[test]
+    fn only_filters_a_revision_diff() {
+        let change = |name: &str| PlannedChange {
+            kind: "service".to_owned(),
+            name: name.to_owned(),
+            change_kind: ChangeKind::Rolled,
+            fields: Vec::new(),
+            notes: Vec::new(),
+        };
+        let compare = |only: &[&str], scale: &[&str]| {
+            let texts = |texts: &[&str]| texts.iter().map(|text| (*text).to_owned()).collect();
+            let args = SelectArgs {
+                only: texts(only),
+                scale: texts(scale),
+            };
+            let changes = vec![change("shop_db"), change("shop_web")];
+            let selected = args.filter_diff("shop", changes);
+            let names =
+                selected.map(|selected| selected.into_iter().map(|change| change.name).collect::<Vec<_>>());
+            names.map_err(|error| error.to_string())
+        };
+        assert_eq!(compare(&["web"], &[]).unwrap(), ["shop_web"]);
+        assert_eq!(compare(&[], &[]).unwrap().len(), 2);
+        assert_eq!(
+            compare(&["api"], &[]).unwrap_err(),
+            "neither revision has a service \"api\": there are shop_db, shop_web"
+        );
+        assert_eq!(
+            compare(&[], &["web=2"]).unwrap_err(),
+            "--scale is about a file: name one with -c"
+        );
+    }
+
+    #[test]
+    fn scale_overrides_the_file() {
+        let selected = select(&[], &["web=5"]).unwrap();
+        let web = selected
+            .spec
+            .services
+            .iter()
+            .find(|item| item.name == "shop_web")
+            .unwrap();
+        assert_eq!(web.settings.mode, SchedulingMode::Replicated { replicas: 5 });
+    }
+
+    #[test]
+    fn rejects_invalid_selections_with_a_hint() {
+        for (only, scale, expected) in [
+            (
+                &["wbe"][..],
+                &[][..],
+                "the file has no service \"wbe\": it has shop_db, shop_web",
+            ),
+            (
+                &[],
+                &["web"],
+                "\"web\" is not a scale: write SERVICE=N, such as web=5",
+            ),
+            (
+                &[],
+                &["db=2"],
+                "service db is not replicated and cannot be scaled",
+            ),
+        ] {
+            assert_eq!(select(only, scale).unwrap_err(), expected);
+        }
+    }
+}

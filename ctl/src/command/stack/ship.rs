@@ -1,0 +1,158 @@
+//! `stack deploy --ship`: uploads locally built images directly to every node that could run them, without a
+//! registry.
+
+use std::collections::BTreeSet;
+
+use anyhow::Context as _;
+use futures::Stream;
+use shoal_proto::limits::CHUNK_BYTES_MAX;
+use shoal_proto::object::node::{Availability, Node, NodeState};
+use shoal_proto::object::service::{Placement, ServiceSpec};
+use shoal_proto::spec::constraint;
+use tokio::io::AsyncReadExt as _;
+use tokio::process::ChildStdout;
+
+use super::build::DockerCli;
+use crate::client::ClusterClient;
+use crate::command::warn;
+use crate::exit::{Exit, ExitError};
+
+/// Uploads the image of each service in `built` to the ready nodes that could run it.
+///
+/// # Errors
+/// Fails if no ready node is eligible or an upload fails. The cluster's services are then unchanged.
+pub(super) async fn ship(
+    cluster: &mut ClusterClient,
+    docker: &DockerCli,
+    services: &[ServiceSpec],
+    built: &[String],
+) -> anyhow::Result<()> {
+    let rows = cluster.nodes(Vec::new()).await?;
+    let nodes: Vec<&Node> = rows.iter().map(|row| &row.node).collect();
+    let mut sent = BTreeSet::new();
+    for service in services.iter().filter(|service| built.contains(&service.name)) {
+        let image = &service.template.container.image;
+        let (ready, not_ready): (Vec<&Node>, Vec<&Node>) = nodes
+            .iter()
+            .filter(|node| is_eligible(&service.template.placement, node))
+            .partition(|node| node.status.state == NodeState::Ready);
+        if ready.is_empty() {
+            let message = no_eligible_node_message(image, &service.template.placement);
+            return Err(ExitError::with(Exit::Failure, message));
+        }
+        for node in not_ready.iter().filter(|node| sent.insert((node.id, image))) {
+            warn(&[format!(
+                "node {} does not answer and is not sent {image}: deploy again when it is back, or its tasks fail there",
+                node.name()
+            )]);
+        }
+        for node in ready {
+            if sent.insert((node.id, image)) {
+                send(cluster, docker, image, node).await?;
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Returns whether a node is eligible under `placement`, regardless of its current load.
+fn is_eligible(placement: &Placement, node: &Node) -> bool {
+    let satisfied = |text: &String| constraint::parse(text).is_ok_and(|constraint| constraint.matches(node));
+    let Some(description) = &node.status.description else {
+        return false;
+    };
+    let platforms = &placement.platforms;
+    let fits = platforms.is_empty()
+        || platforms
+            .iter()
+            .any(|item| item.runs_on(&description.os, &description.arch));
+    let accepts_tasks = node.plan.availability != Availability::Drain && node.plan.removing_since.is_none();
+    accepts_tasks && fits && placement.constraints.iter().all(satisfied)
+}
+
+async fn send(
+    cluster: &mut ClusterClient,
+    docker: &DockerCli,
+    image: &str,
+    node: &Node,
+) -> anyhow::Result<()> {
+    let name = node.name();
+    anstream::eprintln!("sending {image} to {name}");
+    // The child is killed on drop, so it also ends if the node stops the upload early.
+    let mut saving = docker.save(image)?;
+    let archive = saving.stdout.take().context("standard output is piped")?;
+    let sent = cluster.send_image(image, &node.id.text(), chunks(archive)).await;
+    let saved = saving.try_wait().ok().flatten();
+    match (sent, saved.filter(|status| !status.success())) {
+        (Err(_), Some(status)) => anyhow::bail!("`docker save {image}` failed with {status}"),
+        (sent, _) => sent.with_context(|| format!("node {name} does not have {image}")),
+    }
+}
+
+/// Formats the error for an image that no ready node can run.
+fn no_eligible_node_message(image: &str, placement: &Placement) -> String {
+    let platforms = placement.platforms.iter();
+    let platforms: Vec<String> = platforms
+        .map(|item| format!("{}/{}", item.os, item.arch))
+        .collect();
+    let mut requirements = vec![platforms.join(" or ")];
+    requirements.extend(placement.constraints.iter().cloned());
+    requirements.retain(|item| !item.is_empty());
+    format!(
+        "no node that answers could run {image} ({}): build for another with platform: in the file, or see `shoal node ls`",
+        requirements.join(", ")
+    )
+}
+
+/// Streams the output of `docker save` in chunks. A read error ends the stream, and the node's Engine rejects
+/// the truncated archive.
+fn chunks(archive: ChildStdout) -> impl Stream<Item = Vec<u8>> + Send + 'static {
+    futures::stream::unfold(archive, async |mut archive| {
+        let mut chunk = vec![0; CHUNK_BYTES_MAX];
+        let bytes = archive.read(&mut chunk).await.unwrap_or_default();
+        chunk.truncate(bytes);
+        (bytes > 0).then_some((chunk, archive))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use shoal_proto::id::NodeId;
+    use shoal_proto::object::Meta;
+    use shoal_proto::object::node::{Availability, Node, NodeDescription, NodePlan, NodeStatus};
+    use shoal_proto::object::service::{Placement, Platform};
+    use shoal_proto::time::Timestamp;
+
+    use super::is_eligible;
+
+    #[test]
+    fn eligibility_follows_platform_constraints_and_availability() {
+        let mut node = Node {
+            id: NodeId::new(Timestamp::ZERO, 1),
+            meta: Meta::default(),
+            plan: NodePlan::default(),
+            status: NodeStatus::default(),
+        };
+        let mut placement = Placement::default();
+        assert!(!is_eligible(&placement, &node), "nothing is known of it yet");
+        node.status.description = Some(NodeDescription {
+            os: "linux".to_owned(),
+            arch: "x86_64".to_owned(),
+            ..NodeDescription::default()
+        });
+        let platform = |arch: &str| Platform {
+            os: "linux".to_owned(),
+            arch: arch.to_owned(),
+        };
+        placement.platforms = vec![platform("arm64")];
+        assert!(!is_eligible(&placement, &node));
+        placement.platforms.push(platform("amd64"));
+        assert!(is_eligible(&placement, &node));
+        placement.constraints = vec!["node.labels.zone==a".to_owned()];
+        assert!(!is_eligible(&placement, &node));
+        node.plan.labels.insert("zone".to_owned(), "a".to_owned());
+        assert!(is_eligible(&placement, &node));
+        node.plan.availability = Availability::Drain;
+        assert!(!is_eligible(&placement, &node));
+    }
+}

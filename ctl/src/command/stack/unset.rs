@@ -1,0 +1,188 @@
+//! Rejects a deploy in which an unset variable would blank a value of a running service, for example because
+//! the `.env` file is missing.
+
+use std::collections::BTreeMap;
+
+use serde_json::{Value, json};
+use shoal_proto::object::service::{SchedulingMode, ServiceSpec};
+
+use crate::client::{ClusterClient, ContentKind};
+use crate::compose::LoadedStack;
+use crate::compose::load::unset::UnsetUse;
+use crate::exit::{Exit, ExitError};
+
+/// Maximum number of blanked values listed in the error.
+const LISTED_MAX: usize = 10;
+
+/// Rejects a config if an unset variable makes its `content` shorter than the deployed version.
+pub(super) async fn check_configs(loaded: &LoadedStack, cluster: &mut ClusterClient) -> anyhow::Result<()> {
+    if loaded.unset_in_configs.is_empty() {
+        return Ok(());
+    }
+    let deployed = cluster.contents(ContentKind::Config, Vec::new()).await?;
+    let describe = |(key, variable): &(String, String)| {
+        let config = loaded.model.configs.get(key)?;
+        let name = config
+            .name
+            .clone()
+            .unwrap_or_else(|| format!("{}_{key}", loaded.stack));
+        let current = deployed.iter().find(|row| row.name == name)?.versions.last()?;
+        let is_blanked = (config.bytes.as_ref()?.len() as u64) < current.size_bytes;
+        is_blanked.then(|| format!("{variable} (for config {key})"))
+    };
+    reject_if_any(loaded.unset_in_configs.iter().filter_map(describe))
+}
+
+/// Rejects the deploy if an unset variable blanks a value of a running service. `desired` holds the services
+/// of the file, and `running` the current specs by name.
+pub(super) fn check(
+    loaded: &LoadedStack,
+    desired: &[ServiceSpec],
+    running: &BTreeMap<String, ServiceSpec>,
+) -> anyhow::Result<()> {
+    let blanks = |usage: &&UnsetUse| {
+        let name = format!("{}_{}", loaded.stack, usage.service);
+        let specs = desired
+            .iter()
+            .find(|spec| spec.name == name)
+            .zip(running.get(&name));
+        specs.is_some_and(|(desired, running)| is_blanked(usage, desired, running))
+    };
+    let describe = |usage: &UnsetUse| {
+        format!(
+            "{} (for {} of service {})",
+            usage.variable, usage.key, usage.service
+        )
+    };
+    reject_if_any(loaded.unset.iter().filter(blanks).map(describe))
+}
+
+fn reject_if_any(blanked: impl Iterator<Item = String>) -> anyhow::Result<()> {
+    let blanked: Vec<String> = blanked.take(LISTED_MAX).collect();
+    if blanked.is_empty() {
+        return Ok(());
+    }
+    Err(ExitError::with(
+        Exit::Failure,
+        format!(
+            "these variables are not set, and the deploy would blank values that are in use: {}. Set them or pass --env-file. If that \
+         is intended, write ${{NAME:-}} or pass --allow-unset. Nothing has changed",
+            blanked.join(", ")
+        ),
+    ))
+}
+
+fn is_blanked(usage: &UnsetUse, desired: &ServiceSpec, running: &ServiceSpec) -> bool {
+    let (new, old) = (spec_value(&usage.key, desired), spec_value(&usage.key, running));
+    match (new, old) {
+        // A blanked number falls back to its default, so any difference counts.
+        (new @ Value::Number(_), old) => new != old,
+        (new, old) => text_len(&new) < text_len(&old),
+    }
+}
+
+/// Returns the part of a spec that a Compose key sets. Returns null for keys where a blank is harmless or
+/// already rejected elsewhere.
+fn spec_value(key: &str, spec: &ServiceSpec) -> Value {
+    let (template, container) = (&spec.template, &spec.template.container);
+    if let Some(name) = key.strip_prefix("environment.") {
+        return json!(
+            container
+                .env
+                .iter()
+                .find_map(|entry| entry.strip_prefix(name)?.strip_prefix('='))
+        );
+    }
+    match key {
+        "command" => json!(container.command),
+        "entrypoint" => json!(container.entrypoint),
+        "labels" => json!(container.labels),
+        "hostname" => json!(container.hostname),
+        "user" => json!(container.user),
+        "working_dir" => json!(container.dir),
+        "healthcheck" => json!(container.health),
+        "volumes" => json!(container.mounts),
+        "logging" => json!(template.log_driver),
+        "ports" => {
+            let ingress = spec.settings.ingress_ports.iter().map(|port| port.published_port);
+            let all = ingress.chain(template.host_ports.iter().map(|port| port.published_port));
+            json!(
+                all.filter(|port| *port != 0)
+                    .map(|port| port.to_string())
+                    .collect::<Vec<_>>()
+            )
+        }
+        "deploy.replicas" | "scale" => match spec.settings.mode {
+            SchedulingMode::Replicated { replicas } => json!(replicas),
+            _ => Value::Null,
+        },
+        "deploy.labels" => json!(spec.settings.labels),
+        "deploy.placement" => json!(template.placement.constraints),
+        "deploy.resources" => json!(json!(template.resources).to_string()),
+        _ => Value::Null,
+    }
+}
+
+/// Returns the total length of all strings in a JSON value.
+fn text_len(value: &Value) -> usize {
+    match value {
+        Value::String(text) => text.len(),
+        Value::Array(items) => items.iter().map(text_len).sum(),
+        Value::Object(fields) => fields.values().map(text_len).sum(),
+        Value::Null | Value::Bool(_) | Value::Number(_) => 0,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::check;
+    use crate::compose::{ComposeInput, LoadOptions, LoadedStack, convert, load};
+
+    fn loaded(body: &str, env: &[(&str, &str)]) -> LoadedStack {
+        let options = LoadOptions {
+            files: vec![ComposeInput::Text(
+                "c.yml".to_owned(),
+                format!("services:\n  db:\n    image: x\n    {body}\n"),
+            )],
+            stack_name: Some("st".to_owned()),
+            env: env
+                .iter()
+                .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()))
+                .collect(),
+            ..LoadOptions::default()
+        };
+        load(&options).unwrap()
+    }
+
+    #[test]
+    fn only_an_unset_variable_that_blanks_a_running_value_is_refused() {
+        for (body, is_refused) in [
+            ("environment: {PASSWORD: '${PW}'}", true),
+            ("environment: ['URL=postgres://app:${PW}@db']", true),
+            ("environment: [PW]", true),
+            ("command: serve --password=${PW}", true),
+            ("ports: ['${PW}:80']", true),
+            ("deploy: {replicas: '${PW}'}", true),
+            ("environment: {PASSWORD: '${PW:-}'}", false),
+            (
+                "environment: {OTHER: '${NEVER_SET}', PASSWORD: '${PW:-x}'}",
+                false,
+            ),
+        ] {
+            let services = |loaded: &LoadedStack| convert(&loaded.model, "st").spec.services;
+            let running = services(&loaded(body, &[("PW", "8080")]))
+                .into_iter()
+                .map(|spec| (spec.name.clone(), spec));
+            let again = loaded(body, &[]);
+            assert_eq!(
+                check(&again, &services(&again), &running.collect()).is_err(),
+                is_refused,
+                "{body}"
+            );
+            assert!(
+                check(&again, &services(&again), &Default::default()).is_ok(),
+                "a first deploy: {body}"
+            );
+        }
+    }
+}

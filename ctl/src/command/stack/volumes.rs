@@ -1,0 +1,149 @@
+//! Volume handling for `stack rm`. Volumes are kept and listed by default, and deleted with `--volumes` after
+//! confirmation.
+
+use crate::client::ClusterClient;
+use crate::client::volume::{VolumeRow, VolumeSizes};
+use crate::command::volume::warn_unresponsive_nodes;
+use crate::command::warn;
+use crate::exit::{Exit, ExitError};
+
+/// The volumes of stacks that are about to be removed.
+#[derive(Debug, Default)]
+pub(super) struct StackVolumes {
+    /// Volumes that the stacks created. Only these may be deleted.
+    owned: Vec<VolumeRow>,
+    /// Volumes that the stacks use but did not create (`external` in the Compose file).
+    external: Vec<VolumeRow>,
+}
+
+impl StackVolumes {
+    /// Finds the stacks' volumes. Must run before the stacks are removed, because ownership cannot be
+    /// determined afterwards.
+    pub(super) async fn find(
+        cluster: &mut ClusterClient,
+        stacks: &[String],
+        services: &[String],
+    ) -> anyhow::Result<Self> {
+        let found = cluster.volumes(Vec::new(), VolumeSizes::Skip).await?;
+        warn_unresponsive_nodes(&found);
+        Ok(Self::classify(found.rows, stacks, services))
+    }
+
+    fn classify(rows: Vec<VolumeRow>, stacks: &[String], services: &[String]) -> Self {
+        let mut all = Self::default();
+        for row in rows {
+            let record = row.record.as_ref();
+            let used = record.is_some_and(|volume| services.contains(&volume.service.to_string()));
+            if stacks.contains(&row.stack) {
+                all.owned.push(row);
+            } else if used {
+                all.external.push(row);
+            }
+        }
+        all
+    }
+
+    /// Returns the confirmation prompt that lists the volumes to delete, or `None` if there are none.
+    pub(super) fn deletion_prompt(&self) -> Option<String> {
+        let names = describe(&self.owned);
+        (!names.is_empty()).then(|| {
+            format!(
+                "the data of these volumes will be gone for good: {}",
+                names.join(", ")
+            )
+        })
+    }
+
+    /// Prints the volumes that are kept, which are all except `deleted`, with their nodes.
+    pub(super) fn print_kept(&self, deleted: &[VolumeRow]) {
+        let stays = |row: &&VolumeRow| {
+            !deleted
+                .iter()
+                .any(|gone| (&gone.name, &gone.node_id) == (&row.name, &row.node_id))
+        };
+        let kept: Vec<VolumeRow> = self
+            .owned
+            .iter()
+            .chain(&self.external)
+            .filter(stays)
+            .cloned()
+            .collect();
+        if !kept.is_empty() {
+            let names = describe(&kept).join(", ");
+            anstream::eprintln!("kept with its data: {names} (`shoal volume rm` removes it)");
+        }
+    }
+
+    /// Returns the volumes that the stacks created.
+    pub(super) fn owned(&self) -> &[VolumeRow] {
+        &self.owned
+    }
+
+    /// Removes the volumes that the stacks created, continuing after failures.
+    pub(super) async fn remove(&self, cluster: &mut ClusterClient) -> anyhow::Result<()> {
+        let mut failed = Vec::new();
+        for row in &self.owned {
+            match cluster.remove_volume(&row.name, &row.node_id).await {
+                Ok(done) => warn(&done.warnings),
+                Err(error) => failed.push(format!("{error:#}")),
+            }
+        }
+        if failed.is_empty() {
+            return Ok(());
+        }
+        Err(ExitError::with(
+            Exit::RolloutFailed,
+            format!("data is left: {}", failed.join("; ")),
+        ))
+    }
+}
+
+fn describe(rows: &[VolumeRow]) -> Vec<String> {
+    let name = |row: &VolumeRow| format!("volume {} on node {}", row.name, row.node);
+    rows.iter().map(name).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use shoal_proto::id::{NodeId, ServiceId, VolumeId};
+    use shoal_proto::object::volume::Volume;
+    use shoal_proto::time::Timestamp;
+
+    use super::{StackVolumes, VolumeRow};
+
+    fn row(name: &str, stack: &str, service: u64) -> VolumeRow {
+        let at = Timestamp::from_ms(service);
+        VolumeRow {
+            name: name.to_owned(),
+            node: "h1".to_owned(),
+            stack: stack.to_owned(),
+            record: Some(Volume::new(
+                VolumeId::new(at, 1),
+                name,
+                NodeId::new(at, 1),
+                ServiceId::new(at, 1),
+            )),
+            ..VolumeRow::default()
+        }
+    }
+
+    #[test]
+    fn deletes_only_volumes_that_the_stack_created() {
+        let rows = vec![
+            row("shop_data", "shop", 1),
+            row("shared", "", 1),
+            row("blog_data", "blog", 2),
+        ];
+        let service = ServiceId::new(Timestamp::from_ms(1), 1).to_string();
+        let found = StackVolumes::classify(rows, &["shop".to_owned()], &[service]);
+        assert_eq!((found.owned.len(), found.external.len()), (1, 1));
+        assert!(
+            found
+                .deletion_prompt()
+                .unwrap()
+                .ends_with(": volume shop_data on node h1")
+        );
+        assert_eq!(found.external[0].name, "shared");
+        assert_eq!(StackVolumes::default().deletion_prompt(), None);
+    }
+}

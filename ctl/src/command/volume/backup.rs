@@ -1,0 +1,276 @@
+//! `shoal volume backup` and `shoal volume restore`: stream a volume's contents to or from a local file.
+//!
+//! A backup file gets its final name only after its checksum is verified, so a failed backup leaves no
+//! partial file. Output to a pipe can be verified only after it has been written.
+
+use std::fs::File;
+use std::io::{Read as _, Seek as _, Write as _};
+use std::path::PathBuf;
+
+use anyhow::Context as _;
+use clap::{Args, ValueHint};
+use futures::{Stream, StreamExt as _};
+use indicatif::{ProgressBar, ProgressStyle};
+use shoal_proto::backup::{BackupVerifier, TrailerError};
+use shoal_proto::limits::CHUNK_BYTES_MAX;
+
+use crate::client::volume::{VolumeBackupOptions, VolumeRestoreOptions};
+use crate::command::output_file::OutputFile;
+use crate::command::warn;
+use crate::exit::{Exit, ExitError};
+use crate::render::output::write_stdout;
+use crate::session::Session;
+use crate::values::format_bytes;
+
+/// Arguments of `volume backup`.
+#[derive(Debug, Args)]
+pub struct BackupArgs {
+    /// Output file, or - for standard output (a gzipped tar archive that ends with its checksum)
+    #[arg(short, long, value_name = "FILE", value_hint = ValueHint::FilePath)]
+    output: PathBuf,
+    /// Node to back up from, if several nodes have a volume of that name
+    #[arg(long, default_value = "", hide_default_value = true)]
+    node: String,
+    /// Allow the backup while a task uses the volume; files may change during the copy
+    #[arg(long)]
+    live: bool,
+    /// Command to run before the backup, in the task that uses the volume; implies --live
+    #[arg(long, value_name = "COMMAND", default_value = "", hide_default_value = true)]
+    before: String,
+    /// Command to run in that task after the backup, even if the backup fails
+    #[arg(long, value_name = "COMMAND", default_value = "", hide_default_value = true)]
+    after: String,
+    /// Volume name
+    volume: String,
+}
+
+/// Arguments of `volume restore`.
+#[derive(Debug, Args)]
+pub struct RestoreArgs {
+    /// Node to create the volume on, if it does not exist yet
+    #[arg(long, default_value = "", hide_default_value = true)]
+    node: String,
+    /// Replace the volume's existing contents, which are deleted
+    #[arg(long)]
+    replace: bool,
+    /// Volume name
+    volume: String,
+    /// Backup file written by `shoal volume backup`
+    #[arg(value_hint = ValueHint::FilePath)]
+    file: PathBuf,
+}
+
+pub(super) async fn backup(session: &Session, args: BackupArgs) -> anyhow::Result<Exit> {
+    let output = OutputFile::create(&args.output)?;
+    let is_file = output.is_file();
+    let mut cluster = session.cluster().await?;
+    let request = VolumeBackupOptions {
+        live: args.live || !args.before.is_empty(),
+        name: args.volume,
+        node: args.node,
+        before: args.before,
+        after: args.after,
+    };
+    let chunks = cluster.backup_volume(&request).await?;
+    let bytes = tokio::select! {
+        bytes = write_verified(chunks, output) => bytes?,
+        _ = tokio::signal::ctrl_c() => {
+            return Err(ExitError::with(Exit::Interrupted, "interrupted, nothing was kept"));
+        }
+    };
+    if is_file {
+        write_stdout(&format!("{}\n", args.output.display()));
+    }
+    anstream::eprintln!(
+        "volume {}: {}, whole and checked",
+        request.name,
+        format_bytes(bytes)
+    );
+    Ok(Exit::Success)
+}
+
+async fn write_verified<S>(chunks: S, mut output: OutputFile) -> anyhow::Result<u64>
+where
+    S: Stream<Item = anyhow::Result<Vec<u8>>>,
+{
+    let (mut check, progress) = (BackupVerifier::default(), progress());
+    let mut chunks = std::pin::pin!(chunks);
+    while let Some(chunk) = chunks.next().await {
+        let chunk = chunk?;
+        check.update(&chunk);
+        output.write_all(&chunk).context("the backup cannot be written")?;
+        progress.inc(chunk.len() as u64);
+    }
+    check
+        .finish()
+        .map_err(|broken| anyhow::anyhow!("what arrived is no whole backup: {broken}"))?;
+    let bytes = progress.position();
+    output.commit().context("the backup cannot be written")?;
+    progress.finish_and_clear();
+    Ok(bytes)
+}
+
+/// Creates a spinner with a byte count. It is drawn only on a terminal.
+fn progress() -> ProgressBar {
+    let style = ProgressStyle::with_template("{binary_bytes} {binary_bytes_per_sec}");
+    ProgressBar::new_spinner().with_style(style.expect("the template is right"))
+}
+
+pub(super) async fn restore(session: &Session, args: RestoreArgs) -> anyhow::Result<Exit> {
+    let read_error = || format!("cannot read {}", args.file.display());
+    let mut file = File::open(&args.file).with_context(read_error)?;
+    // Verify the checksum before contacting the cluster.
+    if let Err(broken) = check(&mut file).with_context(read_error)? {
+        let message = format!("{} is no backup: {broken}", args.file.display());
+        return Err(ExitError::with(Exit::Usage, message));
+    }
+    let length = file.stream_position().with_context(read_error)?;
+    file.rewind().with_context(read_error)?;
+    let mut cluster = session.cluster().await?;
+    let request = VolumeRestoreOptions {
+        name: args.volume,
+        node: args.node,
+        replace: args.replace,
+    };
+    let progress = progress();
+    let upload = cluster.restore_volume(&request, chunks(file, progress.clone()));
+    let done = tokio::select! {
+        done = upload => done?,
+        _ = tokio::signal::ctrl_c() => {
+            let message = interrupted_message(&request.name, progress.position() < length);
+            return Err(ExitError::with(Exit::Interrupted, message));
+        }
+    };
+    warn(&done.warnings);
+    write_stdout(&format!("{}\n", request.name));
+    Ok(Exit::Success)
+}
+
+/// Returns the message for an interrupted restore. Only a complete upload replaces the volume, so the volume
+/// is unchanged if bytes were still unsent.
+fn interrupted_message(volume: &str, is_incomplete: bool) -> String {
+    if is_incomplete {
+        return "interrupted, the volume is as it was".to_owned();
+    }
+    format!(
+        "interrupted when all had been sent: the volume is as it was, or replaced; `shoal volume inspect {volume}` shows what \
+         it holds"
+    )
+}
+
+fn check(file: &mut File) -> std::io::Result<Result<(), TrailerError>> {
+    let mut check = BackupVerifier::default();
+    let mut chunk = vec![0; CHUNK_BYTES_MAX];
+    loop {
+        match file.read(&mut chunk)? {
+            0 => return Ok(check.finish()),
+            bytes => check.update(&chunk[..bytes]),
+        }
+    }
+}
+
+/// Streams the file in chunks. A read error ends the stream early, and the receiver then rejects the
+/// truncated backup.
+fn chunks(file: File, progress: ProgressBar) -> impl Stream<Item = Vec<u8>> + Send + 'static {
+    futures::stream::unfold((file, progress), async |(mut file, progress)| {
+        let mut chunk = vec![0; CHUNK_BYTES_MAX];
+        let bytes = match file.read(&mut chunk) {
+            Ok(bytes) => bytes,
+            Err(error) => {
+                warn(&[format!("the file cannot be read to its end: {error}")]);
+                0
+            }
+        };
+        chunk.truncate(bytes);
+        progress.inc(bytes as u64);
+        (bytes > 0).then_some((chunk, (file, progress)))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::stream::iter;
+    use shoal_proto::backup::Checksum;
+
+    use super::{OutputFile, check, chunks as sent, interrupted_message, progress, write_verified};
+
+    fn chunks(bytes: &[u8]) -> Vec<anyhow::Result<Vec<u8>>> {
+        bytes.chunks(10).map(|chunk| Ok(chunk.to_vec())).collect()
+    }
+
+    #[tokio::test]
+    async fn failed_backup_keeps_the_existing_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let name = dir.path().join("db.tar.gz");
+        std::fs::write(&name, "older").unwrap();
+        let mut sum = Checksum::default();
+        sum.update(b"the files of a volume");
+        let complete = [b"the files of a volume".as_slice(), &sum.finish()].concat();
+        let mut lost = chunks(&complete);
+        lost.truncate(3);
+        lost.push(Err(anyhow::anyhow!("the node went away")));
+        for broken in [chunks(&complete[..30]), lost] {
+            write_verified(iter(broken), OutputFile::create(&name).unwrap())
+                .await
+                .unwrap_err();
+            assert_eq!(std::fs::read(&name).unwrap(), b"older");
+            assert_eq!(
+                std::fs::read_dir(dir.path()).unwrap().count(),
+                1,
+                "no half file is left"
+            );
+        }
+        let bytes = write_verified(iter(chunks(&complete)), OutputFile::create(&name).unwrap())
+            .await
+            .unwrap();
+        assert_eq!(bytes, complete.len() as u64);
+        assert_eq!(std::fs::read(&name).unwrap(), complete);
+        assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1);
+        let mut file = std::fs::File::open(&name).unwrap();
+        assert_eq!(check(&mut file).unwrap(), Ok(()));
+    }
+
+    #[tokio::test]
+    async fn replaces_only_regular_files() {
+        let mut sum = Checksum::default();
+        sum.update(b"files");
+        let complete = [b"files".as_slice(), &sum.finish()].concat();
+        let null = std::path::Path::new("/dev/null");
+        write_verified(iter(chunks(&complete)), OutputFile::create(null).unwrap())
+            .await
+            .unwrap();
+        assert!(!std::fs::metadata(null).unwrap().is_file(), "it is what it was");
+
+        let dir = tempfile::tempdir().unwrap();
+        let (name, link) = (dir.path().join("db.tar.gz"), dir.path().join("newest"));
+        std::fs::write(&name, "older").unwrap();
+        std::os::unix::fs::symlink(&name, &link).unwrap();
+        write_verified(iter(chunks(&complete)), OutputFile::create(&link).unwrap())
+            .await
+            .unwrap();
+        assert_eq!(std::fs::read(&name).unwrap(), complete);
+        assert!(std::fs::symlink_metadata(&link).unwrap().is_symlink());
+
+        let error = OutputFile::create(dir.path()).err().expect("a folder is no file");
+        assert!(error.to_string().contains("is not a regular file"), "{error}");
+    }
+
+    #[tokio::test]
+    async fn interrupted_restore_reports_no_change_only_if_bytes_are_unsent() {
+        use futures::StreamExt as _;
+        let mut file = tempfile::tempfile().unwrap();
+        std::io::Write::write_all(&mut file, &[1; 100_000]).unwrap();
+        std::io::Seek::rewind(&mut file).unwrap();
+        let progress = progress();
+        let mut chunks = std::pin::pin!(sent(file, progress.clone()));
+        let mut messages = Vec::new();
+        while chunks.next().await.is_some() {
+            messages.push(interrupted_message("db", progress.position() < 100_000));
+        }
+        assert_eq!(messages[0], "interrupted, the volume is as it was");
+        assert!(
+            messages[1].contains("or replaced") && messages.len() == 2,
+            "{messages:?}"
+        );
+    }
+}

@@ -1,0 +1,119 @@
+//! `shoal volume move`. The leader carries out the move, so this command only starts it and waits.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use clap::Args;
+use shoal_proto::object::volume::{Relocation, RelocationState, Volume};
+
+use crate::client::ClusterClient;
+use crate::client::volume::{StartedMove, VolumeMoveOptions};
+use crate::command::timeout;
+use crate::exit::{Exit, ExitError};
+use crate::session::Session;
+use crate::wait::{self, Goal, WaitArgs};
+
+pub(super) const HELP: &str = "\
+The cluster stops every task that mounts the volume, copies the files with a checksum, and starts the tasks on the
+destination. The move continues if this command is interrupted; run it again to wait. If the copy fails, the tasks start on
+the source again.
+
+Examples:
+  shoal volume move --to h2 shop_data
+  shoal volume move --to h2 --remove-source shop_data shop_logs
+  shoal volume move --cancel shop_data";
+
+const POLL_INTERVAL: Duration = Duration::from_millis(300);
+
+/// Arguments of `volume move`.
+#[derive(Debug, Args)]
+pub struct MoveArgs {
+    /// Destination node
+    #[arg(long, value_name = "NODE", required_unless_present = "cancel")]
+    to: Option<String>,
+    /// Source node, if several nodes have a volume of that name
+    #[arg(long, value_name = "NODE")]
+    from: Option<String>,
+    /// Delete the volume on the source after the copy is verified
+    #[arg(long)]
+    remove_source: bool,
+    /// Cancel a move that is still copying
+    #[arg(long, conflicts_with_all = ["to", "remove_source"])]
+    cancel: bool,
+    #[command(flatten)]
+    wait: WaitArgs,
+    /// Volumes to move. Name all volumes of a service together
+    #[arg(required = true, value_name = "VOLUME")]
+    volumes: Vec<String>,
+}
+
+pub(super) async fn run(session: &Session, args: MoveArgs) -> anyhow::Result<Exit> {
+    let wait = args.wait;
+    wait.run(async {
+        let mut cluster = session.cluster().await?;
+        let request = VolumeMoveOptions {
+            names: args.volumes.clone(),
+            from: args.from.unwrap_or_default(),
+            to: args.to,
+            remove_source: args.remove_source,
+        };
+        let started = cluster.move_volumes(request).await?;
+        wait.print_accepted(&format!("{}\n", args.volumes.join("\n")));
+        if !args.cancel && !wait.detach {
+            timeout::with_timeout(
+                wait.explicit_timeout_ms(),
+                wait_for_move(&mut cluster, &started, wait),
+            )
+            .await?;
+        }
+        wait::services(&mut cluster, started.services, Goal::Settled, wait).await
+    })
+    .await
+}
+
+/// Waits until every volume has moved. There is no default timeout, because the leader ends a move if it
+/// loses one of the nodes involved.
+async fn wait_for_move(
+    cluster: &mut ClusterClient,
+    started: &StartedMove,
+    wait: WaitArgs,
+) -> anyhow::Result<()> {
+    let mut printed = BTreeSet::new();
+    loop {
+        if let Some(volumes) = cluster.moved_volumes(started).await? {
+            for (volume, node) in &volumes {
+                let line = progress_line(volume, node)?;
+                if !wait.quiet && printed.insert(line.clone()) {
+                    anstream::eprintln!("{line}");
+                }
+            }
+            if volumes.iter().all(|(volume, _)| volume.relocation.is_none()) {
+                return Ok(());
+            }
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+fn progress_line(volume: &Volume, node: &str) -> anyhow::Result<String> {
+    let name = &volume.name;
+    let Some(Relocation { state, to, .. }) = &volume.relocation else {
+        return Ok(format!("{name}: is on {node}"));
+    };
+    match state {
+        RelocationState::Copying => Ok(format!("{name}: stopping its tasks and copying it from {node}")),
+        RelocationState::RemovingSource => Ok(format!("{name}: copied to {node}; deleting the source")),
+        RelocationState::Failed(error) if volume.node == *to => Err(ExitError::with(
+            Exit::RolloutFailed,
+            format!(
+                "volume {name} is on {node}, but its source was not deleted ({error}): use `shoal volume rm --node`"
+            ),
+        )),
+        RelocationState::Failed(error) => Err(ExitError::with(
+            Exit::RolledBack,
+            format!(
+                "volume {name} was not moved ({error}); it stays on {node}, and its tasks start there again"
+            ),
+        )),
+    }
+}

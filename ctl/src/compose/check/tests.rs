@@ -1,0 +1,71 @@
+//! Tests of the key table's consistency and of the diagnostics that it produces.
+
+use super::*;
+use crate::compose::finding::Severity;
+use crate::compose::source::Sources;
+use crate::compose::yaml::parse::parse;
+
+/// Returns a minimal YAML document that contains a key matching `pattern`.
+fn file_with(pattern: &str) -> String {
+    pattern.rsplit('.').fold("x".to_owned(), |value, key| {
+        let key = key.replace('*', "a");
+        match key.strip_suffix("[]") {
+            Some(list) => format!("{{{list}: [{value}]}}"),
+            None => format!("{{{key}: {value}}}"),
+        }
+    })
+}
+
+#[test]
+fn unsupported_keys_report_their_reason() {
+    for (pattern, verdict) in keys::all() {
+        let (level, reason_text) = match verdict {
+            KeySupport::Rejected(reason_text) => (Severity::Error, reason_text),
+            KeySupport::Warning(reason_text) => (Severity::Warning, reason_text),
+            KeySupport::Supported | KeySupport::NoEffect(_) | KeySupport::DependsOnValue(_) => continue,
+        };
+        let (mut sources, mut findings) = (Sources::default(), Findings::default());
+        let file = sources.add("compose.yaml", file_with(pattern));
+        let tree = parse(&sources, file, &mut findings).expect("it is a mapping");
+        check_keys(&tree, &mut findings);
+        let reported: Vec<_> = findings
+            .sorted()
+            .into_iter()
+            .map(|finding| (finding.level, finding.key.clone(), finding.message.as_str()))
+            .collect();
+        let key = pattern.replace('*', "a").replace("[]", "[0]");
+        assert_eq!(reported, [(level, key, reason_text)]);
+    }
+}
+
+#[test]
+fn table_has_no_duplicates_or_missing_parents() {
+    let mut seen = std::collections::HashSet::new();
+    for (pattern, _) in keys::all() {
+        assert!(seen.insert(pattern), "{pattern} is given twice");
+        let parent = pattern
+            .rsplit_once('.')
+            .map(|(parent, _)| parent.trim_end_matches("[]"));
+        assert!(
+            parent.is_none_or(|parent| KEY_SUPPORT.contains_key(parent)),
+            "{pattern} has no parent in the table"
+        );
+    }
+}
+
+#[test]
+fn reasons_are_well_formed() {
+    for (pattern, verdict) in keys::all() {
+        let reason = match verdict {
+            KeySupport::Supported => continue,
+            KeySupport::NoEffect(reason_text)
+            | KeySupport::Warning(reason_text)
+            | KeySupport::Rejected(reason_text)
+            | KeySupport::DependsOnValue(reason_text) => reason_text,
+        };
+        assert!(
+            reason.len() > 10 && !reason.ends_with('.') && !reason.contains("  "),
+            "{pattern}: {reason}"
+        );
+    }
+}

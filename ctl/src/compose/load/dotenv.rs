@@ -1,0 +1,326 @@
+//! Parsers for environment files. They perform no I/O.
+//!
+//! `.env` and `env_file:` use Compose syntax, with quotes, comments and references to variables from earlier
+//! lines. The `raw` format follows `docker run --env-file`, where everything after `=` is the value.
+
+use std::collections::HashMap;
+
+use super::interpolate::{InterpolationError, Lookup, MAX_TOTAL_BYTES, expand};
+use crate::compose::finding::{Finding, Findings};
+use crate::compose::source::{FileId, SourceSpan, Sources};
+
+/// Error message for a value with a malformed variable reference.
+const STRAY_DOLLAR_MESSAGE: &str =
+    "the value has a $ that begins no variable; put a value with a $ of its own in single quotes";
+
+/// One entry of an environment file.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct EnvEntry {
+    /// The variable's name.
+    pub name: String,
+    /// The value, or `None` if the line has only a name and the value comes from the caller's environment.
+    pub value: Option<String>,
+    /// The first variable referenced in the value that is unset and has no default.
+    pub unset: Option<String>,
+    /// Location of the name.
+    pub span: SourceSpan,
+}
+
+/// Parses a file in Compose syntax. Variables from `lookup` take precedence over those from earlier lines.
+pub fn parse(sources: &Sources, file: FileId, lookup: Lookup<'_>, findings: &mut Findings) -> Vec<EnvEntry> {
+    let text = &sources.get(file).text;
+    let text = text.strip_prefix('\u{feff}').unwrap_or(text);
+    let mut parser = DotenvParser {
+        chars: text.chars().collect(),
+        offset: 0,
+        line: 1,
+        column: 1,
+        file,
+    };
+    let mut out: Vec<EnvEntry> = Vec::new();
+    let (mut defined, mut bytes) = (HashMap::new(), 0);
+    while parser.find_next_line() {
+        match parser.variable(&defined, lookup, findings) {
+            Ok(variable) => {
+                bytes += variable.value.as_ref().map_or(0, String::len);
+                if bytes > MAX_TOTAL_BYTES {
+                    let message = format!("the values of this file have more than {MAX_TOTAL_BYTES} bytes");
+                    findings.push(Finding::error("", message).at(variable.span));
+                    break;
+                }
+                defined.insert(variable.name.clone(), variable.value.clone());
+                out.push(variable);
+            }
+            Err(finding) => findings.push(finding),
+        }
+        parser.skip_line();
+    }
+    out
+}
+
+/// Parses a file in `docker run --env-file` syntax: no quoting, trailing comments or interpolation.
+pub fn parse_raw(sources: &Sources, file: FileId, findings: &mut Findings) -> Vec<EnvEntry> {
+    let text = &sources.get(file).text;
+    let text = text.strip_prefix('\u{feff}').unwrap_or(text);
+    let mut out = Vec::new();
+    for (index, line) in text.lines().enumerate() {
+        let content = line.trim_start();
+        if content.is_empty() || content.starts_with('#') {
+            continue;
+        }
+        let column = line.chars().count() - content.chars().count() + 1;
+        let (name, value) = match content.split_once('=') {
+            Some((name, value)) => (name, Some(value.to_owned())),
+            None => (content.trim_end(), None),
+        };
+        let span = SourceSpan {
+            file,
+            line: index + 1,
+            column,
+            width: name.chars().count().max(1),
+        };
+        if name.is_empty() || name.contains(char::is_whitespace) {
+            let message = "expected NAME=value, without blanks in the name";
+            findings.push(Finding::error("", message).at(span));
+            continue;
+        }
+        out.push(EnvEntry {
+            name: name.to_owned(),
+            value,
+            unset: None,
+            span,
+        });
+    }
+    out
+}
+
+struct DotenvParser {
+    chars: Vec<char>,
+    offset: usize,
+    line: usize,
+    column: usize,
+    file: FileId,
+}
+
+impl DotenvParser {
+    /// Skips whitespace and comment lines. Returns `false` at the end of the input.
+    fn find_next_line(&mut self) -> bool {
+        while let Some(c) = self.peek() {
+            if c == '#' {
+                self.skip_line();
+            } else if c.is_whitespace() {
+                self.next();
+            } else {
+                return true;
+            }
+        }
+        false
+    }
+
+    fn variable(
+        &mut self,
+        defined: &HashMap<String, Option<String>>,
+        lookup: Lookup<'_>,
+        findings: &mut Findings,
+    ) -> Result<EnvEntry, Finding> {
+        let mut span = self.span(1);
+        let mut name = self.name();
+        if name == "export" && self.peek().is_some_and(is_blank) {
+            self.skip_blanks();
+            span = self.span(1);
+            name = self.name();
+        }
+        span.width = name.chars().count().max(1);
+        self.skip_blanks();
+        match self.peek() {
+            Some('=' | ':') if !name.is_empty() => self.next(),
+            None | Some('\n' | '\r' | '#') => {
+                return Ok(EnvEntry {
+                    name,
+                    value: None,
+                    unset: None,
+                    span,
+                });
+            }
+            Some(c) => {
+                let message = format!("unexpected {c:?} in the name of a variable; expected NAME=value");
+                return Err(Finding::error("", message).at(self.span(1)));
+            }
+        };
+        let template = self.value()?;
+        let resolve = |key: &str| lookup(key).or_else(|| defined.get(key).cloned().flatten());
+        let DotenvValue::Interpolated(template) = template else {
+            return Ok(EnvEntry {
+                name,
+                value: Some(template.into_text()),
+                unset: None,
+                span,
+            });
+        };
+        let expanded = expand(&template, &resolve).map_err(|error| match error {
+            InterpolationError::Required { .. } => Finding::error("", error.to_string()).at(span),
+            // Use a fixed message, because the original one would reveal part of a possibly secret value.
+            InterpolationError::Malformed(_) => Finding::error("", STRAY_DOLLAR_MESSAGE).at(span),
+        })?;
+        for unset in &expanded.unset {
+            let message = format!("variable {unset} is not set and counts as empty");
+            findings.push(Finding::warning("", message).at(span));
+        }
+        Ok(EnvEntry {
+            name,
+            value: Some(expanded.text),
+            unset: expanded.unset.into_iter().next(),
+            span,
+        })
+    }
+
+    fn name(&mut self) -> String {
+        self.take_while(|c| c.is_ascii_alphanumeric() || matches!(c, '_' | '.' | '-' | '[' | ']'))
+    }
+
+    fn value(&mut self) -> Result<DotenvValue, Finding> {
+        let blanks = self.skip_blanks();
+        match self.peek() {
+            Some('\'') => self.quoted('\'').map(DotenvValue::Literal),
+            Some('"') => self.quoted('"').map(DotenvValue::Interpolated),
+            Some('#') if blanks > 0 => Ok(DotenvValue::Literal(String::new())),
+            _ => {
+                let line = self.take_while(|c| c != '\n');
+                let end = line
+                    .char_indices()
+                    .find(|(offset, c)| *c == '#' && line[..*offset].ends_with(is_blank));
+                let value = end.map_or(line.as_str(), |(offset, _)| &line[..offset]);
+                Ok(DotenvValue::Interpolated(value.trim_end().to_owned()))
+            }
+        }
+    }
+
+    /// Parses a quoted value, which may span several lines.
+    fn quoted(&mut self, quote: char) -> Result<String, Finding> {
+        let opened = self.span(1);
+        self.next();
+        let mut out = String::new();
+        loop {
+            match self.next() {
+                None => return Err(Finding::error("", "this quote is not closed").at(opened)),
+                Some(c) if c == quote => break,
+                Some('\\') => out.push_str(&self.escape(quote)),
+                Some(c) => out.push(c),
+            }
+        }
+        self.skip_blanks();
+        match self.peek() {
+            None | Some('\n' | '\r' | '#') => Ok(out),
+            Some(c) => {
+                let message = format!("unexpected {c:?} after the closing quote");
+                let here = self.span(1);
+                // For a multi-line value, point at the opening quote. An excerpt of a later line would reveal
+                // the value.
+                let span = if here.line == opened.line { here } else { opened };
+                Err(Finding::error("", message).at(span))
+            }
+        }
+    }
+
+    /// Decodes the escape sequence after a backslash. Sequences that Compose does not define are kept
+    /// verbatim.
+    fn escape(&mut self, quote: char) -> String {
+        // In single quotes, only `\'` is an escape sequence.
+        let Some(c) = self.peek().filter(|c| quote == '"' || *c == quote) else {
+            return "\\".to_owned();
+        };
+        self.next();
+        let decoded = match c {
+            'a' => "\u{7}",
+            'b' => "\u{8}",
+            'f' => "\u{c}",
+            'n' => "\n",
+            'r' => "\r",
+            't' => "\t",
+            'v' => "\u{b}",
+            '$' => "$$",
+            '0' => return self.octal(),
+            c if c == quote || c == '\\' => return c.to_string(),
+            c => return format!("\\{c}"),
+        };
+        decoded.to_owned()
+    }
+
+    /// Decodes an octal escape such as `\0101`. The leading `\0` has already been consumed.
+    fn octal(&mut self) -> String {
+        let digits: String = self.chars[self.offset..].iter().take(3).collect();
+        let has_three_digits = digits.len() == 3 && digits.bytes().all(|b| b.is_ascii_digit());
+        match u8::from_str_radix(&digits, 8) {
+            // An environment variable cannot contain a NUL byte.
+            Ok(code) if has_three_digits && code > 0 => {
+                self.offset += digits.len();
+                self.column += digits.len();
+                char::from(code).to_string()
+            }
+            _ => "\\0".to_owned(),
+        }
+    }
+
+    fn peek(&self) -> Option<char> {
+        self.chars.get(self.offset).copied()
+    }
+
+    fn next(&mut self) -> Option<char> {
+        let c = self.peek()?;
+        self.offset += 1;
+        if c == '\n' {
+            self.line += 1;
+            self.column = 1;
+        } else {
+            self.column += 1;
+        }
+        Some(c)
+    }
+
+    fn take_while(&mut self, predicate: impl Fn(char) -> bool) -> String {
+        let mut out = String::new();
+        while let Some(c) = self.peek().filter(|c| predicate(*c)) {
+            out.push(c);
+            self.next();
+        }
+        out
+    }
+
+    fn skip_blanks(&mut self) -> usize {
+        self.take_while(is_blank).len()
+    }
+
+    fn skip_line(&mut self) {
+        self.take_while(|c| c != '\n');
+    }
+
+    fn span(&self, width: usize) -> SourceSpan {
+        SourceSpan {
+            file: self.file,
+            line: self.line,
+            column: self.column,
+            width,
+        }
+    }
+}
+
+/// An unquoted or double-quoted value, which is interpolated, or a literal one.
+enum DotenvValue {
+    Interpolated(String),
+    Literal(String),
+}
+
+impl DotenvValue {
+    fn into_text(self) -> String {
+        match self {
+            Self::Interpolated(into_text) | Self::Literal(into_text) => into_text,
+        }
+    }
+}
+
+fn is_blank(c: char) -> bool {
+    matches!(c, ' ' | '\t')
+}
+
+#[cfg(test)]
+mod tests;

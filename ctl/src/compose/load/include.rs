@@ -1,0 +1,261 @@
+//! Expands `include:`. Each item is loaded as a separate project with its own directory and variables, and
+//! its services and other objects are copied into the including file.
+//!
+//! Definitions are not merged. A name that both files define differently is an error.
+
+use std::collections::HashMap;
+use std::path::PathBuf;
+use std::rc::Rc;
+
+use super::ComposeInput;
+use super::project::{self, Project};
+use super::relocate::{get, mapping_values, relocate};
+use super::state::{ExternalIncludes, LoadState, Variables};
+use crate::compose::check;
+use crate::compose::finding::Finding;
+use crate::compose::source::SourceSpan;
+use crate::compose::yaml::key_path::KeyPath;
+use crate::compose::yaml::tree::{Map, Node, Value};
+
+/// Maximum nesting depth of included files.
+pub const MAX_DEPTH: usize = 16;
+
+/// One item of the `include:` list.
+struct IncludeItem {
+    paths: Vec<String>,
+    dir: Option<String>,
+    env_files: Vec<String>,
+}
+
+/// Replaces a file's `include:` with the definitions from the included files.
+pub(super) fn expand(run: &mut LoadState<'_>, project: &Project, tree: &mut Node) {
+    let Value::Map(map) = &mut tree.value else { return };
+    let Some(include) = map.take("include").filter(|include| !include.value.is_null()) else {
+        return;
+    };
+    let path = KeyPath::Root.key("include");
+    let pattern = if include.value.as_list().is_some() {
+        "include"
+    } else {
+        "include[]"
+    };
+    check::check_subtree_keys(&include.value, pattern, path, run.findings);
+    let single = std::slice::from_ref(&include.value);
+    for (index, node) in include.value.as_list().unwrap_or(single).iter().enumerate() {
+        let path = path.item(index);
+        match item(node).and_then(|item| load_item(run, project, &item)) {
+            Ok(Some(included)) => import(run, map, included, node),
+            // The errors in the included file have already been reported.
+            Ok(None) => {}
+            Err(message) => run
+                .findings
+                .push(Finding::error(path.to_string(), message).at(node.span)),
+        }
+    }
+}
+
+fn item(node: &Node) -> Result<IncludeItem, String> {
+    let expected = || "expected the path of a Compose file, or path: and more".to_owned();
+    let texts = |node: &Node| -> Option<Vec<String>> {
+        let single = std::slice::from_ref(node);
+        let items = node.as_list().unwrap_or(single).iter();
+        items
+            .map(|item| item.as_scalar().map(|scalar| scalar.text.clone()))
+            .collect()
+    };
+    let Some(map) = node.as_map() else {
+        let paths = node
+            .as_scalar()
+            .map(|scalar| vec![scalar.text.clone()])
+            .ok_or_else(expected)?;
+        return Ok(IncludeItem {
+            paths,
+            dir: None,
+            env_files: Vec::new(),
+        });
+    };
+    let list = |key: &str| match map.get(key).filter(|node| !node.is_null()) {
+        Some(node) => texts(node).ok_or_else(|| format!("expected a path, or a list of paths, as {key}:")),
+        None => Ok(Vec::new()),
+    };
+    let paths = list("path")?;
+    if paths.is_empty() {
+        return Err(expected());
+    }
+    Ok(IncludeItem {
+        paths,
+        dir: list("project_directory")?.pop(),
+        env_files: list("env_file")?,
+    })
+}
+
+/// Loads an item's files as one tree, and rebases its relative paths onto the including project's directory.
+fn load_item(run: &mut LoadState<'_>, project: &Project, item: &IncludeItem) -> Result<Option<Node>, String> {
+    if project.include_stack.len() > MAX_DEPTH {
+        return Err(format!("files include files more than {MAX_DEPTH} deep"));
+    }
+    let mut files = Vec::new();
+    for path in &item.paths {
+        require_local(path)?;
+        files.push(project.dir.join(path));
+    }
+    for (path, display_path) in files.iter().zip(&item.paths) {
+        check_includable(run, project, path, display_path)?;
+    }
+    let first_file_dir = files[0].parent().map(PathBuf::from).unwrap_or_default();
+    let dir = item
+        .dir
+        .as_ref()
+        .map_or(first_file_dir, |dir| project.dir.join(dir));
+    if !dir.as_os_str().is_empty() && !dir.is_dir() {
+        return Err(format!("{} is not a folder of this machine", dir.display()));
+    }
+    let env_files: Vec<PathBuf> = match item.env_files.as_slice() {
+        [] => Some(dir.join(".env"))
+            .filter(|default_file| default_file.is_file())
+            .into_iter()
+            .collect(),
+        named => named.iter().map(|path| project.dir.join(path)).collect(),
+    };
+    // The including project's variables take precedence over the included project's environment files.
+    let variables = project::variables(run, &project.variables, &env_files);
+    let inner = Project {
+        variables: Rc::new(variables),
+        dir,
+        ..project.clone()
+    };
+    let files: Vec<ComposeInput> = files.into_iter().map(ComposeInput::File).collect();
+    let tree = project::tree(run, &inner, &files);
+    Ok(tree.map(|mut tree| {
+        resolve_inherited_variables(&mut tree, &inner.variables);
+        relocate(&mut tree, &inner.dir, &project.dir);
+        tree
+    }))
+}
+
+/// Resolves `environment: [NAME]` entries early, because the included project's variables are not visible
+/// outside it.
+fn resolve_inherited_variables(tree: &mut Node, variables: &Variables) {
+    for service in mapping_values(tree, "services") {
+        let Some(Value::Map(environment)) = get(service, "environment").map(|node| &mut node.value) else {
+            continue;
+        };
+        for entry in environment
+            .entries
+            .iter_mut()
+            .filter(|entry| entry.value.is_null())
+        {
+            if let Some(value) = variables.get(&entry.key) {
+                entry.value = Node::text_at(entry.value.span, value);
+            }
+        }
+    }
+}
+
+/// Checks that a file may be included: it exists, does not form a cycle, and is inside the project directory
+/// unless `--include-outside` is set.
+fn check_includable(
+    run: &mut LoadState<'_>,
+    project: &Project,
+    path: &std::path::Path,
+    display_path: &str,
+) -> Result<(), String> {
+    run.count_file()?;
+    let canonical = path
+        .canonicalize()
+        .map_err(|error| format!("cannot read {}: {error}", path.display()))?;
+    if project.include_stack.contains(&canonical) {
+        return Err(format!(
+            "{display_path} includes itself, perhaps by way of others"
+        ));
+    }
+    let root = match project.root_dir.as_os_str().is_empty() {
+        true => PathBuf::from("."),
+        false => project.root_dir.clone(),
+    };
+    let inside = root.canonicalize().is_ok_and(|root| canonical.starts_with(root));
+    if inside || run.external_includes == ExternalIncludes::Allow {
+        return Ok(());
+    }
+    Err(format!(
+        "{display_path} lies outside the project's folder; allow that with --include-outside"
+    ))
+}
+
+/// Checks that a path is local.
+///
+/// # Errors
+/// Fails for URLs and for Git and OCI references, which are never fetched.
+pub(super) fn require_local(path: &str) -> Result<(), String> {
+    let remote = path.contains("://") || path.starts_with("git@") || path.starts_with("oci:");
+    if remote {
+        return Err(format!(
+            "{path} is not on this machine, and nothing is fetched; download it and name its path"
+        ));
+    }
+    Ok(())
+}
+
+/// Copies the included definitions into `map`, and reports conflicts.
+fn import(run: &mut LoadState<'_>, map: &mut Map, included: Node, item: &Node) {
+    let Value::Map(included) = included.value else {
+        return;
+    };
+    for section in included.entries {
+        if section.key == "x-shoal" && !section.value.is_null() {
+            let message =
+                "in an included file it counts for nothing: say it in the file that includes this one";
+            let finding = Finding::warning(section.key.as_str(), message).at(section.span);
+            run.findings
+                .push(finding.with_related(item.span, "included here"));
+        }
+        // `name`, `version` and extension keys apply only to the file that contains them.
+        if matches!(section.key.as_str(), "name" | "version") || section.key.starts_with("x-") {
+            continue;
+        }
+        let Some(own) = map.get_mut(&section.key) else {
+            map.entries.push(section);
+            continue;
+        };
+        if own.is_null() {
+            *own = section.value;
+            continue;
+        }
+        // Later validation reports sections that are unknown or are not mappings.
+        let (Value::Map(own), Value::Map(included_section)) = (&mut own.value, section.value.value) else {
+            continue;
+        };
+        for (name, span, other) in merge_sections(own, included_section) {
+            let message = format!(
+                "{name} is defined differently in an included file; rename one, or change the included one in a further \
+                 file given with -c"
+            );
+            let finding = Finding::error(format!("{}.{name}", section.key), message).at(span);
+            let finding = finding.with_related(other, "defined here as well");
+            run.findings
+                .push(finding.with_related(item.span, "included here"));
+        }
+    }
+}
+
+/// A name that both files define differently, with the location of each definition.
+type IncludeConflict = (String, SourceSpan, SourceSpan);
+
+fn merge_sections(own: &mut Map, included_section: Map) -> Vec<IncludeConflict> {
+    let entries = own.entries.iter().enumerate();
+    let index: HashMap<String, usize> = entries
+        .map(|(position, entry)| (entry.key.clone(), position))
+        .collect();
+    let mut conflicts = Vec::new();
+    for entry in included_section.entries {
+        match index.get(&entry.key).map(|position| &own.entries[*position]) {
+            None => own.entries.push(entry),
+            Some(existing) if existing.value.is_equivalent(&entry.value) => {}
+            Some(existing) => conflicts.push((entry.key, existing.span, entry.span)),
+        }
+    }
+    conflicts
+}
+
+#[cfg(test)]
+mod tests;

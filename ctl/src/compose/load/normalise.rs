@@ -1,0 +1,236 @@
+//! Rewrites short syntax as long syntax, so that later stages handle one form per key. For example, lists of
+//! `NAME=value` become mappings, and scalars become lists.
+//!
+//! Each file is normalised before merging. Source locations are preserved.
+
+use std::collections::HashMap;
+
+use crate::compose::finding::{Finding, Findings};
+use crate::compose::short_syntax;
+use crate::compose::yaml::key_path::KeyPath;
+use crate::compose::yaml::tree::{Entry, Node, Value};
+
+/// A conversion from short syntax to long syntax.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum LongForm {
+    /// `[A=1, B]` → `{A: 1, B: }`
+    KeyValue,
+    /// Like [`LongForm::KeyValue`], but an item without `=` gets an empty string.
+    Labels,
+    /// `[a, b]` → `{a: , b: }`
+    Names,
+    /// `a` → `[a]`
+    List,
+    /// `["a:1.1.1.1"]` → `{a: [1.1.1.1]}`
+    Hosts,
+    /// `x` → `{KEY: x}`
+    Nested(&'static str),
+}
+
+/// Patterns of the mappings that have user-defined names as keys.
+const USER_NAMED: &[&str] = &[
+    "services",
+    "networks",
+    "volumes",
+    "secrets",
+    "configs",
+    "services.*.networks",
+    "services.*.depends_on",
+    "services.*.ulimits",
+];
+
+/// Returns the pattern of `key` under the pattern `parent`. A user-defined name becomes `*`.
+#[must_use]
+pub fn child_pattern(parent: &str, key: &str) -> String {
+    let name = if USER_NAMED.contains(&parent) { "*" } else { key };
+    if parent.is_empty() {
+        name.to_owned()
+    } else {
+        format!("{parent}.{name}")
+    }
+}
+
+/// Returns the conversion for a key pattern, if it has one.
+#[must_use]
+pub fn long_form_of(pattern: &str) -> Option<LongForm> {
+    let shape = match pattern {
+        "services.*.environment"
+        | "services.*.sysctls"
+        | "services.*.build.args"
+        | "services.*.build.additional_contexts"
+        | "services.*.annotations"
+        | "services.*.post_start[].environment"
+        | "services.*.pre_stop[].environment" => LongForm::KeyValue,
+        "services.*.labels"
+        | "services.*.deploy.labels"
+        | "networks.*.labels"
+        | "volumes.*.labels"
+        | "secrets.*.labels"
+        | "configs.*.labels"
+        | "services.*.build.labels" => LongForm::Labels,
+        "services.*.networks" | "services.*.depends_on" => LongForm::Names,
+        "services.*.extra_hosts" | "services.*.build.extra_hosts" => LongForm::Hosts,
+        "services.*.build" => LongForm::Nested("context"),
+        "services.*.extends" => LongForm::Nested("service"),
+        "services.*.env_file"
+        | "services.*.label_file"
+        | "services.*.dns"
+        | "services.*.dns_search"
+        | "services.*.dns_opt"
+        | "services.*.tmpfs"
+        | "services.*.ports"
+        | "services.*.volumes"
+        | "services.*.secrets"
+        | "services.*.configs"
+        | "services.*.build.cache_from"
+        | "services.*.build.cache_to"
+        | "services.*.build.entitlements"
+        | "services.*.build.no_cache_filter"
+        | "services.*.build.platforms"
+        | "services.*.build.secrets"
+        | "services.*.build.ssh"
+        | "services.*.build.tags"
+        | "services.*.cap_add"
+        | "services.*.cap_drop"
+        | "services.*.devices"
+        | "services.*.expose"
+        | "services.*.profiles"
+        | "services.*.group_add"
+        | "services.*.security_opt"
+        | "services.*.networks.*.aliases"
+        | "services.*.deploy.placement.constraints" => LongForm::List,
+        _ => return None,
+    };
+    Some(shape)
+}
+
+/// Converts a whole file to long syntax.
+pub fn normalise(tree: &mut Node, findings: &mut Findings) {
+    walk(tree, "", KeyPath::Root, findings);
+}
+
+fn walk(node: &mut Node, pattern: &str, path: KeyPath<'_>, findings: &mut Findings) {
+    if let Some(shape) = long_form_of(pattern) {
+        reshape(node, shape, path, findings);
+    }
+    match &mut node.value {
+        Value::Scalar(_) => {}
+        Value::List(items) => {
+            let pattern = format!("{pattern}[]");
+            for (position, item) in items.iter_mut().enumerate() {
+                walk(item, &pattern, path.item(position), findings);
+            }
+        }
+        Value::Map(map) => {
+            for entry in &mut map.entries {
+                let pattern = child_pattern(pattern, &entry.key);
+                walk(&mut entry.value, &pattern, path.key(&entry.key), findings);
+            }
+        }
+    }
+}
+
+fn reshape(node: &mut Node, shape: LongForm, path: KeyPath<'_>, findings: &mut Findings) {
+    let span = node.span;
+    let scalar = node.as_scalar().is_some();
+    match shape {
+        LongForm::List if scalar => *node = with_tag_of(node, Node::list_at(span, vec![node.clone()])),
+        LongForm::Nested(key) if scalar => {
+            let entry = Entry {
+                key: key.to_owned(),
+                span,
+                value: node.clone(),
+            };
+            *node = with_tag_of(node, Node::map_at(span, vec![entry]));
+        }
+        LongForm::KeyValue | LongForm::Labels | LongForm::Names => list_to_map(node, shape, path, findings),
+        LongForm::Hosts => normalise_hosts(node, path, findings),
+        LongForm::List | LongForm::Nested(_) => {}
+    }
+}
+
+/// Returns `new` with the merge tag of `old`.
+fn with_tag_of(old: &Node, mut new: Node) -> Node {
+    new.tag = old.tag;
+    new
+}
+
+fn list_to_map(node: &mut Node, shape: LongForm, path: KeyPath<'_>, findings: &mut Findings) {
+    let Value::List(items) = &node.value else { return };
+    let mut entries: Vec<Entry> = Vec::new();
+    let mut index_by_key: HashMap<&str, usize> = HashMap::new();
+    for (index, item) in items.iter().enumerate() {
+        let Some(scalar) = item.as_scalar() else {
+            let message = format!("expected a text, found {}", item.type_name());
+            findings.push(Finding::error(path.item(index).to_string(), message).at(item.span));
+            continue;
+        };
+        let (key, mut value) = match scalar.text.split_once('=') {
+            Some((key, value)) if shape != LongForm::Names => (key, Node::text_at(item.span, value)),
+            _ if shape == LongForm::Labels => (&*scalar.text, Node::text_at(item.span, "")),
+            _ => (&*scalar.text, Node::null_at(item.span)),
+        };
+        value.tag = item.tag;
+        if let (Value::Scalar(value), Some(template)) = (&mut value.value, &scalar.template) {
+            value.template = Some(template.clone());
+        }
+        match index_by_key.get(key) {
+            None => {
+                index_by_key.insert(key, entries.len());
+                entries.push(Entry {
+                    key: key.to_owned(),
+                    span: item.span,
+                    value,
+                });
+            }
+            Some(position) => {
+                let entry = &mut entries[*position];
+                let finding = Finding::warning(
+                    path.item(index).to_string(),
+                    format!("{key} is given twice; this one counts"),
+                );
+                findings.push(finding.at(item.span).with_related(entry.span, "first given here"));
+                entry.value = value;
+            }
+        }
+    }
+    *node = with_tag_of(node, Node::map_at(node.span, entries));
+}
+
+fn normalise_hosts(node: &mut Node, path: KeyPath<'_>, findings: &mut Findings) {
+    if let Value::Map(map) = &mut node.value {
+        for entry in &mut map.entries {
+            reshape(&mut entry.value, LongForm::List, path, findings);
+        }
+        return;
+    }
+    let scalar = std::slice::from_ref(node);
+    let items = node
+        .as_list()
+        .unwrap_or(if node.is_null() { &[] } else { scalar });
+    let mut entries: Vec<Entry> = Vec::new();
+    let mut index_by_key: HashMap<&str, usize> = HashMap::new();
+    for (index, item) in items.iter().enumerate() {
+        let Some((name, address)) = item
+            .as_scalar()
+            .and_then(|scalar| short_syntax::host(&scalar.text))
+        else {
+            let message = "expected name:address or name=address";
+            findings.push(Finding::error(path.item(index).to_string(), message).at(item.span));
+            continue;
+        };
+        let address = with_tag_of(item, Node::text_at(item.span, address));
+        let position = *index_by_key.entry(name).or_insert_with(|| {
+            entries.push(Entry {
+                key: name.to_owned(),
+                span: item.span,
+                value: Node::list_at(item.span, Vec::new()),
+            });
+            entries.len() - 1
+        });
+        if let Value::List(addresses) = &mut entries[position].value.value {
+            addresses.push(address);
+        }
+    }
+    *node = with_tag_of(node, Node::map_at(node.span, entries));
+}

@@ -1,0 +1,276 @@
+//! Tests of the flag table. Given its own example value, each flag must either change the spec or be rejected
+//! with a reason.
+
+use std::net::{Ipv4Addr, Ipv6Addr};
+
+use clap::Command;
+use shoal_proto::object::service::{Protocol, RoutingPreference, ServiceSettings, ServiceSpec, TaskTemplate};
+use shoal_proto::spec::container::{BindRecursion, MountKind};
+use shoal_proto::spec::generic::Quantity;
+
+use super::network::publish_rm;
+use super::{FlagAction, FlagScope, add_to, all_flags, any_present, applies_to, apply};
+
+fn empty() -> ServiceSpec {
+    ServiceSpec {
+        name: "web".to_owned(),
+        settings: ServiceSettings::default(),
+        template: TaskTemplate::default(),
+    }
+}
+
+fn parse_flags(scope: FlagScope, args: &[&str]) -> anyhow::Result<ServiceSpec> {
+    let mut spec = empty();
+    let matches =
+        add_to(Command::new("service"), scope).try_get_matches_from([&["service"], args].concat())?;
+    apply(&mut spec, &matches, scope)?;
+    Ok(spec)
+}
+
+/// Returns the other arguments that a flag's example requires.
+fn prerequisites(name: &str) -> Vec<&'static str> {
+    match name {
+        "log-opt" => vec!["--log-driver", "json-file"],
+        "max-concurrent" => vec!["--mode", "replicated-job"],
+        _ => Vec::new(),
+    }
+}
+
+fn example_arg(name: &str, example: &str) -> Vec<String> {
+    vec![format!("--{name}={example}")]
+}
+
+#[test]
+fn every_create_flag_changes_the_spec_or_is_rejected() {
+    for flag in all_flags().filter(|f| applies_to(f, FlagScope::Create) && f.name != "env-file") {
+        let own = example_arg(flag.name, flag.example);
+        let args: Vec<&str> = prerequisites(flag.name)
+            .into_iter()
+            .chain(own.iter().map(String::as_str))
+            .collect();
+        let base = parse_flags(FlagScope::Create, &prerequisites(flag.name)).unwrap();
+        match (&flag.action, parse_flags(FlagScope::Create, &args)) {
+            (FlagAction::Unsupported(reason), result) => assert!(
+                format!("{:#}", result.unwrap_err()).contains(reason),
+                "{}",
+                flag.name
+            ),
+            (_, result) => assert_ne!(
+                result.unwrap(),
+                base,
+                "--{} {} changed nothing",
+                flag.name,
+                flag.example
+            ),
+        }
+    }
+}
+
+#[test]
+fn every_add_flag_of_update_is_undone_by_its_rm_flag() {
+    for add in all_flags().filter(|f| f.name.ends_with("-add") && f.scope == FlagScope::Update) {
+        if matches!(add.action, FlagAction::Unsupported(_)) {
+            continue;
+        }
+        let rm_name = add.name.replace("-add", "-rm");
+        let rm = all_flags()
+            .find(|f| f.name == rm_name)
+            .unwrap_or_else(|| panic!("--{} has no --{rm_name}", add.name));
+        let mut spec = empty();
+        super::apply_one(&mut spec, add, add.example).unwrap();
+        assert_ne!(spec, empty(), "--{} changed nothing", add.name);
+        super::apply_one(&mut spec, rm, rm.example).unwrap();
+        assert_eq!(spec, empty(), "--{rm_name} left something");
+    }
+}
+
+#[test]
+fn removing_a_missing_entry_fails() {
+    for rm in
+        all_flags().filter(|f| f.name.ends_with("-rm") && !matches!(f.action, FlagAction::Unsupported(_)))
+    {
+        let error = super::apply_one(&mut empty(), rm, rm.example).expect_err(rm.name);
+        assert!(!error.to_string().is_empty(), "--{}", rm.name);
+    }
+}
+
+#[test]
+fn errors_name_the_flag_and_the_valid_values() {
+    for (args, expected) in [
+        (["--limit-memory", "lots"], "--limit-memory lots"),
+        (["--publish", "0"], "1 to 65535"),
+        (["--mount", "type=bind,source=rel,target=/x"], "absolute"),
+        (["--update-order", "both"], "stop-first or start-first"),
+        (["--constraint", "node.role=worker"], "KEY==VALUE"),
+        (["--secret", "source=a,colour=red"], "colour"),
+    ] {
+        let error = format!("{:#}", parse_flags(FlagScope::Create, &args).unwrap_err());
+        assert!(error.contains(expected), "{error}");
+    }
+}
+
+#[test]
+fn gpus_flag_accepts_docker_run_syntax() {
+    let gpu_request = |text: &str| {
+        let spec = parse_flags(FlagScope::Create, &["--gpus", text]).unwrap();
+        spec.template.generic["gpu"].clone()
+    };
+    assert_eq!(gpu_request("all").quantity, Quantity::All);
+    assert_eq!(gpu_request("2").quantity, Quantity::Count(2));
+    let named = |names: &[&str]| Quantity::Specific(names.iter().map(|name| (*name).to_owned()).collect());
+    assert_eq!(gpu_request("device=0").quantity, named(&["0"]));
+    assert_eq!(
+        gpu_request("device=GPU-1,GPU-2").quantity,
+        named(&["GPU-1", "GPU-2"])
+    );
+    assert_eq!(gpu_request("\"device=0,1\"").quantity, named(&["0", "1"]));
+    let long = gpu_request("driver=nvidia,count=2,\"capabilities=compute,utility\"");
+    assert_eq!(
+        (long.quantity, long.driver.as_str()),
+        (Quantity::Count(2), "nvidia")
+    );
+    assert_eq!(long.capabilities, ["compute", "utility"]);
+    let mut spec = parse_flags(
+        FlagScope::Create,
+        &["--gpus", "all", "--generic-resource", "ssd=1"],
+    )
+    .unwrap();
+    let none = all_flags().find(|flag| flag.name == "gpus").unwrap();
+    super::apply_one(&mut spec, none, "0").unwrap();
+    assert_eq!(spec.template.generic.keys().collect::<Vec<_>>(), ["ssd"]);
+    for (invalid, expected) in [
+        ("some=2", "some"),
+        ("-2", "expected a count"),
+        ("count=1,device=0", "exclude each other"),
+    ] {
+        let error = format!(
+            "{:#}",
+            parse_flags(FlagScope::Create, &["--gpus", invalid]).unwrap_err()
+        );
+        assert!(error.contains(expected), "{error}");
+    }
+}
+
+#[test]
+fn detects_an_update_without_flags() {
+    let matches = add_to(Command::new("service"), FlagScope::Update)
+        .try_get_matches_from(["service"])
+        .unwrap();
+    assert!(!any_present(&matches, FlagScope::Update));
+}
+
+#[test]
+fn publish_expands_a_range() {
+    let spec = parse_flags(FlagScope::Create, &["-p", "8000-8002:80-82"]).unwrap();
+    let published: Vec<u16> = spec
+        .settings
+        .ingress_ports
+        .iter()
+        .map(|p| p.published_port)
+        .collect();
+    assert_eq!(published, [8000, 8001, 8002]);
+}
+
+#[test]
+fn publish_rm_removes_a_range_and_names_missing_ports() {
+    let mut spec = parse_flags(FlagScope::Create, &["-p", "8000-8002:80-82", "-p", "53:53/udp"]).unwrap();
+    publish_rm(&mut spec, "80-81").unwrap();
+    let remaining: Vec<u16> = spec
+        .settings
+        .ingress_ports
+        .iter()
+        .map(|p| p.container_port)
+        .collect();
+    assert_eq!(remaining, [82, 53]);
+    let error = publish_rm(&mut spec, "82-83").unwrap_err().to_string();
+    assert!(error.contains("83/tcp"), "{error}");
+}
+
+#[test]
+fn publish_accepts_host_ip_and_prefer_local() {
+    let short = [
+        "-p",
+        "127.0.0.1:8080:80",
+        "-p",
+        "0.0.0.0:8081:81/udp",
+        "-p",
+        "[::]:8082:82",
+        "-p",
+        "8083:83",
+    ];
+    let ports = parse_flags(FlagScope::Create, &short)
+        .unwrap()
+        .settings
+        .ingress_ports;
+    assert_eq!(ports[0].host_ip, Some([127, 0, 0, 1].into()));
+    // An explicit `0.0.0.0` or `::` binds one address family, whereas no address binds both.
+    assert_eq!(ports[1].host_ip, Some(Ipv4Addr::UNSPECIFIED.into()));
+    assert_eq!(ports[1].protocol, Protocol::Udp);
+    assert_eq!(ports[2].host_ip, Some(Ipv6Addr::UNSPECIFIED.into()));
+    assert_eq!(ports[3].host_ip, None);
+    let long = [
+        "--publish",
+        "published=8080,target=80,host_ip=10.0.0.1,prefer=local",
+    ];
+    let ports = parse_flags(FlagScope::Create, &long)
+        .unwrap()
+        .settings
+        .ingress_ports;
+    assert_eq!(ports[0].host_ip, Some([10, 0, 0, 1].into()));
+    assert_eq!(ports[0].prefer, Some(RoutingPreference::Local));
+    for (invalid, expected) in [
+        ("host.example:80:80", "not an IP address"),
+        ("target=80,prefer=far", "prefer=far"),
+        ("target=80,prefer=local,mode=host", "mode=ingress"),
+        ("8000-8002:80-81", "different lengths"),
+    ] {
+        let error = format!(
+            "{:#}",
+            parse_flags(FlagScope::Create, &["--publish", invalid]).unwrap_err()
+        );
+        assert!(error.contains(expected), "{error}");
+    }
+}
+
+#[test]
+fn an_env_file_sets_its_lines_and_skips_comments() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(file.path(), "# colours\nCOLOR=blue\n\nSIZE=big\n").unwrap();
+    let spec = parse_flags(FlagScope::Create, &["--env-file", file.path().to_str().unwrap()]).unwrap();
+    assert_eq!(spec.template.container.env, ["COLOR=blue", "SIZE=big"]);
+}
+
+#[test]
+fn image_mount_validates_the_reference() {
+    let args = ["--mount=type=image,source=site:2,target=/www,image-subpath=html"];
+    let mounts = parse_flags(FlagScope::Create, &args)
+        .unwrap()
+        .template
+        .container
+        .mounts;
+    let (image, subpath) = ("site:2".to_owned(), "html".to_owned());
+    assert_eq!(mounts[0].kind, MountKind::Image { image, subpath });
+    let error = parse_flags(FlagScope::Create, &["--mount=type=image,source=Site,target=/www"]).unwrap_err();
+    assert!(format!("{error:#}").contains("lowercase"), "{error:#}");
+}
+
+#[test]
+fn parses_driver_opt_and_bind_recursive() {
+    let args = [
+        "--network=name=back,driver-opt=com.docker.network.endpoint.ifname=back0",
+        "--mount=type=bind,source=/srv,target=/srv,bind-recursive=disabled",
+    ];
+    let template = parse_flags(FlagScope::Create, &args).unwrap().template;
+    let options = &template.networks[0].driver_options;
+    assert_eq!(options["com.docker.network.endpoint.ifname"], "back0");
+    let MountKind::Bind { recursion, .. } = &template.container.mounts[0].kind else {
+        panic!("a bind mount was asked for");
+    };
+    assert_eq!(*recursion, BindRecursion::Disabled);
+    let invalid = "--mount=type=bind,source=/srv,target=/srv,bind-recursive=no";
+    let error = format!("{:#}", parse_flags(FlagScope::Create, &[invalid]).unwrap_err());
+    assert!(
+        error.contains("expected enabled, disabled, writable or readonly"),
+        "{error}"
+    );
+}

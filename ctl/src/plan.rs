@@ -1,0 +1,271 @@
+//! Computes a plan: the changes that a deployment would make, or the differences between two revisions of a
+//! stack.
+//!
+//! A plan has one `PlannedChange` per service, network, secret or config. To compare two service specs, both are
+//! flattened into maps from Compose key to formatted value, and the maps are diffed. Each differing field
+//! records whether it replaces tasks.
+//!
+//! This module does no I/O. It works on the managers' responses, and `render::plan` prints the result.
+
+mod container;
+mod engine;
+mod fields;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use shoal_proto::object::service::{ServiceSettings, ServiceSpec, TaskTemplate};
+
+use self::fields::SpecFields;
+pub use self::fields::TaskImpact;
+use crate::client::{DeployResult, SpecNames, StackChange, StackRevisionDetail};
+use crate::render::inspect;
+use crate::render::table::time_ago;
+
+/// The change to one object of a stack.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PlannedChange {
+    /// `service`, `network`, `secret` or `config`.
+    pub kind: String,
+    /// Full name of the object.
+    pub name: String,
+    /// Overall outcome for the object.
+    pub change_kind: ChangeKind,
+    /// The fields that differ.
+    pub fields: Vec<FieldChange>,
+    /// Remarks for the operator, such as reverted drift or predicted placement.
+    pub notes: Vec<String>,
+}
+
+/// The overall outcome for an object in a plan.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ChangeKind {
+    /// The object is created.
+    Created,
+    /// The object changes without affecting any task.
+    InPlace,
+    /// The service's tasks are replaced by a rolling update.
+    Rolled,
+    /// The secret or config gets a new version.
+    NewVersion,
+    /// The object is removed.
+    Removed,
+    /// The object stays as it is.
+    Unchanged,
+}
+
+/// The difference in one field.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct FieldChange {
+    /// Compose key path, such as `deploy.replicas`.
+    pub field: String,
+    /// Old value. `None` if the field was unset.
+    pub before: Option<String>,
+    /// New value. `None` if the field becomes unset.
+    pub after: Option<String>,
+    /// Effect on the service's tasks.
+    pub effect: TaskImpact,
+}
+
+impl ChangeKind {
+    /// Returns the label used in plan output.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Created => "created",
+            Self::InPlace => "changed in place",
+            Self::Rolled => "rolled",
+            Self::NewVersion => "new version",
+            Self::Removed => "removed",
+            Self::Unchanged => "unchanged",
+        }
+    }
+}
+
+/// The managers' change type for a secret or config that gets new labels but no new version.
+const RELABELLED: &str = "relabelled";
+
+/// Builds a plan from the managers' response to a deployment or dry run.
+#[must_use]
+pub fn from_deployment(deployed: &DeployResult) -> Vec<PlannedChange> {
+    let change = |change: &StackChange| {
+        let (before, after) = (change.before.as_ref(), change.after.as_ref());
+        let change_kind = match change.action.as_str() {
+            "created" => ChangeKind::Created,
+            "removed" => ChangeKind::Removed,
+            "unchanged" => ChangeKind::Unchanged,
+            RELABELLED => ChangeKind::InPlace,
+            _ if change.kind != "service" => ChangeKind::NewVersion,
+            _ if change.replaces_tasks => ChangeKind::Rolled,
+            _ => ChangeKind::InPlace,
+        };
+        let mut fields = diff_specs((before, after), (&deployed.names, &deployed.names));
+        if change.action == RELABELLED {
+            fields.push(FieldChange {
+                field: "labels".to_owned(),
+                before: None,
+                after: None,
+                effect: TaskImpact::InPlace,
+            });
+        }
+        let mut notes = notes(change);
+        if change_kind == ChangeKind::Rolled && fields.iter().all(|field| field.effect == TaskImpact::InPlace)
+        {
+            notes.insert(0, "its paused update goes on".to_owned());
+        }
+        PlannedChange {
+            kind: change.kind.clone(),
+            name: change.name.clone(),
+            change_kind,
+            fields,
+            notes,
+        }
+    };
+    deployed.changes.iter().map(change).collect()
+}
+
+fn notes(change: &StackChange) -> Vec<String> {
+    let mut notes = Vec::new();
+    if let Some((cause, at)) = &change.drift {
+        notes.push(format!(
+            "{} changed its content {} ({}): that is set back",
+            inspect::actor(&cause.actor),
+            time_ago(*at),
+            cause.action
+        ));
+    }
+    for (setting, (writer, at)) in &change.reset_settings {
+        notes.push(format!(
+            "{writer} changed {setting} {}: that is set to what the file says",
+            time_ago(*at)
+        ));
+    }
+    if let Some(writer) = &change.scaled_by {
+        notes.push(format!(
+            "replicas stays as {writer} set it: the file has not changed there"
+        ));
+    }
+    if let Some((before, after)) = &change.digests {
+        notes.push(format!("image {before} → {after}"));
+    }
+    if !change.placements.is_empty() {
+        let placements = change.placements.iter().map(|(node, tasks)| match tasks {
+            1 => node.clone(),
+            tasks => format!("{node} ({tasks})"),
+        });
+        notes.push(format!(
+            "its tasks would be on {}",
+            placements.collect::<Vec<_>>().join(", ")
+        ));
+    }
+    notes.extend(
+        change
+            .pending_reasons
+            .iter()
+            .map(|reason| format!("DOES NOT FIT, tasks would wait: {reason}")),
+    );
+    notes
+}
+
+/// Builds the plan that turns one stack revision into another.
+#[must_use]
+pub fn between_revisions(from: &StackRevisionDetail, to: &StackRevisionDetail) -> Vec<PlannedChange> {
+    let by_name = |detail: &StackRevisionDetail| -> BTreeMap<String, ServiceSpec> {
+        let services = detail.services.iter();
+        services
+            .map(|service| (service.name.clone(), service.clone()))
+            .collect()
+    };
+    let (before, after) = (by_name(from), by_name(to));
+    let pruned: BTreeSet<&String> = from.pruned_services.iter().chain(&to.pruned_services).collect();
+    let names: BTreeSet<&String> = before
+        .keys()
+        .chain(after.keys())
+        .chain(pruned.iter().copied())
+        .collect();
+    let change = |name: &String| {
+        let (old, new) = (before.get(name), after.get(name));
+        let mut notes = Vec::new();
+        let mut fields = Vec::new();
+        if pruned.contains(name) {
+            notes.push("what it was made of is not kept any more".to_owned());
+        } else {
+            fields = diff_specs((old, new), (&from.names, &to.names));
+        }
+        let replaces_tasks = fields.iter().any(|field| field.effect != TaskImpact::InPlace);
+        let is_in =
+            |detail: &StackRevisionDetail, changes: bool| changes || detail.pruned_services.contains(name);
+        let change_kind = match (is_in(from, old.is_some()), is_in(to, new.is_some())) {
+            (false, _) => ChangeKind::Created,
+            (true, false) => ChangeKind::Removed,
+            (true, true) if replaces_tasks || pruned.contains(name) => ChangeKind::Rolled,
+            (true, true) if fields.is_empty() => ChangeKind::Unchanged,
+            (true, true) => ChangeKind::InPlace,
+        };
+        PlannedChange {
+            kind: "service".to_owned(),
+            name: name.clone(),
+            change_kind,
+            fields,
+            notes,
+        }
+    };
+    names.into_iter().map(change).collect()
+}
+
+/// Returns the differing fields, sorted by name. For a new service, these are its non-default fields. For a
+/// removed service, there are none.
+fn diff_specs(
+    (before, after): (Option<&ServiceSpec>, Option<&ServiceSpec>),
+    (names_before, names_after): (&SpecNames, &SpecNames),
+) -> Vec<FieldChange> {
+    let Some(after) = after else {
+        return Vec::new();
+    };
+    let default_spec = ServiceSpec {
+        name: after.name.clone(),
+        settings: ServiceSettings::default(),
+        template: TaskTemplate::default(),
+    };
+    let old = SpecFields::from_spec(before.unwrap_or(&default_spec), names_before).values;
+    let new = SpecFields::from_spec(after, names_after).values;
+    let keys: BTreeSet<_> = old.keys().chain(new.keys()).collect();
+    let mut changes = Vec::new();
+    for key in keys {
+        let (old_value, new_value) = (old.get(key), new.get(key));
+        // Skip equal fields, and default values that a new service does not have.
+        if old_value == new_value || (before.is_none() && new_value.is_none()) {
+            continue;
+        }
+        let effect = new_value
+            .or(old_value)
+            .map_or(TaskImpact::InPlace, |(_, effect)| *effect);
+        let text = |value: Option<&(String, TaskImpact)>| value.map(|(text, _)| text.clone());
+        changes.push(FieldChange {
+            field: key.0.clone(),
+            before: before.and(text(old_value)),
+            after: text(new_value),
+            effect,
+        });
+    }
+    if let Some(before) = before {
+        changes.extend(order_change(before, after, &changes));
+    }
+    changes
+}
+
+/// Returns a synthetic `order` change if the task templates differ but no field explains why, for example
+/// after a list was reordered.
+fn order_change(before: &ServiceSpec, after: &ServiceSpec, changes: &[FieldChange]) -> Option<FieldChange> {
+    let replaces_tasks = changes.iter().any(|field| field.effect != TaskImpact::InPlace);
+    (before.template != after.template && !replaces_tasks).then(|| FieldChange {
+        field: "order".to_owned(),
+        before: None,
+        after: Some(
+            "entries of a list stand in another order, or the same name means another thing".to_owned(),
+        ),
+        effect: TaskImpact::ReplacesAll,
+    })
+}
+
+#[cfg(test)]
+mod tests;

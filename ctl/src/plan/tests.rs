@@ -1,0 +1,391 @@
+//! Tests of plan computation and rendering.
+
+use shoal_proto::id::{SecretId, StackId, VersionId};
+use shoal_proto::object::service::{
+    IngressPort, NetworkTarget, Protocol, SchedulingMode, ServiceSpec, TaskNetwork,
+};
+use shoal_proto::object::stack::StackRevision;
+use shoal_proto::object::{Actor, Cause};
+use shoal_proto::spec::container::{FileTarget, Mount, MountKind, SecretUse};
+use shoal_proto::spec::engine::{DeviceRate, NamespaceMode};
+use shoal_proto::time::Timestamp;
+
+use super::{ChangeKind, PlannedChange, TaskImpact, between_revisions, from_deployment};
+use crate::client::{DeployResult, SpecNames, StackChange, StackRevisionDetail};
+use crate::render;
+
+fn web() -> ServiceSpec {
+    let mut spec = ServiceSpec {
+        name: "shop_web".to_owned(),
+        settings: Default::default(),
+        template: Default::default(),
+    };
+    let container = &mut spec.template.container;
+    container.image = "nginx:1".to_owned();
+    container.env = vec!["LEVEL=info".to_owned(), "OLD=1".to_owned()];
+    spec
+}
+
+fn deployed(changes: Vec<StackChange>, names: SpecNames) -> DeployResult {
+    DeployResult {
+        id: String::new(),
+        revision: 2,
+        index: 1,
+        changes,
+        warnings: Vec::new(),
+        names,
+    }
+}
+
+fn change(what: &str, before: Option<ServiceSpec>, after: Option<ServiceSpec>) -> StackChange {
+    let rolls = match (&before, &after) {
+        (Some(before), Some(after)) => before.template != after.template,
+        _ => false,
+    };
+    StackChange {
+        kind: "service".to_owned(),
+        name: "shop_web".to_owned(),
+        action: what.to_owned(),
+        before,
+        after,
+        replaces_tasks: rolls,
+        ..StackChange::default()
+    }
+}
+
+fn updated(after: ServiceSpec) -> Vec<PlannedChange> {
+    from_deployment(&deployed(
+        vec![change("updated", Some(web()), Some(after))],
+        SpecNames::default(),
+    ))
+}
+
+fn version(secret: u128) -> VersionId {
+    VersionId::new(Timestamp::from_ms(1), secret)
+}
+
+fn secret(number: u128) -> SecretUse {
+    SecretUse {
+        name: "shop_key".to_owned(),
+        secret: Some(SecretId::new(Timestamp::from_ms(1), 1)),
+        version: Some(version(number)),
+        file: FileTarget {
+            path: "key".to_owned(),
+            uid: String::new(),
+            gid: String::new(),
+            mode: 0o444,
+        },
+    }
+}
+
+fn detail(number: u64, services: Vec<ServiceSpec>) -> StackRevisionDetail {
+    StackRevisionDetail {
+        name: "shop".to_owned(),
+        id: StackId::new(Timestamp::from_ms(1), 1).to_string(),
+        revision: StackRevision {
+            number,
+            created_at: Timestamp::from_ms(1),
+            deployed_by: "ann".to_owned(),
+            services: Default::default(),
+            settings: Default::default(),
+            names: Default::default(),
+            restores: None,
+            on_failure: Default::default(),
+            outcome: None,
+        },
+        services,
+        pruned_services: Vec::new(),
+        names: SpecNames::default(),
+        latest: 2,
+    }
+}
+
+#[test]
+fn lists_each_changed_field_with_its_effect() {
+    let mut after = web();
+    after.settings.mode = SchedulingMode::Replicated { replicas: 3 };
+    after.template.container.image = "nginx:2".to_owned();
+    after.template.container.image_digest = Some("sha256:ab".to_owned());
+    after.template.container.env = vec!["LEVEL=debug".to_owned(), "NEW=1".to_owned()];
+    let expected = "~ service shop_web: rolled\n    \
+                  deploy.replicas: 1 → 3\n    \
+                  environment.LEVEL: info → debug (replaces tasks)\n    \
+                  environment.NEW: added 1 (replaces tasks)\n    \
+                  environment.OLD: removed 1 (replaces tasks)\n    \
+                  image: nginx:1 → nginx:2@sha256:ab (replaces tasks)\n\
+                  1 rolled\n";
+    assert_eq!(render::plan::text(&updated(after)), expected);
+}
+
+#[test]
+fn settings_alone_change_in_place() {
+    let mut after = web();
+    after.settings.labels.insert("team".to_owned(), "a".to_owned());
+    after.settings.ingress_ports = vec![IngressPort {
+        name: String::new(),
+        protocol: Protocol::Tcp,
+        container_port: 80,
+        published_port: 8000,
+        host_ip: None,
+        prefer: None,
+    }];
+    let expected = "~ service shop_web: changed in place\n    \
+                  deploy.labels.team: added a\n    \
+                  ports: added 8000:80/tcp\n\
+                  1 changed in place\n";
+    assert_eq!(render::plan::text(&updated(after)), expected);
+}
+
+#[test]
+fn compares_list_entries_and_shows_names() {
+    let (mut before, mut after) = (web(), web());
+    let id: shoal_proto::id::NetworkId = shoal_proto::id::NetworkId::new(Timestamp::from_ms(1), 7);
+    after.template.networks = vec![TaskNetwork {
+        network: NetworkTarget::Cluster(id),
+        aliases: vec!["web".to_owned()],
+        driver_options: Default::default(),
+    }];
+    let volume = |read_only| Mount {
+        destination: "/data".to_owned(),
+        read_only,
+        kind: MountKind::Volume {
+            name: "shop_data".to_owned(),
+            driver: String::new(),
+            driver_options: Default::default(),
+            labels: Default::default(),
+            no_copy: false,
+            subpath: String::new(),
+        },
+    };
+    before.template.container.mounts = vec![volume(false)];
+    after.template.container.mounts = vec![volume(true)];
+    before.template.container.secrets = vec![secret(1)];
+    after.template.container.secrets = vec![secret(2)];
+    let names = SpecNames {
+        networks: [(id.to_string(), "shop_back".to_owned())].into(),
+        versions: [(version(1).to_string(), 1), (version(2).to_string(), 2)].into(),
+    };
+    let changes = from_deployment(&deployed(
+        vec![change("updated", Some(before), Some(after))],
+        names,
+    ));
+    let expected = "~ service shop_web: rolled\n    \
+                  networks: added shop_back as web (replaces tasks)\n    \
+                  secrets.shop_key: version 1 at key, mode 444 → version 2 at key, mode 444 (replaces tasks)\n    \
+                  volumes: volume shop_data:/data → volume shop_data:/data, read-only (replaces tasks)\n\
+                  1 rolled\n";
+    assert_eq!(render::plan::text(&changes), expected);
+}
+
+#[test]
+fn placement_change_replaces_only_misplaced_tasks() {
+    let mut after = web();
+    after.template.placement.constraints = vec!["node.labels.zone==a".to_owned()];
+    let expected = "~ service shop_web: rolled\n    \
+                  deploy.placement.constraints: added node.labels.zone==a (replaces tasks that no longer fit)\n\
+                  1 rolled\n";
+    assert_eq!(render::plan::text(&updated(after)), expected);
+}
+
+#[test]
+fn notes_a_resumed_update_without_field_changes() {
+    let mut same = change("updated", Some(web()), Some(web()));
+    same.replaces_tasks = true;
+    let expected = "~ service shop_web: rolled\n    \
+                  note: its paused update goes on\n\
+                  1 rolled\n";
+    let actual = from_deployment(&deployed(vec![same], SpecNames::default()));
+    assert_eq!(render::plan::text(&actual), expected);
+}
+
+#[test]
+fn relabelling_a_config_creates_no_version() {
+    let config = |what: &str| StackChange {
+        kind: "config".to_owned(),
+        name: "shop_site".to_owned(),
+        ..change(what, None, None)
+    };
+    let changes = vec![config("relabelled"), config("updated")];
+    let actual = from_deployment(&deployed(changes, SpecNames::default()));
+    let expected = "~ config shop_site: changed in place\n    \
+                  labels\n\
+                  ~ config shop_site: new version\n\
+                  1 changed in place, 1 new version\n";
+    assert_eq!(render::plan::text(&actual), expected);
+}
+
+#[test]
+fn json_has_one_line_per_applied_change() {
+    let mut done = deployed(vec![change("updated", None, None)], SpecNames::default());
+    done.changes[0].scaled_by = Some("bob".to_owned());
+    let lines = render::plan::deployment_json("shop", &done, &from_deployment(&done));
+    let (change, accepted) = (&lines[0], &lines[1]);
+    let string_at = |line: &serde_json::Value, key: &str| line[key].as_str().unwrap().to_owned();
+    let actual = ["Type", "Kind", "Name", "Change"].map(|key| string_at(change, key));
+    assert_eq!(actual, ["change", "service", "shop_web", "updated"]);
+    assert_eq!(string_at(change, "Message"), "updated service shop_web");
+    assert_eq!(change["Notes"].as_array().unwrap().len(), 1);
+    assert_eq!(string_at(accepted, "Type"), "accepted");
+    assert_eq!(accepted["Revision"], 2);
+}
+
+#[test]
+fn reports_a_reordering_that_replaces_tasks() {
+    let mut after = web();
+    after.template.container.env.reverse();
+    let changes = updated(after);
+    assert_eq!(changes[0].fields.len(), 1);
+    assert_eq!(
+        (changes[0].fields[0].field.as_str(), changes[0].fields[0].effect),
+        ("order", TaskImpact::ReplacesAll)
+    );
+}
+
+#[test]
+fn new_service_lists_non_default_fields() {
+    let mut created = web();
+    created.settings.mode = SchedulingMode::Replicated { replicas: 2 };
+    let changes = from_deployment(&deployed(
+        vec![
+            change("created", None, Some(created)),
+            change("removed", Some(web()), None),
+        ],
+        SpecNames::default(),
+    ));
+    let expected = "+ service shop_web: created\n    \
+                  deploy.replicas: 2\n    \
+                  environment.LEVEL: info\n    \
+                  environment.OLD: 1\n    \
+                  image: nginx:1\n\
+                  - service shop_web: removed\n\
+                  1 created, 1 removed\n";
+    assert_eq!(render::plan::text(&changes), expected);
+}
+
+#[test]
+fn notes_kept_and_reverted_changes_with_their_author() {
+    let mut after = web();
+    after.template.container.image = "nginx:2".to_owned();
+    let mut drifted = change("updated", Some(web()), Some(after));
+    drifted.scaled_by = Some("bob".to_owned());
+    drifted.reset_settings = [("labels".to_owned(), ("eve".to_owned(), Timestamp::from_ms(1)))].into();
+    let cause = Cause {
+        actor: Actor::Operator("ann".to_owned()),
+        action: "service update shop_web".to_owned(),
+    };
+    drifted.drift = Some((cause, Timestamp::from_ms(1)));
+    let text = render::plan::text(&from_deployment(&deployed(vec![drifted], SpecNames::default())));
+    assert!(text.contains("note: ann changed its content "), "{text}");
+    assert!(text.contains("note: eve changed labels "), "{text}");
+    assert!(
+        text.contains(" ago: that is set to what the file says\n"),
+        "{text}"
+    );
+    assert!(
+        text.contains(" ago (service update shop_web): that is set back\n"),
+        "{text}"
+    );
+    assert!(
+        text.contains("note: replicas stays as bob set it: the file has not changed there\n"),
+        "{text}"
+    );
+}
+
+#[test]
+fn moved_tag_shows_both_digests() {
+    let pinned = |digest: &str| {
+        let mut spec = web();
+        spec.template.container.image_digest = Some(digest.to_owned());
+        spec
+    };
+    let moved = change("updated", Some(pinned("sha256:aa")), Some(pinned("sha256:bb")));
+    let expected = "~ service shop_web: rolled\n    \
+                  image: nginx:1@sha256:aa → nginx:1@sha256:bb (replaces tasks)\n\
+                  1 rolled\n";
+    let actual = from_deployment(&deployed(vec![moved], SpecNames::default()));
+    assert_eq!(render::plan::text(&actual), expected);
+}
+
+#[test]
+fn notes_predicted_placement_and_pending_tasks() {
+    let mut after = web();
+    after.settings.mode = SchedulingMode::Replicated { replicas: 4 };
+    let mut scaled = change("updated", Some(web()), Some(after));
+    scaled.placements = [("h1".to_owned(), 2), ("h2".to_owned(), 1)].into();
+    scaled.pending_reasons = vec!["memory missing on 2 nodes".to_owned()];
+    let text = render::plan::text(&from_deployment(&deployed(vec![scaled], SpecNames::default())));
+    for note in [
+        "note: its tasks would be on h1 (2), h2\n",
+        "note: DOES NOT FIT, tasks would wait: memory missing on 2 nodes\n",
+    ] {
+        assert!(text.contains(note), "{text}");
+    }
+}
+
+#[test]
+fn nothing_to_do_is_one_line() {
+    let same = change("unchanged", None, None);
+    let text = render::plan::text(&from_deployment(&deployed(vec![same], SpecNames::default())));
+    assert_eq!(text, "1 unchanged\n");
+}
+
+#[test]
+fn revisions_are_compared_service_by_service() {
+    let named = |name: &str| ServiceSpec {
+        name: name.to_owned(),
+        ..web()
+    };
+    let mut newer = named("shop_web");
+    newer.template.container.image = "nginx:2".to_owned();
+    let from = detail(1, vec![named("shop_old"), named("shop_same"), named("shop_web")]);
+    let mut to = detail(2, vec![named("shop_same"), named("shop_new"), newer]);
+    let actual = |changes: Vec<PlannedChange>| -> Vec<(String, ChangeKind)> {
+        changes
+            .into_iter()
+            .map(|change| (change.name, change.change_kind))
+            .collect()
+    };
+    let expected = [
+        ("shop_new".to_owned(), ChangeKind::Created),
+        ("shop_old".to_owned(), ChangeKind::Removed),
+        ("shop_same".to_owned(), ChangeKind::Unchanged),
+        ("shop_web".to_owned(), ChangeKind::Rolled),
+    ];
+    assert_eq!(actual(between_revisions(&from, &to)), expected);
+    to.services.retain(|service| service.name != "shop_web");
+    to.pruned_services.push("shop_web".to_owned());
+    let changes = between_revisions(&from, &to);
+    let web = changes.iter().find(|change| change.name == "shop_web").unwrap();
+    assert_eq!((web.change_kind, web.notes.len()), (ChangeKind::Rolled, 1));
+}
+
+#[test]
+fn json_values_are_not_truncated() {
+    let mut after = web();
+    after.template.container.env = vec![format!("LEVEL={}", "x".repeat(500)), "OLD=1".to_owned()];
+    let changes = updated(after);
+    assert!(render::plan::text(&changes).contains('…'));
+    let data = &render::plan::json(&changes)[0];
+    assert_eq!(data["Change"], "rolled");
+    assert_eq!(data["Fields"][0]["Field"], "environment.LEVEL");
+    assert_eq!(data["Fields"][0]["After"].as_str().unwrap().len(), 500);
+    assert_eq!(data["Fields"][0]["ReplacesTasks"], true);
+}
+
+#[test]
+fn engine_options_use_compose_keys() {
+    let mut after = web();
+    let engine = &mut after.template.container.engine;
+    engine.pid = NamespaceMode::Host;
+    engine.memory_swap_bytes = Some(-1);
+    engine.block_io.read_bps = vec![DeviceRate {
+        path: "/dev/sda".to_owned(),
+        rate: 1024,
+    }];
+    let expected = "~ service shop_web: rolled\n    \
+                  blkio_config.device_read_bps: added /dev/sda 1024 (replaces tasks)\n    \
+                  memswap_limit: added -1 (replaces tasks)\n    \
+                  pid: added host (replaces tasks)\n\
+                  1 rolled\n";
+    assert_eq!(render::plan::text(&updated(after)), expected);
+}

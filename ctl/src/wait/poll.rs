@@ -1,0 +1,100 @@
+//! Polls the cluster for the services and nodes that are being waited for.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::Goal;
+use crate::client::{ClusterClient, ServiceRow, TaskRow};
+use crate::exit::Exit;
+use crate::render::table::natural_cmp;
+use crate::wait::progress::{self, Progress, ProgressState};
+
+/// Fetches the current progress towards each goal, sorted by name.
+///
+/// # Errors
+/// If no manager responds.
+pub(super) async fn poll(
+    cluster: &mut ClusterClient,
+    goals: &BTreeMap<String, Goal>,
+) -> anyhow::Result<Vec<Progress>> {
+    let (removed, others): (Vec<_>, Vec<_>) = goals.iter().partition(|(_, goal)| **goal == Goal::Removed);
+    let (drained, service_goals): (Vec<_>, Vec<_>) =
+        others.into_iter().partition(|(_, goal)| **goal == Goal::Drained);
+    let mut snapshots = Vec::new();
+    if !service_goals.is_empty() {
+        let filters = |key: &str| {
+            service_goals
+                .iter()
+                .map(|(id, _)| format!("{key}={id}"))
+                .collect::<Vec<_>>()
+        };
+        let services = cluster.services(filters("id")).await?;
+        let mut tasks: BTreeMap<String, Vec<TaskRow>> = BTreeMap::new();
+        for task in cluster
+            .tasks(filters("service"))
+            .await
+            .or_else(not_found_as_empty)?
+        {
+            tasks
+                .entry(task.task.plan.service.to_string())
+                .or_default()
+                .push(task);
+        }
+        let progress_of = |row: &ServiceRow| {
+            let id = row.service.id.to_string();
+            let tasks: &[TaskRow] = tasks.get(&id).map_or(&[], Vec::as_slice);
+            let mut progress = progress::for_service(row, tasks);
+            let is_moving =
+                |row: &TaskRow| row.task.plan.moves_to.is_some() && row.task.plan.desired.wants_to_run();
+            if goals.get(&id) == Some(&Goal::Moved) {
+                let any_moving = tasks.iter().any(is_moving);
+                progress.state = if any_moving {
+                    ProgressState::InProgress
+                } else {
+                    ProgressState::Converged
+                };
+            }
+            progress
+        };
+        snapshots.extend(services.iter().map(progress_of));
+    }
+    for (id, _) in removed {
+        // The tasks of a removed service stay assigned to their nodes until their containers are gone.
+        let tasks = cluster.tasks(vec![format!("service={id}")]).await;
+        snapshots.extend(progress::for_removal(id, &tasks.or_else(not_found_as_empty)?));
+    }
+    for (id, _) in drained {
+        snapshots.extend(poll_node(cluster, id).await?);
+    }
+    snapshots.sort_by(|a, b| natural_cmp(&a.service, &b.service));
+    Ok(snapshots)
+}
+
+/// Fetches the progress of a drain. Returns `None` if the node no longer exists.
+async fn poll_node(cluster: &mut ClusterClient, id: &str) -> anyhow::Result<Option<Progress>> {
+    let node = match cluster.node(id).await {
+        Ok(node) => node,
+        Err(error) if crate::exit::from_error(&error) == Exit::Failure => return Ok(None),
+        Err(error) => return Err(error),
+    };
+    let on_node = cluster.tasks(vec![format!("node={id}")]).await?;
+    let services: BTreeSet<String> = on_node
+        .iter()
+        .map(|row| row.task.plan.service.to_string())
+        .collect();
+    let filters: Vec<String> = services.iter().map(|id| format!("service={id}")).collect();
+    let all = if filters.is_empty() {
+        Vec::new()
+    } else {
+        cluster.tasks(filters).await.or_else(not_found_as_empty)?
+    };
+    Ok(Some(progress::for_drain(id, &node.name(), &all)))
+}
+
+/// Treats a rejected task listing as empty, because the managers no longer recognise a fully deleted service.
+fn not_found_as_empty(error: anyhow::Error) -> anyhow::Result<Vec<TaskRow>> {
+    if crate::exit::from_error(&error) == Exit::Failure {
+        Ok(Vec::new())
+    } else {
+        Err(error)
+    }
+}

@@ -1,0 +1,594 @@
+//! Computes the progress of a service, a service removal or a node drain from the managers' service and task
+//! listings. Does no I/O.
+
+mod job;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use shoal_proto::object::reason::Reason;
+use shoal_proto::object::service::SlotKey;
+use shoal_proto::object::task::{DesiredState, TaskState};
+use shoal_proto::object::update::{RolloutDirection, RolloutState};
+
+use crate::client::{ServiceRow, TaskRow};
+
+use crate::render::escape;
+
+/// A snapshot of the progress of one service or draining node.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Progress {
+    /// Id of the service or node.
+    pub id: String,
+    /// Service name, or `node NAME` for a drain.
+    pub service: String,
+    /// Number of slots that have reached the desired state.
+    pub done: u64,
+    /// Number of slots that must reach it.
+    pub total: u64,
+    /// Label for the `done` count, such as `running`, `updated`, `rolled back` or `stopped`.
+    pub label: &'static str,
+    /// Status of each slot, in slot order.
+    pub slots: Vec<SlotStatus>,
+    /// Overall state.
+    pub state: ProgressState,
+    /// Milliseconds left in the monitor period, during which all slots are up to date but may still fail.
+    /// `None` outside that period.
+    pub monitor_ms: Option<u64>,
+    /// The most recent failed task of the revision being rolled out. Its log may explain the failure.
+    pub failed: Option<TaskFailure>,
+    /// Whether tasks are in a crash loop that no update policy will end.
+    pub is_crashing: bool,
+    /// The cluster's response to a failed update (rollback or pause), with the commands that the operator can
+    /// run next.
+    pub decision: Option<String>,
+    /// The nodes that are down and have unfinished tasks of the service. Those tasks neither count nor delay the wait.
+    pub down_nodes: BTreeSet<String>,
+}
+
+/// A task that failed or was rejected.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct TaskFailure {
+    /// The task's id.
+    pub task: String,
+    /// Task name, such as `web.1`.
+    pub name: String,
+    /// The node, the exit code and the reason, as a sentence.
+    pub message: String,
+    /// Whether the task had a container, and so may have a log.
+    pub has_log: bool,
+    /// Whether a later task of the same revision is running or has completed in the slot.
+    pub is_recovered: bool,
+}
+
+/// The status of one slot.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SlotStatus {
+    /// `web.1`, or `web on h1` for a global service.
+    pub slot: String,
+    /// State of the slot's newest task.
+    pub state: TaskState,
+    /// Whether the task should stop but has not terminated yet.
+    pub is_stopping: bool,
+    /// The agent's progress message, the reason the task is pending, or its error. May be empty.
+    pub note: String,
+    /// Whether the note is a live progress message from the agent. Such a message starts with a state that is
+    /// newer than the stored one.
+    pub is_live: bool,
+    /// Id of the newest task, used to fetch its log.
+    pub task: String,
+}
+
+/// The overall state of a service during a wait.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum ProgressState {
+    /// The service is still converging.
+    InProgress,
+    /// All desired tasks are running, and no others.
+    Converged,
+    /// The update failed, and the previous revision is running again.
+    RolledBack(String),
+    /// The update is paused until the operator acts.
+    Paused(String),
+    /// Tasks failed and will not be retried.
+    Failed(String),
+    /// The service is waiting for a dependency.
+    Blocked(String),
+}
+
+impl ProgressState {
+    /// Returns true if the service can still make progress without the operator.
+    #[must_use]
+    pub const fn is_pending(&self) -> bool {
+        matches!(self, Self::InProgress | Self::Blocked(_))
+    }
+}
+
+/// Computes the progress of a service from all of its tasks.
+#[must_use]
+pub fn for_service(row: &ServiceRow, tasks: &[TaskRow]) -> Progress {
+    if let Some(job) = &row.service.job {
+        return job::for_job(row, job, tasks);
+    }
+    let newest = newest_per_slot(tasks);
+    let is_ready = |t: &&TaskRow| t.up_to_date && (is_settled(t) || is_between_runs(t, tasks));
+    let ready: Vec<&TaskRow> = newest.values().copied().filter(is_ready).collect();
+    // The managers decide which slots are healthy. The tasks are a separate read, so both must agree.
+    let done = row
+        .status
+        .reported_updated()
+        .unwrap_or(u64::MAX)
+        .min(ready.len() as u64);
+    let monitor_ms = monitor_ms(row, &ready);
+    let state = state(row, tasks, &newest, (done, monitor_ms.is_some()));
+    let mut shown = stopping(tasks);
+    shown.extend(&newest);
+    let slots = shown.values().map(|t| slot_status(t)).collect();
+    Progress {
+        id: row.service.id.to_string(),
+        service: row.service.name.clone(),
+        done,
+        total: row.desired,
+        label: label(row),
+        slots,
+        monitor_ms: monitor_ms.filter(|_| state == ProgressState::InProgress),
+        state,
+        failed: failed(row, tasks),
+        is_crashing: row.status.crashing > 0
+            && row
+                .service
+                .rollout
+                .as_ref()
+                .is_none_or(|rollout| rollout.state == RolloutState::Completed),
+        decision: decision(row),
+        down_nodes: down_nodes(tasks.iter()),
+    }
+}
+
+fn down_nodes<'a>(tasks: impl Iterator<Item = &'a TaskRow>) -> BTreeSet<String> {
+    tasks
+        .filter(|row| !is_known(row))
+        .map(|row| row.node.clone())
+        .collect()
+}
+
+fn decision(row: &ServiceRow) -> Option<String> {
+    let (name, rollout) = (&row.service.name, row.service.rollout.as_ref()?);
+    let reason = rollout
+        .reason
+        .as_ref()
+        .filter(|reason| !matches!(reason, Reason::Operator(_)))?;
+    let text = match (rollout.direction, rollout.state) {
+        (RolloutDirection::Rollback, RolloutState::Running) => {
+            format!("{name}: rolling back, because {reason}")
+        }
+        (RolloutDirection::Update, RolloutState::Paused)
+            if matches!(reason, Reason::TooManyFailures { .. }) =>
+        {
+            format!(
+                "{name}: the update is paused; `shoal service rollback {name}` undoes it, and `shoal service update --continue {name}` goes on"
+            )
+        }
+        _ => return None,
+    };
+    Some(escape::line(&text))
+}
+
+/// Returns the monitor period if all slots are up to date and still being monitored. That is the case at the
+/// end of a rollout, and for a service that has never had a good revision. `ready` holds the newest task of
+/// each up-to-date slot.
+fn monitor_ms(row: &ServiceRow, ready: &[&TaskRow]) -> Option<u64> {
+    let (service, settings) = (&row.service, &row.service.settings);
+    let rollout = service.rollout.as_ref();
+    let policy = match rollout.map(|rollout| rollout.direction) {
+        Some(RolloutDirection::Rollback) => &settings.rollback,
+        Some(RolloutDirection::Update) | None => &settings.update,
+    };
+    let is_rolling = rollout.is_some_and(|rollout| rollout.state == RolloutState::Running);
+    // Tasks that completed successfully need no monitoring.
+    let runs = |task: &&TaskRow| task.task.status.state == TaskState::Running;
+    let is_new = service.good_revision.is_none() && !ready.is_empty() && ready.iter().all(runs);
+    let is_monitored = (is_rolling || is_new) && ready.len() as u64 >= row.desired;
+    is_monitored.then_some(policy.monitor_ms).filter(|ms| *ms > 0)
+}
+
+/// Returns the most recent failure of the desired revision or, during and after an automatic rollback, of the
+/// revision that caused the rollback.
+fn failed(row: &ServiceRow, tasks: &[TaskRow]) -> Option<TaskFailure> {
+    let rollout = row.service.rollout.as_ref();
+    let started_at = rollout.map(|rollout| rollout.started_at).unwrap_or_default();
+    let wanted = || {
+        last_failed(
+            tasks
+                .iter()
+                .filter(|t| t.up_to_date && t.task.status.since >= started_at),
+        )
+    };
+    // A paused rollback has itself failed, so its own tasks are the relevant ones.
+    let rollback = rollout.filter(|rollout| {
+        let is_automatic = !matches!(rollout.reason, None | Some(Reason::Operator(_)));
+        rollout.direction == RolloutDirection::Rollback
+            && is_automatic
+            && rollout.state != RolloutState::Paused
+    });
+    match rollback {
+        Some(rollback) if rollback.state == RolloutState::Running || row.status.crashing == 0 => {
+            let cause = last_failed(tasks.iter().filter(|t| t.task.plan.revision == rollback.from));
+            cause
+                .map(|failure| TaskFailure {
+                    is_recovered: rollback.state == RolloutState::Completed,
+                    ..failure
+                })
+                .or_else(wanted)
+        }
+        _ => wanted(),
+    }
+}
+
+/// Returns the most recent failed or rejected task among `tasks`.
+pub(crate) fn last_failed<'a>(tasks: impl Iterator<Item = &'a TaskRow>) -> Option<TaskFailure> {
+    let tasks: Vec<&TaskRow> = tasks.collect();
+    let failed = tasks
+        .iter()
+        .filter(|row| matches!(row.task.status.state, TaskState::Failed | TaskState::Rejected));
+    let last = failed.max_by_key(|row| (row.task.status.since, row.task.id))?;
+    let (name, status, note) = (last.name(), &last.task.status, note(last));
+    let code = status
+        .exit_code
+        // Omits code 0: a container that is stopped after a failed health check often exits cleanly.
+        .filter(|code| *code != 0 && !note.contains(&format!("exit code {code}")));
+    let code = code
+        .map(|code| format!(" with exit code {code}"))
+        .unwrap_or_default();
+    let message = format!("{name} {} on {}{code}: {note}", status.state, last.node);
+    let recovers = |row: &&TaskRow| {
+        let is_later = row.task.plan.slot == last.task.plan.slot && row.task.id > last.task.id;
+        is_later && matches!(row.task.status.state, TaskState::Running | TaskState::Complete)
+    };
+    Some(TaskFailure {
+        task: last.task.id.to_string(),
+        name,
+        message: escape::line(message.trim_end_matches(": ")),
+        has_log: status.container.is_some(),
+        is_recovered: tasks.iter().any(recovers),
+    })
+}
+
+/// Computes the progress of a service removal. Returns `None` once no task records remain.
+#[must_use]
+pub fn for_removal(id: &str, tasks: &[TaskRow]) -> Option<Progress> {
+    let last = per_slot(tasks.iter().filter(|row| is_known(row)), |row| {
+        (is_alive(row), row.task.id)
+    });
+    let remaining = last.values().filter(|row| is_alive(row)).count() as u64;
+    let total = last.len() as u64;
+    Some(Progress {
+        id: id.to_owned(),
+        service: tasks.first()?.service.clone(),
+        done: total - remaining,
+        total,
+        label: "stopped",
+        slots: last.values().map(|row| slot_status(row)).collect(),
+        state: if remaining == 0 {
+            ProgressState::Converged
+        } else {
+            ProgressState::InProgress
+        },
+        monitor_ms: None,
+        down_nodes: down_nodes(tasks.iter()),
+        failed: None,
+        is_crashing: false,
+        decision: None,
+    })
+}
+
+/// Computes the progress of a node drain. `all` must contain every task of the affected services, because the
+/// status of a task's replacement explains why it is still on the node.
+#[must_use]
+pub fn for_drain(id: &str, node: &str, all: &[TaskRow]) -> Progress {
+    let is_on_node = |row: &&TaskRow| row.task.plan.node.is_some_and(|node| node.text() == *id);
+    let remaining: Vec<&TaskRow> = all
+        .iter()
+        .filter(is_on_node)
+        .filter(|row| is_alive(row) && is_known(row))
+        .collect();
+    let slots = remaining.iter().map(|row| {
+        let successor = all.iter().find(|other| {
+            let same = (other.task.plan.service, other.task.plan.slot)
+                == (row.task.plan.service, row.task.plan.slot);
+            same && other.task.id > row.task.id && other.task.plan.desired.wants_to_run()
+        });
+        let mut line = slot_status(row);
+        if let Some(next) = successor.map(slot_status) {
+            (line.note, line.is_live) = (format!("its successor is {}", next.describe()), false);
+        }
+        line
+    });
+    Progress {
+        id: id.to_owned(),
+        service: format!("{NODE_PREFIX}{node}"),
+        done: 0,
+        total: remaining.len() as u64,
+        label: MOVED_LABEL,
+        slots: slots.collect(),
+        state: if remaining.is_empty() {
+            ProgressState::Converged
+        } else {
+            ProgressState::InProgress
+        },
+        monitor_ms: None,
+        down_nodes: down_nodes(all.iter().filter(is_on_node)),
+        failed: None,
+        is_crashing: false,
+        decision: None,
+    }
+}
+
+/// Count label for the tasks of a draining node.
+const MOVED_LABEL: &str = "moved away";
+/// Prefix that marks `Progress::service` as a node name.
+const NODE_PREFIX: &str = "node ";
+/// Prefix of the monitor countdown in a summary line.
+pub(crate) const MONITOR_PREFIX: &str = "watched for ";
+
+fn label(row: &ServiceRow) -> &'static str {
+    match &row.service.rollout {
+        Some(rollout) if rollout.state == RolloutState::Completed => "running",
+        Some(rollout) if rollout.direction == RolloutDirection::Rollback => "rolled back",
+        Some(_) => "updated",
+        None => "running",
+    }
+}
+
+/// Returns true if the task is running as desired, or has completed and will not be restarted.
+fn is_settled(row: &TaskRow) -> bool {
+    match row.task.status.state {
+        TaskState::Running => row.task.plan.desired.wants_to_run() && is_known(row),
+        TaskState::Complete => final_stop_reason(row).is_some(),
+        _ => false,
+    }
+}
+
+/// Returns true if the task is only waiting out the restart delay after its predecessor completed
+/// successfully. A service that runs once a day then counts as converged.
+fn is_between_runs(row: &TaskRow, tasks: &[TaskRow]) -> bool {
+    let plan = &row.task.plan;
+    let is_held = plan.desired == DesiredState::Ready && plan.start_after.is_some() && plan.pending.is_none();
+    let before = plan.replaces().map(|(id, _)| id);
+    let is_done = |other: &TaskRow| {
+        Some(other.task.id) == before && other.up_to_date && other.task.status.state == TaskState::Complete
+    };
+    is_held && !row.task.status.state.is_terminal() && tasks.iter().any(is_done)
+}
+
+/// Returns the newest task of each slot, preferring tasks that should be running. After a failed
+/// `start-first` update, the old task keeps running although its replacement is newer.
+fn newest_per_slot(tasks: &[TaskRow]) -> BTreeMap<SlotKey, &TaskRow> {
+    let wanted = tasks
+        .iter()
+        .filter(|t| t.task.plan.desired != DesiredState::Remove);
+    per_slot(wanted, |row| (row.task.plan.desired.wants_to_run(), row.task.id))
+}
+
+/// Returns, for each slot, the newest task that is marked for removal but may still have a container.
+fn stopping(tasks: &[TaskRow]) -> BTreeMap<SlotKey, &TaskRow> {
+    let is_leaving = |t: &&TaskRow| t.task.plan.desired == DesiredState::Remove && is_alive(t) && is_known(t);
+    per_slot(tasks.iter().filter(is_leaving), |row| row.task.id)
+}
+
+/// Returns the highest-ranked task of each slot.
+pub(crate) fn per_slot<'a, R: Ord>(
+    tasks: impl Iterator<Item = &'a TaskRow>,
+    rank: impl Fn(&TaskRow) -> R,
+) -> BTreeMap<SlotKey, &'a TaskRow> {
+    let mut first: BTreeMap<SlotKey, &TaskRow> = BTreeMap::new();
+    for row in tasks {
+        let entry = first.entry(row.task.plan.slot).or_insert(row);
+        if rank(row) > rank(entry) {
+            *entry = row;
+        }
+    }
+    first
+}
+
+fn state(
+    row: &ServiceRow,
+    tasks: &[TaskRow],
+    newest: &BTreeMap<SlotKey, &TaskRow>,
+    (done, is_monitored): (u64, bool),
+) -> ProgressState {
+    let service = &row.service;
+    if !service.waits_for.is_empty() {
+        let names: Vec<&str> = service.waits_for.iter().map(|on| on.service.as_str()).collect();
+        return ProgressState::Blocked(format!("waits for {}", names.join(", ")));
+    }
+    let mut rolled_back = None;
+    if let Some(rollout) = &service.rollout {
+        let reason_text = rollout
+            .reason
+            .as_ref()
+            .map(ToString::to_string)
+            .unwrap_or_default();
+        match (rollout.state, rollout.direction) {
+            (RolloutState::Running, _) => return ProgressState::InProgress,
+            (RolloutState::Paused, _) if row.desired > 0 => return ProgressState::Paused(reason_text),
+            (RolloutState::Completed, RolloutDirection::Rollback) => rolled_back = Some(reason_text),
+            // A service scaled to zero needs no updated tasks, so a paused update does not block it.
+            (RolloutState::Paused, _) | (RolloutState::Completed, RolloutDirection::Update) => {}
+        }
+    }
+    if done >= row.desired {
+        let wanted = newest
+            .values()
+            .filter(|t| t.task.plan.desired.wants_to_run() && is_known(t));
+        // After a scale-down, surplus tasks are marked to stop only on the leader's next reconcile pass.
+        let too_many = wanted.count() as u64 > row.desired;
+        let is_leaving = |t: &TaskRow| !t.task.plan.desired.wants_to_run() || !t.up_to_date;
+        return if is_monitored
+            || too_many
+            || tasks.iter().any(|t| is_leaving(t) && is_alive(t) && is_known(t))
+        {
+            ProgressState::InProgress
+        } else {
+            rolled_back.map_or(ProgressState::Converged, ProgressState::RolledBack)
+        };
+    }
+    let ended: Vec<&&TaskRow> = newest
+        .values()
+        .filter(|t| final_stop_reason(t).is_some() && !is_settled(t))
+        .collect();
+    match ended.first() {
+        Some(first) if done + ended.len() as u64 >= row.desired => {
+            let reason_text = final_stop_reason(first)
+                .map(ToString::to_string)
+                .unwrap_or_default();
+            let line = slot_status(first);
+            ProgressState::Failed(format!("{} {}; {reason_text}", line.slot, line.describe()))
+        }
+        _ => ProgressState::InProgress,
+    }
+}
+
+/// Returns true if the task's container may still exist.
+fn is_alive(row: &TaskRow) -> bool {
+    row.task.plan.node.is_some() && !row.task.status.state.is_terminal()
+}
+
+/// Returns false while the task's node is down.
+const fn is_known(row: &TaskRow) -> bool {
+    row.unknown_since.is_none()
+}
+
+/// Returns the reason that a terminated task will not be replaced, if there is one.
+fn final_stop_reason(row: &TaskRow) -> Option<&Reason> {
+    let reason = row
+        .task
+        .plan
+        .stop_reason
+        .as_deref()
+        .or(row.task.plan.pending.as_deref())?;
+    let last = matches!(
+        reason,
+        Reason::AttemptsExhausted { .. } | Reason::RestartNotRequired
+    );
+    (row.task.status.state.is_terminal() && last).then_some(reason)
+}
+
+pub(crate) fn slot_status(row: &TaskRow) -> SlotStatus {
+    let task = &row.task;
+    let slot = match task.plan.slot {
+        SlotKey::Number(number) => format!("{}.{number}", row.service),
+        SlotKey::Node(_) => format!("{} on {}", row.service, row.node),
+    };
+    let note = note(row);
+    SlotStatus {
+        slot,
+        state: task.status.state,
+        is_stopping: !task.plan.desired.wants_to_run() && !task.status.state.is_terminal(),
+        is_live: !note.is_empty() && note == row.progress,
+        note,
+        task: task.id.to_string(),
+    }
+}
+
+/// Returns the most relevant detail about a task: why it is pending, its current activity, or why it
+/// terminated.
+#[must_use]
+pub fn note(row: &TaskRow) -> String {
+    let task = &row.task;
+    let ended = task.status.state.is_terminal();
+    let reason = if ended {
+        task.status.reason.as_deref()
+    } else {
+        task.plan.pending.as_deref()
+    };
+    if let Some(reason) = reason {
+        return reason.to_string();
+    }
+    if ended && matches!(task.status.state, TaskState::Shutdown | TaskState::Complete) {
+        return String::new();
+    }
+    if row.progress.is_empty() {
+        task.status.message.clone()
+    } else {
+        row.progress.clone()
+    }
+}
+
+impl SlotStatus {
+    /// Formats the state and the note as one line.
+    #[must_use]
+    pub fn describe(&self) -> String {
+        let note = escape::line(&self.note);
+        let state = if self.is_stopping {
+            "stopping".to_owned()
+        } else {
+            self.state.to_string()
+        };
+        match (note.is_empty(), self.is_live) {
+            (true, _) => state,
+            (false, true) => note,
+            (false, false) => format!("{state}: {note}"),
+        }
+    }
+}
+
+impl Progress {
+    /// Returns the subject for messages, such as `service web` or `node h3`.
+    #[must_use]
+    pub fn subject(&self) -> String {
+        if self.service.starts_with(NODE_PREFIX) {
+            self.service.clone()
+        } else {
+            format!("service {}", self.service)
+        }
+    }
+
+    /// Returns the `shoal` command that lists the tasks.
+    #[must_use]
+    pub fn ps_command(&self) -> String {
+        match self.service.strip_prefix(NODE_PREFIX) {
+            Some(node) => format!("shoal node ps {node}"),
+            None => format!("shoal service ps {}", self.service),
+        }
+    }
+
+    /// Formats the slot count, such as `2/3 running`.
+    #[must_use]
+    pub fn count_text(&self) -> String {
+        format!("{}/{} {}", self.done, self.total, self.label)
+    }
+
+    /// Returns the slots that have not reached the desired state.
+    pub fn unsettled(&self) -> impl Iterator<Item = &SlotStatus> {
+        let done = |slot: &SlotStatus| match self.label {
+            "stopped" => slot.state.is_terminal(),
+            job::COMPLETED_LABEL => slot.state == TaskState::Complete,
+            MOVED_LABEL => false,
+            _ => slot.state == TaskState::Running && !slot.is_stopping,
+        };
+        self.slots.iter().filter(move |slot| !done(slot))
+    }
+
+    /// Formats the remaining monitor period, if any.
+    #[must_use]
+    pub fn monitor_countdown(&self) -> Option<String> {
+        let ms = self.monitor_ms?;
+        Some(format!("{MONITOR_PREFIX}{} s more", ms.div_ceil(1_000)))
+    }
+
+    /// Formats one line with the slot count, the monitor countdown and up to three unsettled slots.
+    #[must_use]
+    pub fn summary(&self) -> String {
+        let mut line = format!("{}: {}", self.service, self.count_text());
+        if let Some(countdown) = self.monitor_countdown() {
+            line.push_str(&format!("; {countdown}"));
+        }
+        for slot in self.unsettled().take(3) {
+            line.push_str(&format!("; {} {}", slot.slot, slot.describe()));
+        }
+        line
+    }
+}
+
+#[cfg(test)]
+mod tests;

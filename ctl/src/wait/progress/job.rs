@@ -1,0 +1,47 @@
+//! Computes the progress of a job: its completion count and the status of its slots. The managers decide when
+//! a job has finished.
+
+use shoal_proto::object::job::{JobState, JobStatus};
+use shoal_proto::object::service::SchedulingMode;
+
+use crate::client::{ServiceRow, TaskRow};
+use crate::wait::progress::{Progress, ProgressState, SlotStatus, last_failed, per_slot, slot_status};
+
+/// Count label for a job's finished slots.
+pub(crate) const COMPLETED_LABEL: &str = "completed";
+
+/// Computes the progress of a job's current iteration. `tasks` may include earlier iterations.
+pub(crate) fn for_job(row: &ServiceRow, job: &JobStatus, tasks: &[TaskRow]) -> Progress {
+    let current = tasks.iter().filter(|row| row.task.plan.revision == job.iteration);
+    let newest = per_slot(current.clone(), |row| {
+        (row.task.plan.desired.wants_to_run(), row.task.id)
+    });
+    let slots: Vec<SlotStatus> = newest.values().map(|row| slot_status(row)).collect();
+    let total = match row.service.settings.mode {
+        SchedulingMode::ReplicatedJob {
+            total_completions, ..
+        } => total_completions,
+        _ => row.desired,
+    };
+    let state = match job.state {
+        JobState::Running => ProgressState::InProgress,
+        JobState::Complete => ProgressState::Converged,
+        JobState::Failed => {
+            ProgressState::Failed(job.reason.as_ref().map(ToString::to_string).unwrap_or_default())
+        }
+    };
+    Progress {
+        id: row.service.id.to_string(),
+        service: row.service.name.clone(),
+        done: row.completed,
+        total,
+        label: COMPLETED_LABEL,
+        slots,
+        state,
+        monitor_ms: None,
+        down_nodes: Default::default(),
+        failed: last_failed(current),
+        is_crashing: row.status.crashing > 0,
+        decision: None,
+    }
+}

@@ -1,0 +1,413 @@
+//! Tests of the progress computed from service and task listings.
+
+use shoal_proto::id::{NodeId, RevisionId, ServiceId, TaskId};
+use shoal_proto::object::Meta;
+use shoal_proto::object::job::{JobState, JobStatus};
+use shoal_proto::object::reason::Reason;
+use shoal_proto::object::service::{SchedulingMode, Service, ServiceSettings, SlotKey};
+use shoal_proto::object::task::{DesiredState, Task, TaskPlan, TaskState, TaskStatus};
+use shoal_proto::object::update::{Rollout, RolloutDirection, RolloutState};
+use shoal_proto::spec::dependency::{Condition, Dependency};
+use shoal_proto::time::Timestamp;
+
+use super::{ProgressState, for_service};
+use crate::client::{ServiceRow, TaskRow};
+
+const OLD: u128 = 1;
+const NEW: u128 = 2;
+
+fn revision(revision_number: u128) -> RevisionId {
+    RevisionId::new(Timestamp::ZERO, revision_number)
+}
+
+fn service(replicas: u64, rollout: Option<(RolloutDirection, RolloutState)>) -> ServiceRow {
+    let reason = Reason::Other("2 of 3 slots failed".to_owned());
+    let rollout = rollout.map(|(direction, state)| Rollout {
+        direction,
+        state,
+        reason: Some(reason),
+        ..running_rollout()
+    });
+    let service = Service {
+        id: ServiceId::new(Timestamp::ZERO, 1),
+        name: "web".to_owned(),
+        settings: ServiceSettings {
+            mode: SchedulingMode::Replicated { replicas },
+            ..ServiceSettings::default()
+        },
+        revision: revision(NEW),
+        good_revision: Some(revision(NEW)),
+        rollout,
+        ..blank_service()
+    };
+    ServiceRow {
+        service,
+        running: 0,
+        desired: replicas,
+        completed: 0,
+        image: String::new(),
+        image_digest: None,
+        platforms: Vec::new(),
+        stack: String::new(),
+        ipv6_addresses: Default::default(),
+        status: Default::default(),
+    }
+}
+
+fn blank_service() -> Service {
+    serde_json::from_value(serde_json::json!({
+        "id": ServiceId::new(Timestamp::ZERO, 1).to_string(),
+        "meta": Meta::default(),
+        "name": "web",
+        "stack": null,
+        "settings": ServiceSettings::default(),
+        "setting_writers": {},
+        "revision": revision(NEW).to_string(),
+        "previous_revision": null,
+        "good_revision": null,
+        "last_revision_number": 1,
+        "previous_settings": null,
+        "rollout": null,
+        "removed_at": null,
+    }))
+    .unwrap()
+}
+
+fn running_rollout() -> Rollout {
+    serde_json::from_value(serde_json::json!({
+        "direction": "Update",
+        "state": "Running",
+        "from": revision(OLD).to_string(),
+        "to": revision(NEW).to_string(),
+        "started_at": 0,
+        "ended_at": null,
+        "batch_done_at": null,
+        "failed_slots": 0,
+        "reason": null,
+    }))
+    .unwrap()
+}
+
+fn task(id: u128, slot: u64, revision_number: u128, desired: DesiredState, state: TaskState) -> TaskRow {
+    let plan: TaskPlan = serde_json::from_value(serde_json::json!({
+        "service": ServiceId::new(Timestamp::ZERO, 1).to_string(),
+        "slot": SlotKey::Number(slot),
+        "revision": revision(revision_number).to_string(),
+        "node": NodeId::new(Timestamp::ZERO, 1).to_string(),
+        "desired": desired,
+        "inherits": null,
+        "replaces": null,
+        "start_after": null,
+        "pending": null,
+        "stop_reason": null,
+        "stop_since": null,
+    }))
+    .unwrap();
+    let status = TaskStatus {
+        state,
+        ..TaskStatus::default()
+    };
+    TaskRow {
+        task: Task {
+            id: TaskId::new(Timestamp::ZERO, id),
+            meta: Meta::default(),
+            plan,
+            status,
+        },
+        service: "web".to_owned(),
+        node: "h1".to_owned(),
+        image: String::new(),
+        revision: 1,
+        up_to_date: revision_number == NEW,
+        unacked_nodes: Vec::new(),
+        unknown_since: None,
+        progress: String::new(),
+        host_ports: Vec::new(),
+    }
+}
+
+#[test]
+fn converges_when_only_desired_tasks_run() {
+    let mut tasks = vec![
+        task(1, 1, NEW, DesiredState::Running, TaskState::Running),
+        task(2, 2, NEW, DesiredState::Running, TaskState::Running),
+    ];
+    assert_eq!(
+        for_service(&service(2, None), &tasks).state,
+        ProgressState::Converged
+    );
+    tasks.push(task(0, 3, OLD, DesiredState::Shutdown, TaskState::Running));
+    assert_eq!(
+        for_service(&service(2, None), &tasks).state,
+        ProgressState::InProgress
+    );
+}
+
+#[test]
+fn a_running_task_counts_only_when_the_managers_report_its_slot_as_updated() {
+    let tasks = [task(1, 1, NEW, DesiredState::Running, TaskState::Running)];
+    let mut row = service(1, None);
+    row.status.health =
+        shoal_proto::object::health::HealthState::Down.with_reason("crashed 3 times", Timestamp::ZERO);
+    assert_eq!(for_service(&row, &tasks).state, ProgressState::InProgress);
+    row.status.updated = 1;
+    assert_eq!(for_service(&row, &tasks).state, ProgressState::Converged);
+}
+
+#[test]
+fn a_task_on_a_node_that_is_down_neither_counts_nor_delays_the_wait() {
+    let on_down_node = |revision_number, desired| TaskRow {
+        unknown_since: Some(Timestamp::ZERO),
+        ..task(0, 2, revision_number, desired, TaskState::Running)
+    };
+    let running = task(1, 1, NEW, DesiredState::Running, TaskState::Running);
+    for desired in [
+        DesiredState::Running,
+        DesiredState::Shutdown,
+        DesiredState::Remove,
+    ] {
+        let progress = for_service(&service(1, None), &[running.clone(), on_down_node(OLD, desired)]);
+        assert_eq!((progress.done, progress.state), (1, ProgressState::Converged));
+        assert_eq!(progress.down_nodes, ["h1".to_owned()].into());
+    }
+    let progress = for_service(&service(1, None), &[on_down_node(NEW, DesiredState::Running)]);
+    assert_eq!((progress.done, progress.state), (0, ProgressState::InProgress));
+}
+
+#[test]
+fn waits_for_surplus_tasks_not_yet_marked_to_stop() {
+    let tasks = [
+        task(1, 1, NEW, DesiredState::Running, TaskState::Running),
+        task(2, 2, NEW, DesiredState::Running, TaskState::Running),
+    ];
+    assert_eq!(
+        for_service(&service(1, None), &tasks).state,
+        ProgressState::InProgress
+    );
+    assert_eq!(
+        for_service(&service(0, None), &tasks).state,
+        ProgressState::InProgress
+    );
+    assert_eq!(
+        for_service(&service(0, None), &[]).state,
+        ProgressState::Converged
+    );
+}
+
+#[test]
+fn scale_down_lists_stopping_tasks() {
+    let tasks = [
+        task(1, 1, NEW, DesiredState::Running, TaskState::Running),
+        task(2, 2, NEW, DesiredState::Remove, TaskState::Running),
+        task(3, 3, NEW, DesiredState::Remove, TaskState::Shutdown),
+    ];
+    let progress = for_service(&service(1, None), &tasks);
+    assert!(progress.state.is_pending());
+    assert_eq!(progress.summary(), "web: 1/1 running; web.2 stopping");
+}
+
+#[test]
+fn monitors_the_first_tasks_of_a_new_service() {
+    let mut row = service(1, None);
+    row.service.good_revision = None;
+    let mut runs = task(1, 1, NEW, DesiredState::Running, TaskState::Running);
+    let progress = for_service(&row, std::slice::from_ref(&runs));
+    assert_eq!(
+        (progress.state, progress.monitor_ms),
+        (ProgressState::InProgress, Some(5_000))
+    );
+    // A one-shot task that has completed needs no monitoring.
+    (runs.task.plan.desired, runs.task.status.state) = (DesiredState::Shutdown, TaskState::Complete);
+    runs.task.plan.stop_reason = Some(Box::new(Reason::RestartNotRequired));
+    assert_eq!(
+        for_service(&row, std::slice::from_ref(&runs)).state,
+        ProgressState::Converged
+    );
+    let runs = task(1, 1, NEW, DesiredState::Running, TaskState::Running);
+    row.service.settings.update.monitor_ms = 0;
+    assert_eq!(for_service(&row, &[runs]).state, ProgressState::Converged);
+    row.service.settings = service(0, None).service.settings;
+    row.desired = 0;
+    assert_eq!(
+        for_service(&row, &[]).state,
+        ProgressState::Converged,
+        "none is wanted"
+    );
+}
+
+#[test]
+fn reports_the_last_failure_after_its_replacement_starts() {
+    let mut failed = task(2, 1, NEW, DesiredState::Shutdown, TaskState::Failed);
+    failed.task.status.since = Timestamp::from_ms(2);
+    let earlier = task(1, 1, NEW, DesiredState::Shutdown, TaskState::Failed);
+    let next = task(3, 1, NEW, DesiredState::Running, TaskState::Running);
+    let paused = service(1, Some((RolloutDirection::Update, RolloutState::Paused)));
+    let failed_task =
+        |row: &ServiceRow, tasks: &[TaskRow]| for_service(row, tasks).failed.map(|slot| slot.task);
+    let id = failed.task.id.to_string();
+    assert_eq!(
+        failed_task(&paused, &[failed.clone(), earlier, next]).as_ref(),
+        Some(&id)
+    );
+    // After a rollback, the failed task belongs to the revision that was rolled back.
+    let rolled_back = service(1, Some((RolloutDirection::Rollback, RolloutState::Completed)));
+    let before = task(3, 1, NEW, DesiredState::Running, TaskState::Running);
+    (failed.task.plan.revision, failed.up_to_date) = (revision(OLD), false);
+    assert_eq!(failed_task(&rolled_back, &[failed, before]).as_ref(), Some(&id));
+}
+
+#[test]
+fn old_task_counts_when_its_replacement_failed() {
+    let old = task(1, 1, NEW, DesiredState::Running, TaskState::Running);
+    let failed = task(2, 1, OLD, DesiredState::Shutdown, TaskState::Failed);
+    let progress = for_service(&service(1, None), &[old, failed]);
+    assert_eq!(progress.state, ProgressState::Converged);
+    assert_eq!(progress.done, 1);
+}
+
+#[test]
+fn a_task_of_an_older_revision_does_not_count() {
+    let tasks = [task(1, 1, OLD, DesiredState::Running, TaskState::Running)];
+    let progress = for_service(&service(1, None), &tasks);
+    assert_eq!((progress.done, progress.state), (0, ProgressState::InProgress));
+}
+
+#[test]
+fn a_running_rollout_is_never_done_even_if_all_tasks_run() {
+    let tasks = [task(1, 1, NEW, DesiredState::Running, TaskState::Running)];
+    let row = service(1, Some((RolloutDirection::Update, RolloutState::Running)));
+    assert_eq!(for_service(&row, &tasks).state, ProgressState::InProgress);
+}
+
+#[test]
+fn pause_and_rollback_include_the_reason() {
+    let tasks = [task(1, 1, NEW, DesiredState::Running, TaskState::Running)];
+    let reason_text = "2 of 3 slots failed".to_owned();
+    let paused = service(1, Some((RolloutDirection::Update, RolloutState::Paused)));
+    assert_eq!(
+        for_service(&paused, &tasks).state,
+        ProgressState::Paused(reason_text.clone())
+    );
+    let rolled_back = service(1, Some((RolloutDirection::Rollback, RolloutState::Completed)));
+    assert_eq!(
+        for_service(&rolled_back, &tasks).state,
+        ProgressState::RolledBack(reason_text)
+    );
+}
+
+#[test]
+fn a_service_with_a_paused_update_can_be_stopped() {
+    let paused = service(0, Some((RolloutDirection::Update, RolloutState::Paused)));
+    let stops = task(1, 1, OLD, DesiredState::Shutdown, TaskState::Running);
+    assert_eq!(for_service(&paused, &[stops]).state, ProgressState::InProgress);
+    assert_eq!(for_service(&paused, &[]).state, ProgressState::Converged);
+}
+
+#[test]
+fn periodic_task_converges_between_runs() {
+    let mut ended = task(1, 1, NEW, DesiredState::Shutdown, TaskState::Complete);
+    let mut next = task(2, 1, NEW, DesiredState::Ready, TaskState::Ready);
+    let reason = Reason::TaskEnded {
+        exit_code: Some(0),
+        message: String::new(),
+    };
+    next.task.plan.replaces = Some(Box::new((ended.task.id, reason)));
+    let progress = |ended: &TaskRow, next: &TaskRow| {
+        let mut row = service(1, None);
+        row.service.good_revision = None;
+        for_service(&row, &[ended.clone(), next.clone()]).state
+    };
+    assert_eq!(
+        progress(&ended, &next),
+        ProgressState::InProgress,
+        "nothing holds it back"
+    );
+    next.task.plan.start_after = Some(Box::new((Timestamp::ZERO, 86_400_000)));
+    assert_eq!(progress(&ended, &next), ProgressState::Converged);
+    ended.task.status.state = TaskState::Failed;
+    assert_eq!(progress(&ended, &next), ProgressState::InProgress);
+}
+
+#[test]
+fn fails_when_restart_attempts_are_exhausted() {
+    let mut failed = task(1, 1, NEW, DesiredState::Shutdown, TaskState::Failed);
+    failed.task.plan.stop_reason = Some(Box::new(Reason::AttemptsExhausted {
+        attempts: 3,
+        max_attempts: 3,
+    }));
+    let state = for_service(&service(1, None), &[failed]).state;
+    assert!(
+        matches!(&state, ProgressState::Failed(reason_text) if reason_text.contains("3 of 3")),
+        "{state:?}"
+    );
+}
+
+#[test]
+fn completed_one_shot_task_converges() {
+    let mut ended = task(1, 1, NEW, DesiredState::Shutdown, TaskState::Complete);
+    ended.task.plan.stop_reason = Some(Box::new(Reason::RestartNotRequired));
+    let progress = for_service(&service(1, None), &[ended]);
+    assert_eq!((progress.done, progress.state), (1, ProgressState::Converged));
+}
+
+#[test]
+fn only_the_newest_task_of_a_slot_is_shown() {
+    let tasks = [
+        task(1, 1, NEW, DesiredState::Shutdown, TaskState::Failed),
+        task(2, 1, NEW, DesiredState::Running, TaskState::Starting),
+    ];
+    let progress = for_service(&service(1, None), &tasks);
+    assert_eq!(progress.slots.len(), 1);
+    assert_eq!(progress.slots[0].state, TaskState::Starting);
+}
+
+#[test]
+fn job_counts_completions_and_follows_the_job_state() {
+    let mut row = service(0, None);
+    row.service.settings.mode = SchedulingMode::ReplicatedJob {
+        max_concurrent: 1,
+        total_completions: 3,
+    };
+    (row.desired, row.completed) = (1, 1);
+    let mut job = JobStatus::started(revision(NEW), Timestamp::ZERO);
+    let tasks = [
+        task(1, 1, NEW, DesiredState::Complete, TaskState::Complete),
+        task(2, 2, NEW, DesiredState::Complete, TaskState::Running),
+        // This task belongs to an earlier iteration and must not count.
+        task(0, 3, OLD, DesiredState::Shutdown, TaskState::Complete),
+    ];
+    let mut progress_in = |state, reason| {
+        (job.state, job.reason) = (state, reason);
+        row.service.job = Some(job.clone());
+        for_service(&row, &tasks)
+    };
+    let in_progress = progress_in(JobState::Running, None);
+    assert_eq!(
+        (in_progress.count_text(), in_progress.slots.len()),
+        ("1/3 completed".to_owned(), 2)
+    );
+    assert_eq!(
+        in_progress.unsettled().count(),
+        1,
+        "what is complete is not waited for"
+    );
+    assert_eq!(in_progress.state, ProgressState::InProgress);
+    assert_eq!(
+        progress_in(JobState::Complete, None).state,
+        ProgressState::Converged
+    );
+    let reason_text = "1 of 3 slots failed".to_owned();
+    let failed = progress_in(JobState::Failed, Some(Reason::Other(reason_text.clone())));
+    assert_eq!(failed.state, ProgressState::Failed(reason_text));
+}
+
+#[test]
+fn reports_a_blocking_dependency() {
+    let mut row = service(1, None);
+    row.service.waits_for = vec![Dependency::on("db", Condition::Healthy)];
+    let prepared = task(1, 1, NEW, DesiredState::Ready, TaskState::Ready);
+    assert_eq!(
+        for_service(&row, &[prepared]).state,
+        ProgressState::Blocked("waits for db".to_owned())
+    );
+}

@@ -1,0 +1,123 @@
+//! Tests of when a wait ends and how its outcome is reported.
+
+use serde_json::json;
+
+use super::args::outcome_json;
+use super::*;
+
+fn waiting(states: &[ProgressState]) -> WaitState {
+    let goals = (0..states.len()).map(|index| (index.to_string(), Goal::Converged));
+    let mut waiting = WaitState::new(
+        goals.collect(),
+        ProgressMode::Quiet,
+        Duration::from_secs(60),
+        Duration::ZERO,
+    );
+    let progress = |(index, state): (usize, &ProgressState)| Progress {
+        id: index.to_string(),
+        service: format!("s{index}"),
+        done: 0,
+        total: 1,
+        label: "running",
+        slots: Vec::new(),
+        state: state.clone(),
+        monitor_ms: None,
+        down_nodes: Default::default(),
+        failed: None,
+        is_crashing: false,
+        decision: None,
+    };
+    waiting.last = states.iter().enumerate().map(progress).collect();
+    waiting
+}
+
+#[test]
+fn reports_failed_tasks_only_for_failed_services() {
+    let reason = || "1 of 1 slots failed".to_owned();
+    let mut waiting = waiting(&[ProgressState::Paused(reason()), ProgressState::Converged]);
+    for progress in &mut waiting.last {
+        progress.failed = Some(TaskFailure {
+            name: format!("{}.1", progress.service),
+            ..TaskFailure::default()
+        });
+    }
+    let failed_tasks: Vec<&str> = waiting
+        .failed_services()
+        .map(|(_, failure)| failure.name.as_str())
+        .collect();
+    assert_eq!(
+        failed_tasks,
+        ["s0.1"],
+        "what failed before a service converged says nothing"
+    );
+}
+
+#[test]
+fn skips_unchanged_services_with_preexisting_problems() {
+    let mut waiting = waiting(&[
+        ProgressState::InProgress,
+        ProgressState::InProgress,
+        ProgressState::Converged,
+    ]);
+    let unchanged = [("0", Goal::Unchanged), ("2", Goal::Unchanged)];
+    waiting
+        .goals
+        .extend(unchanged.map(|(id, goal)| (id.to_owned(), goal)));
+    let mut snapshots = waiting.last.clone();
+    let preexisting: Vec<bool> = snapshots
+        .iter()
+        .map(|progress| waiting.has_preexisting_problem(progress))
+        .collect();
+    assert_eq!(preexisting, [true, false, false]);
+    waiting.skip_unhealthy(&mut snapshots);
+    let states = snapshots.iter().map(|progress| progress.state.clone());
+    assert_eq!(
+        states.collect::<Vec<_>>(),
+        [
+            ProgressState::Converged,
+            ProgressState::InProgress,
+            ProgressState::Converged
+        ]
+    );
+}
+
+#[test]
+fn json_outcome_covers_success_failure_and_detach() {
+    let result = |ended, detached| {
+        let result = outcome_json(&ended, detached);
+        (result["ExitCode"].clone(), result["Message"].clone())
+    };
+    let rejected = || Err(ExitError::with(Exit::Failure, "no"));
+    assert_eq!(result(Ok(Exit::Success), false), (json!(0), json!("")));
+    assert_eq!(result(rejected(), true), (json!(1), json!("no")));
+    let accepted = json!("accepted, and not waited for");
+    assert_eq!(result(Ok(Exit::Success), true), (json!(0), accepted));
+}
+
+#[test]
+fn waits_for_blocked_services_until_a_failure() {
+    let waits = ProgressState::Blocked("waits for s0".to_owned());
+    let end = |first: ProgressState| waiting(&[first, waits.clone()]).end();
+    assert_eq!(end(ProgressState::InProgress), None);
+    assert_eq!(end(ProgressState::Converged), None);
+    let failed = "s0: exit code 1; s1 waits for s0".to_owned();
+    assert_eq!(
+        end(ProgressState::Failed("exit code 1".to_owned())),
+        Some(WaitOutcome::Failed(failed))
+    );
+}
+
+#[test]
+fn a_crash_loop_ends_the_wait_only_when_the_other_services_have_settled() {
+    let mut waiting = waiting(&[
+        ProgressState::InProgress,
+        ProgressState::InProgress,
+        ProgressState::Blocked("waits for s0".to_owned()),
+    ]);
+    waiting.last[0].is_crashing = true;
+    assert_eq!(waiting.crash_loop(), None);
+    waiting.last[1].state = ProgressState::Converged;
+    assert!(matches!(waiting.crash_loop(), Some(WaitOutcome::Crashing(_))));
+    waiting.crash_timeout = Duration::from_secs(3_600);
+    assert_eq!(waiting.crash_loop(), None);
+}

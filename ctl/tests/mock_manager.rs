@@ -1,0 +1,714 @@
+//! Runs the `shoal` binary against a mock manager and checks its exit codes and output.
+#![cfg(unix)]
+
+use std::convert::Infallible;
+use std::path::PathBuf;
+use std::process::{Child, Command, Output, Stdio};
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::task::{Context, Poll};
+
+use futures::future::BoxFuture;
+use prost::Message as _;
+use prost::bytes::{Buf as _, BufMut as _};
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::{Value, json};
+use shoal_proto::id::{RevisionId, ServiceId, StackId, TaskId};
+use shoal_proto::object::Meta;
+use shoal_proto::object::service::{Service, ServiceSettings, SlotKey};
+use shoal_proto::object::stack::{DeployOutcome, DeployState, Stack, StackRevision};
+use shoal_proto::object::task::{DesiredState, Task, TaskPlan, TaskState, TaskStatus};
+use shoal_proto::time::Timestamp;
+use shoal_proto::wire;
+use shoal_proto::wire::watch_event::What;
+use tokio::net::UnixListener;
+use tokio_stream::wrappers::UnixListenerStream;
+use tonic::body::Body;
+use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
+use tonic::server::{Grpc, NamedService};
+use tonic::transport::Server;
+use tonic::{Request, Response, Status};
+
+/// Maps a gRPC method name to an encoded response. Empty bytes decode as the default message.
+type Responder = dyn Fn(&str) -> Result<Vec<u8>, Status> + Send + Sync;
+
+/// A mock manager. Saves the last request of each method to a file named after the method.
+#[derive(Clone)]
+struct MockManager(Arc<Responder>, PathBuf);
+
+impl NamedService for MockManager {
+    const NAME: &'static str = "shoal.v1.Control";
+}
+
+impl tower::Service<http::Request<Body>> for MockManager {
+    type Response = http::Response<Body>;
+    type Error = Infallible;
+    type Future = BoxFuture<'static, Result<Self::Response, Self::Error>>;
+
+    fn poll_ready(&mut self, _context: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: http::Request<Body>) -> Self::Future {
+        let method = request.uri().path().rsplit('/').next().unwrap_or_default();
+        let response = (self.0)(method);
+        let recorded = self.1.join(method);
+        Box::pin(async move {
+            let fixed = tower::service_fn(move |received: Request<Vec<u8>>| {
+                // The directory may already be deleted if the CLI exited without waiting for the response.
+                std::fs::write(&recorded, received.into_inner()).ok();
+                let response = response.clone();
+                async move { response.map(Response::new) }
+            });
+            Ok(Grpc::new(RawCodec).unary(fixed, request).await)
+        })
+    }
+}
+
+/// A gRPC codec that passes messages through as bytes.
+#[derive(Debug, Clone, Copy)]
+struct RawCodec;
+
+impl Codec for RawCodec {
+    type Encode = Vec<u8>;
+    type Decode = Vec<u8>;
+    type Encoder = Self;
+    type Decoder = Self;
+
+    fn encoder(&mut self) -> Self {
+        *self
+    }
+
+    fn decoder(&mut self) -> Self {
+        *self
+    }
+}
+
+impl Encoder for RawCodec {
+    type Item = Vec<u8>;
+    type Error = Status;
+
+    fn encode(&mut self, item: Vec<u8>, to: &mut EncodeBuf<'_>) -> Result<(), Status> {
+        to.put_slice(&item);
+        Ok(())
+    }
+}
+
+impl Decoder for RawCodec {
+    type Item = Vec<u8>;
+    type Error = Status;
+
+    fn decode(&mut self, from: &mut DecodeBuf<'_>) -> Result<Option<Vec<u8>>, Status> {
+        let mut bytes = vec![0; from.remaining()];
+        from.copy_to_slice(&mut bytes);
+        Ok(Some(bytes))
+    }
+}
+
+/// Runs `shoal` to completion against a mock manager, in a directory with small Compose files.
+async fn run<A>(args: &str, responder: A) -> Output
+where
+    A: Fn(&str) -> Result<Vec<u8>, Status> + Send + Sync + 'static,
+{
+    let (_folder, child) = start(args, responder);
+    wait_for_exit(child).await
+}
+
+async fn wait_for_exit(child: Child) -> Output {
+    let output = tokio::task::spawn_blocking(move || child.wait_with_output()).await;
+    output.expect("it is waited for").expect("it has ended")
+}
+
+/// Spawns `shoal`. The mock manager shares the test's thread, so it does not respond until the test awaits.
+fn start<A>(args: &str, responder: A) -> (tempfile::TempDir, Child)
+where
+    A: Fn(&str) -> Result<Vec<u8>, Status> + Send + Sync + 'static,
+{
+    let folder = tempfile::tempdir().expect("there is room for a folder");
+    let file = folder.path().join("compose.yaml");
+    std::fs::write(file, "services: {web: {image: nginx}}").expect("a file is written");
+    let named = "name: old\nx-shoal: {on_failure: rollback}\nservices: {web: {image: nginx}}";
+    std::fs::write(folder.path().join("named.yaml"), named).expect("a file is written");
+    std::fs::write(folder.path().join("new.env"), "COMPOSE_PROJECT_NAME=new").expect("a file is written");
+    let socket = folder.path().join("sock");
+    let incoming = UnixListenerStream::new(UnixListener::bind(&socket).expect("the socket is free"));
+    let manager = MockManager(Arc::new(responder), folder.path().to_owned());
+    tokio::spawn(
+        Server::builder()
+            .add_service(manager)
+            .serve_with_incoming(incoming),
+    );
+    let mut command = Command::new(env!("CARGO_BIN_EXE_shoal"));
+    command
+        .args(args.split(' '))
+        .current_dir(folder.path())
+        .env("SHOAL_HOST", format!("unix://{}", socket.display()))
+        .stdin(Stdio::null())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped());
+    let child = command.spawn().expect("the program starts");
+    (folder, child)
+}
+
+/// Parses standard output as JSON lines.
+fn lines(output: &Output) -> Vec<Value> {
+    let text = String::from_utf8_lossy(&output.stdout);
+    let read = |line: &str| serde_json::from_str(line).unwrap_or_else(|_| panic!("no data: {line}"));
+    text.lines().map(read).collect()
+}
+
+fn stack_id() -> StackId {
+    StackId::new(Timestamp::ZERO, 1)
+}
+
+/// Returns a deploy response for revision 2 that creates one network.
+fn deployed() -> Vec<u8> {
+    let network = wire::StackChange {
+        kind: "network".to_owned(),
+        name: "shop_default".to_owned(),
+        what: "created".to_owned(),
+        ..wire::StackChange::default()
+    };
+    let response = wire::StackDeployed {
+        id: stack_id().to_string(),
+        revision: 2,
+        changes: vec![network],
+        ..wire::StackDeployed::default()
+    };
+    response.encode_to_vec()
+}
+
+/// Returns a stack revision in which the service runs the service revision `service_revision`.
+fn revision(number: u64, service_revision: u128) -> StackRevision {
+    StackRevision {
+        number,
+        created_at: Timestamp::ZERO,
+        deployed_by: "bob".to_owned(),
+        services: [(service_id(), RevisionId::new(Timestamp::ZERO, service_revision))].into(),
+        settings: Default::default(),
+        names: Default::default(),
+        restores: None,
+        on_failure: Default::default(),
+        outcome: None,
+    }
+}
+
+/// Returns an encoded stack with the given revisions.
+fn stack(revisions: &[StackRevision]) -> Vec<u8> {
+    let stack = Stack {
+        id: stack_id(),
+        meta: Meta::default(),
+        name: "shop".to_owned(),
+        revisions: revisions.to_vec(),
+        removed_at: None,
+    };
+    wire::Stack::from(&stack).encode_to_vec()
+}
+
+fn service_id() -> ServiceId {
+    ServiceId::new(Timestamp::ZERO, 1)
+}
+
+/// Returns a deploy response for revision 2 that applies the change `change` to the service.
+fn deployed_service(change: &str) -> Vec<u8> {
+    let service = wire::StackChange {
+        kind: "service".to_owned(),
+        name: "shop_api".to_owned(),
+        id: service_id().to_string(),
+        what: change.to_owned(),
+        ..wire::StackChange::default()
+    };
+    let response = wire::StackDeployed {
+        id: stack_id().to_string(),
+        revision: 2,
+        changes: vec![service],
+        ..wire::StackDeployed::default()
+    };
+    response.encode_to_vec()
+}
+
+/// Returns a listing of the stack's only service, which already has a good revision.
+fn services() -> Vec<u8> {
+    let revision = RevisionId::new(Timestamp::ZERO, 2).to_string();
+    let service = json!({
+        "id": service_id().to_string(),
+        "meta": Meta::default(),
+        "name": "shop_api",
+        "stack": stack_id().to_string(),
+        "settings": ServiceSettings::default(),
+        "setting_writers": {},
+        "revision": revision,
+        "previous_revision": null,
+        "good_revision": revision,
+        "last_revision_number": 2,
+        "previous_settings": null,
+        "rollout": null,
+        "removed_at": null,
+    });
+    let service: Service = serde_json::from_value(service).expect("nothing is missing");
+    let row = wire::ServiceRow {
+        service: Some((&service).into()),
+        desired_tasks: 1,
+        ..wire::ServiceRow::default()
+    };
+    let services = wire::ListServicesResponse {
+        services: vec![row],
+        index: 1,
+    };
+    services.encode_to_vec()
+}
+
+/// Returns a listing of the service's only task, in the given state.
+fn tasks(state: TaskState) -> Vec<u8> {
+    let revision = RevisionId::new(Timestamp::ZERO, 2);
+    let task = Task {
+        id: TaskId::new(Timestamp::ZERO, 1),
+        meta: Meta::default(),
+        plan: TaskPlan::new(service_id(), SlotKey::Number(1), revision, DesiredState::Running),
+        status: TaskStatus {
+            state,
+            ..TaskStatus::default()
+        },
+    };
+    let row = wire::TaskRow {
+        task: Some((&task).into()),
+        service_name: "shop_api".to_owned(),
+        up_to_date: true,
+        ..wire::TaskRow::default()
+    };
+    let tasks = wire::ListTasksResponse {
+        tasks: vec![row],
+        index: 1,
+    };
+    tasks.encode_to_vec()
+}
+
+const DEPLOY: &str = "stack deploy --resolve-image never --format json --timeout 20s -c compose.yaml shop";
+
+#[tokio::test]
+async fn json_lists_each_change_and_the_outcome() {
+    let output = run(DEPLOY, |method| match method {
+        "DeployStack" => Ok(deployed()),
+        "GetStack" => Ok(stack(&[revision(2, 2)])),
+        _ => Ok(Vec::new()),
+    });
+    let output = output.await;
+    let lines = lines(&output);
+    let types: Vec<&Value> = lines.iter().map(|line| &line["Type"]).collect();
+    assert_eq!(types, ["change", "accepted", "outcome"]);
+    assert_eq!(lines[0]["Name"], "shop_default");
+    assert_eq!(lines[0]["Change"], "created");
+    assert_eq!(lines[1]["Revision"], 2);
+    assert_eq!(lines[2]["ExitCode"], 0);
+    assert_eq!(output.status.code(), Some(0));
+}
+
+#[tokio::test]
+async fn json_reports_a_rejected_deploy() {
+    let reject = |method: &str| match method {
+        "DeployStack" => Err(Status::failed_precondition("port 80 is taken")),
+        _ => Ok(Vec::new()),
+    };
+    let output = run(DEPLOY, reject).await;
+    let actual = lines(&output);
+    assert_eq!(actual.len(), 1);
+    assert_eq!(actual[0]["Type"], "outcome");
+    assert_eq!(actual[0]["Message"], "port 80 is taken");
+    assert_eq!(output.status.code(), Some(1));
+
+    let missing = "stack deploy --format json -c missing.yaml shop";
+    let output = run(missing, reject).await;
+    assert_eq!(lines(&output)[0]["ExitCode"], 2);
+    assert_eq!(output.status.code(), Some(2));
+}
+
+#[tokio::test]
+async fn superseded_deploy_fails() {
+    let followed_by = |service_revision: u128| {
+        run(DEPLOY, move |method| match method {
+            "DeployStack" => Ok(deployed_service("updated")),
+            "GetStack" => Ok(stack(&[revision(2, 2), revision(3, service_revision)])),
+            "ListServices" => Ok(services()),
+            "ListTasks" => Ok(tasks(TaskState::Running)),
+            _ => Ok(Vec::new()),
+        })
+    };
+    let output = followed_by(3).await;
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(stderr.contains("overtaken by revision 3 (bob)"), "{stderr}");
+    assert_eq!(output.status.code(), Some(7));
+    // A later revision that leaves this service unchanged does not supersede the deployment.
+    let output = followed_by(2).await;
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert_eq!(output.status.code(), Some(0), "{stderr}");
+}
+
+#[tokio::test]
+async fn warns_when_a_variable_renames_an_existing_stack() {
+    let calls = AtomicUsize::new(0);
+    let output = run(
+        "stack diff --env-file new.env -c named.yaml --pull never",
+        move |method| match method {
+            // The stack named by the variable has no services, and the stack named in the file has one.
+            "ListServices" if calls.fetch_add(1, Ordering::Relaxed) == 1 => Ok(services()),
+            _ => Ok(Vec::new()),
+        },
+    );
+    let output = output.await;
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(
+        stderr.contains("a new stack new, beside old, which is there"),
+        "{stderr}"
+    );
+    assert_eq!(output.status.code(), Some(0), "{stderr}");
+}
+
+#[tokio::test]
+async fn reports_a_rollback_despite_unhealthy_services() {
+    let output = |number: u64, state: DeployState| StackRevision {
+        outcome: Some(DeployOutcome {
+            state,
+            since: Timestamp::ZERO,
+            failure: None,
+        }),
+        ..revision(number, u128::from(number))
+    };
+    let (failed, mut rollback) = (
+        output(2, DeployState::RolledBack),
+        output(3, DeployState::Converged),
+    );
+    rollback.restores = Some(1);
+    let calls = AtomicUsize::new(0);
+    let output = run(DEPLOY, move |method| match method {
+        "DeployStack" => Ok(deployed_service("updated")),
+        "GetStack" => Ok(stack(&[failed.clone(), rollback.clone()])),
+        "ListServices" => Ok(services()),
+        "ListTasks" if calls.fetch_add(1, Ordering::Relaxed) == 0 => Ok(tasks(TaskState::Running)),
+        "ListTasks" => Ok(tasks(TaskState::Starting)),
+        _ => Ok(Vec::new()),
+    });
+    let output = output.await;
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(stderr.contains("stack shop went back to revision 1"), "{stderr}");
+    assert_eq!(output.status.code(), Some(3), "{stderr}");
+}
+
+#[tokio::test]
+async fn unchanged_unhealthy_service_does_not_fail_a_deploy() {
+    let mut converged = revision(2, 2);
+    converged.outcome = Some(DeployOutcome {
+        state: DeployState::Converged,
+        since: Timestamp::ZERO,
+        failure: None,
+    });
+    let output = run(DEPLOY, move |method| match method {
+        "DeployStack" => Ok(deployed_service("unchanged")),
+        "GetStack" => Ok(stack(std::slice::from_ref(&converged))),
+        "ListServices" => Ok(services()),
+        "ListTasks" => Ok(tasks(TaskState::Starting)),
+        _ => Ok(Vec::new()),
+    });
+    let output = output.await;
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(stderr.contains("warning: not waited for"), "{stderr}");
+    assert_eq!(output.status.code(), Some(0), "{stderr}");
+}
+
+#[tokio::test]
+async fn dry_runs_support_json() {
+    let responder = |method: &str| match method {
+        "DeployStack" | "RollbackStack" => Ok(deployed()),
+        _ => Ok(Vec::new()),
+    };
+    let types =
+        |output: &Output| -> Vec<Value> { lines(output).iter().map(|line| line["Type"].clone()).collect() };
+    let rollback = run("stack rollback --dry-run --format json shop", responder).await;
+    assert_eq!(types(&rollback), ["change", "outcome"]);
+    let plan = run(&DEPLOY.replace("deploy", "deploy --dry-run"), responder).await;
+    assert_eq!(types(&plan), ["change", "plan", "outcome"]);
+    assert_eq!(lines(&plan)[1]["Revision"], 0, "the stack is not there yet");
+}
+
+#[tokio::test]
+async fn dry_runs_are_not_reported_as_accepted() {
+    let outcome = async |args: &str| {
+        let output = run(args, |_| Ok(Vec::new())).await;
+        let lines = lines(&output);
+        let types: Vec<String> = lines.iter().map(|line| line["Type"].to_string()).collect();
+        (types.join(" "), lines.last().map(|line| line["Message"].clone()))
+    };
+    for (args, first) in [
+        ("rebalance", "moves"),
+        ("node update --availability drain h1", "simulation"),
+    ] {
+        let actual = outcome(&format!("{args} --dry-run --detach --format json")).await;
+        assert_eq!(actual, (format!("{first:?} \"outcome\""), Some(json!(""))));
+    }
+    let rejected = run("rebalance --format json", |_| {
+        Err(Status::failed_precondition("no"))
+    });
+    assert_eq!(lines(&rejected.await)[0]["Message"], "no");
+}
+
+#[tokio::test]
+async fn json_reports_ctrl_c_before_the_wait_starts() {
+    let pid = Arc::new(OnceLock::new());
+    let known = Arc::clone(&pid);
+    let (_folder, child) = start(DEPLOY, move |method| match method {
+        "DeployStack" => {
+            let pid = *known.get().expect("it was just started");
+            kill_process(pid, Signal::INT).expect("it runs");
+            Ok(deployed())
+        }
+        _ => Ok(Vec::new()),
+    });
+    pid.set(Pid::from_child(&child)).expect("it is set once");
+    let output = wait_for_exit(child).await;
+    let actual = lines(&output);
+    assert_eq!(actual.last().expect("there is an outcome")["ExitCode"], 130);
+    assert_eq!(output.status.code(), Some(130));
+}
+
+#[tokio::test]
+async fn repeated_stack_rm_waits_for_remaining_tasks() {
+    let service = ServiceId::new(Timestamp::ZERO, 1);
+    let revision = RevisionId::new(Timestamp::ZERO, 1);
+    let task = Task {
+        id: TaskId::new(Timestamp::ZERO, 1),
+        meta: Meta::default(),
+        plan: TaskPlan::new(service, SlotKey::Number(1), revision, DesiredState::Remove),
+        status: TaskStatus::default(),
+    };
+    let row = wire::TaskRow {
+        task: Some((&task).into()),
+        service_name: "shop_web".to_owned(),
+        ..wire::TaskRow::default()
+    };
+    let tasks = wire::ListTasksResponse {
+        tasks: vec![row],
+        index: 1,
+    };
+    let (tasks, calls) = (tasks.encode_to_vec(), AtomicUsize::new(0));
+    let output = run("stack rm shop", move |method| match method {
+        "GetStack" => Err(Status::not_found("no stack \"shop\" is known")),
+        // The task is gone from the third request on.
+        "ListTasks" if calls.fetch_add(1, Ordering::Relaxed) < 2 => Ok(tasks.clone()),
+        _ => Ok(Vec::new()),
+    });
+    let output = output.await;
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(stderr.contains("stack shop was removed before"), "{stderr}");
+    assert_eq!(output.status.code(), Some(0), "{stderr}");
+
+    let unknown = |method: &str| match method {
+        "GetStack" => Err(Status::not_found("no stack \"shop\" is known")),
+        _ => Ok(Vec::new()),
+    };
+    assert_eq!(run("stack rm shop", unknown).await.status.code(), Some(1));
+}
+
+#[tokio::test]
+async fn file_options_require_a_compose_file() {
+    for (args, expected) in [
+        ("stack pull --only web shop", "--only is about a file"),
+        ("stack pull --strict shop", "--strict is about a file"),
+        ("stack pull --pull always shop", "--compose-file"),
+        ("stack diff --profile x shop", "--profile is about a file"),
+        ("stack diff --prune shop", "--compose-file"),
+        ("stack diff --pull always shop", "--compose-file"),
+    ] {
+        let output = run(args, |_| Ok(Vec::new())).await;
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        assert!(stderr.contains(expected), "{args}: {stderr}");
+        assert_eq!(output.status.code(), Some(2), "{args}");
+    }
+}
+
+#[tokio::test]
+async fn stalled_deploy_honours_timeout_and_detach() {
+    let outcome = async |args: &str| {
+        let output = run(args, |method| match method {
+            "DeployStack" => Ok(deployed_service("updated")),
+            "GetStack" => Ok(stack(&[revision(2, 2)])),
+            "ListServices" => Ok(services()),
+            "ListTasks" => Ok(tasks(TaskState::Starting)),
+            _ => Ok(Vec::new()),
+        });
+        let output = output.await;
+        let last = lines(&output).pop().expect("there is an outcome");
+        (output.status.code(), last["Message"].to_string())
+    };
+    let (code, actual) = outcome(&DEPLOY.replace("20s", "100ms")).await;
+    assert!(
+        actual.contains("no progress for 100ms, it goes on in the cluster"),
+        "{actual}"
+    );
+    assert_eq!(code, Some(4));
+    let (code, actual) = outcome(&DEPLOY.replace("deploy", "deploy --detach")).await;
+    assert!(actual.contains("accepted, and not waited for"), "{actual}");
+    assert_eq!(code, Some(0));
+}
+
+#[tokio::test]
+async fn resumed_event_stream_reports_missed_events() {
+    let event = |payload| wire::WatchEvent {
+        index: 9,
+        what: Some(payload),
+        ..Default::default()
+    };
+    let calls = AtomicUsize::new(0);
+    let output = run(
+        "events --after 5 --until 0s --format json",
+        move |method| match method {
+            "Watch" if calls.fetch_add(1, Ordering::Relaxed) == 0 => {
+                Ok(event(What::Resync(true)).encode_to_vec())
+            }
+            "Watch" => Ok(event(What::Current(true)).encode_to_vec()),
+            _ => Ok(Vec::new()),
+        },
+    );
+    let output = output.await;
+    assert_eq!(
+        lines(&output),
+        [json!({"Index": 9, "Type": "missed", "Event": "missed"})]
+    );
+    assert_eq!(output.status.code(), Some(0));
+}
+
+#[tokio::test]
+async fn volume_inspect_prints_one_entry_per_node() {
+    let row = |name: &str, node: &str| wire::VolumeRow {
+        name: name.to_owned(),
+        hostname: node.to_owned(),
+        ..wire::VolumeRow::default()
+    };
+    let response = wire::ListVolumesResponse {
+        volumes: vec![row("db", "h1"), row("db", "h2"), row("db2", "h2")],
+        ..wire::ListVolumesResponse::default()
+    };
+    let response = response.encode_to_vec();
+    let inspect = async |name: &str| {
+        let response = response.clone();
+        run(
+            &format!("volume inspect -f {{{{.Node}}}} {name}"),
+            move |method| match method {
+                "ListVolumes" => Ok(response.clone()),
+                _ => Ok(Vec::new()),
+            },
+        )
+        .await
+    };
+    let output = inspect("db").await;
+    assert_eq!(String::from_utf8_lossy(&output.stdout), "h1\nh2\n");
+    assert_eq!(output.status.code(), Some(0));
+    assert_eq!(
+        inspect("d").await.status.code(),
+        Some(1),
+        "a beginning is no name"
+    );
+}
+
+#[tokio::test]
+async fn on_failure_flag_overrides_the_file() {
+    for (flag, expected) in [
+        ("", wire::OnFailure::Rollback),
+        ("--on-failure pause ", wire::OnFailure::Pause),
+    ] {
+        let args = format!("stack deploy {flag}--detach --resolve-image never -c named.yaml shop");
+        let (folder, child) = start(&args, |method| match method {
+            "DeployStack" => Ok(deployed()),
+            _ => Ok(Vec::new()),
+        });
+        let output = wait_for_exit(child).await;
+        assert_eq!(output.status.code(), Some(0), "{output:?}");
+        let recorded = std::fs::read(folder.path().join("DeployStack")).expect("it is deployed");
+        let request = wire::DeployStackRequest::decode(recorded.as_slice()).expect("it is a request");
+        let spec = request.spec.expect("it has a stack");
+        assert_eq!(spec.on_failure, Some(i32::from(expected)), "{args}");
+    }
+}
+
+#[tokio::test]
+async fn stack_rm_volumes_requires_confirmation() {
+    let volume = wire::VolumeRow {
+        name: "shop_data".to_owned(),
+        hostname: "h1".to_owned(),
+        stack_name: "shop".to_owned(),
+        ..wire::VolumeRow::default()
+    };
+    let volumes = wire::ListVolumesResponse {
+        volumes: vec![volume],
+        ..wire::ListVolumesResponse::default()
+    };
+    let volumes = volumes.encode_to_vec();
+    for (args, code) in [
+        ("stack rm --volumes shop", 2),
+        ("stack rm --volumes --force shop", 0),
+    ] {
+        let volumes = volumes.clone();
+        let (folder, child) = start(args, move |method| match method {
+            "GetStack" => Ok(stack(&[revision(1, 1)])),
+            "ListVolumes" => Ok(volumes.clone()),
+            _ => Ok(Vec::new()),
+        });
+        let output = wait_for_exit(child).await;
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        assert_eq!(output.status.code(), Some(code), "{stderr}");
+        let is_reported = stderr.contains("will be gone for good: volume shop_data on node h1: say --force");
+        assert_eq!(is_reported, code != 0, "{stderr}");
+        for removal in ["RemoveStack", "RemoveVolume"] {
+            assert_eq!(
+                folder.path().join(removal).exists(),
+                code == 0,
+                "{args}: {removal}"
+            );
+        }
+    }
+}
+
+#[tokio::test]
+async fn stack_config_resolves_image_digests() {
+    for (option, is_whole) in [("--lock-image-digests", false), ("--resolve-image-digests", true)] {
+        let args = format!("stack config {option} -c named.yaml");
+        let output = run(&args, |method| match method {
+            "ResolveImage" => {
+                let response = wire::ResolvedImage {
+                    digest: "sha256:ab".to_owned(),
+                    ..wire::ResolvedImage::default()
+                };
+                Ok(response.encode_to_vec())
+            }
+            _ => Ok(Vec::new()),
+        });
+        let output = output.await;
+        let printed = String::from_utf8_lossy(&output.stdout);
+        assert_eq!(output.status.code(), Some(0), "{output:?}");
+        assert!(printed.contains("image: \"nginx@sha256:ab\"\n"), "{printed}");
+        assert_eq!(printed.contains("name: old"), is_whole, "{printed}");
+    }
+}
+
+#[tokio::test]
+async fn events_warn_only_if_some_of_the_requested_time_was_discarded() {
+    for (since, warns) in [("1970-01-01T00:00:01Z", true), ("1h", false)] {
+        let first = wire::WatchEvent {
+            what: Some(What::Current(true)),
+            discarded_until_ms: 60_000,
+            ..Default::default()
+        };
+        let calls = AtomicUsize::new(0);
+        let output = run(
+            &format!("events --since {since} --until 0s"),
+            move |method| match method {
+                "Watch" if calls.fetch_add(1, Ordering::Relaxed) == 0 => Ok(first.encode_to_vec()),
+                _ => Ok(Vec::new()),
+            },
+        )
+        .await;
+        assert_eq!(
+            String::from_utf8_lossy(&output.stderr).contains("are no longer kept"),
+            warns,
+            "{since}"
+        );
+    }
+}

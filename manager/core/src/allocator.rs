@@ -1,0 +1,69 @@
+//! Allocation of cluster-wide network resources: published ports, subnets, IP addresses and overlay numbers.
+//!
+//! There is no separate allocation table. A resource is in use exactly while a service, task, network or node
+//! in the state holds it, so allocations cannot leak. Guards on the proposal prevent two writers from taking
+//! the same resource. A released address stays in quarantine for `QUARANTINE_MS` before it is reused; this is the
+//! only record that outlives its holder.
+//!
+//! Each network's subnet is split into two halves:
+//!
+//! ```text
+//! 10.1.0.0/24
+//! ├── 10.1.0.1   - 10.1.0.127   task addresses and virtual IPs, allocated round-robin
+//! └── 10.1.0.128 - 10.1.0.254   one block per node: its gateway and standalone containers
+//! ```
+
+pub mod address;
+pub mod block;
+pub mod overlay;
+pub mod pools;
+pub mod port;
+pub mod subnet;
+pub mod warn;
+
+use shoal_proto::object::network::Network;
+use shoal_proto::object::reason::{NetworkPart, Reason};
+use shoal_proto::time::Timestamp;
+
+/// Time before a released address or an idle block may be reused. It is longer than a resolver or client
+/// should cache the address.
+pub const QUARANTINE_MS: u64 = 60_000;
+
+/// A network has no free address or block.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{}", self.reason())]
+pub struct NetworkFull {
+    /// The network's name.
+    pub network: String,
+    /// The half of the subnet that is full.
+    pub part: NetworkPart,
+    /// Number of addresses or blocks in use or in quarantine.
+    pub used: u64,
+    /// Total number of addresses or blocks.
+    pub size: u64,
+    /// When the first address leaves quarantine. `None` if no address is in quarantine.
+    pub frees_at: Option<Timestamp>,
+}
+
+impl NetworkFull {
+    fn new(network: &Network, part: NetworkPart, used: u64, size: u64) -> Self {
+        Self {
+            network: network.spec.name.clone(),
+            part,
+            used,
+            size,
+            frees_at: None,
+        }
+    }
+
+    /// Returns the pending reason for a task that got no address.
+    #[must_use]
+    pub fn reason(&self) -> Reason {
+        Reason::NetworkFull {
+            network: self.network.clone(),
+            part: self.part,
+            used: self.used,
+            size: self.size,
+        }
+    }
+}

@@ -1,0 +1,165 @@
+use shoal_proto::object::cluster::Cluster;
+use shoal_proto::object::network::NetworkSpec;
+
+use super::{SubnetError, allocate, ingress};
+use crate::fixture::Fixture;
+
+fn spec(subnet: &str) -> NetworkSpec {
+    NetworkSpec {
+        name: "new".to_owned(),
+        subnet: subnet.to_owned(),
+        ..NetworkSpec::default()
+    }
+}
+
+fn chosen(fixture: &Fixture, subnet: &str) -> String {
+    match allocate(&fixture.state, &spec(subnet)) {
+        Ok(subnet) => subnet.to_string(),
+        Err(error) => error.to_string(),
+    }
+}
+
+fn set_pool(fixture: &mut Fixture, pool: &str, prefix: u8) {
+    let mut cluster = Cluster::clone(fixture.state.cluster().unwrap());
+    cluster.spec.address_pools = vec![pool.parse().unwrap()];
+    cluster.spec.address_pool_prefix = prefix;
+    fixture.put(cluster);
+}
+
+fn route(fixture: &mut Fixture, route: &str) {
+    let node = fixture.node();
+    let mut changed = shoal_proto::object::node::Node::clone(fixture.state.node(node).unwrap());
+    changed.status.version = 2;
+    changed.status.description.as_mut().unwrap().routes = vec![route.parse().unwrap()];
+    fixture.change(crate::state::Change::NodeStatus {
+        node,
+        status: Box::new(changed.status),
+    });
+}
+
+#[test]
+fn allocates_the_subnet_after_the_newest_network() {
+    let mut fixture = Fixture::new();
+    for expected in ["10.128.0.0/20", "10.128.16.0/20", "10.128.32.0/20"] {
+        assert_eq!(chosen(&fixture, ""), expected);
+        fixture.now = fixture.now + 1;
+        fixture.network(expected, "");
+    }
+    let second = fixture.state.network_named("10.128.16.0/20").unwrap().clone();
+    fixture
+        .group(|group| {
+            group.delete(second);
+        })
+        .unwrap();
+    assert_eq!(chosen(&fixture, ""), "10.128.48.0/20");
+}
+
+#[test]
+fn allocation_skips_networks_routes_and_the_overlay() {
+    let mut fixture = Fixture::new();
+    set_pool(&mut fixture, "10.254.0.0/15", 16);
+    assert_eq!(chosen(&fixture, ""), "10.254.0.0/16");
+    set_pool(&mut fixture, "10.1.0.0/24", 26);
+    route(&mut fixture, "10.1.0.0/26");
+    route(&mut fixture, "0.0.0.0/0");
+    for expected in ["10.1.0.64/26", "10.1.0.128/26", "10.1.0.192/26"] {
+        assert_eq!(chosen(&fixture, ""), expected);
+        fixture.now = fixture.now + 1;
+        fixture.network(expected, "");
+    }
+    let error = chosen(&fixture, "");
+    assert!(
+        error.contains("no /26 is free in the address pools (10.1.0.0/24) for network new: 3 of 4 are taken"),
+        "{error}"
+    );
+    assert!(
+        error.contains("1 overlap such as the route to 10.1.0.0/26 on node n1"),
+        "{error}"
+    );
+}
+
+#[test]
+fn overlap_error_names_the_conflicting_range() {
+    let mut fixture = Fixture::new();
+    fixture.network("front", "10.1.0.0/24");
+    route(&mut fixture, "192.168.7.0/24");
+    assert_eq!(chosen(&fixture, "10.2.0.0/24"), "10.2.0.0/24");
+    for (subnet, expected) in [
+        ("10.1.0.0/16", "overlaps 10.1.0.0/24 of network front"),
+        (
+            "10.255.7.0/24",
+            "overlaps the cluster's overlay subnet 10.255.0.0/16",
+        ),
+        (
+            "192.168.0.0/16",
+            "overlaps the route to 192.168.7.0/24 on node n1",
+        ),
+    ] {
+        let error = chosen(&fixture, subnet);
+        assert!(error.contains(expected), "{error}");
+    }
+}
+
+#[test]
+fn rejects_an_invalid_subnet_with_a_hint() {
+    let fixture = Fixture::new();
+    for (subnet, expected) in [
+        (
+            "10.1.0.0/27",
+            "10.1.0.0/27 of network new is out of range: /8 to /26",
+        ),
+        ("10.1.0.7/24", "write 10.1.0.0/24"),
+        ("fd00::/64", "leave the subnet out and ask for them with --ipv6"),
+    ] {
+        let error = chosen(&fixture, subnet);
+        assert!(error.contains(expected), "{error}");
+    }
+}
+
+#[test]
+fn a_gateway_outside_of_the_subnet_is_refused() {
+    let fixture = Fixture::new();
+    let with = |subnet: &str, gateway: &str| NetworkSpec {
+        gateway: gateway.to_owned(),
+        ..spec(subnet)
+    };
+    assert!(allocate(&fixture.state, &with("10.1.0.0/24", "10.1.0.1")).is_ok());
+    let outside = allocate(&fixture.state, &with("10.1.0.0/24", "10.1.1.1"));
+    assert!(matches!(outside, Err(SubnetError::GatewayOutsideSubnet { .. })));
+    let alone = allocate(&fixture.state, &with("", "10.1.1.1"));
+    assert!(matches!(alone, Err(SubnetError::GatewayWithoutSubnet { .. })));
+}
+
+#[test]
+fn guard_rejects_a_duplicate_subnet() {
+    let mut fixture = Fixture::new();
+    let stale = fixture.state.clone();
+    fixture.network("first", "");
+    let subnet = allocate(&stale, &spec("")).unwrap();
+    let id = fixture.ids.network(fixture.now);
+    let second = shoal_proto::object::network::Network {
+        subnet: Some(subnet),
+        ..shoal_proto::object::network::Network::new(id, None, spec(""))
+    };
+    let conflict = fixture
+        .group(|group| {
+            group.put(second);
+        })
+        .unwrap_err();
+    assert!(
+        conflict.to_string().contains("subnet 10.128.0.0/20 overlaps"),
+        "{conflict}"
+    );
+}
+
+#[test]
+fn ingress_gets_the_first_subnet_of_the_pool() {
+    let mut fixture = Fixture::new();
+    let network = ingress(fixture.state.cluster_spec()).unwrap();
+    assert_eq!(network.subnet.unwrap().to_string(), "10.128.0.0/16");
+    fixture.put(network);
+    assert_eq!(chosen(&fixture, ""), "10.129.0.0/20");
+    set_pool(&mut fixture, "10.1.0.0/24", 26);
+    let small = ingress(fixture.state.cluster_spec()).unwrap();
+    assert_eq!(small.subnet.unwrap().to_string(), "10.1.0.0/24");
+}

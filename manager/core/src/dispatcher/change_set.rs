@@ -1,0 +1,80 @@
+//! Classifies the events that concern one node by their effect on its assignments. Does not read the state.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use shoal_proto::id::{NodeId, ServiceId, TaskId};
+use shoal_proto::net::view::View;
+
+use super::view::may_change_views;
+use crate::orchestrator::slot::is_unfinished;
+use crate::state::{EventBatch, Object, StateEvent};
+
+/// The events between two states, grouped by the part of an assignment set that they affect.
+#[derive(Debug, Default)]
+pub struct ChangeSet<'e> {
+    /// Assigned tasks that changed only in their status and did not become terminal.
+    pub(super) status_changes: Vec<(NodeId, TaskId)>,
+    /// Assigned tasks that were created, were deleted, became terminal or have a changed plan.
+    pub(super) plan_changes: Vec<(NodeId, TaskId)>,
+    /// Services with a changed name, stack or labels.
+    pub(super) metadata_changes: BTreeSet<ServiceId>,
+    /// Network events.
+    pub(super) networks: Vec<&'e StateEvent>,
+    /// Events that may change a network view.
+    pub(super) views: Vec<&'e StateEvent>,
+}
+
+impl<'e> ChangeSet<'e> {
+    /// Classifies the events that concern the node with this view. Returns `None` if its whole set must be
+    /// recomputed.
+    #[must_use]
+    pub fn from_batches(batches: &'e [Arc<EventBatch>], view: &View) -> Option<Self> {
+        let mut changes = Self::default();
+        for event in batches.iter().flat_map(|batch| batch.relevant_to(view)) {
+            match event.object() {
+                Object::Cluster(_) | Object::Registry(_) => return None,
+                Object::Task(task) => {
+                    let list = if is_status_only(event) {
+                        &mut changes.status_changes
+                    } else {
+                        &mut changes.plan_changes
+                    };
+                    list.extend(task.plan.node.map(|node| (node, task.id)));
+                }
+                Object::Service(service) if changes_service_metadata(event) => {
+                    changes.metadata_changes.insert(service.id);
+                }
+                Object::Network(_) => changes.networks.push(event),
+                _ => {}
+            }
+            if may_change_views(event) {
+                changes.views.push(event);
+            }
+        }
+        Some(changes)
+    }
+}
+
+/// Returns whether `event` is only a status report that leaves the task as terminal or non-terminal as
+/// before. A plan change would raise `meta.version`.
+fn is_status_only(event: &StateEvent) -> bool {
+    match (event.before(), event.after()) {
+        (Some(Object::Task(before)), Some(Object::Task(after))) => {
+            before.meta.version == after.meta.version && is_unfinished(before) == is_unfinished(after)
+        }
+        _ => false,
+    }
+}
+
+/// Returns whether `event` changes the service metadata that assignments include.
+fn changes_service_metadata(event: &StateEvent) -> bool {
+    match (event.before(), event.after()) {
+        (Some(Object::Service(before)), Some(Object::Service(after))) => {
+            before.name != after.name
+                || before.stack != after.stack
+                || before.settings.labels != after.settings.labels
+        }
+        _ => true,
+    }
+}

@@ -1,0 +1,76 @@
+use shoal_proto::object::task::{DesiredState, TaskState};
+
+use super::AssignmentDiff;
+use crate::dispatcher::assignment::{AssignmentSet, assignments_for};
+use crate::fixture::Fixture;
+use crate::state::Group;
+
+/// Asserts that applying the diff between `old` and `new` to `old` yields `new`.
+fn assert_diff_applies(old: &AssignmentSet, new: &AssignmentSet) {
+    let applied = old.clone().apply_diff(AssignmentDiff::between(old, new)).unwrap();
+    assert_eq!(
+        applied.tasks.keys().collect::<Vec<_>>(),
+        new.tasks.keys().collect::<Vec<_>>()
+    );
+    assert!(
+        applied
+            .tasks
+            .values()
+            .all(|task| task.has_same_config(&new.tasks[&task.task.id]))
+    );
+    assert_eq!(
+        (applied.networks, applied.view),
+        (new.networks.clone(), new.view.clone())
+    );
+    assert_eq!(applied.index, new.index);
+}
+
+#[test]
+fn unrelated_changes_give_an_empty_diff_with_a_new_index() {
+    let mut fixture = Fixture::new();
+    let (node, other) = (fixture.node(), fixture.node());
+    let web = fixture.service("web", 1);
+    fixture.task(web, 1, Some(node), TaskState::Assigned);
+    let old = assignments_for(&fixture.state, node);
+    fixture.task(web, 2, Some(other), TaskState::Assigned);
+    let new = assignments_for(&fixture.state, node);
+    let diff = AssignmentDiff::between(&old, &new);
+    assert!(diff.is_empty());
+    assert_eq!((diff.from_index, diff.index), (old.index, new.index));
+    assert_diff_applies(&old, &new);
+}
+
+#[test]
+fn lists_new_changed_and_deleted_tasks() {
+    let mut fixture = Fixture::new();
+    let node = fixture.node();
+    let web = fixture.service("web", 1);
+    let deleted = fixture.task(web, 1, Some(node), TaskState::Failed);
+    let stopped = fixture.task(web, 2, Some(node), TaskState::Running);
+    let unchanged = fixture.task(web, 3, Some(node), TaskState::Running);
+    let old = assignments_for(&fixture.state, node);
+    fixture.edit_task(stopped, |task| task.plan.desired = DesiredState::Shutdown);
+    let added = fixture.task(web, 4, Some(node), TaskState::Assigned);
+    let read = fixture.get_task(deleted);
+    let mut group = Group::new();
+    group.delete(read);
+    fixture.groups(vec![group]);
+    let new = assignments_for(&fixture.state, node);
+    let diff = AssignmentDiff::between(&old, &new);
+    let changed: Vec<_> = diff.tasks.iter().map(|task| task.task.id).collect();
+    assert_eq!(changed, [stopped, added]);
+    assert!(!changed.contains(&unchanged));
+    assert_eq!(diff.removed_tasks, [deleted]);
+    assert_diff_applies(&old, &new);
+}
+
+#[test]
+fn rejects_a_diff_for_another_base_index() {
+    let mut fixture = Fixture::new();
+    let node = fixture.node();
+    let old = assignments_for(&fixture.state, node);
+    fixture.node();
+    let new = assignments_for(&fixture.state, node);
+    let diff = AssignmentDiff::between(&old, &new);
+    assert!(new.apply_diff(diff).is_none());
+}

@@ -1,0 +1,275 @@
+use std::collections::BTreeMap;
+
+use proptest::prelude::*;
+use shoal_proto::id::{NodeId, SessionId};
+use shoal_proto::object::node::{NodeDescription, NodeState};
+use shoal_proto::time::Timestamp;
+
+use super::{LivenessCache, SessionStart, decide, heartbeat_timeout_ms, ready_with_session, start_session};
+use crate::fixture::Fixture;
+use crate::seen::{EngineHealth, Seen};
+use crate::state::Change;
+
+/// Creates a cluster with one ready node and a newly elected leader.
+fn one_node() -> (Fixture, NodeId, Seen) {
+    let mut fixture = Fixture::new();
+    let node = fixture.node();
+    let seen = Seen::new(fixture.now);
+    (fixture, node, seen)
+}
+
+fn session(fixture: &mut Fixture) -> SessionId {
+    fixture.ids.session(fixture.now)
+}
+
+/// Runs and applies a liveness check. Returns the node's state and the time of the next check.
+fn check(fixture: &mut Fixture, seen: &Seen, node: NodeId) -> (NodeState, Option<Timestamp>) {
+    let step = decide(&fixture.state, seen, fixture.now);
+    fixture.groups(step.groups);
+    (fixture.state.node(node).unwrap().status.state, step.wake_at)
+}
+
+#[test]
+fn a_node_is_down_after_three_missing_heartbeats_and_ready_with_the_next_one() {
+    let (mut fixture, node, mut seen) = one_node();
+    let session = session(&mut fixture);
+    seen.session_opened(node, session, 1, fixture.now);
+    let deadline = fixture.now + 6_000;
+    assert_eq!(
+        check(&mut fixture, &seen, node),
+        (NodeState::Ready, Some(deadline))
+    );
+    fixture.now = fixture.now + 5_999;
+    assert_eq!(check(&mut fixture, &seen, node).0, NodeState::Ready);
+    fixture.now = deadline;
+    assert_eq!(check(&mut fixture, &seen, node).0, NodeState::Down);
+    let reason = fixture.state.node(node).unwrap().status.reason.clone().unwrap();
+    assert!(reason.to_string().contains("no heartbeat"), "{reason}");
+    seen.heartbeat(node, session, 0, fixture.now).unwrap();
+    assert_eq!(check(&mut fixture, &seen, node).0, NodeState::Ready);
+}
+
+#[test]
+fn a_host_that_shuts_down_is_down_despite_heartbeats_until_its_next_session() {
+    let (mut fixture, node, mut seen) = one_node();
+    let first = session(&mut fixture);
+    seen.session_opened(node, first, 1, fixture.now);
+    seen.host_shutdown(node, first).unwrap();
+    assert_eq!(check(&mut fixture, &seen, node).0, NodeState::Down);
+    let reason = fixture.state.node(node).unwrap().status.reason.clone().unwrap();
+    assert_eq!(reason.to_string(), "the host is shutting down");
+    seen.heartbeat(node, first, 0, fixture.now).unwrap();
+    assert_eq!(check(&mut fixture, &seen, node).0, NodeState::Down);
+    let second = session(&mut fixture);
+    seen.session_opened(node, second, 1, fixture.now);
+    assert_eq!(check(&mut fixture, &seen, node).0, NodeState::Ready);
+}
+
+#[test]
+fn a_closed_session_is_not_a_lost_node() {
+    let (mut fixture, node, mut seen) = one_node();
+    let session = session(&mut fixture);
+    seen.session_opened(node, session, 1, fixture.now);
+    seen.session_closed(node, session);
+    fixture.now = fixture.now + 5_000;
+    assert_eq!(check(&mut fixture, &seen, node).0, NodeState::Ready);
+}
+
+#[test]
+fn a_new_leader_grants_every_node_a_fresh_and_longer_deadline() {
+    let (mut fixture, node, _) = one_node();
+    fixture.now = fixture.now + 1_000_000;
+    let seen = Seen::new(fixture.now);
+    let deadline = fixture.now + 2 * heartbeat_timeout_ms(fixture.state.cluster_spec());
+    assert_eq!(
+        check(&mut fixture, &seen, node),
+        (NodeState::Ready, Some(deadline))
+    );
+    fixture.now = deadline;
+    assert_eq!(check(&mut fixture, &seen, node), (NodeState::Down, None));
+}
+
+#[test]
+fn a_host_with_an_unreachable_manager_times_out_sooner() {
+    let (mut fixture, node, mut seen) = one_node();
+    seen.set_unreachable_managers(vec![node]);
+    fixture.now = fixture.now + 4_999;
+    assert_eq!(check(&mut fixture, &seen, node).0, NodeState::Ready);
+    fixture.now = fixture.now + 1;
+    assert_eq!(check(&mut fixture, &seen, node).0, NodeState::Down);
+}
+
+#[test]
+fn a_new_leader_waits_while_other_agents_keep_arriving() {
+    let (mut fixture, node, mut seen) = one_node();
+    let (other, session) = (NodeId::new(fixture.now, 7), SessionId::new(fixture.now, 7));
+    fixture.now = fixture.now + 11_000;
+    seen.session_opened(other, session, 1, fixture.now);
+    fixture.now = fixture.now + 3_999;
+    // An agent that keeps reconnecting does not count again.
+    seen.session_opened(other, session, 2, fixture.now);
+    assert_eq!(check(&mut fixture, &seen, node).0, NodeState::Ready);
+    fixture.now = fixture.now + 1;
+    assert_eq!(check(&mut fixture, &seen, node).0, NodeState::Down);
+}
+
+#[test]
+fn a_node_that_never_connected_stays_unknown() {
+    let (mut fixture, node, seen) = one_node();
+    let mut status = fixture.state.node(node).unwrap().status.clone();
+    status.state = NodeState::Unknown;
+    fixture.change(Change::NodeStatus {
+        node,
+        status: Box::new(status),
+    });
+    fixture.now = fixture.now + 1_000_000;
+    assert_eq!(check(&mut fixture, &seen, node), (NodeState::Unknown, None));
+}
+
+#[test]
+fn an_unresponsive_engine_is_down_after_its_grace_period_until_it_responds() {
+    let (mut fixture, node, mut seen) = one_node();
+    let session = session(&mut fixture);
+    seen.session_opened(node, session, 1, fixture.now);
+    seen.set_engine_health(node, session, EngineHealth::Unresponsive, fixture.now)
+        .unwrap();
+    let grace_ends = fixture.now + 30_000;
+    let mut beat = |fixture: &mut Fixture, at, health| {
+        fixture.now = at;
+        seen.heartbeat(node, session, 0, at).unwrap();
+        seen.set_engine_health(node, session, health, at).unwrap();
+        check(fixture, &seen, node).0
+    };
+    let before = Timestamp::from_ms(grace_ends.as_ms() - 1);
+    assert_eq!(
+        beat(&mut fixture, before, EngineHealth::Unresponsive),
+        NodeState::Ready
+    );
+    assert_eq!(
+        beat(&mut fixture, grace_ends, EngineHealth::Unresponsive),
+        NodeState::EngineDown
+    );
+    assert_eq!(
+        beat(&mut fixture, grace_ends + 1, EngineHealth::Unresponsive),
+        NodeState::EngineDown
+    );
+    assert_eq!(
+        beat(&mut fixture, grace_ends + 2, EngineHealth::Responsive),
+        NodeState::Ready
+    );
+}
+
+#[test]
+fn waits_until_a_new_session_is_committed() {
+    let (mut fixture, node, mut seen) = one_node();
+    let session = session(&mut fixture);
+    seen.session_opened(node, session, 2, fixture.now);
+    fixture.now = fixture.now + 100_000;
+    assert_eq!(check(&mut fixture, &seen, node), (NodeState::Ready, None));
+}
+
+#[test]
+fn a_new_session_updates_the_epoch_and_description() {
+    let (mut fixture, node, _) = one_node();
+    let description = NodeDescription {
+        hostname: "new".to_owned(),
+        ..NodeDescription::default()
+    };
+    let start = SessionStart {
+        description,
+        boot_id: "b2".to_owned(),
+        addr: None,
+    };
+    let (epoch, change) = start_session(fixture.state.node(node).unwrap(), start, fixture.now);
+    fixture.change(change);
+    let status = &fixture.state.node(node).unwrap().status;
+    assert_eq!((epoch, status.epoch, status.boot_id.as_str()), (2, 2, "b2"));
+    assert_eq!(fixture.state.node(node).unwrap().name(), "new");
+}
+
+#[test]
+fn lists_only_ready_nodes_with_a_session() {
+    let (mut fixture, node, mut seen) = one_node();
+    let unconnected = fixture.node();
+    let session = session(&mut fixture);
+    seen.session_opened(node, session, 1, fixture.now);
+    assert_eq!(
+        ready_with_session(&fixture.state, &seen).collect::<Vec<_>>(),
+        [node]
+    );
+    assert!(seen.node(unconnected).is_none());
+}
+
+#[test]
+fn timeout_uses_the_period_last_sent_to_the_node() {
+    let (mut fixture, node, mut seen) = one_node();
+    let session = session(&mut fixture);
+    seen.session_opened(node, session, 1, fixture.now);
+    seen.set_heartbeat_period(node, session, 2_000).unwrap();
+    let mut cluster = fixture.state.cluster().unwrap().as_ref().clone();
+    cluster.spec.heartbeat_period_ms = 100;
+    let mut group = crate::state::Group::new();
+    group.put(cluster);
+    fixture.groups(vec![group]);
+    fixture.now = fixture.now + 1_000;
+    assert_eq!(
+        check(&mut fixture, &seen, node).0,
+        NodeState::Ready,
+        "it cannot know yet"
+    );
+    seen.heartbeat(node, session, 0, fixture.now).unwrap();
+    seen.set_heartbeat_period(node, session, 100).unwrap();
+    fixture.now = fixture.now + 300;
+    assert_eq!(check(&mut fixture, &seen, node).0, NodeState::Down);
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 64, failure_persistence: None, ..ProptestConfig::default() })]
+
+    #[test]
+    fn every_node_is_judged_by_its_own_heartbeats(cases in prop::collection::vec(0_u8..4, 1..12)) {
+        let mut fixture = Fixture::new();
+        let (mut seen, mut expected) = (Seen::new(fixture.now), BTreeMap::new());
+        for case in cases {
+            // Case 3 is a node that is no longer in the state.
+            let node = if case == 3 { fixture.ids.node(fixture.now) } else { fixture.node() };
+            if case > 0 {
+                let (session, late_ms) = (session(&mut fixture), if case == 1 { 0 } else { 1_000 });
+                seen.session_opened(node, session, 1, fixture.now + late_ms);
+            }
+            if case < 3 {
+                expected.insert(node, if case == 1 { NodeState::Down } else { NodeState::Ready });
+            }
+        }
+        fixture.now = fixture.now + 6_000;
+        let step = decide(&fixture.state, &seen, fixture.now);
+        fixture.groups(step.groups);
+        let nodes = fixture.state.nodes();
+        let states: BTreeMap<NodeId, NodeState> = nodes.map(|node| (node.id, node.status.state)).collect();
+        prop_assert_eq!(states, expected);
+    }
+}
+
+proptest! {
+    #[test]
+    fn cache_matches_a_full_scan(steps in prop::collection::vec((0..7_u8, 0..3_usize, 0..4_000_u64), 1..60)) {
+        let mut fixture = Fixture::new();
+        let nodes = [(); 3].map(|()| (fixture.node(), session(&mut fixture)));
+        let (mut seen, mut cache) = (Seen::new(fixture.now), LivenessCache::default());
+        for (kind, node, ms) in steps {
+            let ((node, session), now) = (nodes[node], fixture.now);
+            match kind {
+                0 => seen.session_opened(node, session, 1, now),
+                1 => drop(seen.heartbeat(node, session, 0, now)),
+                2 => drop(seen.set_heartbeat_period(node, session, ms)),
+                3 => drop(seen.set_engine_health(node, session, if ms % 2 == 0 { EngineHealth::Unresponsive } else { EngineHealth::Responsive }, now)),
+                4 => seen.set_unreachable_managers(vec![node]),
+                _ => fixture.now = now + ms,
+            }
+            let (cached, full) = (cache.decide(&fixture.state, &seen, fixture.now), decide(&fixture.state, &seen, fixture.now));
+            prop_assert_eq!(&cached.groups, &full.groups);
+            prop_assert!(full.wake_at.is_none_or(|due| cached.wake_at.is_some_and(|at| at <= due)));
+            fixture.groups(full.groups);
+        }
+    }
+}

@@ -1,0 +1,75 @@
+//! Decides whether an agent keeps or removes containers that belong to the cluster but are not in its
+//! assignment set. A container is removed only if the state proves that it is obsolete.
+
+use shoal_proto::id::{NodeId, TaskId};
+use shoal_proto::object::cluster::Recovery;
+
+use crate::state::State;
+
+/// The version of the newest assignment set that an agent has applied.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct AppliedVersion {
+    /// The set's cluster incarnation.
+    pub incarnation: u64,
+    /// The set's log index.
+    pub index: u64,
+}
+
+/// The action for a container that is not in the agent's assignment set.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum ContainerDecision {
+    /// Leave the container alone. Its task may appear in a later set, or an operator must decide.
+    Keep,
+    /// Stop and remove the container. Its task has ended, was superseded or never existed.
+    Remove,
+}
+
+/// Returns a decision for each reported task, in the same order.
+///
+/// - A task that is assigned to this node is kept. The assignment set controls it.
+/// - A task that is assigned to another node is a duplicate and is removed, because a task never changes
+///   nodes.
+/// - An unknown task is removed if the state is at least as new as both the agent's applied version and the
+///   task's id. The task was then either deleted or never existed.
+/// - If the incarnations differ, or the task is a stray, it is kept until an operator requests a purge.
+#[must_use]
+pub fn decide(
+    state: &State,
+    node: NodeId,
+    applied: AppliedVersion,
+    reported: &[TaskId],
+) -> Vec<(TaskId, ContainerDecision)> {
+    reported
+        .iter()
+        .map(|task| (*task, decide_one(state, node, applied, *task)))
+        .collect()
+}
+
+/// Returns whether an unknown task was created in the period for which a recovery lost the log.
+#[must_use]
+pub fn is_stray(state: &State, id: TaskId) -> bool {
+    let recovery = state.cluster().and_then(|cluster| cluster.recovery);
+    let in_gap = matches!(recovery, Some(Recovery::Gap { since, until }) if (since..=until).contains(&id.created_at()));
+    in_gap && state.task(id).is_none()
+}
+
+fn decide_one(state: &State, node: NodeId, applied: AppliedVersion, id: TaskId) -> ContainerDecision {
+    let Some(cluster) = state.cluster() else {
+        return ContainerDecision::Keep;
+    };
+    let purged = cluster.recovery == Some(Recovery::Purged) && cluster.incarnation > applied.incarnation;
+    if (cluster.incarnation != applied.incarnation && !purged) || is_stray(state, id) {
+        return ContainerDecision::Keep;
+    }
+    // Indexes of different incarnations are not comparable.
+    let behind = !purged && state.index() < applied.index;
+    match state.task(id) {
+        Some(task) if task.plan.node.is_some_and(|other| other != node) => ContainerDecision::Remove,
+        Some(_) => ContainerDecision::Keep,
+        None if behind || id.created_at() > state.newest_time() => ContainerDecision::Keep,
+        None => ContainerDecision::Remove,
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,104 @@
+use shoal_proto::object::cluster::{Cluster, Recovery};
+use shoal_proto::object::task::TaskState;
+use shoal_proto::time::Timestamp;
+
+use super::{AppliedVersion, ContainerDecision, decide};
+use crate::fixture::Fixture;
+use crate::state::Group;
+
+fn applied(fixture: &Fixture) -> AppliedVersion {
+    AppliedVersion {
+        incarnation: 1,
+        index: fixture.state.index(),
+    }
+}
+
+#[test]
+fn removes_deleted_and_foreign_tasks_and_keeps_assigned_ones() {
+    let mut fixture = Fixture::new();
+    let (node, other) = (fixture.node(), fixture.node());
+    let web = fixture.service("web", 1);
+    let here = fixture.task(web, 1, Some(node), TaskState::Running);
+    let there = fixture.task(web, 2, Some(other), TaskState::Running);
+    let ended = fixture.task(web, 3, Some(node), TaskState::Failed);
+    let read = fixture.get_task(ended);
+    let mut group = Group::new();
+    group.delete(read);
+    fixture.groups(vec![group]);
+    let decisions = decide(&fixture.state, node, applied(&fixture), &[here, there, ended]);
+    assert_eq!(
+        decisions,
+        [
+            (here, ContainerDecision::Keep),
+            (there, ContainerDecision::Remove),
+            (ended, ContainerDecision::Remove)
+        ]
+    );
+}
+
+#[test]
+fn a_state_that_is_older_than_the_agent_or_the_task_removes_nothing() {
+    let mut fixture = Fixture::new();
+    let node = fixture.node();
+    let unknown = fixture.ids.task(fixture.now);
+    let ahead = AppliedVersion {
+        index: fixture.state.index() + 1,
+        ..applied(&fixture)
+    };
+    assert_eq!(
+        decide(&fixture.state, node, ahead, &[unknown]),
+        [(unknown, ContainerDecision::Keep)]
+    );
+    let later = fixture.ids.task(Timestamp::from_ms(fixture.now.as_ms() + 1));
+    assert_eq!(
+        decide(&fixture.state, node, applied(&fixture), &[later]),
+        [(later, ContainerDecision::Keep)]
+    );
+    assert_eq!(
+        decide(&fixture.state, node, applied(&fixture), &[unknown]),
+        [(unknown, ContainerDecision::Remove)]
+    );
+}
+
+#[test]
+fn keeps_unknown_tasks_of_another_incarnation() {
+    let mut fixture = Fixture::new();
+    let node = fixture.node();
+    let unknown = fixture.ids.task(fixture.now);
+    let before_restore = AppliedVersion {
+        incarnation: 0,
+        ..applied(&fixture)
+    };
+    assert_eq!(
+        decide(&fixture.state, node, before_restore, &[unknown]),
+        [(unknown, ContainerDecision::Keep)]
+    );
+}
+
+#[test]
+fn keeps_stray_tasks_until_a_purge() {
+    let mut fixture = Fixture::new();
+    let node = fixture.node();
+    let (stray, since, until) = (fixture.ids.task(fixture.now), fixture.now, fixture.now);
+    for (recovery, expected) in [
+        (Recovery::Gap { since, until }, ContainerDecision::Keep),
+        (Recovery::Purged, ContainerDecision::Remove),
+    ] {
+        let mut group = Group::new();
+        group.put(Cluster {
+            incarnation: 2,
+            recovery: Some(recovery),
+            ..Cluster::clone(fixture.state.cluster().unwrap())
+        });
+        fixture.groups(vec![group]);
+        for (incarnation, index) in [(1, 1_000), (2, 0)] {
+            let decisions = decide(
+                &fixture.state,
+                node,
+                AppliedVersion { incarnation, index },
+                &[stray],
+            );
+            assert_eq!(decisions, [(stray, expected)], "{recovery:?} {incarnation}");
+        }
+    }
+}

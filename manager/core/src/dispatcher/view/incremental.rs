@@ -1,0 +1,163 @@
+//! Incremental updates of a network view. The result equals recomputing the view and diffing it, but the cost
+//! is proportional to the changes.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use shoal_proto::id::{NetworkId, ServiceId, TaskId};
+use shoal_proto::net::view::{Endpoint, MapDiff, View, ViewChange};
+
+use super::{ViewBuilder, is_placed_and_active};
+use crate::orchestrator::evict::is_lost;
+use crate::state::{Object, State, StateEvent};
+
+/// Applies `events` to `view` and returns the changes. The caller passes only the events that can change a
+/// view.
+///
+/// Returns `None` and leaves `view` untouched if the node's set of attached networks has changed. The caller
+/// must then recompute the view.
+pub fn update(view: &mut View, state: &State, events: &[&StateEvent]) -> Option<ViewChange> {
+    let builder = ViewBuilder::new(state, view.node);
+    let is_own = |event: &&StateEvent| event.object().node() == Some(view.node);
+    if events.iter().any(is_own) && *builder.attached() != attached_networks(view) {
+        return None;
+    }
+    let mut change = ViewChange::empty(view.node);
+    change.peers = view.diff_peers(state.peers());
+    view.peers = state.peers().clone();
+    let mut stale = StaleViewEntries::default();
+    for event in events {
+        if builder.is_affected_by(view, event) {
+            stale.record(state, event);
+        }
+    }
+    for id in stale.task_set_changed {
+        let is_visible = state
+            .service(id)
+            .is_some_and(|service| builder.includes_service(service));
+        if is_visible != view.services.contains_key(&id) {
+            stale.services.insert(id);
+        }
+    }
+    for id in stale.services {
+        update_service(&builder, view, &mut change, (id, &mut stale.tasks));
+    }
+    for id in stale.tasks {
+        let task = state.task(id);
+        let service = task.and_then(|task| view.services.get(&task.plan.service));
+        let endpoint = task
+            .zip(service)
+            .and_then(|(task, service)| builder.endpoint(task, service));
+        let mesh = |endpoint: Option<&Endpoint>| endpoint.and_then(|endpoint| endpoint.mesh);
+        let (was, is) = (mesh(view.endpoints.get(&id)), mesh(endpoint.as_ref()));
+        if was != is {
+            stale.meshes.extend(was.into_iter().chain(is));
+        }
+        set(&mut view.endpoints, &mut change.endpoints, id, endpoint);
+    }
+    for id in stale.meshes {
+        if builder.includes_network(view, id) != view.networks.contains_key(&id) {
+            stale.networks.insert(id);
+        }
+    }
+    for id in stale.networks {
+        let network = state.network(id).filter(|_| builder.includes_network(view, id));
+        let network = network.and_then(|network| builder.network(network, view.overlay.prefix));
+        set(&mut view.networks, &mut change.networks, id, network);
+    }
+    Some(change)
+}
+
+/// Returns the networks of the node's own tasks, according to `view`.
+fn attached_networks(view: &View) -> BTreeSet<NetworkId> {
+    let own = view
+        .endpoints
+        .values()
+        .filter(|endpoint| endpoint.node == view.node);
+    own.flat_map(|endpoint| endpoint.addresses.keys().copied())
+        .collect()
+}
+
+/// The entries of a view that must be recomputed.
+#[derive(Default)]
+struct StaleViewEntries {
+    services: BTreeSet<ServiceId>,
+    /// Services that gained or lost a task. A service's visibility depends on where its tasks are, not on
+    /// their readiness.
+    task_set_changed: BTreeSet<ServiceId>,
+    tasks: BTreeSet<TaskId>,
+    networks: BTreeSet<NetworkId>,
+    /// Routing mesh networks that gained or lost an endpoint.
+    meshes: BTreeSet<NetworkId>,
+}
+
+impl StaleViewEntries {
+    fn record(&mut self, state: &State, event: &StateEvent) {
+        match event.object() {
+            Object::Task(task) => {
+                self.tasks.insert(task.id);
+                let is_active = |object: Option<&Object>| matches!(object, Some(Object::Task(task)) if is_placed_and_active(task));
+                if is_active(event.before()) != is_active(event.after()) {
+                    self.task_set_changed.insert(task.plan.service);
+                }
+            }
+            Object::Service(service) => drop(self.services.insert(service.id)),
+            Object::Network(network) => drop(self.networks.insert(network.id)),
+            Object::Node(node) => {
+                let lost = |object: Option<&Object>| match object {
+                    Some(Object::Node(node)) => Some(is_lost(node)),
+                    _ => None,
+                };
+                if lost(event.before()) != lost(event.after()) {
+                    self.tasks
+                        .extend(state.tasks_on_node(node.id).map(|task| task.id));
+                }
+            }
+            _ => {}
+        }
+    }
+}
+
+fn update_service(
+    builder: &ViewBuilder<'_>,
+    view: &mut View,
+    change: &mut ViewChange,
+    (id, tasks): (ServiceId, &mut BTreeSet<TaskId>),
+) {
+    let stored = builder
+        .state
+        .service(id)
+        .filter(|service| builder.includes_service(service));
+    let service = stored.map(|service| builder.service(service));
+    let publishes =
+        |service: Option<&shoal_proto::net::view::ViewService>| service.map(|of| !of.ports.is_empty());
+    let (before, after) = (publishes(view.services.get(&id)), publishes(service.as_ref()));
+    if before != after {
+        let reachable = builder.candidate_tasks(id, before == Some(true) || after == Some(true));
+        tasks.extend(reachable.map(|task| task.id));
+    }
+    set(&mut view.services, &mut change.services, id, service);
+}
+
+fn set<K: Ord + Copy, V: Clone + PartialEq>(
+    all: &mut BTreeMap<K, V>,
+    diff: &mut MapDiff<K, V>,
+    key: K,
+    value: Option<V>,
+) {
+    if all.get(&key) == value.as_ref() {
+        return;
+    }
+    match value {
+        Some(value) => {
+            diff.changed.insert(key, value.clone());
+            all.insert(key, value);
+        }
+        None => {
+            diff.removed.push(key);
+            all.remove(&key);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

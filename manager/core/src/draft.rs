@@ -1,0 +1,478 @@
+//! The uncommitted changes of one leader step, as a copy-on-write overlay on the state.
+//!
+//! The orchestrator, the scheduler and the allocator all write to the same draft and read each other's
+//! changes from it, so a step writes each object at most once. `Draft::into_groups` converts the result into
+//! groups for a Raft proposal.
+
+mod capacity;
+mod groups;
+
+use std::cell::{OnceCell, RefCell};
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use shoal_proto::id::{NodeId, RevisionId, ServiceId, TaskId};
+use shoal_proto::object::Meta;
+use shoal_proto::object::reason::Reason;
+use shoal_proto::object::service::{Revision, Service, Slot, SlotKey};
+use shoal_proto::object::task::{DesiredState, Fault, Task, TaskPlan, TaskState, TaskStatus};
+use shoal_proto::object::volume::Volume;
+use shoal_proto::time::Timestamp;
+
+use crate::allocator::pools::AddressPools;
+use crate::ids::IdSource;
+use crate::orchestrator::depends;
+use crate::orchestrator::evict::EvictionBudget;
+use crate::orchestrator::job;
+use crate::scheduler::NodeCache;
+use crate::seen::Seen;
+use crate::state::{ObjectKey, State};
+
+/// Default limit on the objects that one step changes. A large service raises it: see [`step_budget`]. When a
+/// step reaches the limit, the next step starts immediately.
+pub const STEP_OBJECTS_MAX: usize = 500;
+
+/// Returns the number of objects that one step may change in a service with this many `tasks`.
+///
+/// Every step reads all tasks of the service, so a fixed budget would make scaling quadratic.
+#[must_use]
+pub fn step_budget(tasks: usize) -> usize {
+    STEP_OBJECTS_MAX.max(tasks / 2)
+}
+
+/// The changes that the current step has made so far.
+#[derive(Debug)]
+pub struct Draft<'a> {
+    /// The state before the step.
+    pub state: &'a State,
+    /// Cluster time of the step.
+    pub now: Timestamp,
+    /// Whether the scheduler retries pending tasks in this step.
+    pub(crate) retries_pending: bool,
+    /// Remaining budget for evictions from lost nodes. Computed on the first eviction.
+    pub(super) evictions: Option<EvictionBudget>,
+    /// Number of tasks that are moving to another node. Computed on the first move.
+    pub(super) moving: Option<u64>,
+    pub(super) ids: &'a mut IdSource,
+    pub(super) tasks: BTreeMap<TaskId, Arc<Task>>,
+    pub(super) slots: BTreeMap<(ServiceId, SlotKey), Slot>,
+    pub(super) services: BTreeMap<ServiceId, Service>,
+    pub(crate) revisions: BTreeMap<RevisionId, Arc<Revision>>,
+    pub(super) volumes: BTreeMap<(String, NodeId), (Volume, SlotKey)>,
+    pub(super) deleted: BTreeSet<ObjectKey>,
+    pub(super) placed: Vec<(TaskId, NodeId)>,
+    /// The leader's in-memory reports from agents. `None` is treated as no reports.
+    pub(crate) seen: Option<&'a Seen>,
+    /// Tasks that this step wants to stop, but that must drain their connections first.
+    pub(super) draining: BTreeSet<TaskId>,
+    /// The draining tasks for which some node has not yet acknowledged the drain.
+    pub(crate) unacked: BTreeSet<TaskId>,
+    /// Network address pools, including this step's allocations and releases.
+    pub(crate) pools: AddressPools,
+    /// Lazily built node cache. See [`Draft::nodes`].
+    pub(super) nodes: OnceCell<NodeCache>,
+    /// The node of each tentative reservation in `nodes`, one entry per reservation.
+    pub(super) claimed: Vec<NodeId>,
+    stopped: Vec<(TaskId, NodeId)>,
+    /// Cache of the reason why each service waits for a dependency.
+    dependency_wait: RefCell<BTreeMap<ServiceId, Option<Reason>>>,
+    wake_at: Option<Timestamp>,
+    /// Maximum number of objects that this step may change.
+    pub(super) budget: usize,
+}
+
+/// Parameters for creating a task.
+#[derive(Debug, Clone)]
+pub struct NewTask {
+    /// The service that owns the task.
+    pub service: ServiceId,
+    /// The slot that the task fills.
+    pub slot: SlotKey,
+    /// The revision that provides the task's template.
+    pub revision: RevisionId,
+    /// The initial desired state. Overridden with `Ready` while the service waits for a dependency.
+    pub desired: DesiredState,
+    /// The task to replace, and the reason.
+    pub replaces: Option<(TaskId, Reason)>,
+    /// The restart delay, as its start time and its length in milliseconds.
+    pub start_after: Option<(Timestamp, u64)>,
+}
+
+impl<'a> Draft<'a> {
+    /// Creates an empty draft on top of `state`.
+    #[must_use]
+    pub fn new(state: &'a State, ids: &'a mut IdSource, now: Timestamp) -> Self {
+        Self {
+            state,
+            now,
+            retries_pending: true,
+            evictions: None,
+            moving: None,
+            ids,
+            tasks: BTreeMap::new(),
+            slots: BTreeMap::new(),
+            services: BTreeMap::new(),
+            revisions: BTreeMap::new(),
+            volumes: BTreeMap::new(),
+            deleted: BTreeSet::new(),
+            placed: Vec::new(),
+            seen: None,
+            draining: BTreeSet::new(),
+            unacked: BTreeSet::new(),
+            pools: AddressPools::default(),
+            nodes: OnceCell::new(),
+            claimed: Vec::new(),
+            stopped: Vec::new(),
+            dependency_wait: RefCell::default(),
+            wake_at: None,
+            budget: STEP_OBJECTS_MAX,
+        }
+    }
+
+    /// Returns whether the step has used up its object budget.
+    #[must_use]
+    pub fn is_full(&self) -> bool {
+        self.tasks.len() + self.slots.len() + self.deleted.len() >= self.budget
+    }
+
+    /// Raises the step's budget to that of a service with this many `tasks`.
+    pub fn grow_budget(&mut self, tasks: usize) {
+        self.budget = self.budget.max(step_budget(tasks));
+    }
+
+    /// Requests another reconcile no later than `at`.
+    pub fn wake_by(&mut self, at: Timestamp) {
+        self.wake_at = Some(self.wake_at.map_or(at, |earlier| earlier.min(at)));
+    }
+
+    /// Returns and clears the earliest requested wake-up time.
+    pub fn take_wake_time(&mut self) -> Option<Timestamp> {
+        self.wake_at.take()
+    }
+
+    /// Returns a task, including this step's changes.
+    #[must_use]
+    pub fn task(&self, id: TaskId) -> Option<&Task> {
+        self.shared_task(id).map(Arc::as_ref)
+    }
+
+    /// Returns a task as an `Arc`, which the caller can clone and hold while it modifies the draft.
+    pub(crate) fn shared_task(&self, id: TaskId) -> Option<&Arc<Task>> {
+        self.tasks.get(&id).or_else(|| self.state.task(id))
+    }
+
+    /// Returns the draft's version of `stored`, or `stored` itself if it is unchanged. Avoids a state lookup.
+    pub(super) fn latest_task<'t>(&'t self, stored: &'t Task) -> &'t Task {
+        self.tasks.get(&stored.id).map_or(stored, Arc::as_ref)
+    }
+
+    /// Returns a task for modification, copying it into the draft on first use.
+    pub fn task_mut(&mut self, id: TaskId) -> Option<&mut Task> {
+        let task = match self.tasks.entry(id) {
+            Entry::Occupied(entry) => entry.into_mut(),
+            Entry::Vacant(entry) => entry.insert(Arc::clone(self.state.task(id)?)),
+        };
+        Some(Arc::make_mut(task))
+    }
+
+    /// Like `task_mut`, for a task that the caller has just read from this draft. Avoids a state lookup.
+    pub(crate) fn task_mut_from(&mut self, task: Arc<Task>) -> &mut Task {
+        let task = match self.tasks.entry(task.id) {
+            Entry::Occupied(entry) => {
+                // Drop the extra reference so that `make_mut` does not have to clone.
+                drop(task);
+                entry.into_mut()
+            }
+            Entry::Vacant(entry) => entry.insert(task),
+        };
+        Arc::make_mut(task)
+    }
+
+    /// Sets or clears a task's pending reason. Does not write the task if the reason is unchanged.
+    pub(super) fn set_pending(&mut self, id: TaskId, reason: Option<Reason>) {
+        if self
+            .task(id)
+            .is_some_and(|task| task.plan.pending.as_deref() != reason.as_ref())
+            && let Some(task) = self.task_mut(id)
+        {
+            task.plan.pending = reason.map(Box::new);
+        }
+    }
+
+    /// Returns a slot record, including this step's changes.
+    #[must_use]
+    pub fn slot(&self, service: ServiceId, key: SlotKey) -> Option<&Slot> {
+        self.slots
+            .get(&(service, key))
+            .or_else(|| self.state.slot(service, key).map(Arc::as_ref))
+    }
+
+    /// Returns a slot record for modification, creating it for `revision` if none exists.
+    pub fn slot_mut(&mut self, service: ServiceId, key: SlotKey, revision: RevisionId) -> &mut Slot {
+        let state = self.state;
+        self.slots
+            .entry((service, key))
+            .or_insert_with(|| match state.slot(service, key) {
+                Some(slot) => Slot::clone(slot),
+                None => empty_slot(service, key, revision),
+            })
+    }
+
+    /// Returns a copy of a service, including this step's changes.
+    #[must_use]
+    pub fn service(&self, id: ServiceId) -> Option<Service> {
+        self.services
+            .get(&id)
+            .cloned()
+            .or_else(|| self.state.service(id).map(|s| Service::clone(s)))
+    }
+
+    /// Writes a service to the draft.
+    pub fn put_service(&mut self, service: Service) {
+        self.services.insert(service.id, service);
+    }
+
+    /// Returns a revision from the draft or the state.
+    #[must_use]
+    pub fn revision(&self, id: RevisionId) -> Option<Arc<Revision>> {
+        self.revisions
+            .get(&id)
+            .or_else(|| self.state.revision(id))
+            .cloned()
+    }
+
+    /// Creates a copy of `older` with a new id and the given revision number.
+    pub fn copy_revision(&mut self, older: &Revision, number: u64) -> RevisionId {
+        let id = self.ids.revision(self.now);
+        let revision = Revision {
+            id,
+            meta: Meta::default(),
+            number,
+            ..older.clone()
+        };
+        self.revisions.insert(id, Arc::new(revision));
+        id
+    }
+
+    /// Creates a task. If its service waits for a dependency, the task is held in desired state `Ready`.
+    pub fn create(&mut self, new: NewTask) -> TaskId {
+        let id = self.ids.task(self.now);
+        let dependency_wait = self.dependency_wait_reason(new.service, new.revision);
+        let desired = if dependency_wait.is_some() {
+            DesiredState::Ready
+        } else {
+            new.desired
+        };
+        let plan = TaskPlan {
+            replaces: new.replaces.map(Box::new),
+            start_after: new.start_after.map(Box::new),
+            pending: dependency_wait.map(Box::new),
+            ..TaskPlan::new(new.service, new.slot, new.revision, desired)
+        };
+        let status = TaskStatus {
+            since: self.now,
+            ..TaskStatus::default()
+        };
+        let task = Task {
+            id,
+            meta: Meta::default(),
+            plan,
+            status,
+        };
+        self.tasks.insert(id, Arc::new(task));
+        id
+    }
+
+    /// Stops a task gracefully by raising its desired state.
+    ///
+    /// The task keeps running while `min_available` requires it and while its connections drain, so the
+    /// caller must repeat the call in every step. A task without a node becomes terminal immediately.
+    pub fn stop(&mut self, id: TaskId, desired: DesiredState, reason: Reason) {
+        if !self.is_needed(id, &reason) && self.advance_drain(id) {
+            self.stop_immediately(id, desired, reason);
+        }
+    }
+
+    /// Stops a task without checking `min_available` or draining its connections.
+    pub fn stop_immediately(&mut self, id: TaskId, desired: DesiredState, reason: Reason) {
+        let now = self.now;
+        let Some(task) = self.task(id).filter(|task| task.plan.desired < desired) else {
+            return;
+        };
+        if let Some(node) = task.plan.node.filter(|_| task.plan.desired.wants_to_run()) {
+            self.stopped.push((id, node));
+        }
+        let Some(task) = self.task_mut(id) else {
+            return;
+        };
+        task.plan.desired = desired;
+        task.plan.pending = None;
+        task.plan.stop_reason.get_or_insert_with(|| Box::new(reason));
+        task.plan.stop_since.get_or_insert(now);
+        if task.plan.node.is_none() && !task.status.state.is_terminal() {
+            set_terminal_state(task, TaskState::Shutdown, now);
+        }
+    }
+
+    /// Returns the dependency that holds tasks of this revision in desired state `Ready`, if any.
+    #[must_use]
+    pub fn dependency_wait_reason(&self, service: ServiceId, revision: RevisionId) -> Option<Reason> {
+        if !depends::blocks_revision(self.state, service, revision) {
+            return None;
+        }
+        let stored_service = self.state.service(service)?;
+        let mut cache = self.dependency_wait.borrow_mut();
+        let reason = cache
+            .entry(service)
+            .or_insert_with(|| depends::reason(self.state, stored_service));
+        reason.clone()
+    }
+
+    /// Raises a task's desired state from `Ready` so that it starts, unless it waits for a dependency.
+    pub fn promote(&mut self, id: TaskId) {
+        let state = self.state;
+        let is_unblocked =
+            |task: &Task| !depends::blocks_revision(state, task.plan.service, task.plan.revision);
+        if self
+            .task(id)
+            .is_some_and(|task| task.plan.desired == DesiredState::Ready && is_unblocked(task))
+            && let Some(task) = self.task_mut(id)
+        {
+            task.plan.desired = job::started_state(state, task.plan.service);
+        }
+    }
+
+    /// Marks a task as orphaned. Used when its node was removed, because no agent will report on it again.
+    pub fn orphan(&mut self, id: TaskId, reason: Reason) {
+        let now = self.now;
+        let is_unfinished = self.task(id).is_some_and(|task| !task.status.state.is_terminal());
+        if is_unfinished && let Some(task) = self.task_mut(id) {
+            set_terminal_state(task, TaskState::Orphaned, now);
+            task.status.reason = Some(Box::new(reason));
+        }
+    }
+
+    /// Marks an object for deletion.
+    pub fn delete(&mut self, key: ObjectKey) {
+        self.deleted.insert(key);
+    }
+
+    /// Records that this step assigned `task` to `node`.
+    pub(crate) fn placed(&mut self, task: TaskId, node: NodeId) {
+        self.placed.push((task, node));
+    }
+
+    /// Returns the tasks that were stopped since the last call, each with its node.
+    pub fn take_stopped(&mut self) -> Vec<(TaskId, NodeId)> {
+        std::mem::take(&mut self.stopped)
+    }
+
+    /// Returns the node of each task that this step changes. May contain duplicates.
+    pub fn touched_nodes(&self) -> impl Iterator<Item = NodeId> {
+        self.tasks.values().filter_map(|task| task.plan.node)
+    }
+
+    /// Returns the services affected by any change in this step.
+    #[must_use]
+    pub fn touched_services(&self) -> BTreeSet<ServiceId> {
+        let tasks = self.tasks.values().map(|task| task.plan.service);
+        let slots = self.slots.keys().map(|(service, _)| *service);
+        let deleted = self
+            .deleted
+            .iter()
+            .filter_map(|key| self.state.object(key)?.service());
+        tasks
+            .chain(slots)
+            .chain(self.services.keys().copied())
+            .chain(deleted)
+            .collect()
+    }
+
+    /// Returns the tasks created in this step, in id order.
+    #[must_use]
+    pub fn created(&self) -> Vec<TaskId> {
+        self.tasks
+            .values()
+            .filter(|task| task.meta.version == 0)
+            .map(|task| task.id)
+            .collect()
+    }
+
+    /// Returns the node and the owning service of each volume with this name, including volumes created in
+    /// this step.
+    #[must_use]
+    pub fn volumes_named(&self, name: &str) -> Vec<(NodeId, ServiceId)> {
+        let stored = self
+            .state
+            .volumes_named(name)
+            .map(|volume| (volume.node, volume.service));
+        let created = self.volumes.values().filter(|(volume, _)| volume.name == name);
+        stored
+            .chain(created.map(|(volume, _)| (volume.node, volume.service)))
+            .collect()
+    }
+
+    /// Returns the nodes to which volumes pin any slot of the service.
+    #[must_use]
+    pub fn volume_nodes(&self, service: ServiceId) -> BTreeSet<NodeId> {
+        let stored = self
+            .state
+            .slots_of(service)
+            .map(|slot| (slot.key, slot.volume_node));
+        let mut volume_nodes: BTreeMap<SlotKey, Option<NodeId>> = stored.collect();
+        let first = (service, SlotKey::Number(0));
+        for ((_, key), slot) in self
+            .slots
+            .range(first..)
+            .take_while(|((of, _), _)| *of == service)
+        {
+            volume_nodes.insert(*key, slot.volume_node);
+        }
+        volume_nodes.into_values().flatten().collect()
+    }
+
+    /// Records that the named volumes are on `node`, and pins the task's slot to it if the slot is numbered.
+    pub fn bind_volumes(&mut self, task: &Task, names: &[String], node: NodeId) {
+        if names.is_empty() {
+            return;
+        }
+        let (service, key) = (task.plan.service, task.plan.slot);
+        for name in names {
+            if self.volumes_named(name).iter().any(|(holder, _)| *holder == node) {
+                continue;
+            }
+            let id = self.ids.volume(self.now);
+            let volume = Volume::new(id, name, node, service);
+            self.volumes.insert((name.clone(), node), (volume, key));
+        }
+        let volume_node = self.slot(service, key).and_then(|slot| slot.volume_node);
+        if volume_node != Some(node) && matches!(key, SlotKey::Number(_)) {
+            self.slot_mut(service, key, task.plan.revision).volume_node = Some(node);
+        }
+    }
+}
+
+fn set_terminal_state(task: &mut Task, state: TaskState, now: Timestamp) {
+    task.status.state = state;
+    task.status.since = now;
+    task.status.fault = Fault::None;
+}
+
+fn empty_slot(service: ServiceId, key: SlotKey, revision: RevisionId) -> Slot {
+    Slot {
+        service,
+        key,
+        meta: Meta::default(),
+        revision,
+        attempts: Vec::new(),
+        attempts_total: 0,
+        exhausted: None,
+        volume_node: None,
+        update_failed_at: None,
+        crashes: None,
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,204 @@
+//! Invariant 26: an update's monitor period starts when a task reaches `running`, and not earlier.
+//!
+//! The update completes, and its revision is marked good, only after every task has run for the monitor
+//! period. A failure counts against the update if and only if the task had not run yet or was still being
+//! monitored.
+
+use shoal_proto::digest::Digest;
+use shoal_proto::id::RevisionId;
+use shoal_proto::object::Actor;
+use shoal_proto::object::node::NodeState;
+use shoal_proto::object::reason::Reason;
+use shoal_proto::object::service::{RestartCondition, Service, Slot};
+use shoal_proto::object::task::{Fault, Task, TaskState};
+use shoal_proto::object::update::{Rollout, RolloutDirection, RolloutState};
+use shoal_proto::time::Timestamp;
+
+use super::{Transition, changed_services, changed_slots, changed_tasks};
+use crate::orchestrator::up_to_date::differs_only_in_placement;
+use crate::state::State;
+
+/// A node that became ready this recently may still have been down in the state that the leader read.
+const RECENT_MS: u64 = 10_000;
+
+pub(super) fn check(transition: &Transition<'_>, violations: &mut Vec<String>) {
+    for (before, after) in changed_services(transition) {
+        if after.meta.cause.actor != Actor::Leader {
+            continue;
+        }
+        if let (Some(old), Some(new)) = (&before.rollout, &after.rollout)
+            && old.state == RolloutState::Running
+            && new.state == RolloutState::Completed
+        {
+            check_completed(transition.after, after, new, violations);
+        }
+        if before.good_revision != after.good_revision && after.good_revision == Some(after.revision) {
+            check_good(transition.after, after, violations);
+        }
+    }
+    for (before, after) in changed_slots(transition) {
+        if before.and_then(|slot| slot.update_failed_at) < after.update_failed_at {
+            check_counted(transition, after, violations);
+        }
+    }
+    for (before, after) in changed_tasks(transition) {
+        if before.is_some_and(|before| is_stop_requested(before, after)) {
+            check_not_missed(transition, after, violations);
+        }
+    }
+}
+
+fn check_completed(state: &State, service: &Service, rollout: &Rollout, violations: &mut Vec<String>) {
+    let ended_at = rollout.ended_at.unwrap_or(service.meta.updated_at);
+    for task in state.tasks_of_service(service.id) {
+        let slot = state.slot(service.id, task.plan.slot);
+        let failed = slot.and_then(|slot| slot.update_failed_at) >= Some(rollout.started_at);
+        let belongs_to_rollout = is_created_by(state, rollout, task) || predates_resume(state, rollout, task);
+        let applies =
+            is_monitored(task) && belongs_to_rollout && !failed && is_node_stable(state, task, ended_at);
+        let Some(since) = task.status.running_since.filter(|_| applies) else {
+            continue;
+        };
+        if since + monitor_ms(service, rollout) > ended_at {
+            violations.push(format!(
+                "the update of service {} is complete before its task {} was watched long enough",
+                service.id, task.id
+            ));
+        }
+    }
+}
+
+/// Returns whether `task` is monitored. Draining and stopping tasks are not.
+fn is_monitored(task: &Task) -> bool {
+    task.plan.desired.wants_to_run() && task.plan.connection_drain.is_none()
+}
+
+fn check_good(state: &State, service: &Service, violations: &mut Vec<String>) {
+    let monitor_ms = match &service.rollout {
+        Some(rollout) => monitor_ms(service, rollout),
+        None => service.settings.update.monitor_ms,
+    };
+    let decided_at = service.meta.updated_at;
+    let existed = |task: &&std::sync::Arc<Task>| is_monitored(task) && task.meta.created_at < decided_at;
+    for task in state.tasks_of_service(service.id).filter(existed) {
+        let monitored = task
+            .status
+            .running_since
+            .is_some_and(|since| since + monitor_ms <= decided_at);
+        if !monitored || !is_equivalent(state, task.plan.revision, service.revision) {
+            violations.push(format!(
+                "the content of service {} is called good before task {} has run it for the monitor time",
+                service.id, task.id
+            ));
+        }
+    }
+}
+
+/// Checks that a slot is marked as failed only if this entry handles a task of it that failed before it ran
+/// or during the monitor period.
+fn check_counted(transition: &Transition<'_>, slot: &Slot, violations: &mut Vec<String>) {
+    let early = changed_tasks(transition).any(|(before, task)| {
+        let same_slot = (task.plan.service, task.plan.slot) == (slot.service, slot.key);
+        same_slot
+            && before.is_some_and(|before| is_stop_requested(before, task))
+            && failed_early(transition, task)
+    });
+    if !early {
+        violations.push(format!(
+            "slot {} of service {} counts as failed in the update, and no task of it failed while it was watched",
+            slot.key, slot.service
+        ));
+    }
+}
+
+/// Checks the converse: every such failure is counted, unless the task was already being replaced.
+fn check_not_missed(transition: &Transition<'_>, task: &Task, violations: &mut Vec<String>) {
+    let applies = matches!(
+        task.plan.stop_reason.as_deref(),
+        Some(Reason::TaskEnded { .. } | Reason::AttemptsExhausted { .. } | Reason::RestartNotRequired)
+    );
+    let Some(rollout) = running_rollout(transition, task).filter(|_| applies) else {
+        return;
+    };
+    let state = transition.before;
+    let replaced = state
+        .tasks_of_slot(task.plan.service, task.plan.slot)
+        .any(|replacement| {
+            replacement
+                .plan
+                .replaces()
+                .is_some_and(|(older, _)| older == task.id)
+        });
+    let slot = transition.after.slot(task.plan.service, task.plan.slot);
+    let counted = slot.and_then(|slot| slot.update_failed_at) >= Some(rollout.started_at);
+    if !replaced && !counted && is_created_by(state, rollout, task) && failed_early(transition, task) {
+        violations.push(format!(
+            "task {} failed while the update watched it, and that does not count",
+            task.id
+        ));
+    }
+}
+
+fn failed_early(transition: &Transition<'_>, task: &Task) -> bool {
+    let Some(service) = transition.before.service(task.plan.service) else {
+        return false;
+    };
+    let monitor_ms = running_rollout(transition, task).map_or(0, |rollout| monitor_ms(service, rollout));
+    let early = match task.status.running_since {
+        None => true,
+        Some(since) => monitor_ms > 0 && task.status.since <= since + monitor_ms,
+    };
+    // A successful exit is not a failure unless the restart condition is `any`.
+    let completed = task.status.state == TaskState::Complete
+        && service.settings.restart.condition != RestartCondition::Any;
+    early && task.status.state.is_terminal() && task.status.fault == Fault::Own && !completed
+}
+
+fn running_rollout<'a>(transition: &Transition<'a>, task: &Task) -> Option<&'a Rollout> {
+    let rollout = transition.before.service(task.plan.service)?.rollout.as_ref();
+    rollout.filter(|rollout| rollout.state == RolloutState::Running)
+}
+
+/// Returns whether `rollout` created `task` with its target template.
+fn is_created_by(state: &State, rollout: &Rollout, task: &Task) -> bool {
+    let replaces = matches!(task.plan.replaces(), Some((_, Reason::Updated)));
+    let created = replaces && task.meta.created_at >= rollout.started_at;
+    created && digest(state, task.plan.revision) == digest(state, rollout.to)
+}
+
+/// Returns whether `task` has the target template and already existed when an operator resumed the rollout.
+fn predates_resume(state: &State, rollout: &Rollout, task: &Task) -> bool {
+    let existed = rollout.resumed_at.is_some_and(|at| task.meta.created_at <= at);
+    existed && digest(state, task.plan.revision) == digest(state, rollout.to)
+}
+
+/// Returns whether tasks of the revision `actual` are equivalent to tasks of `desired`.
+fn is_equivalent(state: &State, actual: RevisionId, desired: RevisionId) -> bool {
+    let (actual, desired) = (state.revision(actual), state.revision(desired));
+    actual.zip(desired).is_some_and(|(actual, desired)| {
+        actual.digest == desired.digest || differs_only_in_placement(&actual.template, &desired.template)
+    })
+}
+
+fn digest(state: &State, revision: RevisionId) -> Option<Digest> {
+    state.revision(revision).map(|revision| revision.digest)
+}
+
+fn monitor_ms(service: &Service, rollout: &Rollout) -> u64 {
+    match rollout.direction {
+        RolloutDirection::Update => service.settings.update.monitor_ms,
+        RolloutDirection::Rollback => service.settings.rollback.monitor_ms,
+    }
+}
+
+fn is_node_stable(state: &State, task: &Task, at: Timestamp) -> bool {
+    let node = task.plan.node.and_then(|node| state.node(node));
+    node.is_some_and(|node| node.status.state == NodeState::Ready && node.status.since + RECENT_MS <= at)
+}
+
+fn is_stop_requested(before: &Task, after: &Task) -> bool {
+    before.plan.desired.wants_to_run() && !after.plan.desired.wants_to_run()
+}
+
+#[cfg(test)]
+mod tests;

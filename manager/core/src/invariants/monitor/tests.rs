@@ -1,0 +1,143 @@
+//! Tests that the monitor period checks detect updates that complete too early and failures that are
+//! miscounted.
+
+use shoal_proto::id::{NodeId, RevisionId, ServiceId, TaskId};
+use shoal_proto::object::reason::Reason;
+use shoal_proto::object::service::{Slot, SlotKey, TaskTemplate};
+use shoal_proto::object::task::{DesiredState, Fault, TaskState};
+use shoal_proto::object::update::RolloutState;
+
+use crate::fixture::Fixture;
+
+/// A service with a running rollout, and the task that the rollout created.
+struct Bed {
+    fixture: Fixture,
+    node: NodeId,
+    web: (ServiceId, RevisionId),
+    task: TaskId,
+}
+
+const MONITOR_MS: u64 = 5_000;
+
+fn bed() -> Bed {
+    let mut fixture = Fixture::new();
+    let node = fixture.node();
+    fixture.now = fixture.now + 60_000;
+    let web = fixture.service("web", 1);
+    fixture.edit_service(web.0, |web| web.settings.update.monitor_ms = MONITOR_MS);
+    let old = fixture.task(web, 1, Some(node), TaskState::Assigned);
+    fixture.report(old, node, TaskState::Running, 1);
+    let new = fixture.revision(web.0, 2, TaskTemplate::default());
+    fixture.begin_rollout(web.0, new);
+    fixture.edit_task(old, |task| task.plan.desired = DesiredState::Shutdown);
+    fixture.report(old, node, TaskState::Shutdown, 1);
+    let task = fixture.task_with((web.0, new), 1, Some(node), |task| {
+        task.plan.replaces = Some(Box::new((old, Reason::Updated)));
+    });
+    assert!(fixture.violations().is_empty());
+    Bed {
+        fixture,
+        node,
+        web: (web.0, new),
+        task,
+    }
+}
+
+impl Bed {
+    fn complete_rollout(&mut self) -> Vec<&'static str> {
+        let now = self.fixture.now;
+        self.fixture.edit_service(self.web.0, |web| {
+            let rollout = web.rollout.as_mut().unwrap();
+            rollout.state = RolloutState::Completed;
+            rollout.ended_at = Some(now);
+        });
+        self.fixture.violations()
+    }
+
+    fn mark_good(&mut self) -> Vec<&'static str> {
+        let revision = self.web.1;
+        self.fixture
+            .edit_service(self.web.0, |web| web.good_revision = Some(revision));
+        self.fixture.violations()
+    }
+
+    /// Fails the task after it has run for `ran_ms` and stops it. Counts the failure against the update if
+    /// `counts` is `Remaining`.
+    fn fail_after(&mut self, ran_ms: u64, counts: Option<()>) -> Vec<&'static str> {
+        self.fixture.report(self.task, self.node, TaskState::Running, 1);
+        self.fixture.now = self.fixture.now + ran_ms;
+        let now = self.fixture.now;
+        self.fixture.edit_task(self.task, |task| {
+            task.status.state = TaskState::Failed;
+            task.status.since = now;
+            task.status.fault = Fault::Own;
+        });
+        let mut task = self.fixture.get_task(self.task);
+        task.plan.desired = DesiredState::Shutdown;
+        task.plan.stop_reason = Some(Box::new(Reason::TaskEnded {
+            exit_code: Some(1),
+            message: String::new(),
+        }));
+        let slot = Slot {
+            service: self.web.0,
+            key: SlotKey::Number(1),
+            meta: Default::default(),
+            revision: self.web.1,
+            attempts: vec![now],
+            attempts_total: 1,
+            exhausted: None,
+            volume_node: None,
+            update_failed_at: counts.map(|()| now),
+            crashes: None,
+        };
+        let result = self.fixture.group(|group| {
+            group.put(task).put(slot);
+        });
+        result.unwrap();
+        self.fixture.violations()
+    }
+}
+
+#[test]
+fn detects_completion_during_the_monitor_period() {
+    let mut bed = bed();
+    bed.fixture.report(bed.task, bed.node, TaskState::Running, 1);
+    bed.fixture.now = bed.fixture.now + (MONITOR_MS - 1);
+    assert_eq!(bed.complete_rollout(), ["watched"]);
+}
+
+#[test]
+fn accepts_completion_after_the_monitor_period() {
+    let mut bed = bed();
+    bed.fixture.report(bed.task, bed.node, TaskState::Running, 1);
+    bed.fixture.now = bed.fixture.now + MONITOR_MS;
+    assert!(bed.complete_rollout().is_empty());
+}
+
+#[test]
+fn detects_a_good_revision_that_never_ran() {
+    let mut bed = bed();
+    bed.fixture.report(bed.task, bed.node, TaskState::Ready, 1);
+    bed.fixture.now = bed.fixture.now + 10 * MONITOR_MS;
+    assert_eq!(bed.mark_good(), ["watched"]);
+}
+
+#[test]
+fn accepts_a_good_revision_after_the_monitor_period() {
+    let mut bed = bed();
+    bed.fixture.report(bed.task, bed.node, TaskState::Running, 1);
+    bed.fixture.now = bed.fixture.now + MONITOR_MS;
+    assert!(bed.mark_good().is_empty());
+}
+
+#[test]
+fn detects_a_counted_late_failure() {
+    assert_eq!(bed().fail_after(MONITOR_MS + 1, Some(())), ["watched"]);
+    assert!(bed().fail_after(MONITOR_MS + 1, None).is_empty());
+}
+
+#[test]
+fn detects_an_uncounted_early_failure() {
+    assert_eq!(bed().fail_after(MONITOR_MS, None), ["watched"]);
+    assert!(bed().fail_after(MONITOR_MS, Some(())).is_empty());
+}

@@ -1,0 +1,277 @@
+//! Invariants 16, 25 and 30: the leader stops running tasks last. They are checked against the state that the
+//! leader read, so concurrent changes cannot excuse a bad decision.
+//!
+//! - A drain stops a running task only once its replacement runs, or is prepared if both would write to the
+//!   same data (30).
+//! - A scale-down stops a running task only if every remaining slot has a running task (16).
+//! - An update replaces a running task only if no outdated slot without a running task is left (25).
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use shoal_proto::object::node::{Availability, NodeState};
+use shoal_proto::object::reason::Reason;
+use shoal_proto::object::service::{Service, SlotKey};
+use shoal_proto::object::task::{Task, TaskState};
+use shoal_proto::object::update::UpdateOrder;
+
+use super::slot::order;
+use super::{Transition, changed_tasks};
+use crate::orchestrator::surge::writes_data;
+use crate::orchestrator::up_to_date::is_up_to_date;
+use crate::state::State;
+use shoal_proto::spec::constraint::parse;
+
+pub(super) fn check_surge(transition: &Transition<'_>, violations: &mut Vec<String>) {
+    for task in stopped_running_tasks(transition) {
+        let moves = match task.plan.stop_reason.as_deref() {
+            Some(Reason::NodeDrained(_) | Reason::NodeUnsuitable(..) | Reason::Rebalanced(_)) => {
+                matches!(task.plan.slot, SlotKey::Number(_))
+            }
+            Some(Reason::Superseded(_)) => true,
+            _ => false,
+        };
+        let mut others = transition.before.tasks_of_slot(task.plan.service, task.plan.slot);
+        let another_runs = others.any(|other| other.id != task.id && is_running(other));
+        if moves && !another_runs && !stops_first(transition.before, task) {
+            violations.push(format!(
+                "task {} runs and is given up before another of its slot does",
+                task.id
+            ));
+        }
+    }
+}
+
+/// Returns whether `task` may stop before its replacement runs: the order is stop-first, both would write to
+/// the same data, and the replacement is prepared.
+fn stops_first(state: &State, task: &Task) -> bool {
+    let service = state.service(task.plan.service);
+    let stop_first = service.is_some_and(|service| order(service) == UpdateOrder::StopFirst);
+    let mut slot = state.tasks_of_slot(task.plan.service, task.plan.slot);
+    let next = slot.find(|next| matches!(next.plan.replaces(), Some((old, _)) if old == task.id));
+    next.is_some_and(|next| {
+        let prepared = (TaskState::Ready..=TaskState::Running).contains(&next.status.state);
+        let writes = state
+            .template_of(next)
+            .is_some_and(|template| writes_data(template));
+        stop_first && prepared && writes
+    })
+}
+
+pub(super) fn check_scale_down(transition: &Transition<'_>, violations: &mut Vec<String>) {
+    for task in stopped_running_tasks(transition) {
+        let service = transition.after.service(task.plan.service);
+        let scaled = task.plan.stop_reason.as_deref() == Some(&Reason::ScaledDown)
+            && is_on_eligible_node(transition.before, task);
+        let Some(service) = service.filter(|_| scaled) else {
+            continue;
+        };
+        let idle = |(_, tasks): &(SlotKey, Vec<&Arc<Task>>)| !tasks.iter().any(|task| is_running(task));
+        let mut idle = slots(transition.after, service).into_iter().filter(idle);
+        // A slot that this step also stops, for example for an update, was still running when the leader
+        // chose.
+        let was_idle = |slot: SlotKey| {
+            let mut before = transition.before.tasks_of_slot(service.id, slot);
+            !before.any(|other| is_running(other) && other.plan.desired.wants_to_run())
+        };
+        if let Some((slot, _)) = idle.find(|(slot, _)| was_idle(*slot)) {
+            violations.push(format!(
+                "task {} runs and goes although slot {slot} stays, where nothing does",
+                task.id
+            ));
+        }
+    }
+}
+
+pub(super) fn check_update_order(transition: &Transition<'_>, violations: &mut Vec<String>) {
+    let (before, after) = (transition.before, transition.after);
+    for (_, task) in changed_tasks(transition).filter(|(before, _)| before.is_none()) {
+        let Some((older, Reason::Updated)) = task.plan.replaces() else {
+            continue;
+        };
+        // A task on a drained node must be replaced anyway.
+        let works = |older: &Arc<Task>| is_running(older) && is_on_eligible_node(before, older);
+        let working = before.task(older).is_some_and(works);
+        let rolled = |service: &&Arc<Service>| working && !service.settings.mode.is_job();
+        let Some(service) = after.service(task.plan.service).filter(rolled) else {
+            continue;
+        };
+        let waits =
+            |tasks: &Vec<&Arc<Task>>| matches!(tasks[..], [alone] if is_replaceable(before, service, alone));
+        let idle = slots(after, service).into_iter().find(|(_, tasks)| waits(tasks));
+        if let Some((slot, _)) = idle.filter(|_| !failed_in_rollout(before, service, task.plan.slot)) {
+            violations.push(format!(
+                "the update replaces task {older}, which runs, before slot {slot}, where nothing does"
+            ));
+        }
+    }
+}
+
+/// Returns the running tasks that this step stops.
+fn stopped_running_tasks<'a>(transition: &Transition<'a>) -> impl Iterator<Item = &'a Task> {
+    // Job tasks have no availability to protect.
+    let is_not_job = |task: &Task| {
+        let service = transition.before.service(task.plan.service);
+        service.is_none_or(|service| !service.settings.mode.is_job())
+    };
+    let is_stopped = move |before: &Task, after: &Task| {
+        let stops = before.plan.desired.wants_to_run() && !after.plan.desired.wants_to_run();
+        stops && is_running(before) && is_not_job(before)
+    };
+    changed_tasks(transition)
+        .filter(move |(before, after)| before.is_some_and(|before| is_stopped(before, after)))
+        .map(|(_, after)| after)
+}
+
+fn is_running(task: &Task) -> bool {
+    task.status.state == TaskState::Running
+}
+
+/// Returns the tasks that should run, grouped by slot.
+fn slots<'a>(state: &'a State, service: &Service) -> BTreeMap<SlotKey, Vec<&'a Arc<Task>>> {
+    let mut slots = BTreeMap::<SlotKey, Vec<&'a Arc<Task>>>::new();
+    let wanted = state.tasks_of_service(service.id);
+    for task in wanted.filter(|task| task.plan.desired.wants_to_run()) {
+        slots.entry(task.plan.slot).or_default().push(task);
+    }
+    slots
+}
+
+/// Returns whether the task's node is ready and active, is not being removed, and meets the task's
+/// constraints.
+fn is_on_eligible_node(state: &State, task: &Task) -> bool {
+    let Some(node) = task.plan.node.and_then(|node| state.node(node)) else {
+        return false;
+    };
+    let Some(template) = state.template_of(task) else {
+        return false;
+    };
+    let is_satisfied = |text: &String| parse(text).is_ok_and(|constraint| constraint.matches(node));
+    node.status.state == NodeState::Ready
+        && node.plan.availability == Availability::Active
+        && node.plan.removing_since.is_none()
+        && template.placement.constraints.iter().all(is_satisfied)
+}
+
+/// Returns whether `task` is outdated and not running, but has no other problem and could be replaced
+/// immediately.
+fn is_replaceable(state: &State, service: &Service, task: &Task) -> bool {
+    let outdated = !is_up_to_date(state, task);
+    let starting = !task.status.state.is_terminal() && !is_running(task);
+    // A task that an earlier update stopped blocks the slot until it is terminal.
+    let mut others = state.tasks_of_slot(service.id, task.plan.slot);
+    let alone = !others.any(|other| other.id != task.id && !other.status.state.is_terminal());
+    // A slot that was running falls back to its old revision if the new one cannot be placed.
+    let ran = |id| {
+        state
+            .task(id)
+            .is_none_or(|before| before.status.running_since.is_some())
+    };
+    let requirements = |id| {
+        let template = &state.revision(id)?.template;
+        Some((&template.resources, &template.generic, &template.placement))
+    };
+    let is_placeable =
+        task.plan.node.is_some() && requirements(task.plan.revision) == requirements(service.revision);
+    let falls_back = task
+        .plan
+        .replaces()
+        .is_some_and(|(before, reason)| *reason != Reason::Updated || (!is_placeable && ran(before)));
+    let waits = outdated && starting && alone && !falls_back;
+    waits && is_on_eligible_node(state, task) && !failed_in_rollout(state, service, task.plan.slot)
+}
+
+/// Returns whether the slot is exhausted or failed during the rollout. The restart policy then controls it.
+fn failed_in_rollout(state: &State, service: &Service, slot: SlotKey) -> bool {
+    let slot = state.slot(service.id, slot);
+    slot.is_some_and(|slot| slot.exhausted.is_some() || slot.update_failed_at.is_some())
+}
+
+#[cfg(test)]
+mod tests {
+    use shoal_proto::id::{NodeId, RevisionId, ServiceId, TaskId};
+    use shoal_proto::object::reason::Reason;
+    use shoal_proto::object::service::TaskTemplate;
+    use shoal_proto::object::task::{DesiredState, TaskState};
+
+    use crate::fixture::Fixture;
+
+    struct Bed {
+        fixture: Fixture,
+        node: NodeId,
+        web: (ServiceId, RevisionId),
+        /// The tasks in slots 1 and 2.
+        tasks: [TaskId; 2],
+    }
+
+    /// Creates a service with two slots, of which only the first is running.
+    fn bed() -> Bed {
+        let mut fixture = Fixture::new();
+        let node = fixture.node();
+        let web = fixture.service("web", 2);
+        let tasks = [1, 2].map(|slot| fixture.task(web, slot, Some(node), TaskState::Assigned));
+        fixture.report(tasks[0], node, TaskState::Running, 1);
+        fixture.report(tasks[1], node, TaskState::Ready, 1);
+        Bed {
+            fixture,
+            node,
+            web,
+            tasks,
+        }
+    }
+
+    impl Bed {
+        fn stops(&mut self, slot: usize, reason: Reason) -> Vec<&'static str> {
+            self.fixture.edit_task(self.tasks[slot - 1], |task| {
+                task.plan.desired = DesiredState::Shutdown;
+                task.plan.stop_reason = Some(Box::new(reason));
+            });
+            self.fixture.decision_violations()
+        }
+
+        fn updates(&mut self, slot: u64, old: TaskId) -> Vec<&'static str> {
+            let new = (
+                self.web.0,
+                self.fixture.state.service(self.web.0).unwrap().revision,
+            );
+            self.fixture.task_with(new, slot, Some(self.node), |task| {
+                task.plan.replaces = Some(Box::new((old, Reason::Updated)));
+                task.plan.desired = DesiredState::Ready;
+            });
+            self.fixture.decision_violations()
+        }
+    }
+
+    #[test]
+    fn detects_a_drain_that_stops_a_task_too_early() {
+        let mut bed = bed();
+        let (old, node) = (bed.tasks[0], bed.node);
+        let replacement = bed.fixture.task_with(bed.web, 1, Some(node), |task| {
+            task.plan.replaces = Some(Box::new((old, Reason::NodeDrained(node))));
+        });
+        let earlier = bed.fixture.state.clone();
+        assert_eq!(bed.stops(1, Reason::NodeDrained(node)), ["surge"]);
+        bed.fixture.state = earlier;
+        bed.fixture.report(replacement, node, TaskState::Running, 1);
+        assert!(bed.stops(1, Reason::NodeDrained(node)).is_empty());
+    }
+
+    #[test]
+    fn detects_a_scale_down_that_keeps_an_idle_slot() {
+        assert_eq!(bed().stops(1, Reason::ScaledDown), ["scale_down"]);
+        assert!(bed().stops(2, Reason::ScaledDown).is_empty());
+    }
+
+    #[test]
+    fn detects_an_update_that_skips_an_idle_slot() {
+        for (slot, expected) in [(1, Some("update_order")), (2, None)] {
+            let mut bed = bed();
+            let mut template = TaskTemplate::default();
+            "app:2".clone_into(&mut template.container.image);
+            let new = bed.fixture.revision(bed.web.0, 2, template);
+            bed.fixture.begin_rollout(bed.web.0, new);
+            let old = bed.tasks[slot - 1];
+            assert_eq!(bed.updates(slot as u64, old).first().copied(), expected);
+        }
+    }
+}

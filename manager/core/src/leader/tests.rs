@@ -1,0 +1,291 @@
+//! Tests of the leader's steps, and that its caches always match the state.
+
+use proptest::prelude::*;
+use shoal_proto::digest::Digest;
+use shoal_proto::id::{NodeId, ServiceId};
+use shoal_proto::object::cluster::{Cluster, Restore};
+use shoal_proto::object::node::Availability;
+use shoal_proto::object::service::{RestartCondition, SchedulingMode, TaskTemplate};
+use shoal_proto::object::task::{DesiredState, Fault, Task, TaskState, TaskStatus};
+use shoal_proto::spec::resources::Resources;
+
+use super::Leader;
+use crate::fixture::Fixture;
+use crate::ids::IdSource;
+use crate::scheduler::filter::PlacementRequest;
+use crate::scheduler::node_view::NodeView;
+use crate::scheduler::{NodeCache, SuitabilityCache};
+use crate::seen::Seen;
+use crate::state::Change;
+use crate::step::ReconcileStep;
+
+/// Returns the nodes that can take a task of `template`, least loaded first.
+fn in_order(nodes: &NodeCache, service: ServiceId, template: &TaskTemplate) -> Vec<NodeId> {
+    let request = PlacementRequest::new(service, Digest::of(&[]), template);
+    let mut order: Vec<NodeId> = Vec::new();
+    loop {
+        let mut is_next = |view: &NodeView| !order.contains(&view.id());
+        let Some(node) = nodes.least_loaded(&request, &mut SuitabilityCache::default(), &mut is_next) else {
+            return order;
+        };
+        order.push(node);
+    }
+}
+
+/// Returns, for each node, its task counts (all services and `service`), its failures and its free resources.
+fn summary(
+    nodes: &NodeCache,
+    service: ServiceId,
+    fixture: &Fixture,
+) -> Vec<(NodeId, [u32; 2], usize, Resources)> {
+    let digest = Digest::of(&1_u64.to_be_bytes());
+    let views = nodes.iter();
+    let summary = views.map(|view| {
+        let failures = view.failure_penalty(service, digest, fixture.now);
+        let copies = [view.total_replicas(), view.replicas(service)];
+        (view.id(), copies, failures, view.free(None))
+    });
+    summary.collect()
+}
+
+/// Simulates the agents: moves every assigned task to its desired state.
+fn run_agents(fixture: &mut Fixture) {
+    let active = fixture
+        .state
+        .tasks()
+        .filter(|task| !task.status.state.is_terminal());
+    let active: Vec<Task> = active.map(|task| Task::clone(task)).collect();
+    for task in active {
+        let next = match task.plan.desired {
+            DesiredState::Ready => TaskState::Ready,
+            DesiredState::Running => TaskState::Running,
+            _ => TaskState::Shutdown,
+        };
+        if let Some(node) = task.plan.node.filter(|_| task.status.state < next) {
+            fixture.report(task.id, node, next, 1);
+        }
+    }
+}
+
+fn fail(fixture: &mut Fixture, nth: usize) {
+    let mut running = fixture
+        .state
+        .tasks()
+        .filter(|task| task.status.state == TaskState::Running);
+    let failing = running.nth(nth).map(|task| Task::clone(task));
+    drop(running);
+    let Some(task) = failing else {
+        return;
+    };
+    let status = TaskStatus {
+        state: TaskState::Failed,
+        since: fixture.now,
+        epoch: 1,
+        fault: Fault::Own,
+        ..TaskStatus::default()
+    };
+    fixture.change(Change::TaskStatus {
+        task: task.id,
+        node: task.plan.node.unwrap(),
+        status: Box::new(status),
+    });
+}
+
+/// Runs leader steps until one is empty, and returns that step.
+fn settle(leader: &mut Leader, fixture: &mut Fixture, seen: &Seen) -> ReconcileStep {
+    for _ in 0..20 {
+        let step = leader.step(&fixture.state, seen, fixture.now);
+        if step.groups.is_empty() {
+            return step;
+        }
+        fixture.groups(step.groups);
+    }
+    panic!("no end");
+}
+
+#[test]
+fn awaits_acks_while_a_task_drains() {
+    let mut fixture = Fixture::new();
+    let (node, network) = (fixture.node(), fixture.network("net", "10.1.0.0/24"));
+    let web = fixture.service_on("web", 2, &[network]);
+    for (slot, address) in [(1, [10_u8, 1, 0, 1]), (2, [10, 1, 0, 2])] {
+        let task = fixture.task_with(web, slot, Some(node), |task| {
+            task.plan.addresses = vec![(network, address.into())];
+        });
+        fixture.report(task, node, TaskState::Running, 1);
+    }
+    let (mut leader, mut seen) = (Leader::new(IdSource::from_seed(5)), Seen::new(fixture.now));
+    let session = fixture.ids.session(fixture.now);
+    seen.session_opened(node, session, 1, fixture.now);
+    assert!(!settle(&mut leader, &mut fixture, &seen).awaits_acks);
+    fixture.edit_service(web.0, |web| {
+        web.settings.mode = SchedulingMode::Replicated { replicas: 1 }
+    });
+    assert!(settle(&mut leader, &mut fixture, &seen).awaits_acks);
+    let index = fixture.state.index();
+    seen.heartbeat(node, session, index, fixture.now).unwrap();
+    assert!(!settle(&mut leader, &mut fixture, &seen).awaits_acks);
+}
+
+#[test]
+fn a_repeated_report_marks_no_service_dirty() {
+    let mut fixture = Fixture::new();
+    let node = fixture.node();
+    let web = fixture.service("web", 1);
+    let task = fixture.task(web, 1, Some(node), TaskState::Assigned);
+    fixture.report(task, node, TaskState::Running, 1);
+    let mut leader = Leader::new(IdSource::from_seed(5));
+    leader.mark_changes(&fixture.state);
+    leader.dirty_services.clear();
+    fixture.report(task, node, TaskState::Running, 2);
+    assert_eq!(fixture.get_task(task).status.epoch, 2);
+    leader.mark_changes(&fixture.state);
+    assert!(leader.dirty_services.is_empty());
+    fixture.report(task, node, TaskState::Failed, 2);
+    leader.mark_changes(&fixture.state);
+    assert!(leader.dirty_services.contains(&web.0));
+}
+
+/// Runs the leader and the agents until they are idle, without advancing the clock.
+fn run_until_idle(fixture: &mut Fixture, leader: &mut Leader) {
+    let seen = Seen::new(fixture.now);
+    for _ in 0..20 {
+        let groups = leader.step(&fixture.state, &seen, fixture.now).groups;
+        fixture.groups(groups);
+        run_agents(fixture);
+    }
+}
+
+#[test]
+fn an_unschedulable_empty_slot_does_not_block_an_update() {
+    let mut fixture = Fixture::new();
+    fixture.node();
+    // The node has capacity for one task.
+    let mut template = TaskTemplate::default();
+    template.resources.reservations.memory_bytes = 5 << 30;
+    let (web, _) = fixture.service_with(
+        "web",
+        SchedulingMode::Replicated { replicas: 2 },
+        template.clone(),
+    );
+    fixture.edit_service(web, |web| web.settings.restart.condition = RestartCondition::None);
+    let mut leader = Leader::new(IdSource::from_seed(5));
+    run_until_idle(&mut fixture, &mut leader);
+    // The failed task's slot stays empty, and the other slot gets the capacity.
+    fail(&mut fixture, 0);
+    run_until_idle(&mut fixture, &mut leader);
+    "app:2".clone_into(&mut template.container.image);
+    let newer = fixture.revision(web, 2, template);
+    fixture.begin_rollout(web, newer);
+    run_until_idle(&mut fixture, &mut leader);
+    let tasks = fixture.state.tasks();
+    let running = tasks.filter(|task| task.status.state == TaskState::Running);
+    let revisions: Vec<_> = running.map(|task| task.plan.revision).collect();
+    assert_eq!(revisions, [newer]);
+}
+
+#[test]
+fn a_cluster_spec_change_marks_every_service_dirty() {
+    let mut fixture = Fixture::new();
+    let web = fixture.service("web", 1);
+    let mut leader = Leader::new(IdSource::from_seed(5));
+    leader.mark_changes(&fixture.state);
+    leader.dirty_services.clear();
+    let mut cluster = Cluster::clone(fixture.state.cluster().unwrap());
+    cluster.spec.task_history_limit = 1;
+    fixture.put(cluster);
+    leader.mark_changes(&fixture.state);
+    assert!(leader.dirty_services.contains(&web.0));
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 64, failure_persistence: None, ..ProptestConfig::default() })]
+
+    #[test]
+    fn node_cache_matches_the_state(events in prop::collection::vec((0_u8..8, 0_usize..8), 1..60)) {
+        let mut fixture = Fixture::new();
+        let nodes = [fixture.node(), fixture.node(), fixture.node()];
+        let mut template = TaskTemplate::default();
+        template.resources.reservations.memory_bytes = 3 << 30;
+        let (web, _) = fixture.service_with("web", SchedulingMode::Replicated { replicas: 4 }, template.clone());
+        fixture.edit_service(web, |web| web.settings.restart.delay_ms = 0);
+        let mut leader = Leader::new(IdSource::from_seed(5));
+        let seen = Seen::new(fixture.now);
+        for (action, which) in events {
+            match action {
+                0 => fixture.edit_service(web, |web| web.settings.mode = SchedulingMode::Replicated { replicas: which as u64 }),
+                1 | 2 => fail(&mut fixture, which),
+                3 => fixture.edit_node(nodes[which % 3], |node| {
+                    node.plan.availability = if which < 3 { Availability::Drain } else { Availability::Active };
+                }),
+                _ => run_agents(&mut fixture),
+            }
+            let mut groups = leader.step(&fixture.state, &seen, fixture.now).groups;
+            if which % 3 == 0 && !groups.is_empty() {
+                // Drop one group to simulate a conflict.
+                groups.remove(which % groups.len());
+            }
+            fixture.groups(groups);
+            leader.mark_changes(&fixture.state);
+            let fresh = NodeCache::new(&fixture.state);
+            prop_assert_eq!(summary(&leader.nodes, web, &fixture), summary(&fresh, web, &fixture));
+            for template in [&template, &TaskTemplate::default()] {
+                prop_assert_eq!(in_order(&leader.nodes, web, template), in_order(&fresh, web, template));
+            }
+        }
+    }
+}
+
+#[test]
+fn nothing_is_scheduled_during_the_pause_after_a_restore() {
+    let (mut fixture, mut leader) = (Fixture::new(), Leader::new(IdSource::from_seed(7)));
+    let set_paused = |fixture: &mut Fixture, paused| {
+        let mut cluster = Cluster::clone(fixture.state.cluster().unwrap());
+        let (backup_at, restored_at) = (fixture.now, fixture.now);
+        cluster.restore = Some(Restore {
+            backup_at,
+            restored_at,
+            paused,
+        });
+        fixture.put(cluster);
+    };
+    set_paused(&mut fixture, true);
+    let node = fixture.node();
+    fixture.service("web", 1);
+    fixture.settle(&mut leader);
+    assert_eq!(fixture.state.tasks().count(), 0);
+    assert!(fixture.state.node(node).unwrap().plan.overlay.is_some());
+    set_paused(&mut fixture, false);
+    fixture.settle(&mut leader);
+    assert_eq!(fixture.running_on(), [node]);
+}
+
+#[test]
+fn a_task_is_placed_only_on_an_agent_that_understands_its_spec() {
+    let (mut fixture, mut leader) = (Fixture::new(), Leader::new(IdSource::from_seed(7)));
+    let node = fixture.node();
+    let set_level = |fixture: &mut Fixture, level| {
+        let mut status = Box::new(fixture.state.node(node).unwrap().status.clone());
+        status.description.as_mut().unwrap().level = level;
+        fixture.change(Change::NodeStatus { node, status });
+    };
+    set_level(&mut fixture, 0);
+    let mut template = TaskTemplate::default();
+    template.container.engine.domain_name = "example.com".to_owned();
+    fixture.service_with("newer", SchedulingMode::default(), template);
+    fixture.service("plain", 1);
+    fixture.settle(&mut leader);
+    assert_eq!(fixture.running_on(), [node]);
+    let pending = fixture
+        .state
+        .tasks()
+        .find_map(|task| task.plan.pending.clone())
+        .unwrap();
+    assert!(
+        pending.to_string().contains("agent older than level 2"),
+        "{pending}"
+    );
+    set_level(&mut fixture, 2);
+    fixture.settle(&mut leader);
+    assert_eq!(fixture.running_on(), [node, node]);
+}

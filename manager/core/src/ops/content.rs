@@ -1,0 +1,66 @@
+//! Creates and updates secrets and configs. The same rules apply to both kinds, whether they are standalone
+//! or part of a stack.
+
+mod id;
+mod versions;
+
+use std::sync::Arc;
+
+use shoal_proto::id::StackId;
+use shoal_proto::object::Meta;
+use shoal_proto::object::content::Content;
+use shoal_proto::object::stack::ContentSpec;
+
+use crate::ops::{ChangeKind, PlanContext, PlanError};
+use crate::state::Group;
+pub use id::ContentId;
+pub use versions::BlobCheck;
+use versions::changed_versions;
+
+/// Adds a new secret or config with its first version to `group`.
+///
+/// # Errors
+/// Fails if the data was not uploaded or is too large.
+pub fn put_new<I: ContentId>(
+    group: &mut Group,
+    plan: &mut PlanContext<'_>,
+    (spec, blob_check): (&ContentSpec, BlobCheck),
+    stack: Option<StackId>,
+) -> Result<I, PlanError> {
+    let versions = changed_versions::<I>(group, plan, (&[], spec), blob_check)?;
+    let id = I::new(plan.ids, plan.now);
+    group.put(I::object(Arc::new(Content {
+        id,
+        meta: Meta::default(),
+        stack,
+        name: spec.name.clone(),
+        labels: spec.labels.clone(),
+        versions,
+    })));
+    Ok(id)
+}
+
+/// Updates a secret or config to match `spec`. Changed data becomes the current version.
+pub(crate) fn put_changed<I: ContentId>(
+    group: &mut Group,
+    plan: &mut PlanContext<'_>,
+    stored: &Content<I>,
+    (spec, blob_check): (&ContentSpec, BlobCheck),
+) -> Result<ChangeKind, PlanError> {
+    let versions = changed_versions::<I>(group, plan, (&stored.versions, spec), blob_check)?;
+    let is_new = versions != stored.versions;
+    let content = Content {
+        labels: spec.labels.clone(),
+        versions,
+        ..stored.clone()
+    };
+    if content == *stored {
+        return Ok(ChangeKind::Unchanged);
+    }
+    group.put(I::object(Arc::new(content)));
+    Ok(if is_new {
+        ChangeKind::Updated
+    } else {
+        ChangeKind::Relabelled
+    })
+}

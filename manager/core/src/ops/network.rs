@@ -1,0 +1,53 @@
+//! Network creation. A network gets its subnet when it is created, and its spec and subnet never change
+//! afterwards.
+
+use shoal_proto::id::{NetworkId, StackId};
+use shoal_proto::object::network::{INGRESS_NAME, Network, NetworkSpec};
+
+use crate::allocator::{overlay, subnet};
+use crate::ops::{ErrorKind, PlanError};
+use crate::state::{State, fold_name};
+
+/// Validates `spec` and builds a new network with its subnet.
+///
+/// # Errors
+/// Fails if the name is reserved, if no suitable subnet is available, or if the network is encrypted and the
+/// overlay subnet is too small.
+pub fn create(
+    state: &State,
+    id: NetworkId,
+    stack: Option<StackId>,
+    spec: NetworkSpec,
+) -> Result<Network, PlanError> {
+    if fold_name(&spec.name) == INGRESS_NAME {
+        return Err(ErrorKind::Invalid.error(format!(
+            "network name {INGRESS_NAME} is the cluster's own: choose another"
+        )));
+    }
+    if let (true, Some(cluster)) = (spec.is_encrypted(), state.cluster()) {
+        overlay::validate_encrypted(cluster.spec.overlay_subnet, &spec.name)
+            .map_err(|error| ErrorKind::FailedPrecondition.error(error.to_string()))?;
+    }
+    let subnet = subnet::allocate(state, &spec)?;
+    Ok(Network {
+        subnet: Some(subnet),
+        ..Network::new(id, stack, spec)
+    })
+}
+
+/// Returns the Compose keys of the fields in which two specs differ.
+pub(crate) fn differences(one: &NetworkSpec, other: &NetworkSpec) -> Vec<&'static str> {
+    let all = [
+        ("name", one.name != other.name),
+        ("labels", one.labels != other.labels),
+        ("driver", one.driver != other.driver),
+        ("driver_opts", one.driver_options != other.driver_options),
+        ("internal", one.internal != other.internal),
+        ("attachable", one.attachable != other.attachable),
+        ("subnet", one.subnet != other.subnet),
+        ("gateway", one.gateway != other.gateway),
+        ("enable_ipv6", one.ipv6 != other.ipv6),
+    ];
+    let different = all.into_iter().filter(|(_, different)| *different);
+    different.map(|(name, _)| name).collect()
+}

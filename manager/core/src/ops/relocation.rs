@@ -1,0 +1,321 @@
+//! Plans the steps of `shoal volume move`.
+//!
+//! A move is stored on its volume, so a new leader continues it:
+//!
+//! 1. [`begin`] validates the move and marks the volume as copying.
+//! 2. The orchestrator stops the tasks that mount it, and the scheduler keeps their replacements pending.
+//! 3. Once [`users`] have ended, the leader copies the files from one agent to the other.
+//! 4. [`complete`] points the volume and its slots at the destination, where the pending tasks are then placed.
+//!
+//! Until step 4 the source is unchanged, and [`fail`] lets the tasks start there again.
+
+use std::sync::Arc;
+
+use shoal_proto::id::NodeId;
+use shoal_proto::object::node::Node;
+use shoal_proto::object::service::{SchedulingMode, Service, Slot, TaskTemplate};
+use shoal_proto::object::task::Task;
+use shoal_proto::object::volume::{Relocation, RelocationState, Volume};
+use shoal_proto::spec::constraint;
+
+use crate::ops::{ErrorKind, PlanError};
+use crate::scheduler::filter;
+use crate::scheduler::filter::{PlacementRequest, availability};
+use crate::scheduler::volumes::node_bound;
+use crate::state::{Group, State};
+use crate::text;
+
+fn mounts(template: &TaskTemplate, volume: &Volume) -> bool {
+    node_bound(template).any(|name| name == volume.name)
+}
+
+/// Returns the services that mount a volume of this name, each with its current template.
+pub fn services<'s>(
+    state: &'s State,
+    volume: &'s Volume,
+) -> impl Iterator<Item = (&'s Service, &'s TaskTemplate)> {
+    let live = state.services().filter(|service| service.removed_at.is_none());
+    live.filter_map(|service| Some((&**service, &*state.revision(service.revision)?.template)))
+        .filter(|(_, template)| mounts(template, volume))
+}
+
+/// Returns the tasks on the volume's node that mount it, including terminal tasks.
+pub fn users<'s>(state: &'s State, volume: &'s Volume) -> impl Iterator<Item = &'s Arc<Task>> {
+    let tasks = state.tasks_on_node(volume.node);
+    tasks.filter(|task| {
+        state
+            .template_of(task)
+            .is_some_and(|template| mounts(template, volume))
+    })
+}
+
+/// Starts to move `volumes` to the node `to`. Skips a volume that is already being moved there.
+///
+/// # Errors
+/// Fails if scheduling is paused, the destination is unavailable, a volume is being moved elsewhere, or a
+/// service that mounts one of the volumes could not run on the destination.
+pub fn begin(
+    state: &State,
+    volumes: &[Arc<Volume>],
+    to: &Node,
+    remove_source: bool,
+) -> Result<Group, PlanError> {
+    let reject = |message| Err(ErrorKind::FailedPrecondition.error(message));
+    if state.is_paused() {
+        return reject("scheduling is paused after a restore: run `shoal cluster resume` first".to_owned());
+    }
+    if let Some(obstacle) = availability(to) {
+        return reject(format!("node {} cannot take tasks: {obstacle}", to.name()));
+    }
+    let mut group = Group::new();
+    for volume in volumes {
+        match volume.copying() {
+            Some(current) if current.to == to.id => continue,
+            Some(_) => {
+                return reject(format!(
+                    "volume {0} is being moved to another node: wait, or run `shoal volume move --cancel {0}`",
+                    volume.name
+                ));
+            }
+            None => {}
+        }
+        for user in services(state, volume) {
+            validate_service(state, user, (volume, volumes), to)
+                .map_err(|message| ErrorKind::FailedPrecondition.error(message))?;
+        }
+        let relocation = Relocation {
+            from: volume.node,
+            to: to.id,
+            remove_source,
+            state: RelocationState::Copying,
+        };
+        group.put(with_relocation(volume, Some(relocation)));
+    }
+    Ok(group)
+}
+
+/// Suggests a destination for volumes that leave `from`: the available node where the fewest of `services`
+/// have failing constraints.
+///
+/// Returns the node's name for use in a command line, and the commands that remove those constraints.
+#[must_use]
+pub fn suggest_destination(state: &State, from: NodeId, services: &[&Service]) -> (String, Vec<String>) {
+    let candidates = state
+        .nodes()
+        .filter(|node| node.id != from && filter::availability(node).is_none());
+    let suggestions = candidates.map(|node| {
+        let commands = services
+            .iter()
+            .filter_map(|service| unpin_command(state, service, node));
+        (
+            text::node_for_command(state, node.id),
+            commands.collect::<Vec<_>>(),
+        )
+    });
+    suggestions
+        .min_by_key(|(_, commands)| commands.len())
+        .unwrap_or_else(|| ("NODE".to_owned(), Vec::new()))
+}
+
+/// Returns the command that removes the service's constraints that fail on `node`, or `None` if all of them
+/// hold.
+pub(crate) fn unpin_command(state: &State, service: &Service, node: &Node) -> Option<String> {
+    let constraints = &state.revision(service.revision)?.template.placement.constraints;
+    let failing = constraints
+        .iter()
+        .filter(|text| constraint::parse(text).is_ok_and(|parsed| !parsed.matches(node)));
+    let flags: String = failing
+        .map(|constraint| format!(" --constraint-rm {}", text::shell_quote(constraint)))
+        .collect();
+    (!flags.is_empty()).then(|| format!("shoal service update --detach{flags} {}", service.name))
+}
+
+fn validate_service(
+    state: &State,
+    (service, template): (&Service, &TaskTemplate),
+    (volume, moved): (&Volume, &[Arc<Volume>]),
+    to: &Node,
+) -> Result<(), String> {
+    let (service_name, volume_name) = (&service.name, &volume.name);
+    if matches!(
+        service.settings.mode,
+        SchedulingMode::Global | SchedulingMode::GlobalJob
+    ) {
+        return Err(format!(
+            "the global service {service_name} has its own volume {volume_name} on every node, so it cannot be moved"
+        ));
+    }
+    if let Some(obstacle) = PlacementRequest::for_template(template).suitability(to) {
+        let remedy = unpin_command(state, service, to).map_or_else(
+            || "update the service with --detach".to_owned(),
+            |command| format!("run `{command}`"),
+        );
+        return Err(format!(
+            "service {service_name} mounts {volume_name} and cannot run on {} ({obstacle}): {remedy} first, then move the volume",
+            to.name()
+        ));
+    }
+    let others = node_bound(template).flat_map(|name| state.volumes_named(name));
+    let mut others = others.filter(|other| other.node == volume.node);
+    match others.find(|other| !moved.iter().any(|one| one.id == other.id)) {
+        Some(other) => Err(format!(
+            "service {service_name} also mounts volume {}: name both volumes, so that they move together",
+            other.name
+        )),
+        None => Ok(()),
+    }
+}
+
+/// Records that the copy is complete, and moves the slots that were bound to the source.
+#[must_use]
+pub fn complete(state: &State, volume: &Volume, relocation: &Relocation) -> Group {
+    let mut group = Group::new();
+    let slots = services(state, volume).flat_map(|(service, _)| state.slots_of(service.id));
+    for slot in slots.filter(|slot| slot.volume_node == Some(relocation.from)) {
+        group.put(Slot {
+            volume_node: Some(relocation.to),
+            ..Slot::clone(slot)
+        });
+    }
+    let cleanup = relocation.remove_source.then(|| Relocation {
+        state: RelocationState::RemovingSource,
+        ..relocation.clone()
+    });
+    group.put(Volume {
+        node: relocation.to,
+        ..with_relocation(volume, cleanup)
+    });
+    group
+}
+
+/// Returns the volume with its move marked as failed with `error`.
+#[must_use]
+pub fn fail(volume: &Volume, error: String) -> Volume {
+    let failed = volume.relocation.clone().map(|relocation| Relocation {
+        state: RelocationState::Failed(error),
+        ..relocation
+    });
+    with_relocation(volume, failed)
+}
+
+fn with_relocation(volume: &Volume, relocation: Option<Relocation>) -> Volume {
+    Volume {
+        relocation,
+        ..volume.clone()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use shoal_proto::id::NodeId;
+    use shoal_proto::object::service::{SchedulingMode, TaskTemplate};
+    use shoal_proto::object::volume::Volume;
+
+    use super::{begin, complete, fail, users};
+    use crate::fixture::{Fixture, volume_mount};
+    use crate::ids::IdSource;
+    use crate::leader::Leader;
+    use crate::ops::PlanError;
+    use crate::state::Group;
+
+    struct Scenario {
+        fixture: Fixture,
+        leader: Leader,
+        source: NodeId,
+        destination: NodeId,
+    }
+
+    impl Scenario {
+        fn new(mode: SchedulingMode, edit: impl FnOnce(&mut TaskTemplate)) -> Self {
+            let (mut fixture, mut leader) = (Fixture::new(), Leader::new(IdSource::from_seed(7)));
+            let source = fixture.node();
+            let mut template = TaskTemplate::default();
+            template.container.mounts.push(volume_mount("data"));
+            edit(&mut template);
+            fixture.service_with("db", mode, template);
+            fixture.settle(&mut leader);
+            let destination = fixture.node();
+            Self {
+                fixture,
+                leader,
+                source,
+                destination,
+            }
+        }
+
+        fn volume(&self) -> Arc<Volume> {
+            self.fixture.state.volumes_named("data").next().unwrap().clone()
+        }
+
+        fn begin(&self) -> Result<Group, PlanError> {
+            let state = &self.fixture.state;
+            begin(
+                state,
+                &[self.volume()],
+                state.node(self.destination).unwrap(),
+                false,
+            )
+        }
+
+        fn copying() -> Self {
+            let mut scenario = Self::new(SchedulingMode::default(), |_| {});
+            let group = scenario.begin().unwrap();
+            scenario.fixture.groups(vec![group]);
+            scenario.fixture.settle(&mut scenario.leader);
+            scenario
+        }
+    }
+
+    #[test]
+    fn tasks_stop_for_the_copy_and_start_on_the_destination() {
+        let mut scenario = Scenario::copying();
+        let (volume, fixture) = (scenario.volume(), &mut scenario.fixture);
+        assert!(users(&fixture.state, &volume).all(|task| task.status.state.is_terminal()));
+        let pending = fixture
+            .state
+            .tasks()
+            .find_map(|task| task.plan.pending.clone())
+            .unwrap();
+        assert!(
+            pending.to_string().contains("volume data is being moved"),
+            "{pending}"
+        );
+
+        let group = complete(&fixture.state, &volume, volume.copying().unwrap());
+        fixture.groups(vec![group]);
+        // A new leader continues the move.
+        fixture.settle(&mut Leader::new(IdSource::from_seed(8)));
+        assert_eq!(fixture.running_on(), [scenario.destination]);
+        assert_eq!(fixture.state.volumes().count(), 1);
+    }
+
+    #[test]
+    fn tasks_return_to_the_source_when_the_copy_fails() {
+        let mut scenario = Scenario::copying();
+        let failed = fail(&scenario.volume(), "the disk is full".to_owned());
+        scenario.fixture.put(failed);
+        scenario.fixture.settle(&mut scenario.leader);
+        assert_eq!(scenario.fixture.running_on(), [scenario.source]);
+    }
+
+    #[test]
+    fn rejects_a_move_that_would_strand_a_service() {
+        let error_for =
+            |mode, edit: fn(&mut TaskTemplate)| Scenario::new(mode, edit).begin().unwrap_err().message;
+        let pinned = error_for(SchedulingMode::default(), |template| {
+            template
+                .placement
+                .constraints
+                .push("node.hostname==n1".to_owned())
+        });
+        assert!(pinned.contains("cannot run on n2"), "{pinned}");
+        let partial = error_for(SchedulingMode::default(), |template| {
+            template.container.mounts.push(volume_mount("logs"))
+        });
+        assert!(partial.contains("also mounts volume logs"), "{partial}");
+        let global = error_for(SchedulingMode::Global, |_| {});
+        assert!(global.contains("on every node"), "{global}");
+    }
+}

@@ -1,0 +1,53 @@
+//! Plans operator requests on services. Each operation validates the request and returns a group of changes
+//! to propose. The API layer only translates requests and makes no decisions.
+//!
+//! A service spec has two parts:
+//!
+//! - The *settings*, such as the replica count, labels and update policy, change in place and replace no
+//!   task.
+//! - The *template* describes the tasks. A template with a different digest creates a new immutable revision
+//!   and starts a rollout.
+//!
+//! No operation here touches tasks. The orchestrator reconciles them once the change is committed.
+
+pub mod depends;
+mod digest;
+mod error;
+mod job;
+mod privilege;
+pub mod resolve;
+pub mod revise;
+pub mod rollout_action;
+pub mod settings;
+pub mod stop;
+mod warnings;
+
+use shoal_proto::object::service::Service;
+pub use shoal_proto::spec::validate;
+
+use crate::state::Group;
+
+pub use digest::template_digest;
+pub use warnings::admission_warnings;
+
+/// A planned change to a service, ready to be proposed.
+#[derive(Debug, Clone)]
+pub struct ServicePlan {
+    /// The service after the change.
+    pub service: Service,
+    /// The changes to propose, guarded by the service version that was read.
+    pub group: Group,
+    /// Whether tasks will be replaced.
+    pub effect: ServiceEffect,
+}
+
+/// The effect of a change on a service's tasks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ServiceEffect {
+    /// The service already matches the request.
+    Unchanged,
+    /// Only settings change, so no task is replaced.
+    Settings,
+    /// The revision or the rollout changes.
+    Rollout,
+}

@@ -1,0 +1,183 @@
+//! Validates `depends_on` and sorts services by their dependencies. Required dependencies must exist, and
+//! cycles are rejected.
+
+use std::collections::BTreeSet;
+
+use shoal_proto::object::service::{Service, ServiceSettings, ServiceSpec};
+use shoal_proto::object::update::{Approval, RolloutState};
+use shoal_proto::spec::dependency::{DEPENDENCIES_MAX, Dependency};
+
+use crate::state::{State, fold_name};
+
+/// An invalid `depends_on` list.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum DependencyError {
+    /// A required dependency does not exist.
+    #[error("it depends on {0}, which does not exist: create that first, or make the dependency optional")]
+    Missing(String),
+    /// A dependency is listed twice.
+    #[error("it depends on {0} twice: name it once, with one condition")]
+    Duplicate(String),
+    /// The list exceeds the maximum length.
+    #[error("it depends on {0} services: at most {DEPENDENCIES_MAX} are possible")]
+    TooMany(usize),
+    /// The dependencies form a cycle, so none of the services could start.
+    #[error("these wait for each other: {0}: take one of the dependencies away")]
+    Cycle(String),
+}
+
+/// Validates the dependencies in `spec`. A dependency that `before` already had may be missing, because this
+/// change did not introduce it.
+///
+/// # Errors
+/// See [`DependencyError`].
+pub fn validate(state: &State, before: Option<&Service>, spec: &ServiceSpec) -> Result<(), DependencyError> {
+    let (name, dependencies) = (&spec.name, &spec.settings.depends_on);
+    let before = before.map_or(&[][..], |before| &before.settings.depends_on);
+    if dependencies.len() > DEPENDENCIES_MAX {
+        return Err(DependencyError::TooMany(dependencies.len()));
+    }
+    let mut seen = BTreeSet::new();
+    for dependency in dependencies {
+        if !seen.insert(fold_name(&dependency.service)) {
+            return Err(DependencyError::Duplicate(dependency.service.clone()));
+        }
+        let existing = before
+            .iter()
+            .any(|existing| same_name(&existing.service, &dependency.service));
+        if dependency.required
+            && !existing
+            && !same_name(&dependency.service, name)
+            && live_service(state, &dependency.service).is_none()
+        {
+            return Err(DependencyError::Missing(dependency.service.clone()));
+        }
+    }
+    match find_cycle_through(state, name, dependencies) {
+        Some(path) => Err(DependencyError::Cycle(path.join(" → "))),
+        None => Ok(()),
+    }
+}
+
+/// A service's name and its dependencies.
+pub type DependencyNode<'a> = (&'a str, &'a [Dependency]);
+
+/// Returns the indices of `services` in topological order, dependencies first. Dependencies outside
+/// `services` are ignored.
+///
+/// # Errors
+/// Fails if the dependencies form a cycle.
+pub fn topological_order(services: &[DependencyNode<'_>]) -> Result<Vec<usize>, DependencyError> {
+    let mut rest: Vec<usize> = (0..services.len()).collect();
+    let mut order = Vec::with_capacity(rest.len());
+    while !rest.is_empty() {
+        let remaining_names: BTreeSet<String> =
+            rest.iter().map(|index| fold_name(services[*index].0)).collect();
+        let is_blocked = |index: &usize| {
+            let mut others = services[*index].1.iter();
+            others.any(|other| remaining_names.contains(&fold_name(&other.service)))
+        };
+        let (later, ready): (Vec<usize>, Vec<usize>) = rest.into_iter().partition(is_blocked);
+        if ready.is_empty() {
+            let waiting: Vec<DependencyNode<'_>> = later.into_iter().map(|index| services[index]).collect();
+            return Err(DependencyError::Cycle(find_cycle(&waiting).join(" → ")));
+        }
+        order.extend(ready);
+        rest = later;
+    }
+    Ok(order)
+}
+
+/// Returns the dependencies that a template update must wait for: those that are still being deployed, and
+/// those that the service was already waiting for.
+#[must_use]
+pub(super) fn waits_after_update(
+    state: &State,
+    before: &Service,
+    settings: &ServiceSettings,
+) -> Vec<Dependency> {
+    let is_deploying = |dependency: &Dependency| {
+        let other = live_service(state, &dependency.service);
+        other.is_some_and(|other| {
+            let is_rolling_out = other.rollout.as_ref().is_some_and(|rollout| {
+                rollout.state == RolloutState::Running || rollout.approval == Approval::Pending
+            });
+            // A dependency without a good revision is still starting. One that had a good revision and is
+            // unhealthy now does not block the update.
+            is_rolling_out || !other.waits_for.is_empty() || other.good_revision.is_none()
+        })
+    };
+    let dependencies = settings.depends_on.iter();
+    dependencies
+        .filter(|dependency| contains_dependency(&before.waits_for, dependency) || is_deploying(dependency))
+        .cloned()
+        .collect()
+}
+
+/// Returns the unmet dependencies that remain after a change of the settings alone.
+#[must_use]
+pub(super) fn waits_after_settings_change(before: &Service, settings: &ServiceSettings) -> Vec<Dependency> {
+    let dependencies = settings.depends_on.iter();
+    dependencies
+        .filter(|dependency| contains_dependency(&before.waits_for, dependency))
+        .cloned()
+        .collect()
+}
+
+fn contains_dependency(all: &[Dependency], dependency: &Dependency) -> bool {
+    all.iter()
+        .any(|other| same_name(&other.service, &dependency.service))
+}
+
+fn same_name(first: &str, other: &str) -> bool {
+    fold_name(first) == fold_name(other)
+}
+
+fn live_service<'a>(state: &'a State, name: &str) -> Option<&'a Service> {
+    let service = state.service_named(name).map(AsRef::as_ref);
+    service.filter(|service| service.removed_at.is_none())
+}
+
+/// Returns a dependency path from the service `name` back to itself, if one exists.
+fn find_cycle_through(state: &State, name: &str, dependencies: &[Dependency]) -> Option<Vec<String>> {
+    let next = |path: &[String], all: &[Dependency]| -> Vec<Vec<String>> {
+        let longer = all
+            .iter()
+            .map(|dependency| [path, std::slice::from_ref(&dependency.service)].concat());
+        longer.collect()
+    };
+    let mut stack = next(&[name.to_owned()], dependencies);
+    let mut seen = BTreeSet::new();
+    while let Some(path) = stack.pop() {
+        let last = path.last()?;
+        if same_name(last, name) {
+            return Some(path);
+        }
+        if let Some(other) = live_service(state, last).filter(|other| seen.insert(other.id)) {
+            stack.extend(next(&path, &other.settings.depends_on));
+        }
+    }
+    None
+}
+
+/// Returns a cycle among `waiting`, in which every service depends on another.
+fn find_cycle<'a>(waiting: &[DependencyNode<'a>]) -> Vec<&'a str> {
+    let mut path: Vec<DependencyNode<'a>> = waiting.iter().copied().take(1).collect();
+    while let Some((_, others)) = path.last() {
+        let is_next =
+            |(name, _): &DependencyNode<'a>| others.iter().any(|other| same_name(&other.service, name));
+        let Some(next) = waiting.iter().copied().find(is_next) else {
+            break;
+        };
+        let before = path.iter().position(|(name, _)| *name == next.0);
+        path.push(next);
+        if let Some(index) = before {
+            path.drain(..index);
+            break;
+        }
+    }
+    path.into_iter().map(|(name, _)| name).collect()
+}
+
+#[cfg(test)]
+mod tests;

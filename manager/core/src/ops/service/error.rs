@@ -1,0 +1,72 @@
+//! The error type for changes to a service. Its messages are shown to the operator.
+
+use shoal_proto::id::ServiceId;
+
+use super::depends::DependencyError;
+use super::resolve::ResolveError;
+use super::rollout_action::RolloutActionError;
+use crate::allocator::NetworkFull;
+use crate::allocator::port::PortError;
+use shoal_proto::spec::validate::SpecError;
+
+/// The reason why a change to a service was rejected.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum ReviseError {
+    /// The spec is invalid.
+    #[error(transparent)]
+    Spec(#[from] SpecError),
+    /// The template refers to a network, secret or config that it cannot use.
+    #[error(transparent)]
+    Resolve(#[from] ResolveError),
+    /// A published port cannot be allocated.
+    #[error(transparent)]
+    Port(#[from] PortError),
+    /// A network has no free address for the service's virtual IP.
+    #[error(transparent)]
+    Network(#[from] NetworkFull),
+    /// Another service has this name.
+    #[error("a service named {0:?} exists already: update it, or choose another name")]
+    NameInUse(String),
+    /// The service does not exist or is being removed.
+    #[error("service {0} does not exist or was removed")]
+    NotFound(ServiceId),
+    /// The cluster's policy forbids a privileged option in the template.
+    #[error(
+        "service {service:?} asks for {key}, which gives away its node, and this cluster refuses that: take it out, or \
+         allow it with `shoal cluster update --privileged allow`"
+    )]
+    Privileged {
+        /// The service's name.
+        service: String,
+        /// The option in Compose file syntax, with its value where relevant.
+        key: String,
+    },
+    /// There is no earlier revision to roll back to.
+    #[error("service {0:?} has no revision before this one to roll back to")]
+    NoPreviousRevision(String),
+    /// The requested revision does not exist.
+    #[error("service {name:?} has no revision {number}: see its history")]
+    RevisionNotFound {
+        /// The service's name.
+        name: String,
+        /// The requested revision number.
+        number: u64,
+    },
+    /// The requested revision has the same template as the current one.
+    #[error("service {name:?} wants the content of revision {number} already")]
+    SameTemplate {
+        /// The service's name.
+        name: String,
+        /// The requested revision number.
+        number: u64,
+    },
+    /// The `depends_on` list is invalid.
+    #[error(transparent)]
+    Dependency(#[from] DependencyError),
+    /// The rollout's state does not allow the requested action.
+    #[error(transparent)]
+    RolloutAction(#[from] RolloutActionError),
+    /// The service's mode has no replica count.
+    #[error("service {0:?} is not replicated and cannot be scaled")]
+    NotReplicated(String),
+}

@@ -1,0 +1,22 @@
+//! Resets a job's status when its revision, mode or restart policy changes. The reset is part of the same
+//! write as the change, so a waiting client cannot mistake the old result for the new one.
+
+use shoal_proto::object::job::JobStatus;
+use shoal_proto::object::service::Service;
+use shoal_proto::time::Timestamp;
+
+/// Marks a job as running if it is new or if a change affects its result. Also clears the rollout, because
+/// jobs have no rolling updates.
+pub(super) fn reset_status(service: &mut Service, before: Option<&Service>, now: Timestamp) {
+    if !service.settings.mode.is_job() {
+        return;
+    }
+    service.rollout = None;
+    let unchanged = before.is_some_and(|before| {
+        let (old, new) = (&before.settings, &service.settings);
+        before.revision == service.revision && old.mode == new.mode && old.restart == new.restart
+    });
+    if !unchanged {
+        service.job = Some(JobStatus::started(service.revision, now));
+    }
+}

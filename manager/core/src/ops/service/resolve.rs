@@ -1,0 +1,133 @@
+//! Resolves the network, secret and config names in a template to ids when a revision is created, so the
+//! revision's meaning never changes.
+//!
+//! References that already have an id are kept. This lets a template refer to objects created in the same
+//! transaction.
+
+use shoal_proto::id::{NetworkId, VersionId};
+use shoal_proto::object::ObjectKind;
+use shoal_proto::object::content::ContentVersion;
+use shoal_proto::object::network::{INGRESS_NAME, ingress_network};
+use shoal_proto::object::service::{NetworkTarget, ServiceSettings, TaskNetwork, TaskTemplate};
+
+use crate::allocator::address::networks_of;
+use crate::state::{Group, Guard, ObjectKey, State, fold_name};
+
+/// A reference in a template that cannot be resolved.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum ResolveError {
+    /// The network does not exist.
+    #[error("network {0:?} does not exist: create it first, or name another")]
+    Network(String),
+    /// The ingress network was named explicitly. Services are attached to it automatically.
+    #[error(
+        "network {INGRESS_NAME} is the cluster's own, services are put on it where they need it: leave it out"
+    )]
+    Ingress,
+    /// The secret does not exist.
+    #[error("secret {0:?} does not exist: create it first, or name another")]
+    Secret(String),
+    /// The config does not exist.
+    #[error("config {0:?} does not exist: create it first, or name another")]
+    Config(String),
+}
+
+/// Resolves each network, secret and config in a template to its id, and pins secrets and configs to their
+/// current version. Attaches the ingress network if needed.
+///
+/// # Errors
+/// Fails on the first name that cannot be resolved.
+pub fn resolve(
+    state: &State,
+    template: &mut TaskTemplate,
+    settings: &ServiceSettings,
+) -> Result<(), ResolveError> {
+    for used in &mut template.networks {
+        if let NetworkTarget::Named(name) = &used.network {
+            if fold_name(name) == INGRESS_NAME {
+                return Err(ResolveError::Ingress);
+            }
+            let found = state
+                .network_named(name)
+                .ok_or_else(|| ResolveError::Network(name.clone()))?;
+            used.network = NetworkTarget::Cluster(found.id);
+        }
+    }
+    update_ingress_attachment(state, template, settings);
+    for used in template
+        .container
+        .secrets
+        .iter_mut()
+        .filter(|used| used.version.is_none())
+    {
+        let found = state
+            .secret_named(&used.name)
+            .ok_or_else(|| ResolveError::Secret(used.name.clone()))?;
+        used.secret = Some(found.id);
+        used.version = current_version(&found.versions);
+    }
+    for used in template
+        .container
+        .configs
+        .iter_mut()
+        .filter(|used| used.version.is_none())
+    {
+        let found = state
+            .config_named(&used.name)
+            .ok_or_else(|| ResolveError::Config(used.name.clone()))?;
+        used.config = Some(found.id);
+        used.version = current_version(&found.versions);
+    }
+    Ok(())
+}
+
+/// Attaches a template to the ingress network if it has no other network, or if it publishes ports and has
+/// only internal networks. Detaches it otherwise. Templates with network mode `host` or `none` are never
+/// attached.
+pub fn update_ingress_attachment(state: &State, template: &mut TaskTemplate, settings: &ServiceSettings) {
+    let ingress = NetworkTarget::Cluster(ingress_network());
+    template.networks.retain(|used| used.network != ingress);
+    let is_host_or_none =
+        |used: &TaskNetwork| matches!(used.network, NetworkTarget::Host | NetworkTarget::None);
+    if template.networks.iter().any(is_host_or_none) || state.network(ingress_network()).is_none() {
+        return;
+    }
+    let networks = networks_of(template);
+    let internal = |id: &NetworkId| state.network(*id).is_some_and(|network| network.spec.internal);
+    let publishes = !settings.ingress_ports.is_empty();
+    if networks.is_empty() || (publishes && networks.iter().all(internal)) {
+        template.networks.push(TaskNetwork {
+            network: ingress,
+            aliases: Vec::new(),
+            driver_options: Default::default(),
+        });
+    }
+}
+
+/// Adds guards that every network, secret and config in the template still exists when the group is applied.
+pub fn guard_references(group: &mut Group, template: &TaskTemplate) {
+    for used in &template.networks {
+        if let NetworkTarget::Cluster(id) = &used.network {
+            group.guard(Guard::Exists(ObjectKey::Network(*id)));
+        }
+    }
+    for id in template.container.secrets.iter().filter_map(|used| used.secret) {
+        group.guard(Guard::Exists(ObjectKey::Secret(id)));
+    }
+    for id in template.container.configs.iter().filter_map(|used| used.config) {
+        group.guard(Guard::Exists(ObjectKey::Config(id)));
+    }
+}
+
+/// Returns whether no service has this name, ignoring case.
+#[must_use]
+pub fn is_name_free(state: &State, name: &str) -> bool {
+    state.named(ObjectKind::Service, &fold_name(name)).is_none()
+}
+
+fn current_version(versions: &[ContentVersion]) -> Option<VersionId> {
+    versions.last().map(|version| version.id)
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,470 @@
+//! Plans the creation, update, rollback, scaling and removal of a service.
+//!
+//! Each function returns the changes to propose. None of them writes to the state or changes a task.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use shoal_proto::id::{RevisionId, ServiceId, StackId};
+use shoal_proto::object::Meta;
+use shoal_proto::object::reason::Reason;
+use shoal_proto::object::service::{Revision, Service, ServiceSettings, ServiceSpec, TaskTemplate};
+use shoal_proto::object::update::{Approval, Rollout, RolloutDirection, RolloutState};
+use shoal_proto::time::Timestamp;
+
+use super::depends;
+pub use super::error::ReviseError;
+use super::job;
+use super::resolve::{guard_references, is_name_free, resolve, update_ingress_attachment};
+use super::rollout_action::resumed_without_failures;
+use super::{ServiceEffect, ServicePlan, privilege, template_digest};
+use crate::allocator::{address, port};
+use crate::ids::IdSource;
+use crate::orchestrator::depends::has_run;
+use crate::state::{Group, State};
+use shoal_proto::spec::validate::{validate, validate_change};
+
+/// The context of a request to change a service.
+#[derive(Debug)]
+pub struct ReviseRequest<'a> {
+    /// The state to plan against.
+    pub state: &'a State,
+    /// Source of ids for new objects.
+    pub ids: &'a mut IdSource,
+    /// Cluster time.
+    pub now: Timestamp,
+    /// The operator's name, recorded with each setting that the request changes.
+    pub writer: &'a str,
+}
+
+/// The parts of a service that a rollback restores.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RollbackScope {
+    /// Only the template.
+    Template,
+    /// The template, and the settings from before the last update.
+    TemplateAndSettings,
+}
+
+/// Plans the creation of a service.
+///
+/// # Errors
+/// Fails if the spec is invalid or not allowed, or if its name or a published port is in use.
+pub fn create(
+    request: &mut ReviseRequest<'_>,
+    mut spec: ServiceSpec,
+    stack: Option<StackId>,
+) -> Result<ServicePlan, ReviseError> {
+    validate(&spec)?;
+    if !is_name_free(request.state, &spec.name) {
+        return Err(ReviseError::NameInUse(spec.name));
+    }
+    privilege::validate(request.state, &spec.name, &spec.template)?;
+    depends::validate(request.state, None, &spec)?;
+    resolve(request.state, &mut spec.template, &spec.settings)?;
+    let id = request.ids.service(request.now);
+    let mut settings = spec.settings;
+    settings.ingress_ports = port::allocate(request.state, id, &settings.ingress_ports, &[])?;
+    port::validate_host_mode(request.state, id, &settings.ingress_ports, &spec.template)?;
+    let revision = revision(request, id, 1, spec.template);
+    let names = super::settings::names(&settings);
+    let waits_for = settings.depends_on.clone();
+    let mut service = Service {
+        id,
+        meta: Meta::default(),
+        name: spec.name,
+        stack,
+        settings,
+        setting_writers: names
+            .map(|name| (name.to_owned(), request.writer.to_owned()))
+            .collect(),
+        settings_changed_at: BTreeMap::new(),
+        revision: revision.id,
+        previous_revision: None,
+        good_revision: None,
+        last_revision_number: 1,
+        previous_settings: None,
+        rollout: None,
+        removed_at: None,
+        stopped_replicas: None,
+        addresses: Vec::new(),
+        job: None,
+        waits_for,
+    };
+    job::reset_status(&mut service, None, request.now);
+    service.addresses = address::virtual_ips(request.state, &service, &revision.template, request.now)?;
+    let mut group = Group::new();
+    guard_references(&mut group, &revision.template);
+    group.put(revision).put(service.clone());
+    Ok(ServicePlan {
+        service,
+        group,
+        effect: ServiceEffect::Rollout,
+    })
+}
+
+/// Plans an update to `spec`. Settings change in place, and a changed template starts a rollout.
+///
+/// # Errors
+/// Fails if the spec is invalid or not allowed, changes the mode, or publishes a port that is in use.
+pub fn update(
+    request: &mut ReviseRequest<'_>,
+    id: ServiceId,
+    mut spec: ServiceSpec,
+) -> Result<ServicePlan, ReviseError> {
+    let before = live_service(request.state, id)?;
+    validate(&spec)?;
+    validate_change(before, &spec)?;
+    depends::validate(request.state, Some(before), &spec)?;
+    resolve(request.state, &mut spec.template, &spec.settings)?;
+    let mut service = Service::clone(before);
+    let mut settings = spec.settings;
+    let (requested, allocated) = (&settings.ingress_ports, &before.settings.ingress_ports);
+    settings.ingress_ports = port::allocate(request.state, id, requested, allocated)?;
+    port::validate_host_mode(request.state, id, &settings.ingress_ports, &spec.template)?;
+    change_settings(request, &mut service, settings);
+    service.addresses = address::virtual_ips(request.state, &service, &spec.template, request.now)?;
+    let mut group = Group::new();
+    let current = request.state.revision(before.revision);
+    let same = current.is_some_and(|current| current.digest == template_digest(&spec.template));
+    if !same {
+        privilege::validate(request.state, &spec.name, &spec.template)?;
+        let number = before.last_revision_number + 1;
+        let revision = revision(request, id, number, spec.template);
+        guard_references(&mut group, &revision.template);
+        let from = update_origin(before);
+        set_revision(&mut service, &revision);
+        service.previous_revision = Some(from);
+        service.waits_for = depends::waits_after_update(request.state, before, &service.settings);
+        service.rollout = Some(rollout(RolloutDirection::Update, from, revision.id, request.now));
+        group.put(revision);
+    } else if let Some(failed_rollout) =
+        failed_rollout(before).filter(|_| service.settings == before.settings)
+    {
+        // Resubmitting an identical spec continues a rollout that failures paused. A rollout paused by an
+        // operator needs an explicit resume.
+        service.rollout = Some(resumed_without_failures(failed_rollout, request.now));
+    }
+    job::reset_status(&mut service, Some(before), request.now);
+    Ok(finish_plan(before, service, group))
+}
+
+/// Plans a rollback to revision number `to`, or by default to the last good or previous revision. The old
+/// template gets a new revision number.
+///
+/// # Errors
+/// Fails if the revision does not exist or has the same template as the current one.
+pub fn rollback(
+    request: &mut ReviseRequest<'_>,
+    id: ServiceId,
+    to: Option<u64>,
+    scope: RollbackScope,
+) -> Result<ServicePlan, ReviseError> {
+    let before = live_service(request.state, id)?;
+    let older = older_revision(request.state, before, to)?;
+    let mut service = Service::clone(before);
+    if scope == RollbackScope::TemplateAndSettings
+        && let Some(settings) = before.previous_settings.clone()
+    {
+        change_settings(request, &mut service, *settings);
+    }
+    let template = TaskTemplate::clone(&older.template);
+    plan_rollback(
+        request,
+        before,
+        service,
+        (template, ServiceRollbackCause::Requested),
+    )
+}
+
+/// Plans a rollback to `template`, and to `settings` if given. Creates no revision if the template is
+/// unchanged.
+///
+/// # Errors
+/// Fails if the combined spec is invalid, changes the mode, or publishes a port that is in use.
+pub fn restore(
+    request: &mut ReviseRequest<'_>,
+    id: ServiceId,
+    mut template: TaskTemplate,
+    settings: Option<ServiceSettings>,
+) -> Result<ServicePlan, ReviseError> {
+    let before = live_service(request.state, id)?;
+    let mut service = Service::clone(before);
+    let spec = ServiceSpec {
+        name: before.name.clone(),
+        settings: settings.unwrap_or_else(|| before.settings.clone()),
+        template: template.clone(),
+    };
+    validate(&spec)?;
+    validate_change(before, &spec)?;
+    depends::validate(request.state, Some(before), &spec)?;
+    let mut settings = spec.settings;
+    let (requested, allocated) = (&settings.ingress_ports, &before.settings.ingress_ports);
+    settings.ingress_ports = port::allocate(request.state, id, requested, allocated)?;
+    port::validate_host_mode(request.state, id, &settings.ingress_ports, &template)?;
+    change_settings(request, &mut service, settings);
+    update_ingress_attachment(request.state, &mut template, &service.settings);
+    let current = request.state.revision(before.revision);
+    if current.is_some_and(|current| current.digest == template_digest(&template)) {
+        service.addresses = address::virtual_ips(request.state, &service, &template, request.now)?;
+        job::reset_status(&mut service, Some(before), request.now);
+        return Ok(finish_plan(before, service, Group::new()));
+    }
+    plan_rollback(
+        request,
+        before,
+        service,
+        (template, ServiceRollbackCause::Requested),
+    )
+}
+
+/// The cause of an operator's rollback.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum ServiceRollbackCause {
+    /// The operator requested a rollback. A second rollback can return to the current template.
+    Requested,
+    /// The operator aborted an update. A later rollback does not return to the aborted template.
+    Aborted,
+}
+
+/// Plans a rollback to `template`. `service` must already have its final settings.
+pub(super) fn plan_rollback(
+    request: &mut ReviseRequest<'_>,
+    before: &Arc<Service>,
+    mut service: Service,
+    (mut template, cause): (TaskTemplate, ServiceRollbackCause),
+) -> Result<ServicePlan, ReviseError> {
+    let number = before.last_revision_number + 1;
+    update_ingress_attachment(request.state, &mut template, &service.settings);
+    let new_revision_copy = revision(request, before.id, number, template);
+    service.addresses =
+        address::virtual_ips(request.state, &service, &new_revision_copy.template, request.now)?;
+    let mut group = Group::new();
+    guard_references(&mut group, &new_revision_copy.template);
+    set_revision(&mut service, &new_revision_copy);
+    if has_run(request.state, before.id) {
+        // Once the service has run, a rollback never waits for dependencies.
+        service.waits_for.clear();
+    }
+    let prefix = match cause {
+        ServiceRollbackCause::Requested => "rollback asked for by",
+        ServiceRollbackCause::Aborted => "update aborted by",
+    };
+    if cause == ServiceRollbackCause::Aborted {
+        let digest_of = |id| request.state.revision(id).map(|revision| revision.digest);
+        let before_that = before.previous_revision;
+        service.previous_revision = before_that.filter(|id| digest_of(*id) != Some(new_revision_copy.digest));
+    }
+    let mut rollback = rollout(
+        RolloutDirection::Rollback,
+        before.revision,
+        new_revision_copy.id,
+        request.now,
+    );
+    rollback.reason = Some(Reason::Operator(format!("{prefix} {}", request.writer)));
+    service.rollout = Some(rollback);
+    job::reset_status(&mut service, Some(before), request.now);
+    group.put(new_revision_copy);
+    Ok(finish_plan(before, service, group))
+}
+
+/// Plans a change of the replica count, or of a job's total completions. Completed job slots and all other
+/// settings are kept.
+///
+/// # Errors
+/// Fails if the service's mode has no replica count, or if the count is too large.
+pub fn scale(
+    request: &mut ReviseRequest<'_>,
+    id: ServiceId,
+    replicas: u64,
+) -> Result<ServicePlan, ReviseError> {
+    let before = live_service(request.state, id)?;
+    let mode = before.settings.mode.scaled(replicas);
+    let mode = mode.ok_or_else(|| ReviseError::NotReplicated(before.name.clone()))?;
+    shoal_proto::spec::validate::check_replicas(replicas)?;
+    let mut service = Service::clone(before);
+    let settings = ServiceSettings {
+        mode,
+        ..before.settings.clone()
+    };
+    change_settings(request, &mut service, settings);
+    job::reset_status(&mut service, Some(before), request.now);
+    Ok(finish_plan(before, service, Group::new()))
+}
+
+/// Marks a service as removed. The leader then stops its tasks and deletes the service after the last one.
+///
+/// # Errors
+/// Fails if the service does not exist or was already removed.
+pub fn remove(request: &mut ReviseRequest<'_>, id: ServiceId) -> Result<ServicePlan, ReviseError> {
+    let before = live_service(request.state, id)?;
+    let service = Service {
+        removed_at: Some(request.now),
+        ..Service::clone(before)
+    };
+    Ok(finish_plan(before, service, Group::new()))
+}
+
+/// Abandons the data in the service's node-bound volumes, so that its tasks can start on other nodes with
+/// empty volumes.
+///
+/// # Errors
+/// Fails if the service does not exist or was removed.
+pub fn abandon_volumes(request: &mut ReviseRequest<'_>, id: ServiceId) -> Result<ServicePlan, ReviseError> {
+    let before = live_service(request.state, id)?;
+    let mut group = Group::new();
+    for volume in request.state.volumes_of_service(id) {
+        group.delete(volume.clone());
+    }
+    for slot in request
+        .state
+        .slots_of(id)
+        .filter(|slot| slot.volume_node.is_some())
+    {
+        group.put(shoal_proto::object::service::Slot {
+            volume_node: None,
+            ..(**slot).clone()
+        });
+    }
+    Ok(ServicePlan {
+        service: Service::clone(before),
+        group,
+        effect: ServiceEffect::Settings,
+    })
+}
+
+pub(super) fn live_service(state: &State, id: ServiceId) -> Result<&Arc<Service>, ReviseError> {
+    let service = state.service(id).filter(|service| service.removed_at.is_none());
+    service.ok_or(ReviseError::NotFound(id))
+}
+
+fn revision(
+    request: &mut ReviseRequest<'_>,
+    service: ServiceId,
+    number: u64,
+    template: TaskTemplate,
+) -> Revision {
+    Revision {
+        id: request.ids.revision(request.now),
+        meta: Meta::default(),
+        service,
+        number,
+        digest: template_digest(&template),
+        template: Arc::new(template),
+    }
+}
+
+fn older_revision(state: &State, service: &Service, to: Option<u64>) -> Result<Revision, ReviseError> {
+    let name = || service.name.clone();
+    let older = match to {
+        Some(number) => state
+            .revisions_of(service.id)
+            .find(|revision| revision.number == number)
+            .ok_or_else(|| ReviseError::RevisionNotFound { name: name(), number })?,
+        None => {
+            default_rollback_target(state, service).ok_or_else(|| ReviseError::NoPreviousRevision(name()))?
+        }
+    };
+    if has_current_template(state, service, older) {
+        return Err(ReviseError::SameTemplate {
+            name: name(),
+            number: older.number,
+        });
+    }
+    Ok(Revision::clone(older))
+}
+
+/// Returns the revision that a new update starts from and would roll back to. This is never the target of an
+/// unfinished update.
+fn update_origin(before: &Service) -> RevisionId {
+    let unfinished = before.rollout.as_ref().filter(|rollout| {
+        rollout.direction == RolloutDirection::Update && rollout.state != RolloutState::Completed
+    });
+    unfinished.map_or(before.revision, |rollout| rollout.from)
+}
+
+/// Returns the service's rollout if failures have paused it.
+fn failed_rollout(service: &Service) -> Option<&Rollout> {
+    service.rollout.as_ref().filter(|rollout| {
+        let failures = matches!(rollout.reason, Some(Reason::TooManyFailures { .. }));
+        rollout.state == RolloutState::Paused && failures
+    })
+}
+
+/// Returns the default rollback target: the last good revision if its template differs from the current one,
+/// and otherwise the previous revision.
+fn default_rollback_target<'s>(state: &'s State, service: &Service) -> Option<&'s Arc<Revision>> {
+    let good = service.good_revision.and_then(|id| state.revision(id));
+    let good = good.filter(|good| !has_current_template(state, service, good));
+    good.or_else(|| state.revision(service.previous_revision?))
+}
+
+fn has_current_template(state: &State, service: &Service, revision: &Revision) -> bool {
+    let current = state.revision(service.revision);
+    current.is_some_and(|current| current.digest == revision.digest)
+}
+
+fn set_revision(service: &mut Service, revision: &Revision) {
+    service.previous_revision = Some(service.revision);
+    service.revision = revision.id;
+    service.last_revision_number = revision.number;
+}
+
+fn rollout(direction: RolloutDirection, from: RevisionId, to: RevisionId, now: Timestamp) -> Rollout {
+    Rollout {
+        direction,
+        state: RolloutState::Running,
+        from,
+        to,
+        started_at: now,
+        ended_at: None,
+        batch_done_at: None,
+        failed_slots: 0,
+        reason: None,
+        reason_before_pause: None,
+        resumed_at: None,
+        approval: Approval::NotRequested,
+        stop_first: None,
+    }
+}
+
+/// Applies new settings, and records the writer and the time of each setting that changed.
+fn change_settings(request: &ReviseRequest<'_>, service: &mut Service, settings: ServiceSettings) {
+    let changed = super::settings::differences(&service.settings, &settings);
+    for name in &changed {
+        service
+            .setting_writers
+            .insert((*name).to_owned(), request.writer.to_owned());
+        service
+            .settings_changed_at
+            .insert((*name).to_owned(), request.now);
+    }
+    if changed.contains(&"replicas") {
+        service.stopped_replicas = None;
+    }
+    service.waits_for = depends::waits_after_settings_change(service, &settings);
+    if !changed.is_empty() {
+        service.previous_settings = Some(Box::new(std::mem::replace(&mut service.settings, settings)));
+    }
+}
+
+pub(super) fn finish_plan(before: &Arc<Service>, service: Service, mut group: Group) -> ServicePlan {
+    let effect = if service.revision != before.revision || service.rollout != before.rollout {
+        ServiceEffect::Rollout
+    } else if service == **before {
+        ServiceEffect::Unchanged
+    } else {
+        ServiceEffect::Settings
+    };
+    if effect != ServiceEffect::Unchanged {
+        group.put(service.clone());
+    }
+    ServicePlan {
+        service,
+        group,
+        effect,
+    }
+}
+
+#[cfg(test)]
+mod tests;

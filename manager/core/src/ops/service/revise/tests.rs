@@ -1,0 +1,266 @@
+//! Tests that service operations produce the expected settings, revisions and rollouts.
+
+use shoal_proto::object::reason::Reason;
+use shoal_proto::object::service::{SchedulingMode, Service, ServiceSpec, TaskTemplate};
+use shoal_proto::object::update::{RolloutDirection, RolloutState};
+
+use super::{ReviseError, ReviseRequest, RollbackScope, create, remove, restore, rollback, scale, update};
+use crate::fixture::Fixture;
+use crate::ops::service::{ServiceEffect, ServicePlan};
+
+fn spec(image: &str, replicas: u64) -> ServiceSpec {
+    let mut template = TaskTemplate::default();
+    image.clone_into(&mut template.container.image);
+    let mut spec = ServiceSpec {
+        name: "web".to_owned(),
+        settings: Default::default(),
+        template,
+    };
+    spec.settings.mode = SchedulingMode::Replicated { replicas };
+    spec
+}
+
+fn submit(
+    fixture: &mut Fixture,
+    writer: &str,
+    operation: impl FnOnce(&mut ReviseRequest<'_>) -> Result<ServicePlan, ReviseError>,
+) -> Result<(Service, ServiceEffect), ReviseError> {
+    fixture.submit(writer, operation)
+}
+
+fn web(fixture: &mut Fixture) -> Service {
+    submit(fixture, "ann", |request| create(request, spec("app:1", 2), None))
+        .expect("created")
+        .0
+}
+
+#[test]
+fn names_are_unique_ignoring_case() {
+    let mut fixture = Fixture::new();
+    web(&mut fixture);
+    let again = ServiceSpec {
+        name: "WEB".to_owned(),
+        ..spec("app:1", 1)
+    };
+    let result = submit(&mut fixture, "ann", |request| create(request, again, None));
+    assert_eq!(result.unwrap_err(), ReviseError::NameInUse("WEB".to_owned()));
+}
+
+#[test]
+fn a_setting_remembers_its_last_writer_and_makes_no_revision() {
+    let mut fixture = Fixture::new();
+    let before = web(&mut fixture);
+    let (after, effect) = submit(&mut fixture, "bob", |request| scale(request, before.id, 5)).unwrap();
+    assert_eq!(
+        (effect, after.revision),
+        (ServiceEffect::Settings, before.revision)
+    );
+    assert_eq!(after.setting_writers["replicas"], "bob");
+    assert_eq!(after.setting_writers["restart"], "ann");
+    let (_, effect) = submit(&mut fixture, "bob", |request| scale(request, before.id, 5)).unwrap();
+    assert_eq!(effect, ServiceEffect::Unchanged);
+}
+
+#[test]
+fn new_template_creates_a_revision_and_a_rollout() {
+    let mut fixture = Fixture::new();
+    let before = web(&mut fixture);
+    let (same, effect) = submit(&mut fixture, "ann", |request| {
+        update(request, before.id, spec("app:1", 2))
+    })
+    .unwrap();
+    assert_eq!((effect, same.last_revision_number), (ServiceEffect::Unchanged, 1));
+    let (after, effect) = submit(&mut fixture, "ann", |request| {
+        update(request, before.id, spec("app:2", 2))
+    })
+    .unwrap();
+    assert_eq!((effect, after.last_revision_number), (ServiceEffect::Rollout, 2));
+    assert_eq!(after.previous_revision, Some(before.revision));
+    let rollout = after.rollout.unwrap();
+    assert_eq!(
+        (rollout.direction, rollout.state),
+        (RolloutDirection::Update, RolloutState::Running)
+    );
+    assert_eq!((rollout.from, rollout.to), (before.revision, after.revision));
+}
+
+#[test]
+fn identical_update_continues_only_a_failed_rollout() {
+    let failures = Reason::TooManyFailures {
+        failed: 1,
+        total: 2,
+        last: String::new(),
+    };
+    let by_operator = Reason::Operator("paused by ann".to_owned());
+    for (reason, expected) in [
+        (failures, RolloutState::Running),
+        (by_operator, RolloutState::Paused),
+    ] {
+        let mut fixture = Fixture::new();
+        let before = web(&mut fixture);
+        let next = |request: &mut ReviseRequest<'_>| update(request, before.id, spec("app:2", 2));
+        submit(&mut fixture, "ann", next).unwrap();
+        fixture.edit_service(before.id, |web| {
+            let rollout = web.rollout.as_mut().unwrap();
+            (rollout.state, rollout.reason) = (RolloutState::Paused, Some(reason));
+        });
+        let (after, _) = submit(&mut fixture, "bob", next).unwrap();
+        assert_eq!(after.rollout.unwrap().state, expected);
+    }
+}
+
+#[test]
+fn rollback_keeps_settings_by_default() {
+    let mut fixture = Fixture::new();
+    let first = web(&mut fixture);
+    submit(&mut fixture, "ann", |request| {
+        update(request, first.id, spec("app:2", 7))
+    })
+    .unwrap();
+    let back = |scope| move |request: &mut ReviseRequest<'_>| rollback(request, first.id, None, scope);
+    let (after, _) = submit(&mut fixture, "ann", back(RollbackScope::Template)).unwrap();
+    let digest = |fixture: &Fixture, id| fixture.state.revision(id).unwrap().digest;
+    assert_eq!(digest(&fixture, after.revision), digest(&fixture, first.revision));
+    assert_eq!(
+        (after.last_revision_number, &after.settings.mode),
+        (3, &SchedulingMode::Replicated { replicas: 7 })
+    );
+    let (again, _) = submit(&mut fixture, "ann", back(RollbackScope::TemplateAndSettings)).unwrap();
+    assert_eq!(again.settings.mode, SchedulingMode::Replicated { replicas: 2 });
+}
+
+#[test]
+fn rejects_invalid_operations() {
+    let mut fixture = Fixture::new();
+    let web = web(&mut fixture);
+    let back = submit(&mut fixture, "ann", |request| {
+        rollback(request, web.id, None, RollbackScope::Template)
+    });
+    assert_eq!(
+        back.unwrap_err(),
+        ReviseError::NoPreviousRevision("web".to_owned())
+    );
+    let mut global = spec("app:1", 1);
+    global.settings.mode = SchedulingMode::Global;
+    let changed = submit(&mut fixture, "ann", |request| update(request, web.id, global)).unwrap_err();
+    assert!(
+        changed
+            .to_string()
+            .contains("the mode of service \"web\" cannot change")
+    );
+    submit(&mut fixture, "ann", |request| remove(request, web.id)).unwrap();
+    let gone = submit(&mut fixture, "ann", |request| scale(request, web.id, 1));
+    assert_eq!(gone.unwrap_err(), ReviseError::NotFound(web.id));
+}
+
+#[test]
+fn rejects_an_unknown_network() {
+    let mut fixture = Fixture::new();
+    let mut requested = spec("app:1", 1);
+    requested
+        .template
+        .networks
+        .push(shoal_proto::object::service::TaskNetwork {
+            network: shoal_proto::object::service::NetworkTarget::Named("front".to_owned()),
+            aliases: Vec::new(),
+            driver_options: Default::default(),
+        });
+    let result = submit(&mut fixture, "ann", |request| create(request, requested, None)).unwrap_err();
+    assert!(result.to_string().contains("network \"front\" does not exist"));
+}
+
+#[test]
+fn restore_rolls_back_and_applies_settings_only_if_given() {
+    let mut fixture = Fixture::new();
+    let before = web(&mut fixture);
+    let then = TaskTemplate::clone(&fixture.state.revision(before.revision).unwrap().template);
+    submit(&mut fixture, "ann", |request| {
+        update(request, before.id, spec("app:2", 5))
+    })
+    .unwrap();
+    let back = |settings| {
+        let then = then.clone();
+        move |request: &mut ReviseRequest<'_>| restore(request, before.id, then, settings)
+    };
+    let (after, effect) = submit(&mut fixture, "bob", back(None)).unwrap();
+    assert_eq!((effect, after.last_revision_number), (ServiceEffect::Rollout, 3));
+    assert_eq!(after.settings.mode, SchedulingMode::Replicated { replicas: 5 });
+    assert_eq!(after.rollout.unwrap().direction, RolloutDirection::Rollback);
+    let (_, effect) = submit(&mut fixture, "bob", back(None)).unwrap();
+    assert_eq!(effect, ServiceEffect::Unchanged);
+    let (after, effect) = submit(&mut fixture, "bob", back(Some(before.settings.clone()))).unwrap();
+    assert_eq!(
+        (effect, after.settings.mode),
+        (ServiceEffect::Settings, before.settings.mode)
+    );
+}
+
+#[test]
+fn overlapping_updates_roll_back_to_the_original_revision() {
+    let mut fixture = Fixture::new();
+    let first = web(&mut fixture);
+    let mut then = first.clone();
+    for image in ["app:2", "app:3"] {
+        let requested = spec(image, 2);
+        (then, _) = submit(&mut fixture, "ann", |request| {
+            update(request, first.id, requested)
+        })
+        .unwrap();
+    }
+    let from = then.rollout.as_ref().unwrap().from;
+    assert_eq!(
+        (from, then.previous_revision),
+        (first.revision, Some(first.revision))
+    );
+    // A manual rollback also returns there, unless a good revision exists, which takes precedence.
+    let good = fixture.state.revisions_of(first.id).nth(1).unwrap().id;
+    let earlier = fixture.state.clone();
+    for (good, image) in [(None, "app:1"), (Some(good), "app:2")] {
+        fixture.state = earlier.clone();
+        fixture.edit_service(first.id, |web| web.good_revision = good);
+        let (back, _) = submit(&mut fixture, "ann", |request| {
+            rollback(request, first.id, None, RollbackScope::Template)
+        })
+        .unwrap();
+        let revision = fixture.state.revision(back.revision).unwrap();
+        assert_eq!(revision.template.container.image, image);
+    }
+}
+
+#[test]
+fn settings_change_does_not_continue_a_failed_rollout() {
+    let failures = Reason::TooManyFailures {
+        failed: 1,
+        total: 2,
+        last: String::new(),
+    };
+    let by_operator = Reason::Operator("paused by bob".to_owned());
+    for (reason, expected) in [
+        (failures, RolloutState::Running),
+        (by_operator, RolloutState::Paused),
+    ] {
+        let mut fixture = Fixture::new();
+        let first = web(&mut fixture);
+        let mut requested = spec("app:2", 2);
+        submit(&mut fixture, "ann", |request| {
+            update(request, first.id, requested.clone())
+        })
+        .unwrap();
+        fixture.edit_service(first.id, |web| {
+            let rollout = web.rollout.as_mut().unwrap();
+            (rollout.state, rollout.reason) = (RolloutState::Paused, Some(reason));
+        });
+        requested.settings.labels.insert("a".to_owned(), "b".to_owned());
+        let mut again = || {
+            let requested = requested.clone();
+            let (after, _) = submit(&mut fixture, "ann", |request| {
+                update(request, first.id, requested)
+            })
+            .unwrap();
+            after.rollout.unwrap()
+        };
+        assert_eq!(again().state, RolloutState::Paused, "another label says nothing");
+        let rollout = again();
+        assert_eq!((rollout.state, rollout.from), (expected, first.revision));
+    }
+}

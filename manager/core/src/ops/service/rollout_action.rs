@@ -1,0 +1,174 @@
+//! Plans operator actions on an unfinished rollout: pause, resume, continue despite failures, and abort.
+
+use std::sync::Arc;
+
+use shoal_proto::id::ServiceId;
+use shoal_proto::object::reason::Reason;
+use shoal_proto::object::service::{Revision, Service, TaskTemplate};
+use shoal_proto::object::update::{Approval, Rollout, RolloutAction, RolloutDirection, RolloutState};
+use shoal_proto::time::Timestamp;
+
+use super::ServicePlan;
+use super::revise::{
+    ReviseError, ReviseRequest, ServiceRollbackCause, finish_plan, live_service, plan_rollback,
+};
+use crate::state::Group;
+
+/// The reason why a rollout action was rejected.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum RolloutActionError {
+    /// The service has no unfinished rollout.
+    #[error("service {name:?} has no update under way to {action}: see `shoal service inspect {name}`")]
+    NotInProgress {
+        /// The service's name.
+        name: String,
+        /// The requested action.
+        action: RolloutAction,
+    },
+    /// The rollout is already paused.
+    #[error("the update of service {name:?} is paused already: {reason}")]
+    AlreadyPaused {
+        /// The service's name.
+        name: String,
+        /// The reason for the pause.
+        reason: String,
+    },
+    /// The rollout is not paused.
+    #[error("the update of service {name:?} is not paused: it goes on by itself")]
+    NotPaused {
+        /// The service's name.
+        name: String,
+    },
+    /// The rollout was paused by failures, so it must be continued or aborted instead of resumed.
+    #[error(
+        "the update of service {name:?} was paused because {reason}: --continue goes on and no longer counts these \
+         failures, --abort goes back"
+    )]
+    PausedByFailures {
+        /// The service's name.
+        name: String,
+        /// A description of the failures.
+        reason: String,
+    },
+    /// The rollout is a rollback, which cannot be aborted.
+    #[error("service {name:?} is being rolled back already: pause that, or update it to what you want")]
+    AlreadyRollingBack {
+        /// The service's name.
+        name: String,
+    },
+}
+
+/// Plans an action on the service's rollout.
+///
+/// # Errors
+/// Fails if the rollout's state does not allow the action, or if an abort has no revision to roll back to.
+pub fn apply_rollout_action(
+    request: &mut ReviseRequest<'_>,
+    id: ServiceId,
+    action: RolloutAction,
+) -> Result<ServicePlan, ReviseError> {
+    let before = live_service(request.state, id)?;
+    let name = || before.name.clone();
+    let current = before.rollout.as_ref();
+    let rollout = current
+        .filter(|rollout| rollout.state != RolloutState::Completed)
+        .ok_or_else(|| RolloutActionError::NotInProgress { name: name(), action })?;
+    let is_paused = rollout.state == RolloutState::Paused;
+    let reason = || {
+        rollout
+            .reason
+            .as_ref()
+            .map(ToString::to_string)
+            .unwrap_or_default()
+    };
+    let updated = match action {
+        RolloutAction::Abort => return abort(request, before, rollout),
+        RolloutAction::Pause if is_paused => {
+            return Err(RolloutActionError::AlreadyPaused {
+                name: name(),
+                reason: reason(),
+            }
+            .into());
+        }
+        RolloutAction::Resume | RolloutAction::Continue if !is_paused => {
+            return Err(RolloutActionError::NotPaused { name: name() }.into());
+        }
+        RolloutAction::Resume if matches!(rollout.reason, Some(Reason::TooManyFailures { .. })) => {
+            return Err(RolloutActionError::PausedByFailures {
+                name: name(),
+                reason: reason(),
+            }
+            .into());
+        }
+        RolloutAction::Pause => Rollout {
+            state: RolloutState::Paused,
+            ended_at: Some(request.now),
+            reason: Some(Reason::Operator(format!("paused by {}", request.writer))),
+            reason_before_pause: rollout.reason.clone(),
+            ..rollout.clone()
+        },
+        RolloutAction::Resume => resumed(rollout, request.now),
+        RolloutAction::Continue => resumed_without_failures(rollout, request.now),
+    };
+    let service = Service {
+        rollout: Some(updated),
+        ..Service::clone(before)
+    };
+    Ok(finish_plan(before, service, Group::new()))
+}
+
+fn resumed(rollout: &Rollout, now: Timestamp) -> Rollout {
+    Rollout {
+        state: RolloutState::Running,
+        ended_at: None,
+        reason: rollout.reason_before_pause.clone(),
+        reason_before_pause: None,
+        resumed_at: Some(now),
+        approval: match rollout.approval {
+            Approval::Pending => Approval::Approved(now),
+            other => other,
+        },
+        ..rollout.clone()
+    }
+}
+
+/// Resumes a rollout and discards its failures so far. Its source and target revisions are unchanged.
+pub(super) fn resumed_without_failures(rollout: &Rollout, now: Timestamp) -> Rollout {
+    Rollout {
+        started_at: now,
+        failed_slots: 0,
+        ..resumed(rollout, now)
+    }
+}
+
+/// Plans a rollback to the last good revision, or else to the revision from which the update started. The
+/// aborted revision never becomes a rollback target.
+fn abort(
+    request: &mut ReviseRequest<'_>,
+    before: &Arc<Service>,
+    rollout: &Rollout,
+) -> Result<ServicePlan, ReviseError> {
+    let name = || before.name.clone();
+    if rollout.direction == RolloutDirection::Rollback {
+        return Err(RolloutActionError::AlreadyRollingBack { name: name() }.into());
+    }
+    let current_digest = request
+        .state
+        .revision(before.revision)
+        .map(|revision| revision.digest);
+    let older = [before.good_revision, Some(rollout.from)].into_iter().flatten();
+    let mut older = older.filter_map(|id| request.state.revision(id));
+    let older = older.find(|older| Some(older.digest) != current_digest);
+    let older: &Arc<Revision> = older.ok_or_else(|| ReviseError::NoPreviousRevision(name()))?;
+    let template = TaskTemplate::clone(&older.template);
+    let service = Service::clone(before);
+    plan_rollback(
+        request,
+        before,
+        service,
+        (template, ServiceRollbackCause::Aborted),
+    )
+}
+
+#[cfg(test)]
+mod tests;

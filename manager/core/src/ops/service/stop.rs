@@ -1,0 +1,43 @@
+//! Stops a service by scaling it to zero, and starts it again by restoring its replica count.
+
+use shoal_proto::id::ServiceId;
+use shoal_proto::object::service::SchedulingMode;
+
+use super::revise::{ReviseError, ReviseRequest, finish_plan, live_service, scale};
+use super::{ServiceEffect, ServicePlan};
+use crate::state::Group;
+
+/// Whether to stop or start a service.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RunState {
+    /// Scale to zero replicas.
+    Stopped,
+    /// Restore the replica count from before the stop.
+    Started,
+}
+
+/// Plans to stop a service and save its replica count, or to restore that count. A count that was set while
+/// the service was stopped is kept.
+///
+/// # Errors
+/// Fails if the service is not in replicated mode.
+pub fn set_run_state(
+    request: &mut ReviseRequest<'_>,
+    id: ServiceId,
+    run_state: RunState,
+) -> Result<ServicePlan, ReviseError> {
+    let before = live_service(request.state, id)?;
+    let SchedulingMode::Replicated { replicas } = before.settings.mode else {
+        return Err(ReviseError::NotReplicated(before.name.clone()));
+    };
+    let target = match run_state {
+        RunState::Stopped => 0,
+        RunState::Started => before.stopped_replicas.unwrap_or(replicas),
+    };
+    let mut planned = scale(request, id, target)?;
+    if planned.effect == ServiceEffect::Unchanged {
+        return Ok(planned);
+    }
+    planned.service.stopped_replicas = (run_state == RunState::Stopped).then_some(replicas);
+    Ok(finish_plan(before, planned.service, Group::new()))
+}

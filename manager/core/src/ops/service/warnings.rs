@@ -1,0 +1,150 @@
+//! Admission warnings for a service spec that the cluster cannot satisfy at present.
+//!
+//! These are not errors, because nodes may join and labels may change. They are returned with the response so
+//! that the operator knows immediately why tasks stay pending.
+
+use std::sync::Arc;
+
+use shoal_proto::object::node::Node;
+use shoal_proto::object::reason::{Obstacle, Reason};
+use shoal_proto::object::service::{SchedulingMode, ServiceSettings, TaskTemplate};
+
+use crate::scheduler::explain::tally;
+use crate::scheduler::filter::{PlacementRequest, availability};
+use crate::state::State;
+
+/// Returns the warnings for a service, one sentence each, most serious first.
+#[must_use]
+pub fn admission_warnings(state: &State, settings: &ServiceSettings, template: &TaskTemplate) -> Vec<String> {
+    let request = PlacementRequest::for_template(template);
+    // Count nodes that are not ready, because they are expected to return.
+    let is_candidate = |node: &&Arc<Node>| matches!(availability(node), None | Some(Obstacle::NotReady));
+    let nodes: Vec<_> = state.nodes().filter(is_candidate).collect();
+    let obstacles: Vec<_> = nodes
+        .iter()
+        .filter_map(|node| request.suitability(node))
+        .collect();
+    let suitable = nodes.len() - obstacles.len();
+    if suitable == 0 && !nodes.is_empty() {
+        let reason = Reason::NoSuitableNode(tally(obstacles.into_iter()));
+        return vec![format!("its tasks wait: {reason}")];
+    }
+    let port_warning = host_port_warning(settings, template, suitable);
+    let warnings = [
+        port_warning,
+        min_available_warning(settings),
+        cgroup_parent_warning(template),
+    ];
+    warnings.into_iter().flatten().collect()
+}
+
+/// Warns about a cgroup parent that is not a systemd slice. Nodes do not report their cgroup driver, so this
+/// cannot be a placement filter.
+fn cgroup_parent_warning(template: &TaskTemplate) -> Option<String> {
+    let parent = &template.container.engine.cgroup_parent;
+    (!parent.is_empty() && !parent.ends_with(".slice")).then(|| {
+        format!(
+            "cgroup_parent {parent:?} is not a systemd slice, so nodes with the systemd cgroup driver will reject its \
+             tasks; use a name such as apps.slice"
+        )
+    })
+}
+
+/// Warns if a service with a fixed host port has more replicas than suitable nodes.
+fn host_port_warning(settings: &ServiceSettings, template: &TaskTemplate, nodes: usize) -> Option<String> {
+    let SchedulingMode::Replicated { replicas } = settings.mode else {
+        return None;
+    };
+    let port = template.host_ports.iter().find(|port| port.published_port != 0)?;
+    let nodes = nodes as u64;
+    (nodes != 0 && replicas > nodes).then(|| {
+        format!(
+            "{replicas} replicas want port {} of their node, and {nodes} nodes can run them: {} wait",
+            port.published_port,
+            replicas - nodes
+        )
+    })
+}
+
+/// Warns if `min_available` has no effect or is too high. If all replicas were required, none could be
+/// replaced, so one at a time is allowed to stop.
+fn min_available_warning(settings: &ServiceSettings) -> Option<String> {
+    let min_available = settings.min_available;
+    match settings.mode {
+        _ if min_available == 0 => None,
+        SchedulingMode::ReplicatedJob { .. } | SchedulingMode::GlobalJob => {
+            Some("min_available says nothing about a job: its tasks end by themselves".to_owned())
+        }
+        SchedulingMode::Replicated { replicas } if min_available >= replicas => Some(format!(
+            "min_available {min_available} of {replicas} replicas counts as {}: one at a time may be replaced",
+            replicas.saturating_sub(1)
+        )),
+        SchedulingMode::Replicated { .. } | SchedulingMode::Global => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use shoal_proto::object::service::{HostPort, Protocol, SchedulingMode, ServiceSettings, TaskTemplate};
+
+    use super::admission_warnings;
+    use crate::fixture::Fixture;
+
+    #[test]
+    fn a_cgroup_parent_that_is_not_a_slice_gets_a_warning() {
+        let warnings = |parent: &str| {
+            let mut template = TaskTemplate::default();
+            template.container.engine.cgroup_parent = parent.to_owned();
+            admission_warnings(&Fixture::new().state, &ServiceSettings::default(), &template)
+        };
+        assert!(warnings("/mine")[0].contains("systemd cgroup driver"));
+        assert!(warnings("mine.slice").is_empty());
+    }
+
+    #[test]
+    fn warns_about_unsatisfiable_specs() {
+        let mut fixture = Fixture::new();
+        let warnings_for = |fixture: &Fixture, change: fn(&mut ServiceSettings, &mut TaskTemplate)| {
+            let (mut settings, mut template) = (ServiceSettings::default(), TaskTemplate::default());
+            change(&mut settings, &mut template);
+            admission_warnings(&fixture.state, &settings, &template).join("; ")
+        };
+        let unsatisfiable: fn(&mut ServiceSettings, &mut TaskTemplate) =
+            |_, template| template.placement.constraints = vec!["node.labels.zone==mars".to_owned()];
+        assert_eq!(warnings_for(&fixture, unsatisfiable), "", "nodes are to come");
+        fixture.node();
+        fixture.node();
+        assert_eq!(warnings_for(&fixture, |_, _| {}), "");
+        let message = warnings_for(&fixture, unsatisfiable);
+        assert!(
+            message.starts_with("its tasks wait: no suitable node") && message.contains("zone==mars"),
+            "{message}"
+        );
+        let port_warning = warnings_for(&fixture, |settings, template| {
+            settings.mode = SchedulingMode::Replicated { replicas: 5 };
+            template.host_ports = vec![HostPort {
+                protocol: Protocol::Tcp,
+                container_port: 80,
+                published_port: 8080,
+                host_ip: None,
+            }];
+        });
+        assert_eq!(
+            port_warning,
+            "5 replicas want port 8080 of their node, and 2 nodes can run them: 3 wait"
+        );
+        let all = warnings_for(&fixture, |settings, _| {
+            settings.mode = SchedulingMode::Replicated { replicas: 2 };
+            settings.min_available = 2;
+        });
+        assert!(
+            all.starts_with("min_available 2 of 2 replicas counts as 1"),
+            "{all}"
+        );
+        let job = warnings_for(&fixture, |settings, _| {
+            settings.mode = SchedulingMode::GlobalJob;
+            settings.min_available = 1;
+        });
+        assert!(job.contains("says nothing about a job"), "{job}");
+    }
+}

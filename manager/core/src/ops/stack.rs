@@ -1,0 +1,25 @@
+//! Stack operations: deploy, rollback, restart, stop, start and remove.
+//!
+//! A stack is a named set of services, networks, secrets and configs. Each operation is planned against the
+//! current state and yields one group of changes, so it commits atomically. Deployments and rollbacks also
+//! append a numbered revision to the stack's history.
+//!
+//! The leader continues from there, using only the replicated state. The `outcome` module records whether the
+//! newest revision converged or failed, and starts an automatic rollback if one is configured. It also
+//! deletes the members of a removed stack once they are unused.
+
+pub mod deploy;
+pub mod detail;
+mod drift;
+#[cfg(test)]
+mod fixture;
+pub mod history;
+pub mod outcome;
+pub mod remove;
+pub mod response;
+pub mod rollback;
+mod settings;
+pub mod stop;
+mod transaction;
+
+pub use transaction::{RequestMode, StackCaller, StackPlan, live_services};

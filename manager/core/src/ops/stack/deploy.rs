@@ -1,0 +1,386 @@
+//! Plans a stack deployment as one atomic group.
+//!
+//! Networks, secrets and configs are planned first, then the services in dependency order. Changed secrets
+//! and configs get a new version, and changed templates get a new revision. Objects that already match the
+//! file are not written.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use shoal_proto::id::{ConfigId, SecretId, ServiceId, StackId};
+use shoal_proto::object::Meta;
+use shoal_proto::object::service::{Service, ServiceSettings, ServiceSpec};
+use shoal_proto::object::stack::{ContentSpec, Stack, StackFailureAction, StackRevision, StackSpec};
+use shoal_proto::object::update::FailureAction;
+
+use super::transaction::{RequestMode, StackCaller, StackPlan, StackTransaction, plan_services};
+use super::{drift, history, outcome, settings};
+use crate::ops::content::{BlobCheck, ContentId, put_changed, put_new};
+use crate::ops::network;
+use crate::ops::service::{depends, revise};
+use crate::ops::{ChangeKind, ErrorKind, PlanContext, PlanError};
+use crate::orchestrator::evict::lost_since;
+use crate::state::limit::TRANSACTION_OBJECTS_MAX;
+use crate::state::{Group, Guard, ObjectKey, State, fold_name};
+
+/// A request to deploy a stack.
+#[derive(Debug, Clone, Copy)]
+pub struct DeployRequest<'a> {
+    /// The stack as defined in the file.
+    pub spec: &'a StackSpec,
+    /// Whether to remove objects that are not in the file.
+    pub prune: Prune,
+    /// The caller and the response mode.
+    pub caller: StackCaller<'a>,
+}
+
+/// The objects to remove when they are no longer in the file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Prune {
+    /// Keep all objects.
+    Nothing,
+    /// Remove services, and also the networks, secrets and configs that no revision uses.
+    Services,
+}
+
+/// Plans a deployment. The resulting group is empty if the stack already matches the file.
+///
+/// # Errors
+/// Fails if any part of the stack is rejected. The message names that part.
+pub fn deploy(plan: &mut PlanContext<'_>, request: &DeployRequest<'_>) -> Result<StackPlan, PlanError> {
+    let spec = request.spec;
+    validate_unique_names(spec)?;
+    let mut former_history = Vec::new();
+    let mut stack = match (
+        plan.state.stack_named(&spec.name),
+        held_by_lost_nodes(plan.state, &spec.name),
+    ) {
+        (Some(stored), _) => Stack::clone(stored),
+        (None, Some(removed)) => {
+            former_history = plan.state.orphaned_revisions(&removed.revisions, &[]);
+            Stack {
+                meta: removed.meta.clone(),
+                ..new_stack(removed.id, spec)
+            }
+        }
+        (None, None) => new_stack(plan.ids.stack(plan.now), spec),
+    };
+    outcome::finalize_newest(&mut stack, plan.state, plan.now);
+    let mut draft = StackTransaction::new(plan, request.caller, stack.id);
+    plan_networks(&mut draft, plan, spec)?;
+    plan_secrets_and_configs(&mut draft, plan, spec)?;
+    let last = stack.revisions.last();
+    if request.prune == Prune::Services {
+        // Remove services first, to free their ports.
+        let named: BTreeSet<String> = spec.services.iter().map(|item| fold_name(&item.name)).collect();
+        draft.remove_others(plan.ids, &named)?;
+    }
+    plan_services(
+        &mut draft,
+        sort_by_dependencies(&spec.services)?,
+        |draft, desired| plan_service(draft, plan, desired, last),
+    )?;
+    if request.prune == Prune::Services {
+        remove_unused(&mut draft, spec)?;
+    }
+    let settings = declared_settings(&draft, spec, last);
+    if let Some(last) = last.filter(|last| draft.group.is_empty() && last.settings == settings) {
+        return Ok(draft.finish(last.number));
+    }
+    let number = history::next_number(&stack);
+    let (services, names) = draft.services();
+    let revision = StackRevision {
+        number,
+        created_at: plan.now,
+        deployed_by: request.caller.writer.to_owned(),
+        services,
+        settings,
+        names,
+        restores: None,
+        on_failure: spec.on_failure.unwrap_or_else(|| default_failure_action(&draft)),
+        outcome: Some(history::initial_outcome(plan.now)),
+    };
+    for orphan in former_history {
+        draft.group.delete(orphan);
+    }
+    validate_size(&draft.group)?;
+    if history::add(&mut draft.group, plan.state, stack, revision) == 1 && number > 1 {
+        draft.warnings.push("the stack is too large to keep its previous revision, so it cannot be rolled back as a whole; split it into smaller stacks".to_owned());
+    }
+    Ok(draft.finish(number))
+}
+
+/// Returns a removed stack of this name that remains only because the nodes with its tasks are down.
+///
+/// A deployment takes over such a stack with its networks, secrets and configs, because those nodes may never
+/// return.
+fn held_by_lost_nodes<'s>(state: &'s State, name: &str) -> Option<&'s Arc<Stack>> {
+    state.stacks().find(|stack| {
+        let tasks = state.stack_members(stack.id).filter_map(|key| match key {
+            ObjectKey::Service(id) => Some(state.tasks_of_service(*id)),
+            _ => None,
+        });
+        let mut tasks = tasks.flatten().peekable();
+        stack.removed_at.is_some()
+            && stack.name.eq_ignore_ascii_case(name)
+            && tasks.peek().is_some()
+            && tasks.all(|task| lost_since(state, task).is_some())
+    })
+}
+
+/// Checks the transaction size limit. `group` must hold every change except that of the stack object itself.
+fn validate_size(group: &Group) -> Result<(), PlanError> {
+    let objects = group.changes.len() + 1;
+    if objects <= TRANSACTION_OBJECTS_MAX {
+        return Ok(());
+    }
+    Err(ErrorKind::LimitExceeded.error(format!(
+        "this deploy changes {objects} objects, and the limit is {TRANSACTION_OBJECTS_MAX}: a service counts as two, and a \
+         network, secret or config as one. Split the stack, or deploy it in parts with --only"
+    )))
+}
+
+/// Returns the stack's default failure action: roll back if any changed service has that failure action, and
+/// otherwise pause.
+fn default_failure_action(draft: &StackTransaction<'_>) -> StackFailureAction {
+    let changed = draft
+        .changes
+        .iter()
+        .filter(|change| change.kind != ChangeKind::Unchanged);
+    let services = changed.filter_map(|change| draft.scratch.service_named(&change.name));
+    let mut actions = services.map(|stored| stored.settings.update.failure_action);
+    if actions.any(|action| action == FailureAction::Rollback) {
+        StackFailureAction::Rollback
+    } else {
+        StackFailureAction::Pause
+    }
+}
+
+/// Rejects duplicate names, which would change the same object twice.
+fn validate_unique_names(spec: &StackSpec) -> Result<(), PlanError> {
+    let kinds: [(&str, Vec<&str>); 4] = [
+        (
+            "service",
+            spec.services.iter().map(|item| item.name.as_str()).collect(),
+        ),
+        (
+            "network",
+            spec.networks.iter().map(|item| item.name.as_str()).collect(),
+        ),
+        (
+            "secret",
+            spec.secrets.iter().map(|item| item.name.as_str()).collect(),
+        ),
+        (
+            "config",
+            spec.configs.iter().map(|item| item.name.as_str()).collect(),
+        ),
+    ];
+    for (kind, names) in kinds {
+        let mut seen = BTreeSet::new();
+        if let Some(duplicate) = names.iter().find(|name| !seen.insert(fold_name(name))) {
+            return Err(ErrorKind::Invalid.error(format!("{kind} {duplicate:?} is in the stack twice")));
+        }
+    }
+    Ok(())
+}
+
+/// Sorts services so that dependencies come first. Planning a service depends on the planned changes to its
+/// dependencies.
+pub(super) fn sort_by_dependencies(services: &[ServiceSpec]) -> Result<Vec<&ServiceSpec>, PlanError> {
+    let nodes = services
+        .iter()
+        .map(|item| (item.name.as_str(), item.settings.depends_on.as_slice()));
+    let order = depends::topological_order(&nodes.collect::<Vec<_>>());
+    let order = order.map_err(|error| ErrorKind::Invalid.error(error.to_string()))?;
+    Ok(order.into_iter().map(|index| &services[index]).collect())
+}
+
+fn new_stack(id: StackId, spec: &StackSpec) -> Stack {
+    Stack {
+        id,
+        meta: Meta::default(),
+        name: spec.name.clone(),
+        revisions: Vec::new(),
+        removed_at: None,
+    }
+}
+
+fn plan_networks(
+    draft: &mut StackTransaction<'_>,
+    plan: &mut PlanContext<'_>,
+    spec: &StackSpec,
+) -> Result<(), PlanError> {
+    for desired in &spec.networks {
+        let stored = draft.scratch.network_named(&desired.name).cloned();
+        if let Some(stored) = stored {
+            draft.check_owner("network", &desired.name, stored.stack)?;
+            if stored.spec != *desired {
+                return Err(ErrorKind::FailedPrecondition.error(format!(
+                    "network {} exists with other settings ({}), and a network never changes: remove it first, or \
+                     give it another name",
+                    desired.name,
+                    network::differences(&stored.spec, desired).join(", ")
+                )));
+            }
+            draft.record_change(
+                ObjectKey::Network(stored.id),
+                &desired.name,
+                ChangeKind::Unchanged,
+            );
+            continue;
+        }
+        let id = plan.ids.network(plan.now);
+        let mut group = Group::new();
+        group.put(network::create(
+            &draft.scratch,
+            id,
+            Some(draft.stack),
+            desired.clone(),
+        )?);
+        draft.add_part(group)?;
+        draft.record_change(ObjectKey::Network(id), &desired.name, ChangeKind::Created);
+    }
+    Ok(())
+}
+
+fn plan_secrets_and_configs(
+    draft: &mut StackTransaction<'_>,
+    plan: &mut PlanContext<'_>,
+    spec: &StackSpec,
+) -> Result<(), PlanError> {
+    for desired in &spec.secrets {
+        plan_content::<SecretId>(draft, plan, desired)?;
+    }
+    for desired in &spec.configs {
+        plan_content::<ConfigId>(draft, plan, desired)?;
+    }
+    Ok(())
+}
+
+fn plan_content<I: ContentId>(
+    draft: &mut StackTransaction<'_>,
+    plan: &mut PlanContext<'_>,
+    desired: &ContentSpec,
+) -> Result<(), PlanError> {
+    let bytes = match draft.caller.mode {
+        RequestMode::Apply => BlobCheck::Required,
+        RequestMode::DryRun => BlobCheck::Skipped,
+    };
+    let mut group = Group::new();
+    let (id, kind) = match I::named(&draft.scratch, &desired.name).cloned() {
+        None => (
+            put_new::<I>(&mut group, plan, (desired, bytes), Some(draft.stack))?,
+            ChangeKind::Created,
+        ),
+        Some(stored) => {
+            draft.check_owner(I::NAME, &desired.name, stored.stack)?;
+            (
+                stored.id,
+                put_changed(&mut group, plan, &stored, (desired, bytes))?,
+            )
+        }
+    };
+    draft.add_part(group)?;
+    draft.record_change(id.key(), &desired.name, kind);
+    Ok(())
+}
+
+/// Removes the stack's networks, secrets and configs that are neither in the file nor used by a revision. A
+/// dry run warns about those that are kept for a rollback.
+fn remove_unused(draft: &mut StackTransaction<'_>, spec: &StackSpec) -> Result<(), PlanError> {
+    let network_names = spec.networks.iter().map(|item| ("network", &item.name));
+    let secrets = spec.secrets.iter().map(|item| ("secret", &item.name));
+    let configs = spec.configs.iter().map(|item| ("config", &item.name));
+    let named = network_names.chain(secrets).chain(configs);
+    let named: BTreeSet<(&str, String)> = named.map(|(kind, name)| (kind, fold_name(name))).collect();
+    let members: Vec<ObjectKey> = draft.scratch.stack_members(draft.stack).cloned().collect();
+    let mut kept = Vec::new();
+    for key in &members {
+        let kind = match key {
+            ObjectKey::Network(_) => "network",
+            ObjectKey::Secret(_) => "secret",
+            ObjectKey::Config(_) => "config",
+            _ => continue,
+        };
+        let Some(object) = draft.scratch.object(key) else {
+            continue;
+        };
+        let name = object.unique_name().unwrap_or_default().to_owned();
+        if named.contains(&(kind, fold_name(&name))) {
+            continue;
+        }
+        if draft.scratch.revisions_using(key).next().is_some() {
+            kept.push(format!("{kind} {name}"));
+            continue;
+        }
+        let mut group = Group::new();
+        group.guard(Guard::Unreferenced(key.clone())).delete(object);
+        draft.add_part(group)?;
+        draft.record_change(key.clone(), &name, ChangeKind::Removed);
+    }
+    if draft.caller.mode == RequestMode::DryRun && !kept.is_empty() {
+        draft.warnings.push(format!(
+            "not in the file any more, but kept for as long as a rollback may need it: {}",
+            kept.join(", ")
+        ));
+    }
+    Ok(())
+}
+
+fn plan_service(
+    draft: &mut StackTransaction<'_>,
+    plan: &mut PlanContext<'_>,
+    desired: &ServiceSpec,
+    last: Option<&StackRevision>,
+) -> Result<(), PlanError> {
+    let name = &desired.name;
+    let Some(stored) = draft.scratch.service_named(name).cloned() else {
+        let stack = draft.stack;
+        draft.revise(plan.ids, (name, ChangeKind::Created), |request| {
+            revise::create(request, desired.clone(), Some(stack))
+        })?;
+        return Ok(());
+    };
+    draft.check_owner("service", name, stored.stack)?;
+    let before = last.and_then(|last| last.settings.get(&stored.id));
+    let mut spec = ServiceSpec {
+        settings: settings::for_deployment(&stored.settings, &desired.settings, before),
+        ..desired.clone()
+    };
+    let restarts = draft.force_update(&stored, &spec.settings);
+    spec.template.force_update = spec.template.force_update.max(restarts);
+    draft.revise(plan.ids, (name, ChangeKind::Updated), |request| {
+        revise::update(request, stored.id, spec)
+    })?;
+    if let (Some(change), Some(last)) = (draft.changes.last_mut(), last) {
+        drift::record_drift(change, &draft.scratch, &stored, &desired.settings, last);
+    }
+    Ok(())
+}
+
+/// Returns the declared settings of each service: from this file, or from the last deployment for services
+/// that this file omits.
+fn declared_settings(
+    draft: &StackTransaction<'_>,
+    spec: &StackSpec,
+    last: Option<&StackRevision>,
+) -> BTreeMap<ServiceId, ServiceSettings> {
+    let by_file: BTreeMap<String, &ServiceSettings> = spec
+        .services
+        .iter()
+        .map(|item| (fold_name(&item.name), &item.settings))
+        .collect();
+    let settings_of = |stored: &Service| {
+        let from_file = by_file.get(&fold_name(&stored.name)).copied();
+        from_file.or_else(|| last?.settings.get(&stored.id)).cloned()
+    };
+    let live = draft.live_services();
+    let declared = live
+        .iter()
+        .filter_map(|stored| Some((stored.id, settings_of(stored)?)));
+    declared.collect()
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,306 @@
+//! Test fixture for stack operations, with an example stack named `shop`.
+
+use shoal_proto::digest::Digest;
+use shoal_proto::object::Cause;
+use shoal_proto::object::content::ContentForm;
+use shoal_proto::object::network::NetworkSpec;
+use shoal_proto::object::service::{
+    IngressPort, NetworkTarget, Protocol, SchedulingMode, ServiceSettings, ServiceSpec, TaskNetwork,
+    TaskTemplate,
+};
+use shoal_proto::object::stack::{ContentSpec, DeployState, Stack, StackSpec};
+use shoal_proto::spec::container::{ConfigUse, FileTarget, SecretUse};
+use shoal_proto::time::Timestamp;
+
+use super::deploy::{DeployRequest, Prune, deploy};
+use super::response::StackChange;
+use super::rollback::{self, RollbackCause, StackRollbackRequest};
+use super::stop;
+use super::transaction::{RequestMode, StackCaller, StackPlan};
+use crate::ids::IdSource;
+use crate::leader::Leader;
+use crate::ops::service::revise::{self, RollbackScope};
+use crate::ops::service::stop::RunState;
+use crate::ops::{PlanContext, PlanError};
+use crate::seen::Seen;
+use crate::state::blob::{BlobBytes, Chunk};
+use crate::state::{Change, Group, Proposal, State};
+
+/// A state to which tests apply stack operations.
+pub(super) struct StackFixture {
+    pub(super) state: State,
+    pub(super) ids: IdSource,
+    /// Number of leaders so far. Gives each leader its own id seed.
+    leaders: u64,
+}
+
+impl StackFixture {
+    pub(super) fn new() -> Self {
+        Self {
+            state: State::default(),
+            ids: IdSource::from_seed(1),
+            leaders: 1,
+        }
+    }
+
+    pub(super) fn apply(&mut self, group: Group) {
+        let proposal = Proposal::new(Timestamp::from_ms(1_000), Cause::default(), vec![group]);
+        for result in self.state.apply(self.state.index() + 1, &proposal).results {
+            result.unwrap();
+        }
+    }
+
+    pub(super) fn upload(&mut self, bytes: &[u8]) -> Digest {
+        let digest = Digest::of(bytes);
+        let mut group = Group::new();
+        group.change(Change::BlobChunk(Chunk {
+            digest,
+            total_bytes: bytes.len() as u64,
+            offset: 0,
+            bytes: BlobBytes::from(bytes.to_vec()),
+        }));
+        self.apply(group);
+        digest
+    }
+
+    /// Plans and applies a deployment. Returns one line per object.
+    pub(super) fn deploy(&mut self, spec: &StackSpec, prune: Prune) -> Result<Vec<String>, PlanError> {
+        let planned = self.plan_deploy(spec, prune, RequestMode::Apply)?;
+        Ok(self.commit(planned))
+    }
+
+    pub(super) fn plan_deploy(
+        &mut self,
+        spec: &StackSpec,
+        prune: Prune,
+        mode: RequestMode,
+    ) -> Result<StackPlan, PlanError> {
+        self.planned(mode, |plan, caller| {
+            deploy(plan, &DeployRequest { spec, prune, caller })
+        })
+    }
+
+    /// Runs `make` against the current state, without applying the resulting plan.
+    pub(super) fn planned(
+        &mut self,
+        mode: RequestMode,
+        make: impl FnOnce(&mut PlanContext<'_>, StackCaller<'_>) -> Result<StackPlan, PlanError>,
+    ) -> Result<StackPlan, PlanError> {
+        let state = self.state.clone();
+        let mut plan = PlanContext {
+            state: &state,
+            ids: &mut self.ids,
+            now: Timestamp::from_ms(1_000),
+        };
+        let cause = Cause::default();
+        let caller = StackCaller {
+            writer: "me",
+            cause: &cause,
+            mode,
+        };
+        make(&mut plan, caller)
+    }
+
+    pub(super) fn commit(&mut self, planned: StackPlan) -> Vec<String> {
+        if !planned.group.is_empty() {
+            self.apply(planned.group);
+        }
+        planned.response.changes.iter().map(describe_change).collect()
+    }
+}
+
+pub(super) fn describe_change(change: &StackChange) -> String {
+    format!("{} {} {}", change.kind, change.key.kind(), change.name)
+}
+
+pub(super) fn service(name: &str, image: &str) -> ServiceSpec {
+    let mut template = TaskTemplate::default();
+    template.container.image = image.to_owned();
+    ServiceSpec {
+        name: name.to_owned(),
+        settings: ServiceSettings::default(),
+        template,
+    }
+}
+
+fn file(path: &str) -> FileTarget {
+    FileTarget {
+        path: path.to_owned(),
+        uid: String::new(),
+        gid: String::new(),
+        mode: 0o444,
+    }
+}
+
+/// Returns a stack of two services that share a network, a secret and a config. Each service has an
+/// automatically assigned port.
+pub(super) fn shop(secret: Digest, config: Digest) -> StackSpec {
+    let mut web = service("shop_web", "nginx:1");
+    let content = |name: &str, digest| ContentSpec {
+        name: name.to_owned(),
+        labels: Default::default(),
+        digest,
+        form: ContentForm::Plain,
+    };
+    let port = IngressPort {
+        name: String::new(),
+        protocol: Protocol::Tcp,
+        container_port: 80,
+        published_port: 0,
+        host_ip: None,
+        prefer: None,
+    };
+    web.settings.ingress_ports = vec![port.clone()];
+    let network = NetworkTarget::Named("shop_net".to_owned());
+    web.template.networks = vec![TaskNetwork {
+        network,
+        aliases: vec!["web".to_owned()],
+        driver_options: Default::default(),
+    }];
+    let used = |name: &str| SecretUse {
+        name: name.to_owned(),
+        secret: None,
+        version: None,
+        file: file("x"),
+    };
+    web.template.container.secrets = vec![used("shop_key")];
+    let config_use = ConfigUse {
+        name: "shop_conf".to_owned(),
+        config: None,
+        version: None,
+        file: file("/y"),
+    };
+    web.template.container.configs = vec![config_use];
+    let mut api = web.clone();
+    api.name = "shop_api".to_owned();
+    StackSpec {
+        name: "shop".to_owned(),
+        services: vec![web, api],
+        networks: vec![NetworkSpec {
+            name: "shop_net".to_owned(),
+            ..NetworkSpec::default()
+        }],
+        secrets: vec![content("shop_key", secret)],
+        configs: vec![content("shop_conf", config)],
+        on_failure: None,
+    }
+}
+
+pub(super) fn fixture_with_shop() -> (StackFixture, StackSpec) {
+    let mut fixture = StackFixture::new();
+    let (secret, config) = (fixture.upload(b"secret"), fixture.upload(b"config"));
+    let spec = shop(secret, config);
+    fixture.deploy(&spec, Prune::Nothing).unwrap();
+    (fixture, spec)
+}
+
+pub(super) fn replicas(fixture: &StackFixture, name: &str) -> SchedulingMode {
+    fixture.state.service_named(name).unwrap().settings.mode.clone()
+}
+
+pub(super) fn image(fixture: &StackFixture, name: &str) -> String {
+    let service = fixture.state.service_named(name).unwrap();
+    let revision = fixture.state.revision(service.revision).unwrap();
+    revision.template.container.image.clone()
+}
+
+impl StackFixture {
+    pub(super) fn stack(&self) -> &Stack {
+        self.state.stack_named("shop").unwrap()
+    }
+
+    /// Sets the outcome of a stack revision.
+    pub(super) fn set_outcome(&mut self, number: u64, state: DeployState) {
+        let mut stack = self.stack().clone();
+        let mut revisions = stack.revisions.iter_mut();
+        let revision = revisions.find(|revision| revision.number == number).unwrap();
+        revision.outcome.as_mut().unwrap().state = state;
+        let mut group = Group::new();
+        group.put(stack);
+        self.apply(group);
+    }
+
+    /// Updates a service outside the stack, as another operator.
+    pub(super) fn edit(&mut self, name: &str, edit: impl FnOnce(&mut ServiceSpec)) {
+        let service = self.state.service_named(name).unwrap();
+        let (id, mut spec) = (service.id, self.state.spec_of(service).unwrap());
+        edit(&mut spec);
+        let state = self.state.clone();
+        let mut request = revise::ReviseRequest {
+            state: &state,
+            ids: &mut self.ids,
+            now: Timestamp::from_ms(1_000),
+            writer: "ann",
+        };
+        let planned = revise::update(&mut request, id, spec).unwrap();
+        self.apply(planned.group);
+    }
+
+    pub(super) fn scale(&mut self, name: &str, replicas: u64) {
+        self.edit(name, |spec| {
+            spec.settings.mode = SchedulingMode::Replicated { replicas }
+        });
+    }
+
+    /// Runs a new leader until it proposes no more changes.
+    pub(super) fn settle(&mut self) {
+        self.leaders += 1;
+        let now = Timestamp::from_ms(1_000);
+        let (mut leader, seen) = (Leader::new(IdSource::from_seed(self.leaders)), Seen::new(now));
+        for _ in 0..100 {
+            let step = leader.step(&self.state, &seen, now);
+            if step.groups.is_empty() {
+                return;
+            }
+            step.groups.into_iter().for_each(|group| self.apply(group));
+        }
+        panic!("the leader finds no end");
+    }
+
+    pub(super) fn plan_rollback(&mut self, to: u64, scope: RollbackScope) -> Result<StackPlan, PlanError> {
+        self.planned(RequestMode::DryRun, |plan, caller| {
+            let request = StackRollbackRequest {
+                stack: plan.state.stack_named("shop").unwrap(),
+                to,
+                cause: RollbackCause::Requested(scope),
+                caller,
+            };
+            rollback::rollback(plan, &request)
+        })
+    }
+
+    /// Plans and applies a rollback. Returns one line per object.
+    pub(super) fn rollback(&mut self, to: u64, scope: RollbackScope) -> Result<Vec<String>, PlanError> {
+        let planned = self.plan_rollback(to, scope)?;
+        Ok(self.commit(planned))
+    }
+
+    pub(super) fn restart(&mut self, services: &[&str]) -> Result<Vec<String>, PlanError> {
+        let services: Vec<String> = services.iter().map(|one| (*one).to_owned()).collect();
+        let planned = self.planned(RequestMode::Apply, |plan, caller| {
+            rollback::restart(plan, (plan.state.stack_named("shop").unwrap(), &services), caller)
+        })?;
+        Ok(self.commit(planned))
+    }
+
+    pub(super) fn plan_stop(
+        &mut self,
+        services: &[&str],
+        presence: RunState,
+    ) -> Result<StackPlan, PlanError> {
+        let services: Vec<String> = services.iter().map(|one| (*one).to_owned()).collect();
+        self.planned(RequestMode::Apply, |plan, caller| {
+            stop::stop(
+                plan,
+                (plan.state.stack_named("shop").unwrap(), &services),
+                presence,
+                caller,
+            )
+        })
+    }
+
+    pub(super) fn stop(&mut self, services: &[&str], presence: RunState) -> Result<Vec<String>, PlanError> {
+        let planned = self.plan_stop(services, presence)?;
+        Ok(self.commit(planned))
+    }
+}

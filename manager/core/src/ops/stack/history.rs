@@ -1,0 +1,113 @@
+//! A stack's revision history: lookup by number, choice of the rollback target, and pruning.
+
+use serde::Serialize;
+use shoal_proto::object::stack::{
+    DeployOutcome, DeployState, STACK_HISTORY_BYTES_MAX, STACK_REVISIONS_MAX, Stack, StackRevision,
+};
+use shoal_proto::time::Timestamp;
+
+use crate::ops::{ErrorKind, PlanError};
+use crate::state::limit::ENTRY_BYTES_MAX;
+use crate::state::{Group, State};
+
+/// Returns the revision with this number, or the newest one if `number` is zero.
+///
+/// # Errors
+/// Fails if the history does not contain the revision.
+pub fn find(stack: &Stack, number: u64) -> Result<&StackRevision, PlanError> {
+    let revisions = &stack.revisions;
+    let newest = revisions
+        .last()
+        .ok_or_else(|| ErrorKind::Internal.error(format!("stack {} has no revision", stack.name)))?;
+    if number == 0 {
+        return Ok(newest);
+    }
+    let found = revisions.iter().find(|revision| revision.number == number);
+    found.ok_or_else(|| {
+        let kept = match revisions.as_slice() {
+            [only] => format!("revision {} is the only one", only.number),
+            [oldest, ..] => format!("revisions {} to {} are kept", oldest.number, newest.number),
+            [] => String::new(),
+        };
+        ErrorKind::NotFound.error(format!(
+            "stack {} has no revision {number}: {kept}, `shoal stack history {}` lists them",
+            stack.name, stack.name
+        ))
+    })
+}
+
+/// Returns the revision to roll back to. If `number` is zero, this is the newest earlier revision that did
+/// not fail.
+pub(super) fn rollback_target(stack: &Stack, number: u64) -> Result<&StackRevision, PlanError> {
+    if number != 0 {
+        return find(stack, number);
+    }
+    let newest = find(stack, 0)?.number;
+    let mut older = stack.revisions.iter().rev().skip(1);
+    if let Some(found) = older.clone().find(|revision| !has_failed(revision)) {
+        return Ok(found);
+    }
+    let name = &stack.name;
+    Err(ErrorKind::FailedPrecondition.error(match older.next() {
+        None => format!("stack {name} has no revision before revision {newest} to roll back to"),
+        Some(_) => format!(
+            "all revisions of stack {name} before revision {newest} failed: name one with `--to`, `shoal stack history \
+             {name}` lists them"
+        ),
+    }))
+}
+
+fn has_failed(revision: &StackRevision) -> bool {
+    let state = revision.outcome.as_ref().map(|outcome| outcome.state);
+    matches!(
+        state,
+        Some(DeployState::Failed | DeployState::TurnsBack | DeployState::RolledBack)
+    )
+}
+
+pub(super) fn next_number(stack: &Stack) -> u64 {
+    stack.revisions.last().map_or(0, |last| last.number) + 1
+}
+
+/// Returns the outcome that a new revision starts with.
+pub(super) const fn initial_outcome(now: Timestamp) -> DeployOutcome {
+    DeployOutcome {
+        state: DeployState::Going,
+        since: now,
+        failure: None,
+    }
+}
+
+/// Space reserved in a log entry for its header and for the data that accompanies a deployment.
+const ENTRY_OVERHEAD_BYTES: usize = 64 * 1024;
+
+/// Appends `revision` to the stack's history and adds the stack to `group`. Returns the number of revisions
+/// kept.
+///
+/// The oldest revisions are pruned until the history is within its count and size limits and fits in one log
+/// entry with the rest of the group. The group must therefore already contain all other changes.
+pub(super) fn add(group: &mut Group, state: &State, mut stack: Stack, revision: StackRevision) -> usize {
+    stack.revisions.push(revision);
+    let surplus = stack.revisions.len().saturating_sub(STACK_REVISIONS_MAX);
+    let mut dropped: Vec<StackRevision> = stack.revisions.drain(..surplus).collect();
+    let budget = (ENTRY_BYTES_MAX - ENTRY_OVERHEAD_BYTES).saturating_sub(stored_bytes(group));
+    let budget = budget.min(STACK_HISTORY_BYTES_MAX);
+    while stack.revisions.len() > 1 && stored_bytes(&stack) > budget {
+        dropped.push(stack.revisions.remove(0));
+    }
+    for orphan in state.orphaned_revisions(&dropped, &stack.revisions) {
+        group.delete(orphan);
+    }
+    let kept = stack.revisions.len();
+    group.put(stack);
+    kept
+}
+
+fn stored_bytes(value: &impl Serialize) -> usize {
+    rmp_serde::to_vec(value)
+        .expect("stacks and groups are made of plain data")
+        .len()
+}
+
+#[cfg(test)]
+mod tests;

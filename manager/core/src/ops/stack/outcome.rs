@@ -1,0 +1,148 @@
+//! Tracks the outcome of a stack's newest deployment, and rolls the whole stack back on failure if it is
+//! configured to. Every decision derives from the state, so a new leader continues where the previous one
+//! stopped.
+//!
+//! ```text
+//! in progress ──► converged
+//!     │               ▲
+//!     ├─────────► failed
+//!     │               ▲
+//!     └─────────► rolling back ──► rolled back
+//! ```
+
+use shoal_proto::object::Cause;
+use shoal_proto::object::reason::Reason;
+use shoal_proto::object::stack::{DeployOutcome, DeployState, Stack, StackFailureAction};
+use shoal_proto::time::Timestamp;
+
+use super::remove::clean_up;
+use super::rollback::{RollbackCause, StackRollbackRequest, rollback};
+use super::transaction::{RequestMode, StackCaller};
+use crate::ids::IdSource;
+use crate::ops::PlanContext;
+use crate::orchestrator::deploy_progress::{DeployProgress, evaluate, is_converged_unmonitored};
+use crate::state::{Group, State};
+
+/// The writer name recorded for automatic changes.
+const WRITER: &str = "the cluster";
+
+/// Returns the next change that the stack needs, if any, with a description in the form of a CLI command.
+pub fn reconcile_stack(
+    state: &State,
+    ids: &mut IdSource,
+    now: Timestamp,
+    stack: &Stack,
+) -> Option<(Group, String)> {
+    if stack.removed_at.is_some() {
+        let group = clean_up(state, stack);
+        return (!group.is_empty()).then(|| (group, format!("stack rm {}", stack.name)));
+    }
+    let newest = stack.revisions.last()?;
+    let outcome = newest.outcome.as_ref()?;
+    let transition = |state, failure| {
+        set_outcome(
+            stack,
+            DeployOutcome {
+                state,
+                since: now,
+                failure,
+            },
+        )
+    };
+    match outcome.state {
+        DeployState::Going => match evaluate(state, newest, now) {
+            DeployProgress::InProgress => None,
+            DeployProgress::Converged => Some(transition(DeployState::Converged, None)),
+            DeployProgress::Failed(service, reason) => {
+                // An operator who rolls back one service has taken over, so there is no automatic rollback.
+                let is_automatic = !matches!(reason, Reason::Operator(_));
+                let back = is_automatic
+                    && newest.on_failure == StackFailureAction::Rollback
+                    && last_good(stack).is_some();
+                let next = if back {
+                    DeployState::TurnsBack
+                } else {
+                    DeployState::Failed
+                };
+                Some(transition(next, Some((service, reason))))
+            }
+        },
+        DeployState::TurnsBack => {
+            let mut plan = PlanContext { state, ids, now };
+            let back = roll_back(&mut plan, stack);
+            Some(back.unwrap_or_else(|reason| {
+                let (service, first) = outcome.failure.clone().unzip();
+                let first = first.map_or_else(String::new, |first| format!("{first}; "));
+                let both = Reason::Other(format!("{first}and it could not go back: {reason}"));
+                transition(DeployState::Failed, Some((service.unwrap_or_default(), both)))
+            }))
+        }
+        DeployState::Failed => match evaluate(state, newest, now) {
+            // The failure was repaired.
+            DeployProgress::Converged => Some(transition(DeployState::Converged, None)),
+            // An operator rolled it back after the failure.
+            DeployProgress::Failed(service, reason @ Reason::Operator(_))
+                if outcome.failure.as_ref().is_none_or(|(_, known)| *known != reason) =>
+            {
+                Some(transition(DeployState::Failed, Some((service, reason))))
+            }
+            DeployProgress::Failed(..) | DeployProgress::InProgress => None,
+        },
+        DeployState::Converged | DeployState::RolledBack => None,
+    }
+}
+
+/// Marks the newest revision as converged if it is still in progress but all of its services match it. Called
+/// just before another revision supersedes it.
+pub(super) fn finalize_newest(stack: &mut Stack, state: &State, now: Timestamp) {
+    let newest = stack.revisions.last_mut();
+    let Some(newest) = newest.filter(|newest| is_converged_unmonitored(state, newest, now)) else {
+        return;
+    };
+    if let Some(in_progress) = newest
+        .outcome
+        .as_mut()
+        .filter(|outcome| outcome.state == DeployState::Going)
+    {
+        (in_progress.state, in_progress.since) = (DeployState::Converged, now);
+    }
+}
+
+/// Returns the number of the newest earlier revision that converged. Revisions that predate outcome tracking
+/// count as converged.
+fn last_good(stack: &Stack) -> Option<u64> {
+    let good = |outcome: &DeployOutcome| outcome.state == DeployState::Converged;
+    let mut older = stack.revisions.iter().rev().skip(1);
+    let found = older.find(|revision| revision.outcome.as_ref().is_none_or(good));
+    found.map(|revision| revision.number)
+}
+
+fn roll_back(plan: &mut PlanContext<'_>, stack: &Stack) -> Result<(Group, String), String> {
+    let to = last_good(stack).ok_or_else(|| "no earlier revision was good".to_owned())?;
+    let request = StackRollbackRequest {
+        stack,
+        to,
+        cause: RollbackCause::Failure,
+        caller: StackCaller {
+            writer: WRITER,
+            cause: &Cause::default(),
+            mode: RequestMode::Apply,
+        },
+    };
+    let planned = rollback(plan, &request).map_err(|error| error.message)?;
+    Ok((planned.group, format!("stack rollback --to {to} {}", stack.name)))
+}
+
+fn set_outcome(stack: &Stack, outcome: DeployOutcome) -> (Group, String) {
+    let action = format!("stack {} {}", stack.name, outcome.state);
+    let mut next = stack.clone();
+    if let Some(newest) = next.revisions.last_mut() {
+        newest.outcome = Some(outcome);
+    }
+    let mut group = Group::new();
+    group.put(next);
+    (group, action)
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,298 @@
+//! Stack rollback and restart, each as one transaction. A rollback restores an earlier revision under a new
+//! number. A restart replaces tasks without changing their spec.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use shoal_proto::id::{ServiceId, VersionId};
+use shoal_proto::object::content::ContentVersion;
+use shoal_proto::object::network::ingress_network;
+use shoal_proto::object::service::{NetworkTarget, Service, ServiceSettings, ServiceSpec, TaskTemplate};
+use shoal_proto::object::stack::{DeployState, Stack, StackFailureAction, StackRevision};
+
+use super::deploy::sort_by_dependencies;
+use super::settings::revert;
+use super::transaction::{StackCaller, StackPlan, StackTransaction, live_services, plan_services};
+use super::{detail, history, outcome};
+use crate::ids::IdSource;
+use crate::ops::service::revise::{self, RollbackScope};
+use crate::ops::service::{ServiceEffect, depends};
+use crate::ops::{ChangeKind, ErrorKind, PlanContext, PlanError};
+use crate::state::{ObjectKey, State, fold_name};
+
+/// The trigger of a stack rollback.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RollbackCause {
+    /// An operator requested the rollback. Jobs run again with their earlier spec.
+    Requested(RollbackScope),
+    /// The newest deployment failed. Its changes are reverted, including settings. Jobs are left unchanged,
+    /// so that earlier work such as a migration is not repeated.
+    Failure,
+}
+
+/// A request to roll back a stack.
+#[derive(Debug, Clone, Copy)]
+pub struct StackRollbackRequest<'a> {
+    /// The stack to roll back.
+    pub stack: &'a Stack,
+    /// The target revision. Zero selects the newest earlier revision that did not fail.
+    pub to: u64,
+    /// The trigger, which determines how settings and jobs are treated.
+    pub cause: RollbackCause,
+    /// The caller.
+    pub caller: StackCaller<'a>,
+}
+
+/// Plans a rollback. Restores each service's template from the target revision, recreates services that were
+/// removed since, and removes services that were added since.
+///
+/// Settings are restored only on request, or if a failed deployment changed them.
+///
+/// # Errors
+/// Fails if the revision does not exist, an object that it needs was deleted, or the stack already matches
+/// it.
+pub fn rollback(
+    plan: &mut PlanContext<'_>,
+    request: &StackRollbackRequest<'_>,
+) -> Result<StackPlan, PlanError> {
+    let stack = request.stack;
+    let target = history::rollback_target(stack, request.to)?;
+    let mut draft = StackTransaction::new(plan, request.caller, stack.id);
+    let mut restorer = StackRestorer {
+        stack,
+        target,
+        cause: request.cause,
+        settings: BTreeMap::new(),
+    };
+    let mut wanted: Vec<(String, ServiceId)> = target
+        .services
+        .keys()
+        .map(|id| (detail::service_name(plan.state, target, *id), *id))
+        .collect();
+    wanted.sort();
+    let target_specs = wanted
+        .iter()
+        .filter_map(|(_, id)| detail::service(plan.state, target, *id));
+    let target_specs: Vec<ServiceSpec> = target_specs.collect();
+    let ordered = sort_by_dependencies(&target_specs)?;
+    wanted.sort_by_key(|(name, _)| ordered.iter().position(|one| one.name == *name));
+    // Remove services first, to free their ports.
+    let named: BTreeSet<String> = wanted.iter().map(|(name, _)| fold_name(name)).collect();
+    draft.remove_others(plan.ids, &named)?;
+    plan_services(&mut draft, &wanted, |draft, (name, id)| {
+        restorer.restore_service(draft, plan, (name, *id))
+    })?;
+    let (services, names) = draft.services();
+    let newest = history::find(stack, 0)?;
+    if draft.group.is_empty() && newest.services == services && newest.settings == restorer.settings {
+        return Err(ErrorKind::FailedPrecondition.error(format!(
+            "stack {0} has the content of revision {1} already: name another one with `--to`, `shoal stack history {0}` \
+             lists them",
+            stack.name, target.number
+        )));
+    }
+    let number = history::next_number(stack);
+    let revision = StackRevision {
+        number,
+        created_at: plan.now,
+        deployed_by: request.caller.writer.to_owned(),
+        services,
+        settings: restorer.settings,
+        names,
+        restores: Some(target.number),
+        // A failed rollback must not trigger another rollback.
+        on_failure: StackFailureAction::Pause,
+        outcome: Some(history::initial_outcome(plan.now)),
+    };
+    let mut next = Stack::clone(stack);
+    outcome::finalize_newest(&mut next, plan.state, plan.now);
+    let before = next.revisions.last_mut().and_then(|last| last.outcome.as_mut());
+    if let Some(before) = before.filter(|before| before.state == DeployState::TurnsBack) {
+        (before.state, before.since) = (DeployState::RolledBack, plan.now);
+    }
+    history::add(&mut draft.group, plan.state, next, revision);
+    Ok(draft.finish(number))
+}
+
+/// The working state of a rollback that is being planned.
+struct StackRestorer<'s> {
+    stack: &'s Stack,
+    target: &'s StackRevision,
+    cause: RollbackCause,
+    /// The baseline settings to record in the new revision. They remain those of the newest stack file unless
+    /// the rollback restores settings too. Otherwise, the next deployment would compare the file's replica
+    /// count with the wrong baseline.
+    settings: BTreeMap<ServiceId, ServiceSettings>,
+}
+
+impl StackRestorer<'_> {
+    fn restore_service(
+        &mut self,
+        draft: &mut StackTransaction<'_>,
+        plan: &mut PlanContext<'_>,
+        (name, id): (&str, ServiceId),
+    ) -> Result<(), PlanError> {
+        let target_spec = detail::service(plan.state, self.target, id).ok_or_else(|| {
+            self.cannot_roll_back(&format!(
+                "what service {name} was made of then is not kept any more"
+            ))
+        })?;
+        if let Some(missing) = missing(&draft.scratch, &target_spec.template) {
+            return Err(self.cannot_roll_back(&format!("service {name} used {missing} then, which is gone")));
+        }
+        let ServiceSpec {
+            settings,
+            mut template,
+            ..
+        } = target_spec.clone();
+        let Some(live) = draft.scratch.service_named(name).cloned() else {
+            draft.revise(plan.ids, (name, ChangeKind::Created), |request| {
+                revise::create(request, target_spec.clone(), Some(self.stack.id))
+            })?;
+            if let Some(created) = draft.scratch.service_named(name) {
+                self.settings.insert(created.id, settings);
+            }
+            return Ok(());
+        };
+        draft.check_owner("service", name, live.stack)?;
+        let last = self.stack.revisions.last();
+        let last = last.and_then(|last| last.settings.get(&live.id));
+        let skip_job = self.cause == RollbackCause::Failure && live.settings.mode.is_job();
+        let (new_settings, baseline) = match (self.cause, last) {
+            (RollbackCause::Requested(RollbackScope::TemplateAndSettings), _) => {
+                (Some(settings.clone()), settings)
+            }
+            (RollbackCause::Failure, Some(last)) if !skip_job => {
+                let (new_settings, baseline) = revert(&live.settings, last, &settings);
+                (Some(new_settings), baseline)
+            }
+            _ => (None, last.cloned().unwrap_or(settings)),
+        };
+        self.settings.insert(live.id, baseline);
+        if skip_job {
+            return Ok(());
+        }
+        template.force_update = draft.force_update(&live, new_settings.as_ref().unwrap_or(&live.settings));
+        let effect = draft.revise(plan.ids, (name, ChangeKind::Updated), |request| {
+            revise::restore(request, live.id, template, new_settings)
+        })?;
+        if let (ServiceEffect::Rollout, Some(change)) = (effect, draft.changes.last_mut()) {
+            change.kind = ChangeKind::RolledBack;
+        }
+        Ok(())
+    }
+
+    fn cannot_roll_back(&self, reason: &str) -> PlanError {
+        ErrorKind::FailedPrecondition.error(format!(
+            "stack {} cannot go back to revision {}: {reason}",
+            self.stack.name, self.target.number
+        ))
+    }
+}
+
+/// Describes the first network, secret version or config version that the template needs and that no longer
+/// exists.
+fn missing(state: &State, template: &TaskTemplate) -> Option<String> {
+    let lacks = |versions: Option<&[ContentVersion]>, id: Option<VersionId>| {
+        versions.is_none_or(|versions| id.is_some_and(|id| versions.iter().all(|one| one.id != id)))
+    };
+    for used in &template.networks {
+        // The ingress network is checked later, when the service is created.
+        if let NetworkTarget::Cluster(id) = &used.network
+            && *id != ingress_network()
+            && state.network(*id).is_none()
+        {
+            return Some(ObjectKey::Network(*id).to_string());
+        }
+    }
+    for used in &template.container.secrets {
+        let stored = used.secret.and_then(|id| state.secret(id));
+        if lacks(stored.map(|secret| secret.versions.as_slice()), used.version) {
+            return Some(format!("a version of secret {}", used.name));
+        }
+    }
+    for used in &template.container.configs {
+        let stored = used.config.and_then(|id| state.config(id));
+        if lacks(stored.map(|config| config.versions.as_slice()), used.version) {
+            return Some(format!("a version of config {}", used.name));
+        }
+    }
+    None
+}
+
+/// Plans a restart that replaces the tasks of the named services, or of all services if `services` is empty.
+/// Names may omit the stack prefix.
+///
+/// # Errors
+/// Fails if a name matches no service of the stack.
+pub fn restart(
+    plan: &mut PlanContext<'_>,
+    (stack, services): (&Stack, &[String]),
+    caller: StackCaller<'_>,
+) -> Result<StackPlan, PlanError> {
+    let live = live_services(plan.state, stack.id);
+    let selected = select_services(&stack.name, &live, services)?;
+    let mut draft = StackTransaction::new(plan, caller, stack.id);
+    let nodes: Vec<depends::DependencyNode<'_>> = live
+        .iter()
+        .map(|service| (service.name.as_str(), service.settings.depends_on.as_slice()))
+        .collect();
+    let order =
+        depends::topological_order(&nodes).map_err(|error| ErrorKind::Internal.error(error.to_string()))?;
+    // Restart in dependency order. A dependent service restarts too if its `depends_on` entry requests that.
+    for service in order.into_iter().map(|index| &live[index]) {
+        if selected.contains(&service.id) || draft.restarts(&service.settings) {
+            restart_one(&mut draft, plan.ids, (&service.name, service.id))?;
+        }
+    }
+    let newest = history::find(stack, 0)?.number;
+    Ok(draft.finish(newest))
+}
+
+/// Resolves service names, with or without the stack prefix, to ids. An empty list selects all services.
+pub(super) fn select_services(
+    stack: &str,
+    live: &[Arc<Service>],
+    services: &[String],
+) -> Result<Vec<ServiceId>, PlanError> {
+    if services.is_empty() {
+        return Ok(live.iter().map(|service| service.id).collect());
+    }
+    let mut selected = Vec::new();
+    for wanted in services {
+        let full = fold_name(&format!("{stack}_{wanted}"));
+        let matches_name = |name: &str| fold_name(name) == fold_name(wanted) || fold_name(name) == full;
+        let found = live
+            .iter()
+            .find(|service| matches_name(&service.name))
+            .ok_or_else(|| {
+                let names: Vec<&str> = live.iter().map(|service| service.name.as_str()).collect();
+                ErrorKind::NotFound.error(format!(
+                    "stack {stack} has no service {wanted:?}: it has {}",
+                    names.join(", ")
+                ))
+            })?;
+        if selected.iter().all(|one: &ServiceId| *one != found.id) {
+            selected.push(found.id);
+        }
+    }
+    Ok(selected)
+}
+
+fn restart_one(
+    draft: &mut StackTransaction<'_>,
+    ids: &mut IdSource,
+    (name, id): (&str, ServiceId),
+) -> Result<(), PlanError> {
+    let no_revision = || ErrorKind::Internal.error(format!("service {name} has no revision"));
+    let service = draft.scratch.service(id).ok_or_else(no_revision)?;
+    let mut spec = draft.scratch.spec_of(service).ok_or_else(no_revision)?;
+    spec.template.force_update += 1;
+    draft.revise(ids, (name, ChangeKind::Restarted), |request| {
+        revise::update(request, id, spec)
+    })?;
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,318 @@
+//! Tests for stack rollback and restart.
+
+use shoal_proto::object::service::{SchedulingMode, ServiceSpec};
+use shoal_proto::object::stack::{DeployState, StackSpec};
+use shoal_proto::object::update::RolloutDirection;
+
+use crate::ops::ErrorKind;
+use crate::ops::service::revise::RollbackScope;
+use crate::ops::stack::deploy::Prune;
+use crate::ops::stack::fixture::{
+    StackFixture, describe_change, fixture_with_shop, image, replicas, service,
+};
+use crate::state::Group;
+
+/// Deploys twice. The second deployment changes one image and adds a service.
+fn fixture_with_two_revisions() -> (StackFixture, StackSpec, StackSpec) {
+    let (mut fixture, first) = fixture_with_shop();
+    let mut second = first.clone();
+    second.services[0].template.container.image = "nginx:2".to_owned();
+    second.services.push(service("shop_more", "more:1"));
+    fixture.deploy(&second, Prune::Nothing).unwrap();
+    (fixture, first, second)
+}
+
+fn rollback_error(fixture: &mut StackFixture, to: u64) -> (ErrorKind, String) {
+    let error = fixture.rollback(to, RollbackScope::Template).unwrap_err();
+    (error.kind, error.message)
+}
+
+#[test]
+fn restores_an_older_revision_under_a_new_number() {
+    let (mut fixture, ..) = fixture_with_two_revisions();
+    let changes = fixture.rollback(0, RollbackScope::Template).unwrap();
+    let expected = [
+        "unchanged service shop_api",
+        "rolled back service shop_web",
+        "removed service shop_more",
+    ];
+    assert_eq!(changes, expected);
+    assert_eq!(image(&fixture, "shop_web"), "nginx:1");
+    let web = fixture.state.service_named("shop_web").unwrap();
+    assert_eq!(
+        web.rollout.as_ref().unwrap().direction,
+        RolloutDirection::Rollback
+    );
+    let newest = fixture.stack().revisions.last().unwrap();
+    assert_eq!(
+        (newest.number, newest.restores, newest.services.len()),
+        (3, Some(1), 2)
+    );
+    // A second rollback returns to revision 2.
+    fixture.settle();
+    fixture.rollback(0, RollbackScope::Template).unwrap();
+    assert_eq!(image(&fixture, "shop_web"), "nginx:2");
+    assert_eq!(image(&fixture, "shop_more"), "more:1");
+}
+
+#[test]
+fn rollback_after_restart_skips_unchanged_services() {
+    let (mut fixture, ..) = fixture_with_two_revisions();
+    fixture.restart(&[]).unwrap();
+    let changes = fixture.rollback(1, RollbackScope::Template).unwrap();
+    let expected = [
+        "unchanged service shop_api",
+        "rolled back service shop_web",
+        "removed service shop_more",
+    ];
+    assert_eq!(changes, expected);
+}
+
+#[test]
+fn keeps_scaled_replicas_unless_settings_are_restored() {
+    let (mut fixture, ..) = fixture_with_two_revisions();
+    fixture.scale("shop_web", 7);
+    fixture.rollback(1, RollbackScope::Template).unwrap();
+    assert_eq!(
+        replicas(&fixture, "shop_web"),
+        SchedulingMode::Replicated { replicas: 7 }
+    );
+    let changes = fixture.rollback(1, RollbackScope::TemplateAndSettings).unwrap();
+    assert!(
+        changes.contains(&"updated service shop_web".to_owned()),
+        "{changes:?}"
+    );
+    assert_eq!(
+        replicas(&fixture, "shop_web"),
+        SchedulingMode::Replicated { replicas: 1 }
+    );
+}
+
+#[test]
+fn deploy_applies_a_changed_replica_count_after_rollback() {
+    let (mut fixture, first, mut second) = fixture_with_two_revisions();
+    second.services[0].settings.mode = SchedulingMode::Replicated { replicas: 3 };
+    fixture.deploy(&second, Prune::Nothing).unwrap();
+    fixture.rollback(1, RollbackScope::Template).unwrap();
+    assert_eq!(
+        replicas(&fixture, "shop_web"),
+        SchedulingMode::Replicated { replicas: 3 }
+    );
+    fixture.deploy(&first, Prune::Nothing).unwrap();
+    assert_eq!(
+        replicas(&fixture, "shop_web"),
+        SchedulingMode::Replicated { replicas: 1 }
+    );
+}
+
+#[test]
+fn recreates_a_pruned_service() {
+    let (mut fixture, first) = fixture_with_shop();
+    let mut second = first.clone();
+    second.services.pop();
+    fixture.deploy(&second, Prune::Services).unwrap();
+    fixture.settle();
+    assert!(fixture.state.services().all(|service| service.name != "shop_api"));
+    let changes = fixture.rollback(1, RollbackScope::Template).unwrap();
+    assert!(
+        changes.contains(&"created service shop_api".to_owned()),
+        "{changes:?}"
+    );
+    let api = fixture.state.service_named("shop_api").unwrap();
+    let revision = fixture.state.revision(api.revision).unwrap();
+    let secret = fixture.state.secret_named("shop_key").unwrap();
+    assert_eq!(
+        revision.template.container.secrets[0].version,
+        Some(secret.versions[0].id)
+    );
+    assert_eq!(api.settings.ingress_ports.len(), 1);
+    fixture.deploy(&first, Prune::Services).unwrap();
+    assert_eq!(
+        fixture.stack().revisions.len(),
+        3,
+        "the file of then asks for what is"
+    );
+}
+
+#[test]
+fn restores_the_earlier_secret_version() {
+    let (mut fixture, mut spec) = fixture_with_shop();
+    spec.secrets[0].digest = fixture.upload(b"another secret");
+    fixture.deploy(&spec, Prune::Nothing).unwrap();
+    fixture.rollback(0, RollbackScope::Template).unwrap();
+    let web = fixture.state.service_named("shop_web").unwrap();
+    let used = &fixture
+        .state
+        .revision(web.revision)
+        .unwrap()
+        .template
+        .container
+        .secrets[0];
+    let secret = fixture.state.secret_named("shop_key").unwrap();
+    assert_eq!(used.version, Some(secret.versions[0].id));
+}
+
+#[test]
+fn same_content_reuses_the_older_secret_version() {
+    let (mut fixture, first) = fixture_with_shop();
+    let mut second = first.clone();
+    second.secrets[0].digest = fixture.upload(b"another secret");
+    fixture.deploy(&second, Prune::Nothing).unwrap();
+    fixture.rollback(1, RollbackScope::Template).unwrap();
+    let changes = fixture.deploy(&first, Prune::Nothing).unwrap();
+    for expected in ["updated secret shop_key", "unchanged service shop_web"] {
+        assert!(changes.contains(&expected.to_owned()), "{changes:?}");
+    }
+    let numbers = |fixture: &StackFixture| -> Vec<u64> {
+        let secret = fixture.state.secret_named("shop_key").unwrap();
+        secret.versions.iter().map(|version| version.number).collect()
+    };
+    assert_eq!(numbers(&fixture), [2, 1]);
+    // A new service gets the version that the file specifies, although a higher version number exists.
+    second.secrets[0].digest = first.secrets[0].digest;
+    second.services.push(ServiceSpec {
+        name: "shop_more".to_owned(),
+        ..second.services[0].clone()
+    });
+    fixture.deploy(&second, Prune::Nothing).unwrap();
+    let used = ["shop_web", "shop_more"].map(|name| {
+        let service = fixture.state.service_named(name).unwrap();
+        let template = &fixture.state.revision(service.revision).unwrap().template;
+        template.container.secrets[0].version
+    });
+    assert_eq!(used[0], used[1]);
+    second.secrets[0].digest = fixture.upload(b"a third secret");
+    fixture.deploy(&second, Prune::Nothing).unwrap();
+    assert_eq!(numbers(&fixture), [2, 1, 3]);
+}
+
+#[test]
+fn rejects_an_invalid_target_with_a_reason() {
+    let (mut fixture, _) = fixture_with_shop();
+    let (code, text) = rollback_error(&mut fixture, 0);
+    assert_eq!(code, ErrorKind::FailedPrecondition);
+    assert_eq!(
+        text,
+        "stack shop has no revision before revision 1 to roll back to"
+    );
+    let (code, text) = rollback_error(&mut fixture, 9);
+    assert_eq!(code, ErrorKind::NotFound);
+    let expected =
+        "stack shop has no revision 9: revision 1 is the only one, `shoal stack history shop` lists them";
+    assert_eq!(text, expected);
+    let (_, text) = rollback_error(&mut fixture, 1);
+    let expected = "stack shop has the content of revision 1 already: name another one with `--to`, `shoal stack history \
+                  shop` lists them";
+    assert_eq!(text, expected);
+}
+
+#[test]
+fn default_target_skips_failed_revisions() {
+    let (mut fixture, first, second) = fixture_with_two_revisions();
+    fixture.deploy(&first, Prune::Nothing).unwrap();
+    fixture.set_outcome(2, DeployState::RolledBack);
+    fixture.deploy(&second, Prune::Nothing).unwrap();
+    fixture.set_outcome(3, DeployState::Failed);
+    fixture.rollback(0, RollbackScope::Template).unwrap();
+    assert_eq!(fixture.stack().revisions.last().unwrap().restores, Some(1));
+    // A revision that is being rolled back is skipped too.
+    fixture.set_outcome(4, DeployState::TurnsBack);
+    let (_, text) = rollback_error(&mut fixture, 0);
+    assert!(
+        text.starts_with("stack shop has the content of revision 1 already"),
+        "{text}"
+    );
+    fixture.set_outcome(1, DeployState::Failed);
+    let (code, text) = rollback_error(&mut fixture, 0);
+    assert_eq!(code, ErrorKind::FailedPrecondition);
+    let expected = "all revisions of stack shop before revision 5 failed: name one with `--to`, `shoal stack history shop` \
+                  lists them";
+    assert_eq!(text, expected);
+}
+
+#[test]
+fn rejects_a_target_that_needs_a_deleted_secret() {
+    let (mut fixture, mut spec) = fixture_with_shop();
+    for service in &mut spec.services {
+        service.template.container.secrets.clear();
+    }
+    spec.secrets.clear();
+    fixture.deploy(&spec, Prune::Nothing).unwrap();
+    let secret = fixture.state.secret_named("shop_key").unwrap().clone();
+    let mut group = Group::new();
+    group.delete(secret);
+    fixture.apply(group);
+    let (code, text) = rollback_error(&mut fixture, 1);
+    assert_eq!(code, ErrorKind::FailedPrecondition);
+    let expected = "stack shop cannot go back to revision 1: service shop_api used a version of secret shop_key then, \
+                  which is gone";
+    assert_eq!(text, expected);
+}
+
+#[test]
+fn reverts_drift_since_the_newest_deployment() {
+    let (mut fixture, _) = fixture_with_shop();
+    fixture.edit("shop_web", |spec| {
+        spec.template.container.image = "hacked:1".to_owned()
+    });
+    fixture.rollback(1, RollbackScope::Template).unwrap();
+    assert_eq!(image(&fixture, "shop_web"), "nginx:1");
+    assert_eq!(fixture.stack().revisions.len(), 2);
+}
+
+#[test]
+fn plan_includes_specs_before_and_after() {
+    let (mut fixture, ..) = fixture_with_two_revisions();
+    let planned = fixture.plan_rollback(1, RollbackScope::Template).unwrap();
+    let changes = &planned.response.changes;
+    let web = changes
+        .iter()
+        .find(|one| describe_change(one) == "rolled back service shop_web")
+        .unwrap();
+    assert!(web.replaces_tasks && web.before.is_some() && web.after.is_some());
+    let more = changes
+        .iter()
+        .find(|one| describe_change(one) == "removed service shop_more")
+        .unwrap();
+    assert!(!more.replaces_tasks && more.before.is_some() && more.after.is_none());
+}
+
+#[test]
+fn restart_is_not_reverted_by_the_next_deploy() {
+    let (mut fixture, spec) = fixture_with_shop();
+    assert_eq!(fixture.restart(&["web"]).unwrap(), ["restarted service shop_web"]);
+    assert_eq!(
+        fixture
+            .state
+            .service_named("shop_web")
+            .unwrap()
+            .last_revision_number,
+        2
+    );
+    assert_eq!(
+        fixture
+            .state
+            .service_named("shop_api")
+            .unwrap()
+            .last_revision_number,
+        1
+    );
+    let index = fixture.state.index();
+    fixture.deploy(&spec, Prune::Nothing).unwrap();
+    assert_eq!(fixture.state.index(), index);
+    fixture.restart(&[]).unwrap();
+    assert_eq!(
+        fixture
+            .state
+            .service_named("shop_api")
+            .unwrap()
+            .last_revision_number,
+        2
+    );
+    let error = fixture.restart(&["wbe"]).unwrap_err();
+    let expected = "stack shop has no service \"wbe\": it has shop_web, shop_api";
+    assert_eq!(
+        (error.kind, error.message.as_str()),
+        (ErrorKind::NotFound, expected)
+    );
+}

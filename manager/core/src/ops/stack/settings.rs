@@ -1,0 +1,102 @@
+//! Merges the service settings from a stack file or an earlier revision with changes made outside the stack.
+
+use shoal_proto::object::service::{IngressPort, ServiceSettings};
+
+use crate::ops::service::settings::differences;
+
+/// Returns the settings to deploy. These are the file's, except that a manually scaled replica count is kept
+/// while the count in the file is unchanged.
+pub(super) fn for_deployment(
+    current: &ServiceSettings,
+    requested: &ServiceSettings,
+    previously_requested: Option<&ServiceSettings>,
+) -> ServiceSettings {
+    let is_scale_unchanged =
+        previously_requested.is_some_and(|before| before.mode.scale() == requested.mode.scale());
+    let kept_scale = current.mode.scale().filter(|_| is_scale_unchanged);
+    ServiceSettings {
+        mode: kept_scale
+            .and_then(|number| requested.mode.scaled(number))
+            .unwrap_or_else(|| requested.mode.clone()),
+        ..requested.clone()
+    }
+}
+
+/// Returns the names of the settings that were changed outside the stack since the last deployment and that
+/// `next` overwrites.
+pub(super) fn overwritten(
+    current: &ServiceSettings,
+    next: &ServiceSettings,
+    previously_requested: &ServiceSettings,
+) -> Vec<&'static str> {
+    let drifted = differences(
+        &without_assigned_ports(current, previously_requested),
+        previously_requested,
+    );
+    let mut names = differences(current, next);
+    names.retain(|name| drifted.contains(name));
+    names
+}
+
+/// Reverts the settings that a deployment changed from `previously_requested` to `requested`, and keeps later changes by
+/// other writers. Returns the new settings and the baseline for the next deployment.
+pub(super) fn revert(
+    current: &ServiceSettings,
+    requested: &ServiceSettings,
+    previously_requested: &ServiceSettings,
+) -> (ServiceSettings, ServiceSettings) {
+    let current = without_assigned_ports(current, requested);
+    (
+        merge(requested, &current, previously_requested),
+        merge(&current, requested, previously_requested),
+    )
+}
+
+/// Returns `current` with automatically assigned port numbers cleared, so that it can be compared with
+/// `requested`.
+fn without_assigned_ports(current: &ServiceSettings, requested: &ServiceSettings) -> ServiceSettings {
+    let mut current = current.clone();
+    if ports_match(&requested.ingress_ports, &current.ingress_ports) {
+        current.ingress_ports.clone_from(&requested.ingress_ports);
+    }
+    current
+}
+
+/// Three-way merge by field. Takes `theirs` where `ours` equals `base`, and `ours` otherwise.
+fn merge(base: &ServiceSettings, ours: &ServiceSettings, theirs: &ServiceSettings) -> ServiceSettings {
+    macro_rules! each {
+        ($($field:ident),+) => {
+            ServiceSettings {
+                $($field: if ours.$field == base.$field { theirs } else { ours }.$field.clone()),+
+            }
+        };
+    }
+    each!(
+        mode,
+        labels,
+        update,
+        rollback,
+        restart,
+        endpoint,
+        ingress_ports,
+        drain_ms,
+        depends_on,
+        min_available
+    )
+}
+
+/// Returns whether `assigned` equals `requested`, apart from automatically assigned port numbers.
+fn ports_match(requested: &[IngressPort], assigned: &[IngressPort]) -> bool {
+    let fits = |(requested, assigned): (&IngressPort, &IngressPort)| {
+        let published_port = match requested.published_port {
+            0 => assigned.published_port,
+            explicit => explicit,
+        };
+        *assigned
+            == IngressPort {
+                published_port,
+                ..requested.clone()
+            }
+    };
+    requested.len() == assigned.len() && requested.iter().zip(assigned).all(fits)
+}

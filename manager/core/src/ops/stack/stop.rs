@@ -1,0 +1,48 @@
+//! Stops and starts a stack. A stopped service is scaled to zero and keeps its other settings. Starting it
+//! restores its previous replica count.
+
+use shoal_proto::object::service::SchedulingMode;
+use shoal_proto::object::stack::Stack;
+
+use super::history;
+use super::rollback::select_services;
+use super::transaction::{StackCaller, StackPlan, StackTransaction, live_services};
+use crate::ops::service::stop::{self, RunState};
+use crate::ops::{ChangeKind, PlanContext, PlanError};
+
+/// Stops or starts the named services, or all services if `services` is empty. Skips services that are not
+/// replicated, with a warning.
+///
+/// # Errors
+/// Fails if a name matches no service of the stack.
+pub fn stop(
+    plan: &mut PlanContext<'_>,
+    (stack, services): (&Stack, &[String]),
+    presence: RunState,
+    caller: StackCaller<'_>,
+) -> Result<StackPlan, PlanError> {
+    let live = live_services(plan.state, stack.id);
+    let selected = select_services(&stack.name, &live, services)?;
+    let mut draft = StackTransaction::new(plan, caller, stack.id);
+    let action = match presence {
+        RunState::Stopped => ChangeKind::Stopped,
+        RunState::Started => ChangeKind::Started,
+    };
+    for service in live.iter().filter(|service| selected.contains(&service.id)) {
+        if !matches!(service.settings.mode, SchedulingMode::Replicated { .. }) {
+            draft.warnings.push(format!(
+                "service {} has no number of replicas and is left as it is: `shoal service rm` ends it",
+                service.name
+            ));
+            continue;
+        }
+        draft.revise(plan.ids, (&service.name, action), |request| {
+            stop::set_run_state(request, service.id, presence)
+        })?;
+    }
+    let newest = history::find(stack, 0)?.number;
+    Ok(draft.finish(newest))
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,339 @@
+//! Builds one stack transaction from its parts. Each part is applied to a scratch copy of the state, so later
+//! parts see the names, ports and networks that earlier parts created.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use shoal_proto::id::{RevisionId, ServiceId, StackId};
+use shoal_proto::object::Cause;
+use shoal_proto::object::service::{Service, ServiceSettings};
+use shoal_proto::time::Timestamp;
+
+use super::detail;
+use super::response::{StackChange, StackResponse};
+use crate::allocator::port;
+use crate::ids::IdSource;
+use crate::ops::service::revise::{self, ReviseError};
+use crate::ops::service::{ServiceEffect, ServicePlan};
+use crate::ops::{ChangeKind, ErrorKind, PlanContext, PlanError};
+use crate::state::{Change, Group, Guard, ObjectKey, Proposal, State, fold_name};
+
+/// Whether a stack request is applied or only previewed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RequestMode {
+    /// Apply the request and report the effect on each object.
+    Apply,
+    /// Dry run that also reports each service's old and new spec. Secret and config data need not be
+    /// uploaded.
+    DryRun,
+}
+
+/// The caller of a stack request.
+#[derive(Debug, Clone, Copy)]
+pub struct StackCaller<'a> {
+    /// The operator's name, recorded with each changed setting.
+    pub writer: &'a str,
+    /// The cause to attach to the proposal.
+    pub cause: &'a Cause,
+    /// Whether the request is a dry run.
+    pub mode: RequestMode,
+}
+
+/// A planned stack request.
+#[derive(Debug)]
+pub struct StackPlan {
+    /// The changes to propose.
+    pub group: Group,
+    /// The response to return once the changes are committed.
+    pub response: StackResponse,
+}
+
+/// A stack transaction under construction, and the state that it would produce.
+pub(super) struct StackTransaction<'a> {
+    pub(super) scratch: State,
+    pub(super) group: Group,
+    pub(super) changes: Vec<StackChange>,
+    /// Warnings for the operator.
+    pub(super) warnings: Vec<String>,
+    pub(super) stack: StackId,
+    pub(super) caller: StackCaller<'a>,
+    before: &'a State,
+    now: Timestamp,
+    /// Case-folded names of the existing services that get new tasks.
+    restarted: BTreeSet<String>,
+}
+
+impl<'a> StackTransaction<'a> {
+    pub(super) fn new(plan: &PlanContext<'a>, caller: StackCaller<'a>, stack: StackId) -> Self {
+        Self {
+            scratch: plan.state.clone(),
+            group: Group::new(),
+            changes: Vec::new(),
+            warnings: Vec::new(),
+            stack,
+            caller,
+            before: plan.state,
+            now: plan.now,
+            restarted: BTreeSet::new(),
+        }
+    }
+
+    /// Applies `part` to the scratch state and, if that succeeds, adds it to the transaction.
+    pub(super) fn add_part(&mut self, part: Group) -> Result<(), PlanError> {
+        if part.is_empty() {
+            return Ok(());
+        }
+        let proposal = Proposal::new(self.now, self.caller.cause.clone(), vec![part.clone()]);
+        let applied = self.scratch.apply(self.scratch.index() + 1, &proposal);
+        for result in &applied.results {
+            result.as_ref()?;
+        }
+        self.group.guards.extend(part.guards);
+        self.group.changes.extend(part.changes);
+        Ok(())
+    }
+
+    pub(super) fn record_change(&mut self, key: ObjectKey, name: &str, change_kind: ChangeKind) {
+        self.changes.push(StackChange::new(key, name, change_kind));
+    }
+
+    /// Plans a change to one service and adds it to the transaction. Records it as `change_kind`, or as unchanged if
+    /// it has no effect.
+    pub(super) fn revise(
+        &mut self,
+        ids: &mut IdSource,
+        (name, change_kind): (&str, ChangeKind),
+        change: impl FnOnce(&mut revise::ReviseRequest<'_>) -> Result<ServicePlan, ReviseError>,
+    ) -> Result<ServiceEffect, PlanError> {
+        let planned = change(&mut revise::ReviseRequest {
+            state: &self.scratch,
+            ids,
+            now: self.now,
+            writer: self.caller.writer,
+        });
+        let planned = planned.map_err(|error| {
+            let PlanError { kind, message } = error.into();
+            kind.error(format!("service {name}: {message}"))
+        })?;
+        let ServicePlan {
+            service,
+            group,
+            effect,
+        } = planned;
+        self.add_part(group)?;
+        let change_kind = if effect == ServiceEffect::Unchanged {
+            ChangeKind::Unchanged
+        } else {
+            change_kind
+        };
+        self.record_change(ObjectKey::Service(service.id), &service.name, change_kind);
+        if effect == ServiceEffect::Rollout && self.before.service(service.id).is_some() {
+            self.restarted.insert(fold_name(&service.name));
+        }
+        match (effect, self.caller.mode) {
+            (ServiceEffect::Unchanged, _) => {}
+            (_, RequestMode::DryRun) => self.record_specs(service.id, effect),
+            (_, RequestMode::Apply) => self.record_image_digests(service.id),
+        }
+        Ok(effect)
+    }
+
+    /// Returns the `force_update` counter for a service. The current value is kept, because a manual restart
+    /// is not drift. It is incremented if the service must restart with a dependency.
+    pub(super) fn force_update(&self, service: &Service, settings: &ServiceSettings) -> u64 {
+        let current = self.scratch.revision(service.revision);
+        let current = current.map_or(0, |current| current.template.force_update);
+        current + u64::from(self.restarts(settings))
+    }
+
+    /// Returns whether a service with these settings must restart because one of its dependencies gets new
+    /// tasks.
+    pub(super) fn restarts(&self, settings: &ServiceSettings) -> bool {
+        let mut others = settings.depends_on.iter();
+        others.any(|other| other.restart && self.restarted.contains(&fold_name(&other.service)))
+    }
+
+    /// Adds the service's old and new spec to the last recorded change.
+    fn record_specs(&mut self, id: ServiceId, effect: ServiceEffect) {
+        let stored = self.before.service(id);
+        let before = stored.and_then(|stored| self.before.spec_of(stored));
+        let live = self
+            .scratch
+            .service(id)
+            .filter(|service| service.removed_at.is_none());
+        let after = live.and_then(|live| self.scratch.spec_of(live));
+        if let Some(change) = self.changes.last_mut() {
+            change.replaces_tasks = effect == ServiceEffect::Rollout && before.is_some() && after.is_some();
+            change.before = before;
+            change.after = after;
+        }
+    }
+
+    /// Adds the old and new image digest to the last recorded change, if they differ.
+    fn record_image_digests(&mut self, id: ServiceId) {
+        let digest = |state: &State| {
+            let revision = state.revision(state.service(id)?.revision)?;
+            revision.template.container.image_digest.clone()
+        };
+        let both = digest(self.before).zip(digest(&self.scratch));
+        if let (Some(change), Some((before, after))) = (self.changes.last_mut(), both) {
+            change.digest = (before != after).then_some((before, after));
+        }
+    }
+
+    /// Rejects an existing object that does not belong to this stack.
+    pub(super) fn check_owner(
+        &self,
+        kind: &str,
+        name: &str,
+        owner: Option<StackId>,
+    ) -> Result<(), PlanError> {
+        if owner == Some(self.stack) {
+            return Ok(());
+        }
+        let ownership = match owner.and_then(|owner| self.scratch.stack(owner)) {
+            Some(stack) if stack.removed_at.is_some() => {
+                return Err(ErrorKind::Transient.error(format!(
+                    "{kind} {name} belongs to stack {}, which is still being removed: try again when it is gone",
+                    stack.name
+                )));
+            }
+            Some(stack) => format!("belongs to stack {}", stack.name),
+            None => "belongs to no stack".to_owned(),
+        };
+        Err(ErrorKind::AlreadyInUse.error(format!(
+            "{kind} {name} exists already and {ownership}: choose another name, or remove it"
+        )))
+    }
+
+    /// Removes the stack's services that are not in `named`, which holds case-folded names.
+    pub(super) fn remove_others(
+        &mut self,
+        ids: &mut IdSource,
+        named: &BTreeSet<String>,
+    ) -> Result<(), PlanError> {
+        for service in self.live_services() {
+            if named.contains(&fold_name(&service.name)) {
+                continue;
+            }
+            self.revise(ids, (&service.name, ChangeKind::Removed), |request| {
+                revise::remove(request, service.id)
+            })?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn live_services(&self) -> Vec<Arc<Service>> {
+        live_services(&self.scratch, self.stack)
+    }
+
+    /// Returns the desired revision and the name of each service in the stack.
+    pub(super) fn services(&self) -> (BTreeMap<ServiceId, RevisionId>, BTreeMap<ServiceId, String>) {
+        let live = self.live_services();
+        let revisions = live.iter().map(|service| (service.id, service.revision));
+        let named = live.iter().map(|service| (service.id, service.name.clone()));
+        (revisions.collect(), named.collect())
+    }
+
+    /// Returns the finished plan, with removals listed last. `revision` is the stack's newest revision number
+    /// after the request.
+    pub(super) fn finish(mut self, revision: u64) -> StackPlan {
+        self.changes
+            .sort_by_key(|change| change.kind == ChangeKind::Removed);
+        let specs = self
+            .changes
+            .iter()
+            .flat_map(|change| [&change.before, &change.after]);
+        let names = detail::names(&self.scratch, specs.flatten().map(|spec| &spec.template));
+        let response = StackResponse {
+            id: self.stack,
+            revision,
+            changes: std::mem::take(&mut self.changes),
+            warnings: std::mem::take(&mut self.warnings),
+            names: (self.caller.mode == RequestMode::DryRun).then_some(names),
+        };
+        StackPlan {
+            group: self.into_group(),
+            response,
+        }
+    }
+
+    /// Returns the combined group, without the guards that the transaction itself satisfies.
+    ///
+    /// Each part's guards assume that the earlier parts are applied, but the combined guards are checked
+    /// against the original state. So guards on objects that the transaction creates, and on ports that it
+    /// releases, are dropped.
+    fn into_group(self) -> Group {
+        let (mut group, before) = (self.group, self.before);
+        let created: BTreeSet<ObjectKey> = group
+            .changes
+            .iter()
+            .filter_map(|change| match change {
+                Change::Put(object) if object.meta().version == 0 => Some(object.key()),
+                _ => None,
+            })
+            .collect();
+        let is_satisfied_internally = |guard: &Guard| match guard {
+            Guard::Exists(key) => created.contains(key),
+            Guard::PortFree {
+                service,
+                protocol,
+                port,
+            } => {
+                let mut holders = before.port_holders(*protocol, *port);
+                holders.any(|holder| holder != *service)
+            }
+            _ => false,
+        };
+        group.guards.retain(|guard| !is_satisfied_internally(guard));
+        group
+    }
+}
+
+/// Plans each service with `plan_one`, resolving port conflicts within the stack.
+///
+/// A service that fails because another holds its port is retried after the others. If services swap ports,
+/// no order works. The rest are then planned as if all ports were free, and only the final state is checked.
+pub(super) fn plan_services<'a, T: Copy>(
+    draft: &mut StackTransaction<'a>,
+    services: impl IntoIterator<Item = T>,
+    mut plan_one: impl FnMut(&mut StackTransaction<'a>, T) -> Result<(), PlanError>,
+) -> Result<(), PlanError> {
+    let mut deferred = Vec::new();
+    for service in services {
+        match plan_one(draft, service) {
+            // Once a service is deferred, later ones may fail because they depend on it. Defer those too.
+            Err(error) if error.kind == ErrorKind::AlreadyInUse || !deferred.is_empty() => {
+                deferred.push(service)
+            }
+            result => result?,
+        }
+    }
+    let mut conflict = None;
+    for service in deferred {
+        match plan_one(draft, service) {
+            Err(error) if error.kind == ErrorKind::AlreadyInUse => {
+                conflict.get_or_insert(error);
+                draft.scratch.clear_port_index();
+                plan_one(draft, service)?;
+            }
+            result => result?,
+        }
+    }
+    conflict
+        .filter(|_| port::has_conflict(&draft.scratch))
+        .map_or(Ok(()), Err)
+}
+
+/// Returns the services of a stack that have not been removed.
+#[must_use]
+pub fn live_services(state: &State, stack: StackId) -> Vec<Arc<Service>> {
+    let services = state.stack_members(stack).filter_map(|key| match key {
+        ObjectKey::Service(id) => state.service(*id),
+        _ => None,
+    });
+    services
+        .filter(|service| service.removed_at.is_none())
+        .cloned()
+        .collect()
+}

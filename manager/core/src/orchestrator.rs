@@ -1,0 +1,271 @@
+//! The orchestrator creates and stops tasks until each service matches its spec.
+//!
+//! It is level-triggered. Creation, scaling, task failure, node drain, rolling update and leader change all
+//! run the same function, `reconcile`, which compares the desired and the stored state of one service.
+//! Progress is stored in tasks, slots and services, so a new leader continues where the old one stopped.
+//!
+//! A *slot* is one replica of a service. Slots are numbered in a replicated service and keyed by node in a
+//! global service. A slot normally has one active task (a task with a desired state up to running or
+//! complete), and two while that task is being replaced.
+//!
+//! ```text
+//! slot                       group the service's tasks by slot
+//!   |
+//! replicated, global, job    choose the slots to keep, create and remove
+//!   |
+//! update                     choose the outdated slots to replace now (not for jobs)
+//!   |
+//! act                        create, start and stop the tasks of each slot
+//!   |
+//! reaper                     delete old tasks, slots and revisions
+//! ```
+//!
+//! Every stage writes to the step's `Draft`, which limits the number of changes. When it is full, the service
+//! requests another step. New tasks have no node: the scheduler assigns one later in the same step.
+
+pub mod connection_drain;
+pub mod context;
+pub mod crash_loop;
+pub mod depends;
+pub mod deploy_progress;
+pub mod evict;
+mod global;
+pub mod job;
+mod min_available;
+pub mod moves;
+pub mod reaper;
+mod replicated;
+pub mod restart;
+pub mod slot;
+pub mod slot_reconciler;
+pub mod surge;
+pub mod up_to_date;
+pub mod update;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use shoal_proto::id::{ServiceId, TaskId};
+use shoal_proto::object::reason::Reason;
+use shoal_proto::object::service::{SchedulingMode, Service, SlotKey};
+use shoal_proto::object::task::{DesiredState, Task};
+use shoal_proto::object::update::RolloutState;
+
+use crate::draft::Draft;
+use context::ServiceContext;
+use slot::SlotTasks;
+use slot_reconciler::SlotReconciler;
+
+use crate::state::{ObjectKey, State};
+
+/// Interval at which a removed service checks whether its dependents have stopped.
+const DEPENDENTS_POLL_MS: u64 = 250;
+
+/// The slots that a service should have.
+#[derive(Debug, Default)]
+struct DesiredSlots {
+    /// Existing slots to keep.
+    kept: BTreeSet<SlotKey>,
+    /// Slots that need a new task.
+    create: Vec<SlotKey>,
+    /// Slots to remove, each with the reason.
+    surplus: Vec<(SlotKey, SlotRemoval)>,
+    /// Whether the step budget left some slots to be created in the next step.
+    truncated: bool,
+}
+
+/// The reason why a slot is removed.
+#[derive(Debug)]
+enum SlotRemoval {
+    /// The service was scaled down. The slot's tasks are deleted.
+    ScaledDown,
+    /// The node is drained or unsuitable. The slot's tasks remain in the task history.
+    Stopped(Reason),
+    /// The node was removed from the cluster. The slot's tasks are orphaned and deleted.
+    NodeRemoved(Reason),
+}
+
+/// Reconciles one service and writes the resulting changes to `draft`.
+pub fn reconcile(draft: &mut Draft<'_>, id: ServiceId) {
+    let state = draft.state;
+    let tasks = slot::tasks_by_slot(state, id);
+    draft.grow_budget(tasks.len());
+    let kept = match state.service(id) {
+        Some(service) if service.removed_at.is_none() => reconcile_live(draft, state, service, &tasks),
+        _ => {
+            remove_all_tasks(draft, id);
+            BTreeSet::new()
+        }
+    };
+    reaper::reap(draft, id, &tasks, &kept);
+}
+
+fn reconcile_live(
+    draft: &mut Draft<'_>,
+    state: &State,
+    service: &Arc<Service>,
+    tasks: &[&Arc<Task>],
+) -> BTreeSet<SlotKey> {
+    let Some(scope) = ServiceContext::new(state, service) else {
+        return state.slots_of(service.id).map(|slot| slot.key).collect();
+    };
+    let mut slots = slot::classify_slots(&scope, tasks);
+    if let Some(released) = depends::remove_met(state, service, draft.now) {
+        // A dependency was met. Reconcile the tasks in the next step, against the updated service.
+        draft.put_service(released);
+        draft.wake_by(draft.now);
+        return slots.into_keys().collect();
+    }
+    let desired_slots = match &service.settings.mode {
+        SchedulingMode::Replicated { replicas } => {
+            replicated::desired_slots(draft, &scope, &slots, *replicas)
+        }
+        SchedulingMode::Global => global::desired_slots(draft, &scope, &slots),
+        SchedulingMode::ReplicatedJob { .. } | SchedulingMode::GlobalJob => {
+            return job::reconcile(draft, &scope, &slots);
+        }
+    };
+    let wanted: BTreeSet<SlotKey> = desired_slots
+        .kept
+        .iter()
+        .chain(&desired_slots.create)
+        .copied()
+        .collect();
+    for (key, surplus) in &desired_slots.surplus {
+        let is_recreated = wanted.contains(key);
+        if let Some(slot_tasks) = slots.get(key).filter(|_| !is_recreated) {
+            remove_slot(draft, slot_tasks, surplus);
+        }
+    }
+    if !slots.keys().eq(&wanted) {
+        slots.retain(|key, _| wanted.contains(key));
+        for key in &wanted {
+            slots.entry(*key).or_insert_with(|| SlotTasks::empty(*key));
+        }
+    }
+    reconcile_slots(draft, &scope, &slots, &desired_slots);
+    wanted
+}
+
+fn reconcile_slots<'a>(
+    draft: &mut Draft<'_>,
+    scope: &ServiceContext<'a>,
+    slots: &BTreeMap<SlotKey, SlotTasks<'a>>,
+    desired_slots: &DesiredSlots,
+) {
+    let plan = update::plan(draft, scope, slots);
+    if plan.service_changed {
+        return;
+    }
+    let mut actor = SlotReconciler::new(draft, scope, &plan);
+    let full = !slots
+        .values()
+        .all(|slot_tasks| actor.reconcile_within_limit(slot_tasks));
+    if full || desired_slots.truncated {
+        draft.wake_by(draft.now);
+    }
+}
+
+/// Starts the replacement tasks that were assigned a node in this step, unless they have to wait.
+pub fn promote_placed(draft: &mut Draft<'_>) {
+    draft.placed.sort_unstable();
+    for (id, _) in draft.placed.clone() {
+        if may_start(draft, id) {
+            draft.promote(id);
+        }
+    }
+}
+
+fn may_start(draft: &Draft<'_>, id: TaskId) -> bool {
+    let Some(task) = draft
+        .task(id)
+        .filter(|task| task.plan.desired == DesiredState::Ready)
+    else {
+        return false;
+    };
+    let Some((old, reason)) = task.plan.replaces() else {
+        return false;
+    };
+    let Some(old) = draft
+        .task(old)
+        .filter(|_| restart::delayed_until(task, draft.now).is_none())
+    else {
+        return false;
+    };
+    if !old.plan.desired.wants_to_run() {
+        return slot::blocking_predecessor(draft, task).is_none();
+    }
+    let Some(service) = draft.state.service(task.plan.service) else {
+        return false;
+    };
+    let paused = service
+        .rollout
+        .as_ref()
+        .is_some_and(|rollout| rollout.state == RolloutState::Paused);
+    surge::may_start_first(draft.state, service, task, reason) && !paused && slot::is_unfinished(old)
+}
+
+fn remove_slot(draft: &mut Draft<'_>, slot_tasks: &SlotTasks<'_>, surplus: &SlotRemoval) {
+    let (desired, reason) = match surplus {
+        SlotRemoval::ScaledDown => (DesiredState::Remove, Reason::ScaledDown),
+        SlotRemoval::Stopped(reason) => (DesiredState::Shutdown, reason.clone()),
+        SlotRemoval::NodeRemoved(reason) => (DesiredState::Remove, reason.clone()),
+    };
+    for task in &slot_tasks.all {
+        if draft.is_full() {
+            return draft.wake_by(draft.now);
+        }
+        if matches!(surplus, SlotRemoval::NodeRemoved(_)) {
+            draft.orphan(task.id, reason.clone());
+        }
+        draft.stop(task.id, desired, reason.clone());
+    }
+}
+
+fn remove_all_tasks(draft: &mut Draft<'_>, service: ServiceId) {
+    if dependents_are_stopping(draft, service) {
+        return draft.wake_by(draft.now + DEPENDENTS_POLL_MS);
+    }
+    let tasks: Vec<&Arc<Task>> = draft.state.tasks_of_service(service).collect();
+    for task in tasks {
+        if draft.is_full() {
+            return draft.wake_by(draft.now);
+        }
+        draft.stop_immediately(task.id, DesiredState::Remove, Reason::ServiceRemoved);
+    }
+}
+
+/// Returns whether a dependent service that was removed together with this one still has a running task.
+/// Tasks past their stop timeout are ignored.
+fn dependents_are_stopping(draft: &Draft<'_>, id: ServiceId) -> bool {
+    let state = draft.state;
+    let Some(service) = state.service(id) else {
+        return false;
+    };
+    let members = service
+        .stack
+        .into_iter()
+        .flat_map(|stack| state.stack_members(stack));
+    let others = members.filter_map(|key| match key {
+        ObjectKey::Service(other) if *other != id => state.service(*other),
+        _ => None,
+    });
+    let is_dependent = |other: &&Arc<Service>| {
+        other.removed_at == service.removed_at
+            && other
+                .settings
+                .depends_on
+                .iter()
+                .any(|on| on.service == service.name)
+    };
+    others
+        .filter(is_dependent)
+        .flat_map(|other| state.tasks_of_service(other.id))
+        .any(|task| {
+            let is_overdue = task
+                .plan
+                .stop_since
+                .is_some_and(|since| since + slot::stop_timeout_ms(state, task) <= draft.now);
+            evict::is_running(state, task) && !is_overdue
+        })
+}

@@ -1,0 +1,225 @@
+//! Connection draining: takes a task out of load balancing before it is stopped.
+//!
+//! 1. The task is marked as draining, which removes it from the nodes' network views.
+//! 2. The leader waits until every node that could send traffic to the task has acknowledged the change, or
+//!    until the ack timeout expires.
+//! 3. Open connections get the service's drain period to finish.
+//! 4. The task is stopped.
+//!
+//! The last task of a service that accepts connections is not drained. Other modules decide which tasks to
+//! stop.
+
+use std::collections::BTreeSet;
+
+use shoal_proto::id::{NodeId, TaskId};
+use shoal_proto::object::network::ingress_network;
+use shoal_proto::object::node::{Node, NodeState};
+use shoal_proto::object::service::{DEFAULT_DRAIN_MS, Service};
+use shoal_proto::object::task::{ConnectionDrain, Task};
+use shoal_proto::time::Timestamp;
+
+use super::evict::is_lost;
+use crate::dispatcher::view::{accepts_connections, would_accept_connections};
+use crate::draft::Draft;
+use crate::seen::Seen;
+use crate::state::State;
+
+/// Maximum number of unacknowledged nodes that are recorded on a task.
+pub const UNACKED_MAX: usize = 100;
+
+/// The next action in draining a task.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum DrainAction {
+    /// The task may be stopped now.
+    Stop,
+    /// Mark the task as draining.
+    Mark,
+    /// Wait for acknowledgements, at most until the given time.
+    AwaitAcks(Timestamp),
+    /// Start the drain period. All nodes have acknowledged, except the listed ones, which timed out.
+    StartDrainPeriod(Vec<NodeId>),
+    /// Let open connections finish until the given time.
+    AwaitConnections(Timestamp),
+}
+
+/// Returns the next action in draining a task that should stop.
+#[must_use]
+pub fn next_drain_action(draft: &Draft<'_>, task: &Task) -> DrainAction {
+    let state = draft.state;
+    let Some(drain) = &task.plan.connection_drain else {
+        let needs_drain = accepts_connections(task) && is_reachable(state, task) && has_senders(state, task);
+        return if needs_drain && has_other_endpoint(draft, task) {
+            DrainAction::Mark
+        } else {
+            DrainAction::Stop
+        };
+    };
+    let still_runs = would_accept_connections(task) && is_reachable(state, task);
+    if !still_runs {
+        return DrainAction::Stop;
+    }
+    let service = state.service(task.plan.service);
+    let drain_ms = service
+        .and_then(|service| service.settings.drain_ms)
+        .unwrap_or(DEFAULT_DRAIN_MS);
+    let until = drain.since + state.cluster_spec().ack_timeout_ms;
+    let mut unacked = unacked(state, draft.seen, task);
+    let Some(acked_at) = drain.acked_at else {
+        return if unacked.is_empty() || until <= draft.now {
+            DrainAction::StartDrainPeriod(unacked)
+        } else {
+            DrainAction::AwaitAcks(until)
+        };
+    };
+    if acked_at + drain_ms > draft.now {
+        return DrainAction::AwaitConnections(acked_at + drain_ms);
+    }
+    // A node may have reconnected with an outdated view during the drain period. Wait for it too.
+    unacked.retain(|node| !drain.unacked.contains(node));
+    if unacked.is_empty() || until <= draft.now {
+        DrainAction::Stop
+    } else {
+        DrainAction::AwaitAcks(until)
+    }
+}
+
+/// Returns whether every node that could send traffic to a draining task has acknowledged the drain.
+#[must_use]
+pub fn is_drain_acked(state: &State, seen: &Seen, task: &Task) -> bool {
+    unacked(state, Some(seen), task).is_empty()
+}
+
+/// Returns the ready nodes that could send traffic to a task.
+///
+/// If the service publishes ingress ports, these are all ready nodes. Otherwise they are the nodes with a
+/// task on one of the task's networks, plus the nodes with an address block of an attachable network.
+#[must_use]
+pub fn senders(state: &State, task: &Task) -> BTreeSet<NodeId> {
+    let publishes =
+        |service: &Service| service.removed_at.is_none() && !service.settings.ingress_ports.is_empty();
+    if task.plan.addresses.is_empty() {
+        return BTreeSet::new();
+    }
+    let is_ready = |node: &Node| node.status.state == NodeState::Ready;
+    let service = state.service(task.plan.service);
+    if service.is_some_and(|service| publishes(service)) {
+        let ready = state.nodes().filter(|node| is_ready(node));
+        return ready.map(|node| node.id).collect();
+    }
+    let networks = task.plan.addresses.iter().map(|(network, _)| *network);
+    networks
+        .filter(|network| *network != ingress_network())
+        .flat_map(|id| {
+            let attachable = state.network(id).filter(|network| network.spec.attachable);
+            let block_owners = attachable
+                .into_iter()
+                .flat_map(|network| network.blocks.keys().copied());
+            state.nodes_on_network(id).chain(block_owners)
+        })
+        .filter(|id| state.node(*id).is_some_and(|node| is_ready(node)))
+        .collect()
+}
+
+fn has_senders(state: &State, task: &Task) -> bool {
+    !senders(state, task).is_empty()
+}
+
+/// Returns whether a task is on a node that exists and is not lost.
+pub(crate) fn is_reachable(state: &State, task: &Task) -> bool {
+    let node = task.plan.node.and_then(|node| state.node(node));
+    node.is_some_and(|node| !is_lost(node))
+}
+
+/// Returns whether another task of the service can take the connections. If not, draining would only extend
+/// the outage.
+fn has_other_endpoint(draft: &Draft<'_>, task: &Task) -> bool {
+    // A draining task that this step has not tried to stop may be returned to service at the end of the step.
+    let is_serving = |other: &Task| would_accept_connections(other) && !draft.draining.contains(&other.id);
+    let others = draft.state.tasks_of_service(task.plan.service);
+    others
+        .filter(|other| other.id != task.id)
+        .filter_map(|other| draft.task(other.id))
+        .any(|other| is_serving(other) && is_reachable(draft.state, other))
+}
+
+/// Returns the senders that have not acknowledged the log entry with the drain mark. If the mark is not
+/// committed yet, these are all senders.
+fn unacked(state: &State, seen: Option<&Seen>, task: &Task) -> Vec<NodeId> {
+    let marked = state
+        .task(task.id)
+        .filter(|stored| stored.plan.connection_drain.is_some());
+    let senders = senders(state, task);
+    match (marked, seen) {
+        (Some(marked), Some(seen)) => seen
+            .lagging(senders, marked.meta.changed_at)
+            .take(UNACKED_MAX)
+            .collect(),
+        _ => senders.into_iter().take(UNACKED_MAX).collect(),
+    }
+}
+
+impl Draft<'_> {
+    /// Advances the drain of a task, and returns whether the task may be stopped now.
+    pub(crate) fn advance_drain(&mut self, id: TaskId) -> bool {
+        let Some(task) = self.task(id) else {
+            return true;
+        };
+        let action = next_drain_action(self, task);
+        if action != DrainAction::Stop {
+            self.draining.insert(id);
+        }
+        match action {
+            DrainAction::Stop => return true,
+            DrainAction::Mark => {
+                let since = self.now;
+                self.update_drain(id, |_| ConnectionDrain {
+                    since,
+                    acked_at: None,
+                    unacked: Vec::new(),
+                });
+            }
+            DrainAction::AwaitAcks(until) => {
+                self.unacked.insert(id);
+                self.wake_by(until);
+            }
+            DrainAction::StartDrainPeriod(unacked) => {
+                let acked_at = Some(self.now);
+                self.update_drain(id, |before| ConnectionDrain {
+                    acked_at,
+                    unacked,
+                    ..before
+                });
+            }
+            DrainAction::AwaitConnections(until) => self.wake_by(until),
+        }
+        false
+    }
+
+    /// Cancels the drain of a task that this step has not tried to stop, so that it receives connections
+    /// again.
+    pub(crate) fn cancel_drain(&mut self, id: TaskId) {
+        let is_draining = self
+            .task(id)
+            .is_some_and(|task| task.plan.connection_drain.is_some());
+        let stop_requested = self.draining.contains(&id);
+        if is_draining
+            && !stop_requested
+            && let Some(task) = self.task_mut(id).filter(|task| task.plan.desired.wants_to_run())
+        {
+            task.plan.connection_drain = None;
+        }
+    }
+
+    fn update_drain(&mut self, id: TaskId, update: impl FnOnce(ConnectionDrain) -> ConnectionDrain) {
+        let since = self.now;
+        if let Some(task) = self.task_mut(id) {
+            let unmarked = ConnectionDrain {
+                since,
+                acked_at: None,
+                unacked: Vec::new(),
+            };
+            let before = task.plan.connection_drain.take().map_or(unmarked, |drain| *drain);
+            task.plan.connection_drain = Some(Box::new(update(before)));
+        }
+    }
+}

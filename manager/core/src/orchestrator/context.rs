@@ -1,0 +1,252 @@
+//! Read-only context for reconciling one service: its settings, its desired revision, and checks of its tasks
+//! against their nodes.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use shoal_proto::id::{NodeId, RevisionId};
+use shoal_proto::object::node::Availability;
+use shoal_proto::object::reason::{Obstacle, Reason};
+use shoal_proto::object::service::{Revision, SchedulingMode, Service};
+use shoal_proto::object::task::Task;
+use shoal_proto::object::update::{Rollout, RolloutDirection, RolloutState, UpdatePolicy};
+
+use super::evict::is_lost;
+use super::up_to_date;
+use crate::scheduler::filter::{PlacementRequest, availability};
+use crate::scheduler::{generic, volumes};
+use crate::state::State;
+
+/// A service and its desired revision, with caches that last for one step.
+#[derive(Debug)]
+pub struct ServiceContext<'a> {
+    /// The state before the step.
+    pub state: &'a State,
+    /// The service being reconciled.
+    pub service: &'a Arc<Service>,
+    /// The revision that the service's tasks should run.
+    pub desired: &'a Arc<Revision>,
+    requests: RefCell<BTreeMap<RevisionId, Option<Arc<PlacementRequest<'a>>>>>,
+    /// Cache of whether each revision differs from the desired one only in its placement.
+    placement_only_diffs: RefCell<BTreeMap<RevisionId, bool>>,
+}
+
+/// Whether a task can remain on its node.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum TaskNodeState {
+    /// The task can remain, or has no node yet.
+    Valid,
+    /// The node is down, so the task's state is unknown.
+    Lost(Reason),
+    /// The node is up, but is drained or no longer suitable.
+    MustLeave(Reason),
+    /// The node was removed from the cluster.
+    NodeRemoved(Reason),
+}
+
+impl TaskNodeState {
+    /// Returns whether the task can remain on its node.
+    #[must_use]
+    pub fn is_valid(&self) -> bool {
+        *self == Self::Valid
+    }
+}
+
+impl<'a> ServiceContext<'a> {
+    /// Creates the context for a service. Returns `None` if its desired revision is missing from the state.
+    #[must_use]
+    pub fn new(state: &'a State, service: &'a Arc<Service>) -> Option<Self> {
+        let desired = state.revision(service.revision)?;
+        Some(Self {
+            state,
+            service,
+            desired,
+            requests: RefCell::default(),
+            placement_only_diffs: RefCell::default(),
+        })
+    }
+
+    /// Returns whether a task is up to date. It must have the desired template, under any revision number, or
+    /// an equivalent template for its node.
+    #[must_use]
+    pub fn is_up_to_date(&self, task: &Task) -> bool {
+        self.has_desired_template(task.plan.revision) || self.is_equivalent_on_node(task)
+    }
+
+    /// Returns whether the task's template differs from the desired one only in placement, and its node
+    /// satisfies the desired placement.
+    fn is_equivalent_on_node(&self, task: &Task) -> bool {
+        let node = task.plan.node.and_then(|node| self.state.node(node));
+        let Some(node) = node.filter(|_| self.differs_only_in_placement(task.plan.revision)) else {
+            return false;
+        };
+        let request = self.request(self.desired.id);
+        request.is_some_and(|request| up_to_date::may_stay(&request, node))
+    }
+
+    fn differs_only_in_placement(&self, revision: RevisionId) -> bool {
+        let mut placement_only_diffs = self.placement_only_diffs.borrow_mut();
+        *placement_only_diffs.entry(revision).or_insert_with(|| {
+            let stored = self.state.revision(revision);
+            stored.is_some_and(|stored| {
+                up_to_date::differs_only_in_placement(&stored.template, &self.desired.template)
+            })
+        })
+    }
+
+    /// Returns whether a revision has the same template as the desired revision.
+    #[must_use]
+    pub fn has_desired_template(&self, revision: RevisionId) -> bool {
+        revision == self.desired.id
+            || self
+                .state
+                .revision(revision)
+                .is_some_and(|stored| stored.digest == self.desired.digest)
+    }
+
+    /// Returns whether the service has one task per node.
+    #[must_use]
+    pub fn is_global(&self) -> bool {
+        matches!(
+            self.service.settings.mode,
+            SchedulingMode::Global | SchedulingMode::GlobalJob
+        )
+    }
+
+    /// Returns the service's rollout if it is running.
+    #[must_use]
+    pub fn running_rollout(&self) -> Option<&'a Rollout> {
+        self.service
+            .rollout
+            .as_ref()
+            .filter(|rollout| rollout.state == RolloutState::Running)
+    }
+
+    /// Returns whether the service's rollout is paused.
+    #[must_use]
+    pub fn is_paused(&self) -> bool {
+        self.service
+            .rollout
+            .as_ref()
+            .is_some_and(|rollout| rollout.state == RolloutState::Paused)
+    }
+
+    /// Returns the update or rollback policy, according to the direction of the latest rollout.
+    #[must_use]
+    pub fn policy(&self) -> &'a UpdatePolicy {
+        policy_of(self.service)
+    }
+
+    /// Returns the placement requirements of a revision, or `None` if the revision does not exist.
+    #[must_use]
+    pub fn request(&self, revision: RevisionId) -> Option<Arc<PlacementRequest<'a>>> {
+        let state = self.state;
+        let mut requests = self.requests.borrow_mut();
+        let request = requests.entry(revision).or_insert_with(|| {
+            let stored = state.revision(revision)?;
+            Some(Arc::new(PlacementRequest::new(
+                self.service.id,
+                stored.digest,
+                &stored.template,
+            )))
+        });
+        request.clone()
+    }
+
+    /// Returns the first local volume that pins a task to its node. The pin holds until an operator abandons
+    /// the data.
+    #[must_use]
+    pub fn pinning_volume(&self, task: &Task) -> Option<&'a str> {
+        let slot = self.state.slot(task.plan.service, task.plan.slot)?;
+        let revision = self.state.revision(task.plan.revision)?;
+        let volume_node = volumes::volume_node_of(self.state, slot, &revision.template)?;
+        volumes::node_bound(&revision.template)
+            .next()
+            .filter(|_| task.plan.node == Some(volume_node))
+    }
+
+    /// Checks whether a task can remain on its node. A global task remains on a lost node, because no other
+    /// node could replace it.
+    #[must_use]
+    pub fn task_node_state(&self, task: &Task) -> TaskNodeState {
+        let Some(id) = task.plan.node else {
+            return TaskNodeState::Valid;
+        };
+        let Some(node) = self.state.node(id) else {
+            return TaskNodeState::NodeRemoved(Reason::NodeRemoved(id));
+        };
+        if is_lost(node) {
+            return if self.is_global() {
+                TaskNodeState::Valid
+            } else {
+                TaskNodeState::Lost(Reason::NodeDown(id))
+            };
+        }
+        if node.plan.availability == Availability::Drain || node.plan.removing_since.is_some() {
+            return TaskNodeState::MustLeave(Reason::NodeDrained(id));
+        }
+        let unmet = self
+            .request(task.plan.revision)
+            .and_then(|request| request.constraint(node))
+            // Checked last, because it is slow and rarely changes the result.
+            .filter(|_| !self.is_equivalent_on_node(task))
+            .or_else(|| generic::find_withdrawn(node, &task.plan.generic_resources))
+            .or_else(|| self.request(task.plan.revision)?.agent_level(node));
+        match unmet {
+            Some(obstacle) => TaskNodeState::MustLeave(Reason::NodeUnsuitable(id, Box::new(obstacle))),
+            None => TaskNodeState::Valid,
+        }
+    }
+
+    /// Returns the node to which a rebalance moves the task. Returns `None` if there is no move, or if the
+    /// target is no longer available or suitable.
+    #[must_use]
+    pub fn move_target(&self, task: &Task) -> Option<NodeId> {
+        let to = task.plan.moves_to.filter(|to| task.plan.node != Some(*to))?;
+        // The replacement of an up-to-date task uses the desired revision.
+        let revision = if self.is_up_to_date(task) {
+            self.desired.id
+        } else {
+            task.plan.revision
+        };
+        let (node, request) = (self.state.node(to)?, self.request(revision)?);
+        let obstacle = availability(node).or_else(|| request.suitability(node));
+        obstacle.is_none().then_some(to)
+    }
+
+    /// Returns the reason why a task that should leave its node cannot, given that `volume` pins it there.
+    #[must_use]
+    pub fn pinned_reason(&self, task: &Task, volume: &str) -> Option<Reason> {
+        let id = task.plan.node?;
+        let here = match self.task_node_state(task) {
+            TaskNodeState::Lost(_) => Obstacle::NotReady,
+            TaskNodeState::MustLeave(Reason::NodeUnsuitable(_, obstacle)) => *obstacle,
+            TaskNodeState::MustLeave(_) => Obstacle::Drained,
+            TaskNodeState::Valid | TaskNodeState::NodeRemoved(_) => return None,
+        };
+        let others = self.state.nodes().filter(|node| node.id != id).count();
+        let elsewhere = Obstacle::VolumeElsewhere {
+            volume: volume.to_owned(),
+            node: id,
+        };
+        let mut obstacles = vec![(here, 1)];
+        if others > 0 {
+            obstacles.insert(0, (elsewhere, u32::try_from(others).unwrap_or(u32::MAX)));
+        }
+        Some(Reason::NoSuitableNode(obstacles))
+    }
+}
+
+/// Returns the rollback policy if the service's latest rollout is a rollback, and the update policy
+/// otherwise.
+#[must_use]
+pub fn policy_of(service: &Service) -> &UpdatePolicy {
+    match service.rollout.as_ref().map(|rollout| rollout.direction) {
+        Some(RolloutDirection::Rollback) => &service.settings.rollback,
+        Some(RolloutDirection::Update) | None => &service.settings.update,
+    }
+}
+
+#[cfg(test)]
+mod tests;

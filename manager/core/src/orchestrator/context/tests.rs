@@ -1,0 +1,43 @@
+//! Property test of `ServiceContext::task_node_state` against a simple model of the placement rules.
+
+use proptest::prelude::*;
+use shoal_proto::object::service::{SchedulingMode, TaskTemplate};
+use shoal_proto::object::task::TaskState;
+
+use super::ServiceContext;
+use crate::fixture::Fixture;
+
+/// Returns a template that is constrained to one zone, or unconstrained.
+fn zoned_template(image: u8, zone: Option<u8>) -> TaskTemplate {
+    let mut template = TaskTemplate::default();
+    template.container.image = format!("web:{image}");
+    let constraint = zone.map(|zone| format!("node.labels.zone=={zone}"));
+    template.placement.constraints.extend(constraint);
+    template
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 64, failure_persistence: None, ..ProptestConfig::default() })]
+
+    #[test]
+    fn task_stays_if_its_own_or_an_equivalent_template_allows_the_node(
+        zone in 0_u8..2,
+        own in prop::option::of(0_u8..2),
+        wanted in prop::option::of(0_u8..2),
+        image in 1_u8..3,
+    ) {
+        let mut fixture = Fixture::new();
+        let node = fixture.node();
+        fixture.edit_node(node, |node| {
+            node.plan.labels.insert("zone".to_owned(), zone.to_string());
+        });
+        let web = fixture.service_with("web", SchedulingMode::default(), zoned_template(1, own));
+        let task = fixture.task(web, 1, Some(node), TaskState::Running);
+        let revision = fixture.revision(web.0, 2, zoned_template(image, wanted));
+        fixture.edit_service(web.0, |service| service.revision = revision);
+        let scope = ServiceContext::new(&fixture.state, fixture.state.service(web.0).unwrap()).unwrap();
+        let allows_zone = |required: Option<u8>| required.is_none_or(|required| required == zone);
+        let expected = allows_zone(own) || (image == 1 && allows_zone(wanted));
+        prop_assert_eq!(scope.task_node_state(&fixture.get_task(task)).is_valid(), expected);
+    }
+}

@@ -1,0 +1,105 @@
+//! Tests of how the crash loop backoff grows and resets.
+
+use shoal_proto::id::{RevisionId, ServiceId, TaskId};
+use shoal_proto::object::Meta;
+use shoal_proto::object::service::{RestartPolicy, Slot, SlotKey};
+use shoal_proto::object::task::{DesiredState, Task, TaskPlan, TaskState, TaskStatus};
+use shoal_proto::time::Timestamp;
+
+use super::{CrashStreak, delay_ms, detect, record};
+
+fn at(ms: u64) -> Timestamp {
+    Timestamp::from_ms(ms)
+}
+
+fn slot() -> Slot {
+    Slot {
+        service: ServiceId::new(at(0), 1),
+        key: SlotKey::Number(1),
+        meta: Meta::default(),
+        revision: RevisionId::new(at(0), 1),
+        attempts: Vec::new(),
+        attempts_total: 0,
+        exhausted: None,
+        volume_node: None,
+        update_failed_at: None,
+        crashes: None,
+    }
+}
+
+/// Builds a task that ended at `ms` after running for `ran_ms`.
+fn ended(state: TaskState, ms: u64, ran_ms: Option<u64>) -> Task {
+    let (service, revision) = (ServiceId::new(at(0), 1), RevisionId::new(at(0), 1));
+    Task {
+        id: TaskId::new(at(ms), 1),
+        meta: Meta::default(),
+        plan: TaskPlan::new(service, SlotKey::Number(1), revision, DesiredState::Running),
+        status: TaskStatus {
+            state,
+            since: at(ms),
+            running_since: ran_ms.map(|ran_ms| at(ms - ran_ms)),
+            ..TaskStatus::default()
+        },
+    }
+}
+
+fn delays(policy: &RestartPolicy, failures: u64) -> Vec<u64> {
+    let mut slot = slot();
+    let failures = (1..=failures).map(|nth| {
+        record(
+            &mut slot,
+            &ended(TaskState::Failed, nth * 1_000, Some(10)),
+            at(nth * 1_000),
+        );
+        delay_ms(policy, &slot)
+    });
+    failures.collect()
+}
+
+fn policy(delay_ms: u64) -> RestartPolicy {
+    RestartPolicy {
+        delay_ms,
+        ..RestartPolicy::default()
+    }
+}
+
+#[test]
+fn the_delay_doubles_from_the_third_failure_on_up_to_five_minutes() {
+    let grown = [
+        5_000, 5_000, 10_000, 20_000, 40_000, 80_000, 160_000, 300_000, 300_000,
+    ];
+    assert_eq!(delays(&policy(5_000), 9), grown);
+    assert_eq!(delays(&policy(0), 5), [0, 0, 1_000, 2_000, 4_000]);
+    assert_eq!(delays(&policy(u64::MAX / 2), 100)[99], u64::MAX / 2);
+    assert_eq!(delays(&policy(3_600_000), 4), [3_600_000; 4]);
+}
+
+#[test]
+fn no_backoff_with_max_attempts() {
+    let bounded = RestartPolicy {
+        max_attempts: 10,
+        ..policy(5_000)
+    };
+    assert_eq!(delays(&bounded, 6), [5_000; 6]);
+}
+
+#[test]
+fn a_stable_run_or_successful_exit_resets_the_backoff() {
+    for (last, continues) in [
+        (ended(TaskState::Failed, 100_000, Some(59_999)), true),
+        (ended(TaskState::Failed, 100_000, Some(60_000)), false),
+        (ended(TaskState::Rejected, 100_000, None), true),
+        (ended(TaskState::Complete, 100_000, Some(10)), false),
+    ] {
+        let mut slot = slot();
+        for ms in [1_000, 2_000, 3_000] {
+            record(&mut slot, &ended(TaskState::Failed, ms, None), at(ms));
+        }
+        record(&mut slot, &last, at(100_000));
+        let expected = continues.then(|| CrashStreak {
+            count: 4,
+            since: at(1_000),
+        });
+        assert_eq!(detect(&slot), expected, "{last:?}");
+    }
+}

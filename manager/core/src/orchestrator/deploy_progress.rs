@@ -1,0 +1,292 @@
+//! Evaluates whether a stack deployment has converged, has failed or is still in progress.
+//!
+//! Problems that predate the deployment, in services that it did not change, neither fail nor delay it. This
+//! module only reads; the leader stores the result.
+
+use std::sync::Arc;
+
+use shoal_proto::object::Actor;
+use shoal_proto::object::reason::Reason;
+use shoal_proto::object::service::{SchedulingMode, Service, Slot};
+use shoal_proto::object::stack::{ROLLED_BACK_BY, StackRevision};
+use shoal_proto::object::task::{Task, TaskState};
+use shoal_proto::object::update::{Approval, Rollout, RolloutDirection, RolloutState};
+use shoal_proto::spec::dependency::Condition;
+use shoal_proto::time::Timestamp;
+
+use super::context::ServiceContext;
+use super::depends::{self, all_slots_match, is_condition_met, is_current_and_meets, last_exhausted_task};
+use super::evict::lost_since;
+use super::slot::is_unfinished;
+use super::{crash_loop, restart};
+use crate::state::State;
+use crate::status::StatusEvaluator;
+
+/// The status of a stack deployment.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum DeployProgress {
+    /// At least one service has not converged yet.
+    InProgress,
+    /// All services match their specs and have passed the monitoring period.
+    Converged,
+    /// The named service failed, for the given reason.
+    Failed(String, Reason),
+}
+
+/// The condition under which a running, up-to-date service counts as converged.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum ConvergenceRule {
+    /// The service has passed its update monitoring period.
+    Monitored,
+    /// No monitoring period is required, provided that the desired template has not crashed.
+    Immediate,
+}
+
+/// Evaluates the newest revision of a stack. Services that were removed since the deployment are ignored.
+#[must_use]
+pub fn evaluate(state: &State, revision: &StackRevision, now: Timestamp) -> DeployProgress {
+    evaluate_stack(state, revision, now, ConvergenceRule::Monitored)
+}
+
+/// Returns whether all services of a revision have converged, without requiring the monitoring period.
+///
+/// Used when a newer deployment supersedes this one: monitoring cannot continue, and the operator has already
+/// seen the services run.
+#[must_use]
+pub fn is_converged_unmonitored(state: &State, revision: &StackRevision, now: Timestamp) -> bool {
+    evaluate_stack(state, revision, now, ConvergenceRule::Immediate) == DeployProgress::Converged
+}
+
+fn evaluate_stack(
+    state: &State,
+    revision: &StackRevision,
+    now: Timestamp,
+    rule: ConvergenceRule,
+) -> DeployProgress {
+    let services = revision.services.keys().filter_map(|id| state.service(*id));
+    let mut overall = DeployProgress::Converged;
+    for service in services.filter(|service| service.removed_at.is_none()) {
+        match evaluate_service((state, revision), service, now, rule) {
+            DeployProgress::Converged => {}
+            DeployProgress::InProgress => overall = DeployProgress::InProgress,
+            failed @ DeployProgress::Failed(..) => return failed,
+        }
+    }
+    overall
+}
+
+fn evaluate_service(
+    (state, revision): (&State, &StackRevision),
+    service: &Arc<Service>,
+    now: Timestamp,
+    rule: ConvergenceRule,
+) -> DeployProgress {
+    let failed = |reason: Reason| DeployProgress::Failed(service.name.clone(), reason);
+    if let Some(operator) = rolled_back_by(state, revision, service) {
+        return failed(Reason::Operator(format!("{ROLLED_BACK_BY}{operator}")));
+    }
+    if let Some(rollout) = &service.rollout {
+        // A failure with the same timestamp as a stack rollback caused that rollback, so it must not count
+        // against it.
+        let from = revision.created_at + u64::from(revision.restores.is_some());
+        let caused_by_deploy = paused_or_rolled_back_at(rollout).is_some_and(|since| since >= from);
+        if let Some(reason @ Reason::TooManyFailures { .. }) =
+            rollout.reason.as_ref().filter(|_| caused_by_deploy)
+        {
+            return failed(reason.clone());
+        }
+        match rollout.state {
+            RolloutState::Completed => {}
+            RolloutState::Paused if !caused_by_deploy && rollout.approval != Approval::Pending => {
+                return DeployProgress::Converged;
+            }
+            RolloutState::Running | RolloutState::Paused => return DeployProgress::InProgress,
+        }
+    }
+    let Some(scope) = ServiceContext::new(state, service) else {
+        return DeployProgress::InProgress;
+    };
+    let preexisting = PreexistingProblems {
+        scope: &scope,
+        revision,
+    };
+    if !service.waits_for.is_empty() {
+        return converged_if(preexisting.has_stuck_dependency());
+    }
+    if is_condition_met(&scope, Condition::Completed) {
+        return DeployProgress::Converged;
+    }
+    let last = last_exhausted_task(&scope);
+    if let Some(last) = last.filter(|last| last.status.state != TaskState::Complete) {
+        // A slot that exhausted its restarts before the deployment does not fail the deployment.
+        return if last.status.since < revision.created_at {
+            DeployProgress::Converged
+        } else {
+            failed(restart::end_reason(last))
+        };
+    }
+    // A global service gets no good revision while one of its nodes is down, so its other slots decide.
+    let has_lost_node = service.settings.mode == SchedulingMode::Global
+        && state
+            .tasks_of_service(service.id)
+            .any(|task| lost_since(state, task).is_some());
+    if (last.is_some() || has_lost_node) && is_complete_or_monitored(&scope, now) {
+        return DeployProgress::Converged;
+    }
+    let monitored = service
+        .good_revision
+        .is_some_and(|rule| scope.has_desired_template(rule));
+    let crashed = |slot: &Arc<Slot>| slot.crashes.is_some() && scope.has_desired_template(slot.revision);
+    let immediate = rule == ConvergenceRule::Immediate && !state.slots_of(service.id).any(crashed);
+    if (monitored || immediate) && StatusEvaluator::new(state, now).is_converged(service) {
+        return DeployProgress::Converged;
+    }
+    if let Some(reason) = stuck_reason(&preexisting, now) {
+        return failed(reason);
+    }
+    converged_if(preexisting.are_the_only_problems())
+}
+
+/// Returns the operator who rolled the service back from the template in the stack revision, if any.
+fn rolled_back_by<'s>(state: &'s State, revision: &StackRevision, service: &Service) -> Option<&'s str> {
+    service
+        .rollout
+        .as_ref()
+        .filter(|rollout| rollout.direction == RolloutDirection::Rollback)?;
+    let (deployed, wanted) = (
+        state.revision(*revision.services.get(&service.id)?)?,
+        state.revision(service.revision)?,
+    );
+    match &wanted.meta.cause.actor {
+        Actor::Operator(name) if wanted.digest != deployed.digest => Some(name),
+        _ => None,
+    }
+}
+
+/// Returns whether every slot has either completed without a restart, or is healthy and past the monitoring
+/// period.
+fn is_complete_or_monitored(scope: &ServiceContext<'_>, now: Timestamp) -> bool {
+    let settings = &scope.service.settings;
+    let fits = |task: &Task| {
+        let slot = scope.state.slot(task.plan.service, task.plan.slot);
+        let is_exhausted = slot.is_some_and(|slot| restart::is_exhausted(&settings.restart, slot));
+        let monitored = task
+            .status
+            .running_since
+            .is_some_and(|since| since + settings.update.monitor_ms <= now);
+        (is_exhausted && is_current_and_meets(scope, task, Condition::Completed))
+            || (monitored && is_current_and_meets(scope, task, Condition::Healthy))
+    };
+    all_slots_match(scope, fits)
+}
+
+const fn converged_if(converged: bool) -> DeployProgress {
+    if converged {
+        DeployProgress::Converged
+    } else {
+        DeployProgress::InProgress
+    }
+}
+
+/// Returns the time when a rollout was paused or started to roll back.
+fn paused_or_rolled_back_at(rollout: &Rollout) -> Option<Timestamp> {
+    match (rollout.state, rollout.direction) {
+        (RolloutState::Paused, _) => rollout.ended_at.or(Some(rollout.started_at)),
+        (_, RolloutDirection::Rollback) => Some(rollout.started_at),
+        (_, RolloutDirection::Update) => None,
+    }
+}
+
+/// Detects problems that predate a deployment, in a service that the deployment did not change. They neither
+/// fail nor delay the deployment.
+struct PreexistingProblems<'f, 'a> {
+    scope: &'f ServiceContext<'a>,
+    revision: &'f StackRevision,
+}
+
+impl PreexistingProblems<'_, '_> {
+    fn predates_deploy(&self, since: Timestamp) -> bool {
+        let created_at = self.scope.desired.meta.created_at;
+        created_at < self.revision.created_at && since < self.revision.created_at
+    }
+
+    /// Returns whether the unchanged service waits for a dependency that cannot be met without an operator.
+    fn has_stuck_dependency(&self) -> bool {
+        let wait_reason = depends::reason(self.scope.state, self.scope.service);
+        let is_stuck = matches!(
+            wait_reason,
+            Some(Reason::WaitsFor {
+                obstacle: Some(_),
+                ..
+            })
+        );
+        is_stuck && self.predates_deploy(self.scope.desired.meta.created_at)
+    }
+
+    fn is_crash_looping(&self, slot: &Slot) -> bool {
+        crash_loop::detect(slot).is_some_and(|crashes| self.predates_deploy(crashes.since))
+    }
+
+    /// Returns whether a task was already pending, in a crash loop or on a lost node when the deployment
+    /// began.
+    fn affects_task(&self, task: &Task) -> bool {
+        let slot = self.scope.state.slot(task.plan.service, task.plan.slot);
+        let lost = lost_since(self.scope.state, task).filter(|_| task.plan.desired.wants_to_run());
+        slot.is_some_and(|slot| self.is_crash_looping(slot))
+            || lost.is_some_and(|since| self.predates_deploy(since))
+            || (is_starting(task) && self.predates_deploy(task.meta.created_at))
+    }
+
+    /// Returns whether at least one slot has a pre-existing problem and all other slots are healthy.
+    fn are_the_only_problems(&self) -> bool {
+        let mut tasks = self.scope.state.tasks_of_service(self.scope.service.id);
+        let fits = |task: &Task| {
+            self.affects_task(task) || is_current_and_meets(self.scope, task, Condition::Healthy)
+        };
+        tasks.any(|task| self.affects_task(task)) && all_slots_match(self.scope, fits)
+    }
+}
+
+/// Returns whether a task has neither started running nor ended.
+fn is_starting(task: &Task) -> bool {
+    is_unfinished(task) && task.status.running_since.is_none()
+}
+
+/// Returns the reason why a service is stuck, if a slot has been crashing or not running for longer than the
+/// progress deadline.
+fn stuck_reason(preexisting: &PreexistingProblems<'_, '_>, now: Timestamp) -> Option<Reason> {
+    let scope = preexisting.scope;
+    let (state, service) = (scope.state, scope.service);
+    let deadline_ms = Some(service.settings.update.progress_deadline_ms).filter(|ms| *ms > 0)?;
+    let is_overdue = |since: Timestamp| since.max(preexisting.revision.created_at) + deadline_ms <= now;
+    let is_crash_looping = |slot: &&Arc<Slot>| {
+        crash_loop::detect(slot).is_some_and(|crashes| is_overdue(crashes.since))
+            && !preexisting.is_crash_looping(slot)
+    };
+    if let Some(slot) = state.slots_of(service.id).find(is_crash_looping) {
+        let mut ended = state
+            .tasks_of_slot(service.id, slot.key)
+            .filter(|task| !is_unfinished(task));
+        return ended.next_back().map(|last| restart::end_reason(last));
+    }
+    let is_stalled = |task: &&Arc<Task>| {
+        is_starting(task)
+            && scope.is_up_to_date(task)
+            && is_overdue(task.meta.created_at)
+            && !preexisting.affects_task(task)
+    };
+    let waiting = state.tasks_of_service(service.id).filter(is_stalled);
+    let waiting = waiting.min_by_key(|task| task.id)?;
+    let default_reason = || Reason::Other(format!("a task is {} for too long", waiting.status.state));
+    Some(
+        waiting
+            .plan
+            .pending
+            .as_deref()
+            .cloned()
+            .unwrap_or_else(default_reason),
+    )
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,137 @@
+//! Tests that a deployment fails only for problems that it could have caused.
+
+use shoal_proto::id::{RevisionId, ServiceId};
+use shoal_proto::object::Meta;
+use shoal_proto::object::reason::Reason;
+use shoal_proto::object::service::{CrashStreak, SchedulingMode, Slot, SlotKey, TaskTemplate};
+use shoal_proto::object::stack::StackRevision;
+use shoal_proto::object::task::TaskState;
+use shoal_proto::object::update::RolloutState;
+use shoal_proto::time::Timestamp;
+
+use super::{DeployProgress, evaluate};
+use crate::fixture::Fixture;
+
+const MINUTE_MS: u64 = 60_000;
+
+type ServiceAndRevision = (ServiceId, RevisionId);
+
+/// Returns a stack revision with these services, created at the fixture's current time.
+fn deployment(fixture: &Fixture, services: &[ServiceAndRevision]) -> StackRevision {
+    StackRevision {
+        number: 2,
+        created_at: fixture.now,
+        deployed_by: "ann".to_owned(),
+        services: services.iter().copied().collect(),
+        settings: Default::default(),
+        names: Default::default(),
+        restores: None,
+        on_failure: Default::default(),
+        outcome: None,
+    }
+}
+
+/// Returns the status some minutes after the deployment: `converged`, `going`, or the name of the failed
+/// service.
+fn status_after(fixture: &Fixture, deployed: &StackRevision, minutes: u64) -> String {
+    match evaluate(
+        &fixture.state,
+        deployed,
+        deployed.created_at + minutes * MINUTE_MS,
+    ) {
+        DeployProgress::Converged => "converged".to_owned(),
+        DeployProgress::InProgress => "going".to_owned(),
+        DeployProgress::Failed(service, _) => service,
+    }
+}
+
+/// Puts slot 1 of the service into a crash loop that began at `since`.
+fn crash(fixture: &mut Fixture, service: ServiceAndRevision, since: Timestamp) {
+    fixture.put(Slot {
+        service: service.0,
+        key: SlotKey::Number(1),
+        meta: Meta::default(),
+        revision: service.1,
+        attempts: Vec::new(),
+        attempts_total: 5,
+        exhausted: None,
+        volume_node: None,
+        update_failed_at: None,
+        crashes: Some(CrashStreak { count: 5, since }),
+    });
+    fixture.task(service, 1, None, TaskState::Failed);
+}
+
+#[test]
+fn ignores_a_task_that_was_already_pending() {
+    let mut fixture = Fixture::new();
+    let db = fixture.service("db", 1);
+    fixture.task(db, 1, None, TaskState::Pending);
+    fixture.now = fixture.now + MINUTE_MS;
+    let deployed = deployment(&fixture, &[db]);
+    assert_eq!(
+        [0, 60].map(|m| status_after(&fixture, &deployed, m)),
+        ["converged"; 2]
+    );
+    // A pending task that the deployment added does delay it.
+    fixture.edit_service(db.0, |db| {
+        db.settings.mode = SchedulingMode::Replicated { replicas: 2 }
+    });
+    assert_eq!(status_after(&fixture, &deployed, 0), "going");
+    fixture.task(db, 2, None, TaskState::Pending);
+    assert_eq!(
+        [0, 60].map(|m| status_after(&fixture, &deployed, m)),
+        ["going", "db"]
+    );
+}
+
+#[test]
+fn ignores_a_preexisting_crash_loop() {
+    let mut fixture = Fixture::new();
+    let (old, new) = (fixture.service("old", 1), fixture.service("new", 1));
+    let before = fixture.now;
+    crash(&mut fixture, old, before);
+    fixture.now = fixture.now + MINUTE_MS;
+    let since = fixture.now;
+    crash(&mut fixture, new, since);
+    let deployed = deployment(&fixture, &[old]);
+    assert_eq!(
+        [0, 60].map(|m| status_after(&fixture, &deployed, m)),
+        ["converged"; 2]
+    );
+    let deployed = deployment(&fixture, &[old, new]);
+    assert_eq!(
+        [0, 60].map(|m| status_after(&fixture, &deployed, m)),
+        ["going", "new"]
+    );
+}
+
+#[test]
+fn ignores_an_update_that_was_already_paused() {
+    let failures = Reason::TooManyFailures {
+        failed: 1,
+        total: 1,
+        last: String::new(),
+    };
+    let by_operator = Reason::Operator("paused by ann".to_owned());
+    for (reason, expected) in [(failures, "web"), (by_operator, "going")] {
+        let mut fixture = Fixture::new();
+        let web = fixture.service("web", 1);
+        let next = fixture.revision(web.0, 2, TaskTemplate::default());
+        fixture.begin_rollout(web.0, next);
+        fixture.now = fixture.now + MINUTE_MS;
+        let earlier = deployment(&fixture, &[web]);
+        assert_eq!(status_after(&fixture, &earlier, 0), "going");
+        fixture.now = fixture.now + MINUTE_MS;
+        let ended_at = Some(fixture.now);
+        fixture.edit_service(web.0, |web| {
+            let rollout = web.rollout.as_mut().unwrap();
+            (rollout.state, rollout.ended_at) = (RolloutState::Paused, ended_at);
+            rollout.reason = Some(reason);
+        });
+        assert_eq!(status_after(&fixture, &earlier, 2), expected);
+        fixture.now = fixture.now + MINUTE_MS;
+        let deployed = deployment(&fixture, &[web]);
+        assert_eq!(status_after(&fixture, &deployed, 0), "converged");
+    }
+}

@@ -1,0 +1,56 @@
+//! Property test for the classification of a slot's tasks.
+
+use proptest::prelude::*;
+use shoal_proto::id::TaskId;
+use shoal_proto::object::reason::Reason;
+use shoal_proto::object::service::{SchedulingMode, SlotKey, TaskTemplate};
+use shoal_proto::object::task::{DesiredState, TaskState};
+
+use super::{classify_slots, tasks_by_slot};
+use crate::fixture::Fixture;
+use crate::orchestrator::context::ServiceContext;
+
+const STATES: [TaskState; 4] = [
+    TaskState::Assigned,
+    TaskState::Ready,
+    TaskState::Running,
+    TaskState::Failed,
+];
+
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 128, failure_persistence: None, ..ProptestConfig::default() })]
+
+    /// Among the active tasks, the most advanced is the main task and the newest replacement is the next
+    /// task.
+    #[test]
+    fn classifies_any_set_of_tasks(
+        tasks in prop::collection::vec((any::<bool>(), 0_usize..4, prop::option::of(0_usize..4)), 0..5),
+    ) {
+        let mut fixture = Fixture::new();
+        let node = fixture.node();
+        let web = fixture.service_with("web", SchedulingMode::default(), TaskTemplate::default());
+        let mut created: Vec<(TaskId, bool, TaskState, Option<TaskId>)> = Vec::new();
+        for (is_active, state, replaced) in tasks {
+            let old = replaced.and_then(|nth| Some(created.get(nth)?.0));
+            let id = fixture.task_with(web, 1, Some(node), |task| {
+                task.plan.desired = if is_active { DesiredState::Running } else { DesiredState::Shutdown };
+                task.plan.replaces = old.map(|old| Box::new((old, Reason::Updated)));
+                task.status.state = STATES[state];
+            });
+            created.push((id, is_active, STATES[state], old));
+        }
+        let scope = ServiceContext::new(&fixture.state, fixture.state.service(web.0).unwrap()).unwrap();
+        let slots = classify_slots(&scope, &tasks_by_slot(&fixture.state, web.0));
+        let live = || created.iter().filter(|(_, is_active, ..)| *is_active);
+        let replaces_active = |old: &Option<TaskId>| live().any(|(other, ..)| Some(*other) == *old);
+        let main = live().filter(|(.., old)| !replaces_active(old));
+        let main = main.max_by_key(|(id, _, state, _)| (!state.is_terminal(), *state, *id));
+        let next = live().filter(|(.., old)| replaces_active(old)).map(|(id, ..)| *id).max();
+        let slot_tasks = slots.get(&SlotKey::Number(1));
+        prop_assert_eq!(slot_tasks.and_then(|slot_tasks| Some(slot_tasks.main?.id)), main.map(|(id, ..)| *id));
+        prop_assert_eq!(slot_tasks.and_then(|slot_tasks| Some(slot_tasks.next?.id)), next);
+        let extra_count = slot_tasks.map_or(0, |slot_tasks| slot_tasks.extra.len());
+        let chosen = usize::from(main.is_some()) + usize::from(next.is_some());
+        prop_assert_eq!(extra_count, live().count() - chosen);
+    }
+}

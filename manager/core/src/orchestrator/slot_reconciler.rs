@@ -1,0 +1,466 @@
+//! Reconciles one slot: fills it if it is empty, replaces a task that ended or must leave its node, and hands
+//! over to the replacement.
+//!
+//! A slot has a current task (`main`) and at most one replacement (`next`). A replacement is usually created
+//! with the desired state `Ready`, so that the agent prepares it, and is promoted when it may start.
+//!
+//! Each step takes one action per slot. The next step follows immediately and sees the result.
+
+mod handover;
+mod termination;
+
+use std::sync::Arc;
+
+use shoal_proto::id::{RevisionId, TaskId};
+use shoal_proto::object::reason::Reason;
+use shoal_proto::object::service::{Slot, SlotKey};
+use shoal_proto::object::task::{DesiredState, Task, TaskState};
+use shoal_proto::time::Timestamp;
+
+use super::context::{ServiceContext, TaskNodeState};
+use super::evict::EvictionBudget;
+use super::job;
+use super::restart;
+use super::slot::{SlotTasks, is_unfinished, unfinished_predecessor};
+use super::surge;
+use super::update::{self, RolloutPlan};
+use crate::draft::{Draft, NewTask};
+use crate::scheduler::volumes::{moving, node_bound};
+use crate::state::State;
+
+/// Pending reason of a task that must leave its node but waits for its turn in the update.
+const WAITS_FOR_UPDATE: &str = "moves when the update of its service comes to it";
+
+/// Pending reason of a task that must leave its node when the restart policy allows no replacement.
+const NO_REPLACEMENT: &str =
+    "no attempt is left for a task in its place; the next update of its service moves it";
+
+/// When a new task may start.
+#[derive(Debug, Clone, Copy)]
+enum StartMode {
+    /// As soon as its predecessor has stopped.
+    Now,
+    /// When a later step promotes it. Until then it is only prepared.
+    Prepared,
+    /// Like `Prepared`, but not before the restart delay ends. Holds the delay's start and its length in
+    /// milliseconds.
+    Delayed(Timestamp, u64),
+}
+
+/// Reconciles the slots of one service.
+pub struct SlotReconciler<'r, 'd, 'a> {
+    draft: &'r mut Draft<'d>,
+    scope: &'r ServiceContext<'a>,
+    plan: &'r RolloutPlan,
+}
+
+impl<'r, 'd, 'a> SlotReconciler<'r, 'd, 'a> {
+    /// Creates a reconciler for one service in one step.
+    pub fn new(draft: &'r mut Draft<'d>, scope: &'r ServiceContext<'a>, plan: &'r RolloutPlan) -> Self {
+        Self { draft, scope, plan }
+    }
+
+    /// Reconciles one slot, and cancels the connection drain of its tasks that no longer have to stop.
+    /// Returns `false` if the step is already full, which leaves the slot to the next step.
+    pub fn reconcile_within_limit(&mut self, slot_tasks: &SlotTasks<'a>) -> bool {
+        let has_capacity = !self.draft.is_full();
+        if has_capacity {
+            self.reconcile(slot_tasks);
+            let live = slot_tasks.main.into_iter().chain(slot_tasks.next);
+            for task in live.chain(slot_tasks.extra.iter().copied()) {
+                if self.draft.latest_task(task).plan.connection_drain.is_some() {
+                    self.draft.cancel_drain(task.id);
+                }
+            }
+        }
+        has_capacity
+    }
+
+    /// Reconciles one desired slot.
+    pub fn reconcile(&mut self, slot_tasks: &SlotTasks<'a>) {
+        for extra in &slot_tasks.extra {
+            let kept = slot_tasks.main.map_or(extra.id, |main| main.id);
+            self.draft
+                .stop(extra.id, DesiredState::Shutdown, Reason::Superseded(kept));
+        }
+        if self.stop_for_volume_move(slot_tasks) {
+            return;
+        }
+        match (slot_tasks.main, slot_tasks.next) {
+            (None, _) => self.fill(slot_tasks),
+            (Some(main), None) => self.reconcile_single(slot_tasks, main),
+            (Some(main), Some(next)) if self.is_stranded(main, next) => {
+                self.draft.stop(next.id, DesiredState::Shutdown, Reason::Updated);
+            }
+            (Some(main), Some(next)) => self.reconcile_pair(slot_tasks, main, next),
+        }
+    }
+
+    /// Returns whether `next` is an unassigned replacement with outdated placement rules. No rollout will
+    /// replace it, because `main` already satisfies the new rules.
+    fn is_stranded(&self, main: &Task, next: &Task) -> bool {
+        let scope = self.scope;
+        next.plan.node.is_none()
+            && scope.running_rollout().is_none()
+            && !scope.is_paused()
+            && scope.is_up_to_date(main)
+            && !scope.is_up_to_date(next)
+    }
+
+    /// Stops the slot's tasks that mount a volume that is being moved, and returns whether there were any.
+    /// Their replacement stays pending until the move ends.
+    fn stop_for_volume_move(&mut self, slot_tasks: &SlotTasks<'a>) -> bool {
+        let state = self.scope.state;
+        let mut stopped_any = false;
+        for task in slot_tasks
+            .main
+            .into_iter()
+            .chain(slot_tasks.next)
+            .filter(|task| task.plan.node.is_some())
+        {
+            let template = state.template_of(task);
+            if let Some(volume) = template.and_then(|template| moving(state, template, task.plan.node)) {
+                self.draft.stop(
+                    task.id,
+                    DesiredState::Shutdown,
+                    Reason::VolumeMoving(volume.to_owned()),
+                );
+                stopped_any = true;
+            }
+        }
+        stopped_any
+    }
+
+    /// Creates a task for an empty slot, unless the slot's restart attempts are exhausted.
+    pub fn fill(&mut self, slot_tasks: &SlotTasks<'a>) {
+        let policy = &self.scope.service.settings.restart;
+        let slot = self.slot(slot_tasks.key);
+        let exhausted = slot.is_some_and(|slot| restart::is_exhausted(policy, slot));
+        // Include `retry`: a slot that failed in the rollout never appears in `begin` again, and the rollout
+        // waits for it.
+        let begins = self.plan.begin.contains(&slot_tasks.key) || self.plan.retry.contains(&slot_tasks.key);
+        if exhausted && !begins {
+            return;
+        }
+        let start_after = self
+            .restart_delay(slot_tasks.key, self.scope.desired.id)
+            .filter(|_| !begins);
+        if slot.is_some_and(|slot| slot.exhausted.is_some()) {
+            let revision = self.scope.desired.id;
+            restart::reset_attempts(
+                self.draft
+                    .slot_mut(self.scope.service.id, slot_tasks.key, revision),
+                revision,
+            );
+        }
+        // Two tasks must never run the same job slot or write to the same data, even if the old task is
+        // leaving its node.
+        let (service, template) = (self.scope.service, &self.scope.desired.template);
+        let exclusive = service.settings.mode.is_job() || !surge::may_overlap(service, template);
+        let is_blocking = |task: &&Arc<Task>| match self.scope.task_node_state(task) {
+            TaskNodeState::Valid => true,
+            TaskNodeState::MustLeave(_) => exclusive,
+            TaskNodeState::Lost(_) | TaskNodeState::NodeRemoved(_) => false,
+        };
+        let leaving = slot_tasks.stopping_task().filter(is_blocking);
+        let before = leaving
+            .or(slot_tasks.all.last().copied().filter(|_| begins))
+            .map(|task| {
+                let reason = if begins {
+                    Some(Reason::Updated)
+                } else {
+                    task.plan.stop_reason.as_deref().cloned()
+                };
+                (task.id, reason.unwrap_or(Reason::Updated))
+            });
+        let start = StartMode::new(leaving.is_some(), start_after);
+        self.create(slot_tasks.key, self.scope.desired.id, before, start);
+    }
+
+    fn reconcile_single(&mut self, slot_tasks: &SlotTasks<'a>, main: &'a Arc<Task>) {
+        self.pin_volumes(main);
+        if !is_unfinished(main) {
+            return self.handle_termination(slot_tasks, main);
+        }
+        match self.scope.task_node_state(main) {
+            TaskNodeState::NodeRemoved(reason) => {
+                self.draft.orphan(main.id, reason.clone());
+                self.replace_now(main, reason);
+            }
+            TaskNodeState::Lost(reason) if self.scope.pinning_volume(main).is_none() => {
+                self.evict(slot_tasks, main, reason)
+            }
+            // The update takes priority and moves the task as well. The new template may fit where the old
+            // one no longer does.
+            TaskNodeState::MustLeave(_) if self.plan.begin.contains(&slot_tasks.key) => {
+                self.begin_update(main)
+            }
+            TaskNodeState::MustLeave(_) if self.plan.deferred.contains(&slot_tasks.key) => {
+                let pending_reason = Reason::Other(WAITS_FOR_UPDATE.to_owned());
+                self.draft.set_pending(main.id, Some(pending_reason));
+            }
+            TaskNodeState::MustLeave(reason) if self.scope.pinning_volume(main).is_none() => {
+                self.begin_move(main, reason)
+            }
+            TaskNodeState::Lost(_) | TaskNodeState::MustLeave(_) => self.stay_pinned(main),
+            TaskNodeState::Valid => {
+                let plan = self.plan;
+                let updates = [&plan.begin, &plan.retry, &plan.deferred];
+                let updates = updates.iter().any(|slots| slots.contains(&slot_tasks.key));
+                match self.scope.move_target(main).filter(|_| !updates) {
+                    Some(to) if main.status.state == TaskState::Running => {
+                        return self.begin_move(main, Reason::Rebalanced(to));
+                    }
+                    _ => self.cancel_move(main),
+                }
+                self.update_pending_reason(main);
+                self.update_or_promote(slot_tasks, main);
+            }
+        }
+    }
+
+    /// Replaces a task on a down node, subject to the cluster's eviction rate limit.
+    ///
+    /// A running task keeps its slot until the replacement runs, because its node may recover first. A job
+    /// task is stopped immediately, because a job slot must never have two tasks that should run.
+    fn evict(&mut self, slot_tasks: &SlotTasks<'a>, main: &'a Arc<Task>, reason: Reason) {
+        let Some(revision) = self.replacement_revision(slot_tasks, main) else {
+            return;
+        };
+        if !self.try_acquire_eviction() {
+            return;
+        }
+        let is_job = self.scope.service.settings.mode.is_job();
+        let may_return = main.status.state == TaskState::Running && !is_job;
+        if may_return {
+            let start = StartMode::new(false, self.restart_delay(slot_tasks.key, revision));
+            self.create(slot_tasks.key, revision, Some((main.id, reason)), start);
+        } else {
+            self.replace_now_with(main, reason, revision);
+        }
+    }
+
+    /// Returns the revision for the replacement of a task on a down node. This is normally the task's own
+    /// revision, or the update's revision once the own one has exhausted its attempts. Returns `None` if no
+    /// attempt is left.
+    fn replacement_revision(&self, slot_tasks: &SlotTasks<'a>, main: &Task) -> Option<RevisionId> {
+        let (own, wanted) = (self.revision_for(main), self.scope.desired.id);
+        let is_exhausted = |revision| self.is_exhausted_for(slot_tasks.key, revision);
+        let last = slot_tasks.all.last();
+        let took_over = last.is_some_and(|last| update::replaces_lost_outdated(self.scope, last));
+        let chosen = if !self.scope.is_paused() && (took_over || is_exhausted(own)) {
+            wanted
+        } else {
+            own
+        };
+        (!is_exhausted(chosen)).then_some(chosen)
+    }
+
+    /// Takes one eviction from the rate limit. If none is available, schedules a wake-up for the next one and
+    /// returns `false`.
+    fn try_acquire_eviction(&mut self) -> bool {
+        let (state, now) = (self.draft.state, self.draft.now);
+        let evictions = self
+            .draft
+            .evictions
+            .get_or_insert_with(|| EvictionBudget::compute(state, now));
+        let taken = evictions.take();
+        if let Err(next_at) = taken {
+            self.draft.wake_by(next_at);
+        }
+        taken.is_ok()
+    }
+
+    /// Returns whether the slot has exhausted its restart attempts for `revision`.
+    fn is_exhausted_for(&self, key: SlotKey, revision: RevisionId) -> bool {
+        let policy = &self.scope.service.settings.restart;
+        let own = self.slot(key).filter(|slot| slot.revision == revision);
+        own.is_some_and(|slot| restart::is_exhausted(policy, slot))
+    }
+
+    fn update_or_promote(&mut self, slot_tasks: &SlotTasks<'a>, main: &'a Arc<Task>) {
+        if self.plan.begin.contains(&slot_tasks.key) {
+            self.begin_update(main);
+        } else if self.plan.retry.contains(&slot_tasks.key) {
+            let restart_delay = self.restart_delay(slot_tasks.key, self.scope.desired.id);
+            let before = Some((main.id, Reason::Updated));
+            self.create(
+                slot_tasks.key,
+                self.scope.desired.id,
+                before,
+                StartMode::new(true, restart_delay),
+            );
+        } else if main.plan.desired == DesiredState::Ready {
+            self.promote_when_due(main);
+        }
+    }
+
+    /// Starts the update of a slot. The old task keeps running until the new one is prepared. An old task
+    /// that has not started yet is replaced immediately.
+    fn begin_update(&mut self, main: &'a Arc<Task>) {
+        if main.status.state < TaskState::Starting {
+            return self.replace_now_with(main, Reason::Updated, self.scope.desired.id);
+        }
+        self.draft.set_pending(main.id, None);
+        let restart_delay = self.restart_delay(main.plan.slot, self.scope.desired.id);
+        let before = Some((main.id, Reason::Updated));
+        self.create(
+            main.plan.slot,
+            self.scope.desired.id,
+            before,
+            StartMode::new(true, restart_delay),
+        );
+    }
+
+    /// Starts to move a task off its node. The task keeps running until its replacement can take over. A task
+    /// that has not started yet is replaced immediately.
+    fn begin_move(&mut self, main: &'a Arc<Task>, reason: Reason) {
+        if main.status.state < TaskState::Starting {
+            return self.replace_now(main, reason);
+        }
+        if self.is_exhausted_for(main.plan.slot, self.revision_for(main)) {
+            self.cancel_move(main);
+            let must_leave = !matches!(reason, Reason::Rebalanced(_));
+            let pending_reason = must_leave.then(|| Reason::Other(NO_REPLACEMENT.to_owned()));
+            return self.draft.set_pending(main.id, pending_reason);
+        }
+        if !self.draft.try_start_move() {
+            return self.draft.defer_move(main.id);
+        }
+        self.draft.set_pending(main.id, None);
+        let start_after = self.restart_delay(main.plan.slot, self.revision_for(main));
+        let before = Some((main.id, reason));
+        self.create(
+            main.plan.slot,
+            self.revision_for(main),
+            before,
+            StartMode::new(true, start_after),
+        );
+    }
+
+    fn replace_now(&mut self, main: &'a Arc<Task>, reason: Reason) {
+        self.replace_now_with(main, reason, self.revision_for(main));
+    }
+
+    /// Stops the old task and creates its replacement in the same step. If the old task's node is reachable,
+    /// the replacement starts only after the old task is gone.
+    fn replace_now_with(&mut self, main: &'a Arc<Task>, reason: Reason, revision: RevisionId) {
+        let is_update = reason == Reason::Updated;
+        let restart_delay = main
+            .plan
+            .start_after()
+            .filter(|_| restart::delayed_until(main, self.draft.now).is_some());
+        let start_after = restart_delay.filter(|_| !is_update);
+        self.draft.stop(main.id, DesiredState::Shutdown, reason.clone());
+        let start = StartMode::new(false, start_after);
+        self.create(main.plan.slot, revision, Some((main.id, reason)), start);
+    }
+
+    /// Pins the slot's volumes to the node of `main`, in case an abandoned replacement had pinned them to
+    /// another node.
+    fn pin_volumes(&mut self, main: &Task) {
+        let volume_node = self.slot(main.plan.slot).and_then(|slot| slot.volume_node);
+        let node = main
+            .plan
+            .node
+            .filter(|node| volume_node.is_some_and(|volume_node| volume_node != *node));
+        if let Some(node) = node
+            && let Some(template) = self.scope.state.template_of(main)
+            && self.scope.task_node_state(main).is_valid()
+        {
+            let names: Vec<String> = node_bound(template).map(str::to_owned).collect();
+            self.draft.bind_volumes(main, &names, node);
+        }
+    }
+
+    /// Leaves a task that a local volume pins to its node in place, and records that as its pending reason.
+    fn stay_pinned(&mut self, main: &'a Arc<Task>) {
+        let volume = self.scope.pinning_volume(main).unwrap_or_default();
+        self.draft
+            .set_pending(main.id, self.scope.pinned_reason(main, volume));
+    }
+
+    /// Cancels a rebalance move. It is not retried, because the task is healthy where it is.
+    fn cancel_move(&mut self, main: &Task) {
+        if main.plan.moves_to.is_some()
+            && let Some(task) = self.draft.task_mut(main.id)
+        {
+            (task.plan.moves_to, task.plan.pending) = (None, None);
+        }
+    }
+
+    /// Updates the pending reason of an assigned task, which can only be waiting for a dependency.
+    fn update_pending_reason(&mut self, main: &'a Arc<Task>) {
+        let waits = match main.plan.desired {
+            DesiredState::Ready => self
+                .draft
+                .dependency_wait_reason(main.plan.service, main.plan.revision),
+            _ => None,
+        };
+        let current = self.draft.latest_task(main).plan.pending.as_deref();
+        if main.plan.node.is_some() && current != waits.as_ref() {
+            self.draft.set_pending(main.id, waits);
+        }
+    }
+
+    /// Returns the revision for a replacement of `task`. During a rollout an outdated task restarts with its
+    /// own revision, because only the rollout updates slots.
+    fn revision_for(&self, task: &Task) -> RevisionId {
+        let rollout = self.scope.is_paused() || self.scope.running_rollout().is_some();
+        if rollout && !self.scope.is_up_to_date(task) {
+            task.plan.revision
+        } else {
+            self.scope.desired.id
+        }
+    }
+
+    /// Returns the start and length of the restart delay that still applies after a task with this revision's
+    /// template failed in the slot.
+    fn restart_delay(&self, key: SlotKey, revision: RevisionId) -> Option<(Timestamp, u64)> {
+        let content = |id| self.scope.state.revision(id).map(|revision| revision.digest);
+        let slot = self
+            .slot(key)
+            .filter(|slot| content(slot.revision) == content(revision));
+        restart::restart_delay(&self.scope.service.settings.restart, slot, self.draft.now)
+    }
+
+    fn slot(&self, key: SlotKey) -> Option<&'a Slot> {
+        let state: &'a State = self.scope.state;
+        state.slot(self.scope.service.id, key).map(Arc::as_ref)
+    }
+
+    fn create(
+        &mut self,
+        slot: SlotKey,
+        revision: RevisionId,
+        replaces: Option<(TaskId, Reason)>,
+        start: StartMode,
+    ) {
+        let service = self.scope.service.id;
+        let old = replaces.as_ref().map(|(old, _)| *old);
+        let waits = old.is_some_and(|old| unfinished_predecessor(self.draft, old, None).is_some());
+        let (desired, start_after) = match start {
+            StartMode::Now if !waits => (job::started_state(self.scope.state, service), None),
+            StartMode::Now | StartMode::Prepared => (DesiredState::Ready, None),
+            StartMode::Delayed(since, delay_ms) => (DesiredState::Ready, Some((since, delay_ms))),
+        };
+        self.draft.create(NewTask {
+            service,
+            slot,
+            revision,
+            desired,
+            replaces,
+            start_after,
+        });
+    }
+}
+
+impl StartMode {
+    fn new(prepared_first: bool, restart_delay: Option<(Timestamp, u64)>) -> Self {
+        match restart_delay {
+            Some((since, delay_ms)) => Self::Delayed(since, delay_ms),
+            None if prepared_first => Self::Prepared,
+            None => Self::Now,
+        }
+    }
+}

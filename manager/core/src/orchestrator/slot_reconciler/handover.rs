@@ -1,0 +1,239 @@
+//! Handles a slot with both a current task (`main`) and a replacement (`next`). Decides when the replacement
+//! starts, when the old task stops, and how to proceed if either one ends.
+
+use std::sync::Arc;
+
+use shoal_proto::object::reason::Reason;
+use shoal_proto::object::task::{DesiredState, Task, TaskState};
+
+use super::super::restart::{self, RestartDecision};
+use super::super::slot::{SlotTasks, blocking_predecessor, is_unfinished, stop_timeout_ms};
+use super::super::surge;
+use super::SlotReconciler;
+use crate::orchestrator::context::TaskNodeState;
+
+impl<'a> SlotReconciler<'_, '_, 'a> {
+    pub(super) fn reconcile_pair(
+        &mut self,
+        slot_tasks: &SlotTasks<'a>,
+        main: &'a Arc<Task>,
+        next: &'a Arc<Task>,
+    ) {
+        let cause = next
+            .plan
+            .replaces()
+            .map_or(Reason::Updated, |(_, cause)| cause.clone());
+        let moves = matches!(cause, Reason::Rebalanced(_));
+        if !is_unfinished(next) && moves {
+            // A failed rebalance move does not count as an attempt, because the slot was healthy.
+            return self.abandon_replacement(main, next, restart::end_reason(next));
+        }
+        if !is_unfinished(next) {
+            return self.next_ended(next);
+        }
+        if moves && next.plan.node.is_none() {
+            let pending_reason = next.plan.pending.as_deref().cloned();
+            return self.abandon_replacement(main, next, pending_reason.unwrap_or(cause));
+        }
+        let is_update = cause == Reason::Updated || self.plan.begin.contains(&slot_tasks.key);
+        if is_update && !self.scope.is_up_to_date(next) {
+            if let TaskNodeState::Lost(lost) = self.scope.task_node_state(main) {
+                // No task of the slot is known to be running, so switch to the desired revision immediately.
+                self.draft.stop(main.id, DesiredState::Shutdown, lost);
+                return self.replace_now_with(next, Reason::Updated, self.scope.desired.id);
+            }
+            return self.abandon_replacement(main, next, Reason::Updated);
+        }
+        match self.scope.task_node_state(next) {
+            TaskNodeState::Valid => {}
+            TaskNodeState::Lost(reason)
+            | TaskNodeState::MustLeave(reason)
+            | TaskNodeState::NodeRemoved(reason) => {
+                return self.abandon_replacement(main, next, reason);
+            }
+        }
+        if self.must_fall_back(main, next, &cause) {
+            let waits = next.plan.pending.as_deref().cloned();
+            return self.abandon_replacement(main, next, waits.unwrap_or(Reason::Superseded(main.id)));
+        }
+        if !is_unfinished(main) {
+            return self.main_ended(main, next);
+        }
+        self.choose_active_task(slot_tasks, main, next, cause);
+    }
+
+    /// Returns whether the old task needs a replacement that the update cannot provide, because the new task
+    /// is unassigned or the update is paused. The slot then falls back to its old revision, as if there were
+    /// no update.
+    fn must_fall_back(&self, main: &Task, next: &Task, cause: &Reason) -> bool {
+        let paused = self.scope.is_paused();
+        let needs_replacement = !is_unfinished(main)
+            || match self.scope.task_node_state(main) {
+                TaskNodeState::Valid => false,
+                TaskNodeState::Lost(_) | TaskNodeState::NodeRemoved(_) => true,
+                // The new task may still be placed if the scheduler has not tried it yet.
+                TaskNodeState::MustLeave(_) => {
+                    paused || matches!(next.plan.pending.as_deref(), Some(Reason::NoSuitableNode(_)))
+                }
+            };
+        let waits = next.plan.node.is_none() || paused;
+        *cause == Reason::Updated && next.status.state < TaskState::Running && needs_replacement && waits
+    }
+
+    /// Decides which task should run when neither has ended and the replacement's node is usable.
+    fn choose_active_task(
+        &mut self,
+        slot_tasks: &SlotTasks<'a>,
+        main: &'a Arc<Task>,
+        next: &'a Arc<Task>,
+        cause: Reason,
+    ) {
+        let updates = cause == Reason::Updated;
+        let is_running = is_running(next);
+        let moves = matches!(cause, Reason::Rebalanced(_)) && self.scope.move_target(main).is_some();
+        match self.scope.task_node_state(main) {
+            TaskNodeState::NodeRemoved(reason) => {
+                self.draft.orphan(main.id, reason.clone());
+                self.draft.stop(main.id, DesiredState::Shutdown, reason);
+                self.promote_after_delay(next);
+            }
+            // The old task's node may recover before the replacement runs.
+            TaskNodeState::Lost(_) if !is_running && (updates || matches!(cause, Reason::NodeDown(_))) => {
+                // A replacement created for the node failure has already counted against the eviction limit.
+                let counts = updates && next.plan.desired == DesiredState::Ready;
+                if !counts || self.try_acquire_eviction() {
+                    self.promote_after_delay(next);
+                }
+            }
+            TaskNodeState::Lost(reason) => {
+                self.draft.stop(main.id, DesiredState::Shutdown, reason);
+                self.promote_after_delay(next);
+            }
+            TaskNodeState::Valid if moves => self.hand_over(slot_tasks, main, next, cause),
+            TaskNodeState::Valid if !is_running && (!updates || self.was_promoted_early(next, &cause)) => {
+                self.abandon_replacement(main, next, Reason::Superseded(main.id));
+            }
+            // The node is suitable again, but the replacement is already running. Keep only the replacement.
+            TaskNodeState::Valid if !updates => {
+                self.draft
+                    .stop(main.id, DesiredState::Shutdown, Reason::Superseded(next.id));
+            }
+            // The old task's node has recovered, but the task must leave it anyway.
+            TaskNodeState::MustLeave(reason) if matches!(cause, Reason::NodeDown(_)) => {
+                self.hand_over(slot_tasks, main, next, reason);
+            }
+            TaskNodeState::Valid | TaskNodeState::MustLeave(_) => {
+                self.hand_over(slot_tasks, main, next, cause)
+            }
+        }
+    }
+
+    /// Returns whether `next` was promoted although it must not overlap with the old task. This happens when
+    /// the old task's node was down and has recovered.
+    fn was_promoted_early(&self, next: &Task, cause: &Reason) -> bool {
+        let promoted = next.plan.desired != DesiredState::Ready && next.plan.inherits_from.is_none();
+        promoted && !surge::may_start_first(self.scope.state, self.scope.service, next, cause)
+    }
+
+    /// Stops the replacement and keeps the old task, cancelling any move or connection drain.
+    fn abandon_replacement(&mut self, main: &Task, next: &Task, reason: Reason) {
+        self.cancel_move(main);
+        self.pin_volumes(main);
+        self.draft.cancel_drain(main.id);
+        self.draft.stop(next.id, DesiredState::Shutdown, reason);
+    }
+
+    fn next_ended(&mut self, next: &'a Arc<Task>) {
+        if self.defer_until_delay_ends(next) {
+            return;
+        }
+        let reason = match self.decide_restart(next) {
+            RestartDecision::Restart => restart::end_reason(next),
+            RestartDecision::DoNotRestart(stop_reason) => stop_reason,
+        };
+        self.draft.stop(next.id, DesiredState::Shutdown, reason);
+    }
+
+    fn main_ended(&mut self, main: &'a Arc<Task>, next: &'a Arc<Task>) {
+        self.draft
+            .stop(main.id, DesiredState::Shutdown, restart::end_reason(main));
+        self.promote_after_delay(next);
+    }
+
+    fn hand_over(
+        &mut self,
+        slot_tasks: &SlotTasks<'a>,
+        main: &'a Arc<Task>,
+        next: &'a Arc<Task>,
+        cause: Reason,
+    ) {
+        let is_running = is_running(next);
+        let paused = cause == Reason::Updated && self.scope.is_paused() && !is_running;
+        let delayed_until = restart::delayed_until(next, self.draft.now);
+        if let Some(until) = delayed_until {
+            self.draft.wake_by(until);
+        }
+        if paused || delayed_until.is_some() || next.plan.node.is_none() {
+            return self.keep_serving(main);
+        }
+        if surge::may_start_first(self.scope.state, self.scope.service, next, &cause) {
+            self.draft.promote(next.id);
+            if is_running {
+                self.draft.stop(main.id, DesiredState::Shutdown, cause);
+            } else {
+                self.keep_serving(main);
+            }
+            return;
+        }
+        if next.status.state < TaskState::Ready {
+            return self.keep_serving(main);
+        }
+        self.draft.stop(main.id, DesiredState::Shutdown, cause);
+        if self
+            .draft
+            .task(main.id)
+            .is_some_and(|main| main.plan.desired.wants_to_run())
+        {
+            return;
+        }
+        if next.plan.inherits_from == Some(main.id)
+            || slot_tasks.main.is_none_or(|main| main.plan.node.is_none())
+        {
+            self.draft.promote(next.id);
+        }
+    }
+
+    /// Keeps the old task in service until the new one is prepared. If the old task is itself waiting to
+    /// restart, promotes it when it is due.
+    fn keep_serving(&mut self, main: &'a Arc<Task>) {
+        if main.plan.desired == DesiredState::Ready {
+            self.promote_when_due(main);
+        }
+    }
+
+    fn promote_after_delay(&mut self, task: &Task) {
+        match restart::delayed_until(task, self.draft.now) {
+            Some(until) => self.draft.wake_by(until),
+            None => self.draft.promote(task.id),
+        }
+    }
+
+    /// Promotes a prepared task once its restart delay has ended and its predecessor has stopped or timed
+    /// out.
+    pub(super) fn promote_when_due(&mut self, task: &'a Arc<Task>) {
+        if let Some(until) = restart::delayed_until(task, self.draft.now) {
+            return self.draft.wake_by(until);
+        }
+        let until = blocking_predecessor(self.draft, task)
+            .and_then(|before| Some(before.plan.stop_since? + stop_timeout_ms(self.scope.state, before)));
+        match until.filter(|until| *until > self.draft.now) {
+            Some(until) => self.draft.wake_by(until),
+            None => self.draft.promote(task.id),
+        }
+    }
+}
+
+/// Returns whether the replacement is running and can take over.
+fn is_running(next: &Task) -> bool {
+    next.status.state == TaskState::Running
+}

@@ -1,0 +1,81 @@
+//! Decides whether a task is up to date, so that an update need not replace it.
+//!
+//! A task is up to date if it has the desired template, or if only the placement rules differ and its node
+//! satisfies the new ones.
+
+use shoal_proto::object::node::Node;
+use shoal_proto::object::service::{Placement, TaskTemplate};
+use shoal_proto::object::task::Task;
+
+use crate::scheduler::filter::PlacementRequest;
+use crate::state::State;
+
+/// Returns whether `task` has its service's desired template, or differs only in placement rules that its
+/// node satisfies.
+#[must_use]
+pub fn is_up_to_date(state: &State, task: &Task) -> bool {
+    let desired = state
+        .service(task.plan.service)
+        .and_then(|service| state.revision(service.revision));
+    let actual = state.revision(task.plan.revision);
+    let Some((desired, actual)) = desired.zip(actual) else {
+        return false;
+    };
+    if desired.digest == actual.digest {
+        return true;
+    }
+    let node = task.plan.node.and_then(|node| state.node(node));
+    differs_only_in_placement(&actual.template, &desired.template)
+        && node.is_some_and(|node| {
+            let request = PlacementRequest::new(desired.service, desired.digest, &desired.template);
+            may_stay(&request, node)
+        })
+}
+
+/// Returns whether `node` is eligible for the desired template, ignoring the other tasks on it.
+#[must_use]
+pub fn may_stay(desired: &PlacementRequest<'_>, node: &Node) -> bool {
+    desired.suitability(node).is_none()
+}
+
+/// Returns whether two templates differ only in constraints, platforms, spread preferences or a raised
+/// per-node replica limit. A lowered limit is a real change, because the excess tasks must move.
+#[must_use]
+pub fn differs_only_in_placement(old: &TaskTemplate, new: &TaskTemplate) -> bool {
+    // Destructure exhaustively, so that a new template field causes a compile error here.
+    let TaskTemplate {
+        container,
+        resources,
+        placement,
+        networks,
+        host_ports,
+        log_driver,
+        force_update,
+        generic,
+    } = old;
+    let same = *force_update == new.force_update
+        && *resources == new.resources
+        && *networks == new.networks
+        && *host_ports == new.host_ports
+        && *log_driver == new.log_driver
+        && *generic == new.generic
+        && *container == new.container;
+    same && is_limit_not_lowered(placement, &new.placement)
+}
+
+fn is_limit_not_lowered(old: &Placement, new: &Placement) -> bool {
+    let Placement {
+        // The caller checks constraints and platforms against the task's node. Spread preferences only affect
+        // new placements.
+        constraints: _,
+        platforms: _,
+        platforms_explicit: _,
+        spread: _,
+        max_skew: _,
+        max_replicas_per_node,
+    } = old;
+    match (*max_replicas_per_node, new.max_replicas_per_node) {
+        (_, 0) => true,
+        (old, new) => old != 0 && old <= new,
+    }
+}

@@ -1,0 +1,141 @@
+//! Handles outdated slots that lose their task during a rollout.
+//!
+//! Such slots get the new template first, because it may fix the failure. If the new template fits on no
+//! node, the slot falls back to its old template, and the rollout returns to it once that task is running.
+
+use std::sync::Arc;
+
+use shoal_proto::id::{NodeId, TaskId};
+use shoal_proto::object::service::SlotKey;
+use shoal_proto::object::task::{DesiredState, Task, TaskPlan};
+
+use super::super::slot::{SlotTasks, is_unfinished};
+use super::RolloutProgress;
+use crate::draft::Draft;
+use crate::orchestrator::context::TaskNodeState;
+use crate::scheduler::filter::{PlacementRequest, VolumeBinding};
+use crate::scheduler::node_view::NodeView;
+use crate::scheduler::replacements::PendingReplacements;
+use crate::scheduler::{generic, volumes};
+
+/// Interval for checking whether the new template fits. Polling is needed because no pending task triggers a
+/// retry.
+pub(super) const CAPACITY_POLL_MS: u64 = 5_000;
+
+impl<'a> RolloutProgress<'_, 'a> {
+    /// Returns whether the rollout must skip an outdated slot in this step.
+    pub(super) fn should_skip(&mut self, slot_tasks: &SlotTasks<'a>, draft: &mut Draft<'_>) -> bool {
+        let Some(main) = slot_tasks.main else {
+            return false;
+        };
+        if slot_tasks.next.is_none() && self.on_lost_node(main) {
+            // The eviction rate limit determines when this task is replaced. It must not block other slots
+            // until then.
+            return true;
+        }
+        let falls_back = self.is_recovering(slot_tasks, main) && !self.try_reserve(slot_tasks, main, draft);
+        self.has_fallback |= falls_back;
+        falls_back
+    }
+
+    /// Returns whether a slot is due for a new task of its old template, because its running task has ended,
+    /// must leave its node, or is on a lost node.
+    fn is_recovering(&self, slot_tasks: &SlotTasks<'a>, main: &Task) -> bool {
+        let ran = |task: &Task| task.status.running_since.is_some();
+        let must_move = self.on_lost_node(main)
+            || matches!(self.scope.task_node_state(main), TaskNodeState::MustLeave(_));
+        match slot_tasks.next {
+            Some(_) => must_move,
+            None if ran(main) => must_move || !is_unfinished(main),
+            None if !is_unfinished(main) => false,
+            None => {
+                let before = main.plan.replaces();
+                // Assume that a predecessor ran if it has already been deleted.
+                before.is_some_and(|(before, _)| self.scope.state.task(before).is_none_or(|task| ran(task)))
+            }
+        }
+    }
+
+    /// Returns whether the new template fits on a node for this slot, and if so reserves the capacity
+    /// tentatively.
+    ///
+    /// The check must agree with the scheduler's, or the two would keep undoing each other's work.
+    fn try_reserve(
+        &mut self,
+        slot_tasks: &SlotTasks<'a>,
+        main: &'a Arc<Task>,
+        draft: &mut Draft<'_>,
+    ) -> bool {
+        let Some(mut request) = self.request(draft) else {
+            return true;
+        };
+        let newest = slot_tasks.next.unwrap_or(main);
+        let mut live = [newest, main].into_iter();
+        if let Some(counted) = live.find_map(|task| reserved_node(draft, task)) {
+            request.remove_replica(&counted.node);
+        }
+        // If the main task is lost, the update replaces its substitute as well, so that reservation can be
+        // reused.
+        let old = if self.on_lost_node(main) { newest } else { main };
+        let Some((node, inherits)) = self.find_node(&request, (slot_tasks.key, old), draft) else {
+            return false;
+        };
+        if let Some(view) = draft.nodes().get(node) {
+            request.add_replica(&view.node);
+            let plan = TaskPlan {
+                inherits_from: inherits,
+                generic_resources: generic::allocate(view, &request.template.generic, inherits)
+                    .unwrap_or_default(),
+                ..TaskPlan::new(
+                    request.service,
+                    slot_tasks.key,
+                    self.scope.desired.id,
+                    DesiredState::Ready,
+                )
+            };
+            draft.reserve_tentatively(node, plan, &request.demand);
+        }
+        self.request = Some(request);
+        true
+    }
+
+    fn find_node(
+        &mut self,
+        request: &PlacementRequest<'_>,
+        (slot, old): (SlotKey, &Task),
+        draft: &Draft<'_>,
+    ) -> Option<(NodeId, Option<TaskId>)> {
+        let binding = volumes::binding(draft, request.template, old);
+        let fits = |view: &&NodeView, old| request.obstacle(view, &binding, old).is_none();
+        if let Some(own) = reserved_node(draft, old).filter(|own| fits(own, Some(old.id))) {
+            return Some((own.id(), Some(old.id)));
+        }
+        let nodes = draft.nodes();
+        if let SlotKey::Node(node) = slot {
+            let own = nodes.get(node).filter(|view| fits(view, None));
+            return own.map(|view| (view.id(), None));
+        }
+        let mut others = nodes.iter().enumerate().skip(self.skipped_nodes);
+        let found = others.find(|(_, view)| fits(view, None));
+        if binding == VolumeBinding::Free && !request.has_skew_limit() {
+            self.skipped_nodes = found.map_or(usize::MAX, |(index, _)| index);
+        }
+        found.map(|(_, view)| (view.id(), None))
+    }
+
+    /// Returns the placement requirements of the new template, including earlier tentative reservations.
+    fn request(&self, draft: &Draft<'_>) -> Option<PlacementRequest<'a>> {
+        let scope = self.scope;
+        self.request.clone().or_else(|| {
+            let request = scope.request(scope.desired.id)?;
+            let succession = PendingReplacements::for_service(draft, scope.service.id, &[]);
+            Some(PlacementRequest::clone(&request).with_skew(draft.nodes().iter(), &succession))
+        })
+    }
+}
+
+/// Returns the node on which the task's reservation counts as an active replica.
+fn reserved_node<'d>(draft: &'d Draft<'_>, task: &Task) -> Option<&'d NodeView> {
+    let view = draft.nodes().get(task.plan.node?)?;
+    view.has_active_reservation(task.id).then_some(view)
+}

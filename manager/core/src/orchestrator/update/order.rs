@@ -1,0 +1,55 @@
+//! Determines the order in which outdated slots are replaced.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use shoal_proto::object::service::SlotKey;
+use shoal_proto::spec::constraint;
+
+use super::super::slot::SlotTasks;
+use super::RolloutProgress;
+use crate::scheduler::spread::label_value;
+
+impl RolloutProgress<'_, '_> {
+    /// Sorts the outdated slots: first those that are not running, then those that must leave their node.
+    /// Ties alternate between zones.
+    pub(super) fn sort_outdated(&mut self) {
+        let (scope, slots, zone_positions) = (self.scope, self.slots, self.zone_positions());
+        self.outdated.sort_by_cached_key(|key| {
+            let slot_tasks = slots.get(key);
+            let can_stay = slot_tasks.and_then(|slot_tasks| slot_tasks.main);
+            let can_stay = can_stay.is_some_and(|main| scope.task_node_state(main).is_valid());
+            (
+                slot_tasks.is_some_and(SlotTasks::is_running),
+                can_stay,
+                zone_positions.get(key).copied(),
+                *key,
+            )
+        });
+    }
+
+    /// Returns each slot's position within its zone, counting up-to-date slots first. A zone is a value of
+    /// the service's first spread preference.
+    fn zone_positions(&self) -> BTreeMap<SlotKey, u32> {
+        let first = self
+            .scope
+            .desired
+            .template
+            .placement
+            .spread
+            .first()
+            .filter(|_| !self.outdated.is_empty());
+        let Some(level) = first.and_then(|text| constraint::parse_spread(text).ok()) else {
+            return BTreeMap::new();
+        };
+        let outdated: BTreeSet<&SlotKey> = self.outdated.iter().collect();
+        let done = self.slots.keys().filter(|key| !outdated.contains(key));
+        let mut counts = BTreeMap::new();
+        let position = |key: &SlotKey| {
+            let node = self.scope.state.node(self.slots.get(key)?.main?.plan.node?)?;
+            let count = counts.entry(label_value(&level, node)).or_insert(0);
+            *count += 1;
+            Some((*key, *count))
+        };
+        done.chain(&self.outdated).filter_map(position).collect()
+    }
+}

@@ -1,0 +1,100 @@
+//! Updates the rollout status, detects completion, and tracks the last known good revision.
+
+use shoal_proto::id::RevisionId;
+use shoal_proto::object::reason::Reason;
+use shoal_proto::object::task::TaskState;
+use shoal_proto::object::update::{Rollout, RolloutState};
+
+use super::deadline::min_available_wait;
+use super::fallback::CAPACITY_POLL_MS;
+use super::{RolloutProgress, is_update_replacement};
+use crate::draft::Draft;
+
+impl RolloutProgress<'_, '_> {
+    /// Updates the rollout's failure count, reason and state, and schedules the next wake-up.
+    pub(super) fn update_status(
+        &self,
+        draft: &mut Draft<'_>,
+        rollout: Option<&mut Rollout>,
+        no_slots_started: bool,
+    ) {
+        if let Some(rollout) = rollout.filter(|rollout| rollout.state == RolloutState::Running) {
+            rollout.failed_slots = self.failed.len() as u64;
+            self.update_wait_reason(rollout);
+            self.record_stop_first_reason(draft, rollout);
+            let monitoring = self.monitored_until.filter(|until| *until > draft.now);
+            let is_done = no_slots_started && self.outdated.is_empty() && self.in_progress == 0;
+            let is_done = is_done && self.retry.is_empty() && !self.lagging;
+            match monitoring {
+                Some(until) if is_done => draft.wake_by(until),
+                None if is_done => {
+                    rollout.state = RolloutState::Completed;
+                    rollout.ended_at = Some(draft.now);
+                }
+                _ => {}
+            }
+        }
+        let capacity_poll_at = self.has_fallback.then(|| draft.now + CAPACITY_POLL_MS);
+        for at in [self.stop_deadline, self.next_deadline, capacity_poll_at]
+            .into_iter()
+            .flatten()
+        {
+            draft.wake_by(at);
+        }
+    }
+
+    fn update_wait_reason(&self, rollout: &mut Rollout) {
+        let newest = self.slots.values();
+        let newest = newest.filter_map(|slot_tasks| Some((slot_tasks, slot_tasks.next.or(slot_tasks.main)?)));
+        let mut fresh =
+            newest.filter(|(_, task)| is_update_replacement(task) && self.scope.is_up_to_date(task));
+        let wait_reason = fresh.find_map(|(slot_tasks, task)| {
+            let pending = task.plan.pending.as_deref();
+            pending.or_else(|| min_available_wait(slot_tasks))
+        });
+        if wait_reason.is_none() && self.has_fallback {
+            // Keep the previous reason. The new template still does not fit, but no pending task reports that
+            // during the fallback.
+            return;
+        }
+        if matches!(
+            rollout.reason,
+            None | Some(
+                Reason::NoSuitableNode(_)
+                    | Reason::NetworkFull { .. }
+                    | Reason::WaitsFor { .. }
+                    | Reason::MinAvailable { .. }
+            )
+        ) {
+            rollout.reason = wait_reason.cloned();
+        }
+    }
+
+    /// Returns the newest known good revision. A revision becomes good once it runs in every slot and has
+    /// passed the monitoring period.
+    pub(super) fn good_revision(&self, draft: &mut Draft<'_>) -> Option<RevisionId> {
+        let service = self.scope.service;
+        let last_good = service.good_revision;
+        if last_good.is_some_and(|good| self.scope.has_desired_template(good)) {
+            return last_good;
+        }
+        let monitor_ms = self.scope.policy().monitor_ms;
+        let mut until = None;
+        for slot_tasks in self.slots.values() {
+            let main = slot_tasks
+                .main
+                .filter(|main| slot_tasks.next.is_none() && self.scope.is_up_to_date(main));
+            let running = main.filter(|main| main.status.state == TaskState::Running);
+            let Some(since) = running.and_then(|main| main.status.running_since) else {
+                return last_good;
+            };
+            until = until.max(Some(since + monitor_ms));
+        }
+        match until {
+            Some(until) if until <= draft.now => return Some(service.revision),
+            Some(until) => draft.wake_by(until),
+            None => {}
+        }
+        last_good
+    }
+}

@@ -1,0 +1,40 @@
+//! The scheduler assigns a node to each task that lacks one, or records why no node is suitable.
+//!
+//! Tasks of the same revision are placed as a batch. Each assignment is counted before the next task is
+//! placed:
+//!
+//! 1. **Filter** (`filter`): exclude nodes that are unavailable, fail a constraint, or lack a required
+//!    volume, resource or host port.
+//! 2. **Rank** (`spread`): spread over the placement preferences, then prefer nodes without repeated
+//!    failures, with the fewest replicas of the service, and with the fewest tasks overall. Ties go to the
+//!    lowest node id, so placement is deterministic.
+//! 3. **Assign** (`place`): allocate addresses and generic resources, record volumes, and write the task to
+//!    the draft.
+//!
+//! If no node passes the filters, `explain` stores the aggregated obstacles on the task. `retry` later
+//! selects the pending tasks that are worth retrying.
+//!
+//! A task holds its *reservation* (CPU, memory, PIDs, host ports and generic resources) until it is terminal.
+//! During an update, a replacement may share its predecessor's reservation, so an update also works on a full
+//! cluster.
+//!
+//! `NodeCache` caches each node's usage between steps and indexes the nodes, so that most placements do not visit
+//! every node. The scheduler never moves an assigned task. To move one, the orchestrator creates a
+//! replacement.
+
+pub mod explain;
+pub mod filter;
+pub mod generic;
+mod node_cache;
+mod node_index;
+pub mod node_view;
+mod place;
+pub mod replacements;
+pub mod reservation_reuse;
+pub mod retry;
+pub mod skew;
+pub mod spread;
+pub mod volumes;
+
+pub use node_cache::{NodeCache, SuitabilityCache};
+pub use place::{needs_node, place};

@@ -1,0 +1,56 @@
+//! Decides whether a replacement task may reuse (inherit) its predecessor's reservation. The two tasks then
+//! count once against the node's capacity, and cannot run at the same time.
+
+use shoal_proto::id::{NodeId, TaskId};
+use shoal_proto::object::reason::Reason;
+use shoal_proto::object::service::TaskTemplate;
+use shoal_proto::object::task::Task;
+use shoal_proto::object::update::UpdateOrder;
+
+use super::volumes;
+use crate::draft::Draft;
+use crate::orchestrator::update::update_order;
+
+/// Whether a replacement may reuse the reservation of the given task on the given node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ReservationReuse {
+    /// The reservation cannot be reused.
+    Never,
+    /// Try the predecessor's reservation before any other node.
+    Preferred(TaskId, NodeId),
+    /// Reuse the predecessor's reservation only if no node has free capacity.
+    Fallback(TaskId, NodeId),
+}
+
+impl ReservationReuse {
+    /// Determines the reuse mode for `task`. Only a replacement created by an update can reuse a reservation.
+    #[must_use]
+    pub fn for_task(draft: &Draft<'_>, template: &TaskTemplate, task: &Task) -> Self {
+        let Some((old, Reason::Updated)) = task.plan.replaces() else {
+            return Self::Never;
+        };
+        let Some(old) = draft.task(old).filter(|old| !old.status.state.is_terminal()) else {
+            return Self::Never;
+        };
+        let Some(node) = old.plan.node else {
+            return Self::Never;
+        };
+        let order = draft
+            .service(task.plan.service)
+            .map_or(UpdateOrder::StopFirst, |s| update_order(&s));
+        let is_exclusive = volumes::is_exclusive(template);
+        if order == UpdateOrder::StopFirst || is_exclusive || !old.plan.desired.wants_to_run() {
+            return Self::Preferred(old.id, node);
+        }
+        Self::Fallback(old.id, node)
+    }
+
+    /// Returns the task that holds the reusable reservation.
+    #[must_use]
+    pub const fn old(self) -> Option<TaskId> {
+        match self {
+            Self::Never => None,
+            Self::Preferred(old, _) | Self::Fallback(old, _) => Some(old),
+        }
+    }
+}

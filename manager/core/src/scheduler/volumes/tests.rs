@@ -1,0 +1,129 @@
+//! Tests for volume pinning, including volumes on different nodes and on lost or removed nodes.
+
+use shoal_proto::id::{NodeId, ServiceId, TaskId};
+use shoal_proto::object::node::Node;
+use shoal_proto::object::service::{SchedulingMode, TaskTemplate};
+use shoal_proto::object::task::TaskState;
+use shoal_proto::object::volume::Volume;
+
+use super::binding;
+use crate::draft::Draft;
+use crate::fixture::{Fixture, volume_mount};
+use crate::ids::IdSource;
+use crate::scheduler::NodeCache;
+use crate::scheduler::filter::PlacementRequest;
+
+/// Creates three nodes and a service with one pending task that mounts these volumes.
+fn bed(volumes: &[&str]) -> (Fixture, [NodeId; 3], (ServiceId, TaskId)) {
+    let mut fixture = Fixture::new();
+    let nodes = [fixture.node(), fixture.node(), fixture.node()];
+    let mut template = TaskTemplate::default();
+    template.container.mounts = volumes.iter().map(|name| volume_mount(name)).collect();
+    let db = fixture.service_with("db", SchedulingMode::Replicated { replicas: 1 }, template);
+    let task = fixture.task(db, 1, None, TaskState::Pending);
+    (fixture, nodes, (db.0, task))
+}
+
+/// Records a volume on a node.
+fn add_volume(fixture: &mut Fixture, service: ServiceId, name: &str, node: NodeId) {
+    fixture.now = fixture.now + 1_000;
+    let id = fixture.ids.volume(fixture.now);
+    fixture.put(Volume::new(id, name, node, service));
+}
+
+/// Records a volume on a node as restored from a backup.
+fn restore(fixture: &mut Fixture, service: ServiceId, name: &str, node: NodeId) {
+    fixture.now = fixture.now + 1_000;
+    let id = fixture.ids.volume(fixture.now);
+    fixture.put(Volume {
+        restored_at: Some(fixture.now),
+        ..Volume::new(id, name, node, service)
+    });
+}
+
+/// Pins the task's slot to a node.
+fn pin_slot(fixture: &mut Fixture, task: TaskId, node: NodeId) {
+    let plan = fixture.get_task(task).plan;
+    fixture.pin_slot((plan.service, plan.revision), 1, node);
+}
+
+/// Returns the nodes that pass the filters for the task.
+fn candidate_nodes(fixture: &Fixture, task: TaskId) -> Vec<NodeId> {
+    let mut ids = IdSource::from_seed(1);
+    let draft = Draft::new(&fixture.state, &mut ids, fixture.now);
+    let task = fixture.get_task(task);
+    let revision = fixture.state.revision(task.plan.revision).unwrap();
+    let binding = binding(&draft, &revision.template, &task);
+    let request = PlacementRequest::new(task.plan.service, revision.digest, &revision.template);
+    let nodes = NodeCache::new(&fixture.state);
+    let fits = nodes
+        .iter()
+        .filter(|view| request.obstacle(view, &binding, None).is_none());
+    fits.map(|view| view.id()).collect()
+}
+
+#[test]
+fn volumes_on_different_nodes_block_placement() {
+    let (mut fixture, [one, other, _], (_, task)) = bed(&["x", "y"]);
+    let (other_service, _) = fixture.service("lender", 1);
+    assert_eq!(candidate_nodes(&fixture, task).len(), 3);
+    add_volume(&mut fixture, other_service, "x", one);
+    assert_eq!(candidate_nodes(&fixture, task), [one]);
+    add_volume(&mut fixture, other_service, "y", other);
+    assert_eq!(candidate_nodes(&fixture, task).len(), 0);
+    add_volume(&mut fixture, other_service, "y", one);
+    assert_eq!(candidate_nodes(&fixture, task), [one]);
+}
+
+#[test]
+fn pinned_slot_still_checks_a_new_volume() {
+    let (mut fixture, [one, other, _], (db, task)) = bed(&["x", "y"]);
+    let (other_service, _) = fixture.service("lender", 1);
+    add_volume(&mut fixture, db, "x", one);
+    pin_slot(&mut fixture, task, one);
+    assert_eq!(candidate_nodes(&fixture, task), [one], "y begins where x is");
+    add_volume(&mut fixture, other_service, "y", other);
+    assert_eq!(candidate_nodes(&fixture, task).len(), 0);
+}
+
+#[test]
+fn follows_a_restore_after_node_loss() {
+    let (mut fixture, [one, other, third], (db, task)) = bed(&["data"]);
+    add_volume(&mut fixture, db, "data", one);
+    // A leftover volume from a removed slot.
+    add_volume(&mut fixture, db, "data", third);
+    pin_slot(&mut fixture, task, one);
+    assert_eq!(candidate_nodes(&fixture, task), [one]);
+    fixture.mark_down(one);
+    assert_eq!(
+        candidate_nodes(&fixture, task).len(),
+        0,
+        "it may come back with its data"
+    );
+    add_volume(&mut fixture, db, "data", other);
+    assert_eq!(
+        candidate_nodes(&fixture, task).len(),
+        0,
+        "another slot began there with nothing"
+    );
+    restore(&mut fixture, db, "data", third);
+    assert_eq!(candidate_nodes(&fixture, task), [third]);
+}
+
+#[test]
+fn waits_for_a_restore_after_node_removal() {
+    let (mut fixture, [one, other, third], (db, task)) = bed(&["data"]);
+    // An old copy, from which the data was brought to the first node.
+    add_volume(&mut fixture, db, "data", third);
+    add_volume(&mut fixture, db, "data", one);
+    pin_slot(&mut fixture, task, one);
+    let removed = Node::clone(fixture.state.node(one).unwrap());
+    fixture
+        .group(|group| {
+            group.delete(removed);
+        })
+        .unwrap();
+    assert_eq!(candidate_nodes(&fixture, task).len(), 0);
+    restore(&mut fixture, db, "data", other);
+    assert_eq!(candidate_nodes(&fixture, task), [other]);
+}

@@ -1,0 +1,335 @@
+//! The leader's in-memory record of agent sessions, heartbeats and task progress. It is not replicated: each
+//! leader starts empty and fills it from the agents' full reports.
+//!
+//! Only three decisions may depend on it: node liveness, progress deadlines, and whether all nodes have
+//! acknowledged an index. If an entry is missing, the leader must wait.
+
+use imbl::OrdMap;
+use shoal_proto::id::{NodeId, SessionId, TaskId};
+use shoal_proto::object::task::TaskState;
+use shoal_proto::time::Timestamp;
+
+use crate::state::State;
+
+/// The agent data received since this leader was elected. All times are in the leader's cluster time, which
+/// only its monotonic clock advances. They are never stored.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Seen {
+    leader_since: Timestamp,
+    last_first_session_at: Timestamp,
+    nodes: OrdMap<NodeId, SeenNode>,
+    tasks: OrdMap<TaskId, TaskProgress>,
+    unreachable_managers: Vec<NodeId>,
+    /// See [`Seen::revision`].
+    changes: u64,
+}
+
+/// The session and heartbeat state of one node.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SeenNode {
+    /// The node's newest session.
+    pub session: SessionId,
+    /// The session's epoch.
+    pub epoch: u64,
+    /// Whether the session is open.
+    pub connection: SessionState,
+    /// Time of the last heartbeat, or of the session's start.
+    pub last_heartbeat_at: Timestamp,
+    /// When the node's Engine stopped responding. `None` while it responds.
+    pub engine_unresponsive_since: Option<Timestamp>,
+    /// The agent reported in this session that its host is shutting down.
+    pub shutting_down: bool,
+    /// Index of the newest assignment set that the agent has applied.
+    pub applied_index: u64,
+    /// The heartbeat period last sent to the agent. If `None`, the cluster's setting applies.
+    pub period_ms: Option<u64>,
+}
+
+/// Whether a session is open.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SessionState {
+    /// The session is open.
+    Open,
+    /// The session has ended. The node may still reconnect.
+    Closed,
+}
+
+/// The health of a node's Docker Engine.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum EngineHealth {
+    /// The Engine responds.
+    Responsive,
+    /// The Engine does not respond.
+    Unresponsive,
+}
+
+/// A task's progress between two replicated states.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct TaskProgress {
+    /// The reporting node.
+    pub node: NodeId,
+    /// `Accepted`, `Preparing` or `Starting`.
+    pub state: TaskState,
+    /// The agent's progress message.
+    pub message: String,
+    /// When the task entered this state.
+    pub since: Timestamp,
+    /// When the state or the message last changed.
+    pub changed_at: Timestamp,
+}
+
+/// The reason that a message from an agent is rejected.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum SeenError {
+    /// The session was replaced by a newer one, or is unknown to this leader.
+    #[error("session {session} of node {node} is not the one that is open here: open another")]
+    Stale {
+        /// The session's node.
+        node: NodeId,
+        /// The rejected session.
+        session: SessionId,
+    },
+}
+
+impl Seen {
+    /// Creates an empty record for a leader elected at `now`.
+    #[must_use]
+    pub fn new(now: Timestamp) -> Self {
+        Self {
+            leader_since: now,
+            last_first_session_at: now,
+            nodes: OrdMap::new(),
+            tasks: OrdMap::new(),
+            unreachable_managers: Vec::new(),
+            changes: 0,
+        }
+    }
+
+    /// Records the nodes with a manager that does not respond to Raft.
+    pub fn set_unreachable_managers(&mut self, nodes: Vec<NodeId>) {
+        self.changes += u64::from(self.unreachable_managers != nodes);
+        self.unreachable_managers = nodes;
+    }
+
+    /// Returns a value that changes whenever a ready node's deadline may have moved earlier. Heartbeats only
+    /// postpone deadlines, so they do not change it.
+    #[must_use]
+    pub fn revision(&self) -> (Timestamp, u64) {
+        (self.leader_since, self.changes)
+    }
+
+    /// Returns whether the manager on `node` does not respond to Raft.
+    #[must_use]
+    pub fn is_manager_unreachable(&self, node: NodeId) -> bool {
+        self.unreachable_managers.contains(&node)
+    }
+
+    /// Returns the time when this leader was elected.
+    #[must_use]
+    pub fn leader_since(&self) -> Timestamp {
+        self.leader_since
+    }
+
+    /// Returns the last time that a node opened its first session with this leader. Reconnects do not count.
+    #[must_use]
+    pub fn last_first_session_at(&self) -> Timestamp {
+        self.last_first_session_at
+    }
+
+    /// Returns a node's session state. `None` means that the node has not connected yet, and the caller must
+    /// wait.
+    #[must_use]
+    pub fn node(&self, node: NodeId) -> Option<&SeenNode> {
+        self.nodes.get(&node)
+    }
+
+    /// Returns all nodes that have connected to this leader, ordered by id.
+    pub fn nodes(&self) -> impl Iterator<Item = (NodeId, &SeenNode)> {
+        self.nodes.iter().map(|(id, seen)| (*id, seen))
+    }
+
+    /// Returns a task's unreplicated progress. `None` means that the stored status applies.
+    #[must_use]
+    pub fn progress(&self, task_id: TaskId) -> Option<&TaskProgress> {
+        self.tasks.get(&task_id)
+    }
+
+    /// Records a new session, which replaces the node's previous one.
+    pub fn session_opened(&mut self, node: NodeId, session: SessionId, epoch: u64, now: Timestamp) {
+        let applied_index = self.nodes.get(&node).map_or(0, |before| before.applied_index);
+        let connection = SessionState::Open;
+        let seen = SeenNode {
+            session,
+            epoch,
+            connection,
+            last_heartbeat_at: now,
+            engine_unresponsive_since: None,
+            shutting_down: false,
+            applied_index,
+            period_ms: None,
+        };
+        if self.nodes.insert(node, seen).is_none() {
+            self.last_first_session_at = now;
+        }
+        self.changes += 1;
+    }
+
+    /// Records the end of a session. This does not mark the node down: it can reconnect until its heartbeat
+    /// deadline.
+    pub fn session_closed(&mut self, node: NodeId, session: SessionId) {
+        if let Ok(seen) = self.current(node, session) {
+            seen.connection = SessionState::Closed;
+        }
+    }
+
+    /// Records a heartbeat.
+    ///
+    /// # Errors
+    /// Fails if `session` is not the node's newest session.
+    pub fn heartbeat(
+        &mut self,
+        node: NodeId,
+        session: SessionId,
+        applied_index: u64,
+        now: Timestamp,
+    ) -> Result<(), SeenError> {
+        let seen = self.current(node, session)?;
+        seen.last_heartbeat_at = seen.last_heartbeat_at.max(now);
+        seen.applied_index = seen.applied_index.max(applied_index);
+        Ok(())
+    }
+
+    /// Records the heartbeat period sent to a node. The node's timeout is based on this value, so that a
+    /// shorter period that the node has not yet received cannot make it time out.
+    ///
+    /// # Errors
+    /// Fails if `session` is not the node's newest session.
+    pub fn set_heartbeat_period(
+        &mut self,
+        node: NodeId,
+        session: SessionId,
+        period_ms: u64,
+    ) -> Result<(), SeenError> {
+        let before = self.current(node, session)?.period_ms.replace(period_ms);
+        self.changes += u64::from(before != Some(period_ms));
+        Ok(())
+    }
+
+    /// Records the health of a node's Engine.
+    ///
+    /// # Errors
+    /// Fails if `session` is not the node's newest session.
+    pub fn set_engine_health(
+        &mut self,
+        node: NodeId,
+        session: SessionId,
+        health: EngineHealth,
+        now: Timestamp,
+    ) -> Result<(), SeenError> {
+        let seen = self.current(node, session)?;
+        seen.engine_unresponsive_since = match health {
+            EngineHealth::Responsive => None,
+            EngineHealth::Unresponsive => seen.engine_unresponsive_since.or(Some(now)),
+        };
+        self.changes += 1;
+        Ok(())
+    }
+
+    /// Records that a node's host is shutting down. Only a new session clears this.
+    ///
+    /// # Errors
+    /// Fails if `session` is not the node's newest session.
+    pub fn host_shutdown(&mut self, node: NodeId, session: SessionId) -> Result<(), SeenError> {
+        self.current(node, session)?.shutting_down = true;
+        self.changes += 1;
+        Ok(())
+    }
+
+    /// Records a task's progress. A report of a replicated state clears the entry.
+    ///
+    /// # Errors
+    /// Fails if `session` is not the node's newest session.
+    pub fn set_progress(
+        &mut self,
+        task_id: TaskId,
+        session: SessionId,
+        progress: TaskProgress,
+    ) -> Result<(), SeenError> {
+        self.current(progress.node, session)?;
+        if !is_transient(progress.state) {
+            self.tasks.remove(&task_id);
+            return Ok(());
+        }
+        let (mut since, mut changed_at) = (progress.since, progress.since);
+        if let Some(before) = self.tasks.get(&task_id).filter(|it| it.state == progress.state) {
+            since = before.since;
+            if before.message == progress.message {
+                changed_at = before.changed_at;
+            }
+        }
+        let progress = TaskProgress {
+            since,
+            changed_at,
+            ..progress
+        };
+        self.tasks.insert(task_id, progress);
+        Ok(())
+    }
+
+    /// Returns those of `nodes` that have not acknowledged the assignments at `index`, including nodes that
+    /// have not connected.
+    pub fn lagging<'a>(
+        &'a self,
+        nodes: impl IntoIterator<Item = NodeId> + 'a,
+        index: u64,
+    ) -> impl Iterator<Item = NodeId> + 'a {
+        nodes
+            .into_iter()
+            .filter(move |node| self.node(*node).is_none_or(|seen| seen.applied_index < index))
+    }
+
+    /// Removes nodes and tasks that are no longer in the state, and the progress of terminal tasks.
+    pub fn prune(&mut self, state: &State) {
+        // Both are sorted by id, and a merge is faster than a lookup for each node.
+        let mut known = state.nodes().map(|node| node.id).peekable();
+        retain(&mut self.nodes, |id, _| {
+            while known.next_if(|known| known < id).is_some() {}
+            known.next_if_eq(id).is_some()
+        });
+        retain(&mut self.tasks, |id, progress| {
+            state.task(*id).is_some_and(|stored| {
+                !stored.status.state.is_terminal() && stored.plan.node == Some(progress.node)
+            })
+        });
+    }
+
+    fn current(&mut self, node: NodeId, session: SessionId) -> Result<&mut SeenNode, SeenError> {
+        match self.nodes.get_mut(&node) {
+            Some(seen) if seen.session == session => Ok(seen),
+            _ => Err(SeenError::Stale { node, session }),
+        }
+    }
+}
+
+fn retain<K: Ord + Copy, V: Clone>(map: &mut OrdMap<K, V>, mut keep: impl FnMut(&K, &V) -> bool) {
+    let gone: Vec<K> = map
+        .iter()
+        .filter(|(key, value)| !keep(key, value))
+        .map(|(key, _)| *key)
+        .collect();
+    for key in gone {
+        map.remove(&key);
+    }
+}
+
+/// Returns whether `state` is reported to the leader but not replicated.
+#[must_use]
+pub fn is_transient(state: TaskState) -> bool {
+    matches!(
+        state,
+        TaskState::Accepted | TaskState::Preparing | TaskState::Starting
+    )
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,175 @@
+//! What-if simulation of node failures and drains.
+//!
+//! The simulation runs the real leader on a copy of the state, with fake agents that respond instantly and
+//! never fail. It first lets work in progress settle, then applies the events and advances a virtual clock
+//! until the cluster is idle. Comparing the two states gives the outcome of each task. The real state is
+//! never modified.
+//!
+//! `preview_placement` uses the same mechanism to preview a proposed change. `spare` is a cheaper check of whether the
+//! cluster can lose any one node.
+
+mod cluster;
+mod compare;
+mod placement;
+pub mod spare;
+
+use std::collections::BTreeSet;
+
+use shoal_proto::id::{NodeId, TaskId};
+use shoal_proto::object::node::{Availability, Node, NodeRole, NodeState};
+use shoal_proto::time::Timestamp;
+
+use crate::ids::IdSource;
+use crate::state::State;
+use cluster::DryRunCluster;
+pub use placement::{PlacementPreview, preview_placement};
+
+/// Maximum number of leader steps in one simulation.
+pub const STEPS_MAX: usize = 5_000;
+
+/// Maximum cluster time that one simulation covers.
+pub const HORIZON_MS: u64 = 60 * 60 * 1_000;
+
+/// A simulated event on a node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum SimulatedEvent {
+    /// The node fails suddenly and permanently.
+    Kill(NodeId),
+    /// An operator drains the node.
+    Drain(NodeId),
+}
+
+/// The result of a simulation.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct SimulationResult {
+    /// The outcome of each affected task, sorted by name.
+    pub tasks: Vec<TaskOutcome>,
+    /// Warnings for the operator, such as a loss of quorum.
+    pub warnings: Vec<String>,
+    /// Cluster time until the last change, assuming that agents respond instantly.
+    pub duration_ms: u64,
+}
+
+/// The simulated outcome of one task.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct TaskOutcome {
+    /// The task's name, such as `web.1`.
+    pub name: String,
+    /// The affected task.
+    pub task: TaskId,
+    /// The task's current node.
+    pub from: Option<NodeId>,
+    /// The result for the task's slot.
+    pub result: SlotResult,
+}
+
+/// The result for the slot of an affected task.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum SlotResult {
+    /// The task is replaced on the given node.
+    Moved(NodeId),
+    /// The slot has no running replacement, for the given reason.
+    Pending(String),
+    /// The task should leave its node but keeps running there, for the given reason.
+    Stuck(String),
+    /// The task stops and needs no replacement, for the given reason.
+    Stopped(String),
+}
+
+impl SlotResult {
+    /// Returns whether the slot needs a replacement task and does not get one.
+    #[must_use]
+    pub const fn is_loss(&self) -> bool {
+        matches!(self, Self::Pending(_) | Self::Stuck(_))
+    }
+}
+
+impl SimulationResult {
+    /// Returns the number of tasks that need a replacement and do not get one.
+    #[must_use]
+    pub fn losses(&self) -> usize {
+        self.tasks.iter().filter(|task| task.result.is_loss()).count()
+    }
+}
+
+/// Simulates all `events` occurring together at `now`.
+#[must_use]
+pub fn simulate(state: &State, events: &BTreeSet<SimulatedEvent>, now: Timestamp) -> SimulationResult {
+    let mut cluster = DryRunCluster::new(state, now, IdSource::from_seed(state.index()));
+    // Finish work that is already in progress, so that it is not attributed to the events.
+    cluster.settle();
+    let before = cluster.state.clone();
+    let mut outcome = SimulationResult {
+        warnings: warnings(&before, events),
+        ..SimulationResult::default()
+    };
+    let started_at = cluster.now;
+    for event in events {
+        match event {
+            SimulatedEvent::Kill(node) => cluster.kill(*node),
+            SimulatedEvent::Drain(node) => cluster.drain(*node),
+        }
+    }
+    if !cluster.run() {
+        outcome.warnings.push(format!(
+            "it was not over after {STEPS_MAX} steps or {} minutes of the cluster's time: what is told is how far it came",
+            HORIZON_MS / 60_000
+        ));
+    }
+    outcome.duration_ms = cluster.settled_at.ms_since(started_at);
+    let touched: BTreeSet<NodeId> = events.iter().map(SimulatedEvent::node).collect();
+    outcome.tasks = compare::task_outcomes(&before, &cluster.state, &touched, cluster.now);
+    outcome
+}
+
+impl SimulatedEvent {
+    const fn node(&self) -> NodeId {
+        match self {
+            Self::Kill(node) | Self::Drain(node) => *node,
+        }
+    }
+}
+
+fn warnings(state: &State, events: &BTreeSet<SimulatedEvent>) -> Vec<String> {
+    let mut warnings = Vec::new();
+    let managers: Vec<NodeId> = state
+        .nodes()
+        .filter(|node| node.plan.role == NodeRole::Manager)
+        .map(|node| node.id)
+        .collect();
+    let killed = managers
+        .iter()
+        .filter(|id| events.contains(&SimulatedEvent::Kill(**id)))
+        .count();
+    let left = managers.len() - killed;
+    if killed > 0 && left < managers.len() / 2 + 1 {
+        warnings.push(format!(
+            "{killed} of {} managers would be lost, and the {left} that are left have no quorum: what runs goes on, and \
+             nothing of what follows is decided before enough of them are back",
+            managers.len()
+        ));
+    }
+    for event in events {
+        let Some(node) = state.node(event.node()) else {
+            continue;
+        };
+        warnings.extend(no_op_warning(node, event));
+    }
+    warnings
+}
+
+fn no_op_warning(node: &Node, event: &SimulatedEvent) -> Option<String> {
+    let (name, state) = (node.name(), node.status.state);
+    match event {
+        SimulatedEvent::Kill(_) if state != NodeState::Ready => {
+            Some(format!("node {name} is {state} already"))
+        }
+        SimulatedEvent::Drain(_) if node.plan.availability == Availability::Drain => {
+            Some(format!("node {name} is drained already"))
+        }
+        SimulatedEvent::Kill(_) | SimulatedEvent::Drain(_) => None,
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,209 @@
+//! A simulated cluster: the real leader, a private copy of the state, and fake agents that respond instantly
+//! and never fail. The clock jumps from one leader wake-up to the next.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use shoal_proto::id::{NodeId, SessionId, TaskId};
+use shoal_proto::object::Cause;
+use shoal_proto::object::node::{Availability, Node, NodeState, NodeStatus};
+use shoal_proto::object::task::{DesiredState, Fault, Task, TaskState, TaskStatus};
+use shoal_proto::time::Timestamp;
+
+use super::{HORIZON_MS, STEPS_MAX};
+use crate::ids::IdSource;
+use crate::leader::Leader;
+use crate::seen::Seen;
+use crate::state::{Change, Group, Proposal, State};
+
+/// The state, leader and agent sessions of a simulation.
+pub(super) struct DryRunCluster {
+    pub(super) state: State,
+    pub(super) now: Timestamp,
+    /// The time of the last change.
+    pub(super) settled_at: Timestamp,
+    seen: Seen,
+    leader: Leader,
+    sessions: BTreeMap<NodeId, SessionId>,
+    /// The state that the fake agents last processed.
+    reported: State,
+    wake_at: Option<Timestamp>,
+    steps: usize,
+}
+
+/// Whether a round of the simulation made progress.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum RoundResult {
+    Progressed,
+    Idle,
+}
+
+impl DryRunCluster {
+    /// Creates a simulation of `state` with an open session for every ready node.
+    pub(super) fn new(state: &State, now: Timestamp, mut ids: IdSource) -> Self {
+        let now = now.max(state.newest_time());
+        let ready = state.nodes().filter(|node| node.status.state == NodeState::Ready);
+        let sessions = ready.map(|node| (node.id, ids.session(now))).collect();
+        let mut cluster = Self {
+            state: state.clone(),
+            now,
+            settled_at: now,
+            seen: Seen::new(now),
+            leader: Leader::new(ids),
+            sessions,
+            reported: State::default(),
+            wake_at: None,
+            steps: 0,
+        };
+        cluster.reset_sessions();
+        cluster
+    }
+
+    /// Resets the leader's session table to the nodes in `sessions`.
+    fn reset_sessions(&mut self) {
+        self.seen = Seen::new(self.now);
+        for (id, session) in &self.sessions {
+            let epoch = self.state.node(*id).map_or(0, |node| node.status.epoch);
+            self.seen.session_opened(*id, *session, epoch, self.now);
+        }
+    }
+
+    /// Closes a node's session and marks the node as down, without waiting for a heartbeat timeout.
+    pub(super) fn kill(&mut self, id: NodeId) {
+        self.sessions.remove(&id);
+        // Drop the node's heartbeats, which would make it ready again.
+        self.reset_sessions();
+        let Some(node) = self.state.node(id) else {
+            return;
+        };
+        let status = NodeStatus {
+            state: NodeState::Down,
+            since: self.now,
+            ..node.status.clone()
+        };
+        let mut group = Group::new();
+        group.change(Change::NodeStatus {
+            node: id,
+            status: Box::new(status),
+        });
+        self.apply(vec![group]);
+    }
+
+    pub(super) fn drain(&mut self, id: NodeId) {
+        let Some(node) = self.state.node(id) else {
+            return;
+        };
+        let mut node = Node::clone(node);
+        node.plan.availability = Availability::Drain;
+        let mut group = Group::new();
+        group.put(node);
+        self.apply(vec![group]);
+    }
+
+    /// Runs the leader and the agents until they are idle, without advancing the clock.
+    pub(super) fn settle(&mut self) {
+        while self.steps < STEPS_MAX && self.run_round() == RoundResult::Progressed {}
+    }
+
+    /// Runs the simulation, advancing the clock. Returns `false` if it reaches the step or time limit before
+    /// the cluster is idle.
+    pub(super) fn run(&mut self) -> bool {
+        let end = self.now + HORIZON_MS;
+        loop {
+            self.settle();
+            let Some(at) = self.wake_at else {
+                return true;
+            };
+            if at > end || self.steps >= STEPS_MAX {
+                return false;
+            }
+            self.now = at.max(self.now + 1);
+        }
+    }
+
+    fn run_round(&mut self) -> RoundResult {
+        self.steps += 1;
+        let index = self.state.index();
+        for (node, session) in &self.sessions {
+            // Ignore errors: an unknown session belongs to a node that no longer exists.
+            let _ = self.seen.heartbeat(*node, *session, index, self.now);
+        }
+        let step = self.leader.step(&self.state, &self.seen, self.now);
+        // Fake agents never miss a heartbeat, so ignore wake-ups for heartbeat deadlines.
+        let immediate = step.wake_at.filter(|at| *at <= self.now);
+        self.wake_at = immediate.or_else(|| self.leader.next_wake(self.now));
+        let decided = self.apply(step.groups);
+        let reported = self.report();
+        let again = self.wake_at.is_some_and(|at| at <= self.now);
+        if decided == RoundResult::Progressed || reported == RoundResult::Progressed || again {
+            RoundResult::Progressed
+        } else {
+            RoundResult::Idle
+        }
+    }
+
+    fn apply(&mut self, groups: Vec<Group>) -> RoundResult {
+        if groups.is_empty() {
+            return RoundResult::Idle;
+        }
+        let proposal = Proposal::new(self.now, Cause::default(), groups);
+        self.state.apply(self.state.index() + 1, &proposal);
+        self.settled_at = self.now;
+        RoundResult::Progressed
+    }
+
+    /// Sends agent reports for all tasks in slots that changed. This includes tasks that wait for a
+    /// predecessor.
+    fn report(&mut self) -> RoundResult {
+        let mut tasks: BTreeSet<TaskId> = BTreeSet::new();
+        for (old, new) in self.state.tasks_since(&self.reported) {
+            let Some(task) = new.or(old) else {
+                continue;
+            };
+            let slot = self.state.tasks_of_slot(task.plan.service, task.plan.slot);
+            tasks.extend(slot.map(|task| task.id));
+        }
+        self.reported = self.state.clone();
+        let reports = tasks.into_iter().filter_map(|id| self.reported.task(id));
+        let reports: Vec<Group> = reports.filter_map(|task| self.report_of(task)).collect();
+        self.apply(reports)
+    }
+
+    fn report_of(&self, task: &Task) -> Option<Group> {
+        let node = task.plan.node.filter(|node| self.sessions.contains_key(node))?;
+        let status = TaskStatus {
+            state: self.next_state(task)?,
+            since: self.now,
+            epoch: self.state.node(node)?.status.epoch,
+            fault: Fault::None,
+            container: task.status.container.clone(),
+            ..TaskStatus::default()
+        };
+        let mut group = Group::new();
+        group.change(Change::TaskStatus {
+            task: task.id,
+            node,
+            status: Box::new(status),
+        });
+        Some(group)
+    }
+
+    /// Returns the next state that an agent would report for a task, or `None` if there is no change to
+    /// report.
+    fn next_state(&self, task: &Task) -> Option<TaskState> {
+        let state = task.status.state;
+        if state.is_terminal() {
+            return None;
+        }
+        if !task.plan.desired.wants_to_run() {
+            return Some(TaskState::Shutdown);
+        }
+        let before = task.plan.inherits_from.and_then(|old| self.state.task(old));
+        let is_blocked = before.is_some_and(|old| !old.status.state.is_terminal());
+        let next = if task.plan.desired == DesiredState::Ready || is_blocked {
+            TaskState::Ready
+        } else {
+            TaskState::Running
+        };
+        (state < next).then_some(next)
+    }
+}

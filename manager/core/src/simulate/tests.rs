@@ -1,0 +1,271 @@
+use std::collections::BTreeSet;
+
+use shoal_proto::id::{NodeId, RevisionId, ServiceId};
+use shoal_proto::object::cluster::Cluster;
+use shoal_proto::object::node::{Availability, NodeRole};
+use shoal_proto::object::service::{HostPort, SchedulingMode, SlotKey, TaskTemplate};
+use shoal_proto::object::task::{DesiredState, TaskState};
+
+use super::{SimulatedEvent, SimulationResult, SlotResult, TaskOutcome, preview_placement, simulate};
+use crate::fixture::{Fixture, volume_mount};
+use crate::state::Group;
+
+const GIB: u64 = 1 << 30;
+
+fn service(
+    fixture: &mut Fixture,
+    name: &str,
+    replicas: u64,
+    edit: impl FnOnce(&mut TaskTemplate),
+) -> (ServiceId, RevisionId) {
+    let mut template = TaskTemplate::default();
+    edit(&mut template);
+    fixture.service_with(name, SchedulingMode::Replicated { replicas }, template)
+}
+
+/// Adds one running task on each node, with slot numbers starting at 1.
+fn add_running_tasks(fixture: &mut Fixture, service: (ServiceId, RevisionId), nodes: &[NodeId]) {
+    for (slot, node) in (1..).zip(nodes) {
+        fixture.task(service, slot, Some(*node), TaskState::Running);
+    }
+}
+
+fn what_if(fixture: &Fixture, events: &[SimulatedEvent]) -> SimulationResult {
+    let before = fixture.state.clone();
+    let events: BTreeSet<SimulatedEvent> = events.iter().copied().collect();
+    let outcome = simulate(&fixture.state, &events, fixture.now);
+    assert_eq!(fixture.state, before, "nothing is written");
+    assert_eq!(
+        simulate(&fixture.state, &events, fixture.now),
+        outcome,
+        "asked again it says the same"
+    );
+    outcome
+}
+
+fn results(outcome: &SimulationResult) -> Vec<(&str, &SlotResult)> {
+    outcome
+        .tasks
+        .iter()
+        .map(
+            |TaskOutcome {
+                 name, result: end, ..
+             }| (name.as_str(), end),
+        )
+        .collect()
+}
+
+#[test]
+fn tasks_of_a_killed_node_move_to_where_the_scheduler_puts_them() {
+    let mut fixture = Fixture::new();
+    let nodes = [fixture.node(), fixture.node(), fixture.node()];
+    let web = service(&mut fixture, "web", 2, |_| {});
+    add_running_tasks(&mut fixture, web, &nodes[..2]);
+    let outcome = what_if(&fixture, &[SimulatedEvent::Kill(nodes[0])]);
+    assert_eq!(results(&outcome), [("web.1", &SlotResult::Moved(nodes[2]))]);
+    assert_eq!(outcome.tasks[0].from, Some(nodes[0]));
+    assert_eq!((outcome.losses(), outcome.warnings.len()), (0, 0), "{outcome:?}");
+}
+
+#[test]
+fn reports_why_a_task_fits_nowhere() {
+    let mut fixture = Fixture::new();
+    let nodes = [fixture.node(), fixture.node()];
+    let web = service(&mut fixture, "web", 2, |template| {
+        template.resources.reservations.memory_bytes = 5 * GIB
+    });
+    add_running_tasks(&mut fixture, web, &nodes);
+    for event in [SimulatedEvent::Kill(nodes[1]), SimulatedEvent::Drain(nodes[1])] {
+        let outcome = what_if(&fixture, &[event]);
+        assert_eq!(outcome.losses(), 1, "{event:?}: {outcome:?}");
+        let [(name, SlotResult::Pending(reason) | SlotResult::Stuck(reason))] = results(&outcome)[..] else {
+            panic!("{event:?}: {outcome:?}");
+        };
+        assert_eq!(name, "web.2");
+        assert!(
+            reason.contains("2048 MiB memory missing on 1 node"),
+            "{event:?}: {reason}"
+        );
+        let stays = matches!(outcome.tasks[0].result, SlotResult::Stuck(_));
+        assert_eq!(
+            stays,
+            matches!(event, SimulatedEvent::Drain(_)),
+            "what is drained runs on: {outcome:?}"
+        );
+    }
+}
+
+#[test]
+fn combined_events_leave_less_capacity() {
+    let mut fixture = Fixture::new();
+    let nodes = [fixture.node(), fixture.node(), fixture.node()];
+    let web = service(&mut fixture, "web", 3, |template| {
+        template.placement.max_replicas_per_node = 2
+    });
+    add_running_tasks(&mut fixture, web, &nodes);
+    let one = what_if(&fixture, &[SimulatedEvent::Kill(nodes[0])]);
+    assert_eq!(one.losses(), 0, "{one:?}");
+    let two = what_if(
+        &fixture,
+        &[SimulatedEvent::Kill(nodes[0]), SimulatedEvent::Drain(nodes[1])],
+    );
+    assert_eq!((two.losses(), two.tasks.len()), (1, 2), "{two:?}");
+}
+
+#[test]
+fn a_global_task_of_a_drained_node_stops_and_one_of_a_lost_node_waits() {
+    let mut fixture = Fixture::new();
+    let nodes = [fixture.node(), fixture.node()];
+    let log = fixture.service_with("log", SchedulingMode::Global, TaskTemplate::default());
+    for node in nodes {
+        fixture.task_with(log, 1, Some(node), |task| {
+            task.plan.slot = SlotKey::Node(node);
+            task.status.state = TaskState::Running;
+        });
+    }
+    let drained = what_if(&fixture, &[SimulatedEvent::Drain(nodes[0])]);
+    assert_eq!(
+        results(&drained),
+        [("log.n1", &SlotResult::Stopped("node n1 is drained".to_owned()))]
+    );
+    let killed = what_if(&fixture, &[SimulatedEvent::Kill(nodes[0])]);
+    assert_eq!(
+        results(&killed),
+        [(
+            "log.n1",
+            &SlotResult::Pending("waits for its node to come back".to_owned())
+        )]
+    );
+}
+
+#[test]
+fn task_waits_for_its_volume_on_a_lost_node() {
+    let mut fixture = Fixture::new();
+    let nodes = [fixture.node(), fixture.node()];
+    let db = service(&mut fixture, "db", 1, |template| {
+        template.container.mounts.push(volume_mount("db"));
+    });
+    fixture.put(shoal_proto::object::service::Slot {
+        service: db.0,
+        key: SlotKey::Number(1),
+        meta: Default::default(),
+        revision: db.1,
+        attempts: Vec::new(),
+        attempts_total: 0,
+        exhausted: None,
+        volume_node: Some(nodes[0]),
+        update_failed_at: None,
+        crashes: None,
+    });
+    add_running_tasks(&mut fixture, db, &nodes[..1]);
+    let outcome = what_if(&fixture, &[SimulatedEvent::Kill(nodes[0])]);
+    let [(_, SlotResult::Pending(reason))] = results(&outcome)[..] else {
+        panic!("{outcome:?}");
+    };
+    assert!(reason.contains("volume db is on node n1"), "{reason}");
+}
+
+#[test]
+fn host_port_conflict_blocks_a_move() {
+    let mut fixture = Fixture::new();
+    let nodes = [fixture.node(), fixture.node()];
+    let port = HostPort {
+        protocol: Default::default(),
+        container_port: 80,
+        published_port: 80,
+        host_ip: None,
+    };
+    let web = service(&mut fixture, "web", 2, |template| template.host_ports.push(port));
+    add_running_tasks(&mut fixture, web, &nodes);
+    let outcome = what_if(&fixture, &[SimulatedEvent::Drain(nodes[0])]);
+    assert_eq!(outcome.losses(), 1, "{outcome:?}");
+}
+
+#[test]
+fn eviction_limit_extends_the_duration() {
+    let mut fixture = Fixture::new();
+    let nodes = [fixture.node(), fixture.node()];
+    let mut cluster = Cluster::clone(fixture.state.cluster().unwrap());
+    cluster.spec.evictions_per_minute = 1;
+    fixture.put(cluster);
+    let web = service(&mut fixture, "web", 3, |_| {});
+    add_running_tasks(&mut fixture, web, &[nodes[0]; 3]);
+    let outcome = what_if(&fixture, &[SimulatedEvent::Kill(nodes[0])]);
+    assert_eq!((outcome.losses(), outcome.tasks.len()), (0, 3), "{outcome:?}");
+    assert!(outcome.duration_ms >= 120_000, "{outcome:?}");
+}
+
+#[test]
+fn warns_about_quorum_loss_and_no_op_events() {
+    let mut fixture = Fixture::new();
+    let nodes = [fixture.node(), fixture.node(), fixture.node()];
+    for node in &nodes {
+        fixture.edit_node(*node, |node| node.plan.role = NodeRole::Manager);
+    }
+    fixture.edit_node(nodes[2], |node| node.plan.availability = Availability::Drain);
+    assert!(
+        what_if(&fixture, &[SimulatedEvent::Kill(nodes[0])])
+            .warnings
+            .is_empty()
+    );
+    let outcome = what_if(
+        &fixture,
+        &[
+            SimulatedEvent::Kill(nodes[0]),
+            SimulatedEvent::Kill(nodes[1]),
+            SimulatedEvent::Drain(nodes[2]),
+        ],
+    );
+    assert_eq!(outcome.warnings.len(), 2, "{outcome:?}");
+    assert!(
+        outcome.warnings[0].starts_with("2 of 3 managers would be lost"),
+        "{outcome:?}"
+    );
+    assert_eq!(outcome.warnings[1], "node n3 is drained already");
+}
+
+#[test]
+fn only_unfinished_job_tasks_move() {
+    let mut fixture = Fixture::new();
+    let nodes = [fixture.node(), fixture.node()];
+    let mode = SchedulingMode::ReplicatedJob {
+        max_concurrent: 1,
+        total_completions: 3,
+    };
+    let job = fixture.service_with("job", mode, TaskTemplate::default());
+    fixture.task_with(job, 1, Some(nodes[0]), |task| {
+        task.plan.desired = DesiredState::Complete;
+        task.status.state = TaskState::Complete;
+    });
+    fixture.task(job, 2, Some(nodes[0]), TaskState::Running);
+    for event in [SimulatedEvent::Kill(nodes[0]), SimulatedEvent::Drain(nodes[0])] {
+        let outcome = what_if(&fixture, &[event]);
+        assert_eq!(
+            results(&outcome),
+            [("job.2", &SlotResult::Moved(nodes[1]))],
+            "{event:?}"
+        );
+    }
+}
+
+#[test]
+fn preview_reports_nodes_and_pending_reasons() {
+    let mut fixture = Fixture::new();
+    let nodes = [fixture.node(), fixture.node()];
+    let web = service(&mut fixture, "web", 2, |template| {
+        template.resources.reservations.memory_bytes = 5 * GIB
+    });
+    let mut more = shoal_proto::object::service::Service::clone(fixture.state.service(web.0).unwrap());
+    more.settings.mode = SchedulingMode::Replicated { replicas: 3 };
+    let mut group = Group::new();
+    group.put(more);
+    let before = fixture.state.clone();
+    let preview = preview_placement(&fixture.state, group, &BTreeSet::from([web.0]), fixture.now);
+    assert_eq!(fixture.state, before, "nothing is written");
+    let preview = &preview[&web.0];
+    assert_eq!(preview.nodes, nodes.map(|node| (node, 1)).into());
+    assert!(
+        preview.pending_reasons[0].contains("memory missing on 2 nodes"),
+        "{preview:?}"
+    );
+}

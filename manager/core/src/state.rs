@@ -1,0 +1,107 @@
+//! The replicated state machine: all cluster objects as of one Raft log index.
+//!
+//! [`State::apply`] is the only write path. It is deterministic and makes no scheduling decisions, so all
+//! managers that apply the same log hold the same state.
+//!
+//! ```text
+//! read State ──► plan ──► Proposal ──► Raft log ──► apply ──► results ──► proposer
+//!                          └─ Group                   └─────► events ───► watchers
+//!                              ├─ guards
+//!                              └─ changes
+//! ```
+//!
+//! # Transactions
+//!
+//! Writers use optimistic concurrency. A writer reads the state and proposes a group of changes, with guards
+//! such as "this service is still at version 3" or "this name is free". If all guards hold when the entry is
+//! applied, the group is written atomically. Otherwise it is rejected with a conflict, and the other groups
+//! of the proposal are unaffected. Results are stored by request id, so that a retry is not applied twice.
+//!
+//! Tasks and nodes have a plan and a status with separate versions. Status reports need no guards, because
+//! the merge rules ignore stale ones.
+//!
+//! # Storage
+//!
+//! Objects live in persistent ordered maps, so a clone is a cheap, consistent view. Secondary indexes are
+//! derived from these tables and are rebuilt when a snapshot is loaded. A running checksum over all applied
+//! entries reveals managers that have diverged.
+
+mod address;
+mod apply;
+mod batch;
+pub mod blob;
+mod change;
+mod conflict;
+mod diff;
+mod encode;
+mod event;
+mod idempotency;
+mod index;
+pub mod limit;
+mod merge;
+mod object;
+mod pack;
+mod query;
+mod reference;
+mod snapshot;
+mod table;
+mod upload;
+pub mod watch;
+mod write;
+
+use std::sync::Arc;
+
+use shoal_proto::digest::Digest;
+use shoal_proto::id::{
+    ConfigId, NetworkId, NodeId, RevisionId, SecretId, ServiceId, StackId, TaskId, VolumeId,
+};
+use shoal_proto::object::cluster::Cluster;
+use shoal_proto::object::config::Config;
+use shoal_proto::object::network::Network;
+use shoal_proto::object::node::Node;
+use shoal_proto::object::registry::Registry;
+use shoal_proto::object::secret::Secret;
+use shoal_proto::object::service::{Revision, Service, Slot, SlotKey};
+use shoal_proto::object::stack::Stack;
+use shoal_proto::object::task::Task;
+use shoal_proto::object::volume::Volume;
+use shoal_proto::time::Timestamp;
+
+pub use apply::Applied;
+pub use batch::EventBatch;
+use blob::Blob;
+pub use change::{Change, FORMAT, Group, Guard, Proposal};
+pub use conflict::Conflict;
+pub use diff::ObjectDiff;
+pub use encode::{DecodeError, EncodeError};
+pub use event::StateEvent;
+use idempotency::IdempotencyCache;
+pub use idempotency::{GroupResult, IdempotencyRecord, WriteEffect, WriteResult};
+use index::Indexes;
+pub use index::fold_name;
+pub use object::{Object, ObjectKey};
+pub use shoal_proto::level::CURRENT as LEVEL;
+pub use table::Table;
+
+/// The cluster state on which all managers agree. Clone it to read a consistent view without holding a lock.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct State {
+    index: u64,
+    newest_time: Timestamp,
+    cluster: Option<Arc<Cluster>>,
+    nodes: Table<NodeId, Node>,
+    services: Table<ServiceId, Service>,
+    revisions: Table<RevisionId, Revision>,
+    slots: Table<(ServiceId, SlotKey), Slot>,
+    tasks: Table<TaskId, Task>,
+    networks: Table<NetworkId, Network>,
+    secrets: Table<SecretId, Secret>,
+    configs: Table<ConfigId, Config>,
+    volumes: Table<VolumeId, Volume>,
+    stacks: Table<StackId, Stack>,
+    registries: Table<String, Registry>,
+    blobs: Table<Digest, Blob>,
+    idempotency: IdempotencyCache,
+    checksum: Digest,
+    indexes: Indexes,
+}

@@ -1,0 +1,92 @@
+//! Results of write requests, stored in the replicated state by request id. A retried request receives its
+//! original result and is not applied twice.
+
+use imbl::OrdMap;
+use serde::{Deserialize, Serialize};
+use shoal_proto::id::RequestId;
+use shoal_proto::time::Timestamp;
+
+use super::conflict::Conflict;
+use super::limit::{IDEMPOTENCY_RECORDS_MAX, IDEMPOTENCY_TTL_MS};
+use super::object::ObjectKey;
+
+/// The result of one group: the objects that it wrote, or the conflict that rejected it.
+pub type GroupResult = Result<Vec<WriteResult>, Conflict>;
+
+/// The result of one change in an applied group. Blob changes produce none.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename = "Written")]
+pub struct WriteResult {
+    /// The object that the change addressed.
+    pub key: ObjectKey,
+    /// The resulting version: that of the status for a status change. Zero if the object was deleted or does
+    /// not exist.
+    pub version: u64,
+    /// Whether the change took effect.
+    pub effect: WriteEffect,
+}
+
+/// Whether a change in an applied group took effect.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename = "Effect")]
+pub enum WriteEffect {
+    /// The change was stored.
+    #[serde(rename = "Written")]
+    Applied,
+    /// A status report was ignored because it is stale, moves backwards, changes no field or refers to a
+    /// missing object.
+    Ignored,
+}
+
+/// The stored result of a write request.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename = "Answer")]
+pub struct IdempotencyRecord {
+    /// The log index at which the request was applied.
+    pub index: u64,
+    /// The cluster time of the proposal.
+    pub at: Timestamp,
+    /// One result per group, in proposal order.
+    pub results: Vec<GroupResult>,
+}
+
+/// The most recent results, bounded by [`IDEMPOTENCY_RECORDS_MAX`] and [`IDEMPOTENCY_TTL_MS`].
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct IdempotencyCache {
+    by_request: OrdMap<RequestId, IdempotencyRecord>,
+    by_index: OrdMap<u64, RequestId>,
+}
+
+impl IdempotencyCache {
+    pub(crate) fn get(&self, request: RequestId) -> Option<&IdempotencyRecord> {
+        self.by_request.get(&request)
+    }
+
+    pub(crate) fn insert(&mut self, request: RequestId, record: IdempotencyRecord) {
+        self.by_index.insert(record.index, request);
+        if let Some(old) = self.by_request.insert(request, record) {
+            self.by_index.remove(&old.index);
+        }
+    }
+
+    /// Drops the oldest records until the age and count limits hold at `now`.
+    pub(crate) fn expire(&mut self, now: Timestamp) {
+        while let Some(&(index, request)) = self.by_index.get_min() {
+            let is_expired = self
+                .get(request)
+                .is_none_or(|record| now.ms_since(record.at) > IDEMPOTENCY_TTL_MS);
+            if !is_expired && self.by_index.len() <= IDEMPOTENCY_RECORDS_MAX {
+                return;
+            }
+            self.by_index.remove(&index);
+            self.by_request.remove(&request);
+        }
+    }
+
+    /// Iterates in log order.
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (RequestId, &IdempotencyRecord)> {
+        self.by_index
+            .values()
+            .filter_map(|request| Some((*request, self.get(*request)?)))
+    }
+}

@@ -1,0 +1,148 @@
+use shoal_proto::object::container_id::ContainerId;
+use shoal_proto::object::node::{NodeState, NodeStatus};
+use shoal_proto::object::task::{Fault, TaskState, TaskStatus};
+
+use crate::fixture::Fixture;
+use crate::state::Change;
+
+#[test]
+fn report_never_moves_a_task_backwards() {
+    let mut fixture = Fixture::new();
+    let node = fixture.node();
+    let web = fixture.service("web", 1);
+    let task = fixture.task(web, 1, Some(node), TaskState::Assigned);
+    fixture.report(task, node, TaskState::Running, 1);
+    fixture.report(task, node, TaskState::Ready, 1);
+    assert_eq!(fixture.get_task(task).status.state, TaskState::Running);
+    fixture.report(task, node, TaskState::Failed, 1);
+    fixture.report(task, node, TaskState::Orphaned, 1);
+    let status = fixture.get_task(task).status;
+    assert_eq!((status.state, status.version), (TaskState::Failed, 3));
+}
+
+#[test]
+fn a_report_of_an_older_epoch_or_of_another_node_is_ignored() {
+    let mut fixture = Fixture::new();
+    let (node, other) = (fixture.node(), fixture.node());
+    let web = fixture.service("web", 1);
+    let task = fixture.task(web, 1, Some(node), TaskState::Assigned);
+    fixture.report(task, other, TaskState::Running, 9);
+    assert_eq!(fixture.get_task(task).status.state, TaskState::Assigned);
+    fixture.report(task, node, TaskState::Ready, 3);
+    fixture.report(task, node, TaskState::Running, 2);
+    assert_eq!(fixture.get_task(task).status.state, TaskState::Ready);
+    let status = Box::new(NodeStatus {
+        epoch: 7,
+        state: NodeState::Ready,
+        ..NodeStatus::default()
+    });
+    fixture.change(Change::NodeStatus { node, status });
+    fixture.report(task, node, TaskState::Running, 6);
+    assert_eq!(fixture.get_task(task).status.state, TaskState::Ready);
+    fixture.report(task, node, TaskState::Running, 7);
+    assert_eq!(fixture.get_task(task).status.state, TaskState::Running);
+}
+
+#[test]
+fn duplicate_report_is_not_a_change() {
+    let mut fixture = Fixture::new();
+    let node = fixture.node();
+    let web = fixture.service("web", 1);
+    let task = fixture.task(web, 1, Some(node), TaskState::Assigned);
+    fixture.report(task, node, TaskState::Running, 1);
+    let before = fixture.get_task(task);
+    fixture.now = fixture.now + 1_000;
+    fixture.report(task, node, TaskState::Running, 1);
+    assert_eq!(fixture.get_task(task), before);
+}
+
+#[test]
+fn container_id_and_start_time_survive_later_reports() {
+    let mut fixture = Fixture::new();
+    let node = fixture.node();
+    let web = fixture.service("web", 1);
+    let task = fixture.task(web, 1, Some(node), TaskState::Assigned);
+    let started = fixture.now;
+    let status = TaskStatus {
+        state: TaskState::Running,
+        since: started,
+        epoch: 1,
+        container: Some(ContainerId::from("c1")),
+        ..TaskStatus::default()
+    };
+    fixture.change(Change::TaskStatus {
+        task,
+        node,
+        status: Box::new(status),
+    });
+    fixture.now = fixture.now + 1_000;
+    fixture.report(task, node, TaskState::Failed, 1);
+    let status = fixture.get_task(task).status;
+    assert_eq!(
+        (status.container, status.running_since),
+        (Some(ContainerId::from("c1")), Some(started))
+    );
+    assert_eq!(status.since, fixture.now);
+}
+
+#[test]
+fn stale_plan_does_not_undo_a_report() {
+    let mut fixture = Fixture::new();
+    let node = fixture.node();
+    let web = fixture.service("web", 1);
+    let task = fixture.task(web, 1, Some(node), TaskState::Assigned);
+    let old = fixture.get_task(task);
+    fixture.report(task, node, TaskState::Running, 1);
+    fixture.put(old);
+    let stored = fixture.get_task(task);
+    assert_eq!(
+        (stored.status.state, stored.meta.version),
+        (TaskState::Running, 2)
+    );
+}
+
+#[test]
+fn managers_end_a_task_whose_agent_is_gone() {
+    let mut fixture = Fixture::new();
+    let node = fixture.node();
+    let web = fixture.service("web", 1);
+    let task = fixture.task(web, 1, Some(node), TaskState::Running);
+    fixture.edit_task(task, |task| {
+        task.status.state = TaskState::Orphaned;
+        task.status.fault = Fault::None;
+    });
+    let status = fixture.get_task(task).status;
+    assert_eq!((status.state, status.fault), (TaskState::Orphaned, Fault::None));
+    fixture.edit_task(task, |task| task.status.state = TaskState::Failed);
+    assert_eq!(fixture.get_task(task).status.state, TaskState::Orphaned);
+}
+
+#[test]
+fn node_report_keeps_empty_fields_and_ignores_older_epochs() {
+    let mut fixture = Fixture::new();
+    let node = fixture.node();
+    let down = |epoch, state| NodeStatus {
+        epoch,
+        state,
+        ..NodeStatus::default()
+    };
+    let change = |status| Change::NodeStatus {
+        node,
+        status: Box::new(status),
+    };
+    fixture.change(change(down(2, NodeState::Down)));
+    let stored = fixture.state.node(node).unwrap().clone();
+    assert_eq!(stored.name(), "n1");
+    assert_eq!((stored.status.state, stored.status.version), (NodeState::Down, 2));
+    fixture.change(change(down(1, NodeState::Ready)));
+    assert_eq!(*fixture.state.node(node).unwrap(), stored);
+    assert_eq!(stored.meta.version, 1);
+}
+
+#[test]
+fn node_plan_write_keeps_the_status() {
+    let mut fixture = Fixture::new();
+    let node = fixture.node();
+    fixture.edit_node(node, |node| node.status = NodeStatus::default());
+    assert_eq!(fixture.state.node(node).unwrap().status.state, NodeState::Ready);
+}

@@ -1,0 +1,235 @@
+use shoal_proto::digest::Digest;
+use shoal_proto::id::{RevisionId, SecretId, ServiceId};
+use shoal_proto::object::content::ContentVersion;
+use shoal_proto::object::secret::Secret;
+use shoal_proto::object::service::{SchedulingMode, TaskTemplate};
+use shoal_proto::object::stack::{Stack, StackRevision};
+use shoal_proto::object::task::TaskState;
+use shoal_proto::object::update::{Approval, Rollout, RolloutDirection, RolloutState};
+use shoal_proto::object::volume::Volume;
+use shoal_proto::spec::container::{ContainerSpec, FileTarget, SecretUse};
+
+use crate::fixture::{Fixture, volume_mount};
+use crate::state::{Conflict, Guard, ObjectKey};
+
+fn secret(fixture: &mut Fixture) -> SecretId {
+    let id = fixture.ids.secret(fixture.now);
+    let version = ContentVersion {
+        id: fixture.ids.version(fixture.now),
+        number: 1,
+        digest: Digest::of(b"x"),
+        size_bytes: 1,
+        created_at: fixture.now,
+        form: shoal_proto::object::content::ContentForm::Plain,
+    };
+    let name = format!("secret-{id}");
+    fixture.put(Secret {
+        id,
+        meta: Default::default(),
+        stack: None,
+        name,
+        labels: Default::default(),
+        versions: vec![version],
+    });
+    id
+}
+
+fn using(fixture: &Fixture, id: SecretId) -> TaskTemplate {
+    let version = fixture.state.secret(id).unwrap().versions[0].id;
+    let file = FileTarget {
+        path: "x".to_owned(),
+        uid: String::new(),
+        gid: String::new(),
+        mode: 0o444,
+    };
+    let used = SecretUse {
+        name: "x".to_owned(),
+        secret: Some(id),
+        version: Some(version),
+        file,
+    };
+    let container = ContainerSpec {
+        secrets: vec![used],
+        ..ContainerSpec::default()
+    };
+    TaskTemplate {
+        container,
+        ..TaskTemplate::default()
+    }
+}
+
+#[test]
+fn desired_revision_pins_its_secret() {
+    let mut fixture = Fixture::new();
+    let secret = secret(&mut fixture);
+    let template = using(&fixture, secret);
+    let (web, _) = fixture.service_with("web", SchedulingMode::default(), template);
+    let key = ObjectKey::Secret(secret);
+    let conflict = Err(Conflict::Referenced {
+        key: key.clone(),
+        by: Box::new(ObjectKey::Service(web)),
+    });
+    let guard = Guard::Unreferenced(key);
+    assert_eq!(
+        fixture.group(|group| {
+            group.guard(guard);
+        }),
+        conflict
+    );
+}
+
+#[test]
+fn rotated_secret_is_released_after_rollout_and_task_exit() {
+    let mut fixture = Fixture::new();
+    let secret = secret(&mut fixture);
+    let key = ObjectKey::Secret(secret);
+    let template = using(&fixture, secret);
+    let (web, old) = fixture.service_with("web", SchedulingMode::default(), template);
+    let node = fixture.node();
+    let task = fixture.task((web, old), 1, Some(node), TaskState::Running);
+    let new = fixture.revision(web, 2, TaskTemplate::default());
+    let started_at = fixture.now;
+    let rollout = move |state| Rollout {
+        direction: RolloutDirection::Update,
+        state,
+        from: old,
+        to: new,
+        started_at,
+        ended_at: None,
+        batch_done_at: None,
+        failed_slots: 0,
+        reason: None,
+        reason_before_pause: None,
+        resumed_at: None,
+        approval: Approval::NotRequested,
+        stop_first: None,
+    };
+    fixture.edit_service(web, |web| {
+        (web.revision, web.previous_revision) = (new, Some(old));
+        web.rollout = Some(rollout(RolloutState::Running));
+    });
+    assert_eq!(fixture.state.referrer(&key), Some(ObjectKey::Service(web)));
+    fixture.edit_service(web, |web| web.rollout = Some(rollout(RolloutState::Completed)));
+    assert_eq!(fixture.state.referrer(&key), Some(ObjectKey::Task(task)));
+    fixture.report(task, node, TaskState::Shutdown, 1);
+    assert_eq!(fixture.state.referrer(&key), None);
+    assert_eq!(
+        fixture.state.referrer(&ObjectKey::Revision(old)),
+        Some(ObjectKey::Service(web))
+    );
+}
+
+#[test]
+fn a_node_is_referred_to_by_tasks_that_have_not_ended() {
+    let mut fixture = Fixture::new();
+    let node = fixture.node();
+    let web = fixture.service("web", 1);
+    let task = fixture.task(web, 1, Some(node), TaskState::Running);
+    assert_eq!(
+        fixture.state.referrer(&ObjectKey::Node(node)),
+        Some(ObjectKey::Task(task))
+    );
+    assert_eq!(
+        fixture.state.referrer(&ObjectKey::Service(web.0)),
+        Some(ObjectKey::Task(task))
+    );
+    fixture.report(task, node, TaskState::Failed, 1);
+    assert_eq!(fixture.state.referrer(&ObjectKey::Node(node)), None);
+    assert_eq!(
+        fixture.state.referrer(&ObjectKey::Service(web.0)),
+        Some(ObjectKey::Task(task))
+    );
+}
+
+#[test]
+fn a_volume_is_held_by_the_task_that_mounts_it() {
+    let mut fixture = Fixture::new();
+    let container = ContainerSpec {
+        mounts: vec![volume_mount("data")],
+        ..ContainerSpec::default()
+    };
+    let template = TaskTemplate {
+        container,
+        ..TaskTemplate::default()
+    };
+    let node = fixture.node();
+    let db = fixture.service_with("db", SchedulingMode::default(), template);
+    let id = fixture.ids.volume(fixture.now);
+    fixture.put(Volume::new(id, "data", node, db.0));
+    assert_eq!(fixture.state.referrer(&ObjectKey::Volume(id)), None);
+    let task = fixture.task(db, 1, Some(node), TaskState::Running);
+    assert_eq!(
+        fixture.state.referrer(&ObjectKey::Volume(id)),
+        Some(ObjectKey::Task(task))
+    );
+    assert_eq!(fixture.state.volumes_named("data").count(), 1);
+}
+
+/// Builds a stack with one deployment per given service revision.
+fn stack(fixture: &mut Fixture, deployed: &[(ServiceId, RevisionId)]) -> Stack {
+    let one = |(index, (service, revision)): (usize, &(ServiceId, RevisionId))| StackRevision {
+        number: index as u64 + 1,
+        created_at: fixture.now,
+        deployed_by: "ann".to_owned(),
+        services: [(*service, *revision)].into(),
+        settings: Default::default(),
+        names: Default::default(),
+        restores: None,
+        on_failure: Default::default(),
+        outcome: None,
+    };
+    Stack {
+        id: fixture.ids.stack(fixture.now),
+        meta: Default::default(),
+        name: "shop".to_owned(),
+        revisions: deployed.iter().enumerate().map(one).collect(),
+        removed_at: None,
+    }
+}
+
+#[test]
+fn stack_history_pins_a_revision_until_removal() {
+    let mut fixture = Fixture::new();
+    let (web, first) = fixture.service("web", 1);
+    let second = fixture.revision(web, 2, TaskTemplate::default());
+    let third = fixture.revision(web, 3, TaskTemplate::default());
+    let mut shop = stack(&mut fixture, &[(web, first), (web, second), (web, second)]);
+    fixture.put(shop.clone());
+    fixture.edit_service(web, |service| service.revision = third);
+    let holder = ObjectKey::Stack(shop.id);
+    assert_eq!(
+        fixture.state.referrer(&ObjectKey::Revision(second)),
+        Some(holder.clone())
+    );
+    shop.meta = fixture.state.stack(shop.id).unwrap().meta.clone();
+    shop.revisions.remove(1);
+    fixture.put(shop.clone());
+    assert_eq!(fixture.state.referrer(&ObjectKey::Revision(second)), Some(holder));
+    shop.meta = fixture.state.stack(shop.id).unwrap().meta.clone();
+    shop.removed_at = Some(fixture.now);
+    fixture.put(shop);
+    assert_eq!(fixture.state.referrer(&ObjectKey::Revision(second)), None);
+}
+
+#[test]
+fn only_revisions_of_deleted_services_are_orphaned() {
+    let mut fixture = Fixture::new();
+    let (web, web_first) = fixture.service("web", 1);
+    let (old, old_first) = fixture.service("old", 1);
+    let shop = stack(&mut fixture, &[(web, web_first), (old, old_first)]);
+    let gone = fixture.state.service(old).unwrap().clone();
+    assert!(fixture.state.orphaned_revisions(&shop.revisions, &[]).is_empty());
+    fixture
+        .group(|group| {
+            group.delete(gone);
+        })
+        .unwrap();
+    let left = fixture.state.orphaned_revisions(&shop.revisions, &[]);
+    assert_eq!(left.iter().map(|one| one.id).collect::<Vec<_>>(), [old_first]);
+    assert!(
+        fixture
+            .state
+            .orphaned_revisions(&shop.revisions, &shop.revisions)
+            .is_empty()
+    );
+}

@@ -1,0 +1,219 @@
+use std::net::Ipv4Addr;
+use std::sync::Arc;
+
+use proptest::prelude::*;
+use shoal_proto::id::NetworkId;
+use shoal_proto::object::registry::Registry;
+use shoal_proto::object::task::TaskState;
+use shoal_proto::time::Timestamp;
+
+use crate::fixture::Fixture;
+use crate::state::blob::Chunk;
+use crate::state::{Change, Group, Proposal, State};
+
+/// A random operation on the state. Indexes select among the existing objects.
+#[derive(Debug, Clone)]
+enum Action {
+    Node,
+    Service(String),
+    Task {
+        service: usize,
+        slot: u64,
+        node: usize,
+    },
+    Report {
+        task: usize,
+        state: u8,
+        epoch: u64,
+    },
+    Place {
+        task: usize,
+        node: usize,
+        address: Option<u8>,
+    },
+    Delete(usize),
+    Registry {
+        host: String,
+        request: bool,
+    },
+    Blob(Vec<u8>),
+}
+
+fn action() -> impl Strategy<Value = Action> {
+    prop_oneof![
+        Just(Action::Node),
+        "[a-zA-Z]{1,2}".prop_map(Action::Service),
+        (any::<usize>(), 1..4_u64, any::<usize>()).prop_map(|(service, slot, node)| Action::Task {
+            service,
+            slot,
+            node
+        }),
+        (any::<usize>(), 0..13_u8, 0..3_u64).prop_map(|(task, state, epoch)| Action::Report {
+            task,
+            state,
+            epoch
+        }),
+        (any::<usize>(), 0..4_usize, prop::option::of(0..3_u8))
+            .prop_map(|(task, node, address)| Action::Place { task, node, address }),
+        any::<usize>().prop_map(Action::Delete),
+        ("[a-c]", any::<bool>()).prop_map(|(host, request)| Action::Registry { host, request }),
+        prop::collection::vec(any::<u8>(), 0..20).prop_map(Action::Blob),
+    ]
+}
+
+const STATES: [TaskState; 13] = [
+    TaskState::New,
+    TaskState::Pending,
+    TaskState::Assigned,
+    TaskState::Accepted,
+    TaskState::Preparing,
+    TaskState::Ready,
+    TaskState::Starting,
+    TaskState::Running,
+    TaskState::Complete,
+    TaskState::Shutdown,
+    TaskState::Failed,
+    TaskState::Rejected,
+    TaskState::Orphaned,
+];
+
+fn act(fixture: &mut Fixture, action: Action) {
+    fixture.now = fixture.now + 1;
+    match action {
+        Action::Node => {
+            fixture.node();
+        }
+        Action::Service(name) => {
+            if fixture.state.service_named(&name).is_none() {
+                fixture.service(&name, 1);
+            }
+        }
+        Action::Task { service, slot, node } => {
+            let services: Vec<_> = fixture.state.services().map(|s| (s.id, s.revision)).collect();
+            let nodes: Vec<_> = fixture.state.nodes().map(|node| node.id).collect();
+            if !services.is_empty() && !nodes.is_empty() {
+                let (service, node) = (services[service % services.len()], nodes[node % nodes.len()]);
+                fixture.task(service, slot, Some(node), TaskState::Assigned);
+            }
+        }
+        Action::Report { task, state, epoch } => {
+            let tasks: Vec<_> = fixture
+                .state
+                .tasks()
+                .map(|task| (task.id, task.plan.node))
+                .collect();
+            if let Some((task, Some(node))) = tasks.get(task % tasks.len().max(1)) {
+                fixture.report(*task, *node, STATES[usize::from(state)], epoch);
+            }
+        }
+        Action::Place { task, node, address } => {
+            let tasks: Vec<_> = fixture.state.tasks().map(|task| task.id).collect();
+            let node = fixture.state.nodes().nth(node).map(|node| node.id);
+            let network = NetworkId::new(Timestamp::ZERO, 1);
+            if let Some(task) = tasks.get(task % tasks.len().max(1)) {
+                fixture.edit_task(*task, |task| {
+                    task.plan.node = node;
+                    let address = address.map(|last| (network, Ipv4Addr::new(10, 0, 0, last)));
+                    task.plan.addresses = address.into_iter().collect();
+                });
+            }
+        }
+        Action::Delete(which) => {
+            let objects: Vec<_> = fixture.state.objects().skip(1).collect();
+            if let Some(object) = objects.get(which % objects.len().max(1)) {
+                let mut group = Group::new();
+                group.delete(object.clone());
+                fixture.groups(vec![group]);
+            }
+        }
+        Action::Registry { host, request } => {
+            let mut group = Group::new();
+            group.put(Registry {
+                meta: Default::default(),
+                host,
+                username: String::new(),
+                password: String::new(),
+            });
+            let mut call = Proposal::new(fixture.now, Default::default(), vec![group]);
+            call.request = request.then(|| fixture.ids.request(fixture.now));
+            fixture.apply(&call);
+        }
+        Action::Blob(bytes) => fixture.change(Change::BlobChunk(Chunk {
+            digest: shoal_proto::digest::Digest::of(&bytes),
+            total_bytes: bytes.len() as u64,
+            offset: 0,
+            bytes: bytes.into(),
+        })),
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 64, failure_persistence: None, ..ProptestConfig::default() })]
+
+    #[test]
+    fn snapshot_round_trips(actions in prop::collection::vec(action(), 0..40)) {
+        let mut fixture = Fixture::new();
+        for action in actions {
+            act(&mut fixture, action);
+        }
+        let bytes = fixture.state.to_snapshot().unwrap();
+        let read = State::from_snapshot(&bytes).unwrap();
+        prop_assert_eq!(&read, &fixture.state);
+        prop_assert_eq!(read.to_snapshot().unwrap(), bytes);
+    }
+
+    #[test]
+    fn same_entries_give_the_same_checksum_and_snapshot(
+        actions in prop::collection::vec(action(), 0..40),
+    ) {
+        let (mut one, mut other) = (Fixture::new(), Fixture::new());
+        for action in actions {
+            act(&mut one, action.clone());
+            act(&mut other, action);
+            prop_assert_eq!(one.state.checksum(), other.state.checksum());
+        }
+        prop_assert_eq!(one.state.to_snapshot().unwrap(), other.state.to_snapshot().unwrap());
+    }
+}
+
+#[test]
+fn restored_state_keeps_task_order_across_pages() {
+    let mut fixture = Fixture::new();
+    let web = fixture.service("web", 200);
+    let task_ids = [200, 64, 1, 63, 64].map(|slot| fixture.task(web, slot, None, TaskState::New));
+    let read = State::from_snapshot(&fixture.state.to_snapshot().unwrap()).unwrap();
+    assert_eq!(read, fixture.state);
+    let all: Vec<_> = read.tasks_of_service(web.0).map(|task| task.id).collect();
+    assert_eq!(all, [2, 3, 1, 4, 0].map(|nth| task_ids[nth]));
+    let of_one = read.tasks_of_slot(web.0, read.task(task_ids[1]).unwrap().plan.slot);
+    assert!(of_one.map(|task| task.id).eq([task_ids[1], task_ids[4]]));
+}
+
+#[test]
+fn restored_objects_share_their_cause() {
+    let mut fixture = Fixture::new();
+    let node = fixture.node();
+    let web = fixture.service("web", 2);
+    let tasks = [1, 2].map(|slot| fixture.task(web, slot, Some(node), TaskState::Assigned));
+    let read = State::from_snapshot(&fixture.state.to_snapshot().unwrap()).unwrap();
+    let [one, other] = tasks.map(|task| &read.task(task).unwrap().meta.cause);
+    assert!(Arc::ptr_eq(one, other));
+}
+
+#[test]
+fn restored_state_applies_entries_identically() {
+    let mut fixture = Fixture::new();
+    let node = fixture.node();
+    let web = fixture.service("web", 1);
+    let mut read = State::from_snapshot(&fixture.state.to_snapshot().unwrap()).unwrap();
+    let task = fixture.task(web, 1, Some(node), TaskState::Assigned);
+    let mut group = Group::new();
+    group.put(shoal_proto::object::task::Task {
+        meta: Default::default(),
+        ..fixture.get_task(task)
+    });
+    let entry = Proposal::new(fixture.now, Default::default(), vec![group]);
+    read.apply(fixture.state.index(), &entry);
+    assert_eq!(read.tasks_on_node(node).count(), 1);
+    assert_eq!(read.to_snapshot().unwrap(), fixture.state.to_snapshot().unwrap());
+}

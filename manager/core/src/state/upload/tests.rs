@@ -1,0 +1,158 @@
+use shoal_proto::digest::Digest;
+use shoal_proto::object::config::Config;
+use shoal_proto::object::content::ContentVersion;
+
+use crate::fixture::Fixture;
+use crate::state::blob::{BLOB_BYTES_MAX, BLOB_RETENTION_MS, Chunk};
+use crate::state::{Change, Conflict, Group, GroupResult, Guard, ObjectKey};
+
+fn chunk(whole: &[u8], from: usize, to: usize) -> Chunk {
+    Chunk {
+        digest: Digest::of(whole),
+        total_bytes: whole.len() as u64,
+        offset: from as u64,
+        bytes: whole[from..to].to_vec().into(),
+    }
+}
+
+fn upload(fixture: &mut Fixture, chunk: Chunk) -> GroupResult {
+    fixture.group(|group| {
+        group.change(Change::BlobChunk(chunk));
+    })
+}
+
+fn check_guard(fixture: &mut Fixture, guard: Guard) -> GroupResult {
+    fixture.group(|group| {
+        group.guard(guard);
+    })
+}
+
+#[test]
+fn blob_is_available_after_its_last_chunk() {
+    let mut fixture = Fixture::new();
+    let whole = b"0123456789";
+    let digest = Digest::of(whole);
+    upload(&mut fixture, chunk(whole, 0, 4)).unwrap();
+    assert_eq!(
+        check_guard(&mut fixture, Guard::HasBlob(digest)),
+        Err(Conflict::BlobMissing(digest))
+    );
+    upload(&mut fixture, chunk(whole, 0, 4)).unwrap();
+    upload(&mut fixture, chunk(whole, 4, 10)).unwrap();
+    upload(&mut fixture, chunk(whole, 4, 10)).unwrap();
+    assert!(check_guard(&mut fixture, Guard::HasBlob(digest)).is_ok());
+    assert_eq!(&*fixture.state.blob(&digest).unwrap().bytes.0, whole);
+}
+
+#[test]
+fn rejects_gaps_and_digest_mismatches() {
+    let mut fixture = Fixture::new();
+    let whole = b"0123456789";
+    let digest = Digest::of(whole);
+    upload(&mut fixture, chunk(whole, 0, 4)).unwrap();
+    let gap = Err(Conflict::BlobGap {
+        digest,
+        have: 4,
+        offset: 6,
+    });
+    assert_eq!(upload(&mut fixture, chunk(whole, 6, 10)), gap);
+    let wrong = Chunk {
+        bytes: b"xxxxxx".to_vec().into(),
+        ..chunk(whole, 4, 10)
+    };
+    assert_eq!(upload(&mut fixture, wrong), Err(Conflict::BlobDigest(digest)));
+    assert!(upload(&mut fixture, chunk(whole, 4, 10)).is_ok());
+}
+
+#[test]
+fn rejects_an_oversized_blob() {
+    let mut fixture = Fixture::new();
+    let large = Chunk {
+        total_bytes: BLOB_BYTES_MAX as u64 + 1,
+        ..chunk(b"ab", 0, 1)
+    };
+    let error = upload(&mut fixture, large).unwrap_err();
+    assert_eq!(
+        error.to_string(),
+        "bytes of content of 1024001 is over the limit of 1024000"
+    );
+}
+
+#[test]
+fn blob_expires_an_hour_after_its_last_reference() {
+    let mut fixture = Fixture::new();
+    let digest = Digest::of(b"ab");
+    upload(&mut fixture, chunk(b"ab", 0, 2)).unwrap();
+    let id = fixture.ids.config(fixture.now);
+    let version = ContentVersion {
+        id: fixture.ids.version(fixture.now),
+        number: 1,
+        digest,
+        size_bytes: 2,
+        created_at: fixture.now,
+        form: shoal_proto::object::content::ContentForm::Plain,
+    };
+    fixture.put(Config {
+        id,
+        meta: Default::default(),
+        stack: None,
+        name: "c".to_owned(),
+        labels: Default::default(),
+        versions: vec![version],
+    });
+    fixture.now = fixture.now + 2 * BLOB_RETENTION_MS;
+    assert_eq!(fixture.state.expired_blobs(fixture.now), (vec![], None));
+    let used = Err(Conflict::BlobUsed {
+        digest,
+        by: ObjectKey::Config(id),
+    });
+    assert_eq!(check_guard(&mut fixture, Guard::BlobUnused(digest)), used);
+    let config = fixture.state.config(id).unwrap().clone();
+    let mut group = Group::new();
+    group.delete(config);
+    fixture.groups(vec![group]);
+    let ends = fixture.now + BLOB_RETENTION_MS;
+    assert_eq!(fixture.state.expired_blobs(fixture.now), (vec![], Some(ends)));
+    assert_eq!(fixture.state.expired_blobs(ends), (vec![digest], None));
+    fixture
+        .group(|group| {
+            group
+                .guard(Guard::BlobUnused(digest))
+                .change(Change::BlobDelete(digest));
+        })
+        .unwrap();
+    assert!(fixture.state.blob(&digest).is_none());
+}
+
+#[test]
+fn debug_output_hides_blob_content() {
+    let printed = format!("{:?}", Change::BlobChunk(chunk(b"hunter2", 0, 7)));
+    assert!(
+        printed.contains("7 bytes") && !printed.contains("104, 117"),
+        "{printed}"
+    );
+}
+
+#[test]
+fn evicts_unused_blobs_for_a_new_upload() {
+    let mut fixture = Fixture::new();
+    let size = BLOB_BYTES_MAX as u64;
+    let begin = |number: u64| Chunk {
+        digest: Digest::of(&number.to_be_bytes()),
+        total_bytes: size,
+        offset: 0,
+        bytes: vec![0].into(),
+    };
+    assert_eq!(fixture.state.blobs_to_evict(size), []);
+    let rejected = (0..)
+        .find(|number| upload(&mut fixture, begin(*number)).is_err())
+        .unwrap();
+    let evicted = fixture.state.blobs_to_evict(size);
+    assert_eq!(evicted.len(), 1);
+    fixture
+        .group(|group| {
+            group.change(Change::BlobDelete(evicted[0]));
+        })
+        .unwrap();
+    upload(&mut fixture, begin(rejected)).unwrap();
+}

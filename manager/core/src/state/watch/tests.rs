@@ -1,0 +1,137 @@
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use shoal_proto::object::ObjectKind;
+use shoal_proto::object::task::TaskState;
+
+use super::{EventRing, WatchFilter, WatchResult};
+use crate::fixture::Fixture;
+use crate::state::{Group, ObjectKey};
+
+/// Creates three registries. Returns a buffer that received their events, and the log index before the first.
+fn filled(events_max: usize) -> (EventRing, u64) {
+    let mut fixture = Fixture::new();
+    let first = fixture.state.index();
+    let mut ring = EventRing::new(first, events_max);
+    for host in ["a", "b", "c"] {
+        let mut group = Group::new();
+        group.put(shoal_proto::object::registry::Registry {
+            meta: Default::default(),
+            host: host.to_owned(),
+            username: String::new(),
+            password: String::new(),
+        });
+        let applied = fixture.groups(vec![group]);
+        ring.push(applied.index, fixture.now, applied.events);
+    }
+    (ring, first)
+}
+
+#[test]
+fn a_watcher_gets_everything_after_its_index_in_order() {
+    let (ring, first) = filled(10);
+    let WatchResult::Events { upto, events } = ring.since(first + 1, &WatchFilter::default()) else {
+        panic!("the ring reaches back");
+    };
+    let received: Vec<_> = events
+        .iter()
+        .map(|(index, event)| (*index, event.key()))
+        .collect();
+    let registry = |host: &str| ObjectKey::Registry(host.to_owned());
+    assert_eq!(received, [(first + 2, registry("b")), (first + 3, registry("c"))]);
+    assert_eq!(upto, first + 3);
+    assert_eq!(
+        ring.since(upto, &WatchFilter::default()),
+        WatchResult::Events { upto, events: vec![] }
+    );
+}
+
+#[test]
+fn index_outside_the_buffer_requires_a_resync() {
+    let (ring, first) = filled(2);
+    let newest = ring.newest();
+    assert_eq!(
+        ring.since(first, &WatchFilter::default()),
+        WatchResult::Resync { newest }
+    );
+    assert!(matches!(
+        ring.since(first + 1, &WatchFilter::default()),
+        WatchResult::Events { .. }
+    ));
+    assert_eq!(
+        ring.since(newest + 1, &WatchFilter::default()),
+        WatchResult::Resync { newest }
+    );
+    assert_eq!(
+        ring.since(first - 1, &WatchFilter::default()),
+        WatchResult::Resync { newest }
+    );
+}
+
+#[test]
+fn unfiltered_readers_share_batches() {
+    let (ring, first) = filled(2);
+    let (upto, entries) = ring.all_since(first + 1).unwrap();
+    assert_eq!((upto, entries.len()), (first + 3, 2));
+    let (_, again) = ring.all_since(first + 2).unwrap();
+    assert!(again.len() == 1 && Arc::ptr_eq(&again[0], &entries[1]));
+    assert!(ring.all_since(first).is_none(), "it is forgotten");
+    assert!(ring.all_since(upto + 1).is_none(), "it lies ahead");
+}
+
+#[test]
+fn filter_matches_deleted_objects() {
+    let mut fixture = Fixture::new();
+    let node = fixture.node();
+    let web = fixture.service("web", 1);
+    let other = fixture.service("other", 1);
+    let mut ring = EventRing::new(fixture.state.index(), 100);
+    let task = fixture.task(web, 1, Some(node), TaskState::Running);
+    fixture.task(other, 1, None, TaskState::Pending);
+    let read = fixture.get_task(task);
+    let mut group = Group::new();
+    group.delete(read);
+    let applied = fixture.groups(vec![group]);
+    ring.push(applied.index, fixture.now, applied.events.clone());
+    let count_events = |filter: WatchFilter| match ring.since(applied.index - 2, &filter) {
+        WatchResult::Events { events, .. } => events.len(),
+        WatchResult::Resync { .. } => panic!("the ring reaches back"),
+    };
+    let kinds = |kind| BTreeSet::from([kind]);
+    assert_eq!(
+        count_events(WatchFilter {
+            node: Some(node),
+            ..WatchFilter::default()
+        }),
+        1
+    );
+    assert_eq!(
+        count_events(WatchFilter {
+            service: Some(web.0),
+            ..WatchFilter::default()
+        }),
+        1
+    );
+    assert_eq!(
+        count_events(WatchFilter {
+            service: Some(other.0),
+            ..WatchFilter::default()
+        }),
+        0
+    );
+    assert_eq!(
+        count_events(WatchFilter {
+            kinds: kinds(ObjectKind::Task),
+            node: Some(node),
+            ..WatchFilter::default()
+        }),
+        1
+    );
+    assert_eq!(
+        count_events(WatchFilter {
+            kinds: kinds(ObjectKind::Node),
+            ..WatchFilter::default()
+        }),
+        0
+    );
+}

@@ -1,0 +1,152 @@
+//! Health evaluation. Listings, `shoal why`, events and metrics all display the health that [`StatusEvaluator`]
+//! derives from the state.
+//!
+//! ```text
+//! task ──► slot ──► service ──► stack
+//!                          └──► cluster ◄── node, manager
+//! ```
+//!
+//! - A task on a node that is down is `unknown` and never counts as running.
+//! - A slot is available while one of its tasks runs. An unavailable slot is `updating` if its task is
+//!   starting normally. It is `down` after a lost node, a crash, a failure to find a suitable node, or a
+//!   missed progress deadline.
+//! - A service with a slot that is down is `degraded`, or `down` if no slot is available.
+//! - On a manager that cannot confirm its state with a quorum, every object is `unknown`.
+
+mod cluster;
+mod service;
+mod slot;
+
+use shoal_proto::object::health::{Health, HealthState};
+use shoal_proto::object::node::{Node, NodeState};
+use shoal_proto::object::stack::Stack;
+use shoal_proto::time::Timestamp;
+
+pub use self::cluster::{ClusterHealth, ManagerReport, Quorum};
+pub use self::service::ServiceStatus;
+use crate::ops::stack::live_services;
+use crate::seen::Seen;
+use crate::state::State;
+use crate::text;
+
+/// Derives health from a state at a given time.
+#[derive(Debug, Clone, Copy)]
+pub struct StatusEvaluator<'a> {
+    state: &'a State,
+    now: Timestamp,
+    unconfirmed_since: Option<Timestamp>,
+    seen: Option<&'a Seen>,
+}
+
+impl<'a> StatusEvaluator<'a> {
+    /// Creates an evaluator for a state that is known to be current.
+    #[must_use]
+    pub const fn new(state: &'a State, now: Timestamp) -> Self {
+        Self {
+            state,
+            now,
+            unconfirmed_since: None,
+            seen: None,
+        }
+    }
+
+    /// Marks the state as possibly missing the changes of the last `age_ms`. Zero means that it is current.
+    #[must_use]
+    pub fn with_age(self, age_ms: u64) -> Self {
+        let since = Timestamp::from_ms(self.now.as_ms().saturating_sub(age_ms));
+        Self {
+            unconfirmed_since: (age_ms > 0).then_some(since),
+            ..self
+        }
+    }
+
+    /// Adds the leader's sessions. A node that was ready under an earlier leader is `unknown` until it reconnects.
+    #[must_use]
+    pub const fn with_sessions(self, seen: Option<&'a Seen>) -> Self {
+        Self { seen, ..self }
+    }
+
+    /// Replaces `health` with `unknown` if the state cannot be confirmed.
+    fn confirmed(&self, health: Health) -> Health {
+        self.unconfirmed_since.map_or(health, |since| {
+            HealthState::Unknown.with_reason("this manager's copy of the state may be out of date", since)
+        })
+    }
+
+    /// Returns the health of a node. Drained and paused nodes are healthy, because an operator chose that
+    /// availability.
+    #[must_use]
+    pub fn node(&self, node: &Node) -> Health {
+        let (status, since) = (&node.status, node.status.since);
+        if let Some(seen) = self.seen
+            && status.state == NodeState::Ready
+            && seen.node(node.id).is_none()
+        {
+            return HealthState::Unknown.with_reason(
+                "its agent has not connected to the new leader yet",
+                seen.leader_since(),
+            );
+        }
+        let network = status
+            .description
+            .as_ref()
+            .and_then(|description| description.network_problems.first());
+        self.confirmed(match (status.state, node.full_disk(), network) {
+            (NodeState::Down | NodeState::EngineDown, ..) => {
+                let reason = status
+                    .reason
+                    .as_ref()
+                    .map(|reason| text::reason(self.state, reason));
+                HealthState::Down.with_reason(reason.unwrap_or_default(), since)
+            }
+            (NodeState::Unknown, ..) if node.plan.keys.agent.is_some() => {
+                HealthState::Unknown.with_reason("its agent has not connected yet", since)
+            }
+            (_, Some(path), _) => HealthState::Degraded.with_reason(
+                format!("the disk of {path} is full, so it gets no new tasks"),
+                since,
+            ),
+            (_, _, Some(problem)) => {
+                HealthState::Degraded.with_reason(format!("its tasks may be unreachable: {problem}"), since)
+            }
+            _ => match node.plan.removing_since {
+                Some(since) => HealthState::Updating.with_reason("it is being removed", since),
+                None => HealthState::Healthy.with_reason("", since),
+            },
+        })
+    }
+
+    /// Returns the health of a stack. This is the health of its worst service, but `down` only if all
+    /// services are down.
+    #[must_use]
+    pub fn stack(&self, stack: &Stack) -> Health {
+        let services = live_services(self.state, stack.id);
+        let all: Vec<_> = services
+            .iter()
+            .map(|service| (&service.name, self.service(service).health.health))
+            .collect();
+        let all_down = all.iter().all(|(_, health)| health.state == HealthState::Down);
+        self.confirmed(
+            match all
+                .into_iter()
+                .max_by_key(|(_, health)| (health.state, health.since))
+            {
+                None => HealthState::Healthy.with_reason("", stack.meta.updated_at),
+                Some((_, worst)) if worst.state == HealthState::Healthy => {
+                    HealthState::Healthy.with_reason("", worst.since)
+                }
+                Some((name, worst)) => {
+                    let state = if all_down {
+                        worst.state
+                    } else {
+                        worst.state.min(HealthState::Degraded)
+                    };
+                    state.with_reason(format!("service {name} is {worst}"), worst.since)
+                }
+            },
+        )
+    }
+}
+
+#[cfg(test)]
+mod tests;

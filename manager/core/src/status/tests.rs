@@ -1,0 +1,190 @@
+use shoal_proto::id::{ServiceId, SessionId};
+use shoal_proto::object::health::HealthState::{self, Degraded, Down, Healthy, Paused, Unknown, Updating};
+use shoal_proto::object::service::{CrashStreak, SchedulingMode, Slot, SlotKey, TaskTemplate};
+use shoal_proto::object::task::TaskState;
+use shoal_proto::object::update::RolloutState;
+
+use super::{ManagerReport, ServiceStatus, StatusEvaluator};
+use crate::fixture::{Fixture, volume_mount};
+use crate::ids::IdSource;
+use crate::leader::Leader;
+use crate::seen::Seen;
+
+fn status(fixture: &Fixture, service: ServiceId) -> ServiceStatus {
+    StatusEvaluator::new(&fixture.state, fixture.now).service(fixture.state.service(service).unwrap())
+}
+
+fn summary(fixture: &Fixture, service: ServiceId) -> (HealthState, u64, u64) {
+    let status = status(fixture, service);
+    (status.health.health.state, status.running, status.desired)
+}
+
+fn managers(working: usize, voters: usize) -> Vec<ManagerReport> {
+    let report = |number| ManagerReport {
+        name: format!("m{number}"),
+        failure: (number >= working).then(|| Down.with_reason("unreachable", Default::default())),
+    };
+    (0..voters).map(report).collect()
+}
+
+#[test]
+fn a_lost_node_takes_its_volume_bound_service_down_and_degrades_the_others() {
+    let mut fixture = Fixture::new();
+    let mut leader = Leader::new(IdSource::from_seed(2));
+    let lost = fixture.node();
+    let mut template = TaskTemplate::default();
+    template.container.mounts.push(volume_mount("data"));
+    let (db, _) = fixture.service_with("db", SchedulingMode::Replicated { replicas: 1 }, template);
+    assert_eq!(summary(&fixture, db), (Updating, 0, 1));
+    fixture.settle(&mut leader);
+    fixture.node();
+    let (each, _) = fixture.service_with("each", SchedulingMode::Global, TaskTemplate::default());
+    let (web, _) = fixture.service("web", 4);
+    fixture.settle(&mut leader);
+    assert_eq!(
+        StatusEvaluator::new(&fixture.state, fixture.now)
+            .cluster(&managers(1, 1))
+            .health
+            .state,
+        Healthy
+    );
+
+    fixture.mark_down(lost);
+    assert_eq!(summary(&fixture, web), (Degraded, 2, 4));
+    fixture.settle(&mut leader);
+    assert_eq!(summary(&fixture, web), (Healthy, 4, 4));
+    assert_eq!(summary(&fixture, each), (Healthy, 1, 1));
+    let health = status(&fixture, db).health.health;
+    assert_eq!(
+        health,
+        Down.with_reason("its volume data is on node n1, which is down", fixture.now)
+    );
+
+    let cluster = StatusEvaluator::new(&fixture.state, fixture.now).cluster(&managers(1, 1));
+    let names: Vec<&str> = cluster
+        .problems
+        .iter()
+        .map(|problem| problem.name.as_str())
+        .collect();
+    assert_eq!((cluster.health.state, names), (Degraded, vec!["n1", "db"]));
+}
+
+#[test]
+fn a_crash_loop_is_down_until_a_task_keeps_running() {
+    let mut fixture = Fixture::new();
+    let node = fixture.node();
+    let web = fixture.service("web", 1);
+    fixture.task(web, 1, Some(node), TaskState::Running);
+    fixture.pin_slot(web, 1, node);
+    let record = Slot::clone(fixture.state.slot(web.0, SlotKey::Number(1)).unwrap());
+    fixture.put(Slot {
+        crashes: Some(CrashStreak {
+            count: 4,
+            since: fixture.now,
+        }),
+        ..record
+    });
+    let crashing = status(&fixture, web.0).health;
+    assert_eq!(
+        (crashing.health.to_string(), crashing.crashing),
+        ("down: crashed 4 times".to_owned(), 1)
+    );
+    fixture.now = fixture.now + 10_000;
+    assert_eq!(summary(&fixture, web.0), (Healthy, 1, 1));
+}
+
+#[test]
+fn paused_update_is_reported_although_every_task_runs() {
+    let mut fixture = Fixture::new();
+    let node = fixture.node();
+    let web = fixture.service("web", 2);
+    let mut template = TaskTemplate::default();
+    template.container.image = "new".to_owned();
+    let new = fixture.revision(web.0, 2, template);
+    fixture.task((web.0, new), 1, Some(node), TaskState::Running);
+    fixture.task(web, 2, Some(node), TaskState::Running);
+    fixture.begin_rollout(web.0, new);
+    assert_eq!(summary(&fixture, web.0), (Updating, 2, 2));
+    fixture.edit_service(web.0, |web| {
+        web.rollout.as_mut().unwrap().state = RolloutState::Paused
+    });
+    assert_eq!(summary(&fixture, web.0), (Paused, 2, 2));
+    assert_eq!(status(&fixture, web.0).health.updated, 1);
+}
+
+#[test]
+fn a_running_task_that_fails_its_health_check_has_not_converged() {
+    let mut fixture = Fixture::new();
+    let node = fixture.node();
+    let web = fixture.service("web", 1);
+    let task = fixture.task(web, 1, Some(node), TaskState::Running);
+    let is_converged = |fixture: &Fixture| {
+        StatusEvaluator::new(&fixture.state, fixture.now).is_converged(fixture.state.service(web.0).unwrap())
+    };
+    assert!(is_converged(&fixture));
+    let mut status = Box::new(fixture.get_task(task).status);
+    status.healthy = Some(false);
+    fixture.change(crate::state::Change::TaskStatus { task, node, status });
+    assert!(!is_converged(&fixture));
+}
+
+#[test]
+fn without_a_quorum_the_cluster_is_down_and_everything_else_is_unknown() {
+    let mut fixture = Fixture::new();
+    let node = fixture.node();
+    let (web, _) = fixture.service("web", 0);
+    let stale = StatusEvaluator::new(&fixture.state, fixture.now).with_age(5_000);
+    assert_eq!(stale.node(fixture.state.node(node).unwrap()).state, Unknown);
+    assert_eq!(
+        stale
+            .service(fixture.state.service(web).unwrap())
+            .health
+            .health
+            .state,
+        Unknown
+    );
+    assert_eq!(stale.cluster(&managers(2, 3)).health.state, Unknown);
+    assert!(
+        stale
+            .cluster(&managers(1, 3))
+            .health
+            .to_string()
+            .starts_with("down: no quorum: 1 of 3 managers reachable")
+    );
+}
+
+#[test]
+fn a_node_with_a_full_disk_is_degraded_and_gets_no_tasks() {
+    let mut fixture = Fixture::new();
+    let (full, other) = (fixture.node(), fixture.node());
+    let mut report = fixture.state.node(full).unwrap().status.clone();
+    report.description.as_mut().unwrap().full_disk = Some("/var/lib/docker".to_owned());
+    fixture.change(crate::state::Change::NodeStatus {
+        node: full,
+        status: Box::new(report),
+    });
+    fixture.service("web", 2);
+    fixture.settle(&mut Leader::new(IdSource::from_seed(2)));
+    assert_eq!(fixture.running_on(), [other, other]);
+    assert_eq!(
+        StatusEvaluator::new(&fixture.state, fixture.now)
+            .node(fixture.state.node(full).unwrap())
+            .state,
+        Degraded
+    );
+}
+
+#[test]
+fn a_node_is_unknown_until_it_connects_to_a_new_leader() {
+    let mut fixture = Fixture::new();
+    let node = fixture.node();
+    let health = |seen: &Seen| {
+        let status = StatusEvaluator::new(&fixture.state, fixture.now).with_sessions(Some(seen));
+        let of_node = status.node(fixture.state.node(node).unwrap());
+        (of_node.state, status.cluster(&managers(1, 1)).health.state)
+    };
+    let mut seen = Seen::new(fixture.now);
+    assert_eq!(health(&seen), (Unknown, Degraded));
+    seen.session_opened(node, SessionId::new(fixture.now, 1), 1, fixture.now);
+    assert_eq!(health(&seen), (Healthy, Healthy));
+}

@@ -1,0 +1,324 @@
+//! The event log of the test cluster, which is the output of the golden scripts. It records the leader's
+//! decisions and how tasks ended, and omits the agents' routine progress.
+
+use shoal_core::state::State;
+use shoal_proto::id::NodeId;
+use shoal_proto::object::reason::Reason;
+use shoal_proto::object::service::{Service, SlotKey};
+use shoal_proto::object::task::{Task, TaskState};
+use shoal_proto::object::update::{RolloutDirection, RolloutState};
+use shoal_proto::spec::generic;
+
+use super::World;
+
+pub(crate) fn log_line(world: &mut World, message: String) {
+    let ms = world.now.ms_since(world.started_at);
+    world.log.push(format!("{:>6.1}s {message}", ms as f64 / 1e3));
+}
+
+pub(crate) fn log_changes(world: &mut World, before: &State) {
+    let state = world.state.clone();
+    for (old, new) in state.nodes_since(before) {
+        if let (Some(old), Some(new)) = (old, new)
+            && old.status.state != new.status.state
+        {
+            log_line(world, format!("{} is {}", new.name(), new.status.state));
+        }
+    }
+    // Ids with the same timestamp sort randomly, so order the output by slot.
+    let mut tasks: Vec<_> = state.tasks_since(before).collect();
+    tasks.sort_by_key(|(old, new)| {
+        old.or(*new)
+            .map(|task| (task.plan.service, task.plan.slot, old.is_none()))
+    });
+    for (old, new) in tasks {
+        match (old, new) {
+            (None, Some(task)) => {
+                name(world, &state, task);
+                let message = describe_new_task(world, &state, task);
+                log_line(world, message);
+            }
+            (Some(old), Some(new)) => log_task_change(world, &state, old, new),
+            (Some(old), None) => {
+                let message = format!("{} forgotten", world.names[&old.id]);
+                log_line(world, message);
+            }
+            (None, None) => {}
+        }
+    }
+    for (old, new) in state.services_since(before) {
+        match (old, new) {
+            (Some(old), Some(new)) => service(world, &state, old, new),
+            (Some(old), None) => log_line(world, format!("{}: forgotten", old.name)),
+            _ => {}
+        }
+    }
+}
+
+fn name(world: &mut World, state: &State, task: &Task) {
+    let slot = slot(state, task);
+    let nth = world.tasks_created.entry(slot.clone()).or_insert(0_usize);
+    *nth += 1;
+    world.names.insert(task.id, format!("{slot}/{nth}"));
+}
+
+pub(crate) fn slot(state: &State, task: &Task) -> String {
+    let service = state
+        .service(task.plan.service)
+        .map_or("?", |service| service.name.as_str());
+    match task.plan.slot {
+        SlotKey::Number(number) => format!("{service}.{number}"),
+        SlotKey::Node(node) => format!("{service}.{}", node_name(state, node)),
+    }
+}
+
+fn describe_new_task(world: &World, state: &State, task: &Task) -> String {
+    let number = state
+        .revision(task.plan.revision)
+        .map_or(0, |revision| revision.number);
+    let mut message = format!(
+        "{} of r{number}, desired {}",
+        world.names[&task.id], task.plan.desired
+    );
+    match (task.plan.node, task.plan.pending.as_deref()) {
+        (Some(node), waits) => {
+            message += &format!(
+                ", on {}{}",
+                node_name(state, node),
+                describe_generic_resources(task)
+            );
+            message += &waits
+                .map(|cause| format!(", {}", format_reason(world, cause)))
+                .unwrap_or_default();
+        }
+        (None, Some(reason)) => message += &format!(", waits: {}", format_reason(world, reason)),
+        (None, None) => message += ", unplaced",
+    }
+    if let Some((old, reason)) = task.plan.replaces() {
+        message += &format!(
+            ", for {}: {}",
+            task_name(world, &old),
+            format_reason(world, reason)
+        );
+    }
+    if task.plan.inherits_from.is_some() {
+        message += ", in its place";
+    }
+    if let Some((since, delay_ms)) = task.plan.start_after() {
+        let until = (since + delay_ms).ms_since(world.started_at);
+        message += &format!(", held until {:.1}s", until as f64 / 1e3);
+    }
+    message
+}
+
+fn log_task_change(world: &mut World, state: &State, old: &Task, new: &Task) {
+    let task_label = world.names[&new.id].clone();
+    if old.plan.desired != new.plan.desired {
+        let mut message = format!("{task_label} desired {}", new.plan.desired);
+        if let Some(reason) = new
+            .plan
+            .stop_reason
+            .as_deref()
+            .filter(|_| old.plan.stop_reason.is_none())
+        {
+            message += &format!(": {}", format_reason(world, reason));
+        }
+        log_line(world, message);
+    }
+    log_drain(world, &task_label, old, new);
+    if old.plan.node != new.plan.node
+        && let Some(node) = new.plan.node
+    {
+        let reuse_note = if new.plan.inherits_from.is_some() {
+            ", in its predecessor's place"
+        } else {
+            ""
+        };
+        log_line(
+            world,
+            format!(
+                "{task_label} placed on {}{}{reuse_note}",
+                node_name(state, node),
+                describe_generic_resources(new)
+            ),
+        );
+    }
+    if old.plan.pending != new.plan.pending
+        && let Some(reason) = new.plan.pending.as_deref()
+    {
+        let message = format!("{task_label} waits: {}", format_reason(world, reason));
+        log_line(world, message);
+    }
+    let bad = matches!(
+        new.status.state,
+        TaskState::Failed | TaskState::Rejected | TaskState::Orphaned | TaskState::Complete
+    );
+    if old.status.state != new.status.state && bad {
+        log_line(world, format!("{task_label} {}", new.status.state));
+    }
+}
+
+/// Formats a task's generic resources as ` with gpu=a`. Empty if it has none.
+fn describe_generic_resources(task: &Task) -> String {
+    match task.plan.generic_resources.is_empty() {
+        true => String::new(),
+        false => format!(
+            " with {}",
+            generic::format_resources(&task.plan.generic_resources)
+        ),
+    }
+}
+
+fn log_drain(world: &mut World, name: &str, old: &Task, new: &Task) {
+    match (&old.plan.connection_drain, &new.plan.connection_drain) {
+        (None, Some(_)) => log_line(world, format!("{name} leaves")),
+        (Some(_), None) => log_line(world, format!("{name} stays")),
+        (Some(old), Some(new)) if old != new => {
+            let unacked: Vec<String> = new.unacked.iter().map(|node| world.nodes[node].clone()).collect();
+            let message = match unacked.as_slice() {
+                [] => format!("{name} drains"),
+                some => format!("{name} drains, {} not waited for any longer", some.join(" ")),
+            };
+            log_line(world, message);
+        }
+        _ => {}
+    }
+}
+
+fn service(world: &mut World, state: &State, old: &Service, new: &Service) {
+    let number = |id| state.revision(id).map_or(0, |revision| revision.number);
+    if old.revision != new.revision {
+        log_line(world, format!("{}: wants r{}", new.name, number(new.revision)));
+    }
+    let stage = |service: &Service| service.rollout.as_ref().map(|r| (r.state, r.direction, r.to));
+    if stage(old) != stage(new)
+        && let Some(rollout) = &new.rollout
+    {
+        let direction = match rollout.direction {
+            RolloutDirection::Update => "update",
+            RolloutDirection::Rollback => "rollback",
+        };
+        let message = match rollout.state {
+            RolloutState::Running => "begins",
+            RolloutState::Paused => "paused",
+            RolloutState::Completed => "completed",
+        };
+        let cause = rollout
+            .reason
+            .as_ref()
+            .map(|reason| format!(": {}", format_reason(world, reason)));
+        log_line(
+            world,
+            format!("{}: {direction} {message}{}", new.name, cause.unwrap_or_default()),
+        );
+    }
+    let waits_for = |service: &Service| {
+        let running = service
+            .rollout
+            .as_ref()
+            .filter(|r| r.state == RolloutState::Running);
+        running.and_then(|rollout| rollout.reason.clone())
+    };
+    if let (true, Some(reason)) = (
+        stage(old) == stage(new) && waits_for(old) != waits_for(new),
+        waits_for(new),
+    ) {
+        log_line(
+            world,
+            format!("{}: update waits: {}", new.name, format_reason(world, &reason)),
+        );
+    }
+    let job_state = |service: &Service| service.job.as_ref().map(|job| (job.iteration, job.state));
+    if job_state(old) != job_state(new)
+        && let Some(job) = &new.job
+    {
+        let cause = job
+            .reason
+            .as_ref()
+            .map(|reason| format!(": {}", format_reason(world, reason)));
+        let cause = cause.unwrap_or_default();
+        log_line(world, format!("{}: job {}{cause}", new.name, job.state));
+    }
+    let stops_first = |service: &Service| service.rollout.as_ref().and_then(|it| it.stop_first.clone());
+    if let (None, Some(reason)) = (stops_first(old), stops_first(new)) {
+        let cause = format_reason(world, &reason);
+        log_line(world, format!("{}: stops old tasks first: {cause}", new.name));
+    }
+    if old.good_revision != new.good_revision {
+        log_line(
+            world,
+            format!("{}: r{} is good", new.name, new.good_revision.map_or(0, number)),
+        );
+    }
+}
+
+/// Formats a reason with names instead of ids.
+fn format_reason(world: &World, reason: &Reason) -> String {
+    let mut message = reason.to_string();
+    for (id, name) in &world.nodes {
+        message = message.replace(&format!("node {id}"), name);
+    }
+    // Ids start with a timestamp, which has a leading zero in these tests.
+    if message.contains("task 0") {
+        for (id, name) in &world.names {
+            message = message.replace(&format!("task {id}"), name);
+        }
+    }
+    message
+}
+
+fn task_name(world: &World, id: &shoal_proto::id::TaskId) -> String {
+    world.names.get(id).cloned().unwrap_or_else(|| "?".to_owned())
+}
+
+fn node_name(state: &State, id: NodeId) -> String {
+    state
+        .node(id)
+        .map_or_else(|| "a removed node".to_owned(), |node| node.name().into_owned())
+}
+
+/// Summarizes the state without times or ids, so that runs with different timing can be compared.
+pub(crate) fn outcome(world: &World) -> Vec<String> {
+    let state = &world.state;
+    let number = |id| state.revision(id).map_or(0, |revision| revision.number);
+    let mut lines = Vec::new();
+    for service in state.services() {
+        let rollout = service.rollout.as_ref();
+        let rollout = rollout.map(|it| (it.direction, it.state, number(it.to), it.failed_slots));
+        let good = service.good_revision.map(number);
+        lines.push(format!(
+            "{} r{} {rollout:?} good {good:?}",
+            service.name,
+            number(service.revision)
+        ));
+        // Skip terminal tasks, because the time at which they are pruned varies.
+        let open = |task: &&std::sync::Arc<Task>| !task.status.state.is_terminal();
+        for task in state.tasks_of_service(service.id).filter(open) {
+            let (slot, node) = (
+                slot(state, task),
+                task.plan.node.map(|node| node_name(state, node)),
+            );
+            lines.push(format!(
+                "{slot} r{} {} desired {} on {node:?}",
+                number(task.plan.revision),
+                task.status.state,
+                task.plan.desired
+            ));
+        }
+    }
+    for revision in state.stacks().flat_map(|stack| &stack.revisions) {
+        let outcome = revision.outcome.as_ref().map(|outcome| outcome.state);
+        lines.push(format!(
+            "stack r{} {outcome:?} restores {:?}",
+            revision.number, revision.restores
+        ));
+    }
+    lines.extend(
+        world
+            .tasks_created
+            .iter()
+            .map(|(slot, count)| format!("{slot} had {count} tasks")),
+    );
+    lines.sort();
+    lines
+}

@@ -1,0 +1,140 @@
+//! Handles `JoinRaft` and `LeaveRaft`.
+//!
+//! Both change the Raft membership first and the node's plan second, so retrying the request repairs a crash
+//! between the two steps.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use shoal_core::state::{Group, State};
+use shoal_proto::id::NodeId;
+use shoal_proto::identity::Caller;
+use shoal_proto::object::Cause;
+use shoal_proto::object::node::{ManagerMembership, Node, NodeRole};
+use shoal_proto::wire;
+use tonic::Status;
+
+use super::{ATTEMPTS_MAX, CaService, is_conflict, now, refusal_status};
+use crate::api::error;
+use crate::ca::AdmissionError;
+use crate::leader::housekeeping;
+use crate::raft::{MembershipError, RaftMember};
+
+/// Time limit for a new manager to catch up with the Raft log.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
+
+impl CaService {
+    pub(super) async fn admit_manager(
+        &self,
+        caller: &Caller,
+        request: &wire::JoinRaftRequest,
+    ) -> Result<(), Status> {
+        let node = caller.node()?;
+        let manager = RaftMember {
+            raft_id: request.raft_id,
+            node: node.to_string(),
+            address: request.advertise.clone(),
+        };
+        request.advertise.parse::<std::net::SocketAddr>().map_err(|_| {
+            Status::invalid_argument(format!("{:?} is not an address with a port", request.advertise))
+        })?;
+        let state = self.inner.machine.state();
+        let plan = state
+            .node(node)
+            .map(|node| node.plan.clone())
+            .ok_or_else(|| refusal_status(&AdmissionError::NodeRemoved(node)))?;
+        if plan.desired_role != NodeRole::Manager {
+            return Err(Status::failed_precondition(format!(
+                "node {node} is being demoted"
+            )));
+        }
+        self.ensure_voter(manager)
+            .await
+            .map_err(|error| error::from_membership_error(&error))?;
+        let membership = ManagerMembership {
+            raft_id: request.raft_id,
+            addr: request.advertise.clone(),
+        };
+        if plan.role == NodeRole::Manager && plan.manager.as_ref() == Some(&membership) {
+            return Ok(());
+        }
+        self.write_node(caller, node, "join of a manager", |group, _, node| {
+            let mut node = Node::clone(node);
+            node.plan.role = NodeRole::Manager;
+            node.plan.manager = Some(membership.clone());
+            group.put(node);
+        })
+        .await
+    }
+
+    async fn ensure_voter(&self, manager: RaftMember) -> Result<(), MembershipError> {
+        let raft = &self.inner.raft;
+        let members = raft.members();
+        let is_voter = members
+            .voters
+            .iter()
+            .any(|voter| voter.raft_id == manager.raft_id);
+        match members.of_node(&manager.node) {
+            Some(member) if member.raft_id != manager.raft_id => {
+                // The node joins with a new Raft id and an empty log, so its previous member is gone.
+                // Removing that member ensures that a join which restarted after a lost response is not
+                // blocked forever by its first attempt.
+                raft.remove_manager(member.raft_id).await?;
+                raft.add_manager(manager, CATCH_UP_TIMEOUT).await
+            }
+            Some(member) if is_voter && member.address != manager.address => {
+                raft.update_address(manager).await
+            }
+            _ => raft.add_manager(manager, CATCH_UP_TIMEOUT).await,
+        }
+    }
+
+    pub(super) async fn release_manager(&self, caller: &Caller) -> Result<(), Status> {
+        let id = caller.node()?;
+        if self.inner.machine.state().node(id).is_none() {
+            return Err(refusal_status(&AdmissionError::NodeRemoved(id)));
+        }
+        if let Some(member) = self.inner.raft.members().of_node(&id.to_string()) {
+            let removed = self.inner.raft.remove_manager(member.raft_id).await;
+            match removed {
+                Ok(()) | Err(MembershipError::Unknown(_)) => {}
+                Err(error) => return Err(error::from_membership_error(&error)),
+            }
+        }
+        self.write_node(caller, id, "leave of a manager", |group, state, node| {
+            if node.plan.keys.agent.is_none() {
+                // Without an agent, the host has no Shoal daemon left, so the node is deleted.
+                housekeeping::delete_node(group, state, node, now(state));
+                return;
+            }
+            group.put(housekeeping::demoted(node));
+        })
+        .await
+    }
+
+    async fn write_node(
+        &self,
+        caller: &Caller,
+        id: NodeId,
+        action: &str,
+        change: impl Fn(&mut Group, &State, &Arc<Node>),
+    ) -> Result<(), Status> {
+        let cause = Cause {
+            actor: caller.actor(),
+            action: action.to_owned(),
+        };
+        let mut attempt = 1;
+        loop {
+            let state = self.inner.machine.state();
+            let node = state
+                .node(id)
+                .ok_or_else(|| refusal_status(&AdmissionError::NodeRemoved(id)))?;
+            let mut group = Group::new();
+            change(&mut group, &state, node);
+            match self.propose(&cause, group).await {
+                Err(status) if is_conflict(&status) && attempt < ATTEMPTS_MAX => attempt += 1,
+                other => return other,
+            }
+        }
+    }
+}

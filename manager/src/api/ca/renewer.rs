@@ -1,0 +1,77 @@
+//! Renews this manager's own certificate through the current leader.
+
+use std::time::Duration;
+
+use shoal_proto::digest::Digest;
+use shoal_proto::identity::{
+    Caller, Credentials, JoinError, Principal, PrivateKey, Role, Validity, accept_renewal, renewal_request,
+};
+use shoal_proto::wire;
+use shoal_proto::wire::ca_client::CaClient;
+use tonic::Status;
+use tonic::transport::Channel;
+
+use super::{CaService, now};
+use crate::ca::rotation;
+use crate::daemon::identity::Renewer;
+
+/// Time limit for a leader to become known.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(4);
+
+#[async_trait::async_trait]
+impl Renewer for CaService {
+    /// Signs locally on the leader, and calls the leader from a follower. The connection authenticates with
+    /// the certificate being renewed, which may have expired.
+    async fn renew(&self, current: &Credentials, key: &PrivateKey) -> Result<Credentials, JoinError> {
+        if let Some(channel) = self.remote_leader().await? {
+            let response = CaClient::new(channel)
+                .renew_certificate(renewal_request(current, key)?)
+                .await?;
+            return Ok(accept_renewal(current, key, response.into_inner())?.credentials);
+        }
+        let caller = Caller {
+            principal: Principal::Member(current.identity()),
+            key: Some(current.certificate().key()),
+            signed_at: current.certificate().signed_at(),
+            validity: Validity::Valid,
+            address: None,
+            forwarded_by: None,
+        };
+        let request = wire::RenewCertificateRequest {
+            clock_ms: now(&self.inner.machine.state()).as_ms(),
+            ..renewal_request(current, key)?
+        };
+        let response = self.renew_for(&caller, &request).await?;
+        Ok(accept_renewal(current, key, response)?.credentials)
+    }
+
+    fn is_renewal_needed(&self, key: Digest) -> bool {
+        let state = self.inner.machine.state();
+        let node = self.inner.identity.node().and_then(|id| state.node(id));
+        state.cluster().zip(node).is_some_and(|(cluster, node)| {
+            node.plan.keys.manager_next == Some(key) || rotation::needs_renewal(cluster, node, Role::Manager)
+        })
+    }
+}
+
+impl CaService {
+    /// Returns a channel to the leader, or `None` if this manager is the leader.
+    async fn remote_leader(&self) -> Result<Option<Channel>, Status> {
+        let mut leadership = self.inner.raft.leadership();
+        let has_leader = leadership
+            .wait_for(|view| view.is_ready_leader() || (!view.is_leader() && view.leader.is_some()));
+        let view = match tokio::time::timeout(LEADER_TIMEOUT, has_leader).await {
+            Ok(Ok(view)) => view.clone(),
+            _ => return Err(Status::unavailable("no manager leads at the moment: try again")),
+        };
+        match view.leader {
+            Some(leader) if !view.is_ready_leader() => {
+                let channel = self.inner.peers.open(&leader);
+                channel
+                    .map(Some)
+                    .map_err(|error| Status::unavailable(error.to_string()))
+            }
+            _ => Ok(None),
+        }
+    }
+}

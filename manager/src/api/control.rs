@@ -1,0 +1,51 @@
+//! The `shoal.v1.Control` gRPC service: the API that operators use through the CLI.
+//!
+//! The generated trait is implemented with one delegating line per method, and the handlers are grouped by
+//! resource: cluster, node, service, stack, task, network, volume and so on. A handler takes one of three
+//! forms:
+//!
+//! - A read takes a `View` of the state, which is linearizable unless the request allows stale data, and
+//!   converts objects to their wire types.
+//! - A write validates the request, builds an `WriteContext` from the caller and the request id, and passes a
+//!   planning closure to `Api::write`. The closure may run several times, for example after a conflict, and
+//!   does not run at all for a retry of a request that was already committed.
+//! - A request for data that only the nodes have, such as volumes, images or resource usage, goes to the
+//!   agents through the dispatcher.
+//!
+//! Authorization and forwarding to the leader happen before a request reaches a handler.
+
+mod cluster;
+mod config;
+mod content;
+mod handler;
+mod image;
+mod network;
+mod node;
+mod rebalance;
+mod registry;
+mod secret;
+mod service;
+mod simulate;
+mod stack;
+mod task;
+mod volume;
+mod why;
+
+use std::pin::Pin;
+
+use futures::Stream;
+use tonic::{Response, Status};
+
+use super::Api;
+pub(crate) use cluster::backup::BACKUPS_MAX;
+pub(super) use image::prune as prune_images;
+pub(crate) use simulate::SIMULATIONS_MAX;
+pub(crate) use task::{ServiceOrTask, TaskProgress, progress, row as task_row, service_or_task};
+pub(super) use volume::mover::run as move_volumes;
+
+/// Implements the `shoal.v1.Control` gRPC service.
+#[derive(Clone)]
+pub struct ControlService(pub(crate) Api);
+
+pub(crate) type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
+pub(crate) type RpcResult<T> = Result<Response<T>, Status>;

@@ -1,0 +1,100 @@
+//! Handles `BackupCluster`: streams a snapshot of the state to the client, which encrypts it. See
+//! [`shoal_proto::cluster_backup`] for the format.
+
+use futures::StreamExt as _;
+use shoal_core::state::State;
+use shoal_proto::cluster_backup::Manifest;
+use shoal_proto::limits::CHUNK_BYTES_MAX;
+use shoal_proto::time::Timestamp;
+use shoal_proto::{level, wire};
+use tonic::{Request, Response, Status};
+
+use super::require_cluster;
+use crate::api::control::cluster;
+use crate::api::control::volume::transfer::operator;
+use crate::api::control::{ResponseStream, RpcResult};
+use crate::api::read::ReadConsistency;
+use crate::api::write::WriteContext;
+use crate::api::{Api, error, try_acquire};
+
+/// Maximum number of concurrent backups. Each holds an encoded copy of the state in memory.
+pub(crate) const BACKUPS_MAX: usize = 3;
+
+pub(crate) async fn stream(
+    api: &Api,
+    request: Request<wire::BackupClusterRequest>,
+) -> RpcResult<ResponseStream<wire::BackupChunk>> {
+    let operator = operator(&request)?;
+    let permit = try_acquire(&api.inner.backups, "cluster backups", BACKUPS_MAX)?;
+    // Take the timestamp before reading the state, so that the backup contains every write up to that time.
+    let created_at = api.inner.leader.now();
+    let state = api.view(ReadConsistency::Linearizable).await?.state;
+    tracing::info!(operator, index = state.index(), "sending a cluster backup");
+    let manifest = manifest(&state, created_at)?.to_line();
+    let snapshot = tokio::task::spawn_blocking(move || state.to_snapshot()).await;
+    let snapshot = snapshot.map_err(|error| Status::internal(error.to_string()))?;
+    let snapshot = snapshot.map_err(|error| error::from_encode_error(&error))?;
+
+    let total_bytes = (manifest.len() + snapshot.len()) as u64;
+    let snapshot_chunks = (0..snapshot.len()).step_by(CHUNK_BYTES_MAX).map(move |start| {
+        let _held_until_the_stream_ends = &permit;
+        snapshot[start..snapshot.len().min(start + CHUNK_BYTES_MAX)].to_vec()
+    });
+    let chunks = std::iter::once(manifest)
+        .chain(snapshot_chunks)
+        .map(move |bytes| Ok(wire::BackupChunk { bytes, total_bytes }));
+    let recorded =
+        futures::stream::once(record_backup_time(api.clone(), created_at)).filter_map(async |()| None);
+    Ok(Response::new(Box::pin(
+        futures::stream::iter(chunks).chain(recorded),
+    )))
+}
+
+/// Records the backup time after the last chunk has been sent. A failure is only logged, because the backup
+/// is still valid.
+async fn record_backup_time(api: Api, created_at: Timestamp) {
+    if api.inner.machine.state().level() < 2 {
+        return;
+    }
+    let intent = WriteContext::for_leader(&api, "cluster backup".to_owned());
+    let written = cluster::modify_cluster(&api, &intent, |cluster| {
+        cluster.last_backup_at = Some(created_at);
+        Ok(())
+    });
+    if let Err(status) = written.await {
+        tracing::warn!(error = status.message(), "the time of the backup was not stored");
+    }
+}
+
+fn manifest(state: &State, created_at: Timestamp) -> Result<Manifest, Status> {
+    let stacks = state.stacks().filter(|stack| stack.removed_at.is_none());
+    let stacks: Vec<String> = stacks.map(|stack| stack.name.clone()).collect();
+    let contents = [
+        ("nodes", state.nodes().count()),
+        ("stacks", stacks.len()),
+        (
+            "services",
+            state
+                .services()
+                .filter(|service| service.removed_at.is_none())
+                .count(),
+        ),
+        ("tasks", state.tasks().count()),
+        ("networks", state.networks().count()),
+        ("secrets", state.secrets().count()),
+        ("configs", state.configs().count()),
+        ("registries", state.registries().count()),
+        ("volume records", state.volumes().count()),
+    ];
+    Ok(Manifest {
+        version: level::VERSION.to_owned(),
+        level: state.level(),
+        cluster: require_cluster(state)?.id,
+        created_at,
+        index: state.index(),
+        contents: contents
+            .map(|(kind, count)| (kind.to_owned(), count as u64))
+            .into(),
+        stacks,
+    })
+}

@@ -1,0 +1,93 @@
+//! Handles CA rotation and autolock. These handlers only update the cluster object; each daemon applies the
+//! change on its own.
+
+use shoal_proto::object::cluster::{Autolock, OperatorRevocation};
+use shoal_proto::unlock_key::UnlockKey;
+use shoal_proto::wire::autolock_request::Change;
+use shoal_proto::wire::{self, InvalidField};
+use tonic::{Request, Response, Status};
+
+use super::{modify_cluster, require_cluster};
+use crate::api::control::RpcResult;
+use crate::api::read::ReadConsistency;
+use crate::api::write::{WriteContext, split_request};
+use crate::api::{Api, managers};
+use crate::ca::{Authority, rotation};
+use crate::clock::system_now;
+
+pub(crate) async fn rotate_ca(api: &Api, request: Request<wire::RotateCaRequest>) -> RpcResult<wire::Done> {
+    let (caller, request) = split_request(request)?;
+    let intent = WriteContext::new(&caller, &request.request_id, "cluster ca --rotate".to_owned())?;
+    let next = Authority::create(api.inner.cluster, api.inner.leader.now());
+    let next = next
+        .map_err(|error| Status::internal(error.to_string()))?
+        .to_state();
+    let shut_out = OperatorRevocation {
+        before: system_now().max(api.inner.leader.now()),
+        except: caller.key,
+    };
+    let outcome = modify_cluster(api, &intent, |cluster| {
+        rotation::begin(cluster, next.clone(), shut_out);
+        Ok(())
+    });
+    Ok(Response::new(outcome.await?.to_done()))
+}
+
+pub(crate) async fn autolock(
+    api: &Api,
+    request: Request<wire::AutolockRequest>,
+) -> RpcResult<wire::UnlockKey> {
+    let (caller, request) = split_request(request)?;
+    let requested_change = Change::try_from(request.change)
+        .map_err(|_| InvalidField::new("change", "is not known to this manager"))?;
+    let action = match requested_change {
+        Change::None => {
+            let view = api.view(ReadConsistency::Linearizable).await?;
+            return Ok(unlock_key_response(
+                &require_cluster(&view.state)?.autolock,
+                Vec::new(),
+            ));
+        }
+        Change::On => "cluster update --autolock",
+        Change::Off => "cluster update --autolock=false",
+        Change::Rotate => "cluster unlock-key --rotate",
+    };
+    let intent = WriteContext::new(&caller, &request.request_id, action.to_owned())?;
+    let state = modify_cluster(api, &intent, |cluster| {
+        apply_autolock_change(&mut cluster.autolock, requested_change)
+    })
+    .await?
+    .state;
+    let unreachable = managers::rows(api, &state)
+        .into_iter()
+        .filter(|manager| !manager.reachable);
+    let warnings = unreachable.map(|manager| {
+        format!(
+            "manager {} is not reachable: until it is back, its disk opens as it did before",
+            manager.hostname
+        )
+    });
+    Ok(unlock_key_response(
+        &require_cluster(&state)?.autolock,
+        warnings.collect(),
+    ))
+}
+
+fn apply_autolock_change(lock: &mut Autolock, requested_change: Change) -> Result<(), Status> {
+    lock.key = match (requested_change, &lock.key) {
+        (Change::None, _) | (Change::On, Some(_)) | (Change::Off, None) => return Ok(()),
+        (Change::On, None) | (Change::Rotate, Some(_)) => Some(UnlockKey(rand::random())),
+        (Change::Off, Some(_)) => None,
+        (Change::Rotate, None) => {
+            let message = "there is no unlock key to rotate: `shoal cluster update --autolock` makes one";
+            return Err(Status::failed_precondition(message));
+        }
+    };
+    lock.generation += 1;
+    Ok(())
+}
+
+fn unlock_key_response(lock: &Autolock, warnings: Vec<String>) -> Response<wire::UnlockKey> {
+    let key = lock.key.as_ref().map(UnlockKey::reveal).unwrap_or_default();
+    Response::new(wire::UnlockKey { key, warnings })
+}

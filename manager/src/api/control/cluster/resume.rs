@@ -1,0 +1,129 @@
+//! The scheduling pause after a cluster restore: lists the differences between the nodes and the backup, and
+//! handles `ResumeScheduling`.
+
+use std::time::Duration;
+
+use shoal_core::state::State;
+use shoal_proto::object::cluster::{Recovery, Restore};
+use shoal_proto::object::node::{Node, NodeState};
+use shoal_proto::wire;
+use tokio::time::{Instant, sleep};
+use tonic::{Request, Response, Status};
+
+use super::modify_cluster;
+use crate::api::Api;
+use crate::api::control::volume::rows::NodeVolumes;
+use crate::api::control::{RpcResult, task, volume};
+use crate::api::write::{WriteContext, split_request};
+
+/// Time that a resume waits for the sessions of agents that have just joined or reconnected.
+const SESSION_GRACE: Duration = Duration::from_secs(3);
+
+/// Returns the status of the pause, or `None` if scheduling is not paused.
+pub(crate) async fn status(api: &Api, state: &State, with_differences: bool) -> Option<wire::PausedRestore> {
+    let restore = state.cluster()?.restore.filter(|restore| restore.paused)?;
+    let mut differences = Vec::new();
+    if with_differences {
+        let volumes = volume::list_on_all_nodes(api, state, false).await;
+        for node in state.nodes().filter(|node| volume::has_agent(node)) {
+            let descriptions = compare_node(api, state, restore, node)
+                .into_iter()
+                .chain(missing_volumes(state, node, &volumes));
+            differences.extend(descriptions.map(|description| wire::RestoreDifference {
+                node: node.name().into_owned(),
+                description,
+            }));
+        }
+    }
+    Some(wire::PausedRestore {
+        backup_at_ms: restore.backup_at.as_ms(),
+        restored_at_ms: restore.restored_at.as_ms(),
+        differences,
+    })
+}
+
+fn is_absent(node: &Node) -> bool {
+    volume::has_agent(node) && matches!(node.status.state, NodeState::Down | NodeState::Unknown)
+}
+
+fn compare_node(api: &Api, state: &State, restore: Restore, node: &Node) -> Vec<String> {
+    if is_absent(node) {
+        return vec!["has not reconnected; after a resume its tasks are replaced on other nodes".to_owned()];
+    }
+    let mut descriptions = Vec::new();
+    if node.id.created_at() >= restore.backup_at && node.meta.created_at >= restore.restored_at {
+        descriptions.push("is not in the backup, so any labels that it had are lost".to_owned());
+    }
+    let ended = state.tasks_on_node(node.id).filter(|task| {
+        task.plan.desired.wants_to_run()
+            && task.status.state.is_terminal()
+            && task.status.since >= restore.restored_at
+    });
+    descriptions.extend(ended.map(|ended| {
+        format!(
+            "task {} is in the backup and no longer runs",
+            task::name(state, ended)
+        )
+    }));
+    let strays = api.inner.sessions.strays(node.id).into_values();
+    descriptions.extend(strays.map(|name| {
+        format!("container {name} is not in the backup; it is kept until `shoal cluster purge`")
+    }));
+    descriptions
+}
+
+fn missing_volumes<'a>(
+    state: &'a State,
+    node: &'a Node,
+    node_volumes: &'a NodeVolumes,
+) -> impl Iterator<Item = String> + 'a {
+    state.volumes_on_node(node.id).filter_map(move |volume| {
+        let name = &volume.name;
+        match node_volumes.get(&node.id)? {
+            Ok(present) if present.iter().any(|reported| reported.name == *name) => None,
+            Ok(_) => Some(format!("volume {name} is gone; its tasks wait for `shoal volume restore {name} FILE`")),
+            Err(_) => Some(format!(
+                "volume {name} is unreachable; its tasks wait for the node, or for `shoal volume restore --node NODE {name} FILE`"
+            )),
+        }
+    })
+}
+
+pub(crate) async fn resume(
+    api: &Api,
+    request: Request<wire::ResumeSchedulingRequest>,
+) -> RpcResult<wire::Done> {
+    let (caller, request) = split_request(request)?;
+    let intent = WriteContext::new(&caller, &request.request_id, "cluster resume".to_owned())?;
+    let deadline = Instant::now() + SESSION_GRACE;
+    while !request.force
+        && Instant::now() < deadline
+        && api.inner.machine.state().nodes().any(|node| is_absent(node))
+    {
+        sleep(Duration::from_millis(100)).await;
+    }
+    let outcome = modify_cluster(api, &intent, |cluster| {
+        let Some(restore) = cluster.restore.as_mut().filter(|restore| restore.paused) else {
+            return Ok(());
+        };
+        let state = api.inner.machine.state();
+        let absent: Vec<_> = state
+            .nodes()
+            .filter(|node| is_absent(node))
+            .map(|node| node.name())
+            .collect();
+        if !absent.is_empty() && !request.force {
+            return Err(Status::failed_precondition(format!(
+                "these nodes have not reconnected: {}. Run `shoal-agent reconnect` on them, remove the lost ones with \
+                 `shoal node rm --force`, or pass --force to replace their tasks on other nodes",
+                absent.join(", ")
+            )));
+        }
+        restore.paused = false;
+        if let Some(Recovery::Gap { until, .. }) = &mut cluster.recovery {
+            *until = api.inner.leader.now();
+        }
+        Ok(())
+    });
+    Ok(Response::new(outcome.await?.to_done()))
+}

@@ -1,0 +1,100 @@
+//! Handles `FinishUpgrade`: raises the cluster level once every manager supports the current one.
+
+use shoal_core::state::State;
+use shoal_proto::{level, wire};
+use tonic::{Request, Response, Status};
+
+use super::modify_cluster;
+use crate::api::control::RpcResult;
+use crate::api::write::{WriteContext, split_request};
+use crate::api::{Api, managers};
+
+pub(crate) async fn finish(api: &Api, request: Request<wire::FinishUpgradeRequest>) -> RpcResult<wire::Done> {
+    let (caller, request) = split_request(request)?;
+    let intent = WriteContext::new(
+        &caller,
+        &request.request_id,
+        "cluster upgrade --finish".to_owned(),
+    )?;
+    let outcome = modify_cluster(api, &intent, |cluster| {
+        if cluster.level < level::CURRENT {
+            let blockers = blockers(&managers::rows(api, &api.inner.machine.state()));
+            if !blockers.is_empty() {
+                return Err(Status::failed_precondition(format!(
+                    "cannot finish the upgrade: {}",
+                    blockers.join("; ")
+                )));
+            }
+            cluster.level = level::CURRENT;
+        }
+        Ok(())
+    });
+    Ok(Response::new(outcome.await?.to_done()))
+}
+
+/// Returns a message for each manager that blocks the upgrade. An unreachable manager blocks it too, because
+/// it may have been downgraded since it last responded.
+fn blockers(managers: &[wire::ManagerStatus]) -> Vec<String> {
+    let blocker = |manager: &wire::ManagerStatus| {
+        let name = &manager.hostname;
+        if !manager.reachable || manager.version.is_empty() {
+            return Some(format!(
+                "manager {name} is unreachable, so its version is unknown: start it, or run `shoal node demote {name}`"
+            ));
+        }
+        (manager.level < level::CURRENT).then(|| {
+            format!(
+                "manager {name} runs {}: install {} there",
+                manager.version,
+                level::VERSION
+            )
+        })
+    };
+    managers.iter().filter_map(blocker).collect()
+}
+
+/// Returns the next step of an unfinished upgrade, for `cluster status`.
+pub(crate) fn reminder(state: &State, managers: &[wire::ManagerStatus]) -> Option<String> {
+    (state.level() < level::CURRENT).then(|| match blockers(managers).as_slice() {
+        [] => format!(
+            "every manager supports level {}: run `shoal cluster upgrade --finish` to enable it; managers cannot be downgraded \
+             afterwards",
+            level::CURRENT
+        ),
+        blockers => format!("the upgrade is incomplete: {}", blockers.join("; ")),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use shoal_core::state::State;
+    use shoal_proto::{level, wire};
+
+    use super::reminder;
+
+    fn manager(name: &str, version: &str, level: u32, reachable: bool) -> wire::ManagerStatus {
+        wire::ManagerStatus {
+            hostname: name.to_owned(),
+            version: version.to_owned(),
+            level,
+            reachable,
+            ..Default::default()
+        }
+    }
+
+    #[test]
+    fn the_reminder_names_old_and_unreachable_managers() {
+        let new = |name, reachable| manager(name, level::VERSION, level::CURRENT, reachable);
+        let text = reminder(
+            &State::default(),
+            &[new("h1", true), manager("h2", "0.1.0", 1, true), new("h3", false)],
+        )
+        .unwrap();
+        assert!(
+            text.contains("h2 runs 0.1.0") && text.contains("h3 is unreachable") && !text.contains("h1"),
+            "{text}"
+        );
+        let text = reminder(&State::default(), &[new("h1", true)]).unwrap();
+        assert!(text.contains("upgrade --finish"), "{text}");
+    }
+}

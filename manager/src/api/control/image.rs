@@ -1,0 +1,159 @@
+//! Images on the nodes: finds the nodes that have an image, and prunes images that no retained revision
+//! refers to.
+
+pub(super) mod send;
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use futures::future::join_all;
+use shoal_core::state::State;
+use shoal_proto::object::node::{Node, NodeState};
+use shoal_proto::spec::container::MountKind;
+use shoal_proto::wire;
+use tonic::{Request, Response};
+
+use super::{RpcResult, registry, volume};
+use crate::api::Api;
+use crate::api::dispatcher::{AgentRequest, AgentResponse, query_agent};
+
+/// Interval between checks for changes to the set of images to keep.
+const PRUNE_INTERVAL: Duration = Duration::from_secs(10);
+/// Extra pruning rounds after a change. They are needed because an image's last container is deleted shortly
+/// after its revision.
+const PRUNE_ROUNDS: u32 = 3;
+/// Number of checks after which pruning runs even without a change, to cover nodes that were down.
+const PERIODIC_PRUNE_CHECKS: u32 = 360;
+/// Time limit for a node to prune, or to pull an image for an inspection.
+const NODE_TIMEOUT: Duration = Duration::from_secs(300);
+
+fn is_ready(node: &Node) -> bool {
+    node.status.state == NodeState::Ready
+}
+
+/// Returns whether the node's agent supports the image requests. Level 1 agents do not.
+fn is_supported(node: &Node) -> bool {
+    node.status
+        .description
+        .as_ref()
+        .is_some_and(|description| description.level >= 2)
+}
+
+pub(super) async fn inspect(
+    api: &Api,
+    request: Request<wire::InspectImageRequest>,
+) -> RpcResult<wire::ImageInspection> {
+    let request = request.into_inner();
+    let state = api.inner.machine.state();
+    let inspection = inspect_on_all(api, &state, &request.image).await;
+    let puller = state.nodes().find(|node| is_ready(node) && is_supported(node));
+    let Some(node) = puller.filter(|_| request.pull && inspection.node_ids.is_empty()) else {
+        return Ok(Response::new(inspection));
+    };
+    let pull = AgentRequest::Pull(registry::with_credential(
+        &state,
+        &request.image,
+        request.credential,
+    ));
+    Ok(Response::new(
+        match volume::request_with_timeout(api, node.id, (pull, NODE_TIMEOUT), |_| {}).await {
+            Ok(()) => inspect_on_all(api, &state, &request.image).await,
+            // The task will report the failed pull.
+            Err(_) => inspection,
+        },
+    ))
+}
+
+async fn inspect_on_all(api: &Api, state: &State, image: &str) -> wire::ImageInspection {
+    let inspect = async |node: &Node| {
+        let response = match is_supported(node) {
+            true => query_agent(api, node.id, AgentRequest::InspectImage(image.to_owned()))
+                .await
+                .ok(),
+            false => None,
+        };
+        (node.id.to_string(), response)
+    };
+    let mut inspection = wire::ImageInspection::default();
+    let requests: Vec<_> = state
+        .nodes()
+        .filter(|node| is_ready(node))
+        .map(|node| inspect(node))
+        .collect();
+    for (node, response) in join_all(requests).await {
+        match response {
+            Some(AgentResponse::LocalImage(image)) if image.present => {
+                inspection.node_ids.push(node);
+                inspection.volumes = image.volumes;
+            }
+            Some(AgentResponse::LocalImage(_)) => {}
+            _ => inspection.unknown_node_ids.push(node),
+        }
+    }
+    inspection
+}
+
+/// Background loop that sends every node the list of images to keep. Active only on the leader, with image
+/// pruning enabled and scheduling not paused.
+pub(crate) async fn prune(api: Api) {
+    let (mut last, mut unchanged_checks) = (BTreeSet::new(), 0_u32);
+    while api
+        .inner
+        .stop
+        .run_until_cancelled(tokio::time::sleep(PRUNE_INTERVAL))
+        .await
+        .is_some()
+    {
+        let state = api.inner.machine.state();
+        if !state.cluster_spec().prune_images
+            || state.is_paused()
+            || api.inner.leader.watch_term().borrow().is_none()
+        {
+            unchanged_checks = 0;
+            continue;
+        }
+        let keep = kept_images(&state);
+        unchanged_checks = if keep == last {
+            unchanged_checks.wrapping_add(1)
+        } else {
+            0
+        };
+        last = keep;
+        if unchanged_checks % PERIODIC_PRUNE_CHECKS > PRUNE_ROUNDS {
+            continue;
+        }
+        let request = AgentRequest::PruneImages(wire::PruneImages {
+            keep: last.iter().cloned().collect(),
+        });
+        let nodes: Vec<_> = state
+            .nodes()
+            .filter(|node| is_ready(node) && is_supported(node))
+            .map(|node| node.id)
+            .collect();
+        // Errors are ignored: the node logs the failure and receives the request again in the next round.
+        join_all(
+            nodes.into_iter().map(|node| {
+                volume::request_with_timeout(&api, node, (request.clone(), NODE_TIMEOUT), |_| {})
+            }),
+        )
+        .await;
+    }
+}
+
+fn kept_images(state: &State) -> BTreeSet<String> {
+    let mut images = BTreeSet::new();
+    for container in state.revisions().map(|revision| &revision.template.container) {
+        images.insert(container.image.clone());
+        images.extend(
+            container
+                .image_digest
+                .iter()
+                .map(|digest| format!("{}@{digest}", container.image)),
+        );
+        images.extend(container.mounts.iter().filter_map(|mount| match &mount.kind {
+            MountKind::Image { image, .. } => Some(image.clone()),
+            _ => None,
+        }));
+    }
+    images
+}

@@ -1,0 +1,56 @@
+//! Handles `SendImage`: relays an image from the client to one node's Docker Engine.
+
+use futures::StreamExt as _;
+use shoal_proto::wire::{self, bulk_down, bulk_up, send_image_up as up};
+use tonic::{Request, Response, Status, Streaming};
+
+use crate::api::control::RpcResult;
+use crate::api::control::volume::transfer::operator;
+use crate::api::dispatcher::{Pipe, PipeProtocol};
+use crate::api::{Api, refs};
+
+pub(crate) async fn send(api: &Api, request: Request<Streaming<wire::SendImageUp>>) -> RpcResult<wire::Done> {
+    let operator = operator(&request)?;
+    let mut requests = request.into_inner();
+    let Some(up::Message::Start(start)) = requests.message().await?.and_then(|up| up.message) else {
+        return Err(Status::invalid_argument(
+            "the first message says which image is sent, and to which node",
+        ));
+    };
+    let state = api.inner.machine.state();
+    let node = refs::node(&state, &start.node)?.id;
+    let load = wire::LoadImageOnNode {
+        image: start.image,
+        operator,
+    };
+    let pipe = Pipe::open(api, node, bulk_down::Message::LoadImage(load)).await?;
+    let mut responses = pipe.relay::<ImageUpload>((), requests);
+    while let Some(response) = responses.next().await {
+        response?;
+    }
+    Ok(Response::new(wire::Done {
+        index: state.index(),
+        warnings: Vec::new(),
+    }))
+}
+
+/// Pipe protocol for an image upload.
+struct ImageUpload;
+
+impl PipeProtocol for ImageUpload {
+    type Request = wire::SendImageUp;
+    type Response = ();
+
+    fn to_node(request: wire::SendImageUp) -> Result<bulk_down::Message, Status> {
+        match request.message {
+            Some(up::Message::Piece(bytes)) => Ok(bulk_down::Message::Input(bytes)),
+            _ => Err(Status::invalid_argument(
+                "after the first message come the bytes of the image",
+            )),
+        }
+    }
+
+    fn to_client(_: bulk_up::Message) -> Option<()> {
+        None
+    }
+}

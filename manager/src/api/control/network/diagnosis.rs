@@ -1,0 +1,125 @@
+//! Handles `DiagnoseNetwork`: queries all agents concurrently, with a timeout, for their network status, and
+//! passes the reports to `findings`.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use futures::future::join_all;
+use shoal_core::state::State;
+use shoal_proto::id::NodeId;
+use shoal_proto::net::probe::Reachability;
+use shoal_proto::object::node::{Node, NodeState};
+use shoal_proto::wire;
+use tonic::{Request, Response, Status};
+
+use super::findings::{NodeNetworkReport, findings};
+use crate::api::Api;
+use crate::api::control::RpcResult;
+use crate::api::dispatcher::{AgentRequest, AgentResponse, query_agent};
+use crate::api::read::ReadConsistency;
+
+/// Time that a node has to apply the changes committed before the request. After that it is reported as late.
+const APPLY_TIMEOUT: Duration = Duration::from_millis(1_500);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+pub(crate) async fn diagnose(
+    api: &Api,
+    request: Request<wire::DiagnoseNetworkRequest>,
+) -> RpcResult<wire::NetworkDiagnosis> {
+    let wire::DiagnoseNetworkRequest {} = request.into_inner();
+    let view = api.view(ReadConsistency::from_stale_flag(false)).await?;
+    let state = &view.state;
+    let mut nodes: Vec<&Node> = state.nodes().map(AsRef::as_ref).collect();
+    nodes.sort_by_key(|node| (node.name(), node.id));
+    let late = late(api, state);
+    let queries = nodes.iter().map(|node| query_network(api, node));
+    let (response, late) = tokio::join!(join_all(queries), late);
+    let reports: Vec<NodeNetworkReport> = nodes
+        .iter()
+        .zip(&response)
+        .map(|(node, response)| node_report(node, response, late.contains(&node.id)))
+        .collect::<Result<_, _>>()?;
+    let nodes = nodes
+        .into_iter()
+        .zip(response)
+        .map(|(node, response)| {
+            let (silent, response) = match response {
+                Ok(response) => (String::new(), Some(response)),
+                Err(error) => (error, None),
+            };
+            wire::NodeNetwork {
+                node_id: node.id.to_string(),
+                hostname: node.name().into_owned(),
+                silent,
+                seen: response,
+                late: late.contains(&node.id),
+            }
+        })
+        .collect();
+    Ok(Response::new(wire::NetworkDiagnosis {
+        nodes,
+        findings: findings(&reports),
+        index: state.index(),
+    }))
+}
+
+fn node_report(
+    node: &Node,
+    report: &Result<wire::NetworkReport, String>,
+    late: bool,
+) -> Result<NodeNetworkReport, Status> {
+    let reaches = report
+        .as_ref()
+        .map(|report| report.reaches.clone())
+        .unwrap_or_default();
+    let reaches = reaches
+        .into_iter()
+        .map(Reachability::try_from)
+        .collect::<Result<_, _>>()?;
+    Ok(NodeNetworkReport {
+        node: node.id,
+        name: node.name().into_owned(),
+        error: report.as_ref().err().cloned(),
+        problems: report
+            .as_ref()
+            .map(|report| report.problems.clone())
+            .unwrap_or_default(),
+        tunnel_mtu: report.as_ref().map_or(0, |report| report.tunnel_mtu),
+        late_at: late.then(|| report.as_ref().map_or(0, |report| report.applied_index)),
+        reaches,
+    })
+}
+
+/// Returns the ready nodes that have not applied their assignments up to the index of `state`, after a short
+/// grace period.
+async fn late(api: &Api, state: &State) -> BTreeSet<NodeId> {
+    let ready: Vec<NodeId> = state
+        .nodes()
+        .filter(|node| node.status.state == NodeState::Ready)
+        .map(|node| node.id)
+        .collect();
+    let since = tokio::time::Instant::now();
+    loop {
+        let index = state.index();
+        let late = api
+            .inner
+            .leader
+            .with_seen(|seen, _| {
+                seen.lagging(ready.iter().copied(), index)
+                    .collect::<BTreeSet<_>>()
+            })
+            .unwrap_or_default();
+        if late.is_empty() || since.elapsed() >= APPLY_TIMEOUT {
+            return late;
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Requests a node's network report. The error is a message for the operator.
+pub(crate) async fn query_network(api: &Api, node: &Node) -> Result<wire::NetworkReport, String> {
+    match query_agent(api, node.id, AgentRequest::Network).await? {
+        AgentResponse::Network(report) => Ok(report),
+        _ => Err("its agent answers something else".to_owned()),
+    }
+}

@@ -1,0 +1,251 @@
+//! Derives network problems from the agents' reports. Each finding names the nodes, the cause and the remedy.
+//! Performs no I/O.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use shoal_proto::id::NodeId;
+use shoal_proto::net::overlay::{OVERLAY_PORT, WIREGUARD_PORT};
+use shoal_proto::net::probe::{ConnectivityProblem, PROBE_PORT, Reachability};
+
+/// One node's input to the network diagnosis.
+#[derive(Debug, Clone)]
+pub(super) struct NodeNetworkReport {
+    pub(super) node: NodeId,
+    /// The node's hostname.
+    pub(super) name: String,
+    /// The error, if the agent did not respond.
+    pub(super) error: Option<String>,
+    /// Local network problems that the agent detected.
+    pub(super) problems: Vec<String>,
+    /// MTU of the node's tunnel, or 0 if it has none.
+    pub(super) tunnel_mtu: u32,
+    /// The index that the node has applied, if it is lagging.
+    pub(super) late_at: Option<u64>,
+    /// Probe results for the other nodes.
+    pub(super) reaches: Vec<Reachability>,
+}
+
+/// Returns all findings. Local problems come first, because they often cause the connectivity problems that
+/// follow.
+pub(super) fn findings(reports: &[NodeNetworkReport]) -> Vec<String> {
+    let mut lines = Vec::new();
+    for report in reports {
+        lines.extend(
+            report
+                .error
+                .iter()
+                .map(|error| format!("{}: {error}", report.name)),
+        );
+        lines.extend(
+            report
+                .problems
+                .iter()
+                .map(|problem| format!("{}: {problem}", report.name)),
+        );
+        if let Some(index) = report.late_at {
+            lines.push(format!(
+                "{}: lags behind: what was decided after index {index} is not in force there",
+                report.name
+            ));
+        }
+    }
+    lines.extend(mtu_mismatch(reports));
+    lines.extend(pair_problems(reports));
+    lines
+}
+
+/// Reports differing tunnel MTUs. Packets that fit one tunnel but not the other are dropped silently.
+fn mtu_mismatch(reports: &[NodeNetworkReport]) -> Option<String> {
+    let sizes: BTreeSet<u32> = reports
+        .iter()
+        .map(|report| report.tunnel_mtu)
+        .filter(|mtu| *mtu > 0)
+        .collect();
+    if sizes.len() < 2 {
+        return None;
+    }
+    let with = |size: &u32| {
+        let names: Vec<&str> = reports
+            .iter()
+            .filter(|report| report.tunnel_mtu == *size)
+            .map(|report| report.name.as_str())
+            .collect();
+        format!("{size} bytes on {}", names.join(", "))
+    };
+    let list: Vec<String> = sizes.iter().map(with).collect();
+    Some(format!(
+        "tunnels take packets of different sizes: {}; give all hosts the same MTU",
+        list.join("; ")
+    ))
+}
+
+/// Reports connectivity problems between pairs of nodes. A problem that is the same in both directions is
+/// reported once.
+fn pair_problems(reports: &[NodeNetworkReport]) -> Vec<String> {
+    let names: BTreeMap<NodeId, &NodeNetworkReport> =
+        reports.iter().map(|report| (report.node, report)).collect();
+    let mut troubles = BTreeMap::new();
+    for report in reports {
+        for reach in &report.reaches {
+            if let Some(trouble) = reach.problem() {
+                troubles.insert((report.node, reach.node), (trouble, reach.overlay.loss_percent()));
+            }
+        }
+    }
+    let mut lines = Vec::new();
+    for ((from, to), (trouble, loss)) in &troubles {
+        // Skip peers that were removed in the meantime.
+        let (Some(report), Some(other)) = (names.get(from), names.get(to)) else {
+            continue;
+        };
+        let reverse = troubles
+            .get(&(*to, *from))
+            .is_some_and(|(reverse, _)| reverse == trouble);
+        if reverse && to < from {
+            continue;
+        }
+        let arrow = if reverse { "<->" } else { "->" };
+        lines.push(format!(
+            "{} {arrow} {}: {}",
+            report.name,
+            other.name,
+            describe_trouble(*trouble, report, *loss)
+        ));
+    }
+    lines.sort();
+    lines
+}
+
+fn describe_trouble(trouble: ConnectivityProblem, from: &NodeNetworkReport, loss_percent: u32) -> String {
+    match trouble {
+        ConnectivityProblem::Host => format!(
+            "no answer, neither from the host itself nor through the overlay: is the host up, and are UDP port \
+             {PROBE_PORT} (probes) and {OVERLAY_PORT} (the tunnel's) open between the two"
+        ),
+        ConnectivityProblem::Tunnel => format!(
+            "the host answers, the overlay does not: UDP port {OVERLAY_PORT} (the tunnel's) is closed between the two, or \
+             one of them has a problem that is named above"
+        ),
+        ConnectivityProblem::Mtu => format!(
+            "small packets pass, packets of {} bytes do not: the network between the two takes smaller ones than the \
+             hosts' devices say; lower the MTU of these devices",
+            from.tunnel_mtu
+        ),
+        ConnectivityProblem::Encrypted => format!(
+            "the overlay answers, encrypted networks do not: UDP port {WIREGUARD_PORT} is closed between the two, packets of \
+             full size do not pass, or one of them has a problem that is named above"
+        ),
+        ConnectivityProblem::Loss => format!("{loss_percent} of 100 packets are lost"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use shoal_proto::id::NodeId;
+    use shoal_proto::net::probe::{ProbeStats, Reachability};
+    use shoal_proto::time::Timestamp;
+
+    use super::{NodeNetworkReport, findings};
+
+    fn id(n: u64) -> NodeId {
+        NodeId::new(Timestamp::from_ms(n), 0)
+    }
+
+    fn reach(to: u64, host: u32, overlay: u32, overlay_full: u32) -> Reachability {
+        let lost = |lost_in_a_row| ProbeStats {
+            sent: 20,
+            received: 20 - lost_in_a_row,
+            consecutive_losses: lost_in_a_row,
+            median_us: Some(300),
+        };
+        Reachability {
+            node: id(to),
+            host: lost(host),
+            overlay: lost(overlay),
+            overlay_full: lost(overlay_full),
+            encrypted: ProbeStats::default(),
+        }
+    }
+
+    fn node(n: u64, reaches: Vec<Reachability>) -> NodeNetworkReport {
+        NodeNetworkReport {
+            node: id(n),
+            name: format!("h{n}"),
+            error: None,
+            problems: Vec::new(),
+            tunnel_mtu: 1_450,
+            late_at: None,
+            reaches,
+        }
+    }
+
+    #[test]
+    fn healthy_cluster_has_no_findings() {
+        let reports = [node(1, vec![reach(2, 0, 0, 0)]), node(2, vec![reach(1, 0, 0, 0)])];
+        assert_eq!(findings(&reports), Vec::<String>::new());
+    }
+
+    #[test]
+    fn reports_a_broken_pair_once_with_its_cause() {
+        let reports = [node(1, vec![reach(2, 0, 9, 9)]), node(2, vec![reach(1, 0, 9, 9)])];
+        let lines = findings(&reports);
+        assert_eq!(lines.len(), 1, "{lines:?}");
+        assert!(
+            lines[0].starts_with("h1 <-> h2: the host answers, the overlay does not"),
+            "{lines:?}"
+        );
+        let one_way = [node(1, vec![reach(2, 0, 0, 9)]), node(2, vec![reach(1, 0, 0, 0)])];
+        let lines = findings(&one_way);
+        assert!(
+            lines[0].starts_with("h1 -> h2: small packets pass, packets of 1450 bytes"),
+            "{lines:?}"
+        );
+    }
+
+    #[test]
+    fn reports_a_blocked_wireguard_port() {
+        let mut no_wireguard = reach(2, 0, 0, 0);
+        no_wireguard.encrypted = ProbeStats {
+            sent: 20,
+            received: 0,
+            consecutive_losses: 20,
+            median_us: None,
+        };
+        let lines = findings(&[node(1, vec![no_wireguard]), node(2, vec![reach(1, 0, 0, 0)])]);
+        assert!(
+            lines[0].starts_with("h1 -> h2: the overlay answers, encrypted networks do not: UDP port 4787"),
+            "{lines:?}"
+        );
+    }
+
+    #[test]
+    fn lists_local_problems_first() {
+        let mut unresponsive = node(2, Vec::new());
+        unresponsive.error = Some("its agent did not answer within 5s".to_owned());
+        unresponsive.tunnel_mtu = 0;
+        let mut first = node(1, vec![reach(2, 9, 9, 9)]);
+        first.problems = vec!["port 80/tcp is taken by process nginx (pid 7)".to_owned()];
+        first.late_at = Some(12);
+        let lines = findings(&[first, unresponsive]);
+        let begins: Vec<&str> = lines
+            .iter()
+            .map(|line| line.split(' ').next().unwrap_or(""))
+            .collect();
+        assert_eq!(begins, ["h1:", "h1:", "h2:", "h1"], "{lines:?}");
+        assert!(
+            lines[1].contains("index 12") && lines[3].contains("UDP port 4603"),
+            "{lines:?}"
+        );
+    }
+
+    #[test]
+    fn reports_an_mtu_mismatch() {
+        let mut small = node(2, Vec::new());
+        small.tunnel_mtu = 1_400;
+        let lines = findings(&[node(1, Vec::new()), small, node(3, Vec::new())]);
+        assert!(
+            lines[0].contains("1400 bytes on h2; 1450 bytes on h1, h3"),
+            "{lines:?}"
+        );
+    }
+}

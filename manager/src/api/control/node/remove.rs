@@ -1,0 +1,163 @@
+//! Handles `RemoveNode`.
+//!
+//! The request only marks the node. The leader's housekeeping then drains it, removes it from Raft and
+//! revokes its certificates. A forced removal, or the removal of a node that is down, takes effect
+//! immediately.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use shoal_core::ops::relocation;
+use shoal_core::orchestrator::evict::is_lost;
+use shoal_core::scheduler::volumes::needed_on;
+use shoal_core::state::{Group, State};
+use shoal_proto::id::NodeId;
+use shoal_proto::object::node::Node;
+use shoal_proto::wire;
+use tonic::{Request, Response, Status};
+
+use crate::api::control::RpcResult;
+use crate::api::write::{WriteContext, split_request};
+use crate::api::{Api, error, refs};
+use crate::leader::housekeeping;
+
+/// Time that a request without `detach` waits for the drain.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(10 * 60);
+
+pub(crate) async fn remove(api: &Api, request: Request<wire::RemoveNodeRequest>) -> RpcResult<wire::Done> {
+    let (caller, request) = split_request(request)?;
+    let intent = WriteContext::new(&caller, &request.request_id, format!("node rm {}", request.r#ref))?;
+    let state = api.inner.machine.state();
+    if state.idempotency_record(intent.request).is_none() {
+        let node = refs::node(&state, &request.r#ref)?;
+        if !request.force {
+            check_volumes(&state, &node)?;
+        }
+        if let Some(manager) = &node.plan.manager {
+            api.inner
+                .raft
+                .check_removal(manager.raft_id)
+                .await
+                .map_err(|error| error::from_membership_error(&error))?;
+        }
+        if request.force || is_lost(&node) {
+            let mut done = force_remove(api, &intent, &node).await?;
+            done.warnings.extend(needed_on(&state, node.id).into_iter().map(|(volume, service)| {
+                format!("{service} cannot start without its volume {volume}; `shoal why {service}` shows how to restore it or start empty")
+            }));
+            return Ok(Response::new(done));
+        }
+    }
+    let mut node_id = None;
+    let outcome = api
+        .write(&intent, |plan| {
+            let node = refs::node(plan.state, &request.r#ref)?;
+            node_id = Some(node.id);
+            let mut next = Node::clone(&node);
+            next.plan.removing_since.get_or_insert(plan.now);
+            let mut group = Group::new();
+            if next.plan != node.plan {
+                group.put(next);
+            }
+            Ok(group)
+        })
+        .await?;
+    // A retried request skips the closure above, so resolve the node here and wait again.
+    let node_id = node_id.or_else(|| {
+        refs::node(&outcome.state, &request.r#ref)
+            .ok()
+            .map(|node| node.id)
+    });
+    let mut done = outcome.to_done();
+    if let Some(node_id) = node_id.filter(|_| !request.detach) {
+        done.warnings.extend(wait_for_removal(api, node_id).await?);
+        done.index = api.inner.machine.state().index();
+    }
+    Ok(Response::new(done))
+}
+
+/// Rejects the removal if the node holds a volume that a service needs.
+fn check_volumes(state: &State, node: &Node) -> Result<(), Status> {
+    let needed = needed_on(state, node.id);
+    if needed.is_empty() {
+        return Ok(());
+    }
+    let name = node.name();
+    let list: Vec<String> = needed
+        .iter()
+        .map(|(volume, service)| format!("volume {volume} of service {service}"))
+        .collect();
+    let users: BTreeSet<&str> = needed.values().copied().collect();
+    let users: Vec<_> = users
+        .into_iter()
+        .filter_map(|name| Some(&**state.service_named(name)?))
+        .collect();
+    let (target, mut commands) = relocation::suggest_destination(state, node.id, &users);
+    commands.push(format!(
+        "shoal volume move --from {name} --to {target} {}",
+        needed.into_keys().collect::<Vec<_>>().join(" ")
+    ));
+    let remedy = if is_lost(node) {
+        "Bring the node back to keep the data".to_owned()
+    } else {
+        format!("To keep the data, first run `{}`", commands.join(" && "))
+    };
+    Err(Status::failed_precondition(format!(
+        "node {name} was not removed, because it holds {}. {remedy}. To go on without it, run `shoal node rm --force {name}`",
+        list.join(", ")
+    )))
+}
+
+/// Waits until the node is removed. Returns a warning if leadership moves first, in which case the new leader
+/// finishes the removal.
+async fn wait_for_removal(api: &Api, id: NodeId) -> Result<Option<String>, Status> {
+    let machine = api.inner.machine.clone();
+    let (mut applied, mut leads) = (machine.applied(), api.inner.leader.watch_term());
+    let has_ended = |_: &u64| {
+        machine
+            .state()
+            .node(id)
+            .is_none_or(|node| node.plan.removing_since.is_none())
+    };
+    tokio::select! {
+        _ = tokio::time::timeout(DRAIN_TIMEOUT, applied.wait_for(has_ended)) => {}
+        // A leader that removes its own node transfers leadership first, and never sees the removal complete.
+        _ = leads.wait_for(Option::is_none) => {
+            return Ok(Some(format!("the leadership moved meanwhile; the new leader goes on, see `shoal node ls` for node {id}")));
+        }
+    }
+    match machine.state().node(id) {
+        None => Ok(None),
+        Some(node) if node.plan.removing_since.is_none() => Err(Status::aborted(format!(
+            "the removal of node {} was cancelled",
+            node.name()
+        ))),
+        Some(node) => Err(Status::deadline_exceeded(format!(
+            "node {} still has tasks after {DRAIN_TIMEOUT:?}; the removal continues",
+            node.name()
+        ))),
+    }
+}
+
+async fn force_remove(api: &Api, intent: &WriteContext, node: &Node) -> Result<wire::Done, Status> {
+    if let Some(manager) = &node.plan.manager {
+        let removed = api.inner.raft.remove_manager(manager.raft_id).await;
+        match removed {
+            Ok(()) | Err(crate::raft::MembershipError::Unknown(_)) => {}
+            Err(error) => return Err(error::from_membership_error(&error)),
+        }
+    }
+    let id = node.id;
+    let outcome = api
+        .write(intent, |plan| {
+            let node = plan
+                .state
+                .node(id)
+                .ok_or_else(|| Status::not_found(format!("node {id} is not there any more")))?;
+            let mut group = Group::new();
+            housekeeping::delete_node(&mut group, plan.state, node, plan.now);
+            Ok(group)
+        })
+        .await?;
+    Ok(outcome.to_done())
+}

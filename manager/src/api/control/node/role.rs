@@ -1,0 +1,138 @@
+//! Node promotion and demotion.
+//!
+//! The node's plan records the desired role, and the request waits until the actual role matches. A promotion
+//! sends a one-use join token to the node's agent. A demotion is performed by the leader's housekeeping.
+
+use std::time::Duration;
+
+use shoal_core::ops::PlanContext;
+use shoal_core::state::Group;
+use shoal_proto::id::NodeId;
+use shoal_proto::identity::Role as TokenRole;
+use shoal_proto::object::cluster::Cluster;
+use shoal_proto::object::node::{Node, NodeRole};
+use shoal_proto::wire::{self, session_down::Message};
+use tonic::Status;
+
+use crate::api::{Api, error};
+use crate::ca::{Authority, add_one_use_token, one_use_token};
+
+/// Lifetime of a promotion token.
+const TOKEN_LIFETIME_MS: u64 = 10 * 60 * 1_000;
+/// Time that a request waits for the role change. The change continues in the background afterwards.
+const ROLE_CHANGE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Validates that the node can take the role. The error includes the remedy.
+pub(super) async fn check(api: &Api, node: &Node, role: NodeRole) -> Result<(), Status> {
+    if node.plan.role == role {
+        return Ok(());
+    }
+    match (role, &node.plan.manager) {
+        (NodeRole::Worker, Some(manager)) => api
+            .inner
+            .raft
+            .check_removal(manager.raft_id)
+            .await
+            .map_err(|error| error::from_membership_error(&error)),
+        (NodeRole::Worker, None) => Ok(()),
+        (NodeRole::Manager, _) => check_promotion(api, node),
+    }
+}
+
+fn check_promotion(api: &Api, node: &Node) -> Result<(), Status> {
+    let name = node.name();
+    if !api.inner.sessions.is_open(node.id) {
+        return Err(Status::failed_precondition(format!(
+            "node {name} ({}) has no agent in touch, which must hand over the token: run `shoal-manager join` on that \
+             host with a manager token instead",
+            node.id
+        )));
+    }
+    if node
+        .status
+        .description
+        .as_ref()
+        .is_some_and(|description| description.has_standby_manager)
+    {
+        return Ok(());
+    }
+    Err(Status::failed_precondition(format!(
+        "no shoal-manager waits on node {name} ({}): install it on that host and start its unit (`systemctl enable --now \
+         shoal-manager`), then promote again",
+        node.id
+    )))
+}
+
+/// Creates the one-use join token for a promotion, and adds its registration to `group`.
+pub(super) fn token(group: &mut Group, plan: &PlanContext<'_>, node: &Node) -> Result<String, Status> {
+    let cluster = plan
+        .state
+        .cluster()
+        .ok_or_else(|| Status::unavailable("this manager holds no cluster yet"))?;
+    let authority =
+        Authority::from_state(&cluster.ca).map_err(|error| Status::internal(error.to_string()))?;
+    let (token, stored) = one_use_token(
+        &authority,
+        TokenRole::Manager,
+        Some(node.id),
+        plan.now + TOKEN_LIFETIME_MS,
+    );
+    let mut next = Cluster::clone(cluster);
+    add_one_use_token(&mut next, stored, plan.now)
+        .map_err(|error| Status::resource_exhausted(error.to_string()))?;
+    group.put(next);
+    Ok(token.reveal().to_string())
+}
+
+/// Sends the promotion token, if any, to the agent and waits until the node has the role. Returns a warning
+/// on a timeout or a leader change.
+pub(super) async fn wait_for_role(
+    api: &Api,
+    node: NodeId,
+    role: NodeRole,
+    promotion: Option<String>,
+) -> Result<Vec<String>, Status> {
+    if let Some(token) = promotion {
+        let managers = api.inner.raft.members().addresses();
+        api.inner
+            .sessions
+            .send_command(node, Message::Promote(wire::Promote { token, managers }))?;
+    }
+    let machine = api.inner.machine.clone();
+    let mut applied = machine.applied();
+    let mut leads = api.inner.leader.watch_term();
+    let reached = async {
+        let has_role = |_: &u64| {
+            machine
+                .state()
+                .node(node)
+                .is_none_or(|node| node.plan.role == role)
+        };
+        applied.wait_for(has_role).await.is_ok()
+    };
+    let reached = tokio::select! {
+        reached = tokio::time::timeout(ROLE_CHANGE_TIMEOUT, reached) => reached,
+        () = async { _ = leads.wait_for(Option::is_none).await } => {
+            return Ok(vec![format!("the leadership moved meanwhile; the new leader goes on, see `shoal node ls` for node {node}")]);
+        }
+    };
+    if reached.is_ok() {
+        return Ok(Vec::new());
+    }
+    let suffix = blocked_reason(api, node, role).await;
+    Ok(vec![format!(
+        "node {node} is not a {role} after {ROLE_CHANGE_TIMEOUT:?}{suffix}; it goes on, see `shoal node ls`"
+    )])
+}
+
+/// Returns the reason that a demotion is blocked, as a message suffix. Empty if the reason is unknown.
+async fn blocked_reason(api: &Api, node: NodeId, role: NodeRole) -> String {
+    let state = api.inner.machine.state();
+    let Some(node) = state.node(node) else {
+        return String::new();
+    };
+    match check(api, node, role).await {
+        Err(reason) if role == NodeRole::Worker => format!(": {}", reason.message()),
+        _ => String::new(),
+    }
+}

@@ -1,0 +1,63 @@
+//! Tests of service rows on a state that the leader has not reconciled yet.
+
+use shoal_core::ids::IdSource;
+use shoal_core::ops::service::revise::{ReviseRequest, create};
+use shoal_core::state::{Group, Proposal, State};
+use shoal_proto::id::NodeId;
+use shoal_proto::object::node::{Availability, Node, NodeDescription, NodePlan, NodeState, NodeStatus};
+use shoal_proto::object::service::{SchedulingMode, ServiceSpec};
+use shoal_proto::object::{Cause, Meta};
+use shoal_proto::time::Timestamp;
+
+use super::{ReadView, row};
+
+fn node(id: NodeId, availability: Availability) -> Group {
+    let mut group = Group::new();
+    group.put(Node {
+        id,
+        meta: Meta::default(),
+        plan: NodePlan {
+            availability,
+            ..NodePlan::default()
+        },
+        status: NodeStatus {
+            state: NodeState::Ready,
+            description: Some(NodeDescription::default()),
+            ..NodeStatus::default()
+        },
+    });
+    group
+}
+
+#[test]
+fn new_global_service_desires_one_task_per_active_node() {
+    let (mut state, mut ids, now) = (
+        State::default(),
+        IdSource::from_seed(1),
+        Timestamp::from_ms(1_000),
+    );
+    let all = [Availability::Active, Availability::Active, Availability::Drain];
+    let mut groups = all.map(|availability| node(ids.node(now), availability)).to_vec();
+    let mut spec = ServiceSpec {
+        name: "agent".to_owned(),
+        settings: Default::default(),
+        template: Default::default(),
+    };
+    (spec.settings.mode, spec.template.container.image) = (SchedulingMode::Global, "agent:1".to_owned());
+    let mut request = ReviseRequest {
+        state: &state,
+        ids: &mut ids,
+        now,
+        writer: "me",
+    };
+    groups.push(create(&mut request, spec, None).unwrap().group);
+    state.apply(1, &Proposal::new(now, Cause::default(), groups));
+    let view = ReadView {
+        state: state.into(),
+        age_ms: None,
+        now,
+        seen: None,
+    };
+    let service_row = row(&view, view.state.service_named("agent").unwrap());
+    assert_eq!((service_row.running_tasks, service_row.desired_tasks), (0, 2));
+}

@@ -1,0 +1,106 @@
+//! Checks at deploy time that the sources of bind mounts exist on the nodes. Otherwise a missing path would
+//! only show when a task fails to start. Nodes that do not respond produce no warning.
+
+use std::borrow::Cow;
+use std::collections::{BTreeMap, BTreeSet};
+
+use futures::future::join_all;
+use shoal_core::scheduler::filter::PlacementRequest as Fit;
+use shoal_core::state::State;
+use shoal_proto::id::NodeId;
+use shoal_proto::object::node::Availability;
+use shoal_proto::object::service::{ServiceSpec, TaskTemplate};
+use shoal_proto::spec::container::MountKind;
+use shoal_proto::wire;
+
+use crate::api::Api;
+use crate::api::dispatcher::{AgentRequest, AgentResponse, query_agent};
+
+/// Returns the active, connected nodes that are suitable for the template, regardless of the tasks that
+/// already run on them.
+pub(super) fn eligible_nodes(api: &Api, state: &State, template: &TaskTemplate) -> Vec<NodeId> {
+    let fit = Fit::for_template(template);
+    let nodes = state.nodes().filter(|node| {
+        node.plan.availability == Availability::Active
+            && api.inner.sessions.is_open(node.id)
+            && fit.suitability(node).is_none()
+    });
+    nodes.map(|node| node.id).collect()
+}
+
+/// Returns a warning for each bind mount source that is missing on a node eligible for its service.
+pub(super) async fn missing_path_warnings(api: &Api, state: &State, services: &[ServiceSpec]) -> Vec<String> {
+    let mut paths_by_node: BTreeMap<NodeId, BTreeSet<&str>> = BTreeMap::new();
+    let mut checks = Vec::new();
+    for service in services {
+        let paths: BTreeSet<&str> = paths(&service.template).collect();
+        if paths.is_empty() {
+            continue;
+        }
+        let nodes = eligible_nodes(api, state, &service.template);
+        for node in &nodes {
+            paths_by_node.entry(*node).or_default().extend(&paths);
+        }
+        checks.extend(
+            paths
+                .into_iter()
+                .map(|path| (service.name.as_str(), path, nodes.clone())),
+        );
+    }
+    let queries = paths_by_node.into_iter().map(async |(node, paths)| {
+        let paths = paths.into_iter().map(str::to_owned).collect();
+        let query = AgentRequest::Paths(wire::LookForPaths { paths });
+        match query_agent(api, node, query).await {
+            Ok(AgentResponse::Paths(report)) => (node, report.missing),
+            _ => (node, Vec::new()),
+        }
+    });
+    let missing_paths: BTreeMap<NodeId, Vec<String>> = join_all(queries).await.into_iter().collect();
+    let mut warnings = Vec::new();
+    for (service, path, nodes) in checks {
+        let lacking_nodes = nodes.iter().filter(|node| {
+            let missing_paths = missing_paths.get(node);
+            missing_paths
+                .is_some_and(|missing_paths| missing_paths.iter().any(|missing_path| missing_path == path))
+        });
+        let lacking_nodes: Vec<_> = lacking_nodes
+            .filter_map(|id| Some(state.node(*id)?.name()))
+            .collect();
+        if !lacking_nodes.is_empty() {
+            warnings.push(format_warning(service, path, &lacking_nodes, nodes.len()));
+        }
+    }
+    warnings
+}
+
+/// Returns the bind mount sources to check. Skips those that are created on demand, and templated ones, which
+/// differ by node.
+fn paths(template: &TaskTemplate) -> impl Iterator<Item = &str> {
+    let mounts = template.container.mounts.iter();
+    mounts.filter_map(|mount| match &mount.kind {
+        MountKind::Bind {
+            source,
+            create: false,
+            ..
+        } if !source.contains("{{") => Some(source.as_str()),
+        _ => None,
+    })
+}
+
+fn format_warning(
+    service: &str,
+    path: &str,
+    lacking_nodes: &[Cow<'_, str>],
+    eligible_count: usize,
+) -> String {
+    if lacking_nodes.len() == eligible_count {
+        return format!(
+            "service {service}: no node that could run it has {path}, and its tasks fail until one does: make it there"
+        );
+    }
+    format!(
+        "service {service}: {path} is not on {}, where its tasks could come and would fail: make it there, or name the nodes \
+         that have it in a constraint",
+        lacking_nodes.join(", ")
+    )
+}

@@ -1,0 +1,177 @@
+//! Handles `PullStack`: pulls a stack's images ahead of a deploy, on every node that could run its tasks.
+//! Nodes pull concurrently, each one image at a time. The cluster state is not changed.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use shoal_core::ops::stack::deploy::{DeployRequest, Prune, deploy};
+use shoal_core::ops::stack::{RequestMode, StackCaller, live_services};
+use shoal_core::state::{Proposal, State};
+use shoal_proto::id::NodeId;
+use shoal_proto::object::registry::registry_of;
+use shoal_proto::object::stack::StackSpec;
+use shoal_proto::spec::container::PullPolicy;
+use shoal_proto::wire;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Request, Response, Status};
+
+use super::host_paths::eligible_nodes;
+use crate::api::control::{ResponseStream, RpcResult};
+use crate::api::dispatcher::{AgentRequest, AgentResponse, send_request};
+use crate::api::error::from_rejection;
+use crate::api::logs::READERS_MAX;
+use crate::api::read::ReadConsistency;
+use crate::api::write::{WriteContext, split_request};
+use crate::api::{Api, refs, try_acquire};
+
+/// Number of results buffered for a slow client.
+const RESULT_BUFFER: usize = 64;
+
+pub(crate) async fn pull(
+    api: &Api,
+    request: Request<wire::PullStackRequest>,
+) -> RpcResult<ResponseStream<wire::ImagePulled>> {
+    let permit = try_acquire(&api.inner.log_readers, "calls for output", READERS_MAX)?;
+    let (caller, mut request) = split_request(request)?;
+    let (state, stack) = match request.spec.take() {
+        Some(spec) => {
+            let spec = StackSpec::try_from(spec).map_err(|error| error.within("spec"))?;
+            let action = format!("stack pull {}", spec.name);
+            let intent = WriteContext::new(&caller, &request.request_id, action)?.with_dry_run(true);
+            (state_after_deploy(api, &intent, &spec).await?, spec.name)
+        }
+        None => (
+            State::clone(&api.view(ReadConsistency::from_stale_flag(false)).await?.state),
+            request.r#ref.clone(),
+        ),
+    };
+    let images_by_node = images_by_node(api, &state, &stack)?;
+    let total = images_by_node.values().map(|images| images.len() as u64).sum();
+    let (out, pulled) = mpsc::channel(RESULT_BUFFER);
+    let permit = std::sync::Arc::new(permit);
+    for (node, images) in images_by_node {
+        let name = state
+            .node(node)
+            .map_or_else(|| node.to_string(), |known_node| known_node.name().into_owned());
+        let queries: Vec<_> = images
+            .into_iter()
+            .map(|image| pull_request(&state, &request, image))
+            .collect();
+        let (api, out, permit) = (api.clone(), out.clone(), permit.clone());
+        tokio::spawn(async move {
+            for pull_request in queries {
+                let image = pull_request.image.clone();
+                let error = tokio::select! {
+                    pulled = pull_one(&api, node, pull_request) => pulled.err().unwrap_or_default(),
+                    () = out.closed() => return,
+                };
+                let result = wire::ImagePulled {
+                    node_name: name.clone(),
+                    image,
+                    error,
+                    total,
+                };
+                if out.send(Ok(result)).await.is_err() {
+                    return;
+                }
+            }
+            drop(permit);
+        });
+    }
+    Ok(Response::new(Box::pin(ReceiverStream::new(pulled))))
+}
+
+/// Returns the state that would result from deploying `spec`.
+async fn state_after_deploy(api: &Api, intent: &WriteContext, spec: &StackSpec) -> Result<State, Status> {
+    let writer = intent.writer();
+    let command = DeployRequest {
+        spec,
+        prune: Prune::Nothing,
+        caller: StackCaller {
+            writer: &writer,
+            cause: &intent.cause,
+            mode: RequestMode::DryRun,
+        },
+    };
+    let mut after = None;
+    api.write(intent, |plan| {
+        let group = deploy(plan, &command).map_err(from_rejection)?.group;
+        let mut state = plan.state.clone();
+        let proposal = Proposal::new(plan.now, intent.cause.clone(), vec![group.clone()]);
+        state.apply(state.index() + 1, &proposal);
+        after = Some(state);
+        Ok(group)
+    })
+    .await?;
+    after.ok_or_else(|| Status::internal("the deployment was not planned"))
+}
+
+/// Returns the images to pull on each node that is eligible for at least one of the stack's services.
+fn images_by_node(
+    api: &Api,
+    state: &State,
+    stack: &str,
+) -> Result<BTreeMap<NodeId, BTreeSet<String>>, Status> {
+    let stack = refs::stack(state, stack)?;
+    let mut images_by_node: BTreeMap<NodeId, BTreeSet<String>> = BTreeMap::new();
+    let services = live_services(state, stack.id);
+    let revisions = services
+        .iter()
+        .filter_map(|service| state.revision(service.revision));
+    let images = revisions.map(|revision| &revision.template);
+    let images: Vec<_> = images
+        .filter(|template| template.container.pull != PullPolicy::Never)
+        .collect();
+    if images.is_empty() && !services.is_empty() {
+        return Err(Status::failed_precondition(format!(
+            "no registry is asked for the images of stack {}: they were sent, or are to be there",
+            stack.name
+        )));
+    }
+    for template in images {
+        for node in eligible_nodes(api, state, template) {
+            images_by_node
+                .entry(node)
+                .or_default()
+                .insert(template.container.image_reference());
+        }
+    }
+    if images_by_node.is_empty() {
+        return Err(Status::failed_precondition(format!(
+            "no node that is ready could run a task of stack {}: `shoal why` says more",
+            stack.name
+        )));
+    }
+    Ok(images_by_node)
+}
+
+fn pull_request(state: &State, request: &wire::PullStackRequest, image: String) -> wire::ResolveImageOnNode {
+    let registry = registry_of(&image);
+    let given = request
+        .credentials
+        .iter()
+        .find(|credential| credential.host == registry)
+        .cloned();
+    let stored = || {
+        state.registry(registry).map(|stored| wire::RegistryCredential {
+            host: stored.host.clone(),
+            username: stored.username.clone(),
+            password: stored.password.clone(),
+        })
+    };
+    let credential = given.or_else(stored);
+    wire::ResolveImageOnNode { image, credential }
+}
+
+async fn pull_one(api: &Api, node: NodeId, pull_request: wire::ResolveImageOnNode) -> Result<(), String> {
+    let sent = send_request(api, node, AgentRequest::Pull(pull_request)).await;
+    let mut responses = sent.map_err(|status| status.message().to_owned())?;
+    while let Some(response) = responses.recv().await {
+        match response {
+            AgentResponse::End(error) if error.is_empty() => return Ok(()),
+            AgentResponse::End(error) => return Err(error),
+            _ => {}
+        }
+    }
+    Err("the node went away meanwhile".to_owned())
+}

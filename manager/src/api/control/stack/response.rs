@@ -1,0 +1,54 @@
+//! Converts the results of stack operations to their wire types.
+
+use shoal_core::ops::stack::response::{SpecNames, StackChange, StackResponse};
+use shoal_proto::wire;
+
+use crate::api::write::id_of;
+
+/// Converts the result of a stack operation that was committed at log index `index`.
+pub(super) fn deployed(result: StackResponse, index: u64) -> wire::StackDeployed {
+    wire::StackDeployed {
+        id: result.id.to_string(),
+        revision: result.revision,
+        index,
+        changes: result.changes.into_iter().map(change).collect(),
+        warnings: result.warnings,
+        names: result.names.map(names),
+    }
+}
+
+pub(super) fn names(names: SpecNames) -> wire::SpecNames {
+    let (networks, versions) = (names.networks.into_iter(), names.versions.into_iter());
+    wire::SpecNames {
+        networks: networks.map(|(id, name)| (id.to_string(), name)).collect(),
+        versions: versions.map(|(id, number)| (id.to_string(), number)).collect(),
+    }
+}
+
+fn change(change: StackChange) -> wire::StackChange {
+    let set_back = change
+        .reverted_settings
+        .into_iter()
+        .map(|drift| wire::SettingDrift {
+            setting: drift.setting,
+            writer: drift.writer,
+            changed_at_ms: drift.changed_at.as_ms(),
+        });
+    wire::StackChange {
+        kind: change.key.kind().to_string(),
+        name: change.name,
+        id: id_of(&change.key),
+        what: change.kind.to_string(),
+        before: change.before.as_ref().map(Into::into),
+        after: change.after.as_ref().map(Into::into),
+        rolls: change.replaces_tasks,
+        scaled_by: change.scaled_by,
+        set_back: set_back.collect(),
+        digest: change
+            .digest
+            .map(|(before, after)| wire::DigestChange { before, after }),
+        drifted_by: change.drifted_by.as_ref().map(|meta| (&*meta.cause).into()),
+        drifted_at_ms: change.drifted_by.map_or(0, |meta| meta.created_at.as_ms()),
+        ..wire::StackChange::default()
+    }
+}

@@ -1,0 +1,43 @@
+//! Handles `GetStackRevision`: returns one stack revision with the full specs of its services.
+
+use shoal_core::ops::stack::detail::{names, service, service_name};
+use shoal_core::ops::stack::history;
+use shoal_proto::wire;
+use tonic::Request;
+
+use super::response;
+use crate::api::control::RpcResult;
+use crate::api::error::from_rejection;
+use crate::api::read::ReadConsistency;
+use crate::api::{Api, refs};
+
+pub(crate) async fn get(
+    api: &Api,
+    request: Request<wire::GetStackRevisionRequest>,
+) -> RpcResult<wire::StackRevisionDetail> {
+    let request = request.into_inner();
+    let view = api.view(ReadConsistency::from_stale_flag(request.stale)).await?;
+    let stack = refs::stack_or_removed(&view.state, &request.r#ref)?;
+    let revision = history::find(&stack, request.revision).map_err(from_rejection)?;
+    let (mut services, mut lost) = (Vec::new(), Vec::new());
+    for id in revision.services.keys() {
+        match service(&view.state, revision, *id) {
+            Some(spec) => services.push(spec),
+            None => lost.push(service_name(&view.state, revision, *id)),
+        }
+    }
+    services.sort_by(|a, b| a.name.cmp(&b.name));
+    lost.sort();
+    let names = names(&view.state, services.iter().map(|spec| &spec.template));
+    let newest = stack.revisions.last().map_or(0, |newest| newest.number);
+    let detail = wire::StackRevisionDetail {
+        name: stack.name.clone(),
+        id: stack.id.to_string(),
+        revision: Some(revision.into()),
+        services: services.iter().map(Into::into).collect(),
+        lost,
+        names: Some(response::names(names)),
+        newest,
+    };
+    Ok(view.respond(detail))
+}

@@ -1,0 +1,108 @@
+//! Handles `MeasureTasks`: queries the agents concurrently for the resource usage of tasks, and lists the
+//! nodes that did not respond.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use futures::future::join_all;
+use shoal_core::state::State;
+use shoal_proto::id::{NodeId, TaskId};
+use shoal_proto::object::task::Task;
+use shoal_proto::wire;
+use tonic::{Request, Response, Status};
+
+use crate::api::control::{RpcResult, node, task};
+use crate::api::dispatcher::{AgentRequest, AgentResponse, query_agent};
+use crate::api::read::ReadConsistency;
+use crate::api::{Api, refs};
+
+/// Maximum number of services, nodes and tasks in one request.
+const REFS_MAX: usize = 1_000;
+
+pub(crate) async fn measure(
+    api: &Api,
+    request: Request<wire::MeasureTasksRequest>,
+) -> RpcResult<wire::TasksMeasured> {
+    let refs = request.into_inner().refs;
+    if refs.len() > REFS_MAX {
+        let text = format!("{} things are named: at most {REFS_MAX} are taken", refs.len());
+        return Err(Status::invalid_argument(text));
+    }
+    let view = api.view(ReadConsistency::from_stale_flag(false)).await?;
+    let state = &view.state;
+    let selected = select_tasks(api, state, &refs)?;
+    let mut by_node: BTreeMap<NodeId, BTreeMap<TaskId, Arc<Task>>> = BTreeMap::new();
+    for task in selected {
+        if let Some(node) = task.plan.node.filter(|_| !task.status.state.is_terminal()) {
+            by_node.entry(node).or_default().insert(task.id, task);
+        }
+    }
+    let responses = join_all(
+        by_node
+            .keys()
+            .map(|node| query_agent(api, *node, AgentRequest::Usage)),
+    )
+    .await;
+    let mut measured = wire::TasksMeasured::default();
+    for ((node, tasks), response) in by_node.iter().zip(responses) {
+        match response {
+            Ok(AgentResponse::Usage(usage)) => measured.tasks.extend(with_names(state, tasks, usage.tasks)),
+            Ok(_) => measured.missing.push(missing_node_message(
+                state,
+                *node,
+                "its agent answers something else",
+            )),
+            Err(error) => measured.missing.push(missing_node_message(state, *node, &error)),
+        }
+    }
+    Ok(Response::new(measured))
+}
+
+fn select_tasks(api: &Api, state: &State, refs: &[String]) -> Result<Vec<Arc<Task>>, Status> {
+    if refs.is_empty() {
+        return Ok(state.tasks().cloned().collect());
+    }
+    let mut tasks = Vec::new();
+    for reference in refs {
+        if let Ok(service) = refs::service(state, reference) {
+            tasks.extend(state.tasks_of_service(service.id).cloned());
+        } else if let Ok(node) = node::resolve(api, state, reference) {
+            tasks.extend(state.tasks_on_node(node.id).cloned());
+        } else if let Some(task) =
+            task::by_name(state, reference).or_else(|| refs::task(state, reference).ok())
+        {
+            tasks.push(task);
+        } else {
+            return Err(Status::not_found(format!(
+                "no service, node or task {reference:?} is known: `shoal service ls` and `shoal node ls` list them{}",
+                refs::suggest_service(state, reference)
+            )));
+        }
+    }
+    Ok(tasks)
+}
+
+/// Keeps the usage entries of the requested tasks, and adds task and node names to them.
+fn with_names(
+    state: &State,
+    tasks: &BTreeMap<TaskId, Arc<Task>>,
+    usage: Vec<wire::TaskUsage>,
+) -> Vec<wire::MeasuredTask> {
+    let to_row = |usage: wire::TaskUsage| {
+        let task = tasks.get(&usage.task_id.parse::<TaskId>().ok()?)?;
+        let node = task.plan.node.and_then(|id| state.node(id));
+        Some(wire::MeasuredTask {
+            name: task::name(state, task),
+            node_name: node.map(|node| node.name().into_owned()).unwrap_or_default(),
+            usage: Some(usage),
+        })
+    };
+    usage.into_iter().filter_map(to_row).collect()
+}
+
+fn missing_node_message(state: &State, node: NodeId, error: &str) -> String {
+    let name = state
+        .node(node)
+        .map_or_else(|| node.to_string(), |node| node.name().into_owned());
+    format!("the tasks of node {name} are missing: {error}")
+}

@@ -1,0 +1,258 @@
+//! Discovers volumes that exist on nodes but have no record in the cluster state, such as those left over
+//! from Swarm or created manually.
+//!
+//! A service that mounts such a volume must get its data. The nodes are therefore queried before the first
+//! task is scheduled, and the discovered volumes are recorded together with the service.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use shoal_core::ops::PlanContext;
+use shoal_core::orchestrator::evict::is_lost;
+use shoal_core::scheduler::filter::PlacementRequest as Fit;
+use shoal_core::scheduler::volumes::node_bound;
+use shoal_core::state::{Group, State};
+use shoal_proto::id::NodeId;
+use shoal_proto::object::service::{SchedulingMode, ServiceSpec, TaskTemplate};
+use shoal_proto::object::volume::Volume;
+use shoal_proto::spec::container::MountKind;
+use shoal_proto::wire;
+use tonic::Status;
+
+use super::list_on_all_nodes;
+use super::rows::NodeVolumes;
+use crate::api::Api;
+
+/// Time that a write waits for an unresponsive node. Longer than it takes to declare a node down.
+const UNRESPONSIVE_NODE_TIMEOUT: Duration = Duration::from_secs(14);
+const RETRY_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Discovered volumes, as pairs of name and node.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct DiscoveredVolumes(BTreeSet<(String, NodeId)>);
+
+/// Searches the nodes for unrecorded node-local volumes that `services` mount. The volumes in `external` must
+/// exist on some node.
+///
+/// Fails if an unresponsive node that is not yet down could hold one of the volumes, because starting a task
+/// with an empty volume cannot be undone. Also fails if a volume exists with other driver options, or on more
+/// nodes than the service has slots.
+pub(crate) async fn discover(
+    api: &Api,
+    services: &[ServiceSpec],
+    external: &[String],
+) -> Result<DiscoveredVolumes, Status> {
+    let state = api.inner.machine.state();
+    let unknown = |name: &str| !name.contains("{{") && !is_recorded(&state, name);
+    let with_slots = services
+        .iter()
+        .filter_map(|service| Some((service, slots(&service.settings.mode)?)));
+    let mounts: Vec<(&ServiceSpec, u64, &str)> = with_slots
+        .flat_map(|(service, slots)| node_bound(&service.template).map(move |name| (service, slots, name)))
+        .filter(|(.., name)| unknown(name))
+        .collect();
+    let external: Vec<&str> = external
+        .iter()
+        .map(String::as_str)
+        .filter(|name| unknown(name))
+        .collect();
+    let changed = changed_options(&state, services);
+    if mounts.is_empty() && external.is_empty() && changed.is_empty() {
+        return Ok(DiscoveredVolumes::default());
+    }
+    let inventory = query_with_retries(api).await;
+    let state = api.inner.machine.state();
+    for mount in changed {
+        inventory.check_options(&state, mount)?;
+    }
+    for name in mounts.iter().map(|(.., name)| name).chain(&external) {
+        inventory.check(&state, name, external.contains(name))?;
+    }
+    let mut discovered = DiscoveredVolumes::default();
+    for (service, slots, name) in mounts {
+        let fit = Fit::for_template(&service.template);
+        let is_suitable = |node: &NodeId| {
+            state
+                .node(*node)
+                .is_some_and(|node| fit.suitability(node).is_none())
+        };
+        let nodes: Vec<NodeId> = inventory.nodes(name).filter(is_suitable).collect();
+        if nodes.len() as u64 > slots {
+            return Err(ambiguous_volume_error(
+                &service.name,
+                name,
+                &node_names(&state, nodes.iter()),
+            ));
+        }
+        discovered
+            .0
+            .extend(nodes.into_iter().map(|node| (name.to_owned(), node)));
+    }
+    Ok(discovered)
+}
+
+/// Queries all nodes, and retries while any node has neither responded nor been declared down. Such a node
+/// may have just joined or failed.
+async fn query_with_retries(api: &Api) -> VolumeInventory {
+    let deadline = Instant::now() + UNRESPONSIVE_NODE_TIMEOUT;
+    loop {
+        let inventory = list_on_all_nodes(api, &api.inner.machine.state(), false).await;
+        let state = api.inner.machine.state();
+        let is_pending = |(id, result): (&NodeId, &Result<_, _>)| {
+            result.is_err() && state.node(*id).is_some_and(|node| !is_lost(node))
+        };
+        if !inventory.iter().any(is_pending) || Instant::now() >= deadline {
+            return VolumeInventory(inventory);
+        }
+        tokio::time::sleep(RETRY_INTERVAL).await;
+    }
+}
+
+/// The name and the driver options of a mounted volume.
+type VolumeOptions<'a> = (&'a str, &'a BTreeMap<String, String>);
+
+fn volume_options(template: &TaskTemplate) -> impl Iterator<Item = VolumeOptions<'_>> {
+    template
+        .container
+        .mounts
+        .iter()
+        .filter_map(|mount| match &mount.kind {
+            MountKind::Volume {
+                name, driver_options, ..
+            } if !name.is_empty() => Some((name.as_str(), driver_options)),
+            _ => None,
+        })
+}
+
+/// Returns the mounted volumes with driver options that differ from the running service's, and new volumes
+/// that have options.
+fn changed_options<'a>(state: &State, services: &'a [ServiceSpec]) -> Vec<VolumeOptions<'a>> {
+    let mut changed = Vec::new();
+    for spec in services {
+        let running = state
+            .service_named(&spec.name)
+            .and_then(|service| state.revision(service.revision));
+        let before: BTreeMap<_, _> = running
+            .into_iter()
+            .flat_map(|revision| volume_options(&revision.template))
+            .collect();
+        let differs = |(name, options): &VolumeOptions<'_>| {
+            before
+                .get(name)
+                .map_or(!options.is_empty(), |before| before != options)
+        };
+        changed.extend(volume_options(&spec.template).filter(differs));
+    }
+    // Templated options differ by node, so they cannot be compared.
+    changed.retain(|(_, options)| !options.values().any(|value| value.contains("{{")));
+    changed
+}
+
+/// The volumes that each node reported.
+struct VolumeInventory(NodeVolumes);
+
+impl VolumeInventory {
+    fn nodes(&self, name: &str) -> impl Iterator<Item = NodeId> {
+        let has = move |(_, result): &(&NodeId, &Result<Vec<wire::VolumeSeen>, String>)| {
+            result.iter().flatten().any(|volume| volume.name == name)
+        };
+        self.0.iter().filter(has).map(|(node, _)| *node)
+    }
+
+    /// Fails if the volume exists with other driver options. The Docker Engine keeps an existing volume's
+    /// options and ignores those of the mount.
+    fn check_options(&self, state: &State, (name, options): VolumeOptions<'_>) -> Result<(), Status> {
+        let differs = |volume: &wire::VolumeSeen| volume.name == name && volume.options != *options;
+        let nodes = self
+            .0
+            .iter()
+            .filter(|(_, result)| result.iter().flatten().any(differs));
+        let nodes = node_names(state, nodes.map(|(node, _)| node));
+        if nodes.is_empty() {
+            return Ok(());
+        }
+        Err(Status::failed_precondition(format!(
+            "volume {name} exists with other driver options on {nodes}, and a volume never changes. Give it another name, \
+             or stop the services that use it and run `shoal volume rm --node NODE {name}` for each of those nodes"
+        )))
+    }
+
+    /// Checks a volume that no node reported. It counts as absent only if every node that is not down has
+    /// responded, and absence is an error only for an external volume.
+    fn check(&self, state: &State, name: &str, is_external: bool) -> Result<(), Status> {
+        if self.nodes(name).next().is_some() {
+            return Ok(());
+        }
+        let unresponsive = self
+            .0
+            .iter()
+            .filter(|(_, result)| result.is_err())
+            .map(|(node, _)| node);
+        let (lost, pending): (Vec<&NodeId>, Vec<&NodeId>) =
+            unresponsive.partition(|node| state.node(**node).is_none_or(|node| is_lost(node)));
+        if !pending.is_empty() {
+            let pending = node_names(state, pending.into_iter());
+            return Err(Status::aborted(format!(
+                "whether {pending} has volume {name} is not known, for it does not answer: try again in a moment"
+            )));
+        }
+        if is_external {
+            return Err(missing_external_error(name, &node_names(state, lost.into_iter())));
+        }
+        Ok(())
+    }
+}
+
+/// Returns the number of tasks that can each have a separate copy of a volume. `None` for global modes, where
+/// each task uses the volume on its own node.
+const fn slots(mode: &SchedulingMode) -> Option<u64> {
+    match mode {
+        SchedulingMode::Replicated { replicas } => Some(if *replicas == 0 { 1 } else { *replicas }),
+        SchedulingMode::ReplicatedJob { .. } => Some(1),
+        SchedulingMode::Global | SchedulingMode::GlobalJob => None,
+    }
+}
+
+fn node_names<'n>(state: &State, nodes: impl Iterator<Item = &'n NodeId>) -> String {
+    let node_names: Vec<_> = nodes.filter_map(|id| Some(state.node(*id)?.name())).collect();
+    node_names.join(", ")
+}
+
+fn missing_external_error(name: &str, lost: &str) -> Status {
+    let lost_note = if lost.is_empty() {
+        String::new()
+    } else {
+        format!(" (lost: {lost})")
+    };
+    Status::failed_precondition(format!(
+        "volume {name} is external and no node has it{lost_note}: bring its data with `shoal volume restore`, make it with `docker \
+         volume create` on the node that is to have it, or take external: out to begin with an empty one"
+    ))
+}
+
+fn ambiguous_volume_error(service: &str, name: &str, nodes: &str) -> Status {
+    Status::failed_precondition(format!(
+        "volume {name} is on several nodes, each with data of its own: {nodes}; name the right one in a constraint of \
+         {service}, such as node.hostname==NODE, or remove the others with `shoal volume rm --node NODE {name}`"
+    ))
+}
+
+impl DiscoveredVolumes {
+    /// Adds records for the discovered volumes to `group`, so that tasks are scheduled on the nodes that have
+    /// their data.
+    pub(crate) fn adopt(&self, plan: &mut PlanContext<'_>, group: &mut Group) {
+        for (name, node) in &self.0 {
+            if is_recorded(plan.state, name) {
+                continue;
+            }
+            let id = plan.ids.volume(plan.now);
+            // This id belongs to no service, so any service that mounts the volume can use the data.
+            let placeholder_service = plan.ids.service(plan.now);
+            group.put(Volume::new(id, name, *node, placeholder_service));
+        }
+    }
+}
+
+fn is_recorded(state: &State, name: &str) -> bool {
+    state.volumes_named(name).next().is_some()
+}

@@ -1,0 +1,184 @@
+//! Background job that executes volume moves on the leader. [`shoal_core::ops::relocation`] describes the steps.
+//!
+//! A move always terminates. It fails if one of its nodes is lost or the copy fails repeatedly, and the
+//! volume then stays on its source node. A new leader restarts the copy.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::{StreamExt as _, TryStreamExt as _, future};
+use shoal_core::ops::relocation;
+use shoal_core::orchestrator::evict::is_lost;
+use shoal_core::state::{Group, State};
+use shoal_proto::id::{TaskId, VolumeId};
+use shoal_proto::object::volume::{Relocation, RelocationState, Volume};
+use shoal_proto::wire::{self, bulk_down, restore_volume_up};
+use tokio_util::task::AbortOnDropHandle;
+use tonic::Status;
+
+use super::transfer;
+use crate::api::Api;
+use crate::api::control::volume;
+use crate::api::dispatcher::Pipe;
+use crate::api::write::WriteContext;
+
+const ATTEMPTS_MAX: u32 = 4;
+const RETRY_INTERVAL: Duration = Duration::from_secs(3);
+const SESSION_POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// The operator name that the agents log for the copy.
+const OPERATOR: &str = "volume move";
+
+/// Runs one job for each volume that is being moved. Any change to the volume or to the leadership term
+/// restarts the job.
+pub(in crate::api) async fn run(api: Api) {
+    let (mut leads, mut applied) = (api.inner.leader.watch_term(), api.inner.machine.applied());
+    let mut jobs: BTreeMap<(VolumeId, u64, u64), AbortOnDropHandle<()>> = BTreeMap::new();
+    loop {
+        let state = api.inner.machine.state();
+        let term = *leads.borrow_and_update();
+        let mut previous = std::mem::take(&mut jobs);
+        for (term, volume) in term
+            .into_iter()
+            .flat_map(|term| state.volumes().map(move |volume| (term, volume)))
+        {
+            let Some(relocation) = &volume.relocation else {
+                continue;
+            };
+            if !matches!(relocation.state, RelocationState::Failed(_)) {
+                let key = (volume.id, volume.meta.version, term);
+                let start = || {
+                    AbortOnDropHandle::new(tokio::spawn(job(api.clone(), volume.clone(), relocation.clone())))
+                };
+                jobs.insert(key, previous.remove(&key).unwrap_or_else(start));
+            }
+        }
+        drop((previous, state));
+        tokio::select! {
+            Ok(()) = leads.changed() => {}
+            Ok(()) = applied.changed(), if term.is_some() => {}
+            () = api.inner.stop.cancelled() => return,
+        }
+    }
+}
+
+/// Executes the current step of a move and records its result.
+async fn job(api: Api, volume: Arc<Volume>, relocation: Relocation) {
+    let result = tokio::select! {
+        result = with_retries(&api, &volume, &relocation) => result,
+        error = node_lost(&api, &relocation) => Err(error),
+    };
+    let next = |state: &State| {
+        let mut group = Group::new();
+        match (&result, &relocation.state) {
+            (Ok(()), RelocationState::Copying) => return relocation::complete(state, &volume, &relocation),
+            (Ok(()), _) => group.put(Volume {
+                relocation: None,
+                ..Volume::clone(&volume)
+            }),
+            (Err(error), _) => group.put(relocation::fail(&volume, error.clone())),
+        };
+        group
+    };
+    let intent = WriteContext::for_leader(&api, format!("volume move {}", volume.name));
+    while let Err(status) = api.write(&intent, |plan| Ok(next(plan.state))).await {
+        tracing::warn!(
+            volume = volume.name,
+            error = status.message(),
+            "cannot record the step of a volume move; retrying"
+        );
+        tokio::time::sleep(RETRY_INTERVAL).await;
+    }
+}
+
+async fn with_retries(api: &Api, volume: &Volume, relocation: &Relocation) -> Result<(), String> {
+    let mut attempt = 1;
+    loop {
+        // After a leader change, the agents need a moment to reopen their sessions.
+        while !needed_nodes(relocation).all(|node| api.inner.sessions.is_open(node)) {
+            tokio::time::sleep(SESSION_POLL_INTERVAL).await;
+        }
+        let result = match relocation.state {
+            RelocationState::Copying => copy(api, volume, relocation)
+                .await
+                .map_err(|status| status.message().to_owned()),
+            _ => volume::remove_on_node(api, relocation.from, &volume.name).await,
+        };
+        match result {
+            Err(error) if attempt < ATTEMPTS_MAX => {
+                tracing::warn!(volume = volume.name, error, "a volume move failed; retrying")
+            }
+            result => return result,
+        }
+        attempt += 1;
+        tokio::time::sleep(RETRY_INTERVAL).await;
+    }
+}
+
+fn needed_nodes(relocation: &Relocation) -> impl Iterator<Item = shoal_proto::id::NodeId> {
+    let destination = (relocation.state == RelocationState::Copying).then_some(relocation.to);
+    std::iter::once(relocation.from).chain(destination)
+}
+
+/// Calls `check` after every state change until it returns a value.
+async fn wait_for<T>(api: &Api, check: impl Fn(&State) -> Option<T>) -> T {
+    let mut applied = api.inner.machine.applied();
+    loop {
+        if let Some(value) = check(&api.inner.machine.state()) {
+            return value;
+        }
+        applied.changed().await.expect("the API holds the state machine");
+    }
+}
+
+async fn node_lost(api: &Api, relocation: &Relocation) -> String {
+    wait_for(api, |state| {
+        needed_nodes(relocation).find_map(|id| match state.node(id) {
+            Some(node) => is_lost(node).then(|| format!("node {} is down", node.name())),
+            None => Some(format!("node {id} was removed")),
+        })
+    })
+    .await
+}
+
+/// Waits until no task uses the volume, then pipes it from the source agent to the destination agent. The
+/// destination verifies the checksum, and creates the volume only after all data has arrived.
+async fn copy(api: &Api, volume: &Volume, relocation: &Relocation) -> Result<(), Status> {
+    let ended: BTreeSet<TaskId> = wait_for(api, |state| {
+        let users = relocation::users(state, volume);
+        users
+            .map(|task| task.status.state.is_terminal().then_some(task.id))
+            .collect()
+    })
+    .await;
+    let (name, operator) = (volume.name.clone(), OPERATOR.to_owned());
+    let save = wire::SaveVolumeOnNode {
+        name: name.clone(),
+        operator: operator.clone(),
+        ..Default::default()
+    };
+    // The destination had no such volume when the move began, so an existing one is left over from an earlier
+    // attempt.
+    let fill = wire::FillVolumeOnNode {
+        name,
+        replace: true,
+        operator,
+    };
+    let source = Pipe::open(api, relocation.from, bulk_down::Message::SaveVolume(save)).await?;
+    let destination = Pipe::open(api, relocation.to, bulk_down::Message::FillVolume(fill)).await?;
+    let chunks =
+        source.relay::<transfer::VolumeBackup>(wire::VolumePiece::default(), futures::stream::pending());
+    let chunks = chunks.skip(1).map_ok(|chunk| wire::RestoreVolumeUp {
+        message: Some(restore_volume_up::Message::Piece(chunk.bytes)),
+    });
+    destination
+        .relay::<transfer::VolumeRestore>((), chunks)
+        .try_for_each(|()| future::ok(()))
+        .await?;
+
+    // A scheduling step that began before the move may have placed one more task on the source.
+    if relocation::users(&api.inner.machine.state(), volume).any(|task| !ended.contains(&task.id)) {
+        return Err(Status::aborted("a task used the volume during the copy"));
+    }
+    Ok(())
+}

@@ -1,0 +1,198 @@
+//! Handles `MoveVolumes`: validates the volumes on their nodes and records the move. A background job on the
+//! leader then copies the data.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use shoal_core::ops::relocation;
+use shoal_core::state::{Group, State};
+use shoal_proto::id::{NodeId, VolumeId};
+use shoal_proto::level;
+use shoal_proto::object::node::Node;
+use shoal_proto::object::volume::{RelocationState, Volume};
+use shoal_proto::wire::{self, InvalidField};
+use tonic::{Request, Response, Status};
+
+use super::rows::NodeVolumes;
+use crate::api::control::{RpcResult, volume};
+use crate::api::read::ReadConsistency;
+use crate::api::write::{WriteContext, split_request};
+use crate::api::{Api, error, refs};
+
+/// Minimum cluster level for volume moves. The write would be rejected below this level anyway, but only
+/// after the nodes have been queried.
+const LEVEL_MIN: u32 = 2;
+const VOLUMES_MAX: usize = 100;
+
+pub(crate) async fn handle(
+    api: &Api,
+    request: Request<wire::MoveVolumesRequest>,
+) -> RpcResult<wire::MoveVolumesResponse> {
+    let (caller, request) = split_request(request)?;
+    let names: BTreeSet<&str> = request.names.iter().map(String::as_str).collect();
+    if !(1..=VOLUMES_MAX).contains(&names.len()) {
+        return Err(InvalidField::new("names", format!("must name 1 to {VOLUMES_MAX} volumes")).into());
+    }
+    let action = format!("volume move {}", request.names.join(" "));
+    let intent = WriteContext::new(&caller, &request.request_id, action)?;
+    let state = api.view(ReadConsistency::Linearizable).await?.state;
+    if state.level() < LEVEL_MIN {
+        let message = level::upgrade_needed("`shoal volume move`", LEVEL_MIN);
+        return Err(Status::failed_precondition(message));
+    }
+    let from = (!request.from.is_empty())
+        .then(|| refs::node(&state, &request.from))
+        .transpose()?
+        .map(|node| node.id);
+    let node_volumes = volume::list_on_all_nodes(api, &state, false).await;
+    let volumes = names.iter().map(|name| find(&state, &node_volumes, name, from));
+    let volumes = volumes.collect::<Result<Vec<_>, _>>()?;
+
+    let outcome = if request.cancel {
+        api.write(&intent, |plan| cancel(&reload(plan.state, &volumes)?))
+            .await?
+    } else {
+        let to = refs::node(&state, &request.to)?;
+        for volume in volumes
+            .iter()
+            .filter(|volume| needs_copy(volume, to.id) && volume.copying().is_none())
+        {
+            check_nodes(&state, &node_volumes, volume, &to).map_err(Status::failed_precondition)?;
+        }
+        let begin = |state: &State| {
+            let mut volumes = reload(state, &volumes)?;
+            volumes.retain(|volume| needs_copy(volume, to.id));
+            relocation::begin(state, &volumes, &to, request.remove_source).map_err(error::from_rejection)
+        };
+        api.write(&intent, |plan| begin(plan.state)).await?
+    };
+    let services = volumes
+        .iter()
+        .flat_map(|volume| relocation::services(&state, volume));
+    let services: BTreeSet<_> = services.map(|(service, _)| service.id.to_string()).collect();
+    Ok(Response::new(wire::MoveVolumesResponse {
+        index: outcome.index,
+        volume_ids: volumes.iter().map(|volume| volume.id.to_string()).collect(),
+        service_ids: services.into_iter().collect(),
+    }))
+}
+
+/// Returns false for a volume that is already on the destination, as after a repeated command. That command
+/// only waits for the services.
+fn needs_copy(volume: &Volume, to: NodeId) -> bool {
+    volume.node != to
+}
+
+fn reload(state: &State, volumes: &[Arc<Volume>]) -> Result<Vec<Arc<Volume>>, Status> {
+    let read = |id: VolumeId| {
+        state
+            .volume(id)
+            .cloned()
+            .ok_or_else(|| Status::aborted("a volume was removed meanwhile"))
+    };
+    volumes.iter().map(|volume| read(volume.id)).collect()
+}
+
+fn find(
+    state: &State,
+    node_volumes: &NodeVolumes,
+    name: &str,
+    from: Option<NodeId>,
+) -> Result<Arc<Volume>, Status> {
+    let mut records = state
+        .volumes_named(name)
+        .filter(|volume| state.node(volume.node).is_some() && from.is_none_or(|from| volume.node == from));
+    match (records.next(), records.next()) {
+        (Some(volume), None) => Ok(volume.clone()),
+        (Some(_), Some(_)) => Err(Status::invalid_argument(format!(
+            "several nodes have a volume {name}: choose the source with --from"
+        ))),
+        (None, _) => {
+            let mut reported = node_volumes
+                .values()
+                .flatten()
+                .flatten()
+                .filter(|reported| reported.name == name);
+            Err(match reported.find(|reported| !is_plain_directory(reported)) {
+                Some(reported) => Status::failed_precondition(driver_backed_message(reported)),
+                None => Status::not_found(format!(
+                    "no service has used a local volume {name:?} on a node of the cluster: `shoal volume ls` lists the volumes and their nodes"
+                )),
+            })
+        }
+    }
+}
+
+fn is_plain_directory(reported: &wire::VolumeSeen) -> bool {
+    reported.driver == "local"
+        && !["type", "device", "o"]
+            .iter()
+            .any(|key| reported.options.contains_key(*key))
+}
+
+fn driver_backed_message(reported: &wire::VolumeSeen) -> String {
+    format!(
+        "volume {} is backed by a driver or a mounted device, so its data is not the node's to move: use the storage's own tools",
+        reported.name
+    )
+}
+
+fn check_nodes(state: &State, node_volumes: &NodeVolumes, volume: &Volume, to: &Node) -> Result<(), String> {
+    let name = &volume.name;
+    let find_on = |node: &Node| match node_volumes.get(&node.id) {
+        Some(Ok(volumes)) => Ok(volumes.iter().find(|reported| reported.name == *name)),
+        Some(Err(error)) => Err(format!(
+            "cannot move volume {name}, because node {} is unreachable: {error}",
+            node.name()
+        )),
+        None => Err(format!(
+            "cannot move volume {name}, because node {} has no agent",
+            node.name()
+        )),
+    };
+    let restore = format!(
+        "restore it with `shoal volume restore --node {} {name} FILE`",
+        to.name()
+    );
+    let from = state
+        .node(volume.node)
+        .ok_or_else(|| format!("the node of volume {name} was removed: {restore}"))?;
+    let source = find_on(from)?
+        .ok_or_else(|| format!("volume {name} is gone from node {}: {restore}", from.name()))?;
+    if !is_plain_directory(source) {
+        return Err(driver_backed_message(source));
+    }
+    if let Some(user) = source
+        .users
+        .iter()
+        .find(|user| user.task_id.is_empty() && !user.ended)
+    {
+        return Err(format!(
+            "container {} on {} uses volume {name} and is not a task: stop it first",
+            user.container,
+            from.name()
+        ));
+    }
+    if find_on(to)?.is_some() || state.volumes_named(name).any(|other| other.node == to.id) {
+        return Err(format!(
+            "node {0} already has a volume {name}: if its data can go, run `shoal volume rm --node {0} {name}` first",
+            to.name()
+        ));
+    }
+    Ok(())
+}
+
+fn cancel(volumes: &[Arc<Volume>]) -> Result<Group, Status> {
+    let mut group = Group::new();
+    for volume in volumes {
+        let state = volume.relocation.as_ref().map(|relocation| &relocation.state);
+        if state != Some(&RelocationState::Copying) {
+            return Err(Status::failed_precondition(format!(
+                "volume {} is not being copied: `shoal volume ls` shows where it is",
+                volume.name
+            )));
+        }
+        group.put(relocation::fail(volume, "it was cancelled".to_owned()));
+    }
+    Ok(group)
+}

@@ -1,0 +1,133 @@
+//! Merges the volumes that nodes report with the cluster's volume records, into one row per volume and node.
+//! Performs no I/O.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use shoal_core::state::{State, fold_name};
+use shoal_proto::id::NodeId;
+use shoal_proto::object::stack::NAMESPACE_LABEL;
+use shoal_proto::object::task::Task;
+use shoal_proto::suggest::did_you_mean;
+use shoal_proto::wire;
+use tonic::Status;
+
+use crate::api::control::task;
+use crate::api::filters::Filters;
+use crate::api::refs;
+
+/// The volumes that each queried node reported, or the error if it did not respond.
+pub(crate) type NodeVolumes = BTreeMap<NodeId, Result<Vec<wire::VolumeSeen>, String>>;
+
+/// Returns all volumes, sorted by name and then by hostname.
+pub(crate) fn rows(state: &State, node_volumes: NodeVolumes) -> Vec<wire::VolumeRow> {
+    let mut rows = BTreeMap::<(String, NodeId), wire::VolumeRow>::new();
+    for volume in state.volumes() {
+        let service = state.service(volume.service);
+        let service = service.filter(|service| service.removed_at.is_none());
+        let row = wire::VolumeRow {
+            answered: node_volumes.get(&volume.node).is_some_and(Result::is_ok),
+            known: Some(volume.as_ref().into()),
+            service_name: service.map(|service| service.name.clone()).unwrap_or_default(),
+            ..row(state, &volume.name, volume.node)
+        };
+        rows.insert((volume.name.clone(), volume.node), row);
+    }
+    for (node, reported) in node_volumes {
+        for reported in reported.unwrap_or_default() {
+            let key = (reported.name.clone(), node);
+            let entry = rows
+                .entry(key)
+                .or_insert_with(|| row(state, &reported.name, node));
+            entry.answered = true;
+            entry.stack_name = reported.labels.get(NAMESPACE_LABEL).cloned().unwrap_or_default();
+            entry.seen = Some(reported);
+        }
+    }
+    let mut rows: Vec<wire::VolumeRow> = rows.into_values().collect();
+    rows.sort_by(|a, b| (&a.name, &a.hostname).cmp(&(&b.name, &b.hostname)));
+    rows
+}
+
+fn row(state: &State, name: &str, node: NodeId) -> wire::VolumeRow {
+    let hostname = state.node(node).map(|node| node.name().into_owned());
+    wire::VolumeRow {
+        name: name.to_owned(),
+        node_id: node.to_string(),
+        hostname: hostname.unwrap_or_default(),
+        ..wire::VolumeRow::default()
+    }
+}
+
+/// Returns whether the row matches the filters.
+pub(crate) fn matches_filters(filters: &Filters, row: &wire::VolumeRow) -> bool {
+    let reported = row.seen.as_ref();
+    let labels = reported
+        .map(|reported| reported.labels.clone())
+        .unwrap_or_default();
+    let driver = reported.map_or("local", |reported| reported.driver.as_str());
+    let is_node =
+        |node: &str| fold_name(node) == fold_name(&row.hostname) || refs::is_partial_id(&row.node_id, node);
+    filters.matches_name("name", &row.name)
+        && filters.matches("node", is_node)
+        && filters.matches("service", |service| service == row.service_name)
+        && filters.matches("stack", |stack| stack == row.stack_name)
+        && filters.matches("driver", |value| value == driver)
+        && filters.matches_labels("label", &labels)
+}
+
+/// Selects the single row with the given name. A non-empty `node` chooses among nodes that have a volume of
+/// that name.
+pub(crate) fn select_one(
+    rows: Vec<wire::VolumeRow>,
+    unresponsive: &[wire::SilentNode],
+    (name, node): (&str, &str),
+) -> Result<wire::VolumeRow, Status> {
+    let filter = |key: &str, value: &str| (!value.is_empty()).then(|| format!("{key}={value}"));
+    let filters: Vec<String> = filter("node", node).into_iter().collect();
+    let filters = Filters::parse(&filters, &["node"])?;
+    let names: BTreeSet<String> = rows.iter().map(|row| row.name.clone()).collect();
+    let mut matching: Vec<wire::VolumeRow> = rows
+        .into_iter()
+        .filter(|row| row.name == name && matches_filters(&filters, row))
+        .collect();
+    match (matching.pop(), matching.is_empty()) {
+        (Some(row), true) => Ok(row),
+        (Some(last), false) => {
+            let nodes = matching.iter().chain([&last]).map(|row| {
+                if row.hostname.is_empty() {
+                    format!("{} (removed)", row.node_id)
+                } else if !row.service_name.is_empty() {
+                    format!("{} (used by {})", row.hostname, row.service_name)
+                } else {
+                    row.hostname.clone()
+                }
+            });
+            let nodes = nodes.collect::<Vec<_>>().join(", ");
+            let text =
+                format!("volume {name} is on several nodes, each with data of its own: {nodes}; say --node");
+            Err(Status::invalid_argument(text))
+        }
+        (None, _) => {
+            let suggestion = did_you_mean(name, names.iter().map(String::as_str));
+            let mut text = format!("no volume {name:?} is known: `shoal volume ls` lists them{suggestion}");
+            for node in unresponsive {
+                text.push_str(&format!("; node {} was not asked: {}", node.hostname, node.why));
+            }
+            Err(Status::not_found(text))
+        }
+    }
+}
+
+/// Returns the name of the first task on `node` that mounts the volume and has not ended.
+pub(crate) fn mounting_task(state: &State, name: &str, node: NodeId) -> Option<String> {
+    let mounts = |task: &&std::sync::Arc<Task>| {
+        let template = state.template_of(task);
+        !task.status.state.is_terminal()
+            && template.is_some_and(|template| {
+                let mut mounts = template.container.mounts.iter();
+                mounts.any(|mount| mount.volume() == Some(name))
+            })
+    };
+    let task = state.tasks_on_node(node).find(mounts)?;
+    Some(task::name(state, task))
+}

@@ -1,0 +1,197 @@
+//! Handles `BackupVolume` and `RestoreVolume`: finds the volume's node and relays the data between the client
+//! and that node's agent. A restored volume is recorded in the cluster state, so that tasks are scheduled on
+//! the node that has their data.
+
+use futures::StreamExt as _;
+use shoal_core::state::{Group, State};
+use shoal_proto::id::{NodeId, ServiceId};
+use shoal_proto::identity::Caller;
+use shoal_proto::object::Actor;
+use shoal_proto::object::volume::Volume;
+use shoal_proto::wire::{self, bulk_down, bulk_up, restore_volume_up as up};
+use tonic::{Request, Response, Status, Streaming};
+
+use super::node_of;
+use crate::api::control::volume;
+use crate::api::control::{ResponseStream, RpcResult};
+use crate::api::dispatcher::{Pipe, PipeProtocol};
+use crate::api::write::WriteContext;
+use crate::api::{Api, refs};
+
+pub(crate) async fn backup(
+    api: &Api,
+    request: Request<wire::BackupVolumeRequest>,
+) -> RpcResult<ResponseStream<wire::VolumePiece>> {
+    let operator = operator(&request)?;
+    let request = request.into_inner();
+    let row = volume::resolve(
+        api,
+        (&request.name, &request.node),
+        volume::VolumeCandidates::PreferMembers,
+    )
+    .await?;
+    tracing::info!(
+        operator,
+        volume = row.name,
+        node = row.hostname,
+        "backup of a volume"
+    );
+    let save = wire::SaveVolumeOnNode {
+        name: request.name,
+        live: request.live,
+        before: request.before,
+        after: request.after,
+        operator,
+    };
+    let pipe = Pipe::open(api, node_of(&row)?, bulk_down::Message::SaveVolume(save)).await?;
+    // The client sends no further messages. The input never ends, so the call lasts until the node has sent
+    // all data.
+    let no_input = futures::stream::pending();
+    Ok(Response::new(
+        pipe.relay::<VolumeBackup>(wire::VolumePiece::default(), no_input),
+    ))
+}
+
+pub(crate) fn operator<T>(request: &Request<T>) -> Result<String, Status> {
+    match Caller::from_request(request)?.actor() {
+        Actor::Operator(name) => Ok(name),
+        other => Err(Status::permission_denied(format!("{other:?} is no operator"))),
+    }
+}
+
+/// Pipe protocol for a volume backup.
+pub(crate) struct VolumeBackup;
+
+impl PipeProtocol for VolumeBackup {
+    type Request = ();
+    type Response = wire::VolumePiece;
+
+    fn to_node((): ()) -> Result<bulk_down::Message, Status> {
+        Err(Status::invalid_argument("nothing is said to a backup"))
+    }
+
+    fn to_client(up: bulk_up::Message) -> Option<wire::VolumePiece> {
+        match up {
+            bulk_up::Message::Piece(piece) => Some(wire::VolumePiece { bytes: piece.bytes }),
+            _ => None,
+        }
+    }
+}
+
+/// Pipe protocol for a volume restore.
+pub(crate) struct VolumeRestore;
+
+impl PipeProtocol for VolumeRestore {
+    type Request = wire::RestoreVolumeUp;
+    type Response = ();
+
+    fn to_node(request: wire::RestoreVolumeUp) -> Result<bulk_down::Message, Status> {
+        match request.message {
+            Some(up::Message::Piece(bytes)) => Ok(bulk_down::Message::Input(bytes)),
+            _ => Err(Status::invalid_argument(
+                "after the first message come the bytes of a backup",
+            )),
+        }
+    }
+
+    fn to_client(_: bulk_up::Message) -> Option<()> {
+        None
+    }
+}
+
+pub(crate) async fn restore(
+    api: &Api,
+    request: Request<Streaming<wire::RestoreVolumeUp>>,
+) -> RpcResult<wire::Done> {
+    let operator = operator(&request)?;
+    let caller = Caller::from_request(&request)?.clone();
+    let mut requests = request.into_inner();
+    let Some(up::Message::Start(start)) = requests.message().await?.and_then(|up| up.message) else {
+        return Err(Status::invalid_argument(
+            "the first message says which volume is restored",
+        ));
+    };
+    let intent = WriteContext::new(
+        &caller,
+        &start.request_id,
+        format!("volume restore {}", start.name),
+    )?;
+    let node = target_node(api, &start).await?;
+    tracing::info!(operator, volume = start.name, %node, "restore of a volume");
+    let name = start.name.clone();
+    let fill = wire::FillVolumeOnNode {
+        name: start.name,
+        replace: start.replace,
+        operator,
+    };
+    let pipe = Pipe::open(api, node, bulk_down::Message::FillVolume(fill)).await?;
+    let mut responses = pipe.relay::<VolumeRestore>((), requests);
+    while let Some(response) = responses.next().await {
+        response?;
+    }
+    // Record the volume only after all data has arrived, because a task that waits for the volume is
+    // scheduled immediately.
+    let outcome = api
+        .write(&intent, |plan| {
+            let mut group = Group::new();
+            let existing = plan.state.volumes_named(&name).find(|volume| volume.node == node);
+            let volume = existing.map_or_else(
+                || {
+                    let id = plan.ids.volume(plan.now);
+                    // If no service mounts the volume, use an id that belongs to no service. Any service that
+                    // mounts it later can then use the data.
+                    let user = user(plan.state, &name).unwrap_or_else(|| plan.ids.service(plan.now));
+                    Volume::new(id, &name, node, user)
+                },
+                |existing| Volume::clone(existing),
+            );
+            group.put(Volume {
+                restored_at: Some(plan.now),
+                ..volume
+            });
+            Ok(group)
+        })
+        .await?;
+    Ok(Response::new(outcome.to_done()))
+}
+
+/// Returns a service that mounts the volume in its current revision.
+fn user(state: &State, name: &str) -> Option<ServiceId> {
+    let mounts = |service: &&std::sync::Arc<shoal_proto::object::service::Service>| {
+        let revision = state.revision(service.revision);
+        service.removed_at.is_none()
+            && revision.is_some_and(|revision| {
+                let mut mounts = revision.template.container.mounts.iter();
+                mounts.any(|mount| mount.volume() == Some(name))
+            })
+    };
+    state.services().find(mounts).map(|service| service.id)
+}
+
+/// Returns the node to restore to: the node that has the volume, else the requested node, else the only node
+/// with an agent.
+async fn target_node(api: &Api, start: &wire::RestoreVolumeStart) -> Result<NodeId, Status> {
+    let missing = match volume::resolve(
+        api,
+        (&start.name, &start.node),
+        volume::VolumeCandidates::PreferMembers,
+    )
+    .await
+    {
+        Ok(row) => return node_of(&row),
+        Err(status) if status.code() == tonic::Code::NotFound => status,
+        Err(status) => return Err(status),
+    };
+    let state = api.inner.machine.state();
+    if !start.node.is_empty() {
+        return Ok(refs::node(&state, &start.node)?.id);
+    }
+    let mut nodes = state.nodes().filter(|node| volume::has_agent(node));
+    match (nodes.next(), nodes.next()) {
+        (Some(only), None) => Ok(only.id),
+        _ => Err(Status::invalid_argument(format!(
+            "{}; say --node to make it on one of the nodes",
+            missing.message()
+        ))),
+    }
+}

@@ -1,0 +1,137 @@
+//! The `shoal.v1.Dispatcher` gRPC service, which connects the agents to the leader.
+//!
+//! Agents open every connection. When the manager needs one, it requests it over the session.
+//!
+//! | Call | Agent to leader | Leader to agent |
+//! | --- | --- | --- |
+//! | `Session` | hello, task reports | welcome, assignments, commands |
+//! | `Heartbeat` | applied index | heartbeat period |
+//! | `FetchContent` | version id | content of a secret or config |
+//! | `BulkConnections` | responses, stream output | requests, stream input |
+//!
+//! Each node has at most one live session. The leader sends the complete assignment set at the start and
+//! incremental updates afterwards. A follower, or a leader that loses leadership, redirects the agent, which
+//! then opens a new session with a full task report. Slow or large exchanges use the `BulkConnections` call: either the
+//! node's shared connection, or a dedicated pipe for a stream such as exec, logs or volume data.
+//!
+//! The calling node is always taken from its certificate, so an agent can act only for its own node.
+
+mod assignments;
+mod bulk;
+mod content;
+mod handshake;
+mod inbox;
+mod pipe;
+mod reports;
+mod session;
+mod sessions;
+
+use std::pin::Pin;
+
+use futures::Stream;
+use shoal_core::seen::SeenError;
+use shoal_proto::id::{NodeId, SessionId};
+use shoal_proto::identity::Caller;
+use shoal_proto::object::node::NodeState;
+use shoal_proto::wire::dispatcher_server::Dispatcher;
+use shoal_proto::wire::{self, InvalidField};
+use tonic::{Request, Response, Status, Streaming};
+
+use super::Api;
+pub(crate) use bulk::{AgentRequest, AgentResponse, BulkConnections, query_agent, send_request};
+pub(crate) use pipe::{LOG_PIPES_MAX, PIPES_MAX, Pipe, PipeProtocol};
+pub(crate) use reports::ReportQueue;
+pub(crate) use sessions::Sessions;
+
+/// Implements the `shoal.v1.Dispatcher` gRPC service.
+#[derive(Clone)]
+pub struct DispatcherService(pub(crate) Api);
+
+type DownStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
+
+#[tonic::async_trait]
+impl Dispatcher for DispatcherService {
+    type SessionStream = DownStream<wire::SessionDown>;
+    type FetchContentStream = DownStream<wire::ContentChunk>;
+    type BulkStream = DownStream<wire::BulkDown>;
+
+    async fn session(
+        &self,
+        request: Request<Streaming<wire::SessionUp>>,
+    ) -> Result<Response<Self::SessionStream>, Status> {
+        let caller = Caller::from_request(&request)?.clone();
+        let node = caller.node()?;
+        session::open(&self.0, &caller, node, request.into_inner())
+            .await
+            .map(Response::new)
+    }
+
+    async fn heartbeat(
+        &self,
+        request: Request<wire::HeartbeatRequest>,
+    ) -> Result<Response<wire::HeartbeatResponse>, Status> {
+        let node = Caller::from_request(&request)?.node()?;
+        let message = request.into_inner();
+        let session: SessionId = message
+            .session_id
+            .parse()
+            .map_err(|error| InvalidField::new("session_id", format!("{error}")))?;
+        let period_ms = self.0.record_heartbeat(node, session, message.applied_index);
+        Ok(Response::new(wire::HeartbeatResponse {
+            known: period_ms.is_some(),
+            heartbeat_period_ms: period_ms.unwrap_or_default(),
+        }))
+    }
+
+    async fn fetch_content(
+        &self,
+        request: Request<wire::FetchContentRequest>,
+    ) -> Result<Response<Self::FetchContentStream>, Status> {
+        let node = Caller::from_request(&request)?.node()?;
+        content::fetch(&self.0, node, &request.into_inner().version_id).map(Response::new)
+    }
+
+    async fn bulk(
+        &self,
+        request: Request<Streaming<wire::BulkUp>>,
+    ) -> Result<Response<Self::BulkStream>, Status> {
+        let node = Caller::from_request(&request)?.node()?;
+        bulk::attach(&self.0, node, request.into_inner())
+            .await
+            .map(Response::new)
+    }
+}
+
+impl Api {
+    /// Records a heartbeat and returns the heartbeat period in milliseconds. Returns `None` if the session is
+    /// not the node's current one on this manager.
+    fn record_heartbeat(&self, node: NodeId, session: SessionId, reported_index: u64) -> Option<u64> {
+        let applied = self
+            .inner
+            .sessions
+            .record_applied(node, session, reported_index)?;
+        let state = self.inner.machine.state();
+        let period_ms = state.cluster_spec().heartbeat_period_ms;
+        let recorded = self.inner.leader.with_seen(|seen, now| {
+            let entry = seen.node(node);
+            let advanced = entry.is_some_and(|entry| entry.applied_index < applied);
+            let same_period = entry.is_some_and(|entry| entry.period_ms == Some(period_ms));
+            seen.heartbeat(node, session, applied, now)?;
+            seen.set_heartbeat_period(node, session, period_ms)?;
+            Ok::<_, SeenError>((advanced, same_period))
+        });
+        let (advanced, same_period) = recorded?.ok()?;
+        if advanced {
+            self.inner.leader.notify_ack();
+        }
+        let ready = state
+            .node(node)
+            .is_some_and(|node| node.status.state == NodeState::Ready);
+        // Wake the leader if the node is not ready or its period changed. A new period can bring the liveness
+        // deadline forward.
+        if !same_period || !ready {
+            self.inner.leader.wake();
+        }
+        Some(period_ms)
+    }
+}

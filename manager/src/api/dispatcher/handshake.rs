@@ -1,0 +1,222 @@
+//! The session handshake: parses the agent's hello, records the node's arrival, and derives warnings for the
+//! operator.
+
+use std::net::IpAddr;
+
+use shoal_core::dispatcher::liveness;
+use shoal_core::dispatcher::unknown_containers::AppliedVersion;
+use shoal_core::state::{Group, Guard, ObjectKey, Proposal, State};
+use shoal_proto::id::{NodeId, TaskId};
+use shoal_proto::identity::Caller;
+use shoal_proto::object::node::NodeDescription;
+use shoal_proto::object::task::TaskStatus;
+use shoal_proto::object::{Actor, Cause};
+use shoal_proto::time::Timestamp;
+use shoal_proto::wire::{self, InvalidField};
+use tonic::{Status, Streaming};
+
+use crate::api::{Api, error};
+
+/// Clock skew above this limit produces a warning.
+const SKEW_WARN_MS: u64 = 5_000;
+/// Time limit for the agent's hello.
+const HELLO_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(10);
+
+/// The parsed first message of a session.
+#[derive(Debug)]
+pub(super) struct Hello {
+    pub(super) description: NodeDescription,
+    pub(super) boot_id: String,
+    pub(super) applied_version: AppliedVersion,
+    pub(super) reports: Vec<(TaskId, TaskStatus)>,
+    pub(super) clock: Timestamp,
+    pub(super) address: Option<IpAddr>,
+}
+
+/// Waits for the first message, which must be a hello.
+pub(super) async fn hello(
+    caller: &Caller,
+    inbound: &mut Streaming<wire::SessionUp>,
+) -> Result<Hello, Status> {
+    let first = tokio::time::timeout(HELLO_TIMEOUT, inbound.message()).await;
+    let first =
+        first.map_err(|_| Status::deadline_exceeded(format!("no hello within {HELLO_TIMEOUT:?}")))??;
+    match first.and_then(|up| up.message) {
+        Some(wire::session_up::Message::Hello(hello)) => parse_hello(caller, hello),
+        _ => Err(Status::invalid_argument(
+            "the first message of a session is a hello",
+        )),
+    }
+}
+
+fn parse_hello(caller: &Caller, hello: wire::Hello) -> Result<Hello, Status> {
+    let description = hello
+        .description
+        .ok_or_else(|| InvalidField::new("hello.description", "is missing"))?;
+    let description =
+        NodeDescription::try_from(description).map_err(|error| error.within("hello.description"))?;
+    let reports =
+        reports(hello.reports.unwrap_or_default()).map_err(|error| error.within("hello.reports"))?;
+    let peer_ip = caller.address.map(|address| address.ip());
+    let address = match hello.advertise.as_str() {
+        "" => peer_ip,
+        advertised => Some(parse_ip(advertised)?),
+    };
+    Ok(Hello {
+        description,
+        boot_id: hello.boot_id,
+        applied_version: AppliedVersion {
+            incarnation: hello.incarnation,
+            index: hello.index,
+        },
+        reports,
+        clock: Timestamp::from_ms(hello.clock_ms),
+        address,
+    })
+}
+
+/// Parses an IP address, with or without a port.
+fn parse_ip(text: &str) -> Result<IpAddr, InvalidField> {
+    let with_port = text.parse::<std::net::SocketAddr>().map(|address| address.ip());
+    with_port.or_else(|_| text.parse()).map_err(|_| {
+        InvalidField::new(
+            "hello.advertise",
+            format!("{text:?} is not an IP address, such as 192.0.2.1"),
+        )
+    })
+}
+
+/// Parses an agent's task status reports.
+pub(super) fn reports(reports: wire::TaskReports) -> Result<Vec<(TaskId, TaskStatus)>, InvalidField> {
+    let parse = |(index, report): (usize, wire::TaskReport)| {
+        let within = |error: InvalidField| error.within(&format!("reports[{index}]"));
+        let task: TaskId = report
+            .task_id
+            .parse()
+            .map_err(|error| within(InvalidField::new("task_id", format!("{error}"))))?;
+        let status = report
+            .status
+            .ok_or_else(|| within(InvalidField::new("status", "is missing")))?;
+        let status = TaskStatus::try_from(status).map_err(|error| within(error.within("status")))?;
+        Ok((task, status))
+    };
+    reports.reports.into_iter().enumerate().map(parse).collect()
+}
+
+/// Commits the node's arrival and returns the epoch of its new session.
+pub(super) async fn record_arrival(api: &Api, node: NodeId, hello: &Hello) -> Result<u64, Status> {
+    let state = api.inner.machine.state();
+    let stored = state
+        .node(node)
+        .ok_or_else(|| Status::permission_denied(format!("node {node} is not a member")))?;
+    let arrival = liveness::SessionStart {
+        description: hello.description.clone().for_level(state.level()),
+        boot_id: hello.boot_id.clone(),
+        addr: hello.address.or(stored.status.addr),
+    };
+    let now = api.inner.leader.now();
+    let (epoch, change) = liveness::start_session(stored, arrival, now);
+    let mut group = Group::new();
+    group.guard(Guard::Exists(ObjectKey::Node(node))).change(change);
+    let cause = Cause {
+        actor: Actor::Node(node),
+        action: "session".to_owned(),
+    };
+    let reply = api.propose(Proposal::new(now, cause, vec![group])).await?;
+    for result in &reply.results {
+        result.as_ref().map_err(error::from_rejection)?;
+    }
+    Ok(epoch)
+}
+
+/// Returns warnings about a connecting host: a duplicate hostname, a duplicate machine id, or clock skew.
+pub(super) fn warnings(state: &State, node: NodeId, hello: &Hello, now: Timestamp) -> Vec<String> {
+    let hostname = &hello.description.hostname;
+    let mut warnings = Vec::new();
+    for other in state.nodes().filter(|other| other.id != node) {
+        let Some(description) = &other.status.description else {
+            continue;
+        };
+        if description.hostname == *hostname {
+            warnings.push(format!(
+                "nodes {node} and {} both have the hostname {hostname}: rename one",
+                other.id
+            ));
+        }
+        if description.machine == hello.description.machine {
+            warnings.push(format!(
+                "nodes {node} ({hostname}) and {} ({}) have the same machine-id: one host is a clone of the other, \
+                 make it a machine-id of its own",
+                other.id, description.hostname
+            ));
+        }
+    }
+    warnings.extend(skew_warning(node, hello, now));
+    warnings
+}
+
+fn skew_warning(node: NodeId, hello: &Hello, now: Timestamp) -> Option<String> {
+    let hostname = &hello.description.hostname;
+    let (skew_ms, direction) = match hello.clock.ms_since(now) {
+        0 => (now.ms_since(hello.clock), "behind"),
+        ahead => (ahead, "ahead of"),
+    };
+    if hello.clock == Timestamp::ZERO || skew_ms <= SKEW_WARN_MS {
+        return None;
+    }
+    let seconds = skew_ms / 1_000;
+    Some(format!(
+        "the clock of node {node} ({hostname}) is {seconds} s {direction} this manager's: set both by NTP"
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use shoal_core::dispatcher::unknown_containers::AppliedVersion;
+    use shoal_proto::id::NodeId;
+    use shoal_proto::object::node::NodeDescription;
+    use shoal_proto::time::Timestamp;
+
+    use super::{Hello, parse_ip, skew_warning};
+
+    fn hello(clock_ms: u64) -> Hello {
+        Hello {
+            description: NodeDescription {
+                hostname: "one".to_owned(),
+                ..NodeDescription::default()
+            },
+            boot_id: String::new(),
+            applied_version: AppliedVersion::default(),
+            reports: Vec::new(),
+            clock: Timestamp::from_ms(clock_ms),
+            address: None,
+        }
+    }
+
+    #[test]
+    fn skew_warning_gives_size_and_direction() {
+        let (node, now) = (NodeId::new(Timestamp::ZERO, 1), Timestamp::from_ms(1_000_000));
+        assert!(
+            skew_warning(node, &hello(1_012_000), now)
+                .unwrap()
+                .contains("(one) is 12 s ahead of")
+        );
+        assert!(
+            skew_warning(node, &hello(970_000), now)
+                .unwrap()
+                .contains("is 30 s behind")
+        );
+        assert_eq!(skew_warning(node, &hello(1_004_000), now), None);
+    }
+
+    #[test]
+    fn an_advertised_address_may_have_a_port() {
+        assert_eq!(parse_ip("10.0.0.1:7").unwrap(), parse_ip("10.0.0.1").unwrap());
+        assert!(
+            parse_ip("host")
+                .unwrap_err()
+                .to_string()
+                .contains("not an IP address")
+        );
+    }
+}

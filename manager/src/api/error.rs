@@ -1,0 +1,135 @@
+//! Converts internal errors to gRPC statuses, so that all handlers use the same codes.
+//!
+//! | code | meaning |
+//! | --- | --- |
+//! | `NotFound` | The named object does not exist. |
+//! | `AlreadyExists` | The name or port is in use. |
+//! | `InvalidArgument` | The request itself is invalid. |
+//! | `FailedPrecondition` | The current state does not allow the request. |
+//! | `Aborted` | The object has changed since it was read. |
+//! | `ResourceExhausted` | A limit is exceeded, or a disk is full. |
+//! | `Unavailable` | There is no leader. The client should retry. |
+
+use shoal_core::ops::{ErrorKind, PlanError};
+use shoal_core::state::{Conflict, EncodeError, ObjectKey, State};
+use shoal_proto::level::{self, Addition};
+use tonic::Status;
+
+use crate::raft::{MembershipError, ProposeError, ReadError};
+
+/// Converts the error of a request that the core rejected.
+pub(crate) fn from_rejection(error: impl Into<PlanError>) -> Status {
+    let PlanError {
+        kind: ground,
+        message,
+    } = error.into();
+    match ground {
+        ErrorKind::Invalid => Status::invalid_argument(message),
+        ErrorKind::NotFound => Status::not_found(message),
+        ErrorKind::AlreadyInUse => Status::already_exists(message),
+        ErrorKind::FailedPrecondition => Status::failed_precondition(message),
+        ErrorKind::Transient => Status::aborted(message),
+        ErrorKind::LimitExceeded => Status::resource_exhausted(message),
+        ErrorKind::Internal => Status::internal(message),
+    }
+}
+
+/// Converts a failed guard. The message of an in-use conflict includes the objects' names as well as their
+/// ids.
+pub(crate) fn from_conflict(state: &State, conflict: &Conflict) -> Status {
+    match conflict {
+        Conflict::Referenced { key, by } => Status::failed_precondition(format!(
+            "{} is in use by {}: remove or change that first",
+            describe_object(state, key),
+            describe_object(state, by)
+        )),
+        Conflict::NameTaken { name, holder, .. } => {
+            let text =
+                format!("name {name:?} is used already by {holder}: choose another, or remove that first");
+            Status::already_exists(text)
+        }
+        other => from_rejection(other),
+    }
+}
+
+/// Formats an object as `service web (ID)`, or as `service ID` if it has no known name.
+fn describe_object(state: &State, key: &ObjectKey) -> String {
+    let name = match key {
+        ObjectKey::Node(id) => state.node(*id).map(|node| node.name().into_owned()),
+        ObjectKey::Service(id) => state.service(*id).map(|service| service.name.clone()),
+        ObjectKey::Network(id) => state.network(*id).map(|network| network.spec.name.clone()),
+        ObjectKey::Secret(id) => state.secret(*id).map(|secret| secret.name.clone()),
+        ObjectKey::Config(id) => state.config(*id).map(|config| config.name.clone()),
+        ObjectKey::Stack(id) => state.stack(*id).map(|stack| stack.name.clone()),
+        ObjectKey::Task(id) => state.task(*id).and_then(|task| {
+            let service = state.service(task.plan.service)?;
+            Some(format!("{}.{}", service.name, task.plan.slot))
+        }),
+        _ => None,
+    };
+    let text = key.to_string();
+    match (name, text.split_once(' ')) {
+        (Some(name), Some((kind, id))) => format!("{kind} {name} ({id})"),
+        _ => text,
+    }
+}
+
+/// Converts the error of a failed Raft proposal.
+pub(crate) fn from_propose_error(error: &ProposeError) -> Status {
+    let text = error.to_string();
+    match error {
+        ProposeError::NotLeader { .. }
+        | ProposeError::NoQuorum { .. }
+        | ProposeError::OutcomeUnknown { .. }
+        | ProposeError::Stopped { .. } => Status::unavailable(text),
+        ProposeError::DiskFull { .. } | ProposeError::DisksFull { .. } | ProposeError::TooLarge { .. } => {
+            Status::resource_exhausted(text)
+        }
+    }
+}
+
+/// Returns the status for a request that fails immediately, because quorum has been lost for longer than an
+/// election takes.
+pub(crate) fn quorum_lost(error: &ProposeError) -> Status {
+    let mut status = Status::unavailable(format!(
+        "{error}. Tasks keep running, but those of a dead node are not replaced and still get requests. Start \
+         the other managers or, if they are lost for good, run \
+         `shoal-manager recover` on a surviving one. `shoal --stale cluster status` shows the last known state"
+    ));
+    status
+        .metadata_mut()
+        .insert(shoal_proto::wire::NO_QUORUM_METADATA, 1.into());
+    status
+}
+
+/// Converts the error of a failed linearizable read.
+pub(crate) fn from_read_error(error: &ReadError) -> Status {
+    Status::unavailable(error.to_string())
+}
+
+/// Converts the error of a proposal that cannot be encoded as a log entry.
+pub(crate) fn from_encode_error(error: &EncodeError) -> Status {
+    match error {
+        EncodeError::Limit(limit) => Status::resource_exhausted(limit.to_string()),
+        EncodeError::Content(level::EncodeError::Level(addition)) => self::upgrade_required(addition),
+        EncodeError::Content(_) | EncodeError::Io(_) => Status::internal(error.to_string()),
+    }
+}
+
+/// Returns the status for a request that needs a feature above the cluster's level.
+pub(crate) fn upgrade_required(addition: &Addition) -> Status {
+    Status::failed_precondition(level::upgrade_needed(addition.feature, addition.level))
+}
+
+/// Converts the error of a Raft membership change.
+pub(crate) fn from_membership_error(error: &MembershipError) -> Status {
+    let text = error.to_string();
+    match error {
+        MembershipError::NotLeader { .. } | MembershipError::Failed(_) => Status::unavailable(text),
+        MembershipError::WouldLoseQuorum(_)
+        | MembershipError::NotCaughtUp { .. }
+        | MembershipError::TooSlow(_) => Status::failed_precondition(text),
+        MembershipError::Unknown(_) => Status::not_found(text),
+        MembershipError::Conflict(_) => Status::already_exists(text),
+    }
+}

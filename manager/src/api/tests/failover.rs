@@ -1,0 +1,155 @@
+//! Tests of the API during leader failover: acknowledged writes survive, and running tasks are not restarted.
+
+use shoal_proto::identity::Role;
+use shoal_proto::wire;
+use shoal_proto::wire::control_client::ControlClient;
+
+use super::{FakeAgent, TEST_TIMEOUT, channel, create_request, web_spec};
+use crate::tests::fixture::TestManager;
+
+async fn wait_for_leader(fixtures: &[TestManager]) -> usize {
+    let deadline = tokio::time::Instant::now() + TEST_TIMEOUT;
+    loop {
+        let leader_index = fixtures
+            .iter()
+            .position(|fixture| fixture.manager.raft.leadership().borrow().is_ready_leader());
+        if let Some(index) = leader_index {
+            return index;
+        }
+        assert!(tokio::time::Instant::now() < deadline, "nobody leads");
+        tokio::time::sleep(std::time::Duration::from_millis(20)).await;
+    }
+}
+
+fn spec_named(name: &str) -> wire::ServiceSpec {
+    wire::ServiceSpec {
+        name: name.to_owned(),
+        ..web_spec()
+    }
+}
+
+#[tokio::test]
+async fn failover_keeps_tasks_running_and_any_manager_serves_requests() {
+    let first = TestManager::init().await;
+    let (second, third) = (
+        first.add_manager("second").await,
+        first.add_manager("third").await,
+    );
+    let operator = first
+        .join(&first.token(Role::Operator), Role::Operator)
+        .await
+        .unwrap();
+    let worker = first
+        .join(&first.token(Role::Worker), Role::Worker)
+        .await
+        .unwrap();
+    let mut control = ControlClient::new(channel(&third, &operator).await);
+
+    let mut agent = FakeAgent::session(&first, &worker, "one", "boot").await.unwrap();
+    control
+        .create_service(create_request(1, spec_named("web")))
+        .await
+        .unwrap();
+    let task = agent.next_assignments().await.tasks[0].task.clone().unwrap().id;
+    agent.report(&task, wire::TaskState::Running).await;
+    let list_tasks = |control: &mut ControlClient<tonic::transport::Channel>| {
+        let mut control = control.clone();
+        async move {
+            control
+                .list_tasks(wire::ListTasksRequest::default())
+                .await
+                .map(|response| response.into_inner().tasks)
+        }
+    };
+    let running = i32::from(wire::TaskState::Running);
+    let deadline = tokio::time::Instant::now() + TEST_TIMEOUT;
+    while list_tasks(&mut control).await.unwrap()[0]
+        .task
+        .clone()
+        .unwrap()
+        .status
+        .unwrap()
+        .state
+        != running
+    {
+        assert!(
+            tokio::time::Instant::now() < deadline,
+            "the report never came through"
+        );
+    }
+
+    first.manager.stop().await;
+    let fixtures = [second, third];
+    let leader = wait_for_leader(&fixtures).await;
+    let reconnected = FakeAgent::session(&fixtures[leader], &worker, "one", "boot").await;
+    let mut agent = reconnected.unwrap();
+    assert_eq!(agent.welcome.epoch, 2);
+    agent.report(&task, wire::TaskState::Running).await;
+    assert_eq!(
+        agent.next_assignments().await.tasks[0].task.clone().unwrap().id,
+        task
+    );
+
+    // The client switches to the remaining follower. A retry with the same request id is executed only once.
+    let mut other = ControlClient::new(channel(&fixtures[1 - leader], &operator).await);
+    let one = other
+        .create_service(create_request(2, spec_named("api")))
+        .await
+        .unwrap()
+        .into_inner();
+    let same = other
+        .create_service(create_request(2, spec_named("api")))
+        .await
+        .unwrap()
+        .into_inner();
+    assert_eq!(one.id, same.id);
+    let tasks = list_tasks(&mut other).await.unwrap();
+    let web_tasks: Vec<_> = tasks.iter().filter(|row| row.service_name == "web").collect();
+    assert_eq!(web_tasks.len(), 1, "nothing was restarted");
+    assert_eq!(web_tasks[0].task.clone().unwrap().id, task);
+    for fixture in fixtures {
+        fixture.manager.stop().await;
+    }
+}
+
+#[tokio::test]
+async fn only_stale_reads_succeed_without_quorum() {
+    let first = TestManager::init().await;
+    let second = first.add_manager("second").await;
+    let operator = first
+        .join(&first.token(Role::Operator), Role::Operator)
+        .await
+        .unwrap();
+    let mut control = ControlClient::new(channel(&second, &operator).await);
+    // The follower forwards the streamed chunks to the leader.
+    let chunks = (0..3)
+        .map(|_| wire::BlobChunk {
+            bytes: vec![1; 300_000],
+        })
+        .take(3);
+    control.upload_blob(futures::stream::iter(chunks)).await.unwrap();
+    control
+        .create_service(create_request(1, spec_named("web")))
+        .await
+        .unwrap();
+    first.manager.stop().await;
+
+    let error = control
+        .create_service(create_request(2, spec_named("api")))
+        .await
+        .unwrap_err();
+    assert_eq!(error.code(), tonic::Code::Unavailable, "{error}");
+    let error = control
+        .list_services(wire::ListRequest::default())
+        .await
+        .unwrap_err();
+    assert_eq!(error.code(), tonic::Code::Unavailable, "{error}");
+    let stale = wire::ListRequest {
+        filters: vec![],
+        stale: true,
+    };
+    let response = control.list_services(stale).await.unwrap();
+    assert!(response.metadata().contains_key("shoal-age-ms"));
+    assert_eq!(response.into_inner().services.len(), 1);
+    second.manager.stop().await;
+}

@@ -1,0 +1,99 @@
+//! Tests of bind-mount path checks on nodes, and of sending images to nodes.
+
+use shoal_proto::wire;
+use tonic::Code;
+
+use super::volume::{disk, run_fake_agent, web_with};
+use super::{FakeAgent, TEST_TIMEOUT, operator, request_id};
+use crate::tests::fixture::TestManager;
+
+#[tokio::test]
+async fn deploy_warns_about_missing_bind_mount_paths() {
+    let fixture = TestManager::init().await;
+    let mut control = operator(&fixture).await;
+    let hosts = [("one", disk(&["/srv/a"])), ("two", disk(&[]))];
+    let mut agent_tasks = Vec::new();
+    for (name, disk) in hosts {
+        agent_tasks.push(tokio::spawn(run_fake_agent(
+            FakeAgent::join(&fixture, name).await,
+            disk,
+        )));
+    }
+    let mut number = 0;
+    let mut warnings = async |path: &str, create| {
+        number += 1;
+        let bind = wire::BindMount {
+            source: path.to_owned(),
+            create,
+            ..wire::BindMount::default()
+        };
+        let mut service = web_with(wire::mount::Kind::Bind(bind));
+        "shop_web".clone_into(&mut service.name);
+        let spec = wire::StackSpec {
+            name: "shop".to_owned(),
+            services: vec![service],
+            ..wire::StackSpec::default()
+        };
+        let deploy = wire::DeployStackRequest {
+            request_id: request_id(number),
+            spec: Some(spec),
+            dry_run: true,
+            ..wire::DeployStackRequest::default()
+        };
+        control.deploy_stack(deploy).await.unwrap().into_inner().warnings
+    };
+    let some = warnings("/srv/a", false).await;
+    assert!(some[0].contains("/srv/a is not on two, where"), "{some:?}");
+    let none = warnings("/srv/b", false).await;
+    assert!(
+        none[0].contains("no node that could run it has /srv/b"),
+        "{none:?}"
+    );
+    assert_eq!(warnings("/srv/b", true).await, [""; 0], "it is made there");
+    agent_tasks.iter().for_each(tokio::task::JoinHandle::abort);
+    fixture.manager.stop().await;
+}
+
+#[tokio::test]
+async fn sends_an_image_unless_the_node_already_has_it() {
+    let fixture = TestManager::init().await;
+    let mut control = operator(&fixture).await;
+    let node_disk = disk(&[]);
+    let agent_tasks = tokio::spawn(run_fake_agent(
+        FakeAgent::join(&fixture, "one").await,
+        node_disk.clone(),
+    ));
+    let mut send = async |node: &str, chunks: &[&str]| {
+        use wire::send_image_up::Message as Part;
+        let start = wire::SendImageStart {
+            image: "web:1".to_owned(),
+            node: node.to_owned(),
+        };
+        let chunks = chunks.iter().map(|piece| Part::Piece(piece.as_bytes().to_vec()));
+        let messages = std::iter::once(Part::Start(start)).chain(chunks);
+        let messages: Vec<_> = messages
+            .map(|message| wire::SendImageUp {
+                message: Some(message),
+            })
+            .collect();
+        // If the node already has the image, keep the client stream open, so that only the node's response
+        // can end the call.
+        let endless = node == "one" && node_disk.lock().unwrap().contains_key("web:1");
+        let messages = futures::stream::iter(messages);
+        if endless {
+            let messages = futures::StreamExt::chain(messages, futures::stream::pending());
+            return control.send_image(messages).await.map(drop);
+        }
+        control.send_image(messages).await.map(drop)
+    };
+    assert_eq!(send("none", &[]).await.unwrap_err().code(), Code::NotFound);
+    send("one", &["lay", "ers"]).await.unwrap();
+    assert_eq!(node_disk.lock().unwrap()["web:1"].mountpoint, "layers");
+    tokio::time::timeout(TEST_TIMEOUT, send("one", &["again"]))
+        .await
+        .unwrap()
+        .unwrap();
+    assert_eq!(node_disk.lock().unwrap()["web:1"].mountpoint, "layers");
+    agent_tasks.abort();
+    fixture.manager.stop().await;
+}

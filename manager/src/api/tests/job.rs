@@ -1,0 +1,89 @@
+//! Tests a replicated job through the API, from creation to completion, with two tasks at a time.
+
+use shoal_proto::wire;
+use shoal_proto::wire::control_client::ControlClient;
+use shoal_proto::wire::mode::Kind;
+use tonic::transport::Channel;
+
+use super::{FakeAgent, TEST_TIMEOUT, create_request, operator, request_id, web_spec};
+use crate::tests::fixture::TestManager;
+
+fn batch() -> wire::ServiceSpec {
+    let mut spec = web_spec();
+    "batch".clone_into(&mut spec.name);
+    let mode = wire::Mode {
+        kind: Some(Kind::ReplicatedJob(wire::ReplicatedJob {
+            max_concurrent: 2,
+            total_completions: 3,
+        })),
+    };
+    spec.settings.as_mut().unwrap().mode = Some(mode);
+    spec
+}
+
+async fn row(control: &mut ControlClient<Channel>) -> wire::ServiceRow {
+    let listed = control.list_services(wire::ListRequest::default()).await.unwrap();
+    listed.into_inner().services.remove(0)
+}
+
+/// Waits until the agent is assigned `count` tasks that are not in `known`, reports them as running, and
+/// returns their ids.
+async fn start_new_tasks(agent: &mut FakeAgent, known: &mut Vec<String>, count: usize) -> Vec<String> {
+    let mut new = Vec::new();
+    while new.len() < count {
+        for assigned in agent.next_assignments().await.tasks {
+            let task = assigned.task.unwrap().id;
+            if !known.contains(&task) {
+                agent.report(&task, wire::TaskState::Running).await;
+                known.push(task.clone());
+                new.push(task);
+            }
+        }
+    }
+    new
+}
+
+#[tokio::test]
+async fn job_respects_max_concurrent_and_completes() {
+    let fixture = TestManager::init().await;
+    let mut control = operator(&fixture).await;
+    let mut agent = FakeAgent::join(&fixture, "one").await;
+    control.create_service(create_request(1, batch())).await.unwrap();
+    let mut known = Vec::new();
+    let first = start_new_tasks(&mut agent, &mut known, 2).await;
+    let current = row(&mut control).await;
+    assert_eq!((current.desired_tasks, current.completed_tasks), (2, 0));
+    agent.report(&first[0], wire::TaskState::Complete).await;
+    let last = start_new_tasks(&mut agent, &mut known, 1).await;
+    for task in [&first[1], &last[0]] {
+        agent.report(task, wire::TaskState::Complete).await;
+    }
+    let complete = async {
+        loop {
+            let current = row(&mut control).await;
+            if current.service.unwrap().job.unwrap().state == i32::from(wire::JobState::Complete) {
+                return (current.running_tasks, current.completed_tasks);
+            }
+            tokio::task::yield_now().await;
+        }
+    };
+    assert_eq!(
+        tokio::time::timeout(TEST_TIMEOUT, complete).await.unwrap(),
+        (0, 3)
+    );
+    assert_eq!(known.len(), 3, "nothing runs twice");
+    let more = wire::ScaleServicesRequest {
+        request_id: request_id(2),
+        scales: vec![wire::Scale {
+            r#ref: "batch".to_owned(),
+            replicas: 4,
+        }],
+    };
+    control.scale_services(more).await.unwrap();
+    assert_eq!(
+        start_new_tasks(&mut agent, &mut known, 1).await.len(),
+        1,
+        "one more is one more"
+    );
+    fixture.manager.stop().await;
+}

@@ -1,0 +1,336 @@
+//! Tests of service logs: each node streams its tasks' output over its own connection, and the manager merges
+//! the lines by timestamp.
+
+use shoal_proto::wire;
+use shoal_proto::wire::bulk_down::Message as Down;
+use shoal_proto::wire::bulk_up::Message as Up;
+use shoal_proto::wire::control_client::ControlClient;
+use shoal_proto::wire::dispatcher_client::DispatcherClient;
+use shoal_proto::wire::session_down::Message;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::Streaming;
+use tonic::transport::Channel;
+
+use super::volume::send_heartbeats;
+use super::{FakeAgent, TEST_TIMEOUT, create_request, operator, request_id, web_spec};
+use crate::tests::fixture::TestManager;
+
+/// The behaviour of a fake agent after it has sent its lines.
+#[derive(Clone, Copy)]
+enum AfterLines {
+    /// End the stream normally.
+    End,
+    /// Keep the stream open.
+    StayOpen,
+    /// Drop the connection.
+    Disconnect,
+}
+
+/// Produces a fake agent's response to a log request: timestamped lines, and the action after them.
+type LogResponder = fn(&wire::ReadLogs) -> (Vec<(u64, String)>, AfterLines);
+
+/// Runs a fake agent that reports its assigned tasks as running and serves log requests with `answer`.
+async fn run_agent(mut agent: FakeAgent, responder: LogResponder) {
+    tokio::spawn(send_heartbeats(agent.client.clone(), agent.welcome.clone()));
+    while let Ok(Some(down)) = agent.down.message().await {
+        match down.message {
+            Some(Message::OpenBulk(open)) => {
+                tokio::spawn(serve_bulk(agent.client.clone(), open.bulk_id, responder));
+            }
+            Some(Message::Assignments(set)) => {
+                for one in set.tasks {
+                    agent
+                        .report(&one.task.unwrap().id, wire::TaskState::Running)
+                        .await;
+                }
+            }
+            _ => {}
+        }
+    }
+}
+
+async fn serve_bulk(mut client: DispatcherClient<Channel>, bulk_id: u64, responder: LogResponder) {
+    let (up, outgoing) = mpsc::channel(16);
+    let send = async |message| {
+        let up = up.send(wire::BulkUp {
+            message: Some(message),
+        });
+        up.await.is_ok()
+    };
+    send(Up::Attach(bulk_id)).await;
+    let down = client.bulk(ReceiverStream::new(outgoing)).await;
+    let mut down = down.unwrap().into_inner();
+    let command = down.message().await.unwrap().unwrap();
+    let (request, Some(Down::Logs(read_logs))) = (command.request, command.message) else {
+        panic!("asked for something else");
+    };
+    send(Up::Open(wire::PipeOpen { request })).await;
+    let (lines, then) = responder(&read_logs);
+    for (time_ns, line) in lines {
+        let line = wire::LogLine {
+            request,
+            task_id: read_logs.task_ids[0].clone(),
+            time_ns,
+            line: line.into_bytes(),
+            ..wire::LogLine::default()
+        };
+        if !send(Up::Log(line)).await {
+            return;
+        }
+    }
+    let error = String::new();
+    if matches!(then, AfterLines::End) {
+        send(Up::End(wire::BulkEnd { request, error })).await;
+    }
+    if matches!(then, AfterLines::Disconnect) {
+        drop(up);
+    }
+    // Wait for the manager to close the stream. Dropping this end first would discard lines that are still in
+    // flight.
+    while let Ok(Some(_)) = down.message().await {}
+}
+
+fn timed_lines(lines: &[(u64, &str)]) -> Vec<(u64, String)> {
+    lines
+        .iter()
+        .map(|(time, line)| (*time, (*line).to_owned()))
+        .collect()
+}
+
+/// Waits until at least `wanted` tasks are running.
+async fn running(control: &mut ControlClient<Channel>, count: usize) {
+    let all = async {
+        loop {
+            let listed = control.list_tasks(wire::ListTasksRequest::default()).await;
+            let rows = listed.unwrap().into_inner().tasks.into_iter();
+            let state = |row: wire::TaskRow| row.task.unwrap().status.unwrap().state;
+            let running = i32::from(wire::TaskState::Running);
+            if rows.map(state).filter(|state| *state == running).count() >= count {
+                return;
+            }
+            tokio::task::yield_now().await;
+        }
+    };
+    tokio::time::timeout(TEST_TIMEOUT, all).await.unwrap();
+}
+
+async fn read(
+    control: &mut ControlClient<Channel>,
+    services: &[&str],
+    options: wire::LogOptions,
+) -> Streaming<wire::LogLine> {
+    let request = wire::ReadServiceLogsRequest {
+        r#ref: services[0].to_owned(),
+        refs: services[1..].iter().map(|name| (*name).to_owned()).collect(),
+        options: Some(options),
+    };
+    control.read_service_logs(request).await.unwrap().into_inner()
+}
+
+const FOLLOW: wire::LogOptions = wire::LogOptions {
+    follow: true,
+    tail: None,
+    since_ns: 0,
+    until_ns: 0,
+};
+
+/// Returns the next log line or missing-output notice.
+async fn next(lines: &mut Streaming<wire::LogLine>) -> Option<String> {
+    let next = tokio::time::timeout(TEST_TIMEOUT, lines.message()).await;
+    let line = next.expect("a line").unwrap()?;
+    Some(if line.missing.is_empty() {
+        String::from_utf8(line.line).unwrap()
+    } else {
+        line.missing
+    })
+}
+
+async fn all(mut lines: Streaming<wire::LogLine>) -> Vec<String> {
+    let mut all = Vec::new();
+    while let Some(line) = next(&mut lines).await {
+        all.push(line);
+    }
+    all
+}
+
+#[tokio::test]
+async fn merges_the_logs_of_several_nodes_by_time() {
+    let fixture = TestManager::init().await;
+    let mut control = operator(&fixture).await;
+    let responders: [(&str, LogResponder); 2] = [
+        ("one", |_| {
+            (timed_lines(&[(1, "a"), (4, "d"), (5, "e")]), AfterLines::End)
+        }),
+        ("two", |_| {
+            (timed_lines(&[(2, "b"), (3, "c"), (6, "f")]), AfterLines::End)
+        }),
+    ];
+    for (name, responder) in responders {
+        tokio::spawn(run_agent(FakeAgent::join(&fixture, name).await, responder));
+    }
+    let mut spec = web_spec();
+    let mode = wire::mode::Kind::Global(wire::Nothing {});
+    spec.settings.as_mut().unwrap().mode = Some(wire::Mode { kind: Some(mode) });
+    control.create_service(create_request(1, spec)).await.unwrap();
+    running(&mut control, 2).await;
+    let lines = read(&mut control, &["web"], wire::LogOptions::default()).await;
+    assert_eq!(all(lines).await.concat(), "abcdef");
+    fixture.manager.stop().await;
+}
+
+#[tokio::test]
+async fn reads_several_services_with_one_request_per_node() {
+    let fixture = TestManager::init().await;
+    let mut control = operator(&fixture).await;
+    let responder: LogResponder = |read_logs| {
+        let lines = (0..6_000).map(|time| (time, read_logs.task_ids.len().to_string()));
+        (lines.collect(), AfterLines::End)
+    };
+    tokio::spawn(run_agent(FakeAgent::join(&fixture, "one").await, responder));
+    for (number, name) in [(1, "web"), (2, "api")] {
+        let spec = wire::ServiceSpec {
+            name: name.to_owned(),
+            ..web_spec()
+        };
+        control
+            .create_service(create_request(number, spec))
+            .await
+            .unwrap();
+    }
+    running(&mut control, 2).await;
+    let lines = read(&mut control, &["web", "api"], wire::LogOptions::default()).await;
+    let lines = all(lines).await;
+    assert_eq!(lines.len(), 6_000, "{:?}", lines.last());
+    assert!(lines.iter().all(|line| line == "2"), "both tasks in one question");
+    fixture.manager.stop().await;
+}
+
+#[tokio::test]
+async fn follow_picks_up_new_tasks() {
+    let fixture = TestManager::init().await;
+    let mut control = operator(&fixture).await;
+    let responder: LogResponder = |read_logs| {
+        let lines = read_logs.task_ids.iter().map(|task| (1, task.clone()));
+        (lines.collect(), AfterLines::StayOpen)
+    };
+    tokio::spawn(run_agent(FakeAgent::join(&fixture, "one").await, responder));
+    control
+        .create_service(create_request(1, web_spec()))
+        .await
+        .unwrap();
+    let mut lines = read(&mut control, &["web"], FOLLOW).await;
+    let first = next(&mut lines).await.unwrap();
+    let scale = wire::Scale {
+        r#ref: "web".to_owned(),
+        replicas: 2,
+    };
+    let scale = wire::ScaleServicesRequest {
+        request_id: request_id(2),
+        scales: vec![scale],
+    };
+    control.scale_services(scale).await.unwrap();
+    let second = next(&mut lines).await.unwrap();
+    let listed = control.list_tasks(wire::ListTasksRequest::default()).await;
+    let tasks = listed.unwrap().into_inner().tasks;
+    let mut known: Vec<String> = tasks.into_iter().map(|row| row.task.unwrap().id).collect();
+    known.sort();
+    let mut received = vec![first, second];
+    received.sort();
+    assert_eq!(received, known);
+    fixture.manager.stop().await;
+}
+
+#[tokio::test]
+async fn follow_waits_for_the_container() {
+    let fixture = TestManager::init().await;
+    let mut control = operator(&fixture).await;
+    let mut agent = FakeAgent::join(&fixture, "one").await;
+    control
+        .create_service(create_request(1, web_spec()))
+        .await
+        .unwrap();
+    let task = agent.next_assignments().await.tasks[0].task.clone().unwrap().id;
+    let mut service_lines = read(&mut control, &["web"], FOLLOW).await;
+    let mut task_lines = read(&mut control, &["web.1"], FOLLOW).await;
+    agent.report(&task, wire::TaskState::Running).await;
+    tokio::spawn(run_agent(agent, |_| {
+        (timed_lines(&[(1, "hello")]), AfterLines::End)
+    }));
+    assert_eq!(next(&mut service_lines).await.as_deref(), Some("hello"));
+    assert_eq!(next(&mut task_lines).await.as_deref(), Some("hello"));
+    assert_eq!(
+        next(&mut task_lines).await,
+        None,
+        "one task ends, a service goes on"
+    );
+    fixture.manager.stop().await;
+}
+
+#[tokio::test]
+async fn follow_resumes_after_a_node_reconnects() {
+    let fixture = TestManager::init().await;
+    let mut control = operator(&fixture).await;
+    let responder: LogResponder = |read_logs| match read_logs.options.unwrap().since_ns {
+        0 => (timed_lines(&[(6, "a"), (7, "b")]), AfterLines::Disconnect),
+        since => (vec![(since, format!("from {since}"))], AfterLines::StayOpen),
+    };
+    tokio::spawn(run_agent(FakeAgent::join(&fixture, "one").await, responder));
+    control
+        .create_service(create_request(1, web_spec()))
+        .await
+        .unwrap();
+    let mut lines = read(&mut control, &["web"], FOLLOW).await;
+    assert_eq!(next(&mut lines).await.as_deref(), Some("a"));
+    assert_eq!(next(&mut lines).await.as_deref(), Some("b"));
+    let lost = next(&mut lines).await.unwrap();
+    assert!(
+        lost.contains("on node one ends early") && lost.ends_with("it goes on when the node answers"),
+        "{lost}"
+    );
+    assert_eq!(next(&mut lines).await.as_deref(), Some("from 8"));
+    fixture.manager.stop().await;
+}
+
+#[tokio::test]
+async fn reports_an_unreachable_node() {
+    let fixture = TestManager::init().await;
+    let mut control = operator(&fixture).await;
+    let mut agent = FakeAgent::join(&fixture, "gone").await;
+    control
+        .create_service(create_request(1, web_spec()))
+        .await
+        .unwrap();
+    let task = agent.next_assignments().await.tasks[0].task.clone().unwrap().id;
+    agent.report(&task, wire::TaskState::Running).await;
+    running(&mut control, 1).await;
+    drop(agent);
+    let lines = read(&mut control, &["web"], wire::LogOptions::default()).await;
+    let output = all(lines).await;
+    assert_eq!(output.len(), 1, "{output:?}");
+    assert!(
+        output[0].contains(&format!("the output of task {task} on node gone is missing")),
+        "{output:?}"
+    );
+    fixture.manager.stop().await;
+}
+
+#[tokio::test]
+async fn suggests_a_similar_service_name() {
+    let fixture = TestManager::init().await;
+    let mut control = operator(&fixture).await;
+    control
+        .create_service(create_request(1, web_spec()))
+        .await
+        .unwrap();
+    let request = wire::ReadServiceLogsRequest {
+        refs: vec!["wbe".to_owned()],
+        ..wire::ReadServiceLogsRequest::default()
+    };
+    let error = control.read_service_logs(request).await.unwrap_err();
+    assert!(
+        error.message().ends_with("list them; did you mean web?"),
+        "{error}"
+    );
+    fixture.manager.stop().await;
+}

@@ -1,0 +1,109 @@
+//! Tests of task resource usage, which the manager requests from the tasks' nodes.
+
+use shoal_proto::wire;
+use shoal_proto::wire::bulk_down::Message as Down;
+use shoal_proto::wire::bulk_up::Message as Up;
+use shoal_proto::wire::session_down::Message;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::Code;
+
+use super::{FakeAgent, create_request, operator, web_spec};
+use crate::tests::fixture::TestManager;
+
+/// Responds to each measure request with the usage of `task` and of one unknown task.
+async fn serve_usage(mut agent: FakeAgent, task: String) {
+    let open = agent
+        .next_matching(|message| match message {
+            Message::OpenBulk(open) => Some(open.bulk_id),
+            _ => None,
+        })
+        .await;
+    let (up, outgoing) = mpsc::channel(4);
+    let send = async |message| {
+        let sent = up
+            .send(wire::BulkUp {
+                message: Some(message),
+            })
+            .await;
+        sent.unwrap();
+    };
+    send(Up::Attach(open)).await;
+    let bulk = agent.client.bulk(ReceiverStream::new(outgoing)).await;
+    let mut down = bulk.unwrap().into_inner();
+    while let Ok(Some(command)) = down.message().await {
+        assert_eq!(command.message, Some(Down::Measure(true)));
+        let usage = |task: &str| wire::TaskUsage {
+            task_id: task.to_owned(),
+            cpu_ns: 7,
+            ..wire::TaskUsage::default()
+        };
+        let (request, error) = (command.request, String::new());
+        let tasks = vec![usage(&task), usage("0000000000000000000000000")];
+        send(Up::Usage(wire::NodeUsage { request, tasks })).await;
+        send(Up::End(wire::BulkEnd { request, error })).await;
+    }
+}
+
+#[tokio::test]
+async fn measures_tasks_and_reports_unreachable_nodes() {
+    let fixture = TestManager::init().await;
+    let mut control = operator(&fixture).await;
+    let mut agents = [
+        FakeAgent::join(&fixture, "one").await,
+        FakeAgent::join(&fixture, "two").await,
+    ];
+    let mut spec = web_spec();
+    let mode = wire::mode::Kind::Global(wire::Nothing {});
+    spec.settings.as_mut().unwrap().mode = Some(wire::Mode { kind: Some(mode) });
+    control.create_service(create_request(1, spec)).await.unwrap();
+    let mut tasks = Vec::new();
+    for agent in &mut agents {
+        let task = agent.next_assignments().await.tasks[0].task.clone().unwrap().id;
+        agent.report(&task, wire::TaskState::Running).await;
+        tasks.push(task);
+    }
+    let [one, two] = agents;
+    let agent_task = tokio::spawn(serve_usage(one, tasks[0].clone()));
+    drop(two);
+    let measure_request = |reference: &str| wire::MeasureTasksRequest {
+        refs: vec![reference.to_owned()],
+    };
+    let response = control
+        .measure_tasks(measure_request("web"))
+        .await
+        .unwrap()
+        .into_inner();
+    assert_eq!(response.tasks.len(), 1, "{response:?}");
+    assert_eq!(
+        (
+            response.tasks[0].name.as_str(),
+            response.tasks[0].node_name.as_str()
+        ),
+        ("web.one", "one")
+    );
+    assert_eq!(response.tasks[0].usage.as_ref().unwrap().cpu_ns, 7);
+    assert_eq!(response.missing.len(), 1);
+    assert!(
+        response.missing[0].starts_with("the tasks of node two are missing: "),
+        "{response:?}"
+    );
+    // A reference can be a node name or a task's display name, in any letter case.
+    for reference in ["one", "web.one", "WEB.ONE"] {
+        let response = control
+            .measure_tasks(measure_request(reference))
+            .await
+            .unwrap()
+            .into_inner();
+        assert_eq!(
+            (response.tasks.len(), response.missing.len()),
+            (1, 0),
+            "{reference}"
+        );
+    }
+    let error = control.measure_tasks(measure_request("wbe")).await.unwrap_err();
+    assert_eq!(error.code(), Code::NotFound);
+    assert!(error.message().ends_with("did you mean web?"), "{error}");
+    agent_task.abort();
+    fixture.manager.stop().await;
+}

@@ -1,0 +1,148 @@
+//! Tests that a node can act only for itself: one node calls every node method on behalf of another.
+
+use shoal_proto::identity::{ACCESS_RULES, AllowedCallers};
+use shoal_proto::wire;
+use shoal_proto::wire::bulk_up;
+use tonic::{Code, Status};
+
+use super::{FakeAgent, create_request, operator, request_id, web_spec};
+use crate::tests::fixture::TestManager;
+
+/// A cluster with two agents. `owner` is assigned `task`.
+struct TwoAgents {
+    fixture: TestManager,
+    owner: FakeAgent,
+    other: FakeAgent,
+    task: String,
+}
+
+impl TwoAgents {
+    async fn start() -> Self {
+        let fixture = TestManager::init().await;
+        let mut agents = [
+            FakeAgent::join(&fixture, "one").await,
+            FakeAgent::join(&fixture, "two").await,
+        ];
+        let mut control = operator(&fixture).await;
+        control
+            .create_service(create_request(1, web_spec()))
+            .await
+            .unwrap();
+        let [one, two] = &mut agents;
+        let (set, first) = tokio::select! {
+            set = one.next_assignments() => (set, true),
+            set = two.next_assignments() => (set, false),
+        };
+        let [one, two] = agents;
+        let (owner, other) = if first { (one, two) } else { (two, one) };
+        let task = set.tasks[0].task.clone().unwrap().id;
+        Self {
+            fixture,
+            owner,
+            other,
+            task,
+        }
+    }
+
+    async fn task(&self) -> wire::TaskRow {
+        let mut control = operator(&self.fixture).await;
+        let listed = control
+            .list_tasks(wire::ListTasksRequest::default())
+            .await
+            .unwrap();
+        listed.into_inner().tasks.remove(0)
+    }
+
+    /// Checks that the manager ignores the other node's status reports for the owner's task.
+    async fn check_session(&mut self) {
+        let before = self.task().await;
+        for state in [wire::TaskState::Failed, wire::TaskState::Preparing] {
+            self.other.report(&self.task, state).await;
+        }
+        // A session is an ordered stream, so the response to this message proves that the reports have been
+        // received.
+        let unknown = wire::UnknownTasks {
+            task_ids: vec![self.task.clone()],
+            ..Default::default()
+        };
+        let message = Some(wire::session_up::Message::Unknown(unknown));
+        self.other.up.send(wire::SessionUp { message }).await.unwrap();
+        self.other
+            .next_matching(|message| {
+                matches!(message, wire::session_down::Message::Verdicts(_)).then_some(())
+            })
+            .await;
+        // Reports are written in order: an accepted report from the other node would show up before the
+        // owner's.
+        assert_eq!(self.task().await, before, "a node spoke for another's task");
+        self.owner.report(&self.task, wire::TaskState::Running).await;
+        let running = async {
+            loop {
+                let state = self.task().await.task.unwrap().status.unwrap().state;
+                assert_ne!(
+                    state,
+                    i32::from(wire::TaskState::Failed),
+                    "another node's word was believed"
+                );
+                if state == i32::from(wire::TaskState::Running) {
+                    return;
+                }
+                tokio::task::yield_now().await;
+            }
+        };
+        tokio::time::timeout(super::TEST_TIMEOUT, running).await.unwrap();
+    }
+
+    async fn check_heartbeat(&mut self) {
+        let request = wire::HeartbeatRequest {
+            session_id: self.owner.welcome.session_id.clone(),
+            epoch: self.owner.welcome.epoch,
+            applied_index: 0,
+        };
+        let response = self.other.client.heartbeat(request).await.unwrap().into_inner();
+        assert!(!response.known, "a node gave a sign of life for another");
+    }
+
+    async fn check_fetch_content(&mut self) {
+        let request = wire::FetchContentRequest {
+            version_id: request_id(7),
+        };
+        let rejected: Status = self.other.client.fetch_content(request).await.unwrap_err();
+        assert!(
+            matches!(rejected.code(), Code::PermissionDenied | Code::InvalidArgument),
+            "{rejected}"
+        );
+    }
+
+    /// Checks that the other node cannot attach a bulk connection that the manager did not request from it.
+    async fn check_bulk(&mut self) {
+        let attach = wire::BulkUp {
+            message: Some(bulk_up::Message::Attach(1)),
+        };
+        let rejected = self.other.client.bulk(futures::stream::iter([attach])).await;
+        assert_eq!(rejected.unwrap_err().code(), Code::FailedPrecondition);
+    }
+}
+
+#[tokio::test]
+async fn a_node_cannot_act_for_another_node() {
+    let mut agents = TwoAgents::start().await;
+    for row in ACCESS_RULES
+        .iter()
+        .filter(|row| row.allow.contains(AllowedCallers::AGENT))
+    {
+        match row.method {
+            "/shoal.v1.Dispatcher/Session" => agents.check_session().await,
+            "/shoal.v1.Dispatcher/Heartbeat" => agents.check_heartbeat().await,
+            "/shoal.v1.Dispatcher/FetchContent" => agents.check_fetch_content().await,
+            "/shoal.v1.Dispatcher/Bulk" => agents.check_bulk().await,
+            // The request names no node. The identity comes from the certificate, and the call table requires
+            // its recorded key.
+            "/shoal.v1.Ca/RenewCertificate" => {}
+            other => {
+                panic!("{other}: say here how one node might call it for another, and that it is refused")
+            }
+        }
+    }
+    agents.fixture.manager.stop().await;
+}

@@ -1,0 +1,423 @@
+//! Tests of request forwarding between managers, and of node promotion, demotion, removal and liveness.
+
+use std::collections::BTreeSet;
+
+use shoal_proto::identity::{JoinToken, Role};
+use shoal_proto::object::Actor;
+use shoal_proto::wire;
+use shoal_proto::wire::dispatcher_client::DispatcherClient;
+use shoal_proto::wire::session_down::Message;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::Code;
+
+use super::{
+    FakeAgent, StandbyManager, TEST_TIMEOUT, channel, create_request, operator, request_id, web_spec,
+};
+use crate::tests::fixture::TestManager;
+
+fn update_role(number: u128, node: &str, role: &str) -> wire::UpdateNodeRequest {
+    wire::UpdateNodeRequest {
+        request_id: request_id(number),
+        r#ref: node.to_owned(),
+        role: role.to_owned(),
+        ..wire::UpdateNodeRequest::default()
+    }
+}
+
+#[tokio::test]
+async fn follower_forwards_requests_with_the_original_caller() {
+    let first = TestManager::init().await;
+    let second = first.add_manager("second").await;
+    let credentials = first
+        .join(&first.token(Role::Operator), Role::Operator)
+        .await
+        .unwrap();
+    let mut control = wire::control_client::ControlClient::new(channel(&second, &credentials).await);
+
+    let written = control
+        .create_service(create_request(1, web_spec()))
+        .await
+        .unwrap()
+        .into_inner();
+    let state = first.manager.machine.state();
+    let service = state.service_named("web").unwrap();
+    assert_eq!(service.id.to_string(), written.id);
+    let operator = credentials.identity().subject.id().to_string();
+    assert_eq!(service.meta.cause.actor, Actor::Operator(operator));
+
+    let fresh = control.list_services(wire::ListRequest::default()).await.unwrap();
+    assert!(fresh.metadata().get("shoal-age-ms").is_none());
+    assert_eq!(fresh.into_inner().services.len(), 1);
+    let stale = control
+        .list_services(wire::ListRequest {
+            filters: vec![],
+            stale: true,
+        })
+        .await
+        .unwrap();
+    assert_eq!(stale.metadata().get("shoal-age-ms").unwrap(), "0");
+    let status = control
+        .get_cluster_status(wire::GetClusterStatusRequest {
+            stale: true,
+            brief: true,
+        })
+        .await
+        .unwrap()
+        .into_inner();
+    assert_eq!(
+        status.answered_by,
+        second.manager.identity.node().unwrap().to_string()
+    );
+    assert_eq!(status.managers.len(), 2);
+
+    // The follower serves the watch from its own event buffer.
+    let request = wire::WatchRequest {
+        since: written.index - 1,
+        kinds: vec!["service".to_owned()],
+        service_ids: vec![],
+        ..wire::WatchRequest::default()
+    };
+    let mut watch = control.watch(request).await.unwrap().into_inner();
+    let service_event = async {
+        loop {
+            if let Some(wire::watch_event::What::Service(service)) =
+                watch.message().await.unwrap().unwrap().what
+            {
+                return service.name;
+            }
+        }
+    };
+    assert_eq!(
+        tokio::time::timeout(TEST_TIMEOUT, service_event).await.unwrap(),
+        "web"
+    );
+    second.manager.stop().await;
+    first.manager.stop().await;
+}
+
+#[tokio::test]
+async fn follower_redirects_agents_to_the_leader() {
+    let first = TestManager::init().await;
+    let second = first.add_manager("second").await;
+    let credentials = first
+        .join(&first.token(Role::Worker), Role::Worker)
+        .await
+        .unwrap();
+    let mut client = DispatcherClient::new(channel(&second, &credentials).await);
+    let (_up, outgoing) = tokio::sync::mpsc::channel(1);
+    let mut down = client
+        .session(ReceiverStream::new(outgoing))
+        .await
+        .unwrap()
+        .into_inner();
+    let message = down.message().await.unwrap().unwrap().message;
+    let leader = first.address.to_string();
+    assert_eq!(message, Some(Message::Redirect(wire::Redirect { leader })));
+    assert!(down.message().await.unwrap().is_none());
+    second.manager.stop().await;
+    first.manager.stop().await;
+}
+
+#[tokio::test]
+async fn demotes_any_manager_but_the_last() {
+    let first = TestManager::init().await;
+    let second = first.add_manager("second").await;
+    let mut control = operator(&first).await;
+    let (one, two) = (
+        first.manager.identity.node().unwrap(),
+        second.manager.identity.node().unwrap(),
+    );
+    let done = control
+        .update_node(update_role(1, &two.text(), "worker"))
+        .await
+        .unwrap()
+        .into_inner();
+    assert!(done.warnings.is_empty(), "{:?}", done.warnings);
+    let state = first.manager.machine.state();
+    let plan = &state.node(two).unwrap().plan;
+    assert!(plan.manager.is_none() && plan.keys.manager.is_none());
+    assert_eq!(first.manager.raft.members().voters.len(), 1);
+
+    let error = control
+        .update_node(update_role(2, &one.text(), "worker"))
+        .await
+        .unwrap_err();
+    assert_eq!(error.code(), Code::FailedPrecondition);
+    assert!(error.message().contains("is the only manager"), "{error}");
+    second.manager.stop().await;
+    first.manager.stop().await;
+}
+
+#[tokio::test]
+async fn promotion_fails_without_a_manager_daemon_on_the_node() {
+    let fixture = TestManager::init().await;
+    let mut control = operator(&fixture).await;
+    let agent = FakeAgent::join(&fixture, "one").await;
+    let error = control
+        .update_node(update_role(1, &agent.node, "manager"))
+        .await
+        .unwrap_err();
+    assert_eq!(error.code(), Code::FailedPrecondition);
+    assert!(
+        error.message().contains("no shoal-manager waits on node one"),
+        "{error}"
+    );
+    assert!(error.message().contains("systemctl enable --now"), "{error}");
+    fixture.manager.stop().await;
+}
+
+#[tokio::test]
+async fn promotion_sends_a_one_use_token_to_the_agent() {
+    let fixture = TestManager::init().await;
+    let mut control = operator(&fixture).await;
+    let credentials = fixture
+        .join(&fixture.token(Role::Worker), Role::Worker)
+        .await
+        .unwrap();
+    let mut agent = FakeAgent::with_manager(&fixture, &credentials, ("one", "boot"), StandbyManager::Waiting)
+        .await
+        .unwrap();
+    let node = agent.node.clone();
+    let promoting = tokio::spawn(async move { control.update_node(update_role(1, &node, "manager")).await });
+    let promote = agent
+        .next_matching(|message| match message {
+            Message::Promote(promote) => Some(promote),
+            _ => None,
+        })
+        .await;
+    assert_eq!(promote.managers, vec![fixture.address.to_string()]);
+    let token: JoinToken = promote.token.parse().unwrap();
+    assert_eq!(token.role(), Role::Manager);
+    let stored_tokens = fixture.cluster().one_use_tokens;
+    assert_eq!(stored_tokens.len(), 1);
+    assert_eq!(
+        stored_tokens[0].node.map(|node| node.to_string()),
+        Some(agent.node.clone())
+    );
+    promoting.abort();
+    fixture.manager.stop().await;
+}
+
+#[tokio::test]
+async fn removal_drains_the_node_and_notifies_its_agent() {
+    let fixture = TestManager::init().await;
+    let mut control = operator(&fixture).await;
+    let mut agent = FakeAgent::join(&fixture, "one").await;
+    control
+        .create_service(create_request(1, web_spec()))
+        .await
+        .unwrap();
+    let task = agent.next_assignments().await.tasks[0].task.clone().unwrap().id;
+    agent.report(&task, wire::TaskState::Running).await;
+
+    let (mut second, node) = (control.clone(), agent.node.clone());
+    let request = wire::RemoveNodeRequest {
+        request_id: request_id(2),
+        r#ref: node.clone(),
+        force: false,
+        detach: false,
+    };
+    let removing = tokio::spawn(async move { second.remove_node(request).await });
+    // With no other node to replace it on, the task would block the drain, so remove its service.
+    let remove = wire::RemoveRequest {
+        request_id: request_id(3),
+        r#ref: "web".to_owned(),
+    };
+    control.remove_service(remove).await.unwrap();
+    agent.next_matching(match_stop_assignment).await;
+    agent.report(&task, wire::TaskState::Shutdown).await;
+    let message = agent
+        .next_matching(|message| match message {
+            Message::Removed(removed) => Some(removed.message),
+            _ => None,
+        })
+        .await;
+    assert!(message.contains("was removed from the cluster"), "{message}");
+    removing.await.unwrap().unwrap();
+    assert!(
+        fixture
+            .cluster()
+            .removed_nodes
+            .iter()
+            .any(|(gone, _)| gone.to_string() == node)
+    );
+    fixture.manager.stop().await;
+}
+
+/// Matches an assignment that stops a task, with the desired state `Shutdown` or `Remove`.
+fn match_stop_assignment(message: Message) -> Option<()> {
+    let Message::Assignments(set) = message else {
+        return None;
+    };
+    let stop_states = [wire::DesiredState::Shutdown, wire::DesiredState::Remove].map(i32::from);
+    let plans = set.tasks.into_iter().filter_map(|one| one.task?.plan);
+    plans
+        .into_iter()
+        .any(|plan| stop_states.contains(&plan.desired))
+        .then_some(())
+}
+
+#[tokio::test]
+async fn force_removes_a_dead_node_immediately() {
+    let fixture = TestManager::init().await;
+    let mut control = operator(&fixture).await;
+    let agent = FakeAgent::join(&fixture, "one").await;
+    let node = agent.node.clone();
+    drop(agent);
+    let request = wire::RemoveNodeRequest {
+        request_id: request_id(1),
+        r#ref: node.clone(),
+        force: true,
+        detach: false,
+    };
+    control.remove_node(request).await.unwrap();
+    assert!(
+        fixture
+            .manager
+            .machine
+            .state()
+            .nodes()
+            .all(|known| known.id.to_string() != node)
+    );
+    fixture.manager.stop().await;
+}
+
+async fn node_state(
+    control: &mut wire::control_client::ControlClient<tonic::transport::Channel>,
+    node: &str,
+) -> i32 {
+    let get = wire::GetRequest {
+        r#ref: node.to_owned(),
+        stale: false,
+    };
+    control
+        .get_node(get)
+        .await
+        .unwrap()
+        .into_inner()
+        .status
+        .unwrap()
+        .state
+}
+
+#[tokio::test]
+async fn node_is_down_after_missed_heartbeats_and_ready_after_the_next() {
+    let fixture = TestManager::init().await;
+    let mut control = operator(&fixture).await;
+    let status = control
+        .get_cluster_status(wire::GetClusterStatusRequest::default())
+        .await
+        .unwrap()
+        .into_inner();
+    let spec = wire::ClusterSpec {
+        heartbeat_period_ms: 100,
+        heartbeat_misses: 2,
+        ..status.spec.unwrap()
+    };
+    let update = wire::UpdateClusterRequest {
+        request_id: request_id(1),
+        spec: Some(spec),
+        version: 0,
+    };
+    control.update_cluster(update).await.unwrap();
+    let mut agent = FakeAgent::join(&fixture, "one").await;
+    assert_eq!(agent.welcome.heartbeat_period_ms, 100);
+    let (ready, down) = (
+        i32::from(wire::NodeState::Ready),
+        i32::from(wire::NodeState::Down),
+    );
+    let deadline = tokio::time::Instant::now() + TEST_TIMEOUT;
+    while node_state(&mut control, "one").await != down {
+        assert!(
+            tokio::time::Instant::now() < deadline,
+            "a silent node is never down"
+        );
+    }
+    let heartbeat = wire::HeartbeatRequest {
+        session_id: agent.welcome.session_id.clone(),
+        epoch: 1,
+        applied_index: 0,
+    };
+    while node_state(&mut control, "one").await != ready {
+        assert!(
+            agent
+                .client
+                .heartbeat(heartbeat.clone())
+                .await
+                .unwrap()
+                .into_inner()
+                .known
+        );
+        assert!(
+            tokio::time::Instant::now() < deadline,
+            "a node that is heard is never ready"
+        );
+    }
+    fixture.manager.stop().await;
+}
+
+#[tokio::test]
+async fn transient_progress_is_listed_without_a_log_entry() {
+    let fixture = TestManager::init().await;
+    let mut control = operator(&fixture).await;
+    let mut agent = FakeAgent::join(&fixture, "one").await;
+    control
+        .create_service(create_request(1, web_spec()))
+        .await
+        .unwrap();
+    let task = agent.next_assignments().await.tasks[0].task.clone().unwrap().id;
+    let before = fixture.manager.machine.state().index();
+    agent.report(&task, wire::TaskState::Preparing).await;
+    let deadline = tokio::time::Instant::now() + TEST_TIMEOUT;
+    loop {
+        let tasks = control
+            .list_tasks(wire::ListTasksRequest::default())
+            .await
+            .unwrap()
+            .into_inner()
+            .tasks;
+        if tasks[0].progress == "preparing" {
+            assert_eq!(
+                tasks[0].task.clone().unwrap().status.unwrap().state,
+                i32::from(wire::TaskState::Assigned)
+            );
+            break;
+        }
+        assert!(
+            tokio::time::Instant::now() < deadline,
+            "the progress is never shown"
+        );
+    }
+    assert_eq!(fixture.manager.machine.state().index(), before);
+    fixture.manager.stop().await;
+}
+
+#[tokio::test]
+async fn repeated_failures_are_shown_as_a_crash_loop() {
+    let fixture = TestManager::init().await;
+    let mut control = operator(&fixture).await;
+    let mut agent = FakeAgent::join(&fixture, "one").await;
+    let mut spec = web_spec();
+    spec.settings.as_mut().unwrap().restart = Some(wire::RestartPolicy::default());
+    control.create_service(create_request(1, spec)).await.unwrap();
+    let mut failed = BTreeSet::new();
+    let progress = loop {
+        let assigned = agent.next_assignments().await;
+        let listed = control.list_tasks(wire::ListTasksRequest::default()).await;
+        let mut rows = listed.unwrap().into_inner().tasks.into_iter();
+        if let Some(row) = rows.find(|row| row.progress.starts_with("crash loop: ")) {
+            break row.progress;
+        }
+        for task in assigned.tasks.into_iter().filter_map(|one| one.task) {
+            if failed.insert(task.id.clone()) {
+                agent.report(&task.id, wire::TaskState::Failed).await;
+            }
+        }
+        assert!(failed.len() < 10, "the loop is never told");
+    };
+    assert!(
+        progress.contains(" ends in ") && progress.contains(", next start in "),
+        "{progress}"
+    );
+    fixture.manager.stop().await;
+}

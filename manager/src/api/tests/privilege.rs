@@ -1,0 +1,73 @@
+//! Tests that service create, service update and stack deploy enforce the cluster's policy on privileged
+//! containers.
+
+use shoal_proto::wire;
+use tonic::Code;
+
+use super::{create_request, operator, request_id, web_spec};
+use crate::tests::fixture::TestManager;
+
+#[tokio::test]
+async fn rejects_privileged_services_when_the_policy_forbids_them() {
+    let fixture = TestManager::init().await;
+    let mut control = operator(&fixture).await;
+    let request = wire::GetClusterStatusRequest::default();
+    let status = control.get_cluster_status(request).await.unwrap().into_inner();
+    let mut spec = status.spec.unwrap();
+    assert_eq!(spec.privileged(), wire::Privileged::Allow);
+    spec.set_privileged(wire::Privileged::Refuse);
+    let change = wire::UpdateClusterRequest {
+        request_id: request_id(1),
+        spec: Some(spec),
+        version: status.version,
+    };
+    control.update_cluster(change).await.unwrap();
+
+    let mut privileged = web_spec();
+    let container = privileged.template.as_mut().unwrap().container.as_mut().unwrap();
+    container.engine.as_mut().unwrap().set_pid(wire::Space::Host);
+    let plain = control
+        .create_service(create_request(2, web_spec()))
+        .await
+        .unwrap()
+        .into_inner();
+    let created = control
+        .create_service(create_request(
+            3,
+            wire::ServiceSpec {
+                name: "other".to_owned(),
+                ..privileged.clone()
+            },
+        ))
+        .await;
+    let update = wire::UpdateServiceRequest {
+        request_id: request_id(4),
+        r#ref: plain.id,
+        version: plain.version,
+        spec: Some(privileged.clone()),
+        ..Default::default()
+    };
+    let updated = control.update_service(update).await;
+    privileged.name = "shop_web".to_owned();
+    let deploy = wire::DeployStackRequest {
+        request_id: request_id(5),
+        spec: Some(wire::StackSpec {
+            name: "shop".to_owned(),
+            services: vec![privileged],
+            ..wire::StackSpec::default()
+        }),
+        ..wire::DeployStackRequest::default()
+    };
+    let deployed = control.deploy_stack(deploy).await;
+    for (name, error) in [
+        ("other", created.unwrap_err()),
+        ("web", updated.unwrap_err()),
+        ("shop_web", deployed.unwrap_err()),
+    ] {
+        assert_eq!(error.code(), Code::FailedPrecondition, "{error}");
+        for expected in [name, "pid: host", "shoal cluster update --privileged allow"] {
+            assert!(error.message().contains(expected), "{expected}: {error}");
+        }
+    }
+    fixture.manager.stop().await;
+}

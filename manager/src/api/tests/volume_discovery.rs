@@ -1,0 +1,61 @@
+//! Tests of volumes that existed on a host before it joined: tasks are placed with their data, and a missing
+//! external volume is an error.
+
+use shoal_proto::wire;
+use tonic::Code;
+
+use super::volume::{disk, run_fake_agent, wait_for_placement, web_with_volume};
+use super::{FakeAgent, create_request, operator, request_id};
+use crate::tests::fixture::TestManager;
+
+#[tokio::test]
+async fn places_a_task_on_the_node_with_its_existing_volume() {
+    let fixture = TestManager::init().await;
+    let mut control = operator(&fixture).await;
+    let hosts = [("one", disk(&[])), ("two", disk(&["db"])), ("three", disk(&[]))];
+    let mut agent_tasks = Vec::new();
+    for (name, disk) in hosts {
+        agent_tasks.push(tokio::spawn(run_fake_agent(
+            FakeAgent::join(&fixture, name).await,
+            disk,
+        )));
+    }
+    let service = create_request(1, web_with_volume("db"));
+    control.create_service(service).await.unwrap();
+    assert_eq!(wait_for_placement(&mut control).await, "two");
+    agent_tasks.iter().for_each(tokio::task::JoinHandle::abort);
+    fixture.manager.stop().await;
+}
+
+#[tokio::test]
+async fn rejects_an_external_volume_that_no_node_has() {
+    let fixture = TestManager::init().await;
+    let mut control = operator(&fixture).await;
+    let agent_tasks = tokio::spawn(run_fake_agent(
+        FakeAgent::join(&fixture, "one").await,
+        disk(&["db"]),
+    ));
+    let mut deploy = async |number, volume: &str| {
+        let mut service = web_with_volume(volume);
+        "shop_web".clone_into(&mut service.name);
+        let spec = wire::StackSpec {
+            name: "shop".to_owned(),
+            services: vec![service],
+            ..wire::StackSpec::default()
+        };
+        let request = wire::DeployStackRequest {
+            request_id: request_id(number),
+            spec: Some(spec),
+            external_volumes: vec![volume.to_owned()],
+            ..wire::DeployStackRequest::default()
+        };
+        control.deploy_stack(request).await
+    };
+    let error = deploy(1, "dbb").await.unwrap_err();
+    assert_eq!(error.code(), Code::FailedPrecondition);
+    let prefix = "volume dbb is external and no node has it: ";
+    assert!(error.message().starts_with(prefix), "{}", error.message());
+    deploy(2, "db").await.unwrap();
+    agent_tasks.abort();
+    fixture.manager.stop().await;
+}

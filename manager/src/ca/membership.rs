@@ -1,0 +1,92 @@
+//! Looks up whether a certificate's holder is still a cluster member. The authorization layer checks this on
+//! every request.
+
+use std::fmt;
+use std::sync::Arc;
+
+use shoal_core::state::State;
+use shoal_proto::digest::Digest;
+use shoal_proto::identity::{Identity, MembershipLookup, MembershipState, SignedAt, Subject};
+
+/// Returns the membership state of `identity`, which authenticated with the key that has the digest `key`.
+///
+/// The state does not record operators, so an operator's certificate is trusted until a root rotation begins.
+#[must_use]
+pub fn membership_state(state: &State, identity: &Identity, key: &Digest) -> MembershipState {
+    let Some(cluster) = state.cluster() else {
+        return MembershipState::Unknown;
+    };
+    if cluster.id != identity.cluster {
+        return MembershipState::Removed;
+    }
+    if let (Subject::Operator(id), Some(revocation)) = (identity.subject, cluster.revoked_operators)
+        && id.created_at() < revocation.before
+        && revocation.except != Some(*key)
+    {
+        return MembershipState::Removed;
+    }
+    let Some(id) = identity.node() else {
+        return MembershipState::Current;
+    };
+    let Some(node) = state.node(id) else {
+        let removed = cluster
+            .removed_nodes
+            .iter()
+            .any(|(removed_id, _)| *removed_id == id);
+        return if removed {
+            MembershipState::Removed
+        } else {
+            MembershipState::Unknown
+        };
+    };
+    let keys = &node.plan.keys;
+    let recorded = match identity.subject {
+        Subject::Manager(_) => [keys.manager, keys.manager_next],
+        _ => [keys.agent, None],
+    };
+    if recorded.contains(&Some(*key)) {
+        MembershipState::Current
+    } else {
+        MembershipState::Superseded
+    }
+}
+
+/// Like `standing`, for a state that may lag behind the leader's. An unrecorded key is `Unknown` rather than
+/// `Superseded` if its certificate is newer than the state. Otherwise a follower would reject a leader that
+/// has a new key, and would never receive the entry that records the key.
+#[must_use]
+pub fn local_membership_state(
+    state: &State,
+    identity: &Identity,
+    key: &Digest,
+    signed_at: SignedAt,
+) -> MembershipState {
+    match membership_state(state, identity, key) {
+        MembershipState::Superseded if log_position(state) < signed_at => MembershipState::Unknown,
+        known => known,
+    }
+}
+
+/// Returns the log position of a state: the cluster's incarnation and the applied index.
+#[must_use]
+pub fn log_position(state: &State) -> SignedAt {
+    SignedAt {
+        incarnation: state.cluster().map_or(0, |cluster| cluster.incarnation),
+        index: state.index(),
+    }
+}
+
+/// A membership lookup that applies [`local_membership_state`] to the current state, which the closure returns.
+pub struct StateMembership<F>(pub F);
+
+impl<F> fmt::Debug for StateMembership<F> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("StateMembers")
+    }
+}
+
+impl<F: Fn() -> Arc<State> + Send + Sync + 'static> MembershipLookup for StateMembership<F> {
+    fn membership_status(&self, identity: &Identity, key: &Digest, signed_at: SignedAt) -> MembershipState {
+        local_membership_state(&(self.0)(), identity, key, signed_at)
+    }
+}

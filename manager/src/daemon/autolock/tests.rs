@@ -1,0 +1,170 @@
+//! Tests that each new lock replaces a manager's private key, and that no manager loses its membership in the
+//! process.
+
+use shoal_proto::digest::Digest;
+use shoal_proto::identity::{Credentials, MembershipState, PrivateKey, renewal_request};
+use shoal_proto::object::cluster::Autolock;
+use shoal_proto::object::node::NodeKeys;
+use shoal_proto::unlock_key::UnlockKey;
+
+use super::{decode_keys, encode_keys, private_keys};
+use crate::ca::membership_state;
+use crate::clock::system_now;
+use crate::daemon::identity::Renewer as _;
+use crate::daemon::membership::is_superseded;
+use crate::daemon::recovery;
+use crate::raft::tests::bed::eventually;
+use crate::tests::fixture::{TestManager, clone_credentials};
+
+fn lock(generation: u8) -> Autolock {
+    Autolock {
+        generation: generation.into(),
+        key: Some(UnlockKey([generation; 32])),
+    }
+}
+
+fn credentials_of(fixture: &TestManager) -> Credentials {
+    clone_credentials(&fixture.manager.live_credentials.load())
+}
+
+fn key(fixture: &TestManager) -> Digest {
+    fixture.manager.live_credentials.load().certificate().key()
+}
+
+fn recorded_keys(fixture: &TestManager) -> NodeKeys {
+    let (state, node) = (
+        fixture.manager.machine.state(),
+        fixture.manager.identity.node().unwrap(),
+    );
+    state
+        .node(node)
+        .map(|node| node.plan.keys.clone())
+        .unwrap_or_default()
+}
+
+async fn set_autolock(fixture: &TestManager, lock: Autolock) {
+    while fixture.cluster().autolock != lock {
+        fixture
+            .change_cluster(|cluster| cluster.autolock = lock.clone())
+            .await;
+    }
+}
+
+/// Waits until the manager uses a different key than in `old`, and the state records it as the current key.
+async fn wait_for_new_key(fixture: &TestManager, old: &Credentials) {
+    eventually("another key", || {
+        key(fixture) != old.certificate().key() && recorded_keys(fixture).manager == Some(key(fixture))
+    })
+    .await;
+}
+
+/// Restarts the manager with only its disk and the unlock key.
+async fn restart(fixture: TestManager, unlock: UnlockKey) -> TestManager {
+    fixture.manager.stop().await;
+    let keys = private_keys(&fixture.temp_dir.path().join("manager"), &unlock).unwrap();
+    let credentials = fixture.home.load_with_keys(keys).unwrap().unwrap().credentials;
+    TestManager::start_with_unlock_key(
+        fixture.temp_dir,
+        fixture.home,
+        fixture.address,
+        credentials,
+        Some(unlock),
+    )
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn each_lock_replaces_the_key_and_the_old_key_is_rejected() {
+    let mut fixture = TestManager::init().await;
+    for generation in [1, 2] {
+        let stolen = credentials_of(&fixture);
+        set_autolock(&fixture, lock(generation)).await;
+        wait_for_new_key(&fixture, &stolen).await;
+        let request = renewal_request(&stolen, stolen.key()).unwrap();
+        let error = fixture
+            .ca_client(&stolen)
+            .await
+            .renew_certificate(request)
+            .await
+            .unwrap_err();
+        assert!(is_superseded(&error), "{error}");
+    }
+    let newest = key(&fixture);
+    fixture = restart(fixture, lock(2).key.unwrap()).await;
+    eventually("its standing", || {
+        fixture.manager.membership_state() == MembershipState::Current
+    })
+    .await;
+    assert_eq!(key(&fixture), newest);
+    fixture.manager.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn restart_during_renewal_keeps_the_pending_key() {
+    let fixture = TestManager::init().await;
+    let (old, next) = (credentials_of(&fixture), PrivateKey::generate().unwrap());
+    fixture
+        .manager
+        .raft
+        .rekey(&lock(1), &encode_keys([old.key(), &next]))
+        .await
+        .unwrap();
+    let _lost = fixture.manager.ca.renew(&old, &next).await.unwrap();
+    assert_eq!(fixture.manager.membership_state(), MembershipState::Current);
+    let fixture = restart(fixture, lock(1).key.unwrap()).await;
+    wait_for_new_key(&fixture, &old).await;
+    assert_eq!(
+        (key(&fixture), recorded_keys(&fixture).manager_next),
+        (next.public_digest(), None)
+    );
+    fixture.manager.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn lagging_manager_accepts_a_leader_with_a_new_key() {
+    let first = TestManager::init().await;
+    let (second, away) = (first.add_manager("second").await, first.add_manager("away").await);
+    let old = [&first, &second, &away].map(credentials_of);
+    away.manager.stop().await;
+    set_autolock(&first, lock(1)).await;
+    wait_for_new_key(&first, &old[0]).await;
+    wait_for_new_key(&second, &old[1]).await;
+    let back = TestManager::start(away.temp_dir, away.home, away.address, clone_credentials(&old[2])).await;
+    wait_for_new_key(&back, &old[2]).await;
+    for fixture in [back, second, first] {
+        fixture.manager.stop().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn recovery_keeps_a_key_that_only_the_lost_managers_recorded() {
+    let fixture = TestManager::init().await;
+    let (me, unrecorded_key) = (fixture.manager.identity, Digest::of(b"next"));
+    let state = || fixture.manager.machine.state();
+    eventually("its number, which changes its node", || {
+        state().nodes().all(|node| node.plan.overlay.is_some())
+    })
+    .await;
+    fixture
+        .write(recovery::recovery_changes(
+            &state(),
+            me.node().unwrap(),
+            unrecorded_key,
+            system_now(),
+        ))
+        .await;
+    assert_eq!(
+        membership_state(&state(), &me, &unrecorded_key),
+        MembershipState::Current
+    );
+    fixture.manager.stop().await;
+}
+
+#[test]
+fn reads_the_legacy_single_key_format() {
+    let key = PrivateKey::generate().unwrap();
+    assert_eq!(
+        decode_keys(&key.to_der()).unwrap()[0].public_digest(),
+        key.public_digest()
+    );
+}

@@ -1,0 +1,243 @@
+//! The manager-specific parts of identity handling: creating the first credentials of a new cluster, and
+//! renewing the certificate.
+//!
+//! This module writes only to the identity directory. Recording keys in the cluster state is the CA's job.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use shoal_core::allocator::subnet::{self, SubnetError};
+use shoal_core::ids::IdSource;
+use shoal_core::state::{Group, LEVEL};
+use shoal_daemon::command::InitCommand;
+use shoal_daemon::identity_store::{IdentityStore, IdentityStoreError};
+use shoal_proto::digest::Digest;
+use shoal_proto::id::NodeId;
+use shoal_proto::identity::{
+    Credentials, CredentialsError, Identity, JoinError, KeyError, LiveCredentials, PrivateKey, Subject,
+};
+use shoal_proto::object::Meta;
+use shoal_proto::object::cluster::Cluster;
+use shoal_proto::object::network::Network;
+use shoal_proto::object::node::{ManagerMembership, Node, NodeDescription, NodePlan, NodeRole, NodeStatus};
+use tokio_util::sync::CancellationToken;
+
+use crate::ca::{Authority, AuthorityError, CsrError, PublicKey};
+use crate::clock::system_now;
+
+/// An error in creating the identity of a new cluster.
+#[derive(Debug, thiserror::Error)]
+pub enum IdentityError {
+    /// A private key cannot be generated or parsed.
+    #[error(transparent)]
+    Key(#[from] KeyError),
+    /// The root CA cannot be created, or cannot sign.
+    #[error(transparent)]
+    Authority(#[from] AuthorityError),
+    /// The manager's own CSR is invalid. Should never happen.
+    #[error(transparent)]
+    Csr(#[from] CsrError),
+    /// The manager's own certificate and key do not form valid credentials. Should never happen.
+    #[error(transparent)]
+    Credentials(#[from] CredentialsError),
+    /// The address pools have no free subnet for the ingress network.
+    #[error(transparent)]
+    Network(#[from] SubnetError),
+}
+
+/// A new cluster that is not in the log yet: its initial objects and its first manager's credentials.
+#[derive(Debug)]
+pub struct NewCluster {
+    /// The first manager's credentials.
+    pub credentials: Credentials,
+    /// The cluster object, which contains the root CA.
+    pub cluster: Cluster,
+    /// The first node, still without its Raft membership.
+    pub node: Node,
+    /// The ingress network.
+    pub ingress: Network,
+}
+
+impl NewCluster {
+    /// Creates a cluster with this host as its first node and manager.
+    ///
+    /// # Errors
+    /// Fails if the random number generator fails, or if the requested address pools have no free subnet for
+    /// the ingress network.
+    pub fn new(identity_store: &IdentityStore, command: &InitCommand) -> Result<Self, IdentityError> {
+        let ingress = subnet::ingress(&command.spec)?;
+        let now = system_now();
+        let mut ids = IdSource::from_entropy(rand::random());
+        let (cluster, node) = (ids.cluster(now), ids.node(now));
+        let authority = Authority::create(cluster, now)?;
+        let key = PrivateKey::generate()?;
+        let identity = Identity {
+            cluster,
+            subject: Subject::Manager(node),
+        };
+        let public = PublicKey::from_csr(&key.signing_request()?)?;
+        let mut record = Cluster::new(cluster, LEVEL, authority.to_state());
+        record.spec = command.spec.clone();
+        let lifetime_ms = record.spec.certificate_lifetime_ms;
+        let certificate = authority.sign(&public, &identity, now, lifetime_ms)?;
+        let mut node = first_node(identity_store, node);
+        node.plan.labels = command.labels.clone();
+        node.plan.keys.manager = Some(public.digest());
+        let credentials = Credentials::new(authority.root().clone(), certificate, key)?;
+        Ok(Self {
+            credentials,
+            cluster: record,
+            node,
+            ingress,
+        })
+    }
+
+    /// Copies the credentials. The running manager needs one copy and the identity directory another.
+    ///
+    /// # Errors
+    /// Does not fail in practice, because the credentials were already validated.
+    pub fn copy_credentials(&self) -> Result<Credentials, IdentityError> {
+        let key = PrivateKey::from_der(&self.credentials.key().to_der())?;
+        let (root, certificate) = (
+            self.credentials.roots().clone(),
+            self.credentials.certificate().clone(),
+        );
+        Ok(Credentials::new(root, certificate, key)?)
+    }
+
+    /// Returns the changes of the cluster's first log entry.
+    #[must_use]
+    pub fn first_group(&self, raft_id: u64, addr: &str) -> Group {
+        let mut node = self.node.clone();
+        node.plan.manager = Some(ManagerMembership {
+            raft_id,
+            addr: addr.to_owned(),
+        });
+        let mut group = Group::new();
+        group.put(self.cluster.clone());
+        group.put(node);
+        group.put(self.ingress.clone());
+        group
+    }
+}
+
+/// Returns the node object for a cluster's first manager on this host, without its key.
+pub(crate) fn first_node(identity_store: &IdentityStore, id: NodeId) -> Node {
+    let description = NodeDescription {
+        hostname: identity_store.hostname.clone(),
+        machine: identity_store.machine.unwrap_or_default(),
+        ..NodeDescription::default()
+    };
+    Node {
+        id,
+        meta: Meta::default(),
+        plan: NodePlan {
+            desired_role: NodeRole::Manager,
+            role: NodeRole::Manager,
+            ..NodePlan::default()
+        },
+        status: NodeStatus {
+            since: system_now(),
+            description: Some(description),
+            ..NodeStatus::default()
+        },
+    }
+}
+
+/// A source of renewed certificates.
+#[async_trait::async_trait]
+pub trait Renewer: Send + Sync + 'static {
+    /// Requests a new certificate for `key`, authenticating with `current`.
+    async fn renew(&self, current: &Credentials, key: &PrivateKey) -> Result<Credentials, JoinError>;
+
+    /// Returns whether the cluster is waiting for a renewal that confirms this manager's roots, or its switch
+    /// to `key`.
+    fn is_renewal_needed(&self, key: Digest) -> bool;
+}
+
+/// A private key that is durably stored and will replace the current one. Hold the lock while changing the
+/// keys or the certificate on disk, so that the stored certificate always matches a stored key.
+pub type NextKey = Arc<tokio::sync::Mutex<Option<PrivateKey>>>;
+
+/// The first retry delay after a failed renewal. It doubles up to `RETRY_DELAY_MAX`.
+const RETRY_DELAY_MIN: Duration = Duration::from_secs(5);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(3_600);
+/// Interval between checks of whether a renewal is due.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Renews the certificate at half its lifetime, and when the roots or the key change, until `stop` is
+/// cancelled.
+///
+/// After a failure the old certificate stays in use. Retries back off exponentially unless the renewal is
+/// urgent: the certificate has expired, a new key is pending, or the cluster is waiting for it.
+pub async fn run_renewal(
+    identity_store: IdentityStore,
+    live: LiveCredentials,
+    next_key: NextKey,
+    renewer: Arc<dyn Renewer>,
+    stop: CancellationToken,
+) {
+    let mut retry = RETRY_DELAY_MIN;
+    loop {
+        let mut key = next_key.lock().await;
+        let current = live.load();
+        let now = system_now();
+        let is_urgent = now > current.certificate().not_after()
+            || key.is_some()
+            || renewer.is_renewal_needed(current.certificate().key());
+        let mut wait = POLL_INTERVAL;
+        if is_urgent || now >= current.certificate().renew_at() {
+            match renew(
+                &identity_store,
+                &current,
+                key.as_ref().unwrap_or(current.key()),
+                &*renewer,
+            )
+            .await
+            {
+                Ok(next) => {
+                    live.swap(next);
+                    *key = None;
+                    retry = RETRY_DELAY_MIN;
+                    tracing::info!("certificate renewed");
+                }
+                Err(error) => {
+                    tracing::warn!(%error, "the certificate was not renewed, trying again");
+                    wait = if is_urgent { RETRY_DELAY_MIN } else { retry };
+                    retry = (retry * 2).min(RETRY_DELAY_MAX);
+                }
+            }
+        }
+        drop(key);
+        if sleep_or_stop(wait, &stop).await {
+            return;
+        }
+    }
+}
+
+/// Renews the certificate and writes it to disk. New roots or a new key are used only if the write succeeds,
+/// because the next renewal confirms them to the cluster.
+async fn renew(
+    identity_store: &IdentityStore,
+    current: &Credentials,
+    key: &PrivateKey,
+    renewer: &dyn Renewer,
+) -> Result<Credentials, IdentityStoreError> {
+    let next = renewer.renew(current, key).await?;
+    let key_or_roots_changed =
+        next.roots() != current.roots() || next.certificate().key() != current.certificate().key();
+    match identity_store.dir.write_certificate(&next) {
+        Err(error) if key_or_roots_changed => return Err(error.into()),
+        Err(error) => tracing::error!(%error, "the renewed certificate is in use but could not be written"),
+        Ok(()) => {}
+    }
+    Ok(next)
+}
+
+/// Sleeps for `wait`. Returns true if `stop` was cancelled first.
+async fn sleep_or_stop(wait: Duration, stop: &CancellationToken) -> bool {
+    tokio::select! {
+        () = tokio::time::sleep(wait) => false,
+        () = stop.cancelled() => true,
+    }
+}

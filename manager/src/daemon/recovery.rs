@@ -1,0 +1,146 @@
+//! Recovery from permanent quorum loss: one surviving manager restarts as the only member.
+//!
+//! The request is stored as a file in the state directory and executed at the next start, before the manager
+//! accepts connections. After a crash it is executed again, and no other manager can connect in between.
+
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use shoal_core::state::{Group, State};
+use shoal_proto::digest::Digest;
+use shoal_proto::id::NodeId;
+use shoal_proto::object::cluster::{Cluster, Recovery};
+use shoal_proto::object::node::Node;
+use shoal_proto::time::Timestamp;
+
+use crate::leader::housekeeping::demoted;
+use crate::raft::{self, RaftHandle};
+
+/// How long to wait for each other manager to respond, and the retry interval during that wait.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
+const PROBE_RETRY_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The planned effect of a recovery on this manager.
+pub(crate) struct RecoveryPlan {
+    /// The only member after the recovery.
+    pub(crate) survivor: raft::RaftMember,
+    /// A description of the plan for the operator.
+    pub(crate) description: String,
+}
+
+/// Probes the other managers and plans the recovery. Fails if a quorum is reachable or this manager has not
+/// finished joining.
+pub(crate) async fn plan(raft: &RaftHandle, state: &State) -> Result<RecoveryPlan, String> {
+    let voters = raft.members().voters;
+    let survivor = voters.iter().find(|voter| voter.raft_id == raft.id());
+    let survivor = survivor.filter(|_| state.cluster().is_some()).cloned();
+    let survivor = survivor.ok_or("this manager has not finished joining: recover on one that has")?;
+    let last_index = raft.metrics().last_index.unwrap_or_default();
+    let mut lines = vec![format!(
+        "this manager would go on alone with what it has, up to entry {last_index}, and demote:"
+    )];
+    let mut reachable = 1;
+    let others = voters.iter().filter(|voter| **voter != survivor);
+    let probes: Vec<_> = others.clone().map(|other| is_reachable(raft, other)).collect();
+    for (other, responded) in others.zip(futures::future::join_all(probes).await) {
+        reachable += usize::from(responded);
+        let node = other.node.parse().ok().and_then(|id| state.node(id));
+        let name = node.map_or(other.node.as_str().into(), |node| node.name());
+        let status = if responded {
+            "answers: ask there, too, and recover where the entry is highest"
+        } else if state
+            .cluster()
+            .is_some_and(|cluster| cluster.autolock.key.is_some())
+        {
+            "does not answer, and may only wait for `shoal-manager unlock`"
+        } else {
+            "does not answer"
+        };
+        lines.push(format!("  {name} at {}, which {status}", other.address));
+    }
+    if reachable > voters.len() / 2 {
+        return Err(format!(
+            "{reachable} of {} managers are in touch, which is a majority: there is nothing to recover; `shoal node rm \
+             --force` gives up one that is lost",
+            voters.len()
+        ));
+    }
+    lines.push(
+        "What only they knew is lost. If they are merely cut off, there would be two clusters.".to_owned(),
+    );
+    lines.push("If they are gone for good: shoal-manager recover --force".to_owned());
+    Ok(RecoveryPlan {
+        survivor,
+        description: lines.join("\n"),
+    })
+}
+
+/// Returns whether `other` responds before the timeout. Retries, because a single lost request must not cause
+/// a split brain.
+async fn is_reachable(raft: &RaftHandle, other: &raft::RaftMember) -> bool {
+    let greeted = async {
+        while !raft.greet(other).await {
+            tokio::time::sleep(PROBE_RETRY_INTERVAL).await;
+        }
+    };
+    tokio::time::timeout(PROBE_TIMEOUT, greeted).await.is_ok()
+}
+
+/// Stores the recovery request durably.
+pub(crate) fn write_request(state_dir: &Path, survivor: &raft::RaftMember) -> io::Result<()> {
+    raft::write_atomically(&request_path(state_dir), &serde_json::to_vec(survivor)?)
+}
+
+/// Returns the survivor of a pending recovery request, if there is one.
+pub(crate) fn pending_request(state_dir: &Path) -> io::Result<Option<raft::RaftMember>> {
+    match fs::read(request_path(state_dir)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        read => Ok(Some(serde_json::from_slice(&read?)?)),
+    }
+}
+
+/// Deletes the recovery request durably. It must not reappear after new managers have joined.
+pub(crate) fn clear_request(state_dir: &Path) -> io::Result<()> {
+    fs::remove_file(request_path(state_dir))?;
+    raft::sync_parent_dir(&request_path(state_dir))
+}
+
+/// Returns the changes that start a new incarnation of the cluster and demote all managers except `survivor`.
+///
+/// Also records `key` as the survivor's key, because the entry that recorded it may have been lost with the
+/// other managers.
+pub(crate) fn recovery_changes(state: &State, survivor: NodeId, key: Digest, now: Timestamp) -> Group {
+    let mut group = Group::new();
+    for node in state
+        .nodes()
+        .filter(|node| node.id != survivor && node.plan.keys.manager.is_some())
+    {
+        group.put(demoted(node));
+    }
+    if let Some(node) = state
+        .node(survivor)
+        .filter(|node| node.plan.keys.manager != Some(key))
+    {
+        let mut node = Node::clone(node);
+        (node.plan.keys.manager, node.plan.keys.manager_next) = (Some(key), None);
+        group.put(node);
+    }
+    if let Some(cluster) = state.cluster() {
+        let since = match cluster.recovery {
+            Some(Recovery::Gap { since, .. }) => since,
+            Some(Recovery::Purged) | None => state.newest_time(),
+        };
+        group.put(Cluster {
+            incarnation: cluster.incarnation + 1,
+            recovery: Some(Recovery::Gap { since, until: now }),
+            ..Cluster::clone(cluster)
+        });
+    }
+    group
+}
+
+fn request_path(state_dir: &Path) -> PathBuf {
+    state_dir.join("recover")
+}

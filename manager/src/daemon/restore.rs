@@ -1,0 +1,234 @@
+//! Starts a cluster from a backup, with this host as its only manager.
+//!
+//! The restored state is the backup plus one entry. That entry adds this manager, demotes the old ones, marks
+//! all nodes as down until they reconnect, and pauses scheduling. The state is written as a Raft snapshot.
+//! The identity is written last, so an interrupted restore leaves a host that belongs to no cluster.
+
+use shoal_core::ids::IdSource;
+use shoal_core::state::{Change, Group, LEVEL, Proposal, State};
+use shoal_daemon::command::{RestoreCommand, RestoreOutcome};
+use shoal_daemon::data_dir::wipe_dir;
+use shoal_daemon::identity_store::{IdentityStore, Member};
+use shoal_proto::identity::{Credentials, Identity, PrivateKey, Role, Subject, TrustedRoots};
+use shoal_proto::object::Cause;
+use shoal_proto::object::cluster::{Cluster, ClusterSpec, Recovery, Restore};
+use shoal_proto::object::node::{self, ManagerMembership, Node, NodeState, NodeStatus};
+use shoal_proto::object::reason::Reason;
+use shoal_proto::time::Timestamp;
+
+use crate::ca::{Authority, PublicKey, log_position, reusable_token, rotation};
+use crate::clock::system_now;
+use crate::daemon::identity::first_node;
+use crate::leader::housekeeping::demoted;
+use crate::raft::{self, RaftConfig};
+
+use anyhow::{Context as _, anyhow, bail};
+use std::path::Path;
+
+/// Restores the backup into `state_dir`. Returns the outcome and, except in a dry run, the new identity.
+pub(crate) async fn restore(
+    identity_store: &IdentityStore,
+    state_dir: &Path,
+    address: String,
+    command: RestoreCommand,
+) -> anyhow::Result<(RestoreOutcome, Option<Member>)> {
+    let RestoreCommand {
+        snapshot,
+        backup_at,
+        dry_run,
+        ..
+    } = command;
+    let (store, raft_id) = (identity_store.clone(), raft::new_raft_id());
+    let manager = ManagerMembership {
+        raft_id,
+        addr: address.clone(),
+    };
+    let prepared =
+        tokio::task::spawn_blocking(move || prepare(&store, snapshot, backup_at, manager)).await??;
+    if dry_run {
+        return Ok((prepared.restored, None));
+    }
+    let me = raft::RaftMember {
+        raft_id,
+        node: prepared.credentials.identity().subject.id().to_string(),
+        address: address.clone(),
+    };
+    let (credentials, managers) = (prepared.credentials, vec![address]);
+    let written = async {
+        wipe_dir(state_dir)?;
+        raft::seed(RaftConfig::new(state_dir), me, prepared.index, prepared.snapshot).await?;
+        anyhow::Ok(identity_store.save(&credentials, &managers)?)
+    };
+    if let Err(error) = written.await {
+        if identity_store.dir.has_certificate(Role::Manager) {
+            identity_store.remove()?;
+        }
+        wipe_dir(state_dir)?;
+        bail!(
+            "cannot write to {}, so nothing was restored: {error}",
+            state_dir.display()
+        );
+    }
+    let membership = identity_store.membership(&credentials, managers);
+    Ok((
+        prepared.restored,
+        Some(Member {
+            credentials,
+            membership,
+        }),
+    ))
+}
+
+struct PreparedRestore {
+    snapshot: Vec<u8>,
+    index: u64,
+    credentials: Credentials,
+    restored: RestoreOutcome,
+}
+
+fn prepare(
+    identity_store: &IdentityStore,
+    snapshot: Vec<u8>,
+    backup_at: Timestamp,
+    manager: ManagerMembership,
+) -> anyhow::Result<PreparedRestore> {
+    let mut state = State::from_snapshot(&snapshot)?;
+    drop(snapshot);
+    let backup = state.cluster().context("the backup holds no cluster")?.clone();
+    let now = system_now().max(state.newest_time() + 1);
+    let key = PrivateKey::generate()?;
+    let public_key = PublicKey::from_csr(&key.signing_request()?)?;
+    let address = manager.addr.clone();
+
+    let mut node = own_node(identity_store, &state, &backup, now)?;
+    (node.plan.role, node.plan.desired_role) = (node::NodeRole::Manager, node::NodeRole::Manager);
+    node.plan.manager = Some(manager);
+    let keys = &mut node.plan.keys;
+    (keys.manager, keys.manager_next) = (Some(public_key.digest()), None);
+    keys.manager_roots = Some(rotation::roots_digest(&backup));
+    let identity = Identity {
+        cluster: backup.id,
+        subject: Subject::Manager(node.id),
+    };
+
+    let mut group = replace_managers(&state, node, now);
+    group.put(restored_cluster(&state, &backup, backup_at, now));
+    let cause = Cause {
+        action: "restore".to_owned(),
+        ..Cause::default()
+    };
+    let applied = state.apply(state.index() + 1, &Proposal::new(now, cause, vec![group]));
+    applied
+        .results
+        .into_iter()
+        .try_for_each(|result| result.map(drop))?;
+
+    let authority = Authority::from_state(&backup.ca)?.signed_at(log_position(&state));
+    let certificate = authority.sign(
+        &public_key,
+        &identity,
+        system_now(),
+        backup.spec.certificate_lifetime_ms,
+    )?;
+    let roots =
+        TrustedRoots::from_pem(&backup.roots_pem())?.context("the backup holds no root certificate")?;
+    Ok(PreparedRestore {
+        snapshot: state.to_snapshot()?,
+        index: state.index(),
+        credentials: Credentials::new(roots, certificate, key)?,
+        restored: RestoreOutcome {
+            address,
+            token: reusable_token(&authority, &backup, Role::Worker),
+            warnings: warnings(&backup),
+        },
+    })
+}
+
+/// Returns the node of this host's agent, or a new node if the host has no agent membership.
+fn own_node(
+    identity_store: &IdentityStore,
+    state: &State,
+    backup: &Cluster,
+    now: Timestamp,
+) -> anyhow::Result<Node> {
+    let Some(membership) = identity_store.dir.membership(identity_store.machine)? else {
+        return Ok(first_node(
+            identity_store,
+            IdSource::from_entropy(rand::random()).node(now),
+        ));
+    };
+    let known = membership
+        .node
+        .filter(|_| membership.cluster == backup.id)
+        .and_then(|id| state.node(id));
+    known.map(|node| Node::clone(node)).ok_or_else(|| {
+        anyhow!("this host's agent is not a node in the backup: restore on another host, or run `shoal-agent leave --force` first")
+    })
+}
+
+fn replace_managers(state: &State, local_node: Node, now: Timestamp) -> Group {
+    let mut group = Group::new();
+    for node in state.nodes() {
+        if node.id != local_node.id && node.plan.keys.manager.is_some() {
+            group.put(demoted(node));
+        }
+        if matches!(node.status.state, NodeState::Ready | NodeState::EngineDown) {
+            let status = Box::new(NodeStatus {
+                state: NodeState::Down,
+                since: now,
+                reason: Some(Reason::Other(
+                    "it has not reconnected since the restore".to_owned(),
+                )),
+                ..node.status.clone()
+            });
+            group.change(Change::NodeStatus {
+                node: node.id,
+                status,
+            });
+        }
+    }
+    group.put(local_node);
+    group
+}
+
+fn restored_cluster(state: &State, backup: &Cluster, backup_at: Timestamp, now: Timestamp) -> Cluster {
+    let since = match backup.recovery {
+        Some(Recovery::Gap { since, .. }) => since,
+        Some(Recovery::Purged) | None => state.newest_time(),
+    };
+    Cluster {
+        // Agents follow the highest incarnation. A timestamp is higher than that of any recovery or earlier
+        // restore of this backup.
+        incarnation: now.as_ms().max(backup.incarnation + 1),
+        level: LEVEL,
+        // The old managers may still be running and creating tasks. `shoal cluster resume` closes the gap.
+        recovery: Some(Recovery::Gap {
+            since,
+            until: Timestamp::from_ms(u64::MAX),
+        }),
+        restore: Some(Restore {
+            backup_at,
+            restored_at: now,
+            paused: true,
+        }),
+        spec: ClusterSpec {
+            // The nodes may run images that the backup does not reference.
+            prune_images: false,
+            ..backup.spec.clone()
+        },
+        ..backup.clone()
+    }
+}
+
+fn warnings(backup: &Cluster) -> Vec<String> {
+    let level = (backup.level < LEVEL).then(|| {
+        format!(
+            "the restore raises the cluster from level {} to {LEVEL}, so older managers cannot join it",
+            backup.level
+        )
+    });
+    let autolock = backup.autolock.key.as_ref().map(|_| {
+        "autolock is on, with the unlock key from the time of the backup: `shoal cluster unlock-key` prints it".to_owned()
+    });
+    level.into_iter().chain(autolock).collect()
+}

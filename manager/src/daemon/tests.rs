@@ -1,0 +1,453 @@
+use std::path::PathBuf;
+use std::time::Duration;
+
+use shoal_daemon::args::HostArgs;
+use shoal_daemon::data_dir::DataDirError;
+use shoal_daemon::program::{Exit, FatalError as _};
+use shoal_proto::identity::{Role, dial_local};
+use shoal_proto::wire;
+use shoal_proto::wire::control_client::ControlClient;
+use shoal_proto::wire::local_client::LocalClient;
+use tempfile::TempDir;
+use tokio::task::JoinHandle;
+use tokio_util::sync::CancellationToken;
+use tonic::transport::Channel;
+use tonic::{Code, Status};
+
+use super::{DaemonError, run};
+use crate::daemon::config::{ClusterSpecArgs, RunArgs, SocketArgs};
+use crate::tests::fixture::{TestManager, free_address};
+
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// A complete daemon that runs inside the test process.
+struct TestDaemon {
+    args: RunArgs,
+    stop: CancellationToken,
+    ended: JoinHandle<Result<Exit, DaemonError>>,
+}
+
+fn args(temp_dir: &TempDir) -> RunArgs {
+    let machine_id_file = temp_dir.path().join("machine-id");
+    std::fs::write(&machine_id_file, temp_dir.path().display().to_string()).unwrap();
+    RunArgs {
+        connections_per_address: 512.try_into().unwrap(),
+        join_rate: 10,
+        listen: free_address(),
+        advertise: None,
+        host: HostArgs {
+            data_dir: temp_dir.path().join("data"),
+            machine_id_file,
+            hostname: Some("host".to_owned()),
+        },
+        socket: SocketArgs {
+            socket: temp_dir.path().join("run/manager.sock"),
+        },
+        health: free_address(),
+        metrics_listen: None,
+    }
+}
+
+impl TestDaemon {
+    fn start(args: &RunArgs) -> Self {
+        let stop = CancellationToken::new();
+        let ended = tokio::spawn(run(args.clone(), stop.clone()));
+        Self {
+            args: args.clone(),
+            stop,
+            ended,
+        }
+    }
+
+    async fn client(&self) -> LocalClient<Channel> {
+        let deadline = tokio::time::Instant::now() + TIMEOUT;
+        loop {
+            match dial_local(&self.args.socket.socket).await {
+                Ok(channel) => return LocalClient::new(channel),
+                Err(error) => assert!(tokio::time::Instant::now() < deadline, "no daemon: {error}"),
+            }
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    }
+
+    async fn init(&self) -> Result<wire::InitResponse, Status> {
+        self.init_with(wire::InitRequest::default()).await
+    }
+
+    async fn init_with(&self, request: wire::InitRequest) -> Result<wire::InitResponse, Status> {
+        Ok(self.client().await.init(request).await?.into_inner())
+    }
+
+    async fn join(
+        &self,
+        fixture: &TestManager,
+        role: Role,
+        reset: bool,
+    ) -> Result<wire::JoinResponse, Status> {
+        let request = wire::JoinRequest {
+            address: fixture.address.to_string(),
+            token: fixture.token(role).reveal().to_string(),
+            reset,
+            ..Default::default()
+        };
+        Ok(self.client().await.join(request).await?.into_inner())
+    }
+
+    async fn leave(&self, force: bool) -> Result<(), Status> {
+        self.client().await.leave(wire::LeaveRequest { force }).await?;
+        Ok(())
+    }
+
+    /// Waits until the daemon reports the given state.
+    async fn wait_for_state(&self, state: &str) -> wire::LocalStatusResponse {
+        self.wait_for_state_with(state, |_| true).await
+    }
+
+    async fn wait_for_state_with(
+        &self,
+        state: &str,
+        predicate: impl Fn(&wire::LocalStatusResponse) -> bool,
+    ) -> wire::LocalStatusResponse {
+        let deadline = tokio::time::Instant::now() + TIMEOUT;
+        loop {
+            let now = self.client().await.status(wire::LocalStatusRequest {}).await;
+            match now.map(tonic::Response::into_inner) {
+                Ok(now) if now.state == state && predicate(&now) => return now,
+                other => assert!(tokio::time::Instant::now() < deadline, "never {state}: {other:?}"),
+            }
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    }
+
+    async fn stop(self) -> Exit {
+        self.stop.cancel();
+        tokio::time::timeout(TIMEOUT, self.ended)
+            .await
+            .unwrap()
+            .unwrap()
+            .unwrap()
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn init_is_idempotent_and_survives_a_restart() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let args = args(&temp_dir);
+    let daemon = TestDaemon::start(&args);
+    assert!(
+        daemon
+            .wait_for_state("waiting")
+            .await
+            .message
+            .contains("shoal-manager init")
+    );
+    let first = daemon.init().await.unwrap();
+    let again = daemon.init().await.unwrap();
+    assert!(!first.already && again.already);
+    assert_eq!(
+        (&first.cluster_id, &first.node_id),
+        (&again.cluster_id, &again.node_id)
+    );
+    assert_eq!(daemon.stop().await, Exit::Stopped);
+    let daemon = TestDaemon::start(&args);
+    let back = daemon.wait_for_state("running").await;
+    assert_eq!(back.cluster_id, first.cluster_id);
+    assert_eq!(daemon.stop().await, Exit::Stopped);
+    assert!(!args.socket.socket.exists());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn init_on_a_former_member_requires_reset() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let daemon = TestDaemon::start(&args(&temp_dir));
+    let first = daemon.init().await.unwrap();
+    let error = daemon.leave(false).await.unwrap_err();
+    assert!(
+        error.message().contains("only manager") && error.message().contains("--force"),
+        "{error}"
+    );
+    daemon.leave(true).await.unwrap();
+    daemon.wait_for_state("waiting").await;
+    let error = daemon.init().await.unwrap_err();
+    assert!(
+        error.message().contains(&first.cluster_id) && error.message().contains("--reset"),
+        "{error}"
+    );
+    let reset = wire::InitRequest {
+        reset: true,
+        ..Default::default()
+    };
+    assert_ne!(
+        daemon.init_with(reset).await.unwrap().cluster_id,
+        first.cluster_id
+    );
+    daemon.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn init_fails_if_a_peer_responds() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let daemon = TestDaemon::start(&args(&temp_dir));
+    let peer = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let peer = peer
+        .local_addr()
+        .map(|address| (address.to_string(), peer))
+        .unwrap();
+    let request = wire::InitRequest {
+        peers: vec![peer.0.clone()],
+        ..Default::default()
+    };
+    let error = daemon.init_with(request).await.unwrap_err();
+    assert!(
+        error.message().contains(&peer.0) && error.message().contains("join"),
+        "{error}"
+    );
+    daemon.wait_for_state("waiting").await;
+    daemon.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn init_validates_custom_address_pools() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let daemon = TestDaemon::start(&args(&temp_dir));
+    let with = |pool: &str| {
+        let spec = ClusterSpecArgs {
+            address_pool: vec![pool.parse().unwrap()],
+            overlay_subnet: Some("172.24.0.0/16".parse().unwrap()),
+            ..ClusterSpecArgs::default()
+        };
+        wire::InitRequest {
+            spec: Some((&spec.into_spec()).into()),
+            ..Default::default()
+        }
+    };
+    let error = daemon.init_with(with("172.24.128.0/17")).await.unwrap_err();
+    assert!(error.message().contains("172.24.128.0/17"), "{error}");
+    daemon.wait_for_state("waiting").await;
+    daemon.init_with(with("172.24.0.0/15")).await.unwrap();
+    let channel = dial_local(&daemon.args.socket.socket).await.unwrap();
+    let mut control = ControlClient::new(channel);
+    let networks = control
+        .list_networks(wire::ListRequest::default())
+        .await
+        .unwrap()
+        .into_inner();
+    let subnets: Vec<_> = networks
+        .networks
+        .iter()
+        .map(|network| network.subnet.as_str())
+        .collect();
+    assert_eq!(subnets, ["172.25.0.0/16"], "past the overlay");
+    daemon.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn joins_idempotently_and_leaves() {
+    let fixture = TestManager::init().await;
+    let temp_dir = tempfile::tempdir().unwrap();
+    let daemon = TestDaemon::start(&args(&temp_dir));
+    let joined = daemon.join(&fixture, Role::Manager, false).await.unwrap();
+    assert_eq!(joined.cluster_id, fixture.cluster().id.to_string());
+    assert_eq!(fixture.manager.raft.members().voters.len(), 2);
+    assert!(daemon.join(&fixture, Role::Manager, false).await.unwrap().already);
+    daemon
+        .wait_for_state_with("running", |now| now.managers.len() == 2)
+        .await;
+    daemon.leave(false).await.unwrap();
+    daemon.wait_for_state("waiting").await;
+    assert_eq!(fixture.manager.raft.members().voters.len(), 1);
+    assert!(!temp_dir.path().join("data/identity/manager.key").exists());
+    daemon.stop().await;
+    fixture.manager.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn joining_another_cluster_requires_reset() {
+    let fixture = TestManager::init().await;
+    let temp_dir = tempfile::tempdir().unwrap();
+    let daemon = TestDaemon::start(&args(&temp_dir));
+    let own = daemon.init().await.unwrap();
+    let error = daemon.join(&fixture, Role::Manager, false).await.unwrap_err();
+    let other = fixture.cluster().id.to_string();
+    assert!(
+        error.message().contains(&own.cluster_id) && error.message().contains(&other),
+        "{error}"
+    );
+    let joined = daemon.join(&fixture, Role::Manager, true).await.unwrap();
+    assert_eq!(joined.cluster_id, other);
+    assert_eq!(daemon.wait_for_state("running").await.cluster_id, other);
+    daemon.stop().await;
+    fixture.manager.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn rejected_join_leaves_the_daemon_waiting() {
+    let fixture = TestManager::init().await;
+    let temp_dir = tempfile::tempdir().unwrap();
+    let daemon = TestDaemon::start(&args(&temp_dir));
+    let worker = daemon.join(&fixture, Role::Worker, false).await.unwrap_err();
+    assert!(worker.message().contains("worker token"), "{worker}");
+    let dead_address = wire::JoinRequest {
+        address: free_address().to_string(),
+        token: fixture.token(Role::Manager).reveal().to_string(),
+        ..Default::default()
+    };
+    let unreachable = daemon.client().await.join(dead_address).await.unwrap_err();
+    assert!(unreachable.message().contains("not reached"), "{unreachable}");
+    let truncated = wire::JoinRequest {
+        address: "x".to_owned(),
+        token: "SHOAL-1-x".to_owned(),
+        ..Default::default()
+    };
+    let truncated = daemon.client().await.join(truncated).await.unwrap_err();
+    assert_eq!(truncated.code(), Code::InvalidArgument);
+    daemon.wait_for_state("waiting").await;
+    daemon.stop().await;
+    fixture.manager.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn removed_manager_exits() {
+    let fixture = TestManager::init().await;
+    let temp_dir = tempfile::tempdir().unwrap();
+    let daemon = TestDaemon::start(&args(&temp_dir));
+    let joined = daemon.join(&fixture, Role::Manager, false).await.unwrap();
+    let node = joined.node_id.parse().unwrap();
+    let raft_id = fixture
+        .manager
+        .raft
+        .members()
+        .voters
+        .iter()
+        .find(|m| m.node == joined.node_id)
+        .unwrap()
+        .raft_id;
+    fixture.manager.raft.remove_manager(raft_id).await.unwrap();
+    fixture.remove(node).await;
+    let ended = tokio::time::timeout(TIMEOUT, daemon.ended)
+        .await
+        .unwrap()
+        .unwrap()
+        .unwrap();
+    assert_eq!(ended, Exit::Removed);
+    fixture.manager.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn identity_copied_to_another_machine_is_fatal() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let args = args(&temp_dir);
+    let daemon = TestDaemon::start(&args);
+    daemon.init().await.unwrap();
+    daemon.stop().await;
+    std::fs::write(&args.host.machine_id_file, "another machine").unwrap();
+    let error = TestDaemon::start(&args).ended.await.unwrap().unwrap_err();
+    assert!(
+        error.needs_operator() && error.to_string().contains("another machine"),
+        "{error}"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn second_daemon_on_the_same_data_dir_fails() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let args = args(&temp_dir);
+    let daemon = TestDaemon::start(&args);
+    daemon.wait_for_state("waiting").await;
+    let second = RunArgs {
+        socket: SocketArgs {
+            socket: PathBuf::from(temp_dir.path()).join("other.sock"),
+        },
+        health: free_address(),
+        ..args
+    };
+    let error = run(second, CancellationToken::new()).await.unwrap_err();
+    assert!(
+        matches!(error, DaemonError::DataDir(DataDirError::InUse { .. })),
+        "{error}"
+    );
+    daemon.wait_for_state("waiting").await;
+    daemon.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn demoted_manager_can_rejoin_immediately() {
+    let fixture = TestManager::init().await;
+    let temp_dir = tempfile::tempdir().unwrap();
+    let daemon = TestDaemon::start(&args(&temp_dir));
+    let joined = daemon.join(&fixture, Role::Manager, false).await.unwrap();
+    let node = joined.node_id.parse().unwrap();
+    fixture.demote(node).await;
+    let again = daemon.join(&fixture, Role::Manager, false).await.unwrap();
+    assert!(!again.already);
+    assert_eq!(fixture.manager.raft.members().voters.len(), 2);
+    daemon.stop().await;
+    fixture.manager.stop().await;
+}
+
+#[tokio::test]
+async fn a_request_with_an_unknown_field_is_refused() {
+    /// A `ListRequest` from a newer release, with a field that this release does not know.
+    #[derive(Clone, PartialEq, prost::Message)]
+    struct NewerRequest {
+        #[prost(bool, tag = "99")]
+        option: bool,
+    }
+    let temp_dir = tempfile::tempdir().unwrap();
+    let daemon = TestDaemon::start(&args(&temp_dir));
+    daemon.init().await.unwrap();
+    let mut client = tonic::client::Grpc::new(dial_local(&daemon.args.socket.socket).await.unwrap());
+    client.ready().await.unwrap();
+    let (request, path) = (
+        NewerRequest { option: true },
+        "/shoal.v1.Control/ListServices".parse().unwrap(),
+    );
+    let codec = tonic_prost::ProstCodec::<_, wire::ListServicesResponse>::default();
+    let error = client
+        .unary(tonic::Request::new(request), path, codec)
+        .await
+        .unwrap_err();
+    assert_eq!(error.code(), Code::InvalidArgument);
+    assert!(
+        error.message().contains("ListRequest has the field 99"),
+        "{error}"
+    );
+    daemon.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_backup_restores_on_another_host_paused_and_survives_a_restart() {
+    let (lost, temp_dir) = (TestManager::init().await, tempfile::tempdir().unwrap());
+    let state = lost.manager.machine.state();
+    let restore = |dry_run| wire::RestoreRequest {
+        snapshot: state.to_snapshot().unwrap(),
+        dry_run,
+        ..Default::default()
+    };
+    let daemon = TestDaemon::start(&args(&temp_dir));
+    daemon.client().await.restore(restore(true)).await.unwrap();
+    assert_eq!(std::fs::read_dir(daemon.args.state_dir()).unwrap().count(), 0);
+    daemon.client().await.restore(restore(false)).await.unwrap();
+    daemon.wait_for_state("running").await;
+    let error = daemon.client().await.restore(restore(false)).await.unwrap_err();
+    assert!(
+        error.message().contains("this host is a manager of cluster"),
+        "{error}"
+    );
+
+    let arguments = daemon.args.clone();
+    daemon.stop().await;
+    let daemon = TestDaemon::start(&arguments);
+    daemon.wait_for_state("running").await;
+    let mut control = ControlClient::new(dial_local(&arguments.socket.socket).await.unwrap());
+    let status = control
+        .get_cluster_status(wire::GetClusterStatusRequest::default())
+        .await
+        .unwrap()
+        .into_inner();
+    assert_eq!(status.cluster_id, state.cluster().unwrap().id.to_string());
+    assert_eq!((status.managers.len(), status.nodes_total), (1, 2));
+    assert_eq!(status.managers[0].addr, arguments.listen.to_string());
+    assert!(status.paused.is_some());
+    daemon.stop().await;
+}

@@ -1,0 +1,204 @@
+//! Tests of the leader loop on a real Raft log.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use shoal_core::state::Group;
+use shoal_core::step::ReconcileStep;
+use shoal_proto::id::NetworkId;
+use shoal_proto::object::network::{Network, NetworkSpec};
+use shoal_proto::time::Timestamp;
+use tokio_util::sync::CancellationToken;
+
+use super::{LeaderHandle, chunks, run, wait};
+use crate::leader::watchdog::{ReconcileFn, StepRunner};
+use crate::raft::tests::bed::{self, TEST_TIMEOUT, eventually};
+use crate::raft::{self, Dial, DialError, RaftConfig, RaftHandle, RaftMember, RaftRuntime};
+use crate::state_machine::StateMachine;
+
+struct NoPeers;
+
+#[async_trait::async_trait]
+impl Dial for NoPeers {
+    async fn channel(&self, manager: &RaftMember) -> Result<tonic::transport::Channel, DialError> {
+        Err(DialError {
+            manager: manager.clone(),
+            reason: "there is nobody else".to_owned(),
+        })
+    }
+}
+
+async fn start_single_node(dir: &std::path::Path) -> (Arc<StateMachine>, RaftHandle) {
+    let machine = Arc::new(StateMachine::new());
+    let raft = raft::start(RaftConfig::new(dir), machine.clone(), Arc::new(NoPeers))
+        .await
+        .unwrap();
+    raft.initialize("n", "127.0.0.1:1").await.unwrap();
+    (machine, raft)
+}
+
+fn network(number: u64) -> Network {
+    let id = NetworkId::new(Timestamp::from_ms(1), number.into());
+    let spec = NetworkSpec {
+        name: format!("net{number}"),
+        ..NetworkSpec::default()
+    };
+    Network::new(id, None, spec)
+}
+
+/// Returns a reconciler that creates one network per step until there are ten. It relies on each step seeing
+/// the previous step's write.
+fn ten_networks(steps: Arc<AtomicU64>) -> ReconcileFn {
+    Box::new(move |state, _, _| {
+        steps.fetch_add(1, Ordering::SeqCst);
+        let existing = state.networks().count() as u64;
+        let mut step = ReconcileStep::default();
+        if existing < 10 {
+            let mut group = Group::new();
+            group.put(network(existing));
+            step.push(group);
+        }
+        step
+    })
+}
+
+#[tokio::test]
+async fn runs_one_step_at_a_time_until_converged() {
+    let dir = tempfile::tempdir().unwrap();
+    let (machine, raft) = start_single_node(dir.path()).await;
+    let (handle, stop) = (LeaderHandle::new(machine.clone()), CancellationToken::new());
+    let steps = Arc::new(AtomicU64::new(0));
+    let counted = steps.clone();
+    let running = tokio::spawn(run(
+        handle.clone(),
+        raft.clone(),
+        StepRunner::new(TEST_TIMEOUT, move || ten_networks(counted.clone())),
+        stop.clone(),
+    ));
+    let mut applied = machine.applied();
+    let all_created = applied.wait_for(|_| machine.state().networks().count() == 10);
+    tokio::time::timeout(Duration::from_secs(10), all_created)
+        .await
+        .unwrap()
+        .unwrap();
+    assert!(handle.watch_term().borrow().is_some());
+    assert!(handle.with_seen(|_, now| now).unwrap() >= machine.state().newest_time());
+    let conflicts = machine
+        .state()
+        .networks()
+        .filter(|network| network.meta.version != 1)
+        .count();
+    assert_eq!(
+        conflicts, 0,
+        "one step in flight: none decides on what it has not seen"
+    );
+    stop.cancel();
+    running.await.unwrap();
+    assert!(
+        handle.with_seen(|_, now| now).is_none(),
+        "without leadership nothing is heard"
+    );
+    raft.shutdown().await;
+}
+
+#[tokio::test]
+async fn resyncs_after_a_step_panics() {
+    let dir = tempfile::tempdir().unwrap();
+    let (machine, raft) = start_single_node(dir.path()).await;
+    let (handle, stop) = (LeaderHandle::new(machine.clone()), CancellationToken::new());
+    let created = AtomicU64::new(0);
+    let runner = StepRunner::new(TEST_TIMEOUT, move || {
+        match created.fetch_add(1, Ordering::SeqCst) {
+            0 => Box::new(|_, _, _| panic!("a mistake in what it remembers")),
+            _ => ten_networks(Arc::default()),
+        }
+    });
+    let running = tokio::spawn(run(handle, raft.clone(), runner, stop.clone()));
+    eventually("all is decided", || machine.state().networks().count() == 10).await;
+    stop.cancel();
+    running.await.unwrap();
+    raft.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn transfers_leadership_when_a_step_hangs() {
+    let mut group = bed::TestGroup::start(3, |_| {}).await;
+    let stuck = group.leader().await;
+    let stop = CancellationToken::new();
+    let end = stop.clone().drop_guard();
+    let until = stop.clone();
+    let runner = StepRunner::new(Duration::from_millis(100), move || {
+        let until = until.clone();
+        Box::new(move |_, _, _| {
+            futures::executor::block_on(until.cancelled());
+            ReconcileStep::default()
+        })
+    });
+    let handle = LeaderHandle::new(Arc::new(StateMachine::new()));
+    let running = tokio::spawn(run(handle, group.hosts[stuck].raft().clone(), runner, stop));
+    let another_leads = || {
+        group
+            .running()
+            .any(|n| n != stuck && group.leadership(n).is_ready_leader())
+    };
+    eventually("another manager leads", another_leads).await;
+    drop(end);
+    running.await.unwrap();
+    group.stop().await;
+}
+
+#[tokio::test]
+async fn ack_wakes_the_loop_only_if_awaited() {
+    let machine = Arc::new(StateMachine::new());
+    let (handle, mut applied) = (LeaderHandle::new(machine.clone()), machine.applied());
+    handle.notify_ack();
+    for awaits_acks in [false, true] {
+        let step = ReconcileStep {
+            awaits_acks,
+            ..ReconcileStep::default()
+        };
+        let woken = wait(&handle, &mut applied, &step);
+        let woken = tokio::time::timeout(Duration::from_millis(50), woken).await;
+        assert_eq!(woken.is_ok(), awaits_acks);
+    }
+}
+
+#[test]
+fn splits_a_large_step_into_ordered_chunks() {
+    let groups: Vec<Group> = (0..600)
+        .map(|number| {
+            let mut group = Group::new();
+            group.put(network(number));
+            group
+        })
+        .collect();
+    let chunked = chunks(groups.clone());
+    assert!(chunked.len() == 3 && chunked.iter().all(|chunk| chunk.len() <= 250));
+    assert_eq!(chunked.concat(), groups);
+    assert!(chunks(Vec::new()).is_empty());
+}
+
+#[tokio::test]
+async fn raft_commits_while_the_runtime_of_the_api_is_blocked() {
+    let dir = tempfile::tempdir().unwrap();
+    let (config, machine) = (RaftConfig::new(dir.path()), Arc::new(StateMachine::new()));
+    let (_runtime, raft) = RaftRuntime::start(config, machine, Arc::new(NoPeers))
+        .await
+        .unwrap();
+    raft.initialize("n", "127.0.0.1:1").await.unwrap();
+    eventually("it leads", || raft.current_leadership().is_ready_leader()).await;
+    // Block the test's only thread without yielding, so that only Raft's own runtime can make progress.
+    let (mut proposal, started) = (
+        std::pin::pin!(raft.propose(Vec::new())),
+        std::time::Instant::now(),
+    );
+    while futures::FutureExt::now_or_never(tokio::task::unconstrained(&mut proposal))
+        .map(Result::unwrap)
+        .is_none()
+    {
+        assert!(started.elapsed() < TEST_TIMEOUT, "nothing was committed");
+        std::thread::sleep(Duration::from_millis(10));
+    }
+    raft.shutdown().await;
+}

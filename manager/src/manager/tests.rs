@@ -1,0 +1,463 @@
+mod authorization;
+
+use std::time::Duration;
+
+use shoal_daemon::identity_store::Member;
+use shoal_proto::identity::{
+    Applicant, Credentials, DialError, ExpectedPeer, IdentityDir, JoinError, JoinToken, LiveCredentials,
+    MembershipState, PrivateKey, Role, Subject, TrustedRoots, VerifyError, dial, is_expired, is_removed,
+    join, renew,
+};
+use shoal_proto::object::cluster::RootRotation;
+use shoal_proto::wire;
+use shoal_proto::wire::ca_client::CaClient;
+
+use crate::ca::{Authority, PublicKey, membership_state, one_use_token, rotation};
+use crate::clock::system_now;
+use crate::daemon::identity::Renewer as _;
+use crate::daemon::recovery;
+use crate::raft::tests::bed::eventually;
+use crate::tests::fixture::{TestManager, clone_credentials, error_message};
+
+const DAY_MS: u64 = 24 * 3_600_000;
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn join_records_the_node_and_its_key() {
+    let fixture = TestManager::init().await;
+    let worker = fixture
+        .join(&fixture.token(Role::Worker), Role::Worker)
+        .await
+        .unwrap();
+    let state = fixture.manager.machine.state();
+    let node = state.node(worker.identity().node().unwrap()).unwrap();
+    assert_eq!(node.plan.keys.agent, Some(worker.certificate().key()));
+    assert_eq!(node.name(), "worker");
+    assert!(matches!(worker.identity().subject, Subject::Worker(_)));
+    fixture.manager.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn distinguishes_invalid_rotated_used_and_expired_tokens() {
+    let fixture = TestManager::init().await;
+    let good = fixture.token(Role::Worker);
+    let wrong = JoinToken::new(good.root(), Role::Worker, [9; 20]);
+    let text = error_message(fixture.join(&wrong, Role::Worker).await.unwrap_err());
+    assert!(
+        text.contains("not valid") && text.contains("shoal cluster join-token worker"),
+        "{text}"
+    );
+    fixture.change_cluster(|cluster| cluster.tokens.worker += 1).await;
+    assert!(error_message(fixture.join(&good, Role::Worker).await.unwrap_err()).contains("rotated"));
+    let authority = fixture.authority();
+    let (once, record) = one_use_token(&authority, Role::Worker, None, system_now() + DAY_MS);
+    let past = shoal_proto::time::Timestamp::from_ms(system_now().as_ms() - 1_000);
+    let (late, late_record) = one_use_token(&authority, Role::Worker, None, past);
+    fixture
+        .change_cluster(|cluster| cluster.one_use_tokens.extend([record, late_record]))
+        .await;
+    fixture.join(&once, Role::Worker).await.unwrap();
+    assert!(error_message(fixture.join(&once, Role::Worker).await.unwrap_err()).contains("was used "));
+    assert!(error_message(fixture.join(&late, Role::Worker).await.unwrap_err()).contains("expired"));
+    fixture.manager.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn token_is_never_sent_to_another_cluster() {
+    let (one, other) = (TestManager::init().await, TestManager::init().await);
+    let token = other.token(Role::Worker);
+    let error = one.join(&token, Role::Worker).await.unwrap_err();
+    assert!(matches!(
+        error,
+        JoinError::Dial(DialError::Untrusted {
+            source: VerifyError::CaMismatch(_),
+            ..
+        })
+    ));
+    one.manager.stop().await;
+    other.manager.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn expired_certificate_can_only_renew() {
+    let fixture = TestManager::init().await;
+    let worker = fixture
+        .join(&fixture.token(Role::Worker), Role::Worker)
+        .await
+        .unwrap();
+    let expired = expired(&fixture.authority(), &worker);
+    let status = fixture
+        .ca_client(&expired)
+        .await
+        .join_raft(wire::JoinRaftRequest::default())
+        .await
+        .unwrap_err();
+    assert_eq!(status.code(), tonic::Code::PermissionDenied);
+    let live = LiveCredentials::new(clone_credentials(&expired));
+    let expect = ExpectedPeer::manager(fixture.cluster().id);
+    let channel = dial(&fixture.address.to_string(), expect, &live).await.unwrap();
+    let fresh = renew(channel, &expired).await.unwrap().credentials;
+    assert_eq!(fresh.identity(), worker.identity());
+    assert!(fresh.certificate().not_after() > system_now());
+    fixture.manager.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_expired_certificate_with_another_key_is_not_renewed() {
+    let fixture = TestManager::init().await;
+    let worker = fixture
+        .join(&fixture.token(Role::Worker), Role::Worker)
+        .await
+        .unwrap();
+    let key = PrivateKey::generate().unwrap();
+    let public = PublicKey::from_csr(&key.signing_request().unwrap()).unwrap();
+    let long_ago = shoal_proto::time::Timestamp::from_ms(system_now().as_ms() - 400 * DAY_MS);
+    let old = fixture
+        .authority()
+        .sign(&public, &worker.identity(), long_ago, DAY_MS)
+        .unwrap();
+    let stolen = Credentials::new(worker.roots().clone(), old, key).unwrap();
+    let request = wire::RenewCertificateRequest {
+        roots: Vec::new(),
+        csr: stolen.key().signing_request().unwrap(),
+        clock_ms: system_now().as_ms(),
+    };
+    let status = fixture
+        .ca_client(&stolen)
+        .await
+        .renew_certificate(request)
+        .await
+        .unwrap_err();
+    assert!(
+        !is_expired(&status) && status.message().contains("not the recorded one"),
+        "{status:?}"
+    );
+    fixture.manager.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn removed_node_is_rejected_on_its_next_request() {
+    let fixture = TestManager::init().await;
+    let worker = fixture
+        .join(&fixture.token(Role::Worker), Role::Worker)
+        .await
+        .unwrap();
+    let mut client = fixture.ca_client(&worker).await;
+    client.get_root_ca(wire::GetRootCaRequest {}).await.unwrap();
+    let id = worker.identity().node().unwrap();
+    fixture.remove(id).await;
+    let status = client.get_root_ca(wire::GetRootCaRequest {}).await.unwrap_err();
+    assert!(is_removed(&status), "{status:?}");
+    fixture.manager.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_second_manager_joins_the_group_and_leaves_it_again() {
+    let first = TestManager::init().await;
+    let second = first.add_manager("second").await;
+    assert_eq!(first.manager.raft.members().voters.len(), 2);
+    let node = second.manager.identity.node().unwrap();
+    let plan = first.manager.machine.state().node(node).unwrap().plan.clone();
+    assert_eq!(plan.manager.unwrap().addr, second.address.to_string());
+    assert_eq!(plan.role, shoal_proto::object::node::NodeRole::Manager);
+    let mut client = CaClient::new(second.dial(&first).await);
+    client.leave_raft(wire::LeaveRaftRequest {}).await.unwrap();
+    assert_eq!(first.manager.raft.members().voters.len(), 1);
+    let key = second.manager.live_credentials.load().certificate().key();
+    let state = first.manager.machine.state();
+    // The host has no agent, so its node is removed along with its manager.
+    assert_eq!(
+        membership_state(&state, &second.manager.identity, &key),
+        MembershipState::Removed
+    );
+    let denied = client.leave_raft(wire::LeaveRaftRequest {}).await.unwrap_err();
+    assert_eq!(denied.code(), tonic::Code::PermissionDenied);
+    second.manager.stop().await;
+    first.manager.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn rejoin_with_a_new_log_replaces_the_old_raft_member() {
+    let first = TestManager::init().await;
+    let second = first.add_manager("second").await;
+    let third = first.add_manager("third").await;
+    let before = third.manager.raft.id();
+    let node = third.manager.identity.node().unwrap();
+    // Simulate a join that lost its response and then its log. The new log has a new Raft id.
+    let third = third.restart_without_log().await;
+    let now = third.manager.raft.id();
+    assert_ne!(now, before);
+    let voter_ids = |fixture: &TestManager| -> Vec<u64> {
+        let voters = fixture.manager.raft.members().voters;
+        voters.iter().map(|voter| voter.raft_id).collect()
+    };
+    third.join_raft(&first).await;
+    let voters = voter_ids(&first);
+    assert!(voters.contains(&now) && !voters.contains(&before), "{voters:?}");
+    // A demotion removes the Raft member even if the node object never recorded the membership.
+    first.edit_node(node, |node| node.plan.manager = None).await;
+    first.demote(node).await;
+    let out = async {
+        while voter_ids(&first).contains(&now) {
+            tokio::time::sleep(std::time::Duration::from_millis(20)).await;
+        }
+    };
+    tokio::time::timeout(std::time::Duration::from_secs(60), out)
+        .await
+        .expect("it is taken out");
+    for fixture in [third, second, first] {
+        fixture.manager.stop().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn leaders_and_followers_get_fresh_certificates() {
+    let first = TestManager::init().await;
+    let second = first.add_manager("second").await;
+    for fixture in [&first, &second] {
+        let old = fixture.manager.live_credentials.load();
+        let fresh = fixture.manager.ca.renew(&old, old.key()).await.unwrap();
+        assert_eq!(fresh.identity(), old.identity());
+        assert_ne!(fresh.certificate().der(), old.certificate().der());
+    }
+    second.manager.stop().await;
+    first.manager.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn restart_keeps_identity_and_state() {
+    let first = TestManager::init().await;
+    let worker = first
+        .join(&first.token(Role::Worker), Role::Worker)
+        .await
+        .unwrap();
+    let TestManager {
+        temp_dir,
+        address,
+        home,
+        manager,
+        ..
+    } = first;
+    let cluster = manager.identity.cluster;
+    manager.stop().await;
+    let Member {
+        membership,
+        credentials,
+    } = home.load().unwrap().unwrap();
+    assert_eq!(membership.cluster, cluster);
+    let again = TestManager::start(temp_dir, home, address, credentials).await;
+    let mut leadership = again.manager.raft.leadership();
+    let leads = leadership.wait_for(|now| now.is_ready_leader());
+    tokio::time::timeout(Duration::from_secs(10), leads)
+        .await
+        .unwrap()
+        .unwrap();
+    assert!(
+        again
+            .manager
+            .machine
+            .state()
+            .node(worker.identity().node().unwrap())
+            .is_some()
+    );
+    again
+        .ca_client(&worker)
+        .await
+        .get_root_ca(wire::GetRootCaRequest {})
+        .await
+        .unwrap();
+    again.manager.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_agent_of_a_managers_host_is_the_same_node() {
+    let fixture = TestManager::init().await;
+    let address = fixture.address.to_string();
+    let own = fixture.manager.live_credentials.clone();
+    let token = fixture.token(Role::Worker);
+    let joined = join(&address, &token, Role::Worker, Applicant::default(), Some(&own))
+        .await
+        .unwrap();
+    assert_eq!(
+        joined.credentials.identity().node(),
+        fixture.manager.identity.node()
+    );
+    let folder = IdentityDir::new(fixture.temp_dir.path().join("identity"));
+    folder.write_credentials(&joined.credentials).unwrap();
+    assert!(folder.credentials(Role::Worker).unwrap().is_some());
+    assert!(folder.credentials(Role::Manager).unwrap().is_some());
+    fixture.manager.stop().await;
+}
+
+/// Returns credentials for the same identity and key, with a certificate that expired long ago.
+fn expired(authority: &Authority, current: &Credentials) -> Credentials {
+    let long_ago = shoal_proto::time::Timestamp::from_ms(system_now().as_ms() - 400 * DAY_MS);
+    let public = PublicKey::from_csr(&current.key().signing_request().unwrap()).unwrap();
+    let old = authority
+        .sign(&public, &current.identity(), long_ago, DAY_MS)
+        .unwrap();
+    let key = PrivateKey::from_der(&current.key().to_der()).unwrap();
+    Credentials::new(current.roots().clone(), old, key).unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn cluster_restarts_with_expired_certificates() {
+    let first = TestManager::init().await;
+    let second = first.add_manager("second").await;
+    let authority = first.authority();
+    let mut stopped = Vec::new();
+    for fixture in [first, second] {
+        let TestManager {
+            temp_dir,
+            address,
+            home,
+            manager,
+            ..
+        } = fixture;
+        let old = expired(&authority, &manager.live_credentials.load());
+        manager.stop().await;
+        stopped.push((temp_dir, home, address, old));
+    }
+    let mut back = Vec::new();
+    for (temp_dir, home, address, old) in stopped {
+        back.push(TestManager::start(temp_dir, home, address, old).await);
+    }
+    let deadline = tokio::time::Instant::now() + Duration::from_secs(60);
+    for fixture in &back {
+        while fixture.manager.live_credentials.load().certificate().not_after() < system_now() {
+            assert!(tokio::time::Instant::now() < deadline, "not renewed");
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    }
+    for fixture in back {
+        fixture.manager.stop().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn pending_recovery_runs_at_startup_with_an_expired_certificate() {
+    let first = TestManager::init().await;
+    let second = first.add_manager("second").await;
+    let with_quorum = recovery::plan(&second.manager.raft, &second.manager.machine.state()).await;
+    assert!(with_quorum.is_err(), "there is a majority");
+    let (lost, old) = (
+        clone_credentials(&first.manager.live_credentials.load()),
+        expired(&first.authority(), &second.manager.live_credentials.load()),
+    );
+    eventually("the second knows its place", || {
+        second.manager.manager_addresses().len() == 2
+    })
+    .await;
+    first.manager.stop().await;
+    let plan = recovery::plan(&second.manager.raft, &second.manager.machine.state())
+        .await
+        .unwrap();
+    assert!(
+        plan.description.contains("first at 127.0.0.1:"),
+        "{}",
+        plan.description
+    );
+    let dir = second.temp_dir.path().join("manager");
+    recovery::write_request(&dir, &plan.survivor).unwrap();
+    second.manager.stop().await;
+    let second = TestManager::start(second.temp_dir, second.home, second.address, old).await;
+    assert_eq!(
+        (
+            second.cluster().incarnation,
+            second.manager.manager_addresses().len()
+        ),
+        (2, 1)
+    );
+    assert_eq!(recovery::pending_request(&dir).unwrap(), None);
+    eventually("a renewal", || {
+        second.manager.live_credentials.load().certificate().not_after() > system_now()
+    })
+    .await;
+    let back = second
+        .ca_client(&lost)
+        .await
+        .join_raft(wire::JoinRaftRequest::default())
+        .await;
+    assert!(crate::daemon::membership::is_superseded(&back.unwrap_err()));
+    let third = second.add_manager("third").await;
+    assert_eq!(second.manager.raft.members().voters.len(), 2);
+    third.manager.stop().await;
+    second.manager.stop().await;
+}
+
+/// Renews over a new connection. Returns `None` if that fails, for example because one side does not trust
+/// the other.
+async fn try_renew(fixture: &TestManager, current: &Credentials) -> Option<Credentials> {
+    let (live, expect) = (
+        LiveCredentials::new(clone_credentials(current)),
+        ExpectedPeer::manager(current.cluster()),
+    );
+    let channel = dial(&fixture.address.to_string(), expect, &live).await.ok()?;
+    Some(renew(channel, current).await.ok()?.credentials)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn root_rotation_waits_for_every_node_then_drops_the_old_root() {
+    let fixture = TestManager::init().await;
+    let (old, token) = (fixture.authority(), fixture.token(Role::Worker));
+    let mut worker = fixture.join(&token, Role::Worker).await.unwrap();
+    let operator = fixture
+        .join(&fixture.token(Role::Operator), Role::Operator)
+        .await
+        .unwrap();
+    let next = Authority::create(fixture.cluster().id, system_now()).unwrap();
+    while fixture.cluster().rotation.is_none() {
+        fixture
+            .change_cluster(|cluster| cluster.rotation = Some(RootRotation::Announced(next.to_state())))
+            .await;
+    }
+    let is_at_step = |step: &str| {
+        let progress = rotation::progress(&fixture.manager.machine.state()).unwrap_or_default();
+        progress.starts_with(step) && progress.ends_with("waiting for worker")
+    };
+    for step in ["step 1", "step 2"] {
+        eventually(step, || is_at_step(step)).await;
+        // A renewal with a lost response does not count as a confirmation.
+        try_renew(&fixture, &worker).await.unwrap();
+        worker = try_renew(&fixture, &worker).await.unwrap();
+        assert!(is_at_step(step));
+        try_renew(&fixture, &worker).await.unwrap();
+    }
+    let only_new = TrustedRoots::from(next.root().clone());
+    eventually("the old root is gone", || {
+        *fixture.manager.live_credentials.load().roots() == only_new
+    })
+    .await;
+    assert_eq!(*try_renew(&fixture, &worker).await.unwrap().roots(), only_new);
+    assert_eq!(
+        *fixture.home.load().unwrap().unwrap().credentials.roots(),
+        only_new
+    );
+    // The operator trusts both roots, but the managers no longer trust its certificate.
+    let both = TrustedRoots::from_pem(&(old.root().to_pem() + &next.root().to_pem()))
+        .unwrap()
+        .unwrap();
+    let key = PrivateKey::from_der(&operator.key().to_der()).unwrap();
+    let stale = Credentials::new(both, operator.certificate().clone(), key).unwrap();
+    assert!(try_renew(&fixture, &stale).await.is_none());
+    assert!(fixture.join(&token, Role::Worker).await.is_err());
+    fixture
+        .join(&fixture.token(Role::Worker), Role::Worker)
+        .await
+        .unwrap();
+    fixture.manager.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn demotion_revokes_the_key_of_a_manager_that_never_joined_raft() {
+    let fixture = TestManager::init().await;
+    let unjoined = fixture
+        .join(&fixture.token(Role::Manager), Role::Manager)
+        .await
+        .unwrap();
+    let id = unjoined.identity().node().unwrap();
+    let plan = || fixture.manager.machine.state().node(id).unwrap().plan.clone();
+    eventually("its number, which changes its node", || plan().overlay.is_some()).await;
+    fixture.demote(id).await;
+    eventually("its key is gone", || plan().keys.manager.is_none()).await;
+    fixture.manager.stop().await;
+}

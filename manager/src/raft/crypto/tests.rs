@@ -1,0 +1,107 @@
+//! Tests of record sealing and the key file.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+
+use super::*;
+use crate::raft::Keyring;
+
+fn sealer(dir: &Path) -> Sealer {
+    Keyring::open(dir, None).unwrap().sealer()
+}
+
+#[test]
+fn opens_a_record_after_a_restart() {
+    let dir = tempfile::tempdir().unwrap();
+    let sealed = sealer(dir.path()).seal(b"entry 7", b"the content");
+    assert_eq!(
+        sealer(dir.path()).open_record(b"entry 7", &sealed).unwrap(),
+        b"the content"
+    );
+    assert_eq!(sealed.len(), b"the content".len() + OVERHEAD);
+}
+
+#[test]
+fn rejects_a_different_context() {
+    let dir = tempfile::tempdir().unwrap();
+    let s = sealer(dir.path());
+    let sealed = s.seal(b"entry 7", b"the content");
+    assert!(matches!(
+        s.open_record(b"entry 8", &sealed),
+        Err(SealError::AuthenticationFailed)
+    ));
+}
+
+#[test]
+fn detects_modification_and_truncation() {
+    let dir = tempfile::tempdir().unwrap();
+    let s = sealer(dir.path());
+    let sealed = s.seal(b"x", b"some bytes");
+    for offset in 0..sealed.len() {
+        let mut changed = sealed.clone();
+        changed[offset] ^= 0x41;
+        assert!(
+            s.open_record(b"x", &changed).is_err(),
+            "byte {offset} changed unnoticed"
+        );
+    }
+    for len in 0..sealed.len() {
+        assert!(
+            s.open_record(b"x", &sealed[..len]).is_err(),
+            "cut to {len} bytes unnoticed"
+        );
+    }
+}
+
+#[test]
+fn rejects_a_newer_format() {
+    let dir = tempfile::tempdir().unwrap();
+    let s = sealer(dir.path());
+    let mut sealed = s.seal(b"x", b"y");
+    sealed[0] = 9;
+    let message = s.open_record(b"x", &sealed).unwrap_err().to_string();
+    assert!(
+        message.contains("format 9") && message.contains("up to 1"),
+        "{message}"
+    );
+}
+
+#[test]
+fn key_file_must_have_mode_0600() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("key");
+    drop(sealer(dir.path()));
+    assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
+    fs::set_permissions(&path, fs::Permissions::from_mode(0o644)).unwrap();
+    let message = Keyring::open(dir.path(), None).err().unwrap().to_string();
+    assert!(message.contains("0644") && message.contains("0600"), "{message}");
+}
+
+#[test]
+fn rejects_a_truncated_key_file() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("key");
+    drop(sealer(dir.path()));
+    let original = fs::read(&path).unwrap();
+    for len in 0..original.len() {
+        fs::write(&path, &original[..len]).unwrap();
+        assert!(
+            Keyring::open(dir.path(), None).is_err(),
+            "a key file of {len} bytes was taken"
+        );
+    }
+}
+
+#[test]
+fn reads_the_legacy_key_file_format() {
+    let dir = tempfile::tempdir().unwrap();
+    drop(sealer(dir.path()));
+    fs::write(
+        dir.path().join("key"),
+        [b"SHOALKEY\x01".as_slice(), &[7; 32]].concat(),
+    )
+    .unwrap();
+    let sealed = Sealer::new(&[7; 32]).seal(b"x", b"y");
+    assert_eq!(sealer(dir.path()).open_record(b"x", &sealed).unwrap(), b"y");
+}

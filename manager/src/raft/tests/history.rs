@@ -1,0 +1,193 @@
+//! History checker. Clients write and read through all managers while leaders are stopped, partitioned and
+//! restarted.
+//!
+//! Every acknowledged write must appear exactly once on every manager, and reads must be monotonic.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use super::bed::*;
+use crate::raft::*;
+
+const ROUNDS: usize = 12;
+const WRITERS: usize = 3;
+const READERS: usize = 2;
+
+/// The managers that clients can use. A stopped manager is `None`.
+type Endpoints = Arc<Mutex<Vec<Option<(RaftHandle, Arc<Ledger>)>>>>;
+
+#[derive(Default)]
+struct History {
+    acknowledged: Mutex<Vec<String>>,
+    unknown: Mutex<BTreeSet<String>>,
+    /// The highest entry count that a completed read has returned.
+    seen: AtomicUsize,
+    reads: AtomicUsize,
+    finished: AtomicBool,
+}
+
+async fn write(endpoints: Endpoints, history: Arc<History>, writer: usize) {
+    let mut index = writer;
+    let mut count = 0;
+    while !history.finished.load(Ordering::SeqCst) {
+        let text = format!("w{writer}-{count}");
+        let handle = endpoints.lock().unwrap()[index % 3].clone();
+        let Some((raft, _)) = handle else {
+            index += 1;
+            tokio::task::yield_now().await;
+            continue;
+        };
+        match raft.propose(text.clone().into_bytes()).await {
+            Ok(_) => {
+                history.acknowledged.lock().unwrap().push(text);
+                count += 1;
+            }
+            Err(ProposeError::NotLeader { .. } | ProposeError::NoQuorum { .. }) => {
+                index += 1;
+                tokio::time::sleep(Duration::from_millis(2)).await;
+            }
+            // The entry may still be committed, so never retry the same text.
+            Err(ProposeError::OutcomeUnknown { .. } | ProposeError::Stopped { .. }) => {
+                history.unknown.lock().unwrap().insert(text);
+                count += 1;
+                index += 1;
+            }
+            Err(e) => panic!("{text}: {e}"),
+        }
+    }
+}
+
+async fn read(endpoints: Endpoints, history: Arc<History>, reader: usize) {
+    let mut index = reader;
+    while !history.finished.load(Ordering::SeqCst) {
+        index += 1;
+        let handle = endpoints.lock().unwrap()[index % 3].clone();
+        let Some((raft, ledger)) = handle else {
+            tokio::task::yield_now().await;
+            continue;
+        };
+        let acknowledged = history.acknowledged.lock().unwrap().clone();
+        let seen = history.seen.load(Ordering::SeqCst);
+        if raft.read_barrier().await.is_err() {
+            tokio::time::sleep(Duration::from_millis(2)).await;
+            continue;
+        }
+        let texts = ledger.texts();
+        assert!(
+            texts.len() >= seen,
+            "a read went back from {seen} to {} entries",
+            texts.len()
+        );
+        let all: BTreeSet<&String> = texts.iter().collect();
+        let missing: Vec<&String> = acknowledged.iter().filter(|a| !all.contains(a)).collect();
+        assert!(
+            missing.is_empty(),
+            "a read misses what was acknowledged before it: {missing:?}"
+        );
+        history.seen.fetch_max(texts.len(), Ordering::SeqCst);
+        history.reads.fetch_add(1, Ordering::SeqCst);
+        tokio::time::sleep(Duration::from_millis(5)).await;
+    }
+}
+
+fn publish(group: &TestGroup, endpoints: &Endpoints) {
+    let now = group
+        .hosts
+        .iter()
+        .map(|h| h.is_running().then(|| (h.raft().clone(), h.ledger().clone())));
+    *endpoints.lock().unwrap() = now.collect();
+}
+
+/// Measures the time until a manager other than the failed leader accepts a write.
+async fn time_to_first_write(group: &TestGroup, failed: usize, history: &History, round: usize) -> Duration {
+    let started = Instant::now();
+    let text = format!("after fall {round}");
+    for n in (0..3).filter(|n| *n != failed).cycle() {
+        match group.hosts[n].raft().propose(text.clone().into_bytes()).await {
+            Ok(_) => break,
+            Err(ProposeError::NotLeader { .. } | ProposeError::NoQuorum { .. }) => {}
+            Err(e) => panic!("{text}: {e}"),
+        }
+        assert!(started.elapsed() < TEST_TIMEOUT, "no write was accepted any more");
+        tokio::time::sleep(Duration::from_millis(2)).await;
+    }
+    history.acknowledged.lock().unwrap().push(text);
+    started.elapsed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn history_stays_consistent_across_leader_failures() {
+    let short = |c: &mut RaftConfig| {
+        c.snapshot = SnapshotThresholds {
+            entries: 500,
+            kept: 100,
+            bytes: u64::MAX,
+        }
+    };
+    let mut group = TestGroup::start(3, short).await;
+    let (endpoints, history) = (Endpoints::default(), Arc::new(History::default()));
+    publish(&group, &endpoints);
+    let mut clients = Vec::new();
+    clients.extend((0..WRITERS).map(|n| tokio::spawn(write(endpoints.clone(), history.clone(), n))));
+    clients.extend((0..READERS).map(|n| tokio::spawn(read(endpoints.clone(), history.clone(), n))));
+
+    let mut waits = Vec::new();
+    for round in 0..ROUNDS {
+        let leader = group.leader().await;
+        let before = history.acknowledged.lock().unwrap().len();
+        eventually("writes go on", || {
+            history.acknowledged.lock().unwrap().len() > before
+        })
+        .await;
+        if round % 2 == 0 {
+            endpoints.lock().unwrap()[leader] = None;
+            let shutdown = tokio::spawn(group.hosts[leader].kill());
+            waits.push(time_to_first_write(&group, leader, &history, round).await);
+            shutdown.await.unwrap();
+            group.hosts[leader].start().await.unwrap();
+            publish(&group, &endpoints);
+        } else {
+            group.isolate(leader);
+            waits.push(time_to_first_write(&group, leader, &history, round).await);
+            group.reconnect();
+        }
+        assert!(
+            clients.iter().all(|c| !c.is_finished()),
+            "a client has found a fault"
+        );
+    }
+    history.finished.store(true, Ordering::SeqCst);
+    for client in clients {
+        client.await.unwrap();
+    }
+    check(&group.converged().await, &history);
+    println!("first write after a leader fell (stopped, cut off, in turn): {waits:?}");
+    waits.sort();
+    let (median, worst) = (waits[waits.len() / 2], waits[waits.len() - 1]);
+    println!("median {median:?}, worst {worst:?}");
+    println!("{} reads", history.reads.load(Ordering::SeqCst));
+    group.stop().await;
+}
+
+fn check(texts: &[String], history: &History) {
+    let mut counts: BTreeMap<&String, usize> = BTreeMap::new();
+    texts.iter().for_each(|t| *counts.entry(t).or_default() += 1);
+    let acknowledged = history.acknowledged.lock().unwrap();
+    let unknown = history.unknown.lock().unwrap();
+    println!(
+        "{} writes acknowledged, {} of unknown outcome",
+        acknowledged.len(),
+        unknown.len()
+    );
+    for text in acknowledged.iter() {
+        assert_eq!(counts.remove(text), Some(1), "{text} was acknowledged");
+    }
+    for (text, count) in counts {
+        assert!(
+            count == 1 && unknown.contains(text),
+            "{text} is there {count} times, and nobody wrote it so"
+        );
+    }
+}

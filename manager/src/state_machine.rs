@@ -1,0 +1,241 @@
+//! The Raft state machine. Applies log entries with `State::apply`, publishes each result as an immutable
+//! snapshot for readers, and keeps the newest events in a ring buffer for watchers.
+
+use std::sync::{Arc, Mutex, PoisonError};
+
+use arc_swap::ArcSwap;
+use serde::{Deserialize, Serialize};
+use shoal_core::state::limit::WATCH_EVENTS_MAX;
+use shoal_core::state::watch::{EventBatches, EventRing, WatchFilter, WatchResult};
+use shoal_core::state::{GroupResult, LEVEL, Proposal, State};
+use shoal_proto::time::Timestamp;
+use tokio::sync::watch;
+
+use crate::raft::{Machine, MachineError, SnapshotEncoder};
+
+/// The result of applying a proposal, which is returned to the proposer.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename = "Reply")]
+pub struct ApplyReply {
+    /// The entry's index in the log.
+    pub index: u64,
+    /// The result of each group, in the order of the proposal.
+    pub results: Vec<GroupResult>,
+    /// Whether this is the cached result of an earlier proposal with the same request id.
+    pub repeated: bool,
+}
+
+/// This manager's replica of the cluster state.
+pub struct StateMachine {
+    state: ArcSwap<State>,
+    ring: Mutex<EventRing>,
+    applied: watch::Sender<u64>,
+}
+
+impl std::fmt::Debug for StateMachine {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "StateMachine at {}", self.state.load().index())
+    }
+}
+
+impl Default for StateMachine {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
+impl StateMachine {
+    /// Creates an empty state at index 0.
+    #[must_use]
+    pub fn new() -> Self {
+        Self {
+            state: ArcSwap::from_pointee(State::default()),
+            ring: Mutex::new(EventRing::new(0, WATCH_EVENTS_MAX)),
+            applied: watch::Sender::new(0),
+        }
+    }
+
+    /// Returns a snapshot of the current state.
+    #[must_use]
+    pub fn state(&self) -> Arc<State> {
+        self.state.load_full()
+    }
+
+    /// Subscribes to the index of the last applied entry.
+    #[must_use]
+    pub fn applied(&self) -> watch::Receiver<u64> {
+        self.applied.subscribe()
+    }
+
+    /// Returns the events after `index` that match `interest`.
+    #[must_use]
+    pub fn events_since(&self, index: u64, interest: &WatchFilter) -> WatchResult {
+        self.ring().since(index, interest)
+    }
+
+    /// Returns the newest index and all events after `index`. Returns `None` if the buffer does not cover
+    /// `index`, in which case the caller must resync.
+    #[must_use]
+    pub fn all_events_since(&self, index: u64) -> Option<(u64, EventBatches)> {
+        self.ring().all_since(index)
+    }
+
+    /// Returns the oldest index after which the buffer still has all events.
+    #[must_use]
+    pub fn oldest_index(&self) -> u64 {
+        self.ring().oldest()
+    }
+
+    /// Returns the timestamp of the entry at `index`, if its events are still buffered.
+    #[must_use]
+    pub fn time_of(&self, index: u64) -> Option<Timestamp> {
+        self.ring().time_of(index)
+    }
+
+    /// Returns the time up to which events have been discarded, or zero if none have been.
+    #[must_use]
+    pub fn discarded_until(&self) -> Timestamp {
+        self.ring().discarded_until()
+    }
+
+    fn ring(&self) -> std::sync::MutexGuard<'_, EventRing> {
+        self.ring.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Machine for StateMachine {
+    fn apply(&self, index: u64, entry: &[u8]) -> Result<Vec<u8>, MachineError> {
+        Ok(self.apply_batch(&[(index, entry)])?.remove(0))
+    }
+
+    /// Publishes one state for the whole batch. Each published state costs a copy of the changed tree paths,
+    /// and wakes every subscriber.
+    fn apply_batch(&self, entries: &[(u64, &[u8])]) -> Result<Vec<Vec<u8>>, MachineError> {
+        let mut next = State::clone(&self.state.load());
+        let (mut replies, mut events) = (Vec::new(), Vec::new());
+        for &(index, entry) in entries {
+            let failed = |error: &dyn std::error::Error| MachineError::at(index, &error_chain(error));
+            let proposal = Proposal::from_bytes(entry).map_err(|error| failed(&error))?;
+            let applied = next.apply(index, &proposal);
+            events.push((index, next.newest_time(), applied.events));
+            let reply = ApplyReply {
+                index,
+                results: applied.results,
+                repeated: applied.repeated,
+            };
+            replies.push(rmp_serde::to_vec(&reply).map_err(|error| failed(&error))?);
+        }
+        let newest = next.index();
+        self.state.store(Arc::new(next));
+        let mut ring = self.ring();
+        for (index, timestamp, events) in events {
+            ring.push(index, timestamp, events);
+        }
+        drop(ring);
+        self.applied.send_replace(newest);
+        Ok(replies)
+    }
+
+    fn snapshot(&self) -> SnapshotEncoder {
+        let state = self.state();
+        Box::new(move |out| state.write_snapshot(out).map_err(std::io::Error::other))
+    }
+
+    fn restore(&self, snapshot: &mut dyn std::io::Read) -> Result<(), MachineError> {
+        let state = State::read_snapshot(snapshot).map_err(|error| MachineError(error_chain(&error)))?;
+        let index = state.index();
+        *self.ring() = EventRing::after(&state, WATCH_EVENTS_MAX);
+        self.state.store(Arc::new(state));
+        self.applied.send_replace(index);
+        Ok(())
+    }
+
+    fn level(&self) -> u32 {
+        LEVEL
+    }
+}
+
+fn error_chain(error: &dyn std::error::Error) -> String {
+    let mut text = error.to_string();
+    let mut next = error.source();
+    while let Some(cause) = next {
+        text = format!("{text}: {cause}");
+        next = cause.source();
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use shoal_core::state::watch::{WatchFilter, WatchResult};
+    use shoal_core::state::{Group, Proposal};
+    use shoal_proto::id::NetworkId;
+    use shoal_proto::object::Cause;
+    use shoal_proto::object::network::{Network, NetworkSpec};
+    use shoal_proto::time::Timestamp;
+
+    use super::{ApplyReply, StateMachine};
+    use crate::raft::Machine as _;
+
+    fn network(name: &str) -> Vec<u8> {
+        let spec = NetworkSpec {
+            name: name.to_owned(),
+            labels: BTreeMap::new(),
+            ..NetworkSpec::default()
+        };
+        let id = NetworkId::new(Timestamp::from_ms(1), name.len() as u128);
+        let mut group = Group::new();
+        group.put(Network::new(id, None, spec));
+        Proposal::new(Timestamp::from_ms(1), Cause::default(), vec![group])
+            .to_bytes()
+            .unwrap()
+    }
+
+    #[test]
+    fn applied_entry_is_visible_to_readers_and_watchers() {
+        let machine = StateMachine::new();
+        let reply: ApplyReply = rmp_serde::from_slice(&machine.apply(5, &network("one")).unwrap()).unwrap();
+        assert_eq!(reply.index, 5);
+        assert!(machine.state().network_named("ONE").is_some());
+        assert_eq!(*machine.applied().borrow(), 5);
+        assert!(
+            matches!(machine.events_since(0, &WatchFilter::default()), WatchResult::Events { upto: 5, events } if events.len() == 1)
+        );
+    }
+
+    #[test]
+    fn a_batch_gives_the_same_state_replies_and_events_as_single_entries() {
+        let (single, batched) = (StateMachine::new(), StateMachine::new());
+        let (one, three) = (network("one"), network("three"));
+        let replies = [single.apply(5, &one).unwrap(), single.apply(7, &three).unwrap()];
+        assert_eq!(batched.apply_batch(&[(5, &one), (7, &three)]).unwrap(), replies);
+        assert_eq!(batched.state(), single.state());
+        assert_eq!(*batched.applied().borrow(), 7);
+        let all = WatchFilter::default();
+        assert_eq!(batched.events_since(5, &all), single.events_since(5, &all));
+    }
+
+    #[test]
+    fn restore_reproduces_the_state_and_forces_a_resync() {
+        let (first, second) = (StateMachine::new(), StateMachine::new());
+        first.apply(5, &network("one")).unwrap();
+        let mut bytes = Vec::new();
+        first.snapshot()(&mut bytes).unwrap();
+        second.restore(&mut bytes.as_slice()).unwrap();
+        assert_eq!(first.state(), second.state());
+        assert_eq!(
+            second.events_since(3, &WatchFilter::default()),
+            WatchResult::Resync { newest: 5 }
+        );
+    }
+
+    #[test]
+    fn unknown_entry_format_fails_with_its_version() {
+        let mut entry = network("one");
+        entry[1] = 99;
+        let error = StateMachine::new().apply(1, &entry).unwrap_err();
+        assert!(error.to_string().contains("99"), "{error}");
+    }
+}

@@ -1,0 +1,270 @@
+//! Test fixture: a complete manager on its own loopback port.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use shoal_core::state::{Group, Proposal};
+use shoal_daemon::args::HostArgs;
+use shoal_daemon::command::{DaemonPhase, DaemonState, ExistingMembership, InitCommand, JoinCommand};
+use shoal_daemon::identity_store::IdentityStore;
+use shoal_daemon::kind::DaemonKind;
+use shoal_daemon::local::{CommandReceiver, LocalService};
+use shoal_daemon::socket::LocalSocket;
+use shoal_proto::id::NodeId;
+use shoal_proto::identity::{
+    Applicant, Credentials, ExpectedPeer, JoinError, JoinToken, LiveCredentials, PrivateKey, Role, dial, join,
+};
+use shoal_proto::object::Cause;
+use shoal_proto::object::cluster::{Cluster, ClusterSpec};
+use shoal_proto::object::node::Node;
+use shoal_proto::unlock_key::UnlockKey;
+use shoal_proto::wire;
+use shoal_proto::wire::ca_client::CaClient;
+use tempfile::TempDir;
+use tokio::sync::watch;
+use tonic::transport::Channel;
+
+use crate::ca::{Authority, reusable_token};
+use crate::clock::system_now;
+use crate::daemon::identity::NewCluster;
+use crate::manager::{Manager, ManagerConfig};
+
+pub(crate) struct TestManager {
+    pub(crate) temp_dir: TempDir,
+    pub(crate) address: SocketAddr,
+    pub(crate) home: IdentityStore,
+    pub(crate) manager: Manager,
+    // These channel ends must stay open while the manager runs.
+    _state: watch::Sender<DaemonState>,
+    _commands: CommandReceiver,
+}
+
+pub(crate) fn free_address() -> SocketAddr {
+    std::net::TcpListener::bind("127.0.0.1:0")
+        .unwrap()
+        .local_addr()
+        .unwrap()
+}
+
+pub(crate) fn home(temp_dir: &TempDir, name: &str) -> IdentityStore {
+    let host = HostArgs {
+        data_dir: temp_dir.path().to_owned(),
+        machine_id_file: temp_dir.path().join("machine-id"),
+        hostname: Some(name.to_owned()),
+    };
+    std::fs::write(&host.machine_id_file, name).unwrap();
+    IdentityStore::new(DaemonKind::Manager, &host)
+}
+
+impl TestManager {
+    pub(crate) async fn start(
+        temp_dir: TempDir,
+        home: IdentityStore,
+        address: SocketAddr,
+        credentials: Credentials,
+    ) -> Self {
+        Self::start_with_unlock_key(temp_dir, home, address, credentials, None).await
+    }
+
+    pub(crate) async fn start_with_unlock_key(
+        temp_dir: TempDir,
+        home: IdentityStore,
+        address: SocketAddr,
+        credentials: Credentials,
+        unlock: Option<UnlockKey>,
+    ) -> Self {
+        let config = ManagerConfig {
+            listen: address,
+            join_rate: 10,
+            limits: Default::default(),
+            state_dir: temp_dir.path().join("manager"),
+            identity_store: home.clone(),
+            socket: LocalSocket::bind(&temp_dir.path().join("manager.sock")).unwrap(),
+            unlock,
+        };
+        let (state, watched) = watch::channel(DaemonState {
+            phase: DaemonPhase::Running,
+            ..DaemonState::default()
+        });
+        let (local, commands) = LocalService::new(DaemonKind::Manager, watched);
+        let manager = Manager::start(config, credentials, local).await.unwrap();
+        Self {
+            temp_dir,
+            address,
+            home,
+            manager,
+            _state: state,
+            _commands: commands,
+        }
+    }
+
+    /// Initializes a new cluster and returns its manager.
+    pub(crate) async fn init() -> Self {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let (home, address) = (home(&temp_dir, "first"), free_address());
+        let command = InitCommand {
+            peers: Vec::new(),
+            labels: BTreeMap::new(),
+            advertise: None,
+            existing: ExistingMembership::Keep,
+            spec: ClusterSpec::default(),
+        };
+        let new_cluster = NewCluster::new(&home, &command).unwrap();
+        let fixture = Self::start(temp_dir, home, address, new_cluster.copy_credentials().unwrap()).await;
+        fixture
+            .manager
+            .init_cluster(&new_cluster, &address.to_string())
+            .await
+            .unwrap();
+        fixture
+            .home
+            .save(&new_cluster.credentials, &[address.to_string()])
+            .unwrap();
+        // Wait for the leader's first write. It updates the cluster object and would conflict with a test
+        // that does the same.
+        crate::raft::tests::bed::eventually("the first node is numbered", || {
+            fixture.cluster().last_overlay > 0
+        })
+        .await;
+        fixture
+    }
+
+    /// Starts another manager and adds it to this cluster's Raft group.
+    pub(crate) async fn add_manager(&self, name: &str) -> Self {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let (home, address) = (home(&temp_dir, name), free_address());
+        let command = JoinCommand {
+            address: self.address.to_string(),
+            token: self.token(Role::Manager),
+            labels: BTreeMap::new(),
+            advertise: None,
+            existing: ExistingMembership::Keep,
+        };
+        let (member, _) = home.join(&command, address.to_string()).await.unwrap();
+        let fixture = Self::start(temp_dir, home, address, member.credentials).await;
+        fixture.join_raft(self).await;
+        fixture
+    }
+
+    /// Joins the Raft group by sending a request to `through`.
+    pub(crate) async fn join_raft(&self, through: &Self) {
+        let channel = self.dial(through).await;
+        let request = wire::JoinRaftRequest {
+            advertise: self.address.to_string(),
+            raft_id: self.manager.raft.id(),
+        };
+        CaClient::new(channel).join_raft(request).await.unwrap();
+    }
+
+    /// Restarts the manager with its identity but without its log.
+    pub(crate) async fn restart_without_log(self) -> Self {
+        let credentials = clone_credentials(&self.manager.live_credentials.load());
+        self.manager.stop().await;
+        std::fs::remove_dir_all(self.temp_dir.path().join("manager")).unwrap();
+        Self::start(self.temp_dir, self.home, self.address, credentials).await
+    }
+
+    pub(crate) async fn dial(&self, to: &Self) -> Channel {
+        let expect =
+            ExpectedPeer::manager(to.manager.identity.cluster).node(to.manager.identity.node().unwrap());
+        dial(&to.address.to_string(), expect, &self.manager.live_credentials)
+            .await
+            .unwrap()
+    }
+
+    pub(crate) fn cluster(&self) -> Cluster {
+        Cluster::clone(self.manager.machine.state().cluster().unwrap())
+    }
+
+    pub(crate) fn authority(&self) -> Authority {
+        Authority::from_state(&self.cluster().ca).unwrap()
+    }
+
+    pub(crate) fn token(&self, role: Role) -> JoinToken {
+        reusable_token(&self.authority(), &self.cluster(), role)
+    }
+
+    pub(crate) async fn write(&self, group: Group) {
+        let proposal = Proposal::new(system_now(), Cause::default(), vec![group]);
+        self.manager
+            .raft
+            .propose(proposal.to_bytes().unwrap())
+            .await
+            .unwrap();
+    }
+
+    pub(crate) async fn change_cluster(&self, change: impl FnOnce(&mut Cluster)) {
+        let mut cluster = self.cluster();
+        change(&mut cluster);
+        let mut group = Group::new();
+        group.put(cluster);
+        self.write(group).await;
+    }
+
+    pub(crate) async fn edit_node(&self, id: NodeId, change: impl FnOnce(&mut Node)) {
+        let mut node = Node::clone(self.manager.machine.state().node(id).unwrap());
+        change(&mut node);
+        let mut group = Group::new();
+        group.put(node);
+        self.write(group).await;
+    }
+
+    /// Requests a demotion as `node demote` does, and waits until the leader has completed it.
+    pub(crate) async fn demote(&self, id: NodeId) {
+        self.edit_node(id, |node| {
+            node.plan.desired_role = shoal_proto::object::node::NodeRole::Worker
+        })
+        .await;
+        let machine = self.manager.machine.clone();
+        let mut applied = machine.applied();
+        let demoted = applied.wait_for(|_| machine.state().node(id).unwrap().plan.manager.is_none());
+        tokio::time::timeout(Duration::from_secs(60), demoted)
+            .await
+            .unwrap()
+            .unwrap();
+    }
+
+    /// Deletes the node and records its id as removed, as `node rm --force` does.
+    pub(crate) async fn remove(&self, id: NodeId) {
+        // Retry on conflict: the leader may concurrently assign a new node its overlay number.
+        while let Some(node) = self.manager.machine.state().node(id).cloned() {
+            let mut cluster = self.cluster();
+            cluster.removed_nodes.push((id, system_now()));
+            let mut group = Group::new();
+            group.delete(node);
+            group.put(cluster);
+            self.write(group).await;
+        }
+    }
+
+    pub(crate) async fn join(&self, token: &JoinToken, role: Role) -> Result<Credentials, JoinError> {
+        let applicant = Applicant {
+            hostname: "worker".to_owned(),
+            ..Applicant::default()
+        };
+        Ok(join(&self.address.to_string(), token, role, applicant, None)
+            .await?
+            .credentials)
+    }
+
+    pub(crate) async fn ca_client(&self, credentials: &Credentials) -> CaClient<Channel> {
+        let live = LiveCredentials::new(clone_credentials(credentials));
+        let expect = ExpectedPeer::manager(self.cluster().id);
+        CaClient::new(dial(&self.address.to_string(), expect, &live).await.unwrap())
+    }
+}
+
+pub(crate) fn clone_credentials(credentials: &Credentials) -> Credentials {
+    let key = PrivateKey::from_der(&credentials.key().to_der()).unwrap();
+    Credentials::new(
+        credentials.roots().clone(),
+        credentials.certificate().clone(),
+        key,
+    )
+    .unwrap()
+}
+
+pub(crate) fn error_message(error: JoinError) -> String {
+    error.to_string()
+}

@@ -1,0 +1,112 @@
+//! Authentication and authorization: certificates, keys, mutual TLS, join tokens and the call table.
+//!
+//! This is the only module that handles TLS. The cluster has its own certificate authority (CA), which issues
+//! a certificate to each agent, manager and operator. A certificate contains the cluster ID, the holder's ID
+//! and the holder's role. It never contains an address, so peers are verified by identity instead of by
+//! hostname.
+//!
+//! A new member starts with a join token. The token pins the root certificate by its digest, so the member
+//! authenticates the manager before it sends the token's secret. After a renewal, credentials are swapped in
+//! place without a restart.
+//!
+//! Every incoming request passes three checks:
+//!
+//! ```text
+//! TLS handshake  verifies the chain and the cluster ID of the client certificate, if there is one
+//!      |
+//! call table     checks the method against the caller's role, expiry and current membership
+//!      |
+//! handler        checks that a node acts only on its own behalf
+//! ```
+//!
+//! The handshake accepts anonymous clients and expired client certificates, because joining and renewal need
+//! them. The call table restricts both, and denies every method that it does not list.
+
+mod accept;
+mod address;
+mod authorization;
+mod call_table;
+mod caller;
+mod certificate;
+mod clock;
+mod credentials;
+mod dial;
+mod directory;
+mod forward;
+#[cfg(feature = "wire")]
+mod join;
+mod key;
+mod machine;
+#[cfg(feature = "wire")]
+mod raft_membership;
+mod signed_at;
+mod subject;
+mod token;
+mod verify;
+
+// Storage. A `IdentityDir` is the identity directory of a host or a CLI context. `folder.membership(machine)`
+// returns the cluster and node, `folder.credentials(Role::Worker)` loads the agent's `Credentials`, and
+// `folder.write_identity(…)` stores them. `machine_digest` binds the identity to the host.
+pub use certificate::{BACK_DATED_MS, Certificate, MalformedCertificate, RootCertificate, TrustedRoots};
+pub use directory::{
+    IDENTITY_FORMAT, IdentityDir, IdentityDirError, MANAGERS_MAX, Membership, PreviousMembership,
+};
+pub use key::{KeyError, PrivateKey};
+pub use machine::{MACHINE_ID_FILE, machine_digest};
+pub use signed_at::SignedAt;
+pub use subject::{ExpectedPeer, Identity, InvalidRole, Role, Subject};
+
+// Renewal. Wrap the credentials once with `LiveCredentials::new(credentials)` and share clones of the result.
+// After a renewal, `live.swap(new)` makes new connections use the new certificate. `Certificate::renew_at`
+// returns the renewal time.
+pub use credentials::{Credentials, CredentialsError, LiveCredentials};
+
+// Clients. `dial(addr, Expect::manager(cluster).node(id), &live).await?` returns a tonic `Channel`; omit
+// `.node(…)` to accept any manager. `dial_lazy` connects on the first request. `dial_local(socket)` connects
+// to a daemon's Unix socket.
+#[cfg(unix)]
+pub use dial::dial_local;
+pub use dial::{
+    CONNECT_TIMEOUT, DialError, KEEP_ALIVE, PinnedChannel, dial, dial_lazy, dial_pinned, find_verify_error,
+};
+pub use verify::VerifyError;
+
+// Joining. `join(addr, &token, Role::Worker, Applicant { … }, sibling).await?` returns credentials, manager
+// addresses and warnings. `renew(channel, &credentials)` returns new credentials. A manager joins and leaves
+// the Raft group with `join_raft` and `leave_raft`.
+#[cfg(feature = "wire")]
+pub use join::{
+    Applicant, JoinError, JoinOutcome, accept_renewal, join, join_over_channel, reconnect, renew,
+    renewal_request,
+};
+#[cfg(feature = "wire")]
+pub use raft_membership::{join_raft, leave_raft};
+pub use token::{InvalidToken, JoinToken, SECRET_LEN};
+
+// Servers.
+//
+// - Pass `accept(listener, &live, AcceptLimits::default(), watchman, stop)` to tonic's `serve_with_incoming`,
+//   and add `AuthorizationLayer` to the builder. For a Unix socket, wrap each connection in `LocalConn`.
+// - A handler gets the caller from `Caller::from_request(&request)?`. `caller.node()?` returns an agent's
+//   node, and `caller.must_be(node)?` verifies it.
+// - To forward a request to the leader, connect as a manager and call
+//   `request.metadata_mut().insert(FORWARDED_FOR, caller.to_forwarded())`.
+// - A denial carries its reason in the `DENIED_METADATA` metadata; see `is_removed` and `is_expired`.
+pub use accept::{AcceptLimits, RejectCallback, RejectedConnection, TlsConnection, accept};
+pub use address::{DEFAULT_PORT, with_default_port};
+pub use authorization::{
+    AuthorizationLayer, AuthorizedService, DENIED_METADATA, MembershipLookup, is_expired, is_removed,
+};
+pub use call_table::{
+    ACCESS_RULES, AccessDenied, AccessRule, AllowedCallers, MembershipState, authorize, find_rule,
+};
+#[cfg(unix)]
+pub use caller::LocalConn;
+pub use caller::{Caller, ConnectionPeer, PeerCertificate, Principal, Validity};
+pub use forward::FORWARDED_FOR;
+
+#[cfg(test)]
+mod testing;
+#[cfg(feature = "wire")]
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,248 @@
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use super::{ACCESS_RULES, AccessDenied, AllowedCallers, MembershipState, authorize, find_rule};
+use crate::id::{ClusterId, NodeId, OperatorId};
+use crate::identity::{Caller, Identity, Principal, Subject, Validity};
+use crate::time::Timestamp;
+
+/// The kinds of callers to test against every rule.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum CallerKind {
+    Anonymous,
+    Worker,
+    Manager,
+    Operator,
+    Local,
+}
+
+const CALLER_KINDS: [CallerKind; 5] = [
+    CallerKind::Anonymous,
+    CallerKind::Worker,
+    CallerKind::Manager,
+    CallerKind::Operator,
+    CallerKind::Local,
+];
+
+/// An independent statement of the access rules, organized by service.
+fn expected(method: &str, kind: CallerKind) -> bool {
+    let (service, name) = method.trim_start_matches("/shoal.v1.").split_once('/').unwrap();
+    match (service, name) {
+        ("Ca", "GetRootCa" | "IssueCertificate") => true,
+        ("Ca", "RenewCertificate") => matches!(
+            kind,
+            CallerKind::Worker | CallerKind::Manager | CallerKind::Operator
+        ),
+        ("Ca", "JoinRaft" | "LeaveRaft") | ("Raft", _) => kind == CallerKind::Manager,
+        ("Control", _) => matches!(kind, CallerKind::Operator | CallerKind::Local),
+        ("Dispatcher", _) => kind == CallerKind::Worker,
+        ("Local", _) => kind == CallerKind::Local,
+        _ => panic!("{method} belongs to a service without a rule"),
+    }
+}
+
+fn caller(kind: CallerKind, validity: Validity) -> Caller {
+    let now = Timestamp::from_ms(1);
+    let member = |subject| {
+        Principal::Member(Identity {
+            cluster: ClusterId::new(now, 1),
+            subject,
+        })
+    };
+    let who = match kind {
+        CallerKind::Anonymous => Principal::Anonymous,
+        CallerKind::Worker => member(Subject::Worker(NodeId::new(now, 2))),
+        CallerKind::Manager => member(Subject::Manager(NodeId::new(now, 3))),
+        CallerKind::Operator => member(Subject::Operator(OperatorId::new(now, 4))),
+        CallerKind::Local => Principal::Local { uid: Some(0) },
+    };
+    Caller {
+        signed_at: Default::default(),
+        principal: who,
+        key: None,
+        validity,
+        address: None,
+        forwarded_by: None,
+    }
+}
+
+fn is_member(kind: CallerKind) -> bool {
+    matches!(
+        kind,
+        CallerKind::Worker | CallerKind::Manager | CallerKind::Operator
+    )
+}
+
+/// Returns the gRPC paths of all methods in the `.proto` files.
+fn declared() -> BTreeSet<String> {
+    let mut methods = BTreeSet::new();
+    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("shoal/v1");
+    for entry in std::fs::read_dir(folder).unwrap() {
+        let text = std::fs::read_to_string(entry.unwrap().path()).unwrap();
+        let mut service = String::new();
+        for line in text.lines() {
+            let words: Vec<&str> = line.split_whitespace().collect();
+            match words.as_slice() {
+                ["service", name, ..] => service = (*name).to_owned(),
+                ["rpc", rest, ..] => {
+                    let name = rest.split('(').next().unwrap();
+                    methods.insert(format!("/shoal.v1.{service}/{name}"));
+                }
+                _ => {}
+            }
+        }
+    }
+    methods
+}
+
+#[test]
+fn rules_match_the_schema() {
+    let listed: BTreeSet<String> = ACCESS_RULES.iter().map(|rule| rule.method.to_owned()).collect();
+    assert_eq!(listed, declared());
+    assert!(listed.len() > 30, "the schema was read");
+}
+
+#[test]
+fn rules_are_sorted() {
+    assert!(
+        ACCESS_RULES
+            .windows(2)
+            .all(|pair| pair[0].method < pair[1].method)
+    );
+    assert!(ACCESS_RULES.iter().all(|rule| find_rule(rule.method).is_some()));
+}
+
+#[test]
+fn every_method_admits_exactly_its_callers() {
+    for rule in ACCESS_RULES {
+        for kind in CALLER_KINDS {
+            let result = authorize(rule.method, &caller(kind, Validity::Valid), || {
+                MembershipState::Current
+            });
+            assert_eq!(
+                result.is_ok(),
+                expected(rule.method, kind),
+                "{} by {kind:?}",
+                rule.method
+            );
+        }
+    }
+}
+
+#[test]
+fn denies_a_method_without_a_rule() {
+    for kind in CALLER_KINDS {
+        let result = authorize(
+            "/shoal.v1.Control/NotThere",
+            &caller(kind, Validity::Valid),
+            || MembershipState::Current,
+        );
+        assert_eq!(result, Err(AccessDenied::Unlisted));
+    }
+}
+
+#[test]
+fn expired_certificate_allows_only_renewal_and_raft() {
+    for rule in ACCESS_RULES {
+        for kind in CALLER_KINDS.into_iter().filter(|kind| is_member(*kind)) {
+            let result = authorize(rule.method, &caller(kind, Validity::Expired), || {
+                MembershipState::Current
+            });
+            // Operator keys are not on record.
+            let allowed = (rule.method == "/shoal.v1.Ca/RenewCertificate" && kind != CallerKind::Operator)
+                || (rule.method.starts_with("/shoal.v1.Raft/") && kind == CallerKind::Manager)
+                || rule.allow.contains(AllowedCallers::ANYONE);
+            assert_eq!(result.is_ok(), allowed, "{} by an expired {kind:?}", rule.method);
+        }
+    }
+}
+
+#[test]
+fn denies_an_expired_certificate_with_an_unknown_key() {
+    for membership in [
+        MembershipState::Unknown,
+        MembershipState::Superseded,
+        MembershipState::Removed,
+    ] {
+        for rule in ACCESS_RULES
+            .iter()
+            .filter(|rule| !rule.allow.contains(AllowedCallers::ANYONE))
+        {
+            for kind in CALLER_KINDS.into_iter().filter(|kind| is_member(*kind)) {
+                let result = authorize(rule.method, &caller(kind, Validity::Expired), || membership);
+                assert!(
+                    result.is_err(),
+                    "{} by an expired {kind:?} that is {membership:?}",
+                    rule.method
+                );
+            }
+        }
+    }
+}
+
+#[test]
+fn denies_a_removed_node() {
+    for rule in ACCESS_RULES {
+        for kind in [CallerKind::Worker, CallerKind::Manager] {
+            let result = authorize(rule.method, &caller(kind, Validity::Valid), || {
+                MembershipState::Removed
+            });
+            assert!(
+                matches!(result, Err(AccessDenied::Removed | AccessDenied::Role)),
+                "{} by {kind:?}",
+                rule.method
+            );
+        }
+    }
+}
+
+#[test]
+fn only_raft_accepts_an_unknown_manager() {
+    for rule in ACCESS_RULES
+        .iter()
+        .filter(|rule| !rule.allow.contains(AllowedCallers::ANYONE))
+    {
+        let result = authorize(rule.method, &caller(CallerKind::Manager, Validity::Valid), || {
+            MembershipState::Unknown
+        });
+        assert_eq!(
+            result.is_ok(),
+            rule.method.starts_with("/shoal.v1.Raft/"),
+            "{}",
+            rule.method
+        );
+    }
+}
+
+#[test]
+fn denies_a_demoted_manager() {
+    for rule in ACCESS_RULES
+        .iter()
+        .filter(|rule| !rule.allow.contains(AllowedCallers::ANYONE))
+    {
+        let result = authorize(rule.method, &caller(CallerKind::Manager, Validity::Valid), || {
+            MembershipState::Superseded
+        });
+        assert!(
+            matches!(result, Err(AccessDenied::Superseded | AccessDenied::Role)),
+            "{}",
+            rule.method
+        );
+    }
+}
+
+#[test]
+fn forwarded_local_caller_may_call_control_but_not_local() {
+    let mut forwarded = caller(CallerKind::Local, Validity::Valid);
+    forwarded.forwarded_by = Some(NodeId::new(Timestamp::from_ms(1), 9));
+    for rule in ACCESS_RULES {
+        let result = authorize(rule.method, &forwarded, || MembershipState::Current);
+        let service = rule.method.split('/').nth(1).unwrap();
+        assert_eq!(
+            result.is_ok(),
+            service == "shoal.v1.Control" || rule.allow.contains(AllowedCallers::ANYONE),
+            "{}",
+            rule.method
+        );
+    }
+}

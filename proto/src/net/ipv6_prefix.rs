@@ -1,0 +1,140 @@
+//! The cluster's IPv6 prefix.
+//!
+//! Each cluster has a /96, and every IPv6 address is that prefix followed by an IPv4 address. IPv6 addresses
+//! are therefore derived, and need no allocation or storage.
+
+use std::fmt;
+use std::net::{Ipv4Addr, Ipv6Addr};
+use std::str::FromStr;
+
+use serde::{Deserialize, Serialize};
+use sha2::{Digest as _, Sha256};
+
+use crate::id::ClusterId;
+use crate::net::subnet::Subnet;
+
+/// The length of a cluster's IPv6 prefix, in bits.
+pub const PREFIX_BITS: u8 = 96;
+
+/// The length of the global ID, which follows the first byte of a unique local address (RFC 4193).
+const GLOBAL_ID_BYTES: usize = 5;
+
+/// An IPv6 /96 prefix. The last 32 bits of each address embed an IPv4 address.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub struct Ipv6Prefix([u8; 12]);
+
+/// A string that is not an IPv6 /96 prefix.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{0:?} is not an IPv6 prefix of a cluster: expected one such as fd12:3456:789a::/96")]
+pub struct InvalidPrefix(String);
+
+impl Ipv6Prefix {
+    /// Returns a cluster's prefix: a unique local prefix (RFC 4193) with a 40-bit global ID derived from the
+    /// cluster ID.
+    #[must_use]
+    pub fn of_cluster(cluster: ClusterId) -> Self {
+        let digest = Sha256::digest(format!("shoal ipv6 {cluster}"));
+        let mut bytes = [0; 12];
+        bytes[0] = 0xfd;
+        bytes[1..=GLOBAL_ID_BYTES].copy_from_slice(&digest[..GLOBAL_ID_BYTES]);
+        Self(bytes)
+    }
+
+    /// Returns the IPv6 address that embeds an IPv4 address.
+    #[must_use]
+    pub fn address(self, ipv4: Ipv4Addr) -> Ipv6Addr {
+        let mut bytes = [0; 16];
+        bytes[..12].copy_from_slice(&self.0);
+        bytes[12..].copy_from_slice(&ipv4.octets());
+        bytes.into()
+    }
+
+    /// Returns the IPv4 address embedded in `address`, or `None` if `address` is outside the prefix.
+    #[must_use]
+    pub fn embedded_ipv4(self, address: Ipv6Addr) -> Option<Ipv4Addr> {
+        let [.., a, b, c, d] = address.octets();
+        let ipv4 = Ipv4Addr::new(a, b, c, d);
+        (self.address(ipv4) == address).then_some(ipv4)
+    }
+
+    /// Returns the IPv6 range that corresponds to an IPv4 subnet, as its first address and prefix length.
+    #[must_use]
+    pub fn range(self, ipv4: Subnet) -> (Ipv6Addr, u8) {
+        (self.address(ipv4.first()), PREFIX_BITS + ipv4.prefix())
+    }
+}
+
+impl fmt::Display for Ipv6Prefix {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{PREFIX_BITS}", self.address(Ipv4Addr::UNSPECIFIED))
+    }
+}
+
+impl FromStr for Ipv6Prefix {
+    type Err = InvalidPrefix;
+
+    fn from_str(text: &str) -> Result<Self, InvalidPrefix> {
+        let invalid = || InvalidPrefix(text.to_owned());
+        let (address, bits) = text.split_once('/').ok_or_else(invalid)?;
+        let address: Ipv6Addr = address.parse().map_err(|_| invalid())?;
+        let bits: u8 = bits.parse().map_err(|_| invalid())?;
+        let mut prefix = [0; 12];
+        prefix.copy_from_slice(&address.octets()[..12]);
+        let prefix = Self(prefix);
+        let is_valid = bits == PREFIX_BITS && prefix.address(Ipv4Addr::UNSPECIFIED) == address;
+        is_valid.then_some(prefix).ok_or_else(invalid)
+    }
+}
+
+impl TryFrom<String> for Ipv6Prefix {
+    type Error = InvalidPrefix;
+
+    fn try_from(text: String) -> Result<Self, InvalidPrefix> {
+        text.parse()
+    }
+}
+
+impl From<Ipv6Prefix> for String {
+    fn from(prefix: Ipv6Prefix) -> Self {
+        prefix.to_string()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::{Ipv4Addr, Ipv6Addr};
+
+    use super::Ipv6Prefix;
+    use crate::id::ClusterId;
+    use crate::net::subnet::Subnet;
+    use crate::time::Timestamp;
+
+    #[test]
+    fn each_cluster_has_a_distinct_unique_local_prefix() {
+        let [one, other] = [1, 2].map(|seed| Ipv6Prefix::of_cluster(ClusterId::new(Timestamp::ZERO, seed)));
+        assert_ne!(one, other);
+        assert!(one.to_string().starts_with("fd"), "{one}");
+        assert_eq!(one.to_string().parse(), Ok(one));
+    }
+
+    #[test]
+    fn maps_between_ipv4_and_ipv6() {
+        let prefix: Ipv6Prefix = "fd12:3456:789a::/96".parse().expect("a prefix");
+        let address: Ipv6Addr = "fd12:3456:789a::a01:2".parse().expect("an address");
+        assert_eq!(prefix.address(Ipv4Addr::new(10, 1, 0, 2)), address);
+        assert_eq!(prefix.embedded_ipv4(address), Some(Ipv4Addr::new(10, 1, 0, 2)));
+        assert_eq!(prefix.embedded_ipv4(Ipv6Addr::LOCALHOST), None);
+        let subnet: Subnet = "10.1.0.0/24".parse().expect("a subnet");
+        let first: Ipv6Addr = "fd12:3456:789a::a01:0".parse().expect("an address");
+        assert_eq!(prefix.range(subnet), (first, 120));
+    }
+
+    #[test]
+    fn parse_error_quotes_the_input() {
+        for text in ["", "fd12::/64", "fd12::1/96", "10.1.0.0/24", "fd12::"] {
+            let error = text.parse::<Ipv6Prefix>().expect_err("no prefix").to_string();
+            assert!(error.contains(text), "{error}");
+        }
+    }
+}

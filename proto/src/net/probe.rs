@@ -1,0 +1,180 @@
+//! Results of the connectivity probes between nodes, and the diagnosis derived from them. The agent sends the
+//! probes; this module holds only the data types.
+
+use crate::id::NodeId;
+
+/// The UDP port on which agents respond to probes, on both the host address and the overlay address.
+pub const PROBE_PORT: u16 = 4_603;
+
+/// A network path on which a peer is probed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum ProbePath {
+    /// The peer's host address, outside the overlay.
+    Host,
+    /// The peer's overlay address, with a small packet.
+    Overlay,
+    /// The peer's overlay address, with a packet of the tunnel's full MTU.
+    OverlayFull,
+    /// The peer's address inside WireGuard, with a full-size packet. Encrypted networks use this path.
+    Encrypted,
+}
+
+/// Statistics of the recent probes on one path.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct ProbeStats {
+    /// The number of probes that got a reply or timed out.
+    pub sent: u32,
+    /// The number of replies.
+    pub received: u32,
+    /// The number of consecutive most recent probes without a reply.
+    pub consecutive_losses: u32,
+    /// The median round-trip time, in microseconds.
+    pub median_us: Option<u64>,
+}
+
+/// The probe results for one peer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Reachability {
+    /// The probed peer.
+    pub node: NodeId,
+    /// Probes to the host address, outside the overlay.
+    pub host: ProbeStats,
+    /// Small probes over the overlay.
+    pub overlay: ProbeStats,
+    /// Full-size probes over the overlay.
+    pub overlay_full: ProbeStats,
+    /// Full-size probes over WireGuard. Sent only if both nodes use encrypted networks.
+    pub encrypted: ProbeStats,
+}
+
+/// A connectivity problem between two nodes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum ConnectivityProblem {
+    /// The peer is unreachable on both its host address and its overlay address.
+    Host,
+    /// The host address responds, but the overlay address does not.
+    Tunnel,
+    /// Small packets arrive, but full-size packets do not.
+    Mtu,
+    /// Only the WireGuard path for encrypted networks is down.
+    Encrypted,
+    /// Some packets are lost.
+    Loss,
+}
+
+/// The number of consecutive lost probes after which a path counts as down.
+const BROKEN_AFTER: u32 = 3;
+/// The minimum packet loss that is reported, in percent.
+const LOSS_PERCENT: u32 = 10;
+
+impl Reachability {
+    /// Returns empty results for a peer that has not been probed yet.
+    #[must_use]
+    pub fn unknown(node: NodeId) -> Self {
+        Self {
+            node,
+            host: ProbeStats::default(),
+            overlay: ProbeStats::default(),
+            overlay_full: ProbeStats::default(),
+            encrypted: ProbeStats::default(),
+        }
+    }
+
+    /// Returns the statistics of one path.
+    pub fn stats_mut(&mut self, path: ProbePath) -> &mut ProbeStats {
+        match path {
+            ProbePath::Host => &mut self.host,
+            ProbePath::Overlay => &mut self.overlay,
+            ProbePath::OverlayFull => &mut self.overlay_full,
+            ProbePath::Encrypted => &mut self.encrypted,
+        }
+    }
+
+    /// Returns the most severe problem, or `None` if there is none or there are too few probes to decide.
+    #[must_use]
+    pub fn problem(&self) -> Option<ConnectivityProblem> {
+        if self.overlay.is_broken() {
+            return Some(if self.host.is_broken() {
+                ConnectivityProblem::Host
+            } else {
+                ConnectivityProblem::Tunnel
+            });
+        }
+        if self.overlay_full.is_broken() {
+            return Some(ConnectivityProblem::Mtu);
+        }
+        if self.encrypted.is_broken() {
+            return Some(ConnectivityProblem::Encrypted);
+        }
+        self.overlay.is_lossy().then_some(ConnectivityProblem::Loss)
+    }
+}
+
+impl ProbeStats {
+    /// Returns the packet loss, in percent.
+    #[must_use]
+    pub fn loss_percent(&self) -> u32 {
+        let lost = self.sent.saturating_sub(self.received);
+        (lost * 100).checked_div(self.sent).unwrap_or(0)
+    }
+
+    fn is_broken(&self) -> bool {
+        self.consecutive_losses >= BROKEN_AFTER
+    }
+
+    fn is_lossy(&self) -> bool {
+        self.sent >= BROKEN_AFTER && self.loss_percent() >= LOSS_PERCENT
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{ConnectivityProblem, ProbeStats, Reachability};
+    use crate::id::NodeId;
+    use crate::time::Timestamp;
+
+    fn stats(sent: u32, consecutive_losses: u32) -> ProbeStats {
+        ProbeStats {
+            sent,
+            received: sent - consecutive_losses,
+            consecutive_losses,
+            median_us: Some(100),
+        }
+    }
+
+    #[test]
+    fn reports_the_most_severe_problem() {
+        let reach = |host, overlay, overlay_full| Reachability {
+            node: NodeId::new(Timestamp::from_ms(1), 0),
+            host: stats(20, host),
+            overlay: stats(20, overlay),
+            overlay_full: stats(20, overlay_full),
+            encrypted: ProbeStats::default(),
+        };
+        assert_eq!(reach(0, 0, 0).problem(), None);
+        assert_eq!(
+            reach(9, 0, 0).problem(),
+            None,
+            "a firewall may close what only probes use"
+        );
+        assert_eq!(reach(9, 9, 9).problem(), Some(ConnectivityProblem::Host));
+        assert_eq!(reach(0, 9, 9).problem(), Some(ConnectivityProblem::Tunnel));
+        assert_eq!(reach(0, 0, 9).problem(), Some(ConnectivityProblem::Mtu));
+        assert_eq!(reach(0, 2, 0).problem(), Some(ConnectivityProblem::Loss));
+        let wireguard_down = Reachability {
+            encrypted: stats(20, 9),
+            ..reach(0, 2, 0)
+        };
+        assert_eq!(wireguard_down.problem(), Some(ConnectivityProblem::Encrypted));
+    }
+
+    #[test]
+    fn too_few_probes_report_no_problem() {
+        let reach = Reachability::unknown(NodeId::new(Timestamp::from_ms(1), 0));
+        let two = Reachability {
+            overlay: stats(2, 2),
+            ..reach
+        };
+        assert_eq!((reach.problem(), two.problem()), (None, None));
+    }
+}

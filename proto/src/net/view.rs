@@ -1,0 +1,379 @@
+//! Network views: the part of the cluster's network state that one node needs.
+//!
+//! The leader computes a view for each node from the cluster state, and the node's agent configures the
+//! host's networking from it. The agent first receives the full view and then incremental changes. This
+//! module holds only the data types and the functions that compute and apply those changes.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{Ipv4Addr, Ipv6Addr};
+
+use imbl::OrdMap;
+use imbl::ordmap::DiffItem;
+use serde::{Deserialize, Serialize};
+
+use crate::id::{NetworkId, NodeId, ServiceId, TaskId};
+use crate::net::ipv6_prefix::Ipv6Prefix;
+use crate::net::overlay::OverlayNumber;
+use crate::net::subnet::Subnet;
+use crate::net::wireguard_key::WireGuardKey;
+use crate::object::service::{EndpointMode, IngressPort};
+
+/// The network state that is relevant to one node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct View {
+    /// The cluster-wide overlay settings.
+    pub overlay: Overlay,
+    /// The node that this view is for.
+    pub node: NodeId,
+    /// All nodes, including this one. The leader has a view per node, and they share this map.
+    pub peers: OrdMap<NodeId, Peer>,
+    /// The networks that this node hosts or sends traffic to.
+    pub networks: BTreeMap<NetworkId, ViewNetwork>,
+    /// The services on those networks, including those without ready tasks.
+    pub services: BTreeMap<ServiceId, ViewService>,
+    /// The tasks of those services.
+    pub endpoints: BTreeMap<TaskId, Endpoint>,
+}
+
+/// The overlay settings shared by all nodes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Overlay {
+    /// The subnet of the nodes' overlay addresses. A node's address is the network address plus its overlay
+    /// number.
+    pub subnet: Subnet,
+    /// The VXLAN network identifier (VNI).
+    #[serde(rename = "identifier")]
+    pub vni: u32,
+    /// The UDP port of the VXLAN tunnel.
+    pub port: u16,
+    /// The prefix from which the nodes' IPv6 overlay addresses are derived. `None` if the cluster has no IPv6
+    /// prefix.
+    #[serde(default)]
+    pub prefix: Option<Ipv6Prefix>,
+}
+
+/// A node in a network view.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Peer {
+    /// The overlay number, which determines the node's overlay address, MAC address and packet mark.
+    pub number: OverlayNumber,
+    /// The host address at which other nodes reach the node.
+    pub host: Ipv4Addr,
+    /// The node's display name.
+    pub name: String,
+    /// The node's WireGuard public key. `None` while the node uses no encrypted network.
+    #[serde(default)]
+    pub key: Option<WireGuardKey>,
+    /// The host's IPv6 addresses, which its processes use as source addresses. `None` if the host has no
+    /// IPv6.
+    #[serde(default)]
+    pub ipv6: Option<BTreeSet<Ipv6Addr>>,
+}
+
+/// A cluster network in a network view.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename = "Network")]
+pub struct ViewNetwork {
+    /// The network's name, both for operators and in the Engine.
+    pub name: String,
+    /// The network's subnet, which is the same on all nodes.
+    pub subnet: Subnet,
+    /// The per-node address blocks, each holding the node's gateway (its first address) and standalone
+    /// containers. Contains this node's block if it hosts the network, and the blocks of all nodes if the
+    /// network is attachable.
+    pub blocks: BTreeMap<NodeId, Subnet>,
+    /// Whether tasks can reach destinations outside the cluster.
+    #[serde(rename = "outside")]
+    pub external_access: ExternalAccess,
+    /// Whether tasks can reach each other by address.
+    #[serde(rename = "inside")]
+    pub isolation: Isolation,
+    /// Whether standalone containers may attach.
+    pub attachable: bool,
+    /// Whether traffic between nodes is encrypted.
+    #[serde(default)]
+    #[serde(rename = "secrecy")]
+    pub encryption: TrafficEncryption,
+    /// The prefix from which the endpoints' IPv6 addresses are derived. `None` for an IPv4-only network.
+    #[serde(default)]
+    pub prefix: Option<Ipv6Prefix>,
+}
+
+/// The encryption mode for a network's traffic between nodes.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename = "Secrecy")]
+pub enum TrafficEncryption {
+    /// Traffic is sent unencrypted.
+    #[default]
+    #[serde(rename = "Open")]
+    Plaintext,
+    /// Traffic is sent only through WireGuard, with no unencrypted fallback.
+    Encrypted,
+}
+
+/// The access that tasks have to destinations outside their network.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename = "Outside")]
+pub enum ExternalAccess {
+    /// Tasks can reach every destination that the node can, and the cluster's published ports.
+    #[serde(rename = "Reachable")]
+    Allowed,
+    /// Tasks have no external access: the network is internal.
+    #[serde(rename = "Closed")]
+    Blocked,
+}
+
+/// The connectivity between tasks on the same network.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename = "Inside")]
+pub enum Isolation {
+    /// Tasks can reach each other.
+    #[serde(rename = "Together")]
+    Connected,
+    /// Tasks are isolated from each other. This applies to the ingress network, which only provides published
+    /// ports and a default route.
+    #[serde(rename = "Apart")]
+    Isolated,
+}
+
+/// A service in a network view.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename = "Service")]
+pub struct ViewService {
+    /// The service's name.
+    pub name: String,
+    /// The DNS resolution mode of the name.
+    pub mode: EndpointMode,
+    /// The virtual IP on each network.
+    pub addresses: BTreeMap<NetworkId, Ipv4Addr>,
+    /// The DNS aliases on each network that the service's newest tasks use. A network without aliases has an
+    /// empty entry.
+    pub aliases: BTreeMap<NetworkId, Vec<String>>,
+    /// The ports published on every node.
+    pub ports: Vec<IngressPort>,
+}
+
+/// A task in a network view.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Endpoint {
+    /// The service that owns the task.
+    pub service: ServiceId,
+    /// The slot number, if the service is replicated.
+    pub slot: Option<u64>,
+    /// The node that runs the task.
+    pub node: NodeId,
+    /// The task's address on each network.
+    pub addresses: BTreeMap<NetworkId, Ipv4Addr>,
+    /// The task's DNS aliases on each network.
+    pub aliases: BTreeMap<NetworkId, Vec<String>>,
+    /// The network on which the routing mesh reaches the task, which is the one with its default route.
+    /// `None` if the service publishes no ports.
+    #[serde(default)]
+    pub mesh: Option<NetworkId>,
+    /// Whether the task receives new connections.
+    pub state: EndpointState,
+    /// The DNS names that resolve only to this task: its hostname and its short container ID.
+    #[serde(default)]
+    pub names: Vec<String>,
+}
+
+/// Whether an endpoint receives new connections.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum EndpointState {
+    /// The endpoint receives new connections.
+    Ready,
+    /// The endpoint has addresses but receives no new connections, because it is starting or draining.
+    #[serde(rename = "Aside")]
+    NotReady,
+}
+
+/// The difference between two views. Removals are explicit; an entry that is not mentioned stays unchanged.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ViewChange {
+    /// The node that the view is for.
+    pub node: NodeId,
+    /// The overlay settings, if they changed.
+    pub overlay: Option<Overlay>,
+    /// The changes to nodes.
+    pub peers: MapDiff<NodeId, Peer>,
+    /// The changes to networks.
+    pub networks: MapDiff<NetworkId, ViewNetwork>,
+    /// The changes to services.
+    pub services: MapDiff<ServiceId, ViewService>,
+    /// The changes to tasks.
+    pub endpoints: MapDiff<TaskId, Endpoint>,
+}
+
+/// The changes to one of a view's maps.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct MapDiff<K, V> {
+    /// The added or modified entries.
+    pub changed: BTreeMap<K, V>,
+    /// The keys of the removed entries.
+    pub removed: Vec<K>,
+}
+
+impl View {
+    /// Creates an empty view.
+    #[must_use]
+    pub fn new(node: NodeId, overlay: Overlay) -> Self {
+        Self {
+            overlay,
+            node,
+            peers: OrdMap::new(),
+            networks: BTreeMap::new(),
+            services: BTreeMap::new(),
+            endpoints: BTreeMap::new(),
+        }
+    }
+
+    /// Returns this node's entry, or `None` if the managers have not sent its overlay number yet.
+    #[must_use]
+    pub fn local_peer(&self) -> Option<&Peer> {
+        self.peers.get(&self.node)
+    }
+
+    /// Returns all nodes except this one.
+    pub fn remote_peers(&self) -> impl Iterator<Item = &Peer> {
+        let remote_peers = self.peers.iter().filter(|(id, _)| **id != self.node);
+        remote_peers.map(|(_, peer)| peer)
+    }
+
+    /// Returns the changes that turn this view into `later`.
+    #[must_use]
+    pub fn diff(&self, later: &Self) -> ViewChange {
+        ViewChange {
+            node: later.node,
+            overlay: (self.overlay != later.overlay).then_some(later.overlay),
+            peers: self.diff_peers(&later.peers),
+            networks: MapDiff::between(&self.networks, &later.networks),
+            services: MapDiff::between(&self.services, &later.services),
+            endpoints: MapDiff::between(&self.endpoints, &later.endpoints),
+        }
+    }
+
+    /// Returns the changes that turn this view's peers into `later`.
+    #[must_use]
+    pub fn diff_peers(&self, later: &OrdMap<NodeId, Peer>) -> MapDiff<NodeId, Peer> {
+        let mut changes = MapDiff::default();
+        for item in self.peers.diff(later) {
+            match item {
+                DiffItem::Add(id, peer) | DiffItem::Update { new: (id, peer), .. } => {
+                    changes.changed.insert(*id, peer.clone());
+                }
+                DiffItem::Remove(id, _) => changes.removed.push(*id),
+            }
+        }
+        changes
+    }
+
+    /// Applies a change to the view.
+    pub fn apply(&mut self, change: ViewChange) {
+        self.overlay = change.overlay.unwrap_or(self.overlay);
+        for id in &change.peers.removed {
+            self.peers.remove(id);
+        }
+        self.peers.extend(change.peers.changed);
+        change.networks.apply_to(&mut self.networks);
+        change.services.apply_to(&mut self.services);
+        change.endpoints.apply_to(&mut self.endpoints);
+    }
+}
+
+impl ViewChange {
+    /// Creates an empty change.
+    #[must_use]
+    pub fn empty(node: NodeId) -> Self {
+        Self {
+            node,
+            overlay: None,
+            peers: MapDiff::default(),
+            networks: MapDiff::default(),
+            services: MapDiff::default(),
+            endpoints: MapDiff::default(),
+        }
+    }
+
+    /// Creates a change that contains all of `view`, for a node that has no view yet.
+    #[must_use]
+    pub fn full(view: &View) -> Self {
+        Self {
+            node: view.node,
+            overlay: Some(view.overlay),
+            peers: MapDiff {
+                changed: view.peers.clone().into_iter().collect(),
+                removed: Vec::new(),
+            },
+            networks: MapDiff::full(&view.networks),
+            services: MapDiff::full(&view.services),
+            endpoints: MapDiff::full(&view.endpoints),
+        }
+    }
+
+    /// Builds a view by applying the change to an empty one. Returns `None` if the change lacks the overlay
+    /// settings.
+    #[must_use]
+    pub fn into_view(self) -> Option<View> {
+        let mut view = View::new(self.node, self.overlay?);
+        view.apply(self);
+        Some(view)
+    }
+
+    /// Returns whether the change has no effect.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.overlay.is_none()
+            && self.peers.is_empty()
+            && self.networks.is_empty()
+            && self.services.is_empty()
+            && self.endpoints.is_empty()
+    }
+}
+
+impl<K: Ord + Copy, V: Clone + PartialEq> MapDiff<K, V> {
+    /// Returns the changes that turn `old` into `new`.
+    #[must_use]
+    pub fn between(old: &BTreeMap<K, V>, new: &BTreeMap<K, V>) -> Self {
+        let changed = new.iter().filter(|(key, value)| old.get(key) != Some(value));
+        let removed = old.keys().filter(|key| !new.contains_key(key));
+        Self {
+            changed: changed.map(|(key, value)| (*key, value.clone())).collect(),
+            removed: removed.copied().collect(),
+        }
+    }
+
+    /// Returns changes that add every entry of `all`.
+    fn full(all: &BTreeMap<K, V>) -> Self {
+        Self {
+            changed: all.clone(),
+            removed: Vec::new(),
+        }
+    }
+
+    /// Returns whether there are no changes.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.changed.is_empty() && self.removed.is_empty()
+    }
+
+    /// Applies the changes to a map. A key that is both removed and changed stays in the map.
+    pub fn apply_to(self, all: &mut BTreeMap<K, V>) {
+        if all.is_empty() {
+            *all = self.changed;
+            return;
+        }
+        for key in self.removed {
+            all.remove(&key);
+        }
+        all.extend(self.changed);
+    }
+}
+
+impl<K, V> Default for MapDiff<K, V> {
+    fn default() -> Self {
+        Self {
+            changed: BTreeMap::new(),
+            removed: Vec::new(),
+        }
+    }
+}

@@ -1,0 +1,339 @@
+//! Structured reasons for decisions. They are stored on the affected object and shown to operators.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use crate::id::{NodeId, TaskId};
+use crate::spec::dependency::Condition;
+
+/// The reason why a task is pending, stopped or replaced, or why an update is paused.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Reason {
+    /// No node can run the task. Lists each obstacle with the number of nodes it excludes, highest count
+    /// first.
+    NoSuitableNode(Vec<(Obstacle, u32)>),
+    /// The task is waiting for the restart delay to elapse.
+    RestartDelay {
+        /// The total delay, in milliseconds.
+        delay_ms: u64,
+    },
+    /// The restart policy allows no further attempt.
+    AttemptsExhausted {
+        /// Attempts made.
+        attempts: u64,
+        /// Attempts allowed.
+        max_attempts: u64,
+    },
+    /// The restart policy's condition does not call for a restart.
+    #[serde(rename = "ConditionMet")]
+    RestartNotRequired,
+    /// The previous task exited on its own.
+    TaskEnded {
+        /// The exit code, if there was one.
+        exit_code: Option<i64>,
+        /// The message from the Engine or the agent.
+        message: String,
+    },
+    /// The task's node is down.
+    NodeDown(NodeId),
+    /// The task's node was removed from the cluster.
+    NodeRemoved(NodeId),
+    /// The task's node is drained.
+    NodeDrained(NodeId),
+    /// The task is moving to this node because an operator requested a rebalance.
+    Rebalanced(NodeId),
+    /// The node no longer meets the service's constraints. The obstacle is boxed to keep the enum small.
+    NodeUnsuitable(NodeId, Box<Obstacle>),
+    /// The host rebooted, which stopped its containers.
+    HostRebooted,
+    /// The Engine restarted without live-restore.
+    EngineRestarted,
+    /// The container was removed manually.
+    ContainerGone,
+    /// A newer revision replaces the task.
+    Updated,
+    /// The service was scaled down.
+    ScaledDown,
+    /// The service was removed.
+    ServiceRemoved,
+    /// Another task fills the slot.
+    Superseded(TaskId),
+    /// More slots failed than the update policy tolerates.
+    TooManyFailures {
+        /// The number of failed slots.
+        failed: u64,
+        /// The total number of slots.
+        total: u64,
+        /// The message of the most recent failure.
+        last: String,
+    },
+    /// An operator paused or aborted the operation.
+    Operator(String),
+    /// A free-form message from another source, such as a registry.
+    Other(String),
+    /// A network has no free address for the task, or no free block for its node.
+    NetworkFull {
+        /// The network's name.
+        network: String,
+        /// The exhausted half of the subnet.
+        part: NetworkPart,
+        /// The number of allocated or quarantined addresses or blocks.
+        used: u64,
+        /// The total number of addresses or blocks.
+        size: u64,
+    },
+    /// The service is waiting for a dependency.
+    WaitsFor {
+        /// The name of the dependency.
+        service: String,
+        /// The condition that the dependency must meet.
+        condition: Condition,
+        /// The reason why the condition cannot be met without intervention, if there is one.
+        obstacle: Option<Box<Reason>>,
+    },
+    /// The task keeps running because stopping it would violate the service's `min_available`.
+    MinAvailable {
+        /// The number of the service's other tasks that are running.
+        running: u64,
+        /// The number that must be running.
+        #[serde(rename = "wanted")]
+        required: u64,
+    },
+    /// The task stops so that the volume with this name can move to another node.
+    VolumeMoving(String),
+}
+
+/// One half of a network's subnet.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum NetworkPart {
+    /// The lower half, for tasks and virtual IPs.
+    Tasks,
+    /// The upper half, for per-node blocks.
+    Nodes,
+}
+
+/// A reason why the scheduler cannot place a task on a node.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Obstacle {
+    /// The node is not ready.
+    NotReady,
+    /// The node is paused and accepts no new tasks.
+    Paused,
+    /// The node is drained.
+    Drained,
+    /// The node does not satisfy this placement constraint.
+    Constraint(String),
+    /// The node does not match the image's platform.
+    Platform(String),
+    /// The node has too little unreserved CPU.
+    Cpu {
+        /// The shortfall, in billionths of a core.
+        missing_nano_cpus: u64,
+    },
+    /// The node has too little unreserved memory.
+    Memory {
+        /// The shortfall, in bytes.
+        missing_bytes: u64,
+    },
+    /// The node has too few unreserved PIDs.
+    Pids {
+        /// The shortfall, in processes.
+        missing: u64,
+    },
+    /// A host port is already in use.
+    HostPort {
+        /// The port number.
+        port: u16,
+        /// The task that uses the port, if known.
+        holder: Option<TaskId>,
+    },
+    /// The node has reached `max_replicas_per_node`.
+    MaxReplicas {
+        /// The limit per node.
+        limit: u64,
+    },
+    /// One of the task's volumes is on another node.
+    VolumeElsewhere {
+        /// The volume's name.
+        volume: String,
+        /// The node that holds the volume.
+        node: NodeId,
+    },
+    /// The node lacks this log or volume driver.
+    Plugin(String),
+    /// The node has no agent, so it cannot run tasks.
+    NoAgent,
+    /// The node has too few free generic resources of one kind.
+    #[serde(rename = "Things")]
+    GenericResources {
+        /// The resource kind.
+        kind: String,
+        /// The shortfall.
+        missing: u64,
+    },
+    /// A generic resource requested by name is unavailable.
+    #[serde(rename = "Thing")]
+    NamedResource {
+        /// The resource kind.
+        kind: String,
+        /// The resource name.
+        name: String,
+        /// The task that holds the resource, or `None` if the node does not have it.
+        holder: Option<TaskId>,
+    },
+    /// Placing the task on the node would exceed `max_skew` for the spread label.
+    Skew {
+        /// The node's value of the spread label.
+        value: String,
+        /// The resulting skew, in tasks.
+        #[serde(rename = "ahead")]
+        skew: u64,
+        /// The maximum skew.
+        limit: u64,
+    },
+    /// The node's agent is too old to support the task's spec.
+    AgentTooOld {
+        /// The level that the spec needs.
+        level: u32,
+    },
+    /// The task needs the volume with this name, which is being moved.
+    VolumeMoving(String),
+}
+
+impl fmt::Display for Obstacle {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::NotReady => write!(f, "not ready"),
+            Self::Paused => write!(f, "paused"),
+            Self::Drained => write!(f, "drained"),
+            Self::Constraint(text) => write!(f, "constraint {text} does not hold"),
+            Self::Platform(text) => write!(f, "platform is not {text}"),
+            Self::Cpu { missing_nano_cpus } => {
+                write!(f, "{:.2} CPUs missing", *missing_nano_cpus as f64 / 1e9)
+            }
+            Self::Memory { missing_bytes } => {
+                write!(f, "{} MiB memory missing", missing_bytes.div_ceil(1 << 20))
+            }
+            Self::Pids { missing } => write!(f, "{missing} pids missing"),
+            Self::HostPort {
+                port,
+                holder: Some(task),
+            } => write!(f, "host port {port} taken by task {task}"),
+            Self::HostPort { port, holder: None } => write!(f, "host port {port} taken"),
+            Self::MaxReplicas { limit } => write!(f, "max_replicas_per_node {limit} reached"),
+            Self::VolumeElsewhere { volume, node } => write!(f, "volume {volume} is on node {node}"),
+            Self::Plugin(name) => write!(f, "plugin {name} missing"),
+            Self::NoAgent => write!(f, "no agent"),
+            Self::AgentTooOld { level } => write!(f, "agent older than level {level}"),
+            Self::VolumeMoving(volume) => write!(f, "volume {volume} is being moved"),
+            Self::GenericResources { kind, missing } => write!(f, "{missing} {kind} missing"),
+            Self::Skew { value, skew, limit } => {
+                write!(f, "{value:?} would be {skew} tasks ahead, max_skew is {limit}")
+            }
+            Self::NamedResource {
+                kind,
+                name,
+                holder: Some(task),
+            } => write!(f, "{kind} {name} taken by task {task}"),
+            Self::NamedResource {
+                kind,
+                name,
+                holder: None,
+            } => write!(f, "{kind} {name} is not there"),
+        }
+    }
+}
+
+impl fmt::Display for NetworkPart {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(match self {
+            Self::Tasks => "address for tasks",
+            Self::Nodes => "address for nodes",
+        })
+    }
+}
+
+fn no_suitable_node(f: &mut fmt::Formatter<'_>, obstacles: &[(Obstacle, u32)]) -> fmt::Result {
+    write!(f, "no suitable node (")?;
+    for (index, (obstacle, nodes)) in obstacles.iter().enumerate() {
+        let separator = if index == 0 { "" } else { "; " };
+        let plural = if *nodes == 1 { "node" } else { "nodes" };
+        write!(f, "{separator}{obstacle} on {nodes} {plural}")?;
+    }
+    write!(f, ")")
+}
+
+impl fmt::Display for Reason {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::NoSuitableNode(obstacles) if obstacles.is_empty() => {
+                write!(f, "no suitable node: the cluster has no nodes")
+            }
+            Self::NoSuitableNode(obstacles) => no_suitable_node(f, obstacles),
+            Self::RestartDelay { delay_ms } => {
+                write!(f, "waits {:.1} s before the restart", *delay_ms as f64 / 1e3)
+            }
+            Self::AttemptsExhausted {
+                attempts,
+                max_attempts,
+            } => {
+                write!(f, "not restarted: {attempts} of {max_attempts} attempts made")
+            }
+            Self::RestartNotRequired => write!(f, "not restarted: the restart condition does not ask for it"),
+            // The agent's message already includes the exit code where it is relevant.
+            Self::TaskEnded { message, .. } if !message.is_empty() => write!(f, "{message}"),
+            Self::TaskEnded {
+                exit_code: Some(code),
+                ..
+            } => write!(f, "task ended with exit code {code}"),
+            Self::TaskEnded { exit_code: None, .. } => write!(f, "task ended"),
+            Self::NodeDown(node) => write!(f, "node {node} is down"),
+            Self::NodeRemoved(node) => write!(f, "node {node} was removed"),
+            Self::NodeDrained(node) => write!(f, "node {node} is drained"),
+            Self::Rebalanced(node) => write!(f, "moves to node {node}, for an even load"),
+            Self::NodeUnsuitable(node, obstacle) => write!(f, "node {node} no longer fits: {obstacle}"),
+            Self::HostRebooted => write!(f, "host was rebooted"),
+            Self::EngineRestarted => write!(f, "engine restarted without live-restore"),
+            Self::ContainerGone => write!(f, "container was removed by hand"),
+            Self::Updated => write!(f, "replaced by a newer revision"),
+            Self::ScaledDown => write!(f, "service was scaled down"),
+            Self::ServiceRemoved => write!(f, "service was removed"),
+            Self::VolumeMoving(volume) => write!(f, "stopped to move volume {volume}"),
+            Self::Superseded(task) => write!(f, "superseded by task {task}"),
+            Self::TooManyFailures { failed, total, last } => {
+                write!(f, "{failed} of {total} slots failed: {last}")
+            }
+            Self::Operator(text) | Self::Other(text) => write!(f, "{text}"),
+            Self::NetworkFull {
+                network,
+                part,
+                used,
+                size,
+            } => write!(
+                f,
+                "network {network} has no {part} left, {used} of {size} are used: put services on another network, or \
+                 make it anew with a larger --subnet"
+            ),
+            Self::MinAvailable { running, required } => write!(
+                f,
+                "min_available is {required}, and without it {running} of its service would run"
+            ),
+            Self::WaitsFor {
+                service,
+                condition,
+                obstacle,
+            } => {
+                let goal = match condition {
+                    Condition::Started => "to run",
+                    Condition::Healthy => "to be healthy",
+                    Condition::Completed => "to complete",
+                };
+                write!(f, "waits for {service} {goal}")?;
+                obstacle.as_ref().map_or(Ok(()), |cause| {
+                    write!(f, ", which will not happen by itself: {cause}")
+                })
+            }
+        }
+    }
+}

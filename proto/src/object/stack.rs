@@ -1,0 +1,161 @@
+//! Stacks. A stack is a set of services, networks, secrets and configs that are deployed together. Each
+//! deployment creates a numbered stack revision.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use crate::digest::Digest;
+use crate::id::{RevisionId, ServiceId, StackId};
+use crate::object::Meta;
+use crate::object::content::ContentForm;
+use crate::object::network::NetworkSpec;
+use crate::object::reason::Reason;
+use crate::object::service::{ServiceSettings, ServiceSpec};
+use crate::time::Timestamp;
+
+/// The label that holds the stack's name on every object that the stack creates. Docker's tools use the same
+/// label.
+pub const NAMESPACE_LABEL: &str = "com.docker.stack.namespace";
+
+/// The desired contents of a stack. Objects refer to each other by name, and the manager resolves the names
+/// to IDs.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StackSpec {
+    /// The stack's name.
+    pub name: String,
+    /// Services with their full names.
+    pub services: Vec<ServiceSpec>,
+    /// Networks with their full names.
+    pub networks: Vec<NetworkSpec>,
+    /// Secrets with their full names.
+    pub secrets: Vec<ContentSpec>,
+    /// Configs with their full names.
+    pub configs: Vec<ContentSpec>,
+    /// The action to take if a service fails. `None` means rollback if the update policy of any changed
+    /// service rolls back, and pause otherwise.
+    #[serde(default)]
+    pub on_failure: Option<StackFailureAction>,
+}
+
+/// The action to take on a stack when a service in its latest deployment fails.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename = "OnFailure")]
+pub enum StackFailureAction {
+    /// Leave all services as they are.
+    #[default]
+    Pause,
+    /// Roll all services back to the last successful deployment.
+    Rollback,
+}
+
+/// The progress or result of a stack deployment.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename = "Outcome")]
+pub struct DeployOutcome {
+    /// The deployment's state.
+    pub state: DeployState,
+    /// The time at which the deployment entered this state.
+    pub since: Timestamp,
+    /// The name of the failed service and the reason for its failure.
+    pub failure: Option<(String, Reason)>,
+}
+
+/// The state of a stack deployment.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename = "OutcomeState")]
+pub enum DeployState {
+    /// The services are still converging.
+    Going,
+    /// All services run the deployed spec.
+    Converged,
+    /// A service failed, and the other services are left as they are.
+    Failed,
+    /// A service failed, and the stack is about to roll back.
+    TurnsBack,
+    /// The next revision rolled this deployment back.
+    RolledBack,
+}
+
+/// A secret or config in a stack spec. Its data is uploaded before the deployment.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ContentSpec {
+    /// The full name.
+    pub name: String,
+    /// User-defined labels.
+    pub labels: BTreeMap<String, String>,
+    /// The digest of the uploaded data.
+    pub digest: Digest,
+    /// Whether the data is literal or a template.
+    #[serde(default)]
+    pub form: ContentForm,
+}
+
+/// A stack in the cluster state.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Stack {
+    /// The stack's ID. Never reused.
+    pub id: StackId,
+    /// The version and the cause of the last change.
+    pub meta: Meta,
+    /// The stack's name. Unique in the cluster, ignoring case.
+    pub name: String,
+    /// The deployment history, oldest first. It is limited to [`STACK_REVISIONS_MAX`] entries and to
+    /// [`STACK_HISTORY_BYTES_MAX`].
+    pub revisions: Vec<StackRevision>,
+    /// The time of removal. A removed stack remains in the state until its tasks are gone.
+    pub removed_at: Option<Timestamp>,
+}
+
+/// The prefix of the failure reason for a deployment that an operator abandoned with `service rollback`. The
+/// operator's name follows.
+pub const ROLLED_BACK_BY: &str = "rolled back by ";
+
+/// Maximum number of revisions that a stack retains.
+pub const STACK_REVISIONS_MAX: usize = 20;
+/// Maximum encoded size of a stack and its revisions, in bytes. Each deployment writes the whole history in
+/// the same log entry as its changes.
+pub const STACK_HISTORY_BYTES_MAX: usize = 512 * 1024;
+
+/// One numbered deployment of a stack.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StackRevision {
+    /// The sequence number within the stack, starting at 1.
+    pub number: u64,
+    /// The time of the deployment.
+    pub created_at: Timestamp,
+    /// The name of the deployment's initiator.
+    #[serde(rename = "by")]
+    pub deployed_by: String,
+    /// The desired revision of each service.
+    pub services: BTreeMap<ServiceId, RevisionId>,
+    /// Each service's settings as specified in the stack file. The next deployment applies only the settings
+    /// that differ from these.
+    pub settings: BTreeMap<ServiceId, ServiceSettings>,
+    /// The name of each service, retained after the service is removed.
+    #[serde(default)]
+    pub names: BTreeMap<ServiceId, String>,
+    /// For a rollback, the number of the restored revision. `None` for a regular deployment.
+    #[serde(default)]
+    pub restores: Option<u64>,
+    /// The action to take if a service fails.
+    #[serde(default)]
+    pub on_failure: StackFailureAction,
+    /// The result, written by the leader. `None` until the leader evaluates the deployment, and in revisions
+    /// that predate this field.
+    #[serde(default)]
+    pub outcome: Option<DeployOutcome>,
+}
+
+impl fmt::Display for DeployState {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(match self {
+            Self::Going => "going",
+            Self::Converged => "converged",
+            Self::Failed => "failed",
+            Self::TurnsBack => "turns back",
+            Self::RolledBack => "rolled back",
+        })
+    }
+}

@@ -1,0 +1,281 @@
+//! Tasks. A task is one attempt to run a slot of a service.
+//!
+//! A task is never restarted in place; a new task replaces it. Its desired state and its observed state both
+//! only move forward.
+
+use std::fmt;
+use std::net::Ipv4Addr;
+
+use serde::{Deserialize, Serialize};
+
+use crate::id::{NetworkId, NodeId, RevisionId, ServiceId, TaskId};
+use crate::object::Meta;
+use crate::object::container_id::ContainerId;
+use crate::object::reason::Reason;
+use crate::object::service::SlotKey;
+use crate::spec::generic::GenericResources;
+use crate::time::Timestamp;
+
+/// One attempt to run a slot. Every manager keeps all tasks in memory, so rarely used fields are boxed.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Task {
+    /// The task's ID. Never reused.
+    pub id: TaskId,
+    /// The plan's metadata. The status has its own version.
+    pub meta: Meta,
+    /// The desired state and placement, written by the leader and the API.
+    pub plan: TaskPlan,
+    /// The observed state. Updates from the agent are merged into it.
+    pub status: TaskStatus,
+}
+
+/// The managers' decisions about a task.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TaskPlan {
+    /// The service that owns the task.
+    pub service: ServiceId,
+    /// The slot that the task fills.
+    pub slot: SlotKey,
+    /// The revision that holds the task's template.
+    pub revision: RevisionId,
+    /// The assigned node. Immutable once set.
+    pub node: Option<NodeId>,
+    /// The desired state.
+    pub desired: DesiredState,
+    /// The predecessor on the same node from which this task takes over the reservation. The scheduler counts
+    /// the pair once, and this task starts only after the predecessor's container is gone.
+    #[serde(rename = "inherits")]
+    pub inherits_from: Option<TaskId>,
+    /// The task that this one replaces, and the reason for the replacement.
+    pub replaces: Option<Box<(TaskId, Reason)>>,
+    /// The restart delay, as its start time and its duration in milliseconds.
+    pub start_after: Option<Box<(Timestamp, u64)>>,
+    /// The reason why the task is waiting for a node, or why it stays on a node that is down or drained.
+    /// `None` if the task is not blocked.
+    pub pending: Option<Box<Reason>>,
+    /// The reason for stopping the task. `None` while it should run.
+    pub stop_reason: Option<Box<Reason>>,
+    /// The time at which the desired state became `Shutdown`, `Complete` or `Remove`.
+    pub stop_since: Option<Timestamp>,
+    /// The task's address on each cluster network. Allocated together with the node, and immutable
+    /// afterwards.
+    #[serde(default)]
+    pub addresses: Vec<(NetworkId, Ipv4Addr)>,
+    /// The progress of connection draining. Set when the task is removed from load balancing before it stops,
+    /// and kept afterwards.
+    #[serde(default)]
+    #[serde(rename = "leaving")]
+    pub connection_drain: Option<Box<ConnectionDrain>>,
+    /// The generic resources allocated to the task. Allocated together with the node, and immutable
+    /// afterwards.
+    #[serde(default)]
+    #[serde(rename = "given")]
+    pub generic_resources: GenericResources,
+    /// The destination of a move that an operator requested. The task keeps running until a replacement runs
+    /// there. Cleared if the move is impossible.
+    #[serde(default)]
+    pub moves_to: Option<NodeId>,
+}
+
+/// The progress of removing a task from load balancing.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename = "Leaving")]
+pub struct ConnectionDrain {
+    /// The time at which the task was withdrawn from new connections.
+    pub since: Timestamp,
+    /// The time at which every node that could send to the task had acknowledged the withdrawal or timed out.
+    /// The drain period starts then.
+    #[serde(rename = "quiet_since")]
+    pub acked_at: Option<Timestamp>,
+    /// The nodes that did not acknowledge in time.
+    #[serde(rename = "unheard")]
+    pub unacked: Vec<NodeId>,
+}
+
+impl TaskPlan {
+    /// Creates the plan of an unscheduled task for a slot.
+    #[must_use]
+    pub const fn new(service: ServiceId, slot: SlotKey, revision: RevisionId, desired: DesiredState) -> Self {
+        Self {
+            service,
+            slot,
+            revision,
+            node: None,
+            desired,
+            inherits_from: None,
+            replaces: None,
+            start_after: None,
+            pending: None,
+            stop_reason: None,
+            stop_since: None,
+            addresses: Vec::new(),
+            connection_drain: None,
+            generic_resources: GenericResources::new(),
+            moves_to: None,
+        }
+    }
+
+    /// Returns the task that this one replaces, and the reason for the replacement.
+    #[must_use]
+    pub fn replaces(&self) -> Option<(TaskId, &Reason)> {
+        self.replaces.as_deref().map(|(task, reason)| (*task, reason))
+    }
+
+    /// Returns the restart delay, as its start time and its duration in milliseconds.
+    #[must_use]
+    pub fn start_after(&self) -> Option<(Timestamp, u64)> {
+        self.start_after.as_deref().copied()
+    }
+}
+
+/// The observed state of a task.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TaskStatus {
+    /// The status version, incremented on every status change.
+    pub version: u64,
+    /// The lifecycle state.
+    pub state: TaskState,
+    /// The time at which the task entered this state, in the manager's cluster time.
+    pub since: Timestamp,
+    /// The time at which the task was first observed running. Kept after it ends, so that an update can
+    /// detect an early failure.
+    pub running_since: Option<Timestamp>,
+    /// The node's session epoch at the time of the report.
+    pub epoch: u64,
+    /// A human-readable message from the agent.
+    pub message: String,
+    /// The reason why the task ended, if it has.
+    pub reason: Option<Box<Reason>>,
+    /// Whether the task caused its own end, which counts as a restart attempt.
+    pub fault: Fault,
+    /// Exit code of the container.
+    pub exit_code: Option<i64>,
+    /// The Engine's container ID.
+    pub container: Option<ContainerId>,
+    /// Whether the health check passes. `None` if the task has no health check.
+    pub healthy: Option<bool>,
+    /// The host ports that the Engine chose, as pairs of container port and node port.
+    pub host_ports: Vec<(u16, u16)>,
+}
+
+/// The attribution of a task's end.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Fault {
+    /// The task caused it: it exited, failed its health check or could not start.
+    #[default]
+    Own,
+    /// The cause was external: node loss, a reboot, an Engine restart, a drain or an operator.
+    None,
+}
+
+/// The observed state of a task. Variants are in lifecycle order, and a task never returns to an earlier one.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub enum TaskState {
+    /// Created, but not yet processed.
+    #[default]
+    New,
+    /// Waiting for the scheduler to assign a node.
+    Pending,
+    /// Assigned to a node.
+    Assigned,
+    /// Received by the agent.
+    Accepted,
+    /// The agent is preparing the image, networks and secrets.
+    Preparing,
+    /// Prepared, and waiting for the manager's signal to start.
+    Ready,
+    /// Started, not yet healthy.
+    Starting,
+    /// Started, and healthy if it has a health check.
+    Running,
+    /// Exited with code 0.
+    Complete,
+    /// Stopped on request.
+    Shutdown,
+    /// Ended with an error.
+    Failed,
+    /// Could not start on this node.
+    Rejected,
+    /// The task's node is permanently gone.
+    Orphaned,
+}
+
+/// The desired state of a task. Variants are in lifecycle order, and a task never returns to an earlier one.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub enum DesiredState {
+    /// Prepare the task, but do not start it yet.
+    Ready,
+    /// Run the task.
+    #[default]
+    Running,
+    /// Run the task to completion.
+    Complete,
+    /// Stop the task and keep it in the task history.
+    Shutdown,
+    /// Stop the task and delete it.
+    Remove,
+}
+
+impl TaskState {
+    /// Returns whether the task has ended.
+    #[must_use]
+    pub fn is_terminal(self) -> bool {
+        self >= Self::Complete
+    }
+}
+
+impl DesiredState {
+    /// Returns whether the task should be running or ready to run.
+    #[must_use]
+    pub fn wants_to_run(self) -> bool {
+        self <= Self::Complete
+    }
+}
+
+impl fmt::Display for TaskState {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(match self {
+            Self::New => "new",
+            Self::Pending => "pending",
+            Self::Assigned => "assigned",
+            Self::Accepted => "accepted",
+            Self::Preparing => "preparing",
+            Self::Ready => "ready",
+            Self::Starting => "starting",
+            Self::Running => "running",
+            Self::Complete => "complete",
+            Self::Shutdown => "shutdown",
+            Self::Failed => "failed",
+            Self::Rejected => "rejected",
+            Self::Orphaned => "orphaned",
+        })
+    }
+}
+
+impl fmt::Display for DesiredState {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(match self {
+            Self::Ready => "ready",
+            Self::Running => "running",
+            Self::Complete => "complete",
+            Self::Shutdown => "shutdown",
+            Self::Remove => "remove",
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Task;
+
+    /// Every manager may hold 100,000 tasks, each in an `Arc` with two 8-byte counters. Allocators have a
+    /// size class of 448 bytes, and the next one is 512.
+    #[test]
+    fn task_fits_the_448_byte_size_class() {
+        let bytes = size_of::<Task>();
+        assert!(
+            bytes + 16 <= 448,
+            "a task takes {bytes} bytes: put what few tasks have in a box"
+        );
+    }
+}

@@ -1,0 +1,12 @@
+//! The parts of a service specification, and their validation.
+
+pub mod command;
+pub mod constraint;
+pub mod container;
+pub mod dependency;
+pub mod engine;
+pub mod generic;
+pub mod hook;
+pub mod placeholder;
+pub mod resources;
+pub mod validate;

@@ -1,0 +1,168 @@
+//! Placement constraints, which restrict the nodes that a task may run on.
+//!
+//! A constraint is a Swarm-style comparison, or a boolean expression of comparisons with `!`, `&&`, `||` (in
+//! order of precedence) and parentheses:
+//!
+//! ```text
+//! node.labels.zone == a
+//! node.role == worker && !(node.labels.disk == hdd || node.ip == 10.0.0.0/8)
+//! ```
+//!
+//! Specs store constraints as text, which is validated at the API boundary. The parser splits the text
+//! recursively at the lowest-precedence operator outside of parentheses. The resulting tree is evaluated
+//! against one node at a time.
+
+mod comparison;
+
+use std::fmt;
+
+pub use comparison::{CidrBlock, Comparison, ConstraintError, KEYS, NodeAttribute, Operator, normalize_arch};
+
+use crate::object::node::Node;
+
+/// Maximum nesting depth of an expression.
+const DEPTH_MAX: usize = 16;
+
+/// A parsed constraint expression.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Constraint {
+    /// `node.labels.zone == a`
+    Comparison(Comparison),
+    /// `!(…)`
+    Not(Box<Self>),
+    /// `… && …`
+    All(Vec<Self>),
+    /// `… || …`
+    Any(Vec<Self>),
+}
+
+/// A spread preference is not a node label or Engine label.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{0:?} is nothing to spread over; expected node.labels.NAME or engine.labels.NAME")]
+pub struct SpreadError(pub String);
+
+/// Parses one constraint, such as `node.labels.zone == a` or `node.role == worker && !(node.labels.disk ==
+/// hdd)`.
+///
+/// # Errors
+/// Fails on invalid syntax, an unknown key or an invalid value.
+pub fn parse(text: &str) -> Result<Constraint, ConstraintError> {
+    parse_nested(text, DEPTH_MAX)
+}
+
+/// Parses a list of constraints, preserving their order.
+///
+/// # Errors
+/// Returns the error for the first invalid constraint.
+pub fn parse_all(texts: &[String]) -> Result<Vec<Constraint>, ConstraintError> {
+    texts.iter().map(|text| parse(text)).collect()
+}
+
+/// Parses a spread preference, such as `node.labels.zone`.
+///
+/// # Errors
+/// Fails unless the text names a node label or Engine label.
+pub fn parse_spread(text: &str) -> Result<NodeAttribute, SpreadError> {
+    let text = text.trim();
+    comparison::parse_label_key(&text.to_ascii_lowercase(), text).ok_or_else(|| SpreadError(text.to_owned()))
+}
+
+fn parse_nested(text: &str, depth: usize) -> Result<Constraint, ConstraintError> {
+    let text = text.trim();
+    let depth = depth
+        .checked_sub(1)
+        .ok_or_else(|| ConstraintError::TooDeep(text.to_owned()))?;
+    let each = |parts: Vec<&str>| -> Result<Vec<Constraint>, ConstraintError> {
+        parts.into_iter().map(|part| parse_nested(part, depth)).collect()
+    };
+    if let Some(parts) = split_top_level(text, "||") {
+        return each(parts).map(Constraint::Any);
+    }
+    if let Some(parts) = split_top_level(text, "&&") {
+        return each(parts).map(Constraint::All);
+    }
+    if let Some(rest) = text.strip_prefix('!') {
+        return Ok(Constraint::Not(Box::new(parse_nested(rest, depth)?)));
+    }
+    if let Some(inner) = text.strip_prefix('(').and_then(|rest| rest.strip_suffix(')')) {
+        return parse_nested(inner, depth);
+    }
+    comparison::parse(text).map(Constraint::Comparison)
+}
+
+/// Splits `text` at each `operator` outside of parentheses. Returns `None` if there is no such operator.
+fn split_top_level<'t>(text: &'t str, operator: &str) -> Option<Vec<&'t str>> {
+    if !text.contains(operator) {
+        return None;
+    }
+    let (mut parts, mut open, mut begin) = (Vec::new(), 0_usize, 0);
+    for (index, character) in text.char_indices() {
+        match character {
+            '(' => open += 1,
+            ')' => open = open.saturating_sub(1),
+            _ if open == 0 && index >= begin && text[index..].starts_with(operator) => {
+                parts.push(&text[begin..index]);
+                begin = index + operator.len();
+            }
+            _ => {}
+        }
+    }
+    parts.push(&text[begin..]);
+    (parts.len() > 1).then_some(parts)
+}
+
+impl Constraint {
+    /// Returns whether `node` satisfies the constraint. A missing label compares as the empty string, as in
+    /// Swarm.
+    #[must_use]
+    pub fn matches(&self, node: &Node) -> bool {
+        match self {
+            Self::Comparison(comparison) => comparison.matches(node),
+            Self::Not(other) => !other.matches(node),
+            Self::All(all) => all.iter().all(|one| one.matches(node)),
+            Self::Any(any) => any.iter().any(|one| one.matches(node)),
+        }
+    }
+
+    /// Returns whether any comparison uses an attribute that is unique to a node: its id, hostname or
+    /// address.
+    #[must_use]
+    pub fn uses_node_identity(&self) -> bool {
+        match self {
+            Self::Comparison(comparison) => comparison.uses_node_identity(),
+            Self::Not(other) => other.uses_node_identity(),
+            Self::All(parts) | Self::Any(parts) => parts.iter().any(Self::uses_node_identity),
+        }
+    }
+
+    /// Returns the label name, operator and value if the constraint is a single comparison of a node label.
+    #[must_use]
+    pub fn node_label(&self) -> Option<(&str, Operator, &str)> {
+        match self {
+            Self::Comparison(comparison) => comparison.node_label(),
+            _ => None,
+        }
+    }
+}
+
+impl fmt::Display for Constraint {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (parts, operator) = match self {
+            Self::Comparison(comparison) => return comparison.fmt(f),
+            Self::Not(other) => return write!(f, "!({other})"),
+            Self::All(parts) => (parts, " && "),
+            Self::Any(parts) => (parts, " || "),
+        };
+        for (position, part) in parts.iter().enumerate() {
+            f.write_str(if position > 0 { operator } else { "" })?;
+            match part {
+                Self::All(_) | Self::Any(_) => write!(f, "({part})")?,
+                _ => part.fmt(f)?,
+            }
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests;

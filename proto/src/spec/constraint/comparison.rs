@@ -1,0 +1,338 @@
+//! A single comparison in a placement constraint: a key, an operator and a value.
+//!
+//! Syntax and matching follow Swarm, except that an unknown key is an error instead of never matching.
+
+use std::borrow::Cow;
+use std::fmt;
+use std::net::IpAddr;
+
+use super::DEPTH_MAX;
+use crate::object::node::{Node, NodeRole};
+use crate::suggest::nearest;
+
+/// The valid constraint keys, as listed in error messages.
+pub const KEYS: &str = "node.id, node.hostname, node.ip, node.role, node.platform.os, node.platform.arch, \
+     node.labels.NAME, engine.labels.NAME";
+
+/// A parsed comparison, such as `node.labels.zone == a`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Comparison {
+    subject: NodeAttribute,
+    operator: Operator,
+    value: String,
+}
+
+/// The node attribute that a comparison or spread preference refers to.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum NodeAttribute {
+    /// `node.id`
+    Id,
+    /// `node.hostname`
+    Hostname,
+    /// `node.ip`, with the address or CIDR block to match, such as `10.0.0.0/8`.
+    Ip(CidrBlock),
+    /// `node.role`
+    Role,
+    /// `node.platform.os`
+    Os,
+    /// `node.platform.arch`
+    Arch,
+    /// `node.labels.NAME`
+    NodeLabel(String),
+    /// `engine.labels.NAME`
+    EngineLabel(String),
+}
+
+/// A comparison operator.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Operator {
+    /// `==`
+    Equal,
+    /// `!=`
+    NotEqual,
+}
+
+/// An IPv4 or IPv6 CIDR block.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct CidrBlock {
+    address: IpAddr,
+    prefix_bits: u8,
+}
+
+/// An error from parsing a constraint.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum ConstraintError {
+    /// The comparison has neither `==` nor `!=`.
+    #[error("constraint {0:?} has no operator: write KEY==VALUE or KEY!=VALUE")]
+    NoOperator(String),
+    /// The key is too short or has an invalid character.
+    #[error("constraint {text:?}: key {key:?} is not valid: a letter or _, then letters, digits, - _ and .")]
+    BadKey {
+        /// The comparison as written.
+        text: String,
+        /// The invalid key.
+        key: String,
+    },
+    /// The key is well-formed but not a node attribute.
+    #[error("constraint {text:?}: no node ever has {key:?}; {hint}")]
+    UnknownKey {
+        /// The comparison as written.
+        text: String,
+        /// The unknown key.
+        key: String,
+        /// A suggestion, or the list of valid keys.
+        hint: String,
+    },
+    /// Parentheses and negations are nested too deeply.
+    #[error("constraint {0:?}: more than {DEPTH_MAX} brackets and negations within each other")]
+    TooDeep(String),
+    /// The value is empty or has an invalid character.
+    #[error(
+        "constraint {text:?}: value {value:?} is not valid: it is empty or has a character besides letters, digits, spaces and :-_.*()?+[]\\^$|/"
+    )]
+    BadValue {
+        /// The comparison as written.
+        text: String,
+        /// The invalid value.
+        value: String,
+    },
+    /// The value for `node.ip` is neither an address nor a CIDR block.
+    #[error("constraint {text:?}: {value:?} is neither an address nor a block such as 10.0.0.0/8")]
+    BadAddress {
+        /// The comparison as written.
+        text: String,
+        /// The invalid value.
+        value: String,
+    },
+    /// The value for `node.role` is neither `worker` nor `manager`.
+    #[error("constraint {text:?}: {value:?} is not a role: worker or manager")]
+    BadRole {
+        /// The comparison as written.
+        text: String,
+        /// The invalid value.
+        value: String,
+    },
+}
+
+/// Parses one comparison, such as `node.labels.zone == a`.
+pub(super) fn parse(text: &str) -> Result<Comparison, ConstraintError> {
+    let (key, operator, value) = split(text)?;
+    if !is_key(key) {
+        return Err(ConstraintError::BadKey {
+            text: text.to_owned(),
+            key: key.to_owned(),
+        });
+    }
+    if !is_value(value) {
+        return Err(ConstraintError::BadValue {
+            text: text.to_owned(),
+            value: value.to_owned(),
+        });
+    }
+    let subject = subject(text, key, value)?;
+    Ok(Comparison {
+        subject,
+        operator,
+        value: value.to_owned(),
+    })
+}
+
+impl Comparison {
+    /// Returns whether `node` satisfies the comparison. A missing label compares as the empty string, as in
+    /// Swarm.
+    #[must_use]
+    pub fn matches(&self, node: &Node) -> bool {
+        self.is_equal(node) == (self.operator == Operator::Equal)
+    }
+
+    /// Returns whether the attribute is unique to a node: its id, hostname or address.
+    pub(super) fn uses_node_identity(&self) -> bool {
+        matches!(
+            self.subject,
+            NodeAttribute::Id | NodeAttribute::Hostname | NodeAttribute::Ip(_)
+        )
+    }
+
+    /// Returns the label name, operator and value if this compares a node label.
+    #[must_use]
+    pub fn node_label(&self) -> Option<(&str, Operator, &str)> {
+        match &self.subject {
+            NodeAttribute::NodeLabel(name) => Some((name, self.operator, &self.value)),
+            _ => None,
+        }
+    }
+
+    fn is_equal(&self, node: &Node) -> bool {
+        let known = node.status.description.as_ref();
+        let same = |actual: &str| actual.eq_ignore_ascii_case(&self.value);
+        match &self.subject {
+            NodeAttribute::Id => same(&node.id.text()),
+            NodeAttribute::Hostname => same(known.map_or("", |d| d.hostname.as_str())),
+            NodeAttribute::Ip(block) => node.status.addr.is_some_and(|address| block.contains(address)),
+            NodeAttribute::Role => same(match node.plan.role {
+                NodeRole::Worker => "worker",
+                NodeRole::Manager => "manager",
+            }),
+            NodeAttribute::Os => same(known.map_or("", |d| d.os.as_str())),
+            NodeAttribute::Arch => {
+                known.is_some_and(|d| normalize_arch(&d.arch) == normalize_arch(&self.value))
+            }
+            NodeAttribute::NodeLabel(name) => same(node.plan.labels.get(name).map_or("", String::as_str)),
+            NodeAttribute::EngineLabel(name) => same(
+                known
+                    .and_then(|d| d.engine_labels.get(name))
+                    .map_or("", String::as_str),
+            ),
+        }
+    }
+}
+
+/// Normalizes an architecture name to the form that images use, for example `x86_64` to `amd64`.
+#[must_use]
+pub fn normalize_arch(arch: &str) -> Cow<'_, str> {
+    if arch.bytes().any(|byte| byte.is_ascii_uppercase()) {
+        return normalize_arch(&arch.to_ascii_lowercase()).into_owned().into();
+    }
+    let normalized = match arch {
+        "x86_64" | "x86-64" => "amd64",
+        "aarch64" | "arm64/v8" => "arm64",
+        "i386" | "i686" | "x86" => "386",
+        "armhf" | "armv7l" | "armv6l" | "armel" => "arm",
+        other => other,
+    };
+    normalized.into()
+}
+
+fn split(text: &str) -> Result<(&str, Operator, &str), ConstraintError> {
+    let equal = text.find("==").map(|index| (index, Operator::Equal));
+    let not_equal = text.find("!=").map(|index| (index, Operator::NotEqual));
+    let first = match (equal, not_equal) {
+        (Some(one), Some(other)) => Some(if one.0 < other.0 { one } else { other }),
+        (one, other) => one.or(other),
+    };
+    let (index, operator) = first.ok_or_else(|| ConstraintError::NoOperator(text.to_owned()))?;
+    Ok((text[..index].trim(), operator, text[index + 2..].trim()))
+}
+
+fn subject(text: &str, key: &str, value: &str) -> Result<NodeAttribute, ConstraintError> {
+    let lower = key.to_ascii_lowercase();
+    let unknown = || ConstraintError::UnknownKey {
+        text: text.to_owned(),
+        key: key.to_owned(),
+        hint: hint(key),
+    };
+    match lower.as_str() {
+        "node.id" => Ok(NodeAttribute::Id),
+        "node.hostname" => Ok(NodeAttribute::Hostname),
+        "node.platform.os" => Ok(NodeAttribute::Os),
+        "node.platform.arch" => Ok(NodeAttribute::Arch),
+        "node.ip" => {
+            CidrBlock::parse(value)
+                .map(NodeAttribute::Ip)
+                .ok_or_else(|| ConstraintError::BadAddress {
+                    text: text.to_owned(),
+                    value: value.to_owned(),
+                })
+        }
+        "node.role" if ["worker", "manager"].contains(&value.to_ascii_lowercase().as_str()) => {
+            Ok(NodeAttribute::Role)
+        }
+        "node.role" => Err(ConstraintError::BadRole {
+            text: text.to_owned(),
+            value: value.to_owned(),
+        }),
+        _ => parse_label_key(&lower, key).ok_or_else(unknown),
+    }
+}
+
+/// Parses a label key. The prefix is case-insensitive and the label name is case-sensitive.
+pub(super) fn parse_label_key(lower: &str, key: &str) -> Option<NodeAttribute> {
+    let named = |prefix: &str| {
+        let name = key.get(prefix.len()..)?;
+        (lower.starts_with(prefix) && !name.is_empty()).then(|| name.to_owned())
+    };
+    named("node.labels.")
+        .map(NodeAttribute::NodeLabel)
+        .or_else(|| named("engine.labels.").map(NodeAttribute::EngineLabel))
+}
+
+fn hint(key: &str) -> String {
+    let known = KEYS.split(", ").map(|known| known.trim_end_matches(".NAME"));
+    match nearest(key_prefix(key), known) {
+        Some(near) => format!("did you mean {near}?"),
+        None => format!("expected one of {KEYS}"),
+    }
+}
+
+/// Strips the label name from a key: `node.labels.zone` becomes `node.labels`.
+fn key_prefix(key: &str) -> &str {
+    let second = key.match_indices('.').nth(1).map(|(index, _)| index);
+    match second {
+        Some(index) if !key.starts_with("node.platform") => &key[..index],
+        _ => key,
+    }
+}
+
+fn is_key(key: &str) -> bool {
+    let starts = key.starts_with(|c: char| c.is_ascii_alphabetic() || c == '_');
+    starts
+        && key.len() > 1
+        && key
+            .chars()
+            .all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c))
+}
+
+fn is_value(value: &str) -> bool {
+    let allowed = |c: char| c.is_ascii_alphanumeric() || c.is_whitespace() || ":-_.*()?+[]\\^$|/".contains(c);
+    !value.is_empty() && value.chars().all(allowed)
+}
+
+impl CidrBlock {
+    fn parse(text: &str) -> Option<Self> {
+        let (address, prefix) = match text.split_once('/') {
+            Some((address, prefix)) => (address, Some(prefix.parse::<u8>().ok()?)),
+            None => (text, None),
+        };
+        let address: IpAddr = address.parse().ok()?;
+        let max_prefix = if address.is_ipv4() { 32 } else { 128 };
+        let prefix_bits = prefix.unwrap_or(max_prefix);
+        (prefix_bits <= max_prefix).then_some(Self { address, prefix_bits })
+    }
+
+    fn contains(&self, address: IpAddr) -> bool {
+        match (self.address, address) {
+            (IpAddr::V4(block), IpAddr::V4(address)) => {
+                let shift = 32 - u32::from(self.prefix_bits);
+                let differ = block.to_bits() ^ address.to_bits();
+                differ.checked_shr(shift).unwrap_or(0) == 0
+            }
+            (IpAddr::V6(block), IpAddr::V6(address)) => {
+                let shift = 128 - u32::from(self.prefix_bits);
+                let differ = block.to_bits() ^ address.to_bits();
+                differ.checked_shr(shift).unwrap_or(0) == 0
+            }
+            _ => false,
+        }
+    }
+}
+
+impl fmt::Display for Comparison {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.subject {
+            NodeAttribute::Id => write!(f, "node.id")?,
+            NodeAttribute::Hostname => write!(f, "node.hostname")?,
+            NodeAttribute::Ip(_) => write!(f, "node.ip")?,
+            NodeAttribute::Role => write!(f, "node.role")?,
+            NodeAttribute::Os => write!(f, "node.platform.os")?,
+            NodeAttribute::Arch => write!(f, "node.platform.arch")?,
+            NodeAttribute::NodeLabel(name) => write!(f, "node.labels.{name}")?,
+            NodeAttribute::EngineLabel(name) => write!(f, "engine.labels.{name}")?,
+        }
+        let operator = if self.operator == Operator::Equal {
+            "=="
+        } else {
+            "!="
+        };
+        write!(f, "{operator}{}", self.value)
+    }
+}

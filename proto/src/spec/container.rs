@@ -1,0 +1,317 @@
+//! The container spec: image, command, mounts and the other options that the agent passes to the Docker
+//! Engine.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use crate::id::{ConfigId, SecretId, VersionId};
+use crate::spec::engine::EngineOptions;
+use crate::spec::hook::Hooks;
+
+/// A container's configuration. `None` and empty values differ wherever they differ in the Docker Engine API.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ContainerSpec {
+    /// The image reference as written, such as `nginx:1.27`.
+    pub image: String,
+    /// The digest (`sha256:…`) that the image resolved to for this revision. `None` if it could not be
+    /// resolved.
+    pub image_digest: Option<String>,
+    /// Overrides the image's entrypoint.
+    pub entrypoint: Option<Vec<String>>,
+    /// Overrides the image's command.
+    pub command: Option<Vec<String>>,
+    /// Environment variables as `NAME=value`, or only `NAME` to unset a variable of the image.
+    pub env: Vec<String>,
+    /// Container labels.
+    pub labels: BTreeMap<String, String>,
+    /// The hostname, which may contain template placeholders.
+    pub hostname: Option<String>,
+    /// The working directory.
+    pub dir: Option<String>,
+    /// The user to run as, in the form `user[:group]`.
+    pub user: Option<String>,
+    /// Supplementary groups.
+    pub groups: Vec<String>,
+    /// Whether to allocate a terminal.
+    pub tty: bool,
+    /// Whether to keep standard input open.
+    pub open_stdin: bool,
+    /// Whether the root file system is read-only.
+    pub read_only: bool,
+    /// Whether to run an init process as PID 1. `None` selects the Engine's default.
+    pub init: Option<bool>,
+    /// The signal that stops the container.
+    pub stop_signal: Option<String>,
+    /// Time between the stop signal and SIGKILL. `None` means ten seconds.
+    pub stop_grace_ms: Option<u64>,
+    /// The health check. `None` selects the image's.
+    pub health: Option<HealthCheck>,
+    /// Bind, volume, tmpfs and image mounts.
+    pub mounts: Vec<Mount>,
+    /// Secrets mounted as files.
+    pub secrets: Vec<SecretUse>,
+    /// Configs mounted as files.
+    pub configs: Vec<ConfigUse>,
+    /// Extra `/etc/hosts` entries, as `IP name…`.
+    pub hosts: Vec<String>,
+    /// DNS resolver settings.
+    pub dns: DnsConfig,
+    /// Linux capabilities to add.
+    pub cap_add: Vec<String>,
+    /// Linux capabilities to drop.
+    pub cap_drop: Vec<String>,
+    /// Whether the container runs in privileged mode.
+    pub privileged: bool,
+    /// Security options in the Engine's syntax, such as `no-new-privileges`, `seccomp=…`, `apparmor=…` or
+    /// `label=…`.
+    pub security_opt: Vec<String>,
+    /// Namespaced kernel parameters.
+    pub sysctls: BTreeMap<String, String>,
+    /// Per-process resource limits.
+    pub ulimits: Vec<Ulimit>,
+    /// Host devices to expose.
+    pub devices: Vec<Device>,
+    /// Size of `/dev/shm`. `None` selects the Engine's default.
+    pub shm_bytes: Option<u64>,
+    /// OOM score adjustment, from -1000 to 1000.
+    pub oom_score_adj: Option<i64>,
+    /// When to pull the image.
+    pub pull: PullPolicy,
+    /// Engine options that Swarm services do not have.
+    #[serde(default)]
+    pub engine: EngineOptions,
+    /// Commands to run after the start and before the stop.
+    #[serde(default)]
+    pub hooks: Hooks,
+}
+
+impl ContainerSpec {
+    /// Returns the reference to pull and run, pinned to the digest if there is one.
+    #[must_use]
+    pub fn image_reference(&self) -> String {
+        match &self.image_digest {
+            Some(digest) if !self.image.contains('@') => format!("{}@{digest}", without_tag(&self.image)),
+            _ => self.image.clone(),
+        }
+    }
+}
+
+/// Strips the tag. Older Docker versions reject `name:tag@digest`, and all versions ignore the tag in it.
+fn without_tag(image: &str) -> &str {
+    match image.rfind(':') {
+        Some(colon) if !image[colon..].contains('/') => &image[..colon],
+        _ => image,
+    }
+}
+
+/// When an agent pulls an image.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum PullPolicy {
+    /// Pull if the node lacks the image, compared by digest if there is one and otherwise by name.
+    #[default]
+    Missing,
+    /// Pull for every task.
+    Always,
+    /// Use only a local image.
+    Never,
+}
+
+/// A container health check. Zero or empty fields inherit the image's values.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HealthCheck {
+    /// `["NONE"]`, `["CMD", …]` or `["CMD-SHELL", "…"]`.
+    pub test: Vec<String>,
+    /// Interval between checks.
+    pub interval_ms: u64,
+    /// Timeout for one check.
+    pub timeout_ms: u64,
+    /// Initial period in which failures are not counted.
+    pub start_period_ms: u64,
+    /// Interval between checks during the start period.
+    pub start_interval_ms: u64,
+    /// Number of consecutive failures that make the container unhealthy.
+    pub retries: u32,
+}
+
+/// A file system mounted into a container.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Mount {
+    /// Absolute path in the container.
+    pub destination: String,
+    /// Whether the mount is read-only.
+    pub read_only: bool,
+    /// The mount type and source.
+    pub kind: MountKind,
+}
+
+impl Mount {
+    /// Returns the volume name if this mounts a named volume.
+    #[must_use]
+    pub fn volume(&self) -> Option<&str> {
+        match &self.kind {
+            MountKind::Volume { name, .. } if !name.is_empty() => Some(name),
+            _ => None,
+        }
+    }
+}
+
+/// The type and source of a mount.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum MountKind {
+    /// A bind mount of a host path.
+    Bind {
+        /// Absolute path on the host.
+        source: String,
+        /// Mount propagation, such as `rprivate` or `rshared`. Empty selects the Engine's default.
+        propagation: String,
+        /// Whether to create the host path if it is missing.
+        create: bool,
+        /// How submounts of the source are handled.
+        #[serde(default)]
+        recursion: BindRecursion,
+    },
+    /// A named or anonymous volume.
+    Volume {
+        /// The volume name. Empty creates an anonymous volume that is removed with the task.
+        name: String,
+        /// The volume driver. Empty selects `local`.
+        driver: String,
+        /// Options for the volume driver.
+        driver_options: BTreeMap<String, String>,
+        /// Labels for the volume.
+        labels: BTreeMap<String, String>,
+        /// Whether to skip populating the volume from the image's files at the destination.
+        no_copy: bool,
+        /// Path inside the volume to mount. Empty mounts the whole volume.
+        subpath: String,
+    },
+    /// An in-memory file system.
+    Tmpfs {
+        /// The size limit. Zero means that only the host's limit applies.
+        size_bytes: u64,
+        /// File mode of the root directory. Zero selects 1777 (octal).
+        mode: u32,
+        /// Additional mount options, such as `uid=1000,exec`.
+        #[serde(default)]
+        options: String,
+    },
+    /// A read-only mount of another image's files. Requires Docker Engine 28 or later.
+    Image {
+        /// The image reference, with a tag or digest.
+        image: String,
+        /// Path inside the image to mount. Empty mounts the whole image.
+        subpath: String,
+    },
+}
+
+/// How a bind mount handles submounts of its source.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename = "Recursion")]
+pub enum BindRecursion {
+    /// Include submounts. In a read-only mount they are also read-only, if the kernel supports that.
+    #[default]
+    Enabled,
+    /// Exclude submounts.
+    Disabled,
+    /// Include submounts, and leave them writable in a read-only mount.
+    Writable,
+    /// Include submounts as read-only. The container fails to start if that is not possible.
+    ReadOnly,
+}
+
+/// The location and permissions of a secret or config file in the container.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FileTarget {
+    /// An absolute path, or a name relative to `/run/secrets` (secrets) or `/` (configs).
+    pub path: String,
+    /// The owner, as a number or a name known in the container. Empty means 0.
+    pub uid: String,
+    /// The group, as a number or a name. Empty means 0.
+    pub gid: String,
+    /// File permission bits.
+    pub mode: u32,
+}
+
+/// A secret mounted as a file.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SecretUse {
+    /// The secret's name in the request.
+    pub name: String,
+    /// The secret's id. `None` in a request, and set when the revision is created.
+    pub secret: Option<SecretId>,
+    /// The version's id. `None` in a request, and set when the revision is created.
+    pub version: Option<VersionId>,
+    /// The file in the container.
+    pub file: FileTarget,
+}
+
+/// A config mounted as a file.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ConfigUse {
+    /// The config's name in the request.
+    pub name: String,
+    /// The config's id. `None` in a request, and set when the revision is created.
+    pub config: Option<ConfigId>,
+    /// The version's id. `None` in a request, and set when the revision is created.
+    pub version: Option<VersionId>,
+    /// The file in the container.
+    pub file: FileTarget,
+}
+
+/// A container's DNS resolver settings, as in `resolv.conf`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DnsConfig {
+    /// Name server addresses.
+    pub nameservers: Vec<String>,
+    /// Search domains.
+    pub search: Vec<String>,
+    /// Resolver options, such as `ndots:2`.
+    pub options: Vec<String>,
+}
+
+/// A per-process resource limit.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Ulimit {
+    /// The limit's name, such as `nofile` or `nproc`.
+    pub name: String,
+    /// The soft limit, or -1 for unlimited.
+    pub soft: i64,
+    /// The hard limit, or -1 for unlimited.
+    pub hard: i64,
+}
+
+/// A host device exposed to a container.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Device {
+    /// Path on the host.
+    pub host: String,
+    /// Path in the container.
+    pub container: String,
+    /// Cgroup permissions: a subset of `rwm`.
+    pub permissions: String,
+}
+
+/// The log driver for a task's output.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LogDriver {
+    /// The driver name, such as `json-file`, `local` or `journald`. Empty selects the Engine's default.
+    pub name: String,
+    /// Options for the log driver.
+    pub options: BTreeMap<String, String>,
+}
+
+impl LogDriver {
+    /// Returns `json-file` with three files of 10 MB, which keeps recent output without filling the disk.
+    #[must_use]
+    pub fn bounded_default() -> Self {
+        let options = [("max-size", "10m"), ("max-file", "3")];
+        Self {
+            name: "json-file".to_owned(),
+            options: options
+                .iter()
+                .map(|(k, v)| ((*k).to_owned(), (*v).to_owned()))
+                .collect(),
+        }
+    }
+}

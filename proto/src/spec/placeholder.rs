@@ -1,0 +1,176 @@
+//! Parser for Swarm-style placeholders in spec strings, such as `{{.Node.Hostname}}`.
+//!
+//! Any component can parse and validate placeholders; only the agent has the values to render them. This is
+//! not a Go template engine. Expressions outside `.Service`, `.Node` and `.Task` pass through unchanged, so
+//! an environment variable can hold `{{range .}}` for a program with its own templates.
+
+use crate::suggest::did_you_mean;
+
+/// The supported placeholders, in addition to service labels.
+pub const PLACEHOLDERS: [&str; 9] = [
+    ".Service.ID",
+    ".Service.Name",
+    ".Node.ID",
+    ".Node.Hostname",
+    ".Node.Platform.OS",
+    ".Node.Platform.Architecture",
+    ".Task.ID",
+    ".Task.Name",
+    ".Task.Slot",
+];
+/// An expression that starts with one of these must be a supported placeholder.
+const RESERVED_PREFIXES: [&str; 3] = [".Service", ".Node", ".Task"];
+const LABELS: &str = ".Service.Labels";
+
+/// A segment of a parsed string.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Segment<'a> {
+    /// Literal text.
+    Text(&'a str),
+    /// One of [`PLACEHOLDERS`].
+    Value(&'a str),
+    /// The value of the service label with this key.
+    Label(&'a str),
+}
+
+/// An unsupported placeholder under `.Service`, `.Node` or `.Task`.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("unknown placeholder {{{{{name}}}}}{suggestion}")]
+pub struct UnknownPlaceholder {
+    /// The expression between the braces.
+    pub name: String,
+    /// The suffix of the error message: a spelling suggestion, or the list of supported placeholders.
+    pub suggestion: String,
+}
+
+impl UnknownPlaceholder {
+    fn new(name: &str) -> Self {
+        let all = || format!("; there are {} and {LABELS}.NAME", PLACEHOLDERS.join(", "));
+        let near = did_you_mean(name, PLACEHOLDERS.into_iter());
+        Self {
+            name: name.to_owned(),
+            suggestion: if near.is_empty() { all() } else { near },
+        }
+    }
+}
+
+/// Splits a string into literal text and placeholders, in order.
+///
+/// # Errors
+/// Fails on an unsupported placeholder under `.Service`, `.Node` or `.Task`.
+pub fn parse_segments(text: &str) -> Result<Vec<Segment<'_>>, UnknownPlaceholder> {
+    let mut out = Vec::new();
+    let mut rest = text;
+    while let Some((before, name, after)) = split_at_braces(rest) {
+        let segment = segment(name)?;
+        let whole = &rest[before.len()..rest.len() - after.len()];
+        out.extend([Segment::Text(before), segment.unwrap_or(Segment::Text(whole))]);
+        rest = after;
+    }
+    out.push(Segment::Text(rest));
+    Ok(out)
+}
+
+/// Splits `text` at the next `{{…}}` into the text before, between and after the braces.
+fn split_at_braces(text: &str) -> Option<(&str, &str, &str)> {
+    let (before, inside) = text.split_once("{{")?;
+    let (name, after) = inside.split_once("}}")?;
+    Some((before, name, after))
+}
+
+/// Parses the expression between two braces. Returns `None` if it is not a Shoal placeholder and must pass
+/// through.
+fn segment(expression: &str) -> Result<Option<Segment<'_>>, UnknownPlaceholder> {
+    // Go's `{{-` and `-}}` trim adjacent whitespace. The markers are accepted here, but have no effect.
+    let name = expression.trim_start_matches('-').trim_end_matches('-').trim();
+    // A string literal is Swarm's escape for braces: `{{"{{"}}`.
+    if let Some(text) = name.strip_prefix('"').and_then(|rest| rest.strip_suffix('"')) {
+        return Ok(Some(Segment::Text(text)));
+    }
+    if let Some(key) = label_key(name) {
+        return Ok(Some(Segment::Label(key)));
+    }
+    let path = name.strip_prefix("index").map_or(name, str::trim_start);
+    let has_prefix = |start: &&str| {
+        let rest = path.strip_prefix(*start);
+        rest.is_some_and(|rest| !rest.starts_with(char::is_alphanumeric))
+    };
+    if PLACEHOLDERS.contains(&name) {
+        return Ok(Some(Segment::Value(name)));
+    }
+    if RESERVED_PREFIXES.iter().any(has_prefix) {
+        return Err(UnknownPlaceholder::new(name));
+    }
+    Ok(None)
+}
+
+/// Returns the key in `.Service.Labels.key` or `index .Service.Labels "key"`.
+fn label_key(name: &str) -> Option<&str> {
+    if let Some(key) = name.strip_prefix(LABELS).and_then(|rest| rest.strip_prefix('.')) {
+        return Some(key);
+    }
+    let key = name.strip_prefix("index")?.trim_start().strip_prefix(LABELS)?;
+    key.trim().strip_prefix('"')?.strip_suffix('"')
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Segment::{Label, Text, Value};
+    use super::{PLACEHOLDERS, parse_segments};
+
+    #[test]
+    fn parses_placeholders_between_literals() {
+        let text =
+            "a{{.Node.Hostname}}-{{- .Task.Slot -}}{{index .Service.Labels \"tier\"}}{{.Service.Labels.x}}";
+        let found = parse_segments(text).unwrap();
+        let found: Vec<_> = found.into_iter().filter(|segment| *segment != Text("")).collect();
+        let expected = [
+            Text("a"),
+            Value(".Node.Hostname"),
+            Text("-"),
+            Value(".Task.Slot"),
+            Label("tier"),
+            Label("x"),
+        ];
+        assert_eq!(found, expected);
+        for name in PLACEHOLDERS {
+            assert!(
+                parse_segments(&format!("{{{{{name}}}}}"))
+                    .unwrap()
+                    .contains(&Value(name))
+            );
+        }
+    }
+
+    #[test]
+    fn passes_other_templates_through() {
+        for text in [
+            "plain",
+            "{{range .}}{{.Message}}{{end}}",
+            "Host(`{{ trimPrefix `/` .Name }}`)",
+            "{{.ServiceName}}",
+            "{{ not closed",
+            "}} {{",
+        ] {
+            let joined: String = parse_segments(text)
+                .unwrap()
+                .iter()
+                .map(|segment| match segment {
+                    Text(text) => *text,
+                    other => panic!("{other:?} in {text}"),
+                })
+                .collect();
+            assert_eq!(joined, text);
+        }
+        let escaped = parse_segments("{{\"{{\"}}.Node.ID}}").unwrap();
+        assert_eq!(escaped, [Text(""), Text("{{"), Text(".Node.ID}}")]);
+    }
+
+    #[test]
+    fn unknown_placeholder_error_has_a_suggestion() {
+        let error = |text| parse_segments(text).unwrap_err().to_string();
+        let expected = "unknown placeholder {{.Node.Hostnam}}; did you mean .Node.Hostname?";
+        assert_eq!(error("x{{.Node.Hostnam}}"), expected);
+        assert!(error("{{index .Service.Label \"x\"}}").contains(".Task.Slot and .Service.Labels.NAME"));
+    }
+}

@@ -1,0 +1,489 @@
+//! Service spec validation. It runs when a spec is written, so that a mistake fails the request instead of
+//! stalling tasks later.
+//!
+//! These checks need only the spec. Conflicts with the names and ports of other services are detected where
+//! the change is applied.
+
+use std::collections::BTreeSet;
+
+use crate::object::service::{
+    EndpointMode, NetworkTarget, Placement, SLOT_ATTEMPTS_MAX, SchedulingMode, Service, ServiceSettings,
+    ServiceSpec, TaskTemplate,
+};
+use crate::object::update::{FailureAction, UpdatePolicy};
+use crate::spec::container::{ContainerSpec, FileTarget, MountKind};
+
+use crate::spec::constraint::{self, ConstraintError, SpreadError};
+use crate::spec::placeholder::{UnknownPlaceholder, parse_segments};
+
+/// Maximum length of a service name, which is a DNS label. Matches Swarm.
+pub const NAME_MAX: usize = 63;
+
+/// Maximum number of replicas of a service.
+pub const REPLICAS_MAX: u64 = 100_000;
+
+/// Maximum delay or window in any policy: 365 days.
+pub const WAIT_MAX_MS: u64 = 365 * 24 * 3_600 * 1_000;
+
+/// Maximum connection drain time: one hour.
+pub const DRAIN_MAX_MS: u64 = 3_600_000;
+
+/// The smallest memory limit that the Engine accepts.
+pub const MEMORY_LIMIT_MIN_BYTES: u64 = 6 * 1024 * 1024;
+
+/// The smallest CPU reservation or limit: a thousandth of a core. Matches Swarm.
+pub const NANO_CPUS_MIN: u64 = 1_000_000;
+
+/// Maximum number of environment variables, mounts or constraints in a template.
+pub const LIST_MAX: usize = 1_000;
+
+/// A validation error in a service spec.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum SpecError {
+    /// The name is not a valid DNS label.
+    #[error(
+        "service name {0:?} is not valid: 1 to {NAME_MAX} letters, digits, - and _, a letter or digit at both ends"
+    )]
+    Name(String),
+    /// The spec uses an unsupported placeholder.
+    #[error(transparent)]
+    Placeholder(#[from] UnknownPlaceholder),
+    /// The image is empty.
+    #[error("service {0:?} names no image")]
+    NoImage(String),
+    /// A job has an update or rollback policy, but jobs have no rolling updates.
+    #[error(
+        "service {0:?} is a job and has rules of an update or a rollback: leave them out, a change of a job stops its \
+         tasks and runs all of it anew"
+    )]
+    JobWithUpdatePolicy(String),
+    /// The update changes the kind of mode, such as from replicated to global.
+    #[error("the mode of service {0:?} cannot change: remove the service and create it anew")]
+    ModeChange(String),
+    /// The update changes the name, which is immutable.
+    #[error("service {current:?} cannot be renamed to {requested:?}: create another service")]
+    Rename {
+        /// The current name.
+        current: String,
+        /// The requested name.
+        requested: String,
+    },
+    /// A value exceeds its maximum.
+    #[error("{field_name} is {found}: at most {limit}")]
+    AboveMaximum {
+        /// The name of the value.
+        field_name: &'static str,
+        /// The requested value.
+        found: u64,
+        /// The maximum.
+        limit: u64,
+    },
+    /// With a restart window, `max_attempts` must be below the number of timestamps that a slot stores. A
+    /// higher limit would never be reached.
+    #[error(
+        "max_attempts is {0} with a window, and a slot remembers {SLOT_ATTEMPTS_MAX} ends with their time: choose \
+         fewer attempts than that, or leave the window out"
+    )]
+    AttemptsBeyondWindow(u64),
+    /// The failure action of the rollback policy is `rollback`.
+    #[error("failure action rollback is not valid for a rollback: choose pause or continue")]
+    RollbackOfRollback,
+    /// A placement constraint cannot be parsed.
+    #[error(transparent)]
+    Constraint(#[from] ConstraintError),
+    /// A spread preference cannot be parsed.
+    #[error(transparent)]
+    Spread(#[from] SpreadError),
+    /// A global service sets `max_replicas_per_node`, although it always runs one task per node.
+    #[error("max_replicas_per_node is only for replicated services")]
+    MaxReplicasInGlobalMode,
+    /// `max_skew` is set without a spread preference.
+    #[error("max_skew needs a label to spread over: add the preference spread=node.labels.NAME")]
+    SkewWithoutSpread,
+    /// A global service sets `max_skew`.
+    #[error("max_skew is only for replicated services")]
+    SkewInGlobalMode,
+    /// A reservation exceeds its limit.
+    #[error("{field_name} reserves {reserved} and is limited to {limit}: a reservation is at most the limit")]
+    ReservationAboveLimit {
+        /// The resource and its unit.
+        field_name: &'static str,
+        /// The reservation.
+        reserved: u64,
+        /// The limit.
+        limit: u64,
+    },
+    /// The memory limit is below the Engine's minimum.
+    #[error("memory limit of {0} bytes is too small: at least {MEMORY_LIMIT_MIN_BYTES}")]
+    MemoryTooSmall(u64),
+    /// A CPU amount is below the smallest share that the kernel can allocate.
+    #[error(
+        "{field_name} of {found} billionths of a core is too small: at least {NANO_CPUS_MIN}, a thousandth of a core"
+    )]
+    CpuTooSmall {
+        /// The name of the value.
+        field_name: &'static str,
+        /// The requested amount, in billionths of a core.
+        found: u64,
+    },
+    /// A published port has container port zero.
+    #[error("a published port names no container port: 1 to 65535")]
+    NoContainerPort,
+    /// The same node port is published twice.
+    #[error("port {0} is published twice by the same service")]
+    DuplicatePort(u16),
+    /// Ingress ports need a virtual IP, which a `dnsrr` service does not have.
+    #[error(
+        "a service with endpoint mode dnsrr cannot publish ingress ports: publish in host mode, or use vip"
+    )]
+    IngressWithoutVip,
+    /// Ingress ports need a task address, which a task on the `host` or `none` network does not have.
+    #[error(
+        "a service with network {0} cannot publish ingress ports: publish with mode=host, or choose a network of the \
+         cluster"
+    )]
+    IngressWithoutAddress(&'static str),
+    /// A mount destination is not an absolute path.
+    #[error("mount destination {0:?} is not an absolute path")]
+    RelativeDestination(String),
+    /// A bind mount source is not an absolute path.
+    #[error("bind source {0:?} is not an absolute path of the host")]
+    RelativeSource(String),
+    /// Two mounts, secrets or configs have the same path in the container.
+    #[error("{0:?} is mounted twice")]
+    DuplicateMount(String),
+    /// The Engine would reject an option on every node.
+    #[error("{key}: {problem}")]
+    Engine {
+        /// The option's key in a Compose file.
+        key: &'static str,
+        /// The problem and its remedy.
+        problem: String,
+    },
+    /// An environment variable has no name.
+    #[error("environment entry {0:?} has no name: write NAME=value")]
+    Environment(String),
+}
+
+/// Validates a spec without reference to the cluster state.
+///
+/// # Errors
+/// Returns the first problem found.
+pub fn validate(spec: &ServiceSpec) -> Result<(), SpecError> {
+    check_name(&spec.name)?;
+    if spec.template.container.image.trim().is_empty() {
+        return Err(SpecError::NoImage(spec.name.clone()));
+    }
+    check_settings(&spec.settings)?;
+    let policies = [&spec.settings.update, &spec.settings.rollback];
+    if spec.settings.mode.is_job()
+        && policies
+            .into_iter()
+            .any(|policies| *policies != UpdatePolicy::default())
+    {
+        return Err(SpecError::JobWithUpdatePolicy(spec.name.clone()));
+    }
+    check_placement(&spec.template.placement, &spec.settings.mode)?;
+    check_resources(&spec.template)?;
+    check_ports(spec)?;
+    check_container(&spec.template)
+}
+
+/// Runs every stateless check that a manager applies to a spec: the wire conversion at the API boundary, then
+/// [`validate`].
+///
+/// # Errors
+/// Returns the first problem as a message.
+#[cfg(feature = "wire")]
+pub fn validate_request(spec: &ServiceSpec) -> Result<(), String> {
+    let decoded = ServiceSpec::try_from(crate::wire::ServiceSpec::from(spec)).map_err(|invalid| {
+        let outer = ["template.container.", "template.", "settings."];
+        let field = outer.iter().find_map(|outer| invalid.path.strip_prefix(outer));
+        format!("{}: {}", field.unwrap_or(&invalid.path), invalid.problem)
+    })?;
+    validate(&decoded).map_err(|error| error.to_string())
+}
+
+/// Validates an update of an existing service.
+///
+/// # Errors
+/// Fails if the update changes the name or the kind of mode.
+pub fn validate_change(before: &Service, spec: &ServiceSpec) -> Result<(), SpecError> {
+    if before.name != spec.name {
+        return Err(SpecError::Rename {
+            current: before.name.clone(),
+            requested: spec.name.clone(),
+        });
+    }
+    let same = std::mem::discriminant(&before.settings.mode) == std::mem::discriminant(&spec.settings.mode);
+    if same {
+        Ok(())
+    } else {
+        Err(SpecError::ModeChange(before.name.clone()))
+    }
+}
+
+/// Validates a replica count.
+///
+/// # Errors
+/// Fails if the count exceeds [`REPLICAS_MAX`].
+pub fn check_replicas(replicas: u64) -> Result<(), SpecError> {
+    at_most("replicas", replicas, REPLICAS_MAX)
+}
+
+fn check_name(name: &str) -> Result<(), SpecError> {
+    let is_name_char = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
+    let end = |c: Option<char>| c.is_some_and(|c| c.is_ascii_alphanumeric());
+    let ends = end(name.chars().next()) && end(name.chars().last());
+    if ends && name.len() <= NAME_MAX && name.chars().all(is_name_char) {
+        return Ok(());
+    }
+    Err(SpecError::Name(name.to_owned()))
+}
+
+fn check_settings(settings: &ServiceSettings) -> Result<(), SpecError> {
+    match settings.mode {
+        SchedulingMode::Replicated { replicas } => check_replicas(replicas)?,
+        SchedulingMode::Global | SchedulingMode::GlobalJob => {}
+        SchedulingMode::ReplicatedJob {
+            max_concurrent,
+            total_completions,
+        } => {
+            at_most("max-concurrent", max_concurrent, REPLICAS_MAX)?;
+            at_most("number of completions", total_completions, REPLICAS_MAX)?;
+        }
+    }
+    check_policy(&settings.update)?;
+    check_policy(&settings.rollback)?;
+    if settings.rollback.failure_action == FailureAction::Rollback {
+        return Err(SpecError::RollbackOfRollback);
+    }
+    at_most("min_available", settings.min_available, REPLICAS_MAX)?;
+    at_most("drain in ms", settings.drain_ms.unwrap_or(0), DRAIN_MAX_MS)?;
+    let restart = &settings.restart;
+    if restart.window_ms > 0 && restart.max_attempts >= SLOT_ATTEMPTS_MAX as u64 {
+        return Err(SpecError::AttemptsBeyondWindow(restart.max_attempts));
+    }
+    at_most("restart delay in ms", restart.delay_ms, WAIT_MAX_MS)?;
+    at_most("restart window in ms", restart.window_ms, WAIT_MAX_MS)
+}
+
+fn check_policy(policy: &UpdatePolicy) -> Result<(), SpecError> {
+    at_most("delay in ms", policy.delay_ms, WAIT_MAX_MS)?;
+    at_most("monitor in ms", policy.monitor_ms, WAIT_MAX_MS)?;
+    at_most(
+        "progress deadline in ms",
+        policy.progress_deadline_ms,
+        WAIT_MAX_MS,
+    )?;
+    at_most(
+        "max failure ratio in millionths",
+        policy.max_failure_ratio_ppm.into(),
+        1_000_000,
+    )?;
+    at_most("parallelism", policy.parallelism, REPLICAS_MAX)
+}
+
+fn check_placement(placement: &Placement, mode: &SchedulingMode) -> Result<(), SpecError> {
+    at_most(
+        "number of constraints",
+        placement.constraints.len() as u64,
+        LIST_MAX as u64,
+    )?;
+    constraint::parse_all(&placement.constraints)?;
+    for preference in &placement.spread {
+        constraint::parse_spread(preference)?;
+    }
+    if placement.max_skew > 0 && placement.spread.is_empty() {
+        return Err(SpecError::SkewWithoutSpread);
+    }
+    if placement.max_skew > 0 && matches!(mode, SchedulingMode::Global | SchedulingMode::GlobalJob) {
+        return Err(SpecError::SkewInGlobalMode);
+    }
+    if placement.max_replicas_per_node > 0
+        && matches!(mode, SchedulingMode::Global | SchedulingMode::GlobalJob)
+    {
+        return Err(SpecError::MaxReplicasInGlobalMode);
+    }
+    Ok(())
+}
+
+fn check_resources(template: &TaskTemplate) -> Result<(), SpecError> {
+    let (reserved, limits) = (&template.resources.reservations, &template.resources.limits);
+    let amounts = [
+        (
+            "cpu in billionths of a core",
+            reserved.nano_cpus,
+            limits.nano_cpus,
+        ),
+        ("memory in bytes", reserved.memory_bytes, limits.memory_bytes),
+        ("pids", reserved.pids, limits.pids),
+    ];
+    for (field_name, reserved, limit) in amounts {
+        if limit > 0 && reserved > limit {
+            return Err(SpecError::ReservationAboveLimit {
+                field_name,
+                reserved,
+                limit,
+            });
+        }
+    }
+    for (field_name, found) in [
+        ("cpu reservation", reserved.nano_cpus),
+        ("cpu limit", limits.nano_cpus),
+    ] {
+        if (1..NANO_CPUS_MIN).contains(&found) {
+            return Err(SpecError::CpuTooSmall { field_name, found });
+        }
+    }
+    match limits.memory_bytes {
+        1..MEMORY_LIMIT_MIN_BYTES => Err(SpecError::MemoryTooSmall(limits.memory_bytes)),
+        _ => Ok(()),
+    }
+}
+
+fn check_ports(spec: &ServiceSpec) -> Result<(), SpecError> {
+    let ingress = &spec.settings.ingress_ports;
+    let host = &spec.template.host_ports;
+    let ports = ingress
+        .iter()
+        .map(|p| p.container_port)
+        .chain(host.iter().map(|p| p.container_port));
+    if ports.into_iter().any(|port| port == 0) {
+        return Err(SpecError::NoContainerPort);
+    }
+    if !ingress.is_empty() && spec.settings.endpoint == EndpointMode::DnsRoundRobin {
+        return Err(SpecError::IngressWithoutVip);
+    }
+    let builtin_network = spec.template.networks.iter().find_map(|used| match used.network {
+        NetworkTarget::Host => Some("host"),
+        NetworkTarget::None => Some("none"),
+        NetworkTarget::Cluster(_) | NetworkTarget::Named(_) => None,
+    });
+    if let Some(network) = builtin_network.filter(|_| !ingress.is_empty()) {
+        return Err(SpecError::IngressWithoutAddress(network));
+    }
+    let mut taken = BTreeSet::new();
+    let published = ingress.iter().map(|p| (p.protocol, p.published_port, None));
+    let published = published.chain(host.iter().map(|p| (p.protocol, p.published_port, p.host_ip)));
+    for (protocol, port, address) in published.filter(|(_, port, _)| *port != 0) {
+        if !taken.insert((protocol, port, address)) {
+            return Err(SpecError::DuplicatePort(port));
+        }
+    }
+    Ok(())
+}
+
+/// Validates the placeholders in every field that the agent renders: environment, hostname and mounts.
+fn check_placeholders(container: &ContainerSpec) -> Result<(), SpecError> {
+    let mount_strings = container.mounts.iter().flat_map(|mount| {
+        let (named, texts): (&String, Vec<&String>) = match &mount.kind {
+            MountKind::Bind { source, .. } => (source, Vec::new()),
+            MountKind::Volume {
+                name,
+                driver_options,
+                labels,
+                ..
+            } => (name, driver_options.values().chain(labels.values()).collect()),
+            MountKind::Tmpfs { .. } | MountKind::Image { .. } => (&mount.destination, Vec::new()),
+        };
+        texts.into_iter().chain([named, &mount.destination])
+    });
+    let mut texts = container
+        .env
+        .iter()
+        .chain(&container.hostname)
+        .chain(mount_strings);
+    texts
+        .try_for_each(|text| parse_segments(text).map(drop))
+        .map_err(SpecError::from)
+}
+
+fn check_container(template: &TaskTemplate) -> Result<(), SpecError> {
+    let container = &template.container;
+    check_placeholders(container)?;
+    at_most(
+        "number of environment entries",
+        container.env.len() as u64,
+        LIST_MAX as u64,
+    )?;
+    at_most("number of mounts", container.mounts.len() as u64, LIST_MAX as u64)?;
+    if let Some(entry) = container
+        .env
+        .iter()
+        .find(|entry| entry.is_empty() || entry.starts_with('='))
+    {
+        return Err(SpecError::Environment(entry.clone()));
+    }
+    at_most(
+        "stop grace period in ms",
+        container.stop_grace_ms.unwrap_or(0),
+        WAIT_MAX_MS,
+    )?;
+    let (hostname, memory_bytes) = (
+        container.hostname.as_deref(),
+        template.resources.limits.memory_bytes,
+    );
+    if let Some((key, problem)) = container.engine.conflict(hostname, memory_bytes) {
+        return Err(SpecError::Engine { key, problem });
+    }
+    let mut taken = BTreeSet::new();
+    for mount in &container.mounts {
+        if !mount.destination.starts_with('/') {
+            return Err(SpecError::RelativeDestination(mount.destination.clone()));
+        }
+        if let MountKind::Bind { source, .. } = &mount.kind
+            && !source.starts_with('/')
+        {
+            return Err(SpecError::RelativeSource(source.clone()));
+        }
+        if !taken.insert(mount.destination.trim_end_matches('/').to_owned()) {
+            return Err(SpecError::DuplicateMount(mount.destination.clone()));
+        }
+    }
+    check_files(container, taken)
+}
+
+/// Checks that every secret and config has a unique path in the container. `taken` holds the mount
+/// destinations.
+fn check_files(container: &ContainerSpec, mut taken: BTreeSet<String>) -> Result<(), SpecError> {
+    let secrets = container
+        .secrets
+        .iter()
+        .map(|used| container_path(&used.file, &used.name, "/run/secrets/"));
+    let configs = container
+        .configs
+        .iter()
+        .map(|used| container_path(&used.file, &used.name, "/"));
+    for path in secrets.chain(configs) {
+        if !taken.insert(path.clone()) {
+            return Err(SpecError::DuplicateMount(path));
+        }
+    }
+    Ok(())
+}
+
+/// Returns the path of a secret or config in the container. An empty or relative target resolves under
+/// `default_dir`.
+fn container_path(file: &FileTarget, name: &str, default_dir: &str) -> String {
+    match file.path.as_str() {
+        "" => format!("{default_dir}{name}"),
+        absolute if absolute.starts_with('/') => absolute.trim_end_matches('/').to_owned(),
+        relative => format!("{default_dir}{relative}"),
+    }
+}
+
+fn at_most(field_name: &'static str, found: u64, limit: u64) -> Result<(), SpecError> {
+    if found > limit {
+        Err(SpecError::AboveMaximum {
+            field_name,
+            found,
+            limit,
+        })
+    } else {
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests;

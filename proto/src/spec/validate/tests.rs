@@ -1,0 +1,308 @@
+//! Tests that validation rejects each kind of invalid spec with a specific error, and accepts valid specs.
+
+use crate::object::service::{
+    EndpointMode, HostPort, IngressPort, NetworkTarget, Protocol, SchedulingMode, ServiceSpec, TaskNetwork,
+    TaskTemplate,
+};
+use crate::object::update::FailureAction;
+use crate::spec::container::{ConfigUse, FileTarget, Mount, MountKind, SecretUse};
+
+use super::{SpecError, validate};
+
+fn spec() -> ServiceSpec {
+    let mut template = TaskTemplate::default();
+    "nginx:1".clone_into(&mut template.container.image);
+    ServiceSpec {
+        name: "stack_web-1".to_owned(),
+        settings: Default::default(),
+        template,
+    }
+}
+
+fn validation_error(change: impl FnOnce(&mut ServiceSpec)) -> String {
+    let mut spec = spec();
+    change(&mut spec);
+    validate(&spec).expect_err("a mistake").to_string()
+}
+
+fn ingress(published_port: u16) -> IngressPort {
+    IngressPort {
+        name: String::new(),
+        protocol: Protocol::Tcp,
+        container_port: 80,
+        published_port,
+        host_ip: None,
+        prefer: None,
+    }
+}
+
+fn host(published_port: u16, container_port: u16) -> HostPort {
+    HostPort {
+        protocol: Protocol::Tcp,
+        container_port,
+        published_port,
+        host_ip: None,
+    }
+}
+
+fn mount(destination: &str, kind: MountKind) -> Mount {
+    Mount {
+        destination: destination.to_owned(),
+        read_only: false,
+        kind,
+    }
+}
+
+#[test]
+fn an_ordinary_service_is_accepted() {
+    assert_eq!(validate(&spec()), Ok(()));
+}
+
+#[test]
+fn names_are_dns_labels() {
+    for name in ["", "-web", "web-", "we b", "wéb", &"w".repeat(64)] {
+        assert!(
+            validation_error(|spec| name.clone_into(&mut spec.name)).contains("not valid"),
+            "{name:?}"
+        );
+    }
+    assert!(validation_error(|spec| spec.template.container.image.clear()).contains("names no image"));
+}
+
+#[test]
+fn rejects_job_update_policy_and_excessive_counts() {
+    let job = |max_concurrent, total_completions| SchedulingMode::ReplicatedJob {
+        max_concurrent,
+        total_completions,
+    };
+    let with_policy = validation_error(|spec| {
+        spec.settings.mode = SchedulingMode::GlobalJob;
+        spec.settings.update.parallelism = 2;
+    });
+    assert!(
+        with_policy.contains("is a job and has rules of an update"),
+        "{with_policy}"
+    );
+    assert!(
+        validation_error(|spec| spec.settings.mode = job(100_001, 1)).contains("max-concurrent is 100001")
+    );
+    assert!(validation_error(|spec| spec.settings.mode = job(1, 100_001)).contains("completions is 100001"));
+}
+
+#[test]
+fn numbers_out_of_range_name_their_limit() {
+    let message =
+        validation_error(|spec| spec.settings.mode = SchedulingMode::Replicated { replicas: 100_001 });
+    assert_eq!(message, "replicas is 100001: at most 100000");
+    assert!(
+        validation_error(|spec| spec.settings.update.max_failure_ratio_ppm = 1_000_001).contains("1000000")
+    );
+    assert!(
+        validation_error(|spec| spec.settings.update.parallelism = 100_001).contains("parallelism is 100001")
+    );
+    assert!(validation_error(|spec| spec.settings.rollback.delay_ms = u64::MAX).contains("delay in ms"));
+}
+
+#[test]
+fn rejects_max_attempts_above_the_slot_history() {
+    let attempts = |max_attempts, window_ms| {
+        let mut spec = spec();
+        spec.settings.restart.max_attempts = max_attempts;
+        spec.settings.restart.window_ms = window_ms;
+        validate(&spec)
+    };
+    assert_eq!(attempts(100, 60_000), Err(SpecError::AttemptsBeyondWindow(100)));
+    assert_eq!(attempts(99, 60_000), Ok(()));
+    assert_eq!(attempts(100, 0), Ok(()));
+}
+
+#[test]
+fn a_rollback_cannot_roll_back() {
+    let message = validation_error(|spec| spec.settings.rollback.failure_action = FailureAction::Rollback);
+    assert!(message.contains("pause or continue"));
+}
+
+#[test]
+fn rejects_invalid_placement() {
+    let constrained =
+        |text: &str| validation_error(|spec| spec.template.placement.constraints.push(text.to_owned()));
+    assert!(constrained("node.labels.zone=a").contains("no operator"));
+    assert!(constrained("node.color==red").contains("no node ever has \"node.color\""));
+    assert!(
+        validation_error(|spec| spec.template.placement.max_skew = 1).contains("spread=node.labels.NAME")
+    );
+    assert!(
+        validation_error(|spec| spec.template.placement.spread.push("node.id".to_owned()))
+            .contains("node.labels.NAME")
+    );
+    let message = validation_error(|spec| {
+        spec.settings.mode = SchedulingMode::Global;
+        spec.template.placement.max_replicas_per_node = 1;
+    });
+    assert!(message.contains("only for replicated"));
+}
+
+#[test]
+fn a_reservation_is_at_most_the_limit() {
+    let message = validation_error(|spec| {
+        spec.template.resources.limits.memory_bytes = 64 << 20;
+        spec.template.resources.reservations.memory_bytes = 65 << 20;
+    });
+    assert!(message.contains("memory in bytes reserves 68157440 and is limited to 67108864"));
+    assert!(
+        validation_error(|spec| spec.template.resources.limits.memory_bytes = 1_000).contains("too small")
+    );
+}
+
+#[test]
+fn less_than_a_thousandth_of_a_core_is_refused() {
+    let message = validation_error(|spec| spec.template.resources.reservations.nano_cpus = 999_999);
+    assert!(message.contains("cpu reservation of 999999 billionths of a core is too small"));
+    assert!(
+        validation_error(|spec| spec.template.resources.limits.nano_cpus = 1).contains("cpu limit of 1 ")
+    );
+    let mut minimum = spec();
+    minimum.template.resources.limits.nano_cpus = 1_000_000;
+    assert_eq!(validate(&minimum), Ok(()));
+}
+
+fn secret(name: &str, path: &str) -> SecretUse {
+    SecretUse {
+        name: name.to_owned(),
+        secret: None,
+        version: None,
+        file: file(path),
+    }
+}
+
+fn file(path: &str) -> FileTarget {
+    FileTarget {
+        path: path.to_owned(),
+        uid: String::new(),
+        gid: String::new(),
+        mode: 0o444,
+    }
+}
+
+#[test]
+fn rejects_duplicate_container_paths() {
+    let both = |path: &str, other: &str| {
+        validation_error(|spec| spec.template.container.secrets = vec![secret("a", path), secret("b", other)])
+    };
+    assert_eq!(both("key", "key"), "\"/run/secrets/key\" is mounted twice");
+    assert_eq!(both("", "a"), "\"/run/secrets/a\" is mounted twice");
+    assert_eq!(both("/etc/key", "/etc/key/"), "\"/etc/key\" is mounted twice");
+    let message = validation_error(|spec| {
+        let config = ConfigUse {
+            name: "c".to_owned(),
+            config: None,
+            version: None,
+            file: file("/run/secrets/a"),
+        };
+        spec.template.container.secrets = vec![secret("a", "")];
+        spec.template.container.configs = vec![config];
+    });
+    assert_eq!(message, "\"/run/secrets/a\" is mounted twice");
+    let tmpfs = MountKind::Tmpfs {
+        size_bytes: 0,
+        mode: 0,
+        options: String::new(),
+    };
+    let message = validation_error(|spec| {
+        spec.template.container.mounts = vec![mount("/etc/key", tmpfs)];
+        spec.template.container.secrets = vec![secret("a", "/etc/key")];
+    });
+    assert_eq!(message, "\"/etc/key\" is mounted twice");
+    let mut distinct = spec();
+    distinct.template.container.secrets = vec![secret("a", ""), secret("a", "copy")];
+    assert_eq!(validate(&distinct), Ok(()));
+}
+
+#[test]
+fn rejects_invalid_ports() {
+    assert!(
+        validation_error(|spec| spec.template.host_ports.push(host(80, 0))).contains("no container port")
+    );
+    let twice = validation_error(|spec| {
+        spec.settings.ingress_ports.push(ingress(80));
+        spec.template.host_ports.push(host(80, 80));
+    });
+    assert!(twice.contains("port 80 is published twice"));
+    let without_vip = validation_error(|spec| {
+        spec.settings.endpoint = EndpointMode::DnsRoundRobin;
+        spec.settings.ingress_ports.push(ingress(80));
+    });
+    assert!(without_vip.contains("dnsrr"));
+}
+
+#[test]
+fn rejects_invalid_mounts_and_env() {
+    let tmpfs = || MountKind::Tmpfs {
+        size_bytes: 0,
+        mode: 0,
+        options: String::new(),
+    };
+    let bind = MountKind::Bind {
+        source: "data".to_owned(),
+        propagation: String::new(),
+        create: false,
+        recursion: Default::default(),
+    };
+    let mounts = |mounts: Vec<Mount>| validation_error(|spec| spec.template.container.mounts = mounts);
+    assert!(mounts(vec![mount("data", tmpfs())]).contains("not an absolute path"));
+    assert!(mounts(vec![mount("/data", bind)]).contains("absolute path of the host"));
+    assert!(mounts(vec![mount("/data", tmpfs()), mount("/data/", tmpfs())]).contains("mounted twice"));
+    assert!(
+        validation_error(|spec| spec.template.container.env.push("=x".to_owned())).contains("NAME=value")
+    );
+}
+
+#[test]
+fn returns_the_first_error() {
+    let error = validate(&ServiceSpec {
+        name: String::new(),
+        ..spec()
+    });
+    assert_eq!(error, Err(SpecError::Name(String::new())));
+}
+
+#[test]
+fn rejects_ingress_ports_on_host_and_none_networks() {
+    for (network, name) in [(NetworkTarget::Host, "host"), (NetworkTarget::None, "none")] {
+        let message = validation_error(|spec| {
+            spec.template.networks = vec![TaskNetwork {
+                network,
+                aliases: Vec::new(),
+                driver_options: Default::default(),
+            }];
+            spec.settings.ingress_ports = vec![ingress(8080)];
+        });
+        assert!(
+            message.contains(&format!("network {name} cannot publish ingress ports")),
+            "{message}"
+        );
+        assert!(message.contains("publish with mode=host"), "{message}");
+    }
+}
+
+#[test]
+fn rejects_conflicting_engine_options() {
+    let swap = |memory_bytes| {
+        validation_error(|spec| {
+            spec.template.container.engine.memory_swap_bytes = Some(64 << 20);
+            spec.template.resources.limits.memory_bytes = memory_bytes;
+        })
+    };
+    assert!(swap(0).starts_with("memswap_limit: counts memory and swap together: set "));
+    assert!(swap(128 << 20).contains("67108864 is less than the limit of memory, 134217728"));
+}
+
+#[test]
+fn rejects_unknown_placeholders() {
+    let with = |variable: &str| {
+        let variable = variable.to_owned();
+        validation_error(|spec| spec.template.container.env = vec![variable])
+    };
+    let expected = "unknown placeholder {{.Node.Hostnme}}; did you mean .Node.Hostname?";
+    assert_eq!(with("HOST={{.Node.Hostnme}}"), expected);
+}

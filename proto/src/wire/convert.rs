@@ -1,0 +1,127 @@
+//! Conversions between domain types and wire types.
+//!
+//! A domain type converts to its wire type with `Origin`. The reverse is a `TryFrom` that validates the input.
+//! All validation failures use one error type, `InvalidField`, which names the field's path and the expected
+//! value. The path is built from the inside out, as each enclosing message prepends its field name.
+
+mod basic;
+mod checks;
+mod cluster;
+mod command;
+mod container;
+mod content;
+mod engine;
+mod generic;
+mod health;
+mod meta;
+mod mount;
+mod network;
+mod node;
+mod probe;
+mod reason;
+mod rollout;
+mod service;
+mod settings;
+mod stack;
+mod task;
+mod template;
+mod usage;
+mod view;
+
+#[cfg(test)]
+mod arbitrary;
+
+use crate::digest::InvalidDigest;
+use crate::id::InvalidId;
+
+/// An invalid value in an incoming message.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{}{problem}", prefix(path))]
+pub struct InvalidField {
+    /// The field's path, such as `template.container.mounts[2].destination`. Empty for the message itself.
+    pub path: String,
+    /// The problem and the expected value.
+    pub problem: String,
+}
+
+fn prefix(path: &str) -> String {
+    if path.is_empty() {
+        String::new()
+    } else {
+        format!("{path}: ")
+    }
+}
+
+impl InvalidField {
+    /// Creates an error for the field at `path`.
+    #[must_use]
+    pub fn new(path: impl Into<String>, problem: impl Into<String>) -> Self {
+        Self {
+            path: path.into(),
+            problem: problem.into(),
+        }
+    }
+
+    /// Prepends `field`, the field of the enclosing message, to the path.
+    #[must_use]
+    pub fn within(mut self, field: &str) -> Self {
+        self.path = match self.path.as_str() {
+            "" => field.to_owned(),
+            inner if inner.starts_with('[') => format!("{field}{inner}"),
+            inner => format!("{field}.{inner}"),
+        };
+        self
+    }
+}
+
+impl From<InvalidId> for InvalidField {
+    fn from(error: InvalidId) -> Self {
+        Self::new("", error.to_string())
+    }
+}
+
+impl From<InvalidDigest> for InvalidField {
+    fn from(error: InvalidDigest) -> Self {
+        Self::new("", error.to_string())
+    }
+}
+
+impl From<InvalidField> for tonic::Status {
+    fn from(error: InvalidField) -> Self {
+        Self::invalid_argument(error.to_string())
+    }
+}
+
+/// Prepends a field name to the path of a result's error.
+trait FieldContext<T> {
+    fn in_field(self, field: &str) -> Result<T, InvalidField>;
+}
+
+impl<T, E: Into<InvalidField>> FieldContext<T> for Result<T, E> {
+    fn in_field(self, field: &str) -> Result<T, InvalidField> {
+        self.map_err(|error| error.into().within(field))
+    }
+}
+
+/// Implements `Origin` in both directions for domain and wire enums with identical variant names.
+macro_rules! enums {
+    ($($wire:ident = $domain:path { $($variant:ident),+ $(,)? })+) => {$(
+        impl From<$domain> for crate::wire::$wire {
+            fn from(value: $domain) -> Self {
+                use $domain as Domain;
+                match value { $(Domain::$variant => Self::$variant),+ }
+            }
+        }
+
+        impl From<crate::wire::$wire> for $domain {
+            fn from(value: crate::wire::$wire) -> Self {
+                use crate::wire::$wire as Wire;
+                match value { $(Wire::$variant => Self::$variant),+ }
+            }
+        }
+    )+};
+}
+use enums;
+
+#[cfg(test)]
+mod tests;

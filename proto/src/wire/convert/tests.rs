@@ -1,0 +1,4 @@
+//! Tests that span several modules.
+
+mod invalid;
+mod round_trip;

@@ -1,0 +1,149 @@
+//! Tests that invalid messages are rejected with the field's path and the expected value.
+
+use crate::object::cluster::ClusterSpec;
+use crate::object::service::ServiceSpec;
+use crate::wire;
+use crate::wire::convert::arbitrary::spec::{Gen, service_spec};
+
+/// Applies `change` to a valid message and returns the conversion error.
+fn conversion_error(change: impl FnOnce(&mut wire::ServiceSpec)) -> String {
+    let mut spec = service_spec(&mut Gen(1));
+    spec.template.container.mounts.clear();
+    let mut message = wire::ServiceSpec::from(&spec);
+    change(&mut message);
+    ServiceSpec::try_from(message).unwrap_err().to_string()
+}
+
+fn container(spec: &mut wire::ServiceSpec) -> &mut wire::ContainerSpec {
+    spec.template.as_mut().unwrap().container.as_mut().unwrap()
+}
+
+#[test]
+fn a_relative_mount_destination_is_refused_with_its_path() {
+    let text = conversion_error(|spec| {
+        let tmpfs = wire::mount::Kind::Tmpfs(wire::TmpfsMount::default());
+        let destination = "data".to_owned();
+        container(spec).mounts = vec![wire::Mount {
+            destination,
+            read_only: false,
+            kind: Some(tmpfs),
+        }];
+    });
+    assert!(
+        text.starts_with("template.container.mounts[0].destination: \"data\" is not an absolute path"),
+        "{text}"
+    );
+}
+
+#[test]
+fn rejects_a_mount_without_a_kind() {
+    let text = conversion_error(|spec| container(spec).mounts = vec![wire::Mount::default()]);
+    assert!(
+        text.starts_with("template.container.mounts[0].kind: is missing"),
+        "{text}"
+    );
+}
+
+#[test]
+fn an_enum_value_of_a_newer_version_is_refused() {
+    let text = conversion_error(|spec| container(spec).pull = 77);
+    assert!(
+        text.starts_with("template.container.pull: 77 is not a value this version knows"),
+        "{text}"
+    );
+}
+
+#[test]
+fn rejects_invalid_service_names() {
+    for name in ["", "-web", "web-", "my stack", &"a".repeat(64)] {
+        let text = conversion_error(|spec| spec.name = name.to_owned());
+        assert!(
+            text.starts_with("name: ") && text.contains("1 to 63 letters"),
+            "{text}"
+        );
+    }
+}
+
+#[test]
+fn a_service_without_an_image_is_refused() {
+    let text = conversion_error(|spec| container(spec).image.clear());
+    assert!(text.starts_with("template.container.image: "), "{text}");
+}
+
+#[test]
+fn rejects_container_ports_out_of_range() {
+    for port in [0, 65_536] {
+        let text = conversion_error(|spec| {
+            let ingress = wire::IngressPort {
+                container_port: port,
+                ..Default::default()
+            };
+            spec.settings.as_mut().unwrap().ingress_ports = vec![ingress];
+        });
+        assert!(text.contains("ingress_ports[0].container_port: "), "{text}");
+    }
+}
+
+#[test]
+fn a_rollback_that_would_roll_back_is_refused() {
+    let text = conversion_error(|spec| {
+        let rollback = spec.settings.as_mut().unwrap().rollback.as_mut().unwrap();
+        rollback.failure_action = wire::FailureAction::Rollback.into();
+    });
+    assert!(text.starts_with("settings.rollback.failure_action: "), "{text}");
+}
+
+#[test]
+fn absent_policy_gets_defaults_and_zeros_are_kept() {
+    let mut message = wire::ServiceSpec::from(&service_spec(&mut Gen(1)));
+    let settings = message.settings.as_mut().unwrap();
+    settings.update = None;
+    settings.rollback = Some(wire::UpdatePolicy::default());
+    let spec = ServiceSpec::try_from(message).unwrap();
+    assert_eq!(spec.settings.update.monitor_ms, 5_000);
+    assert_eq!(spec.settings.rollback.monitor_ms, 0);
+    assert_eq!(spec.settings.rollback.parallelism, 0);
+    // Older clients omit this field, so it gets its default.
+    assert_eq!(spec.settings.rollback.progress_deadline_ms, 600_000);
+}
+
+#[test]
+fn rejects_cluster_settings_out_of_range() {
+    let mut message = wire::ClusterSpec::from(&ClusterSpec::default());
+    message.heartbeat_misses = 0;
+    let text = ClusterSpec::try_from(message).unwrap_err().to_string();
+    assert_eq!(text, "heartbeat_misses: 0 is out of range: 1 to 100");
+}
+
+#[test]
+fn rejects_inconsistent_address_settings() {
+    let conversion_error = |change: fn(&mut wire::ClusterSpec)| {
+        let mut message = wire::ClusterSpec::from(&ClusterSpec::default());
+        change(&mut message);
+        ClusterSpec::try_from(message).unwrap_err().to_string()
+    };
+    let text = conversion_error(|spec| spec.address_pools = vec!["10.0.0.0/24".to_owned()]);
+    assert_eq!(
+        text,
+        "address_pools[0]: 10.0.0.0/24 holds no /20, the length of address_pool_prefix"
+    );
+    let text =
+        conversion_error(|spec| spec.address_pools = vec!["10.0.0.0/8".to_owned(), "10.1.0.0/16".to_owned()]);
+    assert_eq!(
+        text,
+        "address_pools[1]: 10.1.0.0/16 overlaps 10.0.0.0/8: name each address once"
+    );
+    let text = conversion_error(|spec| spec.address_pool_prefix = 28);
+    assert_eq!(text, "address_pool_prefix: 28 is out of range: 16 to 26");
+    let text = conversion_error(|spec| spec.overlay_subnet = "10.255.0.0/30".to_owned());
+    assert_eq!(text, "overlay_subnet: 10.255.0.0/30 is out of range: /8 to /24");
+}
+
+#[test]
+fn omitted_address_settings_get_defaults() {
+    let mut message = wire::ClusterSpec::from(&ClusterSpec::default());
+    message.address_pools.clear();
+    message.address_pool_prefix = 0;
+    message.overlay_subnet.clear();
+    assert_eq!(ClusterSpec::try_from(message).unwrap(), ClusterSpec::default());
+}

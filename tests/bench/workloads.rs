@@ -1,0 +1,351 @@
+//! The benchmark workloads. Each one leaves the cluster in its initial state.
+
+use std::time::Duration;
+
+use anyhow::{Result, bail};
+use shoal_tests::bed::{Bed, Host};
+
+use crate::baseline;
+use crate::commands;
+use crate::containers::{Selector, TIMEOUT, now_s, wait_for_count, wait_started};
+use crate::orchestrator::{
+    Attachment, FailoverTiming, NewService, Orchestrator, is_manager, leader, managers, wait_all_ready,
+};
+use crate::table::Measurement;
+
+const BENCH: &str = "bench";
+/// Longer than the default heartbeat period of both orchestrators.
+const HEARTBEAT_PROPAGATION: Duration = Duration::from_secs(6);
+const SELECTOR: Selector = Selector::Service(BENCH);
+
+/// An orchestrator and the bed that it runs on.
+pub(crate) struct BenchTarget<'a> {
+    pub(crate) orchestrator: &'a dyn Orchestrator,
+    pub(crate) bed: &'a Bed,
+}
+
+/// A named benchmark workload.
+pub(crate) struct Workload {
+    /// The name that `--only` matches.
+    pub(crate) name: &'static str,
+    /// Runs the workload once against one orchestrator.
+    pub(crate) run: fn(&BenchTarget<'_>) -> Result<Vec<Measurement>>,
+    /// Measures the same work on the Engines alone, if there is an equivalent.
+    pub(crate) baseline: Option<fn(&Bed) -> Result<f64>>,
+    /// Upper limit on the number of rounds.
+    pub(crate) rounds_max: usize,
+    /// The workload is skipped on a bed with fewer hosts.
+    pub(crate) hosts_min: usize,
+}
+
+const fn workload(name: &'static str, run: fn(&BenchTarget<'_>) -> Result<Vec<Measurement>>) -> Workload {
+    Workload {
+        name,
+        run,
+        baseline: None,
+        rounds_max: usize::MAX,
+        hosts_min: 1,
+    }
+}
+
+/// Returns all workloads, with the disruptive ones last.
+pub(crate) fn all() -> Vec<Workload> {
+    let with_baseline = |workload: Workload, baseline| Workload {
+        baseline: Some(baseline),
+        ..workload
+    };
+    let with_min_hosts = |hosts_min, workload: Workload| Workload {
+        hosts_min,
+        ..workload
+    };
+    vec![
+        workload("idle-mib", |target| resident_memory(target, "idle")),
+        with_baseline(
+            workload("create-1", |a| create(a, "create-1", 1, Attachment::Default)),
+            |b| baseline::create(b, 1),
+        ),
+        with_baseline(
+            workload("create-10", |a| create(a, "create-10", 10, Attachment::Default)),
+            |b| baseline::create(b, 10),
+        ),
+        with_baseline(
+            workload("create-50", |a| create(a, "create-50", 50, Attachment::Default)),
+            |b| baseline::create(b, 50),
+        ),
+        with_baseline(
+            workload("create-100", |a| {
+                create(a, "create-100", 100, Attachment::Default)
+            }),
+            |b| baseline::create(b, 100),
+        ),
+        workload("networked-10", |a| {
+            create(a, "networked-10", 10, Attachment::Network)
+        }),
+        workload("networked-50", |a| {
+            create(a, "networked-50", 50, Attachment::Network)
+        }),
+        workload("networked-100", |a| {
+            create(a, "networked-100", 100, Attachment::Network)
+        }),
+        workload("scale", scale),
+        with_baseline(workload("update", update), baseline::update),
+        workload("stack", stack),
+        workload("command-alone", commands::help_and_check),
+        workload("command-list", commands::list),
+        workload("command-again", commands::redeploy),
+        with_min_hosts(
+            3,
+            workload("leader-kill", |a| leader_failover(a, "leader-kill", Fault::Kill)),
+        ),
+        with_min_hosts(
+            3,
+            workload("leader-power", |a| {
+                leader_failover(a, "leader-power", Fault::PowerCut)
+            }),
+        ),
+        with_min_hosts(
+            3,
+            workload("leader-unplug", |a| {
+                leader_failover(a, "leader-unplug", Fault::Unplug)
+            }),
+        ),
+        with_min_hosts(
+            4,
+            workload("node-loss", |a| node_loss(a, FailoverTiming::Default)),
+        ),
+        with_min_hosts(
+            4,
+            workload("node-loss-tuned", |a| node_loss(a, FailoverTiming::Tuned)),
+        ),
+        Workload {
+            rounds_max: 1,
+            ..workload("thousand-mib", thousand_tasks)
+        },
+    ]
+}
+
+pub(crate) fn measurement(metric: impl Into<String>, value: f64) -> Measurement {
+    Measurement {
+        metric: metric.into(),
+        value,
+    }
+}
+
+impl BenchTarget<'_> {
+    /// Returns the leader's host, where commands are run.
+    pub(crate) fn leader(&self) -> Result<&Host> {
+        leader(self.orchestrator, self.bed)
+    }
+
+    fn create(&self, replicas: usize, attachment: Attachment) -> Result<f64> {
+        self.start(NewService {
+            name: BENCH,
+            replicas,
+            attachment,
+            timing: FailoverTiming::Default,
+        })
+    }
+
+    fn start(&self, service: NewService) -> Result<f64> {
+        let host = self.leader()?;
+        let command = self.orchestrator.create(service);
+        let since = now_s();
+        host.sh(&command)?;
+        Ok(since)
+    }
+
+    fn clean(&self) -> Result<()> {
+        self.leader()?.sh(&self.orchestrator.remove(BENCH))?;
+        wait_for_count(self.bed, SELECTOR, 0)
+    }
+
+    /// Returns the CPU seconds that the systemd units have used since boot, summed over all hosts.
+    fn cpu_s(&self, units: &[&str]) -> f64 {
+        let hosts = self.bed.hosts().iter();
+        let all = hosts.flat_map(|host| units.iter().filter_map(|unit| host.unit_cpu(unit).ok()));
+        all.map(|cpu| cpu.as_secs_f64()).sum()
+    }
+}
+
+fn create(
+    target: &BenchTarget<'_>,
+    name: &str,
+    replicas: usize,
+    attachment: Attachment,
+) -> Result<Vec<Measurement>> {
+    let daemons = target.orchestrator.daemon_units();
+    let (daemons_before, engine_before) = (target.cpu_s(daemons), target.cpu_s(&["docker", "containerd"]));
+    let since = target.create(replicas, attachment)?;
+    let elapsed_s = wait_started(target.bed, SELECTOR, (since, replicas))?;
+    let daemons_s = target.cpu_s(daemons) - daemons_before;
+    let total_s = daemons_s + target.cpu_s(&["docker", "containerd"]) - engine_before;
+    target.clean()?;
+    let mut results = vec![measurement(format!("{name} (s)"), elapsed_s)];
+    if replicas >= 100 {
+        results.push(measurement(format!("{name}, CPU with Engines (s)"), total_s));
+        if !daemons.is_empty() {
+            results.push(measurement(
+                format!("{name}, CPU of its own daemons (s)"),
+                daemons_s,
+            ));
+        }
+    }
+    Ok(results)
+}
+
+fn scale(target: &BenchTarget<'_>) -> Result<Vec<Measurement>> {
+    target.create(10, Attachment::Default)?;
+    wait_for_count(target.bed, SELECTOR, 10)?;
+    let host = target.leader()?;
+    let since = now_s();
+    host.sh(&target.orchestrator.scale(BENCH, 50))?;
+    let up = wait_started(target.bed, SELECTOR, (since, 40))?;
+    let since = now_s();
+    host.sh(&target.orchestrator.scale(BENCH, 10))?;
+    wait_for_count(target.bed, SELECTOR, 10)?;
+    let down = now_s() - since;
+    target.clean()?;
+    Ok(vec![
+        measurement("scale 10-50 (s)", up),
+        measurement("scale 50-10 (s)", down),
+    ])
+}
+
+fn update(target: &BenchTarget<'_>) -> Result<Vec<Measurement>> {
+    target.create(20, Attachment::Default)?;
+    wait_for_count(target.bed, SELECTOR, 20)?;
+    let host = target.leader()?;
+    let since = now_s();
+    host.sh(&target.orchestrator.update(BENCH))?;
+    let elapsed_s = wait_started(target.bed, SELECTOR, (since, 20))?;
+    target.clean()?;
+    Ok(vec![measurement("update (s)", elapsed_s)])
+}
+
+/// Times the deploy of 20 single-task services on the stack's default network.
+fn stack(target: &BenchTarget<'_>) -> Result<Vec<Measurement>> {
+    const SERVICES: usize = 20;
+    const STACK: Selector = Selector::Stack(BENCH);
+    let services: String = (1..=SERVICES)
+        .map(|number| format!("  s{number}:\n    image: shoal/idle:1\n"))
+        .collect();
+    let host = target.leader()?;
+    host.put(
+        "/root/bench.yaml",
+        format!("version: \"3.8\"\nservices:\n{services}"),
+    )?;
+    let since = now_s();
+    host.sh(&target.orchestrator.deploy("/root/bench.yaml", BENCH))?;
+    let elapsed_s = wait_started(target.bed, STACK, (since, SERVICES))?;
+    host.sh(&target.orchestrator.remove_stack(BENCH))?;
+    wait_for_count(target.bed, STACK, 0)?;
+    Ok(vec![measurement("stack of 20 services (s)", elapsed_s)])
+}
+
+/// The way in which the leader fails.
+#[derive(Debug, Clone, Copy)]
+enum Fault {
+    Kill,
+    PowerCut,
+    Unplug,
+}
+
+/// Measures the seconds from the leader's failure until the first write through another manager completes.
+fn leader_failover(target: &BenchTarget<'_>, name: &str, fault: Fault) -> Result<Vec<Measurement>> {
+    let bed = target.bed;
+    target.create(1, Attachment::Default)?;
+    wait_for_count(bed, SELECTOR, 1)?;
+    let old_leader = target.leader()?;
+    let write = target.orchestrator.write(BENCH);
+    let attempt = format!("until timeout 3 {write} >/dev/null 2>&1; do :; done; date +%s.%N");
+    let attempt = format!("timeout {} sh -c '{attempt}'", TIMEOUT.as_secs());
+    let others: Vec<&Host> = managers(bed)
+        .filter(|h| h.number() != old_leader.number())
+        .collect();
+    match fault {
+        Fault::Kill => old_leader.kill(target.orchestrator.manager_unit(), "KILL")?,
+        Fault::PowerCut => old_leader.power_off()?,
+        Fault::Unplug => old_leader.unplug()?,
+    }
+    let since = now_s();
+    let mut first = f64::INFINITY;
+    for writer in others.iter().map(|host| host.spawn(&attempt)).collect::<Vec<_>>() {
+        let out = writer?.wait_with_output()?;
+        let finished_s: f64 = String::from_utf8_lossy(&out.stdout).trim().parse()?;
+        first = first.min(finished_s);
+    }
+    match fault {
+        // systemd restarts Shoal's manager automatically. Swarm's Engine has to be started here.
+        Fault::Kill if target.orchestrator.daemon_units().is_empty() => old_leader.engine_start()?,
+        Fault::Kill => {}
+        Fault::PowerCut => old_leader.boot()?,
+        Fault::Unplug => old_leader.plug()?,
+    }
+    wait_all_ready(target.orchestrator, bed)?;
+    target.clean()?;
+    Ok(vec![measurement(
+        format!("{name} to first write (s)"),
+        first - since,
+    )])
+}
+
+/// Cuts the power of the last host, a worker, and measures the time until its tasks run on other nodes.
+fn node_loss(target: &BenchTarget<'_>, timing: FailoverTiming) -> Result<Vec<Measurement>> {
+    const REPLICAS: usize = 12;
+    let (metric, period) = match timing {
+        FailoverTiming::Default => ("node loss to replaced (s)", None),
+        FailoverTiming::Tuned => ("node loss to replaced, tuned (s)", Some("1s")),
+    };
+    let bed = target.bed;
+    let lost = bed.hosts().last().expect("a bed has hosts");
+    if is_manager(lost) {
+        bail!("node-loss needs a worker: give --hosts 4 or more");
+    }
+    target.leader()?.sh(&target.orchestrator.heartbeat(period))?;
+    target.start(NewService {
+        name: BENCH,
+        replicas: REPLICAS,
+        attachment: Attachment::Default,
+        timing,
+    })?;
+    wait_for_count(bed, SELECTOR, REPLICAS)?;
+    // Wait until every node has received the new period, which happens by its second heartbeat.
+    std::thread::sleep(HEARTBEAT_PROPAGATION);
+    let since = now_s();
+    lost.power_off()?;
+    wait_for_count(bed, SELECTOR, REPLICAS)?;
+    let elapsed_s = wait_started(bed, SELECTOR, (since, 1))?;
+    lost.boot()?;
+    wait_all_ready(target.orchestrator, bed)?;
+    target.clean()?;
+    target.leader()?.sh(&target.orchestrator.heartbeat(None))?;
+    Ok(vec![measurement(metric, elapsed_s)])
+}
+
+/// Measures the resident memory of the manager and the agent on the leader's host. For Swarm it measures the
+/// whole Engine.
+fn resident_memory(target: &BenchTarget<'_>, phase: &str) -> Result<Vec<Measurement>> {
+    let host = target.leader()?;
+    let mib = |unit: &str| Ok::<_, anyhow::Error>(host.unit_rss_kib(unit)? as f64 / 1024.0);
+    let mut results = vec![measurement(
+        format!("{phase}: leader (MiB)"),
+        mib(target.orchestrator.manager_unit())?,
+    )];
+    for unit in target.orchestrator.daemon_units() {
+        if *unit != target.orchestrator.manager_unit() {
+            results.push(measurement(format!("{phase}: agent (MiB)"), mib(unit)?));
+        }
+    }
+    Ok(results)
+}
+
+fn thousand_tasks(target: &BenchTarget<'_>) -> Result<Vec<Measurement>> {
+    const TASKS: usize = 1_000;
+    let since = target.create(TASKS, Attachment::Default)?;
+    let elapsed_s = wait_started(target.bed, SELECTOR, (since, TASKS))?;
+    std::thread::sleep(Duration::from_secs(10));
+    let mut results = resident_memory(target, "1,000 tasks")?;
+    results.push(measurement("create-1000 (s)", elapsed_s));
+    target.clean()?;
+    Ok(results)
+}

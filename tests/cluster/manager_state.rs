@@ -1,0 +1,327 @@
+//! The managers' state on disk. A lagging manager catches up from the Raft log or a snapshot, secrets are
+//! encrypted at rest, a full disk only blocks writes, and a corrupt log is rejected.
+
+use std::time::Duration;
+
+use shoal_tests::bed::{Bed, Host, Output, Result, image, wait_for};
+use shoal_tests::cluster::Cluster;
+
+const TIMEOUT: Duration = Duration::from_secs(60);
+/// Content of a secret. It must not appear on any disk.
+const SECRET: &str = "correct-horse-battery-staple-4711";
+/// A registry password. It must not appear on any disk.
+const PASSWORD: &str = "tr0ub4dor-and-3-wordfish";
+/// Enough configs of 900 KiB each to exceed the 32 MiB at which the Raft log is compacted.
+const LARGE_CONFIGS: usize = 40;
+/// Timeout for writing the large configs, snapshotting them or transferring the snapshot. All hosts share one
+/// machine and one disk.
+const LARGE_TIMEOUT: Duration = Duration::from_secs(300);
+/// A disk just large enough for the manager's data, its 64 MiB reserve, and the free space that it needs to
+/// recreate the reserve.
+const SMALL_DISK: &str = "mount -t tmpfs -o size=128m,mode=755 tmpfs /var/lib/shoal";
+
+#[test]
+fn followers_serve_requests_catch_up_and_encrypt_secrets() -> Result<()> {
+    let cluster = Cluster::new(3, 3)?;
+    cluster
+        .bed
+        .host(1)
+        .sh(&format!("printf %s {SECRET} | shoal secret create password -"))?;
+    cluster.bed.host(2).sh(&format!(
+        "printf %s {PASSWORD} | shoal registry login -u me --password-stdin registry.invalid:5000"
+    ))?;
+    check_requests_through_each_manager(&cluster)?;
+
+    let leader = cluster.leader()?;
+    let lagging = cluster.bed.host(leader % 3 + 1);
+    let leader_host = cluster.bed.host(leader);
+    lagging.sh("systemctl stop shoal-manager")?;
+    leader_host.sh("for n in 1 2 3 4 5; do shoal config create small-$n /etc/hostname; done")?;
+    lagging.sh("systemctl start shoal-manager")?;
+    wait_caught_up(leader_host, lagging)?;
+    assert_eq!(
+        raft_metric(lagging, "snapshot_index")?,
+        0,
+        "five entries came by snapshot"
+    );
+
+    let last_index = raft_metric(lagging, "last_index")?;
+    lagging.sh("systemctl stop shoal-manager")?;
+    let write = format!(
+        "for n in $(seq {LARGE_CONFIGS}); do head -c 691200 /dev/urandom | base64 -w 0 > large; \
+         shoal config create large-$n large || exit; done"
+    );
+    leader_host.exec_with_timeout(LARGE_TIMEOUT, &write)?.ok()?;
+    wait_for("the log to be cut", LARGE_TIMEOUT, || {
+        let purged = raft_metric(leader_host, "purged_index").map_err(|e| e.to_string())?;
+        if purged > last_index {
+            Ok(())
+        } else {
+            Err(format!("cut up to {purged}, the other had {last_index}"))
+        }
+    })?;
+    lagging.sh("systemctl start shoal-manager")?;
+    wait_caught_up(leader_host, lagging)?;
+    assert!(
+        raft_metric(lagging, "snapshot_index")? > last_index,
+        "it came without a snapshot"
+    );
+    let names = lagging.sh("shoal --stale config ls --format json")?;
+    assert_eq!(names.lines().count(), 3 + 5 + LARGE_CONFIGS, "{names}");
+
+    assert_no_secret_on_disk(&cluster)
+}
+
+/// Sends writes, linearizable reads, log requests and a watch through each manager's local socket. Two of the
+/// three are followers.
+fn check_requests_through_each_manager(cluster: &Cluster) -> Result<()> {
+    cluster.ok("service create --name web --mode global --secret password --no-resolve-image shoal/web:1")?;
+    cluster.wait_running("web", 3, TIMEOUT)?;
+    for host in cluster.bed.hosts() {
+        let name = host.name();
+        host.sh(&format!("shoal config create by-{name} /etc/hostname"))?;
+        let read = host.sh("shoal config ls --format json")?;
+        assert!(
+            read.contains(&format!("by-{name}")),
+            "{name} does not read what it wrote: {read}"
+        );
+        // `service create` uses a watch to wait for the task. The container prints the line that `service
+        // logs` must return.
+        let create = format!("shoal service create --name say-{name} --no-resolve-image shoal/web:1");
+        host.sh(&format!("{create} sh -c 'echo said-by-{name}; exec web'"))?;
+        let grep_logs = format!("shoal service logs say-{name} 2>&1 | grep said-by-{name}");
+        host.wait_sh("the line in the logs", TIMEOUT, &grep_logs)?;
+        host.sh(&format!("shoal service rm say-{name}"))?;
+    }
+    Ok(())
+}
+
+/// Returns the value of the metric `shoal_raft_NAME` of the host's manager.
+fn raft_metric(host: &Host, name: &str) -> Result<u64> {
+    let scrape = format!("curl -sf http://127.0.0.1:4601/metrics | sed -n 's/^shoal_raft_{name} //p'");
+    let text = host.wait_sh(name, TIMEOUT, &format!("n=$({scrape}); [ -n \"$n\" ] && echo $n"))?;
+    Ok(text.parse().expect("a number"))
+}
+
+fn wait_caught_up(leader: &Host, other: &Host) -> Result<()> {
+    wait_for("the other manager to have everything", LARGE_TIMEOUT, || {
+        let committed = raft_metric(leader, "committed_index").map_err(|e| e.to_string())?;
+        let applied = raft_metric(other, "applied_index").map_err(|e| e.to_string())?;
+        if applied >= committed {
+            Ok(())
+        } else {
+            Err(format!("{applied} of {committed}"))
+        }
+    })
+}
+
+/// Asserts that neither the secret nor the password is on any host's disk. The Engine's data directory is not
+/// searched.
+fn assert_no_secret_on_disk(cluster: &Cluster) -> Result<()> {
+    for host in cluster.bed.hosts() {
+        let reader = "docker ps -q -f label=com.docker.swarm.service.name=web";
+        let read = host.sh(&format!("docker exec $({reader}) cat /run/secrets/password"))?;
+        assert_eq!(read, SECRET, "the task on {} has its secret", host.name());
+        // Positive control: the search finds the secret on the tmpfs.
+        let search = |needle: &str, paths: &str| {
+            let paths = format!("find {paths} -type f -size -200M -print0");
+            host.exec(&format!("{paths} | xargs -0 grep -alF {needle}"))
+                .map(|out| out.stdout)
+        };
+        assert_ne!(search(SECRET, "/run/shoal")?, "");
+        // The search must cover a log and a snapshot. Each manager takes its snapshot independently, so wait
+        // for it.
+        let files = "find /var/lib/shoal/manager -name '*.redb' -o -path '*/snapshots/*'";
+        let files_exist = format!("{files} && [ $({files} | wc -l) -ge 2 ]");
+        host.wait_sh("a log and a snapshot", LARGE_TIMEOUT, &files_exist)?;
+        let disk = "/var/lib/shoal /etc/shoal /var/log/journal /root /etc/docker -xdev";
+        assert_eq!(search(SECRET, disk)?, "", "on the disk of {}", host.name());
+        assert_eq!(search(PASSWORD, disk)?, "", "on the disk of {}", host.name());
+    }
+    Ok(())
+}
+
+shoal_tests::scenarios!(
+    disk_faults,
+    cluster_on_small_disks,
+    [
+        a_full_disk_blocks_only_writes,
+        a_corrupt_log_is_rejected_with_remedies,
+    ]
+);
+
+fn cluster_on_small_disks() -> Result<Cluster> {
+    let bed = Bed::new(3)?;
+    image::load(bed.hosts())?;
+    for host in bed.hosts() {
+        host.sh(SMALL_DISK)?;
+    }
+    let cluster = Cluster::form(bed, 3)?;
+    cluster.ok("service create --name web --mode global --no-resolve-image shoal/web:1")?;
+    Ok(cluster)
+}
+
+fn a_full_disk_blocks_only_writes(cluster: &Cluster) -> Result<()> {
+    let tasks = cluster.wait_running("web", 3, TIMEOUT)?;
+
+    let full = cluster.leader()?;
+    fill_disk(cluster.bed.host(full))?;
+    let next = cluster.leader_excluding(full)?;
+    check_full_leader(cluster, full, next)?;
+    check_all_disks_full(cluster, full)?;
+    assert_eq!(
+        cluster.wait_running("web", 3, TIMEOUT)?,
+        tasks,
+        "a task was touched"
+    );
+    Ok(())
+}
+
+/// Fills the host's disk, leaving 1 MB free.
+fn fill_disk(host: &Host) -> Result<String> {
+    let free = "$(df -B1 --output=avail /var/lib/shoal | tail -n 1)";
+    host.sh(&format!(
+        "fallocate -l $(({free} - 1000000)) /var/lib/shoal/filler"
+    ))
+}
+
+/// The full manager frees its reserve and another becomes the leader. Writes still succeed through any
+/// manager, and the full one still serves stale reads.
+fn check_full_leader(cluster: &Cluster, full: usize, next: usize) -> Result<()> {
+    let host = cluster.bed.host(full);
+    host.wait_sh(
+        "the reserve to be freed",
+        TIMEOUT,
+        "! [ -e /var/lib/shoal/manager/reserve ]",
+    )?;
+    host.sh("shoal config create while-full /etc/hostname")?;
+    cluster.bed.host(next).wait_sh(
+        "the full disk to count",
+        TIMEOUT,
+        "shoal cluster status | grep '0 more may be lost'",
+    )?;
+    let stale = host.exec("shoal --stale config ls --format json")?;
+    assert!(
+        stale.success() && !stale.stdout.contains("while-full"),
+        "{}",
+        stale.text()
+    );
+    assert!(
+        stale.stderr.contains("may have missed the last"),
+        "{}",
+        stale.text()
+    );
+    let is_reported = format!("shoal cluster status 2>&1 | grep 'the disk of manager h{full} '");
+    cluster
+        .bed
+        .host(next)
+        .wait_sh("the status to tell", TIMEOUT, &is_reported)
+        .map(drop)
+}
+
+/// Writes are rejected with the path and the missing bytes, and stale reads still work. The cluster recovers
+/// automatically once space is freed.
+fn check_all_disks_full(cluster: &Cluster, first: usize) -> Result<()> {
+    for host in cluster.bed.hosts().iter().filter(|host| host.number() != first) {
+        fill_disk(host)?;
+    }
+    for host in cluster.bed.hosts() {
+        let refused = wait_for("a write to be refused", TIMEOUT, || {
+            let out = host
+                .exec("shoal config create x-$(date +%s%N) /etc/hostname")
+                .map_err(|e| e.to_string())?;
+            if out.text().contains("more bytes free") {
+                Ok(out)
+            } else {
+                Err(out.text())
+            }
+        })?;
+        assert_rejected(&refused, &["on the leader", "/var/lib/shoal/manager needs "]);
+        let read = host.exec("shoal --stale service ls --format json")?;
+        assert!(
+            read.success() && read.stdout.contains("\"web\""),
+            "a stale read on {}: {}",
+            host.name(),
+            read.text()
+        );
+    }
+    for host in cluster.bed.hosts() {
+        host.sh("rm /var/lib/shoal/filler")?;
+    }
+    for host in cluster.bed.hosts() {
+        let write = format!("shoal config create again-{} /etc/hostname", host.name());
+        host.wait_sh("a write with room again", TIMEOUT, &write)?;
+        host.wait_sh(
+            "the reserve to be back",
+            TIMEOUT,
+            "[ -e /var/lib/shoal/manager/reserve ]",
+        )?;
+        host.wait_sh(
+            "what was written meanwhile",
+            TIMEOUT,
+            "shoal --stale config ls --format json | grep while-full",
+        )?;
+    }
+    Ok(())
+}
+
+fn assert_rejected(out: &Output, expected: &[&str]) {
+    assert_eq!(out.code, Some(1), "{}", out.text());
+    for fragment in expected {
+        assert!(
+            out.text().contains(fragment),
+            "without {fragment:?}: {}",
+            out.text()
+        );
+    }
+}
+
+/// The manager logs the corruption, exits without a restart loop, and leaves the file unchanged. The first
+/// remedy that it prints works.
+fn a_corrupt_log_is_rejected_with_remedies(cluster: &Cluster) -> Result<()> {
+    let tasks = cluster.wait_running("web", 3, TIMEOUT)?;
+    cluster.ok("config create before-damage /etc/hostname")?;
+    let leader = cluster.bed.host(cluster.leader()?);
+    let damaged = cluster.bed.host(leader.number() % 3 + 1);
+    let (log, name) = ("/var/lib/shoal/manager/log.redb", damaged.name());
+    damaged.sh(&format!(
+        "systemctl stop shoal-manager; for at in 5 9 13 17 21 25; do \
+         head -c 500 /dev/urandom | dd of={log} bs=1 seek=$((at * 4096)) conv=notrunc; done; sha256sum {log} > sum"
+    ))?;
+    damaged.sh("systemctl start shoal-manager || true")?;
+    damaged.wait_sh(
+        "the manager to give up",
+        TIMEOUT,
+        "systemctl is-active shoal-manager | grep -x failed",
+    )?;
+    let output = damaged.log_tail("shoal-manager");
+    for expected in [log, "is damaged", "ways out:", "shoal node demote", "backup"] {
+        assert!(output.contains(expected), "without {expected:?}: {output}");
+    }
+    damaged.sh("sha256sum -c sum")?;
+    assert_eq!(
+        damaged.sh("systemctl show -p NRestarts --value shoal-manager")?,
+        "0"
+    );
+
+    // Retry, because the demotion is rejected while a healthy manager has missed two liveness probes.
+    let demote = format!("shoal node demote {name}");
+    leader.wait_sh("the demotion", 2 * TIMEOUT, &demote)?;
+    damaged.sh("mv /var/lib/shoal/manager /root/damaged; systemctl start shoal-manager")?;
+    leader.wait_sh(
+        "a promotion where a manager waits",
+        TIMEOUT,
+        &format!("shoal node promote {name}"),
+    )?;
+    damaged.wait_sh(
+        "all that was written",
+        TIMEOUT,
+        "shoal --stale config ls --format json | grep before-damage",
+    )?;
+    assert_eq!(
+        cluster.wait_running("web", 3, TIMEOUT)?,
+        tasks,
+        "a task was touched"
+    );
+    Ok(())
+}

@@ -1,0 +1,88 @@
+//! The actual history of the containers, against which reported task statuses are checked.
+//!
+//! A task may be reported as running only after its container has started, passed its health check and run
+//! its post-start hooks. A failure may be attributed to the task only if its process exited, its health check
+//! failed, or the Engine rejected one of its operations.
+
+use std::collections::BTreeSet;
+
+use shoal_agent::task::{JobOutcome, TaskAction};
+use shoal_core::state::{Applied, Object};
+use shoal_proto::id::TaskId;
+use shoal_proto::object::task::{Fault, Task, TaskState};
+
+use crate::world::World;
+
+/// The tasks that have reached each point in their container's lifecycle.
+#[derive(Debug, Default)]
+pub(crate) struct GroundTruth {
+    started: BTreeSet<TaskId>,
+    /// Tasks that have completed their post-start hooks.
+    hooks_done: BTreeSet<TaskId>,
+    healthy: BTreeSet<TaskId>,
+    at_fault: BTreeSet<TaskId>,
+}
+
+impl GroundTruth {
+    /// Records the outcome of an Engine operation.
+    pub(crate) fn record_action(&mut self, action: &TaskAction, outcome: &JobOutcome) {
+        match (action, outcome) {
+            (TaskAction::Start(task, _), JobOutcome::Done) => drop(self.started.insert(*task)),
+            (TaskAction::PostStart(task, _), JobOutcome::Done) => drop(self.hooks_done.insert(*task)),
+            (
+                TaskAction::Prepare(task) | TaskAction::Start(task, _) | TaskAction::PostStart(task, _),
+                JobOutcome::Failed(error),
+            ) if !error.is_unreachable() => {
+                self.at_fault.insert(*task);
+            }
+            _ => {}
+        }
+    }
+
+    /// Records a passed health check.
+    pub(crate) fn record_healthy(&mut self, task: TaskId) {
+        self.healthy.insert(task);
+    }
+
+    /// Records that a container exited by itself or failed its health check.
+    pub(crate) fn record_failure(&mut self, task: TaskId) {
+        self.at_fault.insert(task);
+    }
+}
+
+impl World {
+    /// Checks the task status changes of an entry against the containers' actual history.
+    pub(crate) fn check_reported_statuses(&self, applied: &Applied) {
+        for event in &applied.events {
+            if let (Some(Object::Task(before)), Some(Object::Task(after))) = (event.before(), event.after()) {
+                self.check_status_change(before, after);
+            }
+        }
+    }
+
+    fn check_status_change(&self, before: &Task, after: &Task) {
+        let (truth, id) = (&self.oracle.ground_truth, after.id);
+        if before.status.state < TaskState::Running && after.status.state == TaskState::Running {
+            let template = self.committed_state().template_of(after);
+            let container = template.map(|template| &template.container);
+            let has_health_check = container.is_some_and(|container| container.health.is_some());
+            let has_hooks = container.is_some_and(|container| !container.hooks.post_start.is_empty());
+            if !truth.started.contains(&id) {
+                self.fail(&format!("task {id} is said to run and was never started"));
+            }
+            if has_health_check && !truth.healthy.contains(&id) {
+                self.fail(&format!("task {id} is said to run and never was healthy"));
+            }
+            if has_hooks && !truth.hooks_done.contains(&id) {
+                self.fail(&format!("task {id} is said to run before its hooks have"));
+            }
+        }
+        let ended = !before.status.state.is_terminal() && after.status.state.is_terminal();
+        if ended && after.status.fault == Fault::Own && !truth.at_fault.contains(&id) {
+            let reason = &after.status.reason;
+            self.fail(&format!(
+                "task {id} is blamed for an end that was not its own: {reason:?}"
+            ));
+        }
+    }
+}

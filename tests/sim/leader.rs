@@ -1,0 +1,546 @@
+//! Drives the production leader logic: handles agent messages, runs reconcile steps, proposes their changes
+//! and sends assignment updates to the agents.
+//!
+//! When a leader is lost, its in-memory state is discarded and only a random prefix of its pending proposals
+//! commits.
+
+use std::collections::BTreeMap;
+
+use shoal_core::dispatcher::assignment::{AssignmentSet, assignments_for};
+use shoal_core::dispatcher::change_set::ChangeSet;
+use shoal_core::dispatcher::diff::AssignmentDiff;
+use shoal_core::dispatcher::liveness::{SessionStart, start_session};
+use shoal_core::dispatcher::unknown_containers::{AppliedVersion, ContainerDecision, decide};
+use shoal_core::ids::IdSource;
+use shoal_core::leader::Leader;
+use shoal_core::seen::{EngineHealth, Seen, TaskProgress, is_transient};
+use shoal_core::state::{Applied, Change, Group, Proposal, State};
+use shoal_proto::id::{SessionId, TaskId};
+use shoal_proto::object::node::NodeState;
+use shoal_proto::object::task::{TaskState, TaskStatus};
+use shoal_proto::object::{Actor, Cause};
+use shoal_proto::time::Timestamp;
+
+use crate::convert;
+use crate::coverage::CoveragePoint;
+use crate::link::{AgentMessage, Hello, LeaderMessage};
+use crate::managers::{Origin, PendingProposal, pack_proposals};
+use crate::world::{Event, Faults, World};
+
+/// Limit on steps that produce changes, per simulated second. Exceeding it fails the run as a livelock.
+const STEPS_PER_SECOND_MAX: u64 = 400;
+
+/// Log entries between checks that the incremental assignments match a full recomputation. The check also
+/// runs once the cluster has settled.
+const ASSIGNMENT_CHECK_ENTRIES: u64 = 200;
+
+/// Probability that a proposal commits slowly.
+const SLOW_LOG_PERCENT: u64 = 2;
+/// Probability that a status report commits after later proposals.
+const LATE_REPORT_PERCENT: u64 = 15;
+
+/// The in-memory state of the leader of one term.
+pub(crate) struct Leadership {
+    pub(crate) term: u64,
+    pub(crate) manager: usize,
+    /// Cluster time and simulated time at the start of the term.
+    started_at: (u64, u64),
+    leader: Leader,
+    pub(crate) seen: Seen,
+    in_flight: usize,
+    /// Whether the last step requested another step when an agent acknowledges an update.
+    awaits_acks: bool,
+    /// Time of the earliest scheduled step.
+    next_step_at: Option<u64>,
+    sessions: BTreeMap<usize, Session>,
+    commit_at: u64,
+    steps: (u64, u64),
+}
+
+/// The leader's end of an agent session.
+struct Session {
+    id: SessionId,
+    epoch: u64,
+    connection: u64,
+    applied_version: AppliedVersion,
+    /// The assignments sent to the agent so far.
+    set: AssignmentSet,
+}
+
+impl Leadership {
+    /// Returns the connection number of an agent's open session.
+    pub(crate) fn connection(&self, agent: usize) -> Option<u64> {
+        self.sessions.get(&agent).map(|session| session.connection)
+    }
+
+    /// Returns cluster time, which advances only with the monotonic clock during a term.
+    pub(crate) fn now(&self, world_now: u64) -> Timestamp {
+        Timestamp::from_ms(self.started_at.0 + (world_now - self.started_at.1))
+    }
+}
+
+impl World {
+    /// Returns the leader's state, or `None` if there is no leader.
+    pub(crate) fn leader_state(&self) -> Option<&State> {
+        let lead = self.lead.as_ref()?;
+        Some(&self.managers[lead.manager].state)
+    }
+
+    /// Returns the leader's cluster time, or `None` if there is no leader.
+    pub(crate) fn cluster_now(&self) -> Option<Timestamp> {
+        self.lead.as_ref().map(|lead| lead.now(self.now))
+    }
+
+    /// Elects a random available manager, if there is a quorum and no leader.
+    pub(crate) fn elect(&mut self) {
+        let up: Vec<usize> = (0..self.managers.len())
+            .filter(|index| self.managers[*index].up && !self.is_partitioned(*index))
+            .collect();
+        if self.lead.is_some() || up.len() * 2 <= self.managers.len() {
+            return;
+        }
+        let manager = self.pick(&up).expect("a majority is up");
+        self.deliver(manager, self.log.last_index());
+        self.term += 1;
+        // The managers' clocks differ, but cluster time must never go backwards.
+        let skew = self.managers[manager].clock_offset_ms + self.between(0, 3_000);
+        let newest = self.managers[manager].state.newest_time().as_ms();
+        let now = newest.max(self.now + skew);
+        let (term, seed) = (self.term, self.between(0, u64::MAX));
+        self.trace_line(|| format!("manager {manager} leads in term {term}"));
+        self.lead = Some(Leadership {
+            term,
+            manager,
+            started_at: (now, self.now),
+            leader: Leader::new(IdSource::from_seed(seed)),
+            seen: Seen::new(Timestamp::from_ms(now)),
+            in_flight: 0,
+            awaits_acks: false,
+            next_step_at: None,
+            sessions: BTreeMap::new(),
+            commit_at: self.now,
+            steps: (0, 0),
+        });
+        self.step_now();
+    }
+
+    /// Removes the current leader and schedules an election.
+    pub fn lose_leader(&mut self) {
+        if let Some(lead) = self.lead.take() {
+            self.coverage.count(CoveragePoint::LeaderLost);
+            self.end_term(lead.term);
+        }
+    }
+
+    /// Ends `term`: commits a random prefix of its pending proposals, drops the rest and schedules an
+    /// election.
+    pub(crate) fn end_term(&mut self, term: u64) {
+        self.trace_line(|| format!("term {term} ends"));
+        let pending = self.take_commits(term);
+        let accepted = self.between(0, pending.len() as u64);
+        self.coverage
+            .count_many(CoveragePoint::ProposalSurvived, accepted);
+        let lost = pending.len() as u64 - accepted;
+        self.coverage.count_many(CoveragePoint::ProposalLost, lost);
+        for entry in pending
+            .into_iter()
+            .take(usize::try_from(accepted).expect("a count fits"))
+        {
+            self.append(entry);
+        }
+        let delay = self.between(150, 1_500);
+        self.schedule_after(delay, Event::Elect);
+    }
+
+    /// Schedules a proposal of the current term to commit after all earlier ones.
+    pub(crate) fn propose(&mut self, proposal: Proposal, origin: Origin) {
+        let delay = self.commit_latency();
+        let Some(lead) = &mut self.lead else {
+            return;
+        };
+        lead.commit_at = lead.commit_at.max(self.now + delay);
+        let (at, term) = (lead.commit_at, lead.term);
+        let is_last = term == self.term && std::mem::take(&mut self.lose_leader_on_propose);
+        if is_last && self.faults == Faults::On {
+            self.schedule_at(self.now + delay / 2, Event::LeaderLost(term));
+        }
+        self.schedule_at(
+            at,
+            Event::Commit(term, Box::new(PendingProposal { proposal, origin })),
+        );
+    }
+
+    /// Returns a random commit latency. An occasional slow disk write also delays all later proposals.
+    fn commit_latency(&mut self) -> u64 {
+        if self.fault_chance(SLOW_LOG_PERCENT) {
+            self.coverage.count(CoveragePoint::LogSlow);
+            return self.between(100, 2_500);
+        }
+        self.between(1, 12)
+    }
+
+    /// Proposes a status report, independently of the leader's steps. Some reports are so late that they
+    /// commit after the agent's next session has started.
+    fn propose_report(&mut self, proposal: Proposal) {
+        let origin = Origin::Reports;
+        let Some(term) = self.lead.as_ref().map(|lead| lead.term) else {
+            return;
+        };
+        if !self.fault_chance(LATE_REPORT_PERCENT) {
+            return self.propose(proposal, origin);
+        }
+        self.coverage.count(CoveragePoint::ReportLate);
+        let late = self.between(20, 4_000);
+        self.schedule_after(
+            late,
+            Event::Commit(term, Box::new(PendingProposal { proposal, origin })),
+        );
+    }
+
+    /// Schedules an immediate step.
+    pub(crate) fn step_now(&mut self) {
+        self.schedule_step(self.now);
+    }
+
+    fn schedule_step(&mut self, at: u64) {
+        let Some(lead) = &mut self.lead else {
+            return;
+        };
+        if lead.next_step_at.is_none_or(|scheduled| at < scheduled) {
+            lead.next_step_at = Some(at);
+            let term = lead.term;
+            self.schedule_at(at, Event::Step(term));
+        }
+    }
+
+    /// Runs one reconcile step of the leader. While a previous step's proposals are in flight, the step is
+    /// deferred until they are applied.
+    pub(crate) fn step(&mut self, term: u64) {
+        let now = self.now;
+        let Some(lead) = self.lead.as_mut().filter(|lead| lead.term == term) else {
+            return;
+        };
+        if lead.next_step_at.is_none_or(|at| at > now) {
+            return;
+        }
+        lead.next_step_at = None;
+        if lead.in_flight > 0 {
+            return;
+        }
+        let state = self.managers[lead.manager].state.clone();
+        let cluster_now = lead.now(now);
+        lead.seen.prune(&state);
+        let step = lead.leader.step(&state, &lead.seen, cluster_now);
+        let proposals = pack_proposals(cluster_now, step.groups);
+        let led_ms = cluster_now.ms_since(lead.seen.leader_since());
+        let mut precomputed = None;
+        // A stale leader's proposals never commit, so they are not checked.
+        if term == self.term {
+            self.check_grace_period(&state, &proposals, led_ms);
+            precomputed = self.check_step(&state, &proposals, cluster_now);
+            self.race_reconnect_with_eviction(&proposals);
+        }
+        let Some(lead) = &mut self.lead else {
+            return;
+        };
+        lead.in_flight = proposals.len();
+        lead.awaits_acks = step.awaits_acks;
+        let idle = proposals.is_empty();
+        if !idle {
+            let second = now / 1_000;
+            lead.steps = if lead.steps.0 == second {
+                (second, lead.steps.1 + 1)
+            } else {
+                (second, 1)
+            };
+            if lead.steps.1 > STEPS_PER_SECOND_MAX {
+                self.fail("the leader does not come to rest");
+            }
+        }
+        for proposal in proposals {
+            self.propose(proposal, Origin::Step(precomputed.take()));
+        }
+        if let (true, Some(wake_at)) = (idle, step.wake_at) {
+            // Wait at least 1 ms, or an expired timer that produces no change would loop forever.
+            self.schedule_step((now + wake_at.ms_since(cluster_now)).max(now + 1));
+        }
+    }
+
+    /// Handles an entry that the leader has applied: updates the agents and schedules a step.
+    pub(crate) fn leader_applied(&mut self, applied: &Applied, origin: Origin) {
+        match origin {
+            Origin::Step(_) => {
+                if let Some(lead) = &mut self.lead {
+                    lead.in_flight = lead.in_flight.saturating_sub(1);
+                }
+            }
+            Origin::SessionStart {
+                agent,
+                session,
+                epoch,
+                hello,
+            } => {
+                self.begin_session(agent, session, epoch, &hello);
+                self.full_report(agent, session, hello.reports);
+            }
+            Origin::Reports | Origin::Operator => {}
+        }
+        if !applied.events.is_empty() {
+            self.update_agents(applied);
+        }
+        self.step_now();
+    }
+
+    fn begin_session(&mut self, agent: usize, session: SessionId, epoch: u64, hello: &Hello) {
+        let node = self.agents[agent].node;
+        let now = self.now;
+        let Some(lead) = &mut self.lead else {
+            return;
+        };
+        let cluster_now = lead.now(now);
+        lead.seen.session_opened(node, session, epoch, cluster_now);
+        let set = assignments_for(&self.managers[lead.manager].state, node);
+        let update = convert::complete(&set);
+        lead.sessions.insert(
+            agent,
+            Session {
+                id: session,
+                epoch,
+                connection: hello.connection,
+                applied_version: hello.applied_version,
+                set,
+            },
+        );
+        self.send_to_agent(agent, LeaderMessage::Welcome(session, epoch));
+        self.send_to_agent(agent, LeaderMessage::Update(Box::new(update)));
+    }
+
+    fn update_agents(&mut self, applied: &Applied) {
+        let Some(lead) = &mut self.lead else {
+            return;
+        };
+        let state = &self.managers[lead.manager].state;
+        let batches = [std::sync::Arc::new(applied.events.clone().into())];
+        let mut updates = Vec::new();
+        for (agent, session) in &mut lead.sessions {
+            let changes = ChangeSet::from_batches(&batches, &session.set.view);
+            let difference = session.set.update(state, changes.as_ref());
+            if !difference.is_empty() {
+                updates.push((*agent, convert::increment(difference)));
+            }
+        }
+        if applied.index.is_multiple_of(ASSIGNMENT_CHECK_ENTRIES) {
+            self.check_assignments_sent();
+        }
+        for (agent, update) in updates {
+            self.send_to_agent(agent, LeaderMessage::Update(Box::new(update)));
+        }
+    }
+
+    /// Checks that each session's incrementally updated assignments match a full recomputation.
+    pub(crate) fn check_assignments_sent(&self) {
+        let (Some(lead), Some(state)) = (&self.lead, self.leader_state()) else {
+            return;
+        };
+        for (agent, session) in &lead.sessions {
+            let expected = assignments_for(state, self.agents[*agent].node);
+            let missed = AssignmentDiff::between(&session.set, &expected);
+            if !missed.is_empty() {
+                self.fail(&format!("agent {agent} was not told of {missed:?}"));
+            }
+        }
+    }
+
+    /// Handles a message from an agent to the leader of `term`.
+    pub(crate) fn handle_agent_message(&mut self, term: u64, agent: usize, up: AgentMessage) {
+        if self.lead.as_ref().is_none_or(|lead| lead.term != term) || !self.agents[agent].linked {
+            return;
+        }
+        match up {
+            AgentMessage::Hello(hello) => self.handle_hello(agent, hello),
+            AgentMessage::Heartbeat(session, applied) => self.handle_heartbeat(agent, session, applied),
+            AgentMessage::Reports(session, reports) => self.handle_reports(agent, session, reports),
+            AgentMessage::Unknown(session, tasks) => self.handle_unknown_tasks(agent, session, &tasks),
+            AgentMessage::Engine(session, status) => self.handle_engine_status(agent, session, status),
+            AgentMessage::Broken(session) => self.end_session(agent, session),
+        }
+    }
+
+    fn handle_hello(&mut self, agent: usize, hello: Box<Hello>) {
+        let node = self.agents[agent].node;
+        let Some(lead) = &mut self.lead else {
+            return;
+        };
+        let cluster_now = lead.now(self.now);
+        let Some(stored) = self.managers[lead.manager].state.node(node) else {
+            return;
+        };
+        let node_arrival = SessionStart {
+            description: self.agents[agent].description.clone(),
+            boot_id: hello.boot.clone(),
+            addr: None,
+        };
+        let (epoch, change) = start_session(stored, node_arrival, cluster_now);
+        let session = self.ids.session(cluster_now);
+        let mut group = Group::new();
+        group.change(change);
+        let cause = Cause {
+            actor: Actor::Node(node),
+            action: "session".to_owned(),
+        };
+        let proposal = Proposal::new(cluster_now, cause, vec![group]);
+        self.propose(
+            proposal,
+            Origin::SessionStart {
+                agent,
+                session,
+                epoch,
+                hello,
+            },
+        );
+    }
+
+    fn handle_heartbeat(&mut self, agent: usize, session: SessionId, applied: u64) {
+        let node = self.agents[agent].node;
+        let now = self.now;
+        let Some(lead) = &mut self.lead else {
+            return;
+        };
+        let cluster_now = lead.now(now);
+        let before = lead.seen.node(node).map(|known| known.applied_index);
+        let known = lead.seen.heartbeat(node, session, applied, cluster_now).is_ok();
+        let advanced = known && before.is_some_and(|before| before < applied);
+        let state = self.managers[lead.manager]
+            .state
+            .node(node)
+            .map(|node| node.status.state);
+        let awaited = advanced && lead.awaits_acks;
+        if awaited || (known && state != Some(NodeState::Ready)) {
+            self.step_now();
+        }
+        let response = if known {
+            LeaderMessage::HeartbeatAck
+        } else {
+            LeaderMessage::UnknownSession(session)
+        };
+        self.send_to_agent_unordered(agent, response);
+    }
+
+    fn handle_engine_status(&mut self, agent: usize, session: SessionId, status: EngineHealth) {
+        let (node, now) = (self.agents[agent].node, self.now);
+        if let Some(lead) = &mut self.lead {
+            let cluster_now = lead.now(now);
+            if lead
+                .seen
+                .set_engine_health(node, session, status, cluster_now)
+                .is_ok()
+            {
+                self.step_now();
+            }
+        }
+    }
+
+    fn end_session(&mut self, agent: usize, session: SessionId) {
+        let node = self.agents[agent].node;
+        let Some(lead) = &mut self.lead else {
+            return;
+        };
+        lead.seen.session_closed(node, session);
+        if lead.sessions.get(&agent).is_some_and(|open| open.id == session) {
+            lead.sessions.remove(&agent);
+        }
+        self.step_now();
+    }
+
+    fn full_report(&mut self, agent: usize, session: SessionId, reports: Vec<(TaskId, TaskStatus)>) {
+        let ids: Vec<TaskId> = reports.iter().map(|(task, _)| *task).collect();
+        self.handle_reports(agent, session, reports);
+        let verdicts = self.verdicts(agent, session, &ids);
+        self.coverage.verdicts(&verdicts);
+        let removed: Vec<_> = verdicts
+            .into_iter()
+            .filter(|(_, verdict)| *verdict == ContainerDecision::Remove)
+            .collect();
+        if !removed.is_empty() {
+            self.send_to_agent(agent, LeaderMessage::Verdicts(removed));
+        }
+    }
+
+    fn handle_unknown_tasks(&mut self, agent: usize, session: SessionId, tasks: &[TaskId]) {
+        let verdicts = self.verdicts(agent, session, tasks);
+        self.coverage.verdicts(&verdicts);
+        self.send_to_agent(agent, LeaderMessage::Verdicts(verdicts));
+    }
+
+    fn verdicts(
+        &self,
+        agent: usize,
+        session: SessionId,
+        tasks: &[TaskId],
+    ) -> Vec<(TaskId, ContainerDecision)> {
+        let open = self.lead.as_ref().and_then(|lead| lead.sessions.get(&agent));
+        let (Some(open), Some(state)) = (open.filter(|open| open.id == session), self.leader_state()) else {
+            return Vec::new();
+        };
+        decide(state, self.agents[agent].node, open.applied_version, tasks)
+    }
+
+    /// Records task status reports in the leader's memory, and proposes those with a replicated state to the
+    /// log.
+    fn handle_reports(&mut self, agent: usize, session: SessionId, reports: Vec<(TaskId, TaskStatus)>) {
+        let (node, now) = (self.agents[agent].node, self.now);
+        let Some(lead) = &mut self.lead else {
+            return;
+        };
+        let Some(epoch) = lead
+            .sessions
+            .get(&agent)
+            .filter(|open| open.id == session)
+            .map(|open| open.epoch)
+        else {
+            return;
+        };
+        let cluster_now = lead.now(now);
+        let mut groups = Vec::new();
+        for (task, status) in reports {
+            // The leader keeps the message in memory only for transient states.
+            let message = if is_transient(status.state) {
+                status.message.clone()
+            } else {
+                String::new()
+            };
+            let progress = TaskProgress {
+                node,
+                state: status.state,
+                message,
+                since: cluster_now,
+                changed_at: cluster_now,
+            };
+            let accepted = lead.seen.set_progress(task, session, progress).is_ok();
+            if !accepted || is_transient(status.state) || status.state < TaskState::Ready {
+                continue;
+            }
+            let status = TaskStatus {
+                since: cluster_now,
+                epoch,
+                version: 0,
+                running_since: None,
+                ..status
+            };
+            let mut group = Group::new();
+            group.change(Change::TaskStatus {
+                task,
+                node,
+                status: Box::new(status),
+            });
+            groups.push(group);
+        }
+        if !groups.is_empty() {
+            let cause = Cause {
+                actor: Actor::Node(node),
+                action: "report".to_owned(),
+            };
+            self.propose_report(Proposal::new(cluster_now, cause, groups));
+        }
+    }
+}
