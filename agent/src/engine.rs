@@ -167,7 +167,7 @@ pub struct RegistryCredentials {
 /// Omits the password, so that it never appears in a log.
 impl std::fmt::Debug for RegistryCredentials {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Credentials")
+        f.debug_struct("RegistryCredentials")
             .field("host", &self.host)
             .field("username", &self.username)
             .finish_non_exhaustive()

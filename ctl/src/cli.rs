@@ -108,7 +108,7 @@ impl Cli {
     /// Runs the command.
     ///
     /// # Errors
-    /// Returns the command's error. [`crate::exit::of`] maps it to an exit code.
+    /// Returns the command's error. [`crate::exit::from_error`] maps it to an exit code.
     pub async fn run(self) -> anyhow::Result<Exit> {
         if self.stale && !self.noun.is_read_only() {
             let message = "--stale is for commands that only read: status, ls, ps, inspect, services, history, why, version";

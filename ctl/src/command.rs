@@ -89,7 +89,7 @@ pub(crate) fn warn(warnings: &[String]) {
     }
 }
 
-/// Runs `one` for each name and continues after failures. Returns an error that lists the failed names and
+/// Runs `action` for each name and continues after failures. Returns an error that lists the failed names and
 /// has the first failure's exit code.
 pub(crate) async fn for_each<F>(names: &[String], mut action: F) -> anyhow::Result<Exit>
 where
@@ -118,7 +118,7 @@ where
     Err(ExitError::with(*exit, message))
 }
 
-/// Fetches each named object with `one` and prints the results, even if some lookups fail.
+/// Fetches each named object with `fetch` and prints the results, even if some lookups fail.
 pub(crate) async fn inspect_each<F>(
     session: &Session,
     names: &[String],
@@ -139,7 +139,7 @@ where
     result
 }
 
-/// Runs the write `one` for each name, and prints each name that succeeded.
+/// Runs `write` for each name, and prints each name that succeeded.
 pub(crate) async fn write_each<F>(session: &Session, names: &[String], write: F) -> anyhow::Result<Exit>
 where
     F: AsyncFn(&mut ClusterClient, &str) -> anyhow::Result<WriteResult>,

@@ -169,7 +169,7 @@ async fn names(kind: &NameSet, line: &PartialCommandLine<'_>, env: &CompletionEn
     fetched
 }
 
-/// Connects to a manager and appends its object names to `found`. Errors are ignored, because completion
+/// Connects to a manager and appends its object names to `fetched`. Errors are ignored, because completion
 /// cannot display them.
 async fn fetch_names(
     kinds: &[NameQuery],

@@ -44,9 +44,9 @@ mod subject;
 mod token;
 mod verify;
 
-// Storage. A `IdentityDir` is the identity directory of a host or a CLI context. `folder.membership(machine)`
-// returns the cluster and node, `folder.credentials(Role::Worker)` loads the agent's `Credentials`, and
-// `folder.write_identity(…)` stores them. `machine_digest` binds the identity to the host.
+// Storage. An `IdentityDir` is the identity directory of a host or a CLI context. `dir.membership(machine)`
+// returns the cluster and node, `dir.credentials(Role::Worker)` loads the agent's `Credentials`, and
+// `dir.write_identity(…)` stores them. `machine_digest` binds the identity to the host.
 pub use certificate::{BACK_DATED_MS, Certificate, MalformedCertificate, RootCertificate, TrustedRoots};
 pub use directory::{
     IDENTITY_FORMAT, IdentityDir, IdentityDirError, MANAGERS_MAX, Membership, PreviousMembership,

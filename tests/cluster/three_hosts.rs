@@ -126,7 +126,7 @@ fn an_overloaded_node_is_not_declared_down() -> Result<()> {
             &format!("sleep {seconds}"),
         )?
         .ok()?;
-    // A node that was down in the meantime has a later `WatchResult`.
+    // A node that was down in the meantime has a later `Since`.
     assert_eq!(node_states(&cluster)?, states);
     assert_eq!(cluster.leader()?, leader, "the leader changed");
     assert_eq!(

@@ -12,7 +12,7 @@ use shoal_agent::session::reporter::{EngineStatus, Report, Reporter};
 use shoal_agent::task::assignments::{ApplyResult, Assignments, UpdateKind};
 use shoal_agent::task::generic_resources::ResourceSources;
 use shoal_agent::task::reconcile::{LocalState, apply_outcome, reconcile};
-use shoal_agent::task::{JobOutcome, NodeEnv as Sight, TaskAction, TaskRecord};
+use shoal_agent::task::{JobOutcome, NodeEnv, TaskAction, TaskRecord};
 use shoal_core::dispatcher::unknown_containers::{AppliedVersion, ContainerDecision};
 use shoal_core::seen::EngineHealth;
 use shoal_proto::id::{ClusterId, NodeId, SessionId, TaskId};
@@ -225,8 +225,8 @@ impl Agent {
         Timestamp::from_ms(now + self.clock_offset_ms)
     }
 
-    fn node_env(&self, now: u64) -> Sight {
-        Sight {
+    fn node_env(&self, now: u64) -> NodeEnv {
+        NodeEnv {
             now: self.clock(now),
             boot: self.facts.boot.clone(),
             instance: self.engine.instance(),

@@ -7,7 +7,7 @@
 use shoal_core::dispatcher::unknown_containers::ContainerDecision;
 use shoal_core::orchestrator::context::policy_of;
 use shoal_core::orchestrator::crash_loop;
-use shoal_core::state::{Applied, Object, StateEvent as Changed};
+use shoal_core::state::{Applied, Object, StateEvent};
 use shoal_proto::id::TaskId;
 use shoal_proto::object::job::{JobState, JobStatus};
 use shoal_proto::object::node::NodeState;
@@ -204,7 +204,7 @@ impl Coverage {
         }
     }
 
-    fn change(&mut self, event: &Changed) {
+    fn change(&mut self, event: &StateEvent) {
         match (event.before(), event.after()) {
             (None, Some(Object::Task(task))) => self.task(None, task),
             (Some(Object::Task(before)), Some(Object::Task(after))) => self.task(Some(before), after),

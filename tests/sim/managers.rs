@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use shoal_core::invariants::{self, Transition};
 use shoal_core::state::watch::EventRing;
-use shoal_core::state::{Applied, Group, Object, Proposal, State, StateEvent as Changed};
+use shoal_core::state::{Applied, Group, Object, Proposal, State, StateEvent};
 use shoal_proto::digest::Digest;
 use shoal_proto::id::SessionId;
 use shoal_proto::object::Cause;
@@ -86,7 +86,7 @@ pub(crate) struct Log {
 struct CommittedEntry {
     proposal: Arc<Proposal>,
     checksum: Digest,
-    events: Vec<Changed>,
+    events: Vec<StateEvent>,
 }
 
 /// A simulated manager.
@@ -393,7 +393,7 @@ fn format_entry(proposal: &Proposal, applied: &Applied) -> String {
     )
 }
 
-fn format_change(event: &Changed) -> String {
+fn format_change(event: &StateEvent) -> String {
     let key = event.key();
     match event.after() {
         None => format!("{key} is gone"),

@@ -19,7 +19,7 @@ pub(crate) static MUTANTS: [Mutant; 16] = [
     Mutant {
         name: "a guard is not checked",
         file: "manager/core/src/state/apply.rs",
-        from: "self.check(guard)?",
+        from: "self.check_guard(guard)?",
         to: "()",
     },
     Mutant {
@@ -31,23 +31,23 @@ pub(crate) static MUTANTS: [Mutant; 16] = [
     Mutant {
         name: "a new leader gives nodes no new deadline",
         file: "manager/core/src/dispatcher/liveness.rs",
-        from: "led_since + limit_ms",
+        from: "leader_since + limit_ms",
         to: "node.status.since + limit_ms",
     },
     Mutant {
         name: "an update replaces one slot more than it may",
         file: "manager/core/src/orchestrator/update.rs",
-        from: "at_once.saturating_sub(self.in_progress)",
-        to: "at_once.saturating_add(1).saturating_sub(self.in_progress)",
+        from: "parallelism.saturating_sub(self.in_progress)",
+        to: "parallelism.saturating_add(1).saturating_sub(self.in_progress)",
     },
     Mutant {
         name: "attempts are forgotten when a manager reads its snapshot",
         file: "manager/core/src/state/snapshot.rs",
         from: "state.insert_row(object)",
         to: "state.insert_row(match object {
-            Object::Slot(slot) => Object::Slot(Arc::new(shoal_proto::service::Slot {
+            Object::Slot(slot) => Object::Slot(Arc::new(shoal_proto::object::service::Slot {
                 attempts_total: 0,
-                ..shoal_proto::service::Slot::clone(&slot)
+                ..shoal_proto::object::service::Slot::clone(&slot)
             })),
             other => other,
         })",
@@ -56,7 +56,7 @@ pub(crate) static MUTANTS: [Mutant; 16] = [
         name: "a place that was inherited is not freed",
         file: "manager/core/src/scheduler/node_view.rs",
         from: "!task.status.state.is_terminal()",
-        to: "!task.status.state.is_terminal() || task.plan.inherits.is_some()",
+        to: "!task.status.state.is_terminal() || task.plan.inherits_from.is_some()",
     },
     Mutant {
         name: "what a set does not list is removed",
@@ -91,7 +91,7 @@ pub(crate) static MUTANTS: [Mutant; 16] = [
     Mutant {
         name: "a watcher is not told that events were forgotten",
         file: "manager/core/src/state/watch.rs",
-        from: "(self.forgotten..=self.newest).contains(&index)",
+        from: "(self.discarded_index..=self.newest).contains(&index)",
         to: "true",
     },
     Mutant {
@@ -115,7 +115,7 @@ pub(crate) static MUTANTS: [Mutant; 16] = [
     Mutant {
         name: "a deploy waits for the global task of a dead node",
         file: "manager/core/src/orchestrator/deploy_progress.rs",
-        from: "(last.is_some() || lacks_node)",
-        to: "(last.is_some() || (lacks_node && false))",
+        from: "(last.is_some() || has_lost_node)",
+        to: "(last.is_some() || (has_lost_node && false))",
     },
 ];

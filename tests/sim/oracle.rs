@@ -7,7 +7,7 @@ use shoal_agent::task::{StopCause, TaskAction};
 use shoal_core::dispatcher::liveness::heartbeat_timeout_ms;
 use shoal_core::invariants::{self, Transition};
 use shoal_core::orchestrator::evict::EvictionBudget;
-use shoal_core::state::{Applied, Change, GroupResult, Object, Proposal, State, StateEvent as Changed};
+use shoal_core::state::{Applied, Change, GroupResult, Object, Proposal, State, StateEvent};
 use shoal_proto::id::{RequestId, TaskId};
 use shoal_proto::object::node::NodeState;
 use shoal_proto::object::reason::Reason;
@@ -145,7 +145,7 @@ impl World {
     /// Records the tasks that an entry created.
     pub(crate) fn record_created_tasks(&mut self, applied: &Applied) {
         for event in &applied.events {
-            if let Changed::Put {
+            if let StateEvent::Put {
                 before: None,
                 after: Object::Task(task),
             } = event

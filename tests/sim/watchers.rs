@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use shoal_core::state::watch::{WatchFilter, WatchResult};
-use shoal_core::state::{Object, ObjectKey, State, StateEvent as Changed};
+use shoal_core::state::{Object, ObjectKey, State, StateEvent};
 use shoal_proto::object::ObjectKind;
 
 use crate::coverage::CoveragePoint;
@@ -38,7 +38,7 @@ impl Watcher {
 
     /// Applies an event. Fails unless its previous value matches the local copy, which detects lost,
     /// duplicated and reordered events.
-    fn apply(&mut self, index: u64, event: &Changed) -> Result<(), String> {
+    fn apply(&mut self, index: u64, event: &StateEvent) -> Result<(), String> {
         let (key, is_watched) = (event.key(), |object: &&Object| {
             self.interest.matches_object(object)
         });

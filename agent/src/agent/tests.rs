@@ -96,7 +96,7 @@ impl TestNode {
         }
     }
 
-    /// Collects reports until `holds` is true. Panics after ten seconds.
+    /// Collects reports until `condition` is true. Panics after ten seconds.
     async fn until(&mut self, description: &str, condition: impl Fn(&Self) -> bool) {
         let waited = tokio::time::timeout(Duration::from_secs(10), async {
             loop {

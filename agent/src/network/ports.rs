@@ -84,7 +84,7 @@ impl PortReservations {
     }
 
     /// Starts listening on the bound TCP sockets, which locks out other processes. Call it after the ruleset
-    /// is applied. A port that another process took in between is retried by the next `reservation`.
+    /// is applied. A port that another process took in between is retried by the next `reserve`.
     pub(super) fn listen(&mut self) {
         let all = std::mem::take(&mut self.0).into_iter();
         let reserved = all.filter_map(|(key, reservation)| match reservation {

@@ -184,7 +184,7 @@ fn index(arguments: &[Value]) -> Result<Value, TemplateError> {
     })
 }
 
-/// Converts dotted placeholder names into nested maps, so that `.Service.Name` is the key `NftTableName` in the map
+/// Converts dotted placeholder names into nested maps, so that `.Service.Name` is the key `Name` in the map
 /// `Service`.
 fn value_tree(values: &PlaceholderValues) -> Value {
     let mut root = BTreeMap::new();

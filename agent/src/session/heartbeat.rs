@@ -143,7 +143,8 @@ async fn send_heartbeats(
     let mut client: Option<DispatcherClient<Channel>> = None;
     loop {
         let applied_index = progress.borrow_and_update().applied;
-        // One period between heartbeats plus this timeout must fit in the new leader's deadline: see the core's `judge_unheard`.
+        // One period between heartbeats plus this timeout must fit in the new leader's deadline:
+        // see the core's `evaluate_without_session`.
         let timeout = period * 3 / 2;
         let sent = tokio::time::timeout(timeout, async {
             let mut connected = match client.take() {

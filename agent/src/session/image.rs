@@ -100,7 +100,7 @@ mod tests {
     use crate::engine::fake::{FakeCore, FakeEngine};
     use crate::session::bulk::BulkInput;
 
-    /// Uploads `pieces` as an archive, which for the fake Engine is just the image name. Omitting
+    /// Uploads `chunks` as an archive, which for the fake Engine is just the image name. Omitting
     /// `BulkInput::End` simulates a dropped connection.
     async fn upload(engine: &FakeEngine, image: &str, chunks: Vec<BulkInput>) -> Result<(), String> {
         let ((input, input_rx), (out, _responses)) = (mpsc::channel(8), mpsc::channel(8));

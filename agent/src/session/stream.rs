@@ -167,7 +167,7 @@ impl<'a> SessionStream<'a> {
         }
     }
 
-    /// Handles a message from the manager. Returns `Remaining` if the message ends the session.
+    /// Handles a message from the manager. Returns `Some` if the message ends the session.
     fn handle_message(&mut self, message: Down) -> Option<DisconnectReason> {
         match message {
             Down::Redirect(redirect) => return Some(DisconnectReason::Redirect(redirect.leader)),

@@ -136,7 +136,7 @@ impl ConnectTarget {
         ))
     }
 
-    /// Connects to a manager, trying the address `again` last. Renews the context's certificate if it is past
+    /// Connects to a manager, trying `failed_address` last. Renews the context's certificate if it is past
     /// half its lifetime.
     ///
     /// # Errors

@@ -334,7 +334,7 @@ where
     D::try_from(message).map_err(|error| decode_error(&error.to_string()))
 }
 
-/// Like [`read`], for a required field. `field` names the field in the error.
+/// Like [`decode`], for a required field. `field` names the field in the error.
 pub(super) fn decode_required<W, D>(message: Option<W>, field: &str) -> anyhow::Result<D>
 where
     D: TryFrom<W>,

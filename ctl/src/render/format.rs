@@ -70,7 +70,7 @@ fn parse_list_format(text: &str) -> Result<ListFormat, String> {
     }
 }
 
-/// Parses a [`InspectFormat`].
+/// Parses an [`InspectFormat`].
 pub fn parse_inspect_format(text: &str) -> Result<InspectFormat, String> {
     match text {
         "json" => Ok(InspectFormat::Json),

@@ -23,7 +23,7 @@ pub struct FormatTemplate {
 
 impl fmt::Debug for FormatTemplate {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Template").field(&self.text).finish()
+        f.debug_tuple("FormatTemplate").field(&self.text).finish()
     }
 }
 

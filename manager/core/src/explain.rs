@@ -26,12 +26,12 @@ use shoal_proto::time::Timestamp;
 
 use crate::scheduler::NodeCache;
 use crate::state::State;
-use crate::text as words;
+use crate::text;
 
 pub use fix::Fix;
 pub use placement::NodeFilterResult;
 pub use timeline::TimelineEntry;
-pub(crate) use words::duration;
+pub(crate) use text::duration;
 
 /// Maximum number of slots, tasks or other items of one kind in an explanation.
 pub const LISTED_MAX: usize = 100;
@@ -92,7 +92,7 @@ impl<'a> ExplainContext<'a> {
     }
 
     fn node_name(&self, id: NodeId) -> String {
-        words::node_name(self.state, id)
+        text::node_name(self.state, id)
     }
 
     /// Returns `web.1`, or `web.HOST` for a global service.
@@ -121,7 +121,7 @@ impl<'a> ExplainContext<'a> {
 
     /// Formats a reason with node names instead of ids.
     pub(crate) fn reason(&self, reason: &Reason) -> String {
-        words::reason(self.state, reason)
+        text::reason(self.state, reason)
     }
 
     fn task(&self, id: TaskId) -> Option<&'a Arc<shoal_proto::object::task::Task>> {

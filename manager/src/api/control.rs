@@ -6,7 +6,7 @@
 //!
 //! - A read takes a `View` of the state, which is linearizable unless the request allows stale data, and
 //!   converts objects to their wire types.
-//! - A write validates the request, builds an `WriteContext` from the caller and the request id, and passes a
+//! - A write validates the request, builds a `WriteContext` from the caller and the request id, and passes a
 //!   planning closure to `Api::write`. The closure may run several times, for example after a conflict, and
 //!   does not run at all for a retry of a request that was already committed.
 //! - A request for data that only the nodes have, such as volumes, images or resource usage, goes to the

@@ -7,11 +7,11 @@
 //! | `Session` | hello, task reports | welcome, assignments, commands |
 //! | `Heartbeat` | applied index | heartbeat period |
 //! | `FetchContent` | version id | content of a secret or config |
-//! | `BulkConnections` | responses, stream output | requests, stream input |
+//! | `Bulk` | responses, stream output | requests, stream input |
 //!
 //! Each node has at most one live session. The leader sends the complete assignment set at the start and
 //! incremental updates afterwards. A follower, or a leader that loses leadership, redirects the agent, which
-//! then opens a new session with a full task report. Slow or large exchanges use the `BulkConnections` call: either the
+//! then opens a new session with a full task report. Slow or large exchanges use the `Bulk` call: either the
 //! node's shared connection, or a dedicated pipe for a stream such as exec, logs or volume data.
 //!
 //! The calling node is always taken from its certificate, so an agent can act only for its own node.

@@ -1,4 +1,4 @@
-//! Handles `ExecProtocol`: resolves the task and its node, logs the operator and the command, and relays the streams
+//! Handles `Exec`: resolves the task and its node, logs the operator and the command, and relays the streams
 //! between the client and the node's agent.
 
 use std::sync::Arc;

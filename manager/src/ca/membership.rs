@@ -51,7 +51,7 @@ pub fn membership_state(state: &State, identity: &Identity, key: &Digest) -> Mem
     }
 }
 
-/// Like `standing`, for a state that may lag behind the leader's. An unrecorded key is `Unknown` rather than
+/// Like `membership_state`, for a state that may lag behind the leader's. An unrecorded key is `Unknown` rather than
 /// `Superseded` if its certificate is newer than the state. Otherwise a follower would reject a leader that
 /// has a new key, and would never receive the entry that records the key.
 #[must_use]
@@ -81,7 +81,7 @@ pub struct StateMembership<F>(pub F);
 
 impl<F> fmt::Debug for StateMembership<F> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("StateMembers")
+        f.write_str("StateMembership")
     }
 }
 

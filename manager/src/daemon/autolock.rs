@@ -65,7 +65,7 @@ pub(crate) async fn run(
     stop.run_until_cancelled(sync_loop).await;
 }
 
-/// Applies the autolock setting `wanted`, which moves the certificate's private key into or out of the
+/// Applies the autolock setting `desired`, which moves the certificate's private key into or out of the
 /// keyring. The key is written to its new location before it is deleted from the old one.
 async fn apply_lock(
     identity_store: &IdentityStore,

@@ -372,7 +372,7 @@ async fn watch_for_eviction(daemon: &Daemon, manager: &Manager) -> Eviction {
     }
 }
 
-/// Handles a local command on a running manager. Returns `Remaining` if the command ends the membership.
+/// Handles a local command on a running manager. Returns `Some` if the command ends the membership.
 async fn handle_command(daemon: &Daemon, manager: &Manager, command: DaemonCommand) -> Option<MembershipEnd> {
     let current = manager.live_credentials.load();
     let membership = daemon

@@ -268,7 +268,7 @@ impl RaftHandle {
         self.inner.applied.borrow().last.map(|l| l.index)
     }
 
-    /// Subscribes to the disk status, which is `Remaining` while the disk is full.
+    /// Subscribes to the disk status, which is `Some` while the disk is full.
     pub fn disk(&self) -> watch::Receiver<Option<DiskFull>> {
         self.inner.disk.watch()
     }

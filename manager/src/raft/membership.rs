@@ -303,7 +303,7 @@ impl RaftHandle {
     }
 }
 
-// Classifies the result of a membership change. `Ok(Remaining(reason))` means that the change should be retried.
+// Classifies the result of a membership change. `Ok(Some(reason))` means that the change should be retried.
 fn retry_reason(changed: ChangeResult) -> Result<Option<String>, MembershipError> {
     let error = match changed {
         Ok(()) => return Ok(None),

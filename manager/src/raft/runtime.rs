@@ -17,7 +17,7 @@ const THREADS: usize = 2;
 pub struct RaftRuntime(Option<Runtime>);
 
 impl RaftRuntime {
-    /// Runs [`super::start`] on a new runtime.
+    /// Runs [`super::start()`] on a new runtime.
     ///
     /// # Errors
     /// Fails if the threads cannot be created or the log cannot be opened.

@@ -20,7 +20,7 @@ pub(crate) fn new_raft_id() -> u64 {
     rand::random_range(1..=MAX_RAFT_ID)
 }
 
-/// Populates the empty directory of `config`, so that [`super::start`] finds `me` as the only member and
+/// Populates the empty directory of `config`, so that [`super::start()`] finds `me` as the only member and
 /// `snapshot` as the state at `index`. After an error, the caller must empty the directory again.
 pub(crate) async fn seed(
     config: RaftConfig,

@@ -112,7 +112,7 @@ pub struct RestoreCommand {
 /// Omits the snapshot, which holds the cluster's secrets.
 impl fmt::Debug for RestoreCommand {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("RestoreOrder").finish_non_exhaustive()
+        f.debug_struct("RestoreCommand").finish_non_exhaustive()
     }
 }
 

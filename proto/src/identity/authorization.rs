@@ -44,7 +44,7 @@ impl AuthorizationLayer {
 
 impl std::fmt::Debug for AuthorizationLayer {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("CallTableLayer")
+        f.write_str("AuthorizationLayer")
     }
 }
 
@@ -68,7 +68,7 @@ pub struct AuthorizedService<S> {
 
 impl<S> std::fmt::Debug for AuthorizedService<S> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Guarded")
+        f.write_str("AuthorizedService")
     }
 }
 

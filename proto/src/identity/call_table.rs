@@ -23,7 +23,7 @@ pub struct AllowedCallers(u8);
 impl AllowedCallers {
     /// Any caller, even without a certificate.
     pub const ANYONE: Self = Self(1);
-    /// Agents. The handler takes the node id from the certificate, or checks it with [`Caller::must_be`].
+    /// Agents. The handler takes the node id from the certificate, or checks it with [`Caller::require_node`].
     pub const AGENT: Self = Self(2);
     /// Callers with a manager certificate.
     pub const MANAGER: Self = Self(4);

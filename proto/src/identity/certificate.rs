@@ -143,7 +143,7 @@ pub struct RootCertificate(CertificateDer<'static>);
 
 impl std::fmt::Debug for RootCertificate {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "Root({})", self.digest())
+        write!(f, "RootCertificate({})", self.digest())
     }
 }
 

@@ -33,7 +33,7 @@ pub struct Cluster {
     pub tokens: TokenGenerations,
     /// Single-use tokens. Used and expired ones are kept for a while, so that a client gets a specific error.
     pub one_use_tokens: Vec<OneUseToken>,
-    /// The last Raft id allocated. The next manager gets the following number.
+    /// Unused, because Raft ids are random. Kept only for compatibility with the stored format.
     pub last_raft_id: u64,
     /// Removed nodes, which are rejected permanently. The oldest entries are dropped beyond
     /// `REMOVED_NODES_MAX`.

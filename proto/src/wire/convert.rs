@@ -1,6 +1,6 @@
 //! Conversions between domain types and wire types.
 //!
-//! A domain type converts to its wire type with `Origin`. The reverse is a `TryFrom` that validates the input.
+//! A domain type converts to its wire type with `From`. The reverse is a `TryFrom` that validates the input.
 //! All validation failures use one error type, `InvalidField`, which names the field's path and the expected
 //! value. The path is built from the inside out, as each enclosing message prepends its field name.
 
@@ -103,7 +103,7 @@ impl<T, E: Into<InvalidField>> FieldContext<T> for Result<T, E> {
     }
 }
 
-/// Implements `Origin` in both directions for domain and wire enums with identical variant names.
+/// Implements `From` in both directions for domain and wire enums with identical variant names.
 macro_rules! enums {
     ($($wire:ident = $domain:path { $($variant:ident),+ $(,)? })+) => {$(
         impl From<$domain> for crate::wire::$wire {

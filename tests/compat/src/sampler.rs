@@ -1,7 +1,7 @@
 //! Generates fully populated values of any type, and records the type's stored layout.
 //!
 //! [`Sampler`] is a serde deserializer without input. It returns a non-default value for every call: options
-//! are `Remaining`, collections have one element, and each enum cycles through its variants. The calls themselves
+//! are `Some`, collections have one element, and each enum cycles through its variants. The calls themselves
 //! reveal the names, order and types of all fields and variants, which the sampler collects as a [`Schema`].
 
 use std::collections::BTreeMap;

@@ -275,7 +275,7 @@ impl Host {
         self.exec_with_timeout(EXEC_TIMEOUT, command)
     }
 
-    /// Runs a shell command on the host. After the timeout `timeout`, the command is killed and the exit code
+    /// Runs a shell command on the host. After `timeout`, the command is killed and the exit code
     /// is 124.
     pub fn exec_with_timeout(&self, timeout: Duration, command: &str) -> Result<Output> {
         let seconds = format!("{}", timeout.as_secs_f64());

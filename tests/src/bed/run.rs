@@ -47,7 +47,7 @@ pub enum BedError {
     Other(String),
 }
 
-/// Delegates to `ProgressDisplay`, because a test that returns an error prints its `Debug` form, which would escape
+/// Delegates to `Display`, because a test that returns an error prints its `Debug` form, which would escape
 /// newlines.
 impl std::fmt::Debug for BedError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -129,7 +129,7 @@ pub(super) fn describe(command: &Command) -> String {
     line
 }
 
-/// Polls `poll` until it returns `Ok` or the timeout `timeout` expires. The timeout error includes the last
+/// Polls `poll` until it returns `Ok` or `timeout` expires. The timeout error includes the last
 /// `Err`.
 pub fn wait_for<T>(
     description: &str,

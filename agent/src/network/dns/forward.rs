@@ -88,8 +88,8 @@ impl Forwarder {
     /// Forwards `query`, a complete and already validated message, and returns the resolver's response.
     ///
     /// The query goes out over the transport it arrived on, so that the response has a size that the client
-    /// accepts. It goes to the container's `own` resolvers, or to the host's if there are none. Addresses in
-    /// `ours` are skipped.
+    /// accepts. It goes to the container's `custom` resolvers, or to the host's if there are none. Addresses in
+    /// `gateways` are skipped.
     ///
     /// # Errors
     /// Fails if no resolver is usable or none responds in time.

@@ -9,7 +9,7 @@
 //! ```
 //!
 //! `SHOAL-FORWARD` needs both jumps. The Engine moves its own rules to the top of `FORWARD` when it creates a
-//! network, so only the jump in `DOCKER-USER` always precedes them. An operator's `RECOVER_NODE` rule skips that
+//! network, so only the jump in `DOCKER-USER` always precedes them. An operator's `RETURN` rule skips that
 //! jump.
 
 use std::collections::BTreeMap;

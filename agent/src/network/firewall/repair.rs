@@ -127,7 +127,7 @@ impl FirewallStatus {
     }
 }
 
-/// Configures a firewalld that owns its table, and removes that table's chains from `base_chains`.
+/// Configures a firewalld that owns its table, and removes that table's chains from `bases`.
 async fn repair_firewalld(
     firewalld: &Firewalld,
     bases: &mut Vec<ForeignBaseChain>,

@@ -1,5 +1,5 @@
 //! The Linux implementation of `Kernel`. It uses netlink for devices and routing, `nft` for the ruleset and
-//! `/proc/sys` for sysctls. It touches only objects identified by the names and numbers in `ours`.
+//! `/proc/sys` for sysctls. It touches only objects identified by the names and numbers in `naming`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};

@@ -98,7 +98,7 @@ impl LinuxKernel {
         Ok(self.remove_link(device.index, what).await?)
     }
 
-    /// Configures the device. Sets `drift` to the first part that differed from `wish`, also on failure.
+    /// Configures the device. Sets `drift` to the first part that differed from `config`, also on failure.
     async fn configure_wireguard(
         &self,
         config: &WireguardConfig,

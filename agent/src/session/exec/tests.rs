@@ -56,7 +56,7 @@ impl ExecFixture {
         next.expect("an answer").and_then(|up| up.message)
     }
 
-    /// Waits until the fake Engine has recorded the call `wanted`.
+    /// Waits until the fake Engine has recorded the call `expected`.
     async fn wait_for_call(&self, expected: &str) {
         let is_called = || {
             self.engine

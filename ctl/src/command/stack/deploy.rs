@@ -318,7 +318,7 @@ async fn services(cluster: &mut ClusterClient, stack: &str) -> anyhow::Result<Ve
     cluster.services(vec![format!("stack={stack}")]).await
 }
 
-/// Fetches the current spec of each service in `wanted` that already exists, by name.
+/// Fetches the current spec of each service in `desired` that already exists, by name.
 async fn running(
     cluster: &mut ClusterClient,
     desired: &[ServiceSpec],

@@ -51,7 +51,7 @@ async fn wait_for_outcome(
     resolve_outcome(cluster, deployed, observed, wait).await
 }
 
-/// Combines `seen`, the result of waiting for the services, with the outcome that the managers recorded. If
+/// Combines `observed`, the result of waiting for the services, with the outcome that the managers recorded. If
 /// the whole stack is rolling back, waits for the rollback too.
 async fn resolve_outcome(
     cluster: &mut ClusterClient,

@@ -101,7 +101,7 @@ pub(super) fn read(
 }
 
 /// Returns the target platforms, both as written and parsed. They come from `build.platforms`, or else from
-/// the service's `parse_platform:`. If both are set, the list must contain the service's platform.
+/// the service's `platform:`. If both are set, the list must contain the service's platform.
 fn platforms(
     reader: &mut ModelReader<'_>,
     service: &Section<'_, '_>,
@@ -118,7 +118,7 @@ fn platforms(
         }
     }
     let service_platform = reader.spanned_text(service, "platform");
-    // An invalid `parse_platform:` is reported when the service itself is read.
+    // An invalid `platform:` is reported when the service itself is read.
     let service_platform =
         service_platform.and_then(|name| Some((super::service::parse_platform(&name.value).ok()?, name)));
     let Some((service_platform, name)) =

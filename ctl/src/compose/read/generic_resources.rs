@@ -1,4 +1,4 @@
-//! Reads requests for generic resources, such as GPUs, that each task uses exclusively: `read_gpus:`, and
+//! Reads requests for generic resources, such as GPUs, that each task uses exclusively: `gpus:`, and
 //! `devices:` and `generic_resources:` under `reservations:`.
 
 use std::collections::BTreeMap;

@@ -1,4 +1,4 @@
-//! Reads `parse_pull_policy:`, which controls when a node pulls an image from the registry.
+//! Reads `pull_policy:`, which controls when a node pulls an image from the registry.
 
 use shoal_proto::spec::container::PullPolicy;
 

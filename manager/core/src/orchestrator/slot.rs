@@ -1,5 +1,5 @@
-//! Classifies the tasks of a slot as the main task, its replacement, or surplus. Read-only: the `act` module
-//! decides how to change them.
+//! Classifies the tasks of a slot as the main task, its replacement, or surplus. Read-only: the
+//! `slot_reconciler` module decides how to change them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -14,7 +14,7 @@
 //!    required approval.
 //! 4. It completes the rollout once no slot is left and the newest task has passed the monitoring period.
 //!
-//! This module only selects slots. The `act` module replaces their tasks.
+//! This module only selects slots. The `slot_reconciler` module replaces their tasks.
 
 mod approval;
 mod deadline;

@@ -211,7 +211,7 @@ fn ensure_connection(api: &Api, node: NodeId) -> Result<watch::Receiver<bool>, S
     Ok(receiver)
 }
 
-/// Handles the `BulkConnections` call with which an agent opens a requested shared connection or pipe.
+/// Handles the `Bulk` call with which an agent opens a requested shared connection or pipe.
 pub(super) async fn attach(
     api: &Api,
     node: NodeId,

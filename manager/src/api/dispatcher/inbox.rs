@@ -1,5 +1,5 @@
 //! Handles the messages that an agent sends in a session. Replicated task states go to the report queue;
-//! transient states only update the leader's in-memory `VolumeInventory`.
+//! transient states only update the leader's in-memory `Seen`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Tests of `ExecProtocol`: streaming in both directions between a client and an agent, and cleanup when either side
+//! Tests of `Exec`: streaming in both directions between a client and an agent, and cleanup when either side
 //! disconnects.
 
 use shoal_proto::identity::Role;
@@ -6,8 +6,8 @@ use shoal_proto::wire;
 use shoal_proto::wire::bulk_down::Message as Down;
 use shoal_proto::wire::bulk_up::Message as Up;
 use shoal_proto::wire::control_client::ControlClient;
-use shoal_proto::wire::exec_down::Message as Heard;
-use shoal_proto::wire::exec_up::Message as Said;
+use shoal_proto::wire::exec_down::Message as ExecResponse;
+use shoal_proto::wire::exec_up::Message as ExecRequest;
 use shoal_proto::wire::session_down::Message;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
@@ -111,13 +111,13 @@ async fn run(
         r#ref: target.to_owned(),
         command: Some(command),
     };
-    let message = Some(Said::Start(start));
+    let message = Some(ExecRequest::Start(start));
     requests.send(wire::ExecUp { message }).await.unwrap();
     let responses = control.exec(ReceiverStream::new(outbound)).await?;
     Ok((requests, responses.into_inner()))
 }
 
-async fn next(responses: &mut Streaming<wire::ExecDown>) -> Result<Option<Heard>, Status> {
+async fn next(responses: &mut Streaming<wire::ExecDown>) -> Result<Option<ExecResponse>, Status> {
     let next = tokio::time::timeout(TEST_TIMEOUT, responses.message()).await;
     Ok(next.expect("an answer")?.map(|down| down.message.unwrap()))
 }
@@ -131,7 +131,7 @@ async fn echoes_a_megabyte_through_a_follower() {
     let mut control = ControlClient::new(channel(&second, &credentials.unwrap()).await);
 
     let (requests, mut responses) = run(&mut control, "web").await.unwrap();
-    let Some(Heard::Started(started)) = next(&mut responses).await.unwrap() else {
+    let Some(ExecResponse::Started(started)) = next(&mut responses).await.unwrap() else {
         panic!("not started");
     };
     assert_eq!(
@@ -142,18 +142,18 @@ async fn echoes_a_megabyte_through_a_follower() {
     let payload = sent.clone();
     tokio::spawn(async move {
         for chunk in payload.chunks(64 * 1024) {
-            let message = Some(Said::Input(chunk.to_vec()));
+            let message = Some(ExecRequest::Input(chunk.to_vec()));
             requests.send(wire::ExecUp { message }).await.unwrap();
         }
     });
     let mut echoed = Vec::new();
     let end = loop {
         match next(&mut responses).await.unwrap().expect("more") {
-            Heard::Output(bytes) => echoed.extend(bytes),
+            ExecResponse::Output(bytes) => echoed.extend(bytes),
             other => break other,
         }
     };
-    assert_eq!(end, Heard::ExitCode(3));
+    assert_eq!(end, ExecResponse::ExitCode(3));
     assert!(echoed == sent, "{} bytes came back", echoed.len());
     assert_eq!(next(&mut responses).await.unwrap(), None);
     let (_, received) = tokio::time::timeout(TEST_TIMEOUT, agent).await.unwrap().unwrap();
@@ -171,14 +171,14 @@ async fn pipe_closes_when_either_side_disconnects() {
     let mut control = operator(&fixture).await;
     let (task, agent) = start_task(&fixture, ExecBehaviour::Echo).await;
     let (requests, mut responses) = run(&mut control, "web.1").await.unwrap();
-    assert!(matches!(next(&mut responses).await, Ok(Some(Heard::Started(_)))));
+    assert!(matches!(next(&mut responses).await, Ok(Some(ExecResponse::Started(_)))));
     drop((requests, responses));
     let (agent, _) = tokio::time::timeout(TEST_TIMEOUT, agent).await.unwrap().unwrap();
 
     let dying = tokio::spawn(serve_command(agent, ExecBehaviour::Disconnect));
     let (requests, mut responses) = run(&mut control, &task).await.unwrap();
-    assert!(matches!(next(&mut responses).await, Ok(Some(Heard::Started(_)))));
-    let message = Some(Said::Input(b"last words".to_vec()));
+    assert!(matches!(next(&mut responses).await, Ok(Some(ExecResponse::Started(_)))));
+    let message = Some(ExecRequest::Input(b"last words".to_vec()));
     requests.send(wire::ExecUp { message }).await.unwrap();
     let error = next(&mut responses).await.unwrap_err();
     assert_eq!(error.code(), Code::Aborted, "{error}");

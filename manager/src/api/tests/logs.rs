@@ -30,7 +30,7 @@ enum AfterLines {
 /// Produces a fake agent's response to a log request: timestamped lines, and the action after them.
 type LogResponder = fn(&wire::ReadLogs) -> (Vec<(u64, String)>, AfterLines);
 
-/// Runs a fake agent that reports its assigned tasks as running and serves log requests with `answer`.
+/// Runs a fake agent that reports its assigned tasks as running and serves log requests with `responder`.
 async fn run_agent(mut agent: FakeAgent, responder: LogResponder) {
     tokio::spawn(send_heartbeats(agent.client.clone(), agent.welcome.clone()));
     while let Ok(Some(down)) = agent.down.message().await {
@@ -98,7 +98,7 @@ fn timed_lines(lines: &[(u64, &str)]) -> Vec<(u64, String)> {
         .collect()
 }
 
-/// Waits until at least `wanted` tasks are running.
+/// Waits until at least `count` tasks are running.
 async fn running(control: &mut ControlClient<Channel>, count: usize) {
     let all = async {
         loop {

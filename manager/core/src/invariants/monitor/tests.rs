@@ -62,7 +62,7 @@ impl Bed {
     }
 
     /// Fails the task after it has run for `ran_ms` and stops it. Counts the failure against the update if
-    /// `counts` is `Remaining`.
+    /// `counts` is `Some`.
     fn fail_after(&mut self, ran_ms: u64, counts: Option<()>) -> Vec<&'static str> {
         self.fixture.report(self.task, self.node, TaskState::Running, 1);
         self.fixture.now = self.fixture.now + ran_ms;

@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures::future::join_all;
-use shoal_core::scheduler::filter::PlacementRequest as Fit;
+use shoal_core::scheduler::filter::PlacementRequest;
 use shoal_core::state::State;
 use shoal_proto::id::NodeId;
 use shoal_proto::object::node::Availability;
@@ -19,7 +19,7 @@ use crate::api::dispatcher::{AgentRequest, AgentResponse, query_agent};
 /// Returns the active, connected nodes that are suitable for the template, regardless of the tasks that
 /// already run on them.
 pub(super) fn eligible_nodes(api: &Api, state: &State, template: &TaskTemplate) -> Vec<NodeId> {
-    let fit = Fit::for_template(template);
+    let fit = PlacementRequest::for_template(template);
     let nodes = state.nodes().filter(|node| {
         node.plan.availability == Availability::Active
             && api.inner.sessions.is_open(node.id)

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use shoal_core::ops::PlanContext;
 use shoal_core::orchestrator::evict::is_lost;
-use shoal_core::scheduler::filter::PlacementRequest as Fit;
+use shoal_core::scheduler::filter::PlacementRequest;
 use shoal_core::scheduler::volumes::node_bound;
 use shoal_core::state::{Group, State};
 use shoal_proto::id::NodeId;
@@ -70,7 +70,7 @@ pub(crate) async fn discover(
     }
     let mut discovered = DiscoveredVolumes::default();
     for (service, slots, name) in mounts {
-        let fit = Fit::for_template(&service.template);
+        let fit = PlacementRequest::for_template(&service.template);
         let is_suitable = |node: &NodeId| {
             state
                 .node(*node)

@@ -2,7 +2,7 @@
 //!
 //! Struct fields with an *empty* value are omitted: `false`, zero, `None`, an empty string or collection, a
 //! struct with only empty fields, or the first variant of an enum if it has no data. Each type has at most
-//! one empty value, so different values never share an encoding. `Remaining` is never empty: an empty command
+//! one empty value, so different values never share an encoding. `Some` is never empty: an empty command
 //! differs from the image's default command.
 
 use std::fmt::Display;
