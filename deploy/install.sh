@@ -1,8 +1,8 @@
 #!/bin/sh
-# Installs Shoal on this host from the unpacked package beside it. Needs no network. Running it again upgrades.
-# The Engine's containers, and what a task of Shoal runs, are left alone.
+# Installs Shoal on this host from the unpacked package in this directory. Needs no network. Run it again to upgrade.
+# It does not touch the Engine's containers, including those of Shoal's tasks.
 #
-#   install.sh                 check the host, install, start the waiting daemons
+#   install.sh                 check the host, install, and start the daemons in standby
 #   install.sh --agent-only    without the manager
 #   install.sh --no-start      install, start nothing
 #   install.sh --check         only check the host
@@ -79,7 +79,7 @@ check_engine() {
   fi
 }
 
-# What the network of tasks stands on is named one by one.
+# Checks each kernel feature that tasks and their networks need, so that an error names the missing one.
 check_kernel() {
   [ -e /sys/fs/cgroup/cgroup.controllers ] || [ -d /sys/fs/cgroup/memory ] ||
     refuse "no cgroups with a memory controller at /sys/fs/cgroup: limits could not be kept"
@@ -105,7 +105,7 @@ check_kernel() {
   fi
 }
 
-# Only encrypted networks need it, and there is another way.
+# Kernel WireGuard is optional: only encrypted networks need it, and they can fall back to userspace WireGuard.
 check_seal() {
   if ip link add shoal-check type wireguard 2>/dev/null; then
     ip link del shoal-check
@@ -116,7 +116,7 @@ check_seal() {
   fi
 }
 
-# Each line is tried and not carried out.
+# Probes nftables features with `nft -c`, which validates commands without applying them.
 check_nft() {
   if ! command -v nft >/dev/null 2>&1; then
     refuse "nft is not installed: apt-get install nftables (1.0.6 or newer), or run install.sh --with-engine"
@@ -159,7 +159,7 @@ check_port() {
     '' | *"\"$owner\""*) ;;
     *)
       holder=$(echo "$line" | sed -n 's/.*users:((\"\([^\"]*\)\",pid=\([0-9]*\).*/\1 (process \2)/p')
-      # The Engine's proxy says little: the container behind it is what can be moved.
+      # The listener may be docker-proxy. Name the container behind it, which is what the operator can move.
       container=$(docker ps --filter "publish=$port" --format '{{.Names}}' 2>/dev/null | head -n 1)
       [ -z "$container" ] || holder="$holder for the container $container"
       refuse "TCP port $port, which $owner needs, is taken by ${holder:-another program}"
@@ -178,7 +178,7 @@ check_clock() {
   fi
 }
 
-# A program is replaced in one step; one that runs keeps its old file until its restart.
+# Replaces a file atomically. A running process keeps the old executable until it restarts.
 put() {
   install -D -m "$3" "$1" "$2.new"
   mv "$2.new" "$2"
@@ -191,7 +191,7 @@ install_files() {
   done
   put "$here/mount-secrets" /usr/local/lib/shoal/mount-secrets 755
   put "$here/uninstall.sh" /usr/local/lib/shoal/uninstall.sh 755
-  # Shells look there for what no package of the distribution brought.
+  # Shells search these directories for completions that are not from distribution packages.
   put "$here/completion/shoal.bash" /usr/local/share/bash-completion/completions/shoal 644
   put "$here/completion/shoal.zsh" /usr/local/share/zsh/site-functions/_shoal 644
   put "$here/completion/shoal.fish" /etc/fish/completions/shoal.fish 644

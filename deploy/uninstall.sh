@@ -3,7 +3,7 @@
 # --purge is given. Take the node out of its cluster first: shoal node rm NODE.
 #
 #   uninstall.sh            programs and units
-#   uninstall.sh --purge    and the state, the tasks' containers and networks, the secrets' memory
+#   uninstall.sh --purge    also the state, the tasks' containers and networks, and the secrets tmpfs
 set -eu
 say() { echo "shoal: $*"; }
 [ "$(id -u)" = 0 ] || { echo "shoal: refused: must run as root" >&2; exit 1; }
@@ -15,14 +15,14 @@ esac
 if [ -e /var/lib/shoal/identity/cluster.json ]; then
   echo "shoal: warning: this host is a node of a cluster still: shoal node rm $(hostname), on a manager, takes it off the list" >&2
 fi
-# Whether a process runs the program that is installed here: that very file or, where it was upgraded meanwhile, one of
-# its name that is gone, among this host's own processes. A container's program of the same name is another file.
+# Whether process $2 runs the installed executable $1. After an upgrade its executable is a deleted file of that path,
+# which counts only in this mount namespace: the same path in a container is a different file.
 runs() {
   [ "/proc/$2/exe" -ef "$1" ] && return 0
   [ "$(readlink "/proc/$2/exe" 2>/dev/null)" = "$1 (deleted)" ] && [ "/proc/$2/ns/mnt" -ef /proc/self/ns/mnt ]
 }
 
-# Daemons that no systemd holds are stopped by their own processes; tasks go on running.
+# Stops a daemon that systemd does not manage by signalling its process. Tasks keep running.
 stop_daemon() {
   program=/usr/local/bin/$1
   for process in /proc/[0-9]*; do
@@ -94,7 +94,7 @@ rm -f /usr/local/bin/shoal /usr/local/bin/shoal-agent /usr/local/bin/shoal-manag
 for script in /usr/local/share/bash-completion/completions/shoal /usr/local/share/zsh/site-functions/_shoal \
   /etc/fish/completions/shoal.fish; do
   rm -f "$script"
-  # The folders made for it go with it, as far as nothing else is in them.
+  # Also remove the directories created for the script, if they are empty.
   rmdir "${script%/*}" 2>/dev/null && rmdir "$(dirname "${script%/*}")" 2>/dev/null || true
 done
 say "programs and units removed"
@@ -110,7 +110,7 @@ if [ "${1:-}" = --purge ]; then
   # shellcheck disable=SC2086 # one word per network
   [ -z "$networks" ] || docker network rm $networks >/dev/null ||
     echo "shoal: warning: some networks remain; list them with: docker network ls --filter label=io.shoal.cluster" >&2
-  # What the agent wrote into the kernel: its table, its rules and routes (all of protocol 171), its tunnel.
+  # Remove the agent's kernel state: nftables tables, routing rules and routes (all with protocol 171), and tunnels.
   for family in ip ip6 bridge; do
     nft delete table "$family" shoal 2>/dev/null || true
   done

@@ -1,5 +1,5 @@
 #!/bin/sh
-# Makes the image shoal/hello:1 on this host's Engine from the static busybox of this machine. Nothing is pulled.
+# Builds the image shoal/hello:1 on this host's Engine from the static busybox of this machine. Nothing is pulled.
 # Running it again changes nothing.
 set -eu
 if docker image inspect shoal/hello:1 >/dev/null 2>&1; then
@@ -14,7 +14,7 @@ for applet in $(/bin/busybox --list); do
 done
 echo 'root:x:0:0:root:/:/bin/sh' >"$work/etc/passwd"
 
-# Ends at once on TERM, as process 1 of a container must see to itself.
+# Traps SIGTERM to exit immediately, because PID 1 of a container has no default signal handlers.
 cat >"$work/bin/web" <<'WEB'
 #!/bin/sh
 trap 'kill $!; exit 0' TERM INT
