@@ -30,8 +30,8 @@ use crate::text;
 
 pub use fix::Fix;
 pub use placement::NodeFilterResult;
-pub use timeline::TimelineEntry;
 pub(crate) use text::duration;
+pub use timeline::TimelineEntry;
 
 /// Maximum number of slots, tasks or other items of one kind in an explanation.
 pub const LISTED_MAX: usize = 100;

@@ -171,13 +171,19 @@ async fn pipe_closes_when_either_side_disconnects() {
     let mut control = operator(&fixture).await;
     let (task, agent) = start_task(&fixture, ExecBehaviour::Echo).await;
     let (requests, mut responses) = run(&mut control, "web.1").await.unwrap();
-    assert!(matches!(next(&mut responses).await, Ok(Some(ExecResponse::Started(_)))));
+    assert!(matches!(
+        next(&mut responses).await,
+        Ok(Some(ExecResponse::Started(_)))
+    ));
     drop((requests, responses));
     let (agent, _) = tokio::time::timeout(TEST_TIMEOUT, agent).await.unwrap().unwrap();
 
     let dying = tokio::spawn(serve_command(agent, ExecBehaviour::Disconnect));
     let (requests, mut responses) = run(&mut control, &task).await.unwrap();
-    assert!(matches!(next(&mut responses).await, Ok(Some(ExecResponse::Started(_)))));
+    assert!(matches!(
+        next(&mut responses).await,
+        Ok(Some(ExecResponse::Started(_)))
+    ));
     let message = Some(ExecRequest::Input(b"last words".to_vec()));
     requests.send(wire::ExecUp { message }).await.unwrap();
     let error = next(&mut responses).await.unwrap_err();
